@@ -115,3 +115,10 @@ pub(crate) fn format_address(socket: SocketAddr) -> String {
 pub fn seconds_since(then_us: u64, now: TurnTime) -> u64 {
     now.mono_us.saturating_sub(then_us) / 1_000_000
 }
+
+/// A client of any core.
+pub(crate) type ClientId = (CoreId, ConnId);
+
+/// The placeholder connection for work that no client has requested. No real connection has this
+/// ID.
+pub(crate) const NO_CLIENT: ConnId = ConnId { index: u32::MAX, generation: u32::MAX };

@@ -7,7 +7,8 @@
 use super::{AdminView, exposition::MetricsWriter, state};
 use crate::{
     command::info::stats::{CORE_STATS, LINK_STATS, MetricScope},
-    core::metrics::{histogram::Histogram, stats::StatsSnapshot},
+    core::metrics::stats::StatsSnapshot,
+    engine::histogram::Histogram,
     table::all_rows,
 };
 

@@ -11,7 +11,7 @@ use prometheus::{
     },
 };
 
-use crate::{command::info::stats::MetricKind, core::metrics::histogram};
+use crate::{command::info::stats::MetricKind, engine::histogram};
 
 /// The content type of Prometheus' text format.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

@@ -17,10 +17,8 @@ use super::{AdminView, CoreView, cluster, replicas, state};
 use crate::{
     REDIS_VERSION,
     command::info::stats::CORE_STATS,
-    core::metrics::{
-        histogram::Histogram,
-        stats::{DatabaseStats, StatsSnapshot},
-    },
+    core::metrics::stats::{DatabaseStats, StatsSnapshot},
+    engine::histogram::Histogram,
     origin::seconds_since,
     table::all_rows,
 };

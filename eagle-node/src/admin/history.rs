@@ -14,7 +14,7 @@ use std::{collections::VecDeque, time::Duration};
 use serde_json::{Value, json};
 
 use super::{CoreView, health::round_to_tenths};
-use crate::{core::metrics::histogram::Histogram, origin::TurnTime, table::all_rows};
+use crate::{engine::histogram::Histogram, origin::TurnTime, table::all_rows};
 
 /// Time between two samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

@@ -17,10 +17,8 @@ use crate::{
             stats::MetricKind::{self, Counter, Gauge},
         },
     },
-    core::metrics::{
-        latency_events::LatencyEvent,
-        stats::{ClusterAvailability, StatsSnapshot},
-    },
+    core::metrics::stats::{ClusterAvailability, StatsSnapshot},
+    engine::latency_events::LatencyEvent,
     table::all_rows,
 };
 

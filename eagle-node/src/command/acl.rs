@@ -21,7 +21,7 @@ use crate::{
         Core,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok, reload_config_on_core, reply_error, reply_help as write_help,
+            merge_ok, reload_config_on_core, reply_help as write_help,
             reply_subcommand_arity_error,
         },
         jobs::{JobTask, SharedChange},
@@ -132,19 +132,19 @@ fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn cat(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+fn cat(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let Some(name) = call.args.get(2) else {
         call.reply.array(selector::CATEGORIES.len());
         selector::CATEGORIES.iter().for_each(|name| call.reply.bulk(name.as_bytes()));
         return Ok(());
     };
     if call.args.len() > 3 {
-        reply_subcommand_arity_error(core, call, "ACL");
+        reply_subcommand_arity_error(call, "ACL");
         return Ok(());
     }
     let Some(category) = selector::category(name) else {
         let line = [b"ERR Unknown category '", &name[..name.len().min(128)], b"'"].concat();
-        reply_error(core, call, &line);
+        call.reply.error_bytes(&line);
         return Ok(());
     };
     let all_commands = rows().flat_map(|row| std::iter::once(row).chain(&row.subcommands));
@@ -200,13 +200,13 @@ fn describe_selector(selector: &AclSelector, reply: &mut Reply<'_>) {
     }
 }
 
-fn genpass(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+fn genpass(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     const BITS: i64 = 256;
     const BITS_MAX: i64 = 4096;
     const INVALID_BITS: &str = "ERR ACL GENPASS argument must be the number of bits for the output \
                          password, a positive number up to 4096";
     if call.args.len() > 3 {
-        reply_subcommand_arity_error(core, call, "ACL");
+        reply_subcommand_arity_error(call, "ACL");
         return Ok(());
     }
     let bits = call.args.get(2).map_or(Ok(BITS), args::integer)?;
@@ -226,13 +226,13 @@ fn genpass(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn dryrun(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let Some(user) = core.config().acl.user(&call.args[2]).cloned() else {
         let line = [b"ERR User '", &call.args[2], b"' not found"].concat();
-        reply_error(core, call, &line);
+        call.reply.error_bytes(&line);
         return Ok(());
     };
     let args = call.args.from(3);
     let FoundCommand::Command(row) = find(args) else {
         let line = [b"ERR Command '", &args[0], b"' not found"].concat();
-        reply_error(core, call, &line);
+        call.reply.error_bytes(&line);
         return Ok(());
     };
     if !row.spec.accepts_argc(args.len()) {
@@ -281,7 +281,7 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
         false => core.shared().change_config(with_user).map(|()| StartOutcome::FanOut),
     };
     Ok(outcome.unwrap_or_else(|error| {
-        reply_error(core, call, &error.error_line());
+        call.reply.error_bytes(&error.error_line());
         StartOutcome::Replied
     }))
 }
@@ -342,9 +342,9 @@ fn log_saved(config: &Config, _: Args<'_>) {
     tracing::info!("a client saved the users to {}", config.aclfile);
 }
 
-fn log_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn log_begin(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 3 {
-        reply_subcommand_arity_error(core, call, "ACL");
+        reply_subcommand_arity_error(call, "ACL");
         return Ok(StartOutcome::Replied);
     }
     match call.args.get(2) {

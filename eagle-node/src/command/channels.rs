@@ -78,9 +78,9 @@ fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
 }
 
 /// The subcommands that list channels take at most one pattern.
-fn begin_channel_list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn begin_channel_list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 3 {
-        reply_subcommand_arity_error(core, call, "PUBSUB");
+        reply_subcommand_arity_error(call, "PUBSUB");
         return Ok(StartOutcome::Replied);
     }
     Ok(StartOutcome::FanOut)
@@ -107,7 +107,7 @@ fn publish_message(
         // to replicas, as part of the client's transaction if there is one.
         let args = [call.spec.name.as_bytes(), channel, message];
         let transaction = call.session.keys_are_locked().then_some(call.session.conn);
-        core.propagate_command(transaction, &args);
+        core.engine.propagate_command(transaction, &args);
     }
     if subscription_kind == SubscriptionKind::Channel {
         core.broadcast_to_cluster(call.session, channel, message);

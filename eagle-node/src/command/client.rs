@@ -12,7 +12,7 @@ use crate::{
     config::SyncMode,
     core::{
         Core,
-        call::{NodeCall, NodeHandler, reply_error, reply_help as write_help},
+        call::{NodeCall, NodeHandler, reply_help as write_help},
         connection::{client_info, replies::MuteMode},
     },
 };
@@ -117,7 +117,7 @@ fn durability(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if requested.is_none() && !is_keyword(arg, "DEFAULT") {
         return Err(Error::Syntax);
     }
-    if !core.is_persistent() && requested.is_some_and(|mode| mode != SyncMode::No) {
+    if !core.engine.is_persistent() && requested.is_some_and(|mode| mode != SyncMode::No) {
         return Err(Error::Message(NO_POOL));
     }
     call.session.options.durability = requested;
@@ -150,7 +150,7 @@ fn setname(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn setinfo(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+fn setinfo(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (option, value) = (&call.args[2], &call.args[3]);
     let field = if is_keyword(option, "lib-name") {
         &mut call.session.identity.lib_name
@@ -158,13 +158,13 @@ fn setinfo(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         &mut call.session.identity.lib_ver
     } else {
         let line = [b"ERR Unrecognized option '", option, b"'"].concat();
-        reply_error(core, call, &line);
+        call.reply.error_bytes(&line);
         return Ok(());
     };
     if !is_printable_token(value) {
         let line =
             [option, &b" cannot contain spaces, newlines or special characters."[..]].concat();
-        reply_error(core, call, &[b"ERR ", &line[..]].concat());
+        call.reply.error_bytes(&[b"ERR ", &line[..]].concat());
         return Ok(());
     }
     *field = value.to_vec();

@@ -15,7 +15,7 @@ use crate::{
         blocked::unblock::UnblockMode,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            reply_error, reply_subcommand_arity_error,
+            reply_subcommand_arity_error,
         },
         connection::{Session, client_info::client_info},
     },
@@ -43,16 +43,12 @@ impl From<Error> for FilterError {
 }
 
 /// Replies with the option error, if any, or else starts the fan-out.
-fn begin(
-    core: &mut Core,
-    call: &mut NodeCall<'_>,
-    checked: Result<(), FilterError>,
-) -> Result<StartOutcome, Error> {
+fn begin(call: &mut NodeCall<'_>, checked: Result<(), FilterError>) -> Result<StartOutcome, Error> {
     match checked {
         Ok(()) => Ok(StartOutcome::FanOut),
         Err(FilterError::Error(error)) => Err(error),
         Err(FilterError::Line(line)) => {
-            reply_error(core, call, &line);
+            call.reply.error_bytes(&line);
             Ok(StartOutcome::Replied)
         }
     }
@@ -237,7 +233,7 @@ impl<'a> ClientFilter<'a> {
 
 fn list_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let checked = ClientFilter::parse_list(call.args, Some(&core.config().acl)).map(|_| ());
-    begin(core, call, checked)
+    begin(call, checked)
 }
 
 fn list_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
@@ -270,7 +266,7 @@ fn list_merge(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, repl
 
 fn kill_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let checked = ClientFilter::parse_kill(call.args, Some(&core.config().acl)).map(|_| ());
-    begin(core, call, checked)
+    begin(call, checked)
 }
 
 fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
@@ -291,12 +287,7 @@ fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), payload: ReportPayload::WhenKilled { count, victims: killed } }
 }
 
-fn kill_merge(
-    core: &mut Core,
-    call: &MergeCall<'_>,
-    reports: Vec<CoreReport>,
-    reply: &mut Reply<'_>,
-) {
+fn kill_merge(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let mut killed = 0;
     for report in reports {
         match report.payload {
@@ -310,9 +301,6 @@ fn kill_merge(
     match (is_old_form, killed) {
         (true, 0) => {
             let line = "ERR No such client";
-            let row = crate::table::row(call.spec);
-            core.stats_mut().count_failed(row);
-            core.stats_mut().count_error(Some(row), line);
             reply.error_line(line);
         }
         (true, _) => reply.ok(),
@@ -333,9 +321,9 @@ fn parse_unblock(args: Args<'_>) -> Result<(u64, UnblockMode), Error> {
     Ok((u64::try_from(args::integer(&args[2])?).unwrap_or(0), mode))
 }
 
-fn unblock_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn unblock_begin(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 4 {
-        reply_subcommand_arity_error(core, call, "CLIENT");
+        reply_subcommand_arity_error(call, "CLIENT");
         return Ok(StartOutcome::Replied);
     }
     parse_unblock(call.args).map(|_| StartOutcome::FanOut)

@@ -17,7 +17,7 @@ use crate::{
         Core,
         call::{
             CoreCall, CoreReport, NodeCall, NodeHandler, ReportPayload, StartOutcome, merge_ok,
-            reload_config_on_core, reply_error, reply_help as write_help,
+            reload_config_on_core, reply_help as write_help,
         },
         jobs::{ConfigSetArgs, JobTask},
     },
@@ -83,7 +83,7 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     if core.shard().persistence_domain().is_dax() && pairs.iter().any(enables_tiering) {
         let failure = SetFailure::InvalidValue(DirectiveError::NotAvailable(TIERING_NEEDS_FILE));
         let error = ConfigSetError::Rejected(b"tiering".to_vec(), failure);
-        reply_error(core, call, format!("ERR {error}").as_bytes());
+        call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
     // Some directives must first take effect outside the cores, which may fail.
@@ -97,7 +97,7 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     let is_local = call.session.peer.is_local();
     let changed = core.shared().change_config(|current| current.with_changes(&pairs, is_local));
     if let Err(error) = changed {
-        reply_error(core, call, format!("ERR {error}").as_bytes());
+        call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
     log_change(core.config(), call.args);

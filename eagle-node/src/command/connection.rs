@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::channels::write_subscriber_pong;
 use eagle_resp::{Protocol, number};
 use eagle_shard::{
     call::DbId,
@@ -10,13 +9,14 @@ use eagle_shard::{
     error::Error,
 };
 
+use super::channels::write_subscriber_pong;
 use crate::{
     REDIS_VERSION,
     acl::{AclUser, DEFAULT_USER, NODE_USER, log::DenialReason},
     config::Config,
     core::{
         Core,
-        call::{NodeCall, NodeHandler, reply_error},
+        call::{NodeCall, NodeHandler},
         connection::replies::MuteMode,
     },
     origin::PeerAddr,
@@ -185,7 +185,7 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             }
             _ => {
                 let quoted = [b"ERR Syntax error in HELLO option '", option, b"'"].concat();
-                reply_error(core, call, &quoted);
+                call.reply.error_bytes(&quoted);
                 return Ok(());
             }
         }

@@ -16,9 +16,6 @@ use eagle_shard::{
     glob,
 };
 
-mod populate;
-mod samples;
-
 use self::populate::PopulateArgs;
 use super::config;
 use crate::{
@@ -30,7 +27,7 @@ use crate::{
         },
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            reply_error, reply_help as write_help, reply_subcommand_arity_error,
+            reply_help as write_help, reply_subcommand_arity_error,
         },
         connection::Session,
         moves,
@@ -39,6 +36,9 @@ use crate::{
     origin::CoreId,
     shared::faults::StorageFault,
 };
+
+mod populate;
+mod samples;
 
 /// How long `MOVE-CLIENT` tries, in microseconds.
 const MOVE_US_MAX: u64 = 1_000_000;
@@ -237,7 +237,7 @@ fn run_locally(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
                 .iter()
                 .map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte })
                 .collect();
-            reply_error(core, call, &line);
+            call.reply.error_bytes(&line);
         }
         (3, name) if is_keyword(name, "QUICKLIST-PACKED-THRESHOLD") => {
             const INVALID_THRESHOLD: &str =
@@ -279,7 +279,7 @@ fn run_locally(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             let matches = glob::matches(&args[3], &text, glob::MatchCase::Sensitive);
             call.reply.integer(i64::from(matches));
         }
-        _ => reply_subcommand_arity_error(core, call, "DEBUG"),
+        _ => reply_subcommand_arity_error(call, "DEBUG"),
     }
     Ok(())
 }
@@ -444,7 +444,7 @@ fn describe_object(
 }
 
 fn merge(
-    core: &mut Core,
+    _: &mut Core,
     call: &MergeCall<'_>,
     reports: Vec<CoreReport>,
     reply: &mut Reply<'_>,
@@ -462,7 +462,7 @@ fn merge(
         }
         DebugTask::Object => match collect_descriptions(reports).first() {
             Some((_, text)) => reply.simple(text),
-            None => reply_merge_error(core, call, "ERR no such key", reply),
+            None => reply.error_line("ERR no such key"),
         },
         DebugTask::Populate(_) => {
             let error = reports.into_iter().find_map(|report| match report.payload {
@@ -470,13 +470,13 @@ fn merge(
                 _ => None,
             });
             match error {
-                Some((_, line)) => reply_merge_error(core, call, &line, reply),
+                Some((_, line)) => reply.error_line(&line),
                 None => reply.ok(),
             }
         }
         DebugTask::MoveClient(..) => {
             match reports.iter().all(|report| matches!(report.payload, ReportPayload::Done)) {
-                true => reply_merge_error(core, call, "ERR No such client", reply),
+                true => reply.error_line("ERR No such client"),
                 false => reply.ok(),
             }
         }
@@ -491,14 +491,6 @@ fn merge(
         }
     }
     None
-}
-
-/// Replies with an error and counts the call as failed.
-fn reply_merge_error(core: &mut Core, call: &MergeCall<'_>, line: &str, reply: &mut Reply<'_>) {
-    let row = crate::table::row(call.spec);
-    core.stats_mut().count_failed(row);
-    core.stats_mut().count_error(Some(row), line);
-    reply.error_line(line);
 }
 
 fn collect_descriptions(reports: Vec<CoreReport>) -> Vec<(usize, String)> {

@@ -21,8 +21,7 @@ use crate::{
         Core,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok, reply_error, reply_help as write_help, reply_merge_error,
-            reply_subcommand_arity_error,
+            merge_ok, reply_help as write_help, reply_subcommand_arity_error,
         },
         connection::Session,
         jobs::JobTask,
@@ -93,12 +92,12 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn load(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (mut replaces, last) = (false, call.args.len() - 1);
     for option in call.args.iter().take(last).skip(2) {
         if !is_keyword(option, "REPLACE") {
             let line = [b"ERR Unknown option given: ", option].concat();
-            reply_error(core, call, &line);
+            call.reply.error_bytes(&line);
             return Ok(StartOutcome::Replied);
         }
         replaces = true;
@@ -117,22 +116,22 @@ fn delete(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> 
     Ok(begin_change(call.session, || LibraryChange::Delete { name: call.args[2].to_vec() }))
 }
 
-fn flush(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     match (call.args.len(), call.args.get(2)) {
         (2, _) => {}
         (3, Some(arg)) if is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC") => {}
         (3, _) => return Err(Error::Message("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
         _ => {
-            reply_subcommand_arity_error(core, call, "FUNCTION");
+            reply_subcommand_arity_error(call, "FUNCTION");
             return Ok(StartOutcome::Replied);
         }
     }
     Ok(begin_change(call.session, || LibraryChange::Flush))
 }
 
-fn restore(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn restore(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 4 {
-        reply_subcommand_arity_error(core, call, "FUNCTION");
+        reply_subcommand_arity_error(call, "FUNCTION");
         return Ok(StartOutcome::Replied);
     }
     let policy = match call.args.get(3) {
@@ -174,7 +173,8 @@ fn reload_libraries(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     // The client's core sends all libraries to the replicas, as a part of its transaction.
     if core.id() == call.from {
         let payload = core.scripts().libraries.dump();
-        core.propagate_command(Some(call.conn), &[b"FUNCTION", b"RESTORE", &payload, b"FLUSH"]);
+        core.engine
+            .propagate_command(Some(call.conn), &[b"FUNCTION", b"RESTORE", &payload, b"FLUSH"]);
     }
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
@@ -195,7 +195,7 @@ fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
                 Some(args.next().ok_or(Error::Message("ERR library name argument was not given"))?);
         } else {
             let line = [b"ERR Unknown argument ", arg].concat();
-            reply_error(core, call, &line);
+            call.reply.error_bytes(&line);
             return Ok(());
         }
     }
@@ -252,8 +252,8 @@ pub(super) fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
 }
 
 pub(super) fn kill_merge(
-    core: &mut Core,
-    call: &MergeCall<'_>,
+    _: &mut Core,
+    _: &MergeCall<'_>,
     reports: Vec<CoreReport>,
     reply: &mut Reply<'_>,
 ) {
@@ -266,9 +266,9 @@ pub(super) fn kill_merge(
     match found.min() {
         Some(ended) => match ended.error_line() {
             None => reply.ok(),
-            Some(line) => reply_merge_error(core, call, line, reply),
+            Some(line) => reply.error_line(line),
         },
-        None => reply_merge_error(core, call, "NOTBUSY No scripts in execution right now.", reply),
+        None => reply.error_line("NOTBUSY No scripts in execution right now."),
     }
 }
 
@@ -279,14 +279,14 @@ fn stats_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     }
 }
 
-fn stats(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn stats(core: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let runs = reports.into_iter().filter_map(|report| match report.payload {
         ReportPayload::LongestScript(run) => run,
         _ => None,
     });
     let longest: Option<RunningScript> = runs.max_by_key(|run| run.elapsed_ms);
     if longest.as_ref().is_some_and(|run| run.is_busy && !run.is_function) {
-        return reply_merge_error(core, call, BUSY_SCRIPT, reply);
+        return reply.error_line(BUSY_SCRIPT);
     }
     reply.map(2);
     reply.bulk(b"running_script");

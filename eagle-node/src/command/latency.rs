@@ -1,5 +1,5 @@
 //! The LATENCY command: latency spikes on any core, by event
-//! ([`crate::core::metrics::latency_events`]), and per-command latency histograms.
+//! ([`crate::engine::latency_events`]), and per-command latency histograms.
 //!
 //! Replies have the same format as in Redis, except for the report of DOCTOR.
 
@@ -16,11 +16,11 @@ use crate::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
             reply_help as write_help,
         },
-        metrics::{
-            histogram::Histogram,
-            latency_events::{LatencyEvent, LatencyEvents, LatencySample, LatencySeries},
-            stats::StatsSnapshot,
-        },
+        metrics::stats::StatsSnapshot,
+    },
+    engine::{
+        histogram::Histogram,
+        latency_events::{LatencyEvent, LatencyEvents, LatencySample, LatencySeries},
     },
     table::{CommandRow, all_rows, find_named},
 };
@@ -145,7 +145,7 @@ fn reset(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut 
     reply.integer(merge_series(reports).len() as i64);
 }
 
-fn graph(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn graph(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     match requested_series(call, reports) {
         Some(series) => {
             let text = draw_graph(&call.args[2], &series, call.now.unix.0 / 1000);
@@ -153,8 +153,6 @@ fn graph(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
         }
         None => {
             let line = [b"ERR No samples available for event '", &call.args[2], b"'"].concat();
-            core.stats_mut().count_failed(crate::table::row(call.spec));
-            core.stats_mut().count_error(Some(crate::table::row(call.spec)), &line);
             reply.error_bytes(&line);
         }
     }

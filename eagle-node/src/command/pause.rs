@@ -9,7 +9,7 @@ use crate::core::{
     blocked::pause::{PauseMode, PausePurpose},
     call::{
         CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        merge_ok, reply_merge_error, reply_subcommand_arity_error,
+        merge_ok, reply_subcommand_arity_error,
     },
 };
 
@@ -38,12 +38,16 @@ fn parse(args: Args<'_>) -> Result<(PauseMode, u64), Error> {
 
 fn pause_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 4 {
-        reply_subcommand_arity_error(core, call, "CLIENT");
+        reply_subcommand_arity_error(call, "CLIENT");
         return Ok(StartOutcome::Replied);
     }
     parse(call.args)?;
     // The pause would have to wait for the script to finish.
-    if core.has_busy_scripts() { Err(core.busy_script_error()) } else { Ok(StartOutcome::FanOut) }
+    if core.has_busy_scripts() {
+        Err(Error::Message(core.busy_script_message()))
+    } else {
+        Ok(StartOutcome::FanOut)
+    }
 }
 
 fn pause_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
@@ -56,13 +60,13 @@ fn pause_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
 #[expect(clippy::needless_pass_by_value, reason = "the signature of all merges")]
 fn pause_merge(
     core: &mut Core,
-    call: &MergeCall<'_>,
+    _: &MergeCall<'_>,
     reports: Vec<CoreReport>,
     reply: &mut Reply<'_>,
 ) {
     if reports.iter().any(|report| matches!(report.payload, ReportPayload::ScriptBusy)) {
         core.abort_pause();
-        reply_merge_error(core, call, core.busy_script_message(), reply);
+        reply.error_line(core.busy_script_message());
     } else {
         reply.ok();
     }

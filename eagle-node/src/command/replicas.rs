@@ -8,13 +8,10 @@ use eagle_shard::{command::args::is_keyword, error::Error};
 use crate::{
     core::{
         Core,
-        call::{
-            CoreReport, MergeCall, NodeCall, NodeHandler, StartOutcome, reload_config_on_core,
-            reply_error,
-        },
+        call::{CoreReport, MergeCall, NodeCall, NodeHandler, StartOutcome, reload_config_on_core},
         cluster::failover_group,
         jobs::JobTask,
-        replication::session::ReplicaHandshake,
+        replication::ReplicaHandshake,
     },
     shared::cluster::failover_group::GroupService,
 };
@@ -117,7 +114,7 @@ fn attach_replica(
         ));
     }
     let sync_request = call.session.attach_as_replica(position);
-    core.replication_stream().queue_sync_request(sync_request);
+    core.queue_sync_request(sync_request);
     Ok(())
 }
 
@@ -143,7 +140,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
                     "ERR REPLCONF ip-address provided by replica instance is too long: {} bytes",
                     value.len()
                 );
-                return reject(core, call, line.as_bytes());
+                return reject(call, line.as_bytes());
             }
             name if is_keyword(name, "ip-address") => {
                 handshake.ip = String::from_utf8_lossy(value).into_owned();
@@ -154,7 +151,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             }
             name if is_keyword(name, "rdb-filter-only") => match parse_rdb_filter(value) {
                 Ok(functions) => handshake.functions_only_filter = Some(functions),
-                Err(line) => return reject(core, call, &line),
+                Err(line) => return reject(call, &line),
             },
             name if is_keyword(name, "version") => {
                 let first = value.split(|byte| *byte == b'.').next();
@@ -182,7 +179,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             name if is_keyword(name, "getack") => return Ok(()),
             name => {
                 let line = [b"ERR Unrecognized REPLCONF option: ", name].concat();
-                return reject(core, call, &line);
+                return reject(call, &line);
             }
         }
     }
@@ -202,7 +199,7 @@ fn add_capability(handshake: &mut ReplicaHandshake, name: &[u8]) {
 /// The replica is shutting down and reads no reply.
 fn detach_replica(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if call.session.is_replica() {
-        core.replication_stream().report_replica_shutdown(call.session.id);
+        core.engine.replication.report_replica_shutdown(call.session.id);
     }
     Ok(())
 }
@@ -213,7 +210,7 @@ fn handle_ack(core: &mut Core, replica: u64, offset: &[u8], rest: &[&[u8]]) {
     let synced = rest.first_chunk().filter(|[name, _]| is_keyword(name, "fack"));
     let synced = synced.and_then(|[_, value]| number::parse_u64(value));
     if let Some(offset) = number::parse_u64(offset) {
-        core.replication_stream().report_replica_ack(replica, offset, synced);
+        core.engine.replication.report_replica_ack(replica, offset, synced);
     }
 }
 
@@ -221,8 +218,8 @@ fn parse_arg<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
     std::str::from_utf8(arg).ok()?.parse().ok()
 }
 
-fn reject(core: &mut Core, call: &mut NodeCall<'_>, line: &[u8]) -> Result<(), Error> {
-    reply_error(core, call, line);
+fn reject(call: &mut NodeCall<'_>, line: &[u8]) -> Result<(), Error> {
+    call.reply.error_bytes(line);
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use crate::{
         Core,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok, reply_error, reply_help as write_help,
+            merge_ok, reply_help as write_help,
         },
         cluster::shared_scripts,
         jobs::SharedChange,
@@ -96,7 +96,7 @@ fn flush_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
 
 fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if let Err(error) = core.scripts().check_syntax(&call.args[2]) {
-        reply_error(core, call, format!("ERR {error}").as_bytes());
+        call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
     // Internal sessions, such as the replication link, are not limited.

@@ -27,11 +27,10 @@ use crate::{
         Core,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            reply_error,
         },
         jobs::JobTask,
-        transaction::snapshot::NO_CLIENT,
     },
+    origin::NO_CLIENT,
 };
 
 const CHANGE: NodeHandler =
@@ -75,10 +74,8 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
         return Err(Error::Message("ERR Cannot create index on db != 0"));
     }
     let is_locked = call.session.keys_are_locked();
-    if !is_locked {
-        // Checks `maxmemory`.
-        core.admit_command(call.spec, call.session.options.scope)?;
-    }
+    let (source, scope) = (call.session.options.source, call.session.scope());
+    core.engine.admit_command(call.spec.flags, source, scope).map_err(Error::Message)?;
     match follows_cluster(core) {
         // The nodes that this one replicates from have agreed on the same definitions.
         true if call.session.is_internal() => {
@@ -122,7 +119,7 @@ fn begin_config_set(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOut
     let value = loadmodule::directive_value(directive, &value);
     let pair = [(directive.as_bytes(), &value[..])];
     if let Err(error) = core.shared().change_config(|config| config.with_changes(&pair, false)) {
-        reply_error(core, call, format!("ERR {error}").as_bytes());
+        call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
     Ok(StartOutcome::FanOutWith(CHANGED_DIRECTIVE))
@@ -215,7 +212,7 @@ fn propagate(core: &mut Core, call: &MergeCall<'_>) {
     // Loading a snapshot combines many `FT.SYNUPDATE` commands, which replicas get one by one.
     let split = IndexCatalog::split_synonym_batch(call.args);
     for command in split.unwrap_or_else(|| vec![parts.collect()]) {
-        core.propagate_index_definition(transaction, &command);
+        core.engine.propagate_index_definition(transaction, &command);
     }
 }
 

@@ -63,13 +63,13 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         return Ok(StartOutcome::Replied);
     }
     if !no_save && core.has_busy_scripts() {
-        return Err(core.busy_script_error());
+        return Err(Error::Message(core.busy_script_message()));
     }
-    if save && !force && core.has_storage_failed() {
+    if save && !force && core.engine.has_storage_failed() {
         return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
     }
     let wants_snapshot = save || !no_save && !core.config().save.is_empty();
-    if wants_snapshot && !(force && core.has_storage_failed()) {
+    if wants_snapshot && !(force && core.engine.has_storage_failed()) {
         // All shards take a snapshot, and then the node shuts down.
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown { mode, is_forced: force }));
     }

@@ -79,10 +79,10 @@ fn parse_count(arg: Option<&[u8]>) -> Option<usize> {
     }
 }
 
-fn get_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn get_begin(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     // COMMANDLOG GET always has both arguments.
     if call.args.len() > 3 && call.spec.arity < 0 {
-        reply_subcommand_arity_error(core, call, "SLOWLOG");
+        reply_subcommand_arity_error(call, "SLOWLOG");
         return Ok(StartOutcome::Replied);
     }
     if parse_count(call.args.get(2)).is_none() {

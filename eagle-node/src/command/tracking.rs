@@ -14,7 +14,6 @@ use crate::{
         Core,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            reply_error,
         },
         connection::Session,
         moves,
@@ -150,7 +149,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
             [b"ERR Prefix '", one, b"' overlaps with ", other_is.as_bytes(), b" prefix '", &other]
                 .concat();
         let rest = b"'. Prefixes for a single client must not overlap.";
-        reply_error(core, call, &[&line[..], rest].concat());
+        call.reply.error_bytes(&[&line[..], rest].concat());
         return Ok(StartOutcome::Replied);
     }
     let is_broadcast = options.tracking.mode == TrackingMode::Broadcast;

@@ -40,7 +40,9 @@ fn watch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
 /// Each core watches those keys that it owns, for the client with this core and connection.
 fn watch_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     for key in call.args.from(1) {
-        core.watch_key((call.from, call.conn), call.db, key, call.now);
+        if core.owns_key(key) {
+            core.engine.watch_key((call.from, call.conn), call.db, key, call.now);
+        }
     }
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
@@ -52,7 +54,7 @@ fn unwatch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
 }
 
 fn unwatch_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    core.unwatch_local((call.from, call.conn));
+    core.engine.unwatch_local((call.from, call.conn));
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 

@@ -136,7 +136,7 @@ fn waitaof_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
     if is_replica(core, call) {
         return Err(Error::Message(REPLICA));
     }
-    if options.needs_local_sync && !core.is_persistent() {
+    if options.needs_local_sync && !core.engine.is_persistent() {
         return Err(Error::Message(NO_LOG));
     }
     let conn = call.session.conn;
@@ -183,7 +183,7 @@ fn waitaof_merge(
     let is_synced =
         reports.iter().all(|report| matches!(report.payload, ReportPayload::Synced(true)));
     reply.array(2);
-    reply.integer(i64::from(is_synced && core.is_persistent()));
+    reply.integer(i64::from(is_synced && core.engine.is_persistent()));
     core.reply_with_ack_count(call.conn, true, reply)
 }
 

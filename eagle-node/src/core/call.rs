@@ -12,12 +12,9 @@ use crate::{
     core::{
         blocked::timers::ReplyDelay,
         connection::Session,
-        durability::commit_gate::DurablePosition,
         jobs::{JobLogger, JobTask},
         metrics::{
-            hot_keys,
-            latency_events::LatencyEvents,
-            slowlog,
+            hot_keys, slowlog,
             stats::{MemoryStats, StatsSnapshot},
         },
         transaction::{
@@ -26,8 +23,8 @@ use crate::{
             snapshot::AfterSnapshot,
         },
     },
+    engine::{durability::commit_gate::DurablePosition, latency_events::LatencyEvents},
     origin::{ConnId, CoreId, TurnTime},
-    table::row,
 };
 
 /// The handler of a node command.
@@ -122,27 +119,6 @@ pub struct CoreCall<'a> {
     pub db: DbId,
 }
 
-/// Replies with a dynamically built error, and counts it.
-pub(crate) fn reply_error(core: &mut Core, call: &mut NodeCall<'_>, line: &[u8]) {
-    let stats = core.stats_mut();
-    stats.count_failed(row(call.spec));
-    stats.count_error(Some(row(call.spec)), line);
-    call.reply.error_bytes(line);
-}
-
-/// Replies to an all-cores command with an error, and counts it.
-pub(crate) fn reply_merge_error(
-    core: &mut Core,
-    call: &MergeCall<'_>,
-    line: &str,
-    reply: &mut Reply<'_>,
-) {
-    let stats = core.stats_mut();
-    stats.count_failed(row(call.spec));
-    stats.count_error(Some(row(call.spec)), line.as_bytes());
-    reply.error_line(line);
-}
-
 /// The per-core handler of a command that may have changed the configuration.
 pub(crate) fn reload_config_on_core(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.reload_config();
@@ -155,17 +131,13 @@ pub(crate) fn merge_ok(_: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, repl
 }
 
 /// Replies with Redis 7's error for a subcommand that checks its own argument count.
-pub(crate) fn reply_subcommand_arity_error(
-    core: &mut Core,
-    call: &mut NodeCall<'_>,
-    container: &str,
-) {
+pub(crate) fn reply_subcommand_arity_error(call: &mut NodeCall<'_>, container: &str) {
     let name = &call.args[1];
     let display_name = String::from_utf8_lossy(&name[..name.len().min(128)]).into_owned();
     let line = format!(
         "ERR unknown subcommand or wrong number of arguments for '{display_name}'. Try {container} HELP."
     );
-    reply_error(core, call, line.as_bytes());
+    call.reply.error_bytes(line.as_bytes());
 }
 
 /// Replies with a container command's help, in Redis' layout.

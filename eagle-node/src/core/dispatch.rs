@@ -33,8 +33,8 @@ use eagle_shard::{
 use smallvec::SmallVec;
 use tracing::span::EnteredSpan;
 
-use self::context::{DecodedRequest, DispatchFlow, RequestContext, RequestMeta};
-use super::{BATCH_MAX, Core, call::NodeHandler, cluster::redirect::SlotCheck};
+use self::context::{DecodedRequest, DispatchFlow};
+use super::{BATCH_MAX, Core, call::NodeHandler};
 use crate::{
     acl::NODE_USER,
     config::Config,
@@ -43,13 +43,16 @@ use crate::{
             Session, StopReason, cross_protocol,
             fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
         },
+        dispatch::checks::error_line,
         hold,
         metrics::{
+            errors::ReplyOrigin,
             stats::CoreStats,
             timing::{SampleEnd, SampledBatch},
         },
         transaction::{multi::stream_batch, script::ScriptSource},
     },
+    engine::request::{RequestContext, RequestMeta, SlotCheck},
     log,
     origin::{self, PeerAddr, TurnTime},
     table::{self, CommandRow, FoundCommand, names::RenamedCommands},
@@ -163,6 +166,7 @@ impl Core {
                 break flow == DispatchFlow::QuotaExhausted && consumed < bytes.len();
             }
             if let Some(error) = decoded.error {
+                session.replies.origin = ReplyOrigin::Counted;
                 session.replies.write_ready(|out| {
                     error.write_line(out);
                     None
@@ -293,19 +297,19 @@ impl Core {
             }
             _ => None,
         });
-        self.shard.prefetch_elements(db, named);
+        self.engine.shard.prefetch_elements(db, named);
     }
 
     /// Prefetches the records of up to one batch of keys: first all buckets, then the index
     /// entries, then the records, so that the cache misses overlap.
     pub(crate) fn prefetch(&self, keys: impl Iterator<Item = (DbId, HashedKey)>) {
         let located: SmallVec<[_; BATCH_MAX]> =
-            keys.map(|(db, key)| (db, self.shard.prefetch_bucket(db, key))).collect();
+            keys.map(|(db, key)| (db, self.engine.shard.prefetch_bucket(db, key))).collect();
         for (db, at) in &located {
-            self.shard.prefetch_entries(*db, *at);
+            self.engine.shard.prefetch_entries(*db, *at);
         }
         for (db, at) in &located {
-            self.shard.prefetch_record(*db, *at);
+            self.engine.shard.prefetch_record(*db, *at);
         }
     }
 
@@ -337,19 +341,29 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
-        let row = match resolved.lookup {
-            FoundCommand::Command(row) => row,
-            found => return self.refuse_unknown(session, found, args, now),
+        let flow = match resolved.lookup {
+            FoundCommand::Command(row) => self.check_and_run(session, (row, resolved), args, now),
+            found => self.refuse_unknown(session, found, args, now),
         };
+        session.replies.count_errors(&mut self.metrics.stats);
+        flow
+    }
+
+    /// Refuses, queues, defers or runs a command.
+    #[inline]
+    fn check_and_run(
+        &mut self,
+        session: &mut Session,
+        (row, resolved): (&'static CommandRow, DecodedRequest),
+        args: Args<'_>,
+        now: TurnTime,
+    ) -> DispatchFlow {
+        session.replies.origin = ReplyOrigin::Unchecked(row);
         if !row.spec.accepts_argc(args.len()) {
             return self.refuse_arity(session, row);
         }
         if !session.is_authenticated() && !row.spec.flags.contains(CommandFlags::NO_AUTH) {
-            return self.reject_command(
-                session,
-                row,
-                Error::Message("NOAUTH Authentication required."),
-            );
+            return session.reply_error("NOAUTH Authentication required.");
         }
         if session.access.needs_checks
             && let Some(flow) = self.check_access(session, row, &resolved, args, now)
@@ -360,14 +374,17 @@ impl Core {
             && let Some(line) = self.server_state_error(row.spec)
             && !session.started_on_primary()
         {
-            return self.reject_command(session, row, Error::Message(line));
+            return session.reply_error(line);
         }
         if !row.spec.allowed_when_subscribed
             && session.is_subscriber()
             && session.protocol == Protocol::Resp2
             && !session.keys_are_locked()
         {
-            return self.refuse_in_subscribe_mode(session, row);
+            const ALLOWED: &str = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET \
+                                   are allowed in this context";
+            return session
+                .reply_error(format!("ERR Can't execute '{}': {ALLOWED}", row.spec.name));
         }
         if session.is_queueing_multi()
             && !matches!(
@@ -379,11 +396,11 @@ impl Core {
         }
         // A transaction that holds its locks never waits.
         if !session.keys_are_locked() {
-            if !self.ongoing.locks.is_empty()
+            if !self.engine.locks.is_empty()
                 && self.is_refused_as_busy(row)
-                && !session.options.scope.is_replayed()
+                && !session.options.source.is_replayed()
             {
-                return self.reject_command(session, row, self.busy_script_error());
+                return session.reply_error(self.busy_script_message());
             }
             if self.waits_for_earlier_work(session, row)
                 || self.waits_for_frozen_slots(session, row, resolved.key)
@@ -409,9 +426,9 @@ impl Core {
         {
             return DispatchFlow::Wait;
         }
-        let is_locked = session.keys_are_locked();
+        session.replies.origin = ReplyOrigin::Started(row);
         let meta = self.request_meta(session, row, resolved.key, now);
-        let reply_bytes_max = self.sessions.output_limit.remaining_for(session);
+        let reply_bytes_max = self.sessions.output_limit.remaining_for(session, meta.reply_use);
         let context = RequestContext { meta, args, reply_bytes_max, now: meta.effective_time(now) };
         // The core that executes a command measures it.
         let is_local = resolved.owner == self.id
@@ -425,7 +442,7 @@ impl Core {
                 self.dispatch_script(session, row, (source, is_read_only), args, now)
             }
             (Some(NodeHandler::HashImport), _) => {
-                self.import_hash(session, context, resolved.owner, row)
+                self.import_hash(session, context, resolved.owner)
             }
             (Some(NodeHandler::AllCores { .. } | NodeHandler::AllCoresPlanned { .. }), _)
                 if self.lacks_broadcast_credit(session, args) =>
@@ -441,7 +458,7 @@ impl Core {
             }
         };
         if !matches!(flow, DispatchFlow::Wait | DispatchFlow::Restart) {
-            self.metrics.stats.count_command(session, row, is_locked);
+            self.metrics.stats.count_command(session, row, meta.scope.is_locked());
             self.end_dispatch_timer(session, (row, args), timer, (flow, pending_before));
         }
         flow
@@ -506,14 +523,15 @@ impl Core {
             is_write_step: false,
             is_retryable_fetch: false,
             tracks_reads: session.tracks_reads(row.spec),
-            scope: session.options.scope,
-            in_transaction: session.keys_are_locked(),
+            source: session.options.source,
+            scope: session.scope(),
+            reply_use: session.reply_use(),
             transaction_time: if session.keys_are_locked() {
                 session.as_of(now)
             } else {
                 UnixMs(0)
             },
-            durability: self.durability.durability_level(session.options.durability),
+            durability: self.engine.durability_level(session.options.durability),
             slot_check: session.slot_check,
             acl_version: self.config_version as u32,
             write_estimate: WriteSize::default(),
@@ -528,10 +546,12 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
+        session.replies.origin = ReplyOrigin::Unknown(None);
         match found {
             FoundCommand::UnknownSubcommand(container) => {
+                session.replies.origin = ReplyOrigin::Unknown(Some(container));
                 let line = request_check::unknown_subcommand(container.spec, args);
-                self.reply_with_error_line(session, Some(container), &line)
+                session.reply_error(line)
             }
             _ if session.is_internal() && args.get(0) == Some(SHARD_SEARCH.name.as_bytes()) => {
                 self.serve_remote_search(session, args, now)
@@ -545,7 +565,7 @@ impl Core {
             _ if cross_protocol::is_http(args) => {
                 cross_protocol::close_http_client(&self.shared, session, now)
             }
-            _ => self.reply_with_error_line(session, None, &request_check::unknown_command(args)),
+            _ => session.reply_error(request_check::unknown_command(args)),
         }
     }
 
@@ -557,21 +577,7 @@ impl Core {
         {
             return self.reject_exec_arity(session, row);
         }
-        self.reject_command(session, row, Error::Arity(row.spec.name))
-    }
-
-    /// Refuses a command that a RESP2 client may not send while subscribed.
-    #[cold]
-    fn refuse_in_subscribe_mode(
-        &mut self,
-        session: &mut Session,
-        row: &'static CommandRow,
-    ) -> DispatchFlow {
-        const ALLOWED: &str = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
-                               allowed in this context";
-        let line = format!("ERR Can't execute '{}': {ALLOWED}", row.spec.name);
-        self.metrics.stats.count_rejected(row);
-        self.reply_with_error_line(session, Some(row), line.as_bytes())
+        session.reply_error(error_line(Error::Arity(row.spec.name)))
     }
 
     /// Queues a request between `MULTI` and `EXEC`, if it is allowed there.
@@ -583,18 +589,20 @@ impl Core {
     ) -> DispatchFlow {
         if row.spec.flags.contains(CommandFlags::NO_MULTI) {
             let line = "ERR Command not allowed inside a transaction";
-            return self.reject_command(session, row, Error::Message(line));
+            return session.reply_error(line);
         }
         if let Some(NodeHandler::Script { source, .. }) = self.handler_of(row)
             && let Err(line) = self.check_queued_script(session, source, args)
         {
-            return self.reject_command(session, row, Error::Message(line));
+            return session.reply_error(line);
         }
         if let Some(NodeHandler::Script { source: ScriptSource::Text, .. }) = self.handler_of(row) {
             self.cache_script_on_all_cores(&args[1]);
         }
-        if let Err(error) = self.admit_queued(row, args, session.options.scope) {
-            return self.reject_command(session, row, error);
+        if let Err(line) =
+            self.engine.admit_command(row.spec.flags, session.options.source, session.scope())
+        {
+            return session.reply_error(line);
         }
         self.queue_request(session, row.spec, args)
     }
@@ -650,7 +658,7 @@ fn request_span(session: &Session, resolved: &DecodedRequest) -> (EnteredSpan, E
 /// propagates the new ones.
 fn find_renamed(names: &RenamedCommands, session: &Session, args: Args<'_>) -> FoundCommand {
     let is_node = session.is_internal() || session.user.name() == NODE_USER;
-    if (is_node || session.options.scope.is_replayed())
+    if (is_node || session.options.source.is_replayed())
         && let original @ FoundCommand::Command(row) = table::find(args)
         // Any permitted user can start a migration. So renamed admin commands stay renamed for it.
         && (is_node || !row.spec.flags.contains(CommandFlags::ADMIN))
@@ -662,7 +670,7 @@ fn find_renamed(names: &RenamedCommands, session: &Session, args: Args<'_>) -> F
 
 /// The limits on a session's requests.
 pub(super) fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits {
-    if session.options.scope.is_replayed() {
+    if session.options.source.is_replayed() {
         let (bulk_len_max, args_max) = (usize::MAX, usize::MAX);
         return DecodeLimits { bulk_len_max, args_max, ..DecodeLimits::default() };
     }

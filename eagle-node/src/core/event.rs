@@ -5,15 +5,18 @@
 //! both from a seed. Neither makes decisions, and a core never blocks: [`super::Core::step`] always
 //! returns immediately.
 
-use std::{ops::Range, sync::Arc};
+use std::sync::Arc;
 
 use eagle_pmem::DiskOp;
 
-use super::replication::session::SyncRequest;
 use crate::{
     core::{
         blocked::pause::PausePurpose, jobs::BackgroundJob, moves::MovedSocket,
-        replication::StreamBatch, rpc::message::PeerMessage, transaction::snapshot::SnapshotPart,
+        replication::SyncRequest, rpc::message::PeerMessage, transaction::snapshot::SnapshotPart,
+    },
+    engine::{
+        durability::{StorageActions, StorageOpKind},
+        replication::StreamBatch,
     },
     origin::{ConnId, CoreId, PeerAddr},
     shared::replication::acks::AckCounter,
@@ -80,12 +83,12 @@ pub enum CoreEvent<'a> {
         /// Its result.
         result: Result<(), i32>,
     },
-    /// The last operation from [`CoreActions::checkpoint`] has completed, or failed with an errno.
+    /// The last operation from [`StorageActions::checkpoint`] has completed, or failed with an errno.
     CheckpointDone {
         /// Its result.
         result: Result<(), i32>,
     },
-    /// The last read from [`CoreActions::scrub_reads`] has completed.
+    /// The last read from [`StorageActions::scrub_reads`] has completed.
     ScrubReadDone {
         /// The bytes read from storage, or an errno.
         bytes: Result<&'a [u8], i32>,
@@ -97,7 +100,7 @@ pub enum CoreEvent<'a> {
         /// For a read, the file's bytes from the start of its range. Or an errno.
         result: Result<&'a [u8], i32>,
     },
-    /// Asks the shard to load more records from its pool. Sent while [`super::Core::is_loading`].
+    /// Asks the shard to load more records from its pool. Sent while it is loading.
     LoadRecords {
         /// The approximate number of records.
         records: usize,
@@ -137,61 +140,6 @@ pub enum ShutdownMode {
     Abort,
 }
 
-/// An asynchronous operation on a core's pool file. At most one of each kind is in flight, and it
-/// completes with an [`CoreEvent::StorageDone`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StorageOp {
-    /// Write these ranges of the pool's memory to the same offsets in its file. The memory stays
-    /// valid until completion.
-    Write {
-        /// The ranges, in any order.
-        ranges: Vec<Range<u64>>,
-        /// Then sync everything written so far. The sync's completion is reported after the
-        /// write's, unless the write failed.
-        sync: bool,
-    },
-    /// Sync all completed writes.
-    Sync,
-    /// Allocate these ranges of the storage, in order, and write zeros to them. None is in use.
-    Grow(Vec<Range<u64>>),
-    /// Punch holes for these ranges. None is in use.
-    Punch(Vec<Range<u64>>),
-}
-
-/// An operation on a checkpoint file: a copy of the shard's index, which shortens recovery. At most
-/// one is in flight, and it completes with an [`CoreEvent::CheckpointDone`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CheckpointOp {
-    /// Create the file, under a temporary name.
-    Begin,
-    /// The same for the file of the search indexes, if the disk has room for about this many bytes.
-    BeginIndexes {
-        /// Its expected size.
-        bytes: u64,
-    },
-    /// Remove the file of the search indexes.
-    RemoveIndexes,
-    /// Append these bytes.
-    Write(Vec<u8>),
-    /// Sync the file, and then durably replace the previous checkpoint with it.
-    Finish,
-    /// Remove an unfinished file, if there is one.
-    Drop,
-}
-
-/// The kind of [`StorageOp`] operation that has completed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StorageOpKind {
-    /// A write.
-    Write,
-    /// A sync, standalone or linked to a write.
-    Sync,
-    /// A file growth.
-    Grow,
-    /// A hole punch.
-    Punch,
-}
-
 /// The actions that a core requests. [`super::Core::step`] and [`super::Core::end_turn`] append
 /// them, and the runtime drains them.
 #[derive(Debug, Default)]
@@ -222,10 +170,8 @@ pub struct CoreActions {
     pub jobs: Vec<BackgroundJob>,
     /// The listening addresses may have changed, so the listeners must be reloaded.
     pub reload_listeners: bool,
-    /// Storage operations to start on the pool.
-    pub storage: Vec<StorageOp>,
-    /// Operations on the checkpoint file.
-    pub checkpoint: Vec<CheckpointOp>,
+    /// File operations.
+    pub storage: StorageActions,
     /// This core's part of a snapshot, for the thread that writes its file.
     pub snapshot: Vec<SnapshotPart>,
     /// The shard's changes, for the replication thread. They are sent before `messages` and `send`.
@@ -238,14 +184,9 @@ pub struct CoreActions {
     /// Connections that have become replica links. The replication thread writes to them, and the
     /// core continues to read.
     pub attach_replicas: Vec<SyncRequest>,
-    /// Whole pages of the pool to read from storage with direct I/O, to check them for corruption.
-    /// At most one read is in flight, and it completes with an [`CoreEvent::ScrubReadDone`].
-    pub scrub_reads: Vec<Range<u64>>,
     /// Operations for records that are not in memory, with their numbers. Each completes with an
     /// [`CoreEvent::DiskOpDone`], in any order.
     pub disk_ops: Vec<(u32, DiskOp)>,
-    /// A fatal error: the node must exit immediately.
-    pub fatal_error: Option<String>,
     /// The node must shut down (`SHUTDOWN`).
     pub shutdown: Option<ShutdownMode>,
 }
@@ -269,14 +210,11 @@ impl CoreActions {
             move_out,
             jobs,
             reload_listeners,
-            storage,
-            checkpoint,
+            storage: StorageActions { pool, checkpoint, scrub_reads, fatal_error },
             snapshot,
             cluster_broadcast,
             attach_replicas,
-            scrub_reads,
             disk_ops,
-            fatal_error,
             shutdown,
         } = self;
         let for_clients = send.len()
@@ -287,7 +225,7 @@ impl CoreActions {
             + move_in.len()
             + move_out.len();
         let for_files =
-            storage.len() + checkpoint.len() + snapshot.len() + scrub_reads.len() + disk_ops.len();
+            pool.len() + checkpoint.len() + snapshot.len() + scrub_reads.len() + disk_ops.len();
         let for_threads = jobs.len() + cluster_broadcast.len() + attach_replicas.len();
         for_clients + for_files + for_threads > 0
             || *reload_listeners

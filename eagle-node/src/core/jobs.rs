@@ -23,12 +23,13 @@ use crate::{
         connection::Session,
         dispatch::{self, context::DispatchFlow},
         offload::OffloadJob,
-        transaction::fan_out::{FanOutKind, internal_request_context},
+        transaction::fan_out::FanOutKind,
     },
+    engine::request::internal_request_context,
     origin::TurnTime,
     script::library::LibraryChange,
     shared::replication::failover::FailoverRequest,
-    table::{self, CommandRow},
+    table::CommandRow,
     topology::{MigrationId, NodeId, TopologyEntry},
 };
 
@@ -228,9 +229,6 @@ impl Core {
         }
         if let Err(line) = &result {
             let fan_out = self.ongoing.fan_outs.remove(index as usize);
-            let row = table::row(fan_out.meta.spec);
-            self.metrics.stats.count_failed(row);
-            self.metrics.stats.count_error(Some(row), line);
             let mut reply = Vec::new();
             Reply::new(&mut reply, fan_out.meta.protocol).error_line(line);
             return self.end_fan_out(&fan_out, reply);

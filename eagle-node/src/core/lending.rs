@@ -24,8 +24,9 @@ use crate::{
     core::{
         BATCH_MAX, Core,
         event::{CoreActions, CoreEvent},
-        rpc::message::{PeerMessage, PeerRequest, RequestKind},
+        rpc::message::PeerMessage,
     },
+    engine::request::{PeerRequest, RequestKind, RequestScope},
     origin::{CoreId, TurnTime},
 };
 
@@ -59,15 +60,17 @@ impl PeerRequest {
         let spec = self.meta.spec;
         match self.kind {
             _ if self.shipped.is_some() => false,
+            // Such calls come in sequence, and other clients wait for the locks meanwhile.
+            RequestKind::RunLocked if self.meta.scope != RequestScope::Part => {
+                !spec.keys.is_empty()
+            }
             // The borrower's other clients must not wait for a slow command on another shard.
-            RequestKind::Run | RequestKind::TryLockAndRun | RequestKind::RunLockedPart => {
+            RequestKind::Run | RequestKind::TryLockAndRun | RequestKind::RunLocked => {
                 spec.flags.contains(CommandFlags::FAST)
                     || matches!(spec.route, CommandRoute::Split(_))
                     || spec.time_class == TimeClass::Constant
             }
             RequestKind::RunOnAnyKey => self.search.as_ref().is_some_and(|part| part.is_short),
-            // Such calls come in sequence, and other clients wait for the locks meanwhile.
-            RequestKind::RunLockedStep => !spec.keys.is_empty(),
             RequestKind::Lock
             | RequestKind::LockAll
             | RequestKind::TryLock
@@ -88,14 +91,14 @@ impl Core {
     #[must_use]
     pub fn may_be_lent(&self) -> bool {
         // A borrower that unlocks keys serves the requests that wait for them.
-        let mut waiting = self.ongoing.locks.waiting();
+        let mut waiting = self.engine.locks.waiting();
         self.config.lends_cores
             && waiting.len() <= BATCH_MAX
             && waiting.all(PeerRequest::is_short)
             && self.shared.config_version() == self.config_version
-            && !self.draining
-            && !self.is_node_loading()
-            && !self.is_recovering()
+            && !self.engine.draining
+            && !self.engine.is_node_loading()
+            && !self.engine.is_recovering()
             && !self.is_promotion_pending()
             && self.ongoing.pause.mode().is_none()
             && !self.has_lingering_replies()

@@ -15,25 +15,22 @@
 //!   it.
 //! - The commands of one connection on one shard take effect in order. Replies are sent in request
 //!   order.
-//! - No reply is sent before the data that it exposes is durable ([`durability`]).
+//! - No reply is sent before the data that it exposes is durable ([`crate::engine`]).
 //! - At most `credit` requests of ordinary commands are in flight between two cores (credit-based
 //!   flow control), so buffers are bounded.
 //! - A connection executes at most its quota per turn, which is one iteration of the event loop
 //!   ([`connection::fairness`]).
 
-pub mod admission;
 pub mod blocked;
 pub mod call;
 pub mod cluster;
 pub mod connection;
 pub mod dispatch;
-pub mod durability;
 pub mod event;
 pub mod hold;
 pub mod jobs;
 pub mod lending;
-pub mod locks;
-pub(crate) mod memory_limit;
+pub(crate) mod locks;
 pub mod metrics;
 pub mod moves;
 pub mod notify;
@@ -42,7 +39,6 @@ pub mod ongoing;
 pub mod replication;
 pub mod rpc;
 mod search;
-mod shard_config;
 #[cfg(test)]
 mod tests;
 pub mod tiering;
@@ -70,9 +66,8 @@ use self::{
     connection::{
         CloseState, Session, output_limit::ReplyLimit, socket_io::SocketIo, table::SessionTable,
     },
-    durability::DurabilityState,
     event::{CoreActions, CoreEvent, ShutdownMode},
-    metrics::{CoreMetrics, latency_events},
+    metrics::CoreMetrics,
     ongoing::OngoingWork,
     rpc::link::PeerLinks,
 };
@@ -81,14 +76,18 @@ use crate::{
     core::{
         connection::table::find_session,
         dispatch::context::DecodedRequest,
-        durability::{commit_gate::CommitMode, recovery::RecoveryPhase},
         metrics::{
             call_times::CallTimes,
-            latency_events::LatencyEvents,
             slowlog::{CommandLog, CommandLogKind},
             stats::CoreStats,
             timing::{Stopwatch, TimingSamples},
         },
+    },
+    engine::{
+        ShardEngine,
+        durability::{commit_gate::CommitMode, recovery::RecoveryPhase, sync_round},
+        latency_events::{LatencyEvent, LatencyEvents},
+        replication::journal,
     },
     origin::{ConnId, CoreId, TurnTime},
     shared::{SharedState, colocation::KeyColocation},
@@ -140,7 +139,8 @@ pub struct Core {
     shared: Arc<SharedState>,
     config: Arc<Config>,
     config_version: u64,
-    shard: Shard,
+    /// Its shard, with the locks and the durability of its keys.
+    pub engine: ShardEngine,
     hash_seed: u64,
     slot_map: SlotMap,
     /// Maps keys to shards.
@@ -148,26 +148,20 @@ pub struct Core {
     sessions: SessionTable,
     peers: PeerLinks,
     ongoing: OngoingWork,
-    durability: DurabilityState,
     metrics: CoreMetrics,
     /// The slots that the node serves, in cluster mode.
     slot_view: Option<Box<SlotView>>,
     /// Commands renamed by the configuration.
     renamed_commands: Option<RenamedCommands>,
     rng: fastrand::Rng,
-    /// Expired keys are not removed, because another server decides when they expire.
-    keeps_expired_keys: bool,
     /// Whether active expiry is enabled. A pause suspends it regardless.
     active_expiry: bool,
     /// Periodic work is disabled (`DEBUG PAUSE-CRON`).
     is_cron_paused: bool,
-    /// The node is shutting down: the core starts no new requests.
-    draining: bool,
     /// Another core's thread is running this turn ([`lending`]).
     is_on_borrower_thread: bool,
     /// The other cores that this thread has acquired, to run transactions without key locks.
     hold: hold::HoldState,
-    background_due: bool,
     /// Buffers that are reused for each batch.
     request_batch: ArgsBatch,
     decoded_batch: Vec<DecodedRequest>,
@@ -193,9 +187,7 @@ impl Core {
             shared.loading.finish_core(config.id, 0, shared.started_unix_ms);
         }
         let (version, settings) = shared.config();
-        shard.set_eviction(settings.eviction());
         shard.defer_snapshot_abort();
-        shard.set_scrub_rate(u64::from(settings.scrub_mb_per_second) << 20);
         let mut stats = CoreStats::default();
         stats.track_latency(settings.latency_tracking);
         let samples = TimingSamples::new(config.stopwatch, &settings);
@@ -219,31 +211,27 @@ impl Core {
                 &shared.command_memory.responses,
             ),
             ongoing: OngoingWork::new(config.script_clock),
-            durability: DurabilityState::new(
-                config.commit,
-                &shard,
-                settings.sync(),
-                shared.loading.is_loading(),
-            ),
             metrics: CoreMetrics::new(stats, samples, CallTimes::new(config.call_clock)),
             renamed_commands: RenamedCommands::new(&settings.renamed_commands)
                 .unwrap_or_else(|error| unreachable!("checked when it was read: {error:?}")),
             slot_view: None,
             rng: fastrand::Rng::with_seed(config.seed),
-            keeps_expired_keys: settings.keeps_expired_keys(),
             active_expiry: true,
             is_cron_paused: false,
-            draining: false,
             is_on_borrower_thread: false,
             hold: hold::HoldState::default(),
-            background_due: false,
             request_batch: ArgsBatch::default(),
             decoded_batch: Vec::new(),
             reply_scratch: Vec::new(),
             socket_io: None,
             reload_listeners: false,
             shutdown: None,
-            shard,
+            engine: ShardEngine::new(
+                (config.id, config.cores),
+                config.commit,
+                shared.clone(),
+                shard,
+            ),
             shared,
             config: settings,
         };
@@ -252,10 +240,10 @@ impl Core {
         core.update_client_limit();
         core.refresh_libraries();
         core.refresh_index_definitions(true);
-        shard_config::apply(&mut core.shard, &core.config);
+        core.engine.configure(&core.config);
         core.ongoing.keyspace_events.notify_flags = core.config.notify_flags();
-        replication::journal::resume(&mut core);
-        core.refresh_replication_stream();
+        journal::resume(&mut core.engine);
+        core.engine.refresh_replication_stream();
         core
     }
 
@@ -271,7 +259,7 @@ impl Core {
             hold::release(self, now);
         }
         self.hold.last_time = now.unix;
-        self.shard.set_monotonic_time(now.unix, self.shared.steady_time(now));
+        self.engine.shard.set_monotonic_time(now.unix, self.shared.steady_time(now));
         match event {
             CoreEvent::Received { conn, bytes } => self.on_received(conn, bytes, now),
             CoreEvent::BufferFilled { conn, buffer, bytes } => {
@@ -283,14 +271,18 @@ impl Core {
             CoreEvent::EndOfStream { conn } => self.on_end_of_stream(conn),
             CoreEvent::Disconnected { conn } => self.on_disconnected(conn),
             CoreEvent::StorageDone { operation, result } => {
-                self.on_storage_io(operation, result, now);
+                if self.engine.on_storage_io(now, operation, result).is_err() {
+                    self.on_commit_failed();
+                }
             }
-            CoreEvent::CheckpointDone { result } => self.on_checkpoint_io(result, now),
-            CoreEvent::ScrubReadDone { bytes } => self.on_scrub_read(bytes, now),
+            CoreEvent::CheckpointDone { result } => self.engine.on_checkpoint_io(now, result),
+            CoreEvent::ScrubReadDone { bytes } => self.engine.on_scrub_read(bytes),
             CoreEvent::DiskOpDone { number, result } => {
                 tiering::on_disk_op_done(self, number, result, now);
             }
-            CoreEvent::LoadRecords { records } => self.load_next_records(records, now, actions),
+            CoreEvent::LoadRecords { records } => {
+                self.engine.load_next_records(now, records, &mut actions.storage)
+            }
             CoreEvent::Tick => self.tick(now, actions),
             CoreEvent::Background { units, idle } => self.run_background_work(units, idle, now),
             CoreEvent::JobDone { fan_out, result } => self.on_job_done(fan_out, result, now),
@@ -304,7 +296,7 @@ impl Core {
                 }
             }
             CoreEvent::Drain => {
-                self.draining = true;
+                self.engine.draining = true;
                 moves::stop(self);
                 self.reply_to_shutdowns(true);
                 self.drop_paused_commands();
@@ -324,10 +316,10 @@ impl Core {
             self.update_cluster_view(now);
         }
         self.refresh_replica_gate();
-        self.expire_pauses(self.draining, now);
-        self.send_due_replies(self.draining, now);
-        self.expire_blocked_clients(if self.draining { u64::MAX } else { now.mono_us });
-        self.hold.retry(&mut self.sessions, self.draining, now);
+        self.expire_pauses(self.engine.draining, now);
+        self.send_due_replies(self.engine.draining, now);
+        self.expire_blocked_clients(if self.engine.draining { u64::MAX } else { now.mono_us });
+        self.hold.retry(&mut self.sessions, self.engine.draining, now);
         if !self.sessions.should_skip_backlog(now) {
             self.run_backlog(now);
         }
@@ -342,7 +334,7 @@ impl Core {
         self.wake_parked(WakeOn::NextTurn, now);
         self.ongoing.free_offload_garbage();
         self.notify_auto_removals();
-        if self.ongoing.can_serve_blocked() {
+        if self.can_serve_blocked() {
             self.serve_ready_keys(now);
         }
         self.commit_and_flush(now, actions);
@@ -351,12 +343,12 @@ impl Core {
     /// Commits the turn's writes, and flushes replies, messages and the replication stream.
     fn commit_and_flush(&mut self, now: TurnTime, actions: &mut CoreActions) {
         // An epoch is a round in which the cores agree on which transactions are synced everywhere.
-        self.advance_epoch(now);
+        self.engine.advance_epoch(now);
         self.drain_local_messages(now);
-        durability::sync_round::end_turn(self);
-        self.commit(now, actions);
+        self.advance_sync_rounds();
+        self.engine.commit(now, &mut actions.storage);
         // Updates the search indexes. True if a flush has dropped them.
-        if self.shard.index_at_turn_end() {
+        if self.engine.shard.index_at_turn_end() {
             self.publish_flushed_definitions();
         }
         self.metrics.timing.suspend();
@@ -370,8 +362,9 @@ impl Core {
         self.end_turn_memory_accounting(now);
         self.poll_snapshot(now, actions);
         self.evict_clients(actions);
-        replication::journal::end_turn(self);
-        self.flush_replication_stream(actions);
+        journal::end_turn(&mut self.engine);
+        actions.attach_replicas.append(&mut self.ongoing.sync_requests);
+        self.engine.flush_replication_stream(&mut actions.replication_batches);
         actions.ack_waits.append(&mut self.ongoing.ack_waits);
         self.flush_cluster_broadcast(actions);
         self.flush_links(now, actions);
@@ -385,7 +378,7 @@ impl Core {
     /// Refreshes the loading flag and loads a new configuration. So after changing the node's role,
     /// a thread knows that a core has seen it once that core has ended a turn.
     fn refresh_node_state(&mut self) {
-        self.durability.is_node_loading = self.shared.loading.is_loading();
+        self.engine.is_node_loading = self.shared.loading.is_loading();
         if self.shared.config_version() != self.config_version {
             self.reload_config();
         }
@@ -394,7 +387,7 @@ impl Core {
     /// Moves a connection's sendable replies into an empty buffer. Returns false if there are none,
     /// or if an earlier send is still in flight.
     pub fn take_output(&mut self, conn: ConnId, into: &mut Vec<u8>) -> bool {
-        let reached = self.durability.gate.watermarks();
+        let reached = self.engine.gate.watermarks();
         let spare = &mut self.sessions.spare_buffers;
         let Some(session) = find_session(&mut self.sessions.all, conn) else {
             return false;
@@ -446,11 +439,11 @@ impl Core {
             || self.ongoing.proxies.has_work()
             || self.ongoing.keyspace_events.has_pending()
             || self.ongoing.tracking.has_lost_slots()
-            || self.ongoing.can_serve_blocked()
+            || self.can_serve_blocked()
             || !self.peers.links[self.id.index()].outbox.is_empty()
-            || self.background_due
-            || durability::sync_round::has_work(self)
-            || self.draining && !self.are_transactions_stable()
+            || self.engine.background_due
+            || sync_round::has_work(&self.engine)
+            || self.engine.draining && !self.engine.are_transactions_stable()
     }
 
     /// Whether a long command continues with another slice of its work in the next turn.
@@ -473,7 +466,7 @@ impl Core {
         let timers = [
             ongoing.blocked_clients.next_deadline_us(),
             ongoing.delayed_replies.next_deadline_us(),
-            ongoing.write_stall.next_poll_us(),
+            self.engine.write_stall.next_poll_us(),
             self.hold.retry_us,
             self.sessions.lingering.front().map(|(_, until_us)| *until_us),
             self.sessions.moves.poll_us,
@@ -484,19 +477,21 @@ impl Core {
     /// Background work is due: the runtime may send [`CoreEvent::Background`].
     #[must_use]
     pub fn background_due(&self) -> bool {
-        self.background_due
+        self.engine.background_due
     }
 
     /// After [`CoreEvent::Drain`]: whether all received requests were served and their replies
     /// sent.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        self.draining
+        self.engine.draining
             && self.sessions.backlog.is_empty()
             && !self.hold.has_waiters()
             && self.sessions.moves.is_idle()
             && self.peers.is_idle()
             && self.ongoing.is_idle()
+            && self.engine.locks.is_empty()
+            && self.engine.transactions.is_empty()
             && self.sessions.all.iter().flatten().all(|session| {
                 session.close_state == CloseState::Closed || session.replies.is_idle()
             })
@@ -516,12 +511,12 @@ impl Core {
     /// Its shard.
     #[must_use]
     pub fn shard(&self) -> &Shard {
-        &self.shard
+        &self.engine.shard
     }
 
     /// Its shard, for node commands.
     pub fn shard_mut(&mut self) -> &mut Shard {
-        &mut self.shard
+        &mut self.engine.shard
     }
 
     /// The state that all cores share.
@@ -577,12 +572,12 @@ impl Core {
     /// The latency events of this core.
     #[must_use]
     pub fn latency_events(&self) -> &LatencyEvents {
-        &self.metrics.latency_events
+        &self.engine.latency_events
     }
 
     /// The latency events of this core, mutably.
     pub fn latency_events_mut(&mut self) -> &mut LatencyEvents {
-        &mut self.metrics.latency_events
+        &mut self.engine.latency_events
     }
 
     /// How many connections are open.
@@ -595,6 +590,7 @@ impl Core {
     pub fn reload_config(&mut self) {
         let before = self.config.clone();
         (self.config_version, self.config) = self.shared.config();
+        self.engine.configure(&self.config);
         let have_users_changed = !Arc::ptr_eq(&before.acl, &self.config.acl);
         self.ongoing
             .blocked_clients
@@ -605,7 +601,7 @@ impl Core {
         let primary = &self.config.replica.primary;
         if !primary.is_empty() && *primary != before.replica.primary {
             self.unblock_all_on_demotion();
-            if self.durability.gate.replicas.is_on() {
+            if self.engine.gate.replicas.is_on() {
                 // The new primary may lack the data that these replies expose.
                 self.drop_undurable_replies();
             }
@@ -622,21 +618,17 @@ impl Core {
                 .for_each(|session| session.set_import_source(false));
         }
         let string_len_max = usize::try_from(self.config.proto_max_bulk_len).unwrap_or(usize::MAX);
-        self.shard.set_string_len_max(string_len_max);
-        self.shard.set_scrub_rate(u64::from(self.config.scrub_mb_per_second) << 20);
-        self.shard.set_eviction(self.config.eviction());
-        self.durability.sync_mode = self.config.sync();
+        self.engine.shard.set_string_len_max(string_len_max);
         self.metrics.stats.track_latency(self.config.latency_tracking);
         self.update_served_slots();
         self.update_active_expiry();
-        self.shard.set_packed_limits(self.config.packed_limits());
-        self.shard.set_hll_sparse_bytes_max(self.config.hll_sparse_max_bytes as usize);
-        shard_config::apply(&mut self.shard, &self.config);
-        self.update_memory_budget();
+        self.engine.shard.set_packed_limits(self.config.packed_limits());
+        self.engine.shard.set_hll_sparse_bytes_max(self.config.hll_sparse_max_bytes as usize);
+        self.engine.update_memory_budget();
         self.update_client_limit();
         self.ongoing.keyspace_events.notify_flags = self.config.notify_flags();
         self.update_change_filter();
-        self.refresh_replication_stream();
+        self.engine.refresh_replication_stream();
         if self.config.replica.primary.is_empty() {
             self.refresh_replica_gate();
         }
@@ -697,35 +689,43 @@ impl Core {
     fn run_background_work(&mut self, units: u32, idle: bool, now: TurnTime) {
         // No background work while loading, during shutdown or after a storage failure. Until all
         // shards have loaded, recovery may still roll something back.
-        if self.durability.recovery != RecoveryPhase::Open
+        if self.engine.recovery != RecoveryPhase::Open
             || !self.shared.loading.are_pools_loaded()
-            || self.draining
-            || self.durability.gate.has_failed()
-            || self.durability.storage.is_disk_full
+            || self.engine.draining
+            || self.engine.gate.has_failed()
+            || self.engine.storage.is_disk_full
         {
-            self.background_due = false;
+            self.engine.background_due = false;
             return;
         }
-        self.protect_locked_keys();
-        self.refresh_headroom();
-        let before = (self.shard.stats.expired, self.shard.stats.evicted);
-        self.metrics.start_background_timing(&self.config);
+        self.engine.protect_locked_keys();
+        self.engine.refresh_headroom();
+        let before = (self.engine.shard.stats.expired, self.engine.shard.stats.evicted);
+        self.metrics.timing.suspend();
+        if self.config.latency_threshold_ms > 0 {
+            self.metrics.timing.start_batch(1);
+        }
         // A later command in the AOF may extend a TTL that has expired by this clock.
-        let was_expiring = self.shard.active_expire;
-        self.shard.active_expire &= !self.is_node_loading();
+        let was_expiring = self.engine.shard.active_expire;
+        self.engine.shard.active_expire &= !self.engine.is_node_loading();
         let progress = self
+            .engine
             .shard
             .run_background(now.unix, WorkBudget { records: units as usize, is_idle: idle });
-        self.shard.active_expire = was_expiring;
-        let event = match (self.shard.stats.expired > before.0, self.shard.stats.evicted > before.1)
-        {
-            (true, _) => latency_events::LatencyEvent::ExpireCycle,
-            (_, true) => latency_events::LatencyEvent::EvictionCycle,
-            _ => latency_events::LatencyEvent::Background,
+        self.engine.shard.active_expire = was_expiring;
+        let event = match (
+            self.engine.shard.stats.expired > before.0,
+            self.engine.shard.stats.evicted > before.1,
+        ) {
+            (true, _) => LatencyEvent::ExpireCycle,
+            (_, true) => LatencyEvent::EvictionCycle,
+            _ => LatencyEvent::Background,
         };
-        self.metrics.end_background_timing(&self.config, event, now);
-        self.background_due = progress.has_more_work;
-        let (durability, mut parts) = self.split_durability(now);
-        durability.log_scrub_damage(&mut parts);
+        if let Some(ns) = self.metrics.timing.take_sample(0) {
+            self.engine.latency_events.record_if_slow(&self.config, event, ns / 1000, now);
+        }
+        self.metrics.timing.suspend();
+        self.engine.background_due = progress.has_more_work;
+        self.engine.log_scrub_damage();
     }
 }

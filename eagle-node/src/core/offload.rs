@@ -36,23 +36,17 @@ use crate::{
         Core,
         blocked::table::WakeOn,
         connection::{Session, command_memory::LARGE_BUFFER_BYTES},
-        dispatch::{
-            context::RequestContext,
-            execute::{CommandCaller, ExecOutcome, NoReply},
-        },
         jobs::{BackgroundJob, JobTask},
-        locks::table::KeyHashes,
         ongoing::OngoingWork,
-        rpc::{
-            link::GatedResponse,
-            message::{PeerRequest, RequestId, RequestKind, RequestOutcome},
-        },
-        transaction::{
-            fan_out::{FanOut, FanOutKind, FanOutTable},
-            snapshot::NO_CLIENT,
-        },
+        rpc::{link::GatedResponse, message::RequestOutcome},
+        transaction::fan_out::{FanOut, FanOutKind, FanOutTable},
     },
-    origin::{CoreId, TurnTime},
+    engine::{
+        execute::{ExecOutcome, NoReply},
+        locks::KeyHashes,
+        request::{PeerRequest, RequestContext, RequestId, RequestKind},
+    },
+    origin::{CoreId, NO_CLIENT, TurnTime},
 };
 
 /// Arguments of at least this size are not copied: the command takes over its session's input
@@ -269,7 +263,7 @@ impl Core {
                 request: session.reserve_reply_slot(context.meta.spec),
             },
             conn: session.conn,
-            kind: RequestKind::for_single_command(context),
+            kind: RequestKind::for_command(context),
             meta: context.meta,
             first_arg: 0,
             argc: context.args.len() as u32,
@@ -295,11 +289,11 @@ impl Core {
         args: OwnedArgs,
     ) -> u32 {
         let meta = context.meta;
-        let keys = self.request_key_hashes(request.kind, context);
-        self.ongoing.locks.lock(meta.spec.writes(), &keys);
-        self.ongoing.locks.block_client((from, request.conn));
-        let options = self.exec_options(context, true);
-        let command = self.shard.take_offloaded(
+        let keys = self.engine.request_key_hashes(request.kind, context);
+        self.engine.locks.lock(meta.spec.writes(), &keys);
+        self.engine.locks.block_client((from, request.conn));
+        let options = self.engine.exec_options(context);
+        let command = self.engine.shard.take_offloaded(
             (meta.spec, args),
             (meta.db, context.now.unix),
             (meta.protocol, context.reply_bytes_max),
@@ -307,7 +301,7 @@ impl Core {
         );
         let (bytes, counter) =
             (context.args.bytes_len(), &self.shared.command_memory.offload_arguments);
-        let is_limited = bytes >= LARGE_BUFFER_BYTES && !meta.scope.is_replayed();
+        let is_limited = bytes >= LARGE_BUFFER_BYTES && !meta.source.is_replayed();
         let limit = if is_limited { self.client_memory_limit().max(bytes) } else { usize::MAX };
         let memory = counter.try_reserve(bytes, limit);
         let stage =
@@ -326,7 +320,8 @@ impl Core {
             && let Some(&index) = self.ongoing.offloads.queued.front()
         {
             let (queued_us, command) = queued(&mut self.ongoing.fan_outs[index as usize]);
-            let (bytes, memory) = (self.shard.offload_memory(command), &self.shared.command_memory);
+            let (bytes, memory) =
+                (self.engine.shard.offload_memory(command), &self.shared.command_memory);
             // A command that needs more than the limit runs alone.
             let limit = (self.client_memory_limit() / 2).max(bytes);
             let reserve = || memory.offloads.try_reserve(bytes, limit);
@@ -363,7 +358,7 @@ impl Core {
             OffloadStage::Refused => return self.fail_offloaded(index, request, QUEUE_FULL, now),
             OffloadStage::Copying(mut command) => {
                 // False once the copy is complete.
-                if !self.shard.copy_offload_slice(&mut command) {
+                if !self.engine.shard.copy_offload_slice(&mut command) {
                     self.ongoing.offer_copy(&mut request, &mut command, now);
                     let job = OffloadJob::new(command);
                     let task = JobTask::Offload(Arc::clone(&job));
@@ -376,12 +371,12 @@ impl Core {
                 OffloadStage::Copying(command)
             }
             OffloadStage::Writing(mut result) => {
-                let may_wait = self.ongoing.write_stall.may_wait();
-                match self.shard.write_offload_slice(&mut result, may_wait) {
+                let may_wait = self.engine.write_stall.may_wait();
+                match self.engine.shard.write_offload_slice(&mut result, may_wait) {
                     // `true`: more slices follow.
                     Ok(true) => {}
                     Ok(false) => return self.finish_offload(index, request, result, now),
-                    Err(_) if self.waits_for_space(now) => {
+                    Err(_) if self.engine.waits_for_space(now) => {
                         self.ongoing.parked.add_command(WakeOn::Space, index);
                         let stage = OffloadStage::Writing(result);
                         return self
@@ -390,7 +385,7 @@ impl Core {
                             .put_offload(index, OffloadState { request, stage });
                     }
                     Err(error) => {
-                        self.shard.abort_offload(&result);
+                        self.engine.shard.abort_offload(&result);
                         result.fail(error);
                         return self.finish_offload(index, request, result, now);
                     }
@@ -427,7 +422,6 @@ impl Core {
     /// Fails a command that has not run.
     fn fail_offloaded(&mut self, index: u32, request: OffloadedRequest, line: &str, now: TurnTime) {
         self.ongoing.fan_outs.remove(index as usize);
-        self.count_failure(request.request.meta.spec, line.as_bytes());
         let reply = format!("-{line}\r\n").into_bytes();
         self.respond_offloaded(&request, Ok(ExecOutcome::default()), vec![reply]);
         self.release_offload(request, now);
@@ -442,22 +436,22 @@ impl Core {
         now: TurnTime,
     ) {
         self.ongoing.fan_outs.remove(index as usize);
-        if !self.shard.is_copy_current(&result) {
+        if !self.engine.shard.is_copy_current(&result) {
             // The key has expired or was evicted meanwhile.
-            self.shard.abort_offload(&result);
+            self.engine.shard.abort_offload(&result);
             let stage = OffloadStage::Copying(result.into_command());
             self.ongoing.register_offload(OffloadState { request, stage });
             return;
         }
         let meta = request.request.meta;
         // The new primary may lack a write that a client started here.
-        let is_demoted = !meta.scope.is_replayed() && self.is_demoted();
+        let is_demoted = !meta.source.is_replayed() && self.is_demoted();
         let demoted_error =
             is_demoted.then_some("READONLY You can't write against a read only replica.");
         if meta.spec.writes()
-            && let Some(reason) = self.storage_error().or(demoted_error)
+            && let Some(reason) = self.engine.storage_error().or(demoted_error)
         {
-            self.shard.abort_offload(&result);
+            self.engine.shard.abort_offload(&result);
             result.fail(Error::Message(reason));
         }
         let args = result.take_args();
@@ -465,20 +459,13 @@ impl Core {
         let context =
             RequestContext { meta, args: args.as_args(), reply_bytes_max, now: effective_now };
         let client = (request.from, request.request.conn);
-        self.ongoing.keyspace_events.current_client = Some(client);
         let mut reply = Vec::new();
         let end = |shard: &mut Shard, call: &mut Call<'_>, options: ExecOptions| {
             shard.end_offload(call, options, &mut result);
             None
         };
-        let mut executed = self.execute_admitted(
-            CommandCaller::new(client, false),
-            &context,
-            false,
-            &mut reply,
-            None,
-            end,
-        );
+        let mut executed =
+            self.execute_admitted(Some(client), &context.started(), &mut reply, None, end);
         if result.is_truncated {
             executed = Err(NoReply::Truncated);
         }
@@ -504,7 +491,7 @@ impl Core {
         match executed {
             Err(_) => self.respond_after_offload(core, request_id, RequestOutcome::Truncated),
             Ok(ExecOutcome { durable_position: Some(durable_position), .. })
-                if !self.durability.gate.watermarks().covers(durable_position) =>
+                if !self.engine.gate.watermarks().covers(durable_position) =>
             {
                 self.peers.push_gated(GatedResponse {
                     to: core,
@@ -526,10 +513,8 @@ impl Core {
         offloads.running -= usize::from(request.permit.take().is_some());
         offloads.may_start = !offloads.queued.is_empty();
         let client = (request.from, request.request.conn);
-        self.ongoing.locks.unlock(&request.keys);
-        self.ongoing.locks.unblock_client(client);
-        self.propagate_deferred_deletions();
-        self.serve_unlocked_ready_keys(now);
-        self.serve_lock_waiters(now);
+        self.engine.locks.unlock(&request.keys);
+        self.engine.locks.unblock_client(client);
+        self.serve_after_unlock(now);
     }
 }

@@ -2,8 +2,8 @@
 
 use eagle_shard::shard::ShardConfig;
 
-use super::{CoreConfig, durability::commit_gate::CommitMode, metrics::timing::Stopwatch};
-use crate::origin::CoreId;
+use super::{CoreConfig, metrics::timing::Stopwatch};
+use crate::{engine::durability::commit_gate::CommitMode, origin::CoreId};
 
 impl CoreConfig {
     /// The configuration of a small core: number `index` of `shard_count`.

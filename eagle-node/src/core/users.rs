@@ -1,6 +1,6 @@
 //! A core's part in access control: the users of its sessions, and its ACL log.
 
-use eagle_shard::spec::CommandSpec;
+use eagle_shard::spec::{CommandFlags, CommandSpec};
 
 use crate::{
     acl,
@@ -12,12 +12,16 @@ use crate::{
 };
 
 /// Updates each session's user, and closes sessions whose user was deleted. A session that
-/// deleted its own user gets its reply first.
+/// deleted its own user gets its reply first. A running transaction keeps its permissions until it
+/// ends, unless it changes them itself.
 pub(super) fn refresh_session_users(core: &mut Core) {
     let acl = core.config.acl.clone();
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.iter_mut().flatten() {
-        if !session.refresh_user(&acl) || !session.may_keep_subscriptions() {
+        let is_admin = |spec: &CommandSpec| spec.flags.contains(CommandFlags::ADMIN);
+        if session.is_in_transaction() && !session.activity.last_command.is_some_and(is_admin) {
+            session.access.is_user_stale = true;
+        } else if !session.refresh_user(&acl) || !session.may_keep_subscriptions() {
             let is_executing =
                 session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();
             to_close.push((session.conn, is_executing));

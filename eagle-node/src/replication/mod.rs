@@ -6,7 +6,7 @@
 //! | [`replica`] | the link to the primary, the replay of its stream, and changes of role |
 //! | [`rewind`] | how a former primary rejoins without a full sync |
 //!
-//! A core's part is in [`crate::core::replication`], and the state that threads share in
+//! A core's part is in [`crate::engine::replication`], and the state that threads share in
 //! [`crate::shared::replication`].
 
 pub mod primary;

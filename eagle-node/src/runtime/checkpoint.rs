@@ -18,15 +18,17 @@ use std::{
     ffi::CString,
     fs::File,
     io,
-    os::fd::{AsRawFd, FromRawFd, OwnedFd},
-    os::unix::ffi::OsStrExt,
+    os::{
+        fd::{AsRawFd, FromRawFd, OwnedFd},
+        unix::ffi::OsStrExt,
+    },
     path::Path,
 };
 
 use super::ring::Ring;
 use crate::{
-    core::event::CheckpointOp,
     datadir::{pools::checkpoint_path, search_indexes},
+    engine::durability::CheckpointOp,
 };
 
 /// The tag of its operations, above those of [`super::storage`].

@@ -48,7 +48,6 @@ use std::{
 use rustls::ServerConfig;
 use slab::Slab;
 
-pub(crate) use self::linger::{LINGER_BYTES_MAX, LINGERING_MAX};
 use self::{
     accept::ListenerState,
     idle::SpinPolicy,
@@ -70,15 +69,17 @@ use crate::{
     core::{
         Core,
         blocked::pause::PausePurpose,
-        event::{self, CoreActions, CoreEvent, ShutdownMode},
+        event::{CoreActions, CoreEvent, ShutdownMode},
         hold,
-        replication::session::SyncRequest,
+        replication::SyncRequest,
         rpc::message::PeerMessage,
     },
+    engine::durability::StorageOp,
     origin::{ConnId, CoreId, TurnTime},
     os::ring_mesh::CoreMesh,
 };
 
+pub(crate) use self::linger::{LINGER_BYTES_MAX, LINGERING_MAX};
 /// Maximum number of completions handled in one turn.
 const COMPLETIONS_PER_TURN: usize = 1024;
 /// Microseconds between ticks. No core sleeps for longer.
@@ -211,7 +212,7 @@ struct CoreLoop {
 
 impl CoreLoop {
     fn new(parts: CoreLoopParts) -> io::Result<Self> {
-        let is_recovering = parts.core.is_recovering();
+        let is_recovering = parts.core.engine.is_recovering();
         let (storage, checkpoint) = parts
             .pool
             .map(|(file, growth_file, checkpoint)| {
@@ -280,9 +281,9 @@ impl CoreLoop {
                 >= usize::from(self.handles.cores)
             {
                 if !mem::replace(&mut prepared, true) {
-                    self.core.prepare_shutdown();
+                    self.core.engine.prepare_shutdown();
                 }
-                if self.core.is_storage_settled() {
+                if self.core.engine.is_storage_settled() {
                     break;
                 }
             }
@@ -307,7 +308,7 @@ impl CoreLoop {
             self.wait_for_work(now, worked);
         }
         // The other cores must not wait for this one in their rounds of syncing transactions.
-        self.core.leave_epochs();
+        self.core.engine.leave_epochs();
         Ok(())
     }
 
@@ -325,7 +326,7 @@ impl CoreLoop {
         if !self.is_draining && self.handles.shutdown.draining.load(Ordering::Acquire) {
             self.start_draining(now);
         }
-        if self.core.is_loading() {
+        if self.core.engine.is_loading() {
             self.load_slice(now);
         }
         if self.core.background_due() {
@@ -335,7 +336,7 @@ impl CoreLoop {
         self.core.end_turn(now, &mut self.actions);
         self.perform_actions(now);
         self.report_quiescence();
-        if self.is_recovering && !self.core.is_recovering() {
+        if self.is_recovering && !self.core.engine.is_recovering() {
             self.is_recovering = false;
             (self.on_loaded)();
         }
@@ -591,10 +592,10 @@ impl CoreLoop {
         actions.pause_reading.drain(..).for_each(|conn| self.pause_input(conn));
         actions.resume_reading.drain(..).for_each(|conn| self.resume_input(conn));
         actions.send.drain(..).for_each(|conn| self.send(conn));
-        actions.storage.drain(..).for_each(|action| self.start_storage_op(action));
-        actions.scrub_reads.drain(..).for_each(|range| self.start_read(range));
+        actions.storage.pool.drain(..).for_each(|action| self.start_storage_op(action));
+        actions.storage.scrub_reads.drain(..).for_each(|range| self.start_read(range));
         actions.disk_ops.drain(..).for_each(|operation| self.start_disk_op(operation));
-        for action in actions.checkpoint.drain(..) {
+        for action in actions.storage.checkpoint.drain(..) {
             let file =
                 self.checkpoint.as_mut().expect("only a core with a pool's file takes checkpoints");
             file.start(action, &mut self.ring);
@@ -610,7 +611,7 @@ impl CoreLoop {
         if let Some(mode) = actions.shutdown.take() {
             (self.request_shutdown)(mode);
         }
-        self.fatal_error = self.fatal_error.take().or(actions.fatal_error.take());
+        self.fatal_error = self.fatal_error.take().or(actions.storage.fatal_error.take());
         self.actions = actions;
         for nth in 0..self.partial_sends.len() {
             self.send_slice(self.partial_sends[nth]);
@@ -627,11 +628,11 @@ impl CoreLoop {
     }
 
     /// Starts an operation on the pool's file.
-    fn start_storage_op(&mut self, action: event::StorageOp) {
+    fn start_storage_op(&mut self, action: StorageOp) {
         let storage =
             self.storage.as_mut().expect("only a core with a pool's file asks for storage");
         let (shard, faults) = (self.core.shard(), &self.core.shared().faults);
-        if matches!(action, event::StorageOp::Grow(_)) {
+        if matches!(action, StorageOp::Grow(_)) {
             let has_replicas = self.core.config().replica.is_primary()
                 && self.core.shared().replicas.acking_replicas() > 0;
             let shards = if has_replicas { self.core.cores() } else { 0 };

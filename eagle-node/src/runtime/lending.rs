@@ -30,10 +30,8 @@ use std::{
 
 use super::{core_lock::CoreLocks, handles::NodeHandles};
 use crate::{
-    core::{
-        Core, event::CoreActions, hold::CoreAccess, replication::StreamBatch,
-        rpc::message::PeerMessage,
-    },
+    core::{Core, event::CoreActions, hold::CoreAccess, rpc::message::PeerMessage},
+    engine::replication::StreamBatch,
     origin::CoreId,
     os::ring_mesh::{CoreMesh, CoreWaker},
     replication::primary::ReplEvent,

@@ -43,19 +43,19 @@ use std::{
     time::Duration,
 };
 
+use self::{cold_reader::ColdReader, direct::DirectIoWriter, scrub_reader::ScrubReader};
+use super::{checkpoint::CHECKPOINT_TAG, ring::Ring};
+use crate::{
+    engine::durability::{StorageOp, StorageOpKind},
+    origin::CoreId,
+    shared::faults::FaultInjector,
+};
+
 mod cold_reader;
 mod direct;
 mod scrub_reader;
 #[cfg(test)]
 mod tests;
-
-use self::{cold_reader::ColdReader, direct::DirectIoWriter, scrub_reader::ScrubReader};
-use super::{checkpoint::CHECKPOINT_TAG, ring::Ring};
-use crate::{
-    core::event::{StorageOp, StorageOpKind},
-    origin::CoreId,
-    shared::faults::FaultInjector,
-};
 
 const SYNC_TAG: u32 = 1 << 24;
 const GROW_TAG: u32 = 2 << 24;

@@ -21,11 +21,12 @@ use crate::{
     client::LoopbackListener,
     cluster::driver::PublishSender,
     config::TIERING_NEEDS_FILE,
-    core::{Core, CoreConfig, durability::commit_gate::CommitMode, rpc::message::PeerMessage},
+    core::{Core, CoreConfig, rpc::message::PeerMessage},
     datadir::{
         pools::{self, Pool},
         search_indexes,
     },
+    engine::durability::commit_gate::CommitMode,
     os::{
         cpus::{self, CpuNumber, CpuPlacement},
         device::BlockDevice,
@@ -146,7 +147,10 @@ impl CoreThreadArgs {
         let mut core =
             core_loop::run(parts, serving).map_err(|error| core_error(error.to_string()))?;
         // All data is written and synced, so a checkpoint makes the next start fast.
-        if core.is_storage_settled() && !core.has_storage_failed() && !core.is_recovering() {
+        if core.engine.is_storage_settled()
+            && !core.engine.has_storage_failed()
+            && !core.engine.is_recovering()
+        {
             pools::write_checkpoint(core.shard());
             persisted_cores.fetch_add(1, Ordering::AcqRel);
             search_indexes::save_at_shutdown(core.shard_mut(), node.config().1.shutdown_timeout_s);

@@ -61,16 +61,12 @@ use self::{
     start::StartupData,
     watchdog::CoreWatchdog,
 };
-pub use crate::os::{
-    listener::ListenAddress, signal::block_shutdown_signals, start_error::StartError,
-};
 use crate::{
     client::{LoopbackListener, LoopbackListeners},
     cluster::driver::ClusterHandle,
     config::{Config, PoolMode},
     core::{
         CoreConfig,
-        durability::commit_gate::CommitMode,
         event::ShutdownMode,
         metrics::timing::Stopwatch,
         rpc::{message::PeerMessage, outbox::MESSAGE_BYTES_MAX},
@@ -81,6 +77,7 @@ use crate::{
         snapshot::{self, SnapshotSender},
     },
     discovery::DiscoveryServer,
+    engine::durability::commit_gate::CommitMode,
     import::files::ImportPlan,
     origin::{CoreId, monotonic_ns},
     os::{
@@ -103,6 +100,9 @@ use crate::{
     shared::{SharedState, published::RcuCell, shutdown::ShutdownState},
 };
 
+pub use crate::os::{
+    listener::ListenAddress, signal::block_shutdown_signals, start_error::StartError,
+};
 /// How often the main thread refreshes the memory usage.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often it probes how long requests wait for their cores. Not a multiple of the cores' tick,

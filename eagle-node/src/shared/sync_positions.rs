@@ -1,5 +1,5 @@
 //! How far each shard's log must be synced for transactions to be safe from a power loss, and how
-//! far it is. The cores compare the two in their sync rounds (`core::durability::sync_round`).
+//! far it is. The cores compare the two in their sync rounds (`engine::durability::sync_round`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

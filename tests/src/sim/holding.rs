@@ -8,8 +8,8 @@ use eagle_node::{
         Core,
         event::CoreActions,
         hold::{self, CoreAccess},
-        replication::StreamBatch,
     },
+    engine::replication::StreamBatch,
     origin::{ConnId, CoreId},
     shared::holds::CoreSet,
 };

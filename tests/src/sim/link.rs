@@ -12,7 +12,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use eagle_node::{
-    core::replication::StreamEvent,
+    engine::replication::StreamEvent,
     origin::{ConnId, PeerAddr},
     replication::primary::{backlog::Backlog, merge::StreamMerger},
     shared::replication::{

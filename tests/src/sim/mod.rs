@@ -36,11 +36,13 @@ use eagle_node::{
     config::Config,
     core::{
         Core, CoreConfig,
-        durability::commit_gate::CommitMode,
-        event::{CoreActions, CoreEvent, StorageOp, StorageOpKind},
+        event::{CoreActions, CoreEvent},
         metrics::timing::Stopwatch,
-        replication::StreamBatch,
         rpc::{message::PeerMessage, outbox::MESSAGE_BYTES_MAX},
+    },
+    engine::{
+        durability::{StorageOp, StorageOpKind, commit_gate::CommitMode},
+        replication::StreamBatch,
     },
     origin::{ConnId, CoreId, PeerAddr, TurnTime},
     shared::{
@@ -532,8 +534,8 @@ impl SimNode {
             }
             move_interval.into_iter().for_each(|interval| self.enable_moves(interval));
             let turns = if rng.u8(..4) == 0 { rng.u64(..200) } else { RECOVERY_TURNS_MAX };
-            let is_open =
-                self.run_until(turns, |sim| sim.cores.iter().all(|core| !core.is_recovering()));
+            let is_open = self
+                .run_until(turns, |sim| sim.cores.iter().all(|core| !core.engine.is_recovering()));
             if let Some(reason) = self.fatal_error.take() {
                 return Err(reason);
             }
@@ -568,7 +570,7 @@ impl SimNode {
             self.report_disconnects();
         }
         let now = self.now();
-        if self.cores[core].is_loading() {
+        if self.cores[core].engine.is_loading() {
             let records = self.rng.usize(1..200);
             self.cores[core].step(CoreEvent::LoadRecords { records }, now, &mut self.actions);
         }
@@ -722,15 +724,15 @@ impl SimNode {
                 link.push_back((due, message));
             }
         }
-        for action in actions.storage.drain(..) {
+        for action in actions.storage.pool.drain(..) {
             self.start_io(core, action);
         }
         actions.disk_ops.drain(..).for_each(|operation| self.start_cold_read(core, operation));
-        for range in actions.scrub_reads.drain(..) {
+        for range in actions.storage.scrub_reads.drain(..) {
             assert!(self.reads[core].is_none(), "one read is in flight per core");
             self.reads[core] = Some((range, self.turn + self.params.delay_max));
         }
-        self.fatal_error = self.fatal_error.take().or(actions.fatal_error.take());
+        self.fatal_error = self.fatal_error.take().or(actions.storage.fatal_error.take());
         self.execute_socket_actions(core, &mut actions);
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use eagle_node::core::{
-    Core,
-    rpc::message::{PeerMessage, RequestKind},
+use eagle_node::{
+    core::{Core, rpc::message::PeerMessage},
+    engine::request::RequestKind,
 };
 
 use super::{SimConnection, SimNode};

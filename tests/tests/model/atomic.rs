@@ -1,6 +1,6 @@
 //! Tests that cross-shard commands are atomic: no client sees a partial one.
 
-use eagle_node::{config::Config, core::event::StorageOpKind, origin::ConnId};
+use eagle_node::{config::Config, engine::durability::StorageOpKind, origin::ConnId};
 use eagle_resp::RespValue;
 use eagle_tests::{
     raw_client::encode,

@@ -9,7 +9,8 @@ use std::collections::HashMap;
 
 use eagle_node::{
     config::{Config, SyncMode},
-    core::event::{CoreEvent, StorageOpKind},
+    core::event::CoreEvent,
+    engine::durability::StorageOpKind,
     origin::ConnId,
 };
 use eagle_resp::RespValue;
@@ -204,7 +205,9 @@ fn a_syncing_reader_waits_for_unsynced_writes_of_others() {
     let (writer, reader) = (sim.connect(0), sim.connect(0));
     assert_eq!(sim.request(reader, &["CLIENT", "DURABILITY", "ALWAYS"]), ok());
     assert_eq!(sim.request(writer, &["SET", "old", "1"]), ok());
-    assert!(sim.run_until(3_000, |sim| sim.syncs[0] > 0 && sim.cores[0].is_storage_settled()));
+    assert!(
+        sim.run_until(3_000, |sim| sim.syncs[0] > 0 && sim.cores[0].engine.is_storage_settled())
+    );
     sim.syncs_stalled[0] = true;
     let before = sim.syncs[0];
     assert_eq!(sim.request(writer, &["SET", "new", "2"]), ok());
@@ -229,7 +232,7 @@ fn everysec_syncs_about_once_a_second() {
         sim.step();
     }
     assert!((9..=12).contains(&sim.syncs[0]), "{} syncs", sim.syncs[0]);
-    assert!(sim.run_until(3_000, |sim| sim.cores[0].is_storage_settled()));
+    assert!(sim.run_until(3_000, |sim| sim.cores[0].engine.is_storage_settled()));
     let before = sim.syncs[0];
     (0..5_000).for_each(|_| sim.step());
     assert_eq!(sim.syncs[0], before, "nothing is to be synced");
@@ -296,7 +299,7 @@ fn check_failed(sim: &mut SimNode) {
         }
         (0..2_000).for_each(|_| sim.step());
     }
-    assert!(sim.cores.iter().all(|core| core.has_storage_failed()));
+    assert!(sim.cores.iter().all(|core| core.engine.has_storage_failed()));
 }
 
 #[test]
@@ -410,7 +413,7 @@ fn everything_is_synced_at_shutdown() {
         }
         sim.broadcast(|| CoreEvent::Drain);
         let ended = |sim: &SimNode| {
-            sim.cores.iter().all(|core| core.is_drained() && core.is_storage_settled())
+            sim.cores.iter().all(|core| core.is_drained() && core.engine.is_storage_settled())
         };
         assert!(sim.run_until(2_000, ended), "{mode:?}");
         assert!(tokens.iter().all(|token| is_persisted(&sim, token.as_bytes(), true)), "{mode:?}");

@@ -3,7 +3,7 @@
 
 use eagle_node::{
     config::{Config, EvictionPolicy},
-    core::replication::StreamEvent,
+    engine::replication::StreamEvent,
     origin::ConnId,
     replication::primary::{backlog::Backlog, merge::StreamMerger},
 };

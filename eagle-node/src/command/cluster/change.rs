@@ -21,7 +21,7 @@ use crate::{
         Core,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok, reply_error,
+            merge_ok,
         },
         jobs::{ClusterChange, JobTask},
     },
@@ -70,8 +70,8 @@ fn propose(entry: TopologyEntry) -> StartOutcome {
 }
 
 /// Replies with the given error line.
-fn reject(core: &mut Core, call: &mut NodeCall<'_>, line: &str) -> StartOutcome {
-    reply_error(core, call, line.as_bytes());
+fn reject(call: &mut NodeCall<'_>, line: &str) -> StartOutcome {
+    call.reply.error_bytes(line.as_bytes());
     StartOutcome::Replied
 }
 
@@ -114,7 +114,7 @@ fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     let slots = match slots(call.args) {
         Ok(slots) => slots,
         Err(SlotRequestError::Fixed(error)) => return Err(error),
-        Err(error) => return Ok(reject(core, call, &error.to_string())),
+        Err(error) => return Ok(reject(call, &error.to_string())),
     };
     // Slots that DELSLOTS released on this node are taken from their owners. This is how `redis-cli
     // --cluster fix` assigns a slot to the node that has its keys.
@@ -122,7 +122,7 @@ fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     for slot in slots.iter() {
         let owner = view.topology.owner(slot);
         if owner.is_some_and(|owner| !core.may_claim_slot(slot, owner, call.now)) {
-            return Ok(reject(core, call, &format!("ERR Slot {} is already busy", slot.get())));
+            return Ok(reject(call, &format!("ERR Slot {} is already busy", slot.get())));
         }
         owners.entry(owner).or_default().push(slot);
     }
@@ -141,11 +141,11 @@ fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
     let slots = match slots(call.args) {
         Ok(slots) => slots,
         Err(SlotRequestError::Fixed(error)) => return Err(error),
-        Err(error) => return Ok(reject(core, call, &error.to_string())),
+        Err(error) => return Ok(reject(call, &error.to_string())),
     };
     if let Some(free) = slots.iter().find(|slot| view.topology.owner(*slot).is_none()) {
         let line = format!("ERR Slot {} is already unassigned", free.get());
-        return Ok(reject(core, call, &line));
+        return Ok(reject(call, &line));
     }
     let is_own = |slot: &SlotId| view.topology.owner(*slot) == Some(view.me);
     let own: SlotSet = slots.iter().filter(is_own).collect();
@@ -190,7 +190,7 @@ fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Erro
             // cluster-wide.
             let id = std::str::from_utf8(&call.args[2]).ok().and_then(|name| name.parse().ok());
             if !id.is_some_and(|id| core.has_left_cluster(id)) {
-                return Ok(reject(core, call, &unknown_node(&call.args[2])));
+                return Ok(reject(call, &unknown_node(&call.args[2])));
             }
             call.reply.ok();
             Ok(StartOutcome::Replied)
@@ -209,21 +209,21 @@ fn meet(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
     let host = text(2);
     let Some(port) = number::parse_i64(&call.args[3]) else {
         let line = format!("ERR Invalid TCP base port specified: {}", text(3));
-        return Ok(reject(core, call, &line));
+        return Ok(reject(call, &line));
     };
     let bus_port = match call.args.get(4).map(number::parse_i64) {
         Some(Some(port)) => port,
         None => port.saturating_add(BUS_OFFSET),
         Some(None) => {
             let line = format!("ERR Invalid bus port specified: {}", text(4));
-            return Ok(reject(core, call, &line));
+            return Ok(reject(call, &line));
         }
     };
     let valid = |port: i64| u16::try_from(port).ok().filter(|port| *port > 0);
     let (Some(port), Some(bus_port), false) = (valid(port), valid(bus_port), host.is_empty())
     else {
         let line = format!("ERR Invalid node address specified: {host}:{}", text(3));
-        return Ok(reject(core, call, &line));
+        return Ok(reject(call, &line));
     };
     Ok(StartOutcome::BackgroundJob(
         JobTask::Cluster(vec![ClusterChange::Meet { host, port, bus_port }]),
@@ -258,7 +258,7 @@ fn set_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     let (view, _) = require_slots(core)?;
     let epoch = number::parse_i64(&call.args[2]).ok_or(Error::NotInteger)?;
     let Ok(epoch) = u64::try_from(epoch) else {
-        return Ok(reject(core, call, &format!("ERR Invalid config epoch specified: {epoch}")));
+        return Ok(reject(call, &format!("ERR Invalid config epoch specified: {epoch}")));
     };
     if view.topology.nodes().count() > 1 {
         return Err(Error::Message(
@@ -307,7 +307,7 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     let Some(name) = call.args.get(4).filter(|_| call.args.len() == 5) else { return Err(INVALID) };
     let found = node(&view, name);
     if is_keyword(action, "NODE") {
-        let Some(to) = found else { return Ok(reject(core, call, &unknown_node(name))) };
+        let Some(to) = found else { return Ok(reject(call, &unknown_node(name))) };
         if !is_primary(to) {
             return Err(Error::Message("ERR Target node is not a master"));
         }
@@ -318,15 +318,15 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         return Err(INVALID);
     }
     if is_migrating && owner != Some(me) {
-        return Ok(reject(core, call, &not_owner_error(slot)));
+        return Ok(reject(call, &not_owner_error(slot)));
     }
     if !is_migrating && owner == Some(me) {
         let line = format!("ERR I'm already the owner of hash slot {}", slot.get());
-        return Ok(reject(core, call, &line));
+        return Ok(reject(call, &line));
     }
     let Some(other) = found else {
         let line = format!("ERR I don't know about node {}", String::from_utf8_lossy(name));
-        return Ok(reject(core, call, &line));
+        return Ok(reject(call, &line));
     };
     if !is_primary(other) {
         return Err(Error::Message("ERR Target node is not a master"));
@@ -385,7 +385,7 @@ fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         "ERR To set a master the node must be empty and without assigned slots.";
     let (view, _) = require_slots(core)?;
     let Some(new_primary) = node(&view, &call.args[2]) else {
-        return Ok(reject(core, call, &unknown_node(&call.args[2])));
+        return Ok(reject(call, &unknown_node(&call.args[2])));
     };
     if new_primary == view.me {
         return Err(Error::Message("ERR Can't replicate myself"));

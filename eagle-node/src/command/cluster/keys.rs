@@ -198,12 +198,12 @@ fn stats(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
         Some(SlotStatsFilter::Range(first, last)) if first > last => {
             let line =
                 format!("ERR Start slot number {first} is greater than end slot number {last}");
-            crate::core::call::reply_error(core, call, line.as_bytes());
+            call.reply.error_bytes(line.as_bytes());
             Ok(StartOutcome::Replied)
         }
         Some(_) => Ok(StartOutcome::FanOut),
         None => {
-            reply_subcommand_arity_error(core, call, "CLUSTER");
+            reply_subcommand_arity_error(call, "CLUSTER");
             Ok(StartOutcome::Replied)
         }
     }

@@ -25,7 +25,7 @@ use crate::{
         blocked::timers::ReplyDelay,
         call::{
             CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok, reply_error,
+            merge_ok,
         },
         jobs::{ClusterChange, JobTask},
     },
@@ -64,8 +64,8 @@ fn propose(entries: Vec<TopologyEntry>) -> StartOutcome {
     StartOutcome::BackgroundJob(JobTask::Cluster(changes), log_change)
 }
 
-fn reject(core: &mut Core, call: &mut NodeCall<'_>, line: &str) -> Result<StartOutcome, Error> {
-    reply_error(core, call, line.as_bytes());
+fn reject(call: &mut NodeCall<'_>, line: &str) -> Result<StartOutcome, Error> {
+    call.reply.error_bytes(line.as_bytes());
     Ok(StartOutcome::Replied)
 }
 
@@ -107,7 +107,7 @@ fn migrate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Err
     let (view, _) = require_cluster_view(core)?;
     match parse_migrateslots(&view, call.args) {
         Ok(migrations) => Ok(propose(vec![TopologyEntry::MigrationStart { migrations }])),
-        Err(error) => reject(core, call, &error.to_string()),
+        Err(error) => reject(call, &error.to_string()),
     }
 }
 
@@ -268,7 +268,7 @@ fn migration(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         }
         return match parse_import(&view, args) {
             Ok(new) => Ok(propose(vec![TopologyEntry::MigrationStart { migrations: vec![new] }])),
-            Err(error) => reject(core, call, &error.to_string()),
+            Err(error) => reject(call, &error.to_string()),
         };
     }
     let is_status = is_keyword(&action, "STATUS");
@@ -460,7 +460,7 @@ fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
     let generation = generation.filter(|_| call.args.len() == 6).ok_or(Error::Syntax)?;
     let since = number::parse_u64(&call.args[4]).ok_or(Error::Syntax)?;
     let Some(source) = node(&view, &call.args[3]) else {
-        return reject(core, call, &unknown_node(&call.args[3]));
+        return reject(call, &unknown_node(&call.args[3]));
     };
     let group = view.topology.group_of(source);
     if group.is_none_or(|group| group.primary != source || group.primary_epoch != since) {

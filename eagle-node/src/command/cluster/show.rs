@@ -12,11 +12,7 @@ use eagle_shard::{error::Error, slot::SlotId};
 use super::{node, require_cluster_view, unknown_node};
 use crate::{
     config::{Config, EndpointType},
-    core::{
-        Core,
-        call::{NodeCall, reply_error},
-        cluster::redirect::endpoint,
-    },
+    core::{Core, call::NodeCall, cluster::redirect::endpoint},
     origin::PeerAddr,
     shared::{
         SharedState,
@@ -338,7 +334,7 @@ pub(super) fn links(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
 pub(super) fn replicas(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (view, _) = require_cluster_view(core)?;
     let Some(id) = node(&view, &call.args[2]) else {
-        reply_error(core, call, unknown_node(&call.args[2]).as_bytes());
+        call.reply.error_bytes(unknown_node(&call.args[2]).as_bytes());
         return Ok(());
     };
     if view.topology.group_of(id).is_some_and(|group| group.primary != id) {
@@ -364,7 +360,7 @@ pub(super) fn failure_reports(core: &mut Core, call: &mut NodeCall<'_>) -> Resul
             let has_failed = has_failed(&view, node, core.config(), call.now.unix.0);
             call.reply.integer(i64::from(has_failed));
         }
-        None => reply_error(core, call, unknown_node(&call.args[2]).as_bytes()),
+        None => call.reply.error_bytes(unknown_node(&call.args[2]).as_bytes()),
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ use eagle_shard::{
 };
 
 use crate::{
-    core::rpc::message::PeerRequest,
+    engine::request::PeerRequest,
     origin::{ConnId, CoreId},
 };
 
@@ -351,10 +351,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        core::{
-            dispatch::context::RequestMeta,
-            rpc::message::{RequestId, RequestKind},
-        },
+        engine::request::{RequestId, RequestKind, RequestMeta},
         table,
     };
 

@@ -5,7 +5,6 @@
 pub(crate) mod keys;
 pub mod pause;
 pub(crate) mod serving;
-pub(crate) mod space;
 pub(crate) mod table;
 pub(crate) mod timers;
 pub mod unblock;

@@ -36,13 +36,12 @@ use crate::{
         call::{CoreReport, ReportPayload},
         connection::{Session, StopReason},
         event::ShutdownMode,
-        rpc::message::{RequestId, RequestOutcome},
-        transaction::{
-            fan_out::{FanOut, FanOutKind, internal_request_context},
-            snapshot::NO_CLIENT,
-        },
+        rpc::message::RequestOutcome,
+        transaction::fan_out::{FanOut, FanOutKind},
     },
-    origin::{ConnId, CoreId, TurnTime},
+    engine::request::{RequestId, internal_request_context},
+    origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
+    shared::heartbeat::ServiceFault,
     table,
 };
 
@@ -202,8 +201,8 @@ impl Core {
         let wider = |(before, until): (PauseMode, u64)| (before.max(mode), until.max(until_us));
         let before = self.ongoing.pause.pauses[purpose as usize];
         self.ongoing.pause.set(purpose, Some(before.map_or((mode, until_us), wider)));
-        self.shard.active_expire = false;
-        self.shard.eviction_enabled = false;
+        self.update_active_expiry();
+        self.engine.shard.eviction_enabled = false;
     }
 
     /// Whether all writes that this core's clients started before the pause have finished. A
@@ -229,7 +228,7 @@ impl Core {
     /// still write.
     pub(crate) fn acknowledge_pause(&mut self) {
         let is_paused = self.ongoing.pause.mode().is_some();
-        let waits = is_paused && !self.draining && !self.has_finished_writes();
+        let waits = is_paused && !self.engine.draining && !self.has_finished_writes();
         if waits && !self.has_busy_writer() {
             return;
         }
@@ -276,8 +275,7 @@ impl Core {
     pub fn is_quiescent_for(&mut self, purpose: PausePurpose) -> bool {
         let is_quiescent = self.ongoing.pause.pauses[purpose as usize].is_some()
             && self.has_finished_writes()
-            && (purpose != PausePurpose::Handover
-                || self.durability.gate.replicas.is_fully_acked());
+            && (purpose != PausePurpose::Handover || self.engine.gate.replicas.is_fully_acked());
         self.ongoing.pause.is_quiescent |= is_quiescent;
         is_quiescent
     }
@@ -289,7 +287,7 @@ impl Core {
             self.shared.snapshots.pause_holder().is_some(),
             self.ongoing.pause.is_for_final_snapshot(),
         );
-        if self.draining || !wants_pause && !is_paused {
+        if self.engine.draining || !wants_pause && !is_paused {
             return;
         }
         self.release_stale_write_pause();
@@ -318,7 +316,7 @@ impl Core {
             self.drain_local_messages(now);
         }
         self.update_final_snapshot_pause(now);
-        if self.draining {
+        if self.engine.draining {
             self.drop_unreplicated_replies(now);
         }
         self.wake_parked(WakeOn::EndOfTurn, now);
@@ -327,7 +325,7 @@ impl Core {
     /// During shutdown, drops the replies that replicas do not acknowledge in time. Their clients
     /// see the connection close.
     fn drop_unreplicated_replies(&mut self, now: TurnTime) {
-        if !self.durability.gate.replicas.is_fully_acked() {
+        if !self.engine.gate.replicas.is_fully_acked() {
             let since_us = *self.ongoing.pause.replica_wait_since_us.get_or_insert(now.mono_us);
             if now.mono_us >= since_us + REPLICA_WAIT_US_MAX {
                 self.drop_undurable_replies();
@@ -340,7 +338,7 @@ impl Core {
         self.ongoing.pause.set(purpose, None);
         if self.ongoing.pause.mode().is_none() {
             self.update_active_expiry();
-            self.shard.eviction_enabled = true;
+            self.engine.shard.eviction_enabled = true;
             self.ongoing.pause.is_quiescent = false;
             self.serve_ready_keys(now);
         }
@@ -369,11 +367,10 @@ impl Core {
     /// Recomputes whether active expiry runs. It never does on a replica, where the primary decides
     /// which keys have expired.
     pub(crate) fn update_active_expiry(&mut self) {
-        self.keeps_expired_keys = self.config.keeps_expired_keys();
-        self.shard.active_expire = self.active_expiry
-            && !self.is_cron_paused
-            && !self.keeps_expired_keys
-            && self.ongoing.pause.mode().is_none();
+        self.engine.keeps_expired_keys =
+            self.config.keeps_expired_keys() || self.ongoing.pause.mode().is_some();
+        self.engine.shard.active_expire =
+            self.active_expiry && !self.is_cron_paused && !self.engine.keeps_expired_keys;
     }
 
     /// Whether the pause covers this command. If so, stops the session, or closes it if the client
@@ -420,7 +417,7 @@ impl Core {
     /// shutdown is aborted, the client gets an error.
     pub fn record_shutdown_requester(&mut self, session: &mut Session, mode: ShutdownMode) {
         if mode == ShutdownMode::Orderly
-            && !self.draining
+            && !self.engine.draining
             && self.shared.replicas.acking_replicas() > 0
         {
             let (spec, args) = (table::spec_by_name("shutdown"), OwnedArgs::default());
@@ -457,5 +454,12 @@ impl Core {
                 self.unpause(purpose, now);
             }
         }
+    }
+
+    /// The fault that prevents this core from serving, if any.
+    #[must_use]
+    pub fn service_fault(&self, now: TurnTime) -> Option<ServiceFault> {
+        let is_hung = self.ongoing.pause.is_debug_sleep();
+        is_hung.then_some(ServiceFault::CoreHung).or_else(|| self.engine.storage_fault(now))
     }
 }

@@ -36,18 +36,17 @@ use crate::{
         Core,
         blocked::keys::{BlockedClient, BlockedClients, DbKey},
         cluster::redirect,
-        dispatch::{
-            context::{RequestContext, RequestMeta, copy_args},
-            execute::{CommandCaller, ExecOutcome, NoReply},
-        },
+        dispatch::context::copy_args,
+        rpc::link::GatedResponse,
+    },
+    engine::{
         durability::commit_gate::DurablePosition,
-        locks::table::KeyHashes,
-        ongoing::OngoingWork,
-        rpc::{
-            link::GatedResponse,
-            message::{PeerRequest, RequestId, RequestKind},
+        execute::{ExecOutcome, NoReply},
+        locks::KeyHashes,
+        request::{
+            PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta,
+            internal_request_context,
         },
-        transaction::fan_out::internal_request_context,
     },
     origin::{ConnId, CoreId, TurnTime},
     table,
@@ -84,15 +83,15 @@ impl WakeReason {
     }
 }
 
-impl OngoingWork {
+impl Core {
     /// Whether there are ready keys that may be served now. Nothing is served once a pause is
     /// acknowledged. The writes of an open *atomic group* (those of a transaction in one event loop
     /// iteration) only become visible when the group ends.
     #[inline]
     pub(crate) fn can_serve_blocked(&self) -> bool {
-        self.blocked_clients.has_ready_keys()
-            && !self.transactions.in_atomic_group()
-            && !self.pause.is_quiescent()
+        self.ongoing.blocked_clients.has_ready_keys()
+            && !self.engine.transactions.in_atomic_group()
+            && !self.ongoing.pause.is_quiescent()
     }
 }
 
@@ -124,7 +123,7 @@ impl Core {
                 .into_iter()
                 .map(|index| {
                     let key = self.key_at(context.args, index);
-                    wait::last_id(&mut self.shard, context.meta.db, key, context.now.unix)
+                    wait::last_id(&mut self.engine.shard, context.meta.db, key, context.now.unix)
                 })
                 .collect(),
             _ => Vec::new(),
@@ -169,7 +168,7 @@ impl Core {
     /// another key, that key joins the end of the ready queue.
     #[cold]
     pub(crate) fn serve_ready_keys(&mut self, now: TurnTime) {
-        while self.ongoing.can_serve_blocked()
+        while self.can_serve_blocked()
             && let Some(name) = self.ongoing.blocked_clients.pop_ready_key()
         {
             if !self.serve_key(&name, now) {
@@ -181,7 +180,7 @@ impl Core {
     /// Serves the ready keys that were deferred, after an unlock.
     pub(crate) fn serve_unlocked_ready_keys(&mut self, now: TurnTime) {
         self.ongoing.blocked_clients.requeue_deferred();
-        if self.ongoing.can_serve_blocked() {
+        if self.can_serve_blocked() {
             self.serve_ready_keys(now);
         }
     }
@@ -191,16 +190,15 @@ impl Core {
     fn serve_key(&mut self, name: &DbKey, now: TurnTime) -> bool {
         let (hashed, mut last) = (self.hash_key(&name.1).hashed, None);
         // The target of a migration would not get a pop that follows its barrier.
-        while !self.ongoing.locks.is_locked(hashed.hash.raw()) && !self.is_slot_frozen(hashed.slot)
-        {
+        while !self.engine.locks.is_locked(hashed.hash.raw()) && !self.is_slot_frozen(hashed.slot) {
             let (waits, key) = (&mut self.ongoing.disk_waits, (name.0, &name.1[..]));
-            match waits.fetch_for_blocked(&self.shard, key, &[], now.unix) {
+            match waits.fetch_for_blocked(&self.engine.shard, key, &[], now.unix) {
                 Some(None) => {}
                 // The key cannot be read, so its clients stay blocked.
                 Some(Some(_)) => return true,
                 None => return false,
             }
-            let kind = self.shard.type_of(name.0, self.hash_key(&name.1), now.unix);
+            let kind = self.engine.shard.type_of(name.0, self.hash_key(&name.1), now.unix);
             let Some((waiter_id, waiter)) =
                 self.ongoing.blocked_clients.next_waiter(name, last, kind)
             else {
@@ -227,7 +225,7 @@ impl Core {
         let commands = [(meta.spec, args), (&wait::CHECK_READY, args)];
         let commands = &commands[..=usize::from(waiter.reads_stream())];
         let waits = &mut self.ongoing.disk_waits;
-        match waits.fetch_for_blocked(&self.shard, (*db, key), commands, now.unix) {
+        match waits.fetch_for_blocked(&self.engine.shard, (*db, key), commands, now.unix) {
             Some(None) => {}
             // The client's core runs the command, which then fails.
             Some(Some(_)) if waiter.request.kind != RequestKind::RunBlocking => {
@@ -254,7 +252,7 @@ impl Core {
             }
         }
         if waiter.waits_for_many_items()
-            && !lmove::is_ready(&mut self.shard, meta.spec, args, meta.db, now.unix)
+            && !lmove::is_ready(&mut self.engine.shard, meta.spec, args, meta.db, now.unix)
         {
             return true;
         }
@@ -267,8 +265,7 @@ impl Core {
         let start_ns = self.metrics.timing.start_nested();
         let (mut reply, client) = (Vec::new(), (waiter.client_core, waiter.request.conn));
         let timer = self.metrics.call_times.start_request_timer(&waiter.request, args);
-        // It is outside a transaction, and may be refused for lack of memory.
-        let done = self.execute(CommandCaller::new(client, false), &context, true, &mut reply);
+        let done = self.execute(Some(client), &context, &mut reply);
         self.end_request_timer(waiter.client_core, &waiter.request, args, timer);
         if let Some(ns) = self.metrics.timing.end_nested(start_ns, reply.len()) {
             self.report_costly_part(waiter.client_core, &waiter.request, args, (ns, reply.len()));
@@ -290,7 +287,7 @@ impl Core {
         let meta = RequestMeta { spec: &wait::CHECK_READY, tracks_reads: false, ..context.meta };
         let mut reply = Vec::new();
         let context = RequestContext { meta, ..*context };
-        self.execute(CommandCaller::NODE, &context, false, &mut reply).ok()?;
+        self.execute(None, &context.started(), &mut reply).ok()?;
         match reply.strip_prefix(b":").and_then(|line| line.strip_suffix(b"\r\n")) {
             Some(ms) => parse_u64(ms),
             None => reply.starts_with(b"-").then_some(0),
@@ -311,13 +308,13 @@ impl Core {
         keys.dedup();
         let hashes: KeyHashes =
             keys.iter().map(|key| self.hash_key(key).hashed.hash.raw()).collect();
-        if hashes.iter().any(|hash| self.ongoing.locks.is_locked(*hash)) {
+        if hashes.iter().any(|hash| self.engine.locks.is_locked(*hash)) {
             return false;
         }
         let writes = context.meta.spec.writes();
-        self.ongoing.locks.lock(writes, &hashes);
+        self.engine.locks.lock(writes, &hashes);
         let (mut lock_response, reason) =
-            (Vec::new(), if writes { self.reserve_for_transaction(None) } else { None });
+            (Vec::new(), if writes { self.engine.reserve_for_transaction(None) } else { None });
         if let Some(reason) = reason {
             Reply::new(&mut lock_response, context.meta.protocol).error_line(reason);
         }
@@ -337,7 +334,7 @@ impl Core {
         durable_position: Option<DurablePosition>,
     ) {
         match durable_position
-            .filter(|durable_position| !self.durability.gate.watermarks().covers(*durable_position))
+            .filter(|durable_position| !self.engine.gate.watermarks().covers(*durable_position))
         {
             Some(durable_position) => {
                 let Some(waiter) = self.remove_waiter(waiter_id) else { return };

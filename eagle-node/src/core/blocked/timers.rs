@@ -17,7 +17,8 @@ use std::sync::Arc;
 use eagle_resp::{Protocol, Reply};
 
 use crate::{
-    core::{Core, replication::StreamEvent, transaction::fan_out::FinishedFanOut},
+    core::{Core, transaction::fan_out::FinishedFanOut},
+    engine::replication::StreamEvent,
     origin::{ConnId, TurnTime},
     shared::replication::acks::AckCounter,
 };
@@ -150,7 +151,7 @@ impl Core {
             StreamEvent::Commands { transaction, .. } => *transaction != own,
             _ => false,
         };
-        if self.ongoing.replication.has_pending(is_new) {
+        if self.engine.replication.has_pending(is_new) {
             return 0;
         }
         self.shared.replicas.acked_count(requires_sync) as i64

@@ -15,9 +15,9 @@ use crate::{
         Core,
         blocked::{pause::PauseState, serving::WakeReason},
         connection::{CloseState, Session, StopReason, input::InputBuffer, table::SessionTable},
-        rpc::message::{RequestId, RequestKind, RequestOutcome},
-        transaction::fan_out::internal_request_context,
+        rpc::message::RequestOutcome,
     },
+    engine::request::{RequestId, RequestKind, internal_request_context},
     origin::{ConnId, CoreId, TurnTime},
     table,
 };
@@ -174,9 +174,6 @@ impl Core {
         let error_line = mode.error_line().filter(|_| !is_silent);
         if let (Some(reply), Some(line)) = (&mut reply_override, error_line) {
             Reply::new(reply, session.protocol).error_line(line);
-            let row = session.activity.last_command.map(table::row);
-            row.into_iter().for_each(|row| self.metrics.stats.count_failed(row));
-            self.metrics.stats.count_error(row, line);
         }
         if mode == UnblockMode::Demoted {
             session.close_after_replies();
@@ -232,7 +229,7 @@ impl Core {
             delayed.report_window_us = 0..0;
         }
         self.unblock_client(from, conn);
-        for waiting in self.ongoing.locks.cancel_blocking_waiters(from, conn) {
+        for waiting in self.engine.locks.cancel_blocking_waiters(from, conn) {
             let (request_id, request_bytes) =
                 (waiting.request.request_id, waiting.args.as_args().bytes_len());
             self.peers.respond(from, request_id, request_bytes, RequestOutcome::Reply { len: 0 });

@@ -274,7 +274,7 @@ fn check_without_lease(
     let (is_replica, created_us) = (service == GroupService::Replica, session.activity.created_us);
     let is_exempt = match is_replica {
         true => !gate.is_named && created_us >= gate.misdirected_until_us,
-        false => core.is_node_loading(),
+        false => core.engine.is_node_loading(),
     };
     if is_exempt {
         return None;
@@ -314,8 +314,7 @@ fn check_without_lease(
     // After these two errors, most clients of Sentinel look for the primary again.
     let code = if writes { "READONLY" } else { "MASTERDOWN" };
     let line = format!("{code} {}", unavailable_reason(core));
-    core.metrics.stats.count_rejected(row);
-    Some(core.reply_with_error_line(session, Some(row), line.as_bytes()))
+    Some(session.reply_error(line))
 }
 
 fn unavailable_reason(core: &Core) -> String {

@@ -25,14 +25,14 @@ use crate::{
         Core,
         blocked::table::WakeOn,
         connection::{Session, StopReason},
-        dispatch::context::{RequestContext, RequestMeta},
-        durability::commit_gate::{DurabilityLevel, DurablePosition},
-        rpc::message::RequestKind,
         transaction::fan_out::{FanOut, FanOutKind},
+    },
+    engine::{
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
+        request::{RequestContext, RequestKind, RequestMeta, RequestScope},
     },
     origin::TurnTime,
     shared::SharedState,
-    table,
 };
 
 /// The keys that the target of a `MIGRATE` has acknowledged. The job sets them before it ends, also
@@ -58,9 +58,6 @@ impl Core {
             Err(line) => {
                 Reply::new(fan_out.reply_override.insert(Vec::new()), meta.protocol)
                     .error_line(&line);
-                let row = table::row(meta.spec);
-                self.metrics.stats.count_failed(row);
-                self.metrics.stats.count_error(Some(row), &line);
             }
         }
         let shards =
@@ -75,14 +72,8 @@ impl Core {
             let meta = RequestMeta::plain(DEL, meta.db, meta.protocol);
             let context =
                 RequestContext { meta, args: del_args.as_args(), reply_bytes_max: usize::MAX, now };
-            self.request_part(
-                *core,
-                index,
-                part,
-                conn,
-                (RequestKind::RunLockedPart, true),
-                &context,
-            );
+            let context = context.in_scope(RequestScope::Transaction);
+            self.request_part(*core, index, part, conn, RequestKind::RunLocked, &context);
         }
     }
 
@@ -108,7 +99,7 @@ impl Core {
     /// for their locks and is checked again.
     pub(crate) fn is_redirect_premature(&self, redirect: &SlotRedirect, keys: &[&[u8]]) -> bool {
         let is_written =
-            |key: &&[u8]| self.ongoing.locks.is_write_locked(self.hash_key(key).hashed.hash.raw());
+            |key: &&[u8]| self.engine.locks.is_write_locked(self.hash_key(key).hashed.hash.raw());
         matches!(redirect, SlotRedirect::Ask(..) | SlotRedirect::PartlyMigrated)
             && keys.iter().any(is_written)
     }
@@ -122,11 +113,9 @@ impl Core {
         }
         let level = DurabilityLevel::Written;
         match self.server_state_error_for(CommandFlags::WRITE) {
-            None => self.durability.gate.replicas.require_batch(level),
+            None => self.engine.gate.replicas.require_batch(level),
             // Without enough replicas, no further batch is acknowledged.
-            Some(_) => {
-                self.durability.gate.replicas.batch_for_read(std::iter::empty(), true, level)
-            }
+            Some(_) => self.engine.gate.replicas.batch_for_read(std::iter::empty(), true, level),
         }
     }
 
@@ -135,19 +124,21 @@ impl Core {
         &mut self,
         redirect: &SlotRedirect,
     ) -> Option<DurablePosition> {
-        if !matches!(redirect, SlotRedirect::Ask(..)) || !self.durability.gate.may_hold_replies() {
+        if !matches!(redirect, SlotRedirect::Ask(..)) || !self.engine.gate.may_hold_replies() {
             return None;
         }
         let replica_batch = self.batch_with_deletions();
-        if self.storage_error().is_some() {
+        if self.engine.storage_error().is_some() {
             // The log cannot advance.
             return Some(DurablePosition::replica_batch(replica_batch));
         }
-        let position =
-            DurablePosition::new(self.shard.log_position(), self.durability.durability_level(None));
-        self.durability.storage.request_durability(position, self.durability.gate.watermarks());
+        let position = DurablePosition::new(
+            self.engine.shard.log_position(),
+            self.engine.durability_level(None),
+        );
+        self.engine.storage.request_durability(position, self.engine.gate.watermarks());
         let position = DurablePosition { replica_batch, ..position };
-        self.durability.gate.replicas.request(position);
+        self.engine.gate.replicas.request(position);
         Some(position)
     }
 

@@ -43,11 +43,11 @@ use crate::{
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
         metrics::stats::ClusterAvailability,
-        rpc::message::{PeerRequest, RequestKind, RequestOutcome},
     },
+    engine::request::{PeerRequest, RequestKind, SlotCheck},
     origin::{CoreId, TurnTime},
     shared::cluster::ClusterView,
-    table::{self, CommandRow},
+    table::CommandRow,
     topology::{NodeEndpoints, NodeId, SlotSet},
 };
 
@@ -59,30 +59,6 @@ const PROMOTION_WAIT_US_MAX: u64 = 3_000_000;
 /// How long this node may claim another node's slot after a client deleted it here, in
 /// microseconds.
 const CLAIMABLE_US: u64 = 15_000_000;
-
-/// The slot check that a command needs before it accesses its keys.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SlotCheck {
-    /// No check: cluster mode is off, or the command is internal.
-    #[default]
-    Unchecked,
-    /// The node must serve the keys.
-    Checked {
-        /// The client was redirected here by `ASK`, and has sent `ASKING`.
-        is_asking: bool,
-        /// The client uses TLS, so redirects carry TLS ports.
-        uses_tls: bool,
-        /// The client has sent `READONLY`, so a replica may serve its reads.
-        reads_replicas: bool,
-    },
-}
-
-impl SlotCheck {
-    /// Whether the client was redirected here by `ASK`, and has sent `ASKING`.
-    pub(crate) fn is_asking(self) -> bool {
-        matches!(self, Self::Checked { is_asking: true, .. })
-    }
-}
 
 /// Why a command is not served here.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -371,7 +347,7 @@ impl Core {
         self.slot_view =
             settings.has_control_plane().then(|| Box::new(SlotView::new(&self.config)));
         if settings.is_enabled {
-            self.shard.keep_definitions_on_flush();
+            self.engine.shard.keep_definitions_on_flush();
         }
     }
 
@@ -570,10 +546,8 @@ impl Core {
         if is_exec {
             self.discard_transaction(session);
         }
-        self.metrics.stats.count_rejected(row);
         let (line, protocol) = (redirect.to_string(), session.protocol);
         session.on_command_refused();
-        self.metrics.stats.count_error(Some(row), &line);
         let durable_position = self.redirect_durable_position(&redirect);
         session.replies.write_ready(|out| {
             Reply::new(out, protocol).error_line(&line);
@@ -660,14 +634,14 @@ impl Core {
         }
         if !spec.shard_channels.is_empty()
             || self.core_of_slot(slot) != self.id
-            || self.is_node_loading()
+            || self.engine.is_node_loading()
         {
             // The core that owns the keys checks whether they are present, once it has loaded them.
             return None;
         }
         let (mut present, mut missing): (Vec<&[u8]>, Vec<&[u8]>) = keys
             .filter(|key| SlotId::of(key) == slot)
-            .partition(|key| self.shard.contains_key(DbId(0), self.hash_key(key)));
+            .partition(|key| self.engine.shard.contains_key(DbId(0), self.hash_key(key)));
         present.dedup();
         missing.dedup();
         match migrating_to {
@@ -712,34 +686,8 @@ impl Core {
         else {
             return false;
         };
-        let line = redirect.to_string();
-        let row = table::row(spec);
-        self.metrics.stats.count_rejected(row);
-        self.metrics.stats.count_error(Some(row), &line);
-        let durable_position = self.redirect_durable_position(&redirect);
-        let reached = self.durability.gate.watermarks();
-        if let Some(position) = durable_position.filter(|position| !reached.covers(*position)) {
-            let mut reply = Vec::new();
-            Reply::new(&mut reply, request.meta.protocol).error_line(&line);
-            self.peers.respond_when_durable(
-                from,
-                request.request_id,
-                args.bytes_len(),
-                position,
-                (reply, false),
-            );
-            return true;
-        }
-        let bytes = self.peers.links[from.index()].outbox.response_bytes();
-        let start = bytes.len();
-        Reply::new(bytes, request.meta.protocol).error_line(&line);
-        let len = bytes.len() - start;
-        self.peers.respond(
-            from,
-            request.request_id,
-            args.bytes_len(),
-            RequestOutcome::Reply { len },
-        );
+        let position = self.redirect_durable_position(&redirect);
+        self.refuse_request(from, request, args, (None, &redirect.to_string()), position);
         true
     }
 

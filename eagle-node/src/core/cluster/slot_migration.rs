@@ -18,7 +18,6 @@ use eagle_shard::{
     spec::{CommandGroup, CommandRoute, CommandSpec},
 };
 
-use super::redirect::SlotCheck;
 use crate::{
     core::{
         Core,
@@ -27,6 +26,7 @@ use crate::{
         connection::{Session, StopReason},
         search::consistency::DataPlacement,
     },
+    engine::request::SlotCheck,
     shared::cluster::migration::{IncomingMigration, SlotMigrations},
     table::CommandRow,
     topology::SlotSet,
@@ -89,10 +89,10 @@ impl Core {
             let lost = slots.migrations.foreign_slots.without(&before);
             // A cluster-wide search that is in progress must be repeated.
             self.shared.cluster.migrations.key_moves.record();
-            self.shard.set_foreign_slots(bits);
+            self.engine.shard.set_foreign_slots(bits);
             if !lost.is_empty() {
                 let lost: SlotBits = lost.iter().collect();
-                self.ongoing.watched_keys.touch_slots(&lost);
+                self.engine.watched_keys.touch_slots(&lost);
                 self.ongoing.tracking.mark_slots_lost(&lost);
             }
         }

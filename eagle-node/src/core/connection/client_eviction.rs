@@ -15,7 +15,8 @@
 use super::{CloseState, Session, command_memory::LARGE_BUFFER_BYTES};
 use crate::{
     core::{Core, event::CoreActions},
-    origin::ConnId,
+    engine::request::RequestKind,
+    origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     shared::client_memory::{ClientMemory, size_class_of},
 };
 
@@ -63,7 +64,7 @@ impl CoreClientMemory {
         }
         // A large write of the primary must not disconnect the clients of its replicas.
         let is_counted =
-            session.close_state != CloseState::Closed && !session.options.scope.is_replayed();
+            session.close_state != CloseState::Closed && !session.options.source.is_replayed();
         let bytes = if is_counted { session.memory() as u64 } else { 0 };
         let class = (is_counted && !session.options.no_evict).then(|| size_class_of(bytes));
         self.replace(session, SessionUsage { bytes, class }, client_memory);
@@ -194,5 +195,24 @@ impl Core {
             );
         }
         has_any
+    }
+
+    /// Bytes used by sessions and their buffers as of the last turn, and by the tracking table. The
+    /// first core also adds the running commands and cursors of all cores.
+    pub fn clients_bytes(&self) -> u64 {
+        let commands = if self.id.0 == 0 { self.shared.command_memory.bytes() } else { 0 };
+        self.metrics.session_bytes + (self.ongoing.tracking.bytes() + commands) as u64
+    }
+
+    /// Publishes the memory in use at the end of a turn. If this shard's writers need the others to
+    /// evict, wakes them: an idle core would only check the budget at its next tick.
+    pub(crate) fn end_turn_memory_accounting(&mut self, now: TurnTime) {
+        let sessions_bytes = (self.sessions.open_count * size_of::<Session>()) as u64;
+        if self.engine.end_turn_memory_accounting(sessions_bytes, now) {
+            let own = self.id;
+            for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
+                self.send_notice(core, NO_CLIENT, RequestKind::ReclaimMemory, &[]);
+            }
+        }
     }
 }

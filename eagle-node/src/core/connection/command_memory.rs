@@ -35,11 +35,10 @@ use crate::{
         Core,
         blocked::table::WakeOn,
         connection::{Session, StopReason},
-        dispatch::context::RequestMeta,
         ongoing::OngoingWork,
-        rpc::message::{PeerRequest, RequestId, RequestKind},
         transaction::fan_out::FanOutFailure,
     },
+    engine::request::{PeerRequest, RequestId, RequestKind, RequestMeta, RequestScope},
     origin::{CoreId, TurnTime},
 };
 
@@ -98,15 +97,19 @@ impl Core {
     pub(super) fn update_command_limits(&mut self) {
         let (memory, limit) = (&self.shared.command_memory, self.client_memory_limit());
         let (searches, cursors) = (memory.searches.clone(), memory.cursors.clone());
-        self.shard.set_search_memory(SearchMemory { searches, cursors, limit });
+        self.engine.shard.set_search_memory(SearchMemory { searches, cursors, limit });
         self.ongoing.scripts.bytes_max = self.table_bytes_max();
     }
 
     /// The maximum size of the response to a request.
     #[inline]
     pub(crate) fn response_bytes_max(&self, request: &PeerRequest) -> usize {
-        match request.kind {
-            RequestKind::RunLockedStep => self.step_bytes_max(request),
+        match request.meta.scope {
+            RequestScope::Transaction | RequestScope::Step
+                if request.kind == RequestKind::RunLocked =>
+            {
+                self.step_bytes_max(request)
+            }
             _ => self.reply_bytes_max(&request.meta),
         }
     }
@@ -114,8 +117,8 @@ impl Core {
     /// The maximum size of a reply that reaches its session through a message.
     #[inline]
     pub(crate) fn reply_bytes_max(&self, meta: &RequestMeta) -> usize {
-        let bytes_max = self.sessions.output_limit.bytes();
-        if meta.scope.is_replayed() {
+        let bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
+        if meta.source.is_replayed() {
             usize::MAX
         } else if self.has_too_many_responses(meta) {
             bytes_max.min(LARGE_BUFFER_BYTES)
@@ -136,10 +139,10 @@ impl Core {
     /// between shards is not a reply, and has no limit.
     fn step_bytes_max(&self, request: &PeerRequest) -> usize {
         let (meta, spec) = (&request.meta, request.meta.spec);
-        if meta.scope.is_replayed() {
+        if meta.source.is_replayed() {
             return usize::MAX;
         }
-        let bytes_max = self.sessions.output_limit.bytes().max(STEP_BYTES_MIN);
+        let bytes_max = self.sessions.output_limit.bytes(meta.reply_use).max(STEP_BYTES_MIN);
         if matches!(request.request_id, RequestId::Reply { .. }) {
             return bytes_max;
         }

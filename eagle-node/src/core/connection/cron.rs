@@ -18,10 +18,10 @@ use crate::{
             fairness::PENDING_INPUT_CROWDED,
             table::{SessionTable, find_session},
         },
-        durability::commit_gate::DurableWatermarks,
         event::CoreActions,
         metrics::stats::CoreStats,
     },
+    engine::durability::commit_gate::DurableWatermarks,
     origin::{ConnId, TurnTime},
 };
 
@@ -80,7 +80,7 @@ impl SessionTable {
 impl Core {
     /// Sends replies, pauses reading and closes connections for the sessions marked in this turn.
     pub(crate) fn flush_marked_sessions(&mut self, now: TurnTime, actions: &mut CoreActions) {
-        let watermarks = self.durability.gate.watermarks();
+        let watermarks = self.engine.gate.watermarks();
         self.mark_due_sessions(watermarks, now);
         let mut marked = std::mem::take(&mut self.sessions.to_flush);
         let is_crowded = self.sessions.scheduler.is_crowded(now);
@@ -90,7 +90,10 @@ impl Core {
                 continue;
             };
             session.lists.is_touched = false;
-            self.metrics.memory.account(session);
+            // Bytes in the log are accounted for by the shard.
+            let memory = session.memory() - session.bytes_streamed_to_log();
+            let before = std::mem::replace(&mut session.accounting.accounted_memory, memory);
+            self.metrics.session_bytes = self.metrics.session_bytes + memory as u64 - before as u64;
             self.sessions.client_memory.account(session, &self.shared.client_memory);
             self.sessions.scheduler.classify_session(session);
             session.turn = TurnUsage::default();
@@ -121,7 +124,7 @@ impl Core {
                 if let Some(buffer) = session.replies.reclaim_buffer() {
                     super::table::recycle_buffer(&mut self.sessions.spare_buffers, buffer);
                 }
-                if self.durability.gate.may_hold_replies()
+                if self.engine.gate.may_hold_replies()
                     && session.replies.awaits_durability(watermarks)
                 {
                     self.sessions.awaiting_durability.push(conn);
@@ -150,10 +153,10 @@ impl Core {
     /// Marks the sessions whose replies can now be sent: those that waited until the log was
     /// durable up to `watermarks`, and those that were held back long enough.
     fn mark_due_sessions(&mut self, watermarks: DurableWatermarks, now: TurnTime) {
-        let waits = self.durability.gate.may_hold_replies()
-            || !self.sessions.awaiting_durability.is_empty();
-        if waits && self.durability.flushed_watermarks != watermarks {
-            self.durability.flushed_watermarks = watermarks;
+        let waits =
+            self.engine.gate.may_hold_replies() || !self.sessions.awaiting_durability.is_empty();
+        if waits && self.engine.flushed_watermarks != watermarks {
+            self.engine.flushed_watermarks = watermarks;
             for conn in std::mem::take(&mut self.sessions.awaiting_durability) {
                 self.sessions.mark_for_flush(conn);
             }
@@ -173,16 +176,16 @@ impl Core {
         if self.shared.config_version() != self.config_version {
             self.reload_config();
         }
-        self.background_due = true;
+        self.engine.background_due = true;
         crate::core::tiering::tick(self);
         self.detect_busy_scripts(now);
         self.sessions.expire_socket_waits(now);
         self.metrics.stats.tick(now.mono_us);
         self.poll_hot_keys(now);
-        self.balance_evictions();
+        self.engine.balance_evictions();
         self.publish_write_count();
-        self.refresh_replication_stream();
-        self.durability.gate.replicas.request_heartbeat();
+        self.engine.refresh_replication_stream();
+        self.engine.gate.replicas.request_heartbeat();
         self.expire_replica_local_keys(now);
         self.begin_due_snapshot(now);
         // Drops a `TEMPORARY` search index that is no longer used.
@@ -212,7 +215,7 @@ impl Core {
             if session.is_replica()
                 && now.mono_us.saturating_sub(session.activity.active_us) < SWEEP_US_MAX
             {
-                self.ongoing.replication.report_replica_alive(session.id);
+                self.engine.replication.report_replica_alive(session.id);
             }
             if self.sessions.idle_tracker.check_idle(session, &self.config, now)
                 || exceeded_limit(session, &self.config, now).is_some()
@@ -261,7 +264,7 @@ impl ExceededLimit {
 
 /// Whether a session exceeds its limits on unread replies or unexecuted requests.
 fn exceeded_limit(session: &mut Session, config: &Config, now: TurnTime) -> Option<ExceededLimit> {
-    if session.options.scope.is_replayed() {
+    if session.options.source.is_replayed() {
         return None;
     }
     let limits = &config.client_output_buffer_limit;

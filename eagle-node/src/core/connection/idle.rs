@@ -32,7 +32,7 @@ impl IdleTracker {
             && !session.is_monitor()
             && !session.is_subscriber()
             && !session.is_replica()
-            && !session.options.scope.is_replayed();
+            && !session.options.source.is_replayed();
         if is_idle {
             self.log(session, config.timeout, now);
         }

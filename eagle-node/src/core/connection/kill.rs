@@ -77,7 +77,7 @@ impl Core {
             self.sessions.get_mut(*conn).is_some_and(|session| has_writes_in_progress(session))
         });
         // During shutdown (`draining`) it does not wait.
-        if !kill.writers.is_empty() && now.mono_us < kill.deadline_us && !self.draining {
+        if !kill.writers.is_empty() && now.mono_us < kill.deadline_us && !self.engine.draining {
             return self.ongoing.pending_kills.0.push(kill);
         }
         let ReportRequest { from, request_id, request_bytes, .. } = kill.request;

@@ -71,7 +71,7 @@ impl Core {
 
     pub(crate) fn on_disconnected(&mut self, conn: ConnId) {
         if let Some(mut session) = self.sessions.take(conn) {
-            self.metrics.memory.remove(&session);
+            self.metrics.session_bytes -= session.accounting.accounted_memory as u64;
             self.abandon_transaction(&mut session);
             // A long string of an incomplete request may already be in the log.
             self.drop_streamed_value(&mut session);
@@ -80,7 +80,7 @@ impl Core {
             self.unblock_on_disconnect(&session);
             moves::on_disconnected(self, &session);
             if session.is_replica() {
-                self.ongoing.replication.report_replica_disconnect(session.id);
+                self.engine.replication.report_replica_disconnect(session.id);
             }
             self.sessions.client_memory.remove(&mut session, &self.shared.client_memory);
             if tracing::enabled!(tracing::Level::DEBUG) {

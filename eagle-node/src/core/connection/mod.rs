@@ -39,19 +39,17 @@ use self::{
         SessionAccounting, SessionActivity, SocketState, TurnUsage,
     },
 };
-use super::{
-    cluster::redirect::SlotCheck,
-    dispatch::{context::RequestScope, streamed_value::StreamedValue},
-    replication::session::ReplicaHandshake,
-};
+use super::dispatch::streamed_value::StreamedValue;
 use crate::{
     acl::{Acl, AclUser, NODE_USER},
     core::{
         hold::policy::HoldWaits,
         moves::placement::ConnectionPlacement,
         notify::{pubsub::ClientSubscriptions, tracking::ClientTracking, watch::WatchSet},
+        replication::ReplicaHandshake,
         transaction::{multi::MultiState, script::ScriptRun},
     },
+    engine::request::{RequestSource, SlotCheck},
     origin::{ConnId, CoreId, PeerAddr, TurnTime},
     shared::cluster::migration::{IncomingMigration, keys::FencingToken},
 };
@@ -219,6 +217,7 @@ impl Session {
             protocol: Protocol::Resp2,
             user: acl.default_user().clone(),
             access: AccessState {
+                is_user_stale: false,
                 auth_state: AuthState::Required,
                 was_authenticated: false,
                 is_restricted: true,
@@ -288,12 +287,12 @@ impl Session {
 
     /// Sets whether its commands are treated as replayed from another server.
     pub fn set_import_source(&mut self, is_on: bool) {
-        self.options.scope = if self.is_internal() || self.incoming_migration.is_some() {
-            RequestScope::Replayed
+        self.options.source = if self.is_internal() || self.incoming_migration.is_some() {
+            RequestSource::Replayed
         } else if is_on {
-            RequestScope::ImportSource
+            RequestSource::ImportSource
         } else {
-            RequestScope::Client
+            RequestSource::Client
         };
     }
 
@@ -313,7 +312,7 @@ impl Session {
     /// Whether it imports another server's data (`CLIENT IMPORT-SOURCE`).
     #[must_use]
     pub fn is_import_source(&self) -> bool {
-        !self.options.scope.is_client() && !self.is_internal()
+        !self.options.source.is_client() && !self.is_internal()
     }
 
     /// Whether it has sent `CLIENT CAPA redirect`.

@@ -18,6 +18,7 @@ use crate::{
         connection::{CloseState, Session},
         metrics::stats::CoreStats,
     },
+    engine::request::ReplyUse,
     shared::HostInfo,
 };
 
@@ -27,7 +28,8 @@ const BYTES_MAX: u64 = u32::MAX as u64;
 /// The maximum size of a reply, and the directive that sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplyLimit {
-    bytes: usize,
+    /// Indexed by [`ReplyUse`]. Each use is exempt from one more limit.
+    bytes: [usize; 4],
     source: &'static str,
 }
 
@@ -42,26 +44,24 @@ impl ReplyLimit {
             (host.usable_bytes / 2, "half of the memory"),
             (BYTES_MAX, "no reply has more"),
         ];
-        let smallest =
-            limits.into_iter().filter(|(bytes, _)| *bytes > 0).min_by_key(|(bytes, _)| *bytes);
-        let (bytes, source) = smallest.expect("one is always set");
-        Self { bytes: usize::try_from(bytes).unwrap_or(usize::MAX), source }
+        let smallest = |exempt: usize| {
+            let set = limits[exempt..].iter().filter(|(bytes, _)| *bytes > 0);
+            *set.min_by_key(|(bytes, _)| *bytes).expect("one is always set")
+        };
+        let [client, script, writing] = [0, 1, 2].map(|exempt| smallest(exempt).0 as usize);
+        Self { bytes: [client, script, writing, usize::MAX], source: smallest(0).1 }
     }
 
     /// The maximum size of a reply, in bytes.
     #[inline]
-    pub(crate) fn bytes(self) -> usize {
-        self.bytes
+    pub(crate) fn bytes(&self, reply_use: ReplyUse) -> usize {
+        self.bytes[reply_use as usize]
     }
 
     /// The maximum size of a session's next reply.
     #[inline]
-    pub(crate) fn remaining_for(self, session: &Session) -> usize {
-        if session.options.scope.is_replayed() {
-            usize::MAX
-        } else {
-            self.bytes.saturating_sub(session.unsent_bytes())
-        }
+    pub(crate) fn remaining_for(&self, session: &Session, reply_use: ReplyUse) -> usize {
+        self.bytes(reply_use).saturating_sub(session.unsent_bytes())
     }
 
     /// Disconnects a client whose reply was truncated.
@@ -78,7 +78,7 @@ impl ReplyLimit {
              ({}), alone or with other unsent replies",
             session.id,
             String::from_utf8_lossy(&session.identity.name),
-            self.bytes,
+            self.bytes[0],
             self.source
         );
     }
@@ -105,7 +105,7 @@ mod tests {
         let limit = |limits: &[(&[u8], &[u8])], usable_bytes| {
             let config = Config::default().with_changes(limits, true).unwrap();
             let limit = ReplyLimit::new(&config, &HostInfo { usable_bytes, ..HostInfo::default() });
-            (limit.bytes, limit.source)
+            (limit.bytes[0], limit.source)
         };
         assert_eq!(limit(&[], 0), (u32::MAX as usize, "no reply has more"));
         assert_eq!(limit(&[], 4 << 30), (2 << 30, "half of the memory"));

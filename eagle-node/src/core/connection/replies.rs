@@ -23,7 +23,10 @@
 
 use std::collections::VecDeque;
 
-use crate::core::durability::commit_gate::{DurablePosition, DurableWatermarks};
+use crate::{
+    core::metrics::{errors::ReplyOrigin, stats::CoreStats},
+    engine::durability::commit_gate::{DurablePosition, DurableWatermarks},
+};
 
 /// An idle connection does not retain buffers with more capacity than this.
 const RETAINED_BYTES_MAX: usize = 16 << 10;
@@ -52,9 +55,15 @@ pub enum MuteMode {
 #[derive(Debug)]
 enum ReplySlot {
     /// Another core or a multi-core command (a fan-out) will fill it. A muted slot stays empty.
-    Pending { is_muted: bool, has_effect: bool, writes: bool },
+    Pending { is_muted: bool, has_effect: bool, writes: bool, origin: ReplyOrigin },
     /// Its reply is in `parked` and waits for this position.
     Ready { start: usize, end: usize, gate: Option<DurablePosition> },
+}
+
+impl ReplySlot {
+    fn pending(is_muted: bool, origin: ReplyOrigin) -> Self {
+        Self::Pending { is_muted, has_effect: true, writes: false, origin }
+    }
 }
 
 #[derive(Debug)]
@@ -92,6 +101,10 @@ pub struct ReplyQueue {
     mute: MuteMode,
     /// Whether any reply was an error since the last call of `rotate_errors`, and before it.
     has_error: [bool; 2],
+    /// The request that the next replies and slots belong to.
+    pub(crate) origin: ReplyOrigin,
+    /// The errors that are not counted yet.
+    errors: Vec<(ReplyOrigin, Vec<u8>)>,
 }
 
 impl ReplyQueue {
@@ -100,7 +113,9 @@ impl ReplyQueue {
     pub fn write_ready(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<DurablePosition>) {
         if self.mute != MuteMode::Unmuted {
             // The command is still executed.
-            write(&mut Vec::new());
+            let mut reply = Vec::new();
+            write(&mut reply);
+            record_error(&mut self.errors, self.origin, &reply);
             self.advance_mute();
         } else if self.slots.is_empty() {
             if self.out.len() > 2 * RETAINED_BYTES_MAX {
@@ -108,13 +123,22 @@ impl ReplyQueue {
             }
             let from = self.out.len();
             let gate = write(&mut self.out);
-            self.has_error[0] |= self.out.get(from) == Some(&b'-');
+            self.has_error[0] |=
+                record_error(&mut self.errors, self.origin, &self.out[from.min(self.out.len())..]);
             self.add_gate(from, gate);
         } else {
             let start = self.parked.len();
             let gate = write(&mut self.parked);
-            self.has_error[0] |= self.parked.get(start) == Some(&b'-');
+            self.has_error[0] |= record_error(&mut self.errors, self.origin, &self.parked[start..]);
             self.slots.push_back(ReplySlot::Ready { start, end: self.parked.len(), gate });
+        }
+    }
+
+    /// Counts the errors among the replies since the last call.
+    #[inline]
+    pub(crate) fn count_errors(&mut self, stats: &mut CoreStats) {
+        while let Some((origin, line)) = self.errors.pop() {
+            stats.count_error(origin, &line);
         }
     }
 
@@ -153,7 +177,7 @@ impl ReplyQueue {
     pub fn reserve_slot(&mut self) -> u32 {
         let request = self.first_request.wrapping_add(self.slots.len() as u32);
         let is_muted = self.mute != MuteMode::Unmuted;
-        self.slots.push_back(ReplySlot::Pending { is_muted, has_effect: true, writes: false });
+        self.slots.push_back(ReplySlot::pending(is_muted, self.origin));
         self.pending_effects += 1;
         self.pending_count += 1;
         if is_muted {
@@ -182,7 +206,7 @@ impl ReplyQueue {
         let from = self.out.len() - bytes;
         self.gates.iter_mut().for_each(|gate| gate.from = gate.from.min(from));
         let is_muted = self.mute == MuteMode::All;
-        self.slots.push_front(ReplySlot::Pending { is_muted, has_effect: true, writes: false });
+        self.slots.push_front(ReplySlot::pending(is_muted, ReplyOrigin::Counted));
         self.first_request = self.first_request.wrapping_sub(1);
         self.pending_effects += 1;
         self.pending_count += 1;
@@ -255,13 +279,13 @@ impl ReplyQueue {
     /// Fills the slot reserved for `request`. The reply waits for no commit other than `gate`.
     pub fn fill_slot(&mut self, request: u32, reply: &[u8], gate: Option<DurablePosition>) {
         let index = request.wrapping_sub(self.first_request) as usize;
-        let ReplySlot::Pending { is_muted, has_effect, writes } = self.slots[index] else {
+        let ReplySlot::Pending { is_muted, has_effect, writes, origin } = self.slots[index] else {
             unreachable!("a reply fills a pending slot")
         };
         self.pending_effects -= u32::from(has_effect);
         self.pending_writes -= usize::from(writes);
         self.pending_count -= 1;
-        self.has_error[0] |= reply.first() == Some(&b'-');
+        self.has_error[0] |= record_error(&mut self.errors, origin, reply);
         let (reply, gate) = if is_muted { (&[][..], None) } else { (reply, gate) };
         if index > 0 {
             let start = self.parked.len();
@@ -525,12 +549,24 @@ impl ReplyQueue {
     }
 }
 
+/// Returns whether a reply is an error, and if so adds the start of its line to `errors`.
+#[inline]
+fn record_error(
+    errors: &mut Vec<(ReplyOrigin, Vec<u8>)>,
+    origin: ReplyOrigin,
+    reply: &[u8],
+) -> bool {
+    let [b'-', line @ ..] = reply else { return false };
+    errors.push((origin, line[..line.len().min(64)].to_vec()));
+    true
+}
+
 #[cfg(test)]
 mod tests {
     use eagle_pmem::LogPosition;
 
     use super::*;
-    use crate::core::durability::commit_gate::DurabilityLevel;
+    use crate::engine::durability::commit_gate::DurabilityLevel;
 
     fn at(committed: u64) -> DurableWatermarks {
         DurableWatermarks::all_at(LogPosition::from_raw(committed))

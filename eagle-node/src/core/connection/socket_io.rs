@@ -21,8 +21,8 @@ use crate::{
     core::{
         Core,
         connection::{Session, StopReason, table::SessionTable},
-        dispatch::context::RequestContext,
     },
+    engine::request::RequestContext,
     origin::{ConnId, TurnTime},
 };
 
@@ -110,15 +110,15 @@ impl Core {
         context: &RequestContext<'_>,
     ) -> bool {
         context.meta.spec.traits.contains(CommandTraits::REPLY_IS_STORED_STRING)
-            && self.shard.has_large_strings()
+            && self.engine.shard.has_large_strings()
             && self.socket_io.is_some()
             && !session.keys_are_locked()
             // The keyspace events of other cores that this thread holds must precede replies.
             && !self.hold.is_holding()
             && session.replies.can_send_directly()
             // The replication stream must be flushed before replies.
-            && self.ongoing.replication.is_flushed()
-            && self.read_durable_position(context).is_none()
+            && self.engine.replication.is_flushed()
+            && self.engine.read_durable_position(context).is_none()
     }
 
     /// Executes a command whose reply may be sent directly.

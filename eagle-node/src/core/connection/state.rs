@@ -4,7 +4,7 @@ use eagle_shard::spec::CommandSpec;
 
 use super::client_eviction::SessionUsage;
 use crate::{
-    config::SyncMode, core::dispatch::context::RequestScope, shared::client_permits::PermitKind,
+    config::SyncMode, engine::request::RequestSource, shared::client_permits::PermitKind,
     topology::NodeId,
 };
 
@@ -33,6 +33,8 @@ pub struct ClientIdentity {
 /// Whether a session has logged in, and which checks its commands need.
 #[derive(Debug)]
 pub(crate) struct AccessState {
+    /// The ACL has changed during its transaction.
+    pub(crate) is_user_stale: bool,
     /// Whether it has logged in.
     pub(super) auth_state: AuthState,
     /// It has been authenticated at some point.
@@ -51,7 +53,7 @@ pub struct ClientOptions {
     /// `READONLY`: it accepts reads from a replica.
     pub reads_replicas: bool,
     /// On whose behalf its commands run.
-    pub(crate) scope: RequestScope,
+    pub(crate) source: RequestSource,
     /// `CLIENT NO-TOUCH`.
     pub no_touch: bool,
     /// `CLIENT NO-EVICT`.

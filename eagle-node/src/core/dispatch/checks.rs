@@ -11,14 +11,15 @@ use eagle_shard::{
 
 use crate::{
     acl::{AclDenial, log::DenialReason},
-    core::tiering::plan,
     core::{
         Core,
         call::NodeHandler,
-        cluster::{failover_group, redirect::SlotCheck},
+        cluster::failover_group,
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
+        tiering::plan,
     },
+    engine::request::SlotCheck,
     origin::{ConnId, TurnTime},
     table::{self, CommandRow},
 };
@@ -38,11 +39,12 @@ impl Core {
         now: TurnTime,
     ) -> Option<DispatchFlow> {
         if session.access.is_restricted
-            && let Err(denied) = session.user.check(row, args, session.db, self.shard.catalog())
+            && let Err(denied) = session.user.check(row, args, session.db, self.engine.shard.catalog())
             // The database of a queued command is only known when it runs.
             && !(session.is_queueing_multi() && matches!(denied, AclDenial::Database(_)))
         {
-            return Some(self.reject_denied(session, row, args, denied, now));
+            let line = self.denial_error(session, row, args, denied, now);
+            return Some(session.reply_error(line));
         }
         if self.config.cluster.is_failover_group()
             && !session.is_internal()
@@ -64,22 +66,22 @@ impl Core {
             // After a failover, the keys that it has listed may have been migrated here again.
             let current = self.cluster().and_then(|(view, _)| view.topology.group_of(view.me));
             let is_deposed = current.is_none_or(|group| group.primary_epoch != epoch);
-            let error = Error::Message("ERR This node is the primary of no group");
-            return is_deposed.then(|| self.reject_command(session, row, error));
+            let line = "ERR This node is the primary of no group";
+            return is_deposed.then(|| session.reply_error(line));
         }
         if self.is_migration_source_fenced(session) {
-            let error = Error::Message("TRYAGAIN The source has given up this MIGRATE");
-            return Some(self.reject_command(session, row, error));
+            let line = "TRYAGAIN The source has given up this MIGRATE";
+            return Some(session.reply_error(line));
         }
         if let Some(migration) = &session.incoming_migration {
             let is_accepted = resolved
                 .key
                 .is_none_or(|key| migration.is_receiving() && migration.slots.contains(key.slot));
             session.slot_check = SlotCheck::Unchecked;
-            let error = Error::Message("ERR This move of slots has ended");
-            return (!is_accepted).then(|| self.reject_command(session, row, error));
+            let line = "ERR This move of slots has ended";
+            return (!is_accepted).then(|| session.reply_error(line));
         }
-        if self.shard.has_cold_data()
+        if self.engine.shard.has_cold_data()
             && !session.keys_are_locked()
             && plan::waits_for_slot_check(self, session, (row, args), now)
         {
@@ -95,7 +97,7 @@ impl Core {
             .cluster_check
             .filter(|_| !session.is_queueing_multi())
             .and_then(|refuses| refuses(args));
-        reason.map(|line| self.reject_command(session, row, Error::Message(line)))
+        reason.map(|line| session.reply_error(line))
     }
 
     /// Redirects a command from this replica to its primary: writes, and also reads unless the
@@ -118,8 +120,7 @@ impl Core {
         if is_exec {
             self.discard_transaction(session);
         }
-        self.metrics.stats.count_rejected(row);
-        Some(self.reply_with_error_line(session, Some(row), line.as_bytes()))
+        Some(session.reply_error(line))
     }
 
     /// The error if the server's state currently forbids this command.
@@ -132,7 +133,7 @@ impl Core {
     #[inline]
     pub(crate) fn server_state_error_for(&self, flags: CommandFlags) -> Option<&'static str> {
         let writes = flags.contains(CommandFlags::WRITE);
-        if self.is_node_loading() && !flags.contains(CommandFlags::LOADING) {
+        if self.engine.is_node_loading() && !flags.contains(CommandFlags::LOADING) {
             return Some("LOADING Redis is loading the dataset in memory");
         }
         if self.ongoing.pause.is_shutting_down() && writes {
@@ -175,22 +176,17 @@ impl Core {
         let (conn, meta, args) = (fan_out.conn, fan_out.meta, fan_out.args.clone());
         let (row, args) = (table::row(meta.spec), args.as_args());
         let session = self.sessions.take(conn)?;
-        let line = match session.user.check(row, args, meta.db, self.shard.catalog()) {
+        let line = match session.user.check(row, args, meta.db, self.engine.shard.catalog()) {
             Err(denied) => Some(self.denial_error(&session, row, args, denied, now)),
-            Ok(()) => {
-                let state_error = self.server_state_error(meta.spec).map(Error::Message);
-                let error = state_error.or_else(|| self.admit_command(meta.spec, meta.scope).err());
-                error.map(|error| {
-                    let mut line = String::new();
-                    error.write(&mut line);
-                    line.into_bytes()
+            Ok(()) => self
+                .server_state_error(meta.spec)
+                .or_else(|| {
+                    self.engine.admit_command(meta.spec.flags, meta.source, meta.scope).err()
                 })
-            }
+                .map(|line| line.as_bytes().to_vec()),
         };
         self.sessions.put_back(session);
         let line = line?;
-        self.metrics.stats.count_rejected_after_start(row);
-        self.metrics.stats.count_error(Some(row), &line);
         let mut reply = Vec::new();
         Reply::new(&mut reply, meta.protocol).error_bytes(&line);
         Some(reply)
@@ -204,27 +200,8 @@ impl Core {
         let session = self.sessions.get(client).filter(|session| session.access.is_restricted);
         session.is_none_or(|session| {
             let row = table::row(meta.spec);
-            session.user.check(row, args, meta.db, self.shard.catalog()).is_ok()
+            session.user.check(row, args, meta.db, self.engine.shard.catalog()).is_ok()
         })
-    }
-
-    /// Refuses a command for which the session's user has no permission.
-    #[cold]
-    fn reject_denied(
-        &mut self,
-        session: &mut Session,
-        row: &CommandRow,
-        args: Args<'_>,
-        denied: AclDenial,
-        now: TurnTime,
-    ) -> DispatchFlow {
-        if let AclDenial::Option(_) = denied {
-            self.metrics.stats.count_failed(row);
-        } else {
-            self.metrics.stats.count_rejected(row);
-        }
-        let line = self.denial_error(session, row, args, denied, now);
-        self.reply_with_error_line(session, Some(row), &line)
     }
 
     /// Builds the error line for a denied command, and records the denial in the ACL log.
@@ -281,63 +258,25 @@ impl Core {
         self.log_denial(session, row.spec, reason, [object, &name], now);
         line
     }
+}
 
-    pub(crate) fn reject_command(
-        &mut self,
-        session: &mut Session,
-        row: &CommandRow,
-        error: Error,
-    ) -> DispatchFlow {
-        self.metrics.stats.count_rejected(row);
-        self.reply_with_error(session, row, error)
-    }
-
-    /// Refuses a started command for lack of memory. It also counts as a call.
-    pub(crate) fn reject_started_command(
-        &mut self,
-        session: &mut Session,
-        row: &CommandRow,
-        error: Error,
-    ) -> DispatchFlow {
-        self.metrics.stats.count_rejected_after_start(row);
-        self.reply_with_error(session, row, error)
-    }
-
-    /// Replies with the error that a command failed with.
-    pub(crate) fn fail_command(
-        &mut self,
-        session: &mut Session,
-        row: &CommandRow,
-        error: Error,
-    ) -> DispatchFlow {
-        self.metrics.stats.count_failed(row);
-        self.reply_with_error(session, row, error)
-    }
-
-    fn reply_with_error(
-        &mut self,
-        session: &mut Session,
-        row: &CommandRow,
-        error: Error,
-    ) -> DispatchFlow {
-        let mut line = String::new();
-        error.write(&mut line);
-        self.reply_with_error_line(session, Some(row), line.as_bytes())
-    }
-
-    pub(crate) fn reply_with_error_line(
-        &mut self,
-        session: &mut Session,
-        row: Option<&CommandRow>,
-        line: &[u8],
-    ) -> DispatchFlow {
-        session.on_command_refused();
-        self.metrics.stats.count_error(row, line);
-        let protocol = session.protocol;
-        session.replies.write_ready(|out| {
-            Reply::new(out, protocol).error_bytes(line);
+impl Session {
+    /// Replies to the current request with an error.
+    #[cold]
+    pub(crate) fn reply_error(&mut self, line: impl AsRef<[u8]>) -> DispatchFlow {
+        self.on_command_refused();
+        let protocol = self.protocol;
+        self.replies.write_ready(|out| {
+            Reply::new(out, protocol).error_bytes(line.as_ref());
             None
         });
         DispatchFlow::Next
     }
+}
+
+/// The text of an error.
+pub(crate) fn error_line(error: Error) -> String {
+    let mut line = String::new();
+    error.write(&mut line);
+    line
 }

@@ -4,16 +4,11 @@
 //! the connection has prepared with `HIMPORT PREPARE`.
 
 use eagle_resp::OwnedArgs;
-use eagle_shard::error::Error;
 
 use crate::{
-    core::{
-        Core,
-        connection::Session,
-        dispatch::context::{DispatchFlow, RequestContext},
-    },
+    core::{Core, connection::Session, dispatch::context::DispatchFlow},
+    engine::request::RequestContext,
     origin::CoreId,
-    table::CommandRow,
 };
 
 impl Core {
@@ -24,7 +19,6 @@ impl Core {
         session: &mut Session,
         context: RequestContext<'_>,
         owner: CoreId,
-        row: &'static CommandRow,
     ) -> DispatchFlow {
         let values = context.args.len() - 4;
         let error = match session.fieldsets.get(&context.args[3]) {
@@ -37,6 +31,6 @@ impl Core {
                 return self.run_data_command(session, context, owner);
             }
         };
-        self.fail_command(session, row, Error::Message(error))
+        session.reply_error(error)
     }
 }

@@ -60,7 +60,7 @@ impl CoreStats {
 
 impl Core {
     pub(crate) fn on_received(&mut self, conn: ConnId, bytes: &mut [u8], now: TurnTime) {
-        if self.draining
+        if self.engine.draining
             && !self.sessions.get_mut(conn).is_some_and(|session| session.is_internal())
         {
             // The connection closes with the node. Otherwise busy clients would prevent the
@@ -152,7 +152,7 @@ impl Core {
             let extra_bytes_received = self.pump_streamed_value(&mut session, true);
             self.metrics.stats.count_input(&mut session, extra_bytes_received, now);
             let is_complete = !session.input.needs_more_than(0);
-            let is_dropped_by_shutdown = self.draining && !session.is_internal();
+            let is_dropped_by_shutdown = self.engine.draining && !session.is_internal();
             if is_complete
                 && session.is_runnable()
                 && !session.is_in_transaction()

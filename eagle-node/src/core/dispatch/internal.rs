@@ -2,17 +2,25 @@
 //! client's request.
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
-use eagle_shard::{call::DbId, error::Error};
+use eagle_shard::{
+    call::{DbId, UnixMs},
+    command::DEL,
+    error::Error,
+    spec::CommandSpec,
+};
 
-use super::execute::CommandCaller;
 use crate::{
-    core::{
-        Core,
-        dispatch::context::{RequestContext, RequestMeta, RequestScope},
+    core::Core,
+    engine::{
+        replication::local_keys::ReplicaLocalKeys,
+        request::{RequestScope, RequestSource, internal_request_context},
     },
     origin::TurnTime,
     table,
 };
+
+/// The maximum keys removed per tick of the periodic timer: about a millisecond of work.
+const REMOVED_MAX: usize = 1000;
 
 impl Core {
     /// Executes a write on this core's keys if there is memory for it, and drops the reply. A
@@ -24,24 +32,66 @@ impl Core {
     pub fn write_internal(&mut self, args: Args<'_>, db: DbId, now: TurnTime) -> Result<(), Error> {
         let spec = table::spec_by_name("set");
         debug_assert!(args.get(0).is_some_and(|name| name == b"SET"));
-        self.admit_write(args.bytes_len(), RequestScope::Client)?;
-        let first_key = Some(self.key_at(args, 1).hashed);
-        let meta = RequestMeta { first_key, ..RequestMeta::plain(spec, db, Protocol::Resp2) };
-        let context =
-            RequestContext { meta, args, reply_bytes_max: self.sessions.output_limit.bytes(), now };
-        // `false`: it is not refused for lack of memory, which was checked above.
-        let _ = self.execute(CommandCaller::NODE, &context, false, &mut Vec::new());
+        self.engine.admit_write(args.bytes_len(), RequestSource::Client).map_err(Error::Message)?;
+        self.execute_internal(spec, args, db, now);
         Ok(())
     }
 
     /// Deletes a key of this core.
     pub fn delete_internal(&mut self, first_key: &[u8], now: TurnTime) {
-        let spec = table::spec_by_name("del");
         let args: OwnedArgs = [b"DEL", first_key].into_iter().collect();
-        let first_key = Some(self.hash_key(first_key).hashed);
-        let meta = RequestMeta { first_key, ..RequestMeta::plain(spec, DbId(0), Protocol::Resp2) };
-        let context =
-            RequestContext { meta, args: args.as_args(), reply_bytes_max: usize::MAX, now };
-        let _ = self.execute(CommandCaller::NODE, &context, false, &mut Vec::new());
+        self.execute_internal(DEL, args.as_args(), DbId(0), now);
+    }
+
+    fn execute_internal(
+        &mut self,
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+        db: DbId,
+        now: TurnTime,
+    ) {
+        let mut context = internal_request_context(spec, args, db, Protocol::Resp2);
+        (context.now, context.meta.first_key) = (now, Some(self.key_at(args, 1).hashed));
+        let _ = self.execute(None, &context.in_scope(RequestScope::Internal), &mut Vec::new());
+    }
+
+    /// Removes the expired keys that clients have written on a writable replica.
+    pub(crate) fn expire_replica_local_keys(&mut self, now: TurnTime) {
+        if self.engine.replica_local_keys.0.is_empty() {
+            return;
+        }
+        if self.config.replica.primary.is_empty() {
+            // The server is a primary again, which removes expired keys by itself.
+            self.engine.replica_local_keys = ReplicaLocalKeys::default();
+            return;
+        }
+        let may_write = self.engine.storage_error().is_none() && !self.engine.is_node_loading();
+        if !may_write || self.ongoing.pause.mode().is_some() {
+            return;
+        }
+        let mut locked = Vec::new();
+        for _ in 0..REMOVED_MAX {
+            let keys = &mut self.engine.replica_local_keys.0;
+            let is_due = keys.first().is_some_and(|(time, ..)| *time <= now.unix.0);
+            let Some(first) = is_due.then(|| keys.pop_first()).flatten() else { break };
+            let (time, db, name) = &first;
+            let key = self.hash_key(name);
+            if !self.engine.shard.plan_lookahead(|shard| _ = shard.fetch_key(*db, key)) {
+                // It is tried again in the next tick, when its record has come from the disk.
+                locked.push(first);
+                continue;
+            }
+            if self.engine.shard.expiry_of(*db, key) != Some(UnixMs(*time)) {
+                // The key was deleted, or its expiry has changed.
+                continue;
+            }
+            if self.engine.locks.is_locked(key.hashed.hash.raw()) {
+                locked.push(first);
+                continue;
+            }
+            let args: OwnedArgs = [&b"DEL"[..], name].into_iter().collect();
+            self.execute_internal(DEL, args.as_args(), *db, now);
+        }
+        self.engine.replica_local_keys.0.extend(locked);
     }
 }

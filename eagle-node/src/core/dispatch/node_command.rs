@@ -13,6 +13,7 @@ use crate::{
         Core,
         call::{NodeCall, NodeHandler, StartOutcome},
         connection::{Session, StopReason},
+        dispatch::checks::error_line,
         transaction::key_analysis::KeyScope,
     },
     origin::TurnTime,
@@ -39,7 +40,7 @@ impl Core {
         let reply = Reply::with_limit(
             &mut out,
             protocol,
-            self.sessions.output_limit.remaining_for(session),
+            self.sessions.output_limit.remaining_for(session, session.reply_use()),
         );
         let mut call = NodeCall { spec: row.spec, args, session, now, reply };
         let result = match run {
@@ -62,7 +63,7 @@ impl Core {
                 DispatchFlow::Next
             }
             Ok(outcome) => self.continue_node_command(session, (row, args), outcome, &out, now),
-            Err(error) => self.fail_command(session, row, error),
+            Err(error) => session.reply_error(error_line(error)),
         };
         if out.capacity() <= SCRATCH_CAPACITY_MAX {
             self.reply_scratch = out;

@@ -11,18 +11,18 @@ use eagle_shard::{
     spec::{CommandRoute, CommandSpec, MultiKeyPlan, ReplyMerge},
 };
 
-use super::context::{DispatchFlow, RequestContext};
+use super::context::DispatchFlow;
 use crate::{
     core::{
         Core,
         connection::{Session, StopReason, random_fields},
+        dispatch::checks::error_line,
         hold,
         moves::steering,
-        rpc::message::{RequestId, RequestKind},
         tiering::{self, parked},
     },
+    engine::request::{RequestContext, RequestId, RequestKind, RequestMeta},
     origin::CoreId,
-    table,
 };
 
 impl Session {
@@ -54,7 +54,7 @@ impl Core {
         owner: CoreId,
     ) -> DispatchFlow {
         if let Some(error) = self.flush_during_migration_error(session, context.meta.spec) {
-            return self.reject_command(session, table::row(context.meta.spec), error);
+            return session.reply_error(error_line(error));
         }
         let waits = match context.meta.spec.route {
             // A transaction does not wait for keys.
@@ -95,7 +95,14 @@ impl Core {
         if steering::observe_command(self, session, &context, has_single_owner.then_some(owner)) {
             return DispatchFlow::Wait;
         }
-        match context.meta.spec.route {
+        // The steps of a command cannot be refused, so it is admitted before its path is chosen.
+        let RequestMeta { spec, source, scope, .. } = context.meta;
+        if spec.route != CommandRoute::Keys(MultiKeyPlan::Single)
+            && let Err(line) = self.engine.admit_command(spec.flags, source, scope)
+        {
+            return session.reply_error(line);
+        }
+        match spec.route {
             // `HRANDFIELD` and similar commands with a large count run over several event loop
             // turns.
             CommandRoute::Keys(MultiKeyPlan::RandomFields)
@@ -153,10 +160,11 @@ impl Core {
     /// core cannot know the size if keys are locked, on the disk or on another shard.
     fn is_single_step_copy(&self, context: &RequestContext<'_>, owner: CoreId) -> bool {
         let is_local = owner == self.id
-            && self.ongoing.locks.is_empty()
+            && self.engine.locks.is_empty()
             && !tiering::is_active(self)
             && self.has_single_owner(*context, owner);
-        is_local && !self.shard.is_copied_in_slices(context.meta.db, self.key_at(context.args, 1))
+        is_local
+            && !self.engine.shard.is_copied_in_slices(context.meta.db, self.key_at(context.args, 1))
     }
 
     fn has_single_owner(&self, context: RequestContext<'_>, owner: CoreId) -> bool {
@@ -182,8 +190,8 @@ impl Core {
             }
             let request = session.reserve_reply_slot(context.meta.spec);
             let request_id = RequestId::Reply { conn: session.conn, request };
-            let kind = if session.keys_are_locked() {
-                RequestKind::RunLockedStep
+            let kind = if context.meta.scope.is_locked() {
+                RequestKind::RunLocked
             } else {
                 RequestKind::Run
             };
@@ -195,13 +203,12 @@ impl Core {
         {
             return flow;
         }
-        if !self.ongoing.locks.is_empty() && !session.keys_are_locked() {
+        if !self.engine.locks.is_empty() && !session.keys_are_locked() {
             let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));
-            let kind = RequestKind::for_single_command(&context);
-            if self.ongoing.locks.must_wait(kind, context.meta.spec.writes(), client, keys) {
+            let kind = RequestKind::for_command(&context);
+            if self.engine.locks.must_wait(kind, context.meta.spec.writes(), client, keys) {
                 if self.is_blocked_by_busy_script(kind, &context) {
-                    let row = table::row(context.meta.spec);
-                    return self.reject_command(session, row, self.busy_script_error());
+                    return session.reply_error(self.busy_script_message());
                 }
                 if !self.has_credit(self.id, session) {
                     session.stop_reason = StopReason::AwaitsCredit;
@@ -215,7 +222,7 @@ impl Core {
         }
         if session.keys_are_locked()
             && context.meta.spec.writes()
-            && !self.ongoing.transactions.in_atomic_group()
+            && !self.engine.transactions.in_atomic_group()
         {
             self.enlist_shard(self.id, session.conn);
         }

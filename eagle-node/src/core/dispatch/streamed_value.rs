@@ -134,7 +134,7 @@ impl Core {
         let head = bytes[..start].to_vec();
         session.decoder = Decoder::new();
         Some(StreamedValue {
-            string: self.shard.begin_incoming_string(len),
+            string: self.engine.shard.begin_incoming_string(len),
             head,
             is_collapsed: false,
         })
@@ -148,10 +148,10 @@ impl Core {
             && !session.is_queueing_multi()
             && !session.is_in_transaction()
             && !self.metrics.monitor.has_monitors()
-            && !self.ongoing.replication.is_on()
-            && self.ongoing.locks.is_empty()
+            && !self.engine.replication.is_on()
+            && self.engine.locks.is_empty()
             && !crate::core::tiering::is_active(self)
-            && !self.shard.is_pool_low()
+            && !self.engine.shard.is_pool_low()
             && self.ongoing.pause.mode().is_none()
     }
 
@@ -174,10 +174,10 @@ impl Core {
             else {
                 break;
             };
-            let min_len = if self.shard.allows_partial_chunks() { 1 } else { len };
+            let min_len = if self.engine.shard.allows_partial_chunks() { 1 } else { len };
             let added = if buffered >= min_len {
                 let bytes = &session.input.pending()[first_end..][..len.min(buffered)];
-                self.shard.add_chunk(&mut value.string, |buffer| {
+                self.engine.shard.add_chunk(&mut value.string, |buffer| {
                     buffer[..bytes.len()].copy_from_slice(bytes);
                     bytes.len()
                 })
@@ -189,7 +189,9 @@ impl Core {
                 && (min_len == 1 || self.has_readable_bytes(session, len))
             {
                 let Some(socket_io) = &self.socket_io else { break };
-                self.shard.add_chunk(&mut value.string, |buffer| socket_io.receive(conn, buffer))
+                self.engine
+                    .shard
+                    .add_chunk(&mut value.string, |buffer| socket_io.receive(conn, buffer))
             } else {
                 break;
             };
@@ -209,14 +211,14 @@ impl Core {
                 }
                 Err(_) => {
                     // The command is refused once it has fully arrived.
-                    reassemble_request(&mut self.shard, session, *value);
+                    reassemble_request(&mut self.engine.shard, session, *value);
                     return received;
                 }
             }
         }
         let next = value.string.bytes_missing_in_chunk();
         if next > 0 {
-            request_next_chunk(&self.shard, session, first_end, next);
+            request_next_chunk(&self.engine.shard, session, first_end, next);
         } else {
             if reads_socket {
                 received += self.receive_crlf(session);
@@ -259,7 +261,7 @@ impl Core {
         if !self.can_stream_values(session)
             && let Some(value) = session.value_streamed_to_log.take()
         {
-            reassemble_request(&mut self.shard, session, *value);
+            reassemble_request(&mut self.engine.shard, session, *value);
         }
         true
     }
@@ -279,16 +281,16 @@ impl Core {
         };
         let StreamedValue { string, head, is_collapsed } = *value;
         let streamed_bytes = string.bytes_written();
-        self.shard.set_incoming_string(string);
+        self.engine.shard.set_incoming_string(string);
         let result = self.run_batch(session, requests, bytes, streamed_bytes, now);
-        match self.shard.take_incoming_string() {
+        match self.engine.shard.take_incoming_string() {
             // The command was not started.
             Some(string) if result.0 == 0 => {
                 session.value_streamed_to_log =
                     Some(Box::new(StreamedValue { string, head, is_collapsed }));
             }
             // The command was refused, or did not set its key.
-            Some(string) => self.shard.drop_incoming_string(string),
+            Some(string) => self.engine.shard.drop_incoming_string(string),
             None => {}
         }
         result
@@ -297,7 +299,7 @@ impl Core {
     /// Drops the streamed string of a client that has disconnected.
     pub(crate) fn drop_streamed_value(&mut self, session: &mut Session) {
         if let Some(value) = session.value_streamed_to_log.take() {
-            self.shard.drop_incoming_string(value.string);
+            self.engine.shard.drop_incoming_string(value.string);
         }
     }
 }

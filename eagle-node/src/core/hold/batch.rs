@@ -107,8 +107,8 @@ pub(super) fn before_command(
 #[inline]
 fn has_memory(core: &mut Core) -> bool {
     core.config.memory_limit() == 0 || {
-        core.refresh_headroom();
-        core.shard.can_admit_now()
+        core.engine.refresh_headroom();
+        core.engine.shard.can_admit_now()
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn join<'k>(
             && new_cores.iter().all(|id| can_join(home, id, conn, now));
     let has_space = |id: CoreId| {
         let core = core_at(home, id);
-        core.shard.has_ample_space(size.bytes, size.count) && has_memory(core)
+        core.engine.shard.has_ample_space(size.bytes, size.count) && has_memory(core)
     };
     if !has_cores
         || writes && !cores.iter().all(has_space)
@@ -144,7 +144,7 @@ pub(crate) fn join<'k>(
     let mut transaction = DirectTransaction::new(home, session, (scope, writes), cores);
     if writes {
         for id in cores.difference(home.hold.batch.reserved).iter() {
-            let reserved = core_at(home, id).shard.reserve_transaction(WriteSize::default());
+            let reserved = core_at(home, id).engine.shard.reserve_transaction(WriteSize::default());
             debug_assert!(reserved.is_some(), "it has ample space");
         }
         let batch = &mut home.hold.batch;
@@ -168,7 +168,7 @@ pub(crate) fn join<'k>(
 
 fn can_join(home: &mut Core, id: CoreId, conn: ConnId, now: TurnTime) -> bool {
     (id == home.id || direct::prepare_core(home, id, now) == CoreReadiness::Ready)
-        && core_at(home, id).ongoing.locks.is_empty()
+        && core_at(home, id).engine.locks.is_empty()
         && !direct::awaits_unlock(home, id, conn)
 }
 
@@ -177,8 +177,8 @@ fn can_join(home: &mut Core, id: CoreId, conn: ConnId, now: TurnTime) -> bool {
 pub(crate) fn end_member(home: &mut Core, session: &mut Session, now: TurnTime) -> bool {
     let member = home.hold.transaction.take().expect("a member is running");
     home.metrics.stats.direct_transactions += 1;
-    if !home.ongoing.replication.is_flushed() {
-        home.propagate_transaction_end(session.conn);
+    if !home.engine.replication.is_flushed() {
+        home.engine.propagate_transaction_end(session.conn);
     }
     if !member.writes {
         return true;

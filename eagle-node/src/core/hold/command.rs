@@ -14,16 +14,10 @@ use super::{
 };
 use crate::{
     core::{
-        Core,
-        connection::Session,
-        dispatch::{
-            context::{DispatchFlow, RequestContext},
-            execute::NoReply,
-        },
-        durability::commit_gate::DurablePosition,
-        tiering::plan,
+        Core, connection::Session, dispatch::context::DispatchFlow, tiering::plan,
         transaction::multi,
     },
+    engine::{durability::commit_gate::DurablePosition, execute::NoReply, request::RequestContext},
     origin::{CoreId, TurnTime},
 };
 
@@ -106,7 +100,7 @@ pub(crate) fn begin(
     estimate: impl FnOnce(&Core, &mut TransactionFootprint),
 ) -> Result<CommandTransaction, Option<DispatchFlow>> {
     let mode = begin_transaction(home, session, context, footprint, estimate)?;
-    let has_cold_data = |id| core_at(home, id).shard.has_cold_data();
+    let has_cold_data = |id| core_at(home, id).engine.shard.has_cold_data();
     if !footprint.cores().iter().any(has_cold_data) || are_keys_ready(home, context, footprint) {
         return Ok(mode);
     }
@@ -127,7 +121,7 @@ fn are_keys_ready(
 ) -> bool {
     let keys = context.meta.spec.key_indices(context.args).zip(footprint.keys());
     let is_cold = |(index, (owner, _)): &(usize, &(CoreId, _))| {
-        !plan::is_key_ready(&use_core(home, *owner).shard, context, *index)
+        !plan::is_key_ready(&use_core(home, *owner).engine.shard, context, *index)
     };
     keys.filter(is_cold).count() == 0
 }

@@ -45,18 +45,18 @@ use crate::{
         Core,
         call::NodeHandler,
         connection::{Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode},
-        dispatch::{
-            context::{RequestContext, RequestMeta},
-            execute::{CommandCaller, NoReply, batch_for_read},
-        },
+        locks::LockedKeys,
+        tiering::plan,
+        transaction::{key_analysis::KeyScope, multi},
+    },
+    engine::{
         durability::{
             commit_gate::{DurabilityLevel, DurablePosition},
             sync_round,
         },
-        locks::{acquire::LockedKeys, table::KeyHashes},
-        rpc::message::RequestKind,
-        tiering::plan,
-        transaction::{key_analysis::KeyScope, multi},
+        execute::{NoReply, batch_for_read},
+        locks::KeyHashes,
+        request::{RequestContext, RequestKind, RequestMeta, RequestScope},
     },
     origin::{ConnId, CoreId, TurnTime},
     shared::holds::CoreSet,
@@ -131,7 +131,7 @@ impl TransactionFootprint {
     pub(crate) fn writes_other_logs(&self, home: &Core) -> bool {
         self.writes
             && !self.cores.without(home.id).is_empty()
-            && !home.shard.config().is_memory_only
+            && !home.engine.shard.config().is_memory_only
     }
 
     fn hashes_on(&self, id: CoreId) -> impl Iterator<Item = u64> {
@@ -176,7 +176,7 @@ impl DirectTransaction {
         cores: CoreSet,
     ) -> Self {
         let (conn, level) =
-            (session.conn, home.durability.durability_level(session.options.durability));
+            (session.conn, home.engine.durability_level(session.options.durability));
         let (called, unwritten, withheld_slot, prepared) = Default::default();
         Self { conn, scope, writes, level, cores, called, unwritten, withheld_slot, prepared }
     }
@@ -274,11 +274,11 @@ pub(super) fn has_cold_keys(home: &mut Core, db: DbId, footprint: &TransactionFo
     {
         return true;
     }
-    footprint.cores.iter().any(|id| core_at(home, id).shard.has_cold_data())
+    footprint.cores.iter().any(|id| core_at(home, id).engine.shard.has_cold_data())
         && footprint
             .keys
             .iter()
-            .any(|(id, key)| !core_at(home, *id).shard.is_key_in_memory(db, *key))
+            .any(|(id, key)| !core_at(home, *id).engine.shard.is_key_in_memory(db, *key))
 }
 
 /// Whether these cores are within reach, and the policy prefers holding them.
@@ -302,20 +302,18 @@ pub(super) fn prepare_core(home: &mut Core, id: CoreId, now: TurnTime) -> CoreRe
     if home.slot_view.is_some() && !shares_cluster_state(home, id) {
         return CoreReadiness::Unavailable;
     }
-    let has_stream = home.ongoing.replication.is_on();
-    let has_files = home.durability.gate.commits_need_file_io();
+    let has_stream = home.engine.replication.is_on();
+    let has_files = home.engine.gate.commits_need_file_io();
     let core = core_at(home, id);
     if !policy::is_in_normal_service(core)
-        || core.ongoing.replication.is_on() != has_stream
-        || core.durability.gate.commits_need_file_io() != has_files
-        || !core.ongoing.replication.is_flushed()
+        || core.engine.replication.is_on() != has_stream
+        || core.engine.gate.commits_need_file_io() != has_files
+        || !core.engine.replication.is_flushed()
     {
         return CoreReadiness::Unavailable;
     }
-    let has_stage = core.shard.stage().is_some();
-    if !core.durability.gate.is_dirty(DurabilityLevel::Written)
-        || commit_now(use_core(home, id), now)
-    {
+    let has_stage = core.engine.shard.stage().is_some();
+    if !core.engine.gate.is_dirty(DurabilityLevel::Written) || commit_now(use_core(home, id), now) {
         CoreReadiness::Ready
     } else if has_stage {
         CoreReadiness::StageIsFull
@@ -327,8 +325,7 @@ pub(super) fn prepare_core(home: &mut Core, id: CoreId, now: TurnTime) -> CoreRe
 /// Whether a held core agrees with the holder on the node's slots, so that the holder's slot check
 /// is enough, and on whether replies wait for replicas. A sleeping core's view is refreshed first.
 fn shares_cluster_state(home: &mut Core, id: CoreId) -> bool {
-    let state =
-        |core: &Core| (policy::stable_topology(core), core.durability.gate.replicas.is_on());
+    let state = |core: &Core| (policy::stable_topology(core), core.engine.gate.replicas.is_on());
     let view = |core: &Core| {
         let (view, serves) = core.slot_view.as_ref()?.serving_view()?;
         Some((Arc::as_ptr(view), serves))
@@ -363,8 +360,8 @@ fn has_conflict(
     let is_declared = footprint.scope == KeyScope::Declared;
     let kind = if is_declared { RequestKind::Lock } else { RequestKind::LockAll };
     is_unlock_late
-        || !core.ongoing.locks.is_empty()
-            && core.ongoing.locks.must_wait(kind, footprint.writes, client, footprint.hashes_on(id))
+        || !core.engine.locks.is_empty()
+            && core.engine.locks.must_wait(kind, footprint.writes, client, footprint.hashes_on(id))
 }
 
 /// Admits a transaction on each shard and reserves its space, as a lock request does. Returns
@@ -379,20 +376,23 @@ fn reserve(
     let mut is_admitted = true;
     for id in footprint.cores.iter() {
         let (size, core) = (footprint.write_size_on(id), core_at(home, id));
-        let position = core.shard.log_position();
+        let position = core.engine.shard.log_position();
         // A full pool evicts during the writes, and needs to know which keys are locked.
-        is_admitted = !core.shard.must_evict_for_pool()
-            && (size.bytes == 0 || !core.waits_for_admission(size, session.options.scope, now));
+        is_admitted = !core.engine.shard.must_evict_for_pool()
+            && (size.bytes == 0 || !core.waits_for_admission(size, session.options.source, now));
         if is_admitted {
             reserved.insert(id);
-            is_admitted = core.reserve_for_transaction(Some((client, size))).is_none();
+            is_admitted = core.engine.reserve_for_transaction(Some((client, size))).is_none();
         }
-        if !is_admitted || core.config.memory_limit() > 0 || core.shard.log_position() != position {
+        if !is_admitted
+            || core.config.memory_limit() > 0
+            || core.engine.shard.log_position() != position
+        {
             home.hold.used.insert(id);
             collect_stream(home, id);
         }
         if !is_admitted {
-            reserved.iter().for_each(|id| core_at(home, id).release_reservation(client));
+            reserved.iter().for_each(|id| core_at(home, id).engine.release_reservation(client));
             break;
         }
     }
@@ -401,8 +401,7 @@ fn reserve(
 
 /// Commits a core's writes so far. Returns whether they survive a process crash.
 pub(super) fn commit_now(core: &mut Core, now: TurnTime) -> bool {
-    let (durability, mut context) = core.split_durability(now);
-    durability.commit_now(&mut context)
+    core.engine.commit_now(now)
 }
 
 /// Whether a command needs nothing but direct calls. Multi-step commands decide for themselves.
@@ -486,9 +485,9 @@ pub(super) fn open(home: &mut Core, id: CoreId, now: TurnTime) -> &mut Core {
 fn enter_core(home: &mut Core, id: CoreId, writes: bool, now: TurnTime) -> &mut Core {
     let core = use_core(home, id);
     core.hold.last_time = now.unix;
-    core.shard.set_monotonic_time(now.unix, core.shared.steady_time(now));
+    core.engine.shard.set_monotonic_time(now.unix, core.shared.steady_time(now));
     if writes {
-        core.begin_atomic_group();
+        core.engine.begin_atomic_group();
     }
     core
 }
@@ -523,11 +522,11 @@ pub(super) fn call_with_hashes(
     if context.meta.durability == DurabilityLevel::Synced && to != home.id {
         return call_synced(home, to, context, hashes, out);
     }
-    let caller = CommandCaller::new((home.id, current(home).conn), true);
+    let client = Some((home.id, current(home).conn));
     let core = open(home, to, context.now);
-    core.shard.prefetched_keys.extend_from_slice(hashes);
-    let executed = core.execute(caller, context, false, out);
-    core.shard.prefetched_keys.clear();
+    core.engine.shard.prefetched_keys.extend_from_slice(hashes);
+    let executed = core.execute(client, &context.in_scope(RequestScope::Step), out);
+    core.engine.shard.prefetched_keys.clear();
     collect_stream(home, to);
     let position = executed?.durable_position;
     if to == home.id {
@@ -535,8 +534,8 @@ pub(super) fn call_with_hashes(
     }
     // The holder's next replication batch follows all changes of the held core so far.
     Ok(position.filter(|position| position.replica_batch > 0).map(|_| DurablePosition {
-        replica_batch: home.durability.gate.replicas.require_batch(DurabilityLevel::Written),
-        ..DurablePosition::new(home.shard.log_position(), DurabilityLevel::Written)
+        replica_batch: home.engine.gate.replicas.require_batch(DurabilityLevel::Written),
+        ..DurablePosition::new(home.engine.shard.log_position(), DurabilityLevel::Written)
     }))
 }
 
@@ -553,26 +552,26 @@ fn call_synced(
     let meta = RequestMeta { durability: DurabilityLevel::Written, ..context.meta };
     let replicated = call_with_hashes(home, to, &RequestContext { meta, ..*context }, hashes, out)?;
     let core = core_at(home, to);
-    let needs_replicas = replicated.is_some() || batch_for_read(core, context) > 0;
+    let needs_replicas = replicated.is_some() || batch_for_read(&core.engine, context) > 0;
     let unsynced = match context.meta.spec.writes() {
-        true => core.durability.gate.commits_need_file_io().then(|| core.shard.log_position()),
-        false => core.read_log_position(context),
+        true => core.engine.gate.commits_need_file_io().then(|| core.engine.shard.log_position()),
+        false => core.engine.read_log_position(context),
     };
     if let Some(position) = unsynced {
-        sync_round::require_sync(use_core(home, to), position);
+        sync_round::require_sync(&mut use_core(home, to).engine, position);
     } else if !needs_replicas {
         return Ok(None);
     }
     // A later condition of a script replaces the earlier ones, so all have the same level.
     let own = DurablePosition {
         replica_batch: match needs_replicas {
-            true => home.durability.gate.replicas.require_batch(DurabilityLevel::Synced),
+            true => home.engine.gate.replicas.require_batch(DurabilityLevel::Synced),
             false => 0,
         },
-        sync_round: unsynced.map_or(0, |_| sync_round::require_round(home)),
-        ..DurablePosition::new(home.shard.log_position(), DurabilityLevel::Synced)
+        sync_round: unsynced.map_or(0, |_| sync_round::require_round(&mut home.engine)),
+        ..DurablePosition::new(home.engine.shard.log_position(), DurabilityLevel::Synced)
     };
-    home.durability.storage.request_durability(own, home.durability.gate.watermarks());
+    home.engine.storage.request_durability(own, home.engine.gate.watermarks());
     Ok(Some(own))
 }
 
@@ -597,8 +596,8 @@ pub(crate) fn run_on_shard(
 ) -> bool {
     let is_in_transaction = current(home).cores.contains(owner);
     if (is_in_transaction || owner == home.id)
-        && core_at(home, owner).shard.has_cold_data()
-        && !plan::is_command_ready(&use_core(home, owner).shard, context)
+        && core_at(home, owner).engine.shard.has_cold_data()
+        && !plan::is_command_ready(&use_core(home, owner).engine.shard, context)
     {
         multi::direct::continue_with_locks(home, session);
         return false;
@@ -615,8 +614,12 @@ pub(crate) fn run_on_shard(
         multi::direct::continue_with_locks(home, session);
         return false;
     }
-    let reply_bytes_max =
-        home.sessions.output_limit.bytes().max(STEP_BYTES_MIN).max(context.reply_bytes_max);
+    let reply_bytes_max = home
+        .sessions
+        .output_limit
+        .bytes(context.meta.reply_use)
+        .max(STEP_BYTES_MIN)
+        .max(context.reply_bytes_max);
     let context = RequestContext { reply_bytes_max, ..*context };
     let (mute, mut is_truncated) = (session.replies.next_mute(), false);
     session.replies.write_ready(|out| {
@@ -645,22 +648,22 @@ fn end_groups(
     if !writes {
         return (CoreSet::default(), None);
     }
-    let writers = called.iter().filter(|id| core_at(home, *id).shard.group_has_records());
+    let writers = called.iter().filter(|id| core_at(home, *id).engine.shard.group_has_records());
     let mut writers = unwritten.union(writers.collect());
     if level == DurabilityLevel::Synced && !(is_complete && writers.is_empty()) {
         // A power loss that takes what it has read must take its writes too.
-        let is_unsynced = |id: &CoreId| core_at(home, *id).durability.gate.is_dirty(level);
+        let is_unsynced = |id: &CoreId| core_at(home, *id).engine.gate.is_dirty(level);
         writers = writers.union(called.iter().filter(is_unsynced).collect());
     }
     let mark = step(writers).map(|step| {
-        let id = home.ongoing.transactions.next_id(home.id, &home.shared.epochs);
+        let id = home.engine.transactions.next_id(home.id, &home.shared.epochs);
         TransactionMark { id, step }
     });
     for id in called.iter() {
         let core = core_at(home, id);
-        core.ongoing.transactions.leave_direct_group();
-        if !core.shard.config().is_memory_only {
-            core.shard.end_group(mark.as_ref().filter(|_| writers.contains(id)));
+        core.engine.transactions.leave_direct_group();
+        if !core.engine.shard.config().is_memory_only {
+            core.engine.shard.end_group(mark.as_ref().filter(|_| writers.contains(id)));
         }
     }
     (writers, mark.map(|mark| mark.id))
@@ -695,7 +698,7 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
             .then(|| TransactionStep::Prepare(writers.iter().map(|id| id.0).collect()))
     };
     let (writers, marked) = end_groups(home, true, prepare);
-    let written_before = home.durability.gate.storage_watermarks().written;
+    let written_before = home.engine.gate.storage_watermarks().written;
     // The commit gate covers a transaction that has only written to the holder's log.
     if !writers.without(home.id).is_empty() {
         if !writers.contains(home.id) {
@@ -705,7 +708,7 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
         let is_written = writers.iter().all(|id| commit_now(core_at(home, id), now));
         if !is_written {
             let id = marked
-                .unwrap_or_else(|| home.ongoing.transactions.next_id(home.id, &home.shared.epochs));
+                .unwrap_or_else(|| home.engine.transactions.next_id(home.id, &home.shared.epochs));
             current(home).prepared = Some((id, writers));
             return false;
         }
@@ -713,11 +716,11 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
     if let Some(transaction) = marked {
         let is_all_keys = current(home).scope != KeyScope::Declared;
         for (id, key) in keys.iter().filter(|(id, _)| writers.contains(*id)) {
-            core_at(home, *id).durability.gate.mark_unstable(key.hash.raw());
+            core_at(home, *id).engine.gate.mark_unstable(key.hash.raw());
         }
         if current(home).level == DurabilityLevel::Synced && writers.contains(home.id) {
             // The replies of its calls here wait for positions before its markers.
-            let gate = &mut home.durability.gate;
+            let gate = &mut home.engine.gate;
             gate.record_unlock(written_before, DurabilityLevel::Written, &[], is_all_keys);
         }
         writers.iter().for_each(|id| append_commit(core_at(home, id), transaction, is_all_keys));
@@ -727,27 +730,27 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
 }
 
 fn append_commit(core: &mut Core, transaction: TransactionId, is_all_keys: bool) {
-    let position = core.shard.log_position();
+    let position = core.engine.shard.log_position();
     core.shared.sync_positions.require(core.id, position);
-    core.durability.gate.record_unlock(position, DurabilityLevel::Written, &[], is_all_keys);
-    core.shard.append_transaction_commit(transaction);
+    core.engine.gate.record_unlock(position, DurabilityLevel::Written, &[], is_all_keys);
+    core.engine.shard.append_transaction_commit(transaction);
 }
 
 /// Ends a committed transaction, and serves the clients that it has unblocked.
 fn finish(home: &mut Core, now: TurnTime) {
     let DirectTransaction { conn, writes, cores, called, .. } = *current(home);
     home.hold.transaction = None;
-    if !home.ongoing.replication.is_flushed() {
-        home.propagate_transaction_end(conn);
+    if !home.engine.replication.is_flushed() {
+        home.engine.propagate_transaction_end(conn);
     }
     if !writes {
         return;
     }
     let client = (home.id, conn);
-    cores.iter().for_each(|id| core_at(home, id).release_reservation(client));
+    cores.iter().for_each(|id| core_at(home, id).engine.release_reservation(client));
     for id in called.iter() {
         let core = core_at(home, id);
-        if core.ongoing.can_serve_blocked() {
+        if core.can_serve_blocked() {
             core.serve_ready_keys(now);
             collect_stream(home, id);
         }
@@ -771,19 +774,19 @@ pub(crate) fn take_locks(home: &mut Core, mut locks: LockedKeys) -> LockedKeys {
     for (id, keys) in &locks.shards {
         let core = use_core(home, *id);
         if is_all_keys {
-            core.ongoing.locks.lock_all_keys(writes);
+            core.engine.locks.lock_all_keys(writes);
         } else {
             let hashes = keys.as_args().iter().map(|key| core.hash_key(key).hashed.hash.raw());
             let hashes: KeyHashes = hashes.collect();
-            core.ongoing.locks.lock(writes, &hashes);
+            core.engine.locks.lock(writes, &hashes);
         }
     }
-    if let Some(id) = id.filter(|_| !home.shard.config().is_memory_only) {
+    if let Some(id) = id.filter(|_| !home.engine.shard.config().is_memory_only) {
         let (client, level) = ((home.id, conn), prepared.map(|_| DurabilityLevel::Written));
         for writer in writers.iter() {
-            core_at(home, writer).ongoing.transactions.adopt_part(client, id, level);
+            core_at(home, writer).engine.transactions.adopt_part(client, id, level);
         }
-        home.ongoing.transactions.adopt(conn, id, writers.iter().map(|id| id.0).collect());
+        home.engine.transactions.adopt(conn, id, writers.iter().map(|id| id.0).collect());
     }
     locks
 }

@@ -12,11 +12,10 @@ use super::{
     direct::{self, TransactionFootprint},
 };
 use crate::{
-    core::{
-        Core,
-        dispatch::context::{RequestContext, RequestMeta},
+    core::{Core, transaction::fan_out::reply_bulk},
+    engine::{
         durability::commit_gate::DurablePosition,
-        transaction::fan_out::reply_bulk,
+        request::{RequestContext, RequestMeta},
     },
     table,
 };
@@ -42,7 +41,13 @@ pub(crate) fn run(
     let source = KeyRef { bytes: &context.args[1], hashed };
     // The push must not change the list that the pop was planned for.
     let is_list = owner != footprint.keys()[1].0
-        && list_move.peek(&mut core_at(home, owner).shard, context.meta.db, source, now, item);
+        && list_move.peek(
+            &mut core_at(home, owner).engine.shard,
+            context.meta.db,
+            source,
+            now,
+            item,
+        );
     let mut position = None;
     // Key 0 is the source, and key 1 the destination.
     let mut call = |spec: &'static CommandSpec, key: usize, last: Option<&[u8]>, out: &mut _| {
@@ -72,6 +77,6 @@ pub(crate) fn run(
         reply.clear();
         call(pop, 0, None, reply);
     }
-    ListMove::forget_peek(&mut core_at(home, owner).shard);
+    ListMove::forget_peek(&mut core_at(home, owner).engine.shard);
     position
 }

@@ -12,13 +12,13 @@ use super::{
     core_at,
     direct::{self, TransactionFootprint},
 };
-use crate::core::{
-    Core,
-    dispatch::{
-        context::{RequestContext, RequestMeta},
+use crate::{
+    core::Core,
+    engine::{
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
         execute::NoReply,
+        request::{RequestContext, RequestMeta},
     },
-    durability::commit_gate::{DurabilityLevel, DurablePosition},
 };
 
 /// Whether a command is an `MGET` that the cores of its keys need not know about. They must if they
@@ -26,9 +26,9 @@ use crate::core::{
 pub(super) fn applies(home: &Core, meta: &RequestMeta) -> bool {
     std::ptr::eq(meta.spec, MGET)
         && !meta.tracks_reads
-        && meta.scope.is_client()
+        && meta.source.is_client()
         && meta.durability == DurabilityLevel::Written
-        && !home.durability.gate.replicas.is_on()
+        && !home.engine.gate.replicas.is_on()
 }
 
 /// Appends the reply to `out`. Returns the position in this core's log that it waits for. The other
@@ -45,15 +45,21 @@ pub(super) fn run(
     let RequestContext { meta, args, now, .. } = *context;
     for id in footprint.cores().iter() {
         let core = direct::open(home, id, now);
-        let options = core.exec_options(context, false);
-        multi_key::begin_reads(&mut core.shard, now.unix, options);
+        let options = core.engine.exec_options(&context.started());
+        multi_key::begin_reads(&mut core.engine.shard, now.unix, options);
     }
-    let mut reply = Reply::with_limit(out, meta.protocol, home.sessions.output_limit.bytes());
+    let mut reply =
+        Reply::with_limit(out, meta.protocol, home.sessions.output_limit.bytes(meta.reply_use));
     let mut position = None;
     reply.array(footprint.keys().len());
     for (index, &(owner, hashed)) in (1..).zip(footprint.keys()) {
         let key = KeyRef { bytes: &args[index], hashed };
-        if !multi_key::try_read_key(&mut core_at(home, owner).shard, meta.db, key, &mut reply) {
+        if !multi_key::try_read_key(
+            &mut core_at(home, owner).engine.shard,
+            meta.db,
+            key,
+            &mut reply,
+        ) {
             // The ordinary command has the side effects.
             let ranges = [args.range(0), args.range(index)];
             let meta = RequestMeta { first_key: Some(hashed), ..meta };
@@ -67,8 +73,8 @@ pub(super) fn run(
             return Err(NoReply::Truncated);
         }
     }
-    if footprint.cores().contains(home.id) && home.durability.gate.may_hold_replies() {
-        position = direct::later(position, home.reply_durable_position(context, false));
+    if footprint.cores().contains(home.id) && home.engine.gate.may_hold_replies() {
+        position = direct::later(position, home.engine.reply_durable_position(context, false));
     }
     Ok(position)
 }

@@ -55,9 +55,9 @@ use crate::{
         connection::{Session, StopReason, table::SessionTable},
         event::CoreActions,
         lending,
-        replication::StreamBatch,
         rpc::link::PeerLink,
     },
+    engine::replication::StreamBatch,
     origin::{ConnId, CoreId, TurnTime},
     shared::holds::CoreSet,
 };
@@ -233,7 +233,7 @@ pub fn resume(home: &mut Core, acquired: CoreSet, waited_us: u64, now: TurnTime)
         home.hold.adopt(id, UnixMs(u64::MAX));
     }
     home.hold.last_time = now.unix;
-    home.shard.set_monotonic_time(now.unix, home.shared.steady_time(now));
+    home.engine.shard.set_monotonic_time(now.unix, home.shared.steady_time(now));
     home.metrics.timing.suspend();
     home.update_cluster_view(now);
     resume_first(&mut home.sessions, &mut home.hold.awaiting_cores);
@@ -256,9 +256,9 @@ fn use_core(home: &mut Core, id: CoreId) -> &mut Core {
 /// Moves a held core's replication stream to the end of the holder's.
 #[inline]
 fn collect_stream(home: &mut Core, id: CoreId) {
-    if home.ongoing.replication.is_on() && id != home.id {
+    if home.engine.replication.is_on() && id != home.id {
         let (core, _) = home.hold.held_core(id);
-        home.ongoing.replication.take_pending_from(&mut core.ongoing.replication);
+        home.engine.replication.take_pending_from(&mut core.engine.replication);
     }
 }
 
@@ -292,15 +292,12 @@ fn release_held(home: &mut Core, now: TurnTime) {
 
 /// Flushes the holder's replication stream in the middle of its turn.
 fn flush_stream(home: &mut Core) {
-    if home.ongoing.replication.is_flushed() {
+    if home.engine.replication.is_flushed() {
         return;
     }
-    let mut actions = CoreActions::default();
-    home.flush_replication_stream(&mut actions);
-    for request in actions.attach_replicas {
-        home.ongoing.replication.queue_sync_request(request);
-    }
-    actions.replication_batches.into_iter().for_each(|batch| home.hold.access().propagate(batch));
+    let mut batches = Vec::new();
+    home.engine.flush_replication_stream(&mut batches);
+    batches.into_iter().for_each(|batch| home.hold.access().propagate(batch));
 }
 
 /// Ends the turn of a held core. Returns false if it needs its own thread now.

@@ -22,9 +22,10 @@
 use super::{HoldState, direct};
 use crate::{
     core::{
-        Core, connection::Session, durability::commit_gate::DurabilityLevel,
-        moves::placement::SPREAD_CORES_MIN, transaction::key_analysis::KeyScope,
+        Core, connection::Session, moves::placement::SPREAD_CORES_MIN,
+        transaction::key_analysis::KeyScope,
     },
+    engine::durability::commit_gate::DurabilityLevel,
     origin::{CoreId, TurnTime},
     shared::holds::{CoreSet, SharedHoldPolicy},
 };
@@ -206,7 +207,7 @@ pub(crate) fn may_replay_directly(home: &Core, session: &Session) -> bool {
 }
 
 fn waits_for_syncs(home: &Core, session: &Session) -> bool {
-    home.durability.durability_level(session.options.durability) == DurabilityLevel::Synced
+    home.engine.durability_level(session.options.durability) == DurabilityLevel::Synced
 }
 
 /// Whether a script or an `EXEC` whose keys are all on another core had better be shipped there.
@@ -237,12 +238,12 @@ pub(crate) fn gains_from_parallelism(home: &Core, is_script: bool, now: TurnTime
 /// Whether a core is in none of the states that only the lock table handles.
 pub(super) fn is_in_normal_service(core: &Core) -> bool {
     core.config_version == core.shared.config_version()
-        && !core.draining
-        && !core.is_node_loading()
-        && !core.is_recovering()
-        && core.storage_error().is_none()
+        && !core.engine.draining
+        && !core.engine.is_node_loading()
+        && !core.engine.is_recovering()
+        && core.engine.storage_error().is_none()
         && core.ongoing.pause.mode().is_none()
-        && core.ongoing.write_stall.all_keys_lock_count() == 0
+        && core.engine.write_stall.all_keys_lock_count() == 0
 }
 
 #[cfg(test)]

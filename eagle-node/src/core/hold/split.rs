@@ -24,16 +24,16 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::{
-            context::{DispatchFlow, RequestContext, RequestMeta},
-            execute::NoReply,
-        },
-        durability::commit_gate::DurablePosition,
+        dispatch::context::DispatchFlow,
         transaction::{fan_out::merge_parts, key_analysis::KeyScope},
+    },
+    engine::{
+        durability::commit_gate::DurablePosition,
+        execute::NoReply,
+        request::{RequestContext, RequestMeta},
     },
     origin::CoreId,
     shared::holds::CoreSet,
-    table,
 };
 
 /// Up to this many keys are prefetched together. With more, each shard prefetches its own.
@@ -74,13 +74,10 @@ pub(crate) fn run(
     if !(home.hold.in_transaction() || !session.keys_are_locked() && is_small()) {
         return command::decline(home, session, context.now);
     }
-    if let Err(error) = home.admit_command(spec, context.meta.scope) {
-        return Some(home.reject_started_command(session, table::row(spec), error));
-    }
     let mut footprint = TransactionFootprint::new(home, KeyScope::Declared, spec.writes());
     command::add_keys(home, context, &mut footprint);
     let estimate = |home: &Core, footprint: &mut TransactionFootprint| {
-        if spec.writes() && home.needs_write_estimates() {
+        if spec.writes() && home.engine.needs_write_estimates() {
             let owners: SmallVec<[CoreId; 16]> =
                 footprint.keys().iter().map(|(owner, _)| *owner).collect();
             footprint.add_writes(owners.into_iter().zip(WriteSize::by_key(spec, args)));
@@ -114,14 +111,16 @@ fn prefetch(
 ) {
     let (db, writes) = (meta.db, meta.spec.writes());
     located.clear();
-    located.extend(keys.iter().map(|(id, key)| core_at(home, *id).shard.prefetch_bucket(db, *key)));
+    located.extend(
+        keys.iter().map(|(id, key)| core_at(home, *id).engine.shard.prefetch_bucket(db, *key)),
+    );
     for ((id, _), at) in keys.iter().zip(&*located) {
-        core_at(home, *id).shard.prefetch_entries(db, *at);
+        core_at(home, *id).engine.shard.prefetch_entries(db, *at);
     }
     for ((id, _), at) in keys.iter().zip(&*located) {
         match writes {
-            true => core_at(home, *id).shard.prefetch_record(db, *at),
-            false => core_at(home, *id).shard.prefetch_record_for_read(db, *at),
+            true => core_at(home, *id).engine.shard.prefetch_record(db, *at),
+            false => core_at(home, *id).engine.shard.prefetch_record_for_read(db, *at),
         }
     }
 }
@@ -148,7 +147,8 @@ fn run_parts(
     buffers.parts.resize_with(buffers.parts.len().max(cores.len()), Vec::new);
     let (first, step) = (usize::from(spec.keys[0].first), usize::from(spec.keys[0].step));
     let trailing = &args.ranges()[spec.keys[0].trailing_args(args.len())];
-    let (mut bytes_left, mut outcome) = (home.sessions.output_limit.bytes(), Ok(None));
+    let (mut bytes_left, mut outcome) =
+        (home.sessions.output_limit.bytes(context.meta.reply_use), Ok(None));
     for ((number, core), out) in (0..).zip(cores.iter()).zip(&mut buffers.parts) {
         ranges.clear();
         ranges.push(args.range(0));

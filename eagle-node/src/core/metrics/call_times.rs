@@ -22,9 +22,9 @@ use crate::{
         connection::Session,
         dispatch::context::DispatchFlow,
         metrics::CoreMetrics,
-        rpc::message::{PeerRequest, RequestId},
         transaction::fan_out::{FanOut, FanOutTable},
     },
+    engine::request::{PeerRequest, RequestId},
     origin::CoreId,
     table::{self, CommandRow},
 };

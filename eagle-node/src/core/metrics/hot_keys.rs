@@ -446,7 +446,7 @@ impl Core {
             self.metrics.reconfigure_timing(&self.config);
         }
         if is_shown {
-            self.metrics.hot_keys.scan_key_sizes(&self.shard, now);
+            self.metrics.hot_keys.scan_key_sizes(&self.engine.shard, now);
         }
     }
 }

@@ -1,9 +1,8 @@
 //! Metrics of a core: counters, latencies, slow commands.
 
 pub(crate) mod call_times;
-pub mod histogram;
+pub(crate) mod errors;
 pub mod hot_keys;
-pub mod latency_events;
 pub mod monitor;
 pub mod slowlog;
 pub mod stats;
@@ -11,15 +10,10 @@ pub(crate) mod stats_snapshot;
 pub mod timing;
 
 use self::{
-    call_times::CallTimes,
-    hot_keys::HotKeys,
-    latency_events::{LatencyEvent, LatencyEvents},
-    monitor::MonitorState,
-    slowlog::CommandLog,
-    stats::CoreStats,
-    timing::TimingSamples,
+    call_times::CallTimes, hot_keys::HotKeys, monitor::MonitorState, slowlog::CommandLog,
+    stats::CoreStats, timing::TimingSamples,
 };
-use crate::{acl, config::Config, core::memory_limit::MemoryAccounting, origin::TurnTime};
+use crate::acl;
 
 /// The metrics of a core.
 pub(crate) struct CoreMetrics {
@@ -37,10 +31,8 @@ pub(crate) struct CoreMetrics {
     pub command_logs: [CommandLog; 3],
     /// The cost of commands per key, while hot key tracking is on.
     pub hot_keys: HotKeys,
-    /// Its latency events.
-    pub latency_events: LatencyEvents,
-    /// Its memory accounting.
-    pub memory: MemoryAccounting,
+    /// Its sessions and their buffers, in bytes.
+    pub session_bytes: u64,
 }
 
 impl CoreMetrics {
@@ -54,22 +46,7 @@ impl CoreMetrics {
             monitor: MonitorState::default(),
             command_logs: Default::default(),
             hot_keys: HotKeys::default(),
-            latency_events: LatencyEvents::default(),
-            memory: MemoryAccounting::default(),
-        }
-    }
-
-    /// Records a latency event if it reaches `latency-monitor-threshold`.
-    pub(crate) fn record_latency_event(
-        &mut self,
-        config: &Config,
-        event: LatencyEvent,
-        us: u64,
-        now: TurnTime,
-    ) {
-        let (threshold_ms, ms) = (config.latency_threshold_ms, us / 1000);
-        if threshold_ms > 0 && ms >= threshold_ms {
-            self.latency_events.record(event, now.unix.0 / 1000, ms);
+            session_bytes: 0,
         }
     }
 }

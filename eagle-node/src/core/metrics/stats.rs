@@ -12,18 +12,18 @@ use eagle_shard::{
     shard::{ShardStats, ShardUsage},
 };
 
-use super::{
-    histogram::{Histogram, LatencyBucket},
-    hot_keys::KeyStats,
-};
+use super::hot_keys::KeyStats;
 use crate::{
     acl,
     core::{
         blocked::pause::PauseMode,
         call::{CoreReport, ReportPayload},
-        durability::storage::StorageStats,
-        metrics::latency_events,
         transaction::script_cache::ScriptStats,
+    },
+    engine::{
+        durability::storage::StorageStats,
+        histogram::{Histogram, LatencyBucket},
+        latency_events,
     },
     origin::{ConnId, CoreId},
     table::{self, CommandRow},
@@ -43,7 +43,7 @@ pub struct CommandStats {
     /// Requests refused before execution: arity, authentication, memory.
     pub rejected: u64,
     /// The rejected requests that the client's core had already counted in `calls`.
-    rejected_after_start: u64,
+    pub(super) rejected_after_start: u64,
     /// Executions that ended in an error.
     pub failed: u64,
 }
@@ -105,7 +105,7 @@ pub struct CoreStats {
     /// Scripts and transactions that were sent to the core of their keys as one request.
     pub shipped_transactions: u64,
     /// Indexed by [`CommandRow::index`].
-    commands: Vec<CommandStats>,
+    pub(super) commands: Vec<CommandStats>,
     /// The latency of each command, if tracked. Indexed by [`CommandRow::index`].
     latencies: Vec<Option<Histogram>>,
     tracks_latency: bool,
@@ -206,25 +206,9 @@ impl CoreStats {
         }
     }
 
-    /// Counts a request that was refused before execution.
-    pub fn count_rejected(&mut self, row: &CommandRow) {
-        self.commands[usize::from(row.index)].rejected += 1;
-    }
-
-    /// Like [`Self::count_rejected`], for a request that the client's core counts as a call.
-    pub fn count_rejected_after_start(&mut self, row: &CommandRow) {
-        self.count_rejected(row);
-        self.commands[usize::from(row.index)].rejected_after_start += 1;
-    }
-
-    /// Counts a command that failed. [`Self::count_call`] counts it as well.
-    pub fn count_failed(&mut self, row: &CommandRow) {
-        self.commands[usize::from(row.index)].failed += 1;
-    }
-
     /// Counts an error reply (`ERR syntax error`), by command if there was one. The first word is
     /// the code. As in Redis, a line without a short first word counts as `ERR`.
-    pub fn count_error(&mut self, row: Option<&CommandRow>, line: impl AsRef<[u8]>) {
+    pub(super) fn count_error_code(&mut self, row: Option<&CommandRow>, line: impl AsRef<[u8]>) {
         const CODE_MAX: usize = 30;
         let line = line.as_ref();
         let space_at = line.iter().take(CODE_MAX + 1).position(|byte| *byte == b' ');
@@ -671,9 +655,9 @@ mod tests {
         // A client that invents codes fills a bounded table.
         let mut stats = CoreStats::default();
         let rows: Vec<_> = crate::table::rows().collect();
-        stats.count_error(Some(rows[0]), "ERR syntax error");
-        stats.count_error(None, "ERR");
-        stats.count_error(Some(rows[1]), "WRONGTYPE Operation");
+        stats.count_error_code(Some(rows[0]), "ERR syntax error");
+        stats.count_error_code(None, "ERR");
+        stats.count_error_code(Some(rows[1]), "WRONGTYPE Operation");
         let (one, other) = (Some(rows[0].index), Some(rows[1].index));
         let counted = [
             ("ERR".to_owned(), [(one, 1), (None, 1)].into()),
@@ -681,7 +665,7 @@ mod tests {
         ];
         assert_eq!(stats.errors, counted.into());
         for i in 0..1000 {
-            stats.count_error(Some(rows[0]), format!("CODE{i} x"));
+            stats.count_error_code(Some(rows[0]), format!("CODE{i} x"));
         }
         assert_eq!(stats.errors.len(), ERROR_CODES_MAX);
     }

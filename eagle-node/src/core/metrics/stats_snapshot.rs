@@ -12,10 +12,8 @@ use eagle_shard::{call::DbId, shard::Shard};
 
 use super::stats::{DatabaseStats, RecoveryStats, StatsSnapshot};
 use crate::{
-    core::{
-        Core,
-        metrics::{latency_events, slowlog::CommandLogKind},
-    },
+    core::{Core, metrics::slowlog::CommandLogKind},
+    engine::latency_events,
     origin::TurnTime,
 };
 
@@ -23,20 +21,20 @@ impl Core {
     /// A snapshot of this core's stats.
     #[must_use]
     pub fn stats_snapshot(&self, now: TurnTime) -> StatsSnapshot {
-        let (storage, syncs_in_flight) = self.durability.storage_stats();
+        let (storage, syncs_in_flight) = self.engine.storage_stats();
         let largest = self.sessions.largest_buffers();
         StatsSnapshot {
             stats: self.stats().clone(),
             rates: self.stats().rates(),
             shard: self.shard().stats,
             usage: self.shard().usage(),
-            databases: database_stats_list(&self.shard, now),
-            indexes: self.shard.index_summaries(),
+            databases: database_stats_list(&self.engine.shard, now),
+            indexes: self.engine.shard.index_summaries(),
             clients: self.open_connections() as u64,
             blocked_clients: self.blocked_clients(),
             subscribers: self.ongoing.channels.subscriber_count,
-            watched_keys: self.ongoing.watched_keys.key_count() as u64,
-            watching_clients: self.ongoing.watched_keys.clients().collect(),
+            watched_keys: self.engine.watched_keys.key_count() as u64,
+            watching_clients: self.engine.watched_keys.clients().collect(),
             tracking_counts: self.ongoing.tracking.counts(),
             subscription_counts: self.ongoing.keyspace_events.counts(),
             clients_memory: self.clients_bytes(),
@@ -47,17 +45,17 @@ impl Core {
             storage: storage.clone(),
             syncs_in_flight,
             pool_mode: self.pool_mode(),
-            is_persistent: self.is_persistent(),
+            is_persistent: self.engine.is_persistent(),
             availability: self.cluster_availability(),
             extent_bytes: self.shard().config().extent_size as u64,
             snapshot_pinned_bytes: self.shard().snapshot_pinned_bytes(),
             pool_bytes: self.shard().pool_file_bytes(),
             pool_allocated_bytes: self.shard().pool_file().map_or(0, PoolFile::allocated_bytes),
-            has_storage_failed: self.has_storage_failed(),
-            lacks_storage_space: self.lacks_storage_space(),
+            has_storage_failed: self.engine.has_storage_failed(),
+            lacks_storage_space: self.engine.lacks_storage_space(),
             lacks_memory: self.shard().free_memory_bytes() < 0
                 || self.shard().rejects_writes_for_index(),
-            recovery: recovery_stats(&self.shard),
+            recovery: recovery_stats(&self.engine.shard),
             scrub: self.shard().scrub_stats(),
             cold: self.shard().cold_stats(),
             disk_waiting: self.ongoing.disk_waits.waiting_count(),
@@ -71,7 +69,7 @@ impl Core {
             key_stats: self.metrics.key_stats(now),
             scripts: self.ongoing.scripts.stats(),
             latency_events: latency_events::LatencyEvent::ALL
-                .map(|event| self.metrics.latency_events.series_of(event)?.samples.back().copied()),
+                .map(|event| self.engine.latency_events.series_of(event)?.samples.back().copied()),
         }
     }
 

@@ -42,12 +42,11 @@ use super::slowlog::{self, CommandLogEntry, CommandLogKind};
 use crate::{
     config::Config,
     core::{
-        Core,
-        connection::Session,
-        dispatch::context::DecodedRequest,
-        metrics::{CoreMetrics, latency_events::LatencyEvent},
-        rpc::message::{PeerRequest, RequestId, RequestKind},
-        transaction::fan_out::FanOut,
+        Core, connection::Session, dispatch::context::DecodedRequest, transaction::fan_out::FanOut,
+    },
+    engine::{
+        latency_events::LatencyEvent,
+        request::{PeerRequest, RequestId, RequestKind},
     },
     origin::{self, ConnId, CoreId, TurnTime},
     table::FoundCommand,
@@ -303,29 +302,6 @@ pub struct SlowlogPart {
     logged_args: Vec<Vec<u8>>,
 }
 
-impl CoreMetrics {
-    /// Starts timing work that belongs to no command, if the latency monitor is on.
-    pub(crate) fn start_background_timing(&mut self, config: &Config) {
-        self.timing.suspend();
-        if config.latency_threshold_ms > 0 {
-            self.timing.start_batch(1);
-        }
-    }
-
-    /// Ends the timing from [`Self::start_background_timing`].
-    pub(crate) fn end_background_timing(
-        &mut self,
-        config: &Config,
-        event: LatencyEvent,
-        now: TurnTime,
-    ) {
-        if let Some(ns) = self.timing.take_sample(0) {
-            self.record_latency_event(config, event, ns / 1000, now);
-        }
-        self.timing.suspend();
-    }
-}
-
 impl Core {
     /// Ends a sample of the current session, and logs a costly command. `sample` holds the requests
     /// executed since the last clock read.
@@ -392,7 +368,7 @@ impl Core {
         } else {
             LatencyEvent::Command
         };
-        self.metrics.record_latency_event(&self.config, event, cost.ns / 1000, now);
+        self.engine.latency_events.record_if_slow(&self.config, event, cost.ns / 1000, now);
         // The commands with which `MIGRATE` reads its keys do not come from a client.
         if spec.flags.contains(CommandFlags::SKIP_SLOWLOG)
             || session.is_some_and(Session::acts_for_lock_holder)
@@ -445,8 +421,7 @@ impl Core {
     ) {
         let is_command_part = matches!(
             request.kind,
-            RequestKind::RunLockedPart
-                | RequestKind::RunLockedStep
+            RequestKind::RunLocked
                 | RequestKind::TryLockAndRun
                 | RequestKind::TryLockAllAndRun
                 | RequestKind::RunBlocking

@@ -44,9 +44,8 @@ use crate::{
             pubsub::SubscriptionKind,
             tracking::{ClientTracking, TrackingMode},
         },
-        rpc::message::{RequestId, RequestKind},
-        transaction::fan_out::internal_request_context,
     },
+    engine::request::{RequestId, RequestKind, internal_request_context},
     origin::{ConnId, CoreId, TurnTime},
     shared::{
         SharedState,
@@ -180,7 +179,7 @@ fn may_move(core: &Core, session: &Session) -> bool {
             | StopReason::AwaitsCores
             | StopReason::Leaving
     );
-    let is_ordinary_client = session.options.scope.is_client()
+    let is_ordinary_client = session.options.source.is_client()
         && !session.is_monitor()
         && !session.sees_one_shard()
         && session.replica_handshake.is_none()
@@ -199,8 +198,8 @@ fn may_move(core: &Core, session: &Session) -> bool {
         && session.value_streamed_to_log.is_none()
         && session.search_memory.as_ref().map_or(0, MemoryCounter::bytes) == 0
         && session.names_bytes() <= NAMES_BYTES_MAX
-        && !core.draining
-        && !core.is_node_loading()
+        && !core.engine.draining
+        && !core.engine.is_node_loading()
         // Its lines could overtake those from its previous core.
         && !core.metrics.monitor.has_monitors()
         && core.ongoing.pause.mode().is_none()
@@ -234,7 +233,7 @@ fn advance(
 ) -> bool {
     let &Departure { conn, deadline_us, is_forced, .. } = departure;
     let Some(session) = core.sessions.get(conn) else { return false };
-    let has_expired = now.mono_us >= deadline_us || core.draining;
+    let has_expired = now.mono_us >= deadline_us || core.engine.draining;
     if has_expired || !may_move(core, session) {
         core.sessions.resume_session(conn, StopReason::Leaving);
         return is_forced && !has_expired;
@@ -324,7 +323,7 @@ fn detach(core: &mut Core, transfer: Transfer, new_conn: ConnId, socket: MovedSo
     let (subscriptions, tracking) = (subscriptions.collect(), session.tracking.clone());
     core.unsubscribe_all(&mut session);
     core.disable_tracking(&mut session);
-    core.metrics.memory.remove(&session);
+    core.metrics.session_bytes -= session.accounting.accounted_memory as u64;
     core.sessions.client_memory.remove(&mut session, &core.shared.client_memory);
     core.sessions.open_count -= 1;
     (session.core, session.conn) = (transfer.to, new_conn);

@@ -15,7 +15,8 @@
 use eagle_shard::spec::{ChannelArgs, CommandFlags, CommandRoute, CommandSpec};
 
 use crate::{
-    core::{Core, rpc::events::ClientId},
+    core::Core,
+    origin::ClientId,
     shared::moves::{MovePin, PinScope},
 };
 

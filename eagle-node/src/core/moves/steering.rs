@@ -5,10 +5,8 @@ use eagle_shard::spec::CommandRoute;
 
 use super::placement::{NodeView, RequestReach, SATURATED_LOAD};
 use crate::{
-    core::{
-        Core, connection::Session, dispatch::context::RequestContext, hold,
-        transaction::key_analysis::KeyScope,
-    },
+    core::{Core, connection::Session, hold, transaction::key_analysis::KeyScope},
+    engine::request::RequestContext,
     origin::{CoreId, TurnTime},
 };
 
@@ -46,7 +44,7 @@ pub(crate) fn observe_command(
     context: &RequestContext<'_>,
     owner: Option<CoreId>,
 ) -> bool {
-    if !core.sessions.moves.is_enabled || context.meta.in_transaction {
+    if !core.sessions.moves.is_enabled || context.meta.scope.is_locked() {
         return false;
     }
     let reach = match (owner, context.meta.spec.route) {

@@ -18,7 +18,7 @@
 use ahash::AHashMap;
 use eagle_shard::{
     call::DbId,
-    keyspace::change::{ChangeList, ChangedFields, EventClass, KeyChange, KeyEvent},
+    keyspace::change::{ChangedFields, EventClass, KeyChange, KeyEvent},
     shard::Shard,
 };
 
@@ -28,9 +28,9 @@ use crate::{
         Core,
         moves::pins,
         notify::pubsub::SubscriptionKind,
-        rpc::events::{ClientId, PeerEvent, PeerEvents},
+        rpc::events::{PeerEvent, PeerEvents},
     },
-    origin::CoreId,
+    origin::{ClientId, CoreId},
     shared::subscribers::SubscriberCores,
 };
 
@@ -67,8 +67,6 @@ pub(crate) struct KeyspaceEvents {
     pending: Vec<PendingEvent>,
     /// All events with lower sequence numbers had arrived before the last turn.
     complete_below_sequence: u64,
-    /// A reusable buffer for the shard's changes.
-    changes: ChangeList,
     /// The channels, patterns and prefixes that this core counts, each with the number of cores
     /// that use it.
     name_use_counts: AHashMap<(u8, Box<[u8]>), u32>,
@@ -113,23 +111,14 @@ impl Core {
         events
     }
 
-    /// Tells the shard to report only the classes of changes that are needed now. `CHANGE` is any
-    /// modification that clients can see, and `INTERNAL` one that Redis does not signal, such as to
-    /// a stream's pending entries.
+    /// Tells the engine which classes of changes clients need now.
     pub(crate) fn update_change_filter(&mut self) {
         let keyspace_events = &self.ongoing.keyspace_events;
         let mut wanted = keyspace_events.notify_flags.classes();
-        if !self.ongoing.watched_keys.is_empty()
-            || !self.ongoing.tracking.is_empty()
+        if !self.ongoing.tracking.is_empty()
             || !keyspace_events.bcast_cores.cores().is_empty()
             || !self.ongoing.tracking.clients.is_empty()
         {
-            wanted |= EventClass::CHANGE;
-        }
-        if self.ongoing.replication.is_on() || self.ongoing.journal.is_on() {
-            wanted |= EventClass::CHANGE | EventClass::INTERNAL | EventClass::FIELD;
-        }
-        if self.is_writable_replica() {
             wanted |= EventClass::CHANGE;
         }
         if !self.ongoing.blocked_clients.is_empty() {
@@ -138,7 +127,8 @@ impl Core {
         if self.ongoing.blocked_clients.has_claimers() {
             wanted |= EventClass::INTERNAL;
         }
-        self.shard.set_recorded_events(wanted);
+        self.engine.client_events = wanted;
+        self.engine.update_change_filter();
     }
 
     /// Refreshes the set of cores with clients that track keys by prefix.
@@ -148,12 +138,10 @@ impl Core {
         }
     }
 
-    /// Distributes the changes that the shard has reported.
+    /// Distributes the changes that the engine has collected.
     #[cold]
     pub(crate) fn notify_changes(&mut self) {
-        crate::core::replication::journal::record_changed_keys(self);
-        let mut changes = std::mem::take(&mut self.ongoing.keyspace_events.changes);
-        self.shard.take_changes(&mut changes);
+        let mut changes = std::mem::take(&mut self.engine.changes);
         let published = self.ongoing.keyspace_events.notify_flags.classes();
         if refresh_listener_cores(self) {
             // A listener may have moved just before the pin.
@@ -163,21 +151,20 @@ impl Core {
         for change in changes.iter() {
             if !self.ongoing.blocked_clients.is_empty() && change.event.class != EventClass::SUBKEYS
             {
-                self.ongoing.blocked_clients.signal_key_change(&self.shard, change);
+                self.ongoing.blocked_clients.signal_key_change(&self.engine.shard, change);
             }
             if change.event.class.contains(EventClass::CHANGE) {
-                self.ongoing.watched_keys.touch_key(&self.shard, change);
                 self.invalidate_key(change);
             }
             if published.intersects(change.event.class)
                 && !change.event.name.is_empty()
-                && !is_foreign_change(&self.shard, &change)
+                && !is_foreign_change(&self.engine.shard, &change)
             {
                 self.send_keyspace_event(change);
             }
         }
         changes.clear();
-        self.ongoing.keyspace_events.changes = changes;
+        self.engine.changes = changes;
     }
 
     fn send_keyspace_event(&mut self, change: KeyChange<'_>) {
@@ -228,9 +215,9 @@ impl Core {
 
     /// Distributes the changes that no command caused: expirations and evictions.
     pub(crate) fn notify_auto_removals(&mut self) {
-        if self.shard.has_changes() {
+        if self.engine.shard.has_changes() {
             self.ongoing.keyspace_events.current_client = None;
-            self.propagate(None, None);
+            self.engine.collect_changes(None, None);
             self.notify_changes();
         }
     }

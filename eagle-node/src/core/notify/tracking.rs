@@ -34,12 +34,12 @@ use crate::{
     core::{
         Core,
         connection::{Session, table::SessionTable},
-        dispatch::context::RequestContext,
         moves::pins,
         notify::keyspace_events::PREFIX_KIND,
-        rpc::events::{ClientId, PeerEvent},
+        rpc::events::PeerEvent,
     },
-    origin::ConnId,
+    engine::request::RequestContext,
+    origin::{ClientId, ConnId},
 };
 
 /// The channel on which RESP2 clients get invalidations.

@@ -10,15 +10,12 @@ use std::ops::Range;
 use eagle_shard::call::DbId;
 
 use crate::{
-    origin::{ConnId, CoreId},
+    origin::{ClientId, ConnId},
     shared::moves::MovePin,
 };
 
 /// The maximum bytes of events queued for a core.
 const EVENTS_BYTES_MAX: usize = 64 << 20;
-
-/// A client of any core.
-pub(crate) type ClientId = (CoreId, ConnId);
 
 /// The kind of an event. Most concern a key, which is stored next to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

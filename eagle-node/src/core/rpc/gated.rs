@@ -13,11 +13,17 @@ use crate::{
         Core,
         blocked::serving::WakeReason,
         call::{CoreReport, ReportPayload},
-        durability::commit_gate::{DurabilityLevel, DurablePosition},
         rpc::{
             link::{DelayedReport, GatedResponse, PeerLinks, ResponseBytes},
-            message::{RequestId, RequestOutcome},
+            message::RequestOutcome,
         },
+    },
+    engine::{
+        durability::{
+            commit_gate::{DurabilityLevel, DurablePosition},
+            sync_round,
+        },
+        request::RequestId,
     },
     origin::{ConnId, CoreId, TurnTime},
 };
@@ -55,8 +61,8 @@ impl Core {
         request_bytes: usize,
         durable_position: DurablePosition,
     ) {
-        if self.durability.gate.may_hold_replies()
-            && !self.durability.gate.watermarks().covers(durable_position)
+        if self.engine.gate.may_hold_replies()
+            && !self.engine.gate.watermarks().covers(durable_position)
         {
             self.peers.respond_when_durable(
                 to,
@@ -72,7 +78,7 @@ impl Core {
 
     /// Moves responses that are durable now into their outboxes.
     pub(crate) fn send_gated_responses(&mut self, now: TurnTime) {
-        let watermarks = self.durability.gate.watermarks();
+        let watermarks = self.engine.gate.watermarks();
         for queue in 0..self.peers.gated_responses.len() {
             while self.peers.gated_responses[queue]
                 .front()
@@ -115,7 +121,7 @@ impl Core {
     }
 
     fn send_due_reports(&mut self, now: TurnTime) {
-        let (watermarks, draining) = (self.durability.gate.watermarks(), self.draining);
+        let (watermarks, draining) = (self.engine.gate.watermarks(), self.engine.draining);
         let is_due = |gated: &mut DelayedReport| {
             let is_satisfied = gated.report_window_us.start <= now.mono_us
                 && watermarks.covers(gated.durable_position);
@@ -138,16 +144,14 @@ impl Core {
     /// replicas. It is sent once they are, or at the end of `window_us` (monotonic microseconds),
     /// but not before its start. A sync is started immediately.
     pub fn report_synced_in_window(&mut self, window_us: Range<u64>) -> ReportPayload {
-        let (replicas, level) = (&mut self.durability.gate.replicas, DurabilityLevel::Synced);
+        let (replicas, level) = (&mut self.engine.gate.replicas, DurabilityLevel::Synced);
         let durable_position = DurablePosition {
             replica_batch: replicas.batch_for_read(std::iter::empty(), true, level),
-            ..DurablePosition::new(self.shard.log_position(), level)
+            ..DurablePosition::new(self.engine.shard.log_position(), level)
         };
         replicas.request(durable_position);
-        if self.durability.gate.commits_need_file_io() {
-            self.durability
-                .storage
-                .request_durability(durable_position, self.durability.gate.watermarks());
+        if self.engine.gate.commits_need_file_io() {
+            self.engine.storage.request_durability(durable_position, self.engine.gate.watermarks());
         }
         ReportPayload::WhenSynced { durable_position, report_window_us: window_us }
     }
@@ -155,13 +159,13 @@ impl Core {
     /// Handles a failed write or sync of the log. The replies and responses that wait for it must
     /// never be sent.
     pub(crate) fn on_commit_failed(&mut self) {
-        self.durability.gate.fail();
+        self.engine.gate.fail();
         self.drop_undurable_replies();
     }
 
     /// Closes the connections with gated replies, whose positions will never be reached.
     pub(crate) fn drop_undurable_replies(&mut self) {
-        let watermarks = self.durability.gate.watermarks();
+        let watermarks = self.engine.gate.watermarks();
         let gated: Vec<ConnId> = self
             .sessions
             .all
@@ -181,7 +185,7 @@ impl Core {
         // A response that only waits for a healthy disk is still sent. Otherwise a transaction's
         // coordinator would take the failure for a disk error, and the shard would stop writing.
         let (for_storage, for_replicas) = self.peers.gated_responses.split_at_mut(2);
-        let has_failed = self.durability.gate.has_failed();
+        let has_failed = self.engine.has_storage_failed();
         let lost = for_storage.iter_mut().filter(|_| has_failed).chain(for_replicas);
         for gated in lost.flat_map(std::mem::take).collect::<Vec<_>>() {
             self.peers.release_gated(&gated);
@@ -207,6 +211,21 @@ impl Core {
                 gated.request_bytes,
                 RequestOutcome::Failed,
             );
+        }
+    }
+
+    /// Advances the engine's sync rounds, and sends their messages.
+    pub(crate) fn advance_sync_rounds(&mut self) {
+        let had_failed = self.engine.gate.has_failed();
+        sync_round::end_turn(&mut self.engine);
+        if self.engine.gate.has_failed() && !had_failed {
+            self.drop_undurable_replies();
+        }
+        while let Some((to, position)) = self.engine.rounds.messages.pop() {
+            match (&mut self.peers.links[to.index()].outbox, position) {
+                (outbox, Some(position)) => outbox.request_sync(position),
+                (outbox, None) => outbox.report_sync(),
+            }
         }
     }
 }

@@ -5,14 +5,10 @@ use std::{collections::VecDeque, ops::Range};
 use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
 use smallvec::SmallVec;
 
-use super::{
-    message::{PeerMessage, RequestId},
-    outbox::PeerOutbox,
-};
+use super::{message::PeerMessage, outbox::PeerOutbox};
 use crate::{
-    core::{
-        connection::command_memory::LARGE_BUFFER_BYTES, durability::commit_gate::DurablePosition,
-    },
+    core::connection::command_memory::LARGE_BUFFER_BYTES,
+    engine::{durability::commit_gate::DurablePosition, request::RequestId},
     origin::{ConnId, CoreId},
 };
 

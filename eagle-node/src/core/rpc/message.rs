@@ -14,8 +14,6 @@
 //! any order, because some wait until their data is durable, and are matched by request ID. The
 //! receiving core reuses the message's buffers.
 
-use std::sync::Arc;
-
 use eagle_pmem::LogPosition;
 use eagle_resp::{ArgRange, Args};
 use eagle_shard::memory::reservation::MemoryReservation;
@@ -23,100 +21,12 @@ use eagle_shard::memory::reservation::MemoryReservation;
 use crate::{
     core::{
         call::CoreReport,
-        dispatch::context::{RequestContext, RequestMeta},
         metrics::{monitor::MonitorLines, timing::SlowlogPart},
         rpc::events::PeerEvents,
-        search::SearchPart,
-        transaction::shipping::ShippedTransaction,
     },
+    engine::request::{PeerRequest, RequestContext, RequestId, RequestKind},
     origin::ConnId,
 };
-
-/// Identifies a request on the core that sent it, so that its response can be matched.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestId {
-    /// A client request, whose response is the reply.
-    Reply {
-        /// The connection.
-        conn: ConnId,
-        /// The request's sequence number on the connection (wraps).
-        request: u32,
-    },
-    /// One shard's part of a command that was fanned out to several.
-    FanOut {
-        /// The index in the sending core's table of such commands (fan-outs).
-        fan_out: u32,
-        /// The index of the part.
-        part: u32,
-    },
-}
-
-/// The operation that a request asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestKind {
-    /// Execute the command. Waits while other commands have locked its keys.
-    Run,
-    /// Like `Run`, for a command that may use any key of the shard.
-    RunOnAnyKey,
-    /// Execute this shard's part of a multi-shard command, which has already locked its keys. The
-    /// response is part of the reply.
-    RunLockedPart,
-    /// Like [`Self::RunLockedPart`], for one step of a command or transaction. The response may be
-    /// data for another shard instead of a reply.
-    RunLockedStep,
-    /// Lock the keys in the arguments, and respond once they are locked.
-    Lock,
-    /// Lock all keys of the shard, and respond once they are locked.
-    LockAll,
-    /// Like `Lock`, but responds immediately, with `WOULD_BLOCK` if it would have to wait.
-    TryLock,
-    /// Like `LockAll`, but responds immediately.
-    TryLockAll,
-    /// Lock the command's keys and execute it, or respond with `WOULD_BLOCK`. The keys stay locked.
-    TryLockAndRun,
-    /// Like [`Self::TryLockAndRun`], for a command that reads the whole shard.
-    TryLockAllAndRun,
-    /// The connection runs a busy script (past `busy-reply-threshold`) that holds the keys in the
-    /// arguments (`core::transaction::busy_script`). No response.
-    ScriptBusy,
-    /// Like [`Self::ScriptBusy`], for a script that has locked all keys of the shard. No response.
-    ScriptBusyAll,
-    /// Unlock the keys in the arguments. No response.
-    Unlock,
-    /// Unlock all keys of the shard. No response.
-    UnlockAll,
-    /// The connection's writes from now on belong to this transaction
-    /// ([`crate::core::transaction::commit`]). No response.
-    BeginTransaction,
-    /// The connection's transaction has sent all its writes to the listed shards. Respond once this
-    /// shard's part is durable, and thus prepared.
-    Prepare,
-    /// Another shard could not write its part of the connection's transaction. No response.
-    Abort,
-    /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]). No
-    /// response.
-    StopWaiting,
-    /// The connection no longer watches any keys. No response.
-    Unwatch,
-    /// Check the memory budget, and evict if memory is short. No response.
-    ReclaimMemory,
-    /// Resume the connection, which has moved to the receiving core. No response.
-    ResumeMoved,
-    /// Cache the script in the first argument. No response.
-    CacheScript,
-    /// Run this core's part of a command that no shard executes, such as `INFO`.
-    NodeCommand,
-    /// Like `Run`, but if there is no data, the client is blocked (`core::blocked::keys`) and the
-    /// response is empty.
-    RunBlocking,
-    /// Block the client on these keys, and send [`Self::BlockingEnded`] when one is ready. No
-    /// response.
-    BlockOnKeys,
-    /// From the keys' core to the client's: the wait of a [`Self::RunBlocking`] or
-    /// [`Self::BlockOnKeys`] has ended, because a key is ready or the wait was cancelled. No
-    /// response.
-    BlockingEnded,
-}
 
 /// The response to a non-blocking request that would have to wait. No RESP reply starts with this
 /// byte.
@@ -127,81 +37,6 @@ pub(crate) const REDIRECT_PREFIX: u8 = b'>';
 /// The prefix of the response to a lock request that is refused because of a busy script. The
 /// client's error follows.
 pub(crate) const BUSY_PREFIX: u8 = b'!';
-
-impl RequestKind {
-    /// Whether it locks keys.
-    pub(crate) fn takes_locks(self) -> bool {
-        matches!(self, Self::Lock | Self::TryLock | Self::TryLockAndRun) || self.locks_all()
-    }
-
-    /// Whether it locks keys and runs no command.
-    pub(crate) fn only_locks(self) -> bool {
-        matches!(self, Self::Lock | Self::LockAll | Self::TryLock | Self::TryLockAll)
-    }
-
-    /// Whether it locks all keys of the shard.
-    pub(crate) fn locks_all(self) -> bool {
-        matches!(self, Self::LockAll | Self::TryLockAll | Self::TryLockAllAndRun)
-    }
-
-    /// Whether it waits until no key of the shard is locked.
-    pub(crate) fn needs_all_keys(self) -> bool {
-        self == Self::RunOnAnyKey || self.locks_all()
-    }
-
-    /// The kind for a command outside a transaction, which waits for its keys.
-    pub(crate) fn for_single_command(context: &RequestContext<'_>) -> Self {
-        if context.meta.spec.uses_any_key(context.args) { Self::RunOnAnyKey } else { Self::Run }
-    }
-
-    /// Whether it is a command outside a transaction, which waits for its keys.
-    pub(crate) fn is_single_command(self) -> bool {
-        matches!(self, Self::Run | Self::RunOnAnyKey)
-    }
-
-    /// Whether there will be a response.
-    #[must_use]
-    pub fn has_response(self) -> bool {
-        !matches!(
-            self,
-            Self::ScriptBusy
-                | Self::ScriptBusyAll
-                | Self::Unlock
-                | Self::UnlockAll
-                | Self::BeginTransaction
-                | Self::Abort
-                | Self::StopWaiting
-                | Self::ReclaimMemory
-                | Self::ResumeMoved
-                | Self::CacheScript
-                | Self::Unwatch
-                | Self::BlockOnKeys
-                | Self::BlockingEnded
-        )
-    }
-}
-
-/// A request from one core to another.
-#[derive(Clone, Debug)]
-pub struct PeerRequest {
-    /// The request ID, which the response echoes.
-    pub request_id: RequestId,
-    /// The connection that it is sent for. Its commands stay in order: if one waits, the later ones
-    /// queue after it.
-    pub conn: ConnId,
-    /// The requested operation.
-    pub kind: RequestKind,
-    /// The request metadata.
-    pub meta: RequestMeta,
-    /// The index of its first argument in the message's `args`.
-    pub first_arg: u32,
-    /// The number of arguments.
-    pub argc: u32,
-    /// The request of the core that coordinates a search, which takes the place of arguments.
-    pub search: Option<Arc<SearchPart>>,
-    /// The script or `EXEC` that its arguments belong to, if it is a shipped transaction.
-    pub shipped: Option<Arc<ShippedTransaction>>,
-}
 
 /// The result of a request.
 #[derive(Debug)]

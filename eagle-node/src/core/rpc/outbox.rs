@@ -22,13 +22,13 @@ use std::collections::VecDeque;
 use eagle_pmem::LogPosition;
 use eagle_shard::memory::reservation::MemoryReservation;
 
-use super::message::{PeerMessage, PeerRequest, PeerResponse, RequestId, RequestKind};
+use super::message::{PeerMessage, PeerResponse};
 use crate::{
     core::{
-        dispatch::context::RequestContext,
         metrics::{monitor::MonitorLines, timing::SlowlogPart},
         rpc::events::PeerEvents,
     },
+    engine::request::{PeerRequest, RequestContext, RequestId, RequestKind},
     origin::ConnId,
 };
 
@@ -185,8 +185,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        core::{rpc::message::RequestOutcome, transaction::fan_out::internal_request_context},
-        table,
+        core::rpc::message::RequestOutcome, engine::request::internal_request_context, table,
     };
 
     const CONN: ConnId = ConnId { index: 0, generation: 0 };

@@ -11,18 +11,24 @@
 //! stays in the outbox until the next turn. A core's requests to itself are bounded likewise,
 //! because they may wait for locks.
 
+use std::sync::LazyLock;
+
+use eagle_resp::{OwnedArgs, Protocol};
+use eagle_shard::{call::DbId, spec::CommandSpec};
+
 use crate::{
     core::{
         Core,
         connection::{CloseState, Session, StopReason, table::find_session},
-        dispatch::context::RequestContext,
         event::CoreActions,
         rpc::{
             link::IN_FLIGHT_BYTES_MAX,
-            message::{PeerMessage, PeerResponse, RequestId, RequestKind, RequestOutcome},
+            message::{PeerMessage, PeerResponse, RequestOutcome},
         },
     },
+    engine::request::{RequestContext, RequestId, RequestKind, internal_request_context},
     origin::{ConnId, CoreId, TurnTime},
+    table,
 };
 
 impl Core {
@@ -52,9 +58,7 @@ impl Core {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) {
-        if matches!(kind, RequestKind::RunLockedPart | RequestKind::RunLockedStep)
-            && context.meta.spec.writes()
-        {
+        if kind == RequestKind::RunLocked && context.meta.spec.writes() {
             // The shard joins the transaction's two-phase commit.
             self.enlist_shard(to, conn);
         }
@@ -63,6 +67,20 @@ impl Core {
             link.expect_response(context.args.bytes_len());
         }
         link.outbox.add_request(request_id, conn, kind, context);
+    }
+
+    /// Sends a request that runs no command and has no response.
+    pub(crate) fn send_notice(
+        &mut self,
+        to: CoreId,
+        conn: ConnId,
+        kind: RequestKind,
+        args: &[&[u8]],
+    ) {
+        static PING: LazyLock<&CommandSpec> = LazyLock::new(|| table::spec_by_name("ping"));
+        let args: OwnedArgs = args.iter().copied().collect();
+        let context = internal_request_context(*PING, args.as_args(), DbId(0), Protocol::Resp2);
+        self.send_request(to, RequestId::Reply { conn, request: 0 }, conn, kind, &context);
     }
 
     /// Handles one response.
@@ -111,8 +129,8 @@ impl Core {
         let Some(session) = find_session(&mut self.sessions.all, conn) else {
             return;
         };
-        let level = self.durability.durability_level(session.options.durability);
-        let replicas = &mut self.durability.gate.replicas;
+        let level = self.engine.durability_level(session.options.durability);
+        let replicas = &mut self.engine.gate.replicas;
         let gate = if is_unreplicated { replicas.require_position(level) } else { None };
         // A transaction must not wait for a reply that will never come.
         let is_in_transaction = session.is_in_transaction();
@@ -131,6 +149,7 @@ impl Core {
                     RequestOutcome::Pieces(pieces) => session.replies.fill_pieces(request, pieces),
                     _ => session.replies.fill_slot(request, bytes, gate),
                 }
+                session.replies.count_errors(&mut self.metrics.stats);
                 if is_demoted && session.close_state != CloseState::Closed && !session.is_internal()
                 {
                     session.close_state = CloseState::Immediate;

@@ -9,29 +9,27 @@
 //! one waits for memory or log space. A *busy* script has exceeded `busy-reply-threshold`.
 
 use eagle_resp::{Args, Reply};
+use eagle_shard::{call::Call, shard::Shard};
 
 use crate::{
     core::{
         Core,
-        blocked::pause::ReportRequest,
+        blocked::{pause::ReportRequest, table::WakeOn},
         call::{self, NodeHandler, ReportPayload},
         connection::{command_memory::LARGE_BUFFER_BYTES, fairness::QUOTA_REPLY_BYTES},
-        dispatch::{
-            context::RequestContext,
-            execute::{CommandCaller, ExecOutcome, NoReply},
-        },
-        durability::{commit_gate::DurablePosition, sync_round},
-        locks::table::{KeyHashes, LockWaiter},
+        metrics::errors::ReplyOrigin,
         moves,
         rpc::{
             link::{DelayedReport, PeerLinks, ResponseBytes, UnservedMessage},
-            message::{
-                PeerMessage, PeerRequest, PeerResponse, REDIRECT_PREFIX, RequestId, RequestKind,
-                RequestOutcome, WOULD_BLOCK,
-            },
+            message::{PeerMessage, PeerResponse, REDIRECT_PREFIX, RequestOutcome, WOULD_BLOCK},
         },
         tiering::{self, parked},
-        transaction::shipping::proxy,
+        transaction::{commit::id_from_bytes, shipping::proxy},
+    },
+    engine::{
+        durability::{commit_gate::DurablePosition, sync_round},
+        execute::{ExecOutcome, NoReply},
+        request::{PeerRequest, RequestContext, RequestId, RequestKind},
     },
     origin::{ConnId, CoreId, TurnTime},
     table,
@@ -60,11 +58,16 @@ impl PeerLinks {
         });
     }
 
-    /// Responds to a request that may not wait for its locked keys.
-    fn respond_would_block(&mut self, to: CoreId, request_id: RequestId, request_bytes: usize) {
-        self.links[to.index()].outbox.response_bytes().extend_from_slice(WOULD_BLOCK);
-        let outcome = RequestOutcome::Reply { len: WOULD_BLOCK.len() };
-        self.respond(to, request_id, request_bytes, outcome);
+    /// The same with these bytes.
+    pub(crate) fn respond_with(
+        &mut self,
+        to: CoreId,
+        id: RequestId,
+        request_bytes: usize,
+        reply: &[u8],
+    ) {
+        self.links[to.index()].outbox.response_bytes().extend_from_slice(reply);
+        self.respond(to, id, request_bytes, RequestOutcome::Reply { len: reply.len() });
     }
 
     /// The response bytes produced for a core since the count was `before`.
@@ -99,8 +102,7 @@ impl Core {
             search: None,
             shipped: None,
         };
-        let keys = self.request_key_hashes(kind, context);
-        self.ongoing.locks.enqueue(LockWaiter { from, request, args: context.args.into(), keys });
+        self.engine.wait_for_locks(from, &request, context);
     }
 
     /// Handles a received message: processes its responses and serves its requests.
@@ -135,7 +137,7 @@ impl Core {
             self.handle_peer_events(from, &events);
         }
         if let Some(position) = message.sync_request {
-            sync_round::on_request(self, from, position);
+            sync_round::on_request(&mut self.engine, from, position);
         }
         message.reservations.clear();
         let mut start = 0;
@@ -275,10 +277,16 @@ impl Core {
                 self.on_busy_notice(from, request, &context);
             }
             RequestKind::Unlock | RequestKind::UnlockAll => {
-                self.serve_unlock(from, request, &context, now);
+                self.engine.unlock((from, request.conn), request.kind, &context);
+                self.peers.links[from.index()].unlocks_served.count(request.conn);
+                self.serve_after_unlock(now);
             }
             RequestKind::BeginTransaction => {
-                self.ongoing.transactions.begin_participant(from, request.conn, args);
+                self.engine.transactions.adopt_part(
+                    (from, request.conn),
+                    id_from_bytes(&args[0]),
+                    None,
+                );
             }
             RequestKind::Prepare => self.respond_prepared(from, request, args),
             // Another shard has failed in a common transaction, so this one stops writing too.
@@ -292,7 +300,7 @@ impl Core {
             // The budget is checked at the end of each turn anyway.
             RequestKind::ReclaimMemory => {}
             RequestKind::ResumeMoved => moves::resume(self, request.conn),
-            RequestKind::Unwatch => self.unwatch_local((from, request.conn)),
+            RequestKind::Unwatch => self.engine.unwatch_local((from, request.conn)),
             RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
             RequestKind::BlockingEnded => self.on_blocking_ended(request.request_id, args, now),
             RequestKind::NodeCommand => self.serve_node_command(from, request, args, now),
@@ -305,7 +313,7 @@ impl Core {
                     if self.is_blocked_by_busy_script(request.kind, &context) {
                         return self.respond_busy(from, request, args);
                     }
-                    self.wait_for_locks(from, request, &context);
+                    self.engine.wait_for_locks(from, request, &context);
                 } else {
                     self.serve_now(from, request, &context);
                 }
@@ -315,63 +323,34 @@ impl Core {
             | RequestKind::TryLockAndRun
             | RequestKind::TryLockAllAndRun => {
                 if self.must_request_wait(from, request, &context) {
-                    self.peers.respond_would_block(from, request.request_id, args.bytes_len());
+                    self.peers.respond_with(
+                        from,
+                        request.request_id,
+                        args.bytes_len(),
+                        WOULD_BLOCK,
+                    );
                 } else {
                     self.serve_now(from, request, &context);
                 }
             }
-            RequestKind::RunLockedPart | RequestKind::RunLockedStep => {
-                self.serve_now(from, request, &context);
-            }
+            RequestKind::RunLocked => self.serve_now(from, request, &context),
         }
     }
 
-    /// Queues another core's request until its keys are unlocked.
-    pub(crate) fn wait_for_locks(
-        &mut self,
-        from: CoreId,
-        request: &PeerRequest,
-        context: &RequestContext<'_>,
-    ) {
-        let keys = self.request_key_hashes(request.kind, context);
-        let request = PeerRequest { first_arg: 0, ..request.clone() };
-        self.ongoing.locks.enqueue(LockWaiter { from, request, args: context.args.into(), keys });
-    }
-
-    /// Unlocks some or all keys, and serves the requests that waited for them.
-    fn serve_unlock(
-        &mut self,
-        from: CoreId,
-        request: &PeerRequest,
-        context: &RequestContext<'_>,
-        now: TurnTime,
-    ) {
-        let (keys, is_all_keys) = (
-            self.request_key_hashes(request.kind, context),
-            request.kind == RequestKind::UnlockAll,
-        );
-        self.ongoing.busy_script_keys.remove_client((from, request.conn));
-        self.commit_participant((from, request.conn), &keys, is_all_keys);
-        if request.meta.spec.writes() {
-            // The end of the transaction is in the replication stream by now.
-            let replica_gate = &mut self.durability.gate.replicas;
-            keys.iter().for_each(|hash| replica_gate.mark_dirty(Some(*hash)));
-            if is_all_keys {
-                replica_gate.mark_dirty(None);
-            }
-        }
-        if request.meta.spec.writes() {
-            self.release_reservation((from, request.conn));
-        }
-        self.peers.links[from.index()].unlocks_served.count(request.conn);
-        if is_all_keys {
-            self.ongoing.locks.unlock_all_keys(request.meta.spec.writes());
-        } else {
-            self.ongoing.locks.unlock(&keys);
-        }
-        self.propagate_deferred_deletions();
+    /// Serves what has waited for keys that were just unlocked.
+    pub(crate) fn serve_after_unlock(&mut self, now: TurnTime) {
+        self.engine.propagate_deferred_deletions();
         self.serve_unlocked_ready_keys(now);
         self.serve_lock_waiters(now);
+    }
+
+    /// Starts or ends a stall of this shard's writers. At its end they are served.
+    pub(crate) fn update_write_stall(&mut self, now: TurnTime) {
+        let pause = &self.ongoing.pause;
+        if self.engine.update_write_stall(pause.mode().is_some(), pause.is_quiescent(), now) {
+            self.ongoing.parked.move_entries(WakeOn::Space, WakeOn::NextTurn);
+            self.serve_after_unlock(now);
+        }
     }
 
     /// Runs this core's part of a command that no shard executes, such as `INFO`. The report is
@@ -409,7 +388,7 @@ impl Core {
                 self.acknowledge_pause();
             }
             ReportPayload::WhenKilled { count, victims } => {
-                let killed = (count, victims, request.meta.in_transaction);
+                let killed = (count, victims, request.meta.scope.is_locked());
                 let request = ReportRequest { from, conn, request_id, request_bytes };
                 self.report_when_killed(request, killed, now);
             }
@@ -432,35 +411,6 @@ impl Core {
         }
     }
 
-    /// The key hashes of a request: all arguments of a lock request, or else the command's keys.
-    pub(crate) fn request_key_hashes(
-        &self,
-        kind: RequestKind,
-        context: &RequestContext<'_>,
-    ) -> KeyHashes {
-        match kind {
-            RequestKind::Lock
-            | RequestKind::TryLock
-            | RequestKind::ScriptBusy
-            | RequestKind::Unlock => {
-                return context
-                    .args
-                    .iter()
-                    .map(|key| self.hash_key(key).hashed.hash.raw())
-                    .collect();
-            }
-            // Their arguments are keys for the slot check, not keys to lock individually.
-            RequestKind::LockAll
-            | RequestKind::TryLockAll
-            | RequestKind::ScriptBusyAll
-            | RequestKind::UnlockAll => {
-                return KeyHashes::new();
-            }
-            _ => {}
-        }
-        context.key_hashes(self.hash_seed).collect()
-    }
-
     /// Responds that the keys are locked, with the reason if the command still must not run.
     fn respond_locked(
         &mut self,
@@ -470,10 +420,10 @@ impl Core {
     ) {
         let writes = request.meta.spec.writes();
         let estimate = ((from, request.conn), request.meta.write_estimate);
-        let error = if writes { self.reserve_for_transaction(Some(estimate)) } else { None };
-        let is_watch_dirty = !self.ongoing.watched_keys.is_empty()
-            && self.ongoing.watched_keys.has_dirty_watch(
-                &self.shard,
+        let error = if writes { self.engine.reserve_for_transaction(Some(estimate)) } else { None };
+        let is_watch_dirty = !self.engine.watched_keys.is_empty()
+            && self.engine.watched_keys.has_dirty_watch(
+                &self.engine.shard,
                 (from, request.conn),
                 context.now,
             );
@@ -485,24 +435,14 @@ impl Core {
                 request.meta.slot_check,
             )
         });
-        let bytes = self.peers.links[from.index()].outbox.response_bytes();
-        let start = bytes.len();
-        if let Some(reason) = redirect {
-            bytes.push(REDIRECT_PREFIX);
-            Reply::new(bytes, context.meta.protocol).error_line(&reason.to_string());
-        } else if let Some(reason) = error {
-            Reply::new(bytes, context.meta.protocol).error_line(reason);
-        } else if is_watch_dirty {
-            // A single byte signals that a watched key has changed.
-            bytes.push(b'1');
+        let redirect = redirect.map(|reason| reason.to_string());
+        if let Some(line) = redirect.as_deref().or(error) {
+            let prefix = redirect.as_ref().map(|_| REDIRECT_PREFIX);
+            return self.refuse_request(from, request, context.args, (prefix, line), None);
         }
-        let len = bytes.len() - start;
-        self.peers.respond(
-            from,
-            request.request_id,
-            context.args.bytes_len(),
-            RequestOutcome::Reply { len },
-        );
+        // A single byte signals that a watched key has changed.
+        let reply: &[u8] = if is_watch_dirty { b"1" } else { b"" };
+        self.peers.respond_with(from, request.request_id, context.args.bytes_len(), reply);
     }
 
     pub(crate) fn serve_now(
@@ -518,23 +458,27 @@ impl Core {
             return proxy::serve(self, from, request, shipped, context);
         }
         if request.kind.takes_locks() {
-            self.grant_locks(request, context);
+            self.engine.grant_locks(request, context);
         }
         if request.kind.only_locks() {
             return self.respond_locked(from, request, context);
         }
-        let in_transaction =
-            matches!(request.kind, RequestKind::RunLockedPart | RequestKind::RunLockedStep);
-        let caller = CommandCaller::new((from, request.conn), in_transaction);
+        let (client, in_transaction) = ((from, request.conn), context.meta.scope.is_locked());
+        debug_assert_eq!(in_transaction, request.kind == RequestKind::RunLocked);
         let mut bytes = std::mem::take(self.peers.links[from.index()].outbox.response_bytes());
         let start = bytes.len();
-        let is_refusable =
-            request.kind.is_single_command() || request.kind == RequestKind::RunBlocking;
         let timer = self.metrics.call_times.start_request_timer(request, context.args);
         let executed = match &request.search {
-            None => self.execute(caller, context, is_refusable, &mut bytes),
-            Some(part) => self.execute_search(caller, context, &part.request, &mut bytes),
+            None => self.execute(Some(client), context, &mut bytes),
+            Some(part) => {
+                let search = |shard: &mut Shard, call: &mut Call<'_>, options| {
+                    shard.execute_search(&part.request, call, options);
+                    None
+                };
+                self.admit_and_execute(Some(client), &context.started(), &mut bytes, None, search)
+            }
         };
+        *self.peers.links[from.index()].outbox.response_bytes() = bytes;
         if !matches!(executed, Err(NoReply::Stalled | NoReply::NeedsOffload)) {
             self.end_request_timer(from, request, context.args, timer);
         }
@@ -543,62 +487,52 @@ impl Core {
         if let Ok(ExecOutcome { block_ms: Some(wait_ms), .. }) = executed
             && request.kind == RequestKind::RunBlocking
         {
-            bytes.truncate(start);
-            *self.peers.links[from.index()].outbox.response_bytes() = bytes;
+            self.peers.links[from.index()].outbox.response_bytes().truncate(start);
             self.block_client(from, request, context, wait_ms);
-            return self.peers.respond(
-                from,
-                request_id,
-                request_bytes,
-                RequestOutcome::Reply { len: 0 },
-            );
+            return self.peers.respond_with(from, request_id, request_bytes, &[]);
         }
-        self.respond_executed(from, request, context, executed, (bytes, start));
-        if !in_transaction && self.ongoing.can_serve_blocked() {
+        self.respond_executed(from, request, context, executed, start);
+        if !in_transaction && self.can_serve_blocked() {
             self.serve_ready_keys(context.now);
         }
     }
 
     /// Responds with a command's result: immediately, once it is durable, or after a stalled or
-    /// offloaded command has run. The response is `bytes` from `start` on.
+    /// offloaded command has run. The response is in the outbox from `start` on.
     fn respond_executed(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
         executed: Result<ExecOutcome, NoReply>,
-        (mut bytes, start): (Vec<u8>, usize),
+        start: usize,
     ) {
         let (request_id, request_bytes) = (request.request_id, context.args.bytes_len());
-        let in_transaction =
-            matches!(request.kind, RequestKind::RunLockedPart | RequestKind::RunLockedStep);
+        let in_transaction = context.meta.scope.is_locked();
         // Replicas only get a transaction when it has ended, and its reply then waits for them. If
         // this response waited instead, the keys would stay locked while a replica hangs.
-        let (writes, watermarks) = (context.meta.spec.writes(), self.durability.gate.watermarks());
+        let (writes, watermarks) = (context.meta.spec.writes(), self.engine.gate.watermarks());
         let is_reply = matches!(request_id, RequestId::Reply { .. });
         let (skips_replicas, mut is_unreplicated) = (in_transaction && (writes || is_reply), false);
         let waits_for = |position: DurablePosition| {
             is_unreplicated = skips_replicas && !writes && !watermarks.is_replicated(position);
             if skips_replicas { DurablePosition { replica_batch: 0, ..position } } else { position }
         };
+        let bytes = self.peers.links[from.index()].outbox.response_bytes();
         match executed.map(|executed| executed.durable_position.map(waits_for)) {
             Err(NoReply::Truncated) => {
-                *self.peers.links[from.index()].outbox.response_bytes() = bytes;
                 self.peers.respond(from, request_id, request_bytes, RequestOutcome::Truncated);
             }
             Err(NoReply::Stalled) => {
-                *self.peers.links[from.index()].outbox.response_bytes() = bytes;
-                self.wait_for_locks(from, request, context);
+                self.engine.wait_for_locks(from, request, context);
             }
             Err(NoReply::NeedsOffload) => {
-                *self.peers.links[from.index()].outbox.response_bytes() = bytes;
                 self.peers.respond(from, request_id, request_bytes, RequestOutcome::Offloaded);
                 self.offload_request(from, request.clone(), context, context.args.into());
             }
             Ok(Some(durable_position)) if !watermarks.covers(durable_position) => {
                 let gated = (ResponseBytes::from_slice(&bytes[start..]), is_unreplicated);
                 bytes.truncate(start);
-                *self.peers.links[from.index()].outbox.response_bytes() = bytes;
                 self.peers.respond_when_durable(
                     from,
                     request_id,
@@ -609,7 +543,6 @@ impl Core {
             }
             _ => {
                 let len = bytes.len() - start;
-                *self.peers.links[from.index()].outbox.response_bytes() = bytes;
                 self.count_response_memory(from, Some(context.meta.spec), len);
                 self.peers.respond(
                     from,
@@ -624,11 +557,11 @@ impl Core {
     /// Serves the requests that can proceed after an unlock.
     pub(crate) fn serve_lock_waiters(&mut self, now: TurnTime) {
         loop {
-            let (disk_waits, shard) = (&mut self.ongoing.disk_waits, &self.shard);
+            let (disk_waits, shard) = (&mut self.ongoing.disk_waits, &self.engine.shard);
             // The failure of an earlier waiter must not reach a later one.
             disk_waits.take_failure();
             let is_fetched = |waiter: &_| disk_waits.admits_lock_waiter(shard, waiter, now);
-            let Some(waiter) = self.ongoing.locks.pop_runnable_if(is_fetched) else { return };
+            let Some(waiter) = self.engine.locks.pop_runnable_if(is_fetched) else { return };
             let context = RequestContext {
                 meta: waiter.request.meta,
                 args: waiter.args.as_args(),
@@ -640,9 +573,9 @@ impl Core {
             {
                 continue;
             }
-            let (write_size, scope) = (context.meta.write_estimate, context.meta.scope);
-            if write_size.bytes > 0 && self.waits_for_admission(write_size, scope, now) {
-                self.ongoing.locks.enqueue(waiter);
+            let (write_size, source) = (context.meta.write_estimate, context.meta.source);
+            if write_size.bytes > 0 && self.waits_for_admission(write_size, source, now) {
+                self.engine.locks.enqueue(waiter);
                 continue;
             }
             self.metrics.timing.start_batch(1);
@@ -681,6 +614,33 @@ impl Core {
             } else {
                 return;
             }
+        }
+    }
+
+    /// Responds to a request with an error after a `prefix`, once `position` is durable.
+    #[cold]
+    pub(crate) fn refuse_request(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        args: Args<'_>,
+        (prefix, line): (Option<u8>, &str),
+        position: Option<DurablePosition>,
+    ) {
+        if let Some(shipped) = &request.shipped {
+            self.metrics.stats.count_error(ReplyOrigin::Started(shipped.row), line.as_bytes());
+        }
+        let (id, mut reply) = (request.request_id, Vec::from_iter(prefix));
+        Reply::new(&mut reply, request.meta.protocol).error_line(line);
+        match position.filter(|position| !self.engine.gate.watermarks().covers(*position)) {
+            Some(position) => self.peers.respond_when_durable(
+                from,
+                id,
+                args.bytes_len(),
+                position,
+                (reply, false),
+            ),
+            None => self.peers.respond_with(from, id, args.bytes_len(), &reply),
         }
     }
 }

@@ -25,13 +25,10 @@ use crate::{
         call::{CoreCall, ReportPayload},
         connection::{Session, StopReason, table::find_session},
         jobs::{BackgroundJob, JobTask},
-        rpc::message::RequestKind,
-        transaction::{
-            fan_out::{FanOut, FanOutKind, internal_request_context},
-            snapshot::NO_CLIENT,
-        },
+        transaction::fan_out::{FanOut, FanOutKind},
     },
-    origin::{ConnId, CoreId, TurnTime},
+    engine::request::{RequestKind, internal_request_context},
+    origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     table,
 };
 
@@ -56,21 +53,21 @@ impl Core {
     /// Drops a temporary index that is no longer used.
     pub(crate) fn drop_idle_index(&mut self, now: TurnTime) {
         let is_distributed = self.cluster().is_some() || !self.config.replica.primary.is_empty();
-        if self.id != CoreId(0) || is_distributed || self.is_node_loading() {
-            return self.shard.suspend_idle_timers();
+        if self.id != CoreId(0) || is_distributed || self.engine.is_node_loading() {
+            return self.engine.shard.suspend_idle_timers();
         }
         if !self.can_drop_index() {
             return;
         }
-        if let Some(name) = self.shard.find_idle_index(now.unix) {
+        if let Some(name) = self.engine.shard.find_idle_index(now.unix) {
             self.start_index_drop(NO_CLIENT, &name, QUERY_LAST_USE);
         }
     }
 
     fn can_drop_index(&self) -> bool {
-        let is_paused = self.ongoing.pause.mode().is_some() || self.draining;
+        let is_paused = self.ongoing.pause.mode().is_some() || self.engine.draining;
         !is_paused
-            && self.storage_error().is_none()
+            && self.engine.storage_error().is_none()
             && self.server_state_error(table::spec_by_name("ft.dropindex")).is_none()
     }
 
@@ -96,7 +93,7 @@ impl Core {
         let (name, operation) =
             (call.args.get(1)?, call.args.get(3).filter(|_| call.conn == NO_CLIENT)?);
         if operation == QUERY_LAST_USE {
-            return Some(ReportPayload::Counts(vec![self.shard.index_last_used(name).0]));
+            return Some(ReportPayload::Counts(vec![self.engine.shard.index_last_used(name).0]));
         }
         let has_more =
             self.can_drop_index() && self.drop_documents(name, SLICE_DOCUMENTS, true, call.now);
@@ -112,9 +109,9 @@ impl Core {
         skips_locked: bool,
         now: TurnTime,
     ) -> bool {
-        let (keys, has_more) = self.shard.indexed_keys(name, count);
+        let (keys, has_more) = self.engine.shard.indexed_keys(name, count);
         let is_free = |key: &&[u8]| {
-            !skips_locked || !self.ongoing.locks.is_locked(self.hash_key(key).hashed.hash.raw())
+            !skips_locked || !self.engine.locks.is_locked(self.hash_key(key).hashed.hash.raw())
         };
         let free: Vec<&[u8]> = keys.iter().map(|key| &**key).filter(is_free).collect();
         let has_progress = !free.is_empty() || keys.is_empty();
@@ -138,7 +135,8 @@ impl Core {
         let is_usage_query = fan_out.args.as_args().get(3) == Some(QUERY_LAST_USE);
         let is_abandoned = client != NO_CLIENT
             && !(self.sessions.is_open(client) && self.is_still_allowed(client, index));
-        if is_usage_query && can_drop && self.shard.is_index_idle(&name, max_count, now.unix) {
+        if is_usage_query && can_drop && self.engine.shard.is_index_idle(&name, max_count, now.unix)
+        {
             let args = [&b"ft.dropindex"[..], &name, b"DD", DELETE_SLICE];
             self.ongoing.fan_outs[index as usize].args = args.into_iter().collect();
             return self.request_drop_slice(index);
@@ -160,7 +158,7 @@ impl Core {
     /// all shards, so a lock on this one orders the drop with them, in the replication stream too.
     /// If the keys are locked now, a later tick finds the index unused again.
     fn drop_definition(&mut self, args: OwnedArgs) {
-        let (locks, client) = (&mut self.ongoing.locks, (self.id, NO_CLIENT));
+        let (locks, client) = (&mut self.engine.locks, (self.id, NO_CLIENT));
         if self.ongoing.is_dropping_idle_index
             || locks.must_wait(RequestKind::LockAll, true, client, [])
         {

@@ -48,15 +48,15 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        dispatch::context::DispatchFlow,
         jobs::{BackgroundJob, JobTask, NodeRequests},
-        rpc::message::{PeerRequest, RequestId, RequestKind},
-        transaction::{
-            fan_out::{FanOut, FanOutFailure, FanOutKind, internal_request_context, reply_bulk},
-            snapshot::NO_CLIENT,
-        },
+        transaction::fan_out::{FanOut, FanOutFailure, FanOutKind, reply_bulk},
     },
-    origin::{CoreId, TurnTime},
+    engine::request::{
+        PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, SearchPart,
+        internal_request_context,
+    },
+    origin::{CoreId, NO_CLIENT, TurnTime},
     table,
     topology::NodeId,
 };
@@ -67,14 +67,6 @@ const NODE_TIMEOUT_MS: u64 = 5_000;
 /// How long the other shards' parts of a round may take together, in nanoseconds, if the client's
 /// thread is to run them ([`crate::core::lending`]). Waking their threads would take as long.
 const SHORT_PARTS_NS_MAX: u64 = 200_000;
-
-/// One shard's part of a round.
-#[derive(Debug)]
-pub struct SearchPart {
-    pub(crate) request: ShardRequest,
-    /// It is probably quick, since the part of the client's own shard was.
-    pub(crate) is_short: bool,
-}
 
 /// Requests, each for one shard or node.
 type SearchRound = Vec<(ShardAddress, ShardRequest)>;
@@ -132,8 +124,14 @@ impl SearchFanOut {
         let includes_own = shards.iter().any(|shard| shard.is_local());
         let targets = SearchTargets { shards, cores: core.cores, own_core: core.id.0 };
         let protocol = context.meta.protocol;
-        let (mut coordinator, step) =
-            SearchCoordinator::start(&core.shard, kind, context.args, protocol, targets, now.unix);
+        let (mut coordinator, step) = SearchCoordinator::start(
+            &core.engine.shard,
+            kind,
+            context.args,
+            protocol,
+            targets,
+            now.unix,
+        );
         let requests = match step {
             SearchStep::Send(requests) => requests,
             SearchStep::Reply(reply) => return Err(reply),
@@ -173,7 +171,7 @@ impl SearchFanOut {
         }
         let responses = decode_shard_responses(&self.targets, parts);
         coordinator.set_duration(now.mono_us.saturating_sub(self.start_us));
-        coordinator.handle_responses(&mut core.shard, &responses, now.unix)
+        coordinator.handle_responses(&mut core.engine.shard, &responses, now.unix)
     }
 
     /// Ends an attempt with its reply, unless it had a conflict and is repeated.
@@ -216,7 +214,6 @@ impl SearchFanOut {
         match Self::start(core, (kind, &context), (&client, false), Some(attempts)) {
             Ok((search, requests)) => core.begin_round(index, search, requests, now),
             Err(reply) => {
-                core.count_refused_search(meta.spec, &reply);
                 core.end_search(index, Self::without_coordinator(false, now), &[], reply, now);
             }
         }
@@ -236,14 +233,12 @@ impl Core {
         context: RequestContext<'_>,
         kind: SearchKind,
     ) -> DispatchFlow {
-        let row = table::row(context.meta.spec);
         let is_nested = session.keys_are_locked();
         if is_nested && !self.search_targets().1.is_empty() {
             const NOT_IN_TRANSACTION: &[u8] =
                 b"ERR A search over several nodes cannot be part of a transaction \
                                    or script";
-            self.metrics.stats.count_rejected(row);
-            return self.reply_with_error_line(session, Some(row), NOT_IN_TRANSACTION);
+            return session.reply_error(NOT_IN_TRANSACTION);
         }
         let local: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
         if !self.has_credit_for_all(session, &local) {
@@ -254,7 +249,6 @@ impl Core {
         let (search, requests) = match started {
             Ok(started) => started,
             Err(reply) => {
-                self.count_refused_search(context.meta.spec, &reply);
                 session.replies.write_ready(|out| {
                     out.extend_from_slice(&reply);
                     None
@@ -281,7 +275,7 @@ impl Core {
         let cores: Vec<CoreId> =
             (0..self.cores).filter(|core| selector.includes(*core)).map(CoreId).collect();
         if cores.is_empty() || args.len() < 3 {
-            return self.reply_with_error_line(session, None, b"ERR No such core");
+            return session.reply_error(b"ERR No such core");
         }
         if !self.has_credit_for_all(session, &cores) {
             return DispatchFlow::Wait;
@@ -289,7 +283,7 @@ impl Core {
         let request: OwnedArgs = args.iter().take(1).chain(args.iter().skip(2)).collect();
         let key_moves = &self.shared.cluster.migrations.key_moves;
         key_moves.pause(now.mono_us, selector.pause_ms().saturating_mul(1000));
-        let request = match ShardRequest::decode(request.as_args(), self.shard.catalog()) {
+        let request = match ShardRequest::decode(request.as_args(), self.engine.shard.catalog()) {
             Ok(request) if selector.takes_partial_results() => request,
             Ok(request) => request.without_partial_results(),
             Err(response) => {
@@ -364,7 +358,7 @@ impl Core {
             self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
         }
         // A transaction that has locked all keys must not wait for them.
-        let kind = if is_nested { RequestKind::RunLockedStep } else { RequestKind::RunOnAnyKey };
+        let kind = if is_nested { RequestKind::RunLocked } else { RequestKind::RunOnAnyKey };
         let meta = RequestMeta { spec: &SHARD_SEARCH, first_key: None, ..meta };
         let mut local: Vec<_> = (0..).zip(requests).filter(|(_, (to, _))| to.is_local()).collect();
         // As in `request_part`, this core runs its own part at once.
@@ -391,7 +385,7 @@ impl Core {
             }
             let start_ns = (others > 0).then(|| self.metrics.timing.now_ns());
             self.serve_request(self.id, &request, Args::EMPTY, now);
-            is_short = self.ongoing.locks.is_empty()
+            is_short = self.engine.locks.is_empty()
                 && start_ns.is_some_and(|start_ns| {
                     (self.metrics.timing.now_ns() - start_ns) * others <= SHORT_PARTS_NS_MAX
                 });
@@ -547,23 +541,12 @@ impl Core {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         if search.coordinator.is_some() {
             self.cancel_shard_searches(search, parts, now);
-            if reply.len() > self.sessions.output_limit.bytes() {
+            if reply.len() > self.sessions.output_limit.bytes(fan_out.meta.reply_use) {
                 fan_out.failure = fan_out.failure.or(Some(FanOutFailure::ReplyTooLong));
             }
-            self.count_refused_search(fan_out.meta.spec, &reply);
             self.log_costly_fan_out(&fan_out, reply.len(), now);
         }
         self.end_fan_out(&fan_out, reply);
-    }
-
-    fn count_refused_search(
-        &mut self,
-        spec: &'static eagle_shard::spec::CommandSpec,
-        reply: &[u8],
-    ) {
-        if let Some((b'-', line)) = reply.split_first() {
-            self.count_failure(spec, line);
-        }
     }
 
     /// Loads the currently published index definitions. At startup (`is_start`), all keys are
@@ -571,14 +554,15 @@ impl Core {
     pub(crate) fn refresh_index_definitions(&mut self, is_start: bool) {
         let catalog =
             self.shared.index_definitions.load().with_overrides(&self.config.search_settings);
-        self.shard.set_catalog(&catalog, is_start);
+        self.engine.shard.set_catalog(&catalog, is_start);
     }
 
     /// Loads the index definitions that the cluster has agreed on, if they have changed.
     pub(crate) fn adopt_cluster_index_definitions(&mut self, is_start: bool) {
         let Some((view, _)) = self.cluster() else { return };
         let agreed = view.topology.definitions().fingerprint();
-        if agreed.is_some_and(|agreed| agreed != self.shard.catalog().cluster_fingerprint()) {
+        if agreed.is_some_and(|agreed| agreed != self.engine.shard.catalog().cluster_fingerprint())
+        {
             self.shared.adopt_index_definitions();
             self.refresh_index_definitions(is_start);
         }
@@ -594,7 +578,7 @@ impl Core {
                 DatabaseAccess::Own => meta.db == DbId(0),
                 DatabaseAccess::Named(_) | DatabaseAccess::Option(_) => false,
             }
-            && !self.shard.catalog().is_empty()
+            && !self.engine.shard.catalog().is_empty()
             && self.shared.index_definitions_file.is_some()
             && self.cluster().is_none()
     }
@@ -602,7 +586,7 @@ impl Core {
     /// Publishes and persists the removal of the definitions after a flush of all keys. Only the
     /// first core to notice does so.
     pub(crate) fn publish_flushed_definitions(&mut self) {
-        let flushed = Arc::clone(self.shard.catalog());
+        let flushed = Arc::clone(self.engine.shard.catalog());
         let mut is_first = false;
         let published = self.shared.index_definitions.update(|current| {
             is_first = current.version() < flushed.version();

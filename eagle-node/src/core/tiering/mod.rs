@@ -20,7 +20,6 @@
 
 pub(crate) mod parked;
 pub(crate) mod plan;
-pub(crate) mod reserve;
 
 use eagle_pmem::RecordPins;
 use eagle_shard::shard::Shard;
@@ -92,7 +91,7 @@ impl DiskWaits {
 /// Whether requests must be checked before they are served.
 #[inline(always)]
 pub(crate) fn is_active(core: &Core) -> bool {
-    core.shard.has_cold_data() || !core.ongoing.disk_waits.is_empty()
+    core.engine.shard.has_cold_data() || !core.ongoing.disk_waits.is_empty()
 }
 
 /// Handles the end of an operation from [`CoreActions::disk_ops`].
@@ -106,10 +105,10 @@ pub(super) fn on_disk_op_done(
     if result.is_ok_and(|bytes| !bytes.is_empty()) {
         waits.read_us += now.mono_us.saturating_sub(waits.started_us[number as usize]);
     }
-    core.shard.finish_disk_op(number, result);
-    waits.parked.wake(core.shard.take_fetched());
-    core.background_due = true;
-    for failure in core.shard.take_read_failures() {
+    core.engine.shard.finish_disk_op(number, result);
+    waits.parked.wake(core.engine.shard.take_fetched());
+    core.engine.background_due = true;
+    for failure in core.engine.shard.take_read_failures() {
         if now.mono_us >= waits.next_error_log_us {
             waits.next_error_log_us = now.mono_us + ERROR_LOG_PERIOD_US;
             tracing::error!("The pool of shard {} cannot be read at {failure}", core.id.0);
@@ -120,7 +119,7 @@ pub(super) fn on_disk_op_done(
 /// Whether the core needs a turn to start reads, or to serve requests whose reads have ended.
 #[inline]
 pub(super) fn has_work(core: &Core) -> bool {
-    core.shard.has_disk_ops() || core.ongoing.disk_waits.parked.has_woken()
+    core.engine.shard.has_disk_ops() || core.ongoing.disk_waits.parked.has_woken()
 }
 
 /// Serves the requests whose reads have ended.
@@ -135,11 +134,11 @@ fn resume_woken(core: &mut Core, now: TurnTime) {
     let waits = &mut core.ongoing.disk_waits;
     let retries = waits.parked.take_any_read_ended() && std::mem::take(&mut waits.has_retries);
     if retries {
-        waits.retry_pins.drain(..).for_each(|pins| core.shard.unpin_records(pins));
+        waits.retry_pins.drain(..).for_each(|pins| core.engine.shard.unpin_records(pins));
     }
     parked::serve_woken(core, now);
     if retries {
-        core.ongoing.locks.wake_all();
+        core.engine.locks.wake_all();
         core.serve_unlocked_ready_keys(now);
         core.serve_lock_waiters(now);
     }
@@ -148,25 +147,25 @@ fn resume_woken(core: &mut Core, now: TurnTime) {
 /// At the end of a turn: hands the queued reads to the runtime.
 #[inline]
 pub(super) fn end_turn(core: &mut Core, now: TurnTime, actions: &mut CoreActions) {
-    if core.shard.has_cold_data() || core.shard.has_disk_ops() {
+    if core.engine.shard.has_cold_data() || core.engine.shard.has_disk_ops() {
         start_disk_ops(core, now, actions);
     }
 }
 
 fn start_disk_ops(core: &mut Core, now: TurnTime, actions: &mut CoreActions) {
     let waits = &mut core.ongoing.disk_waits;
-    while let Some((number, op)) = core.shard.next_disk_op() {
+    while let Some((number, op)) = core.engine.shard.next_disk_op() {
         let len = waits.started_us.len().max(number as usize + 1);
         waits.started_us.resize(len, 0);
         waits.started_us[number as usize] = now.mono_us;
         actions.disk_ops.push((number, op));
     }
     // Some reads turn out to need no disk.
-    waits.parked.wake(core.shard.take_fetched());
-    core.background_due |= waits.parked.has_woken();
+    waits.parked.wake(core.engine.shard.take_fetched());
+    core.engine.background_due |= waits.parked.has_woken();
     let is_idle = waits.is_empty() && !waits.has_retries;
     if is_idle && waits.all_cold_from_us.is_some_and(|from_us| from_us <= now.mono_us) {
-        make_all_cold(&mut core.shard);
+        make_all_cold(&mut core.engine.shard);
     }
 }
 
@@ -177,24 +176,26 @@ fn make_all_cold(shard: &mut Shard) {
 
 /// The periodic work.
 pub(super) fn tick(core: &mut Core) {
-    core.shard.age_loaded_extents();
-    let (waits, stalls) = (&mut core.ongoing.disk_waits, core.shard.cold_stats().stalls);
-    if std::mem::replace(&mut waits.released_stalls, stalls) != stalls && core.shard.is_tiered() {
-        core.shard.release_cold_pages();
+    core.engine.shard.age_loaded_extents();
+    let (waits, stalls) = (&mut core.ongoing.disk_waits, core.engine.shard.cold_stats().stalls);
+    if std::mem::replace(&mut waits.released_stalls, stalls) != stalls
+        && core.engine.shard.is_tiered()
+    {
+        core.engine.shard.release_cold_pages();
     }
 }
 
 /// Runs `DEBUG COLD` on a core.
 pub fn debug_cold(core: &mut Core, mode: DebugColdMode) {
     match mode {
-        DebugColdMode::Now => core.shard.make_extents_cold(|_| true),
+        DebugColdMode::Now => core.engine.shard.make_extents_cold(|_| true),
         DebugColdMode::All => {
             core.ongoing.disk_waits.all_cold_from_us = Some(0);
-            make_all_cold(&mut core.shard);
+            make_all_cold(&mut core.engine.shard);
         }
         DebugColdMode::Off => {
             core.ongoing.disk_waits.all_cold_from_us = None;
-            core.shard.stop_treating_as_cold();
+            core.engine.shard.stop_treating_as_cold();
         }
     }
 }

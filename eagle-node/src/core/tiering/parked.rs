@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 
 use ahash::AHashMap;
 use eagle_pmem::{PoolOffset, RecordPins};
-use eagle_resp::{Args, OwnedArgs, Reply};
+use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::memory::free_space::WriteSize;
 use smallvec::SmallVec;
 
@@ -25,13 +25,10 @@ use crate::{
     core::{
         Core,
         connection::{Session, StopReason, table::is_proxy},
-        dispatch::context::{DispatchFlow, RequestContext},
-        rpc::{
-            events::ClientId,
-            message::{PeerRequest, RequestId, RequestKind, RequestOutcome},
-        },
+        dispatch::context::DispatchFlow,
     },
-    origin::{CoreId, TurnTime},
+    engine::request::{PeerRequest, RequestContext, RequestId, RequestKind},
+    origin::{ClientId, CoreId, TurnTime},
 };
 
 /// The error of a write that was parked while the server became a replica.
@@ -171,13 +168,13 @@ pub(crate) fn park_request(
         return false;
     }
     if core.ongoing.disk_waits.parked.contains(client) {
-        core.shard.plan_lookahead(plan);
+        core.engine.shard.plan_lookahead(plan);
         core.ongoing.disk_waits.parked.push(client, request, args);
         return true;
     }
     let readiness = match core.ongoing.disk_waits.parked.awaits_earlier_writes(request, u64::MAX) {
         true => RequestReadiness::Waits(None),
-        false => core.shard.plan_fetch(None, plan).into(),
+        false => core.engine.shard.plan_fetch(None, plan).into(),
     };
     if readiness == RequestReadiness::Ready {
         return false;
@@ -202,17 +199,14 @@ pub(crate) fn park_local(
         (session.conn, core.ongoing.disk_waits.parked.contains((core.id, session.conn)));
     // A shipped `EXEC` cannot wait. It only gets here if another shard had no cold data.
     let can_wait = !is_proxy(conn) || session.script.is_some();
-    if !can_wait || !has_queue && plan::is_command_ready(&core.shard, context) {
+    if !can_wait || !has_queue && plan::is_command_ready(&core.engine.shard, context) {
         return None;
     }
     if !core.has_credit(core.id, session) {
         session.stop_reason = StopReason::AwaitsCredit;
         return Some(DispatchFlow::Wait);
     }
-    let kind = match session.keys_are_locked() {
-        true => RequestKind::RunLockedStep,
-        false => RequestKind::for_single_command(context),
-    };
+    let kind = RequestKind::for_command(context);
     let request = PeerRequest {
         request_id: RequestId::Reply {
             conn,
@@ -268,7 +262,7 @@ fn serve_first(core: &mut Core, client: ClientId, now: TurnTime) -> bool {
     let (request, args) = &queue.requests[0];
     let is_demoted = queue.began_on_primary && !core.config.replica.primary.is_empty();
     let plan = |_: &_| plan::fetch_parked(core, client.0, (request, args.as_args()), now);
-    let readiness = core.shard.plan_fetch(pins, plan).into();
+    let readiness = core.engine.shard.plan_fetch(pins, plan).into();
     let parked = &mut core.ongoing.disk_waits.parked;
     let failure = match readiness {
         RequestReadiness::Ready => None,
@@ -299,12 +293,12 @@ fn serve(
         return;
     }
     let (writes, kind) = (request.meta.spec.writes(), request.kind);
-    if writes && from == core.id && kind == RequestKind::RunLockedStep {
+    if writes && from == core.id && kind == RequestKind::RunLocked {
         // A script that began without locks has only become a transaction since it was parked.
         core.enlist_shard(from, request.conn);
     }
     let is_own_write = kind.is_single_command() || kind == RequestKind::RunBlocking;
-    let is_refused = is_demoted && writes && is_own_write && !request.meta.scope.is_replayed();
+    let is_refused = is_demoted && writes && is_own_write && !request.meta.source.is_replayed();
     core.ongoing.disk_waits.failure = failure.or(is_refused.then_some(DEMOTED));
     core.metrics.timing.start_batch(1);
     let before = core.peers.response_bytes(from);
@@ -325,16 +319,10 @@ pub(crate) fn respond_with_failure(
     line: &str,
 ) {
     if request.kind.takes_locks() {
-        core.grant_locks(request, context);
+        core.engine.grant_locks(request, context);
         if request.meta.spec.writes() && request.kind.only_locks() {
-            core.reserve_for_transaction(Some(((from, request.conn), WriteSize::default())));
+            core.engine.reserve_for_transaction(Some(((from, request.conn), WriteSize::default())));
         }
-    } else if request.kind.is_single_command() {
-        core.count_failure(request.meta.spec, line.as_bytes());
     }
-    let bytes = core.peers.links[from.index()].outbox.response_bytes();
-    let start = bytes.len();
-    Reply::new(bytes, context.meta.protocol).error_line(line);
-    let outcome = RequestOutcome::Reply { len: bytes.len() - start };
-    core.peers.respond(from, request.request_id, context.args.bytes_len(), outcome);
+    core.refuse_request(from, request, context.args, (None, line), None);
 }

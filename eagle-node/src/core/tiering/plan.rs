@@ -20,9 +20,10 @@ use crate::{
         Core,
         call::{CoreCall, NodeHandler},
         connection::Session,
-        dispatch::context::RequestContext,
-        locks::table::LockWaiter,
-        rpc::message::{PeerRequest, RequestKind},
+    },
+    engine::{
+        locks::LockWaiter,
+        request::{PeerRequest, RequestContext, RequestKind},
     },
     origin::{CoreId, TurnTime},
     table::{self, CommandRow},
@@ -72,7 +73,7 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
     if let Some(part) = &request.search {
         return shard.fetch_for_search(&part.request);
     }
-    if request.meta.scope.is_replayed() {
+    if request.meta.source.is_replayed() {
         shard.make_fetch_mandatory();
     }
     match request.kind {
@@ -86,8 +87,7 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
         | RequestKind::TryLockAll => fetch_keys(shard, db, args.iter()),
         RequestKind::Run
         | RequestKind::RunOnAnyKey
-        | RequestKind::RunLockedPart
-        | RequestKind::RunLockedStep
+        | RequestKind::RunLocked
         | RequestKind::TryLockAndRun
         | RequestKind::TryLockAllAndRun
         | RequestKind::RunBlocking
@@ -105,9 +105,9 @@ pub(super) fn fetch_parked(
     (request, args): (&PeerRequest, Args<'_>),
     now: TurnTime,
 ) {
-    fetch_request(&core.shard, request, args, now);
+    fetch_request(&core.engine.shard, request, args, now);
     if request.kind == RequestKind::NodeCommand
-        && core.shard.has_cold_data()
+        && core.engine.shard.has_cold_data()
         && let Some(NodeHandler::AllCoresPlanned { plan, .. }) =
             core.handler_of(table::row(request.meta.spec))
     {
@@ -142,7 +142,7 @@ pub(crate) fn waits_for_slot_check(
     let queued = session.queued_keys().filter(|_| is_exec).into_iter().flatten();
     let keys = row.spec.key_indices(args).map(|index| &args[index]).chain(queued);
     let keys = keys.filter(|key| !slots.serves_slot(SlotId::of(key)));
-    let readiness = core.shard.plan_fetch(None, |shard| fetch_keys(shard, DbId(0), keys));
+    let readiness = core.engine.shard.plan_fetch(None, |shard| fetch_keys(shard, DbId(0), keys));
     let waits = &mut core.ongoing.disk_waits;
     if waits.retry_unless_ready(readiness.into()).is_some() {
         return false;

@@ -12,29 +12,25 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use ahash::AHashSet;
-use eagle_resp::{Args, Reply};
-use eagle_shard::{
-    error::Error,
-    spec::{CommandFlags, CommandRunner as Runs},
-};
+use eagle_resp::Args;
+use eagle_shard::spec::{CommandFlags, CommandRunner as Runs};
 
 use crate::{
     core::{
         Core,
         call::NodeHandler,
         connection::table::is_proxy,
-        dispatch::context::RequestContext,
-        rpc::message::{self, PeerRequest, RequestKind, RequestOutcome},
+        rpc::message,
         transaction::{
             script::ScriptRun,
             script_cache::{KillResult, RunningScript},
         },
     },
+    engine::request::{PeerRequest, RequestContext, RequestKind},
     origin::{ConnId, CoreId, TurnTime},
     script::ScriptJob,
     shared::SharedState,
-    table::{self, CommandRow},
+    table::CommandRow,
 };
 
 /// The reply to clients that need keys of a busy script.
@@ -75,36 +71,6 @@ impl Drop for BusyScriptGuard {
     }
 }
 
-/// The keys of a shard that busy scripts have locked.
-#[derive(Debug, Default)]
-pub(crate) struct BusyKeys(Vec<BusyLock>);
-
-#[derive(Debug)]
-struct BusyLock {
-    client: (CoreId, ConnId),
-    /// Whether the lock is exclusive.
-    writes: bool,
-    /// The key hashes. `None`: all keys.
-    keys: Option<AHashSet<u64>>,
-}
-
-impl BusyKeys {
-    /// Whether a request would wait for a busy script.
-    pub(crate) fn would_block(&self, kind: RequestKind, writes: bool, keys: &[u64]) -> bool {
-        let blocks = |lock: &BusyLock| {
-            let overlaps = |locked: &AHashSet<u64>| keys.iter().any(|key| locked.contains(key));
-            (writes || lock.writes)
-                && (kind.needs_all_keys() || lock.keys.as_ref().is_none_or(overlaps))
-        };
-        self.0.iter().any(blocks)
-    }
-
-    /// Removes a client's entry when its keys are unlocked.
-    pub(crate) fn remove_client(&mut self, client: (CoreId, ConnId)) {
-        self.0.retain(|lock| lock.client != client);
-    }
-}
-
 impl Core {
     /// Whether a command is refused because a busy script has locked all keys. Only called while
     /// keys are locked. `EXEC` is refused when it locks its keys, which ends its transaction.
@@ -130,11 +96,6 @@ impl Core {
         if only_functions { BUSY_FUNCTION } else { BUSY_SCRIPT }
     }
 
-    /// [`Self::busy_script_message`] as an error value.
-    pub(crate) fn busy_script_error(&self) -> Error {
-        Error::Message(self.busy_script_message())
-    }
-
     /// Whether a request that has to wait here would wait for a busy script.
     pub(crate) fn is_blocked_by_busy_script(
         &self,
@@ -144,10 +105,10 @@ impl Core {
         // The shared counters reflect the end of a script immediately.
         self.has_busy_scripts()
             && !context.meta.waits_for_busy_scripts()
-            && self.ongoing.busy_script_keys.would_block(
+            && self.engine.busy_script_keys.would_block(
                 kind,
                 context.meta.spec.writes(),
-                &self.request_key_hashes(kind, context),
+                &self.engine.request_key_hashes(kind, context),
             )
     }
 
@@ -156,25 +117,8 @@ impl Core {
         let is_exec = request.shipped.as_ref().is_some_and(|shipped| shipped.is_exec());
         let prefix = if is_exec { "EXECABORT Transaction discarded because of: " } else { "" };
         let line = &[prefix, self.busy_script_message()].concat();
-        if let Some(row) = table::find_named(request.meta.spec.name.as_bytes())
-            && !request.kind.takes_locks()
-        {
-            self.metrics.stats.count_rejected(row);
-            self.metrics.stats.count_error(Some(row), line);
-        }
-        let bytes = self.peers.links[from.index()].outbox.response_bytes();
-        let start = bytes.len();
-        if request.kind.takes_locks() {
-            bytes.push(message::BUSY_PREFIX);
-        }
-        Reply::new(bytes, request.meta.protocol).error_line(line);
-        let len = bytes.len() - start;
-        self.peers.respond(
-            from,
-            request.request_id,
-            args.bytes_len(),
-            RequestOutcome::Reply { len },
-        );
+        let prefix = request.kind.takes_locks().then_some(message::BUSY_PREFIX);
+        self.refuse_request(from, request, args, (prefix, line), None);
     }
 
     /// Handles the notice that a script holding keys of this shard is busy: refuses the requests
@@ -185,12 +129,12 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
-        let keys = self.request_key_hashes(request.kind, context).into_iter().collect();
+        let keys = self.engine.request_key_hashes(request.kind, context).into_iter().collect();
         let (client, writes) = ((from, request.conn), request.meta.spec.writes());
         let keys = (request.kind == RequestKind::ScriptBusy).then_some(keys);
-        self.ongoing.busy_script_keys.remove_client(client);
-        self.ongoing.busy_script_keys.0.push(BusyLock { client, writes, keys });
-        for waiting in self.ongoing.locks.cancel_busy_waiters(&self.ongoing.busy_script_keys) {
+        self.engine.busy_script_keys.remove_client(client);
+        self.engine.busy_script_keys.add(client, writes, keys);
+        for waiting in self.engine.locks.cancel_busy_waiters(&self.engine.busy_script_keys) {
             self.respond_busy(waiting.from, &waiting.request, waiting.args.as_args());
         }
         self.serve_lock_waiters(context.now);

@@ -39,7 +39,7 @@ use self::multi_step::MultiStepCommand;
 use crate::{
     core::{
         Core,
-        locks::acquire::LockedKeys,
+        locks::LockedKeys,
         transaction::{
             fan_out::{FanOut, FanOutFailure, FanOutKind, FanOutTable},
             per_shard::ShardedBatch,
@@ -140,7 +140,7 @@ impl Core {
     fn begin_work(&mut self, index: u32, mut state: Box<TransactionState>, now: TurnTime) {
         state.stage = TransactionStage::Running;
         if state.is_two_phase && !state.is_nested {
-            self.begin_transaction(self.ongoing.fan_outs[index as usize].conn);
+            self.engine.begin_transaction(self.ongoing.fan_outs[index as usize].conn);
         }
         match state.work {
             TransactionWork::MultiStep(_) => self.begin_multi_step(index, state, now),

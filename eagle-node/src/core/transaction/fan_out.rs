@@ -18,9 +18,8 @@ use eagle_resp::{
     value::{array_header, frame_len},
 };
 use eagle_shard::{
-    call::DbId,
     memory::reservation::MemoryReservation,
-    spec::{CommandFlags, CommandSpec, IndexAccess, ReplyMerge},
+    spec::{CommandFlags, IndexAccess, ReplyMerge},
 };
 use slab::Slab;
 use smallvec::SmallVec;
@@ -32,19 +31,25 @@ use crate::{
         call::{CoreReport, MergeCall, NodeHandler, ReportPayload},
         cluster::key_migration::MigratedKeys,
         connection::{CloseState, Session, StopReason, table::find_session},
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta, copy_args},
-        durability::commit_gate::DurablePosition,
+        dispatch::context::{DispatchFlow, copy_args},
         jobs::JobLogger,
         moves::pins,
         offload::OffloadState,
-        rpc::message::{RequestId, RequestKind, RequestOutcome},
+        rpc::message::RequestOutcome,
         search::SearchFanOut,
         transaction::{
             coordinator::{TransactionState, all_shards::merge_scan_parts},
-            snapshot::{NO_CLIENT, PendingSnapshot},
+            snapshot::PendingSnapshot,
         },
     },
-    origin::{ConnId, CoreId, TurnTime},
+    engine::{
+        durability::commit_gate::DurablePosition,
+        request::{
+            RequestContext, RequestId, RequestKind, RequestMeta, RequestScope,
+            internal_request_context,
+        },
+    },
+    origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     shared::moves::MovePin,
     table::{self, CommandRow},
 };
@@ -274,7 +279,7 @@ impl Core {
         merge_arg: i64,
     ) -> DispatchFlow {
         let mut context = internal_request_context(row.spec, args, session.db, session.protocol);
-        context.meta.in_transaction = session.keys_are_locked();
+        context.meta.scope = session.scope();
         let fan_out = self.begin_fan_out(
             session,
             &context,
@@ -331,20 +336,19 @@ impl Core {
     }
 
     /// Requests one part. This core runs its own part immediately, to preserve the order of the
-    /// connection's commands. `is_nested`: the command belongs to a transaction that holds its
-    /// locks.
+    /// connection's commands.
     pub(crate) fn request_part(
         &mut self,
         to: CoreId,
         fan_out: u32,
         part: usize,
         conn: ConnId,
-        (kind, is_nested): (RequestKind, bool),
+        kind: RequestKind,
         context: &RequestContext<'_>,
     ) {
         let request_id = RequestId::FanOut { fan_out, part: part as u32 };
-        let is_part = kind.is_single_command() || kind == RequestKind::RunLockedPart;
-        let kind = if is_part && is_nested { RequestKind::RunLockedStep } else { kind };
+        let is_part = kind.is_single_command()
+            || kind == RequestKind::RunLocked && context.meta.scope != RequestScope::Step;
         if to == self.id && is_part {
             if context.meta.spec.writes() {
                 self.enlist_shard(to, conn);
@@ -361,7 +365,7 @@ impl Core {
 
     pub(crate) fn has_credit_for_all(&mut self, session: &mut Session, cores: &[CoreId]) -> bool {
         // This core runs its own part immediately, unless it may wait for locks or the disk.
-        let may_wait = !self.ongoing.locks.is_empty() || crate::core::tiering::is_active(self);
+        let may_wait = !self.engine.locks.is_empty() || crate::core::tiering::is_active(self);
         let own = (!may_wait).then_some(self.id);
         let has_credit =
             cores.iter().all(|core| Some(*core) == own || self.has_credit(*core, session));
@@ -460,7 +464,7 @@ impl Core {
         let (mut reply, mut delay) = (Vec::new(), None);
         self.metrics.timing.start_batch(1);
         if fan_out.responses.iter().map(Vec::len).sum::<usize>()
-            > self.sessions.output_limit.bytes()
+            > self.sessions.output_limit.bytes(fan_out.meta.reply_use)
         {
             fan_out.failure = fan_out.failure.or(Some(FanOutFailure::ReplyTooLong));
         }
@@ -535,10 +539,8 @@ impl Core {
         // The batch of the replication stream that replicas must acknowledge first; 0 for none.
         let replicated = if finished.lists_slot_keys { self.batch_with_deletions() } else { 0 };
         if finished.drops_idle_index && std::mem::take(&mut self.ongoing.is_dropping_idle_index) {
-            self.ongoing.locks.unlock_all_keys(true);
-            self.propagate_deferred_deletions();
-            self.serve_unlocked_ready_keys(now);
-            self.serve_lock_waiters(now);
+            self.engine.locks.unlock_all_keys(true);
+            self.serve_after_unlock(now);
         }
         let is_demoted = finished.writes && self.is_demoted();
         let Some(session) = find_session(&mut self.sessions.all, finished.conn) else {
@@ -549,12 +551,13 @@ impl Core {
         }
         let is_in_transaction = session.is_in_transaction();
         if finished.failure.is_none() || is_in_transaction {
-            let level = self.durability.durability_level(session.options.durability);
+            let level = self.engine.durability_level(session.options.durability);
             let end = match finished.writes {
-                true => self.durability.gate.replicas.require_position(level),
+                true => self.engine.gate.replicas.require_position(level),
                 false => (replicated > 0).then(|| DurablePosition::replica_batch(replicated)),
             };
             session.replies.fill_slot(finished.reply_slot, &finished.reply, end);
+            session.replies.count_errors(&mut self.metrics.stats);
         }
         let can_resume = session.may_resume_after_reply();
         match finished.failure {
@@ -594,8 +597,11 @@ impl Core {
         };
         let mut reports = std::mem::take(&mut fan_out.reports);
         reports.sort_unstable_by_key(|report| report.core);
-        let mut reply =
-            Reply::with_limit(out, fan_out.meta.protocol, self.sessions.output_limit.bytes());
+        let mut reply = Reply::with_limit(
+            out,
+            fan_out.meta.protocol,
+            self.sessions.output_limit.bytes(fan_out.meta.reply_use),
+        );
         for report in &reports {
             if let ReportPayload::FetchFailed(line) = report.payload {
                 reply.error_line(line);
@@ -627,22 +633,6 @@ fn barrier_bytes(context: &RequestContext<'_>) -> usize {
     match context.meta.spec.flags.contains(CommandFlags::BLOCKING) {
         true => 3 * context.args.bytes_len() + KEY_OVERHEAD * context.args.len(),
         false => context.args.bytes_len(),
-    }
-}
-
-/// The request context of a node command. Its parts carry no timestamp, and wait for no durable
-/// position.
-pub(crate) fn internal_request_context<'a>(
-    spec: &'static CommandSpec,
-    args: Args<'a>,
-    db: DbId,
-    protocol: Protocol,
-) -> RequestContext<'a> {
-    RequestContext {
-        meta: RequestMeta::plain(spec, db, protocol),
-        args,
-        reply_bytes_max: usize::MAX,
-        now: TurnTime::default(),
     }
 }
 

@@ -8,7 +8,6 @@
 pub(crate) mod busy_script;
 pub mod commit;
 pub mod coordinator;
-pub(crate) mod epoch;
 pub mod fan_out;
 pub(crate) mod key_analysis;
 pub(crate) mod multi;

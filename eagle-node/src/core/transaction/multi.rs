@@ -30,7 +30,6 @@ use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
     call::UnixMs,
     command::DEL,
-    error::Error,
     memory::free_space::WriteSize,
     slot::SlotId,
     spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec},
@@ -41,18 +40,21 @@ use crate::{
         Core,
         blocked::pause::may_replicate,
         connection::{CloseState, Session, StopReason, replies::MuteMode},
-        dispatch::context::{DispatchFlow, RequestMeta},
-        durability::commit_gate::DurablePosition,
-        locks::acquire::{LockedKeys, sum_by_shard},
-        metrics::{CoreMetrics, call_times::CallTimer, stats::CoreStats},
+        dispatch::context::DispatchFlow,
+        locks::{LockedKeys, sum_by_shard},
+        metrics::{CoreMetrics, call_times::CallTimer},
         moves::steering,
         transaction::{
             commit::PrepareOutcome,
             coordinator::{TransactionState, TransactionWork},
-            fan_out::{FanOut, FanOutKind, internal_request_context},
+            fan_out::{FanOut, FanOutKind},
             key_analysis::KeyScope,
             shipping,
         },
+    },
+    engine::{
+        durability::commit_gate::DurablePosition,
+        request::{RequestMeta, internal_request_context},
     },
     origin::{ConnId, CoreId, TurnTime},
     table::CommandRow,
@@ -112,8 +114,10 @@ pub(crate) struct MultiState {
     replicating_command: Option<&'static CommandSpec>,
     /// A request is certain to write, unlike a script that only may.
     is_certain_write: bool,
-    /// One of its commands that may need memory.
-    allocating_command: Option<&'static CommandSpec>,
+    /// `maxmemory` may refuse one of its requests.
+    needs_memory: bool,
+    /// Why `maxmemory` would have refused it at `EXEC`. That decides for all its scripts.
+    memory_error: Option<&'static str>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
     /// The reply slot and the start of the reply, which is withheld until all shards have prepared.
@@ -192,9 +196,7 @@ impl MultiState {
         self.missing_flags |= !spec.flags;
         self.write_command =
             self.write_command.or(may_write.then_some(if is_script { DEL } else { spec }));
-        self.allocating_command = self
-            .allocating_command
-            .or_else(|| spec.flags.contains(CommandFlags::DENYOOM).then_some(spec));
+        self.needs_memory |= spec.flags.contains(CommandFlags::DENYOOM);
     }
 
     /// Starts running the requests.
@@ -281,8 +283,7 @@ impl Core {
             "EXECABORT Transaction discarded because of: wrong number of arguments for '{name}' \
              command"
         );
-        self.metrics.stats.count_rejected(row);
-        self.reply_with_error_line(session, Some(row), line.as_bytes())
+        session.reply_error(line)
     }
 
     /// `EXEC`: locks the keys, then runs the queued requests.
@@ -297,7 +298,7 @@ impl Core {
             return DispatchFlow::Wait;
         }
         let Some(transaction) = &session.transaction else {
-            return self.fail_command(session, row, Error::Message("ERR EXEC without MULTI"));
+            return session.reply_error("ERR EXEC without MULTI");
         };
         if target.is_none() && session.replies.has_pending() {
             // A transaction ends when no reply is pending. A reply that is pending now may depend
@@ -317,26 +318,24 @@ impl Core {
         if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
             return DispatchFlow::Wait;
         }
-        let transaction = session.transaction.take().expect("checked above");
+        let mut transaction = session.transaction.take().expect("checked above");
         if transaction.is_dirty {
             self.unwatch_all(session);
             let line = "EXECABORT Transaction discarded because of previous errors.";
-            return self.fail_command(session, row, Error::Message(line));
+            return session.reply_error(line);
         }
-        let flags = transaction.flags();
-        let is_client = !session.is_internal();
-        let error_reply =
-            is_client.then(|| self.server_state_error_for(flags)).flatten().map(Error::Message);
-        let scope = session.options.scope;
-        let mut check_memory = || {
-            transaction.allocating_command.map_or(Ok(()), |spec| self.admit_command(spec, scope))
-        };
-        if let Some(error) = error_reply.or_else(|| check_memory().err()) {
+        let may_allocate = transaction.needs_memory || transaction.script_write_estimate.bytes > 0;
+        let admitted =
+            if may_allocate { self.engine.admit_write(0, session.options.source) } else { Ok(()) };
+        transaction.memory_error = admitted.err();
+        let state_error =
+            self.server_state_error_for(transaction.flags()).filter(|_| !session.is_internal());
+        if let Some(line) =
+            state_error.or(transaction.memory_error.filter(|_| transaction.needs_memory))
+        {
             self.unwatch_all(session);
-            let mut line = "EXECABORT Transaction discarded because of: ".to_owned();
-            error.write(&mut line);
-            self.metrics.stats.count_rejected(row);
-            return self.reply_with_error_line(session, Some(row), line.as_bytes());
+            return session
+                .reply_error(format!("EXECABORT Transaction discarded because of: {line}"));
         }
         match target {
             Some(target) => shipped::send(self, session, (row, &transaction), target, now),
@@ -382,7 +381,7 @@ impl Core {
         let locks = self.transaction_locks(row, &transaction, transaction.keys.as_args().iter());
         transaction.locks = Some(self.lock_locally(locks));
         if transaction.write_command.is_some() {
-            self.begin_transaction(session.conn);
+            self.engine.begin_transaction(session.conn);
         }
         session.transaction = Some(transaction);
     }
@@ -429,7 +428,7 @@ impl Core {
         transaction: &MultiState,
         locks: &LockedKeys,
     ) -> Vec<(CoreId, WriteSize)> {
-        if !self.needs_write_estimates() || transaction.write_command.is_none() {
+        if !self.engine.needs_write_estimates() || transaction.write_command.is_none() {
             return Vec::new();
         }
         let keys = transaction.keys.as_args();
@@ -474,7 +473,7 @@ impl Core {
         session.activity.last_command = Some(row.spec);
         let mut context =
             internal_request_context(row.spec, Args::new(&[], &[]), session.db, session.protocol);
-        context.meta.scope = session.options.scope;
+        context.meta.source = session.options.source;
         let fan_out =
             self.begin_fan_out(session, &context, FanOutKind::Coordinated(state), 0, true);
         self.advance_transaction(fan_out, now);
@@ -511,7 +510,7 @@ impl Core {
                 }
                 transaction.start_running(self);
                 let is_local = locks.shards.iter().all(|(core, _)| *core == self.id);
-                is_withheld = !is_local && self.ongoing.transactions.has_transaction(conn);
+                is_withheld = !is_local && self.engine.transactions.has_transaction(conn);
                 if is_withheld {
                     transaction.withheld_reply =
                         Some((fan_out.reply_slot, std::mem::take(&mut reply)));
@@ -519,9 +518,14 @@ impl Core {
                 transaction.locks = Some(locks);
             }
             _ => {
-                let (stats, spec) = (&mut self.metrics.stats, fan_out.meta.spec);
+                if error_reply.is_some()
+                    && session.transaction.as_ref().is_some_and(|multi| multi.is_single_command)
+                {
+                    // It would have been counted when it restarted.
+                    self.metrics.stats.count_call(crate::table::row(fan_out.meta.spec));
+                }
                 match error_reply {
-                    Some(line) => refuse_transaction(stats, spec, &line, is_bare_error, &mut reply),
+                    Some(line) => refuse_transaction(&line, is_bare_error, &mut reply),
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }
                 if session.transaction.as_ref().is_some_and(|multi| multi.is_stream_batch) {
@@ -535,6 +539,7 @@ impl Core {
             let durable_position =
                 (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
             session.replies.fill_slot(fan_out.reply_slot, &reply, durable_position);
+            session.replies.count_errors(&mut self.metrics.stats);
         }
         session.stop_reason = StopReason::None;
         if is_exec {
@@ -556,8 +561,8 @@ impl Core {
         let (mut requests, consumed) =
             (std::mem::take(&mut transaction.requests), transaction.consumed);
         std::mem::swap(&mut session.decoder, &mut transaction.decoder);
-        let opened_group =
-            self.ongoing.transactions.has_transaction(session.conn) && self.begin_atomic_group();
+        let opened_group = self.engine.transactions.has_transaction(session.conn)
+            && self.engine.begin_atomic_group();
         let progress = self.run_requests(session, &mut requests, consumed, now);
         if opened_group {
             let is_finished = progress.consumed == requests.len()
@@ -594,7 +599,7 @@ impl Core {
                 session.transaction.iter_mut().for_each(|own| own.stage = ExecStage::Preparing);
                 let meta = RequestMeta::plain(DEL, session.db, session.protocol);
                 let meta = RequestMeta {
-                    durability: self.durability.durability_level(session.options.durability),
+                    durability: self.engine.durability_level(session.options.durability),
                     ..meta
                 };
                 let fan_out = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
@@ -629,6 +634,7 @@ impl Core {
         let writes = transaction.write_command.is_some();
         if let Some((request, reply)) = transaction.withheld_reply.take() {
             session.replies.fill_slot(request, &reply, None);
+            session.replies.count_errors(&mut self.metrics.stats);
             self.sessions.mark_for_flush(session.conn);
         }
         let is_open = session.close_state != CloseState::Closed && !session.is_internal();
@@ -637,11 +643,10 @@ impl Core {
             self.sessions.mark_for_flush(session.conn);
         }
         // Its end enters the replication stream in this turn.
-        let level = self.durability.durability_level(session.options.durability);
-        let end = if writes { self.durability.gate.replicas.require_position(level) } else { None };
+        let level = self.engine.durability_level(session.options.durability);
+        let end = if writes { self.engine.gate.replicas.require_position(level) } else { None };
         let replica_batch = end.map_or(0, |end| end.replica_batch);
-        let durable_position =
-            durable_position.filter(|_| self.durability.gate.commits_need_file_io());
+        let durable_position = durable_position.filter(|_| self.engine.gate.commits_need_file_io());
         let all =
             durable_position.map(|position| DurablePosition { replica_batch, ..position }).or(end);
         if let Some(durable_position) = all {
@@ -649,6 +654,11 @@ impl Core {
         }
         remove_multi_state(&mut self.metrics, session, now);
         session.clear_caching_flag(None);
+        if std::mem::take(&mut session.access.is_user_stale)
+            && !(session.refresh_user(&self.config.acl) && session.may_keep_subscriptions())
+        {
+            session.close_after_replies();
+        }
         self.sessions.continue_session(session);
     }
 
@@ -703,13 +713,7 @@ fn error_prevents_exec(locks: &LockedKeys, session: &Session) -> bool {
 /// Replies that a transaction does not run, because a shard cannot write, another node has its
 /// keys, or a busy script holds them. With `is_bare_error`, the reply is only that error, as in
 /// Redis.
-fn refuse_transaction(
-    stats: &mut CoreStats,
-    spec: &'static CommandSpec,
-    line: &[u8],
-    is_bare_error: bool,
-    reply: &mut Vec<u8>,
-) {
+fn refuse_transaction(line: &[u8], is_bare_error: bool, reply: &mut Vec<u8>) {
     let reason = String::from_utf8_lossy(line);
     let reason = reason.trim_start_matches('-').trim_end();
     let line = if is_bare_error {
@@ -717,9 +721,6 @@ fn refuse_transaction(
     } else {
         format!("EXECABORT Transaction discarded because of: {reason}")
     };
-    let row = crate::table::row(spec);
-    stats.count_rejected(row);
-    stats.count_error(Some(row), &line);
     Reply::new(reply, Protocol::Resp2).error_line(&line);
 }
 

@@ -19,7 +19,7 @@
 //! kind says whether an enclosing transaction holds the locks. *Credit* limits the requests in
 //! flight to another core.
 
-use eagle_resp::{ArgRange, OwnedArgs, Reply};
+use eagle_resp::{ArgRange, OwnedArgs};
 use eagle_shard::{
     memory::free_space::WriteSize,
     spec::{CommandFlags, CommandRoute, CommandSpec, ReplyMerge},
@@ -29,16 +29,16 @@ use crate::{
     core::{
         Core,
         connection::{Session, StopReason},
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
-        locks::acquire::{LockedKeys, sum_by_shard},
-        rpc::message::{RequestKind, WOULD_BLOCK},
+        dispatch::context::DispatchFlow,
+        locks::{LockedKeys, sum_by_shard},
+        rpc::message::WOULD_BLOCK,
         transaction::{
             coordinator::{TransactionStage, TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind, FanOutTable},
         },
     },
+    engine::request::{RequestContext, RequestKind, RequestMeta, RequestScope},
     origin::{ConnId, CoreId, TurnTime},
-    table,
 };
 
 /// A batch of commands that lock their keys together.
@@ -113,9 +113,6 @@ impl Core {
         if !self.has_credit_for_all(session, &cores) {
             return DispatchFlow::Wait;
         }
-        if let Err(error) = self.admit_command(context.meta.spec, context.meta.scope) {
-            return self.reject_started_command(session, table::row(context.meta.spec), error);
-        }
         let step = usize::from(context.meta.spec.keys[0].step);
         let fan_out_kind = FanOutKind::Merge { merge, key_parts: key_parts.clone() };
         let fan_out = self.begin_fan_out(session, &context, fan_out_kind, cores.len(), false);
@@ -172,8 +169,7 @@ impl Core {
     ) -> DispatchFlow {
         if session.keys_are_locked() {
             parts.iter().for_each(|part| {
-                let kind = (RequestKind::RunLockedPart, true);
-                self.request_shard_part(part, session.conn, kind, context.now);
+                self.request_shard_part(part, session.conn, RequestKind::RunLocked, context.now);
             });
             return DispatchFlow::Next;
         }
@@ -208,7 +204,7 @@ impl Core {
             false => (RequestKind::TryLockAndRun, LockedKeys::new(spec, Vec::new())),
         };
         self.ongoing.fan_outs.await_commands(index, &batch);
-        batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, (kind, false), now));
+        batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, kind, now));
         let mut state = TransactionState::new(locks, false, TransactionWork::ShardParts(batch));
         state.stage = TransactionStage::Running;
         self.ongoing.fan_outs.store_transaction(index, state);
@@ -232,7 +228,7 @@ impl Core {
         &mut self,
         part: &ShardPart,
         conn: ConnId,
-        kind: (RequestKind, bool),
+        kind: RequestKind,
         now: TurnTime,
     ) {
         let fan_out = &mut self.ongoing.fan_outs[part.fan_out as usize];
@@ -240,8 +236,13 @@ impl Core {
         let part_args = args.as_args().with_ranges(&part.arg_ranges);
         let first_key =
             meta.spec.first_key(part_args).map(|index| self.key_at(part_args, index).hashed);
+        let scope = match meta.scope {
+            RequestScope::Command if kind.takes_locks() => RequestScope::Internal,
+            RequestScope::Command => RequestScope::Part,
+            enclosing => enclosing,
+        };
         let context = RequestContext {
-            meta: RequestMeta { first_key, ..meta },
+            meta: RequestMeta { first_key, scope, ..meta },
             args: part_args,
             reply_bytes_max: usize::MAX,
             now,
@@ -308,15 +309,15 @@ impl Core {
         // The logs and replicas get all parts of a write atomically, so the keys stay locked until
         // each part has run. Otherwise the unlock immediately follows the parts.
         if batch.spec.writes()
-            && (!self.shard.config().is_memory_only || self.ongoing.replication.is_on())
+            && (!self.engine.shard.config().is_memory_only || self.engine.replication.is_on())
         {
             self.ongoing.fan_outs.await_commands(index, batch);
         } else {
             batch.commands.clear();
         }
         self.metrics.timing.start_batch(batch.parts.len());
-        let (conn, kind) = (self.ongoing.fan_outs[index as usize].conn, RequestKind::RunLockedPart);
-        batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, (kind, false), now));
+        let (conn, kind) = (self.ongoing.fan_outs[index as usize].conn, RequestKind::RunLocked);
+        batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, kind, now));
         self.commit_transaction(index, state, now);
     }
 
@@ -339,13 +340,6 @@ impl Core {
     /// Fails a command with an error before any of its parts has started.
     fn refuse_fan_out(&mut self, index: u32, line: &[u8]) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
-        let row = table::row(fan_out.meta.spec);
-        let text = String::from_utf8_lossy(line);
-        let text = text.trim_start_matches('-').trim_end();
-        self.metrics.stats.count_rejected_after_start(row);
-        self.metrics.stats.count_error(Some(row), text);
-        let mut reply = Vec::new();
-        Reply::new(&mut reply, fan_out.meta.protocol).error_line(text);
-        self.end_fan_out(&fan_out, reply);
+        self.end_fan_out(&fan_out, line.to_vec());
     }
 }

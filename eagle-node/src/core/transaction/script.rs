@@ -23,10 +23,9 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::{DbId, UnixMs},
     command::args::integer,
-    error::Error,
     memory::{free_space::WriteSize, reservation::MemoryReservation},
     slot::SlotId,
-    spec::{CommandFlags, CommandGroup, CommandSpec},
+    spec::{CommandGroup, CommandSpec},
 };
 
 use self::calls::take_reply;
@@ -39,28 +38,26 @@ use crate::{
             replies::ReplyQueue, table::is_proxy,
         },
         dispatch::context::DispatchFlow,
-        durability::commit_gate::DurablePosition,
         hold::batch,
-        metrics::call_times::CallTimer,
+        metrics::{call_times::CallTimer, errors::ReplyOrigin},
         moves::{self, steering},
-        rpc::message::{RequestId, RequestKind},
         transaction::{
             busy_script::BusyScriptGuard,
-            fan_out::internal_request_context,
             key_analysis::{AllowedKeys, KeyScope},
             multi::MultiState,
             script_cache::{ScriptCache, ScriptSyntaxError},
             shipping::{self, Shipment},
         },
     },
-    origin::{ConnId, CoreId, TurnTime},
+    engine::{
+        durability::commit_gate::DurablePosition,
+        request::{ReplyUse, RequestKind},
+    },
+    origin::{CoreId, NO_CLIENT, TurnTime},
     script::{ScriptEngine, ScriptFlags, ScriptJob, ScriptStep, parse_shebang_flags},
     table::{self, CommandRow},
 };
 
-/// A stand-in for a command that needs memory, to admit scripts that may need it.
-const ALLOCATING_SPEC: CommandSpec =
-    CommandSpec { flags: CommandFlags::DENYOOM, ..CommandSpec::BLANK };
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 /// The maximum capacity of a buffer that is retained for the next script.
 const RETAINED_BYTES_MAX: usize = 16 << 10;
@@ -145,7 +142,8 @@ pub struct ScriptRun {
     protocol: Protocol,
     db: DbId,
     is_read_only: bool,
-    allows_oom: bool,
+    /// It declares flags, so `maxmemory` was checked before it started.
+    is_admitted: bool,
     pub(crate) has_written: bool,
     /// The slot of its keys, if it may use no other.
     slot: Option<SlotId>,
@@ -183,12 +181,19 @@ impl ScriptRun {
 impl Session {
     /// Stops its script with an error, unless that would leave its writes incomplete.
     pub(crate) fn stop_script_without_writes(&mut self, line: &'static str) {
-        let is_single_command = self.queued_count().is_none_or(|requests| requests == 1);
-        if let Some(script) = &mut self.script
-            && (script.is_read_only || is_single_command && !script.has_written)
+        if self.may_stop_script()
+            && let Some(script) = &mut self.script
         {
             script.stop_error = Some(line);
         }
+    }
+
+    /// Whether its script can end early without leaving a transaction half done.
+    pub(crate) fn may_stop_script(&self) -> bool {
+        let is_single_command = self.queued_count().is_none_or(|requests| requests == 1);
+        self.script
+            .as_ref()
+            .is_some_and(|it| it.is_read_only || is_single_command && !it.has_written)
     }
 
     /// The client's reply queue.
@@ -237,25 +242,10 @@ impl Core {
         }
         // `false`: it may be evicted, unlike one from `SCRIPT LOAD`.
         self.ongoing.scripts.insert(source, false);
-        let mut args = OwnedArgs::default();
-        args.push(source);
-        let context = internal_request_context(
-            table::spec_by_name("script|load"),
-            args.as_args(),
-            DbId(0),
-            Protocol::Resp2,
-        );
         let own = self.id;
         moves::count_cached_script(self, own);
         for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
-            let conn = ConnId { index: 0, generation: 0 };
-            self.send_request(
-                core,
-                RequestId::Reply { conn, request: 0 },
-                conn,
-                RequestKind::CacheScript,
-                &context,
-            );
+            self.send_notice(core, NO_CLIENT, RequestKind::CacheScript, &[source]);
         }
     }
 
@@ -280,11 +270,11 @@ impl Core {
                     if self.metrics.monitor.has_monitors() {
                         self.metrics.monitor.feed_script(session, args, now);
                     }
-                    return self.refuse_script(session, row, &error.to_string());
+                    return session.reply_error(error.to_string());
                 }
             };
         if let Some(line) = self.script_start_error(session, declared_flags) {
-            return self.reject_command(session, row, Error::Message(line));
+            return session.reply_error(line);
         }
         if !session.keys_are_locked() {
             let scope = self.script_key_scope(&job, args, key_count);
@@ -319,7 +309,7 @@ impl Core {
                 });
             }
             if writes
-                && self.waits_for_admission(WriteSize::estimate(args), session.options.scope, now)
+                && self.waits_for_admission(WriteSize::estimate(args), session.options.source, now)
             {
                 return self.run_as_transaction(session, row, args, (scope, true), now);
             }
@@ -382,13 +372,13 @@ impl Core {
         (key_count, scope): (usize, KeyScope),
         now: TurnTime,
     ) -> DispatchFlow {
-        let opened_group = !script.2 && self.begin_atomic_group();
+        let opened_group = !script.2 && self.engine.begin_atomic_group();
         let flow = self.begin_script(session, row, script, args, (key_count, scope), now);
         if session.script.is_some() {
             // It has to wait after all, so it needs locks.
             self.lock_running_script(session, row, args, scope);
         } else {
-            self.propagate_transaction_end(session.conn);
+            self.engine.propagate_transaction_end(session.conn);
         }
         if opened_group {
             self.end_atomic_group(session.conn, session.script.is_none(), now);
@@ -414,8 +404,9 @@ impl Core {
         let engine_bytes_before = engine.memory();
         if let Err(error) = engine.begin(&job, script_args, key_count) {
             self.ongoing.scripts.release_engine(engine);
-            return self.refuse_script(session, row, &format!("ERR {error}"));
+            return session.reply_error(format!("ERR {error}"));
         }
+        session.replies.origin = ReplyOrigin::Counted;
         let reply_slot = session.replies.reserve_slot();
         let spare = &mut self.ongoing.scripts.spare_buffers;
         let mut command = std::mem::take(&mut spare.command);
@@ -443,7 +434,7 @@ impl Core {
             protocol: session.protocol,
             db: session.db,
             is_read_only: is_read_only || declared_flags.is_some_and(ScriptFlags::never_writes),
-            allows_oom: declared_flags.is_some_and(ScriptFlags::allows_oom),
+            is_admitted: declared_flags.is_some(),
             has_written: false,
             slot: script_args.get(0).filter(|_| key_count > 0).map(SlotId::of),
             allows_cross_slot: declared_flags.is_none_or(ScriptFlags::allows_cross_slot),
@@ -487,12 +478,6 @@ impl Core {
         Ok(name.and_then(|name| self.ongoing.scripts.use_script(&name)).ok_or(NO_SCRIPT)?)
     }
 
-    /// Whether a command's script declares flags, and by those may need memory.
-    pub(crate) fn script_needs_memory(&mut self, source: ScriptSource, args: Args<'_>) -> bool {
-        let resolved = self.resolve_script(source, args);
-        matches!(resolved, Ok((_, Some(declared_flags))) if !declared_flags.allows_oom())
-    }
-
     /// Whether a request runs a script that has declared `no-writes`. A function does not count,
     /// because it can be replaced before `EXEC`.
     pub(crate) fn is_script_without_writes(&mut self, spec: &CommandSpec, args: Args<'_>) -> bool {
@@ -525,25 +510,13 @@ impl Core {
         if is_read_only && !declared_flags.never_writes() {
             return Err("ERR Can not execute a script with write flag using *_ro command.");
         }
-        if !declared_flags.allows_oom()
-            && self.admit_command(&ALLOCATING_SPEC, session.options.scope).is_err()
-        {
+        if !declared_flags.allows_oom() && self.admit_script(session).is_err() {
             return Err(
                 "OOM allow-oom flag is not set on the script, can not run it when used memory > \
                  'maxmemory'",
             );
         }
         Ok(())
-    }
-
-    fn refuse_script(
-        &mut self,
-        session: &mut Session,
-        row: &CommandRow,
-        error: &str,
-    ) -> DispatchFlow {
-        self.metrics.stats.count_failed(row);
-        self.reply_with_error_line(session, Some(row), error.as_bytes())
     }
 
     /// Runs a script until it finishes, waits for the reply to a call, or yields.
@@ -583,16 +556,15 @@ impl Core {
                     let mut to_client = Reply::with_limit(
                         &mut out,
                         script.protocol,
-                        self.sessions.output_limit.bytes(),
+                        self.sessions.output_limit.bytes(ReplyUse::Client),
                     );
                     let errors = script.engine.write_result(&mut to_client);
                     let is_truncated = to_client.is_truncated();
-                    let row = script.row;
-                    // Each error counts as a failed call, as in Redis.
-                    (0..errors.count).for_each(|_| self.metrics.stats.count_failed(row));
-                    for line in &errors.uncounted {
-                        self.metrics.stats.count_error(Some(row), line);
-                    }
+                    self.metrics.stats.count_script_errors(
+                        script.row,
+                        errors.count as u64,
+                        &errors.uncounted,
+                    );
                     self.end_script(session, out);
                     if is_truncated {
                         self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
@@ -609,10 +581,8 @@ impl Core {
                         }
                     };
                     let (row, protocol) = (script.row, script.protocol);
-                    self.metrics.stats.count_failed(row);
-                    if !is_counted {
-                        self.metrics.stats.count_error(Some(row), &line);
-                    }
+                    let uncounted = if is_counted { &[] } else { std::slice::from_ref(&line) };
+                    self.metrics.stats.count_script_errors(row, 1, uncounted);
                     let mut out = Vec::new();
                     Reply::new(&mut out, protocol)
                         .error_bytes(&[&line, location.as_bytes()].concat());
@@ -627,8 +597,8 @@ impl Core {
 
     /// Resumes a script whose call may now start, or may have its reply.
     pub(crate) fn resume_script(&mut self, session: &mut Session, now: TurnTime) {
-        let opened_group =
-            self.ongoing.transactions.has_transaction(session.conn) && self.begin_atomic_group();
+        let opened_group = self.engine.transactions.has_transaction(session.conn)
+            && self.engine.begin_atomic_group();
         self.resume_script_in_group(session, now);
         if opened_group {
             self.end_atomic_group(session.conn, false, now);
@@ -658,11 +628,11 @@ impl Core {
             if session.script.as_ref().is_some_and(|script| script.needs_restart) {
                 self.restart_script(&mut session, now);
             } else if let Some(script) = &mut session.script {
-                if self.draining && !script.has_written {
+                if self.engine.draining && !script.has_written {
                     script.stop_error = Some("ERR the server is shutting down");
                 }
-                let opened_group =
-                    self.ongoing.transactions.has_transaction(conn) && self.begin_atomic_group();
+                let opened_group = self.engine.transactions.has_transaction(conn)
+                    && self.engine.begin_atomic_group();
                 self.run_script(&mut session, None, now);
                 if opened_group {
                     self.end_atomic_group(conn, false, now);
@@ -685,6 +655,7 @@ impl Core {
         (session.replies, session.protocol, session.db) =
             (script.client_replies, script.protocol, script.db);
         session.replies.fill_slot(script.reply_slot, &[], None);
+        session.replies.origin = ReplyOrigin::Started(script.row);
         self.restart_with_all_locks(session, script.row, now);
     }
 
@@ -737,7 +708,7 @@ fn can_run_without_locks(
     };
     is_local
         && !batch::is_open(core)
-        && core.ongoing.locks.is_empty()
+        && core.engine.locks.is_empty()
         && core.ongoing.pause.mode().is_none()
         && !session.replies.has_pending()
 }

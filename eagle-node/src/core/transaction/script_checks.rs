@@ -21,6 +21,7 @@ use crate::{
 fn command_flags(declared: ScriptFlags) -> CommandFlags {
     let mut flags = CommandFlags::empty();
     flags.set(CommandFlags::WRITE, !declared.never_writes());
+    flags.set(CommandFlags::DENYOOM, !declared.allows_oom());
     flags.set(CommandFlags::STALE, declared.allows_stale());
     flags
 }
@@ -30,6 +31,13 @@ impl Core {
     pub(super) fn script_lacks_replicas(&self, session: &Session) -> bool {
         !session.is_internal()
             && session.transaction_lacks_replicas().unwrap_or_else(|| self.lacks_replicas())
+    }
+
+    /// Checks `maxmemory` for a script that has not written. Within `EXEC`, that has decided.
+    pub(super) fn admit_script(&mut self, session: &Session) -> Result<(), &'static str> {
+        session
+            .exec_admission()
+            .unwrap_or_else(|| self.engine.admit_write(0, session.options.source))
     }
 
     /// The error if a script with these declared flags, or none, may not start.
@@ -87,9 +95,12 @@ impl Core {
         };
         let Some(declared) = declared else { return Ok(()) };
         self.script_start_error(session, Some(declared)).map_or(Ok(()), Err)?;
-        if !declared.never_writes() {
-            session.queue_declared_write();
-        }
+        self.engine.admit_command(
+            command_flags(declared),
+            session.options.source,
+            session.scope(),
+        )?;
+        session.queue_declared_flags(command_flags(declared));
         Ok(())
     }
 }

@@ -21,32 +21,29 @@
 //! while the node shuts down.
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
-use eagle_shard::{SnapshotCut, call::DbId, error::Error, spec::CommandSpec};
+use eagle_shard::{SnapshotCut, call::DbId, spec::CommandSpec};
 
 use crate::{
     core::{
         Core,
         blocked::table::WakeOn,
         connection::{Session, StopReason},
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        dispatch::context::DispatchFlow,
         event::{CoreActions, ShutdownMode},
-        locks::acquire::LockedKeys,
+        locks::LockedKeys,
         transaction::{
             coordinator::multi_step::MultiStepCommand,
-            fan_out::{FanOut, FanOutKind, internal_request_context},
+            fan_out::{FanOut, FanOutKind},
         },
     },
-    origin::{ConnId, TurnTime},
+    engine::request::{RequestContext, RequestMeta, internal_request_context},
+    origin::{ConnId, NO_CLIENT, TurnTime},
     shared::snapshots::SnapshotState,
     table::{self, CommandRow},
 };
 
 /// The minimum size of a chunk of the shard's key index, except for the last.
 const INDEX_BYTES_MIN: usize = 256 << 10;
-
-/// The placeholder connection for work that no client has requested. No real connection has this
-/// ID.
-pub(crate) const NO_CLIENT: ConnId = ConnId { index: u32::MAX, generation: u32::MAX };
 
 /// A piece of a core's snapshot, for the thread that writes the file.
 #[derive(Debug)]
@@ -100,11 +97,11 @@ impl Core {
         now: TurnTime,
     ) -> DispatchFlow {
         if self.has_busy_scripts() {
-            return self.reject_command(session, row, self.busy_script_error());
+            return session.reply_error(self.busy_script_message());
         }
         let (snapshots, is_final) =
             (&self.shared.snapshots, matches!(after, AfterSnapshot::ShutDown { .. }));
-        if is_final && self.shard.config().is_memory_only {
+        if is_final && self.engine.shard.config().is_memory_only {
             snapshots.pause_writes(self.pause_holder_id(session.conn));
         }
         // A final snapshot waits until paused writes have finished on all cores.
@@ -119,11 +116,7 @@ impl Core {
                 self.ongoing.parked.add_client(WakeOn::FinalSnapshot, session);
                 return DispatchFlow::Wait;
             }
-            return self.fail_command(
-                session,
-                row,
-                Error::Message("ERR Background save already in progress"),
-            );
+            return session.reply_error("ERR Background save already in progress");
         };
         if is_final {
             snapshots.begin_final();
@@ -142,7 +135,7 @@ impl Core {
     pub(crate) fn begin_due_snapshot(&mut self, now: TurnTime) {
         let (config, snapshots, replicas) =
             (&self.config, &self.shared.snapshots, &self.shared.replicas);
-        if self.id.0 != 0 || self.draining || self.is_node_loading() {
+        if self.id.0 != 0 || self.engine.draining || self.engine.is_node_loading() {
             return;
         }
         let (number, after) = if replicas.is_full_sync_requested() {
@@ -218,22 +211,25 @@ impl Core {
         {
             self.wake_parked(WakeOn::FinalSnapshot, now);
         }
-        let Some(number) = self.shard.snapshot_in_progress() else {
+        let Some(number) = self.engine.shard.snapshot_in_progress() else {
             return;
         };
         let snapshots = &self.shared.snapshots;
-        if snapshots.in_progress() != Some(number) || snapshots.is_aborted(number) || self.draining
+        if snapshots.in_progress() != Some(number)
+            || snapshots.is_aborted(number)
+            || self.engine.draining
         {
-            return self.shard.abort_snapshot();
+            return self.engine.shard.abort_snapshot();
         }
         let mut send_piece = |piece| actions.snapshot.push(SnapshotPart { number, piece });
-        if let Some(cut) = self.shard.take_snapshot_cut() {
+        if let Some(cut) = self.engine.shard.take_snapshot_cut() {
             send_piece(SnapshotPiece::Cut(cut));
         }
-        if let Some((bytes, is_last_chunk)) = self.shard.take_snapshot_bytes(INDEX_BYTES_MIN) {
+        if let Some((bytes, is_last_chunk)) = self.engine.shard.take_snapshot_bytes(INDEX_BYTES_MIN)
+        {
             send_piece(SnapshotPiece::Index(bytes, is_last_chunk));
         }
-        self.background_due = true;
+        self.engine.background_due = true;
     }
 
     /// The node-wide ID of a local client that has requested a final snapshot, and so *holds* the
@@ -267,7 +263,7 @@ impl Core {
 
     /// Adds this core's writes since the last call to the node's counter.
     pub(crate) fn publish_write_count(&mut self) {
-        let writes = self.shard.stats.writes;
+        let writes = self.engine.shard.stats.writes;
         // `CONFIG RESETSTAT` resets the counter.
         let before = std::mem::replace(&mut self.ongoing.writes_counted, writes);
         self.shared.snapshots.count_writes(if writes < before { writes } else { writes - before });
@@ -276,9 +272,9 @@ impl Core {
     /// Requests a background compaction of the shard's log, as far as that is worthwhile, and a
     /// checkpoint (a copy of its index, which shortens recovery).
     pub fn request_log_rewrite(&mut self) {
-        self.durability.checkpointer.request();
-        self.durability.index_saver.request();
-        self.shard.start_memory_purge();
+        self.engine.checkpointer.request();
+        self.engine.index_saver.request();
+        self.engine.shard.start_memory_purge();
     }
 
     /// Replies to a client if its snapshot has finished.
@@ -288,7 +284,7 @@ impl Core {
         PendingSnapshot { number, after }: PendingSnapshot,
     ) {
         let ended = self.shared.snapshots.has_ended(number);
-        let Some(is_saved) = ended.or(self.draining.then_some(false)) else {
+        let Some(is_saved) = ended.or(self.engine.draining.then_some(false)) else {
             return self.ongoing.parked.add_command(WakeOn::SnapshotEnds, index);
         };
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
@@ -319,9 +315,6 @@ impl Core {
                 writer.error_line("ERR Errors trying to SHUTDOWN. Check logs.");
             }
             (false, _) => writer.error_line("ERR the snapshot failed; the log says why"),
-        }
-        if !is_saved {
-            self.metrics.stats.count_failed(table::row(fan_out.meta.spec));
         }
         self.end_fan_out(&fan_out, reply);
     }

@@ -29,7 +29,7 @@ use super::{
     link::FIELD_EXPIRY_ERROR,
     probe::{ModuleSet, ProbeError, ReplicaFeatures, probe_replica},
 };
-use crate::{client::TlsConnectFn, core::replication::session::SyncRequest, shared::SharedState};
+use crate::{client::TlsConnectFn, core::replication::SyncRequest, shared::SharedState};
 
 /// The number of databases assumed without a probe: the default of Redis.
 const DEFAULT_DATABASES: u64 = 16;

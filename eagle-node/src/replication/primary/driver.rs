@@ -27,7 +27,7 @@ use super::{
     CRON_INTERVAL, KEEPALIVE_INTERVAL, ReplEvent, ReplicaLink, ReplicaState, ReplicationSource,
 };
 use crate::{
-    core::replication::{StreamBatch, StreamEvent},
+    engine::replication::{StreamBatch, StreamEvent},
     replication::replica::relay::BacklogMessage,
 };
 

@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 
 use super::{ReplicaLink, ReplicaState, ReplicationSource, in_sync::InSyncSet};
 use crate::{
-    core::replication::StreamBatchId,
+    engine::replication::StreamBatchId,
     import::files::unix_ms,
     origin::CoreId,
     shared::cluster::{ClusterView, PoolState},

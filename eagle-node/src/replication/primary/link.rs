@@ -29,9 +29,8 @@ use super::{
     probe::ReplicaFeatures,
 };
 use crate::{
-    config::OutputLimit, core::replication::session::SyncRequest,
-    os::tcp_liveness::close_if_retransmitting, replication::rewind::PAYLOAD_PREFIX,
-    shared::replication::replicas::SyncFormats,
+    config::OutputLimit, core::replication::SyncRequest, os::tcp_liveness::close_if_retransmitting,
+    replication::rewind::PAYLOAD_PREFIX, shared::replication::replicas::SyncFormats,
 };
 
 /// Bytes read from an RDB file at once.

@@ -51,6 +51,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_resp::encode;
+
 use self::{
     backlog::Backlog,
     compatibility::CompatibilityCheck,
@@ -62,7 +64,6 @@ use self::{
     retention::BacklogClaims,
     wait_requests::WaitRequests,
 };
-pub use self::{driver::ReplSender, saved_backlog::SavedBacklog};
 use super::{
     replica::relay::BacklogMessage,
     rewind::{changed_keys::RewindJob, journal_file},
@@ -70,7 +71,8 @@ use super::{
 use crate::{
     client::TlsConnectFn,
     config::{Config, OutputLimit},
-    core::replication::{StreamBatch, StreamEvent, session::SyncRequest},
+    core::replication::SyncRequest,
+    engine::replication::{StreamBatch, StreamEvent},
     import::files::unix_ms,
     origin::CoreId,
     shared::{
@@ -82,8 +84,8 @@ use crate::{
     },
     topology::SlotSet,
 };
-use eagle_resp::encode;
 
+pub use self::{driver::ReplSender, saved_backlog::SavedBacklog};
 /// How often limits and timeouts are checked.
 const CRON_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a keepalive is sent to a replica that waits for its full sync.
@@ -686,7 +688,7 @@ mod tests {
     use std::{io::Read, os::unix::net::UnixStream};
 
     use super::*;
-    use crate::{core::replication::session::ReplicaHandshake, origin::ConnId, topology::NodeId};
+    use crate::{core::replication::ReplicaHandshake, origin::ConnId, topology::NodeId};
 
     #[test]
     fn a_cluster_replica_that_cannot_be_served_gets_an_error_and_is_disconnected() {

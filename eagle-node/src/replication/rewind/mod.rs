@@ -32,7 +32,7 @@ use eagle_resp::{encode, number::parse_u64};
 
 use crate::{
     client::request_parser::iter_args,
-    core::replication::session::REWIND_BYTES_MAX,
+    core::replication::REWIND_BYTES_MAX,
     shared::{SharedState, replication::key_list::encode_keys},
 };
 

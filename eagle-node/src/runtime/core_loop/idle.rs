@@ -76,7 +76,7 @@ impl CoreLoop {
         }
         let work_left = self.core.has_work()
             || self.has_responses_from_borrowed_core
-            || self.core.is_loading()
+            || self.core.engine.is_loading()
             || self.connections.has_closed()
             || !self.handshakes.is_empty()
             || self.ring.has_completions()

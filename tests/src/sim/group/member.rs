@@ -12,7 +12,8 @@ use std::{
 use eagle_node::{
     cluster::{ControlPlane, NodeStatus, PoolReport, PrimaryLease},
     config::Config,
-    core::event::{CoreEvent, StorageOp},
+    core::event::CoreEvent,
+    engine::durability::StorageOp,
     origin::ConnId,
     replication::{
         primary::{ReplEvent, ReplicationSource, WrittenRdb, probe::ReplicaFeatures},

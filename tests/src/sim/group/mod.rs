@@ -36,10 +36,8 @@ use std::{
 use eagle_node::{
     cluster::{PoolReport, failover::incarnation},
     config::{Config, SyncMode},
-    core::{
-        jobs::ClusterChange,
-        replication::{StreamBatch, StreamEvent},
-    },
+    core::jobs::ClusterChange,
+    engine::replication::{StreamBatch, StreamEvent},
     replication::primary::ReplEvent,
     topology::{self, SlotSet, Topology, TopologyEntry, TopologyProposal},
 };

@@ -16,10 +16,8 @@ use std::{
 };
 
 use eagle_node::{
-    core::replication::{
-        StreamBatch, StreamEvent,
-        session::{ReplicaHandshake, SyncRequest},
-    },
+    core::replication::{ReplicaHandshake, SyncRequest},
+    engine::replication::{StreamBatch, StreamEvent},
     origin::{ConnId, PeerAddr},
     replication::{
         primary::{ReplEvent, ReplicationSource},

@@ -7,7 +7,7 @@ use std::collections::{HashMap, VecDeque};
 
 use eagle_node::{
     config::{Config, SyncMode},
-    core::event::StorageOpKind,
+    engine::durability::StorageOpKind,
 };
 use eagle_resp::RespValue;
 use eagle_tests::{
@@ -94,7 +94,9 @@ fn check_power_loss(
 ) {
     let images = (0..sim.cores.len()).map(|core| sim.power_loss_image(core, rng)).collect();
     let mut node = SimNode::open(sim.params.clone(), Config::default(), images);
-    assert!(node.run_until(100_000, |node| node.cores.iter().all(|core| !core.is_recovering())));
+    assert!(
+        node.run_until(100_000, |node| node.cores.iter().all(|core| !core.engine.is_recovering()))
+    );
     // A core learns in its next turn that the others have finished loading.
     node.run_until(100, |_| false);
     let (at, case) =

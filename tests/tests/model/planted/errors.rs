@@ -77,7 +77,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     },
     SourceMutation {
         name: "what a shard writes for another core has no mark",
-        file: "eagle-node/src/core/transaction/commit.rs",
+        file: "eagle-node/src/engine/transactions.rs",
         original: "if let Some(id) = transaction {
             self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));
         }",
@@ -86,22 +86,22 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     },
     SourceMutation {
         name: "the slices of a script are not one transaction",
-        file: "eagle-node/src/core/transaction/commit.rs",
-        original: "let id = self.ongoing.transactions.coordinated[&conn].id;
+        file: "eagle-node/src/engine/transactions.rs",
+        original: "let id = self.transactions.coordinated[&conn].id;
             self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));",
         mutated: "self.shard.end_group(None);",
         found_by: CRASHES,
     },
     SourceMutation {
         name: "no Commit is written when keys are unlocked",
-        file: "eagle-node/src/core/transaction/commit.rs",
+        file: "eagle-node/src/engine/transactions.rs",
         original: "self.shard.append_transaction_commit(participant.id);",
         mutated: "",
         found_by: CRASHES,
     },
     SourceMutation {
         name: "GET does not wait for a key that a transaction has locked",
-        file: "eagle-node/src/core/locks/table.rs",
+        file: "eagle-node/src/engine/locks.rs",
         original: "self.locked.get(&key).is_some_and(|readers| writes || *readers == EXCLUSIVE)",
         mutated: "self.locked.contains_key(&key) && (writes || kind.takes_locks())",
         found_by: LINEARIZABILITY,
@@ -125,7 +125,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     },
     SourceMutation {
         name: "keys are locked in any order",
-        file: "eagle-node/src/core/locks/acquire.rs",
+        file: "eagle-node/src/core/locks.rs",
         original: "locks.shards.get(locked)",
         mutated: "locks.shards.iter().rev().nth(locked)
                    .filter(|_| self.id.0 == 1)
@@ -141,19 +141,15 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     },
     SourceMutation {
         name: "an epoch takes transactions under way for stable",
-        file: "eagle-node/src/core/transaction/epoch.rs",
-        original: "self
-                .ongoing
-                .transactions
-                .oldest_epoch()
-                .map_or(number, |oldest| oldest.min(number))",
+        file: "eagle-node/src/engine/epoch.rs",
+        original: "self.transactions.oldest_epoch().map_or(number, |oldest| oldest.min(number))",
         mutated: "number",
         found_by: CRASHES,
     },
     SourceMutation {
         name: "transactions after a start have the names of transactions before it",
-        file: "eagle-node/src/core/durability/recovery.rs",
-        original: "context.epochs.raise_epoch(epochs.max().unwrap_or_default()\
+        file: "eagle-node/src/engine/durability/recovery.rs",
+        original: "self.shared.epochs.raise_epoch(epochs.max().unwrap_or_default()\
                    .max(stable_epoch) + 1);",
         mutated: "",
         found_by: CRASHES,

@@ -46,7 +46,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a direct transaction writes no commit record",
         file: DIRECT,
-        original: "core.shard.append_transaction_commit(transaction);",
+        original: "core.engine.shard.append_transaction_commit(transaction);",
         mutated: "let _ = transaction;",
         found_by: CRASHES,
     },
@@ -60,9 +60,9 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a direct transaction ignores locked keys",
         file: DIRECT,
-        original: "core.ongoing.locks.must_wait(kind, footprint.writes, client, \
+        original: "core.engine.locks.must_wait(kind, footprint.writes, client, \
                    footprint.hashes_on(id))",
-        mutated: "core.ongoing.locks.must_wait(kind, footprint.writes, client, [])",
+        mutated: "core.engine.locks.must_wait(kind, footprint.writes, client, [])",
         found_by: MIDWAY,
     },
     SourceMutation {
@@ -97,28 +97,28 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a direct transaction leaves its changes in the streams of the held cores",
         file: "eagle-node/src/core/hold/mod.rs",
-        original: "home.ongoing.replication.take_pending_from(&mut core.ongoing.replication);",
+        original: "home.engine.replication.take_pending_from(&mut core.engine.replication);",
         mutated: "let _ = core;",
         found_by: STREAM,
     },
     SourceMutation {
         name: "a synced reply does not wait for the syncs of held shards",
         file: DIRECT,
-        original: "unsynced.map_or(0, |_| sync_round::require_round(home))",
+        original: "unsynced.map_or(0, |_| sync_round::require_round(&mut home.engine))",
         mutated: "0",
         found_by: SYNCED,
     },
     SourceMutation {
         name: "a synced reply does not wait for what it has read on a held shard",
         file: DIRECT,
-        original: "core.read_log_position(context)",
+        original: "core.engine.read_log_position(context)",
         mutated: "None",
         found_by: SYNCED,
     },
     SourceMutation {
         name: "a synced transaction writes no markers where it has read unsynced data",
         file: DIRECT,
-        original: "core_at(home, *id).durability.gate.is_dirty(level)",
+        original: "core_at(home, *id).engine.gate.is_dirty(level)",
         mutated: "false",
         found_by: SYNCED,
     },
@@ -138,7 +138,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     },
     SourceMutation {
         name: "a sync round misses the parts of transactions with locks",
-        file: "eagle-node/src/core/transaction/commit.rs",
+        file: "eagle-node/src/engine/transactions.rs",
         original: "self.shared.sync_positions.require(self.id, durable_position.position);",
         mutated: "let _ = durable_position;",
         found_by: DetectingTest {
@@ -166,7 +166,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "later requests overtake a shipped script that yields",
         file: "eagle-node/src/core/transaction/shipping/proxy.rs",
-        original: "home.ongoing.locks.block_client((from, request.conn));",
+        original: "home.engine.locks.block_client((from, request.conn));",
         mutated: "let _ = from;",
         found_by: DetectingTest {
             file: "tests/tests/model/holds/shipping.rs",

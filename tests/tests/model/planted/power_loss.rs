@@ -47,10 +47,10 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     },
     SourceMutation {
         name: "a synced read does not wait for the syncs of replicas",
-        file: "eagle-node/src/core/dispatch/execute.rs",
-        original: "(context.key_hashes(core.hash_seed), &context.meta)",
-        mutated: "(context.key_hashes(core.hash_seed), &super::context::RequestMeta {
-            durability: crate::core::durability::commit_gate::DurabilityLevel::Written,
+        file: "eagle-node/src/engine/execute.rs",
+        original: "(context.key_hashes(engine.hash_seed), &context.meta)",
+        mutated: "(context.key_hashes(engine.hash_seed), &super::request::RequestMeta {
+            durability: crate::engine::durability::commit_gate::DurabilityLevel::Written,
             ..context.meta
         })",
         found_by: PROMISE,

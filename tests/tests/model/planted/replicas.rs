@@ -34,14 +34,14 @@ const SOLE_VOTER: DetectingTest = DetectingTest {
 pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "replies do not wait for replicas",
-        file: "eagle-node/src/core/replication/replica_gate.rs",
+        file: "eagle-node/src/engine/replication/replica_gate.rs",
         original: "if self.is_on() { self.acked_batch } else { u64::MAX }",
         mutated: "u64::MAX",
         found_by: FAULTS,
     },
     SourceMutation {
         name: "reads do not wait for replicas",
-        file: "eagle-node/src/core/dispatch/execute.rs",
+        file: "eagle-node/src/engine/execute.rs",
         original: "batch_for_read(self, context)",
         mutated: "0",
         found_by: FAULTS,
@@ -238,7 +238,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a primary that is replaced during a transaction takes its disk for broken",
         file: "eagle-node/src/core/rpc/gated.rs",
-        original: "self.durability.gate.has_failed()",
+        original: "self.engine.has_storage_failed()",
         mutated: "true",
         found_by: REPLACED,
     },

@@ -17,7 +17,7 @@ const FLUSHED: DetectingTest = DetectingTest {
 
 const CHANGED_KEYS: &str = "eagle-node/src/replication/rewind/changed_keys.rs";
 const JOURNAL: &str = "eagle-node/src/shared/replication/key_journal.rs";
-const RECORDER: &str = "eagle-node/src/core/replication/journal.rs";
+const RECORDER: &str = "eagle-node/src/engine/replication/journal.rs";
 const SUCCESSOR: &str = "eagle-node/src/replication/primary/rewind.rs";
 
 pub(crate) const MUTATIONS: &[SourceMutation] = &[
@@ -38,8 +38,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a rewind starts at a journal point within a transaction",
         file: RECORDER,
-        original: "core.ongoing.locks.is_empty()
-        && core.ongoing.transactions.is_empty()",
+        original: "engine.locks.is_empty()
+        && engine.transactions.is_empty()",
         mutated: "true",
         found_by: UNDISTURBED,
     },

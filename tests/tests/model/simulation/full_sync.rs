@@ -1,6 +1,6 @@
 //! Tests full syncs under concurrent writes.
 
-use eagle_node::{core::replication::StreamEvent, origin::ConnId};
+use eagle_node::{engine::replication::StreamEvent, origin::ConnId};
 use eagle_tests::{
     raw_client::encode,
     seeds,

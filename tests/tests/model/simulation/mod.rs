@@ -7,7 +7,7 @@ mod memory;
 mod offload;
 mod scan;
 
-use eagle_node::core::event::StorageOpKind;
+use eagle_node::engine::durability::StorageOpKind;
 use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 use eagle_tests::{

@@ -25,6 +25,7 @@ const NODE_LAYERS: Layers = Layers {
         &["log"],
         &["topology"],
         &["shared"],
+        &["engine"],
         &["core"],
         &["command"],
         &["admin"],

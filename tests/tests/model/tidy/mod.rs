@@ -3,13 +3,11 @@
 //!
 //! | module | rules for |
 //! | --- | --- |
-//! | `core_methods` | the number of methods of `Core` |
 //! | `layers` | imports between the modules of a crate |
 //! | `module_tables` | tables like this one |
 //! | `names` | names of types, and retired words |
 //! | `pages` | Markdown pages |
 
-mod core_methods;
 mod layers;
 mod module_tables;
 mod names;

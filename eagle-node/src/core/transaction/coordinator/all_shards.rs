@@ -35,14 +35,14 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
-        locks::acquire::LockedKeys,
-        rpc::message::RequestKind,
+        dispatch::context::DispatchFlow,
+        locks::LockedKeys,
         transaction::fan_out::{
             FanOutKind, bulk_number, element_len, merge_parts, reply_array_header, reply_bulk,
             reply_integer,
         },
     },
+    engine::request::{RequestContext, RequestKind, RequestMeta},
     origin::{CoreId, TurnTime},
 };
 
@@ -196,7 +196,7 @@ impl Core {
         let meta = RequestMeta { spec: &data::SHARD_SCAN, ..context.meta };
         let args = shard_scan_args(shard, context.args, self.cores);
         let context = RequestContext { meta, args: args.as_args(), ..context };
-        let kind = (RequestKind::RunOnAnyKey, is_nested);
+        let kind = if is_nested { RequestKind::RunLocked } else { RequestKind::RunOnAnyKey };
         self.request_part(shard, fan_out, 0, session.conn, kind, &context);
         DispatchFlow::Stop
     }

@@ -31,11 +31,12 @@ use crate::{
         Core,
         blocked::{serving::WakeReason, table::WakeOn, unblock::UnblockMode},
         connection::Session,
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
-        locks::acquire::LockedKeys,
-        rpc::message::{RequestId, RequestKind, WOULD_BLOCK},
+        dispatch::context::DispatchFlow,
+        locks::LockedKeys,
+        rpc::message::WOULD_BLOCK,
         transaction::fan_out::{FanOut, FanOutFailure, FanOutKind, FanOutTable},
     },
+    engine::request::{RequestContext, RequestId, RequestKind, RequestMeta},
     origin::{ConnId, CoreId, TurnTime},
     table,
 };
@@ -241,7 +242,7 @@ impl Core {
         let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
         let has_ended = now.mono_us
             >= self.ongoing.fan_outs.client_deadline_us(index, state.work.multi_step())
-            || self.draining
+            || self.engine.draining
             || !self.sessions.is_open(conn);
         let rejection = if has_ended { None } else { self.recheck_command(index, now) };
         if has_ended || rejection.is_some() {

@@ -14,18 +14,23 @@ use super::{
     driver::{RunningCommand, StepContext, StepExchange, StepRequest, StepsOutcome},
     multi_step::has_write_steps,
 };
-use crate::core::{
-    Core,
-    connection::Session,
-    dispatch::context::{DispatchFlow, RequestContext, RequestMeta, copy_args},
-    durability::commit_gate::DurablePosition,
-    hold::{
-        command::{self, DirectCommand},
-        direct::{self, TransactionFootprint},
-        list_move,
-        policy::DIRECT_BYTES_MAX,
+use crate::{
+    core::{
+        Core,
+        connection::Session,
+        dispatch::context::{DispatchFlow, copy_args},
+        hold::{
+            command::{self, DirectCommand},
+            direct::{self, TransactionFootprint},
+            list_move,
+            policy::DIRECT_BYTES_MAX,
+        },
+        transaction::{key_analysis::KeyScope, multi},
     },
-    transaction::{key_analysis::KeyScope, multi},
+    engine::{
+        durability::commit_gate::DurablePosition,
+        request::{RequestContext, RequestMeta},
+    },
 };
 
 /// Runs an admitted multi-step command directly. `None` if it needs locks; a direct transaction
@@ -96,7 +101,7 @@ fn run_steps(
         shards: if plan == MultiKeyPlan::SetAll { home.group_by_shard(keys) } else { Vec::new() },
         destination,
         snapshot_number: 0,
-        reply_bytes_max: home.sessions.output_limit.bytes(),
+        reply_bytes_max: home.sessions.output_limit.bytes(context.meta.reply_use),
         now,
         cores: home.cores,
         colocation: home.colocation.clone(),

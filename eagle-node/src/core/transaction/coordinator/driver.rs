@@ -24,7 +24,7 @@ use eagle_shard::{
 };
 
 use crate::{
-    core::dispatch::context::RequestMeta,
+    engine::request::RequestMeta,
     origin::{CoreId, TurnTime},
     shared::colocation::KeyColocation,
 };

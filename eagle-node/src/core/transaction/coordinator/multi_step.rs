@@ -32,20 +32,18 @@ use crate::{
     core::{
         Core,
         blocked::table::WakeOn,
-        cluster::redirect::SlotCheck,
         connection::{Session, command_memory::fetches_values},
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        dispatch::context::DispatchFlow,
         jobs::{BackgroundJob, JobTask},
-        locks::acquire::LockedKeys,
-        rpc::message::RequestKind,
+        locks::LockedKeys,
         transaction::{
             coordinator::reservation::may_retry_with_more_space,
             fan_out::{FanOut, FanOutFailure, FanOutKind},
-            snapshot::{NO_CLIENT, PendingSnapshot},
+            snapshot::PendingSnapshot,
         },
     },
-    origin::TurnTime,
-    table,
+    engine::request::{RequestContext, RequestKind, RequestMeta, RequestScope, SlotCheck},
+    origin::{NO_CLIENT, TurnTime},
 };
 
 /// The state of a multi-step command.
@@ -125,15 +123,12 @@ impl Core {
         context: RequestContext<'_>,
         plan: MultiKeyPlan,
     ) -> DispatchFlow {
-        let target = match destination_of(&self.shard, &context, plan) {
+        let target = match destination_of(&self.engine.shard, &context, plan) {
             Ok(target) => target,
             Err(_) => return self.reply_argument_error(session, context),
         };
         if !context.meta.spec.keys_are_complete(context.args) {
             return self.reply_argument_error(session, context);
-        }
-        if let Err(error) = self.admit_command(context.meta.spec, context.meta.scope) {
-            return self.reject_started_command(session, table::row(context.meta.spec), error);
         }
         // Holding the other cores and calling their shards is cheaper than locks, if possible.
         if let Some(flow) = super::direct::run(self, session, &context, plan, target) {
@@ -238,7 +233,10 @@ impl Core {
             shards: std::mem::take(&mut state.locks.shards),
             destination: multi_step.destination.unwrap_or((meta.db, true)),
             snapshot_number: multi_step.snapshot.map_or(0, |snapshot| snapshot.number),
-            reply_bytes_max: self.sessions.output_limit.bytes(),
+            reply_bytes_max: self
+                .sessions
+                .output_limit
+                .bytes(self.ongoing.fan_outs[index as usize].meta.reply_use),
             now,
             cores: self.cores,
             colocation: self.colocation.clone(),
@@ -306,7 +304,10 @@ impl Core {
                 let args = resolved.unwrap_or_else(|| std::mem::take(&mut fan_out.args));
                 fan_out.release_responses();
                 self.release_locks(&state.locks, conn, now);
-                let reply_bytes_max = self.sessions.output_limit.bytes();
+                let reply_bytes_max = self
+                    .sessions
+                    .output_limit
+                    .bytes(self.ongoing.fan_outs[index as usize].meta.reply_use);
                 let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
                 self.block_on_shards(&mut state, index, conn, context);
                 self.ongoing.fan_outs[index as usize].args = args;
@@ -337,7 +338,8 @@ impl Core {
     ) {
         let is_write_step = multi_step.plan.is_some_and(has_write_steps);
         let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
-        let reply_bytes_max = self.sessions.output_limit.bytes();
+        let reply_bytes_max =
+            self.sessions.output_limit.bytes(self.ongoing.fan_outs[index as usize].meta.reply_use);
         self.expect_responses(index, requests.len());
         for (part, request) in requests.iter().enumerate() {
             let args = request.args.as_args();
@@ -349,13 +351,13 @@ impl Core {
                 spec: request.spec,
                 db: request.db,
                 first_key,
+                scope: RequestScope::Step,
                 is_write_step,
                 is_retryable_fetch,
                 ..meta
             };
             let context = RequestContext { meta, args, reply_bytes_max, now };
-            let kind = (RequestKind::RunLockedStep, false);
-            self.request_part(request.to, index, part, conn, kind, &context);
+            self.request_part(request.to, index, part, conn, RequestKind::RunLocked, &context);
         }
     }
 
@@ -372,7 +374,10 @@ impl Core {
         let FanOut { conn, meta, failure, .. } = *fan_out;
         if failure.is_none() {
             let args = std::mem::take(&mut fan_out.args);
-            let reply_bytes_max = self.sessions.output_limit.bytes();
+            let reply_bytes_max = self
+                .sessions
+                .output_limit
+                .bytes(self.ongoing.fan_outs[index as usize].meta.reply_use);
             let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
             let is_partial =
                 multi_step.plan.is_none() && state.locks.shards.len() < usize::from(self.cores);
@@ -380,7 +385,7 @@ impl Core {
                 // Replicas have different shards, so they need a full sync.
                 self.shared.replicas.force_full_sync();
             } else {
-                self.propagate_multi_step(multi_step.plan, conn, &context, &reply);
+                self.engine.propagate_multi_step(multi_step.plan, conn, &context, &reply);
             }
             self.ongoing.fan_outs[index as usize].args = args;
         }

@@ -1,5 +1,5 @@
 //! The log space that a multi-step command (one that sends requests to several shards, such as
-//! `RENAME`) reserves along with its locks ([`crate::core::admission`]).
+//! `RENAME`) reserves along with its locks ([`crate::engine::admission`]).
 //!
 //! The size of a copied or computed value is only known once its sources are locked. If it does not
 //! fit in the pool (log file) of a shard that may evict, the command has changed nothing. It
@@ -10,7 +10,8 @@ use eagle_shard::{error::POOL_FULL, memory::free_space::WriteSize, spec::MultiKe
 use super::{TransactionStage, TransactionState, driver::StepsOutcome};
 use crate::{
     config::Config,
-    core::{Core, dispatch::context::RequestContext, locks::acquire::sum_by_shard},
+    core::{Core, locks::sum_by_shard},
+    engine::request::RequestContext,
     origin::{CoreId, TurnTime},
 };
 
@@ -26,7 +27,7 @@ impl Core {
         plan: MultiKeyPlan,
     ) -> Vec<(CoreId, WriteSize)> {
         let (spec, args) = (context.meta.spec, context.args);
-        if !spec.writes() || !self.needs_write_estimates() {
+        if !spec.writes() || !self.engine.needs_write_estimates() {
             return Vec::new();
         }
         let owner = |index| self.owning_core(&self.key_at(args, index));
@@ -60,8 +61,8 @@ impl Core {
         multi_step.retries += 1;
         let pool_bytes = match self.config.pool_size_max {
             // The disk is full. Assume that the destination's pool is as large as this one.
-            0 => self.shard.pool_file_bytes(),
-            _ => self.shard.config().capacity_max,
+            0 => self.engine.shard.pool_file_bytes(),
+            _ => self.engine.shard.config().capacity_max,
         };
         let bytes = u32::try_from(pool_bytes / divisor).unwrap_or(u32::MAX);
         for (_, write_size) in &mut state.locks.write_estimates {

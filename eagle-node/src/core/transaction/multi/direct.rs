@@ -16,13 +16,14 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::{DispatchFlow, RequestContext},
+        dispatch::context::DispatchFlow,
         hold::{
             batch::{self, ArgumentSize},
             direct::{self, DirectTransaction, HoldOutcome, TransactionFootprint},
             policy::{self, DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
         },
     },
+    engine::request::RequestContext,
     origin::TurnTime,
     table::{self, CommandRow},
 };
@@ -115,7 +116,7 @@ fn add_write_estimates(
     transaction: &MultiState,
     footprint: &mut TransactionFootprint,
 ) {
-    if transaction.write_command.is_some() && home.needs_write_estimates() {
+    if transaction.write_command.is_some() && home.engine.needs_write_estimates() {
         let keys = transaction.keys.as_args();
         let owner = |index: usize| {
             if home.cores == 1 { home.id } else { home.colocation.shard_of_key(&keys[index]) }
@@ -138,7 +139,7 @@ pub(super) fn run_exec(
     let is_aborted = !session.watched_keys.is_empty()
         && footprint.cores().iter().any(|id| {
             let core = direct::inspect(home, id);
-            core.ongoing.watched_keys.has_dirty_watch(&core.shard, client, now)
+            core.engine.watched_keys.has_dirty_watch(&core.engine.shard, client, now)
         });
     home.unwatch_all(session);
     if is_aborted {

@@ -3,13 +3,14 @@
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     call::UnixMs,
-    spec::{CommandSpec, CommandTraits},
+    spec::{CommandFlags, CommandSpec, CommandTraits},
 };
 
 use super::{ExecStage, MultiState};
 use crate::{
     acl::log::DenialContext,
-    core::{connection::Session, locks::acquire::LockedKeys},
+    core::{connection::Session, locks::LockedKeys},
+    engine::request::{ReplyUse, RequestScope},
     origin::TurnTime,
 };
 
@@ -93,6 +94,12 @@ impl Session {
         self.is_in_transaction() || self.acts_for_lock_holder()
     }
 
+    /// The scope of its next command.
+    #[inline]
+    pub(crate) fn scope(&self) -> RequestScope {
+        if self.keys_are_locked() { RequestScope::Transaction } else { RequestScope::Command }
+    }
+
     /// When its running transaction or script started.
     pub(crate) fn as_of(&mut self, now: TurnTime) -> UnixMs {
         let script = self.script.as_ref().map(|script| script.start_unix_ms);
@@ -146,9 +153,30 @@ impl Session {
         transaction.map(|transaction| transaction.lacks_replicas)
     }
 
-    /// Records that a queued script declares that it writes.
-    pub(crate) fn queue_declared_write(&mut self) {
-        self.transaction.iter_mut().for_each(|transaction| transaction.is_certain_write = true);
+    /// Records the flags that a queued script declares.
+    pub(crate) fn queue_declared_flags(&mut self, flags: CommandFlags) {
+        if let Some(transaction) = &mut self.transaction {
+            transaction.is_certain_write |= flags.contains(CommandFlags::WRITE);
+            transaction.needs_memory |= flags.contains(CommandFlags::DENYOOM);
+        }
+    }
+
+    /// How `maxmemory` stood when its running `EXEC` started. `None` if it runs none.
+    pub(crate) fn exec_admission(&self) -> Option<Result<(), &'static str>> {
+        let exec =
+            self.transaction.as_ref().filter(|it| it.is_exec() && self.is_in_transaction())?;
+        Some(exec.memory_error.map_or(Ok(()), Err))
+    }
+
+    /// Who gets the reply to its next command.
+    #[inline]
+    pub(crate) fn reply_use(&self) -> ReplyUse {
+        match &self.script {
+            None if self.options.source.is_replayed() => ReplyUse::Discarded,
+            None => ReplyUse::Client,
+            Some(_) if self.may_stop_script() => ReplyUse::Script,
+            Some(_) => ReplyUse::WritingScript,
+        }
     }
 
     /// Whether its next requests come from a running transaction.

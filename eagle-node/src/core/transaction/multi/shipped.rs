@@ -4,16 +4,17 @@
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::memory::free_space::WriteSize;
 
-use super::{MultiState, refuse_transaction};
+use super::MultiState;
 use crate::{
     core::{
         Core,
         connection::{Session, state::TurnUsage},
-        dispatch::context::{DispatchFlow, RequestContext},
+        dispatch::context::DispatchFlow,
         hold::policy::DIRECT_ITEMS_MAX,
-        locks::table::KeyHashes,
+        metrics::errors::ReplyOrigin,
         transaction::shipping::{self, Shipment, ShippingTarget},
     },
+    engine::{locks::KeyHashes, request::RequestContext},
     origin::TurnTime,
     table::CommandRow,
 };
@@ -31,7 +32,7 @@ pub(super) fn choose_target(
         && !transaction.locks_all
         // A shipped `EXEC` cannot wait for the disk.
         && !home.config.tiering
-        && !home.shard.has_cold_data()
+        && !home.engine.shard.has_cold_data()
         && !transaction.is_dirty
         && transaction.count <= DIRECT_ITEMS_MAX
         && session.watched_keys.is_empty();
@@ -73,23 +74,23 @@ pub(in crate::core::transaction) fn run(
     if !spec.writes() {
         return run_requests(home, proxy, count, context);
     }
-    if let Some(reason) = home.reserve_for_transaction(Some((client, context.meta.write_estimate)))
+    if let Some(reason) =
+        home.engine.reserve_for_transaction(Some((client, context.meta.write_estimate)))
     {
-        proxy.replies.write_ready(|out| {
-            refuse_transaction(&mut home.metrics.stats, spec, reason.as_bytes(), false, out);
-            None
-        });
-        return home.release_reservation(client);
+        proxy.replies.origin = ReplyOrigin::Started(crate::table::row(spec));
+        proxy.reply_error(format!("EXECABORT Transaction discarded because of: {reason}"));
+        proxy.replies.count_errors(&mut home.metrics.stats);
+        return home.engine.release_reservation(client);
     }
     // The locks only protect its keys from eviction.
     let keys: KeyHashes = context.key_hashes(home.hash_seed).collect();
-    home.ongoing.locks.lock(true, &keys);
-    home.begin_atomic_group();
+    home.engine.locks.lock(true, &keys);
+    home.engine.begin_atomic_group();
     run_requests(home, proxy, count, context);
-    home.propagate_transaction_end(proxy.conn);
-    home.release_reservation(client);
-    home.ongoing.locks.unlock(&keys);
-    home.propagate_deferred_deletions();
+    home.engine.propagate_transaction_end(proxy.conn);
+    home.engine.release_reservation(client);
+    home.engine.locks.unlock(&keys);
+    home.engine.propagate_deferred_deletions();
     home.end_atomic_group(proxy.conn, true, context.now);
 }
 

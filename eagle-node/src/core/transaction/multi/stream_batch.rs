@@ -28,10 +28,7 @@ use crate::{
         BATCH_MAX, Core,
         call::NodeHandler,
         connection::{Session, StopReason},
-        dispatch::{
-            context::{DispatchFlow, RequestContext, RequestMeta},
-            decoder_limits,
-        },
+        dispatch::{context::DispatchFlow, decoder_limits},
         hold::{
             self,
             direct::{HoldOutcome, TransactionFootprint},
@@ -39,6 +36,7 @@ use crate::{
         },
         transaction::{key_analysis::KeyScope, script::ScriptSource},
     },
+    engine::request::{RequestContext, RequestMeta},
     origin::TurnTime,
     shared::{cluster::pool_positions::MARK_AFTER_ERROR, holds::CoreSet},
     table::{self, FoundCommand},
@@ -68,7 +66,7 @@ pub(crate) fn start(
     now: TurnTime,
 ) -> DispatchFlow {
     if args.len() != 3 || session.transaction.is_some() {
-        return refuse(core, session, b"ERR A batch is malformed");
+        return refuse(session, b"ERR A batch is malformed");
     }
     if session.replies.has_pending() {
         session.stop_reason = StopReason::AwaitsReplies;
@@ -99,7 +97,7 @@ pub(crate) fn start(
         }
     }
     if let Err(line) = find_keys(core, session, &mut batch) {
-        return refuse(core, session, &line);
+        return refuse(session, &line);
     }
     let exec = table::row(table::spec_by_name("exec"));
     let flow = direct::start_exec(core, session, exec, batch, now);
@@ -114,7 +112,7 @@ pub(crate) fn start(
 /// disk.
 fn should_hold_all_cores(core: &mut Core, session: &Session, count: u64) -> bool {
     count > COMMANDS_PER_CORE_MIN * u64::from(core.cores - 1)
-        && !core.shard.has_cold_data()
+        && !core.engine.shard.has_cold_data()
         && policy::may_replay_directly(core, session)
         && hold::direct::may_hold(core, CoreSet::first(core.cores), KeyScope::Declared)
 }
@@ -151,9 +149,9 @@ fn find_keys(core: &mut Core, session: &Session, batch: &mut MultiState) -> Resu
     Ok(())
 }
 
-fn refuse(core: &mut Core, session: &mut Session, line: &[u8]) -> DispatchFlow {
+fn refuse(session: &mut Session, line: &[u8]) -> DispatchFlow {
     session.close_after_error();
-    core.reply_with_error_line(session, None, line)
+    session.reply_error(line)
 }
 
 /// The request `#mark key mark`. The key belongs to this core, so each batch of the connection
@@ -175,7 +173,7 @@ pub(crate) fn write_mark(
     now: TurnTime,
 ) -> DispatchFlow {
     if args.len() != 2 || !session.is_executing_exec_queue() {
-        return refuse(core, session, b"ERR A mark belongs in a batch");
+        return refuse(session, b"ERR A mark belongs in a batch");
     }
     if session.has_other_pending_replies() {
         session.stop_reason = StopReason::AwaitsReplies;
@@ -187,9 +185,9 @@ pub(crate) fn write_mark(
         mark.last_mut().into_iter().for_each(|last| *last |= MARK_AFTER_ERROR);
     }
     let meta = RequestMeta {
-        scope: session.options.scope,
-        in_transaction: true,
-        durability: core.durability.durability_level(session.options.durability),
+        source: session.options.source,
+        scope: session.scope(),
+        durability: core.engine.durability_level(session.options.durability),
         ..RequestMeta::plain(&SET_REPLICA_MARK, session.db, session.protocol)
     };
     let request = mark_request(core, &mark);

@@ -14,7 +14,7 @@ use crate::{
         cluster::redirect::{self, SlotRedirect},
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
-        metrics::stats::CoreStats,
+        metrics::{errors::ReplyOrigin, stats::CoreStats},
         transaction::key_analysis::{self, AllowedKeys},
     },
     origin::TurnTime,
@@ -41,7 +41,7 @@ impl Core {
                 );
             }
             Some(ACL_CHECK_COMMAND) => {
-                return acl_check_cmd(session, args.as_args().from(1), self.shard.catalog());
+                return acl_check_cmd(session, args.as_args().from(1), self.engine.shard.catalog());
             }
             Some(_) => {}
         }
@@ -79,22 +79,24 @@ impl Core {
             let line = "ERR Write commands are not allowed from read-only scripts.";
             return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
-        if row.spec.writes()
-            && !std::mem::replace(&mut script.has_written, true)
-            && !script.allows_oom
-            && let Err(error) = self.admit_command(row.spec, session.options.scope)
+        if row.spec.flags.contains(CommandFlags::DENYOOM)
+            && !script.has_written
+            && !script.is_admitted
+            && let Err(line) = self.admit_script(session)
         {
-            let mut line = String::new();
-            error.write(&mut line);
-            script.has_written = false;
-            return refuse_call(&mut self.metrics.stats, Some(row), &line);
+            return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
+        session.script.as_mut()?.has_written |= row.spec.writes();
         self.begin_call(session, resolved, args, now)
     }
 
     /// Handles a call with an undeclared key. The script restarts with all keys locked, if that is
     /// allowed and none of its effects can have been seen.
-    fn on_undeclared_key(&mut self, session: &mut Session, row: &CommandRow) -> Option<Vec<u8>> {
+    fn on_undeclared_key(
+        &mut self,
+        session: &mut Session,
+        row: &'static CommandRow,
+    ) -> Option<Vec<u8>> {
         let script = session.script.as_mut()?;
         if !self.config.script_undeclared_keys {
             let line = "ERR Script attempted to access a key that it did not declare";
@@ -230,10 +232,14 @@ fn acl_check_cmd(session: &Session, args: Args<'_>, indexes: &IndexCatalog) -> O
 }
 
 /// Replies to a script's call with a rejection.
-fn refuse_call(stats: &mut CoreStats, row: Option<&CommandRow>, line: &str) -> Option<Vec<u8>> {
-    if let Some(row) = row {
-        stats.count_rejected(row);
-    }
-    stats.count_error(row, line);
+fn refuse_call(
+    stats: &mut CoreStats,
+    row: Option<&'static CommandRow>,
+    line: &str,
+) -> Option<Vec<u8>> {
+    stats.count_error(
+        row.map_or(ReplyOrigin::Unknown(None), ReplyOrigin::Unchecked),
+        line.as_bytes(),
+    );
     error_reply(line)
 }

@@ -56,7 +56,7 @@ pub(super) fn run(
         if let Some(flow) = command::decline(home, session, now) {
             return Some(flow);
         }
-        if writes && home.needs_write_estimates() {
+        if writes && home.engine.needs_write_estimates() {
             footprint.write_size_on_each = WriteSize::estimate(args);
         }
         match direct::begin(home, session, &footprint, now) {

@@ -26,47 +26,23 @@ use eagle_shard::{
 };
 
 use crate::{
-    acl::AclUser,
     core::{
         Core,
         connection::{Session, StopReason},
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        dispatch::context::DispatchFlow,
         hold::{
             self,
             policy::{self, DIRECT_BYTES_MAX},
         },
-        rpc::message::{PeerRequest, RequestId, RequestKind},
+        metrics::errors::ReplyOrigin,
     },
-    origin::{CoreId, PeerAddr, TurnTime},
-    script::{ScriptFlags, ScriptJob},
+    engine::request::{
+        PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, ShippedScript,
+        ShippedTransaction,
+    },
+    origin::{CoreId, TurnTime},
     table::{self, CommandRow},
 };
-
-/// The part of a shipped request that is not in its arguments or metadata.
-#[derive(Debug)]
-pub struct ShippedTransaction {
-    /// The client's command.
-    row: &'static CommandRow,
-    /// `None` for `EXEC`.
-    script: Option<ShippedScript>,
-    /// The number of queued requests, for `EXEC`.
-    request_count: usize,
-    /// The client's user, and what identifies it in the slow log and the ACL log.
-    user: Arc<AclUser>,
-    client_id: u64,
-    client_name: Vec<u8>,
-    peer: PeerAddr,
-}
-
-/// A script, its declared flags, and whether its command is read-only (`EVAL_RO`).
-pub(super) type ShippedScript = (ScriptJob, Option<ScriptFlags>, bool);
-
-impl ShippedTransaction {
-    /// Whether it is an `EXEC`.
-    pub(crate) fn is_exec(&self) -> bool {
-        self.script.is_none()
-    }
-}
 
 /// The core that a transaction is shipped to, and its first key.
 #[derive(Clone, Copy, Debug)]
@@ -104,7 +80,7 @@ pub(super) fn is_possible(home: &Core, session: &Session) -> bool {
     home.cores > 1
         && home.hold.may_ship()
         && !session.keys_are_locked()
-        && session.options.scope.is_client()
+        && session.options.source.is_client()
         && !session.replies.is_muted()
         && session.tracking.is_none()
         && home.ongoing.pause.mode().is_none()
@@ -175,9 +151,11 @@ pub(super) fn send(
     let meta = RequestMeta {
         first_key: Some(target.first_key),
         no_touch: session.options.no_touch,
-        durability: home.durability.durability_level(session.options.durability),
+        durability: home.engine.durability_level(session.options.durability),
         slot_check: session.slot_check,
-        write_estimate: write_size.filter(|_| home.needs_write_estimates()).unwrap_or_default(),
+        write_estimate: write_size
+            .filter(|_| home.engine.needs_write_estimates())
+            .unwrap_or_default(),
         ..RequestMeta::plain(spec, session.db, session.protocol)
     };
     let shipped = Some(Arc::new(ShippedTransaction {
@@ -190,6 +168,8 @@ pub(super) fn send(
         peer: session.peer.clone(),
     }));
     let (conn, kind) = (session.conn, RequestKind::Run);
+    // The other core counts its errors.
+    session.replies.origin = ReplyOrigin::Counted;
     let request_id = RequestId::Reply { conn, request: session.reserve_reply_slot(spec) };
     let link = &mut home.peers.links[target.core.index()];
     link.expect_response(args.bytes_len());

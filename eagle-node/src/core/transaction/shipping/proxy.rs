@@ -7,7 +7,6 @@
 
 use slab::Slab;
 
-use super::{ShippedScript, ShippedTransaction};
 use crate::{
     config::SyncMode,
     core::{
@@ -15,10 +14,12 @@ use crate::{
         connection::{
             CloseState, Session, command_memory::is_script_memory_full, table::proxy_conn,
         },
-        dispatch::context::RequestContext,
-        durability::commit_gate::DurabilityLevel,
-        rpc::message::{PeerRequest, RequestId, RequestOutcome},
+        rpc::message::RequestOutcome,
         transaction::{key_analysis::KeyScope, multi},
+    },
+    engine::{
+        durability::commit_gate::DurabilityLevel,
+        request::{PeerRequest, RequestContext, RequestId, ShippedScript, ShippedTransaction},
     },
     origin::{ConnId, CoreId, TurnTime},
 };
@@ -68,12 +69,12 @@ pub(crate) fn serve(
     // An interpreter stays on its thread, and a transaction does not start within another.
     let is_occupied = home.is_on_borrower_thread
         || home.ongoing.proxies.is_running
-        || home.ongoing.transactions.in_atomic_group()
+        || home.engine.transactions.in_atomic_group()
         || home.hold.in_transaction();
     if is_occupied || !shipped.is_exec() && is_script_memory_full(home) {
         let proxies = &mut home.ongoing.proxies;
         (proxies.has_deferred, proxies.needs_turn) = (true, true);
-        return home.wait_for_locks(from, request, context);
+        return home.engine.wait_for_locks(from, request, context);
     }
     home.metrics.stats.peer_requests_served += 1;
     home.ongoing.proxies.is_running = true;
@@ -93,7 +94,7 @@ pub(crate) fn serve(
     home.ongoing.proxies.is_running = false;
     if let Some(script) = &mut proxy.script {
         script.timer = Some(timer);
-        home.ongoing.locks.block_client((from, request.conn));
+        home.engine.locks.block_client((from, request.conn));
         home.ongoing.proxies.suspended.insert(proxied);
         home.sessions.put_back(proxy);
     } else {
@@ -150,7 +151,7 @@ fn run_script(
 fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
     let ProxiedRequest { from, request_id, request_bytes, .. } = request;
     let (mut reply, position) = proxy.replies.take_all();
-    let gate = &home.durability.gate;
+    let gate = &home.engine.gate;
     let position = position.filter(|position| !gate.watermarks().covers(*position));
     if proxy.close_state != CloseState::Open || position.is_some() && gate.has_failed() {
         // The reply is too long, or must never be sent. The client is disconnected.
@@ -188,10 +189,10 @@ fn poll_requests(home: &mut Core, now: TurnTime) {
         let request = home.ongoing.proxies.suspended.remove(index);
         let proxy = home.sessions.take(request.proxy).expect("it was just found");
         respond(home, request, proxy);
-        home.ongoing.locks.unblock_client((request.from, request.client));
+        home.engine.locks.unblock_client((request.from, request.client));
     }
     if std::mem::take(&mut home.ongoing.proxies.has_deferred) {
-        home.ongoing.locks.wake_all();
+        home.engine.locks.wake_all();
     }
     home.serve_lock_waiters(now);
     home.ongoing.proxies.needs_turn = false;

@@ -16,10 +16,8 @@ use eagle_node::{
             SyncSlotsRequest,
         },
     },
-    core::replication::{
-        StreamBatch, StreamEvent,
-        session::{ReplicaHandshake, SyncRequest},
-    },
+    core::replication::{ReplicaHandshake, SyncRequest},
+    engine::replication::{StreamBatch, StreamEvent},
     origin::ConnId,
     replication::{primary::ReplEvent, replica::relay::BacklogMessage},
     topology::{SlotSet, TopologyEntry},

@@ -12,23 +12,23 @@
 //! - A single-shard command that may access any key (`SCAN`, `SORT ... BY`) waits in the same way,
 //!   but locks nothing.
 //! - A request that finds a key locked waits here, or is refused if it is a try-lock
-//!   (`locks::acquire`). Later requests from its connection to this shard queue after it.
+//!   (`core::locks`). Later requests from its connection to this shard queue after it.
 //!
 //! Keys are locked by hash, across all databases. A hash collision only causes needless waiting.
 //! While nothing is locked, the check costs one flag read, and otherwise one table lookup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ahash::AHashMap;
+use ahash::{AHashMap, AHashSet};
 use eagle_resp::OwnedArgs;
 use smallvec::SmallVec;
 
 use crate::{
-    core::{
-        rpc::message::{PeerRequest, RequestKind},
-        transaction::busy_script::BusyKeys,
+    engine::{
+        ShardEngine,
+        request::{PeerRequest, RequestContext, RequestKind},
     },
-    origin::{ConnId, CoreId},
+    origin::{ClientId, ConnId, CoreId},
 };
 
 /// Hashes of keys.
@@ -386,6 +386,121 @@ fn remove_from_queue<K: std::hash::Hash + Eq>(
     first
 }
 
+/// The keys of a shard that busy scripts have locked.
+#[derive(Debug, Default)]
+pub(crate) struct BusyKeys(Vec<BusyLock>);
+
+#[derive(Debug)]
+struct BusyLock {
+    client: (CoreId, ConnId),
+    /// Whether the lock is exclusive.
+    writes: bool,
+    /// The key hashes. `None`: all keys.
+    keys: Option<AHashSet<u64>>,
+}
+
+impl BusyKeys {
+    /// Whether a request would wait for a busy script.
+    pub(crate) fn would_block(&self, kind: RequestKind, writes: bool, keys: &[u64]) -> bool {
+        let blocks = |lock: &BusyLock| {
+            let overlaps = |locked: &AHashSet<u64>| keys.iter().any(|key| locked.contains(key));
+            (writes || lock.writes)
+                && (kind.needs_all_keys() || lock.keys.as_ref().is_none_or(overlaps))
+        };
+        self.0.iter().any(blocks)
+    }
+
+    /// Records the lock of a busy script.
+    pub(crate) fn add(&mut self, client: ClientId, writes: bool, keys: Option<AHashSet<u64>>) {
+        self.0.push(BusyLock { client, writes, keys });
+    }
+
+    /// Removes a client's entry when its keys are unlocked.
+    pub(crate) fn remove_client(&mut self, client: (CoreId, ConnId)) {
+        self.0.retain(|lock| lock.client != client);
+    }
+}
+
+impl ShardEngine {
+    /// The key hashes of a request: all arguments of a lock request, or else the command's keys.
+    pub(crate) fn request_key_hashes(
+        &self,
+        kind: RequestKind,
+        context: &RequestContext<'_>,
+    ) -> KeyHashes {
+        match kind {
+            RequestKind::Lock
+            | RequestKind::TryLock
+            | RequestKind::ScriptBusy
+            | RequestKind::Unlock => {
+                return context
+                    .args
+                    .iter()
+                    .map(|key| self.shard.key(key).hashed.hash.raw())
+                    .collect();
+            }
+            // Their arguments are keys for the slot check, not keys to lock individually.
+            RequestKind::LockAll
+            | RequestKind::TryLockAll
+            | RequestKind::ScriptBusyAll
+            | RequestKind::UnlockAll => {
+                return KeyHashes::new();
+            }
+            _ => {}
+        }
+        context.key_hashes(self.hash_seed).collect()
+    }
+
+    /// Queues another core's request until its keys are unlocked.
+    pub(crate) fn wait_for_locks(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        context: &RequestContext<'_>,
+    ) {
+        let keys = self.request_key_hashes(request.kind, context);
+        let request = PeerRequest { first_arg: 0, ..request.clone() };
+        self.locks.enqueue(LockWaiter { from, request, args: context.args.into(), keys });
+    }
+
+    /// Grants the locks of a lock request.
+    pub(crate) fn grant_locks(&mut self, request: &PeerRequest, context: &RequestContext<'_>) {
+        let writes = request.meta.spec.writes();
+        if request.kind.locks_all() {
+            self.locks.lock_all_keys(writes);
+        } else {
+            let keys = self.request_key_hashes(request.kind, context);
+            self.locks.lock(writes, &keys);
+        }
+    }
+
+    /// Serves an unlock request, which commits this shard's part of the transaction.
+    pub(crate) fn unlock(
+        &mut self,
+        client: ClientId,
+        kind: RequestKind,
+        context: &RequestContext<'_>,
+    ) {
+        let keys = self.request_key_hashes(kind, context);
+        let (is_all_keys, writes) = (kind == RequestKind::UnlockAll, context.meta.spec.writes());
+        self.busy_script_keys.remove_client(client);
+        self.commit_participant(client, &keys, is_all_keys);
+        if writes {
+            // The end of the transaction is in the replication stream by now.
+            keys.iter().for_each(|hash| self.gate.replicas.mark_dirty(Some(*hash)));
+            if is_all_keys {
+                self.gate.replicas.mark_dirty(None);
+            }
+            self.release_reservation(client);
+        }
+        if is_all_keys {
+            self.locks.unlock_all_keys(writes);
+        } else {
+            self.locks.unlock(&keys);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use eagle_resp::Protocol;
@@ -393,7 +508,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        core::{dispatch::context::RequestMeta, rpc::message::RequestId},
+        engine::request::{RequestId, RequestMeta},
         table,
     };
 

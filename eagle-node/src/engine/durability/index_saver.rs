@@ -10,10 +10,15 @@
 
 use std::mem::replace;
 
-use super::{DurabilityContext, DurabilityState};
-use crate::core::{
-    durability::commit_gate::{DurabilityLevel, DurablePosition},
-    event::{CheckpointOp, CoreActions},
+use crate::{
+    engine::{
+        ShardEngine,
+        durability::{
+            CheckpointOp, StorageActions,
+            commit_gate::{DurabilityLevel, DurablePosition},
+        },
+    },
+    origin::TurnTime,
 };
 
 /// Fewer documents are indexed again in milliseconds, and are saved only at shutdown or on request.
@@ -77,23 +82,19 @@ impl IndexSaver {
     }
 }
 
-impl DurabilityState {
+impl ShardEngine {
     /// Starts a save that is due, or removes a file that is in the way.
-    pub(super) fn start_index_save(
-        &mut self,
-        context: &mut DurabilityContext<'_>,
-        actions: &mut CoreActions,
-    ) {
-        let (state, now) = (&mut self.index_saver, context.now.mono_us);
-        if now < state.next_poll_us || context.draining || context.shard.pool_file().is_none() {
+    pub(super) fn start_index_save(&mut self, now: TurnTime, actions: &mut StorageActions) {
+        let (state, now) = (&mut self.index_saver, now.mono_us);
+        if now < state.next_poll_us || self.draining || self.shard.pool_file().is_none() {
             return;
         }
         state.next_poll_us = now + POLL_US;
-        let unsaved = context.shard.unsaved_indexes().filter(|_| !self.storage.lacks_disk_space());
+        let unsaved = self.shard.unsaved_indexes().filter(|_| !self.storage.lacks_disk_space());
         let Some(unsaved) = unsaved else {
             state.is_requested = false;
-            if context.shard.has_index_file() {
-                context.shard.forget_index_file();
+            if self.shard.has_index_file() {
+                self.shard.forget_index_file();
                 state.stage = SaveStage::Removing;
                 self.checkpointer.submit(CheckpointOp::RemoveIndexes, actions);
             }
@@ -102,7 +103,7 @@ impl DurabilityState {
         let keys = unsaved.indexed_keys;
         let is_idle = replace(&mut state.indexed_keys, keys) == keys && !unsaved.has_graph_work;
         if !unsaved.is_building && !replace(&mut state.is_ready, true) {
-            let core = context.id.0;
+            let core = self.id.0;
             tracing::info!("Core {core} has its search indexes ready, after reading {keys} keys");
         }
         let pause = match is_idle {
@@ -110,41 +111,33 @@ impl DurabilityState {
             true => IDLE_PAUSE_US.max(PAUSE_FACTOR * (state.end_us - state.start_us)),
             false => BUSY_PAUSE_US.max(PAUSE_FACTOR * (state.end_us - state.start_us)),
         };
-        let is_due = context.config.checkpoint_bytes > 0
+        let is_due = self.config.checkpoint_bytes > 0
             && unsaved.documents >= DOCUMENTS_MIN
             && unsaved.work_us > 0
             && now >= state.end_us + if state.has_failed { RETRY_US } else { pause };
-        if (is_due || state.is_requested)
-            && !unsaved.is_building
-            && context.shard.start_index_save()
-        {
+        if (is_due || state.is_requested) && !unsaved.is_building && self.shard.start_index_save() {
             (state.stage, state.is_requested) = (SaveStage::Writing, false);
-            (state.start_us, state.bytes, *context.background_due) = (now, 0, true);
+            (state.start_us, state.bytes, self.background_due) = (now, 0, true);
             self.checkpointer.submit(CheckpointOp::BeginIndexes { bytes: unsaved.bytes }, actions);
         }
     }
 
     /// Advances the save in progress. No operation is in flight.
-    pub(super) fn advance_index_save(
-        &mut self,
-        context: &mut DurabilityContext<'_>,
-        actions: &mut CoreActions,
-    ) {
+    pub(super) fn advance_index_save(&mut self, now: TurnTime, actions: &mut StorageActions) {
         let state = &mut self.index_saver;
-        let goes_on = state.stage == SaveStage::Writing
-            && !context.draining
-            && !self.storage.lacks_disk_space();
-        let Some((waiting, end)) = context.shard.index_save_progress().filter(|_| goes_on) else {
-            context.shard.end_index_save(false);
-            (state.stage, state.end_us) = (SaveStage::Removing, context.now.mono_us);
+        let goes_on =
+            state.stage == SaveStage::Writing && !self.draining && !self.storage.lacks_disk_space();
+        let Some((waiting, end)) = self.shard.index_save_progress().filter(|_| goes_on) else {
+            self.shard.end_index_save(false);
+            (state.stage, state.end_us) = (SaveStage::Removing, now.mono_us);
             return self.checkpointer.submit(CheckpointOp::Drop, actions);
         };
         if waiting >= WRITE_BYTES_MIN || end.is_some() && waiting > 0 {
-            (state.bytes, *context.background_due) = (state.bytes + waiting as u64, true);
-            let bytes = context.shard.take_index_save_bytes();
+            (state.bytes, self.background_due) = (state.bytes + waiting as u64, true);
+            let bytes = self.shard.take_index_save_bytes();
             self.checkpointer.submit(CheckpointOp::Write(bytes), actions);
         } else if let Some(end) = end {
-            if self.gate.synced_to() >= end && context.shard.is_safe_from_rollback(end) {
+            if self.gate.synced_to() >= end && self.shard.is_safe_from_rollback(end) {
                 state.stage = SaveStage::Finishing;
                 return self.checkpointer.submit(CheckpointOp::Finish, actions);
             }
@@ -154,20 +147,16 @@ impl DurabilityState {
     }
 
     /// Handles the completion of the last operation on the file.
-    pub(super) fn on_index_file_io(
-        &mut self,
-        context: &mut DurabilityContext<'_>,
-        result: Result<(), i32>,
-    ) {
-        let (state, core) = (&mut self.index_saver, context.id.0);
+    pub(super) fn on_index_file_io(&mut self, now: TurnTime, result: Result<(), i32>) {
+        let (state, core) = (&mut self.index_saver, self.id.0);
         match (state.stage, result) {
             (SaveStage::Removing, _) => state.stage = SaveStage::Idle,
             (SaveStage::Finishing, Ok(())) => {
                 (state.stage, state.has_failed) = (SaveStage::Idle, false);
-                state.end_us = context.now.mono_us;
+                state.end_us = now.mono_us;
                 let (bytes, ms) = (state.bytes, (state.end_us - state.start_us) / 1000);
                 tracing::info!("Core {core} saved its search indexes: {bytes} bytes in {ms} ms");
-                context.shard.end_index_save(true);
+                self.shard.end_index_save(true);
                 // Replaying the log could otherwise take longer than loading the indexes.
                 self.checkpointer.request_early();
             }

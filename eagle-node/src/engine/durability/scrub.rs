@@ -11,8 +11,13 @@
 
 use std::ops::Range;
 
-use super::{DurabilityContext, DurabilityState};
-use crate::core::{durability::recovery::RecoveryPhase, event::CoreActions};
+use crate::{
+    engine::{
+        ShardEngine,
+        durability::{StorageActions, recovery::RecoveryPhase},
+    },
+    origin::TurnTime,
+};
 
 /// The maximum size of a read. Comparing it takes about 20 us.
 const READ_BYTES_MAX: u64 = 256 << 10;
@@ -35,50 +40,41 @@ impl Scrubber {
     }
 }
 
-impl DurabilityState {
+impl ShardEngine {
     /// Starts a read if one is due.
-    pub(crate) fn poll_scrub(
-        &mut self,
-        context: &mut DurabilityContext<'_>,
-        actions: &mut CoreActions,
-    ) {
-        let (state, rate) =
-            (&mut self.scrubber, u64::from(context.config.scrub_mb_per_second) << 20);
-        let may_start = state.is_idle() && rate > 0 && context.now.mono_us >= state.next_read_us;
+    pub(crate) fn poll_scrub(&mut self, now: TurnTime, actions: &mut StorageActions) {
+        let (state, rate) = (&mut self.scrubber, u64::from(self.config.scrub_mb_per_second) << 20);
+        let may_start = state.is_idle() && rate > 0 && now.mono_us >= state.next_read_us;
         // Not during recovery or shutdown.
-        if !may_start || self.recovery != RecoveryPhase::Open || context.draining {
+        if !may_start || self.recovery != RecoveryPhase::Open || self.draining {
             return;
         }
-        let Some(range) = context.shard.next_scrub_range(READ_BYTES_MAX) else {
-            state.next_read_us = context.now.mono_us + PASS_INTERVAL_US;
+        let Some(range) = self.shard.next_scrub_range(READ_BYTES_MAX) else {
+            state.next_read_us = now.mono_us + PASS_INTERVAL_US;
             return;
         };
         let budget_us = (range.end - range.start) * 1_000_000 / rate;
         state.next_read_us =
-            state.next_read_us.max(context.now.mono_us.saturating_sub(LAG_US_MAX)) + budget_us;
+            state.next_read_us.max(now.mono_us.saturating_sub(LAG_US_MAX)) + budget_us;
         state.reading = Some(range.clone());
         actions.scrub_reads.push(range);
     }
 
     /// Handles the completion of the read in flight.
-    pub(crate) fn on_scrub_read(
-        &mut self,
-        context: &mut DurabilityContext<'_>,
-        bytes: Result<&[u8], i32>,
-    ) {
+    pub(crate) fn on_scrub_read(&mut self, bytes: Result<&[u8], i32>) {
         let range = self.scrubber.reading.take().expect("a completed read was in flight");
         let bytes = bytes.map_err(|code| std::io::Error::from_raw_os_error(code).to_string());
-        context.shard.compare_file(range.start, bytes);
-        self.log_scrub_damage(context);
+        self.shard.compare_file(range.start, bytes);
+        self.log_scrub_damage();
     }
 
     /// Logs the damage that the shard or the comparison has found.
-    pub(crate) fn log_scrub_damage(&mut self, context: &mut DurabilityContext<'_>) {
-        for (byte, description) in context.shard.take_scrub_damage() {
+    pub(crate) fn log_scrub_damage(&mut self) {
+        for (byte, description) in self.shard.take_scrub_damage() {
             tracing::error!(
                 "Core {} has found damage at byte {byte:#x} of its pool: {description}. Check memory and \
                  disk. Then stop the server and run 'eagle-node check'.",
-                context.id.0
+                self.id.0
             );
         }
     }

@@ -14,8 +14,7 @@
 //! refuses, and the command locks nothing ([`crate::core::transaction::busy_script`]).
 //!
 //! `index` identifies the command's *fan-out*, its entry in the table of commands that await other
-//! cores. Each request to a shard is a numbered *part* of it. The flag that is passed with a
-//! request's kind says whether an enclosing transaction already holds the locks.
+//! cores. Each request to a shard is a numbered *part* of it.
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::{call::DbId, dash::HashedKey, memory::free_space::WriteSize, spec::CommandSpec};
@@ -24,13 +23,15 @@ use crate::{
     core::{
         Core,
         blocked::table::WakeOn,
-        cluster::{redirect::SlotCheck, slot_migration::has_frozen_slots},
-        dispatch::context::{RequestContext, RequestMeta, RequestScope},
-        locks::table::KeyHashes,
-        rpc::message::{
-            BUSY_PREFIX, PeerRequest, REDIRECT_PREFIX, RequestId, RequestKind, WOULD_BLOCK,
+        cluster::slot_migration::has_frozen_slots,
+        rpc::message::{BUSY_PREFIX, REDIRECT_PREFIX, WOULD_BLOCK},
+    },
+    engine::{
+        locks::KeyHashes,
+        request::{
+            PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestSource,
+            SlotCheck, internal_request_context,
         },
-        transaction::fan_out::internal_request_context,
     },
     origin::{ConnId, CoreId, TurnTime},
 };
@@ -60,8 +61,8 @@ pub(crate) struct LockedKeys {
     spec: &'static CommandSpec,
     /// The database in which the shards look for the keys, to read their records from the disk.
     db: DbId,
-    /// The scope of the command.
-    scope: RequestScope,
+    /// The source of the command.
+    source: RequestSource,
     /// The keys grouped by shard, in ascending shard order.
     pub(crate) shards: Vec<(CoreId, OwnedArgs)>,
     /// Whether all keys of these shards are locked.
@@ -87,7 +88,7 @@ impl LockedKeys {
         Self {
             spec,
             db: DbId(0),
-            scope: RequestScope::Client,
+            source: RequestSource::Client,
             shards,
             is_all_keys: false,
             stage: LockStage::Initial,
@@ -197,7 +198,7 @@ impl Core {
         locks.record_responses(responses);
         let conn = self.ongoing.fan_outs[index as usize].conn;
         let meta = &self.ongoing.fan_outs[index as usize].meta;
-        (locks.db, locks.scope) = (meta.db, meta.scope);
+        (locks.db, locks.source) = (meta.db, meta.source);
         match locks.stage {
             LockStage::Locked => return true,
             LockStage::Partial => {
@@ -221,7 +222,7 @@ impl Core {
                         index,
                         part,
                         conn,
-                        (kind, false),
+                        kind,
                         &lock_request(locks, *core, keys, now),
                     );
                 }
@@ -251,7 +252,7 @@ impl Core {
         let kind = if locks.is_all_keys { RequestKind::LockAll } else { RequestKind::Lock };
         self.expect_responses(index, 1);
         let request = lock_request(locks, *core, keys, now);
-        self.request_part(*core, index, 0, conn, (kind, false), &request);
+        self.request_part(*core, index, 0, conn, kind, &request);
         locks.stage = LockStage::InOrder(locked + 1);
         false
     }
@@ -264,35 +265,24 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) -> bool {
-        let is_blocked = !self.ongoing.locks.is_empty() && {
+        let is_blocked = !self.engine.locks.is_empty() && {
             // The lock may be the barrier that precedes a change of owner or follows a demotion.
             if request.kind.locks_all()
                 && (has_frozen_slots(self) || !self.config.replica.primary.is_empty())
             {
-                self.ongoing.locks.prioritize_writers();
+                self.engine.locks.prioritize_writers();
             }
             let (writes, client) = (request.meta.spec.writes(), (from, request.conn));
-            self.ongoing.locks.must_wait(
+            self.engine.locks.must_wait(
                 request.kind,
                 writes,
                 client,
-                self.request_key_hashes(request.kind, context),
+                self.engine.request_key_hashes(request.kind, context),
             )
         };
-        let (write_size, scope) = (request.meta.write_estimate, request.meta.scope);
+        let (write_size, source) = (request.meta.write_estimate, request.meta.source);
         is_blocked
-            || write_size.bytes > 0 && self.waits_for_admission(write_size, scope, context.now)
-    }
-
-    /// Grants the locks of a lock request.
-    pub(crate) fn grant_locks(&mut self, request: &PeerRequest, context: &RequestContext<'_>) {
-        let writes = request.meta.spec.writes();
-        if request.kind.locks_all() {
-            self.ongoing.locks.lock_all_keys(writes);
-        } else {
-            let keys = self.request_key_hashes(request.kind, context);
-            self.ongoing.locks.lock(writes, &keys);
-        }
+            || write_size.bytes > 0 && self.waits_for_admission(write_size, source, context.now)
     }
 
     /// Try-locks the shards that these responses show as not locked. Returns whether there were
@@ -313,7 +303,7 @@ impl Core {
         for part in &missing {
             let (core, keys) = &locks.shards[*part];
             let context = lock_request(locks, *core, keys, now);
-            let kind = (RequestKind::TryLock, false);
+            let kind = RequestKind::TryLock;
             self.request_part(*core, index, *part, conn, kind, &context);
         }
         !missing.is_empty()
@@ -323,14 +313,14 @@ impl Core {
     pub(crate) fn lock_locally(&mut self, mut locks: LockedKeys) -> LockedKeys {
         let writes = locks.spec.writes();
         if writes {
-            self.reserve_for_transaction(None);
+            self.engine.reserve_for_transaction(None);
         }
         if locks.is_all_keys {
-            self.ongoing.locks.lock_all_keys(writes);
+            self.engine.locks.lock_all_keys(writes);
         } else {
             let keys = locks.shards.iter().flat_map(|(_, keys)| keys.as_args().iter());
             let hashes: KeyHashes = keys.map(|key| self.hash_key(key).hashed.hash.raw()).collect();
-            self.ongoing.locks.lock(writes, &hashes);
+            self.engine.locks.lock(writes, &hashes);
         }
         locks.stage = LockStage::Locked;
         locks
@@ -339,13 +329,13 @@ impl Core {
     /// Unlocks the keys on all shards, each of which must hold its locks.
     pub(crate) fn release_locks(&mut self, locks: &LockedKeys, conn: ConnId, now: TurnTime) {
         if locks.spec.writes() {
-            self.propagate_transaction_end(conn);
+            self.engine.propagate_transaction_end(conn);
         }
         locks
             .shards
             .iter()
             .for_each(|(core, keys)| self.unlock_shard(*core, locks, keys, conn, now));
-        self.ongoing.transactions.remove_transaction(conn);
+        self.engine.transactions.remove_transaction(conn);
     }
 
     /// Unlocks only the shards that these responses show as locked.
@@ -432,7 +422,7 @@ fn lock_request<'k>(
         first_key,
         slot_check: slot_check.unwrap_or_default(),
         write_estimate,
-        scope: locks.scope,
+        source: locks.source,
         ..context.meta
     };
     RequestContext { now, meta, ..context }

@@ -19,7 +19,6 @@
 pub(crate) mod journal;
 pub(crate) mod local_keys;
 pub mod replica_gate;
-pub mod session;
 
 use eagle_shard::{
     call::DbId,
@@ -28,13 +27,9 @@ use eagle_shard::{
     spec::{CommandRoute, MultiKeyPlan},
 };
 
-use self::session::SyncRequest;
 use crate::{
-    core::{
-        Core, dispatch::context::RequestContext, event::CoreActions, rpc::events::ClientId,
-        transaction::snapshot::NO_CLIENT,
-    },
-    origin::{ConnId, CoreId},
+    engine::{ShardEngine, request::RequestContext},
+    origin::{ClientId, ConnId, CoreId, NO_CLIENT},
     shared::replication::key_journal::JournalPoint,
 };
 
@@ -128,9 +123,8 @@ pub(crate) struct ReplicationStream {
     deferred_deletions: Vec<DeferredDeletion>,
     /// A reusable encoding buffer.
     commands: EffectBuffer,
-    sync_requests: Vec<SyncRequest>,
     /// The transaction that the current internal writes belong to.
-    enclosing_transaction: Option<ClientId>,
+    pub(crate) enclosing_transaction: Option<ClientId>,
 }
 
 impl ReplicationStream {
@@ -202,14 +196,9 @@ impl ReplicationStream {
     pub(crate) fn report_replica_disconnect(&mut self, client: u64) {
         self.add(StreamEvent::ReplicaDisconnected(client));
     }
-
-    /// Queues a replica's sync request for the replication thread.
-    pub(crate) fn queue_sync_request(&mut self, sync_request: SyncRequest) {
-        self.sync_requests.push(sync_request);
-    }
 }
 
-impl Core {
+impl ShardEngine {
     /// Propagates the expirations and evictions that the shard has reported, and the changes of the
     /// command that just ran. `executed` is that command and its reply, or `None` if there was no
     /// command. `transaction` is the one that the command belongs to.
@@ -220,7 +209,7 @@ impl Core {
         transaction: Option<ClientId>,
     ) {
         let has_cut = self.shard.changes().ends_at_snapshot_point();
-        if self.ongoing.replication.is_on {
+        if self.replication.is_on {
             self.propagate_changes(executed.filter(|_| !has_cut), transaction);
         }
         if has_cut {
@@ -233,12 +222,12 @@ impl Core {
         executed: Option<(&RequestContext<'_>, &[u8])>,
         transaction: Option<ClientId>,
     ) {
-        let mut stream = std::mem::take(&mut self.ongoing.replication);
+        let mut stream = std::mem::take(&mut self.replication);
         let transaction =
             transaction.or(stream.enclosing_transaction).filter(|_| executed.is_some());
         // A script without locks runs uninterrupted, so expirations during it also belong to its
         // transaction.
-        let transaction_of_others = transaction.filter(|_| self.ongoing.locks.is_empty());
+        let transaction_of_others = transaction.filter(|_| self.locks.is_empty());
         let names_key = |key: &[u8]| {
             executed.is_some_and(|(context, _)| {
                 context.meta.spec.key_indices(context.args).any(|at| &context.args[at] == key)
@@ -254,9 +243,7 @@ impl Core {
         }
         for removal in self.shard.changes().expirations_and_evictions() {
             let is_named = names_key(removal.key);
-            if !is_named
-                && self.ongoing.locks.is_locked(self.hash_key(removal.key).hashed.hash.raw())
-            {
+            if !is_named && self.locks.is_locked(self.shard.key(removal.key).hashed.hash.raw()) {
                 let fields = removal.fields.iter().map(|field| Box::from(*field)).collect();
                 stream.deferred_deletions.push(DeferredDeletion {
                     db: removal.db,
@@ -281,7 +268,7 @@ impl Core {
             self.shard.write_effect(&executed, &mut stream.commands);
             stream.push(context.meta.db, transaction);
         }
-        self.ongoing.replication = stream;
+        self.replication = stream;
     }
 
     /// Handles a snapshot cut. If it is for a full sync, the core propagates its changes from now
@@ -289,9 +276,9 @@ impl Core {
     fn start_stream_at_cut(&mut self) {
         let number = self.shard.snapshot_in_progress().unwrap_or(0);
         if self.shared.replicas.is_full_sync_snapshot(number) {
-            self.ongoing.replication.is_on = true;
-            self.ongoing.replication.add(StreamEvent::SnapshotCut(number));
-            self.ongoing.journal.restart_points();
+            self.replication.is_on = true;
+            self.replication.add(StreamEvent::SnapshotCut(number));
+            self.journal.restart_points();
             self.update_change_filter();
         }
     }
@@ -318,8 +305,8 @@ impl Core {
         let spec = context.meta.spec;
         // SORT and GEORADIUS reply with a list if they store nothing.
         let has_changed = matches!(reply.first(), Some(b':' | b'+'));
-        if self.ongoing.replication.is_on && is_propagated && has_changed && spec.writes() {
-            let stream = &mut self.ongoing.replication;
+        if self.replication.is_on && is_propagated && has_changed && spec.writes() {
+            let stream = &mut self.replication;
             stream.commands.add_verbatim(spec, context.args);
             stream.push(context.meta.db, Some((self.id, conn)));
         }
@@ -327,9 +314,9 @@ impl Core {
 
     /// Propagates a command that changes no keys. It may belong to the transaction of a connection.
     pub(crate) fn propagate_command(&mut self, transaction: Option<ConnId>, args: &[&[u8]]) {
-        if self.ongoing.replication.is_on {
-            self.ongoing.replication.commands.add(args);
-            self.ongoing.replication.push(DbId(0), transaction.map(|conn| (self.id, conn)));
+        if self.replication.is_on {
+            self.replication.commands.add(args);
+            self.replication.push(DbId(0), transaction.map(|conn| (self.id, conn)));
         }
     }
 
@@ -339,91 +326,55 @@ impl Core {
         transaction: Option<ConnId>,
         args: &[&[u8]],
     ) {
-        if self.ongoing.replication.is_on {
-            self.ongoing.replication.commands.add_for_newer_servers(args);
-            self.ongoing.replication.push(DbId(0), transaction.map(|conn| (self.id, conn)));
+        if self.replication.is_on {
+            self.replication.commands.add_for_newer_servers(args);
+            self.replication.push(DbId(0), transaction.map(|conn| (self.id, conn)));
         }
-    }
-
-    /// Runs internal writes, and propagates them as part of a client's transaction.
-    pub(crate) fn propagate_in_transaction(
-        &mut self,
-        transaction: Option<ClientId>,
-        write: impl FnOnce(&mut Self),
-    ) {
-        self.ongoing.replication.enclosing_transaction = transaction;
-        write(self);
-        self.ongoing.replication.enclosing_transaction = None;
     }
 
     /// Propagates the end of this connection's transaction, just before its keys are unlocked.
     pub(crate) fn propagate_transaction_end(&mut self, conn: ConnId) {
-        if self.ongoing.replication.is_on {
-            self.ongoing.replication.add(StreamEvent::TransactionEnd((self.id, conn)));
+        if self.replication.is_on {
+            self.replication.add(StreamEvent::TransactionEnd((self.id, conn)));
         }
     }
 
     /// After an unlock, propagates the deletions that were deferred, if the keys are still missing.
     pub(crate) fn propagate_deferred_deletions(&mut self) {
-        if self.ongoing.replication.deferred_deletions.is_empty() {
+        if self.replication.deferred_deletions.is_empty() {
             return;
         }
-        let mut stream = std::mem::take(&mut self.ongoing.replication);
+        let mut stream = std::mem::take(&mut self.replication);
         for deferred in std::mem::take(&mut stream.deferred_deletions) {
-            let key = self.hash_key(&deferred.key);
-            if self.ongoing.locks.is_locked(key.hashed.hash.raw()) {
+            let key = self.shard.key(&deferred.key);
+            if self.locks.is_locked(key.hashed.hash.raw()) {
                 stream.deferred_deletions.push(deferred);
             } else if !deferred.fields.is_empty() || !self.shard.contains_key(deferred.db, key) {
                 stream.commands.add_removal(&deferred.as_removal());
                 stream.push(deferred.db, None);
             }
         }
-        self.ongoing.replication = stream;
+        self.replication = stream;
     }
 
     /// Flushes the stream at the end of a turn.
-    pub(crate) fn flush_replication_stream(&mut self, actions: &mut CoreActions) {
-        actions.attach_replicas.append(&mut self.ongoing.replication.sync_requests);
-        let pending = &mut self.ongoing.replication.pending;
+    pub(crate) fn flush_replication_stream(&mut self, batches: &mut Vec<StreamBatch>) {
+        let pending = &mut self.replication.pending;
         let has_events = !pending.events.is_empty();
-        let batch_id = self.durability.gate.replicas.seal_batch(self.id, has_events);
+        let batch_id = self.gate.replicas.seal_batch(self.id, has_events);
         pending.batch_id = batch_id;
         if !has_events && batch_id.is_none() && pending.journal_point.is_none() {
             return;
         }
         // False if too many bytes already wait for the replication thread.
         if self.shared.replicas.queue(pending.bytes.len() as u64) {
-            actions.replication_batches.push(std::mem::take(pending));
+            batches.push(std::mem::take(pending));
         } else {
             // The thread learns about the dropped data before it sees the batch number.
             let batch = StreamBatch { batch_id: pending.batch_id, ..StreamBatch::default() };
             *pending = StreamBatch::default();
-            actions.replication_batches.push(batch);
+            batches.push(batch);
             self.stop_stream();
-        }
-    }
-
-    /// Whether this cluster node has become a replica. Writes that its clients started while it was
-    /// the primary are not acknowledged, because the new primary may lack them.
-    pub(crate) fn is_demoted(&self) -> bool {
-        self.slot_view.is_some() && !self.config.replica.primary.is_empty()
-    }
-
-    /// Refreshes whether replies wait for replicas, and which batch those have acknowledged. They
-    /// only do in cluster mode (`slot_view`).
-    #[inline]
-    pub(crate) fn refresh_replica_gate(&mut self) {
-        if self.slot_view.is_some() {
-            let waits =
-                self.config.replica.primary.is_empty() && self.config.cluster.waits_for_replicas;
-            let generation = if waits { self.shared.replicas.generation() } else { 0 };
-            let replica_gate = &mut self.durability.gate.replicas;
-            replica_gate.set_generation(generation);
-            if generation > 0 {
-                let replicas = &self.shared.replicas;
-                replica_gate
-                    .set_acked(replicas.acked_batch(self.id), replicas.synced_batch(self.id));
-            }
         }
     }
 
@@ -431,24 +382,17 @@ impl Core {
     /// which replicas can resume.
     pub(crate) fn refresh_replication_stream(&mut self) {
         let replicas = &self.shared.replicas;
-        if self.ongoing.replication.is_on && !replicas.is_streaming() {
+        if self.replication.is_on && !replicas.is_streaming() {
             self.stop_stream();
-        } else if !self.ongoing.replication.is_on && replicas.streams_without_cut() {
-            self.ongoing.replication.is_on = true;
+        } else if !self.replication.is_on && replicas.streams_without_cut() {
+            self.replication.is_on = true;
             self.update_change_filter();
         }
     }
 
     fn stop_stream(&mut self) {
-        let ReplicationStream { pending, sync_requests, .. } =
-            std::mem::take(&mut self.ongoing.replication);
-        self.ongoing.replication =
-            ReplicationStream { pending, sync_requests, ..ReplicationStream::default() };
+        let ReplicationStream { pending, .. } = std::mem::take(&mut self.replication);
+        self.replication = ReplicationStream { pending, ..ReplicationStream::default() };
         self.update_change_filter();
-    }
-
-    /// Its replication stream, for the commands that replicas send.
-    pub(crate) fn replication_stream(&mut self) -> &mut ReplicationStream {
-        &mut self.ongoing.replication
     }
 }

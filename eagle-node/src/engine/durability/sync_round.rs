@@ -15,12 +15,11 @@
 //! written on other shards. Keys are not locked meanwhile, and all waiting replies share the syncs.
 //!
 //! Cores run their rounds independently, one at a time each. A round that no reply waits for asks
-//! for nothing, and ends with the syncs of the next epoch (`core::transaction::epoch`).
+//! for nothing, and ends with the syncs of the next epoch (`engine::epoch`).
 
 use eagle_pmem::LogPosition;
 
-use super::DurabilityState;
-use crate::{config::SyncMode, core::Core, origin::CoreId};
+use crate::{config::SyncMode, engine::ShardEngine, origin::CoreId};
 
 /// A core's round in progress, and its part in the rounds of other cores.
 #[derive(Debug, Default)]
@@ -37,71 +36,72 @@ pub(crate) struct SyncRounds {
     requests: Vec<(CoreId, LogPosition)>,
     /// The position that this core last published as synced.
     published: LogPosition,
+    /// What the core must send: a request to sync up to a position, or else a report.
+    pub(crate) messages: Vec<(CoreId, Option<LogPosition>)>,
 }
 
 /// The round that covers all positions that have been published so far. A reply will wait for it.
-pub(crate) fn require_round(core: &mut Core) -> u64 {
-    core.durability.rounds.wanted = core.durability.gate.next_sync_round();
-    core.durability.rounds.wanted
+pub(crate) fn require_round(engine: &mut ShardEngine) -> u64 {
+    engine.rounds.wanted = engine.gate.next_sync_round();
+    engine.rounds.wanted
 }
 
 /// Syncs a shard's log up to `position`, and makes later rounds wait for that.
-pub(crate) fn require_sync(core: &mut Core, position: LogPosition) {
-    core.shared.sync_positions.require(core.id, position);
-    core.durability.storage.request_sync(position);
+pub(crate) fn require_sync(engine: &mut ShardEngine, position: LogPosition) {
+    engine.shared.sync_positions.require(engine.id, position);
+    engine.storage.request_sync(position);
 }
 
 /// Handles the request of another core's round.
-pub(crate) fn on_request(core: &mut Core, from: CoreId, position: LogPosition) {
-    core.durability.storage.request_sync(position);
-    core.durability.rounds.requests.push((from, position));
+pub(crate) fn on_request(engine: &mut ShardEngine, from: CoreId, position: LogPosition) {
+    engine.storage.request_sync(position);
+    engine.rounds.requests.push((from, position));
 }
 
 /// Whether a reply has begun to wait after [`end_turn`].
 #[inline]
-pub(crate) fn has_work(core: &Core) -> bool {
-    let DurabilityState { gate, rounds, .. } = &core.durability;
-    core.durability.awaits_stable_transactions()
+pub(crate) fn has_work(engine: &ShardEngine) -> bool {
+    let ShardEngine { gate, rounds, .. } = engine;
+    engine.awaits_stable_transactions()
         && !(gate.has_failed() || gate.is_in_sync_round() && rounds.has_asked)
 }
 
 /// Reports this shard's syncs, and advances the core's own rounds. The turn's commit follows, and
 /// starts any sync that they need.
 #[inline]
-pub(crate) fn end_turn(core: &mut Core) {
-    if core.cores > 1 && !core.shard.config().is_memory_only {
-        report_syncs(core);
-        if !core.durability.gate.has_failed() {
-            advance(core);
+pub(crate) fn end_turn(engine: &mut ShardEngine) {
+    if engine.cores > 1 && !engine.shard.config().is_memory_only {
+        report_syncs(engine);
+        if !engine.gate.has_failed() {
+            advance(engine);
         }
     }
 }
 
-fn report_syncs(core: &mut Core) {
-    let (gate, rounds) = (&core.durability.gate, &mut core.durability.rounds);
-    let (synced, positions) = (gate.synced_to(), &core.shared.sync_positions);
+fn report_syncs(engine: &mut ShardEngine) {
+    let (gate, rounds) = (&engine.gate, &mut engine.rounds);
+    let (synced, positions) = (gate.synced_to(), &engine.shared.sync_positions);
     if std::mem::replace(&mut rounds.published, synced) != synced {
-        positions.set_synced(core.id, synced);
+        positions.set_synced(engine.id, synced);
     }
     if gate.has_failed() {
-        positions.set_failed(core.id);
+        positions.set_failed(engine.id);
     }
     rounds.requests.retain(|(from, position)| {
         let is_answered = *position <= synced || gate.has_failed();
         if is_answered {
-            core.peers.links[from.index()].outbox.report_sync();
+            rounds.messages.push((*from, None));
         }
         !is_answered
     });
 }
 
-fn advance(core: &mut Core) {
+fn advance(engine: &mut ShardEngine) {
     loop {
-        let durability = &mut core.durability;
-        let has_direct_replies = durability.rounds.wanted > durability.gate.watermarks().sync_round;
-        let is_awaited = has_direct_replies || durability.awaits_stable_transactions();
-        let (gate, rounds) = (&mut durability.gate, &mut durability.rounds);
-        let positions = &core.shared.sync_positions;
+        let has_direct_replies = engine.rounds.wanted > engine.gate.watermarks().sync_round;
+        let is_awaited = has_direct_replies || engine.awaits_stable_transactions();
+        let (gate, rounds) = (&mut engine.gate, &mut engine.rounds);
+        let positions = &engine.shared.sync_positions;
         if !gate.is_in_sync_round() {
             if !(std::mem::take(&mut rounds.is_due) || is_awaited) {
                 return;
@@ -113,7 +113,7 @@ fn advance(core: &mut Core) {
         while rounds.awaited.pop_if(|(id, to)| positions.is_synced(*id, *to)).is_some() {}
         if !rounds.awaited.is_empty() {
             if is_awaited {
-                ask_shards(core, has_direct_replies);
+                ask_shards(engine, has_direct_replies);
             }
             return;
         }
@@ -122,28 +122,27 @@ fn advance(core: &mut Core) {
 }
 
 /// Asks the awaited shards to sync, once in a round.
-fn ask_shards(core: &mut Core, has_direct_replies: bool) {
-    let (durability, positions) = (&mut core.durability, &core.shared.sync_positions);
-    let rounds = &mut durability.rounds;
+fn ask_shards(engine: &mut ShardEngine, has_direct_replies: bool) {
+    let (rounds, positions) = (&mut engine.rounds, &engine.shared.sync_positions);
     // A shard publishes its last sync before its failure.
     let is_lost =
         |(id, to): &(CoreId, _)| positions.has_failed(*id) && !positions.is_synced(*id, *to);
-    if (has_direct_replies || durability.sync_mode == SyncMode::Always)
+    if (has_direct_replies || engine.sync_mode == SyncMode::Always)
         && positions.has_any_failed()
         && rounds.awaited.iter().any(is_lost)
     {
         // The next start may roll back any later write on this shard too.
-        core.on_commit_failed();
-        return report_syncs(core);
+        engine.gate.fail();
+        return report_syncs(engine);
     }
     if std::mem::replace(&mut rounds.has_asked, true) {
         return;
     }
     for &(id, position) in &rounds.awaited {
-        if id == core.id {
-            durability.storage.request_sync(position);
+        if id == engine.id {
+            engine.storage.request_sync(position);
         } else if !positions.is_synced(id, position) {
-            core.peers.links[id.index()].outbox.request_sync(position);
+            rounds.messages.push((id, Some(position)));
         }
     }
 }

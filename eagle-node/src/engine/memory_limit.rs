@@ -18,29 +18,21 @@
 //! With tiering, a core moves data to the disk instead of evicting it, at the end of each turn. A
 //! replica does that even if it ignores `maxmemory` otherwise.
 //!
-//! [`crate::core::admission`] decides whether a write runs, waits or is refused.
+//! [`crate::engine::admission`] decides whether a write runs, waits or is refused.
 
-use eagle_resp::{Args, Protocol};
-use eagle_shard::{EvictAbility, MemoryBudget, call::DbId};
+use eagle_shard::{EvictAbility, MemoryBudget};
 
 use crate::{
-    core::{
-        Core,
-        connection::{Session, table::SessionTable},
-        rpc::message::{RequestId, RequestKind},
-        tiering::reserve,
-        transaction::fan_out::internal_request_context,
-    },
-    origin::{ConnId, CoreId, TurnTime},
+    engine::{ShardEngine, tiering_reserve},
+    origin::TurnTime,
     shared::budget::CoreUsage,
-    table,
 };
 
 /// A core's memory accounting for `maxmemory`.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryAccounting {
-    /// Sessions and their buffers, in bytes.
-    session_bytes: u64,
+    /// The state of the sessions, without their buffers, in bytes.
+    sessions_bytes: u64,
     /// The usage that this core last published to the node's budget.
     published: CoreUsage,
     /// The eviction counts of this core and of all cores, at the last comparison.
@@ -67,38 +59,7 @@ const EXCESS_DIVISOR: u64 = 128;
 /// counts are a tick old, and may come from a time when the node had far more keys.
 const OWED_KEYS_DIVISOR: usize = 16;
 
-impl MemoryAccounting {
-    /// Updates the accounting for a session's current memory.
-    pub(crate) fn account(&mut self, session: &mut Session) {
-        // Bytes in the log are accounted for by the shard.
-        let memory = session.memory() - session.bytes_streamed_to_log();
-        self.session_bytes += memory as u64;
-        self.session_bytes -=
-            std::mem::replace(&mut session.accounting.accounted_memory, memory) as u64;
-    }
-
-    /// Removes a closing session from the accounting.
-    pub(crate) fn remove(&mut self, session: &Session) {
-        self.session_bytes -= session.accounting.accounted_memory as u64;
-    }
-}
-
-impl SessionTable {
-    /// The session memory that counts towards `maxmemory`, in bytes: their state, but not their
-    /// buffers.
-    pub(crate) fn sessions_bytes(&self) -> u64 {
-        (self.open_count * size_of::<Session>()) as u64
-    }
-}
-
-impl Core {
-    /// Bytes used by sessions and their buffers as of the last turn, and by the tracking table. The
-    /// first core also adds the running commands and cursors of all cores.
-    pub fn clients_bytes(&self) -> u64 {
-        let commands = if self.id.0 == 0 { self.shared.command_memory.bytes() } else { 0 };
-        self.metrics.memory.session_bytes + (self.ongoing.tracking.bytes() + commands) as u64
-    }
-
+impl ShardEngine {
     /// Publishes this core's usage to the budget, and gives the shard the node's headroom.
     pub(crate) fn update_memory_budget(&mut self) {
         let is_tiered = self.shard.is_tiered();
@@ -107,17 +68,18 @@ impl Core {
             return self.shard.set_memory_budget(None);
         }
         // Without locks, no key needs protection from eviction.
-        if self.ongoing.locks.is_empty() {
+        if self.locks.is_empty() {
             self.shard.unprotect_keys();
         }
-        let reads = if is_tiered { reserve::read_bytes(maxmemory, self.cores.into()) } else { 0 };
+        let reads =
+            if is_tiered { tiering_reserve::read_bytes(maxmemory, self.cores.into()) } else { 0 };
         let limit = self.shared.data_memory_limit(maxmemory) - reads;
         // These only displace data that can move to the disk. The index's limit stays the same.
-        let transfers = if is_tiered { reserve::transfer_bytes(self, limit) } else { 0 };
+        let transfers = if is_tiered { tiering_reserve::transfer_bytes(self, limit) } else { 0 };
         let reclaimable = self.shard.evict_ability(limit);
         let overhead = if is_tiered { self.shard.tiering_overhead_bytes() } else { 0 };
         let usage = CoreUsage {
-            bytes: self.shard.memory_bytes() + overhead + self.sessions.sessions_bytes(),
+            bytes: self.shard.memory_bytes() + overhead + self.memory.sessions_bytes,
             pending_free_bytes: self.shard.bytes_counted_as_free(),
             index_bytes: if is_tiered { self.shard.untierable_bytes() } else { 0 },
             can_free: self.shard.can_free_memory(),
@@ -128,10 +90,8 @@ impl Core {
             },
             is_freeing_flushed: self.shard.is_sweeping_flushed(),
         };
-        if usage != self.metrics.memory.published {
-            self.shared
-                .budget
-                .replace(std::mem::replace(&mut self.metrics.memory.published, usage), usage);
+        if usage != self.memory.published {
+            self.shared.budget.replace(std::mem::replace(&mut self.memory.published, usage), usage);
         }
         let budget = &self.shared.budget;
         // Pending frees are log space that the next sync releases. Exclude this shard's, which the
@@ -160,7 +120,7 @@ impl Core {
     /// Takes part in a shrink round if `headroom` shows that `limit` is exceeded. Returns how many
     /// more bytes this core may use meanwhile.
     fn join_shrink_round(&mut self, usage: CoreUsage, limit: u64, headroom: i64) -> Option<i64> {
-        let (budget, memory) = (&self.shared.budget, &mut self.metrics.memory);
+        let (budget, memory) = (&self.shared.budget, &mut self.memory);
         let is_far_over = headroom < -((limit / EXCESS_DIVISOR) as i64);
         if is_far_over && usage.can_free && !memory.is_shrinking && self.cores > 1 {
             budget.start_shrink_round(self.cores, limit.saturating_add_signed(-headroom), limit);
@@ -183,8 +143,13 @@ impl Core {
         (headroom < 0 && round.is_in_progress(self.cores)).then_some(spare)
     }
 
-    /// Updates the memory accounting at the end of a turn.
-    pub(crate) fn end_turn_memory_accounting(&mut self, now: TurnTime) {
+    /// Updates the memory accounting at the end of a turn. Returns whether other cores must evict.
+    pub(crate) fn end_turn_memory_accounting(
+        &mut self,
+        sessions_bytes: u64,
+        now: TurnTime,
+    ) -> bool {
+        self.memory.sessions_bytes = sessions_bytes;
         self.update_memory_budget();
         // Reads fill the cache even while no background work may run.
         if self.shard.is_tiered() {
@@ -193,52 +158,36 @@ impl Core {
             }
             self.request_remote_eviction();
         }
-        self.metrics.memory.is_headroom_fresh = false;
+        self.memory.is_headroom_fresh = false;
         self.shared
             .budget
             .record_excess(self.shared.data_memory_limit(self.config.memory_limit()), now.mono_us);
         self.background_due |= self.shard.should_free_memory();
-        if std::mem::take(&mut self.metrics.memory.needs_remote_eviction) {
-            self.wake_other_cores(now);
-        }
+        std::mem::take(&mut self.memory.needs_remote_eviction)
+            && !self.draining
+            && self.shared.budget.begin_reclaim(now.mono_us)
     }
 
     /// Records whether other shards have to evict for this shard's writers.
     pub(crate) fn request_remote_eviction(&mut self) {
         if self.shard.needs_other_shards() {
-            let memory = &mut self.metrics.memory;
+            let memory = &mut self.memory;
             (memory.needs_remote_eviction, memory.needed_remote_eviction) = (true, true);
-        }
-    }
-
-    /// Makes all other cores check the budget. An idle core would only do so at its next tick.
-    #[cold]
-    fn wake_other_cores(&mut self, now: TurnTime) {
-        if self.draining || !self.shared.budget.begin_reclaim(now.mono_us) {
-            return;
-        }
-        let (own, conn) = (self.id, ConnId { index: 0, generation: 0 });
-        let args = Args::new(&[], &[]);
-        let context =
-            internal_request_context(table::spec_by_name("ping"), args, DbId(0), Protocol::Resp2);
-        for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
-            let request_id = RequestId::Reply { conn, request: 0 };
-            self.send_request(core, request_id, conn, RequestKind::ReclaimMemory, &context);
         }
     }
 
     /// Makes this core evict its share of all evictions, in proportion to its memory.
     pub(crate) fn balance_evictions(&mut self) {
         let own = self.shard.stats.evicted;
-        let evicted = own.saturating_sub(self.metrics.memory.evicted);
-        self.metrics.memory.evicted = own;
+        let evicted = own.saturating_sub(self.memory.evicted);
+        self.memory.evicted = own;
         let budget = &self.shared.budget;
         let all = budget.add_evicted(evicted);
-        let recent = all - std::mem::replace(&mut self.metrics.memory.evicted_by_all, all);
-        let fair_share = u128::from(recent) * u128::from(self.metrics.memory.published.bytes)
+        let recent = all - std::mem::replace(&mut self.memory.evicted_by_all, all);
+        let fair_share = u128::from(recent) * u128::from(self.memory.published.bytes)
             / u128::from(budget.used_bytes().max(1));
         // A shard that is growing towards its share owes nothing for the evictions that it caused.
-        let is_growing = std::mem::take(&mut self.metrics.memory.needed_remote_eviction);
+        let is_growing = std::mem::take(&mut self.memory.needed_remote_eviction);
         let mut owed = if is_growing { 0 } else { (fair_share as u64).saturating_sub(evicted) };
         if owed > 0 {
             owed = owed.min(self.shard.usage().keys.div_ceil(OWED_KEYS_DIVISOR) as u64);
@@ -250,7 +199,7 @@ impl Core {
     /// freed a lot while this one slept.
     pub(crate) fn refresh_headroom(&mut self) {
         if self.config.memory_limit() > 0
-            && !std::mem::replace(&mut self.metrics.memory.is_headroom_fresh, true)
+            && !std::mem::replace(&mut self.memory.is_headroom_fresh, true)
         {
             self.update_memory_budget();
         }

@@ -20,17 +20,17 @@
 //! A transaction's writes do not count as synced until it is *stable*, which means that no crash
 //! can roll it back. Other clients can see them after the unlock, although another shard may not
 //! have synced its part. The core learns which transactions are stable at the end of a *sync
-//! round*, in which it waits for the syncs of other shards (`core::durability::sync_round`).
+//! round*, in which it waits for the syncs of other shards (`engine::durability::sync_round`).
 //!
 //! In a cluster, replies also wait until all in-sync replicas have the data that they expose
-//! ([`crate::core::replication::replica_gate`]).
+//! ([`crate::engine::replication::replica_gate`]).
 //!
 //! A failed write or sync is permanent: the log never advances past it, and the gate refuses writes
 //! from then on.
 
 use eagle_pmem::LogPosition;
 
-use crate::core::replication::replica_gate::ReplicaGate;
+use crate::engine::replication::replica_gate::ReplicaGate;
 
 /// The bits per filter; each key sets three. With 50 keys per commit, about one read in 50,000
 /// waits needlessly; with 1600 keys, one in 200.

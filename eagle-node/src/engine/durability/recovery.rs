@@ -14,8 +14,11 @@
 use eagle_pmem::TransactionMark;
 use eagle_shard::{ReplayError, call::DbId, persistence::recovery, shard::Shard};
 
-use super::{DurabilityContext, DurabilityState};
-use crate::{core::event::CoreActions, shared::loading::FoundTransactions};
+use crate::{
+    engine::{ShardEngine, durability::StorageActions},
+    origin::TurnTime,
+    shared::loading::FoundTransactions,
+};
 
 /// The phase of a core's recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,15 +38,17 @@ impl RecoveryPhase {
     }
 }
 
-impl DurabilityState {
+impl ShardEngine {
     /// Whether the core needs [`crate::core::event::CoreEvent::LoadRecords`] to load the next
     /// slice.
-    pub(crate) fn is_loading(&self) -> bool {
+    #[must_use]
+    pub fn is_loading(&self) -> bool {
         self.recovery == RecoveryPhase::Loading
     }
 
     /// Whether the core is still loading, or making the loaded data durable.
-    pub(crate) fn is_recovering(&self) -> bool {
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
         self.recovery != RecoveryPhase::Open
     }
 
@@ -61,23 +66,23 @@ impl DurabilityState {
     /// Loads a slice.
     pub(crate) fn load_next_records(
         &mut self,
-        context: &mut DurabilityContext<'_>,
+        now: TurnTime,
         records: usize,
-        actions: &mut CoreActions,
+        actions: &mut StorageActions,
     ) {
         if !self.is_loading() {
             return;
         }
-        if !context.shard.has_recovery_verdict()
-            && context.loading.has_core_list()
-            && !resolve_transactions(context)
+        if !self.shard.has_recovery_verdict()
+            && self.shared.loading.has_core_list()
+            && !self.resolve_transactions()
         {
             return;
         }
-        let loaded = context.shard.continue_loading(context.now.unix, records).and_then(|()| {
+        let loaded = self.shard.continue_loading(now.unix, records).and_then(|()| {
             // Once all records are read, finish loading immediately.
-            if is_fully_read(context.shard) {
-                context.shard.continue_loading(context.now.unix, 1)
+            if is_fully_read(&self.shard) {
+                self.shard.continue_loading(now.unix, 1)
             } else {
                 Ok(())
             }
@@ -89,48 +94,39 @@ impl DurabilityState {
                 ""
             };
             actions.fatal_error =
-                Some(format!("the pool of shard {} cannot be loaded: {error}{hint}", context.id.0));
+                Some(format!("the pool of shard {} cannot be loaded: {error}{hint}", self.id.0));
             return;
         }
-        if let Some(progress) = context.shard.load_progress() {
-            context.loading.record_progress(context.id, progress);
+        if let Some(progress) = self.shard.load_progress() {
+            self.shared.loading.record_progress(self.id, progress);
         }
-        if is_fully_read(context.shard) {
+        if is_fully_read(&self.shard) {
             self.recovery = RecoveryPhase::Committing;
-            while !self.gate.commits_need_file_io() && context.shard.load_progress().is_some() {
+            while !self.gate.commits_need_file_io() && self.shard.load_progress().is_some() {
                 // Without file I/O, each commit is durable at once.
-                let position = context.shard.commit().position;
+                let position = self.shard.commit().position;
                 self.gate.begin_commit(position, position);
             }
-            self.start_serving_if_durable(context, context.now.unix.0);
+            self.start_serving_if_durable(now.unix.0);
         }
     }
 
     /// Starts serving once all loaded data is durable. On a nearly full disk, the space kept back
     /// for deletes has been allocated by then, if possible.
-    pub(crate) fn start_serving_if_durable(
-        &mut self,
-        context: &mut DurabilityContext<'_>,
-        unix_ms: u64,
-    ) {
-        let is_ready =
-            context.shard.load_progress().is_none() && !context.shard.awaits_delete_reserve();
+    pub(crate) fn start_serving_if_durable(&mut self, unix_ms: u64) {
+        let is_ready = self.shard.load_progress().is_none() && !self.shard.awaits_delete_reserve();
         if self.recovery == RecoveryPhase::Committing && is_ready {
             self.recovery = RecoveryPhase::Open;
-            let keys =
-                (0..context.config.databases).map(|db| context.shard.len(DbId(db)) as u64).sum();
-            self.log_recovery_summary(context, keys);
-            context.loading.finish_core(context.id, keys, unix_ms);
+            let keys = (0..self.config.databases).map(|db| self.shard.len(DbId(db)) as u64).sum();
+            self.log_recovery_summary(keys);
+            self.shared.loading.finish_core(self.id, keys, unix_ms);
         }
     }
 
-    fn log_recovery_summary(&self, context: &DurabilityContext<'_>, keys: u64) {
-        let (report, core) = (context.shard.recovery_report(), context.id.0);
-        let beyond = if context.shard.was_restored_from_checkpoint() {
-            " beyond its checkpoint"
-        } else {
-            ""
-        };
+    fn log_recovery_summary(&self, keys: u64) {
+        let (report, core) = (self.shard.recovery_report(), self.id.0);
+        let beyond =
+            if self.shard.was_restored_from_checkpoint() { " beyond its checkpoint" } else { "" };
         let (records, extents) = (report.records, report.extents);
         tracing::info!(
             "Core {core} has {keys} keys: it has loaded {records} records of {extents} \
@@ -152,33 +148,36 @@ impl DurabilityState {
                 path.display()
             );
         }
-        if context.shard.keys_lost() > 0 {
+        if self.shard.keys_lost() > 0 {
             tracing::warn!(
                 "Core {core} removed {} keys that had lost a part",
-                context.shard.keys_lost()
+                self.shard.keys_lost()
             );
         }
     }
-}
 
-/// Resolves which transactions at the ends of all logs are committed. Returns false until every
-/// core has scanned its own log. Each transaction has left *marks* in the logs of its shards. Those
-/// of an *epoch* (a round in which all cores sync) below `stable_epoch` are known to be durable on
-/// all shards. A *verdict* is the outcome for one shard.
-fn resolve_transactions(context: &mut DurabilityContext<'_>) -> bool {
-    let shard = &*context.shard;
-    let found = || FoundTransactions {
-        stable_epoch: shard.stable_epoch(),
-        marks: shard.transaction_markers(),
-    };
-    let Some(found) = context.loading.submit_transactions(context.id, found) else { return false };
-    let stable_epoch = found.iter().map(|found| found.stable_epoch).max().unwrap_or_default();
-    let epochs = found.iter().flat_map(|found| &found.marks).map(|mark| u64::from(mark.id.epoch));
-    context.epochs.raise_epoch(epochs.max().unwrap_or_default().max(stable_epoch) + 1);
-    let marks: Vec<Vec<TransactionMark>> = found.into_iter().map(|found| found.marks).collect();
-    let verdicts = recovery::decide_transactions(stable_epoch, &marks);
-    context.shard.apply_verdict(&verdicts[context.id.index()]);
-    true
+    /// Resolves which transactions at the ends of all logs are committed. Returns false until every
+    /// core has scanned its own log. Each transaction has left *marks* in the logs of its shards. Those
+    /// of an *epoch* (a round in which all cores sync) below `stable_epoch` are known to be durable on
+    /// all shards. A *verdict* is the outcome for one shard.
+    fn resolve_transactions(&mut self) -> bool {
+        let shard = &self.shard;
+        let found = || FoundTransactions {
+            stable_epoch: shard.stable_epoch(),
+            marks: shard.transaction_markers(),
+        };
+        let Some(found) = self.shared.loading.submit_transactions(self.id, found) else {
+            return false;
+        };
+        let stable_epoch = found.iter().map(|found| found.stable_epoch).max().unwrap_or_default();
+        let epochs =
+            found.iter().flat_map(|found| &found.marks).map(|mark| u64::from(mark.id.epoch));
+        self.shared.epochs.raise_epoch(epochs.max().unwrap_or_default().max(stable_epoch) + 1);
+        let marks: Vec<Vec<TransactionMark>> = found.into_iter().map(|found| found.marks).collect();
+        let verdicts = recovery::decide_transactions(stable_epoch, &marks);
+        self.shard.apply_verdict(&verdicts[self.id.index()]);
+        true
+    }
 }
 
 /// Whether all records of the shard's pool have been read.

@@ -1,5 +1,5 @@
 //! Write stalls: writers wait for memory, or for space in the pool (the shard's log file), that is
-//! about to be freed ([`crate::core::admission`]).
+//! about to be freed ([`crate::engine::admission`]).
 //!
 //! ```text
 //!  a writer finds no space ─▶ the shard's writers wait, readers continue ─▶ space is freed ─▶ writers resume
@@ -15,17 +15,15 @@
 //! Deletes also wait if a full disk has no space for them yet. After startup, the first syncs free
 //! it.
 //!
-//! Writers wait as if a reader had locked all keys ([`crate::core::locks::table`]), so each
+//! Writers wait as if a reader had locked all keys ([`crate::engine::locks`]), so each
 //! client's requests stay in order.
 
 use ahash::AHashMap;
 use eagle_shard::{memory::free_space::WriteSize, shard::Shard};
 
 use crate::{
-    core::{
-        Core, blocked::table::WakeOn, dispatch::context::RequestContext, rpc::events::ClientId,
-    },
-    origin::TurnTime,
+    engine::{ShardEngine, request::RequestContext},
+    origin::{ClientId, TurnTime},
 };
 
 /// Maximum stall for pool space, in microseconds. Writers are then refused.
@@ -117,7 +115,7 @@ impl WriteStall {
     }
 }
 
-impl Core {
+impl ShardEngine {
     /// Whether the command that was just refused should wait instead. If so, stalls all writers.
     pub(crate) fn waits_for_space(&mut self, now: TurnTime) -> bool {
         let waits = self.shard.should_retry_for_space();
@@ -131,8 +129,7 @@ impl Core {
         write_size: WriteSize,
         now: TurnTime,
     ) -> bool {
-        let waits =
-            self.ongoing.write_stall.may_wait() && self.shard.should_wait_for_space(write_size);
+        let waits = self.write_stall.may_wait() && self.shard.should_wait_for_space(write_size);
         self.stall_writers_if(waits, now)
     }
 
@@ -140,66 +137,67 @@ impl Core {
     #[inline]
     pub(crate) fn waits_for_memory(&mut self, now: TurnTime) -> bool {
         self.shard.awaits_memory() && {
-            let waits =
-                !self.ongoing.write_stall.has_timed_out && !self.shard.has_incoming_string();
+            let waits = !self.write_stall.has_timed_out && !self.shard.has_incoming_string();
             self.stall_writers_if(waits, now)
         }
     }
 
     /// Stalls all writers if `waits`. Returns `waits`.
     fn stall_writers_if(&mut self, waits: bool, now: TurnTime) -> bool {
-        if waits && self.ongoing.write_stall.since_us.is_none() {
-            let space = &mut self.ongoing.write_stall;
+        if waits && self.write_stall.since_us.is_none() {
+            let space = &mut self.write_stall;
             (space.since_us, space.poll_us) = (Some(now.mono_us), now.mono_us);
             // `false`: a shared lock, which only stops writers.
-            self.ongoing.locks.lock_all_keys(false);
+            self.locks.lock_all_keys(false);
             self.shard.set_writers_waiting(true);
         }
         waits
     }
 
     /// Starts a stall when space is nearly exhausted. Ends it when there is space again, or none
-    /// can be freed.
-    pub(crate) fn update_write_stall(&mut self, now: TurnTime) {
+    /// can be freed, and returns true then. `is_quiescent`: the client pause is acknowledged.
+    pub(crate) fn update_write_stall(
+        &mut self,
+        is_paused: bool,
+        is_quiescent: bool,
+        now: TurnTime,
+    ) -> bool {
         // No space is freed during shutdown, or while the log cannot be written.
         let is_stuck = self.draining || self.storage_error().is_some();
-        self.ongoing.write_stall.has_timed_out = false;
-        let Some(since_us) = self.ongoing.write_stall.since_us else {
+        self.write_stall.has_timed_out = false;
+        let Some(since_us) = self.write_stall.since_us else {
             let is_out_of_space = !is_stuck && self.shard.is_out_of_space();
-            let waits = is_out_of_space && self.ongoing.write_stall.may_wait()
+            let waits = is_out_of_space && self.write_stall.may_wait()
                 || !is_stuck && self.shard.has_compaction_backlog();
             self.stall_writers_if(waits, now);
-            self.ongoing.write_stall.was_futile &= is_out_of_space;
-            return;
+            self.write_stall.was_futile &= is_out_of_space;
+            return false;
         };
         let waited_us = now.mono_us.saturating_sub(since_us);
         self.refresh_headroom();
-        let lacks_space = self.ongoing.write_stall.may_wait() && self.shard.awaits_space();
+        let lacks_space = self.write_stall.may_wait() && self.shard.awaits_space();
         let lacks_memory = self.shard.awaits_memory() || self.shard.has_compaction_backlog();
         let waits = lacks_space && may_wait_longer_for_space(&self.shard, waited_us)
             || lacks_memory && waited_us < MEMORY_WAIT_US_MAX;
-        let is_paused = self.ongoing.pause.mode().is_some();
         if waits && !is_stuck {
             // A pause is acknowledged only after the writes that wait here.
-            self.shard.eviction_enabled = !is_paused || !self.ongoing.pause.is_quiescent();
-            return self.poll_for_space(now);
+            self.shard.eviction_enabled = !is_paused || !is_quiescent;
+            self.poll_for_space(now);
+            return false;
         }
-        let space = &mut self.ongoing.write_stall;
+        let space = &mut self.write_stall;
         space.was_futile |= lacks_space || is_stuck;
         (space.since_us, space.has_timed_out) = (None, lacks_memory);
         self.shard.eviction_enabled = !is_paused;
         self.shard.set_writers_waiting(false);
-        self.ongoing.parked.move_entries(WakeOn::Space, WakeOn::NextTurn);
-        self.ongoing.locks.unlock_all_keys(false);
-        self.propagate_deferred_deletions();
-        self.serve_unlocked_ready_keys(now);
-        self.serve_lock_waiters(now);
+        self.locks.unlock_all_keys(false);
+        true
     }
 
     /// Triggers background work on this core and the others, to free space for the stalled writers.
     fn poll_for_space(&mut self, now: TurnTime) {
-        if now.mono_us >= self.ongoing.write_stall.poll_us {
-            self.ongoing.write_stall.poll_us = now.mono_us + POLL_US;
+        if now.mono_us >= self.write_stall.poll_us {
+            self.write_stall.poll_us = now.mono_us + POLL_US;
             self.background_due = true;
             self.request_remote_eviction();
         }

@@ -28,7 +28,7 @@
 //! refused meanwhile. This happens on copy-on-write file systems (btrfs, ZFS), where an overwrite
 //! needs new space.
 //!
-//! Only the commit gate ([`crate::core::durability::commit_gate`]) releases replies, so no bug here
+//! Only the commit gate ([`crate::engine::durability::commit_gate`]) releases replies, so no bug here
 //! can send a reply too early.
 //!
 //! - Any sync error is permanent, and so is any write error other than lack of space. The state of
@@ -41,15 +41,18 @@
 use std::ops::Range;
 
 use eagle_pmem::{LogPosition, SyncTicket};
-use eagle_shard::shard::Shard;
 
-use super::{DurabilityContext, DurabilityState};
 use crate::{
     config::SyncMode,
-    core::{
-        durability::commit_gate::{DurabilityLevel, DurablePosition, DurableWatermarks},
-        event::{CoreActions, StorageOp, StorageOpKind},
-        metrics::{histogram::Histogram, latency_events::LatencyEvent},
+    engine::{
+        ShardEngine,
+        durability::{
+            StorageActions, StorageOp, StorageOpKind,
+            commit_gate::{DurabilityLevel, DurablePosition, DurableWatermarks},
+        },
+        histogram::Histogram,
+        latency_events::LatencyEvent,
+        replication::journal,
     },
     origin::TurnTime,
     shared::heartbeat::ServiceFault,
@@ -207,7 +210,7 @@ impl StorageOperations {
     }
 }
 
-impl DurabilityState {
+impl ShardEngine {
     /// Whether a client waits for synced writes of a transaction that a crash of another shard
     /// could still roll back.
     pub(crate) fn awaits_stable_transactions(&self) -> bool {
@@ -225,97 +228,101 @@ impl DurabilityState {
 
     /// Commits the turn's writes, and starts any other storage work that is due. Without file I/O
     /// (persistent memory, or no persistence), a commit is complete at once.
-    pub(crate) fn commit(
-        &mut self,
-        context: &mut DurabilityContext<'_>,
-        actions: &mut CoreActions,
-    ) {
+    pub(crate) fn commit(&mut self, now: TurnTime, actions: &mut StorageActions) {
+        // Expirations and evictions may be committed before they are propagated.
+        journal::record_changed_keys(self);
         if !self.gate.commits_need_file_io() {
             if self.is_loaded()
-                && context.shard.log_position() != self.gate.storage_watermarks().written
+                && self.shard.log_position() != self.gate.storage_watermarks().written
             {
-                let position = context.shard.commit().position;
+                let position = self.shard.commit().position;
                 self.gate.begin_commit(position, position);
             }
         } else if !self.gate.has_failed() && self.is_loaded() {
-            self.commit_turn(context);
-            self.begin_write(context, actions);
-            self.begin_sync(context, actions);
+            self.commit_turn(now);
+            self.begin_write(now, actions);
+            self.begin_sync(now, actions);
         }
         if self.is_durable && !self.gate.has_failed() {
-            self.resize_file(context, actions);
-            self.poll_checkpoint(context, actions);
-            self.poll_scrub(context, actions);
+            self.resize_file(now, actions);
+            self.poll_checkpoint(now, actions);
+            self.poll_scrub(now, actions);
+        }
+        // Other threads may need to know how far the log is written and synced.
+        let is_wanted =
+            self.config.cluster.has_control_plane() || !self.config.replica.primary.is_empty();
+        if is_wanted && self.shared.pool_positions.is_enabled() {
+            self.publish_pool_position();
         }
     }
 
     /// Commits the writes so far in the middle of a turn. Returns whether they survive a process
     /// crash now; otherwise the end of the turn starts their write.
-    pub(crate) fn commit_now(&mut self, context: &mut DurabilityContext<'_>) -> bool {
-        let position = context.shard.log_position();
+    pub(crate) fn commit_now(&mut self, now: TurnTime) -> bool {
+        journal::record_changed_keys(self);
+        let position = self.shard.log_position();
         if position <= self.gate.storage_watermarks().written {
             return true;
         }
         if !self.gate.commits_need_file_io() {
-            let committed = context.shard.commit().position;
+            let committed = self.shard.commit().position;
             self.gate.begin_commit(committed, committed);
             return true;
         }
-        self.commit_turn(context);
+        self.commit_turn(now);
         position <= self.gate.storage_watermarks().written
     }
 
     /// Commits the turn's writes, to the stage if that is sufficient.
-    fn commit_turn(&mut self, context: &mut DurabilityContext<'_>) {
+    fn commit_turn(&mut self, now: TurnTime) {
         let watermarks = self.gate.storage_watermarks();
         // The next commit may stop short of the end of the log, while the header of an oversized
         // record is not synced.
-        if !self.gate.can_commit() || context.shard.next_commit_position() == watermarks.written {
+        if !self.gate.can_commit() || self.shard.next_commit_position() == watermarks.written {
             return;
         }
         let storage = &mut self.storage;
         // With `always`, only direct transactions need the stage: they commit before the sync.
         let is_always = self.sync_mode == SyncMode::Always;
-        let has_holders = context.config.lends_cores && context.shard.config().shard_count > 1;
-        let uses_stage = (!is_always || has_holders && context.shard.stage().is_some())
+        let has_holders = self.config.lends_cores && self.shard.config().shard_count > 1;
+        let uses_stage = (!is_always || has_holders && self.shard.stage().is_some())
             && !self.recovery.wants_sync();
         if is_always && !uses_stage && storage.syncing.is_some() && !storage.is_next_write_awaited {
             return;
         }
-        let committed = context.shard.commit_without_write(uses_stage);
+        let committed = self.shard.commit_without_write(uses_stage);
         storage.is_next_write_awaited = false;
         storage.committed_to = committed.position;
-        self.gate.begin_commit(committed.position, context.shard.log_position());
+        self.gate.begin_commit(committed.position, self.shard.log_position());
         if committed.is_written {
             self.gate.finish_write();
-            self.count_written(context, context.now.mono_us);
+            self.count_written(now, now.mono_us);
         }
     }
 
     /// Writes the committed bytes if a write is due, with a linked sync if that is due too.
-    fn begin_write(&mut self, context: &mut DurabilityContext<'_>, actions: &mut CoreActions) {
+    fn begin_write(&mut self, now: TurnTime, actions: &mut StorageActions) {
         // A commit that was not staged stays open in the gate until it is written.
         let is_awaited = !self.gate.can_commit();
-        self.retry_write(context, actions);
+        self.retry_write(now, actions);
         let storage = &self.storage;
         if storage.writing.is_some() || storage.in_file_to == storage.committed_to {
             return;
         }
         let can_sync = storage.syncing.is_none();
         // Do not make replies that only need the write wait for a periodic sync.
-        let should_sync = can_sync
-            && if is_awaited { self.is_sync_wanted(context) } else { self.is_sync_due(context) };
-        let is_overdue =
-            context.now.mono_us.saturating_sub(storage.last_write_us) >= WRITE_EVERY_US;
+        let should_sync =
+            can_sync && if is_awaited { self.is_sync_wanted() } else { self.is_sync_due(now) };
+        let is_overdue = now.mono_us.saturating_sub(storage.last_write_us) >= WRITE_EVERY_US;
         if !(is_awaited
             || should_sync
             || is_overdue
-            || context.shard.should_drain_stage()
-            || !context.shard.has_unwritten_commits())
+            || self.shard.should_drain_stage()
+            || !self.shard.has_unwritten_commits())
         {
             return;
         }
-        let (position, ranges) = context.shard.begin_write();
+        let (position, ranges) = self.shard.begin_write();
         // An empty write completes immediately. A sync then starts separately.
         let has_linked_sync = should_sync && !ranges.is_empty();
         if has_linked_sync && !is_awaited {
@@ -327,37 +334,34 @@ impl DurabilityState {
         storage.stats.bytes += ranges.iter().map(|range| range.end - range.start).sum::<u64>();
         let writing = InFlightWrite {
             position,
-            start_us: context.now.mono_us,
+            start_us: now.mono_us,
             has_linked_sync,
             is_awaited,
             ranges: ranges.clone(),
             retry_us: 0,
         };
         storage.writing = Some(writing);
-        storage.last_write_us = context.now.mono_us;
+        storage.last_write_us = now.mono_us;
         if has_linked_sync {
-            storage.syncing = Some(InFlightSync {
-                mark: None,
-                start_us: context.now.mono_us,
-                delays_next: false,
-            });
-            storage.last_sync_us = context.now.mono_us;
+            storage.syncing =
+                Some(InFlightSync { mark: None, start_us: now.mono_us, delays_next: false });
+            storage.last_sync_us = now.mono_us;
         }
         if ranges.is_empty() {
-            let ended = self.on_write_done(context, Ok(()));
+            let ended = self.on_write_done(now, Ok(()));
             debug_assert!(ended.is_ok());
         } else {
-            actions.storage.push(StorageOp::Write { ranges, sync: has_linked_sync });
+            actions.pool.push(StorageOp::Write { ranges, sync: has_linked_sync });
         }
     }
 
     /// Retries a write that failed for lack of space, if the retry is due.
-    fn retry_write(&mut self, context: &mut DurabilityContext<'_>, actions: &mut CoreActions) {
+    fn retry_write(&mut self, now: TurnTime, actions: &mut StorageActions) {
         if let Some(writing) = &mut self.storage.writing
-            && (1..=context.now.mono_us).contains(&writing.retry_us)
+            && (1..=now.mono_us).contains(&writing.retry_us)
         {
             writing.retry_us = 0;
-            actions.storage.push(StorageOp::Write {
+            actions.pool.push(StorageOp::Write {
                 ranges: writing.ranges.clone(),
                 sync: writing.has_linked_sync,
             });
@@ -365,41 +369,41 @@ impl DurabilityState {
     }
 
     /// Whether the next commit must be synced.
-    fn is_sync_wanted(&self, context: &DurabilityContext<'_>) -> bool {
+    fn is_sync_wanted(&self) -> bool {
         self.sync_mode == SyncMode::Always
             || self.storage.sync_wanted_to > self.gate.storage_watermarks().synced
-            || context.draining
+            || self.draining
             || self.recovery.wants_sync()
     }
 
     /// Whether the committed bytes must be synced now.
-    fn is_sync_due(&self, context: &DurabilityContext<'_>) -> bool {
+    fn is_sync_due(&self, now: TurnTime) -> bool {
         let (storage, watermarks) = (&self.storage, self.gate.storage_watermarks());
-        let since_us = context.now.mono_us.saturating_sub(storage.last_sync_us);
+        let since_us = now.mono_us.saturating_sub(storage.last_sync_us);
         let unsynced = watermarks.written > watermarks.synced;
         // A sync for bytes that are not written yet is linked to their write, or waits for the
         // write in flight.
         let waited_for = storage.sync_wanted_to > watermarks.synced
             && storage.sync_wanted_to <= watermarks.written;
-        let for_space = match context.shard.has_writers_awaiting_space() {
+        let for_space = match self.shard.has_writers_awaiting_space() {
             // Only synced data can be compacted.
-            true => unsynced || context.shard.wants_sync_to_free_space(),
-            false => since_us >= SYNC_FOR_SPACE_US && context.shard.wants_sync_to_free_space(),
+            true => unsynced || self.shard.wants_sync_to_free_space(),
+            false => since_us >= SYNC_FOR_SPACE_US && self.shard.wants_sync_to_free_space(),
         };
         let unblocks_progress = || {
-            let always = self.sync_mode == SyncMode::Always || context.draining;
-            always && unsynced || self.recovery.wants_sync() || context.shard.is_blocked_on_sync()
+            let always = self.sync_mode == SyncMode::Always || self.draining;
+            always && unsynced || self.recovery.wants_sync() || self.shard.is_blocked_on_sync()
         };
-        self.is_periodic_sync_due(context)
+        self.is_periodic_sync_due(now)
             || waited_for
             || for_space
             || storage.writing.is_none() && unblocks_progress()
     }
 
     /// With `everysec`, whether a second has passed since the last sync.
-    fn is_periodic_sync_due(&self, context: &DurabilityContext<'_>) -> bool {
+    fn is_periodic_sync_due(&self, now: TurnTime) -> bool {
         let watermarks = self.gate.storage_watermarks();
-        let since_us = context.now.mono_us.saturating_sub(self.storage.last_sync_us);
+        let since_us = now.mono_us.saturating_sub(self.storage.last_sync_us);
         self.sync_mode == SyncMode::EverySec
             && watermarks.written > watermarks.synced
             && since_us >= SYNC_EVERY_US
@@ -407,8 +411,8 @@ impl DurabilityState {
 
     /// Syncs the written bytes if that is due and nothing is staged. Staged bytes get a sync linked
     /// to their write.
-    fn begin_sync(&mut self, context: &mut DurabilityContext<'_>, actions: &mut CoreActions) {
-        let is_overdue = self.is_periodic_sync_due(context);
+    fn begin_sync(&mut self, now: TurnTime, actions: &mut StorageActions) {
+        let is_overdue = self.is_periodic_sync_due(now);
         let storage = &mut self.storage;
         if let Some(syncing) = &mut storage.syncing {
             storage.stats.syncs_delayed += u64::from(is_overdue && !syncing.delays_next);
@@ -416,33 +420,33 @@ impl DurabilityState {
             return;
         }
         let is_in_file = storage.in_file_to >= self.gate.storage_watermarks().written;
-        if is_in_file && self.is_sync_due(context) {
-            let mark = Some(context.shard.begin_sync());
+        if is_in_file && self.is_sync_due(now) {
+            let mark = Some(self.shard.begin_sync());
             self.gate.begin_sync();
             self.storage.syncing =
-                Some(InFlightSync { mark, start_us: context.now.mono_us, delays_next: false });
-            self.storage.last_sync_us = context.now.mono_us;
-            actions.storage.push(StorageOp::Sync);
+                Some(InFlightSync { mark, start_us: now.mono_us, delays_next: false });
+            self.storage.last_sync_us = now.mono_us;
+            actions.pool.push(StorageOp::Sync);
         }
     }
 
     /// Grows the pool file ahead of demand, and returns unused space to the file system.
-    fn resize_file(&mut self, context: &mut DurabilityContext<'_>, actions: &mut CoreActions) {
+    fn resize_file(&mut self, now: TurnTime, actions: &mut StorageActions) {
         let storage = &mut self.storage;
         if !storage.is_growing
-            && context.now.mono_us >= storage.grow_retry_us
-            && let Some(ranges) = context.shard.next_growth()
+            && now.mono_us >= storage.grow_retry_us
+            && let Some(ranges) = self.shard.next_growth()
         {
             storage.is_growing = true;
-            actions.storage.push(StorageOp::Grow(ranges));
+            actions.pool.push(StorageOp::Grow(ranges));
         }
         if !storage.is_punching
-            && !context.draining
-            && let Some(ranges) = context.shard.next_punch()
+            && !self.draining
+            && let Some(ranges) = self.shard.next_punch()
         {
             storage.is_punching = true;
             storage.punching_bytes = ranges.iter().map(|range| range.end - range.start).sum();
-            actions.storage.push(StorageOp::Punch(ranges));
+            actions.pool.push(StorageOp::Punch(ranges));
         }
     }
 
@@ -452,34 +456,34 @@ impl DurabilityState {
     /// A write or a sync failed, so nothing can be committed any more.
     pub(crate) fn on_storage_io(
         &mut self,
-        context: &mut DurabilityContext<'_>,
+        now: TurnTime,
         operation: StorageOpKind,
         result: Result<(), i32>,
     ) -> Result<(), StorageFailed> {
         match operation {
-            StorageOpKind::Write => return self.on_write_done(context, result),
-            StorageOpKind::Sync => return self.on_sync_done(context, result),
+            StorageOpKind::Write => return self.on_write_done(now, result),
+            StorageOpKind::Sync => return self.on_sync_done(now, result),
             StorageOpKind::Grow => {
-                self.on_growth_done(context, result);
-                self.start_serving_if_durable(context, context.now.unix.0);
+                self.on_growth_done(now, result);
+                self.start_serving_if_durable(now.unix.0);
             }
-            StorageOpKind::Punch => self.on_punch_done(context, result),
+            StorageOpKind::Punch => self.on_punch_done(result),
         }
         Ok(())
     }
 
     fn on_write_done(
         &mut self,
-        context: &mut DurabilityContext<'_>,
+        now: TurnTime,
         result: Result<(), i32>,
     ) -> Result<(), StorageFailed> {
         let mut writing = self.storage.writing.take().expect("a completed write was in flight");
-        let is_disk_full = matches!(result, Err(libc::ENOSPC | libc::EDQUOT)) && !context.draining;
+        let is_disk_full = matches!(result, Err(libc::ENOSPC | libc::EDQUOT)) && !self.draining;
         if std::mem::replace(&mut self.storage.is_disk_full, is_disk_full) != is_disk_full {
-            self.log_disk_full(context, is_disk_full);
+            self.log_disk_full(is_disk_full);
         }
         if is_disk_full {
-            writing.retry_us = context.now.mono_us + WRITE_RETRY_US;
+            writing.retry_us = now.mono_us + WRITE_RETRY_US;
             self.storage.writing = Some(writing);
             return Ok(());
         }
@@ -487,21 +491,21 @@ impl DurabilityState {
             if writing.has_linked_sync {
                 self.storage.syncing = None;
             }
-            return Err(self.log_storage_failure(context, "write", code));
+            return Err(self.log_storage_failure("write", code));
         }
         if self.gate.has_failed() {
             return Ok(());
         }
-        context.shard.on_written(writing.position);
+        self.shard.on_written(writing.position);
         self.storage.in_file_to = writing.position;
         if writing.is_awaited {
             self.gate.finish_write();
-            self.count_written(context, writing.start_us);
+            self.count_written(now, writing.start_us);
         }
         if writing.has_linked_sync {
             // The sync covers this write and all earlier ones: no other write has completed since
             // it started.
-            let mark = context.shard.begin_sync();
+            let mark = self.shard.begin_sync();
             if writing.is_awaited {
                 self.gate.begin_sync();
             }
@@ -511,55 +515,55 @@ impl DurabilityState {
     }
 
     /// Counts a written commit, unless the mode is `always`, where replies wait for the sync.
-    fn count_written(&mut self, context: &mut DurabilityContext<'_>, start_us: u64) {
+    fn count_written(&mut self, now: TurnTime, start_us: u64) {
         if self.sync_mode != SyncMode::Always {
-            self.count_commit(context, start_us);
+            self.count_commit(now, start_us);
         }
     }
 
     fn on_sync_done(
         &mut self,
-        context: &mut DurabilityContext<'_>,
+        now: TurnTime,
         result: Result<(), i32>,
     ) -> Result<(), StorageFailed> {
         let syncing = self.storage.syncing.take().expect("a completed sync was in flight");
         if let Err(code) = result {
-            return Err(self.log_storage_failure(context, "sync", code));
+            return Err(self.log_storage_failure("sync", code));
         }
         if self.gate.has_failed() {
             return Ok(());
         }
-        context.shard.end_sync(syncing.mark.expect("a sync ends after the write before it"));
+        self.shard.end_sync(syncing.mark.expect("a sync ends after the write before it"));
         self.gate.finish_sync();
         self.storage.stats.syncs += 1;
-        context.metrics.record_latency_event(
-            context.config,
+        self.latency_events.record_if_slow(
+            &self.config,
             LatencyEvent::Sync,
-            context.now.mono_us.saturating_sub(syncing.start_us),
-            context.now,
+            now.mono_us.saturating_sub(syncing.start_us),
+            now,
         );
         if self.sync_mode == SyncMode::Always {
-            self.count_commit(context, syncing.start_us);
+            self.count_commit(now, syncing.start_us);
         }
-        self.start_serving_if_durable(context, context.now.unix.0);
+        self.start_serving_if_durable(now.unix.0);
         Ok(())
     }
 
-    fn count_commit(&mut self, context: &mut DurabilityContext<'_>, start_us: u64) {
-        self.storage.count_commit(start_us, context.now);
-        context.metrics.record_latency_event(
-            context.config,
+    fn count_commit(&mut self, now: TurnTime, start_us: u64) {
+        self.storage.count_commit(start_us, now);
+        self.latency_events.record_if_slow(
+            &self.config,
             LatencyEvent::Commit,
-            context.now.mono_us.saturating_sub(start_us),
-            context.now,
+            now.mono_us.saturating_sub(start_us),
+            now,
         );
     }
 
-    fn on_growth_done(&mut self, context: &mut DurabilityContext<'_>, result: Result<(), i32>) {
+    fn on_growth_done(&mut self, now: TurnTime, result: Result<(), i32>) {
         let storage = &mut self.storage;
         storage.is_growing = false;
         let reason = match result {
-            Ok(()) => match context.shard.on_grown() {
+            Ok(()) => match self.shard.on_grown() {
                 Ok(()) => {
                     storage.cannot_grow = false;
                     return;
@@ -567,61 +571,56 @@ impl DurabilityState {
                 Err(error) => error.to_string(),
             },
             // The next attempt is smaller, and may succeed at once.
-            Err(_) if context.shard.on_growth_failed() => return,
+            Err(_) if self.shard.on_growth_failed() => return,
             Err(code) => os_error(code).to_string(),
         };
         if storage.stats.growths_failed == 0 {
             tracing::warn!(
                 "The pool of core {} cannot grow: {reason}. Writes that need space are refused. Reads \
                  and deletes work. Free disk space, or delete keys: the server goes on by itself.",
-                context.id.0
+                self.id.0
             );
         }
         storage.stats.growths_failed += 1;
         storage.cannot_grow = true;
         let pause_us =
-            if context.shard.lacks_delete_reserve() { GROW_RETRY_URGENT_US } else { GROW_RETRY_US };
-        storage.grow_retry_us = context.now.mono_us + pause_us;
+            if self.shard.lacks_delete_reserve() { GROW_RETRY_URGENT_US } else { GROW_RETRY_US };
+        storage.grow_retry_us = now.mono_us + pause_us;
     }
 
-    fn on_punch_done(&mut self, context: &mut DurabilityContext<'_>, result: Result<(), i32>) {
+    fn on_punch_done(&mut self, result: Result<(), i32>) {
         let storage = &mut self.storage;
         storage.is_punching = false;
-        context.shard.on_punched(result.is_ok());
+        self.shard.on_punched(result.is_ok());
         match result {
             Ok(()) => storage.stats.punched_bytes += storage.punching_bytes,
             Err(code) => tracing::warn!(
                 "The pool of core {} cannot return free space to the file system: {}. It keeps its \
                  size until the next start.",
-                context.id.0,
+                self.id.0,
                 os_error(code)
             ),
         }
     }
 
-    fn log_disk_full(&self, context: &DurabilityContext<'_>, is_disk_full: bool) {
+    fn log_disk_full(&self, is_disk_full: bool) {
         if is_disk_full {
             tracing::error!(
                 "There is no space for a write to core {}'s pool. Writes get MISCONF. Free disk \
                  space: the server goes on by itself.",
-                context.id.0
+                self.id.0
             );
         } else {
-            tracing::info!("Core {} can write to its pool again", context.id.0);
+            tracing::info!("Core {} can write to its pool again", self.id.0);
         }
     }
 
-    fn log_storage_failure(
-        &mut self,
-        context: &DurabilityContext<'_>,
-        operation: &str,
-        code: i32,
-    ) -> StorageFailed {
+    fn log_storage_failure(&mut self, operation: &str, code: i32) -> StorageFailed {
         if !self.gate.has_failed() {
             tracing::error!(
                 "A {operation} of core {}'s pool failed: {}. Writes get MISCONF, and so do reads of \
                  data that was not saved. Check the disk, then restart the server.",
-                context.id.0,
+                self.id.0,
                 os_error(code)
             );
         }
@@ -630,19 +629,24 @@ impl DurabilityState {
 
     /// Finishes the shard's background work after all cores have drained, so that the next startup
     /// finds a complete pool.
-    pub(crate) fn prepare_shutdown(&self, shard: &mut Shard) {
+    pub fn prepare_shutdown(&mut self) {
         if self.is_durable && self.is_loaded() && !self.gate.has_failed() {
-            shard.prepare_shutdown();
+            self.shard.prepare_shutdown();
         }
     }
 
     /// Whether no operation is in flight, and everything is as durable as it can be.
-    pub(crate) fn is_settled(&self, shard: &Shard) -> bool {
+    #[must_use]
+    pub fn is_storage_settled(&self) -> bool {
         let durable = !self.is_durable
             || self.gate.has_failed()
             || !self.is_loaded()
-            || self.gate.synced_to() == shard.log_position();
-        durable && self.storage.is_idle() && self.checkpointer.is_idle() && self.scrubber.is_idle()
+            || self.gate.synced_to() == self.shard.log_position();
+        durable
+            && self.storage.is_idle()
+            && self.checkpointer.is_idle()
+            && self.scrubber.is_idle()
+            && self.are_transactions_stable()
     }
 
     /// Whether acknowledged writes survive the process.
@@ -651,18 +655,19 @@ impl DurabilityState {
     }
 
     /// Whether a write or sync has failed.
-    pub(crate) fn has_failed(&self) -> bool {
+    #[must_use]
+    pub fn has_storage_failed(&self) -> bool {
         self.gate.has_failed()
     }
 
     /// Whether the pool file failed to grow last time or has reached its limit. Writes that need
     /// space are then refused.
-    pub(crate) fn lacks_storage_space(&self, shard: &Shard) -> bool {
-        self.storage.lacks_disk_space() || self.is_durable && shard.is_log_full()
+    pub(crate) fn lacks_storage_space(&self) -> bool {
+        self.storage.lacks_disk_space() || self.is_durable && self.shard.is_log_full()
     }
 
     /// The fault that prevents storage from accepting writes, if any.
-    pub(crate) fn storage_fault(&self, shard: &Shard, now: TurnTime) -> Option<ServiceFault> {
+    pub(crate) fn storage_fault(&self, now: TurnTime) -> Option<ServiceFault> {
         let storage = &self.storage;
         let start_times = [
             storage.writing.as_ref().map(|writing| writing.start_us),
@@ -672,15 +677,15 @@ impl DurabilityState {
             start_times.into_iter().flatten().any(|us| now.mono_us >= us + HUNG_AFTER_US);
         let is_awaited = !self.gate.can_commit()
             || storage.sync_wanted_to > self.gate.storage_watermarks().synced
-            || shard.has_writers_awaiting_space();
-        if self.has_failed() {
+            || self.shard.has_writers_awaiting_space();
+        if self.gate.has_failed() {
             Some(ServiceFault::DiskFailed)
         } else if storage.cannot_grow || storage.is_disk_full {
             Some(ServiceFault::DiskFull)
         } else if is_overdue && is_awaited {
             Some(ServiceFault::DiskHung)
         } else {
-            self.lacks_storage_space(shard).then_some(ServiceFault::PoolLimit)
+            self.lacks_storage_space().then_some(ServiceFault::PoolLimit)
         }
     }
 

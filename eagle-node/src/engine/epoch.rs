@@ -1,14 +1,14 @@
 //! A core's part in the epoch protocol ([`crate::shared::epochs`]). An epoch is a periodic round in
 //! which all cores sync their logs. At its end, the core knows which transactions are *stable*:
 //! durable on all shards, so that no crash can roll them back. The log can then reuse their space.
-//! Replies do not wait for epochs, which involve all cores (`core::durability::sync_round`).
+//! Replies do not wait for epochs, which involve all cores (`engine::durability::sync_round`).
 //!
 //! Core 0 starts an epoch every second while any transaction is unstable, and immediately if
 //! something waits for one. With `sync no`, it only starts one if something waits.
 
 use eagle_pmem::LogPosition;
 
-use crate::{config::SyncMode, core::Core, origin::TurnTime};
+use crate::{config::SyncMode, engine::ShardEngine, origin::TurnTime};
 
 /// The interval between epochs if nothing waits, in microseconds.
 const EPOCH_EVERY_US: u64 = 1_000_000;
@@ -36,13 +36,10 @@ pub(crate) struct EpochState {
     start_us: u64,
 }
 
-impl Core {
+impl ShardEngine {
     /// Advances the current epoch as far as possible.
     pub(crate) fn advance_epoch(&mut self, now: TurnTime) {
-        if self.shard.config().is_memory_only
-            || self.durability.is_recovering()
-            || self.durability.gate.has_failed()
-        {
+        if self.shard.config().is_memory_only || self.is_recovering() || self.gate.has_failed() {
             return;
         }
         self.request_epoch();
@@ -50,26 +47,23 @@ impl Core {
             self.begin_epoch(now);
         }
         let (id, number) = (self.id, self.shared.epochs.current());
-        let epoch = &mut self.ongoing.epoch;
+        let epoch = &mut self.epoch;
         if number > epoch.number {
-            self.durability.rounds.is_due = true;
-            let oldest = self
-                .ongoing
-                .transactions
-                .oldest_epoch()
-                .map_or(number, |oldest| oldest.min(number));
+            self.rounds.is_due = true;
+            let oldest =
+                self.transactions.oldest_epoch().map_or(number, |oldest| oldest.min(number));
             self.shared.epochs.mark_seen(id, number, oldest);
             (epoch.number, epoch.stage) = (number, EpochStage::Seen);
         }
         if epoch.stage == EpochStage::Seen && self.shared.epochs.is_seen(number) {
             let position = self.shard.log_position();
             epoch.stage = EpochStage::Syncing(position);
-            if self.durability.gate.commits_need_file_io() {
-                self.durability.storage.request_sync(position);
+            if self.gate.commits_need_file_io() {
+                self.storage.request_sync(position);
             }
         }
         if let EpochStage::Syncing(position) = epoch.stage
-            && self.durability.gate.synced_to() >= position
+            && self.gate.synced_to() >= position
         {
             self.shared.epochs.mark_synced(id, number);
             epoch.stage = EpochStage::Synced;
@@ -93,13 +87,13 @@ impl Core {
         }
         if self.draining || self.shard.space_needs_stable_transactions() {
             self.shared.epochs.request_urgent();
-        } else if self.durability.sync_mode != SyncMode::No || self.shard.waits_for_transactions() {
+        } else if self.sync_mode != SyncMode::No || self.shard.waits_for_transactions() {
             self.shared.epochs.request();
         }
     }
 
     fn begin_epoch(&mut self, now: TurnTime) {
-        let (epochs, epoch) = (&self.shared.epochs, &mut self.ongoing.epoch);
+        let (epochs, epoch) = (&self.shared.epochs, &mut self.epoch);
         let number = epochs.current();
         let is_due = now.mono_us.saturating_sub(epoch.start_us) >= EPOCH_EVERY_US;
         if epochs.is_finished(number) && epochs.take_request(is_due) {
@@ -111,13 +105,13 @@ impl Core {
     /// Whether all transactions on this core's shard are stable, or no core can ever find out.
     pub(crate) fn are_transactions_stable(&self) -> bool {
         !self.shard.has_unstable_transactions()
-            || self.durability.gate.has_failed()
+            || self.gate.has_failed()
             || self.shared.epochs.has_failed()
     }
 
     /// Withdraws the core from all further epochs, at shutdown.
     pub fn leave_epochs(&self) {
-        if self.durability.gate.has_failed() {
+        if self.gate.has_failed() {
             self.shared.epochs.fail();
         } else {
             self.shared.epochs.mark_exited(self.id);

@@ -14,7 +14,7 @@ use crate::{
         Core,
         connection::{Session, replies::MuteMode},
     },
-    origin::{ConnId, PeerAddr, TurnTime},
+    origin::{ClientId, ConnId, PeerAddr, TurnTime},
     shared::replication::replicas::SyncFormats,
     topology::{NodeId, SlotSet},
 };
@@ -174,7 +174,7 @@ impl Core {
         if let Some(sync_request) =
             self.sessions.get_mut(conn).map(|session| session.attach_as_replica(psync_position))
         {
-            self.ongoing.replication.queue_sync_request(sync_request);
+            self.queue_sync_request(sync_request);
         }
     }
 
@@ -194,6 +194,46 @@ impl Core {
         session.user = Arc::new(AclUser::unrestricted(b"(superuser)", u64::MAX));
         session.handshake().is_primary_link = true;
         Some(session)
+    }
+
+    /// Whether this cluster node has become a replica. Writes that its clients started while it was
+    /// the primary are not acknowledged, because the new primary may lack them.
+    pub(crate) fn is_demoted(&self) -> bool {
+        self.slot_view.is_some() && !self.config.replica.primary.is_empty()
+    }
+
+    /// Refreshes whether replies wait for replicas, and which batch those have acknowledged. They
+    /// only do in cluster mode (`slot_view`).
+    #[inline]
+    pub(crate) fn refresh_replica_gate(&mut self) {
+        if self.slot_view.is_some() {
+            let waits =
+                self.config.replica.primary.is_empty() && self.config.cluster.waits_for_replicas;
+            let generation = if waits { self.shared.replicas.generation() } else { 0 };
+            let replica_gate = &mut self.engine.gate.replicas;
+            replica_gate.set_generation(generation);
+            if generation > 0 {
+                let replicas = &self.shared.replicas;
+                replica_gate
+                    .set_acked(replicas.acked_batch(self.id), replicas.synced_batch(self.id));
+            }
+        }
+    }
+
+    /// Runs internal writes, and propagates them as part of a client's transaction.
+    pub(crate) fn propagate_in_transaction(
+        &mut self,
+        transaction: Option<ClientId>,
+        write: impl FnOnce(&mut Self),
+    ) {
+        self.engine.replication.enclosing_transaction = transaction;
+        write(self);
+        self.engine.replication.enclosing_transaction = None;
+    }
+
+    /// Queues a replica's sync request for the replication thread.
+    pub(crate) fn queue_sync_request(&mut self, sync_request: SyncRequest) {
+        self.ongoing.sync_requests.push(sync_request);
     }
 }
 

@@ -18,7 +18,7 @@ use eagle_shard::{
 };
 
 use crate::{
-    core::Core,
+    engine::ShardEngine,
     shared::replication::key_journal::{CoreJournal, JournalPoint},
 };
 
@@ -66,28 +66,28 @@ impl JournalRecorder {
 }
 
 /// Continues the journal of the last process, and sets which changes a new core's shard reports.
-pub(crate) fn resume(core: &mut Core) {
-    let journal = core.shared.key_journal.of_core(core.id);
-    let is_on = journal.is_some_and(|it| it.has_points()) && !core.shard.commits_immediately();
+pub(crate) fn resume(engine: &mut ShardEngine) {
+    let journal = engine.shared.key_journal.of_core(engine.id);
+    let is_on = journal.is_some_and(|it| it.has_points()) && !engine.shard.commits_immediately();
     if let Some(journal) = journal.filter(|_| !is_on) {
         journal.invalidate();
     }
-    core.ongoing.journal = JournalRecorder { is_on, is_unverified: is_on, ..Default::default() };
-    core.update_change_filter();
+    engine.journal = JournalRecorder { is_on, is_unverified: is_on, ..Default::default() };
+    engine.update_change_filter();
 }
 
 /// Records the keys of the changes that the shard has reported. This must precede their commit.
 #[inline]
-pub(crate) fn record_changed_keys(core: &mut Core) {
-    if core.ongoing.journal.is_on && core.shard.has_changes() {
-        append_changed_keys(core);
+pub(crate) fn record_changed_keys(engine: &mut ShardEngine) {
+    if engine.journal.is_on && engine.shard.has_changes() {
+        append_changed_keys(engine);
     }
 }
 
-fn append_changed_keys(core: &mut Core) {
-    let Some(journal) = core.shared.key_journal.of_core(core.id) else { return };
+fn append_changed_keys(engine: &mut ShardEngine) {
+    let Some(journal) = engine.shared.key_journal.of_core(engine.id) else { return };
     let mut previous = None;
-    for change in core.shard.changes().iter() {
+    for change in engine.shard.changes().iter() {
         if !change.event.class.intersects(EventClass::CHANGE.union(EventClass::INTERNAL)) {
             continue;
         }
@@ -99,54 +99,54 @@ fn append_changed_keys(core: &mut Core) {
         {
             continue;
         }
-        core.ongoing.journal.settled = None;
+        engine.journal.settled = None;
     }
 }
 
 /// At the end of a turn, starts or stops recording, and adds a point to the stream's batch.
 #[inline]
-pub(crate) fn end_turn(core: &mut Core) {
-    if core.ongoing.journal.is_on || core.ongoing.replication.is_on {
-        advance(core);
+pub(crate) fn end_turn(engine: &mut ShardEngine) {
+    if engine.journal.is_on || engine.replication.is_on {
+        advance(engine);
     }
 }
 
-fn advance(core: &mut Core) {
-    let Some(journal) = core.shared.key_journal.of_core(core.id) else { return };
-    if core.durability.is_recovering() {
+fn advance(engine: &mut ShardEngine) {
+    let Some(journal) = engine.shared.key_journal.of_core(engine.id) else { return };
+    if engine.is_recovering() {
         return;
     }
-    let is_source = core.ongoing.replication.is_on && core.config.replica.primary.is_empty();
-    let recorder = &mut core.ongoing.journal;
+    let is_source = engine.replication.is_on && engine.config.replica.primary.is_empty();
+    let recorder = &mut engine.journal;
     if std::mem::take(&mut recorder.is_unverified) {
-        let recovered = core.shard.recovered_tail();
-        let is_damaged = !core.shard.recovery_report().damage.is_empty();
+        let recovered = engine.shard.recovered_tail();
+        let is_damaged = !engine.shard.recovery_report().damage.is_empty();
         if is_damaged || journal.required_tails().any(|tail| recovered.is_before(tail)) {
             journal.invalidate();
         }
     }
     // On persistent memory a change is durable before its key could be recorded.
-    let is_on = is_source && !core.shard.commits_immediately()
-        || recorder.is_on && !core.shared.primary_link.is_up() && journal.has_points();
+    let is_on = is_source && !engine.shard.commits_immediately()
+        || recorder.is_on && !engine.shared.primary_link.is_up() && journal.has_points();
     if is_on != recorder.is_on {
         journal.invalidate();
         *recorder = JournalRecorder { is_on, ..JournalRecorder::default() };
-        core.update_change_filter();
+        engine.update_change_filter();
     }
     if is_on && is_source {
-        add_point(core);
+        add_point(engine);
     } else {
-        core.ongoing.journal.restart_points();
+        engine.journal.restart_points();
     }
 }
 
-fn add_point(core: &mut Core) {
-    let Some(journal) = core.shared.key_journal.of_core(core.id) else { return };
-    let (written, end) = (core.durability.gate.watermarks().written, journal.end());
-    let is_unlocked = core.ongoing.locks.is_empty()
-        && core.ongoing.transactions.is_empty()
-        && core.ongoing.replication.deferred_deletions.is_empty();
-    let recorder = &mut core.ongoing.journal;
+fn add_point(engine: &mut ShardEngine) {
+    let Some(journal) = engine.shared.key_journal.of_core(engine.id) else { return };
+    let (written, end) = (engine.gate.watermarks().written, journal.end());
+    let is_unlocked = engine.locks.is_empty()
+        && engine.transactions.is_empty()
+        && engine.replication.deferred_deletions.is_empty();
+    let recorder = &mut engine.journal;
     recorder.check_written(written);
     let lacks_point = recorder.sent.is_none() && recorder.ready.is_none();
     if recorder.unwritten.is_none()
@@ -154,16 +154,16 @@ fn add_point(core: &mut Core) {
         && (is_unlocked || end >= recorder.last_attempt + LOCKED_INTERVAL_WORDS)
     {
         recorder.last_attempt = end;
-        if is_unlocked || record_locked_keys_again(core, journal).is_some() {
-            let tail = core.shard.log_tail().unwrap_or_default();
-            let point = JournalPoint { core: core.id, position: end, tail };
-            let recorder = &mut core.ongoing.journal;
+        if is_unlocked || record_locked_keys_again(engine, journal).is_some() {
+            let tail = engine.shard.log_tail().unwrap_or_default();
+            let point = JournalPoint { core: engine.id, position: end, tail };
+            let recorder = &mut engine.journal;
             recorder.settled = Some(end);
-            recorder.unwritten = Some((core.shard.log_position(), point));
+            recorder.unwritten = Some((engine.shard.log_position(), point));
             recorder.check_written(written);
         }
     }
-    let (recorder, stream) = (&mut core.ongoing.journal, &mut core.ongoing.replication);
+    let (recorder, stream) = (&mut engine.journal, &mut engine.replication);
     let is_due = |point: &mut JournalPoint| {
         !stream.is_flushed()
             || recorder.sent.is_none_or(|sent| point.position >= sent + UNSENT_WORDS_MAX)
@@ -175,12 +175,12 @@ fn add_point(core: &mut Core) {
 
 /// Appends the keys since the last point that are still locked. `None` if there is no point to
 /// be had that way.
-fn record_locked_keys_again(core: &Core, journal: CoreJournal<'_>) -> Option<()> {
-    let (locks, stream) = (&core.ongoing.locks, &core.ongoing.replication);
+fn record_locked_keys_again(engine: &ShardEngine, journal: CoreJournal<'_>) -> Option<()> {
+    let (locks, stream) = (&engine.locks, &engine.replication);
     (!locks.is_empty() && stream.deferred_deletions.is_empty()).then_some(())?;
     let mut locked: Vec<(u64, DbId, Vec<u8>)> = Vec::new();
-    journal.visit_keys(core.ongoing.journal.settled?, |db, key| {
-        let hash = core.hash_key(key).hashed.hash.raw();
+    journal.visit_keys(engine.journal.settled?, |db, key| {
+        let hash = engine.shard.key(key).hashed.hash.raw();
         let is_same =
             |known: &(u64, DbId, Vec<u8>)| (known.0, known.1, &*known.2) == (hash, db, key);
         if locks.is_locked(hash) && !locked.iter().any(is_same) {

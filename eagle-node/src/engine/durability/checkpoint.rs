@@ -21,13 +21,16 @@
 
 use eagle_pmem::LogPosition;
 
-use super::{DurabilityContext, DurabilityState};
-use crate::core::{
-    durability::{
-        commit_gate::{DurabilityLevel, DurablePosition},
-        recovery::RecoveryPhase,
+use crate::{
+    engine::{
+        ShardEngine,
+        durability::{
+            CheckpointOp, StorageActions,
+            commit_gate::{DurabilityLevel, DurablePosition},
+            recovery::RecoveryPhase,
+        },
     },
-    event::{CheckpointOp, CoreActions},
+    origin::TurnTime,
 };
 
 /// The minimum size of a write, except for the last.
@@ -82,88 +85,83 @@ impl Checkpointer {
         self.is_early = true;
     }
 
-    pub(super) fn submit(&mut self, action: CheckpointOp, actions: &mut CoreActions) {
+    pub(super) fn submit(&mut self, action: CheckpointOp, actions: &mut StorageActions) {
         self.in_flight = true;
         actions.checkpoint.push(action);
     }
 }
 
-impl DurabilityState {
+impl ShardEngine {
     /// Starts a checkpoint that is due, or advances the one in progress.
-    pub(crate) fn poll_checkpoint(
-        &mut self,
-        context: &mut DurabilityContext<'_>,
-        actions: &mut CoreActions,
-    ) {
+    pub(crate) fn poll_checkpoint(&mut self, now: TurnTime, actions: &mut StorageActions) {
         if self.checkpointer.in_flight || self.recovery != RecoveryPhase::Open {
             return;
         }
         if self.index_saver.is_active() {
-            return self.advance_index_save(context, actions);
+            return self.advance_index_save(now, actions);
         }
         match self.checkpointer.stage {
             CheckpointStage::Idle => {
-                if self.is_checkpoint_due(context) {
-                    context.shard.request_checkpoint();
-                    *context.background_due = true;
+                if self.is_checkpoint_due(now) {
+                    self.shard.request_checkpoint();
+                    self.background_due = true;
                     (self.checkpointer.stage, self.checkpointer.bytes) =
                         (CheckpointStage::Requested, 0);
                     (self.checkpointer.is_requested, self.checkpointer.is_early) = (false, false);
                 } else {
-                    self.start_index_save(context, actions);
+                    self.start_index_save(now, actions);
                 }
             }
             CheckpointStage::Requested
-                if context.draining || !context.shard.is_checkpoint_requested() =>
+                if self.draining || !self.shard.is_checkpoint_requested() =>
             {
-                context.shard.abort_checkpoint();
+                self.shard.abort_checkpoint();
                 self.checkpointer.stage = CheckpointStage::Idle;
             }
             CheckpointStage::Requested => {
-                if context.shard.checkpoint_position().is_some() {
+                if self.shard.checkpoint_position().is_some() {
                     (self.checkpointer.stage, self.checkpointer.start_us) =
-                        (CheckpointStage::Writing, context.now.mono_us);
+                        (CheckpointStage::Writing, now.mono_us);
                     self.checkpointer.submit(CheckpointOp::Begin, actions);
                 }
             }
-            CheckpointStage::Writing => self.write_checkpoint(context, actions),
+            CheckpointStage::Writing => self.write_checkpoint(actions),
             CheckpointStage::Aborting => self.checkpointer.submit(CheckpointOp::Drop, actions),
             CheckpointStage::Finishing => unreachable!("it is in flight"),
         }
     }
 
-    fn is_checkpoint_due(&self, context: &DurabilityContext<'_>) -> bool {
-        let (state, bytes_min) = (&self.checkpointer, context.config.checkpoint_bytes);
-        let appended =
-            context.shard.log_position().raw() - state.last_cut.map_or(0, LogPosition::raw);
-        let read = if state.last_cut.is_none() { context.shard.recovery_report().bytes } else { 0 };
+    fn is_checkpoint_due(&self, now: TurnTime) -> bool {
+        let (state, bytes_min) = (&self.checkpointer, self.config.checkpoint_bytes);
+        let appended = self.shard.log_position().raw() - state.last_cut.map_or(0, LogPosition::raw);
+        let read = if state.last_cut.is_none() { self.shard.recovery_report().bytes } else { 0 };
         let appended = appended + read;
         let has_enough_appended = bytes_min > 0
             && (appended >= bytes_min || state.is_early && appended > 0)
-            && appended >= context.shard.usage().index_bytes as u64;
+            && appended >= self.shard.usage().index_bytes as u64;
         (has_enough_appended || state.is_requested && appended > 0)
-            && !context.draining
-            && context.now.mono_us >= state.retry_at_us
+            && !self.draining
+            && now.mono_us >= state.retry_at_us
     }
 
-    fn write_checkpoint(&mut self, context: &mut DurabilityContext<'_>, actions: &mut CoreActions) {
-        let (state, waiting) = (&mut self.checkpointer, context.shard.checkpoint_bytes_waiting());
-        let Some(cut) = context.shard.checkpoint_position().filter(|_| !context.draining) else {
-            context.shard.abort_checkpoint();
+    fn write_checkpoint(&mut self, actions: &mut StorageActions) {
+        let (state, waiting) = (&mut self.checkpointer, self.shard.checkpoint_bytes_waiting());
+        let Some(cut) = self.shard.checkpoint_position().filter(|_| !self.draining) else {
+            self.shard.abort_checkpoint();
             state.stage = CheckpointStage::Aborting;
             return state.submit(CheckpointOp::Drop, actions);
         };
-        let is_complete = context.shard.is_checkpoint_complete();
+        let is_complete = self.shard.is_checkpoint_complete();
         // The checkpoint may only replace the previous one once no crash can lose or roll back a
         // record before the cut.
         if waiting >= WRITE_BYTES_MIN || is_complete && waiting > 0 {
-            let bytes = context.shard.take_checkpoint_bytes();
+            let bytes = self.shard.take_checkpoint_bytes();
             state.bytes += bytes.len() as u64;
-            *context.background_due = true;
+            self.background_due = true;
             state.submit(CheckpointOp::Write(bytes), actions);
         } else if is_complete
             && self.gate.synced_to() >= cut
-            && context.shard.is_safe_from_rollback(cut)
+            && self.shard.is_safe_from_rollback(cut)
         {
             (state.stage, state.last_cut) = (CheckpointStage::Finishing, Some(cut));
             state.submit(CheckpointOp::Finish, actions);
@@ -174,27 +172,19 @@ impl DurabilityState {
     }
 
     /// Handles the completion of the last checkpoint operation.
-    pub(crate) fn on_checkpoint_io(
-        &mut self,
-        context: &mut DurabilityContext<'_>,
-        result: Result<(), i32>,
-    ) {
+    pub(crate) fn on_checkpoint_io(&mut self, now: TurnTime, result: Result<(), i32>) {
         self.checkpointer.in_flight = false;
         if self.index_saver.is_active() {
-            return self.on_index_file_io(context, result);
+            return self.on_index_file_io(now, result);
         }
         let state = &mut self.checkpointer;
         match (state.stage, result) {
             (CheckpointStage::Aborting, _) => state.stage = CheckpointStage::Idle,
             (CheckpointStage::Finishing, Ok(())) => {
-                let (bytes, ms) =
-                    (state.bytes, context.now.mono_us.saturating_sub(state.start_us) / 1000);
-                tracing::info!(
-                    "Core {} wrote a checkpoint of {bytes} bytes in {ms} ms",
-                    context.id.0
-                );
+                let (bytes, ms) = (state.bytes, now.mono_us.saturating_sub(state.start_us) / 1000);
+                tracing::info!("Core {} wrote a checkpoint of {bytes} bytes in {ms} ms", self.id.0);
                 state.stage = CheckpointStage::Idle;
-                context.shard.end_checkpoint();
+                self.shard.end_checkpoint();
             }
             (_, Ok(())) => {}
             (_, Err(code)) => {
@@ -202,12 +192,12 @@ impl DurabilityState {
                 tracing::warn!(
                     "Core {} cannot write a checkpoint: {error}. It tries again in {} seconds. \
                      Without a new one, a start after a crash takes longer.",
-                    context.id.0,
+                    self.id.0,
                     RETRY_US / 1_000_000
                 );
                 state.stage = CheckpointStage::Aborting;
-                state.retry_at_us = context.now.mono_us + RETRY_US;
-                context.shard.abort_checkpoint();
+                state.retry_at_us = now.mono_us + RETRY_US;
+                self.shard.abort_checkpoint();
             }
         }
     }

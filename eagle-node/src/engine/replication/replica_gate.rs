@@ -20,9 +20,11 @@ use std::collections::VecDeque;
 
 use eagle_pmem::LogPosition;
 
-use super::StreamBatchId;
 use crate::{
-    core::durability::commit_gate::{DurabilityLevel, DurablePosition, KeyFilter},
+    engine::{
+        durability::commit_gate::{DurabilityLevel, DurablePosition, KeyFilter},
+        replication::StreamBatchId,
+    },
     origin::CoreId,
 };
 

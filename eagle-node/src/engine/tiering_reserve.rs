@@ -1,7 +1,7 @@
 //! The part of `maxmemory` that tiering leaves to buffers. With tiering, data fills whatever memory
 //! it is given, so it has to yield to them, or the process would exceed its limit.
 
-use crate::{core::Core, shared::loading::reader_count};
+use crate::{engine::ShardEngine, shared::loading::reader_count};
 
 /// The buffers of a snapshot that is being written.
 const SNAPSHOT_BYTES: u64 = 6 << 20;
@@ -21,17 +21,17 @@ pub(crate) fn read_bytes(maxmemory: u64, cores: u64) -> u64 {
 
 /// The bytes that snapshots and replication need now. Data keeps a third of the `limit`, because
 /// the backlog of a slow replica may grow beyond any limit.
-pub(crate) fn transfer_bytes(core: &Core, limit: u64) -> u64 {
-    let shared = &core.shared;
+pub(crate) fn transfer_bytes(engine: &ShardEngine, limit: u64) -> u64 {
+    let shared = &engine.shared;
     let mut bytes = shared.replicas.stream_memory_bytes();
     if shared.snapshots.in_progress().is_some() {
         bytes += SNAPSHOT_BYTES;
     }
-    if shared.replicas.is_streaming() || !core.config.replica.primary.is_empty() {
+    if shared.replicas.is_streaming() || !engine.config.replica.primary.is_empty() {
         bytes += LINK_BYTES;
     }
     if shared.loading.are_pools_loaded() && shared.loading.is_loading() {
-        bytes += RDB_READER_BYTES * reader_count(core.cores.into()) as u64;
+        bytes += RDB_READER_BYTES * reader_count(engine.cores.into()) as u64;
     }
     bytes.min(limit / 3 * 2)
 }

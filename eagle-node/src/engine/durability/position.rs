@@ -9,7 +9,7 @@ use std::cell::OnceCell;
 use eagle_pmem::{LogPosition, LogTail};
 
 use crate::{
-    core::Core,
+    engine::ShardEngine,
     shared::cluster::pool_positions::{PoolPosition, ReplicaMark},
 };
 
@@ -46,15 +46,15 @@ pub(crate) struct PositionTracker {
     is_short_of_space: bool,
 }
 
-impl Core {
+impl ShardEngine {
     /// Publishes the position of the pool, if it has changed.
     pub(super) fn publish_pool_position(&mut self) {
-        if self.durability.is_recovering() {
+        if self.is_recovering() {
             return;
         }
-        let reached = self.durability.gate.watermarks();
+        let reached = self.gate.watermarks();
         let end = self.shard.log_tail().map(|tail| (self.shard.log_position(), tail));
-        let tracker = &mut self.durability.tail_tracker;
+        let tracker = &mut self.tail_tracker;
         let is_short = self.shard.is_short_of_space();
         if std::mem::replace(&mut tracker.is_short_of_space, is_short) != is_short {
             self.shared.pool_positions.report_space(is_short);

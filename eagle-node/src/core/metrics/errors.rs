@@ -1,0 +1,70 @@
+//! How errors are counted: once, under the client's command, when the error has reached the
+//! client's reply queue. Shards, parts and steps count none. Only a script counts its own result,
+//! because that may repeat the error of one of its calls.
+
+use crate::{core::metrics::stats::CoreStats, table::CommandRow};
+
+/// The errors with which a shard or a coordinator refuses a command that Redis would not start.
+const REFUSALS: [&[u8]; 14] = [
+    b"OOM ",
+    b"MISCONF ",
+    b"BUSY ",
+    b"LOADING ",
+    b"READONLY ",
+    b"MASTERDOWN ",
+    b"NOREPLICAS ",
+    b"NOPERM ",
+    b"MOVED ",
+    b"ASK ",
+    b"TRYAGAIN ",
+    b"CLUSTERDOWN ",
+    b"CROSSSLOT ",
+    b"EXECABORT Transaction discarded because of:",
+];
+
+/// The request that a reply belongs to.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum ReplyOrigin {
+    /// One whose errors were counted before.
+    #[default]
+    Counted,
+    /// An unknown command, or an unknown subcommand of this one.
+    Unknown(Option<&'static CommandRow>),
+    /// A command that has not passed its checks.
+    Unchecked(&'static CommandRow),
+    /// A command that is counted as a call.
+    Started(&'static CommandRow),
+}
+
+impl CoreStats {
+    /// Counts an error reply, and its command as rejected or failed.
+    #[cold]
+    pub(crate) fn count_error(&mut self, origin: ReplyOrigin, line: &[u8]) {
+        let (row, has_started) = match origin {
+            ReplyOrigin::Counted => return,
+            ReplyOrigin::Unknown(container) => return self.count_error_code(container, line),
+            ReplyOrigin::Unchecked(row) => (row, false),
+            ReplyOrigin::Started(row) => (row, true),
+        };
+        self.count_error_code(Some(row), line);
+        let command = &mut self.commands[usize::from(row.index)];
+        if has_started && !REFUSALS.iter().any(|prefix| line.starts_with(prefix)) {
+            command.failed += 1;
+        } else {
+            command.rejected += 1;
+            command.rejected_after_start += u64::from(has_started);
+        }
+    }
+
+    /// Counts the errors in a script's result, each as a failed call, as in Redis. `uncounted` are
+    /// those that come from none of its calls.
+    pub(crate) fn count_script_errors(
+        &mut self,
+        row: &CommandRow,
+        count: u64,
+        uncounted: &[Vec<u8>],
+    ) {
+        self.commands[usize::from(row.index)].failed += count;
+        uncounted.iter().for_each(|line| self.count_error_code(Some(row), line));
+    }
+}

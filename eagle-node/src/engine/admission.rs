@@ -1,0 +1,152 @@
+//! Admission control: decides whether a write runs now, waits for memory or for space in the pool
+//! (the shard's log file), or is refused.
+//!
+//! ```text
+//!  a single command ──────────┐                            ┌─ space available ─▶ it runs
+//!                             ├─▶ the shard frees space ───┼─ space pending ───▶ writers wait
+//!  a request for write locks ─┘   (compaction, eviction)   └─ nothing to free ─▶ OOM
+//! ```
+//!
+//! - Each shard admits its part of a transaction (`EXEC`, a script, a multi-shard command) just
+//!   before it locks the keys. Space cannot be freed later: locked keys cannot be evicted, and pool
+//!   space freed after the transaction's first record is only reusable after it ends.
+//! - A request that waited for locks or space is admitted when it is dequeued.
+//! - As in Redis, `maxmemory` neither delays nor refuses a transaction that has started. The next
+//!   writers compensate for the excess.
+//! - `maxmemory` refuses no replayed command (`RequestSource::Replayed`).
+//! - A write is only refused if the shortage cannot resolve itself. Locked keys, a client pause, a
+//!   pending fsync, a transaction that a crash could still roll back, a snapshot and evictable keys
+//!   on other shards make it wait instead (`engine::write_stall`).
+
+use eagle_shard::{error::OUT_OF_MEMORY, memory::free_space::WriteSize, spec::CommandFlags};
+
+use crate::{
+    engine::{
+        ShardEngine,
+        request::{RequestContext, RequestMeta, RequestScope, RequestSource},
+    },
+    origin::TurnTime,
+};
+
+/// Whether a command runs now.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Admission {
+    Runs,
+    /// It is retried when the shard's writers resume.
+    Waits,
+    Refused(&'static str),
+}
+
+impl ShardEngine {
+    /// Decides whether a command runs on this shard, and frees memory for it.
+    #[inline]
+    pub(crate) fn admit(&mut self, context: &RequestContext<'_>) -> Admission {
+        let RequestMeta { spec, source, scope, .. } = context.meta;
+        if let Some(reason) = self.storage_error()
+            && (spec.writes() || self.read_durable_position(context).is_some())
+        {
+            return Admission::Refused(reason);
+        }
+        if !spec.flags.contains(CommandFlags::DENYOOM) {
+            return Admission::Runs;
+        }
+        match self.admit_write(context.args.bytes_len(), source) {
+            _ if !scope.may_wait() => Admission::Runs,
+            Err(error) => Admission::Refused(error),
+            Ok(()) if self.waits_for_memory(context.now) => Admission::Waits,
+            Ok(()) => Admission::Runs,
+        }
+    }
+
+    /// Frees space for a write of about `bytes` on this core's shard. Its *headroom* is the memory
+    /// that the node may still use.
+    ///
+    /// # Errors
+    /// The node exceeds `maxmemory`, and no shard can free anything, now or later.
+    #[inline]
+    pub(crate) fn admit_write(
+        &mut self,
+        bytes: usize,
+        source: RequestSource,
+    ) -> Result<(), &'static str> {
+        let is_unlimited = self.config.memory_limit() == 0 && !self.shard.must_evict_for_pool();
+        if is_unlimited { Ok(()) } else { self.admit_within_limit(bytes, source) }
+    }
+
+    fn admit_within_limit(
+        &mut self,
+        bytes: usize,
+        source: RequestSource,
+    ) -> Result<(), &'static str> {
+        self.refresh_headroom();
+        if self.shard.can_admit_now() {
+            return Ok(());
+        }
+        // The shard must not evict locked keys while it frees space.
+        self.protect_locked_keys();
+        let admitted = self.shard.admit_write(bytes);
+        self.request_remote_eviction();
+        if source.is_replayed() { Ok(()) } else { admitted.or(Err(OUT_OF_MEMORY)) }
+    }
+
+    /// Checks `maxmemory` on the client's core, before a command is queued or split across shards.
+    #[inline]
+    pub(crate) fn admit_command(
+        &mut self,
+        flags: CommandFlags,
+        source: RequestSource,
+        scope: RequestScope,
+    ) -> Result<(), &'static str> {
+        if flags.contains(CommandFlags::DENYOOM) && scope.may_wait() {
+            self.admit_write(0, source)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether lock requests must include the size of their transaction's writes.
+    pub(crate) fn needs_write_estimates(&self) -> bool {
+        !self.shard.config().is_memory_only || self.config.memory_limit() > 0
+    }
+
+    /// Admits this shard's part of a transaction just before its keys are locked. Returns whether
+    /// it has to wait. A rejection is reported in the response to the lock request.
+    pub(crate) fn waits_for_admission(
+        &mut self,
+        write_size: WriteSize,
+        source: RequestSource,
+        now: TurnTime,
+    ) -> bool {
+        let mut is_refused = false;
+        if write_size.grows_data {
+            // A script that locks all shards may write its arguments to any of them.
+            let shards = if write_size.is_estimate { usize::from(self.cores) } else { 1 };
+            is_refused = self.admit_write(write_size.bytes / shards, source).is_err();
+            // `WATCH` and replicas must learn of evictions before the keys are locked.
+            if self.shard.has_changes() {
+                self.collect_changes(None, None);
+            }
+            if !is_refused && self.waits_for_memory(now) {
+                return true;
+            }
+        }
+        self.write_stall.is_transaction_refused = is_refused && !write_size.is_estimate;
+        !self.write_stall.is_transaction_refused
+            && self.waits_for_transaction_space(write_size, now)
+    }
+
+    /// The error line for clients if storage cannot be written now.
+    #[inline]
+    pub(crate) fn storage_error(&self) -> Option<&'static str> {
+        const FAILED: &str = "MISCONF The disk has reported an error. Writes, and reads of data \
+                              that was not saved, are refused until the server is restarted. See \
+                              its log.";
+        const NO_SPACE: &str = "MISCONF The disk is full. Writes, and reads of data that was not \
+                                saved, are refused until there is space.";
+        match (self.gate.has_failed(), self.storage.is_disk_full) {
+            (false, false) => None,
+            (true, _) => Some(FAILED),
+            (false, true) => Some(NO_SPACE),
+        }
+    }
+}

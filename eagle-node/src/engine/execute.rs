@@ -1,0 +1,267 @@
+//! Executes a command on the shard, and determines how far the log must be durable
+//! before its reply is sent.
+//!
+//! The commit *gate* holds replies back until then. It tracks the *dirty* keys, whose writes are
+//! not durable yet, and in a cluster the numbered batches of the replication stream that replicas
+//! have acknowledged.
+
+use eagle_pmem::LogPosition;
+use eagle_resp::{Reply, ReplySink};
+use eagle_shard::{
+    call::Call,
+    command::list::lmove::blocks_for_one_item,
+    keyspace::change::EventClass,
+    shard::{ExecOptions, Shard},
+    spec::{CommandSpec, CommandTraits},
+};
+
+use crate::{
+    engine::{
+        ShardEngine,
+        durability::commit_gate::DurablePosition,
+        replication::journal,
+        request::{RequestContext, RequestMeta},
+    },
+    origin::ClientId,
+};
+
+/// The result of a command that produced a reply.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ExecOutcome {
+    /// The reply waits until this is durable.
+    pub(crate) durable_position: Option<DurablePosition>,
+    /// The command found no data, and its client will block for this many milliseconds; 0 means
+    /// forever.
+    pub(crate) block_ms: Option<u64>,
+}
+
+/// Why a command has no reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NoReply {
+    /// The reply exceeded the output limit. The command's changes remain.
+    Truncated,
+    /// The command was not executed. It waits for memory, or for space in the shard's log.
+    Stalled,
+    /// The command was not executed. It is slow, and must run on another thread.
+    NeedsOffload,
+}
+
+/// The replication batch that a reply waits for if it exposes these keys; 0 for none.
+pub(crate) fn batch_for_read(engine: &ShardEngine, context: &RequestContext<'_>) -> u64 {
+    let (hashes, meta) = (context.key_hashes(engine.hash_seed), &context.meta);
+    engine.gate.replicas.batch_for_read(hashes, meta.spec.keys.is_empty(), meta.durability)
+}
+
+impl ShardEngine {
+    /// Executes an admitted command. `run` performs the call on the shard. The caller
+    /// distributes its `changes`.
+    #[inline]
+    pub(crate) fn execute(
+        &mut self,
+        client: Option<ClientId>,
+        context: &RequestContext<'_>,
+
+        out: &mut Vec<u8>,
+        sink: Option<&mut dyn ReplySink>,
+        run: impl FnOnce(&mut Shard, &mut Call<'_>, ExecOptions) -> Option<u64>,
+    ) -> Result<ExecOutcome, NoReply> {
+        let mut call = Call {
+            spec: context.meta.spec,
+            args: context.args,
+            db: context.meta.db,
+            now: context.now.unix,
+            first_key_hash: context.meta.first_key,
+            reply: Reply::with_limit(out, context.meta.protocol, context.reply_bytes_max),
+        };
+        call.reply.sink = sink.map(|sink| sink as &mut dyn ReplySink);
+        let reply_start = call.reply.out.len();
+        let options = self.exec_options(context);
+        let lock_holder = client.filter(|_| context.meta.scope.is_locked());
+        // `Some` if its log records are part of a two-phase commit.
+        let transaction = self.begin_command(client, context.meta.spec);
+        if let Some(client) = lock_holder
+            && context.meta.spec.writes()
+            && self.write_stall.has_reservations()
+        {
+            self.write_stall.use_reserved_space(&mut self.shard, client, context);
+        }
+        let block_ms = run(&mut self.shard, &mut call, options);
+        self.shard.is_space_reserved = false;
+        self.end_command(transaction);
+        if self.shard.has_changes() {
+            let reply =
+                if call.reply.is_truncated() { &[][..] } else { &call.reply.out[reply_start..] };
+            if !context.meta.source.is_replayed() && self.is_writable_replica() {
+                self.record_replica_local_keys();
+            }
+            self.collect_changes(Some((context, reply)), lock_holder);
+        }
+        if !context.meta.scope.may_wait()
+            && block_ms.is_some()
+            && blocks_for_one_item(context.meta.spec)
+        {
+            // A BLMOVE that may not block replies differently from one that times out.
+            call.reply.out.truncate(reply_start);
+            call.reply.null();
+        }
+        let mut no_reply = call.reply.is_truncated().then_some(NoReply::Truncated);
+        if out.get(reply_start) == Some(&b'-') {
+            let is_full = options.can_wait_for_space && out[reply_start..].starts_with(b"-OOM");
+            if self.shard.wants_offload() {
+                no_reply = Some(NoReply::NeedsOffload);
+            } else if is_full && self.waits_for_space(context.now) {
+                no_reply = Some(NoReply::Stalled);
+            }
+        }
+        if no_reply.is_some() {
+            out.truncate(reply_start);
+        }
+        let durable_position = match self.gate.may_hold_replies() {
+            true => self.reply_durable_position(context, transaction.is_some()),
+            false => None,
+        };
+        no_reply.map_or(Ok(ExecOutcome { durable_position, block_ms }), Err)
+    }
+
+    /// The shard's execution options for a command.
+    #[inline]
+    pub(crate) fn exec_options(&self, context: &RequestContext<'_>) -> ExecOptions {
+        let RequestMeta { spec, no_touch, source, scope, is_write_step, .. } = context.meta;
+        let writes = spec.writes();
+        ExecOptions {
+            records_access: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
+                && (writes || !self.config.maxmemory_policy.counts_only_writes()),
+            // A replica removes no expired keys: its primary decides which have expired.
+            removes_expired: writes || !source.is_client() || self.may_remove_expired(spec),
+            is_replicated: !source.is_client(),
+            ignores_limits: source.is_replayed(),
+            counts_misses: !is_write_step,
+            can_wait_for_space: scope.may_wait()
+                && self.write_stall.may_wait()
+                && !self.shard.has_incoming_string(),
+            may_offload: scope.may_wait(),
+        }
+    }
+
+    /// The durable position that the reply to an executed command waits for.
+    #[inline]
+    pub(crate) fn reply_durable_position(
+        &mut self,
+        context: &RequestContext<'_>,
+        in_log_transaction: bool,
+    ) -> Option<DurablePosition> {
+        let durable_position = if context.meta.spec.writes() {
+            self.mark_keys_dirty(context);
+            // The last record of a transaction carries the durable position for all of it.
+            (!in_log_transaction).then(|| DurablePosition {
+                replica_batch: self.gate.replicas.require_batch(context.meta.durability),
+                ..DurablePosition::new(self.shard.log_position(), context.meta.durability)
+            })
+        } else {
+            self.read_durable_position(context)
+        };
+        if let Some(durable_position) = durable_position {
+            self.gate.replicas.request(durable_position);
+            self.storage.request_durability(durable_position, self.gate.watermarks());
+        }
+        durable_position
+    }
+
+    /// Whether a read command removes the expired keys that it encounters.
+    #[inline]
+    fn may_remove_expired(&self, spec: &CommandSpec) -> bool {
+        // A keyless command does not check locks.
+        let may_see_uncommitted =
+            self.transactions.has_uncommitted_writes() && spec.keys.is_empty();
+        !self.keeps_expired_keys && !may_see_uncommitted
+    }
+
+    fn mark_keys_dirty(&mut self, context: &RequestContext<'_>) {
+        if context.meta.spec.keys.is_empty() {
+            self.gate.mark_all_dirty();
+        }
+        let (seed, gate) = (self.hash_seed, &mut self.gate);
+        match &self.shard.prefetched_keys[..] {
+            [] => context.key_hashes(seed).for_each(|hash| gate.mark_dirty(hash)),
+            keys => keys.iter().for_each(|key| gate.mark_dirty(key.hash.raw())),
+        }
+    }
+
+    /// The durable position that a reply waits for if it exposes these keys. The data must be as
+    /// durable as the connection requires.
+    pub(crate) fn read_durable_position(
+        &self,
+        context: &RequestContext<'_>,
+    ) -> Option<DurablePosition> {
+        let level = context.meta.durability;
+        if self.gate.replicas.is_on() {
+            return self.read_position_with_replicas(context);
+        }
+        self.read_log_position(context).map(|position| DurablePosition::new(position, level))
+    }
+
+    /// The same in a cluster with replicas.
+    #[cold]
+    fn read_position_with_replicas(&self, context: &RequestContext<'_>) -> Option<DurablePosition> {
+        let replica_batch = batch_for_read(self, context);
+        let position = self.read_log_position(context);
+        let start = LogPosition::from_raw(0);
+        (replica_batch > 0 || position.is_some()).then(|| {
+            let position = position.unwrap_or(start);
+            DurablePosition {
+                replica_batch,
+                ..DurablePosition::new(position, context.meta.durability)
+            }
+        })
+    }
+
+    /// The log position that a reply waits for if it exposes these keys.
+    pub(crate) fn read_log_position(&self, context: &RequestContext<'_>) -> Option<LogPosition> {
+        let level = context.meta.durability;
+        if !self.gate.is_dirty(level) {
+            return None;
+        }
+        let now = self.shard.log_position();
+        if context.meta.spec.keys.is_empty() {
+            self.gate.any_dirty_position(level, now)
+        } else {
+            context
+                .key_hashes(self.hash_seed)
+                .filter_map(|hash| self.gate.dirty_position(hash, level, now))
+                .max()
+        }
+    }
+
+    /// Passes the shard's changes to replicas, the journal and watches, and leaves them in
+    /// `changes`. The arguments are those of [`Self::propagate`].
+    #[cold]
+    pub(crate) fn collect_changes(
+        &mut self,
+        executed: Option<(&RequestContext<'_>, &[u8])>,
+        transaction: Option<ClientId>,
+    ) {
+        debug_assert!(self.changes.is_empty(), "the earlier ones were distributed");
+        self.propagate(executed, transaction);
+        journal::record_changed_keys(self);
+        self.shard.take_changes(&mut self.changes);
+        if !self.watched_keys.is_empty() {
+            let visible =
+                self.changes.iter().filter(|it| it.event.class.contains(EventClass::CHANGE));
+            visible.for_each(|change| self.watched_keys.touch_key(&self.shard, change));
+        }
+    }
+
+    /// Tells the shard to report only the classes of changes that are needed now. `CHANGE` is any
+    /// modification that clients can see, and `INTERNAL` one that Redis does not signal, such as to
+    /// a stream's pending entries.
+    pub(crate) fn update_change_filter(&mut self) {
+        let mut wanted = self.client_events;
+        if !self.watched_keys.is_empty() || self.is_writable_replica() {
+            wanted |= EventClass::CHANGE;
+        }
+        if self.replication.is_on() || self.journal.is_on() {
+            wanted |= EventClass::CHANGE | EventClass::INTERNAL | EventClass::FIELD;
+        }
+        self.shard.set_recorded_events(wanted);
+    }
+}

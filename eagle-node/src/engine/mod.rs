@@ -1,0 +1,188 @@
+//! The engine of a shard: its data, and all that makes changes to it isolated, durable and
+//! replicated. It knows no connections and sends no messages. Its core calls it, and distributes
+//! what it returns.
+//!
+//! ```text
+//!  a command      admit ─▶ execute ─▶ reply, durable position, `changes`
+//!  a transaction  admit ─▶ lock ─▶ execute ... ─▶ prepare ─▶ unlock
+//!  each turn      commit ─▶ file operations, a batch of the replication stream
+//! ```
+
+pub mod admission;
+pub mod durability;
+pub(crate) mod epoch;
+pub(crate) mod execute;
+pub mod histogram;
+pub mod latency_events;
+pub mod locks;
+pub(crate) mod memory_limit;
+pub mod replication;
+pub mod request;
+pub(crate) mod tiering_reserve;
+pub(crate) mod transactions;
+pub(crate) mod watch;
+pub(crate) mod write_stall;
+
+use std::sync::Arc;
+
+use eagle_shard::{
+    keyspace::change::{ChangeList, EventClass},
+    shard::Shard,
+};
+
+use crate::{
+    config::{Config, SyncMode},
+    engine::{
+        durability::{
+            checkpoint::Checkpointer,
+            commit_gate::{CommitGate, CommitMode, DurableWatermarks},
+            index_saver::IndexSaver,
+            position::PositionTracker,
+            recovery::RecoveryPhase,
+            scrub::Scrubber,
+            storage::StorageOperations,
+            sync_round::SyncRounds,
+        },
+        epoch::EpochState,
+        latency_events::LatencyEvents,
+        locks::{BusyKeys, LockTable},
+        memory_limit::MemoryAccounting,
+        replication::{ReplicationStream, journal::JournalRecorder, local_keys::ReplicaLocalKeys},
+        transactions::TransactionTable,
+        watch::WatchedKeys,
+        write_stall::WriteStall,
+    },
+    origin::CoreId,
+    shared::SharedState,
+};
+
+/// A shard with its locks, its durability and its replication stream.
+pub struct ShardEngine {
+    id: CoreId,
+    cores: u16,
+    shared: Arc<SharedState>,
+    config: Arc<Config>,
+    hash_seed: u64,
+    pub(crate) shard: Shard,
+    /// The changes of the last call, which the core distributes to clients before the next.
+    pub(crate) changes: ChangeList,
+    /// The classes of changes that clients need.
+    pub(crate) client_events: EventClass,
+    /// Decides which replies may be sent.
+    pub(crate) gate: CommitGate,
+    /// The storage operations in progress.
+    pub(crate) storage: StorageOperations,
+    /// The waits for the syncs of other shards.
+    pub(crate) rounds: SyncRounds,
+    /// The checkpoint (a copy of the shard's index, which shortens recovery) in progress.
+    pub(crate) checkpointer: Checkpointer,
+    /// The save of the search indexes in progress.
+    pub(crate) index_saver: IndexSaver,
+    /// The scrubber, which detects corruption.
+    pub(crate) scrubber: Scrubber,
+    /// Whether acknowledged writes survive the process.
+    pub(crate) is_durable: bool,
+    /// When commits (batches of log records) are synced, as configured.
+    pub(crate) sync_mode: SyncMode,
+    /// The progress of recovery after startup.
+    pub(crate) recovery: RecoveryPhase,
+    /// Whether any core of the node is still loading.
+    pub(crate) is_node_loading: bool,
+    /// The position up to which responses and replies have passed the commit gate.
+    pub(crate) flushed_watermarks: DurableWatermarks,
+    /// Tracks up to where the pool is written and synced.
+    pub(crate) tail_tracker: PositionTracker,
+    /// The lock table of this core's shard.
+    pub(crate) locks: LockTable,
+    /// The keys locked by scripts that have exceeded `busy-reply-threshold`.
+    pub(crate) busy_script_keys: BusyKeys,
+    /// The state of writers that wait for space in the log file, or for memory.
+    pub(crate) write_stall: WriteStall,
+    /// The keys of this core's shard that clients watch (`WATCH`).
+    pub(crate) watched_keys: WatchedKeys,
+    /// The replication stream of this core.
+    pub(crate) replication: ReplicationStream,
+    /// Records the keys that change on a primary.
+    pub(crate) journal: JournalRecorder,
+    /// Keys with an expiry that clients have written on a writable replica.
+    pub(crate) replica_local_keys: ReplicaLocalKeys,
+    /// Two-phase commit: the transactions in which this core takes part.
+    pub(crate) transactions: TransactionTable,
+    /// This core's state in the current epoch, a round in which the cores agree on which
+    /// transactions are synced everywhere.
+    pub(crate) epoch: EpochState,
+    memory: MemoryAccounting,
+    pub(crate) latency_events: LatencyEvents,
+    /// Reads remove no expired keys: clients are paused, or another server decides on expiry.
+    pub(crate) keeps_expired_keys: bool,
+    /// The node is shutting down: the core starts no new requests.
+    pub(crate) draining: bool,
+    /// The shard has background work.
+    pub(crate) background_due: bool,
+}
+
+impl ShardEngine {
+    /// The engine for a shard whose current data is already durable. [`Self::configure`] follows.
+    pub(crate) fn new(
+        (id, cores): (CoreId, u16),
+        commit: CommitMode,
+        shared: Arc<SharedState>,
+        shard: Shard,
+    ) -> Self {
+        let (position, config) = (shard.log_position(), shared.config().1);
+        Self {
+            id,
+            cores,
+            hash_seed: shard.config().seed,
+            changes: ChangeList::default(),
+            client_events: config.notify_flags().classes(),
+            gate: CommitGate::new(commit, position),
+            storage: StorageOperations::new(position),
+            is_durable: commit == CommitMode::Reported || shard.pool_file().is_some(),
+            sync_mode: config.sync(),
+            recovery: shard.load_progress().map_or(RecoveryPhase::Open, |_| RecoveryPhase::Loading),
+            is_node_loading: shared.loading.is_loading(),
+            flushed_watermarks: DurableWatermarks::all_at(position),
+            rounds: SyncRounds::default(),
+            checkpointer: Checkpointer::default(),
+            index_saver: IndexSaver::default(),
+            scrubber: Scrubber::default(),
+            tail_tracker: PositionTracker::default(),
+            locks: LockTable::default(),
+            busy_script_keys: BusyKeys::default(),
+            write_stall: WriteStall::default(),
+            watched_keys: WatchedKeys::default(),
+            replication: ReplicationStream::default(),
+            journal: JournalRecorder::default(),
+            replica_local_keys: ReplicaLocalKeys::default(),
+            transactions: TransactionTable::default(),
+            epoch: EpochState::default(),
+            memory: MemoryAccounting::default(),
+            latency_events: LatencyEvents::default(),
+            keeps_expired_keys: false,
+            draining: false,
+            background_due: false,
+            shard,
+            shared,
+            config,
+        }
+    }
+
+    /// Applies the configuration, at startup and after each change.
+    pub(crate) fn configure(&mut self, config: &Arc<Config>) {
+        (self.config, self.sync_mode) = (Arc::clone(config), config.sync());
+        let shard = &mut self.shard;
+        shard.set_eviction(config.eviction());
+        shard.set_scrub_rate(u64::from(config.scrub_mb_per_second) << 20);
+        shard.set_replica(!config.replica.primary.is_empty());
+        shard.set_tiering(config.tiering);
+        shard.set_tiering_rate(u64::from(config.tiering_mb_per_second) << 20);
+        shard.set_value_defaults(config.value_defaults());
+        // The catalog holds the definitions of the search indexes.
+        let catalog = shard.catalog().with_overrides(&config.search_settings);
+        if !Arc::ptr_eq(&catalog, shard.catalog()) {
+            // `false`: this is not the startup, which would index all keys.
+            shard.set_catalog(&catalog, false);
+        }
+    }
+}

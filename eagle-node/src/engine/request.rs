@@ -1,0 +1,435 @@
+//! What a shard is asked to do: a request, its metadata and its scope.
+
+use std::sync::Arc;
+
+use eagle_resp::{Args, Protocol};
+use eagle_shard::{
+    call::{DbId, UnixMs},
+    dash::{HashedKey, KeyHash},
+    memory::free_space::WriteSize,
+    search::ShardRequest,
+    spec::CommandSpec,
+};
+
+use crate::{
+    acl::AclUser,
+    engine::durability::commit_gate::DurabilityLevel,
+    origin::{ConnId, PeerAddr, TurnTime},
+    script::{ScriptFlags, ScriptJob},
+    table::CommandRow,
+};
+
+/// On whose behalf a command runs, which decides what may refuse it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RequestSource {
+    /// A client's.
+    #[default]
+    Client,
+    /// That of a client that copies another server (`CLIENT IMPORT-SOURCE`). All limits apply.
+    ImportSource,
+    /// Another server has accepted it, or the node itself sends it: the replication stream, a full
+    /// sync, an import or a slot migration. It may wait. But `maxmemory`, a busy script,
+    /// `rename-command` and the limits on requests, replies and fetches do not refuse it.
+    Replayed,
+}
+
+impl RequestSource {
+    /// Whether it is [`Self::Replayed`].
+    #[inline]
+    pub(crate) fn is_replayed(self) -> bool {
+        self == Self::Replayed
+    }
+
+    /// Whether it is [`Self::Client`]. For the others, expired keys count as present.
+    #[inline]
+    pub(crate) fn is_client(self) -> bool {
+        self == Self::Client
+    }
+}
+
+/// What a request belongs to. That decides whether it may wait or be refused, and how it is
+/// logged and replicated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestScope {
+    /// A command by itself.
+    Command,
+    /// A command of an `EXEC` or a script that has begun, or a part of such a command.
+    Transaction,
+    /// A shard's part of a command that has locked its keys. Its response is part of the reply.
+    Part,
+    /// A step of such a command. Its response may be data for another shard.
+    Step,
+    /// Work outside transactions that was admitted before, or that the node does for itself.
+    Internal,
+}
+
+impl RequestScope {
+    /// Whether it may wait for memory, space or data, and be refused for `maxmemory`.
+    #[inline]
+    pub(crate) fn may_wait(self) -> bool {
+        self == Self::Command
+    }
+
+    /// Whether a transaction has locked or holds its keys. That is replicated as a whole.
+    #[inline]
+    pub(crate) fn is_locked(self) -> bool {
+        matches!(self, Self::Transaction | Self::Part | Self::Step)
+    }
+}
+
+/// Who gets a reply, which decides how long it may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplyUse {
+    /// A client.
+    Client,
+    /// A script, which has no output buffer.
+    Script,
+    /// A script that must finish because it has written.
+    WritingScript,
+    /// Nobody, unless it is an error: the command is replayed.
+    Discarded,
+}
+
+/// The request metadata, which travels with a command to other cores.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestMeta {
+    /// The command's spec.
+    pub spec: &'static CommandSpec,
+    /// The connection's database.
+    pub db: DbId,
+    /// The connection's protocol.
+    pub protocol: Protocol,
+    /// Slot and hash of the first key.
+    pub first_key: Option<HashedKey>,
+    /// Do not update the keys' access time (`CLIENT NO-TOUCH`).
+    pub no_touch: bool,
+    /// It is one step of a multi-step write command, so a missing key does not count as a miss.
+    pub is_write_step: bool,
+    /// It is a step that fetches values, and is resent if its response is truncated for lack of
+    /// memory.
+    pub is_retryable_fetch: bool,
+    /// The client caches the keys that the command reads (`CLIENT TRACKING`).
+    pub tracks_reads: bool,
+    /// On whose behalf it runs.
+    pub source: RequestSource,
+    /// What it belongs to.
+    pub scope: RequestScope,
+    /// Who gets its reply.
+    pub reply_use: ReplyUse,
+    /// When its transaction or script started, or 0. Keys do not expire while that runs.
+    pub transaction_time: UnixMs,
+    /// How durable the data that the reply exposes must be before it is sent.
+    pub durability: DurabilityLevel,
+    /// Whether the core that owns the keys checks that the node serves their slot.
+    pub slot_check: SlotCheck,
+    /// The configuration version under which its permissions were checked.
+    pub acl_version: u32,
+    /// For a lock request: an estimate of what the command will write on that shard.
+    pub write_estimate: WriteSize,
+}
+
+impl RequestMeta {
+    /// The time against which it checks key expiry.
+    #[inline]
+    pub(crate) fn effective_time(&self, now: TurnTime) -> TurnTime {
+        if self.transaction_time == UnixMs(0) {
+            now
+        } else {
+            TurnTime { unix: self.transaction_time, ..now }
+        }
+    }
+
+    /// Whether it waits for the keys of a busy script, instead of being refused.
+    pub(crate) fn waits_for_busy_scripts(&self) -> bool {
+        self.source.is_replayed() && self.spec.writes()
+    }
+
+    /// The metadata of a keyless command with default settings, for internal use.
+    pub(crate) fn plain(spec: &'static CommandSpec, db: DbId, protocol: Protocol) -> Self {
+        Self {
+            spec,
+            db,
+            protocol,
+            first_key: None,
+            no_touch: false,
+            source: RequestSource::Client,
+            scope: RequestScope::Command,
+            reply_use: ReplyUse::Client,
+            transaction_time: UnixMs(0),
+            is_write_step: false,
+            is_retryable_fetch: false,
+            tracks_reads: false,
+            durability: DurabilityLevel::Written,
+            slot_check: SlotCheck::Unchecked,
+            acl_version: 0,
+            write_estimate: WriteSize::default(),
+        }
+    }
+}
+
+/// A request with everything that its execution needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RequestContext<'a> {
+    pub meta: RequestMeta,
+    pub args: Args<'a>,
+    /// The maximum size of its reply, in bytes.
+    pub reply_bytes_max: usize,
+    pub now: TurnTime,
+}
+
+impl RequestContext<'_> {
+    /// The same request in another scope.
+    #[inline]
+    pub(crate) fn in_scope(&self, scope: RequestScope) -> Self {
+        Self { meta: RequestMeta { scope, ..self.meta }, ..*self }
+    }
+
+    /// The same request once it can no longer wait or be refused.
+    pub(crate) fn started(&self) -> Self {
+        if self.meta.scope.may_wait() { self.in_scope(RequestScope::Internal) } else { *self }
+    }
+
+    /// The hashes of its keys. The first is already known.
+    pub(crate) fn key_hashes(&self, seed: u64) -> impl Iterator<Item = u64> {
+        let mut first = self.meta.first_key;
+        self.meta.spec.key_indices(self.args).map(move |index| {
+            first.take().map_or_else(|| KeyHash::of(seed, &self.args[index]), |key| key.hash).raw()
+        })
+    }
+}
+
+/// The request context of a node command. Its parts carry no timestamp, and wait for no durable
+/// position.
+pub(crate) fn internal_request_context<'a>(
+    spec: &'static CommandSpec,
+    args: Args<'a>,
+    db: DbId,
+    protocol: Protocol,
+) -> RequestContext<'a> {
+    RequestContext {
+        meta: RequestMeta::plain(spec, db, protocol),
+        args,
+        reply_bytes_max: usize::MAX,
+        now: TurnTime::default(),
+    }
+}
+
+/// The slot check that a command needs before it accesses its keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SlotCheck {
+    /// No check: cluster mode is off, or the command is internal.
+    #[default]
+    Unchecked,
+    /// The node must serve the keys.
+    Checked {
+        /// The client was redirected here by `ASK`, and has sent `ASKING`.
+        is_asking: bool,
+        /// The client uses TLS, so redirects carry TLS ports.
+        uses_tls: bool,
+        /// The client has sent `READONLY`, so a replica may serve its reads.
+        reads_replicas: bool,
+    },
+}
+
+impl SlotCheck {
+    /// Whether the client was redirected here by `ASK`, and has sent `ASKING`.
+    pub(crate) fn is_asking(self) -> bool {
+        matches!(self, Self::Checked { is_asking: true, .. })
+    }
+}
+
+/// Identifies a request on the core that sent it, so that its response can be matched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestId {
+    /// A client request, whose response is the reply.
+    Reply {
+        /// The connection.
+        conn: ConnId,
+        /// The request's sequence number on the connection (wraps).
+        request: u32,
+    },
+    /// One shard's part of a command that was fanned out to several.
+    FanOut {
+        /// The index in the sending core's table of such commands (fan-outs).
+        fan_out: u32,
+        /// The index of the part.
+        part: u32,
+    },
+}
+
+/// The operation that a request asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestKind {
+    /// Execute the command. Waits while other commands have locked its keys.
+    Run,
+    /// Like `Run`, for a command that may use any key of the shard.
+    RunOnAnyKey,
+    /// Execute the command at once, because its scope has locked its keys.
+    RunLocked,
+    /// Lock the keys in the arguments, and respond once they are locked.
+    Lock,
+    /// Lock all keys of the shard, and respond once they are locked.
+    LockAll,
+    /// Like `Lock`, but responds immediately, with `WOULD_BLOCK` if it would have to wait.
+    TryLock,
+    /// Like `LockAll`, but responds immediately.
+    TryLockAll,
+    /// Lock the command's keys and execute it, or respond with `WOULD_BLOCK`. The keys stay locked.
+    TryLockAndRun,
+    /// Like [`Self::TryLockAndRun`], for a command that reads the whole shard.
+    TryLockAllAndRun,
+    /// The connection runs a busy script (past `busy-reply-threshold`) that holds the keys in the
+    /// arguments (`core::transaction::busy_script`). No response.
+    ScriptBusy,
+    /// Like [`Self::ScriptBusy`], for a script that has locked all keys of the shard. No response.
+    ScriptBusyAll,
+    /// Unlock the keys in the arguments. No response.
+    Unlock,
+    /// Unlock all keys of the shard. No response.
+    UnlockAll,
+    /// The connection's writes from now on belong to this transaction
+    /// ([`crate::core::transaction::commit`]). No response.
+    BeginTransaction,
+    /// The connection's transaction has sent all its writes to the listed shards. Respond once this
+    /// shard's part is durable, and thus prepared.
+    Prepare,
+    /// Another shard could not write its part of the connection's transaction. No response.
+    Abort,
+    /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]). No
+    /// response.
+    StopWaiting,
+    /// The connection no longer watches any keys. No response.
+    Unwatch,
+    /// Check the memory budget, and evict if memory is short. No response.
+    ReclaimMemory,
+    /// Resume the connection, which has moved to the receiving core. No response.
+    ResumeMoved,
+    /// Cache the script in the first argument. No response.
+    CacheScript,
+    /// Run this core's part of a command that no shard executes, such as `INFO`.
+    NodeCommand,
+    /// Like `Run`, but if there is no data, the client is blocked (`core::blocked::keys`) and the
+    /// response is empty.
+    RunBlocking,
+    /// Block the client on these keys, and send [`Self::BlockingEnded`] when one is ready. No
+    /// response.
+    BlockOnKeys,
+    /// From the keys' core to the client's: the wait of a [`Self::RunBlocking`] or
+    /// [`Self::BlockOnKeys`] has ended, because a key is ready or the wait was cancelled. No
+    /// response.
+    BlockingEnded,
+}
+
+impl RequestKind {
+    /// Whether it locks keys.
+    pub(crate) fn takes_locks(self) -> bool {
+        matches!(self, Self::Lock | Self::TryLock | Self::TryLockAndRun) || self.locks_all()
+    }
+
+    /// Whether it locks keys and runs no command.
+    pub(crate) fn only_locks(self) -> bool {
+        matches!(self, Self::Lock | Self::LockAll | Self::TryLock | Self::TryLockAll)
+    }
+
+    /// Whether it locks all keys of the shard.
+    pub(crate) fn locks_all(self) -> bool {
+        matches!(self, Self::LockAll | Self::TryLockAll | Self::TryLockAllAndRun)
+    }
+
+    /// Whether it waits until no key of the shard is locked.
+    pub(crate) fn needs_all_keys(self) -> bool {
+        self == Self::RunOnAnyKey || self.locks_all()
+    }
+
+    /// The kind that executes a command in its scope.
+    #[inline]
+    pub(crate) fn for_command(context: &RequestContext<'_>) -> Self {
+        match context.meta.scope.is_locked() {
+            true => Self::RunLocked,
+            false if context.meta.spec.uses_any_key(context.args) => Self::RunOnAnyKey,
+            false => Self::Run,
+        }
+    }
+
+    /// Whether it is a command outside a transaction, which waits for its keys.
+    pub(crate) fn is_single_command(self) -> bool {
+        matches!(self, Self::Run | Self::RunOnAnyKey)
+    }
+
+    /// Whether there will be a response.
+    #[must_use]
+    pub fn has_response(self) -> bool {
+        !matches!(
+            self,
+            Self::ScriptBusy
+                | Self::ScriptBusyAll
+                | Self::Unlock
+                | Self::UnlockAll
+                | Self::BeginTransaction
+                | Self::Abort
+                | Self::StopWaiting
+                | Self::ReclaimMemory
+                | Self::ResumeMoved
+                | Self::CacheScript
+                | Self::Unwatch
+                | Self::BlockOnKeys
+                | Self::BlockingEnded
+        )
+    }
+}
+
+/// A request from one core to another.
+#[derive(Clone, Debug)]
+pub struct PeerRequest {
+    /// The request ID, which the response echoes.
+    pub request_id: RequestId,
+    /// The connection that it is sent for. Its commands stay in order: if one waits, the later ones
+    /// queue after it.
+    pub conn: ConnId,
+    /// The requested operation.
+    pub kind: RequestKind,
+    /// The request metadata.
+    pub meta: RequestMeta,
+    /// The index of its first argument in the message's `args`.
+    pub first_arg: u32,
+    /// The number of arguments.
+    pub argc: u32,
+    /// The request of the core that coordinates a search, which takes the place of arguments.
+    pub search: Option<Arc<SearchPart>>,
+    /// The script or `EXEC` that its arguments belong to, if it is a shipped transaction.
+    pub shipped: Option<Arc<ShippedTransaction>>,
+}
+
+/// One shard's part of a round.
+#[derive(Debug)]
+pub struct SearchPart {
+    pub(crate) request: ShardRequest,
+    /// It is probably quick, since the part of the client's own shard was.
+    pub(crate) is_short: bool,
+}
+
+/// The part of a shipped request that is not in its arguments or metadata.
+#[derive(Debug)]
+pub struct ShippedTransaction {
+    /// The client's command.
+    pub(crate) row: &'static CommandRow,
+    /// `None` for `EXEC`.
+    pub(crate) script: Option<ShippedScript>,
+    /// The number of queued requests, for `EXEC`.
+    pub(crate) request_count: usize,
+    /// The client's user, and what identifies it in the slow log and the ACL log.
+    pub(crate) user: Arc<AclUser>,
+    pub(crate) client_id: u64,
+    pub(crate) client_name: Vec<u8>,
+    pub(crate) peer: PeerAddr,
+}
+
+/// A script, its declared flags, and whether its command is read-only (`EVAL_RO`).
+pub(crate) type ShippedScript = (ScriptJob, Option<ScriptFlags>, bool);
+
+impl ShippedTransaction {
+    /// Whether it is an `EXEC`.
+    pub(crate) fn is_exec(&self) -> bool {
+        self.script.is_none()
+    }
+}

@@ -1,0 +1,325 @@
+//! A shard's part in two-phase commit: it reserves space, groups its records, prepares and commits.
+//! [`crate::core::transaction::commit`] describes the protocol, and has the coordinator's side.
+
+use ahash::AHashMap;
+use eagle_pmem::{ShardSet, TransactionId, TransactionMark, TransactionStep};
+use eagle_shard::{
+    command::START_SNAPSHOT,
+    error::{OUT_OF_MEMORY, POOL_FULL},
+    memory::free_space::WriteSize,
+    shard::Shard,
+    spec::CommandSpec,
+};
+
+use crate::{
+    engine::{
+        ShardEngine,
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
+    },
+    origin::{ClientId, ConnId, CoreId},
+    shared::epochs::EpochTracker,
+};
+
+/// The reply when a shard has no space for a transaction's markers. Compaction frees space soon.
+const NO_SPACE_FOR_MARKERS: &str =
+    "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon.";
+
+/// A transaction that this core coordinates.
+#[derive(Debug)]
+struct CoordinatedTransaction {
+    id: TransactionId,
+    /// Shards that have written, or are about to.
+    writers: ShardSet,
+}
+
+/// This shard's part of a transaction.
+#[derive(Debug)]
+struct ParticipantState {
+    id: TransactionId,
+    /// The durability level of the transaction when its keys are unlocked. `None` before its
+    /// prepare record.
+    prepared: Option<DurabilityLevel>,
+    /// Whether other shards have also written.
+    is_multi_shard: bool,
+}
+
+/// The transactions in which a core takes part.
+#[derive(Debug, Default)]
+pub(crate) struct TransactionTable {
+    /// Those that this core coordinates, keyed by connection.
+    coordinated: AHashMap<ConnId, CoordinatedTransaction>,
+    participating: AHashMap<(CoreId, ConnId), ParticipantState>,
+    last_number: u32,
+    /// Whether an atomic group is open.
+    in_atomic_group: bool,
+}
+
+impl TransactionTable {
+    /// Whether no transaction is in progress.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.coordinated.is_empty() && self.participating.is_empty()
+    }
+
+    /// Whether this core's shard has written for a transaction that is not committed.
+    pub(crate) fn has_uncommitted_writes(&self) -> bool {
+        !self.participating.is_empty()
+    }
+
+    /// Whether an atomic group is open.
+    #[inline]
+    pub(crate) fn in_atomic_group(&self) -> bool {
+        self.in_atomic_group
+    }
+
+    /// The lowest *epoch* (round in which all cores sync their logs) of the transactions that this
+    /// core coordinates.
+    pub(crate) fn oldest_epoch(&self) -> Option<u64> {
+        self.coordinated.values().map(|coordinated| u64::from(coordinated.id.epoch)).min()
+    }
+
+    /// Whether a connection has a transaction in progress.
+    pub(crate) fn has_transaction(&self, conn: ConnId) -> bool {
+        self.coordinated.contains_key(&conn)
+    }
+
+    /// The ID of a new transaction that this core coordinates.
+    pub(crate) fn next_id(&mut self, core: CoreId, epochs: &EpochTracker) -> TransactionId {
+        self.last_number = self.last_number.wrapping_add(1);
+        let epoch = u32::try_from(epochs.current()).unwrap_or(u32::MAX);
+        TransactionId { epoch, coordinator: core.0, number: self.last_number }
+    }
+
+    /// Starts coordinating a connection's transaction, in which these shards have written.
+    pub(crate) fn adopt(&mut self, conn: ConnId, id: TransactionId, writers: ShardSet) {
+        self.coordinated.insert(conn, CoordinatedTransaction { id, writers });
+    }
+
+    /// Enlists this shard in a transaction. With `prepared`, it has written its prepare record.
+    pub(crate) fn adopt_part(
+        &mut self,
+        client: ClientId,
+        id: TransactionId,
+        prepared: Option<DurabilityLevel>,
+    ) {
+        self.participating.insert(client, ParticipantState { id, prepared, is_multi_shard: false });
+    }
+
+    /// Ends the atomic group of a direct transaction, which ends the group of records itself.
+    pub(crate) fn leave_direct_group(&mut self) {
+        self.in_atomic_group = false;
+    }
+
+    /// Removes a connection's finished transaction, just before its keys are unlocked.
+    pub(crate) fn remove_transaction(&mut self, conn: ConnId) {
+        self.coordinated.remove(&conn);
+    }
+
+    /// The shards that have written for a connection's transaction, or are about to.
+    pub(crate) fn writers(&self, conn: ConnId) -> Vec<u16> {
+        self.coordinated.get(&conn).into_iter().flat_map(|own| own.writers.iter()).collect()
+    }
+
+    /// Adds a writer to a connection's transaction. Returns its ID if the shard is new to it.
+    #[inline]
+    pub(crate) fn add_writer(&mut self, conn: ConnId, shard: CoreId) -> Option<TransactionId> {
+        let own = self.coordinated.get_mut(&conn).filter(|own| !own.writers.contains(shard.0))?;
+        own.writers.insert(shard.0);
+        Some(own.id)
+    }
+}
+
+impl ShardEngine {
+    /// Starts a connection's transaction, once its keys are locked and it may write.
+    pub(crate) fn begin_transaction(&mut self, conn: ConnId) {
+        if self.shard.config().is_memory_only {
+            return;
+        }
+        let transactions = &mut self.transactions;
+        let id = transactions.next_id(self.id, &self.shared.epochs);
+        transactions.adopt(conn, id, ShardSet::default());
+    }
+
+    /// Reserves log space when a command write-locks keys of this shard, and returns the error if
+    /// it cannot write. The reservation lasts until the unlock, and covers the transaction's
+    /// markers and its estimated writes. Otherwise one shard could refuse its part after others
+    /// have done theirs.
+    pub(crate) fn reserve_for_transaction(
+        &mut self,
+        estimate: Option<(ClientId, WriteSize)>,
+    ) -> Option<&'static str> {
+        let write_size = estimate.map_or_else(WriteSize::default, |(_, write_size)| write_size);
+        let reserved = self.shard.reserve_transaction(write_size);
+        if let Some((client, _)) = estimate {
+            self.write_stall.reserve(client, reserved.unwrap_or_default());
+        }
+        let full = if write_size.grows_data { POOL_FULL } else { NO_SPACE_FOR_MARKERS };
+        let lacks_memory = write_size.bytes > 0 && self.write_stall.is_transaction_refused;
+        let shortage = lacks_memory.then_some(OUT_OF_MEMORY).or(reserved.is_none().then_some(full));
+        self.storage_error().or(shortage)
+    }
+
+    /// Releases the space that an exclusive lock had reserved.
+    pub(crate) fn release_reservation(&mut self, client: ClientId) {
+        self.shard.release_marker_space();
+        if self.write_stall.has_reservations() {
+            let unused = self.write_stall.release_reserved(client, usize::MAX);
+            self.shard.release_reserved_bytes(unused);
+        }
+    }
+
+    /// Writes a transaction's prepare record, and returns the position after it.
+    pub(crate) fn prepare(
+        &mut self,
+        client: ClientId,
+        shards: ShardSet,
+        level: DurabilityLevel,
+    ) -> DurablePosition {
+        let participant =
+            self.transactions.participating.get_mut(&client).expect("a writer was enlisted");
+        participant.is_multi_shard = shards.iter().any(|shard| shard != self.id.0);
+        let commits_unsynced = participant.is_multi_shard && level == DurabilityLevel::Written;
+        if participant.prepared.replace(level).is_none() {
+            let mark =
+                TransactionMark { id: participant.id, step: TransactionStep::Prepare(shards) };
+            write_marker(&mut self.shard, &mark);
+        }
+        let durable_position = DurablePosition::new(self.shard.log_position(), level);
+        if commits_unsynced {
+            self.shared.sync_positions.require(self.id, durable_position.position);
+        }
+        if self.gate.commits_need_file_io() {
+            self.storage.request_durability(durable_position, self.gate.watermarks());
+        }
+        durable_position
+    }
+
+    /// Commits this shard's part when a connection unlocks some or all keys. From now on, others
+    /// can see the transaction's writes. The `gate` holds back replies until the keys that they
+    /// expose are durable.
+    pub(crate) fn commit_participant(
+        &mut self,
+        (from, conn): (CoreId, ConnId),
+        keys: &[u64],
+        is_all_keys: bool,
+    ) {
+        if self.transactions.participating.is_empty() {
+            return;
+        }
+        let Some(participant) = self.transactions.participating.remove(&(from, conn)) else {
+            return;
+        };
+        if self.gate.has_failed() {
+            // The transaction may be incomplete, so no reply may expose its writes any more.
+            if is_all_keys {
+                self.gate.mark_all_dirty();
+            }
+            return keys.iter().for_each(|hash| self.gate.mark_dirty(*hash));
+        }
+        match participant.prepared {
+            Some(level) if participant.is_multi_shard => {
+                self.gate.record_unlock(self.shard.log_position(), level, keys, is_all_keys);
+                self.shard.append_transaction_commit(participant.id);
+            }
+            Some(_) => {}
+            // Its client disconnected before the end. Its writes so far remain.
+            None => {
+                let step = TransactionStep::Prepare([self.id.0].into_iter().collect());
+                write_marker(&mut self.shard, &TransactionMark { id: participant.id, step });
+            }
+        }
+    }
+
+    /// Called before a command runs. If it belongs to a transaction, its records are grouped under
+    /// a marker.
+    #[inline]
+    pub(crate) fn begin_command(
+        &mut self,
+        client: Option<(CoreId, ConnId)>,
+        spec: &CommandSpec,
+    ) -> Option<TransactionId> {
+        let client = client?;
+        // A snapshot is taken between two groups of records, and writes nothing.
+        if self.transactions.participating.is_empty()
+            || self.transactions.in_atomic_group
+            || spec.name == START_SNAPSHOT.name
+        {
+            return None;
+        }
+        let id = self
+            .transactions
+            .participating
+            .get(&client)
+            .filter(|participant| participant.prepared.is_none())?
+            .id;
+        self.shard.begin_group();
+        Some(id)
+    }
+
+    /// Called after a command has run. Closes its group of records, if it has one.
+    #[inline]
+    pub(crate) fn end_command(&mut self, transaction: Option<TransactionId>) {
+        if let Some(id) = transaction {
+            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));
+        }
+    }
+
+    /// Opens an atomic group: everything that runs from now on is for one client, and its records
+    /// form one group. Blocked clients see it atomically, even without persistence. Returns false
+    /// if one is already open.
+    pub(crate) fn begin_atomic_group(&mut self) -> bool {
+        let is_new = !std::mem::replace(&mut self.transactions.in_atomic_group, true);
+        if is_new && !self.shard.config().is_memory_only {
+            self.shard.begin_group();
+        }
+        is_new
+    }
+
+    /// Ends an atomic group. If the client's command, `EXEC` or script continues, or other shards
+    /// take part, the group becomes part of a transaction.
+    pub(crate) fn end_atomic_group(&mut self, conn: ConnId, is_finished: bool) {
+        self.transactions.in_atomic_group = false;
+        if self.locks.is_empty() {
+            self.shard.unprotect_keys();
+        }
+        if self.shard.config().is_memory_only {
+            return;
+        }
+        let has_written = self.shard.group_has_records();
+        let is_alone = self
+            .transactions
+            .coordinated
+            .get(&conn)
+            .is_none_or(|coordinated| coordinated.writers.iter().next().is_none());
+        if !has_written || is_finished && is_alone {
+            self.shard.end_group(None);
+        } else {
+            if !self.transactions.coordinated.contains_key(&conn) {
+                self.begin_transaction(conn);
+            }
+            if let Some(id) = self.transactions.add_writer(conn, self.id) {
+                self.transactions.adopt_part((self.id, conn), id, None);
+            }
+            let id = self.transactions.coordinated[&conn].id;
+            self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));
+        }
+    }
+
+    /// Makes active expiry and eviction skip locked keys: a key that a script has seen must stay
+    /// until it ends, and a crash may roll back its writes. A running transaction may have no
+    /// locks, so all keys are protected while its atomic group is open.
+    pub(crate) fn protect_locked_keys(&mut self) {
+        if self.transactions.in_atomic_group {
+            self.shard.protect_keys(true, std::iter::empty());
+        } else if self.locks.is_empty() {
+            self.shard.unprotect_keys();
+        } else {
+            let (is_all_keys, keys) = self.locks.locked(self.write_stall.all_keys_lock_count());
+            self.shard.protect_keys(is_all_keys, keys);
+        }
+    }
+}
+
+fn write_marker(shard: &mut Shard, mark: &TransactionMark) {
+    shard.begin_group();
+    shard.end_group(Some(mark));
+}
