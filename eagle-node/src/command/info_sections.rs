@@ -463,6 +463,9 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
     write_stat(text, metrics, &stats::DIRECT_TRANSACTIONS);
     write_stat(text, metrics, &stats::MOVED_CONNECTIONS);
     write_stat(text, metrics, &stats::SHIPPED_TRANSACTIONS);
+    for (reason, count) in &metrics.stats.lock_fallbacks {
+        write_field(text, &format!("lock_fallbacks_{reason}"), count);
+    }
     write_stat(text, metrics, &stats::COMPACTED_RECORDS);
     write_stat(text, metrics, &stats::COMPACTED_BYTES);
     // A *patch* is a record of recent changes to a value, which saves rewriting all of it.

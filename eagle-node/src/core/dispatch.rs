@@ -17,6 +17,7 @@ mod import;
 mod incoming;
 pub(crate) mod internal;
 mod node_command;
+pub(crate) mod paths;
 mod route;
 pub(crate) mod streamed_value;
 

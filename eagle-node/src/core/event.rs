@@ -83,7 +83,8 @@ pub enum CoreEvent<'a> {
         /// Its result.
         result: Result<(), i32>,
     },
-    /// The last operation from [`StorageActions::checkpoint`] has completed, or failed with an errno.
+    /// The last operation from [`StorageActions::checkpoint`] has completed, or failed with an
+    /// errno.
     CheckpointDone {
         /// Its result.
         result: Result<(), i32>,

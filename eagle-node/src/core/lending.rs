@@ -23,6 +23,7 @@ use eagle_shard::spec::{CommandFlags, CommandRoute, TimeClass};
 use crate::{
     core::{
         BATCH_MAX, Core,
+        dispatch::paths::ExecutionPath,
         event::{CoreActions, CoreEvent},
         rpc::message::PeerMessage,
     },
@@ -86,23 +87,14 @@ impl PeerRequest {
 }
 
 impl Core {
-    /// Whether another thread may call [`Self::serve_as_borrower`] now. It may not during shutdown
-    /// (`draining`), or while replies *linger* to be sent with later ones.
+    /// Whether another thread may call [`Self::serve_as_borrower`] now.
     #[must_use]
     pub fn may_be_lent(&self) -> bool {
         // A borrower that unlocks keys serves the requests that wait for them.
         let mut waiting = self.engine.locks.waiting();
-        self.config.lends_cores
+        ExecutionPath::Lend.core_obstacle(self).is_none()
             && waiting.len() <= BATCH_MAX
             && waiting.all(PeerRequest::is_short)
-            && self.shared.config_version() == self.config_version
-            && !self.engine.draining
-            && !self.engine.is_node_loading()
-            && !self.engine.is_recovering()
-            && !self.is_promotion_pending()
-            && self.ongoing.pause.mode().is_none()
-            && !self.has_lingering_replies()
-            && !self.has_work()
     }
 
     /// Runs a borrowed turn, which serves a [light](PeerMessage::is_light) message.

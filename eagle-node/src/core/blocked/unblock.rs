@@ -7,8 +7,8 @@
 //!
 //! `CLIENT UNBLOCK` only affects blocking commands, never a pause, as in Redis 7.2.
 
-use eagle_resp::{OwnedArgs, Protocol, Reply};
-use eagle_shard::{call::DbId, spec::CommandFlags};
+use eagle_resp::Reply;
+use eagle_shard::spec::CommandFlags;
 
 use crate::{
     core::{
@@ -17,9 +17,8 @@ use crate::{
         connection::{CloseState, Session, StopReason, input::InputBuffer, table::SessionTable},
         rpc::message::RequestOutcome,
     },
-    engine::request::{RequestId, RequestKind, internal_request_context},
+    engine::request::RequestKind,
     origin::{ConnId, CoreId, TurnTime},
-    table,
 };
 
 /// How a client is unblocked before its timeout.
@@ -199,21 +198,8 @@ impl Core {
 
     /// Cancels a connection's waits on all cores.
     pub(crate) fn broadcast_stop_waiting(&mut self, conn: ConnId) {
-        let none = OwnedArgs::default();
-        let context = internal_request_context(
-            table::spec_by_name("client|unblock"),
-            none.as_args(),
-            DbId(0),
-            Protocol::Resp2,
-        );
-        for core in 0..self.cores {
-            self.send_request(
-                CoreId(core),
-                RequestId::Reply { conn, request: 0 },
-                conn,
-                RequestKind::StopWaiting,
-                &context,
-            );
+        for core in (0..self.cores).map(CoreId) {
+            self.send_notice(core, conn, RequestKind::StopWaiting, &[]);
         }
     }
 

@@ -39,7 +39,7 @@ impl Core {
         now: TurnTime,
     ) -> Option<DispatchFlow> {
         if session.access.is_restricted
-            && let Err(denied) = session.user.check(row, args, session.db, self.engine.shard.catalog())
+            && let Err(denied) = session.user.check(row, args, session.db, self.shard().catalog())
             // The database of a queued command is only known when it runs.
             && !(session.is_queueing_multi() && matches!(denied, AclDenial::Database(_)))
         {

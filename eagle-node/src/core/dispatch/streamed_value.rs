@@ -26,7 +26,7 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::{context::DispatchFlow, decoder_limits},
+        dispatch::{context::DispatchFlow, decoder_limits, paths::ExecutionPath},
     },
     origin::TurnTime,
     table::FoundCommand,
@@ -108,7 +108,7 @@ impl Core {
     fn start_streaming_if_eligible(&mut self, session: &mut Session) {
         if session.input.len() >= RECEIVED_BYTES_MIN
             && session.input.needs_more_than(IncomingString::FIRST_CHUNK_BYTES)
-            && self.can_stream_values(session)
+            && ExecutionPath::StreamValue.is_possible(self, session)
         {
             session.value_streamed_to_log = self.new_streamed_value(session).map(Box::new);
         }
@@ -138,21 +138,6 @@ impl Core {
             head,
             is_collapsed: false,
         })
-    }
-
-    /// Whether the session's next command would run immediately, and nothing else needs its
-    /// arguments. The log file (the pool) must not be low on space.
-    fn can_stream_values(&self, session: &Session) -> bool {
-        session.is_authenticated()
-            && !session.is_internal()
-            && !session.is_queueing_multi()
-            && !session.is_in_transaction()
-            && !self.metrics.monitor.has_monitors()
-            && !self.engine.replication.is_on()
-            && self.engine.locks.is_empty()
-            && !crate::core::tiering::is_active(self)
-            && !self.engine.shard.is_pool_low()
-            && self.ongoing.pause.mode().is_none()
     }
 
     /// Writes the received part of a long string to the log. With `reads_socket`, also receives
@@ -258,7 +243,7 @@ impl Core {
         if session.value_streamed_to_log.as_ref().is_some_and(|value| !value.is_collapsed) {
             return false;
         }
-        if !self.can_stream_values(session)
+        if !ExecutionPath::StreamValue.is_possible(self, session)
             && let Some(value) = session.value_streamed_to_log.take()
         {
             reassemble_request(&mut self.engine.shard, session, *value);

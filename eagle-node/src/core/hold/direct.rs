@@ -45,6 +45,7 @@ use crate::{
         Core,
         call::NodeHandler,
         connection::{Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode},
+        dispatch::paths::{ExecutionPath, stable_topology},
         locks::LockedKeys,
         tiering::plan,
         transaction::{key_analysis::KeyScope, multi},
@@ -205,7 +206,10 @@ pub(crate) fn begin(
     footprint: &TransactionFootprint,
     now: TurnTime,
 ) -> HoldOutcome {
-    let outcome = try_begin(home, session, footprint, now);
+    let outcome = try_begin(home, session, footprint, now).unwrap_or_else(|reason| {
+        home.metrics.stats.count_lock_fallback(reason);
+        HoldOutcome::UsesLocks
+    });
     if outcome != HoldOutcome::Waits {
         session.hold_waits = HoldWaits::default();
         home.hold.load.transactions += 1;
@@ -213,24 +217,25 @@ pub(crate) fn begin(
     outcome
 }
 
+/// The error is the reason for using locks.
 fn try_begin(
     home: &mut Core,
     session: &mut Session,
     footprint: &TransactionFootprint,
     now: TurnTime,
-) -> HoldOutcome {
+) -> Result<HoldOutcome, &'static str> {
     let &TransactionFootprint { scope, writes, cores, .. } = footprint;
     let (conn, others) = (session.conn, cores.without(home.id));
     if !may_hold(home, cores, scope) {
-        return HoldOutcome::UsesLocks;
+        return Err("busy_cores");
     }
     if session.replies.has_pending() {
         // A direct call must not overtake the earlier requests of its connection.
         session.stop_reason = StopReason::AwaitsReplies;
-        return HoldOutcome::Waits;
+        return Ok(HoldOutcome::Waits);
     }
     if !home.hold.acquire(others, session, now) {
-        return HoldOutcome::Waits;
+        return Ok(HoldOutcome::Waits);
     }
     let readiness = others.iter().map(|id| prepare_core(home, id, now)).max();
     match readiness.unwrap_or(CoreReadiness::Ready) {
@@ -239,29 +244,30 @@ fn try_begin(
         CoreReadiness::StageIsFull if writes => {
             let since_us = *session.hold_waits.for_write_since_us.get_or_insert(now.mono_us);
             let Some(due_us) = policy::write_retry_time(since_us, now) else {
-                return HoldOutcome::UsesLocks;
+                return Err("disk");
             };
             home.hold.retry_at(session, due_us);
-            return HoldOutcome::Waits;
+            return Ok(HoldOutcome::Waits);
         }
-        _ => return HoldOutcome::UsesLocks,
+        _ => return Err("not_serving"),
     }
     if cores.iter().any(|id| has_conflict(home, id, conn, footprint)) {
         let since_us = *session.hold_waits.for_unlock_since_us.get_or_insert(now.mono_us);
         let retry = || policy::retry_time(&home.shared.holds, since_us, now);
         let Some(due_us) = (!others.is_empty()).then(retry).flatten() else {
-            return HoldOutcome::UsesLocks;
+            return Err("locked_keys");
         };
         home.hold.retry_at(session, due_us);
-        return HoldOutcome::Waits;
+        return Ok(HoldOutcome::Waits);
     }
-    if has_cold_keys(home, session.db, footprint)
-        || writes && !reserve(home, session, footprint, now)
-    {
-        return HoldOutcome::UsesLocks;
+    if has_cold_keys(home, session.db, footprint) {
+        return Err("cold_keys");
+    }
+    if writes && !reserve(home, session, footprint, now) {
+        return Err("space");
     }
     home.hold.transaction = Some(DirectTransaction::new(home, session, (scope, writes), cores));
-    HoldOutcome::Direct
+    Ok(HoldOutcome::Direct)
 }
 
 /// Whether a declared key is on the disk. Lock requests then read on all shards at once, and a disk
@@ -305,7 +311,7 @@ pub(super) fn prepare_core(home: &mut Core, id: CoreId, now: TurnTime) -> CoreRe
     let has_stream = home.engine.replication.is_on();
     let has_files = home.engine.gate.commits_need_file_io();
     let core = core_at(home, id);
-    if !policy::is_in_normal_service(core)
+    if ExecutionPath::Hold.core_obstacle(core).is_some()
         || core.engine.replication.is_on() != has_stream
         || core.engine.gate.commits_need_file_io() != has_files
         || !core.engine.replication.is_flushed()
@@ -325,7 +331,7 @@ pub(super) fn prepare_core(home: &mut Core, id: CoreId, now: TurnTime) -> CoreRe
 /// Whether a held core agrees with the holder on the node's slots, so that the holder's slot check
 /// is enough, and on whether replies wait for replicas. A sleeping core's view is refreshed first.
 fn shares_cluster_state(home: &mut Core, id: CoreId) -> bool {
-    let state = |core: &Core| (policy::stable_topology(core), core.engine.gate.replicas.is_on());
+    let state = |core: &Core| (stable_topology(core), core.engine.gate.replicas.is_on());
     let view = |core: &Core| {
         let (view, serves) = core.slot_view.as_ref()?.serving_view()?;
         Some((Arc::as_ptr(view), serves))

@@ -200,6 +200,11 @@ impl HoldState {
         self.awaiting_unlock.push(session.conn);
         session.stop_reason = StopReason::AwaitsCores;
     }
+
+    /// Whether this core's thread can acquire other cores.
+    pub(crate) fn has_access(&self) -> bool {
+        self.access.is_some()
+    }
 }
 
 /// Resumes sessions ahead of the backlog (other sessions with unexecuted requests), whose commands

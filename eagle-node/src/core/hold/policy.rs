@@ -22,10 +22,12 @@
 use super::{HoldState, direct};
 use crate::{
     core::{
-        Core, connection::Session, moves::placement::SPREAD_CORES_MIN,
+        Core,
+        connection::Session,
+        dispatch::paths::{ExecutionPath, waits_for_syncs},
+        moves::placement::SPREAD_CORES_MIN,
         transaction::key_analysis::KeyScope,
     },
-    engine::durability::commit_gate::DurabilityLevel,
     origin::{CoreId, TurnTime},
     shared::holds::{CoreSet, SharedHoldPolicy},
 };
@@ -172,42 +174,11 @@ pub(super) fn write_retry_time(since_us: u64, now: TurnTime) -> Option<u64> {
     (waited_us < WRITE_WAIT_US_MAX).then(|| now.mono_us + (waited_us / 2).max(WRITE_RETRY_US_MIN))
 }
 
-/// The version of a core's cluster topology, if the node serves and no slot is migrating. During a
-/// migration only the owner of a key knows whether to serve it, and checks that with the lock.
-pub(super) fn stable_topology(core: &Core) -> Option<u64> {
-    let (view, is_serving) = core.slot_view.as_ref()?.serving_view()?;
-    let topology = &view.topology;
-    let is_migrating =
-        topology.migrations().next().is_some() || topology.key_migrations().next().is_some();
-    (is_serving && !is_migrating).then(|| topology.version())
-}
-
-/// Whether a session's next transaction may be direct, as far as its own core can know.
-pub(crate) fn may_run_directly(home: &Core, session: &Session) -> bool {
-    // The node's threads use their transactions as barriers, which must follow earlier messages.
-    !session.is_internal()
-        && (home.slot_view.is_none() || stable_topology(home).is_some())
-        && may_replay_directly(home, session)
-}
-
-/// The same for a batch of the primary's stream, whose slots are not checked.
-pub(crate) fn may_replay_directly(home: &Core, session: &Session) -> bool {
-    home.hold.access.is_some()
-        && home.cores <= CoreSet::CORES_MAX
-        && home.config.lends_cores
-        && home.ongoing.sharded_batch.is_none()
-        && !session.keys_are_locked()
-        && !session.replies.is_muted()
-        // A sync round may wait for any shard. With locks, the healthy ones still serve.
-        && !(waits_for_syncs(home, session) && home.shared.sync_positions.has_any_failed())
-        && !home.metrics.monitor.has_monitors()
-        && !home.metrics.hot_keys.is_on()
-        && !home.has_busy_scripts()
-        && is_in_normal_service(home)
-}
-
-fn waits_for_syncs(home: &Core, session: &Session) -> bool {
-    home.engine.durability_level(session.options.durability) == DurabilityLevel::Synced
+/// Whether a session's next transaction may be direct, as far as its own core can know. If not,
+/// the reason is counted.
+pub(crate) fn may_run_directly(home: &mut Core, session: &Session) -> bool {
+    let obstacle = ExecutionPath::Hold.obstacle(home, session);
+    obstacle.inspect(|reason| home.metrics.stats.count_lock_fallback(reason)).is_none()
 }
 
 /// Whether a script or an `EXEC` whose keys are all on another core had better be shipped there.
@@ -221,7 +192,7 @@ pub(crate) fn prefers_shipping(
     // Its reply then waits for the sync of one shard only.
     waits_for_syncs(home, session)
         || gains_from_parallelism(home, is_script, now)
-        || !may_run_directly(home, session)
+        || !ExecutionPath::Hold.is_possible(home, session)
         || !direct::may_hold(home, CoreSet::from_iter([owner]), KeyScope::Declared)
 }
 
@@ -233,17 +204,6 @@ pub(crate) fn gains_from_parallelism(home: &Core, is_script: bool, now: TurnTime
     let is_long = is_script && now.mono_us < script_costs.long.until_us;
     *node_load >= PARALLEL_LOAD && (can_spread || is_long)
         || is_script && script_costs.prefers_locks(now)
-}
-
-/// Whether a core is in none of the states that only the lock table handles.
-pub(super) fn is_in_normal_service(core: &Core) -> bool {
-    core.config_version == core.shared.config_version()
-        && !core.engine.draining
-        && !core.engine.is_node_loading()
-        && !core.engine.is_recovering()
-        && core.engine.storage_error().is_none()
-        && core.ongoing.pause.mode().is_none()
-        && core.engine.write_stall.all_keys_lock_count() == 0
 }
 
 #[cfg(test)]

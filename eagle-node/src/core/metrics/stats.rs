@@ -114,6 +114,8 @@ pub struct CoreStats {
     pub request_waits: Histogram,
     /// How long messages from other cores waited before this one handled them.
     pub message_waits: Histogram,
+    /// How often cores could not be held, by reason.
+    pub lock_fallbacks: BTreeMap<&'static str, u64>,
     /// Error replies by code, and by the [`CommandRow::index`] of the command.
     errors: BTreeMap<String, BTreeMap<Option<u16>, u64>>,
     rates: RateSampler,
@@ -145,6 +147,7 @@ impl Default for CoreStats {
             tracks_latency: true,
             request_waits: Histogram::default(),
             message_waits: Histogram::default(),
+            lock_fallbacks: BTreeMap::new(),
             errors: BTreeMap::new(),
             rates: RateSampler::default(),
         }
@@ -184,6 +187,9 @@ impl CoreStats {
         }
         self.request_waits.add(&other.request_waits);
         self.message_waits.add(&other.message_waits);
+        for (reason, count) in &other.lock_fallbacks {
+            *self.lock_fallbacks.entry(reason).or_default() += count;
+        }
         for (code, by_command) in &other.errors {
             let own = self.errors.entry(code.clone()).or_default();
             by_command.iter().for_each(|(row, count)| *own.entry(*row).or_default() += count);
@@ -220,6 +226,11 @@ impl CoreStats {
         } else if self.errors.len() < ERROR_CODES_MAX {
             self.errors.insert(code.into_owned(), [(row, 1)].into());
         }
+    }
+
+    /// Counts a transaction that locks its keys because it cannot hold its cores.
+    pub(crate) fn count_lock_fallback(&mut self, reason: &'static str) {
+        *self.lock_fallbacks.entry(reason).or_default() += 1;
     }
 
     /// Records a turn and its duration.

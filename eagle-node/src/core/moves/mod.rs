@@ -39,6 +39,7 @@ use crate::{
             CloseState, Session, StopReason,
             table::{SessionTable, find_session},
         },
+        dispatch::paths::ExecutionPath,
         event::CoreActions,
         notify::{
             pubsub::SubscriptionKind,
@@ -179,8 +180,7 @@ fn may_move(core: &Core, session: &Session) -> bool {
             | StopReason::AwaitsCores
             | StopReason::Leaving
     );
-    let is_ordinary_client = session.options.source.is_client()
-        && !session.is_monitor()
+    let is_ordinary_client = !session.is_monitor()
         && !session.sees_one_shard()
         && session.replica_handshake.is_none()
         && session.fencing_token.is_none();
@@ -192,17 +192,12 @@ fn may_move(core: &Core, session: &Session) -> bool {
         && !has_slot_state
         && session.close_state == CloseState::Open
         && !session.socket.is_eof
-        && session.script.is_none()
         && (session.transaction.is_none() || session.is_queueing_multi())
         && session.watched_keys.is_empty()
         && session.value_streamed_to_log.is_none()
         && session.search_memory.as_ref().map_or(0, MemoryCounter::bytes) == 0
         && session.names_bytes() <= NAMES_BYTES_MAX
-        && !core.engine.draining
-        && !core.engine.is_node_loading()
-        // Its lines could overtake those from its previous core.
-        && !core.metrics.monitor.has_monitors()
-        && core.ongoing.pause.mode().is_none()
+        && ExecutionPath::Move.is_possible(core, session)
 }
 
 /// Ends a turn, once its events have been delivered: passes on sockets, and advances departures.

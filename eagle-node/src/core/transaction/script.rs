@@ -37,7 +37,7 @@ use crate::{
             CloseState, Session, StopReason, command_memory::SUSPENDED_SCRIPT_BYTES_MIN,
             replies::ReplyQueue, table::is_proxy,
         },
-        dispatch::context::DispatchFlow,
+        dispatch::{context::DispatchFlow, paths::ExecutionPath},
         hold::batch,
         metrics::{call_times::CallTimer, errors::ReplyOrigin},
         moves::{self, steering},
@@ -258,7 +258,7 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
-        let may_ship = shipping::is_possible(self, session);
+        let may_ship = ExecutionPath::Ship.is_possible(self, session);
         if !may_ship && waits_for_replies(session) || self.waits_for_script_memory(session, now) {
             return DispatchFlow::Wait;
         }

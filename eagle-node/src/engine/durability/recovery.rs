@@ -157,9 +157,9 @@ impl ShardEngine {
     }
 
     /// Resolves which transactions at the ends of all logs are committed. Returns false until every
-    /// core has scanned its own log. Each transaction has left *marks* in the logs of its shards. Those
-    /// of an *epoch* (a round in which all cores sync) below `stable_epoch` are known to be durable on
-    /// all shards. A *verdict* is the outcome for one shard.
+    /// core has scanned its own log. Each transaction has left *marks* in the logs of its shards.
+    /// Those of an *epoch* (a round in which all cores sync) below `stable_epoch` are known to be
+    /// durable on all shards. A *verdict* is the outcome for one shard.
     fn resolve_transactions(&mut self) -> bool {
         let shard = &self.shard;
         let found = || FoundTransactions {

@@ -28,8 +28,8 @@
 //! refused meanwhile. This happens on copy-on-write file systems (btrfs, ZFS), where an overwrite
 //! needs new space.
 //!
-//! Only the commit gate ([`crate::engine::durability::commit_gate`]) releases replies, so no bug here
-//! can send a reply too early.
+//! Only the commit gate ([`crate::engine::durability::commit_gate`]) releases replies, so no bug
+//! here can send a reply too early.
 //!
 //! - Any sync error is permanent, and so is any write error other than lack of space. The state of
 //!   the file is then unknown, and a later successful sync would prove nothing (Rebello et al.,

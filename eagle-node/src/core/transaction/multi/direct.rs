@@ -16,7 +16,7 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::DispatchFlow,
+        dispatch::{context::DispatchFlow, paths::ExecutionPath},
         hold::{
             batch::{self, ArgumentSize},
             direct::{self, DirectTransaction, HoldOutcome, TransactionFootprint},
@@ -49,12 +49,12 @@ pub(super) fn start_exec(
 ) -> DispatchFlow {
     let is_small = transaction.count <= DIRECT_ITEMS_MAX
         && transaction.requests.len() + session.watched_keys.bytes() <= DIRECT_BYTES_MAX;
-    let may_run_directly = match transaction.is_stream_batch {
-        true => policy::may_replay_directly,
-        false => policy::may_run_directly,
-    };
-    let mut footprint = (is_small && may_run_directly(home, session))
-        .then(|| exec_footprint(home, session, &transaction));
+    let is_direct = is_small
+        && match transaction.is_stream_batch {
+            true => ExecutionPath::HoldForStream.is_possible(home, session),
+            false => policy::may_run_directly(home, session),
+        };
+    let mut footprint = is_direct.then(|| exec_footprint(home, session, &transaction));
     if let Some(footprint) = &footprint
         && join_batch(home, session, &transaction, footprint, now)
     {

@@ -9,7 +9,7 @@ use crate::{
     core::{
         Core,
         connection::{Session, state::TurnUsage},
-        dispatch::context::DispatchFlow,
+        dispatch::{context::DispatchFlow, paths::ExecutionPath},
         hold::policy::DIRECT_ITEMS_MAX,
         metrics::errors::ReplyOrigin,
         transaction::shipping::{self, Shipment, ShippingTarget},
@@ -26,7 +26,7 @@ pub(super) fn choose_target(
     now: TurnTime,
 ) -> Option<ShippingTarget> {
     let transaction = session.transaction.as_ref()?;
-    let is_shippable = shipping::is_possible(home, session)
+    let is_shippable = ExecutionPath::Ship.is_possible(home, session)
         && !transaction.needs_client_core
         // A malformed command has no keys, but may go to any shard.
         && !transaction.locks_all

@@ -28,11 +28,10 @@ use crate::{
         BATCH_MAX, Core,
         call::NodeHandler,
         connection::{Session, StopReason},
-        dispatch::{context::DispatchFlow, decoder_limits},
+        dispatch::{context::DispatchFlow, decoder_limits, paths::ExecutionPath},
         hold::{
             self,
             direct::{HoldOutcome, TransactionFootprint},
-            policy,
         },
         transaction::{key_analysis::KeyScope, script::ScriptSource},
     },
@@ -113,7 +112,7 @@ pub(crate) fn start(
 fn should_hold_all_cores(core: &mut Core, session: &Session, count: u64) -> bool {
     count > COMMANDS_PER_CORE_MIN * u64::from(core.cores - 1)
         && !core.engine.shard.has_cold_data()
-        && policy::may_replay_directly(core, session)
+        && ExecutionPath::HoldForStream.is_possible(core, session)
         && hold::direct::may_hold(core, CoreSet::first(core.cores), KeyScope::Declared)
 }
 

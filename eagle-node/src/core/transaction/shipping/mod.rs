@@ -74,20 +74,6 @@ pub(crate) fn runs_in_one_step(spec: &CommandSpec) -> bool {
     }
 }
 
-/// Whether a session's next transaction may be shipped, as far as that does not depend on it.
-#[inline]
-pub(super) fn is_possible(home: &Core, session: &Session) -> bool {
-    home.cores > 1
-        && home.hold.may_ship()
-        && !session.keys_are_locked()
-        && session.options.source.is_client()
-        && !session.replies.is_muted()
-        && session.tracking.is_none()
-        && home.ongoing.pause.mode().is_none()
-        && !home.metrics.monitor.has_monitors()
-        && !home.metrics.hot_keys.is_on()
-}
-
 /// The core to ship a transaction with these keys and this many bytes to, if it is to be shipped.
 /// That may be this core, if the transaction would otherwise wait for earlier replies.
 pub(super) fn choose_target<'k>(

@@ -1,0 +1,114 @@
+//! The table of what each path cannot do. A path only carries a command's steps to the shards, so
+//! all give the same result. Messages and key locks can do everything, and are the fallback.
+//!
+//! Among the possible paths, [`crate::core::hold::policy`] prefers the cheapest.
+
+use self::ExecutionPath::{Hold, HoldForStream, Lend, Move, Ship, StreamValue};
+use crate::{
+    core::{Core, connection::Session, tiering},
+    engine::durability::commit_gate::DurabilityLevel,
+    shared::holds::CoreSet,
+};
+
+/// A way to save messages or copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ExecutionPath {
+    /// A transaction holds its cores, and calls their shards.
+    Hold,
+    /// The same for a batch of the primary's stream, whose slots are not checked.
+    HoldForStream,
+    /// A transaction runs on the core of its keys.
+    Ship,
+    /// Another thread runs this core.
+    Lend,
+    /// The connection moves to another core.
+    Move,
+    /// A long string goes from the socket directly into the log.
+    StreamValue,
+}
+
+impl ExecutionPath {
+    /// Why a core cannot take part in this path now.
+    #[inline]
+    pub(crate) fn core_obstacle(self, core: &Core) -> Option<&'static str> {
+        let engine = &core.engine;
+        Some(match self {
+            _ if core.ongoing.pause.mode().is_some() => "pause",
+            Hold | HoldForStream | Lend
+                if !core.config.lends_cores
+                    || core.config_version != core.shared.config_version() =>
+            {
+                "config"
+            }
+            Hold | HoldForStream | Lend | Move
+                if engine.draining || engine.is_node_loading() || engine.is_recovering() =>
+            {
+                "not_serving"
+            }
+            Hold | HoldForStream if engine.storage_error().is_some() => "disk",
+            Hold | HoldForStream if engine.write_stall.all_keys_lock_count() > 0 => "space",
+            Lend if core.is_promotion_pending() => "cluster",
+            Lend if core.has_lingering_replies() || core.has_work() => "busy_cores",
+            StreamValue if engine.replication.is_on() => "replicas",
+            StreamValue if !engine.locks.is_empty() => "locked_keys",
+            StreamValue if tiering::is_active(core) => "cold_keys",
+            StreamValue if engine.shard.is_pool_low() => "space",
+            _ => return None,
+        })
+    }
+
+    /// Why a session of this core cannot take this path now.
+    #[inline]
+    pub(crate) fn obstacle(self, core: &Core, session: &Session) -> Option<&'static str> {
+        Some(match self {
+            Ship if core.cores == 1 || !core.hold.may_ship() => "config",
+            Hold | HoldForStream if !core.hold.has_access() || core.cores > CoreSet::CORES_MAX => {
+                "config"
+            }
+            _ if session.keys_are_locked() => "locked_keys",
+            // Its lines need the arguments, and must not overtake each other.
+            _ if core.metrics.monitor.has_monitors() => "monitor",
+            // The node's threads use transactions as barriers, which must follow earlier messages.
+            Hold | StreamValue if session.is_internal() => "client",
+            Ship | Move if !session.options.source.is_client() => "client",
+            Hold | HoldForStream | Ship if session.replies.is_muted() => "client",
+            Ship if session.tracking.is_some() => "client",
+            StreamValue if !session.is_authenticated() || session.is_queueing_multi() => "client",
+            Hold if core.slot_view.is_some() && stable_topology(core).is_none() => "cluster",
+            Hold | HoldForStream
+                if core.ongoing.sharded_batch.is_some() || core.has_busy_scripts() =>
+            {
+                "locked_keys"
+            }
+            // A sync round may wait for any shard. With locks, the healthy ones still serve.
+            Hold | HoldForStream
+                if waits_for_syncs(core, session)
+                    && core.shared.sync_positions.has_any_failed() =>
+            {
+                "disk"
+            }
+            _ => return self.core_obstacle(core),
+        })
+    }
+
+    /// Whether a session can take this path now.
+    #[inline]
+    pub(crate) fn is_possible(self, core: &Core, session: &Session) -> bool {
+        self.obstacle(core, session).is_none()
+    }
+}
+
+/// The version of a core's cluster topology, if the node serves and no slot is migrating. During a
+/// migration only the owner of a key knows whether to serve it, and checks that with the lock.
+pub(crate) fn stable_topology(core: &Core) -> Option<u64> {
+    let (view, is_serving) = core.slot_view.as_ref()?.serving_view()?;
+    let topology = &view.topology;
+    let is_migrating =
+        topology.migrations().next().is_some() || topology.key_migrations().next().is_some();
+    (is_serving && !is_migrating).then(|| topology.version())
+}
+
+/// Whether a session's replies wait for syncs.
+pub(crate) fn waits_for_syncs(home: &Core, session: &Session) -> bool {
+    home.engine.durability_level(session.options.durability) == DurabilityLevel::Synced
+}
