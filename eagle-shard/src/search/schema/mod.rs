@@ -375,7 +375,10 @@ impl IndexDefinition {
 
     /// Parses attributes up to the end of the arguments.
     fn add_attributes(&mut self, arguments: &mut ArgReader<'_>) -> Result<(), SearchError> {
-        while let Some(path) = arguments.next() {
+        // Each name is compared with all before it, so parsing stops at the limit.
+        while self.attributes.len() <= ATTRIBUTES_MAX
+            && let Some(path) = arguments.next()
+        {
             let name = if arguments.accept("AS") { arguments.value("AS")? } else { path };
             // Earlier releases stored paths of any length. The dry run rejects new ones.
             if self.is_json && JsonPath::parse(path).is_err_and(|error| !error.is_too_long()) {
@@ -703,6 +706,15 @@ mod tests {
         let FieldType::Vector(params) = &definition.attributes[2].kind else { panic!() };
         assert_eq!((params.dimensions, params.hnsw[0]), (3, 40));
         assert!(!definition.is_stop_word("a"));
+    }
+
+    #[test]
+    fn parsing_stops_at_the_limit_of_attributes() {
+        // The invalid type after the first excess attribute is never read.
+        let fields: String = (0..ATTRIBUTES_MAX).map(|at| format!(" f{at} TAG")).collect();
+        assert!(parse(&format!("FT.CREATE idx SCHEMA{fields}")).is_ok());
+        let error = parse(&format!("FT.CREATE idx SCHEMA{fields} a TAG b NOSUCH")).unwrap_err();
+        assert!(error.to_string().contains("Schema is limited"), "{error}");
     }
 
     #[test]
