@@ -165,7 +165,6 @@ impl HybridSearch {
     pub(super) fn write(mut self, bytes_max: usize, reply: &mut Reply<'_>) {
         let rows = self.fused_rows();
         let mut pipeline = AggregatePipeline::new(&self.stages, bytes_max);
-        let total = rows.len();
         rows.into_iter().for_each(|row| pipeline.push(row));
         pipeline.finish();
         if let Some(error) = pipeline.error {
@@ -173,7 +172,7 @@ impl HybridSearch {
         }
         reply.map(4);
         reply.bulk(b"total_results");
-        reply.integer(total as i64);
+        reply.integer(pipeline.total as i64);
         reply.bulk(b"results");
         reply.array(pipeline.rows.len());
         for row in &pipeline.rows {

@@ -233,6 +233,18 @@ fn spellcheck_reads_its_text_as_a_query() {
 }
 
 #[test]
+fn the_total_of_a_hybrid_search_counts_the_rows_after_its_stages() {
+    // As in an aggregation, a `LIMIT` does not reduce it.
+    let mut fixture = SearchFixture::new(&HATS);
+    for (stages, total) in
+        [("LIMIT 0 1", 3), ("FILTER @n>9 LIMIT 0 1", 2), ("GROUPBY 0 REDUCE COUNT 0", 1)]
+    {
+        let reply = fixture.plain(&format!("FT.HYBRID i SEARCH hat VSIM @v aa LOAD 1 @n {stages}"));
+        assert!(reply.starts_with(&format!("total_results :{total} ")), "{stages}: {reply}");
+    }
+}
+
+#[test]
 fn hybrid_search_obeys_its_options() {
     // Keys and scores get their names, numbers sort as numbers, and the window limits neighbors.
     let mut fixture = SearchFixture::new(&HATS);
