@@ -473,11 +473,14 @@ fn a_search_of_many_documents_is_done_in_slices() {
 impl SearchFixture {
     /// Runs a search in which each slice takes `ms` milliseconds.
     fn run_slowly(&mut self, line: &str, ms: u64) -> String {
+        self.run_slowly_in(Protocol::Resp3, line, ms)
+    }
+
+    fn run_slowly_in(&mut self, protocol: Protocol, line: &str, ms: u64) -> String {
         let args = words(line);
         let targets = SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0 };
         let is_aggregation = line.starts_with("FT.AGGREGATE");
         let kind = if is_aggregation { SearchKind::Rows } else { SearchKind::Documents };
-        let protocol = Protocol::Resp3;
         let now = UnixMs(self.now);
         let (mut coordinator, mut step) =
             SearchCoordinator::start(&self.shard, kind, args.as_args(), protocol, targets, now);
@@ -526,6 +529,25 @@ fn a_search_stops_at_its_timeout() {
     fixture.run("ft.config|set SET on_timeout fail");
     let reply = fixture.run_slowly("FT.SEARCH i * LIMIT 0 2000", 200);
     assert_eq!(reply, "-ERR Timeout limit was reached\r\n");
+}
+
+#[test]
+fn an_aggregation_that_times_out_reports_its_wrong_counts() {
+    // By a warning in RESP3, and by an error in RESP2. Plain rows are still returned.
+    let mut fixture = SearchFixture::new(&["ft.create i SCHEMA t TEXT"]);
+    for number in 0..2000 {
+        fixture.run(&format!("HSET doc:{number} t word"));
+    }
+    for stages in ["GROUPBY 1 @t REDUCE COUNT 0", "FILTER @t LIMIT 0 0", "LOAD 1 @t WITHCOUNT"] {
+        let line = format!("FT.AGGREGATE i * {stages}");
+        assert!(fixture.run_slowly_in(Protocol::Resp2, &line, 0).contains("2000"), "{stages}");
+        let reply = fixture.run_slowly_in(Protocol::Resp2, &line, 600);
+        assert_eq!(reply, "-ERR Timeout limit was reached\r\n", "{stages}");
+        let reply = fixture.run_slowly(&line, 600);
+        assert!(reply.starts_with('%') && reply.contains("Timeout limit was reached"), "{reply}");
+    }
+    let reply = fixture.run_slowly_in(Protocol::Resp2, "FT.AGGREGATE i * LOAD 1 @t", 200);
+    assert!((1..2000).contains(&reply.matches("word").count()), "{reply}");
 }
 
 #[test]

@@ -50,11 +50,17 @@ enum ValueSource<'a> {
     },
     /// The JSON array of all values of this path, as from `DIALECT 3` on.
     JsonArray(&'a [u8]),
+    /// The same for a property that stages read. The row has it twice: stages find the first value
+    /// of the path, and [`AggregateOptions::arrange`] replaces that by the array.
+    JsonOperand {
+        path: &'a [u8],
+        is_number: bool,
+    },
 }
 
 impl ValueSource<'_> {
     fn is_in_document(self) -> bool {
-        matches!(self, Self::Document { .. } | Self::JsonArray(_))
+        matches!(self, Self::Document { .. } | Self::JsonArray(_) | Self::JsonOperand { .. })
     }
 }
 
@@ -165,7 +171,11 @@ impl<'a> RowLoader<'a> {
         let loads_json_arrays = definition.is_json && request.returns_all_values();
         // Stages compute with the first value of a path.
         let stages = options.stages.iter().filter(|_| loads_json_arrays);
-        let operands: BTreeSet<&[u8]> = stages.flat_map(PipelineStage::input_properties).collect();
+        let operands: BTreeSet<&[u8]> =
+            stages.clone().flat_map(PipelineStage::input_properties).collect();
+        let replaced: BTreeSet<&[u8]> = stages.flat_map(PipelineStage::output_properties).collect();
+        let returns_arrays =
+            loads_json_arrays && !options.stages.iter().any(PipelineStage::is_group);
         let mut properties = Vec::new();
         for (at, [field, name]) in options.load_fields.iter().enumerate() {
             let is_named = at < options.named_by_load || options.loads_all && !definition.is_json;
@@ -175,6 +185,11 @@ impl<'a> RowLoader<'a> {
                     if loads_json_arrays && !operands.contains(&name[..]) =>
                 {
                     ValueSource::JsonArray(path)
+                }
+                ValueSource::Document { path, is_number }
+                    if returns_arrays && !replaced.contains(&name[..]) =>
+                {
+                    ValueSource::JsonOperand { path, is_number }
                 }
                 source => source,
             };
@@ -266,6 +281,14 @@ impl<'a> RowLoader<'a> {
                 writer.field(name, &source?.field(path)?, is_number);
             }
             ValueSource::JsonArray(path) => writer.text(name, &source?.all_values(path)?),
+            ValueSource::JsonOperand { path, is_number } => {
+                let array = source?.all_values(path)?;
+                match source?.field(path) {
+                    Some(first) => writer.field(name, &first, is_number),
+                    None => *writer.next(name) = RowValue::Null,
+                }
+                writer.text(name, &array);
+            }
         }
         Some(())
     }

@@ -37,6 +37,8 @@ pub(crate) struct AggregateOptions {
     pub(crate) stages: Vec<PipelineStage>,
     /// `WITHCURSOR`: the rows per read, and the idle timeout in milliseconds.
     pub(crate) cursor: Option<(usize, u64)>,
+    /// `WITHCOUNT`: the client relies on the total.
+    with_count: bool,
     /// For each of the fields named by `LOAD`, the number of stages before it.
     load_positions: Vec<usize>,
     /// The position of each property in the rows of the reply: that of its first mention.
@@ -93,6 +95,7 @@ impl AggregateOptions {
                 options.cursor = Some((count, idle_ms));
             } else if is_keyword(option, "WITHCOUNT") || is_keyword(option, "WITHOUTCOUNT") {
                 // The total is always exact, which `WITHOUTCOUNT` allows but does not require.
+                options.with_count = is_keyword(option, "WITHCOUNT");
             } else if let Some(stage) = PipelineStage::parse(option, arguments)? {
                 stage.append_to(&mut options.stages)?;
             } else if !parse_common(option, arguments)? {
@@ -183,12 +186,24 @@ impl AggregateOptions {
         }
     }
 
-    /// Puts the properties of a row into the order of the reply.
+    /// Puts the properties of a row into the order of the reply. Of two values with the same name,
+    /// the first was only for the stages.
     pub(crate) fn arrange(&self, row: &mut ResultRow) {
         if !self.reply_positions.is_empty() {
             let position = |name: &[u8]| self.reply_positions.get(name).copied();
             row.0.sort_by_key(|(name, _)| position(name).unwrap_or(usize::MAX));
+            row.0.reverse();
+            row.0.dedup_by(|(name, _), (other, _)| name == other);
+            row.0.reverse();
         }
+    }
+
+    /// Whether it asks for groups or for the total, which are wrong if any document is missed.
+    pub(crate) fn summarizes_matches(&self) -> bool {
+        let summarizes = |stage: &PipelineStage| {
+            matches!(stage, PipelineStage::Group(..) | PipelineStage::Limit(_, 0))
+        };
+        self.with_count || self.stages.iter().any(summarizes)
     }
 
     /// Also loads the fields that stages read and no earlier stage produces.

@@ -715,6 +715,10 @@ impl SearchState {
                 write_search_results(found, meta, &self.request, options, reply);
             }
             RequestOutput::Rows(aggregation) => {
+                // Where the reply has no room for a warning, a wrong count would look right.
+                if timed_out && !is_map && !meta.is_profiled && aggregation.summarizes_matches() {
+                    return Err(ExecutionError::TimedOut);
+                }
                 let mut rows = self.finish_rows(aggregation)?;
                 meta.total = self.pipeline.total;
                 match aggregation.cursor {

@@ -24,6 +24,26 @@ fn dialect_3_returns_all_values_of_a_path() {
 }
 
 #[test]
+fn stages_read_the_first_value_of_a_path_and_rows_keep_all() {
+    // As texts, the arrays would have another order. `APPLY` may replace the property.
+    let mut fixture = SearchFixture::new(&[
+        "ft.create i ON JSON SCHEMA $.n[*] AS n NUMERIC",
+        r#"JSON.SET a $ {"n":[10,1]}"#,
+        r#"JSON.SET b $ {"n":[9,20]}"#,
+        r#"JSON.SET c $ {"n":[null,3]}"#,
+    ]);
+    for (stages, expected) in [
+        ("SORTBY 1 @n", ":3 n [9,20] n [10,1] n [null,3]"),
+        ("FILTER exists(@n) FILTER @n>9 APPLY @n*2 AS m", ":1 n [10,1] m 20"),
+        ("FILTER exists(@n) APPLY @n*2 AS n SORTBY 1 @n", ":2 n 18 n 20"),
+        ("GROUPBY 0 REDUCE SUM 1 @n AS sum", ":1 sum 19"),
+    ] {
+        let reply = fixture.plain(&format!("FT.AGGREGATE i * LOAD 1 @n {stages} DIALECT 3"));
+        assert_eq!(reply, expected, "{stages}");
+    }
+}
+
+#[test]
 fn sortable_values_of_json_and_exact_tags_keep_their_case() {
     // Other sortable texts are compared in lower case.
     for (schema, write, expected) in [
