@@ -19,13 +19,10 @@ pub(super) const FUNCTIONS: &[NativeFunction] = &[
     (c"tohex", to_hex),
 ];
 
-/// The low 32 bits of an argument.
+/// The low 32 bits of an argument. Adding 2^52 + 2^51 rounds it, and moves these bits to the end of
+/// the mantissa. Beyond 2^51 they are other bits, on which the hash functions of scripts depend.
 fn bits(args: LuaArgs, at: c_int) -> NativeResult<i32> {
-    let number = args.number(at)?;
-    Ok(match number as i64 {
-        integer if integer as f64 == number && integer < i64::MAX => integer as i32,
-        _ => number.round_ties_even().rem_euclid(4_294_967_296.0) as u32 as i32,
-    })
+    Ok((args.number(at)? + (3_u64 << 51) as f64).to_bits() as i32)
 }
 
 fn result(args: LuaArgs, bits: i32) -> NativeResult<c_int> {
@@ -35,7 +32,7 @@ fn result(args: LuaArgs, bits: i32) -> NativeResult<c_int> {
 
 fn fold(args: LuaArgs, combine: impl Fn(i32, i32) -> i32) -> NativeResult<c_int> {
     let mut all = bits(args, 1)?;
-    for at in 2..=args.count {
+    for at in (2..=args.count).rev() {
         all = combine(all, bits(args, at)?);
     }
     result(args, all)
@@ -47,7 +44,7 @@ fn shift(args: LuaArgs, shift: impl Fn(i32, u32) -> i32) -> NativeResult<c_int> 
 
 fn to_hex(args: LuaArgs) -> NativeResult<c_int> {
     let (number, mut text) = (bits(args, 1)?, [0; 8]);
-    let digits = if args.is_none(2) { 8 } else { bits(args, 2)? };
+    let digits = if args.count < 2 { 8 } else { bits(args, 2)? };
     write!(&mut text[..], "{number:08x}").expect("32 bits have 8 digits");
     if digits < 0 {
         text.make_ascii_uppercase();

@@ -279,6 +279,7 @@ impl ScriptEngine {
         self.state().is_stopped.set(false);
         self.state().is_resp3.set(false);
         self.state().json.set(json::CjsonSettings::default());
+        self.state().random_state.set(None);
         self.pending_start = Some(ResumeInput::Begin(task));
         Ok(())
     }

@@ -106,6 +106,8 @@ pub(super) fn to_located_table(lua: &Lua, error: Value) -> Value {
 
 /// Converts an error to a table with its message in `err` and the user's line number in `line`.
 pub(super) fn to_error_table(lua: &Lua, error: Value, line_number: Option<usize>) -> Value {
+    // A number is formatted as Lua does it.
+    let error = lua.coerce_string(error.clone()).ok().flatten().map_or(error, Value::String);
     let text: Vec<u8> = match &error {
         Value::Table(table) => {
             let message =

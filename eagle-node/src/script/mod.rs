@@ -26,6 +26,7 @@ pub mod library;
 mod load_error;
 mod msgpack;
 pub mod outline;
+mod random;
 mod reply;
 mod stack;
 mod structs;
@@ -225,6 +226,29 @@ mod tests {
     }
 
     #[test]
+    fn a_seed_belongs_to_one_run_of_a_script() {
+        // Another script sets a seed while the first is suspended. Later runs inherit no seed.
+        let mut engine = ScriptEngine::default();
+        let mut draw = |source: &str| {
+            let job = ScriptJob::Script { source: source.as_bytes().into(), name: source.into() };
+            engine.begin(&job, eagle_resp::OwnedArgs::default().as_args(), 0).unwrap();
+            if let ScriptStep::Call { .. } = engine.resume_script(None) {
+                run("math.randomseed(7)");
+                engine.resume_script(Some(b":1\r\n".to_vec()));
+            }
+            let mut out = Vec::new();
+            engine.write_result(&mut eagle_resp::Reply::new(&mut out, eagle_resp::Protocol::Resp2));
+            out
+        };
+        let [first, second] = [(); 2].map(|()| {
+            let seeded = draw("math.randomseed(42) redis.call('ping') return math.random(1000)");
+            assert_eq!(seeded, b":745\r\n");
+            draw("return {math.random(1e9), math.random(1e9)}")
+        });
+        assert_ne!(first, second);
+    }
+
+    #[test]
     fn libraries_write_and_read() {
         // The results match Redis' own cjson, cmsgpack and bit.
         for (source, expected) in [
@@ -242,6 +266,7 @@ mod tests {
                 "*4 :1 :-2 $2 ab :8",
             ),
             ("return struct.pack('<I2c3', 258, 'xyz')", "$5 \u{2}\u{1}xyz"),
+            ("return cmsgpack.unpack(cmsgpack.pack({1, nil, 3, a=4})).a", ":4"),
             ("return struct.size('bhid')", ":15"),
             ("return bit.band(0xff, bit.bnot(1))", ":254"),
             ("return bit.tohex(bit.lshift(1, 31))", "$8 80000000"),

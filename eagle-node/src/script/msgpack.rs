@@ -26,7 +26,7 @@ const FUNCTIONS: &[NativeFunction] = &[
     (c"pack", pack),
     (c"unpack", |args| MsgpackReader(args.text(1)?).push_values(args.stack, usize::MAX)),
     (c"unpack_one", |args| unpack_some(args, 1, 2)),
-    (c"unpack_limit", |args| unpack_some(args, optional_count(args, 2)?.unwrap_or(1), 3)),
+    (c"unpack_limit", |args| unpack_some(args, args.integer(2)?, 3)),
 ];
 
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
@@ -50,20 +50,26 @@ fn pack(args: LuaArgs) -> NativeResult<c_int> {
     OutputBuffer::build(stack, |out| (1..=args.count).try_for_each(|at| write(stack, at, 0, out)))
 }
 
-fn optional_count(args: LuaArgs, at: StackIndex) -> NativeResult<Option<usize>> {
-    match (!args.is_none(at)).then(|| args.number(at)).transpose()? {
-        Some(count) if count <= -1.0 => Err(args.bad_argument(at, "must not be negative")),
-        count => Ok(count.map(|count| count as usize)),
+/// Returns the offset to continue at, or -1 at the end, and then up to `limit` values. If both the
+/// limit and the offset are 0, it is the same as `unpack`.
+fn unpack_some(args: LuaArgs, limit: c_int, offset_at: StackIndex) -> NativeResult<c_int> {
+    let offset = if args.is_none(offset_at) { 0 } else { args.integer(offset_at)? };
+    let bytes = args.text(1)?;
+    let len = bytes.len();
+    let (Ok(offset), Ok(limit)) = (usize::try_from(offset), usize::try_from(limit)) else {
+        // Redis' message has the length in place of the limit.
+        return Err(NativeError::new(format_args!(
+            "Invalid request to unpack with offset of {offset} and limit of {len}."
+        )));
+    };
+    let mut reader = MsgpackReader(bytes.get(offset..).ok_or_else(|| {
+        NativeError::new(format_args!("Start offset {offset} greater than input length {len}."))
+    })?);
+    if (offset, limit) == (0, 0) {
+        return reader.push_values(args.stack, usize::MAX);
     }
-}
-
-/// Returns the offset to continue at, or -1 at the end, and then up to `limit` values.
-fn unpack_some(args: LuaArgs, limit: usize, offset_at: StackIndex) -> NativeResult<c_int> {
-    let (bytes, offset) = (args.text(1)?, optional_count(args, offset_at)?.unwrap_or(0));
-    let rest = bytes.get(offset..).ok_or_else(|| NativeError::new("Start offset beyond input"))?;
-    let mut reader = MsgpackReader(rest);
     let count = reader.push_values(args.stack, limit)?;
-    let next = if reader.0.is_empty() { -1.0 } else { (bytes.len() - reader.0.len()) as f64 };
+    let next = if reader.0.is_empty() { -1.0 } else { (len - reader.0.len()) as f64 };
     args.stack.push_number(next);
     args.stack.insert(args.count + 1);
     Ok(count + 1)
@@ -77,10 +83,9 @@ fn write(
 ) -> NativeResult<()> {
     match stack.get(at) {
         StackValue::Boolean(is_true) => out.put(&[if is_true { 0xc3 } else { 0xc2 }]),
-        // Zero loses its sign.
-        StackValue::Number(number) => match exact_integer(number + 0.0) {
+        StackValue::Number(number) => match exact_integer(number) {
             Some(integer) => write_integer(integer, out),
-            None if f64::from(number as f32).to_bits() == number.to_bits() => {
+            None if f64::from(number as f32) == number => {
                 write_with_marker(0xca, &(number as f32).to_be_bytes(), out)
             }
             None => write_with_marker(0xcb, &number.to_be_bytes(), out),
@@ -105,7 +110,13 @@ fn write_table(
     out: &mut OutputBuffer<'_>,
 ) -> NativeResult<()> {
     let (count, first_free) = (stack.count_entries(table), stack.top() + 1);
-    let is_list = stack.table_len(table) == count;
+    // The length of the table would not tell, because it may lie beyond a gap.
+    let is_list = (1..=count as c_int).all(|index| {
+        stack.push_element(table, index);
+        let is_present = !stack.is_nil(-1);
+        stack.pop();
+        is_present
+    });
     match count {
         0..=15 => out.put(&[if is_list { 0x90 } else { 0x80 } | count as u8]),
         _ => write_len(count, if is_list { [0xdc, 0xdd] } else { [0xde, 0xdf] }, out),

@@ -6,16 +6,13 @@
 
 local natives = ...
 
-local raw_pcall, raw_xpcall, raw_error = natives.pcall, xpcall, error
-local create, resume, status = coroutine.create, coroutine.resume, coroutine.status
+-- `stack/builtins.rs` has replaced the functions that catch errors or bypass metatables.
+local raw_xpcall, raw_error = natives.xpcall, error
 local type, tostring = type, tostring
 local setfenv, byte, find, match, concat = setfenv, string.byte, string.find, string.match, table.concat
-local is_stopped, understand, locate, memory = natives.is_stopped, natives.understand, natives.locate, natives.memory
+local locate, memory = natives.locate, natives.memory
 
--- An error of these functions has their names, as it has in Redis. So they are not called in place of
--- the caller (`return rawget(...)`), which would hide the name.
-local rawget, rawset, getmetatable, setmetatable = rawget, rawset, getmetatable, setmetatable
-local load, loadstring, foreach = load, loadstring, table.foreach
+math.random, math.randomseed = natives.random, natives.randomseed
 
 local READONLY = 'Attempt to modify a readonly table'
 
@@ -34,68 +31,6 @@ local function readonly(t)
   return proxy, meta
 end
 
--- The functions of Lua that would see or change the empty table itself. `next`, `pairs` and
--- `table.insert` are in `stack/builtins.rs`.
-
-local function rawget_own(t, key)
-  local value = rawget(shared[t] or t, key)
-  return value
-end
-
-local function rawset_own(t, key, value)
-  if shared[t] then raw_error(READONLY, 0) end
-  rawset(t, key, value)
-  return t
-end
-
-local function getmetatable_own(t)
-  if shared[t] then return nil end
-  local meta = getmetatable(t)
-  return meta
-end
-
-local function setmetatable_own(t, ...)
-  if shared[t] then raw_error(READONLY, 0) end
-  setmetatable(t, ...)
-  return t
-end
-
-function table.foreach(t, f)
-  local value = foreach(shared[t] or t, f)
-  return value
-end
-
--- What a protected call returns. A script that was stopped catches nothing any more.
-local function caught(ok, ...)
-  if ok then return ok, ... end
-  if is_stopped() then raw_error((...), 0) end
-  return false, understand((...))
-end
-
--- As with Redis, the script reads the line of an error reply, not its table.
-local function flat(ok, value, ...)
-  if not ok and type(value) == 'table' and type(rawget(value, 'err')) == 'string' then value = value.err end
-  return ok, value, ...
-end
-
-local function protected(f, ...)
-  return flat(caught(raw_pcall(f, ...)))
-end
-
-local function handled(handler, ok, ...)
-  if ok then return ok, ... end
-  return ok, handler(...)
-end
-
-local function resume_own(co, ...)
-  return caught(resume(co, ...))
-end
-
-local function unwrapped(ok, ...)
-  if ok then return ... end
-  raw_error((...), 0)
-end
-
 local redis = {
   sha1hex = natives.sha1hex, log = natives.log, set_repl = natives.set_repl,
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
@@ -110,15 +45,20 @@ function redis.setresp(...)
   natives.select_resp3(version == 3)
 end
 
-function redis.error_reply(text, other)
-  if type(text) ~= 'string' or other ~= nil then return { err = 'ERR wrong number or type of arguments' } end
-  if byte(text) == 45 then text = text:sub(2) end
-  return { err = find(text, ' ', 1, true) and text or 'ERR ' .. text }
+local function is_one_string(...)
+  return select('#', ...) == 1 and type((...)) == 'string'
 end
 
-function redis.status_reply(text, other)
-  if type(text) ~= 'string' or other ~= nil then return { err = 'ERR wrong number or type of arguments' } end
-  return { ok = text }
+function redis.error_reply(...)
+  if not is_one_string(...) then return { err = 'ERR wrong number or type of arguments' } end
+  local text = match(..., '^%-?(.*)')
+  local code, message = match(find(text, ' ', 1, true) and text or 'ERR ' .. text, '^(.- )[\r\n]*(.*)')
+  return { err = code .. (match(message, '^.*[^\r\n]') or '') }
+end
+
+function redis.status_reply(...)
+  if not is_one_string(...) then return { err = 'ERR wrong number or type of arguments' } end
+  return { ok = ... }
 end
 
 -- Whether the user may call a command. The core answers, as it does calls.
@@ -138,8 +78,8 @@ function redis.debug() end
 local function loadstring_own(globals, text, name)
   if type(text) == 'string' and byte(text) == 27 then text, name = ' ' .. text, name or text end
   local f, wrong = loadstring(text, name)
-  if f then setfenv(f, globals) end
-  return f, wrong
+  if not f then return nil, wrong end
+  return setfenv(f, globals)
 end
 
 -- The reader runs to its end before the parser starts: a collection within the reader could free the
@@ -151,7 +91,8 @@ local function load_own(globals, read, name)
   end
   local parts = {}
   while true do
-    local part = read()
+    local ok, part = pcall(read)
+    if not ok then return nil, part end
     if part == nil or part == '' then break end
     if type(part) ~= 'string' and type(part) ~= 'number' then
       return nil, 'reader function must return a string'
@@ -162,23 +103,15 @@ local function load_own(globals, read, name)
 end
 
 local base = {
-  assert = assert, error = error, getmetatable = getmetatable_own, setmetatable = setmetatable_own, ipairs = ipairs,
-  next = natives.next, pairs = natives.pairs, rawequal = rawequal, rawget = rawget_own, rawset = rawset_own,
-  select = select, tonumber = tonumber, tostring = tostring, type = type, unpack = natives.unpack, _VERSION = _VERSION,
+  assert = assert, error = error, getmetatable = getmetatable, setmetatable = setmetatable, ipairs = ipairs,
+  next = next, pairs = pairs, rawequal = rawequal, rawget = rawget, rawset = rawset,
+  select = select, tonumber = tonumber, tostring = tostring, type = type, unpack = unpack, _VERSION = _VERSION,
   collectgarbage = function(what) return what == 'count' and memory() or 0 end,
   gcinfo = function() return math.floor(memory()) end,
-  pcall = protected,
-  xpcall = function(f, handler) return handled(handler, caught(raw_pcall(f))) end,
+  pcall = pcall, xpcall = xpcall,
   string = readonly(string), table = readonly(table), math = readonly(math),
   os = readonly({ clock = natives.clock }),
-  coroutine = readonly({
-    create = create, resume = resume_own, yield = coroutine.yield, status = status,
-    running = coroutine.running,
-    wrap = function(f)
-      local co = create(f)
-      return function(...) return unwrapped(resume_own(co, ...)) end
-    end,
-  }),
+  coroutine = readonly(coroutine),
   redis = readonly(redis), server = readonly(redis),
   cjson = readonly(natives.cjson), cmsgpack = readonly(natives.cmsgpack), bit = readonly(natives.bit),
   struct = readonly(natives.struct),

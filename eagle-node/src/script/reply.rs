@@ -13,6 +13,7 @@ use super::{
     engine::MEMORY_BYTES_MAX,
     errors::IS_COUNTED_FIELD,
     stack::{LuaStack, StackIndex, StackValue},
+    values::truncate,
 };
 
 /// The fields that give a table a meaning. The engine keeps these names at the bottom of its stack,
@@ -100,10 +101,10 @@ impl TableReply<'_> {
             Field::Error,
             Field::Status,
             Field::Double,
-            Field::Map,
-            Field::Set,
             Field::BigNumber,
             Field::Verbatim,
+            Field::Map,
+            Field::Set,
         ] {
             match (field, push_field(stack, table, field)) {
                 (Field::Error, StackValue::Text(line)) => return Some(Self::Error(line)),
@@ -120,6 +121,7 @@ impl TableReply<'_> {
                     {
                         return Some(Self::Verbatim { format, text });
                     }
+                    stack.set_top(parts - 1);
                 }
                 _ => stack.pop(),
             }
@@ -252,7 +254,7 @@ impl ReplyWriter<'_, '_> {
         self.charge(element_size(value))?;
         match value {
             StackValue::Text(text) => self.reply.bulk(text),
-            StackValue::Number(number) => self.reply.integer(integer(number)),
+            StackValue::Number(number) => self.reply.integer(truncate(number)),
             StackValue::Boolean(is_true) if self.is_resp3 => self.reply.boolean(is_true),
             StackValue::Boolean(true) => self.reply.integer(1),
             StackValue::Table if depth >= DEPTH_MAX => {
@@ -307,13 +309,6 @@ impl ReplyWriter<'_, '_> {
             self.errors.uncounted.push(line.to_vec());
         }
     }
-}
-
-/// Truncates a number to an integer. One that is out of range becomes the smallest integer, as in C
-/// on x86-64.
-fn integer(number: f64) -> i64 {
-    let is_in_range = (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&number);
-    if is_in_range { number as i64 } else { i64::MIN }
 }
 
 fn to_single_line(line: &[u8]) -> String {

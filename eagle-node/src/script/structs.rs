@@ -14,10 +14,12 @@
 
 use std::ffi::c_int;
 
-use super::stack::{
-    StackValue,
-    native::{LuaArgs, NativeError, NativeFunction, NativeResult},
-    output::OutputBuffer,
+use super::{
+    stack::{
+        native::{LuaArgs, NativeError, NativeFunction, NativeResult},
+        output::OutputBuffer,
+    },
+    values::truncate,
 };
 
 pub(super) const FUNCTIONS: &[NativeFunction] = &[
@@ -68,7 +70,7 @@ fn pack(args: LuaArgs, out: &mut OutputBuffer<'_>) -> NativeResult<()> {
 fn unpack(args: LuaArgs) -> NativeResult<c_int> {
     let (stack, format, bytes) = (args.stack, args.text(1)?, args.text(2)?);
     let too_short = || args.bad_argument(2, "data string too short");
-    let position = if args.is_none(3) { 1 } else { args.number(3)? as i64 };
+    let position = if args.is_none(3) { 1 } else { truncate(args.number(3)?) };
     let start = match position {
         ..0 => return Err(too_short()),
         0 => return Err(args.bad_argument(3, "offset must be 1 or greater")),
@@ -101,8 +103,8 @@ fn unpack(args: LuaArgs) -> NativeResult<c_int> {
 
 /// Takes back the last result, as the length of a string.
 fn pop_len(args: LuaArgs) -> NativeResult<usize> {
-    match args.stack.get(-1) {
-        StackValue::Number(len) if args.stack.top() > args.count => {
+    match args.stack.to_number(-1) {
+        Some(len) if args.stack.top() > args.count => {
             args.stack.pop();
             Ok(if len < 0.0 { usize::MAX } else { len as usize })
         }
@@ -144,7 +146,7 @@ fn lay_out(
 /// Removes the first option from a format. Returns its letter, and its number if it has one.
 #[inline]
 fn split_option(format: &mut &[u8]) -> NativeResult<Option<(u8, Option<usize>)>> {
-    let Some(&code) = format.split_off_first() else { return Ok(None) };
+    let Some(code @ 1..) = format.split_off_first().copied() else { return Ok(None) };
     let mut count = None;
     while let (b'!' | b'c' | b'i' | b'I', [digit @ b'0'..=b'9', rest @ ..]) = (code, *format) {
         count = Some(count.unwrap_or(0) * 10 + usize::from(digit - b'0'));
@@ -209,8 +211,10 @@ impl NumberField {
         let bits = match self.code {
             b'f' => (value as f32).to_bits().into(),
             b'd' => value.to_bits(),
-            _ if value < 0.0 => value as i64 as u64,
-            _ => value as u64,
+            // Out of range, these are the results of C on x86-64.
+            _ if value >= u64::MAX as f64 => 0,
+            _ if value >= 0.0 => value as u64,
+            _ => truncate(value) as u64,
         };
         let mut wide = [0; INTEGER_BYTES_MAX];
         if self.is_big_endian {

@@ -1,26 +1,20 @@
-//! Converts the arguments of commands from Lua, and their replies to Lua.
+//! Converts Lua's numbers to integers, and the replies of commands to Lua.
 
-use eagle_resp::{RespValue as Resp, number::format_f64};
+use eagle_resp::RespValue as Resp;
 use mlua::{IntoLua as _, Lua, Value};
 
-/// Converts a value to a command argument. `None` if it is neither a string nor a number.
-pub(super) fn to_arg(value: &Value) -> Option<Vec<u8>> {
-    let number = |number: f64| {
-        format_f64(number, &mut [0; eagle_resp::number::F64_TEXT_MAX]).as_bytes().to_vec()
-    };
-    match value {
-        Value::String(text) => Some(text.as_bytes().to_vec()),
-        Value::Integer(integer) => Some(integer.to_string().into_bytes()),
-        Value::Number(n) => Some(number(*n)),
-        _ => None,
-    }
+/// Truncates a number to an integer. One that is out of range becomes the smallest integer, as in C
+/// on x86-64.
+pub(super) fn truncate(number: f64) -> i64 {
+    let is_in_range = (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&number);
+    if is_in_range { number as i64 } else { i64::MIN }
 }
 
-/// The integer that has exactly a number's value and sign.
+/// The integer that has exactly a number's value. Zero loses its sign.
 #[inline]
 pub(super) fn exact_integer(number: f64) -> Option<i64> {
     let integer = number as i64;
-    ((integer as f64).to_bits() == number.to_bits() && integer < i64::MAX).then_some(integer)
+    (integer as f64 == number && integer < i64::MAX).then_some(integer)
 }
 
 /// Converts a reply to a Lua value. `is_resp3`: the script has selected RESP3.

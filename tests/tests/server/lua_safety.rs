@@ -220,6 +220,10 @@ fn endless_scripts_can_be_killed() {
     let (node, mut conn) = start();
     for script in [
         "local t = {} for i = 1, 60 do t = {t, t} end while true do pcall(cjson.encode, t) end",
+        "while true do xpcall(error, function() while true do end end) end",
+        "local function spin() while true do end end while true do xpcall(spin, spin) end",
+        "local function spin() while true do end end while true do load(spin) end",
+        "while true do coroutine.resume(coroutine.create(function() while true do end end)) end",
         "local function dive() pcall(dive) \
          while true do pcall(function() while true do end end) end end dive()",
     ] {

@@ -3,13 +3,12 @@
 use mlua::{Error, Lua, MultiValue, Table, Value};
 
 use crate::script::{
-    ACL_CHECK_COMMAND, bits, errors, json, msgpack, sha1_hex,
+    ACL_CHECK_COMMAND, bits, errors, json, msgpack, random, sha1_hex,
     stack::{
         builtins,
         native::{self, LuaArgs, NativeFunction, NativeResult},
-        state::yield_if_due,
     },
-    structs, values,
+    structs,
 };
 
 /// The maximum length of a `redis.log` message. The rest is dropped.
@@ -17,13 +16,8 @@ const LOG_BYTES_MAX: usize = 1 << 20;
 
 /// The functions that use the engine's state.
 const FUNCTIONS: &[NativeFunction] = &[
-    // The hook cannot yield at Lua's limit of nested C calls, and raises an error instead. A script
-    // that keeps catching that error yields here.
-    (c"is_stopped", |args| {
-        yield_if_due(args.stack)?;
-        args.stack.push_boolean(args.stack.engine().is_stopped.get());
-        Ok(1)
-    }),
+    (c"random", random::draw),
+    (c"randomseed", random::seed),
     (c"select_resp3", |args| {
         args.stack.engine().is_resp3.set(args.stack.is_true(1));
         Ok(0)
@@ -40,32 +34,19 @@ fn number(args: LuaArgs, number: f64) -> NativeResult<std::ffi::c_int> {
 /// Creates the table that `prelude.lua` gets.
 pub(super) fn create(lua: &Lua) -> mlua::Result<Table> {
     let natives = native::library(lua, FUNCTIONS)?;
-    let text = |values: &MultiValue| match (values.len(), values.front()) {
-        (1, Some(value)) => values::to_arg(value),
-        _ => None,
-    };
-    let sha1hex = move |_: &Lua, values: MultiValue| {
-        if values.len() != 1 {
-            return Err(script_error("wrong number of arguments"));
-        }
-        Ok(sha1_hex(&text(&values).unwrap_or_default()))
-    };
     // The name of the pseudo-command behind `redis.acl_check_cmd`.
     natives.set("check", lua.create_string(ACL_CHECK_COMMAND)?)?;
     natives.set("sha1hex", lua.create_function(sha1hex)?)?;
     natives.set("log", lua.create_function(log)?)?;
     natives.set("set_repl", lua.create_function(set_repl)?)?;
     natives.set(
-        "understand",
-        lua.create_function(|lua, error: Value| Ok(errors::to_caught_value(lua, error)))?,
-    )?;
-    natives.set(
         "locate",
         lua.create_function(|lua, error: Value| Ok(errors::to_located_table(lua, error)))?,
     )?;
     natives.set("version", crate::REDIS_VERSION)?;
     natives.set("version_number", version_number(crate::REDIS_VERSION))?;
-    builtins::install(lua, &natives)?;
+    natives.set("xpcall", lua.globals().get::<Value>("xpcall")?)?;
+    natives.set("shared", builtins::install(lua)?)?;
     natives.set("cjson", json::library(lua)?)?;
     natives.set("cmsgpack", msgpack::library(lua)?)?;
     natives.set("bit", native::library(lua, bits::FUNCTIONS)?)?;
@@ -82,6 +63,14 @@ fn version_number(version: &str) -> u32 {
 /// An error with this message and no source location.
 fn script_error(line: &str) -> Error {
     errors::error_line(format!("ERR {line}").into_bytes(), false)
+}
+
+/// `redis.sha1hex`: hashes a number as `tostring` formats it, and other types as an empty string.
+fn sha1hex(lua: &Lua, mut values: MultiValue) -> mlua::Result<String> {
+    let value = values.pop_front().filter(|_| values.is_empty());
+    let text =
+        lua.coerce_string(value.ok_or_else(|| script_error("wrong number of arguments"))?)?;
+    Ok(text.map_or_else(|| sha1_hex(b""), |text| sha1_hex(&text.as_bytes())))
 }
 
 /// `redis.log`: takes a level, followed by strings or numbers.
@@ -110,8 +99,8 @@ fn log(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
 
 /// `redis.set_repl`: validates its argument as Redis does, but effects are always replicated.
 fn set_repl(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
-    const INVALID_FLAGS: &str = "Invalid replication flags. Please use REPL_AOF, REPL_REPLICA, REPL_ALL or \
-                         REPL_NONE.";
+    const INVALID_FLAGS: &str =
+        "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
     if values.len() != 1 {
         return Err(script_error("redis.set_repl() requires one argument."));
     }

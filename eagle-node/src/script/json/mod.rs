@@ -9,7 +9,10 @@
 mod read;
 mod write;
 
-use std::{ffi::c_int, ptr};
+use std::{
+    ffi::{CStr, c_int},
+    ptr,
+};
 
 use mlua::{Lua, Table};
 
@@ -23,6 +26,8 @@ use super::stack::{
 const DEPTH_MAX: i32 = 4000;
 /// The maximum bytes of an invalid option that its error quotes.
 const QUOTED_BYTES_MAX: usize = 128;
+/// The field of a metatable that makes a table an array, even if it is empty.
+const ARRAY_FLAG: &CStr = c"__is_cjson_array";
 
 /// The settings that a script can change.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +44,8 @@ pub(super) struct CjsonSettings {
     keeps_buffer: bool,
     encodes_invalid_numbers: InvalidNumbers,
     decodes_invalid_numbers: bool,
+    /// Decoded arrays get a metatable with [`ARRAY_FLAG`].
+    marks_arrays: bool,
 }
 
 /// How to encode numbers that JSON cannot represent.
@@ -61,6 +68,7 @@ impl Default for CjsonSettings {
             keeps_buffer: true,
             encodes_invalid_numbers: InvalidNumbers::Refused,
             decodes_invalid_numbers: true,
+            marks_arrays: false,
         }
     }
 }
@@ -105,6 +113,9 @@ const FUNCTIONS: &[NativeFunction] = &[
     }),
     (c"decode_invalid_numbers", |args| {
         update(args, 1, |settings| update_flag(&mut settings.decodes_invalid_numbers, args))
+    }),
+    (c"decode_array_with_array_mt", |args| {
+        update(args, 1, |settings| update_flag(&mut settings.marks_arrays, args))
     }),
     (c"new", |args| {
         json_settings::push_default(args.stack);
@@ -162,13 +173,13 @@ fn update_integer(
     (min, max): (i32, i32),
 ) -> NativeResult<()> {
     if !args.is_none(at) {
-        let number = args.number(at)?.trunc();
-        if !(f64::from(min)..=f64::from(max)).contains(&number) {
+        let number = args.integer(at)?;
+        if !(min..=max).contains(&number) {
             // Redis always names the first argument.
             let reason = format!("expected integer between {min} and {max}");
             return Err(args.bad_argument(1, reason));
         }
-        *setting = number as i32;
+        *setting = number;
     }
     args.stack.push_number(f64::from(*setting));
     Ok(())

@@ -5,7 +5,7 @@
 
 use std::ptr;
 
-use super::{CjsonSettings, DEPTH_MAX};
+use super::{ARRAY_FLAG, CjsonSettings, DEPTH_MAX};
 use crate::script::stack::{
     LuaStack,
     native::{NativeError, NativeResult},
@@ -96,6 +96,12 @@ impl CjsonReader<'_> {
         }
         self.stack.push_table(0, 0);
         let (is_array, mut len) = (close == b']', 0);
+        if is_array && self.settings.marks_arrays {
+            self.stack.push_table(0, 1);
+            self.stack.push_boolean(true);
+            self.stack.set_field(-2, ARRAY_FLAG);
+            self.stack.set_metatable(-2);
+        }
         while !self.accept(close) {
             if len > 0 && !self.accept(b',') {
                 let expected = if is_array { "comma or array end" } else { "comma or object end" };

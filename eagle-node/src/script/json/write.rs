@@ -2,7 +2,7 @@
 
 use std::ffi::c_int;
 
-use super::{CjsonSettings, DEPTH_MAX, InvalidNumbers};
+use super::{ARRAY_FLAG, CjsonSettings, DEPTH_MAX, InvalidNumbers};
 use crate::script::stack::{
     LuaStack, StackIndex, StackValue,
     native::{NativeError, NativeResult},
@@ -146,12 +146,15 @@ fn write_text(mut text: &[u8], out: &mut OutputBuffer<'_>) -> NativeResult<()> {
 }
 
 /// The length of the table at the top as an array. `None` if it is an object: it has other keys, is
-/// empty, or is sparse.
+/// empty, or is sparse, and is not marked as an array.
 fn array_len(
     stack: LuaStack,
     table: StackIndex,
     settings: &CjsonSettings,
 ) -> NativeResult<Option<usize>> {
+    if stack.has_meta_flag(table, ARRAY_FLAG) {
+        return Ok(Some(stack.table_len(table)));
+    }
     let (mut len, mut count) = (0, 0_usize);
     stack.push_nil();
     while stack.next_entry(table) {
@@ -194,7 +197,7 @@ fn write_table(
             write(stack, table + 1, settings, depth, out)?;
             stack.pop();
         }
-        return out.put(b"]");
+        return out.put(if len == 0 { b"[]" } else { b"]" });
     }
     out.put(b"{")?;
     stack.push_nil();

@@ -1,5 +1,5 @@
 //! Replacements for some of Lua's built-in functions: those with known memory errors, and those
-//! that need a guard and are called too often to have it in `prelude.lua`.
+//! that need a guard. A guard in `prelude.lua` would change the names and locations in their errors.
 //! `next`, `pairs` and `unpack` make the same API calls as the originals of Lua 5.1 (MIT licence).
 //!
 //! Scripts see each shared table, such as `string`, through an empty read-only *proxy*. The
@@ -7,29 +7,43 @@
 
 use std::ffi::c_int;
 
-use mlua::{Function, IntoLuaMulti, Lua, Table, ffi, lua_State};
+use mlua::{Function, IntoLuaMulti, Lua, Table, Value, ffi, lua_State};
 
-use super::{LuaStack, StackValue};
+use super::{LuaStack, StackIndex, StackValue, native, state::yield_if_due};
+use crate::script::errors::to_caught_value;
 
 /// Lua's matcher recurses at each quantifier of a pattern, without a limit of its own.
 const QUANTIFIERS_MAX: usize = 10_000;
+/// How often `xpcall` calls a handler that keeps failing: Lua's limit of nested C calls.
+const HANDLER_CALLS_MAX: usize = 200;
 
-/// Adds `unpack`, `pcall`, `next`, `pairs` and `shared` to `natives`, and guards `table.insert` and
-/// the functions that take patterns.
-pub(in crate::script) fn install(lua: &Lua, natives: &Table) -> mlua::Result<()> {
-    let shared = lua.create_table()?;
-    let next_function = closure(lua, next, &shared)?;
-    natives.set("unpack", closure(lua, unpack, ())?)?;
-    natives.set("pcall", closure(lua, pcall, ())?)?;
-    natives.set("pairs", closure(lua, pairs, &next_function)?)?;
-    natives.set("next", next_function)?;
-    let table: Table = lua.globals().get("table")?;
-    table.set("insert", closure(lua, insert, (&shared, table.get::<Function>("insert")?))?)?;
-    let string: Table = lua.globals().get("string")?;
+/// Replaces the functions in Lua's own libraries, and returns `shared`.
+pub(in crate::script) fn install(lua: &Lua) -> mlua::Result<Table> {
+    let (shared, base) = (lua.create_table()?, lua.globals());
+    let (table, string, coroutine): (Table, Table, Table) =
+        (base.get("table")?, base.get("string")?, base.get("coroutine")?);
+    let replace = |library: &Table, name: &str, function: ffi::lua_CFunction, upvalue: &Value| {
+        library.set(name, closure(lua, function, (upvalue, library.get::<Function>(name)?))?)
+    };
+    let proxies = Value::Table(shared.clone());
+    replace(&base, "next", next, &proxies)?;
+    replace(&base, "pairs", pairs, &base.get("next")?)?;
+    replace(&base, "getmetatable", getmetatable, &proxies)?;
+    replace(&base, "rawget", read_table, &proxies)?;
+    replace(&table, "foreach", read_table, &proxies)?;
+    replace(&base, "rawset", write_table, &proxies)?;
+    replace(&base, "setmetatable", write_table, &proxies)?;
+    replace(&table, "insert", write_table, &proxies)?;
+    let convert = lua.create_function(|lua, error: Value| Ok(to_caught_value(lua, error)))?;
+    let convert = Value::Function(convert);
+    replace(&base, "pcall", pcall, &convert)?;
+    replace(&base, "xpcall", xpcall, &convert)?;
+    replace(&coroutine, "resume", resume, &convert)?;
+    replace(&base, "unpack", unpack, &Value::Nil)?;
     for name in ["find", "match", "gmatch", "gfind", "gsub"] {
-        string.set(name, closure(lua, search, (name == "find", string.get::<Function>(name)?))?)?;
+        replace(&string, name, search, &Value::Boolean(name == "find"))?;
     }
-    natives.set("shared", shared)
+    Ok(shared)
 }
 
 /// A C function with these upvalues.
@@ -98,7 +112,29 @@ unsafe extern "C-unwind" fn pairs(state: *mut lua_State) -> c_int {
     3
 }
 
-unsafe extern "C-unwind" fn insert(state: *mut lua_State) -> c_int {
+unsafe extern "C-unwind" fn getmetatable(state: *mut lua_State) -> c_int {
+    // SAFETY: Lua calls it, with the upvalues from `install`.
+    unsafe {
+        let stack = LuaStack::new(state);
+        if resolve_proxy(stack) {
+            stack.push_nil();
+            return 1;
+        }
+        call_original(state)
+    }
+}
+
+/// A function that reads its first argument without metamethods, and does not return it.
+unsafe extern "C-unwind" fn read_table(state: *mut lua_State) -> c_int {
+    // SAFETY: Lua calls it, with the upvalues from `install`.
+    unsafe {
+        resolve_proxy(LuaStack::new(state));
+        call_original(state)
+    }
+}
+
+/// A function that changes its first argument without metamethods.
+unsafe extern "C-unwind" fn write_table(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with the upvalues from `install`.
     unsafe {
         let stack = LuaStack::new(state);
@@ -126,20 +162,89 @@ unsafe extern "C-unwind" fn search(state: *mut lua_State) -> c_int {
     }
 }
 
-/// Lua's own `pcall` pushes its status after the results, when the stack may be full. A build with
-/// Lua's assertions aborts there.
-unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
-    // SAFETY: a C function starts with 20 free stack slots. A failed call leaves one value.
-    unsafe {
-        ffi::luaL_checkany(state, 1);
-        ffi::lua_pushboolean(state, 1);
-        ffi::lua_insert(state, 1);
-        if ffi::lua_pcall(state, ffi::lua_gettop(state) - 2, ffi::LUA_MULTRET, 0) != 0 {
-            ffi::lua_pushboolean(state, 0);
-            ffi::lua_replace(state, 1);
-        }
-        ffi::lua_gettop(state)
+/// Converts the error at the top with the first upvalue, to the value that scripts see. A script
+/// that was stopped catches nothing.
+fn catch(stack: LuaStack) {
+    // The hook cannot yield at Lua's limit of nested C calls, and raises an error instead. A script
+    // that keeps catching that error yields here.
+    if let Err(error) = yield_if_due(stack) {
+        native::raise(stack, error);
     }
+    stack.push_copy(ffi::lua_upvalueindex(1));
+    stack.insert(-2);
+    if stack.engine().is_stopped.get() || !stack.protected_call(1, 1, 0) {
+        stack.raise();
+    }
+}
+
+/// Calls the function at an index, and leaves a status there, before its results or its error.
+/// Lua's own `pcall` pushes the status last, when the stack may be full. A build with Lua's
+/// assertions aborts there.
+fn call_and_catch(stack: LuaStack, at: StackIndex) -> bool {
+    stack.push_boolean(true);
+    stack.insert(at);
+    let is_ok = stack.protected_call(stack.top() - at - 1, ffi::LUA_MULTRET, 0);
+    if !is_ok {
+        stack.push_boolean(false);
+        stack.replace(at);
+        catch(stack);
+    }
+    is_ok
+}
+
+/// As in Redis, it returns the line of an error reply, and not its table.
+unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
+    // SAFETY: Lua calls it, with the upvalues from `install`.
+    let stack = unsafe {
+        ffi::luaL_checkany(state, 1);
+        LuaStack::new(state)
+    };
+    if !call_and_catch(stack, 1) && matches!(stack.get(2), StackValue::Table) {
+        stack.push_text(b"err");
+        stack.look_up(2);
+        match stack.get(3) {
+            StackValue::Text(_) | StackValue::Number(_) => stack.replace(2),
+            _ => stack.pop(),
+        }
+    }
+    stack.top()
+}
+
+/// The handler runs after the stack has unwound, because Lua's own would run it within the hook,
+/// where nothing can stop it. A handler that fails is called again with its own error.
+unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
+    // SAFETY: Lua calls it, with the upvalues from `install`.
+    let stack = unsafe {
+        ffi::luaL_checkany(state, 2);
+        LuaStack::new(state)
+    };
+    stack.set_top(2);
+    stack.insert(1);
+    if call_and_catch(stack, 2) {
+        return stack.top() - 1;
+    }
+    // The stack has the handler, `false` and the error.
+    let calls_max = if stack.type_name(1) == "function" { HANDLER_CALLS_MAX } else { 0 };
+    for _ in 0..calls_max {
+        stack.push_copy(1);
+        stack.insert(-2);
+        if stack.protected_call(1, 1, 0) {
+            return 2;
+        }
+        catch(stack);
+    }
+    stack.pop();
+    stack.push_text(b"error in error handling");
+    2
+}
+
+unsafe extern "C-unwind" fn resume(state: *mut lua_State) -> c_int {
+    // SAFETY: Lua calls it, with the upvalues from `install`.
+    let (stack, results) = unsafe { (LuaStack::new(state), call_original(state)) };
+    if !stack.is_true(-results) {
+        catch(stack);
+    }
+    results
 }
 
 /// Lua's own `unpack` counts its results in an `int`, and tests for the overflow in a way that

@@ -126,8 +126,11 @@ fn collect_args(stack: LuaStack, count: c_int, mut args: OwnedArgs) -> CallArgs 
                 args.push(text);
             }
             StackValue::Number(number) => match exact_integer(number) {
-                Some(integer) => args.push(itoa::Buffer::new().format(integer).as_bytes()),
-                None => args.push(format_f64(number, &mut [0; F64_TEXT_MAX]).as_bytes()),
+                // Redis formats larger integers as floats.
+                Some(integer) if integer.unsigned_abs() <= 1 << 62 => {
+                    args.push(itoa::Buffer::new().format(integer).as_bytes());
+                }
+                _ => args.push(format_f64(number, &mut [0; F64_TEXT_MAX]).as_bytes()),
             },
             _ => return Err("ERR Lua redis lib command arguments must be strings or integers"),
         }

@@ -238,6 +238,20 @@ impl LuaStack {
         count
     }
 
+    /// Pops a table, and makes it the metatable of another.
+    pub(super) fn set_metatable(self, table: StackIndex) {
+        api!(lua_setmetatable(self, table));
+    }
+
+    /// Whether a field of a table's metatable is true. Allocates, and needs room for two values.
+    pub(super) fn has_meta_flag(self, table: StackIndex, name: &CStr) -> bool {
+        let top = self.top();
+        api!(luaL_getmetafield(self, table, name.as_ptr()));
+        let is_set = self.top() > top && self.is_true(-1);
+        self.set_top(top);
+        is_set
+    }
+
     /// The length of a table, as `#` gives it.
     pub(super) fn table_len(self, table: StackIndex) -> usize {
         api!(lua_objlen(self, table))
@@ -262,6 +276,12 @@ impl LuaStack {
     /// Raises the error at the top.
     pub(super) fn raise(self) -> ! {
         api!(lua_error(self))
+    }
+
+    /// Raises an error about an argument. It names the function as its caller did.
+    fn raise_bad_argument(self, at: StackIndex, reason: &CStr) -> ! {
+        api!(luaL_argerror(self, at, reason.as_ptr()));
+        unreachable!("Lua has raised the error")
     }
 
     /// Raises a message, after the location of the native function's caller.

@@ -11,6 +11,7 @@ use std::{
 use mlua::{Lua, Table, ffi, lua_State};
 
 use super::{LuaStack, StackIndex};
+use crate::script::values::truncate;
 
 /// The index of the value that all functions of a library share.
 pub(in crate::script) const LIBRARY_VALUE: StackIndex = ffi::lua_upvalueindex(2);
@@ -21,6 +22,8 @@ pub(in crate::script) const VALUES_MAX: c_int = 8000;
 pub(in crate::script) enum NativeError {
     /// This message is raised, with the caller's location.
     Message(String),
+    /// The argument at this position is wrong, for this reason.
+    BadArgument(StackIndex, String),
     /// The value at the top of the stack is raised.
     Raised,
 }
@@ -42,7 +45,6 @@ pub(in crate::script) type NativeFunction = (&'static CStr, fn(LuaArgs) -> Nativ
 pub(in crate::script) struct LuaArgs {
     pub(in crate::script) stack: LuaStack,
     pub(in crate::script) count: c_int,
-    function: &'static CStr,
 }
 
 impl LuaArgs {
@@ -58,8 +60,7 @@ impl LuaArgs {
         at: StackIndex,
         reason: impl fmt::Display,
     ) -> NativeError {
-        let function = self.function.to_string_lossy();
-        NativeError::new(format_args!("bad argument #{at} to '{function}' ({reason})"))
+        NativeError::BadArgument(at, reason.to_string())
     }
 
     #[cold]
@@ -72,6 +73,11 @@ impl LuaArgs {
     pub(in crate::script) fn number(self, at: StackIndex) -> NativeResult<f64> {
         let number = if at > self.count { None } else { self.stack.to_number(at) };
         number.ok_or_else(|| self.type_error(at, "number"))
+    }
+
+    /// A number, truncated to 32 bits as by Lua's own functions.
+    pub(in crate::script) fn integer(self, at: StackIndex) -> NativeResult<c_int> {
+        Ok(truncate(self.number(at)?) as c_int)
     }
 
     #[inline]
@@ -116,11 +122,11 @@ pub(in crate::script) fn replace_by_library(stack: LuaStack, functions: &'static
 
 unsafe extern "C-unwind" fn call_native(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with the upvalue that `replace_by_library` has given it.
-    let (stack, (function, body)) = unsafe {
+    let (stack, (_, body)) = unsafe {
         let stack = LuaStack::new(state);
         (stack, *stack.userdata(ffi::lua_upvalueindex(1)).cast::<NativeFunction>())
     };
-    match body(LuaArgs { stack, count: stack.top(), function }) {
+    match body(LuaArgs { stack, count: stack.top() }) {
         Ok(results) => results,
         Err(error) => raise(stack, error),
     }
@@ -135,6 +141,12 @@ pub(in crate::script) fn raise(stack: LuaStack, error: NativeError) -> ! {
     let buffer = unsafe { stack.engine().buffer() };
     match error {
         NativeError::Message(message) => *buffer = message.into_bytes(),
+        NativeError::BadArgument(at, reason) => {
+            *buffer = reason.into_bytes();
+            buffer.push(0);
+            stack.set_top(0);
+            stack.raise_bad_argument(at, CStr::from_bytes_until_nul(buffer).unwrap_or_default())
+        }
         NativeError::Raised => {
             *buffer = Vec::new();
             stack.raise()

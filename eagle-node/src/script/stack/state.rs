@@ -39,6 +39,8 @@ pub(in crate::script) struct EngineState {
     pub(in crate::script) yield_at_ns: Cell<u64>,
     /// The script's `cjson` settings.
     pub(in crate::script) json: Cell<CjsonSettings>,
+    /// The state of `math.random`, once the script has used it.
+    pub(in crate::script) random_state: Cell<Option<u64>>,
 }
 
 impl EngineState {
@@ -97,6 +99,7 @@ impl Interpreter {
             created_ns: clock(),
             yield_at_ns: Cell::new(u64::MAX),
             json: Cell::default(),
+            random_state: Cell::new(None),
         });
         let libraries: [(&CStr, ffi::lua_CFunction); 4] = [
             (c"", ffi::luaopen_base),
