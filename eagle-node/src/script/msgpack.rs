@@ -14,7 +14,7 @@ use super::{
         native::{self, LuaArgs, NativeError, NativeFunction, NativeResult, VALUES_MAX},
         output::OutputBuffer,
     },
-    values::exact_integer,
+    values::{exact_integer, truncate},
 };
 
 /// The maximum nesting when encoding. Deeper tables become nil.
@@ -26,7 +26,7 @@ const FUNCTIONS: &[NativeFunction] = &[
     (c"pack", pack),
     (c"unpack", |args| MsgpackReader(args.text(1)?).push_values(args.stack, usize::MAX)),
     (c"unpack_one", |args| unpack_some(args, 1, 2)),
-    (c"unpack_limit", |args| unpack_some(args, args.integer(2)?, 3)),
+    (c"unpack_limit", |args| unpack_some(args, truncate(args.number(2)?), 3)),
 ];
 
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
@@ -52,18 +52,19 @@ fn pack(args: LuaArgs) -> NativeResult<c_int> {
 
 /// Returns the offset to continue at, or -1 at the end, and then up to `limit` values. If both the
 /// limit and the offset are 0, it is the same as `unpack`.
-fn unpack_some(args: LuaArgs, limit: c_int, offset_at: StackIndex) -> NativeResult<c_int> {
-    let offset = if args.is_none(offset_at) { 0 } else { args.integer(offset_at)? };
+fn unpack_some(args: LuaArgs, limit: i64, offset_at: StackIndex) -> NativeResult<c_int> {
+    let offset = if args.is_none(offset_at) { 0 } else { truncate(args.number(offset_at)?) };
     let bytes = args.text(1)?;
-    let len = bytes.len();
+    // Redis' messages have the low 32 bits of the offset.
+    let (len, shown) = (bytes.len(), offset as i32);
     let (Ok(offset), Ok(limit)) = (usize::try_from(offset), usize::try_from(limit)) else {
-        // Redis' message has the length in place of the limit.
+        // This one has the length in place of the limit.
         return Err(NativeError::new(format_args!(
-            "Invalid request to unpack with offset of {offset} and limit of {len}."
+            "Invalid request to unpack with offset of {shown} and limit of {len}."
         )));
     };
     let mut reader = MsgpackReader(bytes.get(offset..).ok_or_else(|| {
-        NativeError::new(format_args!("Start offset {offset} greater than input length {len}."))
+        NativeError::new(format_args!("Start offset {shown} greater than input length {len}."))
     })?);
     if (offset, limit) == (0, 0) {
         return reader.push_values(args.stack, usize::MAX);

@@ -72,9 +72,9 @@ fn unpack(args: LuaArgs) -> NativeResult<c_int> {
     let too_short = || args.bad_argument(2, "data string too short");
     let position = if args.is_none(3) { 1 } else { truncate(args.number(3)?) };
     let start = match position {
-        ..0 => return Err(too_short()),
         0 => return Err(args.bad_argument(3, "offset must be 1 or greater")),
-        1.. => position as usize - 1,
+        1.. if position as usize - 1 <= bytes.len() => position as usize - 1,
+        _ => return Err(too_short()),
     };
     let end = lay_out(args, format, start, |offset, field| {
         if !stack.reserve(2) {

@@ -9,6 +9,7 @@ use crate::script::{
         native::{self, LuaArgs, NativeFunction, NativeResult},
     },
     structs,
+    values::truncate,
 };
 
 /// The maximum length of a `redis.log` message. The rest is dropped.
@@ -88,7 +89,7 @@ fn log(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
         text.extend(b" ".iter().chain(part.as_bytes().iter()).take(remaining));
     }
     let text = String::from_utf8_lossy(text.get(1..).unwrap_or_default());
-    match level as i64 {
+    match truncate(level) {
         0 | 1 => tracing::debug!("script: {text}"),
         2 => tracing::info!("script: {text}"),
         3 => tracing::warn!("script: {text}"),
@@ -105,6 +106,6 @@ fn set_repl(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
         return Err(script_error("redis.set_repl() requires one argument."));
     }
     let flags = lua.coerce_number(values.into_iter().next().unwrap_or(Value::Nil))?;
-    let is_known = (0..=3).contains(&(flags.unwrap_or(0.0) as i64));
+    let is_known = (0..=3).contains(&truncate(flags.unwrap_or(0.0)));
     if is_known { Ok(()) } else { Err(script_error(INVALID_FLAGS)) }
 }

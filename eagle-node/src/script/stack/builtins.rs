@@ -1,5 +1,5 @@
 //! Replacements for some of Lua's built-in functions: those with known memory errors, and those
-//! that need a guard. A guard in `prelude.lua` would change the names and locations in their errors.
+//! that need a guard. A guard in `prelude.lua` would change the text of their errors.
 //! `next`, `pairs` and `unpack` make the same API calls as the originals of Lua 5.1 (MIT licence).
 //!
 //! Scripts see each shared table, such as `string`, through an empty read-only *proxy*. The

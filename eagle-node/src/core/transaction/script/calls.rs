@@ -227,6 +227,9 @@ fn acl_check_cmd(session: &Session, args: Args<'_>, indexes: &IndexCatalog) -> O
     let FoundCommand::Command(row) = table::find(args) else {
         return error_reply("ERR Invalid command passed to redis.acl_check_cmd()");
     };
+    if !row.spec.accepts_argc(args.len()) {
+        return error_reply("ERR Wrong number of args for redis.acl_check_cmd()");
+    }
     let is_allowed = session.user.check(row, args, session.db, indexes).is_ok();
     Some(if is_allowed { b":1\r\n" } else { b":0\r\n" }.to_vec())
 }
