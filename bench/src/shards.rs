@@ -36,6 +36,11 @@ const ANY_KEY_SCRIPT: &[u8] = b"redis.call('SET', KEYS[1] .. ':copy', ARGV[1]) r
 /// Two lists on different shards, and their lengths.
 const LISTS: [&str; 2] = ["ready", "working"];
 const LIST_ITEMS: usize = 10_000;
+/// The members of the large set, and of the small one that is intersected with it.
+const LARGE_SET_MEMBERS: u32 = 200_000;
+const SMALL_SET_MEMBERS: u32 = 10;
+/// The length of the last of the lists that `BRPOP` tries. The others are empty.
+const QUEUED_JOBS: usize = 20_000;
 const PIPELINE: usize = 16;
 /// A script that adds jobs to a BullMQ queue and processes them.
 const BULLMQ: &str = include_str!("bullmq.js");
@@ -48,6 +53,9 @@ pub(crate) struct ShardsArgs {
     /// Numbers of shards
     #[arg(long, value_delimiter = ',', default_value = "1,2,8")]
     shards: Vec<usize>,
+    /// Only the rows whose names contain one of these
+    #[arg(long, value_delimiter = ',')]
+    rows: Vec<String>,
     /// Connections
     #[arg(long, default_value_t = 50)]
     connections: usize,
@@ -72,16 +80,26 @@ enum CommandKind {
     Lmove,
     Eval,
     Multi,
+    Smove,
+    Bitop,
+    Sinter,
+    Brpop,
+    Watch,
 }
 
 impl CommandKind {
-    const ALL: [(Self, &str); 6] = [
+    const ALL: [(Self, &str); 11] = [
         (Self::Set, "SET"),
         (Self::Mget, "MGET of 10 keys"),
         (Self::Mset, "MSET of 10 keys"),
         (Self::Lmove, "LMOVE"),
         (Self::Eval, "EVAL with one key"),
         (Self::Multi, "MULTI with two SETs"),
+        (Self::Smove, "SMOVE, there and back"),
+        (Self::Bitop, "BITOP XOR of 10 keys"),
+        (Self::Sinter, "SINTER of 10 and 200,000"),
+        (Self::Brpop, "BRPOP of 4 lists, and LPUSH"),
+        (Self::Watch, "WATCH, and MULTI with a SET"),
     ];
 
     fn requests(self, keys: &[u32]) -> RequestList {
@@ -119,8 +137,44 @@ impl CommandKind {
                 let expect = ExpectedReply::Fixed { length: head.len(), head };
                 RequestList::encoded(expect, keys.chunks_exact(2).map(pair))
             }
+            Self::Smove => from_text(keys, ":1\r\n:1\r\n", 0, |number| {
+                format!("SMOVE online idle {number:06}; SMOVE idle online {number:06}")
+            }),
+            Self::Bitop => from_text(keys, &format!(":{VALUE_BYTES}\r\n"), 0, |number| {
+                let name = |nth| key("key", (number + nth) % KEYS).escape_ascii().to_string();
+                format!("BITOP XOR bits {}", (0..10).map(name).collect::<Vec<_>>().join(" "))
+            }),
+            Self::Sinter => {
+                let members = SMALL_SET_MEMBERS as usize * "$6\r\n000000\r\n".len();
+                let head = format!("*{SMALL_SET_MEMBERS}\r\n");
+                from_text(keys, &head, members, |_| "SINTER friends online".to_owned())
+            }
+            Self::Brpop => {
+                // The list's length varies, but always has five digits.
+                let head = "*2\r\n$6\r\nqueue3\r\n$3\r\njob\r\n:";
+                from_text(keys, head, "20000\r\n".len(), |_| {
+                    "BRPOP queue0 queue1 queue2 queue3 0; LPUSH queue3 job".to_owned()
+                })
+            }
+            Self::Watch => from_text(keys, "+OK\r\n+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n", 0, |number| {
+                format!("WATCH watched{number}; MULTI; SET watched{number} 1; EXEC")
+            }),
         }
     }
+}
+
+/// A request for each key, whose commands are separated by `; `. Its replies are `head`, and then
+/// `rest_bytes` more.
+fn from_text(
+    keys: &[u32],
+    head: &str,
+    rest_bytes: usize,
+    text: impl Fn(u32) -> String,
+) -> RequestList {
+    let encode = |line: &str| encoded(&[&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()]);
+    let request = |number: &u32| text(*number).split("; ").map(encode).collect::<Vec<_>>().concat();
+    let expect = ExpectedReply::Fixed { length: head.len() + rest_bytes, head: head.into() };
+    RequestList::encoded(expect, keys.iter().map(request))
 }
 
 /// One call of a script for each key. It replies with the value that it has written.
@@ -164,6 +218,9 @@ pub(crate) fn run(arguments: &ShardsArgs) -> Result<()> {
     let headers = programs.iter().map(|program| program.name.as_str());
     let mut table = ReportTable::new(&["command"].into_iter().chain(headers).collect::<Vec<_>>());
     let mut add_row = |name: &str, sample: &dyn Fn(&BenchServer) -> Result<Option<f64>>| {
+        if !arguments.rows.is_empty() && !arguments.rows.iter().any(|part| name.contains(part)) {
+            return Ok(());
+        }
         eprintln!("{name}");
         let mut samples = vec![Vec::new(); servers.len()];
         for _ in 0..arguments.rounds {
@@ -200,7 +257,7 @@ pub(crate) fn run(arguments: &ShardsArgs) -> Result<()> {
     report.finish()
 }
 
-/// Writes the strings, and the items that `LMOVE` moves back and forth.
+/// Writes the strings, lists and sets.
 fn fill(server: &BenchServer, order: &[u32]) -> Result<()> {
     let mut filler = LoadGenerator::connect(server.address, 1)?;
     write_keys(&mut filler, order, |_| VALUE_BYTES, None, FILL_PIPELINE)?;
@@ -209,6 +266,14 @@ fn fill(server: &BenchServer, order: &[u32]) -> Result<()> {
         client
             .call(&[&["RPUSH", list][..], &vec![item.as_str(); LIST_ITEMS]].concat())?
             .integer()?;
+    }
+    client.call(&[vec!["RPUSH", "queue3"], vec!["job"; QUEUED_JOBS]].concat())?.integer()?;
+    for (set, count) in [("online", LARGE_SET_MEMBERS), ("friends", SMALL_SET_MEMBERS)] {
+        // `SMOVE` leaves the last members where they are.
+        let numbers = LARGE_SET_MEMBERS - count..LARGE_SET_MEMBERS;
+        let members: Vec<String> = numbers.map(|number| format!("{number:06}")).collect();
+        let args = ["SADD", set].into_iter().chain(members.iter().map(String::as_str));
+        client.call(&args.collect::<Vec<_>>())?.integer()?;
     }
     Ok(())
 }

@@ -88,6 +88,11 @@ impl<'a> Reply<'a> {
         self.end == 0
     }
 
+    /// Marks the reply as truncated.
+    pub fn set_truncated(&mut self) {
+        self.end = 0;
+    }
+
     /// The bytes that can still be added before the reply is truncated.
     pub fn remaining(&self) -> usize {
         self.end.saturating_sub(self.out.len() + 1)

@@ -4,10 +4,11 @@
 //! command's shard) computes the hash of the first key, because routing, prefetching and executing
 //! all need it.
 
-use ahash::AHashMap;
+use std::fmt;
+
 use eagle_resp::{Args, Reply};
 
-use crate::{dash::HashedKey, error::Error, spec::CommandSpec};
+use crate::{dash::HashedKey, error::Error, keyspace::FoundKey, shard::Shard, spec::CommandSpec};
 
 /// Milliseconds since the Unix epoch, as in Redis' `PEXPIREAT`. Stored in at most 48 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -45,6 +46,8 @@ pub struct Call<'a> {
     /// The hash of the first key. `None` if the command has no key, or the router did not compute
     /// it.
     pub first_key_hash: Option<HashedKey>,
+    /// Where its keys are, by argument index. Empty if all are on the shard that runs it.
+    pub sources: &'a [KeySource<'a>],
     /// The reply buffer.
     pub reply: Reply<'a>,
 }
@@ -53,6 +56,27 @@ impl<'a> Call<'a> {
     /// The argument at `index`, or a syntax error if there are fewer.
     pub fn arg(&self, index: usize) -> Result<&'a [u8], Error> {
         self.args.get(index).ok_or(Error::Syntax)
+    }
+
+    /// Runs the same call with keys on other shards.
+    #[inline]
+    pub fn with_sources<T>(
+        &mut self,
+        sources: &[KeySource<'_>],
+        run: impl FnOnce(&mut Call<'_>) -> T,
+    ) -> T {
+        if sources.is_empty() {
+            return run(self);
+        }
+        let Self { spec, args, db, now, first_key_hash, .. } = *self;
+        let bytes_max = self.reply.remaining();
+        let reply = Reply::with_limit(self.reply.out, self.reply.protocol, bytes_max);
+        let mut call = Call { spec, args, db, now, first_key_hash, sources, reply };
+        let result = run(&mut call);
+        if call.reply.is_truncated() {
+            self.reply.set_truncated();
+        }
+        result
     }
 }
 
@@ -64,24 +88,21 @@ pub fn is_keyword(arg: &[u8], keyword: &str) -> bool {
     arg == keyword.as_bytes() || arg.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
-/// Values from other shards, by the argument index of their key in the running command. The value
-/// of a missing key is empty.
-#[derive(Clone, Debug, Default)]
-pub struct FetchedValues {
-    pub(crate) by_arg_index: Vec<(usize, Vec<u8>)>,
-    /// The values of the keys that `SORT`'s patterns name ([`crate::command::sort::DerivedKey`]),
-    /// by name.
-    pub(crate) derived: AHashMap<Vec<u8>, Vec<u8>>,
+/// Where a command finds the value of one of its keys.
+#[derive(Clone, Copy)]
+pub enum KeySource<'a> {
+    /// The key belongs to the shard that runs the command, which has yet to look it up.
+    Local,
+    /// The key does not exist, or is a destination on another shard.
+    Missing,
+    /// In this shard.
+    Stored(&'a Shard, FoundKey),
+    /// In this reply to `#fetch`.
+    Fetched(&'a [u8]),
 }
 
-impl FetchedValues {
-    /// The value of a key that a `SORT` pattern names: a type tag and its bytes, or empty. `None`
-    /// if it was not fetched.
-    pub(crate) fn derived(&self, name: &[u8]) -> Option<&[u8]> {
-        self.derived.get(name).map(Vec::as_slice)
-    }
-
-    pub(crate) fn get(&self, index: usize) -> Option<&[u8]> {
-        self.by_arg_index.iter().find(|(of, _)| *of == index).map(|(_, value)| &value[..])
+impl fmt::Debug for KeySource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        std::mem::discriminant(self).fmt(f)
     }
 }

@@ -247,6 +247,7 @@ impl OffloadedCommand {
                     db: TEMP_SHARD_DB,
                     now: command.now,
                     first_key_hash: None,
+                    sources: &[],
                     reply: Reply::with_limit(&mut out, command.protocol, command.reply_limit),
                 };
                 shard.execute_with(&mut call, command.options);

@@ -27,7 +27,7 @@ use eagle_pmem::{
 
 use crate::{
     background::AgingPass,
-    call::{Call, DbId, FetchedValues, KeyRef, UnixMs},
+    call::{Call, DbId, KeyRef, UnixMs},
     dash::{DashCursor, HashedKey, IndexEntry, LookupHint},
     error::Error,
     keyspace::{
@@ -51,7 +51,7 @@ use crate::{
     tiering::{PendingScans, walker::ColdWalker},
     value::{
         EncodingLimits, ValueType,
-        collection::{list::pop::PlannedPop, timed::FieldExpirySchedule},
+        collection::timed::FieldExpirySchedule,
         defaults::ValueDefaults,
         elements::CollectionTable,
         incoming::IncomingString,
@@ -186,8 +186,8 @@ pub struct ExecOptions {
     /// Whether expired keys are removed on access; they are hidden either way. False for a read
     /// while writes are paused. Must be true for a write.
     pub removes_expired: bool,
-    /// Whether failed lookups count as misses. False within a write command.
-    pub counts_misses: bool,
+    /// Whether lookups count as hits and misses. False for the auxiliary steps of a command.
+    pub counts_lookups: bool,
     /// Whether the command comes from another server. Keys then expire only when that server
     /// deletes them.
     pub is_replicated: bool,
@@ -207,7 +207,7 @@ impl Default for ExecOptions {
             removes_expired: true,
             is_replicated: false,
             ignores_limits: false,
-            counts_misses: true,
+            counts_lookups: true,
             can_wait_for_space: false,
             may_offload: false,
         }
@@ -306,8 +306,6 @@ pub struct Shard {
     pub(crate) block_timeout: Option<u64>,
     /// The hashes of all keys of the current command, if the caller has prefetched their records.
     pub prefetched_keys: Vec<HashedKey>,
-    /// The pop that a move to another shard has planned when it read the item.
-    pub(crate) peeked_pop: Option<PlannedPop>,
     /// Stream entries that the last command trimmed, if they are not just the first ones, or that
     /// are no longer pending.
     pub(crate) removed_stream_ids: Vec<StreamId>,
@@ -317,8 +315,8 @@ pub struct Shard {
     pub(crate) delivery_index: RefCell<DeliveryIndex>,
     /// The progress of commands that read many keys from the disk.
     pub(crate) pending_scans: RefCell<PendingScans>,
-    /// Values that the current command has fetched from other shards.
-    pub(crate) fetched_values: FetchedValues,
+    /// The fetched values of the keys that the patterns of the current `SORT` name.
+    pub(crate) derived_values: ahash::AHashMap<Vec<u8>, Vec<u8>>,
     /// Whether active expiry is enabled.
     pub active_expire: bool,
     /// Whether keys may be evicted.
@@ -382,12 +380,11 @@ impl Shard {
             document_bytes_processed: AtomicU64::new(0),
             block_timeout: None,
             prefetched_keys: Vec::new(),
-            peeked_pop: None,
             removed_stream_ids: Vec::new(),
             value_defaults: ValueDefaults::STANDARD,
             delivery_index: RefCell::default(),
             pending_scans: RefCell::default(),
-            fetched_values: FetchedValues::default(),
+            derived_values: ahash::AHashMap::new(),
             active_expire: true,
             eviction_enabled: true,
             is_replica: false,

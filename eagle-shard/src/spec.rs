@@ -233,8 +233,7 @@ pub enum MultiKeyPlan {
     BlockingPop,
     /// Like [`Self::MoveItem`], but blocks until the source has an item (`BLMOVE`).
     BlockingMove,
-    /// Fetches its inputs from other shards, and runs on the shard of its first key (`LCS`,
-    /// `BITOP`).
+    /// Runs on one shard, and reads its other inputs in place or fetches them (`LCS`, `BITOP`).
     Fetch,
     /// Like [`Self::Fetch`], with keys that are not in the arguments (`SORT`). The node selects it
     /// based on the arguments.

@@ -144,6 +144,7 @@ impl SerialModel {
                     db: DbId(0),
                     now: self.now,
                     first_key_hash: None,
+                    sources: &[],
                     reply,
                 };
                 self.shard.execute(call);
@@ -213,7 +214,15 @@ pub fn key_digests(
     let spec = lookup.find(b"keys").expect("there is such a command");
     let mut out = Vec::new();
     let reply = Reply::new(&mut out, Protocol::Resp2);
-    shard.execute(&mut Call { spec, args: args.as_args(), db, now, first_key_hash: None, reply });
+    shard.execute(&mut Call {
+        spec,
+        args: args.as_args(),
+        db,
+        now,
+        first_key_hash: None,
+        sources: &[],
+        reply,
+    });
     let Ok(Some((RespValue::Array(keys), _))) = RespValue::parse(&out) else { panic!("keys") };
     let each = keys.into_iter().filter_map(|key| {
         let RespValue::Bulk(key) = key else { panic!("a key") };

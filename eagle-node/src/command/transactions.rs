@@ -5,6 +5,7 @@ use eagle_shard::error::Error;
 use crate::core::{
     Core,
     call::{CoreCall, CoreReport, NodeCall, NodeHandler, ReportPayload, StartOutcome, merge_ok},
+    hold::{self, direct::HoldOutcome},
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
@@ -31,10 +32,18 @@ fn discard(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "the signature of all begin functions")]
-fn watch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    let db = call.session.db;
-    call.args.from(1).iter().for_each(|key| call.session.watched_keys.add(db, key));
-    Ok(StartOutcome::FanOut)
+fn watch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    let (db, keys) = (call.session.db, call.args.from(1));
+    let outcome = match hold::watch::add(core, call.session, keys, call.now) {
+        HoldOutcome::Waits => return Ok(StartOutcome::Waits),
+        HoldOutcome::UsesLocks => StartOutcome::FanOut,
+        HoldOutcome::Direct => {
+            call.reply.ok();
+            StartOutcome::Replied
+        }
+    };
+    keys.iter().for_each(|key| call.session.watched_keys.add(db, key));
+    Ok(outcome)
 }
 
 /// Each core watches those keys that it owns, for the client with this core and connection.
@@ -49,6 +58,10 @@ fn watch_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
 
 #[expect(clippy::unnecessary_wraps, reason = "the signature of all begin functions")]
 fn unwatch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    if call.session.watched_keys.is_empty() {
+        call.reply.ok();
+        return Ok(StartOutcome::Replied);
+    }
     call.session.watched_keys.clear();
     Ok(StartOutcome::FanOut)
 }

@@ -92,6 +92,8 @@ pub enum StartOutcome {
     FanOutTo(Vec<CoreId>),
     /// Too many requests are in flight to one of the cores. The command is retried later.
     RetryLater,
+    /// The handler has stopped the session. The command is retried when that resumes.
+    Waits,
     /// Locks the command's keys, and then restarts it as if in a transaction.
     LockKeysAndRestart,
     /// Likewise with all keys, so that no other transaction or script is in progress.

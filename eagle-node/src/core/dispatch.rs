@@ -521,7 +521,7 @@ impl Core {
             protocol: session.protocol,
             first_key,
             no_touch: session.options.no_touch,
-            is_write_step: false,
+            is_auxiliary: false,
             is_retryable_fetch: false,
             tracks_reads: session.tracks_reads(row.spec),
             source: session.options.source,

@@ -18,7 +18,7 @@
 //! are left to the lender's own thread, like timers, sockets and files. `runtime::lending` passes
 //! cores between threads.
 
-use eagle_shard::spec::{CommandFlags, CommandRoute, TimeClass};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRoute, TimeClass};
 
 use crate::{
     core::{
@@ -72,7 +72,11 @@ impl PeerRequest {
                     || spec.time_class == TimeClass::Constant
             }
             RequestKind::RunOnAnyKey => self.search.as_ref().is_some_and(|part| part.is_short),
-            RequestKind::Lock
+            RequestKind::NodeCommand => spec.group == CommandGroup::Transactions,
+            RequestKind::BlockOnKeys
+            | RequestKind::StopWaiting
+            | RequestKind::DropServedWaiter
+            | RequestKind::Lock
             | RequestKind::LockAll
             | RequestKind::TryLock
             | RequestKind::TryLockAll
@@ -135,7 +139,7 @@ pub(super) fn end_borrowed_turn(
     core.commit_and_flush(now, actions);
     !core.has_work()
         && !core.has_lingering_replies()
-        && core.next_deadline_us() == due_us
+        && core.next_deadline_us().unwrap_or(u64::MAX) >= due_us.unwrap_or(u64::MAX)
         && !actions.need_own_thread()
 }
 

@@ -71,6 +71,7 @@ impl ShardEngine {
             db: context.meta.db,
             now: context.now.unix,
             first_key_hash: context.meta.first_key,
+            sources: &[],
             reply: Reply::with_limit(out, context.meta.protocol, context.reply_bytes_max),
         };
         call.reply.sink = sink.map(|sink| sink as &mut dyn ReplySink);
@@ -126,7 +127,7 @@ impl ShardEngine {
     /// The shard's execution options for a command.
     #[inline]
     pub(crate) fn exec_options(&self, context: &RequestContext<'_>) -> ExecOptions {
-        let RequestMeta { spec, no_touch, source, scope, is_write_step, .. } = context.meta;
+        let RequestMeta { spec, no_touch, source, scope, is_auxiliary, .. } = context.meta;
         let writes = spec.writes();
         ExecOptions {
             records_access: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
@@ -135,7 +136,7 @@ impl ShardEngine {
             removes_expired: writes || !source.is_client() || self.may_remove_expired(spec),
             is_replicated: !source.is_client(),
             ignores_limits: source.is_replayed(),
-            counts_misses: !is_write_step,
+            counts_lookups: !is_auxiliary,
             can_wait_for_space: scope.may_wait()
                 && self.write_stall.may_wait()
                 && !self.shard.has_incoming_string(),

@@ -103,8 +103,8 @@ pub struct RequestMeta {
     pub first_key: Option<HashedKey>,
     /// Do not update the keys' access time (`CLIENT NO-TOUCH`).
     pub no_touch: bool,
-    /// It is one step of a multi-step write command, so a missing key does not count as a miss.
-    pub is_write_step: bool,
+    /// It is an auxiliary step of a multi-shard command, so it counts no hit or miss.
+    pub is_auxiliary: bool,
     /// It is a step that fetches values, and is resent if its response is truncated for lack of
     /// memory.
     pub is_retryable_fetch: bool,
@@ -156,7 +156,7 @@ impl RequestMeta {
             scope: RequestScope::Command,
             reply_use: ReplyUse::Client,
             transaction_time: UnixMs(0),
-            is_write_step: false,
+            is_auxiliary: false,
             is_retryable_fetch: false,
             tracks_reads: false,
             durability: DurabilityLevel::Written,
@@ -298,6 +298,8 @@ pub enum RequestKind {
     /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]). No
     /// response.
     StopWaiting,
+    /// Another shard has served the connection, which was also blocked here. No response.
+    DropServedWaiter,
     /// The connection no longer watches any keys. No response.
     Unwatch,
     /// Check the memory budget, and evict if memory is short. No response.
@@ -368,6 +370,7 @@ impl RequestKind {
                 | Self::BeginTransaction
                 | Self::Abort
                 | Self::StopWaiting
+                | Self::DropServedWaiter
                 | Self::ReclaimMemory
                 | Self::ResumeMoved
                 | Self::CacheScript
@@ -398,6 +401,19 @@ pub struct PeerRequest {
     pub search: Option<Arc<SearchPart>>,
     /// The script or `EXEC` that its arguments belong to, if it is a shipped transaction.
     pub shipped: Option<Arc<ShippedTransaction>>,
+}
+
+impl PeerRequest {
+    /// A request that is not part of a message.
+    pub(crate) fn new(
+        request_id: RequestId,
+        conn: ConnId,
+        kind: RequestKind,
+        context: &RequestContext<'_>,
+    ) -> Self {
+        let (meta, argc) = (context.meta, context.args.len() as u32);
+        Self { request_id, conn, kind, meta, first_arg: 0, argc, search: None, shipped: None }
+    }
 }
 
 /// One shard's part of a round.

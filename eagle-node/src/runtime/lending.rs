@@ -319,6 +319,12 @@ impl CoreAccess for CoreHolder {
         Some((loan.core, loan.actions))
     }
 
+    fn visit_acquired<'a>(&'a mut self, ids: CoreSet, visit: &mut dyn FnMut(&'a mut Core)) {
+        // SAFETY: as in `acquired`, and a set has each core once.
+        let loans = ids.iter().filter_map(|id| unsafe { self.offers[id.index()].loan() });
+        loans.for_each(|loan| visit(loan.core));
+    }
+
     fn propagate(&mut self, batch: StreamBatch) {
         self.handles.replicas.deliver(ReplEvent::Batch(batch));
     }

@@ -49,6 +49,14 @@ impl KeyColocation {
         self.shard_of(key, SlotId::of(key))
     }
 
+    /// The distinct shards of these keys, in ascending order.
+    pub(crate) fn shards_of<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Vec<CoreId> {
+        let mut shards: Vec<CoreId> = keys.map(|key| self.shard_of_key(key)).collect();
+        shards.sort_unstable();
+        shards.dedup();
+        shards
+    }
+
     /// The shard of the keys whose tag has this slot.
     #[inline]
     #[must_use]

@@ -23,6 +23,7 @@ pub(crate) mod shutdown;
 pub mod snapshots;
 pub mod subscribers;
 pub mod sync_positions;
+pub(crate) mod waiters;
 
 use std::{
     convert::Infallible,
@@ -104,6 +105,8 @@ pub struct SharedState {
     pub heartbeat: CoreHeartbeats,
     /// Decides with each core's own policy whether a transaction holds cores.
     pub holds: holds::SharedHoldPolicy,
+    /// The shards that cannot serve their blocked clients yet.
+    pub(crate) delayed_shards: waiters::DelayedShards,
     /// The connections that move between cores.
     pub moves: moves::ConnectionMoves,
     /// Storage faults injected by tests.
@@ -234,6 +237,7 @@ impl SharedState {
             primary_link: PrimaryLinkState::default(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),
+            delayed_shards: waiters::DelayedShards::default(),
             moves: moves::ConnectionMoves::default(),
             faults: FaultInjector::default(),
             client_memory: ClientMemory::default(),

@@ -81,7 +81,9 @@ pub mod syntax;
 pub mod throttle;
 
 pub use access::key_flags_for;
-pub use internal::sources::{FETCH_VALUE, READ_WITH_FETCHED, WRITE_WITH_FETCHED};
+pub use internal::sources::{
+    FETCH_RESULT, FETCH_VALUE, READ_WITH_FETCHED, SOURCE_LENGTH, STORE_RESULT, WRITE_WITH_FETCHED,
+};
 pub use internal::transfer::{ABORT_IMPORT, COPY, DELETE_RENAMED, EXPORT, IMPORT, START_SNAPSHOT};
 pub use json::put::CHECK_MSET as CHECK_JSON;
 pub use key::{CopyOptions, parse_copy};
@@ -215,7 +217,7 @@ fn first_key_at<'a>(shard: &Shard, call: &Call<'a>, index: usize) -> Result<KeyR
 fn peek_key(shard: &mut Shard, call: &Call<'_>, key: KeyRef<'_>) -> Option<FoundKey> {
     let found = shard.find(call.db, key, call.now);
     match found {
-        Some(_) => shard.stats.hits += 1,
+        Some(_) => shard.record_hit(),
         None => shard.record_miss(call.db, key),
     }
     found

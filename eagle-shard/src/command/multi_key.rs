@@ -1,24 +1,25 @@
 //! Multi-key string commands: `MGET`, `MSET`, `MSETNX` and `MSETEX`.
 //!
-//! The node (the server layer above the shards) splits `MGET` and `MSET` across shards by key. Here
-//! all keys are on one shard, and are prefetched in batches.
+//! The node (the server layer above the shards) splits `MGET` and `MSET` across shards by key, or
+//! lets `MGET` read other shards in place (`internal::sources`). Keys are prefetched in batches.
 //!
 //! `MultiKeyPlan::SetAll` checks the condition on all shards before it sets any key.
 //! `ReplEffect::SetStrings` replicates each key as a `SET`. A reply is *truncated* once it exceeds
 //! the client's output limit.
 
-use eagle_resp::{Args, OwnedArgs, Reply};
+use eagle_resp::{Args, OwnedArgs};
 
 use super::{
     STRING_DEFAULTS,
     args::{self, OptionParser, SetCondition, SetOptions, TtlOption},
     for_each_key,
+    internal::sources,
 };
 use crate::{
     call::{Call, DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
-    shard::{ExecOptions, Shard},
+    shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
         MultiKeyPlan, ReplEffect, ReplyMerge,
@@ -29,6 +30,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "mget",
+        traits: CommandTraits::READS_SOURCES,
         syntax: "key...",
         arity: -2,
         flags: CommandFlags::READ_FAST,
@@ -88,49 +90,18 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
 ];
 
 fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (db, now) = (call.db, call.now);
-    let reply = &mut call.reply;
-    reply.array(call.args.len() - 1);
-    let result = for_each_key(shard, db, call.args, call.first_key_hash, 1, |shard, _, key| {
+    let (db, args) = (call.db, call.args);
+    call.reply.array(args.len() - 1);
+    let result = for_each_key(shard, db, args, call.first_key_hash, 1, |shard, index, key| {
         // A key of another type counts as missing.
-        match shard.find_for_read(db, key, now).map(|found| shard.string(found)) {
-            Some(Ok(string)) => string.write_bulk(reply),
-            Some(Err(_)) | None => reply.null(),
+        match sources::find(shard, call, index, key).string() {
+            Ok(Some(string)) => string.write_bulk(&mut call.reply),
+            Ok(None) | Err(_) => call.reply.null(),
         }
         // The error only stops the loop: a truncated reply is never sent.
-        if reply.is_truncated() { Err(Error::OutOfRange) } else { Ok(()) }
+        if call.reply.is_truncated() { Err(Error::OutOfRange) } else { Ok(()) }
     });
-    if reply.is_truncated() { Ok(()) } else { result }
-}
-
-/// Starts a shard's part of an `MGET` whose keys are read with [`try_read_key`].
-#[inline]
-pub fn begin_reads(shard: &mut Shard, now: UnixMs, options: ExecOptions) {
-    shard.set_time(now);
-    shard.stats.commands += 1;
-    shard.exec_options = options;
-}
-
-/// Appends the element of one key to the reply of an `MGET`. Returns false, and does nothing, if
-/// that is a null with a side effect: the key has expired, or its miss is an event.
-#[inline]
-pub fn try_read_key(shard: &mut Shard, db: DbId, key: KeyRef<'_>, reply: &mut Reply<'_>) -> bool {
-    match shard.find_even_if_expired(db, key) {
-        Some(found) if !(found.entry.has_expiry() && shard.has_expired(found, shard.now)) => {
-            shard.stats.hits += 1;
-            let found = shard.record_access(db, found);
-            match shard.string(found) {
-                Ok(string) => string.write_bulk(reply),
-                Err(_) => reply.null(),
-            }
-        }
-        None if !shard.records_misses() => {
-            shard.stats.misses += 1;
-            reply.null();
-        }
-        _ => return false,
-    }
-    true
+    if call.reply.is_truncated() { Ok(()) } else { result }
 }
 
 const BAD_COUNT: Error = Error::Message("ERR invalid numkeys value");
@@ -220,13 +191,14 @@ pub fn may_set(
 }
 
 /// Builds one shard's part of an `MSETNX` or `MSETEX`, after the condition was checked on all keys.
-/// `is_here` selects that shard's keys.
+/// `is_here` selects that shard's keys, by their position among the keys.
 pub fn command_for_shard(
     spec: &CommandSpec,
     args: Args<'_>,
-    is_here: impl Fn(&[u8]) -> bool,
+    is_here: impl Fn(usize) -> bool,
 ) -> (&'static CommandSpec, OwnedArgs) {
-    let here: Vec<usize> = spec.key_indices(args).filter(|index| is_here(&args[*index])).collect();
+    let here: Vec<_> =
+        spec.key_indices(args).enumerate().filter(|(nth, _)| is_here(*nth)).collect();
     let is_counted = is_counted(spec);
     let spec_of_part = if is_counted { MSETEX } else { super::MSET };
     let mut shard_args = OwnedArgs::default();
@@ -234,7 +206,7 @@ pub fn command_for_shard(
     if is_counted {
         shard_args.push(here.len().to_string().as_bytes());
     }
-    for index in here {
+    for (_, index) in here {
         shard_args.push(&args[index]);
         shard_args.push(&args[index + 1]);
     }

@@ -180,7 +180,7 @@ fn find_object(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<FoundKey
     // A miss is counted, but emits no keyspace event.
     let found = shard.find(call.db, key, call.now);
     match found {
-        Some(_) => shard.stats.hits += 1,
+        Some(_) => shard.record_hit(),
         None => {
             shard.stats.misses += 1;
             call.reply.null();

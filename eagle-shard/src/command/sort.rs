@@ -20,9 +20,9 @@ use super::{
     set, sorted_set,
 };
 use crate::{
-    call::Call,
+    call::{Call, KeySource},
     error::Error,
-    keyspace::change::KeyEvent,
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
     slot::SlotId,
     spec::{
@@ -85,6 +85,7 @@ const SORT_DEFAULTS: CommandSpec = CommandSpec {
 /// `#values key field...`
 ///
 /// Replies with the string under each key or, where a field is named, with that field of a hash.
+/// Each is encoded as by `#fetch`.
 pub static FETCH_SORT_VALUES: CommandSpec = CommandSpec {
     name: "#values",
     syntax: "{data: key field}...",
@@ -277,12 +278,13 @@ fn decode_fetched(value: &[u8]) -> Option<(SourceOrder, Vec<Vec<u8>>)> {
 
 /// The elements of the key that is sorted.
 fn elements(shard: &mut Shard, call: &Call<'_>) -> Result<(SourceOrder, Vec<Vec<u8>>), Error> {
-    let found = sources::find_all(shard, call, 1..2).pop().flatten();
-    if let Some(value) = shard.fetched_values.get(1) {
-        return decode_fetched(value).ok_or(Error::WrongType);
-    }
     let (mut elements, mut source_order) = (Vec::new(), SourceOrder::Ordered);
-    let Some(found) = found else { return Ok((source_order, elements)) };
+    let key = shard.key(call.arg(1)?);
+    let (shard, found) = match sources::find(shard, call, 1, key) {
+        KeySource::Local | KeySource::Missing => return Ok((source_order, elements)),
+        KeySource::Fetched(value) => return decode_fetched(value).ok_or(Error::WrongType),
+        KeySource::Stored(shard, found) => (shard, found),
+    };
     if let Ok(list) = shard.entries(&value::LIST, found) {
         // From index 0 on, not in reverse.
         list.for_each_list_item(0, false, |item| {
@@ -312,32 +314,40 @@ fn resolve_pattern(
         return Some(element.to_vec());
     }
     let derived_key = DerivedKey::new(pattern, element)?;
-    // A fetched value starts with a type tag, and is empty if the key is missing.
-    match shard.fetched_values.derived(&derived_key.name()) {
-        Some(value) => value.split_first().map(|(_, value)| value.to_vec()),
-        None => read_derived(shard, call, &derived_key),
+    let key = shard.key(&derived_key.key);
+    let Some(fetched) = shard.derived_values.get(&derived_key.name()) else {
+        let found = shard.find_for_read(call.db, key, call.now)?;
+        return read_derived(shard, found, &derived_key.field);
+    };
+    let value = fetched.strip_prefix(&[sources::STRING_TAG]).map(<[u8]>::to_vec);
+    match fetched.is_empty() {
+        true => shard.record_miss(call.db, key),
+        false => shard.record_hit(),
     }
+    value
 }
 
-/// The value under a derived key of this shard.
-fn read_derived(shard: &mut Shard, call: &Call<'_>, derived_key: &DerivedKey) -> Option<Vec<u8>> {
-    let found = shard.find_for_read(call.db, shard.key(&derived_key.key), call.now)?;
-    if derived_key.field.is_empty() {
+/// The string or hash field under a derived key of this shard.
+fn read_derived(shard: &Shard, found: FoundKey, field: &[u8]) -> Option<Vec<u8>> {
+    if field.is_empty() {
         let mut bytes = Vec::new();
         shard.string(found).ok()?.for_each(|piece| bytes.extend_from_slice(piece));
         return Some(bytes);
     }
-    shard.entries(&value::HASH, found).ok()?.get(&derived_key.field).map(<[u8]>::to_vec)
+    shard.entries(&value::HASH, found).ok()?.get(field).map(<[u8]>::to_vec)
 }
 
 fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let pairs = call.args.len() / 2;
     call.reply.array(pairs);
     for at in (1..call.args.len() - 1).step_by(2) {
-        let derived_key =
-            DerivedKey { key: call.args[at].to_vec(), field: call.args[at + 1].to_vec() };
-        match read_derived(shard, call, &derived_key) {
-            Some(value) => call.reply.bulk(&value),
+        let found = shard.find_for_read(call.db, shard.key(&call.args[at]), call.now);
+        match found.map(|found| read_derived(shard, found, &call.args[at + 1])) {
+            Some(Some(value)) => call.reply.bulk_with(value.len() + 1, |out| {
+                out.push(sources::STRING_TAG);
+                out.extend_from_slice(&value);
+            }),
+            Some(None) => call.reply.bulk(b"?"),
             None => call.reply.null(),
         }
     }

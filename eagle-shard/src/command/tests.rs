@@ -67,6 +67,9 @@ fn time_class_agrees_with_complexity() {
         &WRITE_WITH_FETCHED,
         &READ_WITH_FETCHED,
         &FETCH_VALUE,
+        &FETCH_RESULT,
+        &STORE_RESULT,
+        &SOURCE_LENGTH,
         &ABORT_IMPORT,
         &COPY,
         &START_SNAPSHOT,
@@ -172,6 +175,7 @@ fn execute(shard: &mut Shard, spec: &'static CommandSpec, args: Args<'_>) -> Vec
         db: DbId(0),
         now: UnixMs(1_000_000),
         first_key_hash: None,
+        sources: &[],
         reply,
     });
     out

@@ -415,12 +415,6 @@ impl Shard {
         }
     }
 
-    /// Whether a miss is recorded as an event.
-    #[inline]
-    pub(crate) fn records_misses(&self) -> bool {
-        self.changes.wanted_classes.contains(EventClass::MISS)
-    }
-
     /// Records that a new value replaced `old`, and whether the type changed.
     #[inline]
     pub(crate) fn notify_overwrite(&mut self, db: DbId, key: KeyRef<'_>, old: Option<FoundKey>) {

@@ -152,14 +152,20 @@ impl Shard {
             self.record_miss(db, key);
             return None;
         };
-        self.stats.hits += 1;
+        self.record_hit();
         Some(self.record_access(db, found))
+    }
+
+    /// Counts a keyspace hit.
+    #[inline]
+    pub(crate) fn record_hit(&mut self) {
+        self.stats.hits += u64::from(self.exec_options.counts_lookups);
     }
 
     /// Counts a keyspace miss and emits its event.
     #[inline]
     pub(crate) fn record_miss(&mut self, db: DbId, key: KeyRef<'_>) {
-        if self.exec_options.counts_misses {
+        if self.exec_options.counts_lookups {
             self.stats.misses += 1;
             self.notify(db, key, KeyEvent::MISS);
         }

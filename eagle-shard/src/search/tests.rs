@@ -69,7 +69,15 @@ impl SearchFixture {
         let mut out = Vec::new();
         let (db, now) = (DbId(0), UnixMs(self.now));
         let reply = Reply::new(&mut out, protocol);
-        self.shard.execute(&mut Call { spec, args, db, now, first_key_hash: None, reply });
+        self.shard.execute(&mut Call {
+            spec,
+            args,
+            db,
+            now,
+            first_key_hash: None,
+            sources: &[],
+            reply,
+        });
         String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().to_owned()
     }
 

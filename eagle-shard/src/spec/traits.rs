@@ -7,7 +7,7 @@ use super::KeyFlags;
 bitflags::bitflags! {
     /// Special behaviour of a command.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct CommandTraits: u8 {
+    pub struct CommandTraits: u16 {
         /// Changes nothing if a key that it would write exists (`RENAMENX`, `MSETNX`).
         const NO_OVERWRITE = 1 << 0;
         /// Updates the keys' LRU/LFU data even with `CLIENT NO-TOUCH` (`TOUCH`).
@@ -26,6 +26,19 @@ bitflags::bitflags! {
         /// Stores its last required argument under its key, as a string (`SET`). So a long one may
         /// be received straight into the shard's log.
         const STORES_LAST_ARG = 1 << 7;
+        /// Need not be split by shard, because it can read other shards in place (`MGET`).
+        const READS_SOURCES = 1 << 8;
+    }
+}
+
+impl super::CommandRoute {
+    /// Whether the keys in a command's arguments may be on several shards.
+    #[inline]
+    #[must_use]
+    pub fn is_multi_key(self) -> bool {
+        use super::MultiKeyPlan::{RandomFields, Single};
+        matches!(self, Self::Split(_) | Self::Keys(_))
+            && !matches!(self, Self::Keys(Single | RandomFields))
     }
 }
 

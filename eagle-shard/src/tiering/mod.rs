@@ -60,7 +60,7 @@ impl FetchRequest<'_> {
     fn with_call(&self, plan: impl FnOnce(&mut Call<'_>)) {
         let (Self { spec, args, db, now }, mut out) = (*self, Vec::new());
         let reply = Reply::new(&mut out, Protocol::Resp2);
-        plan(&mut Call { spec, args, db, now, first_key_hash: None, reply });
+        plan(&mut Call { spec, args, db, now, first_key_hash: None, sources: &[], reply });
     }
 }
 

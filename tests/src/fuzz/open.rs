@@ -345,6 +345,7 @@ fn execute(shard: &mut Shard, lookup: &SpecLookup, db: DbId, argv: &[&[u8]]) -> 
         db,
         now: NOW,
         first_key_hash: None,
+        sources: &[],
         reply,
     });
     out

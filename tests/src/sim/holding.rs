@@ -95,6 +95,14 @@ impl CoreAccess for HoldModel {
         unsafe { Some((cores.add(id.index()).as_mut(), &mut *actions.add(id.index()))) }
     }
 
+    fn visit_acquired<'a>(&'a mut self, ids: CoreSet, visit: &mut dyn FnMut(&'a mut Core)) {
+        for id in ids.iter() {
+            let mut core = NonNull::from(self.acquired(id).expect("cores may be held").0);
+            // SAFETY: as in `acquired`, and a set has each core once.
+            visit(unsafe { core.as_mut() });
+        }
+    }
+
     fn propagate(&mut self, batch: StreamBatch) {
         self.0.borrow_mut().batches.push(batch);
     }

@@ -79,7 +79,15 @@ impl ShardTarget {
             return reply.error_line(&line);
         }
         let (db, now) = (self.db, self.now);
-        self.shard.execute(&mut Call { spec, args, db, now, first_key_hash: None, reply });
+        self.shard.execute(&mut Call {
+            spec,
+            args,
+            db,
+            now,
+            first_key_hash: None,
+            sources: &[],
+            reply,
+        });
         self.shard.index_at_turn_end();
     }
 

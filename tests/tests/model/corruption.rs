@@ -130,6 +130,7 @@ impl PersistedShard {
             db,
             now: NOW,
             first_key_hash: None,
+            sources: &[],
             reply,
         });
         out

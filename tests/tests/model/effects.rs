@@ -52,7 +52,8 @@ impl TestShard {
         request_check::check_arity(spec, args).ok()?;
         let mut out = Vec::new();
         let reply = Reply::new(&mut out, Protocol::Resp2);
-        let mut call = Call { spec, args, db, now: self.now, first_key_hash: None, reply };
+        let mut call =
+            Call { spec, args, db, now: self.now, first_key_hash: None, sources: &[], reply };
         self.shard.execute_with(&mut call, self.options);
         Some((spec, out))
     }

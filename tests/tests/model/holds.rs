@@ -1,6 +1,7 @@
 //! Tests direct transactions in the simulator: scripts, `EXEC` and multi-shard commands that hold
 //! cores instead of locking keys. The other simulations hold cores with half of their seeds.
 
+mod multi_key;
 mod pipelines;
 mod shipping;
 mod synced;

@@ -63,6 +63,7 @@ fn execute(shard: &mut Shard, db: u16, argv: &[&[u8]]) -> Vec<u8> {
         db: DbId(db),
         now: NOW,
         first_key_hash: None,
+        sources: &[],
         reply,
     });
     // The fixtures have a record for each command. Asking for the log's end keeps the next command

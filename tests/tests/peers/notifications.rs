@@ -517,6 +517,7 @@ fn every_changed_key_is_reported() {
                 db,
                 now: NOW,
                 first_key_hash: None,
+                sources: &[],
                 reply,
             });
             shard.take_changes(&mut changes);

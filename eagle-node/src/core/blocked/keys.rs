@@ -29,6 +29,7 @@ use eagle_shard::{
 use crate::{
     engine::request::PeerRequest,
     origin::{ConnId, CoreId},
+    shared::waiters::{DelayedShards, WaiterClaim},
 };
 
 /// Types of keys that clients wait for, as `TYPE` prints them.
@@ -45,6 +46,8 @@ pub(crate) struct BlockedClient {
     pub(crate) args: OwnedArgs,
     /// Its deadline, in monotonic microseconds.
     pub(crate) deadline_us: u64,
+    /// Set if it also waits on other shards, and one of them may serve it without locks.
+    pub(crate) claim: Option<Arc<WaiterClaim>>,
 }
 
 impl BlockedClient {
@@ -119,6 +122,8 @@ pub(crate) struct BlockedClients {
     ready: VecDeque<DbKey>,
     /// Ready keys that are deferred because they are locked.
     ready_but_locked: Vec<DbKey>,
+    /// The shard is one of the [`DelayedShards`].
+    pub(crate) is_delayed: bool,
     /// The configuration version that last changed the ACL. Clients that blocked earlier have their
     /// permissions checked again.
     acl_version: u32,
@@ -138,6 +143,12 @@ impl BlockedClients {
     #[inline]
     pub(crate) fn has_ready_keys(&self) -> bool {
         !self.ready.is_empty()
+    }
+
+    /// Tells the other shards whether ready keys remain that cannot be served now.
+    pub(crate) fn publish_delay(&mut self, shards: &DelayedShards) {
+        let is_delayed = self.has_ready_keys() || !self.ready_but_locked.is_empty();
+        shards.set(&mut self.is_delayed, is_delayed);
     }
 
     /// Records the configuration version, and whether the ACL has changed.
@@ -195,6 +206,12 @@ impl BlockedClients {
     /// The waiter ID of a client.
     pub(crate) fn waiter_id_of(&self, client: (CoreId, ConnId)) -> Option<u64> {
         self.by_client.get(&client).copied()
+    }
+
+    /// The same, if a shard has won its claim.
+    pub(crate) fn served_waiter_of(&self, client: (CoreId, ConnId)) -> Option<u64> {
+        let waiter_id = self.waiter_id_of(client)?;
+        self.waiters[&waiter_id].claim.as_ref()?.winner().and(Some(waiter_id))
     }
 
     /// All clients, in order.
@@ -369,7 +386,7 @@ mod tests {
             search: None,
             shipped: None,
         };
-        BlockedClient { client_core: CoreId(0), request, args, deadline_us: u64::MAX }
+        BlockedClient { client_core: CoreId(0), request, args, deadline_us: u64::MAX, claim: None }
     }
 
     /// Applies a change and returns the keys that became ready.

@@ -10,7 +10,8 @@
 //! - A ready key is served before any other command, so no other client can take a blocked client's
 //!   data. Keys written by a transaction or script are served after it ends.
 //! - A client whose keys are all on this shard is served directly.
-//! - If a client also waits for keys on other shards, this core locks the client's local keys and
+//! - So is one that pops from several shards, if this shard wins its claim (`shared::waiters`).
+//! - For other clients with keys on other shards, this core locks the client's local keys and
 //!   notifies the client's core ([`WakeReason::KeysLocked`]), which then resumes the command
 //!   ([`crate::core::transaction::coordinator`]). The same happens if the client's permissions may
 //!   have changed since it blocked.
@@ -49,6 +50,7 @@ use crate::{
         },
     },
     origin::{ConnId, CoreId, TurnTime},
+    shared::waiters::WaiterClaim,
     table,
 };
 
@@ -113,7 +115,10 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
         wait_ms: u64,
+        claim: Option<Arc<WaiterClaim>>,
     ) {
+        // A call on a held core may overtake the notice about its last wait.
+        self.drop_served_waiter((client_core, request.conn));
         let deadline_us = match wait_ms {
             0 => u64::MAX,
             ms => context.now.mono_us.saturating_add(ms.saturating_mul(1000)),
@@ -135,7 +140,7 @@ impl Core {
         let request = PeerRequest { first_arg: 0, ..request.clone() };
         let (is_first, waiter) = (
             self.ongoing.blocked_clients.is_empty(),
-            BlockedClient { client_core, request, args, deadline_us },
+            BlockedClient { client_core, request, args, deadline_us, claim },
         );
         let claims = waiter.uses_claim();
         self.ongoing.blocked_clients.add(waiter);
@@ -158,7 +163,7 @@ impl Core {
     ) {
         let wait_ms =
             eagle_shard::command::blocking::timeout(context.meta.spec, context.args).unwrap_or(0);
-        self.block_client(from, request, context, wait_ms);
+        self.block_client(from, request, context, wait_ms, None);
         // The keys may have been created since the command was tried.
         self.ongoing.blocked_clients.signal_newest_waiter();
         self.serve_ready_keys(context.now);
@@ -175,6 +180,7 @@ impl Core {
                 self.ongoing.blocked_clients.defer_locked(name);
             }
         }
+        self.ongoing.blocked_clients.publish_delay(&self.shared.delayed_shards);
     }
 
     /// Serves the ready keys that were deferred, after an unlock.
@@ -256,12 +262,30 @@ impl Core {
         {
             return true;
         }
-        let can_serve_directly = waiter.request.kind == RequestKind::RunBlocking
-            && self.ongoing.blocked_clients.has_current_acl(waiter)
-            && self.server_state_error(meta.spec).is_none();
-        if !can_serve_directly {
-            return self.lock_keys_for_waiter(waiter_id, waiter, &context);
+        let blocked = &self.ongoing.blocked_clients;
+        let wins = |claim: &Arc<WaiterClaim>| {
+            !self.shared.delayed_shards.has_other(blocked.is_delayed)
+                && claim.decide(Some(self.id)) == Some(self.id)
+        };
+        if blocked.has_current_acl(waiter)
+            && self.server_state_error(meta.spec).is_none()
+            && (waiter.request.kind == RequestKind::RunBlocking
+                || waiter.claim.as_ref().is_some_and(wins))
+        {
+            self.run_for_waiter(waiter_id, waiter, context)
+        } else {
+            self.lock_keys_for_waiter(waiter_id, waiter, &context)
         }
+    }
+
+    /// Runs a blocked client's command on this shard. Returns false if it has to wait for space.
+    fn run_for_waiter(
+        &mut self,
+        waiter_id: u64,
+        waiter: &BlockedClient,
+        context: RequestContext<'_>,
+    ) -> bool {
+        let args = context.args;
         let start_ns = self.metrics.timing.start_nested();
         let (mut reply, client) = (Vec::new(), (waiter.client_core, waiter.request.conn));
         let timer = self.metrics.call_times.start_request_timer(&waiter.request, args);
@@ -271,6 +295,12 @@ impl Core {
             self.report_costly_part(waiter.client_core, &waiter.request, args, (ns, reply.len()));
         }
         match done {
+            // The other shards no longer serve it, so it must start again.
+            Ok(ExecOutcome { block_ms: Some(_), .. }) | Err(NoReply::Stalled)
+                if waiter.claim.is_some() =>
+            {
+                self.unblock_waiter(waiter_id, WakeReason::NoData, &[]);
+            }
             Ok(ExecOutcome { block_ms: Some(_), .. }) => {}
             Ok(ExecOutcome { durable_position, .. }) => {
                 self.reply_to_waiter(waiter_id, reply, durable_position);
@@ -302,6 +332,11 @@ impl Core {
         waiter: &BlockedClient,
         context: &RequestContext<'_>,
     ) -> bool {
+        if waiter.claim.as_ref().is_some_and(|claim| claim.decide(None).is_some()) {
+            // Another shard has served it.
+            self.remove_waiter(waiter_id);
+            return true;
+        }
         let mut keys: Vec<&[u8]> =
             redirect::command_keys(context.meta.spec, context.args).into_vec();
         keys.sort_unstable();
@@ -365,6 +400,7 @@ impl Core {
         }
     }
 
+    /// Removes a client. Returns it unless another shard serves it, and so notifies its core.
     fn remove_waiter(&mut self, waiter_id: u64) -> Option<Arc<BlockedClient>> {
         let waiter = self.ongoing.blocked_clients.remove(waiter_id);
         if self.ongoing.blocked_clients.is_empty()
@@ -372,7 +408,16 @@ impl Core {
         {
             self.update_change_filter();
         }
-        waiter
+        // Its keys here may get data unnoticed from now on, so no shard can win any more.
+        let winner = waiter.as_ref()?.claim.as_ref().and_then(|claim| claim.decide(None));
+        waiter.filter(|_| winner.is_none_or(|id| id == self.id))
+    }
+
+    /// Removes a client that another shard has served.
+    pub(crate) fn drop_served_waiter(&mut self, client: (CoreId, ConnId)) {
+        if let Some(waiter_id) = self.ongoing.blocked_clients.served_waiter_of(client) {
+            self.remove_waiter(waiter_id);
+        }
     }
 
     /// Notifies a client's core that the client was unblocked, and why.

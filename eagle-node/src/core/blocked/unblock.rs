@@ -156,7 +156,7 @@ impl Core {
         self.sessions.blocked_count -= usize::from(session.is_blocked());
         self.ongoing.delayed_replies.remove_client(session.conn);
         if !session.watched_keys.is_empty() {
-            self.broadcast_unwatch(session.conn);
+            self.send_unwatch(session);
         }
         if session.is_in_blocking_command() {
             self.broadcast_stop_waiting(session.conn);

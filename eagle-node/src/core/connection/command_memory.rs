@@ -63,7 +63,8 @@ const RETRY_US: u64 = 2_000;
 
 /// Whether this is a step that fetches values for a command on another shard.
 pub(crate) fn fetches_values(spec: &CommandSpec) -> bool {
-    std::ptr::eq(spec, &data::FETCH_VALUE) || std::ptr::eq(spec, &data::sort::FETCH_SORT_VALUES)
+    let steps = [&data::FETCH_VALUE, &data::FETCH_RESULT, &data::sort::FETCH_SORT_VALUES];
+    steps.into_iter().any(|step| std::ptr::eq(spec, step))
 }
 
 /// Whether running scripts use so much memory that no other may start.

@@ -96,6 +96,7 @@ impl Core {
                 session.stop_reason = StopReason::AwaitsCredit;
                 DispatchFlow::Wait
             }
+            StartOutcome::Waits => DispatchFlow::Wait,
             StartOutcome::FanOutWith(merge_arg) => {
                 self.start_reports(session, row, args, merge_arg)
             }

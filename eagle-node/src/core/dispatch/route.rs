@@ -20,6 +20,7 @@ use crate::{
         hold,
         moves::steering,
         tiering::{self, parked},
+        transaction::coordinator,
     },
     engine::request::{RequestContext, RequestId, RequestKind, RequestMeta},
     origin::CoreId,
@@ -102,7 +103,24 @@ impl Core {
         {
             return session.reply_error(line);
         }
-        match spec.route {
+        if spec.route.is_multi_key()
+            && let Some(flow) = coordinator::direct::run(self, session, &context, has_single_owner)
+        {
+            return flow;
+        }
+        self.start_by_messages(session, context, (owner, has_single_owner), waits)
+    }
+
+    /// Starts an admitted command that has one shard, or must lock its keys.
+    #[inline]
+    fn start_by_messages(
+        &mut self,
+        session: &mut Session,
+        context: RequestContext<'_>,
+        (owner, has_single_owner): (CoreId, bool),
+        waits: bool,
+    ) -> DispatchFlow {
+        match context.meta.spec.route {
             // `HRANDFIELD` and similar commands with a large count run over several event loop
             // turns.
             CommandRoute::Keys(MultiKeyPlan::RandomFields)
@@ -125,18 +143,15 @@ impl Core {
             | CommandRoute::Local => self.run_on_one_shard(session, context, owner),
             _ if waits && has_single_owner => self.start_blocking_command(session, &context, owner),
             CommandRoute::Keys(_) if has_single_owner => {
-                hold::command::decline(self, session, context.now)
-                    .unwrap_or_else(|| self.run_on_one_shard(session, context, owner))
+                self.run_on_one_shard(session, context, owner)
             }
             CommandRoute::Keys(steps) => self.start_multi_step(session, context, steps),
             CommandRoute::Split(merge) => {
                 let is_single = self.ongoing.sharded_batch.is_none() && has_single_owner;
                 if is_single || !context.meta.spec.keys_are_complete(context.args) {
-                    hold::command::decline(self, session, context.now)
-                        .unwrap_or_else(|| self.run_on_one_shard(session, context, owner))
+                    self.run_on_one_shard(session, context, owner)
                 } else {
-                    hold::split::run(self, session, &context, merge)
-                        .unwrap_or_else(|| self.begin_split_command(session, context, merge))
+                    self.begin_split_command(session, context, merge)
                 }
             }
             CommandRoute::Broadcast(_)
@@ -149,7 +164,7 @@ impl Core {
             {
                 self.run_on_one_shard(session, context, self.id)
             }
-            CommandRoute::Broadcast(merge) => self.start_read_all_shards(session, context, merge),
+            CommandRoute::Broadcast(merge) => self.begin_split_command(session, context, merge),
             CommandRoute::Cursor => self.begin_scan(session, context),
             CommandRoute::Search(search_kind) => self.begin_search(session, context, search_kind),
             CommandRoute::Random => self.start_on_all_shards(session, context),

@@ -18,11 +18,7 @@
 //! `home` is the client's core.
 
 use eagle_resp::OwnedArgs;
-use eagle_shard::{
-    dash::HashedKey,
-    memory::free_space::WriteSize,
-    spec::{CommandGroup, CommandRoute},
-};
+use eagle_shard::{dash::HashedKey, memory::free_space::WriteSize, spec::CommandGroup};
 
 use super::{
     core_at,
@@ -92,13 +88,11 @@ pub(super) fn before_command(
     row: &CommandRow,
     now: TurnTime,
 ) -> bool {
-    let keeps_batch = |home: &Core| match (home.handler_of(row), row.spec.route) {
-        (Some(NodeHandler::Script { .. } | NodeHandler::Transaction), _)
-        | (None, CommandRoute::Split(_)) => true,
+    let keeps_batch = |home: &Core| match home.handler_of(row) {
+        Some(NodeHandler::Script { .. } | NodeHandler::Transaction) => true,
         // `MULTI` and `DISCARD`.
-        (Some(_), _) => row.spec.group == CommandGroup::Transactions && row.spec.keys.is_empty(),
-        (None, CommandRoute::Keys(plan)) => direct::has_direct_steps(plan),
-        _ => false,
+        Some(_) => row.spec.group == CommandGroup::Transactions && row.spec.keys.is_empty(),
+        None => row.spec.route.is_multi_key(),
     };
     home.hold.in_transaction() || keeps_batch(home) || commit(home, session, now)
 }

@@ -1,50 +1,49 @@
-//! The start and the end of a multi-shard command that calls the shards of held cores
-//! ([`super::direct`]). `home` is the client's core, and the *footprint* is what the command would
-//! lock and write.
+//! A multi-shard command on held cores ([`super::direct`]): its start, its calls and its end.
+//! `home` is the client's core, and the *footprint* is what the command would lock and write.
 
 use eagle_resp::OwnedArgs;
+use eagle_shard::{
+    call::KeyRef, dash::HashedKey, error::POOL_FULL, keyspace::FoundKey,
+    memory::free_space::WriteSize,
+};
+use smallvec::SmallVec;
 
 use super::{
     batch::{self, ArgumentSize},
     core_at,
-    direct::{self, HoldOutcome, TransactionFootprint},
-    policy,
-    split::SplitBuffers,
-    use_core,
+    direct::{self, CallKeys, HoldOutcome, TransactionFootprint},
+    policy, use_core,
 };
 use crate::{
     core::{
-        Core, connection::Session, dispatch::context::DispatchFlow, tiering::plan,
-        transaction::multi,
+        BATCH_MAX, Core,
+        connection::Session,
+        dispatch::context::DispatchFlow,
+        tiering::plan,
+        transaction::{multi, split::KeySplit},
     },
-    engine::{durability::commit_gate::DurablePosition, execute::NoReply, request::RequestContext},
-    origin::{CoreId, TurnTime},
+    engine::{
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
+        request::{RequestContext, RequestMeta},
+    },
+    origin::CoreId,
 };
-
-/// The maximum capacity of a buffer that is reused.
-const RETAINED_BYTES_MAX: usize = 16 << 10;
 
 /// The buffers that are reused for each command.
 #[derive(Debug, Default)]
 pub(crate) struct CommandBuffers {
-    /// The shards' replies.
-    pub(super) parts: Vec<Vec<u8>>,
+    pub(crate) responses: Vec<Vec<u8>>,
     /// The arguments of a step.
-    pub(super) step: OwnedArgs,
-    /// The keys of a split command, by shard.
-    pub(super) split: SplitBuffers,
-    /// The reply to the client.
-    pub(crate) reply: Vec<u8>,
+    pub(crate) step: OwnedArgs,
+    pub(crate) split: KeySplit,
 }
 
-/// Takes the empty buffers. [`DirectCommand::end`] returns them.
-pub(crate) fn take_buffers(home: &mut Core) -> Box<CommandBuffers> {
-    home.hold.buffers.take().unwrap_or_default()
-}
+/// The keys that a command reads in place, as in [`CallKeys::remote`].
+pub(crate) type RemoteKeys = SmallVec<[(usize, CoreId, Option<FoundKey>); 16]>;
 
 /// The transaction that a command belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CommandTransaction {
+enum CommandTransaction {
     /// That of a script or an `EXEC`.
     Enclosing,
     /// That of consecutive transactions ([`batch`]).
@@ -55,171 +54,188 @@ pub(crate) enum CommandTransaction {
 
 /// A command that has begun.
 pub(crate) struct DirectCommand<'a> {
-    pub(crate) context: &'a RequestContext<'a>,
+    pub(crate) home: &'a mut Core,
+    context: &'a RequestContext<'a>,
     pub(crate) footprint: &'a TransactionFootprint,
-    pub(crate) mode: CommandTransaction,
+    mode: CommandTransaction,
+    /// The position in the holder's log that the reply waits for.
+    position: Option<DurablePosition>,
+    /// How many bytes the reply may still grow. `None` once it is too long.
+    pub(crate) reply_bytes_left: Option<usize>,
+    pub(crate) has_cold_data: bool,
+    has_written: bool,
+    /// It has changed nothing, and must wait for the disk or for space, which takes locks.
+    pub(crate) needs_locks: bool,
 }
 
-/// Adds the keys of a command to its footprint.
-#[inline]
-pub(crate) fn add_keys(
-    home: &Core,
-    context: &RequestContext<'_>,
-    footprint: &mut TransactionFootprint,
-) {
-    let mut first = context.meta.first_key;
-    for range in context.meta.spec.keys {
-        for index in range.indices(context.args) {
-            let bytes = &context.args[index];
-            let hashed = first.take().unwrap_or_else(|| home.hash_key(bytes).hashed);
-            footprint.add_key(home.colocation.shard_of(bytes, hashed.slot), hashed);
+impl<'a> DirectCommand<'a> {
+    /// Begins a command. `estimate` gives its writes, if they need a reservation.
+    ///
+    /// # Errors
+    /// It has not begun: `Some` if it waits, and `None` if it must lock its keys.
+    #[inline]
+    pub(crate) fn begin(
+        home: &'a mut Core,
+        session: &mut Session,
+        context: &'a RequestContext<'a>,
+        footprint: &'a mut TransactionFootprint,
+        estimate: impl FnOnce(&Core) -> Vec<(CoreId, WriteSize)>,
+    ) -> Result<Self, Option<DispatchFlow>> {
+        let RequestContext { meta: RequestMeta { spec, .. }, args, now, .. } = *context;
+        let bytes = if spec.writes() { args.bytes_len() } else { 0 };
+        let member = (&*footprint, ArgumentSize { bytes, count: args.len() });
+        let names = spec.key_indices(args).map(|index| &args[index]);
+        let mut reply_bytes_max = home.sessions.output_limit.bytes(context.meta.reply_use);
+        // Nothing that the policy checks can change within a batch.
+        let has_batch = batch::is_open(home);
+        let mode = if home.hold.in_transaction() {
+            reply_bytes_max = direct::reply_bytes_max(home, context);
+            CommandTransaction::Enclosing
+        } else if !has_batch && !policy::may_run_directly(home, session) {
+            return Err(None);
+        } else if batch::join(home, session, member, names, now) {
+            CommandTransaction::Batch
+        } else if !batch::commit(home, session, now) {
+            return Err(Some(DispatchFlow::Wait));
+        } else if has_batch && !policy::may_run_directly(home, session) {
+            return Err(None);
+        } else {
+            footprint.add_writes(estimate(home));
+            match direct::begin(home, session, footprint, now) {
+                HoldOutcome::Direct => CommandTransaction::Own,
+                HoldOutcome::Waits => return Err(Some(DispatchFlow::Wait)),
+                HoldOutcome::UsesLocks => return Err(None),
+            }
+        };
+        let has_cold_data =
+            footprint.cores().iter().any(|id| core_at(home, id).engine.shard.has_cold_data());
+        // This starts the reads of all cold keys.
+        let is_cold = |(index, (owner, _)): &(usize, &(CoreId, _))| {
+            !plan::is_key_ready(&use_core(home, *owner).engine.shard, context, *index)
+        };
+        let needs_locks = has_cold_data
+            && spec.key_indices(args).zip(footprint.keys()).filter(is_cold).count() > 0;
+        Ok(Self {
+            home,
+            context,
+            footprint,
+            mode,
+            position: None,
+            reply_bytes_left: Some(reply_bytes_max),
+            has_cold_data,
+            has_written: false,
+            needs_locks,
+        })
+    }
+
+    /// Its keys, each with its argument index and core.
+    fn keys(&self) -> impl Iterator<Item = (usize, CoreId, KeyRef<'a>)> + use<'a> {
+        let RequestContext { meta, args, .. } = self.context;
+        let keys = meta.spec.key_indices(*args).zip(self.footprint.keys());
+        keys.map(|(at, &(owner, hashed))| (at, owner, KeyRef { bytes: &args[at], hashed }))
+    }
+
+    /// Whether one of its keys has a value of many records.
+    pub(crate) fn has_large_value(&mut self) -> bool {
+        let db = self.context.meta.db;
+        self.keys().any(|(_, id, key)| core_at(self.home, id).engine.shard.has_large_value(db, key))
+    }
+
+    /// Prefetches the records of its keys, in the stages of `Core::prefetch`.
+    pub(crate) fn prefetch(&mut self) {
+        let (home, RequestMeta { spec, db, .. }) = (&mut *self.home, self.context.meta);
+        for keys in self.footprint.keys().chunks(BATCH_MAX) {
+            let mut located = SmallVec::<[_; BATCH_MAX]>::new();
+            for &(id, key) in keys {
+                located.push((id, core_at(home, id).engine.shard.prefetch_bucket(db, key)));
+            }
+            located
+                .iter()
+                .for_each(|&(id, at)| core_at(home, id).engine.shard.prefetch_entries(db, at));
+            located.iter().for_each(|&(id, at)| match spec.writes() {
+                true => core_at(home, id).engine.shard.prefetch_record(db, at),
+                false => core_at(home, id).engine.shard.prefetch_record_for_read(db, at),
+            });
         }
     }
-}
 
-/// Prepares for a command that runs in another way. `Some` if it must wait for earlier commands.
-#[inline]
-pub(crate) fn decline(
-    home: &mut Core,
-    session: &mut Session,
-    now: TurnTime,
-) -> Option<DispatchFlow> {
-    (!batch::commit(home, session, now)).then_some(DispatchFlow::Wait)
-}
+    /// Looks up the keys that are not on the core `to`. Returns whether reading them has effects
+    /// that need a command on their shards: a key is tracked or removed, or the reply must wait.
+    pub(crate) fn find_remote_keys(&mut self, to: CoreId, remote: &mut RemoteKeys) -> bool {
+        let (RequestContext { meta, now, .. }, cores) = (self.context, self.footprint.cores());
+        let (keys, home) = (self.keys(), &mut *self.home);
+        // The data of other cores is written already, or is part of the same transaction.
+        let mut has_effects = meta.tracks_reads
+            || meta.durability != DurabilityLevel::Written
+            || home.engine.gate.replicas.is_on()
+            || cores.without(to).contains(home.id)
+                && home.engine.read_log_position(self.context).is_some();
+        let options = home.engine.exec_options(&self.context.started());
+        for id in cores.without(to).iter() {
+            direct::open(home, id, *now).engine.shard.begin_source_reads(now.unix, options);
+        }
+        for (index, id, key) in keys.filter(|(_, id, _)| *id != to) {
+            let found = core_at(home, id).engine.shard.find_source(meta.db, key, &mut has_effects);
+            remote.push((index, id, found));
+        }
+        has_effects
+    }
 
-/// Begins a command. `estimate` adds its writes to the footprint, if they need a reservation.
-///
-/// # Errors
-/// It has not begun: `Some` if it waits, and `None` if it must lock its keys.
-#[inline]
-pub(crate) fn begin(
-    home: &mut Core,
-    session: &mut Session,
-    context: &RequestContext<'_>,
-    footprint: &mut TransactionFootprint,
-    estimate: impl FnOnce(&Core, &mut TransactionFootprint),
-) -> Result<CommandTransaction, Option<DispatchFlow>> {
-    let mode = begin_transaction(home, session, context, footprint, estimate)?;
-    let has_cold_data = |id| core_at(home, id).engine.shard.has_cold_data();
-    if !footprint.cores().iter().any(has_cold_data) || are_keys_ready(home, context, footprint) {
-        return Ok(mode);
+    /// Executes a step on the core `to`. The two lists are those of [`CallKeys`].
+    #[inline]
+    pub(crate) fn call(
+        &mut self,
+        to: CoreId,
+        step: &mut RequestContext<'_>,
+        hashes: &[HashedKey],
+        remote: &[(usize, CoreId, Option<FoundKey>)],
+        out: &mut Vec<u8>,
+    ) {
+        // What a step reads may depend on the responses to earlier ones.
+        self.needs_locks |= self.has_cold_data
+            && !self.has_written
+            && remote.is_empty()
+            && !plan::is_command_ready(&use_core(self.home, to).engine.shard, step);
+        if self.needs_locks {
+            return;
+        }
+        let is_part_of_reply = std::ptr::eq(step.meta.spec, self.context.meta.spec);
+        if is_part_of_reply {
+            step.reply_bytes_max = self.reply_bytes_left.unwrap_or(0);
+        }
+        match direct::call(self.home, to, step, CallKeys { hashes, remote }, out) {
+            Ok(position) => self.position = direct::later(self.position, position),
+            Err(_) => self.reply_bytes_left = None,
+        }
+        if let Some(left) = self.reply_bytes_left.as_mut().filter(|_| is_part_of_reply) {
+            *left = left.saturating_sub(out.len());
+        }
+        self.needs_locks = !self.has_written
+            && self.mode != CommandTransaction::Enclosing
+            && out.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()));
+        self.has_written |= step.meta.spec.writes();
     }
-    // Only a command that has locked its keys can wait for the disk.
-    if mode == CommandTransaction::Enclosing {
-        multi::direct::continue_with_locks(home, session);
-        return Err(None);
-    }
-    Err(DirectCommand { context, footprint, mode }.end_for_retry(home, session))
-}
 
-/// Whether the records of a command's keys are in memory. If not, their reads are started.
-#[cold]
-fn are_keys_ready(
-    home: &mut Core,
-    context: &RequestContext<'_>,
-    footprint: &TransactionFootprint,
-) -> bool {
-    let keys = context.meta.spec.key_indices(context.args).zip(footprint.keys());
-    let is_cold = |(index, (owner, _)): &(usize, &(CoreId, _))| {
-        !plan::is_key_ready(&use_core(home, *owner).engine.shard, context, *index)
-    };
-    keys.filter(is_cold).count() == 0
-}
-
-#[inline]
-fn begin_transaction(
-    home: &mut Core,
-    session: &mut Session,
-    context: &RequestContext<'_>,
-    footprint: &mut TransactionFootprint,
-    estimate: impl FnOnce(&Core, &mut TransactionFootprint),
-) -> Result<CommandTransaction, Option<DispatchFlow>> {
-    if home.hold.in_transaction() {
-        return Ok(CommandTransaction::Enclosing);
-    }
-    // Nothing that it checks can change within a batch.
-    if !batch::is_open(home) && !policy::may_run_directly(home, session) {
-        return Err(None);
-    }
-    let (spec, args) = (context.meta.spec, context.args);
-    let bytes = if spec.writes() { args.bytes_len() } else { 0 };
-    let member = (&*footprint, ArgumentSize { bytes, count: args.len() });
-    let names = spec.key_indices(args).map(|index| &args[index]);
-    if batch::join(home, session, member, names, context.now) {
-        return Ok(CommandTransaction::Batch);
-    }
-    if let Some(flow) = decline(home, session, context.now) {
-        return Err(Some(flow));
-    }
-    if !policy::may_run_directly(home, session) {
-        return Err(None);
-    }
-    estimate(home, footprint);
-    match direct::begin(home, session, footprint, context.now) {
-        HoldOutcome::Direct => Ok(CommandTransaction::Own),
-        HoldOutcome::Waits => Err(Some(DispatchFlow::Wait)),
-        HoldOutcome::UsesLocks => Err(None),
-    }
-}
-
-impl DirectCommand<'_> {
-    /// Ends it with the reply in `buffers`. `outcome` is what the reply waits for in this core's
-    /// log, or that it is too long.
-    pub(crate) fn end(
-        self,
-        home: &mut Core,
-        session: &mut Session,
-        mut buffers: Box<CommandBuffers>,
-        outcome: Result<Option<DurablePosition>, NoReply>,
-    ) -> DispatchFlow {
-        let Self { context, footprint, mode } = self;
-        if outcome.is_err() {
+    /// Ends it with a reply, or without one if it has changed nothing and continues with locks.
+    /// Returns false if the session now waits for writes.
+    pub(crate) fn end(self, session: &mut Session, mut reply: Option<&[u8]>) -> bool {
+        let Self { home, context, footprint, mode, position, .. } = self;
+        if self.reply_bytes_left.is_none() {
             home.sessions.output_limit.disconnect(session, &mut home.metrics.stats);
-            buffers.reply.clear();
+            reply = Some(&[]);
         }
-        let is_finished =
-            if mode == CommandTransaction::Own && !direct::commit(home, footprint, context.now) {
-                multi::direct::reply_when_written(home, session, context, &buffers.reply);
-                false
-            } else {
-                session.replies.write_ready(|out| {
-                    out.extend_from_slice(&buffers.reply);
-                    outcome.unwrap_or_default()
-                });
-                mode != CommandTransaction::Batch || batch::end_member(home, session, context.now)
-            };
-        for buffer in buffers.parts.iter_mut().chain([&mut buffers.reply]) {
-            buffer.clear();
-            if buffer.capacity() > RETAINED_BYTES_MAX {
-                *buffer = Vec::new();
-            }
+        if mode == CommandTransaction::Own && !direct::commit(home, footprint, context.now) {
+            multi::direct::reply_when_written(home, session, context, reply.unwrap_or_default());
+            return false;
         }
-        if buffers.step.memory_bytes() > RETAINED_BYTES_MAX {
-            buffers.step = OwnedArgs::default();
+        if let Some(reply) = reply {
+            session.replies.write_ready(|out| {
+                out.extend_from_slice(reply);
+                position
+            });
         }
-        buffers.split.release_if_large();
-        home.hold.buffers = Some(buffers);
-        if is_finished { DispatchFlow::Next } else { DispatchFlow::Stop }
-    }
-
-    /// Ends it without a reply, because it has changed nothing and starts again. `None` if it may
-    /// lock its keys for that now.
-    pub(crate) fn end_for_retry(
-        self,
-        home: &mut Core,
-        session: &mut Session,
-    ) -> Option<DispatchFlow> {
-        let Self { context, footprint, mode } = self;
-        if mode == CommandTransaction::Batch {
-            if !batch::end_member(home, session, context.now) {
-                return Some(DispatchFlow::Wait);
-            }
-            return decline(home, session, context.now);
-        }
-        if direct::commit(home, footprint, context.now) {
-            return None;
-        }
-        multi::direct::reply_when_written(home, session, context, &[]);
-        Some(DispatchFlow::Wait)
+        mode != CommandTransaction::Batch
+            || batch::end_member(home, session, context.now)
+                && (reply.is_some() || batch::commit(home, session, context.now))
     }
 }

@@ -28,10 +28,13 @@ use std::sync::Arc;
 use eagle_pmem::{TransactionId, TransactionMark, TransactionStep};
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
-    call::DbId,
+    call::{DbId, KeySource},
     dash::HashedKey,
+    keyspace::FoundKey,
     memory::free_space::WriteSize,
-    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRoute, MultiKeyPlan, TimeClass},
+    spec::{
+        ChannelArgs, CommandFlags, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan, TimeClass,
+    },
 };
 use smallvec::SmallVec;
 
@@ -348,7 +351,7 @@ fn shares_cluster_state(home: &mut Core, id: CoreId) -> bool {
 }
 
 /// Whether a client's unlock request is still on its way to a core. It would commit a transaction
-/// that has taken its locks meanwhile.
+/// that has taken its locks meanwhile. An `Unwatch` counts too, which would drop a new watch.
 pub(super) fn awaits_unlock(home: &mut Core, id: CoreId, conn: ConnId) -> bool {
     let (from, sent) = (home.id, home.peers.links[id.index()].unlocks_sent.get(conn));
     core_at(home, id).peers.links[from.index()].unlocks_served.get(conn) != sent
@@ -425,24 +428,14 @@ fn is_direct_command(home: &Core, row: &CommandRow) -> bool {
 
 /// Whether a command is short, or may use the held cores itself.
 fn keeps_cores(home: &Core, row: &CommandRow) -> bool {
-    let spec = row.spec;
-    match (home.handler_of(row), spec.route) {
-        (Some(NodeHandler::Script { .. } | NodeHandler::Transaction), _)
-        | (None, CommandRoute::Split(_)) => true,
-        (None, CommandRoute::Keys(plan)) if has_direct_steps(plan) => true,
-        _ => spec.flags.contains(CommandFlags::FAST) || spec.time_class != TimeClass::Variable,
-    }
+    matches!(home.handler_of(row), Some(NodeHandler::Script { .. } | NodeHandler::Transaction))
+        || row.spec.route.is_multi_key()
+        || is_short(row.spec)
 }
 
-/// Whether the steps of a multi-step command are few and short. Replicas get each step.
-pub(crate) fn has_direct_steps(plan: MultiKeyPlan) -> bool {
-    matches!(
-        plan,
-        MultiKeyPlan::SetAll
-            | MultiKeyPlan::MoveMember
-            | MultiKeyPlan::MoveItem
-            | MultiKeyPlan::PopFirst
-    )
+/// Whether a command's running time does not grow with the data.
+pub(crate) fn is_short(spec: &CommandSpec) -> bool {
+    spec.flags.contains(CommandFlags::FAST) || spec.time_class != TimeClass::Variable
 }
 
 /// Whether this thread may execute a command although its first key is on another shard.
@@ -498,41 +491,46 @@ fn enter_core(home: &mut Core, id: CoreId, writes: bool, now: TurnTime) -> &mut 
     core
 }
 
+/// What is known about the keys of a call. Either list may be empty.
+#[derive(Clone, Copy, Default)]
+pub(super) struct CallKeys<'a> {
+    /// The hashes of all keys, whose records are prefetched.
+    pub(super) hashes: &'a [HashedKey],
+    /// The keys that it reads in place on other held shards, each with its argument index.
+    pub(super) remote: &'a [(usize, CoreId, Option<FoundKey>)],
+}
+
 /// Executes a command or a step of the transaction on one of its shards. Returns the position in
 /// the holder's log that the reply waits for.
 ///
 /// # Errors
 /// The reply is too long.
 #[inline]
-pub(crate) fn call(
+pub(super) fn call(
     home: &mut Core,
     to: CoreId,
     context: &RequestContext<'_>,
-    out: &mut Vec<u8>,
-) -> Result<Option<DurablePosition>, NoReply> {
-    call_with_hashes(home, to, context, &[], out)
-}
-
-/// The same with the hashes of all its keys, whose records are prefetched, or with none.
-///
-/// # Errors
-/// The reply is too long.
-#[inline]
-pub(super) fn call_with_hashes(
-    home: &mut Core,
-    to: CoreId,
-    context: &RequestContext<'_>,
-    hashes: &[HashedKey],
+    keys: CallKeys<'_>,
     out: &mut Vec<u8>,
 ) -> Result<Option<DurablePosition>, NoReply> {
     if context.meta.durability == DurabilityLevel::Synced && to != home.id {
-        return call_synced(home, to, context, hashes, out);
+        return call_synced(home, to, context, keys, out);
     }
-    let client = Some((home.id, current(home).conn));
+    let (client, step) =
+        (Some((home.id, current(home).conn)), context.in_scope(RequestScope::Step));
+    let mut execute = |core: &mut Core, sources: &[KeySource<'_>]| {
+        core.engine.shard.prefetched_keys.extend_from_slice(keys.hashes);
+        let executed = core.admit_and_execute(client, &step, out, None, |shard, call, options| {
+            call.with_sources(sources, |call| shard.execute_with(call, options))
+        });
+        core.engine.shard.prefetched_keys.clear();
+        executed
+    };
     let core = open(home, to, context.now);
-    core.engine.shard.prefetched_keys.extend_from_slice(hashes);
-    let executed = core.execute(client, &context.in_scope(RequestScope::Step), out);
-    core.engine.shard.prefetched_keys.clear();
+    let executed = match keys.remote {
+        [] => execute(core, &[]),
+        remote => super::with_sources(home, to, remote, execute),
+    };
     collect_stream(home, to);
     let position = executed?.durable_position;
     if to == home.id {
@@ -551,12 +549,12 @@ fn call_synced(
     home: &mut Core,
     to: CoreId,
     context: &RequestContext<'_>,
-    hashes: &[HashedKey],
+    keys: CallKeys<'_>,
     out: &mut Vec<u8>,
 ) -> Result<Option<DurablePosition>, NoReply> {
     // The held core has no reply that waits, so it needs no sync round of its own.
     let meta = RequestMeta { durability: DurabilityLevel::Written, ..context.meta };
-    let replicated = call_with_hashes(home, to, &RequestContext { meta, ..*context }, hashes, out)?;
+    let replicated = call(home, to, &RequestContext { meta, ..*context }, keys, out)?;
     let core = core_at(home, to);
     let needs_replicas = replicated.is_some() || batch_for_read(&core.engine, context) > 0;
     let unsynced = match context.meta.spec.writes() {
@@ -620,16 +618,11 @@ pub(crate) fn run_on_shard(
         multi::direct::continue_with_locks(home, session);
         return false;
     }
-    let reply_bytes_max = home
-        .sessions
-        .output_limit
-        .bytes(context.meta.reply_use)
-        .max(STEP_BYTES_MIN)
-        .max(context.reply_bytes_max);
-    let context = RequestContext { reply_bytes_max, ..*context };
+    let context = RequestContext { reply_bytes_max: reply_bytes_max(home, context), ..*context };
     let (mute, mut is_truncated) = (session.replies.next_mute(), false);
     session.replies.write_ready(|out| {
-        call(home, owner, &context, out).map_err(|_| is_truncated = true).unwrap_or_default()
+        let called = call(home, owner, &context, CallKeys::default(), out);
+        called.map_err(|_| is_truncated = true).unwrap_or_default()
     });
     if is_truncated {
         home.handle_truncated_reply(session, mute != MuteMode::Unmuted);
@@ -637,9 +630,13 @@ pub(crate) fn run_on_shard(
     true
 }
 
-/// A core of the transaction, for checks.
-pub(crate) fn inspect(home: &mut Core, id: CoreId) -> &Core {
-    core_at(home, id)
+/// The limit on the reply to a command within a script or an `EXEC`.
+pub(super) fn reply_bytes_max(home: &Core, context: &RequestContext<'_>) -> usize {
+    home.sessions
+        .output_limit
+        .bytes(context.meta.reply_use)
+        .max(STEP_BYTES_MIN)
+        .max(context.reply_bytes_max)
 }
 
 /// Ends the open groups, with the marker from `step` on the shards that have written. Returns those

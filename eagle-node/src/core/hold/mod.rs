@@ -27,21 +27,21 @@
 //! | `direct` | a transaction on held cores: its checks, calls and commit |
 //! | `command` | a multi-shard command as such a transaction, or as a part of one |
 //! | `batch` | one commit for consecutive transactions of a pipeline |
-//! | `split` | `MSET`, `MGET` and the other commands that are split by key |
-//! | `mget` | `MGET`, which usually needs no splitting |
-//! | `list_move` | `LMOVE` |
+//! | `watch` | `WATCH` without messages |
 //!
 //! `home` is the holder's own core. `runtime::lending` passes cores between threads.
 
 pub(crate) mod batch;
 pub(crate) mod command;
 pub(crate) mod direct;
-pub(crate) mod list_move;
-mod mget;
 pub(crate) mod policy;
-pub(crate) mod split;
+pub(crate) mod watch;
 
-use eagle_shard::call::UnixMs;
+use eagle_shard::{
+    call::{KeySource, UnixMs},
+    keyspace::FoundKey,
+};
+use smallvec::{SmallVec, smallvec};
 
 use self::{
     batch::TransactionBatch,
@@ -80,6 +80,9 @@ pub trait CoreAccess {
     /// thread has exited.
     fn acquired(&mut self, id: CoreId) -> Option<(&mut Core, &mut CoreActions)>;
 
+    /// Passes several acquired cores to `visit`, which may use them together.
+    fn visit_acquired<'a>(&'a mut self, ids: CoreSet, visit: &mut dyn FnMut(&'a mut Core));
+
     /// Passes a batch of this core's stream to the replication thread.
     fn propagate(&mut self, batch: StreamBatch);
 
@@ -113,7 +116,7 @@ pub(crate) struct HoldState {
     pub(super) node_load: u32,
     pub(super) script_costs: ScriptCosts,
     batch: TransactionBatch,
-    buffers: Option<Box<CommandBuffers>>,
+    pub(super) buffers: Option<Box<CommandBuffers>>,
 }
 
 impl HoldState {
@@ -253,9 +256,35 @@ fn core_at(home: &mut Core, id: CoreId) -> &mut Core {
 
 /// The same, for a caller that may change the core.
 #[inline]
-fn use_core(home: &mut Core, id: CoreId) -> &mut Core {
+pub(super) fn use_core(home: &mut Core, id: CoreId) -> &mut Core {
     home.hold.used.insert(id);
     core_at(home, id)
+}
+
+/// Calls `run` with the core `to`, and with the keys of other held cores by their argument index.
+fn with_sources<T>(
+    home: &mut Core,
+    to: CoreId,
+    remote: &[(usize, CoreId, Option<FoundKey>)],
+    run: impl FnOnce(&mut Core, &[KeySource<'_>]) -> T,
+) -> T {
+    let mut access = home.hold.access.take().expect("cores are held");
+    let result = {
+        let mut cores = [const { None }; CoreSet::CORES_MAX as usize];
+        let (own, held) = (home.id, home.hold.held);
+        cores[own.index()] = Some(&mut *home);
+        access.visit_acquired(held, &mut |core| _ = cores[core.id.index()].insert(core));
+        let target = cores[to.index()].take().expect("it is held");
+        let len = remote.last().map_or(0, |(index, ..)| index + 1);
+        let mut sources: SmallVec<[_; 16]> = smallvec![KeySource::Local; len];
+        for (index, owner, found) in remote {
+            let shard = &cores[owner.index()].as_ref().expect("it is held").engine.shard;
+            sources[*index] = found.map_or(KeySource::Missing, |at| KeySource::Stored(shard, at));
+        }
+        run(target, &sources)
+    };
+    home.hold.access = Some(access);
+    result
 }
 
 /// Moves a held core's replication stream to the end of the holder's.

@@ -1,8 +1,6 @@
 //! Feeds the placement policy with each connection's requests and each thread's load, and starts
 //! the moves that it decides on.
 
-use eagle_shard::spec::CommandRoute;
-
 use super::placement::{NodeView, RequestReach, SATURATED_LOAD};
 use crate::{
     core::{Core, connection::Session, hold, transaction::key_analysis::KeyScope},
@@ -49,10 +47,7 @@ pub(crate) fn observe_command(
     }
     let reach = match (owner, context.meta.spec.route) {
         (Some(owner), _) => RequestReach::Shard(owner),
-        (None, CommandRoute::Split(_)) => RequestReach::Several,
-        (None, CommandRoute::Keys(plan)) if hold::direct::has_direct_steps(plan) => {
-            RequestReach::Several
-        }
+        (None, route) if route.is_multi_key() => RequestReach::Several,
         // It gains nothing on any core.
         _ => return false,
     };
@@ -99,8 +94,8 @@ pub(crate) fn observe(
 
 #[cold]
 fn end_window(core: &mut Core, session: &mut Session, now: TurnTime) -> bool {
-    if core.ongoing.sharded_batch.is_some() {
-        // The session's earlier commands have yet to be sent. The next request decides.
+    if core.ongoing.sharded_batch.is_some() || !session.watched_keys.is_empty() {
+        // Its earlier commands have yet to be sent, or its `EXEC` to run. A later request decides.
         return false;
     }
     if !core.config.moves_connections

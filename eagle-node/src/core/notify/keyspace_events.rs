@@ -163,6 +163,9 @@ impl Core {
                 self.send_keyspace_event(change);
             }
         }
+        if !self.can_serve_blocked() || !self.engine.locks.is_empty() {
+            self.ongoing.blocked_clients.publish_delay(&self.shared.delayed_shards);
+        }
         changes.clear();
         self.engine.changes = changes;
     }

@@ -63,15 +63,22 @@ impl Core {
     /// Drops a client's watches on all cores.
     pub(crate) fn unwatch_all(&mut self, session: &mut Session) {
         if !session.watched_keys.is_empty() {
+            self.send_unwatch(session);
             session.watched_keys.clear();
-            self.broadcast_unwatch(session.conn);
         }
     }
 
-    /// Notifies all cores that a connection no longer watches any keys.
-    pub(crate) fn broadcast_unwatch(&mut self, conn: ConnId) {
-        for core in (0..self.cores).map(CoreId) {
-            self.send_notice(core, conn, RequestKind::Unwatch, &[]);
+    /// Handles the notice from [`Self::send_unwatch`].
+    pub(crate) fn serve_unwatch(&mut self, from: CoreId, conn: ConnId) {
+        self.peers.links[from.index()].unlocks_served.count(conn);
+        self.engine.unwatch_local((from, conn));
+    }
+
+    /// Notifies the cores of a client's watched keys that it no longer watches them.
+    pub(crate) fn send_unwatch(&mut self, session: &Session) {
+        for core in self.colocation.shards_of(session.watched_keys.names()) {
+            self.peers.links[core.index()].unlocks_sent.count(session.conn);
+            self.send_notice(core, session.conn, RequestKind::Unwatch, &[]);
         }
     }
 }

@@ -92,16 +92,7 @@ impl Core {
             // It gets a response like any other request, in a message from this core to itself.
             self.peers.links[from.index()].expect_response(context.args.bytes_len());
         }
-        let request = PeerRequest {
-            request_id,
-            conn,
-            kind,
-            meta: context.meta,
-            first_arg: 0,
-            argc: context.args.len() as u32,
-            search: None,
-            shipped: None,
-        };
+        let request = PeerRequest::new(request_id, conn, kind, context);
         self.engine.wait_for_locks(from, &request, context);
     }
 
@@ -300,7 +291,8 @@ impl Core {
             // The budget is checked at the end of each turn anyway.
             RequestKind::ReclaimMemory => {}
             RequestKind::ResumeMoved => moves::resume(self, request.conn),
-            RequestKind::Unwatch => self.engine.unwatch_local((from, request.conn)),
+            RequestKind::Unwatch => self.serve_unwatch(from, request.conn),
+            RequestKind::DropServedWaiter => self.drop_served_waiter((from, request.conn)),
             RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
             RequestKind::BlockingEnded => self.on_blocking_ended(request.request_id, args, now),
             RequestKind::NodeCommand => self.serve_node_command(from, request, args, now),
@@ -488,7 +480,7 @@ impl Core {
             && request.kind == RequestKind::RunBlocking
         {
             self.peers.links[from.index()].outbox.response_bytes().truncate(start);
-            self.block_client(from, request, context, wait_ms);
+            self.block_client(from, request, context, wait_ms, None);
             return self.peers.respond_with(from, request_id, request_bytes, &[]);
         }
         self.respond_executed(from, request, context, executed, start);

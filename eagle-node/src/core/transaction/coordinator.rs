@@ -27,13 +27,14 @@
 pub(crate) mod all_shards;
 mod blocking;
 mod commands;
-mod direct;
+pub(crate) mod direct;
 mod driver;
 pub(crate) mod multi_step;
 mod reservation;
 
 use ahash::AHashSet;
 use eagle_resp::OwnedArgs;
+use eagle_shard::dash::HashedKey;
 
 use self::multi_step::MultiStepCommand;
 use crate::{
@@ -45,6 +46,7 @@ use crate::{
             per_shard::ShardedBatch,
         },
     },
+    engine::request::RequestContext,
     origin::{CoreId, TurnTime},
 };
 
@@ -187,6 +189,19 @@ impl Core {
             }
             TransactionWork::SessionRequests => self.finish_session_requests(&fan_out, now),
         }
+    }
+
+    /// The core and the hash of each key of a command.
+    #[inline]
+    pub(super) fn locate_keys(
+        &self,
+        context: &RequestContext<'_>,
+    ) -> impl Iterator<Item = (CoreId, HashedKey)> {
+        let (mut first, args) = (context.meta.first_key, context.args);
+        context.meta.spec.key_indices(args).map(move |index| {
+            let hashed = first.take().unwrap_or_else(|| self.hash_key(&args[index]).hashed);
+            (self.colocation.shard_of(&args[index], hashed.slot), hashed)
+        })
     }
 
     /// Groups keys by shard, in ascending shard order and without duplicates.

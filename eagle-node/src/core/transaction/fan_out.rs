@@ -270,7 +270,7 @@ impl Core {
         index
     }
 
-    /// Requests every core's report for a node command.
+    /// Requests the reports for a node command.
     pub(crate) fn start_reports(
         &mut self,
         session: &mut Session,
@@ -280,13 +280,7 @@ impl Core {
     ) -> DispatchFlow {
         let mut context = internal_request_context(row.spec, args, session.db, session.protocol);
         context.meta.scope = session.scope();
-        let fan_out = self.begin_fan_out(
-            session,
-            &context,
-            FanOutKind::Reports,
-            usize::from(self.cores),
-            true,
-        );
+        let fan_out = self.begin_fan_out(session, &context, FanOutKind::Reports, 0, true);
         self.ongoing.fan_outs[fan_out as usize].merge_arg = merge_arg;
         self.request_reports(fan_out, session.conn, &context);
         DispatchFlow::Stop
@@ -321,17 +315,24 @@ impl Core {
         DispatchFlow::Next
     }
 
+    /// Asks the cores of the keys of a node command (`WATCH`) to report, or else all cores.
     pub(crate) fn request_reports(
         &mut self,
         fan_out: u32,
         conn: ConnId,
         context: &RequestContext<'_>,
     ) {
-        for core in 0..self.cores {
+        let keys = context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
+        let mut cores = self.colocation.shards_of(keys);
+        if cores.is_empty() {
+            cores.extend((0..self.cores).map(CoreId));
+        }
+        self.expect_responses(fan_out, cores.len());
+        for (part, core) in (0..).zip(cores) {
             // This core's part also goes by message: the session must be back in the table to be
             // counted.
-            let request_id = RequestId::FanOut { fan_out, part: u32::from(core) };
-            self.send_request(CoreId(core), request_id, conn, RequestKind::NodeCommand, context);
+            let request_id = RequestId::FanOut { fan_out, part };
+            self.send_request(core, request_id, conn, RequestKind::NodeCommand, context);
         }
     }
 

@@ -17,3 +17,4 @@ pub mod script_cache;
 mod script_checks;
 pub mod shipping;
 pub mod snapshot;
+pub(crate) mod split;

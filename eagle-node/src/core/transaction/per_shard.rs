@@ -35,6 +35,8 @@ use crate::{
         transaction::{
             coordinator::{TransactionStage, TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind, FanOutTable},
+            multi,
+            split::KeySplit,
         },
     },
     engine::request::{RequestContext, RequestKind, RequestMeta, RequestScope},
@@ -93,87 +95,47 @@ impl FanOutTable {
 }
 
 impl Core {
-    /// Starts a command that sends each shard its keys and their arguments.
+    /// Starts a command that sends each shard its keys, or one without keys that reads every shard.
+    /// It joins the batch. In a transaction, which holds its locks, it starts immediately.
     pub(crate) fn begin_split_command(
         &mut self,
         session: &mut Session,
         context: RequestContext<'_>,
         merge: ReplyMerge,
     ) -> DispatchFlow {
-        let mut cores: Vec<CoreId> = Vec::new();
-        let mut key_parts = Vec::new();
-        for index in context.meta.spec.key_indices(context.args) {
-            let owner = self.owning_core(&self.key_at(context.args, index));
-            let part = cores.iter().position(|core| *core == owner).unwrap_or_else(|| {
-                cores.push(owner);
-                cores.len() - 1
-            });
-            key_parts.push(part as u16);
+        if self.hold.in_transaction() {
+            multi::direct::continue_with_locks(self, session);
         }
+        // The parts refer to this copy of the arguments.
+        let (spec, args) = (context.meta.spec, OwnedArgs::from(context.args));
+        let mut split = KeySplit::default();
+        if spec.keys.is_empty() {
+            split.cores.extend((0..self.cores).map(CoreId));
+        } else {
+            let keys: Vec<_> = self.locate_keys(&context).collect();
+            split.fill((spec, args.as_args()), &keys, spec);
+        }
+        let KeySplit { key_parts, cores, mut parts } = split;
         if !self.has_credit_for_all(session, &cores) {
             return DispatchFlow::Wait;
         }
-        let step = usize::from(context.meta.spec.keys[0].step);
-        let fan_out_kind = FanOutKind::Merge { merge, key_parts: key_parts.clone() };
-        let fan_out = self.begin_fan_out(session, &context, fan_out_kind, cores.len(), false);
-        let part_args = self.ongoing.fan_outs[fan_out as usize].args.as_args();
-        let new_part =
-            |(number, to)| ShardPart { fan_out, number, to, arg_ranges: vec![part_args.range(0)] };
-        let mut parts: Vec<ShardPart> = cores.into_iter().enumerate().map(new_part).collect();
-        for (index, part_index) in context.meta.spec.key_indices(context.args).zip(key_parts) {
-            parts[usize::from(part_index)]
-                .arg_ranges
-                .extend((index..index + step).map(|index| part_args.range(index)));
-        }
-        // Arguments after the last key go to every shard, such as the path of JSON.MGET.
-        let shared = context.meta.spec.keys[0].trailing_args(part_args.len());
-        for part in &mut parts {
-            part.arg_ranges.extend(shared.clone().map(|index| part_args.range(index)));
-        }
-        self.join_sharded_batch(session, context, fan_out, parts)
-    }
-
-    /// Starts a command that reads every shard.
-    pub(crate) fn start_read_all_shards(
-        &mut self,
-        session: &mut Session,
-        context: RequestContext<'_>,
-        merge: ReplyMerge,
-    ) -> DispatchFlow {
-        let cores: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
-        if !self.has_credit_for_all(session, &cores) {
-            return DispatchFlow::Wait;
-        }
-        let fan_out = self.begin_fan_out(
-            session,
-            &context,
-            FanOutKind::Merge { merge, key_parts: Vec::new() },
-            cores.len(),
-            false,
-        );
-        let part_args = self.ongoing.fan_outs[fan_out as usize].args.as_args();
-        let part_args: Vec<ArgRange> =
-            (0..part_args.len()).map(|index| part_args.range(index)).collect();
-        let part = |(number, to)| ShardPart { fan_out, number, to, arg_ranges: part_args.clone() };
-        let parts = cores.into_iter().enumerate().map(part).collect();
-        self.join_sharded_batch(session, context, fan_out, parts)
-    }
-
-    /// Adds a command to the batch. In a transaction, which holds its locks, it starts immediately.
-    fn join_sharded_batch(
-        &mut self,
-        session: &Session,
-        context: RequestContext<'_>,
-        fan_out: u32,
-        parts: Vec<ShardPart>,
-    ) -> DispatchFlow {
+        let name = RequestContext { args: context.args.first(1), ..context };
+        let kind = FanOutKind::Merge { merge, key_parts };
+        let fan_out = self.begin_fan_out(session, &name, kind, cores.len(), false);
+        let part = |(number, to): (usize, CoreId)| {
+            let own = parts.get_mut(to.index()).map(|part| std::mem::take(&mut part.ranges));
+            let arg_ranges = own.unwrap_or_else(|| args.as_args().ranges().to_vec());
+            ShardPart { fan_out, number, to, arg_ranges }
+        };
+        let parts: Vec<ShardPart> = cores.into_iter().enumerate().map(part).collect();
+        self.ongoing.fan_outs[fan_out as usize].args = args;
         if session.keys_are_locked() {
             parts.iter().for_each(|part| {
                 self.request_shard_part(part, session.conn, RequestKind::RunLocked, context.now);
             });
             return DispatchFlow::Next;
         }
-        let (spec, per_shard) = (context.meta.spec, &mut self.ongoing.sharded_batch);
+        let per_shard = &mut self.ongoing.sharded_batch;
         let batch =
             per_shard.get_or_insert(ShardedBatch { spec, commands: Vec::new(), parts: Vec::new() });
         batch.commands.push(fan_out);

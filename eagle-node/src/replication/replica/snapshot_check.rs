@@ -153,7 +153,15 @@ impl RdbVerifier<'_> {
         let (args, reply) = (args.as_args(), Reply::new(&mut out, Protocol::Resp2));
         let before = shard.usage().log_live_bytes;
         let now = UnixMs(1);
-        shard.execute(&mut Call { spec, args, db: DbId(0), now, first_key_hash: None, reply });
+        shard.execute(&mut Call {
+            spec,
+            args,
+            db: DbId(0),
+            now,
+            first_key_hash: None,
+            sources: &[],
+            reply,
+        });
         (out.first() != Some(&b'-')).then(|| shard.usage().log_live_bytes.saturating_sub(before))
     }
 }

@@ -2,8 +2,7 @@
 //!
 //! Missing strings, and those shorter than the longest, are padded with zeros.
 //!
-//! With `MultiKeyPlan::Fetch`, sources on other shards are fetched before the handler runs, and
-//! `sources::strings` returns them like local ones. A long string is visited in pieces.
+//! The sources may be on other shards (`internal::sources`). A long string is visited in pieces.
 //! `ReplEffect::VerbatimUnless` replicates the result in place of the newer operations, which a
 //! replica may not know.
 

@@ -21,7 +21,15 @@ fn propagated(shard: &mut Shard, line: &str) -> String {
         (Vec::new(), EffectBuffer::default(), ChangeList::default());
     let (args, db) = (args.as_args(), DbId(0));
     let writer = Reply::new(&mut reply, Protocol::Resp2);
-    shard.execute(&mut Call { spec, args, db, now: NOW, first_key_hash: None, reply: writer });
+    shard.execute(&mut Call {
+        spec,
+        args,
+        db,
+        now: NOW,
+        first_key_hash: None,
+        sources: &[],
+        reply: writer,
+    });
     if shard.has_changes() {
         shard.write_effect(&ExecutedCommand { spec, args, db, reply: &reply }, &mut out);
         shard.take_changes(&mut changes);

@@ -524,15 +524,13 @@ fn run_search(shard: &mut Shard, call: &mut Call<'_>, command: GeoCommand) -> Re
     } else {
         KeyEvent::GEORADIUSSTORE
     };
-    let count = store_members(
+    store_members(
         shard,
         call,
         destination,
         hits.iter().map(|hit| (&*hit.member, score(hit))),
         event,
-    )?;
-    call.reply.integer(count as i64);
-    Ok(())
+    )
 }
 
 fn georadius(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {

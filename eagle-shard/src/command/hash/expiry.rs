@@ -295,7 +295,7 @@ fn reply_ttls(
 ) -> Result<(), Error> {
     let (key, found) = find_hash(shard, call)?;
     match found {
-        Some(_) => shard.stats.hits += 1,
+        Some(_) => shard.record_hit(),
         None => shard.record_miss(call.db, key),
     }
     let fields = fields(call)?;

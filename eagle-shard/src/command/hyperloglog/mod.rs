@@ -4,8 +4,8 @@
 //! servers. `PFCOUNT` caches the estimate in the value, as Redis does. It is still a read command:
 //! it skips the caching when writes are not allowed.
 //!
-//! To *raise* a register is to set it to at least a value. With `MultiKeyPlan::Fetch`, sources on
-//! other shards are fetched first, and `sources::strings` returns them like local ones.
+//! To *raise* a register is to set it to at least a value. Sources may be on other shards
+//! (`internal::sources`).
 
 use super::{first_key_at, internal::sources};
 use crate::{

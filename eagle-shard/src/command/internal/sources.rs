@@ -1,32 +1,94 @@
 //! The input values (*sources*) of multi-key commands, on this shard or on others.
 //!
-//! A handler gets its inputs here, and need not know where they are stored. If its keys are on
-//! several shards, the node (the server layer above the shards) locks them all and runs two steps:
+//! A handler gets its inputs here, and need not know where they are stored ([`KeySource`]). If the
+//! node (the server layer above the shards) holds all their shards, the handler reads them in
+//! place. Otherwise the node locks the keys, and copies values with these commands:
 //!
-//! | command                                                   | reply                    |
-//! | --------------------------------------------------------- | ------------------------ |
-//! | `#fetch key`                                              | a type tag and the value |
-//! | `#combine keys key... count argument... [index value]...` | that of the command      |
+//! | command                                                   | reply                     |
+//! | --------------------------------------------------------- | ------------------------- |
+//! | `#length key`                                             | the number of its members |
+//! | `#fetch key`                                              | a type tag and the value  |
+//! | `#combine keys key... count argument... [index value]...` | that of the command       |
+//! | `#store key event value`                                  | the number of members     |
 //!
-//! `#combine` runs on the shard of the command's first key, so a result is stored on the right
-//! shard. It gets that shard's keys, the whole command, and the `#fetch` reply for the key at each
-//! other `index`. `#compute` is the same for read-only commands.
+//! `#combine` gets its shard's keys, the whole command, and the `#fetch` reply for the key at each
+//! other `index`. `#compute` is the same for read-only commands. `#result` is the same for a set or
+//! sorted set whose destination is on another shard: it replies with the arguments of `#store`.
 //!
-//! To be read across shards, a type needs a tag and a function like `strings`.
+//! The shard that runs the handler counts the hits and misses of all sources, so they do not depend
+//! on where the keys are.
 
 use std::ops::{ControlFlow, Range};
 
 use eagle_resp::Args;
 
 use crate::{
-    call::{Call, FetchedValues},
+    call::{Call, DbId, KeyRef, KeySource, UnixMs},
     command::{GENERIC_DEFAULTS, all_commands, args, first_key_at, set, sorted_set},
     error::Error,
-    keyspace::FoundKey,
-    shard::Shard,
+    keyspace::{FoundKey, change::KeyEvent},
+    shard::{ExecOptions, Shard},
     spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, ValueReads},
     tiering::PlannedValue,
-    value::{self, StringRef, packed::write_item},
+    value::{
+        self, CollectionType, EntryRef, StringRef,
+        packed::{PackedItems, write_item},
+    },
+};
+
+impl<'a> KeySource<'a> {
+    /// Its string: `None` if the key does not exist, and an error if it has another type.
+    #[inline]
+    pub(crate) fn string(self) -> Result<Option<StringRef<'a>>, Error> {
+        match self {
+            Self::Local | Self::Missing => Ok(None),
+            Self::Stored(shard, found) => shard.string(found).map(Some),
+            Self::Fetched([STRING_TAG, string @ ..]) => Ok(Some(StringRef::Whole(string))),
+            Self::Fetched(_) => Err(Error::WrongType),
+        }
+    }
+}
+
+impl Shard {
+    /// Prepares for [`Self::find_source`].
+    #[inline]
+    pub fn begin_source_reads(&mut self, now: UnixMs, options: ExecOptions) {
+        self.set_time(now);
+        self.exec_options = options;
+    }
+
+    /// Looks up a key that a command on another shard reads in place, and updates its access stamp.
+    /// An expired key is missing, and sets `has_expired`: only a command can remove it.
+    #[inline]
+    pub fn find_source(
+        &mut self,
+        db: DbId,
+        key: KeyRef<'_>,
+        has_expired: &mut bool,
+    ) -> Option<FoundKey> {
+        let found = self.find_even_if_expired(db, key)?;
+        let may_expire = found.entry.has_expiry() && !self.exec_options.is_replicated;
+        if may_expire && self.has_expired(found, self.now) {
+            *has_expired = true;
+            return None;
+        }
+        Some(self.record_access(db, found))
+    }
+
+    /// Whether a key has a large value, of many records. Its own record must be in memory.
+    #[must_use]
+    pub fn has_large_value(&self, db: DbId, key: KeyRef<'_>) -> bool {
+        let found = self.find_even_if_expired(db, key);
+        found.is_some_and(|found| self.record(found).kind() == eagle_pmem::RecordKind::Head)
+    }
+}
+
+/// `#length key`
+pub static SOURCE_LENGTH: CommandSpec = CommandSpec {
+    name: "#length",
+    value_reads: ValueReads::Head,
+    run: CommandRunner::Shard(length),
+    ..FETCH_VALUE
 };
 
 /// `#fetch key`
@@ -63,10 +125,47 @@ pub static READ_WITH_FETCHED: CommandSpec = CommandSpec {
     ..WRITE_WITH_FETCHED
 };
 
+/// `#result keys key... count argument... [index value]...`
+pub static FETCH_RESULT: CommandSpec = CommandSpec { name: "#result", ..READ_WITH_FETCHED };
+
+/// `#store key event value`
+pub static STORE_RESULT: CommandSpec = CommandSpec {
+    name: "#store",
+    repl_effect: ReplEffect::Nothing,
+    syntax: "key event value",
+    arity: 4,
+    flags: CommandFlags::WRITE_DENYOOM,
+    keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
+    value_reads: ValueReads::Head,
+    run: CommandRunner::Shard(store),
+    ..GENERIC_DEFAULTS
+};
+
+/// The events of the commands that call [`store_entries`], and the types of their results.
+static STORE_EVENTS: [(KeyEvent, &CollectionType); 9] = [
+    (KeyEvent::SINTERSTORE, &value::SET),
+    (KeyEvent::SUNIONSTORE, &value::SET),
+    (KeyEvent::SDIFFSTORE, &value::SET),
+    (KeyEvent::ZINTERSTORE, &value::SORTED_SET),
+    (KeyEvent::ZUNIONSTORE, &value::SORTED_SET),
+    (KeyEvent::ZDIFFSTORE, &value::SORTED_SET),
+    (KeyEvent::ZRANGESTORE, &value::SORTED_SET),
+    (KeyEvent::GEORADIUSSTORE, &value::SORTED_SET),
+    (KeyEvent::GEOSEARCHSTORE, &value::SORTED_SET),
+];
+
 /// The type tag of a string.
-const STRING_TAG: u8 = b's';
+pub(crate) const STRING_TAG: u8 = b's';
 /// The type tag of a list.
 pub(crate) const LIST_TAG: u8 = b'l';
+
+fn length(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let found = shard.find_visible(call.db, first_key_at(shard, call, 1)?, call.now);
+    let types = [&value::SET, &value::SORTED_SET];
+    let set = types.into_iter().find_map(|type_info| shard.entries(type_info, found?).ok());
+    call.reply.integer(set.map_or(0, |set| set.len()) as i64);
+    Ok(())
+}
 
 fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
@@ -114,35 +213,107 @@ fn parse_combine<'a>(call: &Call<'a>) -> Result<(&'static CommandSpec, Args<'a>,
 fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (spec, command, fetched) = parse_combine(call)?;
     let CommandRunner::Shard(run) = spec.run else { return Err(Error::Syntax) };
-    for at in (0..fetched.len()).step_by(2) {
-        let (name, value) = (&fetched[at], fetched[at + 1].to_vec());
+    let mut sources = vec![KeySource::Local; command.len()];
+    for (name, value) in fetched.iter().zip(fetched.iter().skip(1)).step_by(2) {
         // A name with `=` stands for a key that a `SORT` pattern names, and has no argument index.
         if name.starts_with(b"=") {
-            shard.fetched_values.derived.insert(name.to_vec(), value);
+            shard.derived_values.insert(name.to_vec(), value.to_vec());
         } else {
-            shard.fetched_values.by_arg_index.push((parse_usize(name)?, value));
+            *sources.get_mut(parse_usize(name)?).ok_or(Error::Syntax)? =
+                if value.is_empty() { KeySource::Missing } else { KeySource::Fetched(value) };
         }
     }
-    (call.spec, call.args) = (spec, command);
-    let result = run(shard, call);
-    shard.fetched_values = FetchedValues::default();
+    (call.spec, call.args, call.first_key_hash) = (spec, command, None);
+    let result = call.with_sources(&sources, |call| run(shard, call));
+    shard.derived_values = ahash::AHashMap::new();
     result
 }
 
-/// Looks up the keys at these indices on this shard, in order.
-pub(crate) fn find_all(
+fn store(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let (name, mut items) = (call.arg(2)?, PackedItems::from(call.arg(3)?, 0));
+    let kind = STORE_EVENTS.iter().find(|(event, _)| event.name.as_bytes() == name);
+    let entries = std::iter::from_fn(move || Some((items.next()?, items.next()?)));
+    store_entries(shard, call, 1, *kind.ok_or(Error::Syntax)?, entries)
+}
+
+/// Replaces the key at an argument index with a set or sorted set, and replies with its length. An
+/// empty one deletes the key. For a key on another shard, replies with the arguments of `#store`.
+pub(crate) fn store_entries<'e>(
     shard: &mut Shard,
-    call: &Call<'_>,
-    keys: Range<usize>,
-) -> Vec<Option<FoundKey>> {
-    // The first pass counts hits and removes expired keys. After it, no entry moves.
-    for (index, bytes) in keys.clone().zip(call.args.from(keys.start)) {
-        if shard.fetched_values.get(index).is_none() {
-            shard.find_for_read(call.db, shard.key(bytes), call.now);
-        }
+    call: &mut Call<'_>,
+    destination: usize,
+    (event, type_info): (KeyEvent, &'static CollectionType),
+    entries: impl Iterator<Item = EntryRef<'e>> + Clone,
+) -> Result<(), Error> {
+    if remote(call.sources, destination).is_some() {
+        let mut bytes = Vec::new();
+        entries.flat_map(<[_; 2]>::from).for_each(|item| write_item(&mut bytes, item));
+        call.reply.array(2);
+        call.reply.bulk(event.name.as_bytes());
+        call.reply.bulk(&bytes);
+        return Ok(());
     }
-    let found = keys.filter_map(|index| call.args.get(index));
-    found.map(|bytes| shard.find(call.db, shard.key(bytes), call.now)).collect()
+    let (key, count) = (shard.key(call.arg(destination)?), entries.clone().count());
+    let old = shard.find(call.db, key, call.now);
+    if count > 0 {
+        shard.replace_entries(type_info, call.db, key, old, entries)?;
+        shard.notify_overwrite(call.db, key, old);
+        shard.notify(call.db, key, event);
+    } else if let Some(found) = old {
+        shard.remove(call.db, key, found);
+        shard.notify(call.db, key, KeyEvent::DEL);
+    }
+    call.reply.integer(count as i64);
+    Ok(())
+}
+
+/// The source of the key at an argument index, if that is on another shard.
+#[inline]
+fn remote<'a>(sources: &[KeySource<'a>], index: usize) -> Option<KeySource<'a>> {
+    sources.get(index).copied().filter(|source| !matches!(source, KeySource::Local))
+}
+
+/// Like [`Shard::find_for_read`], for the key at an argument index, on whichever shard.
+#[inline]
+pub(crate) fn find<'s, 'c: 's>(
+    shard: &'s mut Shard,
+    call: &Call<'c>,
+    index: usize,
+    key: KeyRef<'_>,
+) -> KeySource<'s> {
+    let Some(source) = remote(call.sources, index) else {
+        let found = shard.find_for_read(call.db, key, call.now);
+        return found.map_or(KeySource::Missing, |found| KeySource::Stored(shard, found));
+    };
+    match source {
+        KeySource::Missing => shard.record_miss(call.db, key),
+        _ => shard.record_hit(),
+    }
+    source
+}
+
+/// The same for the keys at these indices, in order.
+pub(crate) fn find_all<'s, 'c: 's>(
+    shard: &'s mut Shard,
+    call: &Call<'c>,
+    keys: Range<usize>,
+) -> impl Iterator<Item = KeySource<'s>> + use<'s, 'c> {
+    // Removing an expired key moves no record, so the earlier keys can still be read.
+    let (sources, mut local) = (call.sources, Vec::with_capacity(keys.len()));
+    for (index, bytes) in keys.clone().zip(call.args.from(keys.start)) {
+        let mut found = None;
+        match remote(sources, index) {
+            None => found = shard.find_for_read(call.db, shard.key(bytes), call.now),
+            Some(KeySource::Missing) => shard.record_miss(call.db, shard.key(bytes)),
+            Some(_) => shard.record_hit(),
+        }
+        local.push(found);
+    }
+    let shard = &*shard;
+    keys.zip(local).map(move |(index, found)| {
+        let local = found.map_or(KeySource::Missing, |found| KeySource::Stored(shard, found));
+        remote(sources, index).unwrap_or(local)
+    })
 }
 
 fn parse_usize(argument: &[u8]) -> Result<usize, Error> {
@@ -151,21 +322,12 @@ fn parse_usize(argument: &[u8]) -> Result<usize, Error> {
 
 /// The strings under the keys at these indices, in order: `None` for a key that does not exist, an
 /// error for one of another type.
-pub(crate) fn strings<'s>(
+pub(crate) fn strings<'s, 'c: 's>(
     shard: &'s mut Shard,
-    call: &Call<'_>,
+    call: &Call<'c>,
     keys: Range<usize>,
 ) -> Vec<Result<Option<StringRef<'s>>, Error>> {
-    let found = find_all(shard, call, keys.clone());
-    let shard = &*shard;
-    let to_value = |(index, found)| match (shard.fetched_values.get(index), found) {
-        (Some([]), _) => Ok(None),
-        (Some([STRING_TAG, string @ ..]), _) => Ok(Some(StringRef::Whole(string))),
-        (Some(_), _) => Err(Error::WrongType),
-        (None, Some(found)) => shard.string(found).map(Some),
-        (None, None) => Ok(None),
-    };
-    keys.zip(found).map(to_value).collect()
+    find_all(shard, call, keys).map(KeySource::string).collect()
 }
 
 fn plan_fetch(value: &PlannedValue<'_>, _: &mut Call<'_>) -> Result<(), Error> {
@@ -178,7 +340,6 @@ fn plan_fetch(value: &PlannedValue<'_>, _: &mut Call<'_>) -> Result<(), Error> {
 }
 
 /// The inner command's planner does not know the fetched values, so its inputs are fetched whole.
-/// It looks up the keys of other shards here too.
 fn plan_combine(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (spec, args, _) = parse_combine(call)?;
     for index in spec.key_indices(args) {

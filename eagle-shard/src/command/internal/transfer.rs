@@ -1,12 +1,13 @@
 //! Internal commands that move values between shards, or that do a long job in short steps. Only
 //! the node (the server layer above the shards) sends them; clients cannot. A large value moves in
-//! *slices*, one per command. The `copy` argument of `#import` is 1 for `COPY` and 0 for `RENAME`.
+//! *slices*, one per command. The `copy` argument of `#import` is 1 for `COPY` and 0 for `RENAME`,
+//! which adds the name of the source.
 //!
 //! | command | reply | used by |
 //! | --- | --- | --- |
 //! | `#export key cursor` | the encoded value and expiry, a slice, or null | `RENAME`, `COPY` |
 //! | `#import key replace value copy` | 1, or 0 if it exists and `replace` is 0 | both of those |
-//! | `#moved key new` | 1 after deleting the key, or 0 if it is missing | `RENAME` |
+//! | `#moved key` | 1 after deleting the key, or 0 if it is missing | `RENAME` |
 //! | `#abandon key` | OK, after discarding the slices received so far | `RENAME`, `COPY` |
 //! | `#cut number` | a status, after starting a point-in-time snapshot | `BGSAVE`, `SAVE` |
 //! | `#copy key new db replace cursor` | 1, 0, or the next slice's cursor | `COPY` on one shard |
@@ -37,12 +38,12 @@ pub static EXPORT: CommandSpec = CommandSpec {
     ..GENERIC_DEFAULTS
 };
 
-/// `#import key replace value copy`
+/// `#import key replace value copy [source]`
 pub static IMPORT: CommandSpec = CommandSpec {
     name: "#import",
     repl_effect: ReplEffect::Nothing,
-    syntax: "key replace value copy",
-    arity: 5,
+    syntax: "key replace value copy [source]",
+    arity: -5,
     flags: CommandFlags::WRITE_DENYOOM,
     keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
     keyspace_planner: Some(plan_import),
@@ -50,12 +51,12 @@ pub static IMPORT: CommandSpec = CommandSpec {
     ..GENERIC_DEFAULTS
 };
 
-/// `#moved key new`
+/// `#moved key`
 pub static DELETE_RENAMED: CommandSpec = CommandSpec {
     name: "#moved",
     repl_effect: ReplEffect::Nothing,
-    syntax: "key new",
-    arity: 3,
+    syntax: "key",
+    arity: 2,
     flags: CommandFlags::WRITE,
     keys: &[KeySpec::one(1, KeyFlags::RM_DELETE)],
     value_reads: ValueReads::Head,
@@ -128,12 +129,14 @@ fn import(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let old = shard.find_visible(call.db, key, call.now);
     let is_imported = shard.import(call.db, key, &exported, replace, call.now)?;
     if is_imported && ExportedValue::next_slice(exported.as_bytes()).is_none() {
-        // For `RENAME`, the source shard emits the event ([`DELETE_RENAMED`]).
-        shard.notify(
-            call.db,
-            key,
-            if call.arg(4)? == b"1" { KeyEvent::COPY_TO } else { KeyEvent::MODIFIED },
-        );
+        if call.arg(4)? == b"1" {
+            shard.notify(call.db, key, KeyEvent::COPY_TO);
+        } else {
+            // One shard publishes all events, in order. `#moved` marks the source as changed.
+            let event = KeyEvent { class: EventClass::GENERIC, ..KeyEvent::RENAME_FROM };
+            shard.notify(call.db, shard.key(call.arg(5)?), event);
+            shard.notify(call.db, key, KeyEvent::RENAME_TO);
+        }
         shard.notify_overwrite(call.db, key, old);
     }
     call.reply.integer(i64::from(is_imported));
@@ -141,13 +144,11 @@ fn import(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn moved(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (key, new) = (first_key_at(shard, call, 1)?, shard.key(call.arg(2)?));
+    let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     if let Some(found) = found {
         shard.remove(call.db, key, found);
-        shard.notify(call.db, key, KeyEvent::RENAME_FROM);
-        // The destination shard has already marked the key as changed.
-        shard.notify(call.db, new, KeyEvent { class: EventClass::GENERIC, ..KeyEvent::RENAME_TO });
+        shard.notify(call.db, key, KeyEvent::MODIFIED);
     }
     call.reply.integer(i64::from(found.is_some()));
     Ok(())

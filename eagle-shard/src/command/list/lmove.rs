@@ -152,32 +152,6 @@ impl ListMove {
         }
     }
 
-    /// Appends the first item that it would take from the source to `out`. Returns false if the
-    /// source is not a list.
-    ///
-    /// The shard keeps the plan to remove this item, and its next pop uses that plan. So the caller
-    /// must pop this item next, or call [`Self::forget_peek`].
-    #[inline]
-    pub fn peek(
-        self,
-        shard: &mut Shard,
-        db: DbId,
-        source: KeyRef<'_>,
-        now: UnixMs,
-        out: &mut Vec<u8>,
-    ) -> bool {
-        let found = shard.find_visible(db, source, now);
-        shard.peeked_pop =
-            found.and_then(|found| shard.plan_pop(source, found, self.pops_head()).ok());
-        shard.peeked_pop.as_ref().map(|pop| out.extend_from_slice(&pop.item)).is_some()
-    }
-
-    /// Drops what [`Self::peek`] has planned, if no pop has used it.
-    #[inline]
-    pub fn forget_peek(shard: &mut Shard) {
-        shard.peeked_pop = None;
-    }
-
     /// Puts the items in the order that they have at the destination.
     pub fn arrange<T>(self, items: &mut [T]) {
         if self.is_one_by_one && self.from == self.to {

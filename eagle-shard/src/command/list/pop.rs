@@ -83,10 +83,7 @@ fn pop_items(
 ) -> Result<Option<CopiedItems>, Error> {
     let Some(found) = shard.find(call.db, key, call.now) else { return Ok(None) };
     if count == 1 {
-        let pop = match shard.peeked_pop.take() {
-            Some(pop) => pop,
-            None => shard.plan_pop(key, found, end == ListEnd::Left)?,
-        };
+        let pop = shard.plan_pop(key, found, end == ListEnd::Left)?;
         shard.apply_pop(call.db, key, found, &pop)?;
         shard.notify_removal(call.db, key, end.pop_event());
         return Ok(Some(CopiedItems::from_buf([pop.item])));

@@ -6,9 +6,8 @@
 //! | union        | all sets                                    | the result so far            |
 //! | difference   | the first set, or all, whichever is cheaper | the other sets, or the first |
 //!
-//! The sets may be on several shards: with `MultiKeyPlan::Fetch`, remote ones are fetched before
-//! the handler runs, and `SetSource` is either kind. A stored result replaces its key atomically,
-//! also across a crash.
+//! The sets may be on several shards (`internal::sources`). A stored result replaces its key
+//! atomically, also across a crash.
 
 use std::ops::{ControlFlow, Range};
 
@@ -24,6 +23,7 @@ use crate::{
         args::{OptionParser, is_keyword},
         entries::{plan_difference, plan_intersection},
         hyperloglog::CardinalityEstimator,
+        internal::sources,
     },
     error::Error,
     keyspace::change::KeyEvent,
@@ -180,23 +180,12 @@ fn store_result(
     operation: SetOperation,
 ) -> Result<(), Error> {
     let result = compute(shard, call, 2..call.args.len(), operation, usize::MAX)?;
-    let key = shard.key(call.arg(1)?);
-    let old = shard.find(call.db, key, call.now);
-    if result.len() > 0 {
-        shard.replace_entries(&value::SET, call.db, key, old, result.iter().map(entry))?;
-        shard.notify_overwrite(call.db, key, old);
-        let event = match operation {
-            SetOperation::Inter => KeyEvent::SINTERSTORE,
-            SetOperation::Union => KeyEvent::SUNIONSTORE,
-            SetOperation::Diff => KeyEvent::SDIFFSTORE,
-        };
-        shard.notify(call.db, key, event);
-    } else if let Some(found) = old {
-        shard.remove(call.db, key, found);
-        shard.notify(call.db, key, KeyEvent::DEL);
-    }
-    call.reply.integer(result.len() as i64);
-    Ok(())
+    let event = match operation {
+        SetOperation::Inter => KeyEvent::SINTERSTORE,
+        SetOperation::Union => KeyEvent::SUNIONSTORE,
+        SetOperation::Diff => KeyEvent::SDIFFSTORE,
+    };
+    sources::store_entries(shard, call, 1, (event, &value::SET), result.iter().map(entry))
 }
 
 /// Counts members, up to the limit if there is one.

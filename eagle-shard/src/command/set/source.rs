@@ -10,7 +10,7 @@ use eagle_resp::Reply;
 
 use super::distinct::MemberSet;
 use crate::{
-    call::Call,
+    call::{Call, KeySource},
     command::internal::sources,
     error::Error,
     shard::Shard,
@@ -92,27 +92,24 @@ impl<'s> SetLookup<'s> {
 ///
 /// # Errors
 /// One of the keys holds another type.
-pub(super) fn open_sets<'s>(
+pub(super) fn open_sets<'s, 'c: 's>(
     shard: &'s mut Shard,
-    call: &Call<'_>,
+    call: &Call<'c>,
     keys: Range<usize>,
 ) -> Result<Vec<Option<SetSource<'s>>>, Error> {
-    let found = sources::find_all(shard, call, keys.clone());
-    let shard = &*shard;
-    let to_source = |(index, found)| match (shard.fetched_values.get(index), found) {
-        (Some([]), _) => Ok(None),
-        (Some([TYPE_TAG, members @ ..]), _) => {
+    let to_source = |source: KeySource<'s>| match source {
+        KeySource::Local | KeySource::Missing => Ok(None),
+        KeySource::Fetched([TYPE_TAG, members @ ..]) => {
             let (len, members) = members.split_first_chunk().ok_or(Error::Syntax)?;
             let len = u64::from_le_bytes(*len) as usize;
             Ok(Some(SetSource::Fetched { members: PackedItems::from(members, 0), len }))
         }
-        (Some(_), _) => Err(Error::WrongType),
-        (None, Some(found)) => {
+        KeySource::Fetched(_) => Err(Error::WrongType),
+        KeySource::Stored(shard, found) => {
             shard.entries(&value::SET, found).map(|set| Some(SetSource::Local(set)))
         }
-        (None, None) => Ok(None),
     };
-    keys.zip(found).map(to_source).collect()
+    sources::find_all(shard, call, keys).map(to_source).collect()
 }
 
 /// Replies with a set in the format that other shards fetch.

@@ -3,8 +3,7 @@
 //! Replies and errors match those of Redis. Scores are summed from the smallest set to the largest,
 //! so that they are rounded alike.
 //!
-//! The sets may be on several shards: with `MultiKeyPlan::Fetch`, remote ones are fetched before
-//! the handler runs, and `ZsetSource` is either kind.
+//! The sets may be on several shards (`internal::sources`).
 
 use std::{collections::HashMap, ops::ControlFlow};
 
@@ -274,8 +273,7 @@ fn run_operation(
             };
             let members = members.iter().map(|(member, score)| (&**member, *score));
             // The destination is argument 1.
-            let count = store_members(shard, call, 1, members, event)?;
-            call.reply.integer(count as i64);
+            store_members(shard, call, 1, members, event)?;
         }
         OutputMode::Reply => {
             let reply = &mut call.reply;

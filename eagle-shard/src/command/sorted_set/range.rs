@@ -22,6 +22,7 @@ use crate::{
     command::{
         args::{self, OptionParser, is_keyword},
         first_key_at,
+        internal::sources,
     },
     error::Error,
     keyspace::change::KeyEvent,
@@ -488,34 +489,20 @@ fn zrangestore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
     }
     let members = members.iter().map(|(member, score)| (&**member, *score));
-    let count = store_members(shard, call, 1, members, KeyEvent::ZRANGESTORE)?;
-    call.reply.integer(count as i64);
-    Ok(())
+    store_members(shard, call, 1, members, KeyEvent::ZRANGESTORE)
 }
 
-/// Stores a sorted set under the key at an argument index, replacing any value. Without members,
-/// deletes the key.
+/// As [`sources::store_entries`], for members with their scores.
 pub(in crate::command) fn store_members<'m>(
     shard: &mut Shard,
-    call: &Call<'_>,
+    call: &mut Call<'_>,
     destination: usize,
     members: impl Iterator<Item = (&'m [u8], f64)>,
     event: KeyEvent,
-) -> Result<usize, Error> {
+) -> Result<(), Error> {
     let mut scored = ScoredMembers::default();
     members.for_each(|(member, score)| scored.push(member, score));
-    let key = shard.key(call.arg(destination)?);
-    let old = shard.find(call.db, key, call.now);
-    let count = scored.entries().count();
-    if count > 0 {
-        shard.replace_entries(&value::SORTED_SET, call.db, key, old, scored.entries())?;
-        shard.notify_overwrite(call.db, key, old);
-        shard.notify(call.db, key, event);
-    } else if let Some(found) = old {
-        shard.remove(call.db, key, found);
-        shard.notify(call.db, key, KeyEvent::DEL);
-    }
-    Ok(count)
+    sources::store_entries(shard, call, destination, (event, &value::SORTED_SET), scored.entries())
 }
 
 fn zcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {

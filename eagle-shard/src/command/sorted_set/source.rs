@@ -14,7 +14,7 @@ use ahash::RandomState;
 use eagle_resp::Reply;
 
 use crate::{
-    call::Call,
+    call::{Call, KeySource},
     command::{internal::sources, set},
     error::Error,
     shard::Shard,
@@ -153,35 +153,33 @@ impl<'s> ZsetSource<'s> {
 ///
 /// # Errors
 /// One of the keys holds another type.
-pub(in crate::command) fn open_sorted_sets<'s>(
+pub(in crate::command) fn open_sorted_sets<'s, 'c: 's>(
     shard: &'s mut Shard,
-    call: &Call<'_>,
+    call: &Call<'c>,
     keys: Range<usize>,
     allow_sets: bool,
 ) -> Result<Vec<Option<ZsetSource<'s>>>, Error> {
-    let found = sources::find_all(shard, call, keys.clone());
-    let shard = &*shard;
-    let to_source = |(index, found)| match (shard.fetched_values.get(index), found) {
-        (Some([]), _) | (None, None) => Ok(None),
-        (Some([TYPE_TAG, members @ ..]), _) => {
+    let to_source = |source: KeySource<'s>| match source {
+        KeySource::Local | KeySource::Missing => Ok(None),
+        KeySource::Fetched([TYPE_TAG, members @ ..]) => {
             let mut items = PackedItems::from(members, 8);
             let pairs = std::iter::from_fn(|| Some((items.next()?, decode_score(items.next()?))));
             Ok(Some(ZsetSource::Fetched(pairs.collect())))
         }
-        (Some([set::source::TYPE_TAG, members @ ..]), _) if allow_sets => {
+        KeySource::Fetched([set::source::TYPE_TAG, members @ ..]) if allow_sets => {
             Ok(Some(ZsetSource::Fetched(
                 PackedItems::from(members, 8).map(|member| (member, 1.0)).collect(),
             )))
         }
-        (Some(_), _) => Err(Error::WrongType),
-        (None, Some(found)) => match shard.entries(&value::SORTED_SET, found) {
+        KeySource::Fetched(_) => Err(Error::WrongType),
+        KeySource::Stored(shard, found) => match shard.entries(&value::SORTED_SET, found) {
             Err(Error::WrongType) if allow_sets => {
                 shard.entries(&value::SET, found).map(|set| Some(ZsetSource::Set(set)))
             }
             set => set.map(|set| Some(ZsetSource::Local(set))),
         },
     };
-    keys.zip(found).map(to_source).collect()
+    sources::find_all(shard, call, keys).map(to_source).collect()
 }
 
 /// Replies with a sorted set in the format that other shards fetch.

@@ -76,6 +76,7 @@ impl RandomWorkload {
             now,
             reply,
             first_key_hash: None,
+            sources: &[],
         });
     }
 
@@ -92,6 +93,7 @@ impl RandomWorkload {
             now: self.now,
             reply,
             first_key_hash: None,
+            sources: &[],
         });
         self.shard.commit();
         self.shard.run_background(self.now, WorkBudget { records: 100, is_idle: true });

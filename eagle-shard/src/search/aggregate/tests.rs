@@ -74,7 +74,7 @@ impl ShardSet {
         let args = args.as_args();
         let ResolvedCommand::Known(spec) = resolve_command(&self.commands, args) else { panic!() };
         let (db, now, reply) = (DbId(0), UnixMs(1), Reply::new(&mut out, Protocol::Resp2));
-        let mut call = Call { spec, args, db, now, first_key_hash: None, reply };
+        let mut call = Call { spec, args, db, now, first_key_hash: None, sources: &[], reply };
         self.shards[shard % count].execute(&mut call);
         assert_ne!(out[0], b'-', "{line}");
     }

@@ -158,7 +158,15 @@ mod tests {
         let spec = all_commands().find(|spec| line.split(' ').next() == Some(spec.name)).unwrap();
         let mut out = Vec::new();
         let (args, reply) = (args.as_args(), Reply::new(&mut out, Protocol::Resp2));
-        shard.execute(&mut Call { spec, args, db: DB, now: NOW, first_key_hash: None, reply });
+        shard.execute(&mut Call {
+            spec,
+            args,
+            db: DB,
+            now: NOW,
+            first_key_hash: None,
+            sources: &[],
+            reply,
+        });
         assert!(out[0] != b'-', "{line}: {}", out.escape_ascii());
     }
 

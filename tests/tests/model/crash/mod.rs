@@ -165,7 +165,10 @@ fn execute_as(
     let mut out = Vec::new();
     let reply = Reply::new(&mut out, Protocol::Resp2);
     let (args, db, now) = (args.as_args(), *db, *now);
-    shard.execute_with(&mut Call { spec, args, db, now, first_key_hash: None, reply }, options);
+    shard.execute_with(
+        &mut Call { spec, args, db, now, first_key_hash: None, sources: &[], reply },
+        options,
+    );
     out
 }
 

@@ -157,8 +157,8 @@ impl CaseOutcome {
             let lines = differing(&expected.data, &self.data);
             found.extend(lines.map(|(_, line)| ("data".to_owned(), line)));
         }
-        let events = [expected, self].map(Self::specified_events);
-        for (key, line) in differing(&events[0], &events[1]) {
+        let events = [expected, self].map(|outcome| &outcome.events);
+        for (key, line) in differing(events[0], events[1]) {
             let changes = |of: usize| {
                 events[of].get(key).into_iter().flatten().filter(|event| *event != "keymiss")
             };
@@ -174,19 +174,6 @@ impl CaseOutcome {
             found.push((format!("INFO {kind}"), line));
         }
         found
-    }
-
-    /// The events, except that a `RENAME` may publish `overwritten` before `rename_to`.
-    fn specified_events(&self) -> BTreeMap<String, Vec<String>> {
-        let mut all = self.events.clone();
-        for events in all.values_mut() {
-            for at in (1..events.len()).rev() {
-                if events[at - 1] == "overwritten" && events[at] == "rename_to" {
-                    events.swap(at - 1, at);
-                }
-            }
-        }
-        all
     }
 }
 

@@ -89,9 +89,9 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     },
     SourceMutation {
         name: "a direct transaction checks only the watched keys of its own core",
-        file: "eagle-node/src/core/transaction/multi/direct.rs",
-        original: "direct::inspect(home, id)",
-        mutated: "direct::inspect(home, client.0)",
+        file: "eagle-node/src/core/hold/watch.rs",
+        original: "home.colocation.shard_of_key(key)",
+        mutated: "client.0",
         found_by: WATCH,
     },
     SourceMutation {

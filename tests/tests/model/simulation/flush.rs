@@ -27,6 +27,10 @@ fn flush_during_key_moves(seed: u64, flush: &[&str], seen: &mut FlushStats) {
     // Requests blocked by a pause consume credit.
     let (pauses, credit) = if seed.is_multiple_of(2) { (true, 64) } else { (false, params.credit) };
     let mut sim = SimNode::new(SimParams { cores: 3, credit, ..params });
+    if seed % 8 < 6 {
+        // Only with locks can the flush arrive between the steps of a command.
+        sim.set_holding(false);
+    }
     let (operator, flusher, reader) =
         (sim.connect(0), sim.connect(seed as usize % 3), sim.connect(1));
     let movers: Vec<_> = (0..6).map(|client| sim.connect(client % 3)).collect();

@@ -37,7 +37,7 @@ fn execute(
 ) -> [Vec<u8>; 2] {
     let (mut out, args, db) = (Vec::new(), args.as_args(), DbId(0));
     let reply = Reply::new(&mut out, Protocol::Resp2);
-    shard.execute(&mut Call { spec, args, db, now, first_key_hash: None, reply });
+    shard.execute(&mut Call { spec, args, db, now, first_key_hash: None, sources: &[], reply });
     let mut effect = EffectBuffer::default();
     if shard.changes().modified().next().is_some() {
         shard.write_effect(&ExecutedCommand { spec, args, db, reply: &out }, &mut effect);

@@ -350,8 +350,9 @@ fn commands_between_shards_do_not_stall() {
         }
         assert_eq!(next, RespValue::Integer(1));
         pair.run_spec(&command::FETCH_VALUE, &args(&[b"#fetch", key]));
+        pair.run_spec(&command::SOURCE_LENGTH, &args(&[b"#length", key]));
         pair.run_spec(&FETCH_SORT_VALUES, &args(&[b"#values", key, b"", key, b"f1"]));
-        pair.run_spec(&command::DELETE_RENAMED, &args(&[b"#moved", b"to", key]));
+        pair.run_spec(&command::DELETE_RENAMED, &args(&[b"#moved", b"to"]));
     }
     for (spec, line) in [
         (&command::WRITE_WITH_FETCHED, "#combine 2 h s 4 SUNIONSTORE h s far 3 "),

@@ -28,7 +28,7 @@ use eagle_shard::{
 };
 
 use super::{
-    driver::{StepContext, StepRequest, StepsOutcome},
+    driver::{CommandSteps, StepContext, StepsOutcome},
     multi_step::MultiStepCommand,
 };
 use crate::{
@@ -114,10 +114,10 @@ pub(crate) fn merge_scan_parts(
 }
 
 /// Runs a command on all shards.
-pub(super) async fn run(command: &StepContext) -> StepsOutcome {
-    let (command_spec, args) = (command.meta.spec, command.args());
+pub(super) async fn run(steps: &mut CommandSteps<'_, '_>, command: &StepContext) -> StepsOutcome {
+    let (command_spec, args) = (command.meta.spec, command.args.as_args());
     let number = command.snapshot_number.to_string();
-    let request = |to: CoreId| {
+    for &(to, _) in &command.shards {
         let (spec, args) = match command_spec.route {
             CommandRoute::Cursor => (&data::SHARD_SCAN, shard_scan_args(to, args, command.cores)),
             CommandRoute::Random => (
@@ -131,26 +131,25 @@ pub(super) async fn run(command: &StepContext) -> StepsOutcome {
             ),
             _ => (command_spec, args.into()),
         };
-        StepRequest { to, spec, db: command.meta.db, args }
-    };
-    let requests = command.shards.iter().map(|(core, _)| request(*core)).collect();
-    let mut parts = command.request_all(requests).await;
+        steps.send_to(to, spec, args.as_args(), &[]);
+    }
+    let parts = steps.responses().await;
     if parts.iter().map(Vec::len).sum::<usize>() > command.reply_bytes_max {
         return StepsOutcome::Truncated;
     }
     StepsOutcome::Reply(match command_spec.route {
         CommandRoute::Cursor => {
             let mut reply = Vec::new();
-            merge_scan_parts(args, command.cores, &parts, command.meta.protocol, &mut reply);
+            merge_scan_parts(args, command.cores, parts, command.meta.protocol, &mut reply);
             reply
         }
-        CommandRoute::Random => pick_random_key(&parts, command.random).to_vec(),
+        CommandRoute::Random => pick_random_key(parts, command.random).to_vec(),
         CommandRoute::Broadcast(merge @ ReplyMerge::Concat) => {
             let mut reply = Vec::new();
-            merge_parts(merge, &[], &parts, command.meta.protocol, &mut reply);
+            merge_parts(merge, &[], parts, command.meta.protocol, &mut reply);
             reply
         }
-        _ => parts.swap_remove(0),
+        _ => std::mem::take(&mut parts[0]),
     })
 }
 

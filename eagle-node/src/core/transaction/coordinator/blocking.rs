@@ -7,7 +7,7 @@
 //!
 //! When a shard reports that the client is next, it has already locked the client's keys, so no
 //! other client can take the new items. The wait is cancelled on the other shards, which respond
-//! immediately.
+//! immediately. A shard may also have popped for the client (`shared::waiters`), which ends it.
 //!
 //! Before a command is retried, it is checked again: its user may have lost the permission, and
 //! memory may be short. A client of Redis 7.2 gets the same errors.
@@ -16,10 +16,12 @@
 //! cores. A *multi-step* command locks its keys on several shards, and then sends requests to them.
 //! A response of `WOULD_BLOCK` means that a shard has not locked its keys.
 
+use std::sync::Arc;
+
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
     command::{list::lmove::moves_one_item, stream::wait},
-    spec::{CommandGroup, CommandRoute, MultiKeyPlan},
+    spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
 };
 
 use super::{
@@ -32,14 +34,20 @@ use crate::{
         blocked::{serving::WakeReason, table::WakeOn, unblock::UnblockMode},
         connection::Session,
         dispatch::context::DispatchFlow,
+        hold,
         locks::LockedKeys,
         rpc::message::WOULD_BLOCK,
         transaction::fan_out::{FanOut, FanOutFailure, FanOutKind, FanOutTable},
     },
-    engine::request::{RequestContext, RequestId, RequestKind, RequestMeta},
-    origin::{ConnId, CoreId, TurnTime},
+    engine::request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta},
+    origin::{CoreId, TurnTime},
     table,
 };
+
+/// Whether a command's arguments are keys to pop from, and then a timeout (`BRPOP`).
+fn pops_one_item(spec: &CommandSpec) -> bool {
+    spec.route == CommandRoute::Keys(MultiKeyPlan::BlockingPop) && spec.keys[0].first == 1
+}
 
 impl FanOutTable {
     /// A client's deadline in monotonic microseconds, or 0 if it was unblocked.
@@ -69,66 +77,82 @@ impl Core {
         DispatchFlow::Stop
     }
 
-    /// Asks each shard to report when one of its keys has data.
+    /// Asks each shard to report when one of its keys has data. If its core `is_held`, the
+    /// command has just found none there.
     pub(super) fn block_on_shards(
         &mut self,
         state: &mut TransactionState,
         index: u32,
-        conn: ConnId,
         context: RequestContext<'_>,
+        is_held: bool,
     ) {
+        let (from, conn) = (self.id, self.ongoing.fan_outs[index as usize].conn);
         let multi_step = state.work.multi_step();
         (state.stage, multi_step.was_blocked) = (TransactionStage::Blocked, true);
         let (plan, deadline_us) =
             (multi_step.plan, self.ongoing.fan_outs.client_deadline_us(index, multi_step));
         self.sessions.mark_blocked(conn);
-        let remaining_us = deadline_us.saturating_sub(context.now.mono_us);
-        let seconds = if deadline_us == u64::MAX { 0.0 } else { remaining_us.max(1) as f64 / 1e6 };
-        let seconds = format!("{seconds:.6}");
-        // A command that moves an item only waits for the source.
-        let source =
-            (plan == Some(MultiKeyPlan::BlockingMove)).then(|| self.key_at(context.args, 1).bytes);
-        let shards = &state.locks.shards;
-        let is_watched = |part: &usize| {
-            source.is_none_or(|source| shards[*part].1.as_args().iter().any(|key| key == source))
+        let remaining_ms = match deadline_us {
+            u64::MAX => 0,
+            _ => deadline_us.saturating_sub(context.now.mono_us).div_ceil(1000).max(1),
         };
-        let watched: Vec<usize> = (0..shards.len()).filter(is_watched).collect();
-        let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.pending_responses = watched.len() as u32;
+        // A command that moves an item only waits for the source.
+        let is_move = plan == Some(MultiKeyPlan::BlockingMove);
+        let source = is_move.then(|| self.colocation.shard_of_key(&context.args[1]));
+        let (shards, fan_out) = (&state.locks.shards, &mut self.ongoing.fan_outs[index as usize]);
+        fan_out.pending_responses = if is_move { 1 } else { shards.len() as u32 };
         fan_out.responses = vec![WOULD_BLOCK.to_vec(); shards.len()];
-        for part in watched {
-            let (core, keys) = &shards[part];
-            let (spec, args): (_, OwnedArgs) = if plan == Some(MultiKeyPlan::Streams) {
-                let is_on_shard =
-                    |index: &usize| self.owning_core(&self.key_at(context.args, *index)) == *core;
-                let indices: Vec<usize> =
-                    context.meta.spec.key_indices(context.args).filter(is_on_shard).collect();
-                let remaining_ms =
-                    if deadline_us == u64::MAX { 0 } else { remaining_us.div_ceil(1000).max(1) };
-                (context.meta.spec, wait::command_for_keys(context.args, &indices, remaining_ms))
-            } else if let Some(source) = source.filter(|_| !moves_one_item(context.meta.spec)) {
-                // `BLMOVEM` may need the list to have several items. The source replaces the
-                // destination. The remaining time replaces the timeout.
-                let command_args = context.args.iter().enumerate().map(|(at, arg)| match at {
-                    2 => source,
-                    5 => seconds.as_bytes(),
-                    _ => arg,
-                });
-                (context.meta.spec, command_args.collect())
-            } else {
-                // A stand-in for any command that waits for keys of this type.
-                let is_sorted_set = context.meta.spec.group == CommandGroup::SortedSet;
-                let spec = table::spec_by_name(if is_sorted_set { "bzpopmin" } else { "blpop" });
-                let keys = keys.as_args();
-                let keys = keys.iter().filter(|key| source.is_none_or(|source| *key == source));
-                let name = std::iter::once(spec.name.as_bytes());
-                (spec, name.chain(keys).chain([seconds.as_bytes()]).collect())
-            };
+        let claim = (is_held && pops_one_item(context.meta.spec)).then(Arc::default);
+        multi_step.claim.clone_from(&claim);
+        for (part, (core, keys)) in (0..).zip(shards) {
+            if source.is_some_and(|source| source != *core) {
+                continue;
+            }
+            let (spec, args) = self.wait_command(&context, (*core, keys.as_args()), remaining_ms);
             let meta = RequestMeta { spec, first_key: None, ..context.meta };
             let context = RequestContext { meta, args: args.as_args(), ..context };
-            let request_id = RequestId::FanOut { fan_out: index, part: part as u32 };
-            self.send_request(*core, request_id, conn, RequestKind::BlockOnKeys, &context);
+            let (request_id, kind) =
+                (RequestId::FanOut { fan_out: index, part }, RequestKind::BlockOnKeys);
+            if is_held {
+                let request = PeerRequest::new(request_id, conn, kind, &context);
+                let core = hold::use_core(self, *core);
+                core.block_client(from, &request, &context, remaining_ms, claim.clone());
+            } else {
+                self.send_request(*core, request_id, conn, kind, &context);
+            }
         }
+    }
+
+    /// The command with which a client waits for the `keys` of one core.
+    fn wait_command(
+        &self,
+        context: &RequestContext<'_>,
+        (core, keys): (CoreId, Args<'_>),
+        remaining_ms: u64,
+    ) -> (&'static CommandSpec, OwnedArgs) {
+        let (spec, args, seconds) = (context.meta.spec, context.args, format!("{remaining_ms}e-3"));
+        let keys = match spec.route {
+            CommandRoute::Keys(MultiKeyPlan::Streams) => {
+                let is_here = |index: &usize| self.colocation.shard_of_key(&args[*index]) == core;
+                let indices: Vec<usize> = spec.key_indices(args).filter(is_here).collect();
+                return (spec, wait::command_for_keys(args, &indices, remaining_ms));
+            }
+            // `BLMOVEM` may need several items. The source replaces the destination.
+            CommandRoute::Keys(MultiKeyPlan::BlockingMove) if !moves_one_item(spec) => {
+                let mut own: Vec<&[u8]> = args.iter().collect();
+                (own[2], own[5]) = (own[1], seconds.as_bytes());
+                return (spec, own.into_iter().collect());
+            }
+            CommandRoute::Keys(MultiKeyPlan::BlockingMove) => args.first(2).from(1),
+            _ => keys,
+        };
+        // Otherwise a stand-in that waits for keys of the same type.
+        let spec = match spec.group {
+            _ if pops_one_item(spec) => spec,
+            CommandGroup::SortedSet => table::spec_by_name("bzpopmin"),
+            _ => table::spec_by_name("blpop"),
+        };
+        (spec, [spec.name.as_bytes()].into_iter().chain(keys).chain([seconds.as_bytes()]).collect())
     }
 
     /// Handles a shard's report that one of this core's clients was unblocked.
@@ -144,6 +168,11 @@ impl Core {
         let (wake_reason, fan_out) =
             (WakeReason::from_args(args), &mut self.ongoing.fan_outs[index as usize]);
         let conn = fan_out.conn;
+        fan_out.failure = match wake_reason {
+            WakeReason::Truncated => Some(FanOutFailure::ReplyTooLong),
+            WakeReason::Failed => Some(FanOutFailure::NotDurable),
+            _ => fan_out.failure,
+        };
         if wake_reason == WakeReason::Demoted && !fan_out.is_unblocked {
             self.unblock_session(conn, UnblockMode::Demoted);
         }
@@ -160,19 +189,9 @@ impl Core {
                     WakeReason::Reply => Some(args[1].to_vec()),
                     _ => fan_out.reply_override.take(),
                 };
-                fan_out.failure = match wake_reason {
-                    WakeReason::Truncated => Some(FanOutFailure::ReplyTooLong),
-                    WakeReason::Failed => Some(FanOutFailure::NotDurable),
-                    _ => None,
-                };
                 self.finish_blocking_command(&mut fan_out, reply, now);
             }
-            _ => self.on_shard_wakeup(
-                index,
-                part,
-                (wake_reason == WakeReason::KeysLocked).then(|| &args[1]),
-                now,
-            ),
+            _ => self.on_shard_wakeup(index, part as usize, args, now),
         }
     }
 
@@ -205,27 +224,34 @@ impl Core {
         fan_out.args = args;
     }
 
-    /// Handles one shard's response to a multi-shard wait. `lock_response` is its lock response if
-    /// it has locked the client's keys, or `None` if the wait ended there. The command is retried
-    /// once all shards have responded.
-    fn on_shard_wakeup(
-        &mut self,
-        index: u32,
-        part: u32,
-        lock_response: Option<&[u8]>,
-        now: TurnTime,
-    ) {
+    /// Handles one shard's response to a multi-shard wait, and cancels the wait on the others. The
+    /// command continues once all have responded, or one has served it.
+    fn on_shard_wakeup(&mut self, index: u32, part: usize, args: Args<'_>, now: TurnTime) {
+        let mut state = self.ongoing.fan_outs.take_transaction(index);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let is_first = fan_out.pending_responses as usize == fan_out.responses.len();
-        fan_out.pending_responses -= 1;
-        if let Some(response) = lock_response {
-            fan_out.responses[part as usize] = response.to_vec();
+        match WakeReason::from_args(args) {
+            WakeReason::KeysLocked => fan_out.responses[part] = args[1].to_vec(),
+            // The retry reports an error, if it still applies.
+            WakeReason::Reply if !args[1].starts_with(b"-") => {
+                state.work.multi_step().reply = args[1].to_vec();
+            }
+            _ => {}
         }
-        let (conn, remaining) = (fan_out.conn, fan_out.pending_responses);
-        if remaining == 0 {
+        let (conn, pending) = (fan_out.conn, fan_out.pending_responses as usize);
+        let is_served =
+            state.work.multi_step().claim.take().is_some_and(|claim| claim.winner().is_some());
+        let kind = if is_served { RequestKind::DropServedWaiter } else { RequestKind::StopWaiting };
+        fan_out.pending_responses -= if is_served { pending as u32 } else { 1 };
+        if pending == state.locks.shards.len() {
+            for (_, (core, _)) in
+                state.locks.shards.iter().enumerate().filter(|(at, _)| *at != part)
+            {
+                self.send_notice(*core, conn, kind, &[]);
+            }
+        }
+        self.ongoing.fan_outs.store_transaction(index, state);
+        if pending == 1 || is_served {
             self.advance_transaction(index, now);
-        } else if is_first {
-            self.broadcast_stop_waiting(conn);
         }
     }
 
@@ -239,16 +265,20 @@ impl Core {
         lock_responses: Vec<Vec<u8>>,
         now: TurnTime,
     ) {
-        let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
-        let has_ended = now.mono_us
-            >= self.ongoing.fan_outs.client_deadline_us(index, state.work.multi_step())
+        let FanOut { conn, meta, failure, .. } = self.ongoing.fan_outs[index as usize];
+        let popped = Some(std::mem::take(&mut state.work.multi_step().reply))
+            .filter(|reply| !reply.is_empty());
+        let has_ended = popped.is_some()
+            || failure.is_some()
+            || now.mono_us
+                >= self.ongoing.fan_outs.client_deadline_us(index, state.work.multi_step())
             || self.engine.draining
             || !self.sessions.is_open(conn);
         let rejection = if has_ended { None } else { self.recheck_command(index, now) };
         if has_ended || rejection.is_some() {
             self.release_acquired_locks(&state.locks, &lock_responses, conn, now);
             let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
-            let reply = rejection.or(fan_out.reply_override.take());
+            let reply = popped.or(rejection).or(fan_out.reply_override.take());
             return self.finish_blocking_command(&mut fan_out, reply, now);
         }
         if self.ongoing.pause.covers(meta.spec) {

@@ -1,70 +1,128 @@
-//! The implementations of commands whose keys are on several shards, as async functions that send
-//! requests to those shards. All their keys stay locked meanwhile, so they are atomic. Long
-//! operations run in *slices* of bounded size, between which the cores serve other clients.
+//! The commands whose keys are on several shards, as async functions that send steps to those
+//! shards ([`super::driver`]). Their cores are held or their keys locked meanwhile, so they are
+//! atomic. Long operations run in *slices* of bounded size, between which the cores serve other
+//! clients.
 //!
-//! The specs in `data` are internal commands that only cores send to shards. An error response ends
-//! the function, and becomes the reply.
+//! The specs in `data` whose names begin with `#` are internal commands.
 
-use std::rc::Rc;
+use std::{mem, sync::LazyLock};
 
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     ExportCursor, ExportedValue,
+    call::DbId,
     command::{
         self as data,
-        list::lmove::ListMove,
+        effect::is_verbatim,
+        list::lmove::{ListMove, moves_one_item},
         sort::DerivedKey,
         stream::{read, wait},
     },
-    spec::{CommandSpec, KeySpec, MultiKeyPlan},
+    spec::{
+        CommandFlags, CommandGroup, CommandRoute, CommandSpec, CommandTraits, KeySpec,
+        MultiKeyPlan, ReplyMerge,
+    },
 };
+use smallvec::SmallVec;
 
 use super::{
     all_shards,
-    driver::{StepContext, StepRequest, StepsOutcome},
+    driver::{CommandSteps, StepContext, StepsOutcome},
 };
 use crate::{
     core::{
         connection::random_fields::{RandomSampler, SampleProgress},
-        transaction::fan_out::{reply_bulk, reply_elements, reply_integer},
+        hold::command::DirectCommand,
+        transaction::fan_out::{merge_parts, reply_bulk, reply_elements, reply_integer},
     },
+    engine::request::RequestContext,
     origin::CoreId,
     table,
 };
 
-/// Runs a command. Without a plan, it runs on all shards.
-pub(super) async fn run(command: Rc<StepContext>) -> StepsOutcome {
-    let command = &*command;
-    match command.plan {
-        None => all_shards::run(command).await,
-        Some(MultiKeyPlan::RandomFields) => random_fields(command).await,
-        Some(MultiKeyPlan::Copy) if command.owning_core_at(1) == command.owning_core_at(2) => {
-            copy_within_shard(command).await
-        }
-        Some(MultiKeyPlan::Copy | MultiKeyPlan::Move) => rename(command).await,
-        Some(MultiKeyPlan::SetAll) => msetnx(command).await,
-        Some(MultiKeyPlan::TwoPhase) => json_mset(command).await,
-        Some(MultiKeyPlan::MoveMember) => smove(command).await,
-        Some(MultiKeyPlan::MoveItem | MultiKeyPlan::BlockingMove) => lmove(command).await,
-        Some(MultiKeyPlan::PopFirst | MultiKeyPlan::BlockingPop) => {
-            pop_first_nonempty(command).await
-        }
-        Some(MultiKeyPlan::Fetch) => fetch_and_run(command).await,
-        Some(MultiKeyPlan::FetchDerived) => sort(command).await,
-        Some(MultiKeyPlan::Streams) => xread(command).await,
-        Some(MultiKeyPlan::Single) => unreachable!("a command with one key has one step"),
+/// Fetching this many members costs about as much as the step that stores a result.
+const STORE_STEP_MEMBERS: i64 = 64;
+
+/// Whether a command on held cores must start again with locks. A large value is transferred in
+/// slices, and the planner of disk reads does not know the sources on other shards.
+pub(super) fn needs_locks(held: &mut DirectCommand<'_>, spec: &CommandSpec) -> bool {
+    match spec.route {
+        CommandRoute::Keys(MultiKeyPlan::Move | MultiKeyPlan::Copy) => held.has_large_value(),
+        CommandRoute::Keys(MultiKeyPlan::Fetch) => held.has_cold_data && held.has_large_value(),
+        _ => false,
     }
 }
 
+/// Runs a command whose keys are locked. Without a plan, it runs on all shards.
+pub(super) async fn run_locked(
+    steps: &mut CommandSteps<'_, '_>,
+    locked: &StepContext,
+) -> StepsOutcome {
+    match locked.plan {
+        None => all_shards::run(steps, locked).await,
+        Some(MultiKeyPlan::RandomFields) => random_fields(steps, locked).await,
+        Some(MultiKeyPlan::Copy) if locked.shards.len() == 1 => {
+            copy_within_shard(steps, locked).await
+        }
+        Some(MultiKeyPlan::Fetch) => fetch_and_run(steps, locked).await,
+        Some(MultiKeyPlan::FetchDerived) => sort(steps, locked).await,
+        Some(_) => run(steps).await,
+    }
+}
+
+/// Runs a command on held cores, or one that takes the same steps with locks.
+pub(super) async fn run(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
+    let spec = steps.context.meta.spec;
+    let is_whole = spec.traits.contains(CommandTraits::READS_SOURCES)
+        || spec.route == CommandRoute::Keys(MultiKeyPlan::Fetch)
+        || steps.held().is_some_and(|held| held.footprint.cores().len() == 1);
+    if let (CommandRoute::Split(_), Some(held)) = (spec.route, steps.held()) {
+        held.prefetch();
+    }
+    match spec.route {
+        _ if is_whole => {
+            steps.send_whole(steps.keys[destination(steps.context)].0);
+            steps.responses().await;
+            steps.forward()
+        }
+        CommandRoute::Split(merge) => split(steps, merge).await,
+        CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::Move) => rename(steps).await,
+        CommandRoute::Keys(MultiKeyPlan::SetAll) => msetnx(steps).await,
+        CommandRoute::Keys(MultiKeyPlan::TwoPhase) => {
+            steps.send_split(&data::CHECK_JSON);
+            steps.responses().await;
+            split(steps, ReplyMerge::Ok).await
+        }
+        CommandRoute::Keys(MultiKeyPlan::MoveMember) => smove(steps).await,
+        CommandRoute::Keys(MultiKeyPlan::MoveItem | MultiKeyPlan::BlockingMove) => {
+            lmove(steps).await
+        }
+        CommandRoute::Keys(MultiKeyPlan::PopFirst | MultiKeyPlan::BlockingPop) => {
+            pop_first_nonempty(steps).await
+        }
+        CommandRoute::Keys(MultiKeyPlan::Streams) => xread(steps).await,
+        route => unreachable!("it has one step, or needs locks: {route:?}"),
+    }
+}
+
+/// `MSET`, `DEL` and others: each shard runs the command on its keys.
+async fn split(steps: &mut CommandSteps<'_, '_>, merge: ReplyMerge) -> StepsOutcome {
+    steps.send_split(steps.context.meta.spec);
+    let (count, mut reply) = (steps.responses().await.len(), Vec::new());
+    let (key_parts, parts) = (&steps.buffers.split.key_parts, &steps.buffers.responses[..count]);
+    merge_parts(merge, key_parts, parts, steps.context.meta.protocol, &mut reply);
+    StepsOutcome::Reply(reply)
+}
+
 /// `HRANDFIELD` and similar commands with a large count, one slice at a time.
-async fn random_fields(command: &StepContext) -> StepsOutcome {
-    let (args, meta) = (command.args(), command.meta);
+async fn random_fields(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -> StepsOutcome {
+    let RequestContext { meta, args, reply_bytes_max, .. } = *steps.context;
     let mut sampler = RandomSampler::default();
+    locked.exchange.is_sliced.set(true);
     loop {
-        let (to, slice_args) = (command.owning_core_at(1), sampler.next_slice_args(args));
-        let request = StepRequest { to, spec: meta.spec, db: meta.db, args: slice_args };
-        let slice = command.request_slice(request).await;
-        match sampler.append_slice(&slice, args, meta.protocol, command.reply_bytes_max) {
+        steps.send_to(steps.keys[0].0, meta.spec, sampler.next_slice_args(args).as_args(), &[]);
+        let slice = &steps.responses().await[0];
+        match sampler.append_slice(slice, args, meta.protocol, reply_bytes_max) {
             SampleProgress::More => {}
             SampleProgress::Complete(reply) => return StepsOutcome::Reply(reply),
             SampleProgress::TooLong => return StepsOutcome::Truncated,
@@ -76,283 +134,287 @@ fn flag(is_on: bool) -> &'static [u8] {
     if is_on { b"1" } else { b"0" }
 }
 
+/// The database that `COPY` or `RENAME` writes to, and whether it may overwrite.
+fn copy_target(RequestContext { meta, args, .. }: &RequestContext<'_>) -> (DbId, bool) {
+    let options = data::parse_copy(*args, meta.db, u16::MAX).expect("the arguments were checked");
+    let renames = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Move);
+    let replaces = renames && !meta.spec.traits.contains(CommandTraits::NO_OVERWRITE);
+    (options.db, options.replace || replaces)
+}
+
 /// `COPY` within a shard, one slice at a time.
-async fn copy_within_shard(command: &StepContext) -> StepsOutcome {
-    let (args, (db, replace)) = (command.args(), command.destination);
+async fn copy_within_shard(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -> StepsOutcome {
+    let (args, (db, replace)) = (steps.context.args, copy_target(steps.context));
     let (target, mut cursor) = (db.0.to_string(), b"0".to_vec());
+    locked.exchange.is_sliced.set(true);
     loop {
         let rest: [&[u8]; 5] = [&args[1], &args[2], target.as_bytes(), flag(replace), &cursor];
-        let request =
-            StepRequest::new(command.owning_core_at(1), &data::COPY, command.meta.db, &rest);
-        let copied = command.request_slice(request).await;
-        match reply_bulk(&copied) {
+        match reply_bulk(steps.call(0, &data::COPY, &rest).await) {
             Some(next) => cursor = next.to_vec(),
-            None => return StepsOutcome::Reply(copied),
+            None => return steps.forward(),
         }
     }
 }
 
 /// `RENAME`, `RENAMENX` and `COPY`. The value is transferred in slices.
-async fn rename(command: &StepContext) -> StepsOutcome {
-    let (args, (db, replace)) = (command.args(), command.destination);
-    let (to, is_copy) = (command.owning_core_at(2), command.plan == Some(MultiKeyPlan::Copy));
+async fn rename(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
+    let (RequestContext { meta, args, .. }, (db, replace)) =
+        (steps.context, copy_target(steps.context));
+    let is_copy = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Copy);
     let mut next = Some(ExportCursor::START);
     while let Some(cursor) = next {
         let number = cursor.raw().to_string();
         let rest = [&args[1], number.as_bytes(), flag(is_copy)];
-        let exported = command.request_to_owner_of(1, &data::EXPORT, &rest).await;
+        let exported = mem::take(steps.call(0, &data::EXPORT, &rest).await);
+        steps.db = db;
         let Some(value) = reply_bulk(&exported) else {
             if cursor != ExportCursor::START {
                 // The source disappeared before the transfer was complete.
-                command
-                    .request_one(StepRequest::new(to, &data::ABORT_IMPORT, db, &[&args[2]]))
-                    .await;
+                steps.call(1, &data::ABORT_IMPORT, &[&args[2]]).await;
             }
-            return command.reply(|reply| match is_copy {
+            return steps.reply(|reply| match is_copy {
                 true => reply.integer(0),
                 false => reply.error_line("ERR no such key"),
             });
         };
         next = ExportedValue::next_slice(value);
-        let rest = [&args[2], flag(replace), value, flag(is_copy)];
-        let imported = command.request_one(StepRequest::new(to, &data::IMPORT, db, &rest)).await;
-        if reply_integer(&imported) == 0 || next.is_none() && is_copy {
-            return StepsOutcome::Reply(imported);
+        let rest = [&args[2], flag(replace), value, flag(is_copy), &args[1]];
+        let imported = reply_integer(steps.call(1, &data::IMPORT, &rest).await);
+        if imported == 0 || next.is_none() && is_copy {
+            return steps.forward();
         }
+        steps.db = meta.db;
     }
-    command.request_to_owner_of(1, &data::DELETE_RENAMED, &[&args[1], &args[2]]).await;
-    command.reply(|reply| if replace { reply.ok() } else { reply.integer(1) })
+    steps.call(0, &data::DELETE_RENAMED, &[&args[1]]).await;
+    steps.reply(|reply| if replace { reply.ok() } else { reply.integer(1) })
 }
 
 /// `MSETNX` and `MSETEX`: all shards report which keys exist, and then set their keys.
-async fn msetnx(command: &StepContext) -> StepsOutcome {
-    let (args, meta) = (command.args(), command.meta);
-    let exists_request = |(core, keys): &(CoreId, OwnedArgs)| {
-        let keys: Vec<&[u8]> = keys.as_args().iter().collect();
-        StepRequest::new(*core, table::spec_by_name("exists"), meta.db, &keys)
-    };
-    let found = command.request_all(command.shards.iter().map(exists_request).collect()).await;
-    let found = found.iter().map(|part| reply_integer(part) as usize).sum();
-    let keys = command.shards.iter().map(|(_, keys)| keys.as_args().len()).sum();
-    if data::multi_key::may_set(meta.spec, args, command.now.unix, found, keys) != Ok(true) {
-        return command.reply(|reply| reply.integer(0));
+async fn msetnx(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
+    let (RequestContext { meta, args, now, .. }, keys) = (steps.context, steps.keys);
+    steps.send_split(data::EXISTS);
+    let found = steps.responses().await.iter().map(|part| reply_integer(part) as usize).sum();
+    if data::multi_key::may_set(meta.spec, *args, now.unix, found, keys.len()) != Ok(true) {
+        return steps.reply(|reply| reply.integer(0));
     }
-    let set = |(core, _): &(CoreId, OwnedArgs)| {
-        let (spec, args) = data::multi_key::command_for_shard(meta.spec, args, |key| {
-            command.owning_core(key) == *core
-        });
-        StepRequest { to: *core, spec, db: meta.db, args }
-    };
-    command.request_all(command.shards.iter().map(set).collect()).await;
-    command.reply(|reply| reply.integer(1))
-}
-
-/// `JSON.MSET`: all shards check that they can set their keys, and then do. An error aborts it.
-async fn json_mset(command: &StepContext) -> StepsOutcome {
-    let (args, meta) = (command.args(), command.meta);
-    let step = usize::from(meta.spec.keys[0].step);
-    for spec in [&data::CHECK_JSON, meta.spec] {
-        let part = |(core, _): &(CoreId, OwnedArgs)| {
-            let keys =
-                meta.spec.key_indices(args).filter(|at| command.owning_core_at(*at) == *core);
-            let step_args: Vec<&[u8]> =
-                keys.flat_map(|at| (at..at + step).filter_map(|at| args.get(at))).collect();
-            StepRequest::new(*core, spec, meta.db, &step_args)
-        };
-        command.request_all(command.shards.iter().map(part).collect()).await;
+    for to in steps.buffers.split.cores.clone() {
+        let is_here = |nth: usize| keys[nth].0 == to;
+        let (spec, part) = data::multi_key::command_for_shard(meta.spec, *args, is_here);
+        steps.send_to(to, spec, part.as_args(), &[]);
     }
-    command.reply(|reply| reply.ok())
+    steps.responses().await;
+    steps.reply(|reply| reply.integer(1))
 }
 
 /// `SMOVE`. If the source lacks the member, the destination's type is still checked.
-async fn smove(command: &StepContext) -> StepsOutcome {
-    let (args, [exists, has, add, remove]) =
-        (command.args(), ["exists", "sismember", "sadd", "srem"].map(table::spec_by_name));
-    let at_source = |spec, rest: &[&[u8]]| {
-        StepRequest::new(command.owning_core_at(1), spec, command.meta.db, rest)
-    };
-    let found = vec![at_source(exists, &[&args[1]]), at_source(has, &[&args[1], &args[3]])];
-    let found = command.request_all(found).await;
-    if found.iter().any(|part| reply_integer(part) == 0) {
-        if reply_integer(&found[0]) == 1 {
-            command.request_to_owner_of(2, has, &[&args[2], &args[3]]).await;
-        }
-        return command.reply(|reply| reply.integer(0));
+async fn smove(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
+    static SPECS: LazyLock<[&CommandSpec; 3]> =
+        LazyLock::new(|| ["sismember", "sadd", "srem"].map(table::spec_by_name));
+    let (args, [has, add, remove]) = (&steps.context.args, *SPECS);
+    let (source, destination) = ([&args[1], &args[3]], [&args[2], &args[3]]);
+    let is_member = reply_integer(steps.call(0, has, &source).await);
+    if is_member == 1 {
+        steps.call(1, add, &destination).await;
+        steps.call(0, remove, &source).await;
+    } else if reply_integer(steps.call(0, data::EXISTS, &source[..1]).await) == 1 {
+        steps.call(1, has, &destination).await;
     }
-    command.request_to_owner_of(2, add, &[&args[2], &args[3]]).await;
-    StepsOutcome::Reply(command.request_to_owner_of(1, remove, &[&args[1], &args[3]]).await)
+    steps.reply(|reply| reply.integer(is_member))
 }
 
 /// `LMOVE` and similar commands: reads the items, pushes them, and then pops them.
-async fn lmove(command: &StepContext) -> StepsOutcome {
-    let args = command.args();
-    let list_move =
-        ListMove::parse(command.meta.spec, args).expect("checked before the keys were locked");
-    let [first, last] = list_move.indices();
-    let range = [&args[1], first.as_bytes(), last.as_bytes()];
-    let read = command.request_to_owner_of(1, table::spec_by_name("lrange"), &range).await;
-    let mut items: Vec<&[u8]> = reply_elements(&read).filter_map(reply_bulk).collect();
-    if !list_move.can_move(items.len()) {
-        return match command.plan {
-            Some(MultiKeyPlan::BlockingMove) => StepsOutcome::Block(None),
-            _ => command.reply(|reply| list_move.write_reply(&[], reply)),
-        };
+async fn lmove(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
+    static SPECS: LazyLock<[&CommandSpec; 6]> = LazyLock::new(|| {
+        ["lindex", "lrange", "lpush", "rpush", "lpop", "rpop"].map(table::spec_by_name)
+    });
+    let (spec, args) = (steps.context.meta.spec, &steps.context.args);
+    let [lindex, lrange, lpush, rpush, lpop, rpop] = *SPECS;
+    let list_move = ListMove::parse(spec, *args).expect("the arguments were checked");
+    let (end, pop) = if list_move.pops_head() { ("0", lpop) } else { ("-1", rpop) };
+    let push = if list_move.pushes_to_head() { lpush } else { rpush };
+    if moves_one_item(spec) {
+        let read = mem::take(steps.call(0, lindex, &[&args[1], end.as_bytes()]).await);
+        if let Some(item) = reply_bulk(&read) {
+            steps.call(1, push, &[&args[2], item]).await;
+            steps.buffers.responses[0] = read;
+            steps.call(0, pop, &[&args[1]]).await;
+            return steps.forward();
+        }
+    } else {
+        let [first, last] = list_move.indices();
+        let range = [&args[1], first.as_bytes(), last.as_bytes()];
+        let read = mem::take(steps.call(0, lrange, &range).await);
+        let mut items: Vec<&[u8]> = reply_elements(&read).filter_map(reply_bulk).collect();
+        if list_move.can_move(items.len()) {
+            list_move.arrange(&mut items);
+            let pushed = [vec![&args[2]], list_move.push_command(&items).1].concat();
+            steps.call(1, push, &pushed).await;
+            steps.call(0, pop, &[&args[1], items.len().to_string().as_bytes()]).await;
+            return steps.reply(|reply| list_move.write_reply(&items, reply));
+        }
     }
-    list_move.arrange(&mut items);
-    let (push, step_args) = list_move.push_command(&items);
-    command
-        .request_to_owner_of(2, table::spec_by_name(push), &[&[&args[2]], &step_args[..]].concat())
-        .await;
-    let count = items.len().to_string();
-    // Replicas before 6.2 do not support a count.
-    let rest = [&args[1], count.as_bytes()];
-    let rest = if items.len() == 1 { &rest[..1] } else { &rest };
-    command.request_to_owner_of(1, table::spec_by_name(list_move.pop_command()), rest).await;
-    command.reply(|reply| list_move.write_reply(&items, reply))
+    match spec.flags.contains(CommandFlags::BLOCKING) {
+        true => steps.block(None),
+        false => steps.reply(|reply| list_move.write_reply(&[], reply)),
+    }
 }
 
 /// `LMPOP`, `BLPOP` and similar commands: tries each key in turn until one has data.
-async fn pop_first_nonempty(command: &StepContext) -> StepsOutcome {
-    let (args, spec, db) = (command.args(), command.meta.spec, command.meta.db);
-    let keys: Vec<usize> = spec.key_indices(args).collect();
-    let is_counted = spec.keys[0].last == KeySpec::AFTER_NUMKEYS;
-    let mut response = Vec::new();
-    for key in &keys {
-        let step_args = args.iter().enumerate().filter_map(|(at, arg)| match at {
-            _ if is_counted && at == keys[0] - 1 => Some(&b"1"[..]),
-            _ if keys.contains(&at) && at != *key => None,
-            _ => Some(arg),
-        });
-        let (to, args) = (command.owning_core_at(*key), step_args.collect());
-        response = command.request_one(StepRequest { to, spec, db, args }).await;
-        if response.first() == Some(&b'*') && response != b"*-1\r\n" {
-            return StepsOutcome::Reply(response);
+async fn pop_first_nonempty(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
+    let (spec, args, count) = (steps.context.meta.spec, &steps.context.args, steps.keys.len());
+    let first = usize::from(spec.keys[0].first);
+    let mut single: SmallVec<[&[u8]; 8]> = args.first(first + 1).iter().collect();
+    single.extend(args.from(first + count));
+    if spec.keys[0].last == KeySpec::AFTER_NUMKEYS {
+        single[first - 1] = b"1";
+    }
+    for nth in 0..count {
+        single[first] = &args[first + nth];
+        let response = steps.call(nth, spec, &single[1..]).await;
+        if response.starts_with(b"*") && response != b"*-1\r\n" {
+            return steps.forward();
         }
     }
-    match command.plan {
-        Some(MultiKeyPlan::BlockingPop) => StepsOutcome::Block(None),
-        _ => StepsOutcome::Reply(response),
+    if spec.flags.contains(CommandFlags::BLOCKING) { steps.block(None) } else { steps.forward() }
+}
+
+/// Which of its keys a command stores its result under. 0 if it stores nothing.
+fn destination(RequestContext { meta, args, .. }: &RequestContext<'_>) -> usize {
+    let index = meta.spec.destination(*args);
+    meta.spec.key_indices(*args).position(|at| Some(at) == index).expect("it has keys")
+}
+
+/// `SINTER`, `BITOP` and others: runs the command where most members are, or else at its
+/// destination, and fetches the other values.
+async fn fetch_and_run(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -> StepsOutcome {
+    let (spec, args, keys) = (steps.context.meta.spec, steps.context.args, steps.keys);
+    let (indices, target) =
+        (spec.key_indices(args).collect::<Vec<_>>(), destination(steps.context));
+    let is_source = |nth: &usize| *nth != target || spec.reads_value(args, indices[*nth]);
+    let (sources, mut to) = ((0..keys.len()).filter(is_source), keys[target].0);
+    // Replicas get the command in place of the step that stores its result.
+    if matches!(spec.group, CommandGroup::Set | CommandGroup::SortedSet | CommandGroup::Geo)
+        && is_verbatim(spec, args)
+    {
+        sources
+            .clone()
+            .for_each(|nth| steps.send(nth, &data::SOURCE_LENGTH, &[&args[indices[nth]]]));
+        let mut members = vec![0; locked.cores.into()];
+        members[to.index()] = STORE_STEP_MEMBERS;
+        for (nth, length) in sources.clone().zip(steps.responses().await) {
+            members[keys[nth].0.index()] += reply_integer(length);
+        }
+        to = keys.iter().map(|key| key.0).max_by_key(|core| members[core.index()]).unwrap_or(to);
     }
-}
-
-/// The shard that runs a command on fetched values: the owner of its destination key.
-fn executing_shard(command: &StepContext) -> CoreId {
-    let key = command.meta.spec.destination(command.args()).expect("it has keys");
-    command.owning_core_at(key)
-}
-
-/// The argument indexes of the keys on other shards than that one.
-fn remote_keys(command: &StepContext) -> Vec<usize> {
-    let (executing, keys) =
-        (executing_shard(command), command.meta.spec.key_indices(command.args()));
-    keys.filter(|index| command.owning_core_at(*index) != executing).collect()
-}
-
-/// `LCS`, `BITOP` and others: fetches the remote values, and runs the command on them.
-async fn fetch_and_run(command: &StepContext) -> StepsOutcome {
-    let (args, remote) = (command.args(), remote_keys(command));
-    let fetch_request = |index: &usize| {
-        let to = command.owning_core_at(*index);
-        StepRequest::new(to, &data::FETCH_VALUE, command.meta.db, &[&args[*index]])
-    };
-    let values = command.request_all(remote.iter().map(fetch_request).collect()).await;
-    let values = values.iter().map(|part| reply_bulk(part).unwrap_or_default().to_vec());
-    let names = remote.iter().map(|index| index.to_string().into_bytes());
-    run_with_fetched(command, &names.zip(values).collect::<Vec<_>>()).await
+    let (remote, mut fetched) = (sources.filter(|nth| keys[*nth].0 != to), OwnedArgs::default());
+    remote.clone().for_each(|nth| steps.send(nth, &data::FETCH_VALUE, &[&args[indices[nth]]]));
+    for (nth, value) in remote.zip(steps.responses().await.iter_mut().map(mem::take)) {
+        fetched.extend([indices[nth].to_string().as_bytes(), reply_bulk(&value).unwrap_or(b"")]);
+    }
+    if to == keys[target].0 || is_source(&target) {
+        run_with_fetched(steps, to, None, fetched).await;
+    } else {
+        fetched.extend([indices[target].to_string().as_bytes(), b""]);
+        let result =
+            mem::take(run_with_fetched(steps, to, Some(&data::FETCH_RESULT), fetched).await);
+        let mut rest = vec![&args[indices[target]]];
+        rest.extend(reply_elements(&result).filter_map(reply_bulk));
+        steps.call(target, &data::STORE_RESULT, &rest).await;
+    }
+    steps.forward()
 }
 
 /// `SORT ... BY GET`: fetches the elements, and then the keys derived from them. All keys are
 /// locked.
-async fn sort(command: &StepContext) -> StepsOutcome {
-    let args = command.args();
-    let list = command.request_to_owner_of(1, &data::FETCH_VALUE, &[&args[1]]).await;
+async fn sort(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -> StepsOutcome {
+    let (args, to) = (steps.context.args, steps.keys[destination(steps.context)].0);
+    let list = mem::take(steps.call(0, &data::FETCH_VALUE, &[&args[1]]).await);
     let list = reply_bulk(&list).unwrap_or_default();
-    let mut by_shard: Vec<Vec<DerivedKey>> = (0..command.cores).map(|_| Vec::new()).collect();
+    let mut by_shard: Vec<Vec<DerivedKey>> = vec![Vec::new(); locked.cores.into()];
     for derived in data::sort::derived_keys(args, list) {
-        by_shard[command.owning_core(&derived.key).index()].push(derived);
+        by_shard[locked.colocation.shard_of_key(&derived.key).index()].push(derived);
     }
-    let read = |(to, derived): (CoreId, &Vec<DerivedKey>)| {
-        let step_args: Vec<&[u8]> =
-            derived.iter().flat_map(|derived| [&derived.key[..], &derived.field]).collect();
-        StepRequest::new(to, &data::sort::FETCH_SORT_VALUES, command.meta.db, &step_args)
-    };
-    let targets = (0..).map(CoreId).zip(&by_shard).filter(|(_, derived)| !derived.is_empty());
-    let parts = command.request_all(targets.map(read).collect()).await;
-    let is_remote = remote_keys(command).contains(&1);
-    let mut fetched = if is_remote { vec![(b"1".to_vec(), list.to_vec())] } else { Vec::new() };
-    for (derived, part) in by_shard.iter().filter(|derived| !derived.is_empty()).zip(&parts) {
-        let values =
-            reply_elements(part).map(|value| reply_bulk(value).map(|value| [b"s", value].concat()));
-        let values = values.map(Option::unwrap_or_default);
-        fetched.extend(derived.iter().map(DerivedKey::name).zip(values));
+    for (core, derived) in (0..).zip(&by_shard).filter(|(_, derived)| !derived.is_empty()) {
+        let spec = &data::sort::FETCH_SORT_VALUES;
+        let mut step = OwnedArgs::from_iter([spec.name.as_bytes()]);
+        step.extend(derived.iter().flat_map(|derived| [&derived.key[..], &derived.field]));
+        steps.send_to(CoreId(core), spec, step.as_args(), &[]);
     }
-    run_with_fetched(command, &fetched).await
+    let mut fetched = OwnedArgs::from_iter([b"1", list]);
+    let values = steps.responses().await.iter().flat_map(|part| reply_elements(part));
+    for (derived, value) in by_shard.iter().flatten().zip(values) {
+        fetched.extend([&derived.name(), reply_bulk(value).unwrap_or_default()]);
+    }
+    run_with_fetched(steps, to, None, fetched).await;
+    steps.forward()
 }
 
-/// Runs a command on its destination's shard, with the named values fetched from other shards.
-async fn run_with_fetched(command: &StepContext, fetched: &[(Vec<u8>, Vec<u8>)]) -> StepsOutcome {
-    let (args, meta, to) = (command.args(), command.meta, executing_shard(command));
-    let spec =
-        if meta.spec.writes() { &data::WRITE_WITH_FETCHED } else { &data::READ_WITH_FETCHED };
-    let local_keys =
-        meta.spec.key_indices(args).filter(|index| command.owning_core_at(*index) == to);
-    let local_keys: Vec<&[u8]> = local_keys.map(|index| &args[index]).collect();
-    let mut step_args: OwnedArgs =
-        [spec.name.as_bytes(), local_keys.len().to_string().as_bytes()].into_iter().collect();
-    step_args.extend(local_keys);
-    step_args.push(args.len().to_string().as_bytes());
-    step_args.extend(args.iter());
-    step_args.extend(fetched.iter().flat_map(|(name, value)| [&name[..], value]));
-    StepsOutcome::Reply(
-        command.request_one(StepRequest { to, spec, db: meta.db, args: step_args }).await,
-    )
+/// Runs a command on one shard, with the names and values that were fetched from others. `wrapper`
+/// replaces the usual internal command for that.
+async fn run_with_fetched<'s>(
+    steps: &'s mut CommandSteps<'_, '_>,
+    to: CoreId,
+    wrapper: Option<&'static CommandSpec>,
+    fetched: OwnedArgs,
+) -> &'s mut Vec<u8> {
+    let (spec, args) = (steps.context.meta.spec, steps.context.args);
+    let usual = if spec.writes() { &data::WRITE_WITH_FETCHED } else { &data::READ_WITH_FETCHED };
+    let wrapper = wrapper.unwrap_or(usual);
+    let local = spec.key_indices(args).zip(steps.keys).filter(|(_, (core, _))| *core == to);
+    let local: Vec<&[u8]> = local.map(|(index, _)| &args[index]).collect();
+    let mut step =
+        OwnedArgs::from_iter([wrapper.name, &local.len().to_string()].map(str::as_bytes));
+    step.extend(local);
+    // The client may have used another name (`rename-command`).
+    step.extend([&args.len().to_string(), spec.name].map(str::as_bytes));
+    step.extend(args.from(1).iter().chain(fetched.as_args()));
+    // The values may be large.
+    drop(fetched);
+    steps.send_to(to, wrapper, mem::take(&mut step).as_args(), &[]);
+    &mut steps.responses().await[0]
 }
 
 /// `XREAD` and `XREADGROUP`.
-async fn xread(command: &StepContext) -> StepsOutcome {
-    let (args, spec, db) = (command.args(), command.meta.spec, command.meta.db);
-    let per_stream = |args: Args<'_>, spec: &'static CommandSpec| {
-        let part = |at| StepRequest {
-            to: command.owning_core(&args[at]),
-            spec,
-            db,
-            args: read::single_stream_command(args, at),
-        };
-        command.meta.spec.key_indices(args).map(part).collect::<Vec<_>>()
+async fn xread(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
+    let (spec, args, keys) = (steps.context.meta.spec, steps.context.args, steps.keys);
+    let first = spec.first_key(args).expect("it has keys");
+    let send_each = |steps: &mut CommandSteps<'_, '_>, spec, args: Args<'_>| {
+        for (at, (to, _)) in (first..).zip(keys) {
+            steps.send_to(*to, spec, read::single_stream_command(args, at).as_args(), &[]);
+        }
     };
     let mut resolved = None;
     if spec.writes() {
         // Every stream must have the group before the first one is changed.
-        command.request_all(per_stream(args, &read::CHECK_XREADGROUP)).await;
+        send_each(steps, &read::CHECK_XREADGROUP, args);
+        steps.responses().await;
     } else {
         let unresolved = wait::dollar_key_indices(args);
-        let last = |at: &usize| {
-            StepRequest::new(command.owning_core_at(*at), &wait::LAST_ID, db, &[&args[*at]])
-        };
-        let last = command.request_all(unresolved.iter().map(last).collect()).await;
-        let last = last.iter().map(|part| reply_bulk(part).unwrap_or_default());
+        unresolved.iter().for_each(|at| steps.send(at - first, &wait::LAST_ID, &[&args[*at]]));
+        let last = steps.responses().await.iter().map(|id| reply_bulk(id).unwrap_or_default());
         resolved = (!unresolved.is_empty()).then(|| wait::resolve_dollar_ids(args, last));
     }
-    let args = resolved.as_ref().map_or(args, OwnedArgs::as_args);
-    let parts = if read::is_limited(args) {
+    let (args, mut parts) = (resolved.as_ref().map_or(args, OwnedArgs::as_args), Vec::new());
+    if read::is_limited(args) {
         // The limits apply to all streams together.
-        let mut parts = Vec::new();
-        for at in spec.key_indices(args) {
+        for (at, (to, _)) in (first..).zip(keys) {
             let Some(part) = read::single_stream_command_within_limits(args, at, &parts) else {
                 break;
             };
-            let to = command.owning_core(&args[at]);
-            parts.push(command.request_one(StepRequest { to, spec, db, args: part }).await);
+            steps.send_to(*to, spec, part.as_args(), &[]);
+            parts.push(mem::take(&mut steps.responses().await[0]));
         }
-        parts
     } else {
-        command.request_all(per_stream(args, spec)).await
-    };
-    if parts.iter().map(Vec::len).sum::<usize>() > command.reply_bytes_max {
+        send_each(steps, spec, args);
+        parts.extend(steps.responses().await.iter_mut().map(mem::take));
+    }
+    // Calls check the limit themselves.
+    let bytes: usize = parts.iter().map(Vec::len).sum();
+    if steps.held().is_none() && bytes > steps.context.reply_bytes_max {
         StepsOutcome::Truncated
     } else if wait::block_ms(args).is_some() && !read::has_any_stream(&parts) {
-        StepsOutcome::Block(resolved)
+        steps.block(resolved)
     } else {
-        command.reply(|reply| read::merge_replies(&parts, reply))
+        steps.reply(|reply| read::merge_replies(&parts, reply))
     }
 }

@@ -1,16 +1,17 @@
-//! Drives the async function of a multi-shard command ([`super::commands`]), which sends requests
-//! to shards and awaits their responses. The coordinator (the client's core) polls it whenever all
-//! responses have arrived, so it needs no executor, clock or thread.
+//! Drives the async function of a multi-shard command ([`super::commands`]), which sends *steps*
+//! (requests) to shards and awaits their responses. It needs no executor, clock or thread.
 //!
-//! The function owns its data. If a shard responds with an error, that becomes the reply, and the
-//! function is dropped.
+//! On held cores each step is a call, so the function ends in its first poll. With locks each is a
+//! message, and the coordinator (the client's core) polls it whenever all responses have arrived.
+//!
+//! If a shard responds with an error, that becomes the reply, and the function is dropped.
 
 use std::{
     cell::{Cell, RefCell},
     fmt,
-    future::{Future, poll_fn},
+    future::{Future, pending, poll_fn},
     mem,
-    pin::Pin,
+    pin::{Pin, pin},
     rc::Rc,
     task::{Context, Poll, Waker},
 };
@@ -18,33 +19,25 @@ use std::{
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
     call::DbId,
-    command::list::lmove::moves_one_item,
-    slot::SlotId,
+    command::{self as data, list::lmove::blocks_for_one_item},
+    dash::HashedKey,
     spec::{CommandSpec, MultiKeyPlan},
 };
+use smallvec::SmallVec;
 
+use super::commands;
 use crate::{
-    engine::request::RequestMeta,
+    core::{
+        connection::command_memory::fetches_values,
+        hold::command::{CommandBuffers, DirectCommand, RemoteKeys},
+    },
+    engine::request::{RequestContext, RequestMeta},
     origin::{CoreId, TurnTime},
     shared::colocation::KeyColocation,
 };
 
-/// One request to a shard.
-#[derive(Debug)]
-pub(super) struct StepRequest {
-    pub to: CoreId,
-    pub spec: &'static CommandSpec,
-    pub db: DbId,
-    pub args: OwnedArgs,
-}
-
-impl StepRequest {
-    /// A request with these arguments after the command name.
-    pub(super) fn new(to: CoreId, spec: &'static CommandSpec, db: DbId, rest: &[&[u8]]) -> Self {
-        let all_args = std::iter::once(spec.name.as_bytes()).chain(rest.iter().copied());
-        Self { to, spec, db, args: all_args.collect() }
-    }
-}
+/// A step that is sent to a shard as a message.
+pub(super) type StepRequest = (CoreId, RequestMeta, OwnedArgs);
 
 /// The result of a command.
 #[derive(Debug)]
@@ -65,8 +58,8 @@ pub(super) struct StepContext {
     pub args: OwnedArgs,
     /// The participating shards in ascending order, each with its keys.
     pub shards: Vec<(CoreId, OwnedArgs)>,
-    /// The destination's database and whether it may be overwritten (COPY).
-    pub destination: (DbId, bool),
+    /// The core and the hash of each key.
+    pub keys: Vec<(CoreId, HashedKey)>,
     /// The number of the snapshot that it takes (SAVE).
     pub snapshot_number: u64,
     /// The maximum size of the reply, in bytes.
@@ -85,78 +78,180 @@ pub(super) struct StepContext {
 pub(super) struct StepExchange {
     requests: RefCell<Vec<StepRequest>>,
     responses: RefCell<Vec<Vec<u8>>>,
-    /// The requests are for one slice of a long operation.
-    is_sliced: Cell<bool>,
+    /// Each step is a slice of a long operation on one shard. The next starts in a later event loop
+    /// turn, so that the cores serve other clients in between.
+    pub is_sliced: Cell<bool>,
 }
 
-impl StepContext {
-    pub(super) fn args(&self) -> Args<'_> {
-        self.args.as_args()
+/// How steps reach their shards.
+pub(super) enum StepTransport<'a, 'h> {
+    Calls(&'a mut DirectCommand<'h>),
+    Messages(&'a StepContext),
+}
+
+/// What a command's function works with.
+pub(super) struct CommandSteps<'a, 'h> {
+    pub context: &'a RequestContext<'a>,
+    /// The core and the hash of each key.
+    pub keys: &'a [(CoreId, HashedKey)],
+    /// The database of the next steps.
+    pub db: DbId,
+    pub transport: StepTransport<'a, 'h>,
+    pub buffers: &'a mut CommandBuffers,
+    /// The number of steps whose responses have not been awaited.
+    sent: usize,
+}
+
+impl<'h> CommandSteps<'_, 'h> {
+    /// The command, if it holds its cores.
+    pub(super) fn held(&mut self) -> Option<&mut DirectCommand<'h>> {
+        if let StepTransport::Calls(held) = &mut self.transport { Some(held) } else { None }
     }
 
-    /// The core that owns a key.
-    pub(super) fn owning_core(&self, key: &[u8]) -> CoreId {
-        self.colocation.shard_of(key, SlotId::of(key))
-    }
-
-    /// The core that owns the key at this argument index.
-    pub(super) fn owning_core_at(&self, index: usize) -> CoreId {
-        self.owning_core(&self.args()[index])
-    }
-
-    /// Sends requests in parallel, and returns the responses in the same order.
-    pub(super) async fn request_all(&self, requests: Vec<StepRequest>) -> Vec<Vec<u8>> {
-        if requests.is_empty() {
-            return Vec::new();
+    /// Sends a step. `hashes` are those of all its keys, or none.
+    pub(super) fn send_to(
+        &mut self,
+        to: CoreId,
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+        hashes: &[HashedKey],
+    ) {
+        let mut step = RequestContext { args, reply_bytes_max: usize::MAX, ..*self.context };
+        let meta = &mut step.meta;
+        // Only the lookups that the command would also make on a single shard are accounted.
+        let own = [meta.spec, &data::READ_WITH_FETCHED, &data::FETCH_RESULT, &data::EXPORT];
+        meta.is_auxiliary = !spec.writes() && !own.into_iter().any(|own| std::ptr::eq(own, spec));
+        meta.no_touch |= meta.is_auxiliary && !fetches_values(spec);
+        (meta.spec, meta.db, meta.first_key) = (spec, self.db, hashes.first().copied());
+        match &mut self.transport {
+            StepTransport::Calls(held) => {
+                let hashes = if hashes.len() > 1 { hashes } else { &[] };
+                held.call(to, &mut step, hashes, &[], response_buffer(self.buffers, self.sent));
+            }
+            StepTransport::Messages(locked) => {
+                locked.exchange.requests.borrow_mut().push((to, step.meta, args.into()));
+            }
         }
-        *self.exchange.requests.borrow_mut() = requests;
-        let mut is_sent = false;
-        let respond = |_: &mut Context<'_>| match mem::replace(&mut is_sent, true) {
-            true => Poll::Ready(self.exchange.responses.take()),
-            false => Poll::Pending,
+        self.sent += 1;
+    }
+
+    /// Sends a step whose only key is the command's `nth`, with these arguments after its name.
+    pub(super) fn send(&mut self, nth: usize, spec: &'static CommandSpec, rest: &[&[u8]]) {
+        let ((to, hashed), mut args) = (self.keys[nth], mem::take(&mut self.buffers.step));
+        args.clear();
+        args.push(spec.name.as_bytes());
+        args.extend(rest.iter().copied());
+        self.send_to(to, spec, args.as_args(), &[hashed]);
+        self.buffers.step = args;
+    }
+
+    /// Sends each shard a step with its keys.
+    pub(super) fn send_split(&mut self, spec: &'static CommandSpec) {
+        let (args, mut split) = (self.context.args, mem::take(&mut self.buffers.split));
+        split.fill((self.context.meta.spec, args), self.keys, spec);
+        for to in &split.cores {
+            let part = &split.parts[to.index()];
+            self.send_to(*to, spec, args.with_ranges(&part.ranges), &part.hashes);
+        }
+        self.buffers.split = split;
+    }
+
+    /// Sends the whole command to one of the held shards, which reads the others in place.
+    pub(super) fn send_whole(&mut self, to: CoreId) {
+        let mut remote = RemoteKeys::new();
+        if self.held().is_some_and(|held| held.find_remote_keys(to, &mut remote)) {
+            self.send_split(data::EXISTS);
+        }
+        let StepTransport::Calls(held) = &mut self.transport else {
+            unreachable!("it holds cores")
         };
-        poll_fn(respond).await
+        let (mut whole, mut hashes) = (*self.context, SmallVec::<[_; 16]>::new());
+        hashes.extend(self.keys.iter().map(|(_, hashed)| *hashed));
+        // Each key's own shard has tracked it.
+        (whole.meta.tracks_reads, self.sent) = (false, 1);
+        held.call(to, &mut whole, &hashes, &remote, response_buffer(self.buffers, 0));
     }
 
-    /// Sends one request, and returns the response.
-    pub(super) async fn request_one(&self, request: StepRequest) -> Vec<u8> {
-        self.request_all(vec![request]).await.pop().expect("a response to each request")
+    /// Awaits the responses to the steps that were sent, in their order.
+    pub(super) async fn responses(&mut self) -> &mut [Vec<u8>] {
+        match &self.transport {
+            StepTransport::Calls(held) => {
+                if held.needs_locks || held.reply_bytes_left.is_none() || self.error().is_some() {
+                    pending::<()>().await;
+                }
+            }
+            StepTransport::Messages(StepContext { exchange, .. }) => {
+                let is_answered = || exchange.requests.borrow().is_empty();
+                poll_fn(|_| if is_answered() { Poll::Ready(()) } else { Poll::Pending }).await;
+                self.buffers.responses = exchange.responses.take();
+            }
+        }
+        &mut self.buffers.responses[..mem::take(&mut self.sent)]
     }
 
-    /// Like [`Self::request_one`], for one slice of a long operation on one shard. The next slice
-    /// starts in a later event loop turn, so that the cores serve other clients in between.
-    pub(super) async fn request_slice(&self, request: StepRequest) -> Vec<u8> {
-        self.exchange.is_sliced.set(true);
-        let response = self.request_one(request).await;
-        self.exchange.is_sliced.set(false);
-        response
+    fn error(&self) -> Option<&Vec<u8>> {
+        self.buffers.responses[..self.sent].iter().find(|response| response.starts_with(b"-"))
     }
 
-    /// Sends a request to the shard that owns the key at this argument index.
-    pub(super) async fn request_to_owner_of(
-        &self,
-        index: usize,
+    /// Like [`Self::send`], and awaits the response.
+    pub(super) async fn call(
+        &mut self,
+        nth: usize,
         spec: &'static CommandSpec,
         rest: &[&[u8]],
-    ) -> Vec<u8> {
-        self.request_one(StepRequest::new(self.owning_core_at(index), spec, self.meta.db, rest))
-            .await
+    ) -> &mut Vec<u8> {
+        self.send(nth, spec, rest);
+        &mut self.responses().await[0]
+    }
+
+    /// Finishes with the last response as the reply.
+    pub(super) fn forward(&mut self) -> StepsOutcome {
+        StepsOutcome::Reply(mem::take(&mut self.buffers.responses[0]))
     }
 
     /// Finishes with this reply.
-    pub(super) fn reply(&self, write: impl FnOnce(&mut Reply<'_>)) -> StepsOutcome {
-        let mut out = Vec::new();
-        write(&mut Reply::new(&mut out, self.meta.protocol));
-        StepsOutcome::Reply(out)
+    pub(super) fn reply(&mut self, write: impl FnOnce(&mut Reply<'_>)) -> StepsOutcome {
+        write(&mut Reply::new(response_buffer(self.buffers, 0), self.context.meta.protocol));
+        self.forward()
     }
 
-    /// The reply of a command that would block, but may not.
-    pub(super) fn timeout_reply(&self) -> StepsOutcome {
-        // BLMOVE replies with an item, the others with arrays.
-        let is_item =
-            self.plan == Some(MultiKeyPlan::BlockingMove) && moves_one_item(self.meta.spec);
-        self.reply(|reply| if is_item { reply.null() } else { reply.null_array() })
+    /// Finishes without data. Within a transaction no other client can add any, so it times out.
+    pub(super) fn block(&mut self, resolved: Option<OwnedArgs>) -> StepsOutcome {
+        match self.context.meta {
+            meta if meta.scope.may_wait() => StepsOutcome::Block(resolved),
+            meta if blocks_for_one_item(meta.spec) => self.reply(|reply| reply.null()),
+            _ => self.reply(|reply| reply.null_array()),
+        }
     }
+}
+
+/// The empty buffer for the `nth` response.
+fn response_buffer(buffers: &mut CommandBuffers, nth: usize) -> &mut Vec<u8> {
+    if buffers.responses.len() == nth {
+        buffers.responses.push(Vec::new());
+    }
+    buffers.responses[nth].clear();
+    &mut buffers.responses[nth]
+}
+
+/// Runs a command's function on held cores. `None` if it needs locks.
+pub(super) fn run_directly(
+    held: &mut DirectCommand<'_>,
+    context: &RequestContext<'_>,
+    buffers: &mut CommandBuffers,
+) -> Option<StepsOutcome> {
+    if held.needs_locks || commands::needs_locks(held, context.meta.spec) {
+        return None;
+    }
+    let (keys, db, transport) =
+        (held.footprint.keys(), context.meta.db, StepTransport::Calls(held));
+    let mut steps = CommandSteps { context, keys, db, transport, buffers, sent: 0 };
+    let polled = pin!(commands::run(&mut steps)).poll(&mut Context::from_waker(Waker::noop()));
+    let Poll::Ready(outcome) = polled else {
+        let error = steps.error().cloned().unwrap_or_default();
+        return (!held.needs_locks).then_some(StepsOutcome::Reply(error));
+    };
+    Some(outcome)
 }
 
 /// A command whose function has started.
@@ -175,7 +270,16 @@ impl RunningCommand {
     /// Creates the future, without polling it.
     pub(super) fn new(context: StepContext) -> Self {
         let context = Rc::new(context);
-        Self { future: Box::pin(super::commands::run(Rc::clone(&context))), context }
+        let locked = Rc::clone(&context);
+        let future = Box::pin(async move {
+            let StepContext { meta, reply_bytes_max, now, ref args, ref keys, .. } = *locked;
+            let context = &RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
+            let (transport, db) = (StepTransport::Messages(&locked), meta.db);
+            let buffers = &mut CommandBuffers::default();
+            let mut steps = CommandSteps { context, keys, db, transport, buffers, sent: 0 };
+            commands::run_locked(&mut steps, &locked).await
+        });
+        Self { context, future }
     }
 
     /// Whether other clients are served before it continues.

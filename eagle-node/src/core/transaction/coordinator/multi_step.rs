@@ -14,14 +14,15 @@
 //! from other shards (`LCS`), and `FetchDerived` also those of keys that no argument names
 //! (`SORT`).
 
+use std::sync::Arc;
+
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::{
-    call::DbId,
     command::{self as data, list::lmove::ListMove},
     error::Error,
     memory::reservation::MemoryReservation,
     shard::Shard,
-    spec::{CommandFlags, CommandSpec, CommandTraits, MultiKeyPlan},
+    spec::{CommandFlags, CommandRoute, CommandSpec, MultiKeyPlan},
 };
 
 use super::{
@@ -39,11 +40,13 @@ use crate::{
         transaction::{
             coordinator::reservation::may_retry_with_more_space,
             fan_out::{FanOut, FanOutFailure, FanOutKind},
+            multi,
             snapshot::PendingSnapshot,
         },
     },
     engine::request::{RequestContext, RequestKind, RequestMeta, RequestScope, SlotCheck},
     origin::{NO_CLIENT, TurnTime},
+    shared::waiters::WaiterClaim,
 };
 
 /// The state of a multi-step command.
@@ -51,12 +54,12 @@ use crate::{
 pub(crate) struct MultiStepCommand {
     /// `None`: all keys of every shard are locked, and the command runs on each.
     pub(super) plan: Option<MultiKeyPlan>,
-    /// The destination's database and whether it may be overwritten (COPY).
-    pub(super) destination: Option<(DbId, bool)>,
     /// The client's deadline, in monotonic microseconds (BLPOP).
     pub(super) deadline_us: u64,
     /// The client was blocked, and is being retried.
     pub(super) was_blocked: bool,
+    /// Set while one of its shards may serve the blocked client without locks.
+    pub(super) claim: Option<Arc<WaiterClaim>>,
     /// How often it was restarted because its result did not fit in the destination shard's log.
     pub(super) retries: usize,
     /// The snapshot that it takes (SAVE).
@@ -123,41 +126,50 @@ impl Core {
         context: RequestContext<'_>,
         plan: MultiKeyPlan,
     ) -> DispatchFlow {
-        let target = match destination_of(&self.engine.shard, &context, plan) {
-            Ok(target) => target,
-            Err(_) => return self.reply_argument_error(session, context),
-        };
-        if !context.meta.spec.keys_are_complete(context.args) {
+        if check_arguments(&self.engine.shard, &context).is_err() {
             return self.reply_argument_error(session, context);
         }
-        // Holding the other cores and calling their shards is cheaper than locks, if possible.
-        if let Some(flow) = super::direct::run(self, session, &context, plan, target) {
-            return flow;
+        if self.hold.in_transaction() {
+            multi::direct::continue_with_locks(self, session);
         }
-        let keys = context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
-        let is_all_keys = plan == MultiKeyPlan::FetchDerived;
-        let mut locks = match is_all_keys {
-            true => LockedKeys::all_keys(context.meta.spec, self.cores),
-            false => LockedKeys::new(context.meta.spec, self.group_by_shard(keys)),
-        };
-        locks.write_estimates = self.estimate_multi_step_writes(&context, plan);
-        if context.meta.slot_check != SlotCheck::Unchecked {
-            let keys =
-                context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
-            self.check_slot_when_locked(
-                &mut locks,
-                keys.collect::<OwnedArgs>().as_args(),
-                context.meta.slot_check,
-            );
-        }
-        let deadline_us = blocking_deadline_us(&context, context.now.mono_us);
-        let multi_step = MultiStepCommand {
-            plan: Some(plan),
-            destination: Some(target),
-            deadline_us,
-            ..MultiStepCommand::default()
-        };
+        let (multi_step, locks) = self.plan_multi_step(&context, plan);
         self.submit_multi_step(session, &context, multi_step, locks)
+    }
+
+    /// Blocks a client whose command has found no data on held cores.
+    pub(super) fn start_blocked(
+        &mut self,
+        session: &mut Session,
+        context: &RequestContext<'_>,
+        plan: MultiKeyPlan,
+    ) -> DispatchFlow {
+        let (multi_step, locks) = self.plan_multi_step(context, plan);
+        let mut state = multi_step.into_transaction(context.meta.spec, locks, false);
+        // This kind marks the session as blocked. The transaction then replaces it.
+        let index = self.begin_fan_out(session, context, FanOutKind::Reports, 0, true);
+        self.block_on_shards(&mut state, index, *context, true);
+        self.ongoing.fan_outs.store_transaction(index, state);
+        DispatchFlow::Stop
+    }
+
+    fn plan_multi_step(
+        &self,
+        context: &RequestContext<'_>,
+        plan: MultiKeyPlan,
+    ) -> (MultiStepCommand, LockedKeys) {
+        let RequestMeta { spec, slot_check, .. } = context.meta;
+        let keys = || spec.key_indices(context.args).map(|index| &context.args[index]);
+        let mut locks = match plan {
+            MultiKeyPlan::FetchDerived => LockedKeys::all_keys(spec, self.cores),
+            _ => LockedKeys::new(spec, self.group_by_shard(keys())),
+        };
+        locks.write_estimates = self.estimate_multi_step_writes(context);
+        if slot_check != SlotCheck::Unchecked {
+            let keys: OwnedArgs = keys().collect();
+            self.check_slot_when_locked(&mut locks, keys.as_args(), slot_check);
+        }
+        let deadline_us = blocking_deadline_us(context, context.now.mono_us);
+        (MultiStepCommand { plan: Some(plan), deadline_us, ..MultiStepCommand::default() }, locks)
     }
 
     /// Starts a command on all keys by locking all shards. Without locks it could run between two
@@ -225,18 +237,18 @@ impl Core {
             return self.commit_multi_step(index, state, reply, now);
         }
         multi_step.stores_index_definitions = self.flushes_stored_definitions(&meta);
-        let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        let args = std::mem::take(&mut self.ongoing.fan_outs[index as usize].args);
+        let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
+        let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
+        let keys = self.locate_keys(&context).collect();
         multi_step.running = Some(RunningCommand::new(StepContext {
             plan: multi_step.plan,
             meta,
-            args: std::mem::take(&mut fan_out.args),
+            args,
             shards: std::mem::take(&mut state.locks.shards),
-            destination: multi_step.destination.unwrap_or((meta.db, true)),
+            keys,
             snapshot_number: multi_step.snapshot.map_or(0, |snapshot| snapshot.number),
-            reply_bytes_max: self
-                .sessions
-                .output_limit
-                .bytes(self.ongoing.fan_outs[index as usize].meta.reply_use),
+            reply_bytes_max,
             now,
             cores: self.cores,
             colocation: self.colocation.clone(),
@@ -285,11 +297,6 @@ impl Core {
             }
         };
         let command = running.into_context();
-        let end = match end {
-            // No other client can add anything meanwhile.
-            StepsOutcome::Block(_) if state.is_nested => command.timeout_reply(),
-            end => end,
-        };
         let should_retry = may_retry_with_more_space(&self.config, &mut state, &end);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         (state.locks.shards, fan_out.args) = (command.shards, command.args);
@@ -304,12 +311,9 @@ impl Core {
                 let args = resolved.unwrap_or_else(|| std::mem::take(&mut fan_out.args));
                 fan_out.release_responses();
                 self.release_locks(&state.locks, conn, now);
-                let reply_bytes_max = self
-                    .sessions
-                    .output_limit
-                    .bytes(self.ongoing.fan_outs[index as usize].meta.reply_use);
+                let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
                 let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
-                self.block_on_shards(&mut state, index, conn, context);
+                self.block_on_shards(&mut state, index, context, false);
                 self.ongoing.fan_outs[index as usize].args = args;
                 self.ongoing.fan_outs.store_transaction(index, state);
             }
@@ -336,28 +340,17 @@ impl Core {
         requests: &[StepRequest],
         now: TurnTime,
     ) {
-        let is_write_step = multi_step.plan.is_some_and(has_write_steps);
         let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
-        let reply_bytes_max =
-            self.sessions.output_limit.bytes(self.ongoing.fan_outs[index as usize].meta.reply_use);
+        let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
         self.expect_responses(index, requests.len());
-        for (part, request) in requests.iter().enumerate() {
-            let args = request.args.as_args();
-            let first_key = request.spec.first_key(args).and_then(|index| args.get(index));
-            let first_key = first_key.map(|first_key| self.hash_key(first_key).hashed);
-            let is_retryable_fetch =
-                multi_step.is_retryable_fetch() && fetches_values(request.spec);
-            let meta = RequestMeta {
-                spec: request.spec,
-                db: request.db,
-                first_key,
-                scope: RequestScope::Step,
-                is_write_step,
-                is_retryable_fetch,
-                ..meta
-            };
+        for (part, (to, meta, args)) in requests.iter().enumerate() {
+            let args = args.as_args();
+            let first_key = meta.spec.first_key(args).map(|index| self.key_at(args, index).hashed);
+            let is_retryable_fetch = multi_step.is_retryable_fetch() && fetches_values(meta.spec);
+            let meta =
+                RequestMeta { first_key, is_retryable_fetch, scope: RequestScope::Step, ..*meta };
             let context = RequestContext { meta, args, reply_bytes_max, now };
-            self.request_part(request.to, index, part, conn, RequestKind::RunLocked, &context);
+            self.request_part(*to, index, part, conn, RequestKind::RunLocked, &context);
         }
     }
 
@@ -374,10 +367,7 @@ impl Core {
         let FanOut { conn, meta, failure, .. } = *fan_out;
         if failure.is_none() {
             let args = std::mem::take(&mut fan_out.args);
-            let reply_bytes_max = self
-                .sessions
-                .output_limit
-                .bytes(self.ongoing.fan_outs[index as usize].meta.reply_use);
+            let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
             let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
             let is_partial =
                 multi_step.plan.is_none() && state.locks.shards.len() < usize::from(self.cores);
@@ -441,18 +431,6 @@ pub(super) fn blocking_deadline_us(context: &RequestContext<'_>, since_us: u64) 
     }
 }
 
-/// Whether a command's steps are those of a write, so that a missing key does not count as a miss.
-pub(super) fn has_write_steps(plan: MultiKeyPlan) -> bool {
-    matches!(
-        plan,
-        MultiKeyPlan::SetAll
-            | MultiKeyPlan::TwoPhase
-            | MultiKeyPlan::MoveMember
-            | MultiKeyPlan::MoveItem
-            | MultiKeyPlan::BlockingMove
-    )
-}
-
 /// Whether a command needs two-phase commit because it may write on several shards. The others
 /// write on only one shard, or their writes are invisible until the last step.
 fn is_two_phase(spec: &CommandSpec, plan: Option<MultiKeyPlan>) -> bool {
@@ -472,38 +450,23 @@ fn is_two_phase(spec: &CommandSpec, plan: Option<MultiKeyPlan>) -> bool {
     }
 }
 
-/// The destination database, and whether the command may overwrite.
-fn destination_of(
-    shard: &Shard,
-    context: &RequestContext<'_>,
-    plan: MultiKeyPlan,
-) -> Result<(DbId, bool), Error> {
+/// Checks the arguments that the steps of a command rely on.
+pub(super) fn check_arguments(shard: &Shard, context: &RequestContext<'_>) -> Result<(), Error> {
+    let RequestContext { meta: RequestMeta { spec, db, .. }, args, now, .. } = *context;
+    if !spec.keys_are_complete(args) {
+        return Err(Error::Syntax);
+    }
+    let CommandRoute::Keys(plan) = spec.route else { return Ok(()) };
+    let check_timeout = || data::blocking::timeout(spec, args).map(drop);
     match plan {
         MultiKeyPlan::Copy => {
-            let options =
-                data::key::parse_copy(context.args, context.meta.db, shard.config().databases)?;
-            if options.db == context.meta.db && context.args.get(1) == context.args.get(2) {
-                return Err(Error::SameObject);
-            }
-            Ok((options.db, options.replace))
+            let options = data::key::parse_copy(args, db, shard.config().databases)?;
+            if options.db == db && args[1] == args[2] { Err(Error::SameObject) } else { Ok(()) }
         }
-        MultiKeyPlan::Move => {
-            Ok((context.meta.db, !context.meta.spec.traits.contains(CommandTraits::NO_OVERWRITE)))
-        }
-        MultiKeyPlan::SetAll => {
-            data::multi_key::may_set(context.meta.spec, context.args, context.now.unix, 0, 0)
-                .map(|_| (context.meta.db, true))
-        }
-        MultiKeyPlan::MoveItem => {
-            ListMove::parse(context.meta.spec, context.args).map(|_| (context.meta.db, true))
-        }
-        MultiKeyPlan::BlockingMove => {
-            ListMove::parse(context.meta.spec, context.args)?;
-            data::blocking::timeout(context.meta.spec, context.args)
-                .map(|_| (context.meta.db, true))
-        }
-        MultiKeyPlan::BlockingPop => data::blocking::timeout(context.meta.spec, context.args)
-            .map(|_| (context.meta.db, true)),
-        _ => Ok((context.meta.db, true)),
+        MultiKeyPlan::SetAll => data::multi_key::may_set(spec, args, now.unix, 0, 0).map(drop),
+        MultiKeyPlan::MoveItem => ListMove::parse(spec, args).map(drop),
+        MultiKeyPlan::BlockingMove => ListMove::parse(spec, args).and_then(|_| check_timeout()),
+        MultiKeyPlan::BlockingPop => check_timeout(),
+        _ => Ok(()),
     }
 }

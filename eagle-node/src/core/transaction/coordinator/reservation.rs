@@ -5,7 +5,11 @@
 //! fit in the pool (log file) of a shard that may evict, the command has changed nothing. It
 //! unlocks its keys, and restarts after the destination's shard has evicted more.
 
-use eagle_shard::{error::POOL_FULL, memory::free_space::WriteSize, spec::MultiKeyPlan};
+use eagle_shard::{
+    error::POOL_FULL,
+    memory::free_space::WriteSize,
+    spec::{CommandRoute, MultiKeyPlan},
+};
 
 use super::{TransactionStage, TransactionState, driver::StepsOutcome};
 use crate::{
@@ -24,24 +28,25 @@ impl Core {
     pub(super) fn estimate_multi_step_writes(
         &self,
         context: &RequestContext<'_>,
-        plan: MultiKeyPlan,
     ) -> Vec<(CoreId, WriteSize)> {
         let (spec, args) = (context.meta.spec, context.args);
         if !spec.writes() || !self.engine.needs_write_estimates() {
             return Vec::new();
         }
         let owner = |index| self.owning_core(&self.key_at(args, index));
+        let by_key =
+            || sum_by_shard(spec.key_indices(args).map(owner).zip(WriteSize::by_key(spec, args)));
+        let CommandRoute::Keys(plan) = spec.route else { return by_key() };
         // The index of the argument that is the destination key.
         let destination = match plan {
             MultiKeyPlan::SetAll | MultiKeyPlan::TwoPhase | MultiKeyPlan::MoveMember => {
-                let owners = spec.key_indices(args).map(owner);
-                return sum_by_shard(owners.zip(WriteSize::by_key(spec, args)));
+                return by_key();
             }
             MultiKeyPlan::Copy
             | MultiKeyPlan::Move
             | MultiKeyPlan::MoveItem
             | MultiKeyPlan::BlockingMove => Some(2),
-            MultiKeyPlan::Fetch | MultiKeyPlan::FetchDerived => spec.destination(args),
+            MultiKeyPlan::Fetch => spec.destination(args),
             _ => None,
         };
         destination.map(|index| (owner(index), WriteSize::estimate(args))).into_iter().collect()

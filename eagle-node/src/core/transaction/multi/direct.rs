@@ -8,7 +8,7 @@
 use eagle_resp::{Args, Protocol, Reply};
 use eagle_shard::{
     command::DEL,
-    spec::{CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
+    spec::{CommandRoute, CommandRunner, CommandSpec, KeySpec, MultiKeyPlan},
 };
 
 use super::{ExecStage, MultiState, remove_multi_state};
@@ -21,6 +21,7 @@ use crate::{
             batch::{self, ArgumentSize},
             direct::{self, DirectTransaction, HoldOutcome, TransactionFootprint},
             policy::{self, DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
+            watch,
         },
     },
     engine::request::RequestContext,
@@ -32,10 +33,13 @@ use crate::{
 pub(super) fn finishes_at_once(spec: &CommandSpec) -> bool {
     matches!(spec.run, CommandRunner::Shard(_))
         && match spec.route {
-            CommandRoute::Keys(plan) => {
-                plan == MultiKeyPlan::Single || direct::has_direct_steps(plan)
+            CommandRoute::Keys(
+                MultiKeyPlan::Move | MultiKeyPlan::Copy | MultiKeyPlan::RandomFields,
+            ) => false,
+            CommandRoute::Keys(_) | CommandRoute::Split(_) => {
+                !spec.keys.iter().any(KeySpec::is_derived)
             }
-            route => matches!(route, CommandRoute::Split(_)),
+            _ => false,
         }
 }
 
@@ -135,14 +139,8 @@ pub(super) fn run_exec(
     footprint: &TransactionFootprint,
     now: TurnTime,
 ) -> DispatchFlow {
-    let (client, protocol) = ((home.id, session.conn), session.protocol);
-    let is_aborted = !session.watched_keys.is_empty()
-        && footprint.cores().iter().any(|id| {
-            let core = direct::inspect(home, id);
-            core.engine.watched_keys.has_dirty_watch(&core.engine.shard, client, now)
-        });
-    home.unwatch_all(session);
-    if is_aborted {
+    let protocol = session.protocol;
+    if !session.watched_keys.is_empty() && watch::take(home, session, now) {
         assert!(direct::commit(home, footprint, now), "it has written nothing");
         session.replies.write_ready(|out| {
             Reply::new(out, protocol).null_array();

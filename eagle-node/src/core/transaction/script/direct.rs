@@ -14,7 +14,6 @@ use crate::{
         dispatch::context::DispatchFlow,
         hold::{
             batch::{self, ArgumentSize},
-            command,
             direct::{self, HoldOutcome, TransactionFootprint},
             policy::{self, DIRECT_BYTES_MAX},
         },
@@ -41,7 +40,7 @@ pub(super) fn run(
         || is_parallel
             && (args.bytes_len() > DIRECT_BYTES_MAX || home.hold.script_costs.prefers_locks(now))
     {
-        return command::decline(home, session, now);
+        return (!batch::commit(home, session, now)).then_some(DispatchFlow::Wait);
     }
     let writes = !script.2 && !script.1.is_some_and(ScriptFlags::never_writes);
     let mut footprint = TransactionFootprint::new(home, scope, writes);
@@ -53,8 +52,8 @@ pub(super) fn run(
     let member = (&footprint, ArgumentSize { bytes: args.from(3).bytes_len(), count: args.len() });
     let is_member = writes && never_restarts && batch::join(home, session, member, keys(), now);
     if !is_member {
-        if let Some(flow) = command::decline(home, session, now) {
-            return Some(flow);
+        if !batch::commit(home, session, now) {
+            return Some(DispatchFlow::Wait);
         }
         if writes && home.engine.needs_write_estimates() {
             footprint.write_size_on_each = WriteSize::estimate(args);

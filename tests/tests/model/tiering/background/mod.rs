@@ -163,7 +163,15 @@ impl Host {
         }
         let mut out = Vec::new();
         let reply = Reply::new(&mut out, Protocol::Resp2);
-        self.shard.execute(&mut Call { spec, args, db, now, first_key_hash: None, reply });
+        self.shard.execute(&mut Call {
+            spec,
+            args,
+            db,
+            now,
+            first_key_hash: None,
+            sources: &[],
+            reply,
+        });
         self.assert_no_stalls(spec.name);
         out
     }

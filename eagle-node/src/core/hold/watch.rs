@@ -1,0 +1,62 @@
+//! `WATCH` on held cores, where it needs no messages. `home` is the client's core.
+
+use eagle_resp::Args;
+
+use super::{
+    core_at,
+    direct::{self, HoldOutcome, TransactionFootprint},
+    policy,
+};
+use crate::{
+    core::{
+        Core,
+        connection::{Session, StopReason},
+        moves::steering,
+        transaction::key_analysis::KeyScope,
+    },
+    origin::TurnTime,
+};
+
+/// Tries to watch keys as a direct transaction, which also ends here.
+pub(crate) fn add(
+    home: &mut Core,
+    session: &mut Session,
+    keys: Args<'_>,
+    now: TurnTime,
+) -> HoldOutcome {
+    if session.replies.has_pending() {
+        // The client's earlier writes must not count as changes.
+        session.stop_reason = StopReason::AwaitsReplies;
+        return HoldOutcome::Waits;
+    }
+    let reach = steering::reach_of_transaction(home, (KeyScope::Declared, false), keys.iter(), now);
+    if reach.is_some_and(|reach| steering::observe(home, session, reach, now)) {
+        return HoldOutcome::Waits;
+    }
+    if keys.len() > policy::DIRECT_ITEMS_MAX || !policy::may_run_directly(home, session) {
+        return HoldOutcome::UsesLocks;
+    }
+    let mut footprint = TransactionFootprint::new(home, KeyScope::Declared, false);
+    footprint.add_keys(home, keys.iter());
+    let (outcome, client) =
+        (direct::begin(home, session, &footprint, now), (home.id, session.conn));
+    if outcome == HoldOutcome::Direct {
+        for (key, (owner, _)) in keys.iter().zip(footprint.keys()) {
+            direct::open(home, *owner, now).engine.watch_key(client, session.db, key, now);
+        }
+        assert!(direct::commit_keys(home, &[], now), "it has written nothing");
+    }
+    outcome
+}
+
+/// Drops a client's watches, whose cores its `EXEC` holds. Returns whether a key has changed.
+pub(crate) fn take(home: &mut Core, session: &mut Session, now: TurnTime) -> bool {
+    let (client, mut is_dirty) = ((home.id, session.conn), false);
+    for key in std::mem::take(&mut session.watched_keys).names() {
+        let owner = home.colocation.shard_of_key(key);
+        let engine = &mut core_at(home, owner).engine;
+        is_dirty |= engine.watched_keys.has_dirty_watch(&engine.shard, client, now);
+        engine.unwatch_local(client);
+    }
+    is_dirty
+}
