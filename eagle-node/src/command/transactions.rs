@@ -24,9 +24,10 @@ fn multi(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn discard(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    if !core.discard_transaction(call.session) {
+    if !call.session.is_queueing_multi() {
         return Err(Error::Message("ERR DISCARD without MULTI"));
     }
+    core.discard_transaction(call.session);
     call.reply.ok();
     Ok(())
 }

@@ -256,3 +256,13 @@ pub enum ReportPayload {
         report_window_us: Range<u64>,
     },
 }
+
+impl NodeHandler {
+    /// Whether other cores may run a part of it.
+    pub(crate) fn uses_other_cores(self) -> bool {
+        matches!(
+            self,
+            Self::AllCores { .. } | Self::AllCoresDelayed { .. } | Self::AllCoresPlanned { .. }
+        )
+    }
+}

@@ -497,7 +497,14 @@ impl Core {
             CommandGroup::Generic if row.spec.flags.contains(CommandFlags::BLOCKING) => {
                 session.replies.has_pending()
             }
-            _ => false,
+            // Other cores serve a node command such as `WATCH` at once, even if earlier requests
+            // wait there for locks or for a script.
+            _ => {
+                matches!(row.spec.run, CommandRunner::Node)
+                    && session.replies.has_pending_effects()
+                    && !session.options.source.is_replayed()
+                    && self.handler_of(row).is_some_and(NodeHandler::uses_other_cores)
+            }
         };
         let waits = needs_earlier_replies || session.replies.is_full();
         if waits {

@@ -34,6 +34,7 @@ use crate::{
         },
     },
     origin::{ConnId, CoreId, TurnTime},
+    shared::library_guard::LibraryGuard,
 };
 
 /// The progress of lock acquisition.
@@ -80,6 +81,10 @@ pub(crate) struct LockedKeys {
     slot_check_key: Option<(HashedKey, SlotCheck)>,
     /// The estimated writes on each shard, which reserves space for them.
     pub(crate) write_estimates: Vec<(CoreId, WriteSize)>,
+    /// The function libraries change under these locks.
+    pub(crate) library_change: Option<LibraryGuard>,
+    /// They must not change until the keys are locked.
+    pub(crate) library_pin: Option<LibraryGuard>,
 }
 
 impl LockedKeys {
@@ -98,6 +103,8 @@ impl LockedKeys {
             is_refused_as_busy: false,
             slot_check_key: None,
             write_estimates: Vec::new(),
+            library_change: None,
+            library_pin: None,
         }
     }
 
@@ -210,6 +217,12 @@ impl Core {
                 locks.stage = LockStage::Locked;
                 return true;
             }
+            LockStage::Initial
+                if locks.library_change.is_some() && self.shared.library_guards.has_pins() =>
+            {
+                self.ongoing.parked.add_command(WakeOn::NextTick, index);
+                return false;
+            }
             // A single shard cannot deadlock, so skip the try-lock.
             LockStage::Initial if locks.shards.len() < 2 => locks.restart_in_order(),
             LockStage::Initial => {
@@ -217,14 +230,8 @@ impl Core {
                     if locks.is_all_keys { RequestKind::TryLockAll } else { RequestKind::TryLock };
                 self.expect_responses(index, locks.shards.len());
                 for (part, (core, keys)) in locks.shards.iter().enumerate() {
-                    self.request_part(
-                        *core,
-                        index,
-                        part,
-                        conn,
-                        kind,
-                        &lock_request(locks, *core, keys, now),
-                    );
+                    let request = lock_request(locks, *core, keys, now);
+                    self.request_part(*core, index, part, conn, kind, &request);
                 }
                 locks.stage = LockStage::TriedAll;
                 return false;

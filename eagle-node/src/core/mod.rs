@@ -74,7 +74,6 @@ use self::{
 use crate::{
     config::Config,
     core::{
-        connection::table::find_session,
         dispatch::context::DecodedRequest,
         metrics::{
             call_times::CallTimes,
@@ -389,7 +388,7 @@ impl Core {
     pub fn take_output(&mut self, conn: ConnId, into: &mut Vec<u8>) -> bool {
         let reached = self.engine.gate.watermarks();
         let spare = &mut self.sessions.spare_buffers;
-        let Some(session) = find_session(&mut self.sessions.all, conn) else {
+        let Some(session) = self.sessions.all.get_mut(conn) else {
             return false;
         };
         let taken = session.replies.take_sendable(reached, into);
@@ -436,7 +435,7 @@ impl Core {
             || !self.ongoing.offload_garbage.is_empty()
             || self.ongoing.offloads.may_start
             || !self.ongoing.scripts.yielded.is_empty()
-            || self.ongoing.proxies.has_work()
+            || self.ongoing.proxies.has_work(&self.sessions)
             || self.ongoing.keyspace_events.has_pending()
             || self.ongoing.tracking.has_lost_slots()
             || self.can_serve_blocked()
@@ -492,7 +491,7 @@ impl Core {
             && self.ongoing.is_idle()
             && self.engine.locks.is_empty()
             && self.engine.transactions.is_empty()
-            && self.sessions.all.iter().flatten().all(|session| {
+            && self.sessions.all.connections().all(|session| {
                 session.close_state == CloseState::Closed || session.replies.is_idle()
             })
     }
@@ -545,7 +544,7 @@ impl Core {
     /// Its client sessions, except the one whose command is executing and those that were killed
     /// and are about to close.
     pub fn sessions(&self) -> impl Iterator<Item = &Session> {
-        let sessions = self.sessions.all.iter().flatten().map(|session| &**session);
+        let sessions = self.sessions.all.connections();
         sessions.filter(|session| {
             !session.is_internal()
                 && !matches!(session.close_state, CloseState::Immediate | CloseState::Closed)
@@ -613,8 +612,7 @@ impl Core {
         if before.is_import_mode && !self.config.is_import_mode {
             self.sessions
                 .all
-                .iter_mut()
-                .flatten()
+                .connections_mut()
                 .for_each(|session| session.set_import_source(false));
         }
         let string_len_max = usize::try_from(self.config.proto_max_bulk_len).unwrap_or(usize::MAX);

@@ -89,7 +89,7 @@ impl OngoingWork {
         self.fan_outs.is_empty()
             && self.finished_fan_outs.is_empty()
             && self.disk_waits.is_empty()
-            && !self.proxies.has_work()
+            && self.proxies.is_idle()
             && self.delayed_replies.is_empty()
             && !self.keyspace_events.has_pending()
     }

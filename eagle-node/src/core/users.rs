@@ -17,7 +17,7 @@ use crate::{
 pub(super) fn refresh_session_users(core: &mut Core) {
     let acl = core.config.acl.clone();
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
-    for session in core.sessions.all.iter_mut().flatten() {
+    for session in core.sessions.all.connections_mut() {
         let is_admin = |spec: &CommandSpec| spec.flags.contains(CommandFlags::ADMIN);
         if session.is_in_transaction() && !session.activity.last_command.is_some_and(is_admin) {
             session.access.is_user_stale = true;

@@ -16,6 +16,7 @@ use crate::{
     engine::durability::commit_gate::DurabilityLevel,
     origin::{ConnId, PeerAddr, TurnTime},
     script::{ScriptFlags, ScriptJob},
+    shared::library_guard::LibraryGuard,
     table::CommandRow,
 };
 
@@ -431,6 +432,8 @@ pub struct ShippedTransaction {
     pub(crate) row: &'static CommandRow,
     /// `None` for `EXEC`.
     pub(crate) script: Option<ShippedScript>,
+    /// Keeps a function from being replaced before it starts.
+    pub library_pin: Option<LibraryGuard>,
     /// The number of queued requests, for `EXEC`.
     pub(crate) request_count: usize,
     /// The client's user, and what identifies it in the slow log and the ACL log.

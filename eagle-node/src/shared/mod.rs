@@ -14,6 +14,7 @@ pub mod faults;
 pub mod heartbeat;
 pub mod holds;
 pub mod intrusions;
+pub mod library_guard;
 pub mod loading;
 pub mod login_limiter;
 pub mod moves;
@@ -131,6 +132,8 @@ pub struct SharedState {
     pub libraries: RcuCell<Arc<LibrarySet>>,
     /// The file that persists them, if any.
     pub libraries_file: Option<PathBuf>,
+    /// Orders their changes with the calls that have not started.
+    pub(crate) library_guards: library_guard::LibraryGuards,
     /// The search index definitions.
     pub index_definitions: RcuCell<Arc<IndexCatalog>>,
     /// The file that persists them, if any.
@@ -250,6 +253,7 @@ impl SharedState {
             busy_shipped_writers: AtomicUsize::new(0),
             libraries: RcuCell::new(Arc::default()),
             libraries_file: None,
+            library_guards: library_guard::LibraryGuards::default(),
             index_definitions: RcuCell::new(Arc::default()),
             index_definitions_file: None,
             snapshots: SnapshotState::default(),

@@ -221,7 +221,7 @@ impl Core {
             !session.has_started_writing()
                 && session.replies.pending_write_count() <= usize::from(waits)
         };
-        self.sessions.all.iter().flatten().all(|session| is_done(session) || has_paused(session))
+        self.sessions.all.connections().all(|session| is_done(session) || has_paused(session))
     }
 
     /// Acknowledges the pause once this core is quiescent. The pause fails if a busy script may
@@ -253,8 +253,7 @@ impl Core {
                 && session.has_started_writing()
                 || is_shipped_busy && session.replies.pending_write_count() > 0
         };
-        self.has_busy_scripts()
-            && self.sessions.all.iter().flatten().any(|session| is_busy(session))
+        self.has_busy_scripts() && self.sessions.all.connections().any(is_busy)
     }
 
     /// Ends a client pause on all cores, after it has failed on one of them. It runs

@@ -14,7 +14,7 @@
 
 use super::{CloseState, Session, command_memory::LARGE_BUFFER_BYTES};
 use crate::{
-    core::{Core, event::CoreActions},
+    core::{Core, connection::table::is_proxy, event::CoreActions},
     engine::request::RequestKind,
     origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     shared::client_memory::{ClientMemory, size_class_of},
@@ -104,7 +104,7 @@ impl Core {
         if (before == 0) == (limit == 0) {
             return;
         }
-        for session in self.sessions.all.iter_mut().flatten() {
+        for session in self.sessions.all.connections_mut() {
             if limit == 0 {
                 self.sessions.client_memory.remove(session, &self.shared.client_memory);
             } else {
@@ -119,7 +119,8 @@ impl Core {
     #[inline]
     pub(crate) fn enforce_client_memory_limit(&mut self, conn: ConnId, bytes: usize) {
         if bytes >= LARGE_BUFFER_BYTES
-            && let Some(session) = super::table::find_session(&mut self.sessions.all, conn)
+            && !is_proxy(conn)
+            && let Some(session) = self.sessions.all.get_mut(conn)
         {
             self.sessions.client_memory.account(session, &self.shared.client_memory);
             self.evict_largest_clients();
@@ -164,7 +165,7 @@ impl Core {
     #[cold]
     fn evict_while_above(&mut self, limit: u64, class: u8) -> bool {
         let (local, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);
-        let sessions = self.sessions.all.iter_mut().flatten().map(|session| &mut **session);
+        let sessions = self.sessions.all.connections_mut();
         let mut largest: Vec<&mut Session> = sessions
             .filter(|session| session.accounting.memory_usage.class >= Some(class))
             .collect();

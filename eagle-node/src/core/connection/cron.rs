@@ -14,10 +14,7 @@ use crate::{
         Core, PENDING_INPUT_MAX,
         blocked::table::WakeOn,
         cluster::failover_group::has_lost_forwarder,
-        connection::{
-            fairness::PENDING_INPUT_CROWDED,
-            table::{SessionTable, find_session},
-        },
+        connection::{fairness::PENDING_INPUT_CROWDED, table::SessionTable},
         event::CoreActions,
         metrics::stats::CoreStats,
     },
@@ -86,7 +83,7 @@ impl Core {
         let is_crowded = self.sessions.scheduler.is_crowded(now);
         let input_max = if is_crowded { PENDING_INPUT_CROWDED } else { PENDING_INPUT_MAX };
         for conn in marked.drain(..) {
-            let Some(session) = find_session(&mut self.sessions.all, conn) else {
+            let Some(session) = self.sessions.all.get_mut(conn) else {
                 continue;
             };
             session.lists.is_touched = false;
@@ -192,22 +189,16 @@ impl Core {
         self.drop_idle_index(now);
         self.wake_parked(WakeOn::NextTick, now);
         client_limit::refuse_overdue(self, now);
-        let sessions_to_scan =
-            if self.is_cron_paused { 0 } else { self.sessions.all.len().div_ceil(SWEEP_TICKS) };
+        let slots = self.sessions.all.connection_slots().len();
+        let sessions_to_scan = if self.is_cron_paused { 0 } else { slots.div_ceil(SWEEP_TICKS) };
         for _ in 0..sessions_to_scan {
-            self.sessions.sweep_cursor = if self.sessions.sweep_cursor + 1 < self.sessions.all.len()
-            {
-                self.sessions.sweep_cursor + 1
-            } else {
-                0
-            };
+            self.sessions.sweep_cursor = (self.sessions.sweep_cursor + 1) % slots;
             if self.sessions.sweep_cursor == 0 {
                 self.sessions.largest_buffers =
                     [BufferSizes::default(), self.sessions.largest_buffers[0]];
             }
-            let Some(session) = self.sessions.all[self.sessions.sweep_cursor].as_deref_mut() else {
-                continue;
-            };
+            let slot = &mut self.sessions.all.connection_slots()[self.sessions.sweep_cursor];
+            let Some(session) = slot.as_deref_mut() else { continue };
             if session.close_state == CloseState::Closed {
                 continue;
             }
@@ -330,7 +321,9 @@ fn update_linger(session: &mut Session, is_crowded: bool, now: TurnTime) -> Ling
 /// deadlines do not wake the core.
 fn drop_ended_lingers(sessions: &mut SessionTable) {
     while let Some(&(conn, until_us)) = sessions.lingering.front()
-        && find_session(&mut sessions.all, conn)
+        && sessions
+            .all
+            .get_mut(conn)
             .is_none_or(|session| session.output_timers.linger_until_us != until_us)
     {
         sessions.lingering.pop_front();

@@ -134,9 +134,7 @@ impl SessionTable {
     /// Whether to skip the backlog, because this turn has served an interactive client. Never true
     /// twice in a row.
     pub(crate) fn should_skip_backlog(&mut self, now: TurnTime) -> bool {
-        let sessions = &self.all;
-        let is_interactive =
-            |conn: &ConnId| sessions[conn.index as usize].as_deref().is_some_and(is_interactive);
+        let is_interactive = |conn: &ConnId| self.get(*conn).is_some_and(is_interactive);
         let skips = !self.scheduler.skipped_backlog
             && self.scheduler.is_crowded(now)
             && !self.backlog.is_empty()

@@ -25,11 +25,6 @@ impl SessionTable {
 
 impl Core {
     pub(crate) fn on_accepted(&mut self, conn: ConnId, peer: PeerAddr, fd: i32, now: TurnTime) {
-        let index = conn.index as usize;
-        if self.sessions.all.len() <= index {
-            self.sessions.all.resize_with(index + 1, || None);
-        }
-        assert!(self.sessions.all[index].is_none(), "a new connection gets a free index");
         let id = self.shared.next_client_id();
         let mut session = Box::new(Session::new(conn, id, peer, fd, &self.config.acl, now));
         session.core = self.id;
@@ -38,8 +33,7 @@ impl Core {
             tracing::debug!(core = self.id.0, "Accepted");
         }
         if session.is_internal() {
-            self.sessions.all[index] = Some(session);
-            return self.sessions.mark_for_flush(conn);
+            return self.sessions.put_back(session);
         }
         // In cluster mode, each shard may have a port of its own.
         if self.slot_view.is_some() {
@@ -56,8 +50,7 @@ impl Core {
         if let Some(line) = dispatch::protected_mode_error(&self.config, &session.peer) {
             client_limit::refuse(&mut session, line);
         }
-        self.sessions.all[index] = Some(session);
-        self.sessions.mark_for_flush(conn);
+        self.sessions.put_back(session);
     }
 
     pub(crate) fn on_end_of_stream(&mut self, conn: ConnId) {

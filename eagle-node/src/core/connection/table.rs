@@ -36,12 +36,47 @@ fn list_index(conn: ConnId) -> usize {
     (conn.index % PROXY_INDEX_MIN) as usize
 }
 
+/// Stores sessions by their IDs. Every lookup also finds the suspended *proxy* sessions, which run
+/// scripts for the clients of other cores.
+#[derive(Default)]
+pub(crate) struct SessionSlots {
+    connections: Vec<Option<Box<Session>>>,
+    proxies: Vec<Option<Box<Session>>>,
+}
+
+impl SessionSlots {
+    /// The session with this ID, if it still exists.
+    #[inline]
+    pub(crate) fn get_mut(&mut self, conn: ConnId) -> Option<&mut Session> {
+        let slot = self.list_mut(conn).get_mut(list_index(conn))?;
+        slot.as_deref_mut().filter(|session| session.conn == conn)
+    }
+
+    /// The sessions that have a connection.
+    pub(crate) fn connections(&self) -> impl Iterator<Item = &Session> {
+        self.connections.iter().filter_map(Option::as_deref)
+    }
+
+    /// The same, mutably.
+    pub(crate) fn connections_mut(&mut self) -> impl Iterator<Item = &mut Session> {
+        self.connections.iter_mut().filter_map(Option::as_deref_mut)
+    }
+
+    /// Their slots, for a sweep that takes several turns.
+    pub(super) fn connection_slots(&mut self) -> &mut [Option<Box<Session>>] {
+        &mut self.connections
+    }
+
+    #[inline]
+    fn list_mut(&mut self, conn: ConnId) -> &mut Vec<Option<Box<Session>>> {
+        if is_proxy(conn) { &mut self.proxies } else { &mut self.connections }
+    }
+}
+
 /// A core's sessions.
 pub(crate) struct SessionTable {
-    /// Indexed by connection index.
-    pub all: Vec<Option<Box<Session>>>,
-    /// The suspended *proxy* sessions, which run scripts for the clients of other cores.
-    pub proxies: Vec<Option<Box<Session>>>,
+    /// All but the one whose command is executing.
+    pub all: SessionSlots,
     /// The number of open client connections.
     pub open_count: usize,
     /// How many of them are blocked.
@@ -82,8 +117,7 @@ impl SessionTable {
     /// An empty table.
     pub(crate) fn new(output_limit: ReplyLimit) -> Self {
         Self {
-            all: Vec::new(),
-            proxies: Vec::new(),
+            all: SessionSlots::default(),
             open_count: 0,
             blocked_count: 0,
             unidentified: VecDeque::new(),
@@ -105,34 +139,28 @@ impl SessionTable {
 
     /// The session of a connection, if it still exists.
     pub(crate) fn get_mut(&mut self, conn: ConnId) -> Option<&mut Session> {
-        self.slot_mut(conn)?.as_deref_mut().filter(|session| session.conn == conn)
-    }
-
-    #[inline]
-    fn slot_mut(&mut self, conn: ConnId) -> Option<&mut Option<Box<Session>>> {
-        if is_proxy(conn) { &mut self.proxies } else { &mut self.all }.get_mut(list_index(conn))
+        self.all.get_mut(conn)
     }
 
     /// As [`Self::get_mut`], read only.
     pub(crate) fn get(&self, conn: ConnId) -> Option<&Session> {
-        let sessions = if is_proxy(conn) { &self.proxies } else { &self.all };
+        let sessions = if is_proxy(conn) { &self.all.proxies } else { &self.all.connections };
         sessions.get(list_index(conn))?.as_deref().filter(|session| session.conn == conn)
     }
 
     /// Whether a connection is open and not about to be closed.
     pub(crate) fn is_open(&self, conn: ConnId) -> bool {
-        let session = self.all.get(conn.index as usize).and_then(Option::as_deref);
-        session.is_some_and(|session| {
-            session.conn == conn
-                && !matches!(session.close_state, CloseState::Immediate | CloseState::Closed)
+        self.get(conn).is_some_and(|session| {
+            !matches!(session.close_state, CloseState::Immediate | CloseState::Closed)
         })
     }
 
     /// Marks a session to be flushed at the end of the turn: its replies are sent, and its limits
     /// checked.
     pub(crate) fn mark_for_flush(&mut self, conn: ConnId) {
-        if let Some(session) = find_session(&mut self.all, conn)
+        if let Some(session) = self.all.get_mut(conn)
             && !session.lists.is_touched
+            && !is_proxy(conn)
         {
             session.lists.is_touched = true;
             self.to_flush.push(conn);
@@ -141,37 +169,24 @@ impl SessionTable {
 
     /// Takes a session out while its commands are executed.
     pub(crate) fn take(&mut self, conn: ConnId) -> Option<Box<Session>> {
-        let entry = self.slot_mut(conn)?;
-        if entry.as_ref()?.conn == conn { entry.take() } else { None }
+        self.all.list_mut(conn).get_mut(list_index(conn))?.take_if(|session| session.conn == conn)
     }
 
-    /// Puts a session back, and marks it to be flushed at the end of the turn.
-    pub(crate) fn put_back(&mut self, mut session: Box<Session>) {
-        if is_proxy(session.conn) {
-            let index = list_index(session.conn);
-            self.proxies.resize_with(self.proxies.len().max(index + 1), || None);
-            return self.proxies[index] = Some(session);
+    /// Adds a session or puts it back, and marks it to be flushed at the end of the turn.
+    pub(crate) fn put_back(&mut self, session: Box<Session>) {
+        let conn = session.conn;
+        let (list, index) = (self.all.list_mut(conn), list_index(conn));
+        if list.len() <= index {
+            list.resize_with(index + 1, || None);
         }
-        if !session.lists.is_touched {
-            session.lists.is_touched = true;
-            self.to_flush.push(session.conn);
-        }
-        let index = session.conn.index as usize;
-        self.all[index] = Some(session);
+        assert!(list[index].replace(session).is_none(), "each session has its own index");
+        self.mark_for_flush(conn);
     }
 
     /// Retains an output buffer for reuse.
     pub(crate) fn recycle_buffer(&mut self, buffer: Vec<u8>) {
         recycle_buffer(&mut self.spare_buffers, buffer);
     }
-}
-
-/// The session of a connection, if it still exists.
-pub(crate) fn find_session(
-    sessions: &mut [Option<Box<Session>>],
-    conn: ConnId,
-) -> Option<&mut Session> {
-    sessions.get_mut(conn.index as usize)?.as_deref_mut().filter(|session| session.conn == conn)
 }
 
 /// Retains an output buffer for reuse, unless there are enough spares or it is too large.

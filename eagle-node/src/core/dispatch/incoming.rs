@@ -7,10 +7,7 @@
 use super::Core;
 use crate::{
     core::{
-        connection::{
-            CloseState, Session, StopReason, client_limit,
-            table::{SessionTable, find_session},
-        },
+        connection::{CloseState, Session, StopReason, client_limit, table::SessionTable},
         metrics::stats::CoreStats,
     },
     origin::{ConnId, TurnTime},
@@ -32,7 +29,7 @@ impl SessionTable {
 
     /// Resumes a session that was stopped for this reason.
     pub(crate) fn resume_session(&mut self, conn: ConnId, stop_reason: StopReason) {
-        let Some(session) = find_session(&mut self.all, conn) else {
+        let Some(session) = self.all.get_mut(conn) else {
             return;
         };
         if session.stop_reason != stop_reason {

@@ -349,20 +349,28 @@ impl Core {
                     args(index),
                     sample.streamed_bytes,
                 );
-                self.log_costly_command(row.spec, &logged_args, cost, Some(session), now);
+                self.log_costly_command(
+                    row.spec,
+                    &logged_args,
+                    cost,
+                    (session.conn, Some(session)),
+                    now,
+                );
             }
         }
     }
 
-    /// Records a costly command in each log whose threshold it reaches.
+    /// Records a costly command in each log whose threshold it reaches. `executing` is its
+    /// session, if that is not in the table now.
     fn log_costly_command(
         &mut self,
         spec: &CommandSpec,
         logged_args: &[Vec<u8>],
         cost: CommandCost,
-        session: Option<&Session>,
+        (conn, executing): (ConnId, Option<&Session>),
         now: TurnTime,
     ) {
+        let session = executing.or_else(|| self.sessions.get(conn));
         let event = if spec.flags.contains(CommandFlags::FAST) {
             LatencyEvent::FastCommand
         } else {
@@ -462,33 +470,9 @@ impl Core {
                 }
             }
             RequestId::Reply { .. } => {
-                self.log_costly_command_of(
-                    Some(part.conn),
-                    part.spec,
-                    &part.logged_args,
-                    part.cost,
-                    now,
-                );
+                let client = (part.conn, None);
+                self.log_costly_command(part.spec, &part.logged_args, part.cost, client, now);
             }
-        }
-    }
-
-    /// Records a costly command of a connection that is not currently executing, with its client
-    /// details if it is still open.
-    fn log_costly_command_of(
-        &mut self,
-        conn: Option<ConnId>,
-        spec: &'static CommandSpec,
-        logged_args: &[Vec<u8>],
-        cost: CommandCost,
-        now: TurnTime,
-    ) {
-        let session_index =
-            conn.and_then(|conn| Some(self.sessions.get_mut(conn)?.conn.index as usize));
-        let session = session_index.and_then(|index| self.sessions.all[index].take());
-        self.log_costly_command(spec, logged_args, cost, session.as_deref(), now);
-        if let Some(index) = session_index {
-            self.sessions.all[index] = session;
         }
     }
 
@@ -505,13 +489,8 @@ impl Core {
         if is_large || fan_out.slow_ns.is_some() && self.metrics.timing.is_costly(cost) {
             let cost = CommandCost { request_bytes: slowlog::request_bytes(args, 0), ..cost };
             let logged_args = slowlog::logged_args(&self.config, fan_out.meta.spec, args, 0);
-            self.log_costly_command_of(
-                Some(fan_out.conn),
-                fan_out.meta.spec,
-                &logged_args,
-                cost,
-                now,
-            );
+            let client = (fan_out.conn, None);
+            self.log_costly_command(fan_out.meta.spec, &logged_args, cost, client, now);
         }
     }
 

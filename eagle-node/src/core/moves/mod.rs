@@ -28,17 +28,13 @@ pub mod steering;
 
 use std::{any::Any, sync::Arc};
 
-use eagle_resp::{Args, Protocol};
-use eagle_shard::{call::DbId, memory::reservation::MemoryCounter};
+use eagle_shard::memory::reservation::MemoryCounter;
 
 use crate::{
     core::{
         Core,
         cluster::failover_group,
-        connection::{
-            CloseState, Session, StopReason,
-            table::{SessionTable, find_session},
-        },
+        connection::{CloseState, Session, StopReason, table::SessionTable},
         dispatch::paths::ExecutionPath,
         event::CoreActions,
         notify::{
@@ -46,13 +42,12 @@ use crate::{
             tracking::{ClientTracking, TrackingMode},
         },
     },
-    engine::request::{RequestId, RequestKind, internal_request_context},
+    engine::request::RequestKind,
     origin::{ConnId, CoreId, TurnTime},
     shared::{
         SharedState,
         moves::{CachedAddresses, MovePin, PinScope, Transfer},
     },
-    table,
 };
 
 /// How long a session may stay stopped while its replies are sent, in microseconds.
@@ -284,10 +279,7 @@ pub fn depart(
     };
     core.sessions.moves.departures.swap_remove(at);
     core.metrics.stats.moved_connections += 1;
-    let (spec, args) = (table::spec_by_name("ping"), Args::new(&[], &[]));
-    let context = internal_request_context(spec, args, DbId(0), Protocol::Resp2);
-    let request_id = RequestId::Reply { conn: new_conn, request: 0 };
-    core.send_request(to, request_id, new_conn, RequestKind::ResumeMoved, &context);
+    core.send_notice(to, new_conn, RequestKind::ResumeMoved, &[]);
     Some((to, new_conn))
 }
 
@@ -363,8 +355,6 @@ fn adopt(core: &mut Core, arrival: Arrival) {
         session.close_after_replies();
     }
     let sessions = &mut core.sessions;
-    let len = sessions.all.len().max(session.conn.index as usize + 1);
-    sessions.all.resize_with(len, || None);
     sessions.open_count += 1;
     sessions.moves.arriving.push(ArrivingSession {
         conn: session.conn,
@@ -408,7 +398,7 @@ pub(super) fn stop(core: &mut Core) {
 
 /// Records that another client redirects its invalidations to this one.
 pub(crate) fn mark_redirect_target(core: &mut Core, conn: ConnId) {
-    if let Some(session) = find_session(&mut core.sessions.all, conn) {
+    if let Some(session) = core.sessions.all.get_mut(conn) {
         session.is_addressed = true;
     }
 }

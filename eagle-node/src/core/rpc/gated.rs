@@ -169,8 +169,7 @@ impl Core {
         let gated: Vec<ConnId> = self
             .sessions
             .all
-            .iter()
-            .flatten()
+            .connections()
             .filter(|session| {
                 // While a script runs, its client's earlier replies are stored there.
                 let outer = session.script.as_ref().map(|script| &script.client_replies);

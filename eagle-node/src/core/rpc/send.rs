@@ -19,7 +19,7 @@ use eagle_shard::{call::DbId, spec::CommandSpec};
 use crate::{
     core::{
         Core,
-        connection::{CloseState, Session, StopReason, table::find_session},
+        connection::{CloseState, Session, StopReason},
         event::CoreActions,
         rpc::{
             link::IN_FLIGHT_BYTES_MAX,
@@ -126,7 +126,7 @@ impl Core {
         // after them.
         let is_unreplicated = matches!(outcome, RequestOutcome::Unreplicated { .. });
         let is_demoted = is_unreplicated && self.is_demoted();
-        let Some(session) = find_session(&mut self.sessions.all, conn) else {
+        let Some(session) = self.sessions.all.get_mut(conn) else {
             return;
         };
         let level = self.engine.durability_level(session.options.durability);

@@ -23,7 +23,7 @@ use crate::{
     core::{
         Core,
         call::{CoreCall, ReportPayload},
-        connection::{Session, StopReason, table::find_session},
+        connection::{Session, StopReason},
         jobs::{BackgroundJob, JobTask},
         transaction::fan_out::{FanOut, FanOutKind},
     },
@@ -145,7 +145,7 @@ impl Core {
             return self.request_drop_slice(index);
         }
         self.ongoing.fan_outs.remove(index as usize);
-        if let Some(session) = find_session(&mut self.sessions.all, client) {
+        if let Some(session) = self.sessions.all.get_mut(client) {
             session.has_dropped_documents = true;
             // The command that started the deletion has stopped its session with this reason.
             self.resume_session(client, StopReason::AwaitsCredit);

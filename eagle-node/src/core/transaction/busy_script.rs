@@ -201,8 +201,8 @@ impl Core {
 
     /// The longest-running script or function on this core.
     pub(crate) fn longest_running_script(&self, now: TurnTime) -> Option<RunningScript> {
-        let proxies = self.sessions.proxies.iter().flatten().map(|proxy| &**proxy);
-        let running = self.sessions().chain(proxies).filter_map(|session| session.script.as_ref());
+        let running = self.ongoing.scripts.running.iter();
+        let running = running.filter_map(|conn| self.sessions.get(*conn)?.script.as_ref());
         let script = running.min_by_key(|script| script.start_us)?;
         let (name, is_function) = match &script.job {
             ScriptJob::Script { name, .. } => (name, false),

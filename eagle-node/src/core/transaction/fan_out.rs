@@ -30,7 +30,7 @@ use crate::{
         blocked::{table::WakeOn, timers::ReplyDelay},
         call::{CoreReport, MergeCall, NodeHandler, ReportPayload},
         cluster::key_migration::MigratedKeys,
-        connection::{CloseState, Session, StopReason, table::find_session},
+        connection::{CloseState, Session, StopReason},
         dispatch::context::{DispatchFlow, copy_args},
         jobs::JobLogger,
         moves::pins,
@@ -544,7 +544,7 @@ impl Core {
             self.serve_after_unlock(now);
         }
         let is_demoted = finished.writes && self.is_demoted();
-        let Some(session) = find_session(&mut self.sessions.all, finished.conn) else {
+        let Some(session) = self.sessions.all.get_mut(finished.conn) else {
             return;
         };
         if is_demoted && session.close_state != CloseState::Closed && !session.is_internal() {

@@ -104,6 +104,8 @@ pub(crate) struct MultiState {
     needs_client_core: bool,
     /// A request cannot finish by direct calls on held cores alone.
     may_need_locks: bool,
+    /// A request loads or deletes functions.
+    changes_libraries: bool,
     /// The transaction that the client was queueing when this one began to wait for earlier writes.
     interrupted: Option<Box<MultiState>>,
     /// Unless it locks all keys, it locks the shard that owns this hash tag slot.
@@ -193,6 +195,7 @@ impl MultiState {
             self.write_estimates.extend((first..).zip(WriteSize::by_key(spec, args)));
         }
         self.is_certain_write |= spec.writes();
+        self.changes_libraries |= is_script && spec.writes();
         self.missing_flags |= !spec.flags;
         self.write_command =
             self.write_command.or(may_write.then_some(if is_script { DEL } else { spec }));
@@ -264,11 +267,10 @@ impl Core {
         DispatchFlow::Next
     }
 
-    /// Drops the queued requests and the watched keys. Returns false if there was no transaction.
-    pub(crate) fn discard_transaction(&mut self, session: &mut Session) -> bool {
-        let existed = session.transaction.take().is_some();
+    /// Drops the queued requests and the watched keys.
+    pub(crate) fn discard_transaction(&mut self, session: &mut Session) {
+        session.transaction = None;
         self.unwatch_all(session);
-        existed
     }
 
     /// `EXEC` with too many arguments: nothing runs, as in Redis.
@@ -452,9 +454,17 @@ impl Core {
         mut transaction: Box<MultiState>,
         now: TurnTime,
     ) -> DispatchFlow {
+        let (guards, mut library_pin) = (&self.shared.library_guards, None);
+        if transaction.write_command.is_none() && row.spec.name == "fcall" {
+            // A function that replaces it may write.
+            library_pin = guards.try_pin();
+            transaction.write_command = library_pin.is_none().then_some(DEL);
+        }
         let watched = session.watched_keys.names().filter(|_| !transaction.is_single_command);
         let keys = transaction.keys.as_args();
         let mut locks = self.transaction_locks(row, &transaction, keys.iter().chain(watched));
+        locks.library_pin = library_pin;
+        locks.library_change = transaction.changes_libraries.then(|| guards.announce_change());
         locks.write_estimates = self.estimate_transaction_writes(&transaction, &locks);
         self.metrics.stats.all_shards_locks += u64::from(transaction.locks_all && self.cores > 1);
         self.check_slot_when_locked(&mut locks, keys, session.slot_check);
@@ -488,6 +498,7 @@ impl Core {
         now: TurnTime,
     ) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
+        locks.library_pin = None;
         let (conn, is_open) = (fan_out.conn, self.sessions.is_open(fan_out.conn));
         let Some(mut session) = self.sessions.take(conn) else {
             return self.release_locks(&locks, conn, now);
@@ -690,8 +701,7 @@ impl Core {
     /// `CLIENT KILL` waits for its writes.
     #[must_use]
     pub fn needs_connection(&self, conn: ConnId) -> bool {
-        let session = self.sessions.all.get(conn.index as usize).and_then(Option::as_deref);
-        session.is_some_and(|session| session.conn == conn && session.is_in_transaction())
+        self.sessions.get(conn).is_some_and(Session::is_in_transaction)
             || self.ongoing.pending_kills.awaits(conn)
     }
 

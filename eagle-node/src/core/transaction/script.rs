@@ -276,49 +276,51 @@ impl Core {
         if let Some(line) = self.script_start_error(session, declared_flags) {
             return session.reply_error(line);
         }
-        if !session.keys_are_locked() {
-            let scope = self.script_key_scope(&job, args, key_count);
-            let keys = args.from(3).iter().take(key_count);
-            let reach = steering::reach_of_transaction(self, (scope, true), keys, now);
-            if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
-                return DispatchFlow::Wait;
-            }
-            let writes = !is_read_only && !declared_flags.is_some_and(ScriptFlags::never_writes);
-            let script = (job, declared_flags, is_read_only);
-            let (keys, size) = (args.from(3).iter().take(key_count), (args.bytes_len(), true));
-            if may_ship
-                && self.ongoing.scripts.is_shippable(&script.0)
-                && let Some(target) = shipping::choose_target(self, session, keys, size, now)
-            {
-                if shipping::must_wait(self, session, target, now) {
-                    return DispatchFlow::Wait;
-                }
-                let (write_size, script) =
-                    (writes.then(|| WriteSize::estimate(args)), Some(script));
-                let shipment = Shipment { row, args, write_size, script, request_count: 1 };
-                return shipping::send(self, session, target, shipment, now);
-            }
-            if waits_for_replies(session) {
-                return DispatchFlow::Wait;
-            }
-            if !can_run_without_locks(self, session, &args, key_count, scope) {
-                let flow = direct::run(self, session, (row, args), script, (key_count, scope), now);
-                let writes = !declared_flags.is_some_and(ScriptFlags::never_writes);
-                return flow.unwrap_or_else(|| {
-                    self.run_as_transaction(session, row, args, (scope, writes), now)
-                });
-            }
-            if writes
-                && self.waits_for_admission(WriteSize::estimate(args), session.options.source, now)
-            {
-                return self.run_as_transaction(session, row, args, (scope, true), now);
-            }
-            let keys = (key_count, scope);
-            return self.run_script_without_locks(session, (row, args), script, keys, now);
-        }
-        let scope = session.transaction.as_deref().map_or(KeyScope::All, MultiState::key_scope);
         let script = (job, declared_flags, is_read_only);
-        self.begin_script(session, row, script, args, (key_count, scope), now)
+        if session.keys_are_locked() {
+            let scope = session.transaction.as_deref().map_or(KeyScope::All, MultiState::key_scope);
+            return self.begin_script(session, row, script, args, (key_count, scope), now);
+        }
+        let scope = self.script_key_scope(&script.0, args, key_count);
+        let keys = args.from(3).iter().take(key_count);
+        let reach = steering::reach_of_transaction(self, (scope, true), keys, now);
+        if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
+            return DispatchFlow::Wait;
+        }
+        let writes = !is_read_only && !declared_flags.is_some_and(ScriptFlags::never_writes);
+        let (keys, size) = (args.from(3).iter().take(key_count), (args.bytes_len(), true));
+        if may_ship
+            && self.ongoing.scripts.is_shippable(&script.0)
+            && let Some(target) = shipping::choose_target(self, session, keys, size, now)
+            && let Some(library_pin) = match source {
+                ScriptSource::Function => self.shared.library_guards.try_pin().map(Some),
+                _ => Some(None),
+            }
+        {
+            if shipping::must_wait(self, session, target, now) {
+                return DispatchFlow::Wait;
+            }
+            let (write_size, script) = (writes.then(|| WriteSize::estimate(args)), Some(script));
+            let shipment =
+                Shipment { row, args, write_size, script, library_pin, request_count: 1 };
+            return shipping::send(self, session, target, shipment, now);
+        }
+        if waits_for_replies(session) {
+            return DispatchFlow::Wait;
+        }
+        if !can_run_without_locks(self, session, &args, key_count, scope) {
+            let flow = direct::run(self, session, (row, args), script, (key_count, scope), now);
+            let writes = !declared_flags.is_some_and(ScriptFlags::never_writes);
+            return flow.unwrap_or_else(|| {
+                self.run_as_transaction(session, row, args, (scope, writes), now)
+            });
+        }
+        if writes
+            && self.waits_for_admission(WriteSize::estimate(args), session.options.source, now)
+        {
+            return self.run_as_transaction(session, row, args, (scope, true), now);
+        }
+        self.run_script_without_locks(session, (row, args), script, (key_count, scope), now)
     }
 
     /// The keys that a script may use, given that it declares `key_count` keys.

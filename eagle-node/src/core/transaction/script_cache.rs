@@ -332,20 +332,6 @@ impl ScriptCache {
         self.key_usage(job) == Some(KeyUsage::Shippable)
     }
 
-    /// The function that has replaced a shipped one, if it can run in its place: it is shippable
-    /// too, and has the flags that the client's core has checked.
-    pub(crate) fn replacement_of(
-        &self,
-        job: &ScriptJob,
-        flags: Option<ScriptFlags>,
-    ) -> Option<ScriptJob> {
-        let ScriptJob::Function { library: shipped, name } = job else { return None };
-        let (library, function) = self.libraries.find(name.as_bytes())?;
-        (!Arc::ptr_eq(library, shipped) && Some(function.declared_flags) == flags)
-            .then(|| ScriptJob::Function { library: Arc::clone(library), name: Arc::clone(name) })
-            .filter(|job| self.is_shippable(job))
-    }
-
     fn key_usage(&self, job: &ScriptJob) -> Option<KeyUsage> {
         match job {
             ScriptJob::Script { name, .. } => self.cached.get(name).map(|cached| cached.key_usage),

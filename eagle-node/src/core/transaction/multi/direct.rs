@@ -54,6 +54,7 @@ pub(super) fn start_exec(
     let is_small = transaction.count <= DIRECT_ITEMS_MAX
         && transaction.requests.len() + session.watched_keys.bytes() <= DIRECT_BYTES_MAX;
     let is_direct = is_small
+        && !transaction.changes_libraries
         && match transaction.is_stream_batch {
             true => ExecutionPath::HoldForStream.is_possible(home, session),
             false => policy::may_run_directly(home, session),

@@ -14,7 +14,7 @@ use crate::{
         metrics::errors::ReplyOrigin,
         transaction::shipping::{self, Shipment, ShippingTarget},
     },
-    engine::{locks::KeyHashes, request::RequestContext},
+    engine::request::RequestContext,
     origin::TurnTime,
     table::CommandRow,
 };
@@ -59,7 +59,8 @@ pub(super) fn send(
         sum
     });
     let (args, request_count) = (args.as_args(), transaction.count);
-    let shipment = Shipment { row, args, write_size, script: None, request_count };
+    let shipment =
+        Shipment { row, args, write_size, script: None, library_pin: None, request_count };
     shipping::send(home, session, target, shipment, now)
 }
 
@@ -82,15 +83,10 @@ pub(in crate::core::transaction) fn run(
         proxy.replies.count_errors(&mut home.metrics.stats);
         return home.engine.release_reservation(client);
     }
-    // The locks only protect its keys from eviction.
-    let keys: KeyHashes = context.key_hashes(home.hash_seed).collect();
-    home.engine.locks.lock(true, &keys);
     home.engine.begin_atomic_group();
     run_requests(home, proxy, count, context);
     home.engine.propagate_transaction_end(proxy.conn);
     home.engine.release_reservation(client);
-    home.engine.locks.unlock(&keys);
-    home.engine.propagate_deferred_deletions();
     home.end_atomic_group(proxy.conn, true, context.now);
 }
 

@@ -41,6 +41,7 @@ use crate::{
         ShippedTransaction,
     },
     origin::{CoreId, TurnTime},
+    shared::library_guard::LibraryGuard,
     table::{self, CommandRow},
 };
 
@@ -58,6 +59,7 @@ pub(super) struct Shipment<'a> {
     /// What it may write, unless it only reads.
     pub(super) write_size: Option<WriteSize>,
     pub(super) script: Option<ShippedScript>,
+    pub(super) library_pin: Option<LibraryGuard>,
     pub(super) request_count: usize,
 }
 
@@ -132,7 +134,7 @@ pub(super) fn send(
     shipment: Shipment<'_>,
     now: TurnTime,
 ) -> DispatchFlow {
-    let Shipment { row, args, write_size, script, request_count } = shipment;
+    let Shipment { row, args, write_size, script, library_pin, request_count } = shipment;
     let spec = request_spec(row, write_size.is_some());
     let meta = RequestMeta {
         first_key: Some(target.first_key),
@@ -147,6 +149,7 @@ pub(super) fn send(
     let shipped = Some(Arc::new(ShippedTransaction {
         row,
         script,
+        library_pin,
         request_count,
         user: session.user.clone(),
         client_id: session.id,

@@ -12,14 +12,16 @@ use crate::{
     core::{
         Core,
         connection::{
-            CloseState, Session, command_memory::is_script_memory_full, table::proxy_conn,
+            CloseState, Session,
+            command_memory::is_script_memory_full,
+            table::{SessionTable, proxy_conn},
         },
         rpc::message::RequestOutcome,
         transaction::{key_analysis::KeyScope, multi},
     },
     engine::{
         durability::commit_gate::DurabilityLevel,
-        request::{PeerRequest, RequestContext, RequestId, ShippedScript, ShippedTransaction},
+        request::{PeerRequest, RequestContext, RequestId, ShippedTransaction},
     },
     origin::{ConnId, CoreId, TurnTime},
 };
@@ -51,10 +53,21 @@ struct ProxiedRequest {
 }
 
 impl ProxyTable {
-    /// Whether [`poll`] is due.
+    /// Whether no shipped transaction is suspended or about to start.
     #[inline]
-    pub(crate) fn has_work(&self) -> bool {
-        self.needs_turn || !self.suspended.is_empty()
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.needs_turn && self.suspended.is_empty()
+    }
+
+    /// Whether [`poll`] is due. It is not while a script waits for the disk.
+    #[inline]
+    pub(crate) fn has_work(&self, sessions: &SessionTable) -> bool {
+        !self.is_idle() && (self.needs_turn || self.next_finished(sessions).is_some())
+    }
+
+    fn next_finished(&self, sessions: &SessionTable) -> Option<usize> {
+        let is_finished = |conn| sessions.get(conn).is_some_and(|proxy| !proxy.is_in_transaction());
+        self.suspended.iter().find(|(_, request)| is_finished(request.proxy)).map(|(at, _)| at)
     }
 }
 
@@ -81,7 +94,11 @@ pub(crate) fn serve(
     let mut proxy = take_proxy(home, shipped, context);
     let timer = home.metrics.call_times.start();
     match &shipped.script {
-        Some(script) => run_script(home, &mut proxy, shipped, script, context),
+        Some(script) => {
+            let keys = (context.meta.spec.key_indices(context.args).count(), KeyScope::Declared);
+            let command = (shipped.row, context.args);
+            home.run_script_without_locks(&mut proxy, command, script.clone(), keys, context.now);
+        }
         None => multi::shipped::run(home, &mut proxy, shipped.request_count, context),
     }
     let proxied = ProxiedRequest {
@@ -118,6 +135,7 @@ fn take_proxy(
     });
     (proxy.conn, proxy.core, proxy.id) = (conn, home.id, shipped.client_id);
     (proxy.db, proxy.protocol, proxy.slot_check) = (meta.db, meta.protocol, meta.slot_check);
+    proxy.lists.is_backlogged = false;
     proxy.peer.clone_from(&shipped.peer);
     proxy.identity.name.clone_from(&shipped.client_name);
     if !proxy.is_authenticated() || !std::sync::Arc::ptr_eq(&proxy.user, &shipped.user) {
@@ -132,25 +150,10 @@ fn take_proxy(
     proxy
 }
 
-fn run_script(
-    home: &mut Core,
-    proxy: &mut Session,
-    shipped: &ShippedTransaction,
-    script: &ShippedScript,
-    context: &RequestContext<'_>,
-) {
-    let key_count = context.meta.spec.key_indices(context.args).count();
-    let (command, keys) = ((shipped.row, context.args), (key_count, KeyScope::Declared));
-    // It may have waited for a transaction that has changed both its keys and its library.
-    let (job, flags, is_read_only) = script;
-    let job = home.ongoing.scripts.replacement_of(job, *flags).unwrap_or_else(|| job.clone());
-    home.run_script_without_locks(proxy, command, (job, *flags, *is_read_only), keys, context.now);
-}
-
 /// Sends a finished proxy's reply as the response, once the data that it exposes is durable.
 fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
     let ProxiedRequest { from, request_id, request_bytes, .. } = request;
-    let (mut reply, position) = proxy.replies.take_all();
+    let (reply, position) = proxy.replies.take_all();
     let gate = &home.engine.gate;
     let position = position.filter(|position| !gate.watermarks().covers(*position));
     if proxy.close_state != CloseState::Open || position.is_some() && gate.has_failed() {
@@ -160,11 +163,8 @@ fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
     if let Some(position) = position {
         home.peers.respond_when_durable(from, request_id, request_bytes, position, (reply, false));
     } else {
-        let len = reply.len();
-        home.peers.links[from.index()].outbox.response_bytes().extend_from_slice(&reply);
-        home.count_response_memory(from, None, len);
-        home.peers.respond(from, request_id, request_bytes, RequestOutcome::Reply { len });
-        reply.clear();
+        home.count_response_memory(from, None, reply.len());
+        home.peers.respond_with(from, request_id, request_bytes, &reply);
         home.sessions.recycle_buffer(reply);
     }
     home.ongoing.proxies.idle = Some(proxy);
@@ -173,19 +173,14 @@ fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
 /// At the end of a turn: responds for the scripts that have finished, and starts deferred requests.
 #[inline]
 pub(crate) fn poll(home: &mut Core, now: TurnTime) {
-    if home.ongoing.proxies.has_deferred || home.ongoing.proxies.has_work() {
+    if home.ongoing.proxies.has_deferred || !home.ongoing.proxies.is_idle() {
         poll_requests(home, now);
     }
 }
 
 #[cold]
 fn poll_requests(home: &mut Core, now: TurnTime) {
-    let is_finished = |request: &ProxiedRequest| {
-        home.sessions.get(request.proxy).is_some_and(|proxy| !proxy.is_in_transaction())
-    };
-    let suspended = home.ongoing.proxies.suspended.iter();
-    let finished = suspended.filter(|(_, request)| is_finished(request)).map(|(index, _)| index);
-    for index in finished.collect::<Vec<_>>() {
+    while let Some(index) = home.ongoing.proxies.next_finished(&home.sessions) {
         let request = home.ongoing.proxies.suspended.remove(index);
         let proxy = home.sessions.take(request.proxy).expect("it was just found");
         respond(home, request, proxy);
