@@ -88,14 +88,16 @@ fn begin_channel_list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutc
 
 /// Sends a message only to cores with subscribers. If all subscribers are on this core, it is
 /// delivered at once, unless it would overtake earlier requests of the client that are still in
-/// flight.
+/// flight, or keyspace events.
 fn publish_message(
     core: &mut Core,
     call: &mut NodeCall<'_>,
     subscription_kind: SubscriptionKind,
 ) -> Result<StartOutcome, Error> {
     let cores = core.subscriber_cores().to_vec();
-    let is_in_order = !call.session.awaits_replies() && !call.session.is_subscriber();
+    let sequence = core.next_message_sequence();
+    let is_in_order =
+        sequence.is_none() && !call.session.awaits_replies() && !call.session.is_subscriber();
     let is_local = cores.is_empty() || is_in_order && cores == [core.id()];
     // `has_credit` is flow control: only so many requests may be in flight to a core.
     if !is_local && !cores.iter().all(|to| core.has_credit(*to, call.session)) {
@@ -121,7 +123,7 @@ fn publish_message(
         call.reply.integer(count as i64);
         return Ok(StartOutcome::Replied);
     }
-    Ok(StartOutcome::FanOutTo(cores))
+    Ok(StartOutcome::FanOutTo(cores, sequence))
 }
 
 fn publish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -230,14 +232,12 @@ fn report(core: &Core, payload: ReportPayload) -> CoreReport {
     CoreReport { core: core.id(), payload }
 }
 
-fn publish_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let count = core.deliver_message(SubscriptionKind::Channel, &call.args[1], &call.args[2]);
-    report(core, ReportPayload::Counts(vec![count]))
+fn publish_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+    report(core, ReportPayload::WhenPublished(SubscriptionKind::Channel))
 }
 
-fn spublish_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let count = core.deliver_message(SubscriptionKind::Shard, &call.args[1], &call.args[2]);
-    report(core, ReportPayload::Counts(vec![count]))
+fn spublish_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+    report(core, ReportPayload::WhenPublished(SubscriptionKind::Shard))
 }
 
 fn names_of(core: &Core, call: &CoreCall<'_>, subscription_kind: SubscriptionKind) -> CoreReport {

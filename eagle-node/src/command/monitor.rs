@@ -1,5 +1,5 @@
 //! The MONITOR command: streams the commands of all clients as they arrive
-//! ([`crate::core::metrics::monitor`]).
+//! ([`crate::core::notify::monitor`]).
 
 use eagle_resp::Reply;
 use eagle_shard::error::Error;

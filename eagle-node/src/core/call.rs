@@ -17,6 +17,7 @@ use crate::{
             hot_keys, slowlog,
             stats::{MemoryStats, StatsSnapshot},
         },
+        notify::pubsub::SubscriptionKind,
         transaction::{
             script::ScriptSource,
             script_cache::{KillResult, RunningScript},
@@ -88,8 +89,8 @@ pub enum StartOutcome {
     /// All cores report, and the merge receives this value.
     FanOutWith(i64),
     /// Only these cores report. Unlike with `FanOut`, the connection's later requests may run
-    /// meanwhile.
-    FanOutTo(Vec<CoreId>),
+    /// meanwhile. A sequence number is passed to them as a further argument.
+    FanOutTo(Vec<CoreId>, Option<u64>),
     /// Too many requests are in flight to one of the cores. The command is retried later.
     RetryLater,
     /// The handler has stopped the session. The command is retried when that resumes.
@@ -248,6 +249,8 @@ pub enum ReportPayload {
     /// The report follows when all writes that the core has started have finished: for `CLIENT
     /// PAUSE`.
     WhenQuiescent,
+    /// [`Self::Counts`] follows when the message of a `PUBLISH` has been delivered.
+    WhenPublished(SubscriptionKind),
     /// [`Self::Synced`] follows: for `WAITAOF`.
     WhenSynced {
         /// When the shard's log is durable up to this position.

@@ -49,7 +49,6 @@ impl PeerMessage {
             && self.bytes.len() <= LIGHT_MESSAGE_BYTES_MAX
             && self.responses.is_empty()
             && self.slowlog_parts.is_empty()
-            && self.monitor_lines.is_empty()
             && self.events.is_empty()
             && self.requests.iter().all(PeerRequest::is_short)
     }

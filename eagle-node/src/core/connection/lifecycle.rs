@@ -80,9 +80,7 @@ impl Core {
                 let _connection = dispatch::connection_span(&session);
                 tracing::debug!(commands = session.activity.commands, "Client closed connection");
             }
-            if session.options.is_monitor {
-                self.unregister_monitor(conn);
-            }
+            self.remove_monitor(&mut session);
             client_limit::release(&mut session, &mut self.sessions.open_count, &self.shared);
         }
     }

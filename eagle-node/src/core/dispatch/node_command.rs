@@ -90,7 +90,9 @@ impl Core {
             }
             // 0: no value for the merge step.
             StartOutcome::FanOut => self.start_reports(session, row, args, 0),
-            StartOutcome::FanOutTo(cores) => self.start_reports_from(session, row, args, &cores),
+            StartOutcome::FanOutTo(cores, sequence) => {
+                self.start_reports_from(session, row, args, (&cores, sequence))
+            }
             // Too many requests to another core are in flight.
             StartOutcome::RetryLater => {
                 session.stop_reason = StopReason::AwaitsCredit;

@@ -3,17 +3,16 @@
 pub(crate) mod call_times;
 pub(crate) mod errors;
 pub mod hot_keys;
-pub mod monitor;
 pub mod slowlog;
 pub mod stats;
 pub(crate) mod stats_snapshot;
 pub mod timing;
 
 use self::{
-    call_times::CallTimes, hot_keys::HotKeys, monitor::MonitorState, slowlog::CommandLog,
-    stats::CoreStats, timing::TimingSamples,
+    call_times::CallTimes, hot_keys::HotKeys, slowlog::CommandLog, stats::CoreStats,
+    timing::TimingSamples,
 };
-use crate::acl;
+use crate::{acl, origin::ConnId, shared::subscribers::SubscriberCores};
 
 /// The metrics of a core.
 pub(crate) struct CoreMetrics {
@@ -49,4 +48,15 @@ impl CoreMetrics {
             session_bytes: 0,
         }
     }
+}
+
+/// A core's `MONITOR` state.
+#[derive(Debug, Default)]
+pub(crate) struct MonitorState {
+    /// Its connections that have sent `MONITOR`.
+    pub clients: Vec<ConnId>,
+    /// The cores with such connections.
+    pub monitor_cores: SubscriberCores,
+    /// Lines of this turn.
+    pub lines: Vec<u8>,
 }

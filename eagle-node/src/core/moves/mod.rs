@@ -26,7 +26,7 @@ pub(crate) mod pins;
 pub mod placement;
 pub mod steering;
 
-use std::{any::Any, sync::Arc};
+use std::any::Any;
 
 use eagle_shard::memory::reservation::MemoryCounter;
 
@@ -38,7 +38,7 @@ use crate::{
         dispatch::paths::ExecutionPath,
         event::CoreActions,
         notify::{
-            pubsub::SubscriptionKind,
+            pubsub::{Subscription, SubscriptionKind},
             tracking::{ClientTracking, TrackingMode},
         },
     },
@@ -119,7 +119,7 @@ struct ArrivingSession {
 struct Arrival {
     session: Session<()>,
     socket: MovedSocket,
-    subscriptions: Vec<(SubscriptionKind, Arc<[u8]>)>,
+    subscriptions: Vec<Subscription>,
     tracking: Option<Box<ClientTracking>>,
     /// The version of the configuration that its user is from.
     config_version: u64,
@@ -303,12 +303,7 @@ fn announce(
 /// Removes a session from its core.
 fn detach(core: &mut Core, transfer: Transfer, new_conn: ConnId, socket: MovedSocket) -> Arrival {
     let mut session = core.sessions.take(transfer.from.1).expect("it is ready to leave");
-    let subscriptions = session.subscriptions.iter().flat_map(|own| {
-        let of_kind = move |kind| own.names(kind).map(move |name| (kind, name.clone()));
-        SubscriptionKind::ALL.into_iter().flat_map(of_kind)
-    });
-    let (subscriptions, tracking) = (subscriptions.collect(), session.tracking.clone());
-    core.unsubscribe_all(&mut session);
+    let (subscriptions, tracking) = (core.unsubscribe_all(&mut session), session.tracking.clone());
     core.disable_tracking(&mut session);
     core.metrics.session_bytes -= session.accounting.accounted_memory as u64;
     core.sessions.client_memory.remove(&mut session, &core.shared.client_memory);

@@ -11,11 +11,12 @@
 //! the two events in that order, even if the keys are on different cores. Events get sequence
 //! numbers from one shared counter. A core that receives an event reads the counter, waits one
 //! *turn* (event loop iteration) for the events of all other cores, and then publishes those with
-//! lower numbers.
+//! lower numbers. While events have subscribers, the messages of `PUBLISH` take part in this order.
 //!
 //! Nothing here waits for a client. While no client needs changes, the shards report none.
 
 use ahash::AHashMap;
+use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     call::DbId,
     keyspace::change::{ChangedFields, EventClass, KeyChange, KeyEvent},
@@ -26,9 +27,14 @@ use crate::{
     config::NotifyFlags,
     core::{
         Core,
+        blocked::pause::ReportRequest,
+        call::{CoreReport, ReportPayload},
         moves::pins,
         notify::pubsub::SubscriptionKind,
-        rpc::events::{PeerEvent, PeerEvents},
+        rpc::{
+            events::{PeerEvent, PeerEvents},
+            message::RequestOutcome,
+        },
     },
     origin::{ClientId, CoreId},
     shared::subscribers::SubscriberCores,
@@ -40,15 +46,12 @@ const NAME_KIND_COUNT: usize = 4;
 /// The kind for tracking prefixes (`BCAST`).
 pub(crate) const PREFIX_KIND: u8 = 3;
 
-/// An event that is not yet published.
+/// An event or a message that waits for those with lower sequence numbers.
 #[derive(Debug)]
-struct PendingEvent {
-    sequence: u64,
-    event: &'static str,
-    db: DbId,
-    key: Box<[u8]>,
-    /// It is about fields of a hash.
-    is_field_event: bool,
+enum Publication {
+    Event(KeyEvent, DbId, Box<[u8]>),
+    /// The arguments of a `PUBLISH`, whose request gets the number of receivers.
+    Message(SubscriptionKind, OwnedArgs, ReportRequest),
 }
 
 /// A core's state for distributing key changes.
@@ -64,7 +67,7 @@ pub(crate) struct KeyspaceEvents {
     pub(crate) bcast_cores: SubscriberCores,
     /// The events that this core sends to itself.
     pub(crate) local_events: PeerEvents,
-    pending: Vec<PendingEvent>,
+    pending: Vec<(u64, Publication)>,
     /// All events with lower sequence numbers had arrived before the last turn.
     complete_below_sequence: u64,
     /// The channels, patterns and prefixes that this core counts, each with the number of cores
@@ -82,6 +85,10 @@ impl KeyspaceEvents {
     /// The distinct names of each kind in use on any core, among those that this core counts.
     pub(crate) fn counts(&self) -> [u64; NAME_KIND_COUNT] {
         self.counts
+    }
+
+    fn has_subscribers(&self) -> bool {
+        !self.subscriber_cores.cores().is_empty() && !self.notify_flags.classes().is_empty()
     }
 
     fn count_name(&mut self, kind: u8, name: &[u8], is_added: bool) {
@@ -171,17 +178,45 @@ impl Core {
     }
 
     fn send_keyspace_event(&mut self, change: KeyChange<'_>) {
-        let KeyEvent { name: event, class } = change.event;
-        let count = self.ongoing.keyspace_events.subscriber_cores.cores().len();
-        let sequence = if count > 0 { self.shared.next_event_sequence() } else { 0 };
-        for at in 0..count {
+        let Some(sequence) = self.next_event_sequence() else { return };
+        for at in 0..self.ongoing.keyspace_events.subscriber_cores.cores().len() {
             let core = self.ongoing.keyspace_events.subscriber_cores.cores()[at];
-            let event = match class {
-                EventClass::SUBKEYS => PeerEvent::HashFields { sequence, event },
-                _ => PeerEvent::Keyspace { sequence, event },
-            };
+            let event = PeerEvent::Keyspace(sequence, change.event);
             self.events_for(core).add(event, change.db, change.key);
         }
+    }
+
+    fn next_event_sequence(&self) -> Option<u64> {
+        self.ongoing.keyspace_events.has_subscribers().then(|| self.shared.next_event_sequence())
+    }
+
+    /// The sequence number of a message that a client publishes now, if it needs one.
+    pub(crate) fn next_message_sequence(&mut self) -> Option<u64> {
+        refresh_listener_cores(self);
+        self.next_event_sequence()
+    }
+
+    /// Serves this core's part of `PUBLISH`. A fourth argument is its sequence number.
+    pub(crate) fn publish_in_order(
+        &mut self,
+        kind: SubscriptionKind,
+        args: Args<'_>,
+        request: ReportRequest,
+    ) {
+        let pending = &mut self.ongoing.keyspace_events.pending;
+        let given = args.get(3).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
+        // Without one, it must still follow the earlier messages from its core.
+        let is_earlier = |(_, earlier): &&(u64, Publication)| matches!(earlier, Publication::Message(.., other) if other.from == request.from);
+        match given.or_else(|| Some(pending.iter().rfind(is_earlier)?.0)) {
+            Some(at) => pending.push((at, Publication::Message(kind, args.into(), request))),
+            None => self.publish_message(kind, args, request),
+        }
+    }
+
+    fn publish_message(&mut self, kind: SubscriptionKind, args: Args<'_>, request: ReportRequest) {
+        let payload = ReportPayload::Counts(vec![self.deliver_message(kind, &args[1], &args[2])]);
+        let outcome = RequestOutcome::Report(Box::new(CoreReport { core: self.id, payload }));
+        self.peers.respond(request.from, request.request_id, request.request_bytes, outcome);
     }
 
     /// Handles events from another core or from this one.
@@ -190,15 +225,16 @@ impl Core {
             // Some are only delivered at the end of a turn.
             pins::pin_listeners(self);
         }
+        if events.has_lost_monitor_lines {
+            self.close_lagging_clients(self.metrics.monitor.clients.clone());
+        }
         for (event, db, key) in events.iter() {
             match event {
-                PeerEvent::Keyspace { sequence, event: name }
-                | PeerEvent::HashFields { sequence, event: name } => {
-                    let is_field_event = matches!(event, PeerEvent::HashFields { .. });
-                    let waiting =
-                        PendingEvent { sequence, event: name, db, key: key.into(), is_field_event };
-                    self.ongoing.keyspace_events.pending.push(waiting);
+                PeerEvent::Keyspace(sequence, event) => {
+                    let event = Publication::Event(event, db, key.into());
+                    self.ongoing.keyspace_events.pending.push((sequence, event));
                 }
+                PeerEvent::MonitorLines => self.deliver_monitor_lines(key),
                 PeerEvent::NameUse { kind, is_added } => {
                     self.ongoing.keyspace_events.count_name(kind, key, is_added);
                 }
@@ -246,66 +282,50 @@ impl Core {
         }
     }
 
-    /// Publishes the events that no earlier event can precede any more.
+    /// Publishes the events and messages that no earlier one can precede any more.
     fn publish_events(&mut self) {
-        let mut waiting = std::mem::take(&mut self.ongoing.keyspace_events.pending);
-        waiting.sort_by_key(|event| event.sequence);
-        let horizon = if self.cores == 1 {
-            u64::MAX
-        } else {
-            self.ongoing.keyspace_events.complete_below_sequence
-        };
-        let due = waiting.partition_point(|event| event.sequence < horizon);
-        let notify_flags = self.ongoing.keyspace_events.notify_flags;
-        for PendingEvent { event, db, key, is_field_event, .. } in waiting.drain(..due) {
-            if is_field_event {
-                self.publish_fields(event, db, &key);
-                continue;
-            }
-            if notify_flags.by_key {
-                let channel = [format!("__keyspace@{}__:", db.0).as_bytes(), &key].concat();
-                self.deliver_message(SubscriptionKind::Channel, &channel, event.as_bytes());
-            }
-            if notify_flags.by_event {
-                let channel = format!("__keyevent@{}__:{event}", db.0);
-                self.deliver_message(SubscriptionKind::Channel, channel.as_bytes(), &key);
+        let events = &mut self.ongoing.keyspace_events;
+        let mut pending = std::mem::take(&mut events.pending);
+        pending.sort_by_key(|(sequence, _)| *sequence);
+        let horizon = if self.cores == 1 { u64::MAX } else { events.complete_below_sequence };
+        let due = pending.partition_point(|(sequence, _)| *sequence < horizon);
+        for (_, publication) in pending.drain(..due) {
+            match publication {
+                Publication::Event(event, db, key) => self.publish_event(event, db, &key),
+                Publication::Message(kind, args, request) => {
+                    self.publish_message(kind, args.as_args(), request);
+                }
             }
         }
-        self.ongoing.keyspace_events.pending = waiting;
+        self.ongoing.keyspace_events.pending = pending;
         self.ongoing.keyspace_events.complete_below_sequence = self.shared.event_sequence();
     }
 
-    /// Publishes an event about fields of a hash, on up to four kinds of channels.
-    fn publish_fields(&mut self, event: &str, DbId(db): DbId, changed_fields: &[u8]) {
-        let Some(changed_fields) = ChangedFields::parse(changed_fields) else { return };
-        let (key, fields) = (changed_fields.key, changed_fields.fields);
-        let [by_key, by_event, by_field, by_both] =
-            self.ongoing.keyspace_events.notify_flags.field_channels;
-        if by_key {
-            let channel = [format!("__subkeyspace@{db}__:").as_bytes(), key].concat();
-            self.deliver_message(
-                SubscriptionKind::Channel,
-                &channel,
-                &[event.as_bytes(), b"|", fields].concat(),
-            );
-        }
-        if by_event {
-            let channel = format!("__subkeyevent@{db}__:{event}");
-            let message = [format!("{}:", key.len()).as_bytes(), key, b"|", fields].concat();
-            self.deliver_message(SubscriptionKind::Channel, channel.as_bytes(), &message);
-        }
-        // A newline separates key and field, so a key that contains one would be ambiguous.
-        if by_field && !key.contains(&b'\n') {
-            for field in changed_fields.iter() {
-                let channel = format!("__subkeyspaceitem@{db}__:");
-                let channel = [channel.as_bytes(), key, b"\n", field].concat();
-                self.deliver_message(SubscriptionKind::Channel, &channel, event.as_bytes());
+    /// Publishes an event on each kind of channel that is enabled.
+    fn publish_event(&mut self, event: KeyEvent, DbId(db): DbId, key: &[u8]) {
+        let (flags, name) = (self.ongoing.keyspace_events.notify_flags, event.name.as_bytes());
+        let mut publish = |is_enabled: bool, kind: &str, subject: &[&[u8]], message: &[&[u8]]| {
+            if is_enabled {
+                let mut channel = format!("__{kind}@{db}__:").into_bytes();
+                subject.iter().for_each(|part| channel.extend_from_slice(part));
+                self.deliver_message(SubscriptionKind::Channel, &channel, &message.concat());
             }
+        };
+        if event.class != EventClass::SUBKEYS {
+            publish(flags.by_key, "keyspace", &[key], &[name]);
+            return publish(flags.by_event, "keyevent", &[name], &[key]);
         }
-        if by_both {
-            let channel = [format!("__subkeyspaceevent@{db}__:{event}|").as_bytes(), key].concat();
-            self.deliver_message(SubscriptionKind::Channel, &channel, fields);
+        let Some(changed) = ChangedFields::parse(key) else { return };
+        let (key, fields, key_len) = (changed.key, changed.fields, changed.key.len().to_string());
+        let [by_key, by_event, by_field, by_both] = flags.field_channels;
+        publish(by_key, "subkeyspace", &[key], &[name, b"|", fields]);
+        publish(by_event, "subkeyevent", &[name], &[key_len.as_bytes(), b":", key, b"|", fields]);
+        // A newline separates key and field, so a key that contains one would be ambiguous.
+        let by_field = by_field && !key.contains(&b'\n');
+        for field in changed.iter() {
+            publish(by_field, "subkeyspaceitem", &[key, b"\n", field], &[name]);
         }
+        publish(by_both, "subkeyspaceevent", &[name, b"|", key], &[fields]);
     }
 
     /// Reports that this core's clients started or stopped using a name. The core that owns the
@@ -321,8 +341,7 @@ fn refresh_listener_cores(core: &mut Core) -> bool {
     core.refresh_bcast_cores();
     let events = &mut core.ongoing.keyspace_events;
     events.subscriber_cores.refresh(&core.shared.keyspace_subscribers);
-    !events.bcast_cores.cores().is_empty()
-        || !events.subscriber_cores.cores().is_empty() && !events.notify_flags.classes().is_empty()
+    !events.bcast_cores.cores().is_empty() || events.has_subscribers()
 }
 
 /// Whether another node owns the changed key's slot, and therefore publishes its events. The

@@ -1,8 +1,10 @@
-//! Push notifications to clients: pub/sub messages (`pubsub`), keyspace events (`keyspace_events`)
-//! and invalidations (`tracking`). `WATCH` (`watch`) is driven by the same key changes.
+//! Push messages to clients: pub/sub messages (`pubsub`), keyspace events (`keyspace_events`),
+//! invalidations (`tracking`) and `MONITOR` lines (`monitor`). `WATCH` (`watch`) is driven by the
+//! same key changes.
 
 pub(crate) mod cluster_pubsub;
 pub(crate) mod keyspace_events;
+pub mod monitor;
 pub(crate) mod pubsub;
 pub(crate) mod tracking;
 pub(crate) mod watch;

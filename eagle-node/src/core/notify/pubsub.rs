@@ -21,7 +21,7 @@ use crate::{
 
 /// The kinds of subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SubscriptionKind {
+pub enum SubscriptionKind {
     /// A channel, by exact name.
     Channel,
     /// All channels that match a pattern.
@@ -37,6 +37,8 @@ impl SubscriptionKind {
 
 /// A channel or pattern, shared by the client's table and the core's.
 type ChannelName = Arc<[u8]>;
+/// One subscription of a client.
+pub(crate) type Subscription = (SubscriptionKind, ChannelName);
 
 /// The overhead of a subscription in both tables, in bytes.
 const SUBSCRIPTION_OVERHEAD_BYTES: usize = 100;
@@ -153,12 +155,13 @@ impl Session {
 
     /// Whether its user may still use all channels to which it has subscribed.
     pub(crate) fn may_keep_subscriptions(&self) -> bool {
-        self.subscriptions.as_ref().is_none_or(|subscriptions| {
-            SubscriptionKind::ALL.into_iter().all(|kind| {
-                let is_pattern = kind == SubscriptionKind::Pattern;
-                subscriptions.names(kind).all(|name| self.user.may_use_channel(name, is_pattern))
-            })
-        })
+        self.all_subscriptions()
+            .all(|(kind, name)| self.user.may_use_channel(&name, kind == SubscriptionKind::Pattern))
+    }
+
+    fn all_subscriptions(&self) -> impl Iterator<Item = Subscription> {
+        let sets = self.subscriptions.iter().flat_map(|own| &own.names).zip(SubscriptionKind::ALL);
+        sets.flat_map(|(names, kind)| names.iter().map(move |name| (kind, name.clone())))
     }
 
     /// How many subscriptions of one kind it has.
@@ -216,35 +219,25 @@ impl Core {
         name: &[u8],
     ) {
         let Some(subscriptions) = &mut session.subscriptions else { return };
-        let existed = subscriptions.remove(kind, name);
-        let is_last = subscriptions.is_empty();
-        if existed {
-            self.remove_subscription(kind, name, session.conn);
+        if !subscriptions.remove(kind, name) {
+            return;
         }
-        if is_last {
-            session.subscriptions = None;
-            self.remove_subscriber();
-        }
-    }
-
-    fn remove_subscription(&mut self, kind: SubscriptionKind, name: &[u8], conn: ConnId) {
         let channels = &mut self.ongoing.channels;
-        let is_last = channels.remove(kind, name, conn);
+        if subscriptions.is_empty() {
+            session.subscriptions = None;
+            channels.subscriber_count -= 1;
+            if channels.subscriber_count == 0 {
+                self.shared.subscribers.update(self.id, |count| count - 1);
+            }
+        }
         if matches_keyspace_events(kind, name) {
             channels.keyspace_subscriptions -= 1;
             if channels.keyspace_subscriptions == 0 {
                 self.shared.keyspace_subscribers.update(self.id, |count| count - 1);
             }
         }
-        if is_last {
+        if channels.remove(kind, name, session.conn) {
             self.report_name_use(kind as u8, name, false);
-        }
-    }
-
-    fn remove_subscriber(&mut self) {
-        self.ongoing.channels.subscriber_count -= 1;
-        if self.ongoing.channels.subscriber_count == 0 {
-            self.shared.subscribers.update(self.id, |count| count - 1);
         }
     }
 
@@ -261,14 +254,16 @@ impl Core {
 
     /// Closes the subscribers to keyspace events, because they have missed some.
     pub(crate) fn close_keyspace_subscribers(&mut self) {
-        let tables = [SubscriptionKind::Channel, SubscriptionKind::Pattern]
-            .map(|kind| (kind, &self.ongoing.channels.tables[kind as usize]));
-        let names = tables
-            .into_iter()
-            .flat_map(|(kind, table)| table.iter().map(move |entry| (kind, entry)));
-        let clients = names.filter(|(kind, (name, _))| matches_keyspace_events(*kind, name));
-        let clients: AHashSet<ConnId> =
-            clients.flat_map(|(_, (_, clients))| clients.iter().copied()).collect();
+        let mut clients = AHashSet::<ConnId>::new();
+        for (kind, table) in SubscriptionKind::ALL.into_iter().zip(&self.ongoing.channels.tables) {
+            let matching = table.iter().filter(|(name, _)| matches_keyspace_events(kind, name));
+            clients.extend(matching.flat_map(|(_, clients)| clients));
+        }
+        self.close_lagging_clients(clients);
+    }
+
+    /// Closes clients whose push messages were dropped, so that none sees a gap.
+    pub(super) fn close_lagging_clients(&mut self, clients: impl IntoIterator<Item = ConnId>) {
         for conn in clients {
             self.metrics.stats.closed_by_output_limit += 1;
             // `false`: at once, without its unsent replies.
@@ -295,48 +290,37 @@ impl Core {
                     reply.integer(session.subscription_count(SubscriptionKind::Shard) as i64);
                     session.send_push(&bytes);
                 });
-                self.sessions.mark_for_flush(conn);
             }
         }
     }
 
-    /// Removes all subscriptions of a client.
-    pub(crate) fn unsubscribe_all(&mut self, session: &mut Session) {
-        let Some(subscriptions) = session.subscriptions.take() else { return };
-        for kind in SubscriptionKind::ALL {
-            for name in subscriptions.names(kind) {
-                self.remove_subscription(kind, name, session.conn);
-            }
-        }
-        self.remove_subscriber();
+    /// Removes all subscriptions of a client, and returns them.
+    pub(crate) fn unsubscribe_all(&mut self, session: &mut Session) -> Vec<Subscription> {
+        let all: Vec<_> = session.all_subscriptions().collect();
+        all.iter().for_each(|(kind, name)| self.unsubscribe(session, *kind, name));
+        all
     }
 
     /// Sends a message to the subscribers on this core. Returns how many times it was sent.
     pub(crate) fn deliver_message(
         &mut self,
-        subscription_kind: SubscriptionKind,
+        kind: SubscriptionKind,
         channel: &[u8],
         message: &[u8],
     ) -> u64 {
-        let kind: &[u8] =
-            if subscription_kind == SubscriptionKind::Shard { b"smessage" } else { b"message" };
-        let mut count = 0;
-        if let Some(clients) =
-            self.ongoing.channels.tables[subscription_kind as usize].get(channel).cloned()
-        {
-            count += self.push_to_clients(&clients, &[kind, channel, message]);
+        let tables = &self.ongoing.channels.tables;
+        let clients = tables[kind as usize].get(channel).cloned().unwrap_or_default();
+        if kind == SubscriptionKind::Shard {
+            return self.push_to_clients(&clients, &[b"smessage", channel, message]);
         }
-        if subscription_kind == SubscriptionKind::Channel
-            && !self.ongoing.channels.tables[SubscriptionKind::Pattern as usize].is_empty()
-        {
-            let patterns = self.ongoing.channels.tables[SubscriptionKind::Pattern as usize].iter();
-            let matching = patterns
-                .filter(|(pattern, _)| glob::matches(pattern, channel, glob::MatchCase::Sensitive));
-            let matching: Vec<_> =
-                matching.map(|(pattern, clients)| (pattern.clone(), clients.clone())).collect();
-            for (pattern, clients) in matching {
-                count += self.push_to_clients(&clients, &[b"pmessage", &pattern, channel, message]);
-            }
+        let matching: Vec<_> = tables[SubscriptionKind::Pattern as usize]
+            .iter()
+            .filter(|(pattern, _)| glob::matches(pattern, channel, glob::MatchCase::Sensitive))
+            .map(|(pattern, clients)| (pattern.clone(), clients.clone()))
+            .collect();
+        let mut count = self.push_to_clients(&clients, &[b"message", channel, message]);
+        for (pattern, clients) in matching {
+            count += self.push_to_clients(&clients, &[b"pmessage", &pattern, channel, message]);
         }
         count
     }

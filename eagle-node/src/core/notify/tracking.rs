@@ -14,13 +14,10 @@
 //!
 //! The messages match those of Redis 7.2. As there, keys are tracked regardless of their database.
 
-use std::{
-    collections::{BTreeMap, btree_map::Entry},
-    ops::Bound,
-};
+use std::{collections::BTreeMap, ops::Bound};
 
 use ahash::{AHashSet, RandomState};
-use eagle_resp::{Protocol, Reply};
+use eagle_resp::{Protocol, Reply, encode_into};
 use eagle_shard::{
     call::DbId,
     keyspace::change::{EventClass, KeyChange, KeyEvent},
@@ -139,9 +136,7 @@ impl TrackingTable {
     }
 
     pub(crate) fn record_change(&mut self, key: &[u8], writer: Option<ClientId>) {
-        if let Entry::Vacant(vacant) = self.changed.entry(key.into()) {
-            vacant.insert(writer);
-        }
+        self.changed.entry(key.into()).or_insert(writer);
     }
 }
 
@@ -373,9 +368,7 @@ impl Core {
             .is_none_or(|tracking| tracking.skips_own_changes && writer == Some((self.id, conn)));
         if !skips {
             let mut keys = Vec::new();
-            let mut reply = Reply::new(&mut keys, Protocol::Resp2);
-            reply.array(1);
-            reply.bulk(key);
+            encode_into(&mut keys, [key]);
             self.send_invalidation(conn, &keys);
         }
     }
@@ -387,11 +380,8 @@ impl Core {
             None => {}
             Some(Some((_, target))) => {
                 let (core, to) = pins::locate(self, target);
-                self.events_for(core).add(
-                    PeerEvent::RedirectedInvalidation(to, conn),
-                    DbId(0),
-                    keys,
-                );
+                let event = PeerEvent::RedirectedInvalidation(to, conn);
+                self.events_for(core).add(event, DbId(0), keys);
             }
             Some(None) if session.client_protocol() == Protocol::Resp3 => {
                 session.send_push(&invalidation_message(Protocol::Resp3, keys));
@@ -448,9 +438,7 @@ impl Core {
                     .collect();
                 let mut array = Vec::new();
                 if !keys.is_empty() {
-                    let mut reply = Reply::new(&mut array, Protocol::Resp2);
-                    reply.array(keys.len());
-                    keys.iter().for_each(|key| reply.bulk(key));
+                    encode_into(&mut array, keys);
                 }
                 array
             };

@@ -1,4 +1,4 @@
-//! One-way events between cores: key changes, and changes in their clients' subscriptions.
+//! One-way events between cores: key changes, `MONITOR` lines and changes in subscriptions.
 //!
 //! They travel in the event loop turn's [message](super::message::PeerMessage) and are handled
 //! before its requests. They have no response, so nothing waits for them. If a core does not
@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use eagle_shard::call::DbId;
+use eagle_shard::{call::DbId, keyspace::change::KeyEvent};
 
 use crate::{
     origin::{ClientId, ConnId},
@@ -15,15 +15,16 @@ use crate::{
 };
 
 /// The maximum bytes of events queued for a core.
-const EVENTS_BYTES_MAX: usize = 64 << 20;
+pub(crate) const EVENTS_BYTES_MAX: usize = 64 << 20;
 
 /// The kind of an event. Most concern a key, which is stored next to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerEvent {
     /// A keyspace event for subscribers, with a sequence number that is shared by all cores.
-    Keyspace { sequence: u64, event: &'static str },
-    /// The same for fields of a hash. The key is in the format that `ChangedFields` parses.
-    HashFields { sequence: u64, event: &'static str },
+    /// For fields of a hash, the key is in the format that `ChangedFields` parses.
+    Keyspace(u64, KeyEvent),
+    /// Lines for `MONITOR` clients, in place of a key.
+    MonitorLines,
     /// A client's cached copy of the key is stale. The last field is the client that changed the
     /// key.
     Invalidate(ConnId, Option<ClientId>),
@@ -46,6 +47,8 @@ pub struct PeerEvents {
     bytes: Vec<u8>,
     /// Some events were dropped, because there were too many.
     pub(crate) has_overflowed: bool,
+    /// The same for `MONITOR` lines, whose loss concerns no other clients.
+    pub(crate) has_lost_monitor_lines: bool,
     /// Keeps the clients for which they are meant on their cores.
     pub(crate) pin: Option<MovePin>,
 }
@@ -55,7 +58,7 @@ impl PeerEvents {
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.list.is_empty() && !self.has_overflowed
+        self.list.is_empty() && !self.has_overflowed && !self.has_lost_monitor_lines
     }
 
     /// Adds an event about a key.
@@ -63,7 +66,8 @@ impl PeerEvents {
         let is_bounded = !matches!(event, PeerEvent::NameUse { .. } | PeerEvent::RedirectBroken(_));
         if is_bounded && self.bytes.len() + size_of_val(&*self.list) + key.len() > EVENTS_BYTES_MAX
         {
-            self.has_overflowed = true;
+            self.has_overflowed |= event != PeerEvent::MonitorLines;
+            self.has_lost_monitor_lines |= event == PeerEvent::MonitorLines;
             return;
         }
         let start = self.bytes.len();
@@ -74,6 +78,7 @@ impl PeerEvents {
     /// Adds later events.
     pub(crate) fn append(&mut self, later: &mut Self) {
         self.has_overflowed |= later.has_overflowed;
+        self.has_lost_monitor_lines |= later.has_lost_monitor_lines;
         self.pin = self.pin.take().or(later.pin.take());
         later.iter().for_each(|(event, db, key)| self.add(event, db, key));
         *later = Self::default();
@@ -111,7 +116,8 @@ mod tests {
         // dropped, or the counts would be wrong.
         let mut events = PeerEvents::default();
         events.add(PeerEvent::BcastChange(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
-        assert!(!events.has_overflowed);
+        events.add(PeerEvent::MonitorLines, DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
+        assert!(events.has_lost_monitor_lines && !events.has_overflowed);
         events.add(PeerEvent::BcastChange(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
         events.add(PeerEvent::NameUse { kind: 0, is_added: true }, DbId(0), b"name");
         assert!(events.has_overflowed);
@@ -121,6 +127,7 @@ mod tests {
         );
         let mut all = PeerEvents::default();
         all.append(&mut events);
-        assert!(all.has_overflowed && all.iter().count() == 2 && events.is_empty());
+        assert!(all.has_overflowed && all.has_lost_monitor_lines);
+        assert!(all.iter().count() == 2 && events.is_empty());
     }
 }

@@ -19,11 +19,7 @@ use eagle_resp::{ArgRange, Args};
 use eagle_shard::memory::reservation::MemoryReservation;
 
 use crate::{
-    core::{
-        call::CoreReport,
-        metrics::{monitor::MonitorLines, timing::SlowlogPart},
-        rpc::events::PeerEvents,
-    },
+    core::{call::CoreReport, metrics::timing::SlowlogPart, rpc::events::PeerEvents},
     engine::request::{PeerRequest, RequestContext, RequestId, RequestKind},
     origin::ConnId,
 };
@@ -113,8 +109,6 @@ pub struct PeerMessage {
     pub slowlog_parts: Vec<SlowlogPart>,
     /// The durations of parts of the receiver's fan-outs: the fan-out, and nanoseconds.
     pub part_times: Vec<(u32, u64)>,
-    /// Lines for the receiver's `MONITOR` clients.
-    pub monitor_lines: MonitorLines,
     /// Events for the receiver and its clients.
     pub events: PeerEvents,
     /// The memory reservations for its large responses.
@@ -139,7 +133,6 @@ impl PeerMessage {
         self.requests.is_empty()
             && self.responses.is_empty()
             && self.slowlog_parts.is_empty()
-            && self.monitor_lines.is_empty()
             && self.events.is_empty()
             && self.sync_request.is_none()
             && !self.reports_sync
@@ -204,7 +197,6 @@ impl PeerMessage {
         self.response_bytes.append(&mut later.response_bytes);
         self.slowlog_parts.append(&mut later.slowlog_parts);
         self.part_times.append(&mut later.part_times);
-        self.monitor_lines.append(&mut later.monitor_lines);
         self.events.append(&mut later.events);
         self.reservations.append(&mut later.reservations);
         self.sync_request = self.sync_request.max(later.sync_request);

@@ -24,10 +24,7 @@ use eagle_shard::memory::reservation::MemoryReservation;
 
 use super::message::{PeerMessage, PeerResponse};
 use crate::{
-    core::{
-        metrics::{monitor::MonitorLines, timing::SlowlogPart},
-        rpc::events::PeerEvents,
-    },
+    core::{metrics::timing::SlowlogPart, rpc::events::PeerEvents},
     engine::request::{PeerRequest, RequestContext, RequestId, RequestKind},
     origin::ConnId,
 };
@@ -112,11 +109,6 @@ impl PeerOutbox {
     /// added afterwards.
     pub(crate) fn add_part_time(&mut self, fan_out: u32, ns: u64) {
         self.growing.part_times.push((fan_out, ns));
-    }
-
-    /// Lines for the `MONITOR` clients of that core.
-    pub(crate) fn monitor_lines(&mut self) -> &mut MonitorLines {
-        &mut self.growing.monitor_lines
     }
 
     /// Events for that core and its clients.

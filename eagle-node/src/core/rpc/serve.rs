@@ -119,10 +119,6 @@ impl Core {
         for (fan_out, ns) in message.part_times.drain(..) {
             self.ongoing.fan_outs.add_part_time(fan_out, ns);
         }
-        if !message.monitor_lines.is_empty() {
-            let lines = std::mem::take(&mut message.monitor_lines);
-            self.deliver_monitor_lines(&lines);
-        }
         if !message.events.is_empty() {
             let events = std::mem::take(&mut message.events);
             self.handle_peer_events(from, &events);
@@ -372,17 +368,16 @@ impl Core {
             }
             _ => per_core(self, &call::CoreCall { args, now, from, conn, db }),
         };
-        self.end_request_timer(from, request, args, timer);
+        let waiter = ReportRequest { from, conn, request_id, request_bytes };
         match report.payload {
+            ReportPayload::WhenPublished(kind) => self.publish_in_order(kind, args, waiter),
             ReportPayload::WhenQuiescent => {
-                let request = ReportRequest { from, conn, request_id, request_bytes };
-                self.ongoing.pause.quiescence_waiters.push(request);
+                self.ongoing.pause.quiescence_waiters.push(waiter);
                 self.acknowledge_pause();
             }
             ReportPayload::WhenKilled { count, victims } => {
                 let killed = (count, victims, request.meta.scope.is_locked());
-                let request = ReportRequest { from, conn, request_id, request_bytes };
-                self.report_when_killed(request, killed, now);
+                self.report_when_killed(waiter, killed, now);
             }
             ReportPayload::WhenSynced { durable_position, report_window_us } => {
                 self.peers.delayed_reports.push(DelayedReport {
@@ -401,6 +396,7 @@ impl Core {
                 RequestOutcome::Report(Box::new(report)),
             ),
         }
+        self.end_request_timer(from, request, args, timer);
     }
 
     /// Responds that the keys are locked, with the reason if the command still must not run.

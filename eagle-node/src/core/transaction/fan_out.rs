@@ -293,7 +293,7 @@ impl Core {
         session: &mut Session,
         row: &'static CommandRow,
         args: Args<'_>,
-        cores: &[CoreId],
+        (cores, sequence): (&[CoreId], Option<u64>),
     ) -> DispatchFlow {
         if !cores.iter().all(|core| self.has_credit(*core, session)) {
             session.stop_reason = StopReason::AwaitsCredit;
@@ -303,14 +303,13 @@ impl Core {
         let fan_out =
             self.begin_fan_out(session, &context, FanOutKind::Reports, cores.len(), false);
         session.replies.mark_last_no_effect();
+        let numbered: Option<OwnedArgs> =
+            sequence.map(|number| args.iter().chain([&number.to_le_bytes()[..]]).collect());
+        let args = numbered.as_ref().map_or(args, OwnedArgs::as_args);
+        let context = RequestContext { args, ..context };
         for (part, core) in cores.iter().enumerate() {
-            self.send_request(
-                *core,
-                RequestId::FanOut { fan_out, part: part as u32 },
-                session.conn,
-                RequestKind::NodeCommand,
-                &context,
-            );
+            let id = RequestId::FanOut { fan_out, part: part as u32 };
+            self.send_request(*core, id, session.conn, RequestKind::NodeCommand, &context);
         }
         DispatchFlow::Next
     }

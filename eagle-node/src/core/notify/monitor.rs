@@ -3,7 +3,7 @@
 //! ```text
 //!  MONITOR ─▶ a shared count of monitor clients per core ─▶ each core checks its version once per turn
 //!  a command starts ─▶ its line, batched per turn and core ─┬─▶ this core's monitor clients
-//!                                                           └─▶ monitor_lines ─▶ another core's monitor clients
+//!                                                           └─▶ PeerEvents ─▶ another core's monitor clients
 //! ```
 //!
 //! While there is no monitor client, the cost per command is one flag check. A *turn* is one
@@ -12,44 +12,33 @@
 //! different cores are interleaved as they arrive.
 //!
 //! A client that does not read is closed at `client-output-buffer-limit pubsub`, like other clients
-//! that receive push messages (`normal` is unlimited by default). If more than `LINES_BYTES_MAX` is
-//! queued for a core, all its monitor clients are closed. So no client sees a gap, and no core
+//! that receive push messages (`normal` is unlimited by default). If more than `EVENTS_BYTES_MAX`
+//! is queued for a core, all its monitor clients are closed. So no client sees a gap, and no core
 //! waits or grows without bound.
 //!
 //! As in Redis, `CLIENT REPLY OFF` and `SKIP` silence a monitor client.
 //!
 //! The lines match Redis: commands are logged after they ran, under the name with which they were
-//! called. `ADMIN` commands are omitted, and secrets are redacted ([`super::slowlog::is_secret`]).
+//! called. `ADMIN` commands are omitted, and secrets are redacted ([`slowlog::is_secret`]).
 
 use std::io::Write as _;
 
 use eagle_resp::{Args, words::push_quoted};
-use eagle_shard::spec::{CommandFlags, CommandSpec};
+use eagle_shard::{
+    call::DbId,
+    spec::{CommandFlags, CommandSpec},
+};
 
-use super::slowlog;
 use crate::{
     core::{
         Core,
         connection::{CloseState, Session},
+        metrics::{MonitorState, slowlog},
+        rpc::events::{EVENTS_BYTES_MAX, PeerEvent},
     },
-    origin::{self, ConnId, PeerAddr, TurnTime},
-    shared::subscribers::SubscriberCores,
+    origin::{self, PeerAddr, TurnTime},
     table,
 };
-
-/// The maximum bytes of lines queued for a core.
-const LINES_BYTES_MAX: usize = 64 << 20;
-
-/// A core's `MONITOR` state.
-#[derive(Debug, Default)]
-pub(crate) struct MonitorState {
-    /// Its connections that have sent `MONITOR`.
-    clients: Vec<ConnId>,
-    /// The cores with such connections.
-    monitor_cores: SubscriberCores,
-    /// Lines of this turn.
-    lines: Vec<u8>,
-}
 
 impl MonitorState {
     /// Whether any client has sent `MONITOR`.
@@ -70,7 +59,7 @@ impl MonitorState {
         // The internal steps of a command are shown only as that command.
         if !spec.flags.intersects(CommandFlags::ADMIN | CommandFlags::SKIP_MONITOR)
             && !matches!(session.peer, PeerAddr::Internal { holds_locks: true })
-            && self.lines.len() <= LINES_BYTES_MAX
+            && self.lines.len() <= EVENTS_BYTES_MAX
             && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
         {
             write_line(&mut self.lines, session, spec, args, now);
@@ -80,43 +69,11 @@ impl MonitorState {
     /// Adds the line of a script that is starting. Its calls follow it.
     #[cold]
     pub(crate) fn feed_script(&mut self, session: &mut Session, args: Args<'_>, now: TurnTime) {
-        if self.lines.len() <= LINES_BYTES_MAX
+        if self.lines.len() <= EVENTS_BYTES_MAX
             && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
         {
             write_line(&mut self.lines, session, table::spec_by_name("eval"), args, now);
         }
-    }
-}
-
-/// Lines for the `MONITOR` clients of another core.
-#[derive(Debug, Default)]
-pub struct MonitorLines {
-    pub(crate) bytes: Vec<u8>,
-    /// The lines overflowed, so those clients must be closed.
-    pub(crate) has_overflowed: bool,
-}
-
-impl MonitorLines {
-    /// Whether there are no lines.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.bytes.is_empty() && !self.has_overflowed
-    }
-
-    fn add(&mut self, bytes: &[u8]) {
-        self.has_overflowed |= self.bytes.len() + bytes.len() > LINES_BYTES_MAX;
-        if self.has_overflowed {
-            self.bytes = Vec::new();
-        } else {
-            self.bytes.extend_from_slice(bytes);
-        }
-    }
-
-    /// Adds the lines of a later message.
-    pub(crate) fn append(&mut self, later: &mut Self) {
-        self.has_overflowed |= later.has_overflowed;
-        self.add(&later.bytes);
-        *later = Self::default();
     }
 }
 
@@ -136,14 +93,10 @@ impl Core {
     /// Unregisters a monitor client.
     pub fn remove_monitor(&mut self, session: &mut Session) {
         if std::mem::take(&mut session.options.is_monitor) {
-            self.unregister_monitor(session.conn);
+            self.metrics.monitor.clients.retain(|client| *client != session.conn);
+            self.shared.monitors.update(self.id, |count| count - 1);
+            self.refresh_monitor_cores();
         }
-    }
-
-    pub(crate) fn unregister_monitor(&mut self, conn: ConnId) {
-        self.metrics.monitor.clients.retain(|client| *client != conn);
-        self.shared.monitors.update(self.id, |count| count - 1);
-        self.refresh_monitor_cores();
     }
 
     /// Refreshes the set of cores that have monitor clients.
@@ -158,35 +111,21 @@ impl Core {
         if self.metrics.monitor.lines.is_empty() {
             return;
         }
-        let mut lines = MonitorLines::default();
-        lines.add(&std::mem::take(&mut self.metrics.monitor.lines));
+        let lines = std::mem::take(&mut self.metrics.monitor.lines);
         for core in self.metrics.monitor.monitor_cores.cores().to_vec() {
-            if core == self.id {
-                self.deliver_monitor_lines(&lines);
-            } else {
-                let waiting = self.peers.links[core.index()].outbox.monitor_lines();
-                waiting.has_overflowed |= lines.has_overflowed;
-                waiting.add(&lines.bytes);
-            }
+            self.events_for(core).add(PeerEvent::MonitorLines, DbId(0), &lines);
         }
     }
 
     /// Delivers lines to this core's monitor clients.
-    pub(crate) fn deliver_monitor_lines(&mut self, lines: &MonitorLines) {
+    pub(super) fn deliver_monitor_lines(&mut self, lines: &[u8]) {
         for conn in self.metrics.monitor.clients.clone() {
-            let Some(session) = self.sessions.get_mut(conn) else {
-                continue;
-            };
-            if lines.has_overflowed {
-                self.metrics.stats.closed_by_output_limit += 1;
-                session.close_state = CloseState::Immediate;
-            } else if session.close_state == CloseState::Open
-                && !session.client_replies().is_muted()
-            {
-                session.send_push(&lines.bytes);
+            let Some(session) = self.sessions.get_mut(conn) else { continue };
+            if session.close_state == CloseState::Open && !session.client_replies().is_muted() {
+                session.send_push(lines);
             }
             self.sessions.mark_for_flush(conn);
-            self.enforce_client_memory_limit(conn, lines.bytes.len());
+            self.enforce_client_memory_limit(conn, lines.len());
         }
     }
 }
@@ -218,23 +157,4 @@ fn write_line(
         );
     }
     out.extend_from_slice(b"\r\n");
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn undelivered_monitor_lines_are_bounded() {
-        // Beyond the limit no lines are retained, and the clients must be closed.
-        let mut lines = MonitorLines::default();
-        lines.add(&vec![b'x'; LINES_BYTES_MAX]);
-        assert!(!lines.has_overflowed && !lines.is_empty());
-        lines.add(b"x");
-        lines.add(b"y");
-        assert!(lines.has_overflowed && lines.bytes.is_empty() && !lines.is_empty());
-        let mut other = MonitorLines::default();
-        other.append(&mut lines);
-        assert!(other.has_overflowed && lines.is_empty());
-    }
 }
