@@ -109,7 +109,7 @@ fn begin_start(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome,
     if !settings.slots.is_empty() && !core.config().cluster.is_enabled {
         return Err(Error::Message("ERR SLOTS can only be used in cluster mode"));
     }
-    if core.is_tracking_hot_keys(call.now) {
+    if core.with_hot_keys(|hot_keys, _| hot_keys.is_started(call.now)) {
         return Err(Error::Message("ERR hotkeys are being tracked already: stop that first"));
     }
     Ok(StartOutcome::FanOut)
@@ -121,7 +121,7 @@ fn report_done(core: &Core) -> CoreReport {
 
 fn start(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     if let Ok(settings) = parse_start(call.args) {
-        core.start_hot_key_tracking(settings, call.now);
+        core.with_hot_keys(|hot_keys, cpu_us| hot_keys.reset(Some(settings), call.now, cpu_us));
     }
     report_done(core)
 }
@@ -131,19 +131,19 @@ fn begin_stop(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
 }
 
 fn stop(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    core.stop_hot_key_tracking(call.now);
+    core.with_hot_keys(|hot_keys, cpu_us| hot_keys.stop(call.now, cpu_us));
     report_done(core)
 }
 
 fn begin_reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    if core.is_tracking_hot_keys(call.now) {
+    if core.with_hot_keys(|hot_keys, _| hot_keys.is_started(call.now)) {
         return Err(Error::Message("ERR hotkeys are being tracked: stop that first"));
     }
     Ok(StartOutcome::FanOut)
 }
 
-fn reset(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.reset_hot_keys();
+fn reset(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    core.with_hot_keys(|hot_keys, cpu_us| hot_keys.reset(None, call.now, cpu_us));
     report_done(core)
 }
 
@@ -152,7 +152,8 @@ fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
 }
 
 fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let found = core.hot_keys(call.now).map(Box::new);
+    let found =
+        core.with_hot_keys(|hot_keys, cpu_us| hot_keys.report(call.now, cpu_us)).map(Box::new);
     CoreReport { core: core.id(), payload: ReportPayload::HotKeys(found) }
 }
 

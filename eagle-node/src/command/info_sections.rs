@@ -19,11 +19,8 @@ use super::{
     modules,
 };
 use crate::{
-    REDIS_VERSION,
-    acl::log::DenialReason,
-    core::{blocked::pause::PauseMode, connection::Session},
-    shared::replication::replicas::ReplicaStatus,
-    table::all_rows,
+    REDIS_VERSION, acl::log::DenialReason, core::connection::Session,
+    shared::replication::replicas::ReplicaStatus, table::all_rows,
 };
 
 #[rustfmt::skip]
@@ -152,8 +149,7 @@ fn clients(node: &InfoContext<'_>, text: &mut String) {
     write_zeros(text, &["total_blocking_keys", "total_blocking_keys_on_nokey"]);
     let (reason, actions, ms) = match node.metrics.paused {
         None => ("none", "none", 0),
-        Some((PauseMode::Writes, ms)) => ("client_pause", "write", ms),
-        Some((PauseMode::All, ms)) => ("client_pause", "all", ms),
+        Some((commands, ms)) => ("client_pause", commands, ms),
     };
     write_field(text, "paused_reason", reason);
     write_field(text, "paused_actions", actions);

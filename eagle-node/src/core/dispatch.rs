@@ -20,6 +20,7 @@ mod node_command;
 pub(crate) mod paths;
 mod route;
 pub(crate) mod streamed_value;
+mod timing;
 
 use eagle_resp::{Args, ArgsBatch, DecodeLimits, Decoder, Protocol};
 use eagle_shard::{
@@ -44,13 +45,12 @@ use crate::{
             Session, StopReason, cross_protocol,
             fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
         },
-        dispatch::checks::error_line,
-        hold,
-        metrics::{
-            errors::ReplyOrigin,
-            stats::CoreStats,
+        dispatch::{
+            checks::error_line,
             timing::{SampleEnd, SampledBatch},
         },
+        hold,
+        metrics::{errors::ReplyOrigin, stats::CoreStats},
         transaction::{multi::stream_batch, script::ScriptSource},
     },
     engine::request::{RequestContext, RequestMeta, SlotCheck},
@@ -236,7 +236,7 @@ impl Core {
             }
             session.turn.reply_bytes += session.unsent_bytes().saturating_sub(unsent);
             let reply_bytes = session.turn.reply_bytes.saturating_sub(reply_bytes_before);
-            if self.metrics.timing.should_end_sample(resolved, args, reply_bytes) {
+            if self.metrics.timing.ends_after(resolved.spec(), || args.bytes_len() + reply_bytes) {
                 // If it continues on another core or later, its duration is only known then.
                 let is_finished = session.activity.commands > commands
                     && (session.replies.pending_count() <= pending_before
@@ -653,10 +653,7 @@ pub(crate) fn connection_span(session: &Session) -> EnteredSpan {
 /// Log lines identify this request until the span is dropped.
 #[cold]
 fn request_span(session: &Session, resolved: &DecodedRequest) -> (EnteredSpan, EnteredSpan) {
-    let name = match resolved.lookup {
-        FoundCommand::Command(row) => row.spec.name,
-        FoundCommand::Unknown | FoundCommand::UnknownSubcommand(_) => "unknown",
-    };
+    let name = resolved.spec().map_or("unknown", |spec| spec.name);
     // Spans are exited in reverse order.
     let connection = connection_span(session);
     (log::request_span(session.activity.commands + 1, name), connection)

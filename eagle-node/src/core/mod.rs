@@ -39,6 +39,7 @@ pub mod ongoing;
 pub mod replication;
 pub mod rpc;
 mod search;
+mod stats_snapshot;
 #[cfg(test)]
 mod tests;
 pub mod tiering;

@@ -181,8 +181,9 @@ impl PauseState {
     }
 
     /// Which commands are paused now, if any, and for how many milliseconds.
-    pub(crate) fn status(&self, now: TurnTime) -> Option<(PauseMode, u64)> {
-        Some((self.mode()?, self.until_us().saturating_sub(now.mono_us) / 1000))
+    pub(crate) fn status(&self, now: TurnTime) -> Option<(&'static str, u64)> {
+        let commands = if self.mode()? == PauseMode::All { "all" } else { "write" };
+        Some((commands, self.until_us().saturating_sub(now.mono_us) / 1000))
     }
 }
 

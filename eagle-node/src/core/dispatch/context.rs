@@ -1,7 +1,7 @@
 //! The request context: the metadata and arguments that a command needs for its execution.
 
 use eagle_resp::{Args, OwnedArgs};
-use eagle_shard::dash::HashedKey;
+use eagle_shard::{dash::HashedKey, spec::CommandSpec};
 
 use crate::{origin::CoreId, table::FoundCommand};
 
@@ -35,4 +35,12 @@ pub(crate) fn copy_args(args: Args<'_>) -> OwnedArgs {
         owned.push(argument);
     }
     owned
+}
+
+impl DecodedRequest {
+    /// The spec of its command, unless that is unknown.
+    #[inline]
+    pub(crate) fn spec(&self) -> Option<&'static CommandSpec> {
+        if let FoundCommand::Command(row) = self.lookup { Some(row.spec) } else { None }
+    }
 }

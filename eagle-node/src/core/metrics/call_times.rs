@@ -16,16 +16,8 @@ use eagle_shard::spec::{CommandFlags, CommandRunner, CommandSpec, TimeClass};
 
 use super::timing::{Stopwatch, is_transaction_control};
 use crate::{
-    core::{
-        Core,
-        call::NodeHandler,
-        connection::Session,
-        dispatch::context::DispatchFlow,
-        metrics::CoreMetrics,
-        transaction::fan_out::{FanOut, FanOutTable},
-    },
+    core::metrics::CoreMetrics,
     engine::request::{PeerRequest, RequestId},
-    origin::CoreId,
     table::{self, CommandRow},
 };
 
@@ -68,10 +60,10 @@ pub(crate) struct CallTimes {
     /// The sum of all measurements, which lets an outer measurement exclude nested ones.
     measured_ns: u64,
     /// The timer of the coordinator step that is running now.
-    step: Option<CallTimer>,
+    pub(crate) step: Option<CallTimer>,
     /// The index of the fan-out (the state of a multi-core command) that the command being
     /// dispatched has started.
-    new_fan_out: Option<u32>,
+    pub(crate) new_fan_out: Option<u32>,
     /// Caches the command table entry of the last request served, since pipelines repeat their
     /// commands.
     last_row: &'static CommandRow,
@@ -98,7 +90,7 @@ impl CallTimes {
     }
 
     /// Ends a measurement. Returns its nanoseconds, excluding nested measurements.
-    fn stop(&mut self, timer: CallTimer) -> u64 {
+    pub(crate) fn stop(&mut self, timer: CallTimer) -> u64 {
         let inner_ns = self.measured_ns.wrapping_sub(timer.measured_ns);
         let ns = self.elapsed_ns(timer).saturating_sub(inner_ns);
         self.measured_ns = self.measured_ns.wrapping_add(ns);
@@ -123,7 +115,12 @@ impl CallTimes {
     /// Ends the measurement from [`Self::start_call`]. Returns the nanoseconds attributed to the
     /// call.
     #[inline]
-    fn stop_call(&mut self, row: &CommandRow, args: Args<'_>, timer: Option<CallTimer>) -> u64 {
+    pub(crate) fn stop_call(
+        &mut self,
+        row: &CommandRow,
+        args: Args<'_>,
+        timer: Option<CallTimer>,
+    ) -> u64 {
         match timer {
             None => self.samplers[usize::from(row.index)].last_ns,
             Some(timer) => self.take_sample(row, args, timer),
@@ -149,7 +146,7 @@ impl CallTimes {
     }
 
     /// `None` for an internal request, which has no statistics.
-    fn row_of(&mut self, spec: &CommandSpec) -> Option<&'static CommandRow> {
+    pub(crate) fn row_of(&mut self, spec: &CommandSpec) -> Option<&'static CommandRow> {
         if !std::ptr::eq(self.last_row.spec, spec) {
             self.last_row = table::find_row(spec)?;
         }
@@ -179,130 +176,12 @@ fn takes_constant_time(spec: &CommandSpec) -> bool {
         || is_transaction_control(spec)
 }
 
-impl FanOutTable {
-    /// Adds to the time of a fan-out. A blocked client's fan-out may have ended meanwhile.
-    pub(crate) fn add_part_time(&mut self, index: u32, ns: u64) {
-        let fan_out = self.get_mut(index as usize);
-        if let Some(total_ns) = fan_out.and_then(|fan_out| fan_out.call_ns.as_mut()) {
-            *total_ns += ns;
-        }
-    }
-
-    fn is_fan_out_of(&self, index: u32, session: &Session) -> bool {
-        let fan_out = self.get(index as usize);
-        fan_out.is_some_and(|fan_out| fan_out.conn == session.conn)
-    }
-}
-
 impl CoreMetrics {
     /// Records the time of a finished script or transaction, including the commands that it ran.
     pub(crate) fn record_elapsed(&mut self, row: &CommandRow, timer: Option<CallTimer>) {
         if let Some(timer) = timer {
             let ns = self.call_times.elapsed_ns(timer);
             self.stats.record_call_time(row, ns);
-        }
-    }
-
-    /// Records the time of a completed fan-out, including the step that built the reply.
-    pub(crate) fn record_fan_out_time(&mut self, fan_out: &FanOut) {
-        let Some(parts_ns) = fan_out.call_ns else { return };
-        let times = &mut self.call_times;
-        let step_ns = times.step.take().map_or(0, |timer| times.stop(timer));
-        let Some(row) = times.row_of(fan_out.meta.spec) else { return };
-        self.stats.record_call_time(row, parts_ns + step_ns);
-    }
-}
-
-impl Core {
-    /// Ends the measurement of a command that this core has dispatched. `pending_before` is the
-    /// session's number of pending replies before it.
-    #[inline]
-    pub(crate) fn end_dispatch_timer(
-        &mut self,
-        session: &mut Session,
-        (row, args): (&'static CommandRow, Args<'_>),
-        timer: Option<CallTimer>,
-        (flow, pending_before): (DispatchFlow, usize),
-    ) {
-        let is_finished = flow == DispatchFlow::Next
-            && session.replies.pending_count() <= pending_before
-            || session.is_preparing();
-        if let Some(timer) = timer
-            && (!is_finished
-                || matches!(row.spec.run, CommandRunner::Node) && !is_transaction_control(row.spec))
-        {
-            return self.end_long_dispatch_timer(session, row, timer, is_finished);
-        }
-        if is_finished {
-            let ns = self.metrics.call_times.stop_call(row, args, timer);
-            self.metrics.stats.record_call_time(row, ns);
-        }
-    }
-
-    fn end_long_dispatch_timer(
-        &mut self,
-        session: &mut Session,
-        row: &'static CommandRow,
-        timer: CallTimer,
-        is_finished: bool,
-    ) {
-        let is_script = matches!(self.handler_of(row), Some(NodeHandler::Script { .. }));
-        let is_exec = matches!(self.handler_of(row), Some(NodeHandler::Transaction));
-        let fan_out = self.metrics.call_times.new_fan_out.take();
-        match (is_script || is_exec && is_finished, &mut session.script) {
-            (true, _) if is_finished => self.metrics.record_elapsed(row, Some(timer)),
-            (true, Some(script)) => script.timer = Some(timer),
-            (true, None) => {}
-            (false, _) => {
-                let ns = self.metrics.call_times.stop(timer);
-                match fan_out {
-                    _ if is_finished => self.metrics.stats.record_call_time(row, ns),
-                    Some(index) if self.ongoing.fan_outs.is_fan_out_of(index, session) => {
-                        self.ongoing.fan_outs.add_part_time(index, ns);
-                    }
-                    _ => {}
-                }
-            }
-        }
-    }
-
-    /// Ends the measurement from `start_request_timer`. The time of a fan-out part is sent to the
-    /// fan-out's core before the response.
-    #[inline]
-    pub(crate) fn end_request_timer(
-        &mut self,
-        from: CoreId,
-        request: &PeerRequest,
-        args: Args<'_>,
-        timer: Option<CallTimer>,
-    ) {
-        let times = &mut self.metrics.call_times;
-        match request.request_id {
-            RequestId::Reply { .. } => {
-                let Some(row) = times.row_of(request.meta.spec) else { return };
-                let ns = times.stop_call(row, args, timer);
-                self.metrics.stats.record_call_time(row, ns);
-            }
-            RequestId::FanOut { fan_out, .. } => {
-                let ns = timer.map_or(0, |timer| times.stop(timer));
-                if from == self.id {
-                    self.ongoing.fan_outs.add_part_time(fan_out, ns);
-                } else {
-                    self.peers.links[from.index()].outbox.add_part_time(fan_out, ns);
-                }
-            }
-        }
-    }
-
-    /// Runs a step of a fan-out, and adds its time to the fan-out's.
-    pub(crate) fn time_step(&mut self, index: u32, step: impl FnOnce(&mut Self)) {
-        let is_timed = self.ongoing.fan_outs[index as usize].call_ns.is_some();
-        let timer = is_timed.then(|| self.metrics.call_times.start());
-        let outer = std::mem::replace(&mut self.metrics.call_times.step, timer);
-        step(self);
-        if let Some(timer) = std::mem::replace(&mut self.metrics.call_times.step, outer) {
-            let ns = self.metrics.call_times.stop(timer);
-            self.ongoing.fan_outs.add_part_time(index, ns);
         }
     }
 }

@@ -6,9 +6,11 @@
 //!  the page requests /keys ─────┴▶ each command ends a timing sample (see `timing`) ─▶ the key tracker
 //! ```
 //!
-//! While tracking is off, it costs commands nothing. The core that owns a key counts it. Only the
-//! costliest keys are retained: when there are too many, the cheaper half is dropped. So a key's
-//! cost may be underreported, but never overreported.
+//! While tracking is off, it costs commands nothing. The core whose thread runs a command counts
+//! it, so the reports of all cores are summed. Only the costliest keys are retained: when there are
+//! too many, the cheaper half is dropped. So a key's cost may be underreported, but never
+//! overreported. A script's calls add their time to their keys; its own time and its bytes count
+//! for its declared keys.
 //!
 //! The status page also shows the largest keys. While it does, each core scans some more keys on
 //! each *tick*, ten times a second.
@@ -22,16 +24,13 @@ use eagle_shard::{
     slot::{SLOT_COUNT, SlotId},
     spec::CommandSpec,
 };
+use smallvec::SmallVec;
 
 use super::{
     slowlog::{CommandLogEntry, CommandLogKind},
     timing::CommandCost,
 };
-use crate::{
-    config::Config,
-    core::{Core, cluster::redirect, metrics::CoreMetrics},
-    origin::TurnTime,
-};
+use crate::{core::metrics::CoreMetrics, origin::TurnTime};
 
 /// The keys retained per reported key, and the minimum retained.
 const RETAIN_FACTOR: usize = 8;
@@ -70,9 +69,14 @@ impl TopKeys {
     }
 }
 
-/// The keys with the largest amounts, in descending order.
+/// Sums the amounts of each key, and returns the largest in descending order.
 #[must_use]
 pub fn top_keys(mut keys: Vec<(Vec<u8>, u64)>, count: usize) -> Vec<(Vec<u8>, u64)> {
+    keys.sort_unstable();
+    keys.dedup_by(|(key, amount), (kept, sum)| {
+        *sum += if key == kept { *amount } else { 0 };
+        key == kept
+    });
     keys.sort_unstable_by(|(key, amount), (other, other_amount)| {
         other_amount.cmp(amount).then_with(|| key.cmp(other))
     });
@@ -81,7 +85,7 @@ pub fn top_keys(mut keys: Vec<(Vec<u8>, u64)>, count: usize) -> Vec<(Vec<u8>, u6
 }
 
 /// The options of `HOTKEYS START`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HotKeyOptions {
     /// Rank keys by the time of their commands.
     pub by_time: bool,
@@ -219,8 +223,8 @@ impl HotKeyTracker {
             all_total: self.all,
             selected_total: self.selected,
             sampled_total: self.sampled,
-            by_time: self.by_time.largest(self.options.count),
-            by_bytes: self.by_bytes.largest(self.options.count),
+            by_time: self.by_time.largest(RETAIN_FACTOR * self.options.count),
+            by_bytes: self.by_bytes.largest(RETAIN_FACTOR * self.options.count),
         }
     }
 }
@@ -286,11 +290,43 @@ impl HotKeys {
     /// Whether any tracker is running.
     #[must_use]
     pub fn is_on(&self) -> bool {
-        self.for_status_page.is_some() || self.is_command_tracking()
+        self.for_status_page.is_some()
+            || self.for_command.as_ref().is_some_and(|tracker| tracker.ended.is_none())
     }
 
-    fn is_command_tracking(&self) -> bool {
-        self.for_command.as_ref().is_some_and(|tracker| tracker.ended.is_none())
+    /// Whether `HOTKEYS` tracking is running.
+    pub(crate) fn is_started(&self, now: TurnTime) -> bool {
+        self.for_command.as_ref().is_some_and(|own| own.ended.is_none() && !own.has_expired(now))
+    }
+
+    /// Discards the results of `HOTKEYS`. With `options`, tracking starts again.
+    pub(crate) fn reset(&mut self, options: Option<HotKeyOptions>, now: TurnTime, cpu: [u64; 2]) {
+        self.for_command = options.map(|options| Box::new(HotKeyTracker::new(options, now, cpu)));
+    }
+
+    /// Stops `HOTKEYS` tracking, and retains the results.
+    pub(crate) fn stop(&mut self, now: TurnTime, cpu_us: [u64; 2]) {
+        if let Some(tracker) = &mut self.for_command {
+            tracker.ended.get_or_insert((now, cpu_us));
+        }
+    }
+
+    /// The `HOTKEYS` results, if tracking was started.
+    pub(crate) fn report(&self, now: TurnTime, cpu_us: [u64; 2]) -> Option<HotKeyReport> {
+        Some(self.for_command.as_ref()?.report(now, cpu_us))
+    }
+
+    /// Stops tracking that has reached its duration, and tracks while the status page `is_shown`.
+    pub(crate) fn poll(&mut self, is_shown: bool, now: TurnTime, cpu_us: [u64; 2]) {
+        if !self.is_started(now) {
+            self.stop(now, cpu_us);
+        }
+        if is_shown != self.for_status_page.is_some() {
+            let (by_time, by_bytes, count) = (true, true, STATUS_PAGE_KEYS);
+            let options = HotKeyOptions { by_time, by_bytes, count, ..HotKeyOptions::default() };
+            let tracker = HotKeyTracker::new(options, now, [0; 2]);
+            self.for_status_page = is_shown.then(|| Box::new((tracker, LargestKeyScan::default())));
+        }
     }
 
     /// Attributes a command's cost to its keys, if tracking is on.
@@ -302,19 +338,16 @@ impl HotKeys {
         cost: CommandCost,
     ) {
         if self.is_on() {
-            let keys = redirect::command_keys(spec, args);
-            if let Some(for_command) =
-                self.for_command.as_mut().filter(|for_command| for_command.ended.is_none())
-            {
-                for_command.record(&keys, cost);
-            }
-            if let Some(for_page) = &mut self.for_status_page {
-                for_page.0.record(&keys, cost);
-            }
+            let keys: SmallVec<[_; 8]> =
+                spec.key_indices(args).filter_map(|index| args.get(index)).collect();
+            let for_command = self.for_command.as_deref_mut().filter(|own| own.ended.is_none());
+            let for_page = self.for_status_page.as_mut().map(|for_page| &mut for_page.0);
+            for_command.into_iter().chain(for_page).for_each(|own| own.record(&keys, cost));
         }
     }
 
-    fn scan_key_sizes(&mut self, shard: &Shard, now: TurnTime) {
+    /// Measures some more keys, while the status page is shown.
+    pub(crate) fn scan_key_sizes(&mut self, shard: &Shard, now: TurnTime) {
         let Some(for_page) = &mut self.for_status_page else {
             return;
         };
@@ -371,83 +404,10 @@ impl CoreMetrics {
         }))
     }
 
-    /// Reconfigures how often the clock is read: tracking needs the time of each command.
-    fn reconfigure_timing(&mut self, config: &Config) {
-        self.timing.configure(config, self.hot_keys.is_on());
-    }
-}
-
-impl Core {
-    fn cpu_us(&self) -> [u64; 2] {
-        [&self.shared.cpu_user_us, &self.shared.cpu_system_us]
-            .map(|time| time.load(std::sync::atomic::Ordering::Relaxed))
-    }
-
-    /// Whether `HOTKEYS` tracking is running.
-    #[must_use]
-    pub fn is_tracking_hot_keys(&self, now: TurnTime) -> bool {
-        let for_command = self.metrics.hot_keys.for_command.as_ref();
-        for_command
-            .is_some_and(|for_command| for_command.ended.is_none() && !for_command.has_expired(now))
-    }
-
-    /// Starts `HOTKEYS` tracking.
-    pub fn start_hot_key_tracking(&mut self, options: HotKeyOptions, now: TurnTime) {
-        let tracker = HotKeyTracker::new(options, now, self.cpu_us());
-        self.metrics.hot_keys.for_command = Some(Box::new(tracker));
-        self.metrics.reconfigure_timing(&self.config);
-    }
-
-    /// Stops `HOTKEYS` tracking, and retains the results.
-    pub fn stop_hot_key_tracking(&mut self, now: TurnTime) {
-        let cpu_us = self.cpu_us();
-        if let Some(for_command) = &mut self.metrics.hot_keys.for_command {
-            for_command.ended.get_or_insert((now, cpu_us));
-        }
-        self.metrics.reconfigure_timing(&self.config);
-    }
-
-    /// Discards the `HOTKEYS` tracker and its results.
-    pub fn reset_hot_keys(&mut self) {
-        self.metrics.hot_keys.for_command = None;
-    }
-
-    /// The `HOTKEYS` results, if tracking was started.
-    #[must_use]
-    pub fn hot_keys(&self, now: TurnTime) -> Option<HotKeyReport> {
-        let for_command = self.metrics.hot_keys.for_command.as_ref()?;
-        Some(for_command.report(now, self.cpu_us()))
-    }
-
-    /// Periodic work: stops tracking that has reached its duration, and scans more keys for the
-    /// status page.
-    pub(crate) fn poll_hot_keys(&mut self, now: TurnTime) {
-        let end_us = self.shared.hot_keys_until_us.load(std::sync::atomic::Ordering::Relaxed);
-        let (is_shown, hot_keys) = (end_us > now.mono_us, &self.metrics.hot_keys);
-        if hot_keys.is_command_tracking()
-            && hot_keys.for_command.as_ref().is_some_and(|for_command| for_command.has_expired(now))
-        {
-            self.stop_hot_key_tracking(now);
-        }
-        if is_shown != self.metrics.hot_keys.for_status_page.is_some() {
-            self.metrics.hot_keys.for_status_page = is_shown.then(|| {
-                let (slots, sample_ratio) = (Vec::new(), 1);
-                let [by_time, by_bytes] = [true; 2];
-                let options = HotKeyOptions {
-                    by_time,
-                    by_bytes,
-                    count: STATUS_PAGE_KEYS,
-                    duration_s: 0,
-                    sample_ratio,
-                    slots,
-                };
-                Box::new((HotKeyTracker::new(options, now, [0; 2]), LargestKeyScan::default()))
-            });
-            self.metrics.reconfigure_timing(&self.config);
-        }
-        if is_shown {
-            self.metrics.hot_keys.scan_key_sizes(&self.engine.shard, now);
-        }
+    /// The time in nanoseconds if hot keys are tracked, for work that no timing sample covers.
+    #[inline]
+    pub(crate) fn hot_key_clock(&self) -> Option<u64> {
+        self.hot_keys.is_on().then(|| self.timing.now_ns())
     }
 }
 

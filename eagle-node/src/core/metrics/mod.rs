@@ -1,11 +1,11 @@
-//! Metrics of a core: counters, latencies, slow commands.
+//! Metrics of a core: counters, latencies, slow commands. These types only hold state, which
+//! `dispatch::timing` and the other users of a core update.
 
 pub(crate) mod call_times;
 pub(crate) mod errors;
 pub mod hot_keys;
 pub mod slowlog;
 pub mod stats;
-pub(crate) mod stats_snapshot;
 pub mod timing;
 
 use self::{

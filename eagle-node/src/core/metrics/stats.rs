@@ -15,11 +15,6 @@ use eagle_shard::{
 use super::hot_keys::KeyStats;
 use crate::{
     acl,
-    core::{
-        blocked::pause::PauseMode,
-        call::{CoreReport, ReportPayload},
-        transaction::script_cache::ScriptStats,
-    },
     engine::{
         durability::storage::StorageStats,
         histogram::{Histogram, LatencyBucket},
@@ -32,6 +27,15 @@ use crate::{
 /// The maximum number of distinct error codes that are counted. Without a limit, a client that
 /// invents codes could exhaust memory.
 const ERROR_CODES_MAX: usize = 128;
+
+/// Adds these fields of one struct to those of another.
+macro_rules! add_fields {
+    ($sum:expr, $other:expr; $($field:ident)+) => { $($sum.$field += $other.$field;)+ };
+}
+
+fn add_each<T: Copy + std::ops::AddAssign>(sums: &mut [T], others: &[T]) {
+    sums.iter_mut().zip(others).for_each(|(sum, other)| *sum += *other);
+}
 
 /// The counters of one command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,11 +60,7 @@ impl CommandStats {
     }
 
     fn add(&mut self, other: Self) {
-        self.calls += other.calls;
-        self.ns += other.ns;
-        self.rejected += other.rejected;
-        self.rejected_after_start += other.rejected_after_start;
-        self.failed += other.failed;
+        add_fields!(self, other; calls ns rejected rejected_after_start failed);
     }
 }
 
@@ -157,26 +157,11 @@ impl Default for CoreStats {
 impl CoreStats {
     /// Adds another core's counters.
     fn add(&mut self, other: &Self) {
-        self.connections += other.connections;
-        self.rejected_connections += other.rejected_connections;
-        for (sum, part) in self.acl_denials.iter_mut().zip(&other.acl_denials) {
-            *sum += part;
-        }
-        self.closed_by_output_limit += other.closed_by_output_limit;
-        self.evicted_clients += other.evicted_clients;
-        self.closed_by_input_limit += other.closed_by_input_limit;
-        self.reads += other.reads;
-        self.writes += other.writes;
-        self.turns += other.turns;
-        self.turns_ns += other.turns_ns;
-        self.bytes_in += other.bytes_in;
-        self.bytes_out += other.bytes_out;
-        self.peer_requests_served += other.peer_requests_served;
-        self.all_shards_locks += other.all_shards_locks;
-        self.lent_turns += other.lent_turns;
-        self.direct_transactions += other.direct_transactions;
-        self.moved_connections += other.moved_connections;
-        self.shipped_transactions += other.shipped_transactions;
+        add_fields!(self, other; connections rejected_connections closed_by_output_limit
+            evicted_clients closed_by_input_limit reads writes turns turns_ns bytes_in bytes_out
+            peer_requests_served all_shards_locks lent_turns direct_transactions moved_connections
+            shipped_transactions);
+        add_each(&mut self.acl_denials, &other.acl_denials);
         for (command, addend) in self.commands.iter_mut().zip(&other.commands) {
             command.add(*addend);
         }
@@ -374,8 +359,8 @@ pub struct StatsSnapshot {
     /// The largest recent output buffer of a connection, in bytes.
     pub unsent_bytes_max: u64,
     /// Which commands are paused by `CLIENT PAUSE` or `DEBUG SLEEP`, if any, and for how many
-    /// milliseconds.
-    pub paused: Option<(PauseMode, u64)>,
+    /// milliseconds: `write` or `all`.
+    pub paused: Option<(&'static str, u64)>,
     /// Requests to other cores that have no response yet.
     pub requests_in_flight: u64,
     /// The counters of its storage.
@@ -457,92 +442,47 @@ pub struct RecoveryStats {
 impl RecoveryStats {
     /// Adds another core's stats.
     pub fn add(&mut self, other: Self) {
-        self.records += other.records;
-        self.bytes += other.bytes;
-        self.torn_bytes += other.torn_bytes;
-        self.damaged += other.damaged;
-        self.quarantined_bytes += other.quarantined_bytes;
-        self.keys_lost += other.keys_lost;
+        add_fields!(self, other; records bytes torn_bytes damaged quarantined_bytes keys_lost);
     }
 }
 
 impl StatsSnapshot {
-    /// Sums the stats of all cores.
-    ///
-    /// # Panics
-    /// If a report has another payload, or there are no reports.
-    #[must_use]
-    pub fn merge_reports(reports: Vec<CoreReport>) -> Self {
-        let mut parts = reports.into_iter().map(|report| match report.payload {
-            ReportPayload::Stats(snapshot) => *snapshot,
-            other => unreachable!("expected stats, not {other:?}"),
-        });
-        let mut snapshot = parts.next().expect("at least the home core reports");
-        parts.for_each(|part| snapshot.add(&part));
-        snapshot
-    }
-
     /// Adds another core's stats.
     pub fn add(&mut self, other: &Self) {
         self.stats.add(&other.stats);
-        for (rate, addend) in self.rates.iter_mut().zip(other.rates) {
-            *rate += addend;
-        }
+        add_each(&mut self.rates, &other.rates);
         add_shard(&mut self.shard, &other.shard);
         IndexSummary::add_all(&mut self.indexes, &other.indexes);
         add_usage(&mut self.usage, &other.usage);
         let databases = self.databases.len().max(other.databases.len());
         self.databases.resize_with(databases, DatabaseStats::default);
         for (database, addend) in self.databases.iter_mut().zip(&other.databases) {
-            database.keys += addend.keys;
-            database.expires += addend.expires;
-            database.ttl_ms_total += addend.ttl_ms_total;
-            database.expiring_hashes += addend.expiring_hashes;
+            add_fields!(database, addend; keys expires ttl_ms_total expiring_hashes);
         }
-        self.slowlog_len += other.slowlog_len;
+        add_fields!(self, other; slowlog_len clients blocked_clients subscribers watched_keys
+            clients_memory requests_in_flight syncs_in_flight pool_bytes snapshot_pinned_bytes
+            pool_allocated_bytes cold disk_waiting disk_read_us);
         self.last_slowlog_entry = self.last_slowlog_entry.max(other.last_slowlog_entry);
         for (spike, addend) in self.latency_events.iter_mut().zip(other.latency_events) {
             *spike = [*spike, addend].into_iter().flatten().max_by_key(|sample| sample.unix_s);
         }
-        self.clients += other.clients;
-        self.blocked_clients += other.blocked_clients;
         self.scripts.add(&other.scripts);
-        self.subscribers += other.subscribers;
-        self.watched_keys += other.watched_keys;
         self.watching_clients.extend(&other.watching_clients);
-        self.subscription_counts
-            .iter_mut()
-            .zip(other.subscription_counts)
-            .for_each(|(own, other)| *own += other);
-        self.tracking_counts
-            .iter_mut()
-            .zip(other.tracking_counts)
-            .for_each(|(own, other)| *own += other);
-        self.clients_memory += other.clients_memory;
+        add_each(&mut self.subscription_counts, &other.subscription_counts);
+        add_each(&mut self.tracking_counts, &other.tracking_counts);
         self.query_bytes_max = self.query_bytes_max.max(other.query_bytes_max);
         self.unsent_bytes_max = self.unsent_bytes_max.max(other.unsent_bytes_max);
         self.paused = self.paused.or(other.paused);
-        self.requests_in_flight += other.requests_in_flight;
         self.storage.add(&other.storage);
-        self.syncs_in_flight += other.syncs_in_flight;
-        self.pool_bytes += other.pool_bytes;
-        self.snapshot_pinned_bytes += other.snapshot_pinned_bytes;
         self.is_persistent |= other.is_persistent;
         self.availability = self.availability.min(other.availability);
-        self.pool_allocated_bytes += other.pool_allocated_bytes;
         self.has_storage_failed |= other.has_storage_failed;
         self.lacks_storage_space |= other.lacks_storage_space;
         self.lacks_memory |= other.lacks_memory;
         self.recovery.add(other.recovery);
         self.scrub.passes = self.scrub.passes.min(other.scrub.passes);
-        self.cold += other.cold;
-        self.disk_waiting += other.disk_waiting;
-        self.disk_read_us += other.disk_read_us;
-        self.scrub.bytes += other.scrub.bytes;
-        self.scrub.records += other.scrub.records;
-        self.scrub.damaged += other.scrub.damaged;
+        add_fields!(self.scrub, other.scrub; bytes records damaged file_bytes);
         self.scrub.file_passes = self.scrub.file_passes.min(other.scrub.file_passes);
-        self.scrub.file_bytes += other.scrub.file_bytes;
     }
 
     /// Commands executed.
@@ -608,29 +548,41 @@ impl StatsSnapshot {
 }
 
 fn add_shard(sum: &mut ShardStats, other: &ShardStats) {
-    sum.commands += other.commands;
-    sum.hits += other.hits;
-    sum.misses += other.misses;
-    sum.expired += other.expired;
-    sum.expired_fields += other.expired_fields;
-    sum.evicted += other.evicted;
-    sum.moved_records += other.moved_records;
-    sum.moved_bytes += other.moved_bytes;
-    sum.patches += other.patches;
-    sum.merged_patches += other.merged_patches;
+    add_fields!(sum, other; commands hits misses expired expired_fields evicted moved_records
+        moved_bytes patches merged_patches);
 }
 
 fn add_usage(sum: &mut ShardUsage, other: &ShardUsage) {
-    sum.keys += other.keys;
-    sum.expires += other.expires;
-    sum.index_bytes += other.index_bytes;
-    sum.other_bytes += other.other_bytes;
-    sum.memory += other.memory;
-    sum.log_bytes += other.log_bytes;
-    sum.log_free_bytes += other.log_free_bytes;
-    sum.log_live_bytes += other.log_live_bytes;
-    sum.log_dead_bytes += other.log_dead_bytes;
-    sum.log_bytes_max += other.log_bytes_max;
+    add_fields!(sum, other; keys expires index_bytes other_bytes memory log_bytes log_free_bytes
+        log_live_bytes log_dead_bytes log_bytes_max);
+}
+
+/// The script stats for `INFO`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ScriptStats {
+    /// The number of cached scripts.
+    pub scripts: u64,
+    /// The size of their sources, in bytes.
+    pub source_bytes: u64,
+    /// The memory of the interpreters, in bytes.
+    pub engine_bytes: u64,
+    /// The number of scripts evicted from the cache.
+    pub evicted: u64,
+    /// The number of library functions.
+    pub functions: u64,
+    /// The number of libraries.
+    pub libraries: u64,
+    /// The size of their sources, in bytes.
+    pub library_bytes: u64,
+}
+
+impl ScriptStats {
+    /// Adds another core's stats. All cores cache the same scripts and libraries, and share the
+    /// library sources.
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.scripts = self.scripts.max(other.scripts);
+        add_fields!(self, other; source_bytes engine_bytes evicted);
+    }
 }
 
 #[cfg(test)]

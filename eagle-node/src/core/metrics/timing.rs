@@ -30,26 +30,17 @@
 //! requests and replies of `COMMANDLOG`. During hot key tracking (`HOTKEYS`), every command ends a
 //! sample, which is always reported. So neither feature costs anything otherwise.
 
-use std::ops::Range;
-
-use eagle_resp::{Args, ArgsBatch};
+use eagle_resp::Args;
 use eagle_shard::spec::{
     CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, CommandTraits,
     MultiKeyPlan, TimeClass,
 };
 
-use super::slowlog::{self, CommandLogEntry, CommandLogKind};
+use super::slowlog::CommandLogKind;
 use crate::{
     config::Config,
-    core::{
-        Core, connection::Session, dispatch::context::DecodedRequest, transaction::fan_out::FanOut,
-    },
-    engine::{
-        latency_events::LatencyEvent,
-        request::{PeerRequest, RequestId, RequestKind},
-    },
-    origin::{self, ConnId, CoreId, TurnTime},
-    table::FoundCommand,
+    engine::request::{PeerRequest, RequestId},
+    origin::ConnId,
 };
 
 /// In a batch of up to this many commands, each ends a sample.
@@ -81,12 +72,17 @@ pub(crate) struct CommandCost {
 
 impl CommandCost {
     /// The amount that a log of this kind records.
-    fn amount(self, kind: CommandLogKind) -> u64 {
+    pub(crate) fn amount(self, kind: CommandLogKind) -> u64 {
         match kind {
             CommandLogKind::Slow => self.ns / 1000,
             CommandLogKind::LargeRequest => self.request_bytes as u64,
             CommandLogKind::LargeReply => self.reply_bytes as u64,
         }
+    }
+
+    /// A duration without traffic.
+    pub(crate) fn from_ns(ns: u64) -> Self {
+        Self { ns, ..Self::default() }
     }
 }
 
@@ -105,7 +101,7 @@ pub(crate) struct TimingSamples {
     /// The duration from which a sample is reported: that threshold, or 0 during hot key tracking.
     report_from_ns: u64,
     /// The size from which a sample is reported.
-    report_from_bytes: usize,
+    pub(crate) report_from_bytes: usize,
     /// Every command of the batch ends a sample.
     samples_each: bool,
     /// When the current sample started; 0 if none has in this turn.
@@ -154,7 +150,7 @@ impl TimingSamples {
     }
 
     /// Whether a command reaches a logging threshold.
-    fn is_costly(&self, cost: CommandCost) -> bool {
+    pub(crate) fn is_costly(&self, cost: CommandCost) -> bool {
         cost.ns >= self.slow_from_ns
             || cost.request_bytes.max(cost.reply_bytes) >= self.report_from_bytes
     }
@@ -189,7 +185,11 @@ impl TimingSamples {
 
     /// Whether a sample ends after a command whose arguments and reply have `bytes()` bytes.
     #[inline]
-    fn ends_after(&self, spec: Option<&CommandSpec>, bytes: impl FnOnce() -> usize) -> bool {
+    pub(crate) fn ends_after(
+        &self,
+        spec: Option<&CommandSpec>,
+        bytes: impl FnOnce() -> usize,
+    ) -> bool {
         self.is_on
             && (self.samples_each
                 || spec.is_some_and(|spec| !is_quick(spec))
@@ -236,21 +236,6 @@ impl TimingSamples {
             .then_some(elapsed_ns)
     }
 
-    /// Whether a sample ends after this command, given the size of its reply.
-    #[inline]
-    pub(crate) fn should_end_sample(
-        &self,
-        resolved: &DecodedRequest,
-        args: Args<'_>,
-        reply_bytes: usize,
-    ) -> bool {
-        let spec = match resolved.lookup {
-            FoundCommand::Command(row) => Some(row.spec),
-            _ => None,
-        };
-        self.ends_after(spec, || args.bytes_len() + reply_bytes)
-    }
-
     /// Whether a sample ends after a request that was served here.
     #[inline]
     pub(crate) fn should_end_peer_sample(
@@ -284,7 +269,7 @@ fn is_quick(spec: &CommandSpec) -> bool {
 }
 
 /// Whether a command is `MULTI`, `DISCARD` or `UNWATCH`, which only change their session.
-pub(super) fn is_transaction_control(spec: &CommandSpec) -> bool {
+pub(crate) fn is_transaction_control(spec: &CommandSpec) -> bool {
     spec.group == CommandGroup::Transactions
         && spec.flags.contains(CommandFlags::FAST)
         && spec.keys.is_empty()
@@ -294,266 +279,12 @@ pub(super) fn is_transaction_control(spec: &CommandSpec) -> bool {
 /// for its command logs.
 #[derive(Debug)]
 pub struct SlowlogPart {
-    request_id: RequestId,
-    conn: ConnId,
-    spec: &'static CommandSpec,
-    cost: CommandCost,
+    pub(crate) request_id: RequestId,
+    pub(crate) conn: ConnId,
+    pub(crate) spec: &'static CommandSpec,
+    pub(crate) cost: CommandCost,
     /// The arguments for the slow log, if this is the command's only part.
-    logged_args: Vec<Vec<u8>>,
-}
-
-impl Core {
-    /// Ends a sample of the current session, and logs a costly command. `sample` holds the requests
-    /// executed since the last clock read.
-    #[inline]
-    pub(crate) fn end_sample(
-        &mut self,
-        session: &Session,
-        sample: &SampledBatch<'_>,
-        end_reason: SampleEnd,
-        now: TurnTime,
-    ) {
-        let bytes_max = sample.bytes.len() + sample.streamed_bytes + sample.reply_bytes;
-        if let Some(ns) = self.metrics.timing.take_sample(bytes_max) {
-            self.record_sample(session, sample, end_reason, ns, now);
-        }
-    }
-
-    #[cold]
-    fn record_sample(
-        &mut self,
-        session: &Session,
-        sample: &SampledBatch<'_>,
-        end_reason: SampleEnd,
-        ns: u64,
-        now: TurnTime,
-    ) {
-        let args = |index: usize| sample.requests.args(index, sample.bytes);
-        let last = sample.range.end - 1;
-        let largest =
-            || sample.range.clone().max_by_key(|index| args(*index).bytes_len()).unwrap_or(last);
-        let (index, cost) = match end_reason {
-            SampleEnd::CommandDone => {
-                let request_bytes = slowlog::request_bytes(args(last), sample.streamed_bytes);
-                (last, CommandCost { ns, request_bytes, reply_bytes: sample.reply_bytes })
-            }
-            SampleEnd::BatchDone => (largest(), CommandCost { ns, ..CommandCost::default() }),
-            SampleEnd::Unfinished => return,
-        };
-        if let FoundCommand::Command(row) = sample.decoded[index].lookup {
-            self.metrics.hot_keys.record_key_cost(row.spec, args(index), cost);
-            if self.metrics.timing.is_costly(cost) {
-                let logged_args = slowlog::logged_args(
-                    &self.config,
-                    row.spec,
-                    args(index),
-                    sample.streamed_bytes,
-                );
-                self.log_costly_command(
-                    row.spec,
-                    &logged_args,
-                    cost,
-                    (session.conn, Some(session)),
-                    now,
-                );
-            }
-        }
-    }
-
-    /// Records a costly command in each log whose threshold it reaches. `executing` is its
-    /// session, if that is not in the table now.
-    fn log_costly_command(
-        &mut self,
-        spec: &CommandSpec,
-        logged_args: &[Vec<u8>],
-        cost: CommandCost,
-        (conn, executing): (ConnId, Option<&Session>),
-        now: TurnTime,
-    ) {
-        let session = executing.or_else(|| self.sessions.get(conn));
-        let event = if spec.flags.contains(CommandFlags::FAST) {
-            LatencyEvent::FastCommand
-        } else {
-            LatencyEvent::Command
-        };
-        self.engine.latency_events.record_if_slow(&self.config, event, cost.ns / 1000, now);
-        // The commands with which `MIGRATE` reads its keys do not come from a client.
-        if spec.flags.contains(CommandFlags::SKIP_SLOWLOG)
-            || session.is_some_and(Session::acts_for_lock_holder)
-        {
-            return;
-        }
-        for kind in CommandLogKind::ALL {
-            let amount = cost.amount(kind);
-            if kind.threshold(&self.config).is_none_or(|threshold| amount < threshold) {
-                continue;
-            }
-            let entry = CommandLogEntry {
-                id: self.shared.next_log_id(kind as usize),
-                unix_s: now.unix.0 / 1000,
-                amount,
-                args: logged_args.to_vec(),
-                client: session
-                    .map(|session| origin::remote_address(&session.peer))
-                    .unwrap_or_default(),
-                name: session
-                    .map(|session| logged_name(&session.identity.name))
-                    .unwrap_or_default(),
-            };
-            self.metrics.command_logs[kind as usize].push(entry, kind.len_max(&self.config));
-        }
-    }
-
-    /// Ends the sample of a request from core `from` that was served here, given the sizes of the
-    /// message and the reply. A costly one is reported to the client's core.
-    #[inline]
-    pub(crate) fn end_peer_sample(
-        &mut self,
-        from: CoreId,
-        request: &PeerRequest,
-        args: Args<'_>,
-        [message_bytes, reply_bytes]: [usize; 2],
-    ) {
-        if let Some(ns) = self.metrics.timing.take_sample(message_bytes + reply_bytes) {
-            self.report_costly_part(from, request, args, (ns, reply_bytes));
-        }
-    }
-
-    #[cold]
-    pub(crate) fn report_costly_part(
-        &mut self,
-        from: CoreId,
-        request: &PeerRequest,
-        args: Args<'_>,
-        (ns, reply_bytes): (u64, usize),
-    ) {
-        let is_command_part = matches!(
-            request.kind,
-            RequestKind::RunLocked
-                | RequestKind::TryLockAndRun
-                | RequestKind::TryLockAllAndRun
-                | RequestKind::RunBlocking
-                | RequestKind::NodeCommand
-        );
-        if !is_command_part && !request.kind.is_single_command() {
-            return;
-        }
-        let cost = CommandCost { ns, request_bytes: slowlog::request_bytes(args, 0), reply_bytes };
-        self.metrics.hot_keys.record_key_cost(request.meta.spec, args, cost);
-        if !self.metrics.timing.is_costly(cost) {
-            return;
-        }
-        let logged_args = match request.request_id {
-            RequestId::Reply { .. } => {
-                slowlog::logged_args(&self.config, request.meta.spec, args, 0)
-            }
-            RequestId::FanOut { .. } => Vec::new(),
-        };
-        let part = SlowlogPart {
-            request_id: request.request_id,
-            conn: request.conn,
-            spec: request.meta.spec,
-            cost,
-            logged_args,
-        };
-        self.peers.links[from.index()].outbox.add_slowlog_part(part);
-    }
-
-    /// Records a costly part that another core executed for one of this core's clients.
-    pub(crate) fn on_slowlog_part(&mut self, part: &SlowlogPart, now: TurnTime) {
-        match part.request_id {
-            // It arrives before the response, so the fan-out still exists, unless a blocked client
-            // has been served since.
-            RequestId::FanOut { fan_out, .. } => {
-                if let Some(fan_out) = self.ongoing.fan_outs.get_mut(fan_out as usize) {
-                    fan_out.add_slow_time(Some(part.cost.ns));
-                }
-            }
-            RequestId::Reply { .. } => {
-                let client = (part.conn, None);
-                self.log_costly_command(part.spec, &part.logged_args, part.cost, client, now);
-            }
-        }
-    }
-
-    /// Records a finished multi-core command if it was costly, given the size of its reply.
-    pub(crate) fn log_costly_fan_out(
-        &mut self,
-        fan_out: &FanOut,
-        reply_bytes: usize,
-        now: TurnTime,
-    ) {
-        let (args, request_bytes_max) = (fan_out.args.as_args(), fan_out.args.memory_bytes());
-        let cost = CommandCost { ns: fan_out.slow_ns.unwrap_or(0), request_bytes: 0, reply_bytes };
-        let is_large = request_bytes_max.max(reply_bytes) >= self.metrics.timing.report_from_bytes;
-        if is_large || fan_out.slow_ns.is_some() && self.metrics.timing.is_costly(cost) {
-            let cost = CommandCost { request_bytes: slowlog::request_bytes(args, 0), ..cost };
-            let logged_args = slowlog::logged_args(&self.config, fan_out.meta.spec, args, 0);
-            let client = (fan_out.conn, None);
-            self.log_costly_command(fan_out.meta.spec, &logged_args, cost, client, now);
-        }
-    }
-
-    /// Adds the time that this core spent on its own part of a fan-out, or on building the reply.
-    pub(crate) fn end_fan_out_sample(&mut self, fan_out: u32, spec: &CommandSpec, args: Args<'_>) {
-        let ns = self.metrics.timing.take_sample(0);
-        self.ongoing.fan_outs[fan_out as usize].add_slow_time(ns);
-        if let Some(ns) = ns {
-            self.metrics.hot_keys.record_key_cost(
-                spec,
-                args,
-                CommandCost { ns, ..CommandCost::default() },
-            );
-        }
-    }
-}
-
-/// The reason why a sample ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SampleEnd {
-    /// Its last command finished.
-    CommandDone,
-    /// The batch ended.
-    BatchDone,
-    /// Its last command was refused, or continues on another core or later.
-    Unfinished,
-}
-
-/// The requests of a batch that were executed since the last clock read.
-pub(crate) struct SampledBatch<'a> {
-    pub decoded: &'a [DecodedRequest],
-    pub requests: &'a ArgsBatch,
-    pub bytes: &'a [u8],
-    /// Bytes of the longest argument that were streamed to the log.
-    pub streamed_bytes: usize,
-    pub range: Range<usize>,
-    /// Bytes of the last reply in it.
-    pub reply_bytes: usize,
-}
-
-impl<'a> SampledBatch<'a> {
-    /// An empty range of a batch.
-    #[inline]
-    pub(crate) fn new(
-        decoded: &'a [DecodedRequest],
-        requests: &'a ArgsBatch,
-        bytes: &'a [u8],
-        streamed_bytes: usize,
-    ) -> Self {
-        Self { decoded, requests, bytes, streamed_bytes, range: 0..0, reply_bytes: 0 }
-    }
-
-    /// The given range of the same batch.
-    #[inline]
-    pub(crate) fn with_range(&self, range: Range<usize>, reply_bytes: usize) -> Self {
-        Self { range, reply_bytes, ..*self }
-    }
-}
-
-/// A prefix of a client's name, for a log entry that outlives the client.
-fn logged_name(name: &[u8]) -> Vec<u8> {
-    const BYTES_MAX: usize = 1 << 10;
-    name[..name.len().min(BYTES_MAX)].to_vec()
+    pub(crate) logged_args: Vec<Vec<u8>>,
 }
 
 #[cfg(test)]

@@ -389,7 +389,7 @@ impl Core {
                 && start_ns.is_some_and(|start_ns| {
                     (self.metrics.timing.now_ns() - start_ns) * others <= SHORT_PARTS_NS_MAX
                 });
-            self.end_fan_out_sample(index, meta.spec, Args::EMPTY);
+            self.end_fan_out_sample(index, &meta, Args::EMPTY);
         }
     }
 

@@ -357,7 +357,7 @@ impl Core {
             own.add_request(request_id, conn, kind, context);
             self.peers.links[to.index()].expect_response(context.args.bytes_len());
             self.serve_request(to, &own.requests[0], context.args, context.now);
-            self.end_fan_out_sample(fan_out, context.meta.spec, context.args);
+            self.end_fan_out_sample(fan_out, &context.meta, context.args);
         } else {
             self.send_request(to, request_id, conn, kind, context);
         }

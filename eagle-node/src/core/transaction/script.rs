@@ -39,7 +39,9 @@ use crate::{
         },
         dispatch::{context::DispatchFlow, paths::ExecutionPath},
         hold::batch,
-        metrics::{call_times::CallTimer, errors::ReplyOrigin},
+        metrics::{
+            call_times::CallTimer, errors::ReplyOrigin, slowlog::request_bytes, timing::CommandCost,
+        },
         moves::{self, steering},
         transaction::{
             busy_script::BusyScriptGuard,
@@ -155,6 +157,8 @@ pub struct ScriptRun {
     pending_call: Option<OwnedArgs>,
     /// Its timer, if it did not finish in the turn in which it started.
     pub(crate) timer: Option<CallTimer>,
+    /// Its time without its calls, while hot keys are tracked.
+    lua_ns: u64,
 }
 
 impl ScriptRun {
@@ -443,6 +447,7 @@ impl Core {
             durable_position: None,
             pending_call: None,
             timer: None,
+            lua_ns: 0,
         }));
         self.ongoing.scripts.running.push(session.conn);
         self.run_script(session, None, now);
@@ -543,10 +548,12 @@ impl Core {
             script.engine.begin_time_slice();
         }
         while let Some(script) = &mut session.script {
+            let start_ns = self.metrics.hot_key_clock();
             let step = match script.stop_error {
                 Some(line) => script.engine.stop(line).expect("it runs"),
                 None => script.engine.resume_script(reply.take()),
             };
+            script.lua_ns += start_ns.map_or(0, |ns| self.metrics.timing.now_ns() - ns);
             reply = match step {
                 ScriptStep::Call { args: script_args, is_resp3 } => {
                     session.protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
@@ -668,6 +675,11 @@ impl Core {
         let call_replies = std::mem::replace(&mut session.replies, script.client_replies);
         (session.protocol, session.db) = (script.protocol, script.db);
         session.replies.fill_slot(script.reply_slot, &reply, script.durable_position);
+        if self.metrics.hot_keys.is_on() {
+            let (args, ns, reply_bytes) = (script.command.as_args(), script.lua_ns, reply.len());
+            let cost = CommandCost { ns, request_bytes: request_bytes(args, 0), reply_bytes };
+            self.metrics.hot_keys.record_key_cost(script.row.spec, args, cost);
+        }
         let bytes = script.command.memory_bytes() + call_replies.memory() + reply.capacity();
         if bytes <= RETAINED_BYTES_MAX && call_replies.is_idle() && !call_replies.is_muted() {
             script.command.clear();

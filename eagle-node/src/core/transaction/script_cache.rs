@@ -11,10 +11,13 @@ use ahash::AHashMap;
 use eagle_resp::OwnedArgs;
 
 use crate::{
-    core::transaction::{
-        busy_script::{BUSY_FUNCTION, BUSY_SCRIPT},
-        key_analysis::{self, KeyUsage},
-        script::ScriptBuffers,
+    core::{
+        metrics::stats::ScriptStats,
+        transaction::{
+            busy_script::{BUSY_FUNCTION, BUSY_SCRIPT},
+            key_analysis::{self, KeyUsage},
+            script::ScriptBuffers,
+        },
     },
     origin::{ConnId, monotonic_ns},
     script::{
@@ -122,36 +125,6 @@ pub struct RunningScript {
     pub command: OwnedArgs,
     /// How long it has run, in milliseconds.
     pub elapsed_ms: u64,
-}
-
-/// The script stats for `INFO`.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ScriptStats {
-    /// The number of cached scripts.
-    pub scripts: u64,
-    /// The size of their sources, in bytes.
-    pub source_bytes: u64,
-    /// The memory of the interpreters, in bytes.
-    pub engine_bytes: u64,
-    /// The number of scripts evicted from the cache.
-    pub evicted: u64,
-    /// The number of library functions.
-    pub functions: u64,
-    /// The number of libraries.
-    pub libraries: u64,
-    /// The size of their sources, in bytes.
-    pub library_bytes: u64,
-}
-
-impl ScriptStats {
-    /// Adds another core's stats. All cores cache the same scripts and libraries, and share the
-    /// library sources.
-    pub(crate) fn add(&mut self, other: &Self) {
-        self.scripts = self.scripts.max(other.scripts);
-        self.source_bytes += other.source_bytes;
-        self.engine_bytes += other.engine_bytes;
-        self.evicted += other.evicted;
-    }
 }
 
 impl Default for ScriptCache {

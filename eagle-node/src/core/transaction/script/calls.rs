@@ -14,7 +14,7 @@ use crate::{
         cluster::redirect::{self, SlotRedirect},
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
-        metrics::{errors::ReplyOrigin, stats::CoreStats},
+        metrics::{errors::ReplyOrigin, stats::CoreStats, timing::CommandCost},
         transaction::key_analysis::{self, AllowedKeys},
     },
     origin::TurnTime,
@@ -183,10 +183,15 @@ impl Core {
     ) -> Option<Vec<u8>> {
         let engine = &session.script.as_ref()?.engine;
         session.replies.supply_buffer(|| engine.reply_buffer());
+        let start_ns = self.metrics.hot_key_clock();
         let flow = self.dispatch(session, resolved, args.as_args(), now);
         if flow == DispatchFlow::Wait {
             session.script.as_mut()?.pending_call = Some(args);
             return None;
+        }
+        if let (Some(start_ns), Some(spec)) = (start_ns, resolved.spec()) {
+            let cost = CommandCost::from_ns(self.metrics.timing.now_ns() - start_ns);
+            self.metrics.hot_keys.record_key_cost(spec, args.as_args(), cost);
         }
         if self.metrics.monitor.has_monitors()
             && let FoundCommand::Command(row) = resolved.lookup

@@ -10,9 +10,15 @@
 use eagle_pmem::{PersistenceDomain, PoolFile};
 use eagle_shard::{call::DbId, shard::Shard};
 
-use super::stats::{DatabaseStats, RecoveryStats, StatsSnapshot};
 use crate::{
-    core::{Core, metrics::slowlog::CommandLogKind},
+    core::{
+        Core,
+        call::{CoreReport, ReportPayload},
+        metrics::{
+            slowlog::CommandLogKind,
+            stats::{DatabaseStats, RecoveryStats, StatsSnapshot},
+        },
+    },
     engine::latency_events,
     origin::TurnTime,
 };
@@ -107,5 +113,22 @@ fn recovery_stats(shard: &Shard) -> RecoveryStats {
         damaged: report.damage.len() as u64,
         quarantined_bytes: report.quarantine.as_ref().map_or(0, |(_, bytes)| *bytes),
         keys_lost: shard.keys_lost(),
+    }
+}
+
+impl StatsSnapshot {
+    /// Sums the stats of all cores.
+    ///
+    /// # Panics
+    /// If a report has another payload, or there are no reports.
+    #[must_use]
+    pub fn merge_reports(reports: Vec<CoreReport>) -> Self {
+        let mut parts = reports.into_iter().map(|report| match report.payload {
+            ReportPayload::Stats(snapshot) => *snapshot,
+            other => unreachable!("expected stats, not {other:?}"),
+        });
+        let mut snapshot = parts.next().expect("at least the home core reports");
+        parts.for_each(|part| snapshot.add(&part));
+        snapshot
     }
 }
