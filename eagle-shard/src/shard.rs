@@ -34,7 +34,9 @@ use crate::{
         Database, change::ChangeList, databases::DatabaseList, export::PendingImport,
         flush::LazyFreeQueue, offset_of,
     },
-    memory::{evict::KeyEvictor, expire::ExpirySweeper, limit::MemoryLimit},
+    memory::{
+        evict::KeyEvictor, expire::ExpirySweeper, free_space::SpaceAccess, limit::MemoryLimit,
+    },
     offload::{OffloadContext, OffloadNeeds},
     persistence::{
         checkpoint::CheckpointJob,
@@ -293,9 +295,8 @@ pub struct Shard {
     pub(crate) exec_options: ExecOptions,
     /// Whether an atomic group of changes is in progress.
     pub(crate) is_in_atomic_group: bool,
-    /// Whether the next command is this shard's part of a multi-shard command, with its space
-    /// already reserved ([`crate::memory::free_space::WriteSize`]).
-    pub is_space_reserved: bool,
+    /// Which space the next command may use.
+    pub space_access: SpaceAccess,
     /// The data that the last command needs, if it is to be offloaded.
     pub(crate) offload_request: Option<OffloadNeeds>,
     /// The input and output of an offloaded command.
@@ -374,7 +375,7 @@ impl Shard {
             error_line: String::new(),
             exec_options: ExecOptions::default(),
             is_in_atomic_group: false,
-            is_space_reserved: false,
+            space_access: SpaceAccess::Ordinary,
             offload_request: None,
             offload_context: None,
             document_bytes_processed: AtomicU64::new(0),

@@ -17,7 +17,13 @@
 //! cores. Each request to a shard is a numbered *part* of it.
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
-use eagle_shard::{call::DbId, dash::HashedKey, memory::free_space::WriteSize, spec::CommandSpec};
+use eagle_shard::{
+    call::DbId,
+    dash::HashedKey,
+    error::POOL_FULL,
+    memory::free_space::{ScriptSpace, WriteSize},
+    spec::CommandSpec,
+};
 
 use crate::{
     core::{
@@ -32,6 +38,7 @@ use crate::{
             PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestSource,
             SlotCheck, internal_request_context,
         },
+        transactions::NO_SPACE_FOR_SCRIPTS,
     },
     origin::{ConnId, CoreId, TurnTime},
     shared::library_guard::LibraryGuard,
@@ -81,6 +88,8 @@ pub(crate) struct LockedKeys {
     slot_check_key: Option<(HashedKey, SlotCheck)>,
     /// The estimated writes on each shard, which reserves space for them.
     pub(crate) write_estimates: Vec<(CoreId, WriteSize)>,
+    /// What the fullest of the shards allows a script.
+    pub(crate) script_space: ScriptSpace,
     /// The function libraries change under these locks.
     pub(crate) library_change: Option<LibraryGuard>,
     /// They must not change until the keys are locked.
@@ -103,6 +112,7 @@ impl LockedKeys {
             is_refused_as_busy: false,
             slot_check_key: None,
             write_estimates: Vec::new(),
+            script_space: ScriptSpace::Available,
             library_change: None,
             library_pin: None,
         }
@@ -158,7 +168,14 @@ impl LockedKeys {
         for response in responses.iter().filter(|response| *response != WOULD_BLOCK) {
             match response.first() {
                 None => {}
-                Some(b'-') => self.error_reply = Some(response.clone()),
+                Some(b'-') => {
+                    if response[1..].starts_with(NO_SPACE_FOR_SCRIPTS.as_bytes()) {
+                        self.script_space = ScriptSpace::Exceeded;
+                    } else if response[1..].starts_with(POOL_FULL.as_bytes()) {
+                        self.script_space = self.script_space.max(ScriptSpace::Full);
+                    }
+                    self.error_reply = Some(response.clone());
+                }
                 Some(&REDIRECT_PREFIX) => {
                     (self.error_reply, self.is_redirect) = (Some(response[1..].to_vec()), true);
                 }

@@ -28,6 +28,9 @@ use crate::{
     origin::TurnTime,
 };
 
+/// No shorter write is refused for its size. A lower `maxmemory` leaves no room for keys anyway.
+const OVERSIZED_BYTES_MIN: usize = 1 << 20;
+
 /// Whether a command runs now.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Admission {
@@ -78,6 +81,9 @@ impl ShardEngine {
         bytes: usize,
         source: RequestSource,
     ) -> Result<(), &'static str> {
+        if self.exceeds_cache(bytes, source) {
+            return Err(OUT_OF_MEMORY);
+        }
         self.refresh_headroom();
         if self.shard.can_admit_now() {
             return Ok(());
@@ -87,6 +93,15 @@ impl ShardEngine {
         let admitted = self.shard.admit_write(bytes);
         self.request_remote_eviction();
         if source.is_replayed() { Ok(()) } else { admitted.or(Err(OUT_OF_MEMORY)) }
+    }
+
+    /// Whether a write is larger than `maxmemory`, so that it would evict all keys and then itself.
+    pub(crate) fn exceeds_cache(&self, bytes: usize, source: RequestSource) -> bool {
+        bytes > OVERSIZED_BYTES_MIN
+            && (1..bytes as u64).contains(&self.config.memory_limit())
+            && self.config.eviction().policy.is_some()
+            && !self.config.tiering
+            && !source.is_replayed()
     }
 
     /// Checks `maxmemory` on the client's core, before a command is queued or split across shards.

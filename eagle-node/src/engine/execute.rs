@@ -11,6 +11,7 @@ use eagle_shard::{
     call::Call,
     command::list::lmove::blocks_for_one_item,
     keyspace::change::EventClass,
+    memory::free_space::SpaceAccess,
     shard::{ExecOptions, Shard},
     spec::{CommandSpec, CommandTraits},
 };
@@ -82,12 +83,12 @@ impl ShardEngine {
         let transaction = self.begin_command(client, context.meta.spec);
         if let Some(client) = lock_holder
             && context.meta.spec.writes()
-            && self.write_stall.has_reservations()
         {
-            self.write_stall.use_reserved_space(&mut self.shard, client, context);
+            self.shard.space_access =
+                self.write_stall.claim_space(&mut self.shard, client, context);
         }
         let block_ms = run(&mut self.shard, &mut call, options);
-        self.shard.is_space_reserved = false;
+        self.shard.space_access = SpaceAccess::Ordinary;
         self.end_command(transaction);
         if self.shard.has_changes() {
             let reply =

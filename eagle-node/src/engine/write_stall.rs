@@ -19,10 +19,16 @@
 //! client's requests stay in order.
 
 use ahash::AHashMap;
-use eagle_shard::{memory::free_space::WriteSize, shard::Shard};
+use eagle_shard::{
+    memory::free_space::{SpaceAccess, WriteSize},
+    shard::Shard,
+};
 
 use crate::{
-    engine::{ShardEngine, request::RequestContext},
+    engine::{
+        ShardEngine,
+        request::{ReplyUse, RequestContext, RequestMeta, RequestScope},
+    },
     origin::{ClientId, TurnTime},
 };
 
@@ -100,18 +106,25 @@ impl WriteStall {
         u32::from(self.since_us.is_some())
     }
 
-    /// Lets a transaction's command use its reserved space, until `is_space_reserved` is cleared.
-    pub(crate) fn use_reserved_space(
+    /// Releases the space that was reserved for a transaction's command, and returns which space
+    /// it may use.
+    pub(crate) fn claim_space(
         &mut self,
         shard: &mut Shard,
         client: ClientId,
         context: &RequestContext<'_>,
-    ) {
-        let written = WriteSize::by_key(context.meta.spec, context.args);
-        let bytes = written.map(|write_size| write_size.bytes).sum();
-        let reserved = self.release_reserved(client, bytes);
-        shard.release_reserved_bytes(reserved);
-        shard.is_space_reserved = reserved > 0;
+    ) -> SpaceAccess {
+        let RequestMeta { spec, scope, reply_use, .. } = context.meta;
+        if self.has_reservations() {
+            let bytes = WriteSize::by_key(spec, context.args).map(|size| size.bytes).sum();
+            let reserved = self.release_reserved(client, bytes);
+            shard.release_reserved_bytes(reserved);
+            if reserved > 0 {
+                return SpaceAccess::Reserved;
+            }
+        }
+        let has_begun = scope == RequestScope::Transaction || reply_use == ReplyUse::WritingScript;
+        if has_begun { SpaceAccess::Transaction } else { SpaceAccess::Ordinary }
     }
 }
 

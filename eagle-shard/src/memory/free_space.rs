@@ -14,6 +14,9 @@
 //! end. If it then writes more than it announced, a *cache* (a shard that can evict keys) lets it
 //! use the headroom. A *part* is the share of a multi-shard command that runs on one shard.
 //!
+//! Elsewhere, a script starts only while a whole extent is left ([`ScriptSpace`]). It may then use
+//! most of the headroom to finish.
+//!
 //! A replica must not reject what its primary has accepted. Its limit is higher, and a transaction
 //! waits until compaction has freed half of the difference. It may then use the headroom too.
 
@@ -49,6 +52,9 @@ const CACHE_MARGIN_EXTENTS_MAX: usize = 64;
 /// The same divisor when the headroom is included.
 const CACHE_MARGIN_WITH_HEADROOM_DIVISOR: usize = 4;
 
+/// A transaction leaves the extents in use divided by this in the headroom, for deletes.
+const DELETE_HEADROOM_DIVISOR: usize = 16;
+
 /// Maximum size of a tombstone without its key, in bytes.
 const TOMBSTONE_BYTES_MAX: usize = 48;
 
@@ -62,6 +68,8 @@ pub struct WriteSize {
     pub grows_data: bool,
     /// Whether this is an estimate. The shard waits for that much space, but rejects nothing.
     pub is_estimate: bool,
+    /// Whether it includes a script, which may write any amount.
+    pub has_script: bool,
     /// The most bytes that may have to be contiguous. Strings are split into chunks.
     pub contiguous_bytes_max: u32,
 }
@@ -81,11 +89,18 @@ impl WriteSize {
             bytes,
             grows_data: spec.flags.contains(CommandFlags::DENYOOM),
             is_estimate: false,
+            has_script: false,
             contiguous_bytes_max,
         }
     }
 
-    /// An estimate for a script with these arguments, or for a command that stores what it reads.
+    /// An estimate for a script with these arguments.
+    #[must_use]
+    pub fn for_script(args: Args<'_>) -> Self {
+        Self { has_script: true, ..Self::estimate(args) }
+    }
+
+    /// An estimate for a command that stores what it reads.
     #[must_use]
     pub fn estimate(args: Args<'_>) -> Self {
         let longest = args.iter().map(<[u8]>::len).max().unwrap_or(0) + TOMBSTONE_BYTES_MAX;
@@ -93,6 +108,7 @@ impl WriteSize {
             bytes: args.bytes_len(),
             grows_data: true,
             is_estimate: true,
+            has_script: false,
             contiguous_bytes_max: saturate(longest),
         }
     }
@@ -114,12 +130,37 @@ impl WriteSize {
         self.bytes += other.bytes;
         self.grows_data |= other.grows_data;
         self.is_estimate |= other.is_estimate;
+        self.has_script |= other.has_script;
         self.contiguous_bytes_max = self.contiguous_bytes_max.max(other.contiguous_bytes_max);
     }
 }
 
 fn saturate(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
+}
+
+/// Which space a command may use for growing the data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SpaceAccess {
+    /// That below the pool's limit.
+    Ordinary,
+    /// Also most of the headroom, because its script or `EXEC` has begun.
+    Transaction,
+    /// Also all of the headroom, because its space was reserved in advance ([`WriteSize`]).
+    Reserved,
+}
+
+/// Which command may be the first write of a script, from best to worst. No later one is checked.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum ScriptSpace {
+    /// Any.
+    #[default]
+    Available,
+    /// The pool is full: one that does not grow the data.
+    Full,
+    /// None, because a transaction has needed the headroom of the full pool. Scripts that delete
+    /// before they write would otherwise use it up.
+    Exceeded,
 }
 
 /// How the records of a reservation must be placed.
@@ -230,7 +271,48 @@ impl Shard {
     fn bytes_to_admit(&self, part: WriteSize, marker_bytes: usize) -> usize {
         let bytes_min =
             if self.is_replica && part.grows_data { self.config.extent_size } else { 0 };
-        (part.bytes + marker_bytes).max(bytes_min / 8 * 7)
+        let bytes = (part.bytes + marker_bytes).max(bytes_min / 8 * 7);
+        if self.may_refuse_script(part) && self.log.extents_left() == 0 {
+            // The rest of the open extent does not count, which may be part of the headroom.
+            return bytes.max(self.log.single_extent_record_bytes_max());
+        }
+        bytes
+    }
+
+    fn may_refuse_script(&self, part: WriteSize) -> bool {
+        part.has_script
+            && !self.config.is_memory_only
+            && !self.is_replica
+            && !self.can_evict_later()
+    }
+
+    /// Decides on the scripts of a part, after it has waited for any space that becomes free.
+    pub fn script_space(&mut self, part: WriteSize) -> ScriptSpace {
+        if !self.may_refuse_script(part) {
+            return ScriptSpace::Available;
+        }
+        // Arguments that can never fit are probably not meant to be stored.
+        let bytes = if self.log.can_ever_fit(part.bytes) { part.bytes } else { 0 };
+        let bytes = self.bytes_to_admit(WriteSize { bytes, ..part }, self.markers_bytes());
+        if Placement::Scattered.fits(&mut self.log, bytes) {
+            self.compactor.has_exceeded_pool = false;
+            return ScriptSpace::Available;
+        }
+        self.compactor.set_full(true);
+        if self.compactor.has_exceeded_pool { ScriptSpace::Exceeded } else { ScriptSpace::Full }
+    }
+
+    /// Whether a write of a transaction that has begun fits, if necessary into the headroom.
+    fn fits_for_transaction(&mut self, bytes: usize, placement: Placement) -> bool {
+        if placement.fits(&mut self.log, bytes) {
+            return true;
+        }
+        self.compactor.has_exceeded_pool = true;
+        let for_deletes =
+            (self.log.usage().extents / DELETE_HEADROOM_DIVISOR).max(WAIT_BELOW_FREE_EXTENTS);
+        self.log.extents_left_with_headroom()
+            >= self.log.extents_needed_for(bytes as u64) + for_deletes
+            && placement.fits_with_headroom(&mut self.log, bytes)
     }
 
     /// Whether a writer that cannot wait may use the headroom, because the space will be freed.
@@ -280,6 +362,13 @@ impl Shard {
         } else {
             return part.grows_data && self.lacks_cache_margin() || self.lacks_replica_margin();
         };
+        // A single command would compact before it waits or is rejected.
+        while self.may_refuse_script(part)
+            && self.log.can_ever_fit(bytes)
+            && !self.log.has_pending_free()
+            && !placement.fits(&mut self.log, bytes)
+            && self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForWrite).is_some()
+        {}
         let could_wait = std::mem::replace(&mut self.exec_options.can_wait_for_space, true);
         let lacks = self.may_wait_for(bytes, placement, !part.grows_data);
         self.exec_options.can_wait_for_space = could_wait;
@@ -597,12 +686,12 @@ impl Shard {
             return Ok(false);
         }
         let frees_space = urgency == ReclaimUrgency::ForDelete;
-        // `is_space_reserved`: the command is a part whose space was reserved in advance.
-        let cannot_wait = self.is_space_reserved
+        let cannot_wait = self.space_access == SpaceAccess::Reserved
             || !self.exec_options.can_wait_for_space && self.may_borrow_headroom();
-        if cannot_wait
-            && !self.config.is_memory_only
-            && placement.fits_with_headroom(&mut self.log, bytes)
+        let must_finish = self.space_access == SpaceAccess::Transaction && !frees_space;
+        if !self.config.is_memory_only
+            && (cannot_wait && placement.fits_with_headroom(&mut self.log, bytes)
+                || must_finish && self.fits_for_transaction(bytes, placement))
         {
             // Compaction would use up this space, and what it frees is usable only after a sync.
             return Ok(false);
@@ -647,7 +736,7 @@ impl Shard {
             true => (all, if is_short { Placement::Scattered } else { placement }),
             false => (bytes, placement),
         };
-        let is_allowed = self.is_space_reserved
+        let is_allowed = self.space_access == SpaceAccess::Reserved
             || !self.may_wait_for(needed, needed_placement, frees_space)
                 && (self.may_borrow_headroom()
                     || !self.exec_options.can_wait_for_space && self.snapshot_pins_space());

@@ -140,6 +140,8 @@ pub(crate) struct LogCompactor {
     pub(crate) needed_placement: Placement,
     /// Whether they were needed for deletes.
     pub(crate) needed_for_deletes: bool,
+    /// A transaction has needed the headroom since the pool last had space for a script.
+    pub(crate) has_exceeded_pool: bool,
     /// The value of `debt` at the start of the last write command.
     debt_before: u64,
     /// Writers are waiting for free space.

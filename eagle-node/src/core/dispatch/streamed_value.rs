@@ -128,6 +128,7 @@ impl Core {
             || !is_value_argument
             || resolved.key.is_none()
             || resolved.owner != self.id
+            || self.engine.exceeds_cache(len, session.options.source)
         {
             return None;
         }

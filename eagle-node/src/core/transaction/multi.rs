@@ -190,7 +190,8 @@ impl MultiState {
         keys.for_each(|index| self.keys.push(&args[index]));
         let may_write = spec.writes() || is_script && !spec.flags.contains(CommandFlags::READONLY);
         if may_write && is_script {
-            self.script_write_estimate.add(WriteSize::estimate(args));
+            let has_script = !spec.keys.is_empty();
+            self.script_write_estimate.add(WriteSize { has_script, ..WriteSize::estimate(args) });
         } else if may_write {
             self.write_estimates.extend((first..).zip(WriteSize::by_key(spec, args)));
         }
@@ -380,7 +381,9 @@ impl Core {
         transaction.write_command = transaction.write_command.filter(|_| writes);
         (transaction.stage, transaction.consumed) =
             (ExecStage::Finishing, transaction.requests.len());
-        let locks = self.transaction_locks(row, &transaction, transaction.keys.as_args().iter());
+        let mut locks =
+            self.transaction_locks(row, &transaction, transaction.keys.as_args().iter());
+        locks.script_space = self.engine.shard.script_space(transaction.script_write_estimate);
         transaction.locks = Some(self.lock_locally(locks));
         if transaction.write_command.is_some() {
             self.engine.begin_transaction(session.conn);

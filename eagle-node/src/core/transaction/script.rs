@@ -304,7 +304,7 @@ impl Core {
             if shipping::must_wait(self, session, target, now) {
                 return DispatchFlow::Wait;
             }
-            let (write_size, script) = (writes.then(|| WriteSize::estimate(args)), Some(script));
+            let (write_size, script) = (writes.then(|| WriteSize::for_script(args)), Some(script));
             let shipment =
                 Shipment { row, args, write_size, script, library_pin, request_count: 1 };
             return shipping::send(self, session, target, shipment, now);
@@ -320,7 +320,7 @@ impl Core {
             });
         }
         if writes
-            && self.waits_for_admission(WriteSize::estimate(args), session.options.source, now)
+            && self.waits_for_admission(WriteSize::for_script(args), session.options.source, now)
         {
             return self.run_as_transaction(session, row, args, (scope, true), now);
         }

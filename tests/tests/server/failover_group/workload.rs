@@ -146,7 +146,7 @@ impl Workload {
         (to.text(&format!("CLIENT DURABILITY {sync}")) == "OK").then_some(())?;
         let [from, into] = [(); 2].map(|()| format!("account:{}", rng.usize(..ACCOUNTS)));
         let (amount, counter) = (rng.u32(1..100).to_string(), format!("counter:{writer}"));
-        let reply = if rng.bool() && !run.config.may_interrupt_scripts() {
+        let reply = if rng.bool() {
             to.pipeline(&[["EVAL", TRANSFER, "3", &from, &into, &counter, &amount]])?
         } else {
             let (debit, credit) =

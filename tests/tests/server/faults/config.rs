@@ -93,12 +93,6 @@ impl DrawnConfig {
         options
     }
 
-    /// Whether a full pool may refuse a script's write. Its earlier writes then stay, as after any
-    /// error of a script.
-    pub(crate) fn may_interrupt_scripts(&self) -> bool {
-        self.effect == LimitEffect::Refusal && self.limits.contains("pool-size-max")
-    }
-
     /// The name by which clients call a command.
     pub(crate) fn name_of(&self, command: &'static str) -> &'static str {
         self.renames.iter().find(|[old, _]| *old == command).map_or(command, |[_, new]| new)

@@ -3,6 +3,7 @@
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     call::UnixMs,
+    memory::free_space::ScriptSpace,
     spec::{CommandFlags, CommandSpec, CommandTraits},
 };
 
@@ -221,5 +222,10 @@ impl Session {
         {
             transaction.is_dirty = true;
         }
+    }
+
+    /// What the shards allowed its scripts when they locked its keys, if they have.
+    pub(crate) fn script_space(&self) -> Option<ScriptSpace> {
+        Some(self.transaction.as_ref()?.locks.as_ref()?.script_space)
     }
 }

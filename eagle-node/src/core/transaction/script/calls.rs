@@ -2,6 +2,8 @@
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
+    error::{OUT_OF_MEMORY, POOL_FULL},
+    memory::free_space::{ScriptSpace, WriteSize},
     search::IndexCatalog,
     slot::SlotId,
     spec::{ChannelArgs, CommandFlags, CommandSpec},
@@ -17,6 +19,7 @@ use crate::{
         metrics::{errors::ReplyOrigin, stats::CoreStats, timing::CommandCost},
         transaction::key_analysis::{self, AllowedKeys},
     },
+    engine::transactions::NO_SPACE_FOR_SCRIPTS,
     origin::TurnTime,
     script::{ACL_CHECK_COMMAND, CallArgs},
     table::{self, CommandRow, FoundCommand},
@@ -79,15 +82,42 @@ impl Core {
             let line = "ERR Write commands are not allowed from read-only scripts.";
             return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
-        if row.spec.flags.contains(CommandFlags::DENYOOM)
-            && !script.has_written
-            && !script.is_admitted
-            && let Err(line) = self.admit_script(session)
+        if !script.has_written
+            && let Err(line) = self.admit_first_write(session, row.spec, args.as_args())
         {
             return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
         session.script.as_mut()?.has_written |= row.spec.writes();
         self.begin_call(session, resolved, args, now)
+    }
+
+    /// Checks memory and pool space for a call of a script that has not written. Later calls are
+    /// not checked, so that it can finish.
+    fn admit_first_write(
+        &mut self,
+        session: &Session,
+        spec: &CommandSpec,
+        args: Args<'_>,
+    ) -> Result<(), &'static str> {
+        let Some(script) = session.script.as_ref().filter(|_| spec.writes()) else { return Ok(()) };
+        let grows_data = spec.flags.contains(CommandFlags::DENYOOM);
+        if grows_data && !script.is_admitted {
+            self.admit_script(session)?;
+        }
+        if grows_data && self.engine.exceeds_cache(args.bytes_len(), session.options.source) {
+            return Err(OUT_OF_MEMORY);
+        }
+        let space = match session.script_space() {
+            Some(space) => space,
+            // It would have locked its keys if one of its shards were full.
+            None if self.hold.in_transaction() => ScriptSpace::Available,
+            None => self.engine.shard.script_space(WriteSize::for_script(script.command.as_args())),
+        };
+        match space {
+            ScriptSpace::Full if grows_data => Err(POOL_FULL),
+            ScriptSpace::Exceeded => Err(NO_SPACE_FOR_SCRIPTS),
+            _ => Ok(()),
+        }
     }
 
     /// Handles a call with an undeclared key. The script restarts with all keys locked, if that is

@@ -56,7 +56,7 @@ pub(super) fn run(
             return Some(DispatchFlow::Wait);
         }
         if writes && home.engine.needs_write_estimates() {
-            footprint.write_size_on_each = WriteSize::estimate(args);
+            footprint.write_size_on_each = WriteSize::for_script(args);
         }
         match direct::begin(home, session, &footprint, now) {
             HoldOutcome::Direct => {}
