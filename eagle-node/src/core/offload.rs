@@ -257,19 +257,9 @@ impl Core {
     /// Offloads a local session's command, which the shard has just reported as slow.
     #[cold]
     pub(crate) fn offload_local(&mut self, session: &mut Session, context: &RequestContext<'_>) {
-        let request = PeerRequest {
-            request_id: RequestId::Reply {
-                conn: session.conn,
-                request: session.reserve_reply_slot(context.meta.spec),
-            },
-            conn: session.conn,
-            kind: RequestKind::for_command(context),
-            meta: context.meta,
-            first_arg: 0,
-            argc: context.args.len() as u32,
-            search: None,
-            shipped: None,
-        };
+        let (conn, kind) = (session.conn, RequestKind::for_command(context));
+        let id = RequestId::Reply { conn, request: session.reserve_reply_slot(context.meta.spec) };
+        let request = PeerRequest::new(id, conn, kind, context);
         let is_zero_copy = context.args.bytes_len() >= ZERO_COPY_BYTES_MIN;
         let args = if is_zero_copy { OwnedArgs::default() } else { context.args.into() };
         let fan_out = self.offload_request(self.id, request, context, args);

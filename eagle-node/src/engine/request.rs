@@ -404,19 +404,6 @@ pub struct PeerRequest {
     pub shipped: Option<Arc<ShippedTransaction>>,
 }
 
-impl PeerRequest {
-    /// A request that is not part of a message.
-    pub(crate) fn new(
-        request_id: RequestId,
-        conn: ConnId,
-        kind: RequestKind,
-        context: &RequestContext<'_>,
-    ) -> Self {
-        let (meta, argc) = (context.meta, context.args.len() as u32);
-        Self { request_id, conn, kind, meta, first_arg: 0, argc, search: None, shipped: None }
-    }
-}
-
 /// One shard's part of a round.
 #[derive(Debug)]
 pub struct SearchPart {
@@ -450,5 +437,19 @@ impl ShippedTransaction {
     /// Whether it is an `EXEC`.
     pub(crate) fn is_exec(&self) -> bool {
         self.script.is_none()
+    }
+}
+
+impl PeerRequest {
+    /// A request whose arguments are stored separately.
+    #[inline]
+    pub(crate) fn new(
+        request_id: RequestId,
+        conn: ConnId,
+        kind: RequestKind,
+        context: &RequestContext<'_>,
+    ) -> Self {
+        let (meta, argc) = (context.meta, context.args.len() as u32);
+        Self { request_id, conn, kind, meta, first_arg: 0, argc, search: None, shipped: None }
     }
 }

@@ -33,14 +33,14 @@ use crate::{
     core::{
         Core,
         blocked::table::{ParkedEntry, WakeOn},
-        call::{CoreReport, ReportPayload},
+        call::ReportPayload,
         connection::{Session, StopReason},
         event::ShutdownMode,
-        rpc::message::RequestOutcome,
+        rpc::link::ReportRequest,
         transaction::fan_out::{FanOut, FanOutKind},
     },
-    engine::request::{RequestId, internal_request_context},
-    origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
+    engine::request::internal_request_context,
+    origin::{NO_CLIENT, TurnTime},
     shared::heartbeat::ServiceFault,
     table,
 };
@@ -102,17 +102,6 @@ pub struct PauseState {
     is_shutting_down: bool,
     /// When replies started waiting for replicas during shutdown, in monotonic microseconds.
     replica_wait_since_us: Option<u64>,
-}
-
-/// A client's request for a report that this core sends later, such as once it is quiescent.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ReportRequest {
-    /// The client's core and connection.
-    pub from: CoreId,
-    pub conn: ConnId,
-    /// The request's ID and size in bytes.
-    pub request_id: RequestId,
-    pub request_bytes: usize,
 }
 
 impl PauseState {
@@ -236,13 +225,7 @@ impl Core {
         self.ongoing.pause.is_quiescent = is_paused && !waits;
         for request in std::mem::take(&mut self.ongoing.pause.quiescence_waiters) {
             let payload = if waits { ReportPayload::ScriptBusy } else { ReportPayload::Done };
-            let report = Box::new(CoreReport { core: self.id, payload });
-            self.peers.respond(
-                request.from,
-                request.request_id,
-                request.request_bytes,
-                RequestOutcome::Report(report),
-            );
+            self.send_report(request, payload);
         }
     }
 

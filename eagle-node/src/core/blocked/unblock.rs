@@ -210,7 +210,7 @@ impl Core {
             .peers
             .delayed_reports
             .iter_mut()
-            .filter(|delayed| delayed.to == from && delayed.conn == conn)
+            .filter(|delayed| delayed.request.from == from && delayed.request.conn == conn)
         {
             delayed.report_window_us = 0..0;
         }

@@ -4,13 +4,7 @@
 //! fence it off, so the victim must not overwrite a write that follows the reply.
 
 use crate::{
-    core::{
-        Core,
-        blocked::pause::ReportRequest,
-        call::{CoreReport, ReportPayload},
-        connection::Session,
-        rpc::message::RequestOutcome,
-    },
+    core::{Core, call::ReportPayload, connection::Session, rpc::link::ReportRequest},
     origin::{ConnId, TurnTime},
 };
 
@@ -80,9 +74,6 @@ impl Core {
         if !kill.writers.is_empty() && now.mono_us < kill.deadline_us && !self.engine.draining {
             return self.ongoing.pending_kills.0.push(kill);
         }
-        let ReportRequest { from, request_id, request_bytes, .. } = kill.request;
-        let report =
-            Box::new(CoreReport { core: self.id, payload: ReportPayload::Killed(kill.killed) });
-        self.peers.respond(from, request_id, request_bytes, RequestOutcome::Report(report));
+        self.send_report(kill.request, ReportPayload::Killed(kill.killed));
     }
 }

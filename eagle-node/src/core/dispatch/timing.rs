@@ -278,7 +278,9 @@ impl Core {
     ) {
         let is_script = matches!(self.handler_of(row), Some(NodeHandler::Script { .. }));
         let is_exec = matches!(self.handler_of(row), Some(NodeHandler::Transaction));
-        let fan_out = self.metrics.call_times.new_fan_out.take();
+        let fan_out = self.metrics.call_times.new_fan_out.take().filter(|index| {
+            self.ongoing.fan_outs.get(*index as usize).is_some_and(|new| new.conn == session.conn)
+        });
         match (is_script || is_exec && is_finished, &mut session.script) {
             (true, _) if is_finished => self.metrics.record_elapsed(row, Some(timer)),
             (true, Some(script)) => script.timer = Some(timer),
@@ -287,10 +289,8 @@ impl Core {
                 let ns = self.metrics.call_times.stop(timer);
                 match fan_out {
                     _ if is_finished => self.metrics.stats.record_call_time(row, ns),
-                    Some(index) if self.ongoing.fan_outs.is_fan_out_of(index, session) => {
-                        self.ongoing.fan_outs.add_part_time(index, ns);
-                    }
-                    _ => {}
+                    Some(index) => self.ongoing.fan_outs.add_part_time(index, ns),
+                    None => {}
                 }
             }
         }
@@ -411,11 +411,6 @@ impl FanOutTable {
         if let Some(total_ns) = fan_out.and_then(|fan_out| fan_out.call_ns.as_mut()) {
             *total_ns += ns;
         }
-    }
-
-    fn is_fan_out_of(&self, index: u32, session: &Session) -> bool {
-        let fan_out = self.get(index as usize);
-        fan_out.is_some_and(|fan_out| fan_out.conn == session.conn)
     }
 }
 

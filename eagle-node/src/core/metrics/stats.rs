@@ -512,13 +512,6 @@ impl StatsSnapshot {
         self.stats.commands.iter().map(|command| command.ns).sum()
     }
 
-    /// Commands executed that may have changed data.
-    #[must_use]
-    pub fn writes_processed(&self) -> u64 {
-        let writes = table::all_rows().filter(|row| row.spec.writes()).map(|row| self.command(row));
-        writes.map(|command| command.calls.saturating_sub(command.failed)).sum()
-    }
-
     /// A command's latency histogram, if tracking is on and it was called.
     #[must_use]
     pub fn latency(&self, row: &CommandRow) -> Option<&Histogram> {

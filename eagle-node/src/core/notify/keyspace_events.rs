@@ -27,13 +27,12 @@ use crate::{
     config::NotifyFlags,
     core::{
         Core,
-        blocked::pause::ReportRequest,
-        call::{CoreReport, ReportPayload},
+        call::ReportPayload,
         moves::pins,
         notify::pubsub::SubscriptionKind,
         rpc::{
             events::{PeerEvent, PeerEvents},
-            message::RequestOutcome,
+            link::ReportRequest,
         },
     },
     origin::{ClientId, CoreId},
@@ -206,7 +205,10 @@ impl Core {
         let pending = &mut self.ongoing.keyspace_events.pending;
         let given = args.get(3).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
         // Without one, it must still follow the earlier messages from its core.
-        let is_earlier = |(_, earlier): &&(u64, Publication)| matches!(earlier, Publication::Message(.., other) if other.from == request.from);
+        let is_earlier = |(_, earlier): &&(u64, Publication)| match earlier {
+            Publication::Message(.., other) => other.from == request.from,
+            Publication::Event(..) => false,
+        };
         match given.or_else(|| Some(pending.iter().rfind(is_earlier)?.0)) {
             Some(at) => pending.push((at, Publication::Message(kind, args.into(), request))),
             None => self.publish_message(kind, args, request),
@@ -215,8 +217,7 @@ impl Core {
 
     fn publish_message(&mut self, kind: SubscriptionKind, args: Args<'_>, request: ReportRequest) {
         let payload = ReportPayload::Counts(vec![self.deliver_message(kind, &args[1], &args[2])]);
-        let outcome = RequestOutcome::Report(Box::new(CoreReport { core: self.id, payload }));
-        self.peers.respond(request.from, request.request_id, request.request_bytes, outcome);
+        self.send_report(request, payload);
     }
 
     /// Handles events from another core or from this one.

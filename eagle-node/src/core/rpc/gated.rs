@@ -12,9 +12,9 @@ use crate::{
     core::{
         Core,
         blocked::serving::WakeReason,
-        call::{CoreReport, ReportPayload},
+        call::ReportPayload,
         rpc::{
-            link::{DelayedReport, GatedResponse, PeerLinks, ResponseBytes},
+            link::{DelayedReport, GatedResponse, PeerLinks, ReportRequest, ResponseBytes},
             message::RequestOutcome,
         },
     },
@@ -130,13 +130,7 @@ impl Core {
         let due: Vec<DelayedReport> = self.peers.delayed_reports.extract_if(.., is_due).collect();
         for gated in due {
             let payload = ReportPayload::Synced(watermarks.covers(gated.durable_position));
-            let report = Box::new(CoreReport { core: self.id, payload });
-            self.peers.respond(
-                gated.to,
-                gated.request_id,
-                gated.request_bytes,
-                RequestOutcome::Report(report),
-            );
+            self.send_report(gated.request, payload);
         }
     }
 
@@ -204,12 +198,8 @@ impl Core {
             }
         }
         for gated in std::mem::take(&mut self.peers.delayed_reports) {
-            self.peers.respond(
-                gated.to,
-                gated.request_id,
-                gated.request_bytes,
-                RequestOutcome::Failed,
-            );
+            let ReportRequest { from, request_id, request_bytes, .. } = gated.request;
+            self.peers.respond(from, request_id, request_bytes, RequestOutcome::Failed);
         }
     }
 

@@ -121,11 +121,7 @@ impl GatedResponse {
 /// is so, or at its deadline.
 #[derive(Debug)]
 pub(crate) struct DelayedReport {
-    pub to: CoreId,
-    /// The connection on that core that waits for it.
-    pub conn: ConnId,
-    pub request_id: RequestId,
-    pub request_bytes: usize,
+    pub request: ReportRequest,
     pub durable_position: DurablePosition,
     /// The earliest and latest time to send it, in monotonic microseconds.
     pub report_window_us: Range<u64>,
@@ -200,4 +196,15 @@ impl PeerLinks {
             && self.delayed_reports.is_empty()
             && self.links.iter().all(|link| link.outbox.is_empty() && link.outstanding == 0)
     }
+}
+
+/// A client's request for a report that this core sends later, such as once it is quiescent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReportRequest {
+    /// The client's core and connection.
+    pub from: CoreId,
+    pub conn: ConnId,
+    /// The request's ID and size in bytes.
+    pub request_id: RequestId,
+    pub request_bytes: usize,
 }

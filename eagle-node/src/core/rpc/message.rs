@@ -166,16 +166,8 @@ impl PeerMessage {
             self.bytes.extend_from_slice(argument);
             self.args.push(ArgRange { start, end: offset_u32(self.bytes.len()) });
         }
-        self.requests.push(PeerRequest {
-            request_id,
-            conn,
-            kind,
-            meta: context.meta,
-            first_arg,
-            argc: context.args.len() as u32,
-            search: None,
-            shipped: None,
-        });
+        let request = PeerRequest::new(request_id, conn, kind, context);
+        self.requests.push(PeerRequest { first_arg, ..request });
     }
 
     /// Moves the contents of a later message to the end of this one. They must fit

@@ -14,13 +14,13 @@ use eagle_shard::{call::Call, shard::Shard};
 use crate::{
     core::{
         Core,
-        blocked::{pause::ReportRequest, table::WakeOn},
+        blocked::table::WakeOn,
         call::{self, NodeHandler, ReportPayload},
         connection::{command_memory::LARGE_BUFFER_BYTES, fairness::QUOTA_REPLY_BYTES},
         metrics::errors::ReplyOrigin,
         moves,
         rpc::{
-            link::{DelayedReport, PeerLinks, ResponseBytes, UnservedMessage},
+            link::{DelayedReport, PeerLinks, ReportRequest, ResponseBytes, UnservedMessage},
             message::{PeerMessage, PeerResponse, REDIRECT_PREFIX, RequestOutcome, WOULD_BLOCK},
         },
         tiering::{self, parked},
@@ -380,23 +380,18 @@ impl Core {
                 self.report_when_killed(waiter, killed, now);
             }
             ReportPayload::WhenSynced { durable_position, report_window_us } => {
-                self.peers.delayed_reports.push(DelayedReport {
-                    to: from,
-                    conn,
-                    request_id,
-                    request_bytes,
-                    durable_position,
-                    report_window_us,
-                });
+                let delayed = DelayedReport { request: waiter, durable_position, report_window_us };
+                self.peers.delayed_reports.push(delayed);
             }
-            _ => self.peers.respond(
-                from,
-                request_id,
-                request_bytes,
-                RequestOutcome::Report(Box::new(report)),
-            ),
+            payload => self.send_report(waiter, payload),
         }
         self.end_request_timer(from, request, args, timer);
+    }
+
+    /// Responds with this core's part of a node command.
+    pub(crate) fn send_report(&mut self, request: ReportRequest, payload: ReportPayload) {
+        let outcome = RequestOutcome::Report(Box::new(call::CoreReport { core: self.id, payload }));
+        self.peers.respond(request.from, request.request_id, request.request_bytes, outcome);
     }
 
     /// Responds that the keys are locked, with the reason if the command still must not run.

@@ -207,19 +207,8 @@ pub(crate) fn park_local(
         return Some(DispatchFlow::Wait);
     }
     let kind = RequestKind::for_command(context);
-    let request = PeerRequest {
-        request_id: RequestId::Reply {
-            conn,
-            request: session.reserve_reply_slot(context.meta.spec),
-        },
-        conn,
-        kind,
-        meta: context.meta,
-        first_arg: 0,
-        argc: context.args.len() as u32,
-        search: None,
-        shipped: None,
-    };
+    let id = RequestId::Reply { conn, request: session.reserve_reply_slot(context.meta.spec) };
+    let request = PeerRequest::new(id, conn, kind, context);
     // It gets a response like any other request, in a message from this core to itself.
     core.peers.links[core.id.index()].expect_response(context.args.bytes_len());
     if !park_request(core, core.id, &request, context.args, context.now) {

@@ -39,6 +39,7 @@ use crate::{
     core::{
         Core,
         blocked::pause::may_replicate,
+        call::NodeHandler,
         connection::{CloseState, Session, StopReason, replies::MuteMode},
         dispatch::context::DispatchFlow,
         locks::{LockedKeys, sum_by_shard},
@@ -49,6 +50,7 @@ use crate::{
             coordinator::{TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind},
             key_analysis::KeyScope,
+            script::ScriptSource,
             shipping,
         },
     },
@@ -458,7 +460,10 @@ impl Core {
         now: TurnTime,
     ) -> DispatchFlow {
         let (guards, mut library_pin) = (&self.shared.library_guards, None);
-        if transaction.write_command.is_none() && row.spec.name == "fcall" {
+        if transaction.write_command.is_none()
+            && let Some(NodeHandler::Script { source, is_read_only: false }) = self.handler_of(row)
+            && source == ScriptSource::Function
+        {
             // A function that replaces it may write.
             library_pin = guards.try_pin();
             transaction.write_command = library_pin.is_none().then_some(DEL);

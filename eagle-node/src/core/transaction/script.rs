@@ -305,9 +305,8 @@ impl Core {
                 return DispatchFlow::Wait;
             }
             let (write_size, script) = (writes.then(|| WriteSize::for_script(args)), Some(script));
-            let shipment =
-                Shipment { row, args, write_size, script, library_pin, request_count: 1 };
-            return shipping::send(self, session, target, shipment, now);
+            let call = Shipment { row, args, write_size, script, library_pin, request_count: 1 };
+            return shipping::send(self, session, target, call, now);
         }
         if waits_for_replies(session) {
             return DispatchFlow::Wait;
@@ -319,9 +318,8 @@ impl Core {
                 self.run_as_transaction(session, row, args, (scope, writes), now)
             });
         }
-        if writes
-            && self.waits_for_admission(WriteSize::for_script(args), session.options.source, now)
-        {
+        let source = session.options.source;
+        if writes && self.waits_for_admission(WriteSize::for_script(args), source, now) {
             return self.run_as_transaction(session, row, args, (scope, true), now);
         }
         self.run_script_without_locks(session, (row, args), script, (key_count, scope), now)

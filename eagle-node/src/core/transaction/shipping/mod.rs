@@ -162,8 +162,8 @@ pub(super) fn send(
     let request_id = RequestId::Reply { conn, request: session.reserve_reply_slot(spec) };
     let link = &mut home.peers.links[target.core.index()];
     link.expect_response(args.bytes_len());
+    let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
     if target.core != home.id {
-        let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
         link.outbox.add_request(request_id, conn, kind, &context);
         link.outbox.last_request().shipped = shipped;
         home.metrics.stats.shipped_transactions += 1;
@@ -171,9 +171,7 @@ pub(super) fn send(
     }
     // It is served at once, because the session's next commands for this shard run at once too.
     hold::release(home, now);
-    let (first_arg, argc) = (0, args.len() as u32);
-    let request =
-        PeerRequest { request_id, conn, kind, meta, first_arg, argc, search: None, shipped };
+    let request = PeerRequest { shipped, ..PeerRequest::new(request_id, conn, kind, &context) };
     home.serve_request(home.id, &request, args, now);
     home.end_peer_sample(home.id, &request, args, [args.bytes_len(), 0]);
     DispatchFlow::Next
