@@ -1,7 +1,10 @@
 //! Tests direct transactions in the simulator: scripts, `EXEC` and multi-shard commands that hold
 //! cores instead of locking keys. The other simulations hold cores with half of their seeds.
 
+mod hot_keys;
+mod limits;
 mod multi_key;
+mod order;
 mod pipelines;
 mod shipping;
 mod synced;
@@ -12,7 +15,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     raw_client::encode,
     seeds,
-    sim::{SimNode, SimParams},
+    sim::{ExecutionPath, SimNode, SimParams},
 };
 
 type ConnHandle = (usize, ConnId);
@@ -27,6 +30,37 @@ fn params(seed: u64) -> SimParams {
 fn holding(mut sim: SimNode) -> SimNode {
     sim.set_holding(true);
     sim
+}
+
+/// A node for each path that a transaction can take.
+fn nodes_by_path(
+    params: SimParams,
+    config: Config,
+) -> impl Iterator<Item = (ExecutionPath, SimNode)> {
+    [ExecutionPath::Holds, ExecutionPath::Locks, ExecutionPath::Shipping].into_iter().map(
+        move |path| {
+            let mut sim = SimNode::with_stages(params.clone(), config.clone());
+            sim.force_path(path);
+            (path, sim)
+        },
+    )
+}
+
+/// Delivers requests in one piece, and returns the last reply.
+fn pipeline(sim: &mut SimNode, at: ConnHandle, requests: &[&[&str]]) -> RespValue {
+    let encoded =
+        |args: &&[&str]| encode(&args.iter().map(|arg| arg.as_bytes()).collect::<Vec<_>>());
+    sim.clear_received(at);
+    sim.deliver_to_idle_node(at, &requests.iter().map(encoded).collect::<Vec<_>>().concat());
+    let (mut end, mut last) = (0, RespValue::Null);
+    for args in requests {
+        let next =
+            |sim: &SimNode| RespValue::parse(&sim.connection(at).received[end..]).expect("RESP");
+        assert!(sim.run_until(20_000, |sim| next(sim).is_some()), "{} has no reply", args[0]);
+        let (reply, len) = next(sim).expect("it has arrived");
+        (last, end) = (reply, end + len);
+    }
+    last
 }
 
 /// A key with this prefix on each core.

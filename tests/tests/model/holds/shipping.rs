@@ -105,3 +105,23 @@ fn a_busy_shipped_script_can_be_killed() {
     assert_eq!(sim.request(other, &["INCR", &b]), RespValue::Integer(1));
     assert_eq!(sim.cores[0].stats().shipped_transactions, 1);
 }
+
+#[test]
+fn a_shipped_script_continues_after_it_has_waited_for_the_disk() {
+    // The fields of a large hash are only fetched when the script asks for them.
+    let mut sim = shipping(Config::default());
+    let (at, [_, key, _]) = (sim.connect(0), keys_by_core(&sim, "k"));
+    let fill = "for n = 1, 1000 do redis.call('HSET', KEYS[1], 'field' .. n, n) end";
+    sim.request(at, &["EVAL", fill, "1", &key]);
+    sim.enable_cold_records();
+    let served = |sim: &SimNode| sim.cores[1].stats().peer_requests_served;
+    let before = served(&sim);
+    let add = "return redis.call('HINCRBY', KEYS[1], 'field' .. ARGV[1], 1)";
+    for number in (1..1000).step_by(100) {
+        sim.run_until(200, |_| false);
+        let reply = sim.request(at, &["EVAL", add, "1", &key, &number.to_string()]);
+        assert_eq!(reply, RespValue::Integer(number + 1));
+    }
+    assert!(sim.cores[0].stats().shipped_transactions >= 10);
+    assert!(served(&sim) > before + 10, "calls that wait are served as requests");
+}
