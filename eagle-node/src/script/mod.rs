@@ -10,9 +10,10 @@
 //!
 //! The interpreter is Lua 5.1.5 as `lua-src` maintains it. Scripts written for Redis depend on that
 //! version's numbers, error messages and order of `pairs`, and all three differ in LuaJIT, Luau and
-//! Lua 5.2 or later. We keep no patched copy of the C source either. Scripts cannot reach the code
-//! that has known memory errors: `unpack` and the four libraries are written in Rust, and
-//! `load` and patterns are guarded. `deploy/manual/SECURITY.md` lists each advisory with its test.
+//! Lua 5.2 or later. We keep no patched copy of the C source either: `build.rs` compiles it with
+//! one header of ours, `string_hash.h`. Scripts cannot reach the code that has known memory errors:
+//! `unpack` and the four libraries are written in Rust, and `load` and patterns are guarded.
+//! `deploy/manual/SECURITY.md` lists each advisory with its test.
 //!
 //! Native functions work directly on the Lua stack (`stack`), which holds at most 8,000 values for
 //! each. So a table's values are iterated, never collected.
@@ -223,6 +224,25 @@ mod tests {
         ] {
             assert_eq!(run(source), expected, "{source}");
         }
+    }
+
+    #[test]
+    fn every_byte_of_a_string_changes_its_hash() {
+        // Keys that collide take consecutive nodes of a table, so `pairs` visits them next to
+        // those that were inserted before and after them.
+        let source = "for _, len in ipairs({40, 256, 257, 525}) do for at = 1, len do
+              local keys, consecutive, previous = {}, 0, 0
+              for nth = 1, 32 do
+                keys[('x'):rep(at - 1) .. string.char(nth * 37 % 256) .. ('y'):rep(len - at)] = nth
+              end
+              for _, nth in pairs(keys) do
+                if math.abs(nth - previous) == 1 then consecutive = consecutive + 1 end
+                previous = nth
+              end
+              if consecutive > 20 then return {len, at, consecutive} end
+            end end
+            return 'spread'";
+        assert_eq!(run(source), "$6 spread");
     }
 
     #[test]

@@ -35,9 +35,10 @@ const TOP_LEVEL: [&str; 10] = [
     "tests",
 ];
 /// Where `unsafe` is allowed. A lint requires a SAFETY comment on each block.
-const UNSAFE_ALLOWED: [&str; 15] = [
+const UNSAFE_ALLOWED: [&str; 16] = [
     "eagle-pmem/",
     "eagle-shard/src/dash/bucket.rs",
+    "eagle-node/build.rs",
     "eagle-node/src/client/tls_proxy.rs",
     "eagle-node/src/cluster/raft/store_file.rs",
     "eagle-node/src/datadir/snapshot.rs",
