@@ -14,6 +14,9 @@ mod configuration_files;
 mod differential;
 mod differential_acl;
 mod differential_node;
+// Redis converts numbers that are out of range as its CPU does.
+#[cfg(target_arch = "x86_64")]
+mod differential_scripts;
 mod documents;
 mod external_replicas;
 mod failover_group;
