@@ -20,11 +20,11 @@ use crate::{
     core::{
         Core,
         call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok, reload_config_on_core, reply_help as write_help,
-            reply_subcommand_arity_error,
+            CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
+            reload_config_on_core, reply_help as write_help, reply_subcommand_arity_error,
         },
         jobs::{JobTask, SharedChange},
+        rpc::report::{CoreReport, ReportPayload},
     },
     table::{FoundCommand, find, rows},
 };

@@ -9,10 +9,10 @@ use eagle_shard::{error::Error, glob};
 use crate::core::{
     Core,
     call::{
-        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        reply_help as write_help, reply_subcommand_arity_error,
+        CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, reply_help as write_help,
+        reply_subcommand_arity_error,
     },
-    notify::pubsub::SubscriptionKind,
+    rpc::report::{CoreReport, ReportPayload, SubscriptionKind},
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[

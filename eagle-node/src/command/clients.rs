@@ -14,10 +14,10 @@ use crate::{
         Core,
         blocked::unblock::UnblockMode,
         call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            reply_subcommand_arity_error,
+            CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, reply_subcommand_arity_error,
         },
         connection::{Session, client_info::client_info},
+        rpc::report::{CoreReport, ReportPayload},
     },
     origin::{TurnTime, local_address, remote_address, seconds_since},
 };

@@ -16,10 +16,11 @@ use crate::{
     core::{
         Core,
         call::{
-            CoreCall, CoreReport, NodeCall, NodeHandler, ReportPayload, StartOutcome, merge_ok,
-            reload_config_on_core, reply_help as write_help,
+            CoreCall, NodeCall, NodeHandler, StartOutcome, merge_ok, reload_config_on_core,
+            reply_help as write_help,
         },
         jobs::{ConfigSetArgs, JobTask},
+        rpc::report::{CoreReport, ReportPayload},
     },
     log,
 };

@@ -20,14 +20,13 @@ use crate::{
     core::{
         Core,
         call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok, reply_help as write_help, reply_subcommand_arity_error,
+            CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
+            reply_help as write_help, reply_subcommand_arity_error,
         },
         connection::Session,
         jobs::JobTask,
-        transaction::{
-            busy_script::BUSY_SCRIPT, script::ScriptSource, script_cache::RunningScript,
-        },
+        rpc::report::{CoreReport, ReportPayload},
+        transaction::script_cache::{BUSY_SCRIPT, RunningScript, ScriptSource},
     },
     script::library::{FunctionLibrary, LibraryChange, RestorePolicy, parse_library_name},
 };

@@ -10,10 +10,11 @@ use eagle_shard::{
 use crate::core::{
     Core,
     call::{
-        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        merge_ok, reply_help as write_help,
+        CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
+        reply_help as write_help,
     },
     metrics::hot_keys::{CostTotal, HotKeyOptions, HotKeyReport, top_keys},
+    rpc::report::{CoreReport, ReportPayload},
 };
 
 /// The default number of keys to report.

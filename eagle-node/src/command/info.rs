@@ -15,10 +15,9 @@ use crate::{
     config::Config,
     core::{
         Core,
-        call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        },
+        call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
         metrics::stats::StatsSnapshot,
+        rpc::report::{CoreReport, ReportPayload},
     },
     origin::TurnTime,
     shared::SharedState,

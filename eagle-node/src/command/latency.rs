@@ -13,10 +13,10 @@ use crate::{
     core::{
         Core,
         call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            reply_help as write_help,
+            CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, reply_help as write_help,
         },
         metrics::stats::StatsSnapshot,
+        rpc::report::{CoreReport, ReportPayload},
     },
     engine::{
         histogram::Histogram,

@@ -12,11 +12,9 @@ use eagle_shard::{call::DbId, error::Error, shard::ShardUsage};
 
 use crate::core::{
     Core,
-    call::{
-        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        reply_help as write_help,
-    },
+    call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, reply_help as write_help},
     metrics::stats::MemoryStats,
+    rpc::report::{CoreReport, ReportPayload},
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[

@@ -6,7 +6,8 @@ use eagle_shard::error::Error;
 
 use crate::core::{
     Core,
-    call::{CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome},
+    call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
+    rpc::report::{CoreReport, ReportPayload},
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] =

@@ -8,9 +8,10 @@ use crate::core::{
     Core,
     blocked::pause::{PauseMode, PausePurpose},
     call::{
-        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        merge_ok, reply_subcommand_arity_error,
+        CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
+        reply_subcommand_arity_error,
     },
+    rpc::report::{CoreReport, ReportPayload},
 };
 
 pub(super) const PAUSE: NodeHandler =

@@ -10,7 +10,8 @@ use eagle_shard::{command::args::is_keyword, error::Error};
 
 use crate::core::{
     Core,
-    call::{CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome},
+    call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
+    rpc::report::{CoreReport, ReportPayload},
     transaction::snapshot::AfterSnapshot,
 };
 

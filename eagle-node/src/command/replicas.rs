@@ -8,10 +8,11 @@ use eagle_shard::{command::args::is_keyword, error::Error};
 use crate::{
     core::{
         Core,
-        call::{CoreReport, MergeCall, NodeCall, NodeHandler, StartOutcome, reload_config_on_core},
+        call::{MergeCall, NodeCall, NodeHandler, StartOutcome, reload_config_on_core},
         cluster::failover_group,
         jobs::JobTask,
         replication::ReplicaHandshake,
+        rpc::report::CoreReport,
     },
     shared::cluster::failover_group::GroupService,
 };

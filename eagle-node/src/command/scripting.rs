@@ -12,12 +12,13 @@ use crate::{
     core::{
         Core,
         call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok, reply_help as write_help,
+            CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
+            reply_help as write_help,
         },
         cluster::shared_scripts,
         jobs::SharedChange,
-        transaction::script::ScriptSource,
+        rpc::report::{CoreReport, ReportPayload},
+        transaction::script_cache::ScriptSource,
     },
     script::sha1_hex,
 };

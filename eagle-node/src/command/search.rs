@@ -25,10 +25,9 @@ use crate::{
     config::{Config, loadmodule},
     core::{
         Core,
-        call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        },
+        call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
         jobs::JobTask,
+        rpc::report::{CoreReport, ReportPayload},
     },
     origin::NO_CLIENT,
 };

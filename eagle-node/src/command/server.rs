@@ -5,8 +5,9 @@ use eagle_shard::{command::args::is_keyword, error::Error};
 use super::{info, lolwut};
 use crate::core::{
     Core,
-    call::{CoreReport, NodeCall, NodeHandler, ReportPayload, StartOutcome},
+    call::{NodeCall, NodeHandler, StartOutcome},
     event::ShutdownMode,
+    rpc::report::{CoreReport, ReportPayload},
     transaction::snapshot::AfterSnapshot,
 };
 

@@ -6,10 +6,11 @@ use eagle_shard::error::Error;
 use crate::core::{
     Core,
     call::{
-        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        reply_help as write_help, reply_subcommand_arity_error,
+        CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, reply_help as write_help,
+        reply_subcommand_arity_error,
     },
     metrics::slowlog::{CommandLogEntry, CommandLogKind},
+    rpc::report::{CoreReport, ReportPayload},
 };
 
 /// The default number of entries that GET returns.

@@ -12,12 +12,11 @@ use eagle_shard::{
 use crate::{
     core::{
         Core,
-        call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        },
+        call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
         connection::Session,
         moves,
         notify::tracking::{ClientTracking, TrackingMode},
+        rpc::report::{CoreReport, ReportPayload},
     },
     origin::ConnId,
 };

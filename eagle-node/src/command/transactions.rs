@@ -4,8 +4,9 @@ use eagle_shard::error::Error;
 
 use crate::core::{
     Core,
-    call::{CoreCall, CoreReport, NodeCall, NodeHandler, ReportPayload, StartOutcome, merge_ok},
+    call::{CoreCall, NodeCall, NodeHandler, StartOutcome, merge_ok},
     hold::{self, direct::HoldOutcome},
+    rpc::report::{CoreReport, ReportPayload},
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[

@@ -22,7 +22,7 @@ mod route;
 pub(crate) mod streamed_value;
 mod timing;
 
-use eagle_resp::{Args, ArgsBatch, DecodeLimits, Decoder, Protocol};
+use eagle_resp::{Args, ArgsBatch, Decoder, Protocol};
 use eagle_shard::{
     call::{DbId, KeyRef, UnixMs},
     command::{SHARD_SEARCH, request_check},
@@ -42,7 +42,7 @@ use crate::{
     config::Config,
     core::{
         connection::{
-            Session, StopReason, cross_protocol,
+            Session, StopReason, connection_span, cross_protocol, decoder_limits,
             fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
         },
         dispatch::{
@@ -51,11 +51,11 @@ use crate::{
         },
         hold,
         metrics::{errors::ReplyOrigin, stats::CoreStats},
-        transaction::{multi::stream_batch, script::ScriptSource},
+        transaction::{multi::stream_batch, script_cache::ScriptSource},
     },
     engine::request::{RequestContext, RequestMeta, SlotCheck},
     log,
-    origin::{self, PeerAddr, TurnTime},
+    origin::{PeerAddr, TurnTime},
     table::{self, CommandRow, FoundCommand, names::RenamedCommands},
 };
 
@@ -645,11 +645,6 @@ fn batch_end(
     }
 }
 
-/// Log lines identify this connection until the span is dropped.
-pub(crate) fn connection_span(session: &Session) -> EnteredSpan {
-    log::connection_span(session.id, &origin::remote_address(&session.peer))
-}
-
 /// Log lines identify this request until the span is dropped.
 #[cold]
 fn request_span(session: &Session, resolved: &DecodedRequest) -> (EnteredSpan, EnteredSpan) {
@@ -671,20 +666,6 @@ fn find_renamed(names: &RenamedCommands, session: &Session, args: Args<'_>) -> F
         return original;
     }
     names.find(args)
-}
-
-/// The limits on a session's requests.
-pub(super) fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits {
-    if session.options.source.is_replayed() {
-        let (bulk_len_max, args_max) = (usize::MAX, usize::MAX);
-        return DecodeLimits { bulk_len_max, args_max, ..DecodeLimits::default() };
-    }
-    DecodeLimits {
-        bulk_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
-        args_max: config.proto_max_multibulk_len as usize,
-        authenticated: session.is_authenticated(),
-        ..DecodeLimits::default()
-    }
 }
 
 #[cfg(test)]

@@ -20,8 +20,8 @@ use crate::{
     config::Config,
     core::{
         Core,
-        connection::Session,
-        dispatch::{self, context::DispatchFlow},
+        connection::{Session, connection_span},
+        dispatch::context::DispatchFlow,
         offload::OffloadJob,
         transaction::fan_out::FanOutKind,
     },
@@ -246,8 +246,7 @@ impl Core {
         );
         let conn = fan_out.conn;
         if let FanOutKind::BackgroundJob(log_job) = previous_kind {
-            let _connection =
-                self.sessions.get_mut(conn).map(|session| dispatch::connection_span(session));
+            let _connection = self.sessions.get_mut(conn).map(|session| connection_span(session));
             log_job(&self.config, context.args);
         }
         self.request_reports(index, conn, &context);

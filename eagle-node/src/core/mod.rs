@@ -60,7 +60,6 @@ use self::{
     blocked::{
         pause::{PauseMode, PausePurpose},
         table::WakeOn,
-        unblock::UnblockMode,
     },
     call::NodeHandler,
     cluster::redirect::SlotView,
@@ -639,24 +638,6 @@ impl Core {
     /// Shuts the node down once all received requests are served, or aborts the shutdown.
     pub fn begin_shutdown(&mut self, mode: ShutdownMode) {
         self.shutdown = Some(mode);
-    }
-
-    /// Closes a connection, either after its replies are sent or immediately, dropping unsent
-    /// replies.
-    pub fn kill_client(&mut self, conn: ConnId, after_replies: bool) {
-        if let Some(session) = self.sessions.get_mut(conn) {
-            match session.close_state {
-                CloseState::Closed => return,
-                _ if !after_replies => session.close_state = CloseState::Immediate,
-                _ => session.close_after_replies(),
-            }
-            let waits = session.is_in_blocking_command();
-            self.sessions.mark_for_flush(conn);
-            if waits {
-                // Unblock the client.
-                self.unblock_session(conn, UnblockMode::Disconnected);
-            }
-        }
     }
 
     /// Lets a finished command update its session. Returns false if the session is gone.

@@ -35,10 +35,13 @@ use crate::{
     core::{
         Core,
         blocked::table::WakeOn,
-        connection::{Session, command_memory::LARGE_BUFFER_BYTES},
+        connection::Session,
         jobs::{BackgroundJob, JobTask},
         ongoing::OngoingWork,
-        rpc::{link::GatedResponse, message::RequestOutcome},
+        rpc::{
+            link::GatedResponse,
+            message::{LARGE_BUFFER_BYTES, RequestOutcome},
+        },
         transaction::fan_out::{FanOut, FanOutKind, FanOutTable},
     },
     engine::{

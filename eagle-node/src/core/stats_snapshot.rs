@@ -13,11 +13,11 @@ use eagle_shard::{call::DbId, shard::Shard};
 use crate::{
     core::{
         Core,
-        call::{CoreReport, ReportPayload},
         metrics::{
             slowlog::CommandLogKind,
             stats::{DatabaseStats, RecoveryStats, StatsSnapshot},
         },
+        rpc::report::{CoreReport, ReportPayload},
     },
     engine::latency_events,
     origin::TurnTime,

@@ -19,11 +19,9 @@ use crate::{
     config::Config,
     core::{
         Core,
-        call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok,
-        },
+        call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok},
         jobs::{ClusterChange, JobTask},
+        rpc::report::{CoreReport, ReportPayload},
     },
     shared::cluster::{ClusterView, PoolState},
     topology::{NodeId, SlotNumber, SlotSet, TopologyEntry},

@@ -14,10 +14,10 @@ use crate::core::{
     Core,
     blocked::timers::ReplyDelay,
     call::{
-        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        reply_subcommand_arity_error,
+        CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, reply_subcommand_arity_error,
     },
     connection::Session,
+    rpc::report::{CoreReport, ReportPayload},
 };
 
 pub(super) const COUNT: NodeHandler = NodeHandler::AllCoresPlanned {

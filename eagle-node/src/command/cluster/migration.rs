@@ -23,11 +23,9 @@ use crate::{
     core::{
         Core,
         blocked::timers::ReplyDelay,
-        call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-            merge_ok,
-        },
+        call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok},
         jobs::{ClusterChange, JobTask},
+        rpc::report::{CoreReport, ReportPayload},
     },
     shared::cluster::{
         ClusterView,

@@ -29,9 +29,8 @@ use crate::{
     core::{
         Core,
         blocked::timers::ReplyDelay,
-        call::{
-            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
-        },
+        call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
+        rpc::report::{CoreReport, ReportPayload},
     },
     origin::{CoreId, TurnTime},
 };

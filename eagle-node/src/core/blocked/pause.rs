@@ -33,10 +33,9 @@ use crate::{
     core::{
         Core,
         blocked::table::{ParkedEntry, WakeOn},
-        call::ReportPayload,
         connection::{Session, StopReason},
         event::ShutdownMode,
-        rpc::link::ReportRequest,
+        rpc::{link::ReportRequest, report::ReportPayload},
         transaction::fan_out::{FanOut, FanOutKind},
     },
     engine::request::internal_request_context,

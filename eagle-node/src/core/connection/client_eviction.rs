@@ -12,9 +12,14 @@
 //! in that class, the core that does evicts them. `CLIENT NO-EVICT` protects a client, but its
 //! memory still counts. The directive means the same as in Redis 7.2.
 
-use super::{CloseState, Session, command_memory::LARGE_BUFFER_BYTES};
+use super::{CloseState, Session};
 use crate::{
-    core::{Core, connection::table::is_proxy, event::CoreActions},
+    core::{
+        Core,
+        connection::{state::SessionUsage, table::is_proxy},
+        event::CoreActions,
+        rpc::message::LARGE_BUFFER_BYTES,
+    },
     engine::request::RequestKind,
     origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     shared::client_memory::{ClientMemory, size_class_of},
@@ -29,13 +34,6 @@ const OVERSHOOT_DIVISOR: u64 = 4;
 const OVERSHOOT_BYTES_MIN: u64 = 8 << 20;
 /// The minimum size of a client that is evicted in that case.
 const OVERSHOOT_CLIENT_BYTES: u64 = 256 << 10;
-
-/// A session's contribution to total client memory.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SessionUsage {
-    bytes: u64,
-    class: Option<u8>,
-}
 
 /// A core's contribution to total client memory.
 #[derive(Debug, Default)]

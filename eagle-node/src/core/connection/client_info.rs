@@ -6,7 +6,7 @@ use eagle_shard::spec::CommandSpec;
 
 use super::Session;
 use crate::{
-    core::notify::{pubsub::SubscriptionKind, tracking::TrackingMode},
+    core::{notify::tracking::TrackingMode, rpc::report::SubscriptionKind},
     origin::{PeerAddr, TurnTime, local_address, remote_address, seconds_since},
 };
 

@@ -36,14 +36,13 @@ use crate::{
         blocked::table::WakeOn,
         connection::{Session, StopReason},
         ongoing::OngoingWork,
+        rpc::message::LARGE_BUFFER_BYTES,
         transaction::fan_out::FanOutFailure,
     },
     engine::request::{PeerRequest, RequestId, RequestKind, RequestMeta, RequestScope},
     origin::{CoreId, TurnTime},
 };
 
-/// The size at which a response or buffer counts as large.
-pub(crate) const LARGE_BUFFER_BYTES: usize = 64 << 10;
 /// Fetched values may use the limit divided by this. A command copies them several times.
 const FETCHED_DIVISOR: usize = 8;
 /// The floor of the limit on responses in messages.

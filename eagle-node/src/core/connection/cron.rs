@@ -14,7 +14,10 @@ use crate::{
         Core, PENDING_INPUT_MAX,
         blocked::table::WakeOn,
         cluster::failover_group::has_lost_forwarder,
-        connection::{fairness::PENDING_INPUT_CROWDED, table::SessionTable},
+        connection::{
+            fairness::PENDING_INPUT_CROWDED,
+            table::{BufferSizes, SessionTable},
+        },
         event::CoreActions,
         metrics::stats::CoreStats,
     },
@@ -43,22 +46,6 @@ const UNAUTHENTICATED_OUTPUT_MAX: u64 = 128 << 10;
 const SWEEP_US_MAX: u64 = 5_000_000;
 /// The number of ticks for one scan of the whole session table.
 const SWEEP_TICKS: usize = 10;
-
-/// The buffer sizes of a connection, or the maximum over several, in bytes.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct BufferSizes {
-    /// Unexecuted requests.
-    pub query: u64,
-    /// Unread replies.
-    pub unsent: u64,
-}
-
-impl BufferSizes {
-    fn record_max(&mut self, session: &Session) {
-        self.query = self.query.max(session.query_bytes() as u64);
-        self.unsent = self.unsent.max(session.unsent_bytes() as u64);
-    }
-}
 
 /// Counts a connection that is closed because it exceeded a limit.
 fn count_exceeded_limit(exceeded: &ExceededLimit, stats: &mut CoreStats) {

@@ -4,7 +4,11 @@
 //! fence it off, so the victim must not overwrite a write that follows the reply.
 
 use crate::{
-    core::{Core, call::ReportPayload, connection::Session, rpc::link::ReportRequest},
+    core::{
+        Core,
+        connection::Session,
+        rpc::{link::ReportRequest, report::ReportPayload},
+    },
     origin::{ConnId, TurnTime},
 };
 

@@ -6,7 +6,12 @@
 
 use super::{Session, StopReason, client_limit};
 use crate::{
-    core::{Core, connection::table::SessionTable, dispatch, moves},
+    core::{
+        Core,
+        blocked::unblock::UnblockMode,
+        connection::{CloseState, connection_span, table::SessionTable},
+        dispatch, moves,
+    },
     origin::{ConnId, PeerAddr, TurnTime},
 };
 
@@ -29,7 +34,7 @@ impl Core {
         let mut session = Box::new(Session::new(conn, id, peer, fd, &self.config.acl, now));
         session.core = self.id;
         if tracing::enabled!(tracing::Level::DEBUG) {
-            let _connection = dispatch::connection_span(&session);
+            let _connection = connection_span(&session);
             tracing::debug!(core = self.id.0, "Accepted");
         }
         if session.is_internal() {
@@ -77,11 +82,29 @@ impl Core {
             }
             self.sessions.client_memory.remove(&mut session, &self.shared.client_memory);
             if tracing::enabled!(tracing::Level::DEBUG) {
-                let _connection = dispatch::connection_span(&session);
+                let _connection = connection_span(&session);
                 tracing::debug!(commands = session.activity.commands, "Client closed connection");
             }
             self.remove_monitor(&mut session);
             client_limit::release(&mut session, &mut self.sessions.open_count, &self.shared);
+        }
+    }
+
+    /// Closes a connection, either after its replies are sent or immediately, dropping unsent
+    /// replies.
+    pub fn kill_client(&mut self, conn: ConnId, after_replies: bool) {
+        if let Some(session) = self.sessions.get_mut(conn) {
+            match session.close_state {
+                CloseState::Closed => return,
+                _ if !after_replies => session.close_state = CloseState::Immediate,
+                _ => session.close_after_replies(),
+            }
+            let waits = session.is_in_blocking_command();
+            self.sessions.mark_for_flush(conn);
+            if waits {
+                // Unblock the client.
+                self.unblock_session(conn, UnblockMode::Disconnected);
+            }
         }
     }
 }

@@ -27,8 +27,9 @@ pub(crate) mod table;
 
 use std::sync::Arc;
 
-use eagle_resp::{Decoder, Protocol};
+use eagle_resp::{DecodeLimits, Decoder, Protocol};
 use eagle_shard::{call::DbId, memory::reservation::MemoryCounter};
+use tracing::span::EnteredSpan;
 
 use self::{
     fieldsets::FieldsetTable,
@@ -42,15 +43,17 @@ use self::{
 use super::dispatch::streamed_value::StreamedValue;
 use crate::{
     acl::{Acl, AclUser, NODE_USER},
+    config::Config,
     core::{
-        hold::policy::HoldWaits,
+        connection::state::{HoldWaits, WatchSet},
         moves::placement::ConnectionPlacement,
-        notify::{pubsub::ClientSubscriptions, tracking::ClientTracking, watch::WatchSet},
+        notify::{pubsub::ClientSubscriptions, tracking::ClientTracking},
         replication::ReplicaHandshake,
         transaction::{multi::MultiState, script::ScriptRun},
     },
     engine::request::{RequestSource, SlotCheck},
-    origin::{ConnId, CoreId, PeerAddr, TurnTime},
+    log,
+    origin::{self, ConnId, CoreId, PeerAddr, TurnTime},
     shared::cluster::migration::{IncomingMigration, keys::FencingToken},
 };
 
@@ -534,4 +537,23 @@ impl Session {
             + self.fieldsets.memory()
             + self.rewind_request_bytes()
     }
+}
+
+/// The limits on a session's requests.
+pub(crate) fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits {
+    if session.options.source.is_replayed() {
+        let (bulk_len_max, args_max) = (usize::MAX, usize::MAX);
+        return DecodeLimits { bulk_len_max, args_max, ..DecodeLimits::default() };
+    }
+    DecodeLimits {
+        bulk_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
+        args_max: config.proto_max_multibulk_len as usize,
+        authenticated: session.is_authenticated(),
+        ..DecodeLimits::default()
+    }
+}
+
+/// Log lines identify this connection until the span is dropped.
+pub(crate) fn connection_span(session: &Session) -> EnteredSpan {
+    log::connection_span(session.id, &origin::remote_address(&session.peer))
 }

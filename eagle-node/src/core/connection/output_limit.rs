@@ -14,7 +14,6 @@
 use crate::{
     config::Config,
     core::{
-        Core,
         connection::{CloseState, Session},
         metrics::stats::CoreStats,
     },
@@ -81,16 +80,6 @@ impl ReplyLimit {
             self.bytes[0],
             self.source
         );
-    }
-}
-
-impl Core {
-    /// Disconnects the current command's client because its reply was truncated, unless the client
-    /// has turned replies off.
-    pub(crate) fn handle_truncated_reply(&mut self, session: &mut Session, is_muted: bool) {
-        if !is_muted {
-            self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
-        }
     }
 }
 

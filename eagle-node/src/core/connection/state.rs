@@ -1,12 +1,16 @@
 //! The plain parts of a [`Session`](super::Session), grouped by subject.
 
-use eagle_shard::spec::CommandSpec;
+use std::collections::BTreeSet;
 
-use super::client_eviction::SessionUsage;
+use eagle_shard::{call::DbId, spec::CommandSpec};
+
 use crate::{
     config::SyncMode, engine::request::RequestSource, shared::client_permits::PermitKind,
     topology::NodeId,
 };
+
+/// The overhead per watched key in bytes, besides its name, which is stored three times.
+const WATCH_OVERHEAD_BYTES: usize = 160;
 
 /// A session's authentication state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,4 +141,61 @@ pub(crate) struct ListMembership {
     pub is_touched: bool,
     /// It is in the core's backlog of sessions with unexecuted requests.
     pub is_backlogged: bool,
+}
+
+/// The keys that one client watches, on any core.
+#[derive(Debug, Default)]
+pub struct WatchSet {
+    keys: BTreeSet<(DbId, Box<[u8]>)>,
+    bytes: usize,
+}
+
+impl WatchSet {
+    /// Adds a key, unless the client watches it already.
+    pub(crate) fn add(&mut self, db: DbId, key: &[u8]) {
+        if self.keys.insert((db, key.into())) {
+            self.bytes += 3 * key.len() + WATCH_OVERHEAD_BYTES;
+        }
+    }
+
+    /// Drops all watched keys of the client.
+    pub(crate) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Whether there are none.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// How many there are.
+    pub(crate) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// The names of the keys.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.iter().map(|(_, key)| &**key)
+    }
+
+    /// Memory that all cores need for them, in bytes.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// Since when a session's next transaction has been retrying, in monotonic microseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HoldWaits {
+    /// Because its keys are locked.
+    pub(crate) for_unlock_since_us: Option<u64>,
+    /// Because a shard's writes are waiting for the disk.
+    pub(crate) for_write_since_us: Option<u64>,
+}
+
+/// A session's contribution to total client memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SessionUsage {
+    pub(super) bytes: u64,
+    pub(super) class: Option<u8>,
 }

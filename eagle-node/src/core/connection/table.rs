@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::{CloseState, Session, client_eviction, idle::IdleTracker};
 use crate::{
     core::{
-        connection::{cron::BufferSizes, fairness::FairScheduler, output_limit::ReplyLimit},
+        connection::{fairness::FairScheduler, output_limit::ReplyLimit},
         moves::MoveState,
     },
     origin::ConnId,
@@ -194,6 +194,23 @@ pub(crate) fn recycle_buffer(spare: &mut Vec<Vec<u8>>, mut buffer: Vec<u8>) {
     if spare.len() < SPARE_BUFFERS_MAX && (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) {
         buffer.clear();
         spare.push(buffer);
+    }
+}
+
+/// The buffer sizes of a connection, or the maximum over several, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BufferSizes {
+    /// Unexecuted requests.
+    pub query: u64,
+    /// Unread replies.
+    pub unsent: u64,
+}
+
+impl BufferSizes {
+    /// Raises the sizes to those of a session.
+    pub(super) fn record_max(&mut self, session: &Session) {
+        self.query = self.query.max(session.query_bytes() as u64);
+        self.unsent = self.unsent.max(session.unsent_bytes() as u64);
     }
 }
 

@@ -171,4 +171,12 @@ impl Core {
         }
         waits
     }
+
+    /// Disconnects the current command's client because its reply was truncated, unless the client
+    /// has turned replies off.
+    pub(crate) fn handle_truncated_reply(&mut self, session: &mut Session, is_muted: bool) {
+        if !is_muted {
+            self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
+        }
+    }
 }

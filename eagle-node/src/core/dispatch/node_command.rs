@@ -7,12 +7,12 @@
 use eagle_resp::{Args, Reply};
 use eagle_shard::spec::CommandFlags;
 
-use super::{SCRATCH_CAPACITY_MAX, connection_span, context::DispatchFlow};
+use super::{SCRATCH_CAPACITY_MAX, context::DispatchFlow};
 use crate::{
     core::{
         Core,
         call::{NodeCall, NodeHandler, StartOutcome},
-        connection::{Session, StopReason},
+        connection::{Session, StopReason, connection_span},
         dispatch::checks::error_line,
         transaction::key_analysis::KeyScope,
     },

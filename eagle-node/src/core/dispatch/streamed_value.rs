@@ -25,8 +25,8 @@ use eagle_shard::{
 use crate::{
     core::{
         Core,
-        connection::Session,
-        dispatch::{context::DispatchFlow, decoder_limits, paths::ExecutionPath},
+        connection::{Session, decoder_limits},
+        dispatch::{context::DispatchFlow, paths::ExecutionPath},
     },
     origin::TurnTime,
     table::FoundCommand,
@@ -175,9 +175,7 @@ impl Core {
                 && (min_len == 1 || self.has_readable_bytes(session, len))
             {
                 let Some(socket_io) = &self.socket_io else { break };
-                self.engine
-                    .shard
-                    .add_chunk(&mut value.string, |buffer| socket_io.receive(conn, buffer))
+                self.engine.shard.add_chunk(&mut value.string, |to| socket_io.receive(conn, to))
             } else {
                 break;
             };

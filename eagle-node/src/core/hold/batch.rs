@@ -23,13 +23,12 @@ use eagle_shard::{dash::HashedKey, memory::free_space::WriteSize, spec::CommandG
 use super::{
     core_at,
     direct::{self, CoreReadiness, DirectTransaction, TransactionFootprint},
-    policy::HoldWaits,
 };
 use crate::{
     core::{
         Core,
         call::NodeHandler,
-        connection::Session,
+        connection::{Session, state::HoldWaits},
         transaction::{key_analysis::KeyScope, multi},
     },
     origin::{ConnId, CoreId, TurnTime},

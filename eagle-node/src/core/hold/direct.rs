@@ -38,16 +38,15 @@ use eagle_shard::{
 };
 use smallvec::SmallVec;
 
-use super::{
-    batch, collect_stream, core_at,
-    policy::{self, HoldWaits},
-    use_core,
-};
+use super::{batch, collect_stream, core_at, policy, use_core};
 use crate::{
     core::{
         Core,
         call::NodeHandler,
-        connection::{Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode},
+        connection::{
+            Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode,
+            state::HoldWaits,
+        },
         dispatch::paths::{ExecutionPath, stable_topology},
         locks::LockedKeys,
         tiering::plan,

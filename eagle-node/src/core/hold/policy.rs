@@ -65,15 +65,6 @@ const STREAK_US: u64 = 200_000;
 /// From this sum of all threads' loads on, in percent, one thread is hardly enough for the node.
 const PARALLEL_LOAD: u32 = 70;
 
-/// Since when a session's next transaction has been retrying, in monotonic microseconds.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct HoldWaits {
-    /// Because its keys are locked.
-    pub(super) for_unlock_since_us: Option<u64>,
-    /// Because a shard's writes are waiting for the disk.
-    pub(super) for_write_since_us: Option<u64>,
-}
-
 /// Measures whether a core is busy with commands on single keys.
 #[derive(Debug, Default)]
 pub(crate) struct LoadMonitor {

@@ -38,9 +38,10 @@ use crate::{
         dispatch::paths::ExecutionPath,
         event::CoreActions,
         notify::{
-            pubsub::{Subscription, SubscriptionKind},
+            pubsub::Subscription,
             tracking::{ClientTracking, TrackingMode},
         },
+        rpc::report::SubscriptionKind,
     },
     engine::request::RequestKind,
     origin::{ConnId, CoreId, TurnTime},

@@ -3,7 +3,10 @@
 
 use super::placement::{NodeView, RequestReach, SATURATED_LOAD};
 use crate::{
-    core::{Core, connection::Session, hold, transaction::key_analysis::KeyScope},
+    core::{
+        Core, connection::Session, dispatch::paths::ExecutionPath, hold,
+        transaction::key_analysis::KeyScope,
+    },
     engine::request::RequestContext,
     origin::{CoreId, TurnTime},
 };
@@ -105,7 +108,7 @@ fn end_window(core: &mut Core, session: &mut Session, now: TurnTime) -> bool {
         session.placement.skip();
         return false;
     }
-    let may_hold = hold::policy::may_run_directly(core, session);
+    let may_hold = ExecutionPath::Hold.is_possible(core, session);
     let node = CoreView { random: CoreId(core.rng.u16(..core.cores)), core, may_hold };
     let Some(decision) = session.placement.decide(&node, now.mono_us) else { return false };
     core.sessions.moves.shed_budget -= usize::from(decision.is_shed);

@@ -27,12 +27,11 @@ use crate::{
     config::NotifyFlags,
     core::{
         Core,
-        call::ReportPayload,
         moves::pins,
-        notify::pubsub::SubscriptionKind,
         rpc::{
             events::{PeerEvent, PeerEvents},
             link::ReportRequest,
+            report::{ReportPayload, SubscriptionKind},
         },
     },
     origin::{ClientId, CoreId},

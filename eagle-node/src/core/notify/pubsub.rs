@@ -14,26 +14,10 @@ use eagle_shard::{glob, slot::SlotId};
 use smallvec::SmallVec;
 
 use crate::{
-    core::{Core, connection::Session, moves::pins},
+    core::{Core, connection::Session, moves::pins, rpc::report::SubscriptionKind},
     origin::{ConnId, CoreId},
     shared::subscribers::SubscriberCores,
 };
-
-/// The kinds of subscriptions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SubscriptionKind {
-    /// A channel, by exact name.
-    Channel,
-    /// All channels that match a pattern.
-    Pattern,
-    /// A shard channel in a cluster (`SSUBSCRIBE`).
-    Shard,
-}
-
-impl SubscriptionKind {
-    /// All kinds.
-    pub(crate) const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::Shard];
-}
 
 /// A channel or pattern, shared by the client's table and the core's.
 type ChannelName = Arc<[u8]>;

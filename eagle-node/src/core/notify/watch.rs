@@ -5,59 +5,11 @@
 //! `EXEC` also locks the watched keys, and each shard reports in its lock response whether one has
 //! changed.
 
-use std::collections::BTreeSet;
-
-use eagle_shard::call::DbId;
-
 use crate::{
     core::{Core, connection::Session},
     engine::request::RequestKind,
     origin::{ConnId, CoreId},
 };
-
-/// The overhead per watched key in bytes, besides its name, which is stored three times.
-const WATCH_OVERHEAD_BYTES: usize = 160;
-
-/// The keys that one client watches, on any core.
-#[derive(Debug, Default)]
-pub struct WatchSet {
-    keys: BTreeSet<(DbId, Box<[u8]>)>,
-    bytes: usize,
-}
-
-impl WatchSet {
-    /// Adds a key, unless the client watches it already.
-    pub(crate) fn add(&mut self, db: DbId, key: &[u8]) {
-        if self.keys.insert((db, key.into())) {
-            self.bytes += 3 * key.len() + WATCH_OVERHEAD_BYTES;
-        }
-    }
-
-    /// Drops all watched keys of the client.
-    pub(crate) fn clear(&mut self) {
-        *self = Self::default();
-    }
-
-    /// Whether there are none.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.keys.is_empty()
-    }
-
-    /// How many there are.
-    pub(crate) fn len(&self) -> usize {
-        self.keys.len()
-    }
-
-    /// The names of the keys.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
-        self.keys.iter().map(|(_, key)| &**key)
-    }
-
-    /// Memory that all cores need for them, in bytes.
-    pub(crate) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-}
 
 impl Core {
     /// Drops a client's watches on all cores.

@@ -12,10 +12,10 @@ use crate::{
     core::{
         Core,
         blocked::serving::WakeReason,
-        call::ReportPayload,
         rpc::{
             link::{DelayedReport, GatedResponse, PeerLinks, ReportRequest, ResponseBytes},
             message::RequestOutcome,
+            report::ReportPayload,
         },
     },
     engine::{

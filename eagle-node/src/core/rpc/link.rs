@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use super::{message::PeerMessage, outbox::PeerOutbox};
 use crate::{
-    core::connection::command_memory::LARGE_BUFFER_BYTES,
+    core::rpc::message::LARGE_BUFFER_BYTES,
     engine::{durability::commit_gate::DurablePosition, request::RequestId},
     origin::{ConnId, CoreId},
 };

@@ -19,10 +19,16 @@ use eagle_resp::{ArgRange, Args};
 use eagle_shard::memory::reservation::MemoryReservation;
 
 use crate::{
-    core::{call::CoreReport, metrics::timing::SlowlogPart, rpc::events::PeerEvents},
+    core::{
+        metrics::timing::SlowlogPart,
+        rpc::{events::PeerEvents, report::CoreReport},
+    },
     engine::request::{PeerRequest, RequestContext, RequestId, RequestKind},
     origin::ConnId,
 };
+
+/// The size at which a response or buffer counts as large.
+pub(crate) const LARGE_BUFFER_BYTES: usize = 64 << 10;
 
 /// The response to a non-blocking request that would have to wait. No RESP reply starts with this
 /// byte.

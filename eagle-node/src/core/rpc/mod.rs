@@ -7,7 +7,9 @@
 pub mod events;
 pub mod gated;
 pub mod link;
+pub(crate) mod merge;
 pub mod message;
 pub mod outbox;
+pub mod report;
 pub mod send;
 pub mod serve;

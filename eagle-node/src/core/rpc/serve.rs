@@ -15,13 +15,17 @@ use crate::{
     core::{
         Core,
         blocked::table::WakeOn,
-        call::{self, NodeHandler, ReportPayload},
-        connection::{command_memory::LARGE_BUFFER_BYTES, fairness::QUOTA_REPLY_BYTES},
+        call::{self, NodeHandler},
+        connection::fairness::QUOTA_REPLY_BYTES,
         metrics::errors::ReplyOrigin,
         moves,
         rpc::{
             link::{DelayedReport, PeerLinks, ReportRequest, ResponseBytes, UnservedMessage},
-            message::{PeerMessage, PeerResponse, REDIRECT_PREFIX, RequestOutcome, WOULD_BLOCK},
+            message::{
+                LARGE_BUFFER_BYTES, PeerMessage, PeerResponse, REDIRECT_PREFIX, RequestOutcome,
+                WOULD_BLOCK,
+            },
+            report::{CoreReport, ReportPayload},
         },
         tiering::{self, parked},
         transaction::{commit::id_from_bytes, shipping::proxy},
@@ -259,21 +263,18 @@ impl Core {
             reply_bytes_max,
             now: request.meta.effective_time(now),
         };
+        let (client, id) = ((from, request.conn), request.request_id);
         match request.kind {
             RequestKind::ScriptBusy | RequestKind::ScriptBusyAll => {
                 self.on_busy_notice(from, request, &context);
             }
             RequestKind::Unlock | RequestKind::UnlockAll => {
-                self.engine.unlock((from, request.conn), request.kind, &context);
+                self.engine.unlock(client, request.kind, &context);
                 self.peers.links[from.index()].unlocks_served.count(request.conn);
                 self.serve_after_unlock(now);
             }
             RequestKind::BeginTransaction => {
-                self.engine.transactions.adopt_part(
-                    (from, request.conn),
-                    id_from_bytes(&args[0]),
-                    None,
-                );
+                self.engine.transactions.adopt_part(client, id_from_bytes(&args[0]), None);
             }
             RequestKind::Prepare => self.respond_prepared(from, request, args),
             // Another shard has failed in a common transaction, so this one stops writing too.
@@ -288,7 +289,7 @@ impl Core {
             RequestKind::ReclaimMemory => {}
             RequestKind::ResumeMoved => moves::resume(self, request.conn),
             RequestKind::Unwatch => self.serve_unwatch(from, request.conn),
-            RequestKind::DropServedWaiter => self.drop_served_waiter((from, request.conn)),
+            RequestKind::DropServedWaiter => self.drop_served_waiter(client),
             RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
             RequestKind::BlockingEnded => self.on_blocking_ended(request.request_id, args, now),
             RequestKind::NodeCommand => self.serve_node_command(from, request, args, now),
@@ -311,12 +312,7 @@ impl Core {
             | RequestKind::TryLockAndRun
             | RequestKind::TryLockAllAndRun => {
                 if self.must_request_wait(from, request, &context) {
-                    self.peers.respond_with(
-                        from,
-                        request.request_id,
-                        args.bytes_len(),
-                        WOULD_BLOCK,
-                    );
+                    self.peers.respond_with(from, id, args.bytes_len(), WOULD_BLOCK);
                 } else {
                     self.serve_now(from, request, &context);
                 }
@@ -364,7 +360,7 @@ impl Core {
         let timer = self.metrics.call_times.start_request_timer(request, args);
         let report = match (run, self.ongoing.disk_waits.take_failure()) {
             (Some(NodeHandler::AllCoresPlanned { .. }), Some(line)) => {
-                call::CoreReport { core: self.id, payload: ReportPayload::FetchFailed(line) }
+                CoreReport { core: self.id, payload: ReportPayload::FetchFailed(line) }
             }
             _ => per_core(self, &call::CoreCall { args, now, from, conn, db }),
         };
@@ -390,7 +386,7 @@ impl Core {
 
     /// Responds with this core's part of a node command.
     pub(crate) fn send_report(&mut self, request: ReportRequest, payload: ReportPayload) {
-        let outcome = RequestOutcome::Report(Box::new(call::CoreReport { core: self.id, payload }));
+        let outcome = RequestOutcome::Report(Box::new(CoreReport { core: self.id, payload }));
         self.peers.respond(request.from, request.request_id, request.request_bytes, outcome);
     }
 

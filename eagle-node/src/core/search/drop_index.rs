@@ -22,9 +22,10 @@ use eagle_shard::call::DbId;
 use crate::{
     core::{
         Core,
-        call::{CoreCall, ReportPayload},
+        call::CoreCall,
         connection::{Session, StopReason},
         jobs::{BackgroundJob, JobTask},
+        rpc::report::ReportPayload,
         transaction::fan_out::{FanOut, FanOutKind},
     },
     engine::request::{RequestKind, internal_request_context},

@@ -50,7 +50,8 @@ use crate::{
         connection::Session,
         dispatch::context::DispatchFlow,
         jobs::{BackgroundJob, JobTask, NodeRequests},
-        transaction::fan_out::{FanOut, FanOutFailure, FanOutKind, reply_bulk},
+        rpc::merge::reply_bulk,
+        transaction::fan_out::{FanOut, FanOutFailure, FanOutKind},
     },
     engine::request::{
         PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, SearchPart,

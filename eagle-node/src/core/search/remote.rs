@@ -17,7 +17,7 @@ use eagle_shard::search::{ReceivedResponse, ShardAddress};
 
 use super::consistency::NodeState;
 use crate::{
-    core::transaction::fan_out::{reply_bulk, reply_elements, reply_integer},
+    core::rpc::merge::{reply_bulk, reply_elements, reply_integer},
     topology::NodeId,
 };
 

@@ -23,7 +23,7 @@ use crate::{
         rpc::message,
         transaction::{
             script::ScriptRun,
-            script_cache::{KillResult, RunningScript},
+            script_cache::{BUSY_FUNCTION, BUSY_SCRIPT, KillResult, RunningScript},
         },
     },
     engine::request::{PeerRequest, RequestContext, RequestKind},
@@ -32,13 +32,6 @@ use crate::{
     shared::SharedState,
     table::CommandRow,
 };
-
-/// The reply to clients that need keys of a busy script.
-pub(crate) const BUSY_SCRIPT: &str =
-    "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
-/// The same for a busy function.
-pub(crate) const BUSY_FUNCTION: &str =
-    "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.";
 
 /// A guard that counts a script as busy on all cores until it is dropped.
 #[derive(Debug)]

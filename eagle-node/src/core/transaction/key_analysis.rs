@@ -7,16 +7,15 @@
 //! again at run time, but the script may have written by then. So the analysis only trusts a script
 //! if every use of `KEYS` and `redis` has a form listed here.
 
-use std::{cell::Cell, ops::Range};
+use std::{cell::Cell, ops::Range, sync::LazyLock};
 
 use ahash::{AHashMap, AHashSet};
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     slot::SlotId,
-    spec::{CommandRoute, CommandRunner, CommandSpec, KeySpec},
+    spec::{CommandRoute, CommandRunner, CommandSpec, KeySpec, MultiKeyPlan},
 };
 
-use super::shipping;
 use crate::{
     script::{
         outline::{BindingKind, LuaOutline},
@@ -118,7 +117,7 @@ pub(crate) enum KeyUsage {
     AnyKey,
     /// They only use the declared keys.
     Declared,
-    /// Besides, each [runs in one step](shipping::runs_in_one_step), so the script can be shipped.
+    /// Besides, each [runs in one step](runs_in_one_step), so the script can be shipped.
     Shippable,
 }
 
@@ -364,7 +363,7 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
         let args = args.as_args();
         let FoundCommand::Command(row) = table::find(args) else { return false };
         let spec = row.spec;
-        self.is_shippable.set(self.is_shippable.get() && shipping::runs_in_one_step(spec));
+        self.is_shippable.set(self.is_shippable.get() && runs_in_one_step(spec));
         if spec.key_indices(args).next().is_none() {
             return uses_no_key(spec) && spec.keys.is_empty();
         }
@@ -428,6 +427,19 @@ fn has_known_positions(
         // Any argument may be the keyword that precedes a key.
         KeySpec::AFTER_KEYWORD | KeySpec::MIGRATE => is_known(first..literals.len().max(first)),
         _ => true,
+    }
+}
+
+/// Whether a command finishes at once on the shard of its keys, and uses no other key.
+pub(crate) fn runs_in_one_step(spec: &CommandSpec) -> bool {
+    static TIME: LazyLock<&CommandSpec> = LazyLock::new(|| table::spec_by_name("time"));
+    match (spec.run, spec.route) {
+        (_, CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::RandomFields)) => false,
+        (CommandRunner::Shard(_), CommandRoute::Keys(_) | CommandRoute::Split(_)) => {
+            !spec.keys.iter().any(KeySpec::is_derived)
+        }
+        // Rate limiters read the clock.
+        _ => std::ptr::eq(spec, *TIME),
     }
 }
 

@@ -49,8 +49,8 @@ use crate::{
             commit::PrepareOutcome,
             coordinator::{TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind},
-            key_analysis::KeyScope,
-            script::ScriptSource,
+            key_analysis::{KeyScope, runs_in_one_step},
+            script_cache::ScriptSource,
             shipping,
         },
     },
@@ -186,7 +186,7 @@ impl MultiState {
         self.locks_all |= uses_any_key
             || is_script && !self.is_single_command
             || spec.key_pattern_option(args).is_some();
-        self.needs_client_core |= !shipping::runs_in_one_step(spec);
+        self.needs_client_core |= !runs_in_one_step(spec);
         self.may_need_locks |= !direct::finishes_at_once(spec);
         let first = self.keys.as_args().len();
         keys.for_each(|index| self.keys.push(&args[index]));
@@ -513,7 +513,6 @@ impl Core {
         };
         let mut reply = Vec::new();
         let is_exec = session.transaction.as_ref().is_none_or(|multi| multi.is_exec());
-        let is_bare_error = locks.is_redirect || !is_exec;
         let error_reply =
             locks.error_reply.take().filter(|_| error_prevents_exec(&locks, &session));
         let is_aborted = locks.is_watch_dirty && is_exec || fan_out.failure.is_some() || !is_open;
@@ -536,15 +535,13 @@ impl Core {
                 }
                 transaction.locks = Some(locks);
             }
-            _ => {
-                if error_reply.is_some()
-                    && session.transaction.as_ref().is_some_and(|multi| multi.is_single_command)
-                {
+            multi => {
+                if error_reply.is_some() && multi.as_ref().is_some_and(|it| it.is_single_command) {
                     // It would have been counted when it restarted.
                     self.metrics.stats.count_call(crate::table::row(fan_out.meta.spec));
                 }
                 match error_reply {
-                    Some(line) => refuse_transaction(&line, is_bare_error, &mut reply),
+                    Some(line) => write_refusal(&line, is_exec && !locks.is_redirect, &mut reply),
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }
                 if session.transaction.as_ref().is_some_and(|multi| multi.is_stream_batch) {
@@ -555,9 +552,8 @@ impl Core {
             }
         }
         if !is_withheld {
-            let durable_position =
-                (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
-            session.replies.fill_slot(fan_out.reply_slot, &reply, durable_position);
+            let position = (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
+            session.replies.fill_slot(fan_out.reply_slot, &reply, position);
             session.replies.count_errors(&mut self.metrics.stats);
         }
         session.stop_reason = StopReason::None;
@@ -729,17 +725,12 @@ fn error_prevents_exec(locks: &LockedKeys, session: &Session) -> bool {
 }
 
 /// Replies that a transaction does not run, because a shard cannot write, another node has its
-/// keys, or a busy script holds them. With `is_bare_error`, the reply is only that error, as in
-/// Redis.
-fn refuse_transaction(line: &[u8], is_bare_error: bool, reply: &mut Vec<u8>) {
+/// keys, or a busy script holds them. Only an aborted `EXEC` wraps the error, as in Redis.
+fn write_refusal(line: &[u8], aborts_exec: bool, reply: &mut Vec<u8>) {
     let reason = String::from_utf8_lossy(line);
     let reason = reason.trim_start_matches('-').trim_end();
-    let line = if is_bare_error {
-        reason.to_owned()
-    } else {
-        format!("EXECABORT Transaction discarded because of: {reason}")
-    };
-    Reply::new(reply, Protocol::Resp2).error_line(&line);
+    let prefix = if aborts_exec { "EXECABORT Transaction discarded because of: " } else { "" };
+    Reply::new(reply, Protocol::Resp2).error_line(&format!("{prefix}{reason}"));
 }
 
 /// Removes a session's transaction, and shows its `EXEC` to `MONITOR` clients.

@@ -47,7 +47,7 @@ use crate::{
             busy_script::BusyScriptGuard,
             key_analysis::{AllowedKeys, KeyScope},
             multi::MultiState,
-            script_cache::{ScriptCache, ScriptSyntaxError},
+            script_cache::{ScriptBuffers, ScriptCache, ScriptSource, ScriptSyntaxError},
             shipping::{self, Shipment},
         },
     },
@@ -86,25 +86,6 @@ impl fmt::Display for ScriptStartError {
             Self::Syntax(error) => write!(f, "ERR {error}"),
         }
     }
-}
-
-/// How a command identifies the script that it runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScriptSource {
-    /// The first argument is the script's source.
-    Text,
-    /// The first argument is the script's SHA-1.
-    Sha1,
-    /// The first argument is a function name.
-    Function,
-}
-
-/// Empty buffers that a script needs. They are reused, so that a small script allocates little.
-#[derive(Debug, Default)]
-pub(super) struct ScriptBuffers {
-    command: OwnedArgs,
-    call_replies: ReplyQueue,
-    reply: Vec<u8>,
 }
 
 /// The state of a script that a session is running.

@@ -12,12 +12,9 @@ use eagle_resp::OwnedArgs;
 
 use crate::{
     core::{
+        connection::replies::ReplyQueue,
         metrics::stats::ScriptStats,
-        transaction::{
-            busy_script::{BUSY_FUNCTION, BUSY_SCRIPT},
-            key_analysis::{self, KeyUsage},
-            script::ScriptBuffers,
-        },
+        transaction::key_analysis::{self, KeyUsage},
     },
     origin::{ConnId, monotonic_ns},
     script::{
@@ -25,6 +22,14 @@ use crate::{
         parse_shebang_flags, sha1_hex,
     },
 };
+
+/// The reply to clients that need keys of a busy script.
+pub(crate) const BUSY_SCRIPT: &str =
+    "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
+
+/// The same for a busy function.
+pub(crate) const BUSY_FUNCTION: &str =
+    "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.";
 
 /// The maximum `EVAL` scripts that a core caches, as in Redis 7.4.
 const EVAL_SCRIPTS_MAX: usize = 500;
@@ -343,4 +348,23 @@ impl ScriptCache {
             library_bytes: self.libraries.iter().map(|library| library.source.len() as u64).sum(),
         }
     }
+}
+
+/// How a command identifies the script that it runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScriptSource {
+    /// The first argument is the script's source.
+    Text,
+    /// The first argument is the script's SHA-1.
+    Sha1,
+    /// The first argument is a function name.
+    Function,
+}
+
+/// Empty buffers that a script needs. They are reused, so that a small script allocates little.
+#[derive(Debug, Default)]
+pub(crate) struct ScriptBuffers {
+    pub(super) command: OwnedArgs,
+    pub(super) call_replies: ReplyQueue,
+    pub(super) reply: Vec<u8>,
 }

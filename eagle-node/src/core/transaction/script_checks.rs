@@ -11,9 +11,11 @@
 use eagle_resp::Args;
 use eagle_shard::spec::{CommandFlags, CommandSpec};
 
-use super::script::ScriptSource;
 use crate::{
-    core::{Core, connection::Session, dispatch::checks::NO_REPLICAS},
+    core::{
+        Core, connection::Session, dispatch::checks::NO_REPLICAS,
+        transaction::script_cache::ScriptSource,
+    },
     script::{ScriptFlags, parse_shebang_flags},
 };
 

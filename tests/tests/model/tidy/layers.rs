@@ -6,8 +6,8 @@ use syn::visit::{self, Visit};
 
 use super::{assert_none, sources};
 
-/// The top-level modules of a crate by level, lowest first. No module imports one from a higher
-/// level; those of one level may import each other.
+/// The modules of a crate by level, lowest first. No module imports one from a higher level; those
+/// of one level may import each other. A submodule that is not listed has the level of its parent.
 struct Layers {
     /// The folder of the crate's sources.
     dir: &'static str,
@@ -26,7 +26,14 @@ const NODE_LAYERS: Layers = Layers {
         &["topology"],
         &["shared"],
         &["engine"],
-        &["core"],
+        // The parts of a core that only hold state or compute, and know no session.
+        &["core::metrics", "core::dispatch::context", "core::moves::placement"],
+        &["core::connection::replies", "core::connection::state", "core::blocked::keys"],
+        &["core::transaction::key_analysis", "core::transaction::split"],
+        &["core::transaction::script_cache"],
+        &["core::rpc"],
+        // These call each other through `Core`.
+        &["core", "core::rpc::gated", "core::rpc::send", "core::rpc::serve"],
         &["command"],
         &["admin"],
         &["os"],
@@ -70,12 +77,11 @@ const SHARD_LAYERS: Layers = Layers {
     ],
 };
 
-/// Collects the top-level modules that a file refers to, outside of its tests.
+/// Collects the paths that a file refers to, outside of its tests.
 struct ImportCollector {
     /// The path of the module being visited.
     within: Vec<String>,
-    /// Each top-level module, with the full path that was found.
-    found: BTreeSet<(String, String)>,
+    found: BTreeSet<String>,
 }
 
 impl ImportCollector {
@@ -90,9 +96,7 @@ impl ImportCollector {
             }
             _ => return,
         };
-        if let Some(top) = whole.first() {
-            self.found.insert((top.clone(), whole.join("::")));
-        }
+        self.found.insert(whole.join("::"));
     }
 
     /// Records every path of a `use`.
@@ -137,10 +141,7 @@ impl<'ast> Visit<'ast> for ImportCollector {
         for rest in tokens.split("crate::").skip(1) {
             let path: String =
                 rest.chars().take_while(|c| c.is_alphanumeric() || "_:".contains(*c)).collect();
-            self.record_path(&[
-                "crate".to_owned(),
-                path.split("::").next().unwrap_or_default().to_owned(),
-            ]);
+            self.found.insert(path);
         }
         visit::visit_macro(self, call);
     }
@@ -152,15 +153,16 @@ fn upward_imports(layers: &Layers, path: &str, text: &str) -> Vec<String> {
         path.strip_prefix(layers.dir).expect("a file of the crate").trim_end_matches(".rs");
     let mut within: Vec<String> = inside.split('/').map(str::to_owned).collect();
     within.pop_if(|name| name == "mod");
-    let height = |layer: &str| layers.levels.iter().position(|level| level.contains(&layer));
-    let own = height(&within[0])
-        .unwrap_or_else(|| panic!("{path}: '{}' is in no level of `Layers`", within[0]));
+    let height = |module: &str| {
+        let mut parents = std::iter::successors(Some(module), |it| Some(it.rsplit_once("::")?.0));
+        parents.find_map(|layer| layers.levels.iter().position(|level| level.contains(&layer)))
+    };
+    let own = height(&within.join("::")).unwrap_or_else(|| panic!("{path} is in no layer"));
     let mut imports = ImportCollector { within, found: BTreeSet::new() };
     imports.visit_file(&syn::parse_file(text).expect("Rust"));
     // Constants of the crate itself, such as its version, belong to no layer.
-    let above =
-        imports.found.iter().filter(|(top, _)| height(top).is_some_and(|found| found > own));
-    above.map(|(_, whole)| format!("{path}: {whole}")).collect()
+    let above = imports.found.iter().filter(|whole| height(whole).is_some_and(|found| found > own));
+    above.map(|whole| format!("{path}: {whole}")).collect()
 }
 
 /// Fails if a source file of the crate imports from a layer above its own.
@@ -196,6 +198,14 @@ fn modules_of_one_level_may_import_each_other() {
     let text = "use crate::{dash::Dash, shard::Shard, command::args};";
     let found = upward_imports(&SHARD_LAYERS, "eagle-shard/src/memory/evict.rs", text);
     assert_eq!(found, ["eagle-shard/src/memory/evict.rs: command::args"]);
+}
+
+#[test]
+fn a_listed_submodule_has_its_own_level() {
+    // The metrics may use the engine, but not the core that contains them.
+    let text = "use crate::{core::Core, engine::histogram}; use super::stats;";
+    let path = "eagle-node/src/core/metrics/errors.rs";
+    assert_eq!(upward_imports(&NODE_LAYERS, path, text), [format!("{path}: core::Core")]);
 }
 
 #[test]

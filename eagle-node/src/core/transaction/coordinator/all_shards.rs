@@ -37,10 +37,10 @@ use crate::{
         connection::Session,
         dispatch::context::DispatchFlow,
         locks::LockedKeys,
-        transaction::fan_out::{
-            FanOutKind, bulk_number, element_len, merge_parts, reply_array_header, reply_bulk,
-            reply_integer,
+        rpc::merge::{
+            bulk_number, element_len, merge_parts, reply_array_header, reply_bulk, reply_integer,
         },
+        transaction::fan_out::FanOutKind,
     },
     engine::request::{RequestContext, RequestKind, RequestMeta},
     origin::{CoreId, TurnTime},

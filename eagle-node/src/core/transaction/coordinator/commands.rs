@@ -33,7 +33,7 @@ use crate::{
     core::{
         connection::random_fields::{RandomSampler, SampleProgress},
         hold::command::DirectCommand,
-        transaction::fan_out::{merge_parts, reply_bulk, reply_elements, reply_integer},
+        rpc::merge::{merge_parts, reply_bulk, reply_elements, reply_integer},
     },
     engine::request::RequestContext,
     origin::CoreId,

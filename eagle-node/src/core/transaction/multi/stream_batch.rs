@@ -27,13 +27,13 @@ use crate::{
     core::{
         BATCH_MAX, Core,
         call::NodeHandler,
-        connection::{Session, StopReason},
-        dispatch::{context::DispatchFlow, decoder_limits, paths::ExecutionPath},
+        connection::{Session, StopReason, decoder_limits},
+        dispatch::{context::DispatchFlow, paths::ExecutionPath},
         hold::{
             self,
             direct::{HoldOutcome, TransactionFootprint},
         },
-        transaction::{key_analysis::KeyScope, script::ScriptSource},
+        transaction::{key_analysis::KeyScope, script_cache::ScriptSource},
     },
     engine::request::{RequestContext, RequestMeta},
     origin::TurnTime,

@@ -22,7 +22,7 @@ use eagle_resp::Args;
 use eagle_shard::{
     dash::HashedKey,
     memory::free_space::WriteSize,
-    spec::{CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeySpec, MultiKeyPlan},
+    spec::{CommandFlags, CommandSpec},
 };
 
 use crate::{
@@ -61,19 +61,6 @@ pub(super) struct Shipment<'a> {
     pub(super) script: Option<ShippedScript>,
     pub(super) library_pin: Option<LibraryGuard>,
     pub(super) request_count: usize,
-}
-
-/// Whether a command finishes at once on the shard of its keys, and uses no other key.
-pub(crate) fn runs_in_one_step(spec: &CommandSpec) -> bool {
-    static TIME: LazyLock<&CommandSpec> = LazyLock::new(|| table::spec_by_name("time"));
-    match (spec.run, spec.route) {
-        (_, CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::RandomFields)) => false,
-        (CommandRunner::Shard(_), CommandRoute::Keys(_) | CommandRoute::Split(_)) => {
-            !spec.keys.iter().any(KeySpec::is_derived)
-        }
-        // Rate limiters read the clock.
-        _ => std::ptr::eq(spec, *TIME),
-    }
 }
 
 /// The core to ship a transaction with these keys and this many bytes to, if it is to be shipped.
