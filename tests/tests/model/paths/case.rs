@@ -71,10 +71,12 @@ pub(super) enum CallContext {
     /// The script uses up its time slice after its first write, so a hold turns into locks.
     YieldingScript,
     ScriptInExec,
+    /// Alone in `EXEC`, or in `EVAL_RO` if it only reads. Such transactions may need no commit.
+    AloneInTransaction,
 }
 
 impl CallContext {
-    pub(super) const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Plain,
         Self::Pipeline,
         Self::Blocked,
@@ -86,6 +88,7 @@ impl CallContext {
         Self::AnyKeyScript,
         Self::YieldingScript,
         Self::ScriptInExec,
+        Self::AloneInTransaction,
     ];
 
     fn is_transaction(self) -> bool {
@@ -95,7 +98,8 @@ impl CallContext {
     fn exists_in(self, state: NodeState) -> bool {
         match state {
             NodeState::CrossingMaxmemory => {
-                self.is_transaction() && self != Self::ScriptBeforeWrite
+                self.is_transaction()
+                    && !matches!(self, Self::ScriptBeforeWrite | Self::AloneInTransaction)
             }
             NodeState::AboveMaxmemory | NodeState::ExpiredKeys => self != Self::Blocked,
             _ => true,
@@ -145,7 +149,7 @@ fn choose_spec(context: CallContext, combination: usize, round: usize) -> &'stat
         _ => (multi_shard, round - round / 4),
     };
     // The starts are evenly spaced. The factor separates those of one state or context.
-    let start = 30 * combination * specs.len() / PathCase::COMBINATIONS;
+    let start = 31 * combination * specs.len() / PathCase::COMBINATIONS;
     specs[(start + index) % specs.len()]
 }
 
@@ -261,6 +265,9 @@ impl PathCase {
             CallContext::ScriptInExec => {
                 vec![words("MULTI"), self.script(&write, rng), words("EXEC")]
             }
+            CallContext::AloneInTransaction if self.command.spec.writes() || rng.bool() => {
+                vec![words("MULTI"), command, words("EXEC")]
+            }
             _ => vec![self.script(&write, rng)],
         };
     }
@@ -294,12 +301,14 @@ impl PathCase {
             CallContext::AllowOomScript => {
                 format!("#!lua flags=allow-oom\n{write} return {command}")
             }
+            CallContext::AloneInTransaction => format!("return {command}"),
             CallContext::YieldingScript => {
                 format!("{write} for i = 1, 30000 do end return {command}")
             }
             _ => format!("{write} return {command}"),
         };
-        let head = ["EVAL".to_owned(), source, keys.len().to_string()].map(String::into_bytes);
+        let name = if self.context == CallContext::AloneInTransaction { "EVAL_RO" } else { "EVAL" };
+        let head = [name.to_owned(), source, keys.len().to_string()].map(String::into_bytes);
         [head.to_vec(), keys, values].concat()
     }
 }
