@@ -352,9 +352,8 @@ impl Core {
 
     /// Unlocks the keys on all shards, each of which must hold its locks.
     pub(crate) fn release_locks(&mut self, locks: &LockedKeys, conn: ConnId, now: TurnTime) {
-        if locks.spec.writes() {
-            self.engine.propagate_transaction_end(conn);
-        }
+        // Readers propagate too: the deletion of each expired key that they find.
+        self.engine.propagate_transaction_end(conn);
         locks
             .shards
             .iter()

@@ -73,7 +73,8 @@ pub(in crate::core::transaction) fn run(
 ) {
     let (spec, client) = (context.meta.spec, (home.id, proxy.conn));
     if !spec.writes() {
-        return run_requests(home, proxy, count, context);
+        run_requests(home, proxy, count, context);
+        return home.engine.propagate_transaction_end(proxy.conn);
     }
     if let Some(reason) =
         home.engine.reserve_for_transaction(Some((client, context.meta.write_estimate)))
