@@ -234,9 +234,9 @@ fn type_of(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn rename(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (db, key) = (call.db, first_key_at(shard, call, 1)?);
     let new = shard.key(call.arg(2)?);
+    let old = shard.find(db, new, call.now);
     let found = shard.find(db, key, call.now).ok_or(Error::NoSuchKey)?;
     if key.bytes != new.bytes {
-        let old = shard.find_visible(db, new, call.now);
         shard.move_key((db, key), found, (db, new))?;
         shard.notify(db, key, KeyEvent::RENAME_FROM);
         shard.notify(db, new, KeyEvent::RENAME_TO);
@@ -292,7 +292,7 @@ fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if to.db == db && key.bytes == new.bytes {
         return Err(Error::SameObject);
     }
-    let is_available = to.replace || !shard.exists(to.db, new, call.now);
+    let is_available = !shard.exists(to.db, new, call.now) || to.replace;
     let found = shard.find_for_read(db, key, call.now).filter(|_| is_available);
     if let Some(found) = found {
         let old = shard.find_visible(to.db, new, call.now);

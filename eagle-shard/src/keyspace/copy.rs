@@ -204,7 +204,7 @@ impl Shard {
     ) -> Result<CopyProgress, Error> {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot be copied onto itself");
         let is_first = cursor == ExportCursor::START;
-        let may_write_destination = replace || !self.exists(to.0, to.1, now);
+        let may_write_destination = !self.exists(to.0, to.1, now) || replace;
         let found = if is_first {
             self.find_for_read(from.0, from.1, now)
         } else {

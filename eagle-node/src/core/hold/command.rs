@@ -4,7 +4,7 @@
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
     call::KeyRef, dash::HashedKey, error::POOL_FULL, keyspace::FoundKey,
-    memory::free_space::WriteSize,
+    keyspace::change::EventClass, memory::free_space::WriteSize,
 };
 use smallvec::SmallVec;
 
@@ -179,6 +179,12 @@ impl<'a> DirectCommand<'a> {
             remote.push((index, id, found));
         }
         has_effects
+    }
+
+    /// Whether it spans cores, and keyspace events of this class are enabled.
+    pub(crate) fn publishes(&self, class: EventClass) -> bool {
+        self.footprint.cores().len() > 1
+            && self.home.ongoing.keyspace_events.notify_flags.classes().contains(class)
     }
 
     /// Executes a step on the core `to`. The two lists are those of [`CallKeys`].

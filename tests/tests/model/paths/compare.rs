@@ -9,7 +9,8 @@ use std::{
 };
 
 use eagle_resp::RespValue;
-use eagle_shard::spec::CommandSpec;
+use eagle_shard::spec::{CommandRoute, CommandSpec, MultiKeyPlan};
+use eagle_tests::sim::link::has_error;
 
 use super::case::PathCase;
 
@@ -42,6 +43,8 @@ pub(super) struct CaseOutcome {
     pub(super) replica_data: Option<BTreeMap<String, String>>,
     /// By key, because the events of different keys may come in any order.
     pub(super) events: BTreeMap<String, Vec<String>>,
+    /// The number of `keymiss` events of each key, which have no order.
+    pub(super) misses: BTreeMap<String, usize>,
     pub(super) counters: BTreeMap<String, i64>,
     /// Whether the node was in the case's state, and took its forced path.
     pub(super) took_path: bool,
@@ -157,18 +160,17 @@ impl CaseOutcome {
             let lines = differing(&expected.data, &self.data);
             found.extend(lines.map(|(_, line)| ("data".to_owned(), line)));
         }
-        let events = [expected, self].map(|outcome| &outcome.events);
-        for (key, line) in differing(events[0], events[1]) {
-            let changes = |of: usize| {
-                events[of].get(key).into_iter().flatten().filter(|event| *event != "keymiss")
-            };
-            let kind = if changes(0).eq(changes(1)) { "events: keymiss" } else { "events" };
-            found.push((kind.to_owned(), line));
-        }
+        let lines = differing(&expected.events, &self.events);
+        found.extend(lines.map(|(_, line)| ("events".to_owned(), line)));
+        let has_own_lookups = spec.route == CommandRoute::Keys(MultiKeyPlan::Streams)
+            && parse_all(&self.replies).iter().any(has_error);
+        let lines = differing(&expected.misses, &self.misses).filter(|_| !has_own_lookups);
+        found.extend(lines.map(|(_, line)| ("events: keymiss".to_owned(), line)));
         for (name, line) in differing(&expected.counters, &self.counters) {
             let kind = match name.split_once(' ') {
                 Some((_, "count")) => "total_error_replies",
                 Some((_, counter)) => counter,
+                None if has_own_lookups && name.starts_with("keyspace_") => continue,
                 None => name,
             };
             found.push((format!("INFO {kind}"), line));

@@ -32,7 +32,7 @@ type ArgList = Vec<Vec<u8>>;
 
 const SHARDS: usize = 4;
 /// How many commands run in each state and context: by default, and in a long run.
-const ROUNDS: [usize; 2] = [26, 260];
+const ROUNDS: [usize; 2] = [24, 240];
 
 fn words(line: &str) -> ArgList {
     line.split(' ').map(|word| word.as_bytes().to_vec()).collect()

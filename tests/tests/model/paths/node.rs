@@ -92,9 +92,12 @@ impl PathNode {
         let mut node = Self { sim, path, replica: None, operator, client, client_id, subscriber };
         node.command("CONFIG SET timeout 0 latency-tracking no");
         node.command("DEBUG SET-ACTIVE-EXPIRE 0");
-        if state != NodeState::Minimal {
+        // Events make `RENAME` take locks, so one state has a replica without them.
+        if !matches!(state, NodeState::Minimal | NodeState::RestrictedUser) {
             node.command("CONFIG SET notify-keyspace-events KAmnoc");
             call(&mut node.sim, subscriber, &[words("PSUBSCRIBE __keyspace@*")]);
+        }
+        if state != NodeState::Minimal {
             node.attach_replica(config);
         }
         if state == NodeState::ColdKeys {
@@ -128,14 +131,17 @@ impl PathNode {
         self.leave_state(case);
         let counters = parse_counters(&text(&self.command("INFO stats commandstats errorstats")));
         self.await_idle();
-        let events = self.take_events();
+        let (mut events, mut misses) = (self.take_events(), BTreeMap::new());
+        for (key, events) in &mut events {
+            misses.insert(key.clone(), events.extract_if(.., |event| *event == "keymiss").count());
+        }
         let data = read_data(&mut self.sim, self.operator, case);
         self.await_replica();
         let replica = self.replica.as_mut();
         let replica_data = replica.map(|node| read_data(&mut node.sim, node.operator, case));
         self.delete_keys(case);
         let took_path = took_path && is_in_state;
-        CaseOutcome { replies, data, replica_data, events, counters, took_path }
+        CaseOutcome { replies, data, replica_data, events, misses, counters, took_path }
     }
 
     fn prepare(&mut self, case: &PathCase) {

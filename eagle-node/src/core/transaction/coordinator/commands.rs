@@ -7,6 +7,7 @@
 
 use std::{mem, sync::LazyLock};
 
+use ahash::AHashSet;
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     ExportCursor, ExportedValue,
@@ -18,6 +19,7 @@ use eagle_shard::{
         sort::DerivedKey,
         stream::{read, wait},
     },
+    keyspace::change::EventClass,
     spec::{
         CommandFlags, CommandGroup, CommandRoute, CommandSpec, CommandTraits, KeySpec,
         MultiKeyPlan, ReplyMerge,
@@ -47,6 +49,9 @@ const STORE_STEP_MEMBERS: i64 = 64;
 /// slices, and the planner of disk reads does not know the sources on other shards.
 pub(super) fn needs_locks(held: &mut DirectCommand<'_>, spec: &CommandSpec) -> bool {
     match spec.route {
+        // The destination's core publishes `rename_from`. Held cores post their events in any
+        // order, so it could overtake those of the source's core.
+        CommandRoute::Keys(MultiKeyPlan::Move) if held.publishes(EventClass::GENERIC) => true,
         CommandRoute::Keys(MultiKeyPlan::Move | MultiKeyPlan::Copy) => held.has_large_value(),
         CommandRoute::Keys(MultiKeyPlan::Fetch) => held.has_cold_data && held.has_large_value(),
         _ => false,
@@ -88,11 +93,7 @@ pub(super) async fn run(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
         CommandRoute::Split(merge) => split(steps, merge).await,
         CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::Move) => rename(steps).await,
         CommandRoute::Keys(MultiKeyPlan::SetAll) => msetnx(steps).await,
-        CommandRoute::Keys(MultiKeyPlan::TwoPhase) => {
-            steps.send_split(&data::CHECK_JSON);
-            steps.responses().await;
-            split(steps, ReplyMerge::Ok).await
-        }
+        CommandRoute::Keys(MultiKeyPlan::TwoPhase) => json_mset(steps).await,
         CommandRoute::Keys(MultiKeyPlan::MoveMember) => smove(steps).await,
         CommandRoute::Keys(MultiKeyPlan::MoveItem | MultiKeyPlan::BlockingMove) => {
             lmove(steps).await
@@ -204,6 +205,20 @@ async fn msetnx(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     }
     steps.responses().await;
     steps.reply(|reply| reply.integer(1))
+}
+
+/// `JSON.MSET`. Each triplet is checked by itself, so that the first invalid one gives the error.
+async fn json_mset(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
+    let (args, keys) = (&steps.context.args, steps.keys);
+    for (nth, at) in (1..args.len()).step_by(3).enumerate() {
+        steps.send(nth, &data::CHECK_JSON, &[&args[at], &args[at + 1], &args[at + 2]]);
+    }
+    // The changes to one document may exceed its limits only together.
+    if AHashSet::from_iter(keys.iter().map(|(_, key)| key.hash.raw())).len() < keys.len() {
+        steps.send_split(&data::CHECK_JSON);
+    }
+    steps.responses().await;
+    split(steps, ReplyMerge::Ok).await
 }
 
 /// `SMOVE`. If the source lacks the member, the destination's type is still checked.
@@ -399,7 +414,11 @@ async fn xread(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
         // The limits apply to all streams together.
         for (at, (to, _)) in (first..).zip(keys) {
             let Some(part) = read::single_stream_command_within_limits(args, at, &parts) else {
-                break;
+                // It is not read, but its type and ID must be valid.
+                let part = read::single_stream_command(args, at);
+                steps.send_to(*to, &wait::CHECK_READY, part.as_args(), &[]);
+                steps.responses().await;
+                continue;
             };
             steps.send_to(*to, spec, part.as_args(), &[]);
             parts.push(mem::take(&mut steps.responses().await[0]));

@@ -119,7 +119,13 @@ impl<'h> CommandSteps<'_, 'h> {
         let mut step = RequestContext { args, reply_bytes_max: usize::MAX, ..*self.context };
         let meta = &mut step.meta;
         // Only the lookups that the command would also make on a single shard are accounted.
-        let own = [meta.spec, &data::READ_WITH_FETCHED, &data::FETCH_RESULT, &data::EXPORT];
+        let own = [
+            meta.spec,
+            &data::READ_WITH_FETCHED,
+            &data::FETCH_RESULT,
+            &data::EXPORT,
+            &data::stream::wait::CHECK_READY,
+        ];
         meta.is_auxiliary = !spec.writes() && !own.into_iter().any(|own| std::ptr::eq(own, spec));
         meta.no_touch |= meta.is_auxiliary && !fetches_values(spec);
         (meta.spec, meta.db, meta.first_key) = (spec, self.db, hashes.first().copied());
