@@ -12,7 +12,7 @@ use eagle_resp::RespValue;
 use eagle_shard::spec::{CommandRoute, CommandSpec, MultiKeyPlan};
 use eagle_tests::sim::link::has_error;
 
-use super::case::PathCase;
+use super::case::{CallContext, PathCase};
 
 /// The prefixes of the compared fields of `INFO`.
 const COUNTERS: [&str; 9] = [
@@ -30,8 +30,8 @@ const COUNTERS: [&str; 9] = [
 const RANDOM_ELEMENTS: [&str; 5] =
     ["hrandfield", "randomkey", "spop", "srandmember", "zrandmember"];
 /// The commands of whose replies only the errors are compared. A cursor visits one shard at a time,
-/// and idle times follow the monotonic clock, which counts the turns of a simulation.
-const UNSPECIFIED_REPLIES: [&str; 2] = ["object|idletime", "scan"];
+/// idle times follow the turns of a simulation, and a key's memory depends on its shard's history.
+const UNSPECIFIED_REPLIES: [&str; 3] = ["memory|usage", "object|idletime", "scan"];
 /// How many commands get an example for one kind of difference.
 const EXAMPLES_MAX: usize = 3;
 
@@ -140,11 +140,20 @@ fn differing<'m, T: Debug + Default + PartialEq>(
 
 impl CaseOutcome {
     /// The differences from the outcome on one shard: the kind of each, and its details.
-    pub(super) fn differences(&self, expected: &Self, spec: &CommandSpec) -> Vec<(String, String)> {
-        let mut found = Vec::new();
+    pub(super) fn differences(&self, expected: &Self, case: &PathCase) -> Vec<(String, String)> {
+        let (spec, mut found) = (case.command.spec, Vec::new());
         if let Some(replica) = &self.replica_data {
             let lines = differing(&self.data, replica);
             found.extend(lines.map(|(_, line)| ("data of the replica".to_owned(), line)));
+        }
+        // A client that is blocked on several shards may be served despite a key of another type.
+        if case.context == CallContext::Blocked
+            && spec.route == CommandRoute::Keys(MultiKeyPlan::BlockingPop)
+            && !case.is_on_one_shard
+            && expected.replies.starts_with(b"-WRONGTYPE")
+            && matches!(parse_all(&self.replies)[..], [RespValue::Array(_)])
+        {
+            return found;
         }
         if !replies_match(spec, &expected.replies, &self.replies) {
             let both = [&expected.replies, &self.replies];
