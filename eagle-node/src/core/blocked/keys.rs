@@ -25,6 +25,7 @@ use eagle_shard::{
     keyspace::change::{KeyChange, KeyEvent},
     spec::{CommandGroup, CommandRoute, MultiKeyPlan},
 };
+use smallvec::SmallVec;
 
 use crate::{
     engine::request::PeerRequest,
@@ -94,6 +95,8 @@ impl BlockedClient {
 /// The clients that are blocked on a key.
 #[derive(Debug, Default)]
 struct KeyQueue {
+    /// The types that clients with a claim have waited for.
+    claimed_types: SmallVec<[&'static str; 2]>,
     waiter_ids: BTreeSet<u64>,
     /// How many of them are in `XREADGROUP`.
     group_readers: usize,
@@ -230,6 +233,11 @@ impl BlockedClients {
                 key_queue.group_readers += usize::from(waiter.reads_for_group());
                 key_queue.multi_item_waiters += usize::from(waiter.waits_for_many_items());
                 key_queue.claimers += usize::from(claims);
+                if waiter.claim.is_some()
+                    && !key_queue.claimed_types.contains(&waiter.expected_type())
+                {
+                    key_queue.claimed_types.push(waiter.expected_type());
+                }
             }
         }
         self.by_deadline.insert((waiter.deadline_us, waiter_id));
@@ -268,7 +276,11 @@ impl BlockedClients {
     ) {
         let KeyChange { db, key, event } = change;
         let Some(queues) = self.queues.get_mut(&db) else { return };
+        // A value of the wrong type fails a client's command, so no other shard may serve it alone.
+        let revoke_claim =
+            |waiter: &Arc<BlockedClient>| _ = waiter.claim.as_ref().map(|it| it.decide(None));
         if event == KeyEvent::FLUSHED || event == KeyEvent::SWAPPED {
+            self.waiters.values().for_each(revoke_claim);
             queues
                 .iter_mut()
                 .for_each(|(key, key_queue)| key_queue.mark_ready(&mut self.ready, db, key));
@@ -276,6 +288,10 @@ impl BlockedClients {
         }
         let Some(key_queue) = queues.get_mut(key) else { return };
         let kind = kind(db, key);
+        if kind.is_some_and(|kind| key_queue.claimed_types.iter().any(|other| *other != kind)) {
+            key_queue.claimed_types.clear();
+            key_queue.waiter_ids.iter().map(|id| &self.waiters[id]).for_each(revoke_claim);
+        }
         let any_change_counts = key_queue.multi_item_waiters + key_queue.claimers > 0;
         let appears = (event == KeyEvent::NEW || event == KeyEvent::XADD || any_change_counts)
             && is_blocking_type(kind);

@@ -199,7 +199,7 @@ pub(crate) fn recycle_buffer(spare: &mut Vec<Vec<u8>>, mut buffer: Vec<u8>) {
 
 /// The buffer sizes of a connection, or the maximum over several, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct BufferSizes {
+pub(crate) struct BufferSizes {
     /// Unexecuted requests.
     pub query: u64,
     /// Unread replies.

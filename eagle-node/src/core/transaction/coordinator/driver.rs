@@ -165,7 +165,9 @@ impl<'h> CommandSteps<'_, 'h> {
     /// Sends the whole command to one of the held shards, which reads the others in place.
     pub(super) fn send_whole(&mut self, to: CoreId) {
         let mut remote = RemoteKeys::new();
-        if self.held().is_some_and(|held| held.find_remote_keys(to, &mut remote)) {
+        if self.held().is_some_and(|held| held.find_remote_keys(to, &mut remote))
+            && !remote.is_empty()
+        {
             self.send_split(data::EXISTS);
         }
         let StepTransport::Calls(held) = &mut self.transport else {
@@ -174,7 +176,8 @@ impl<'h> CommandSteps<'_, 'h> {
         let (mut whole, mut hashes) = (*self.context, SmallVec::<[_; 16]>::new());
         hashes.extend(self.keys.iter().map(|(_, hashed)| *hashed));
         // Each key's own shard has tracked it.
-        (whole.meta.tracks_reads, self.sent) = (false, 1);
+        whole.meta.tracks_reads &= remote.is_empty();
+        self.sent = 1;
         held.call(to, &mut whole, &hashes, &remote, response_buffer(self.buffers, 0));
     }
 
@@ -279,6 +282,8 @@ impl RunningCommand {
         let locked = Rc::clone(&context);
         let future = Box::pin(async move {
             let StepContext { meta, reply_bytes_max, now, ref args, ref keys, .. } = *locked;
+            // No key expires between its steps.
+            let meta = RequestMeta { transaction_time: meta.effective_time(now).unix, ..meta };
             let context = &RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
             let (transport, db) = (StepTransport::Messages(&locked), meta.db);
             let buffers = &mut CommandBuffers::default();
