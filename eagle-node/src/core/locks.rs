@@ -33,12 +33,12 @@ use crate::{
         rpc::message::{BUSY_PREFIX, REDIRECT_PREFIX, WOULD_BLOCK},
     },
     engine::{
+        admission::NO_SPACE_FOR_SCRIPTS,
         locks::KeyHashes,
         request::{
             PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestSource,
             SlotCheck, internal_request_context,
         },
-        transactions::NO_SPACE_FOR_SCRIPTS,
     },
     origin::{ConnId, CoreId, TurnTime},
     shared::library_guard::LibraryGuard,

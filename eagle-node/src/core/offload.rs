@@ -45,6 +45,7 @@ use crate::{
         transaction::fan_out::{FanOut, FanOutKind, FanOutTable},
     },
     engine::{
+        admission::READ_ONLY_REPLICA,
         execute::{ExecOutcome, NoReply},
         locks::KeyHashes,
         request::{PeerRequest, RequestContext, RequestId, RequestKind},
@@ -439,8 +440,7 @@ impl Core {
         let meta = request.request.meta;
         // The new primary may lack a write that a client started here.
         let is_demoted = !meta.source.is_replayed() && self.is_demoted();
-        let demoted_error =
-            is_demoted.then_some("READONLY You can't write against a read only replica.");
+        let demoted_error = is_demoted.then_some(READ_ONLY_REPLICA);
         if meta.spec.writes()
             && let Some(reason) = self.engine.storage_error().or(demoted_error)
         {

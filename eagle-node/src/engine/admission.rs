@@ -1,5 +1,5 @@
 //! Admission control: decides whether a write runs now, waits for memory or for space in the pool
-//! (the shard's log file), or is refused.
+//! (the shard's log file), or is refused: for those, for a failed disk, or for the server's role.
 //!
 //! ```text
 //!  a single command ──────────┐                            ┌─ space available ─▶ it runs
@@ -18,18 +18,34 @@
 //!   pending fsync, a transaction that a crash could still roll back, a snapshot and evictable keys
 //!   on other shards make it wait instead (`engine::write_stall`).
 
-use eagle_shard::{error::OUT_OF_MEMORY, memory::free_space::WriteSize, spec::CommandFlags};
+use eagle_shard::{
+    error::{OUT_OF_MEMORY, POOL_FULL},
+    memory::free_space::{ScriptSpace, WriteSize},
+    spec::CommandFlags,
+};
 
 use crate::{
     engine::{
         ShardEngine,
         request::{RequestContext, RequestMeta, RequestScope, RequestSource},
     },
-    origin::TurnTime,
+    origin::{ClientId, TurnTime},
 };
 
 /// No shorter write is refused for its size. A lower `maxmemory` leaves no room for keys anyway.
 const OVERSIZED_BYTES_MIN: usize = 1 << 20;
+
+/// The reply when a shard has no space for a transaction's markers. Compaction frees space soon.
+const NO_SPACE_FOR_MARKERS: &str =
+    "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon.";
+/// The error for a write while there are fewer good replicas than `min-replicas-to-write`.
+pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
+/// The reply to the first write of a script at [`ScriptSpace::Exceeded`].
+pub(crate) const NO_SPACE_FOR_SCRIPTS: &str = "OOM command not allowed when the disk or \
+                                               'pool-size-max' is full. Deletes work outside \
+                                               scripts.";
+/// The error for a write on a replica, also if the server became one while it waited.
+pub(crate) const READ_ONLY_REPLICA: &str = "READONLY You can't write against a read only replica.";
 
 /// Whether a command runs now.
 #[derive(Clone, Copy, Debug)]
@@ -162,6 +178,78 @@ impl ShardEngine {
             (false, false) => None,
             (true, _) => Some(FAILED),
             (false, true) => Some(NO_SPACE),
+        }
+    }
+
+    /// Reserves log space when a command write-locks keys of this shard, and returns the error if
+    /// it cannot write. The reservation lasts until the unlock, and covers the transaction's
+    /// markers and its estimated writes. Otherwise one shard could refuse its part after others
+    /// have done theirs.
+    pub(crate) fn reserve_for_transaction(
+        &mut self,
+        estimate: Option<(ClientId, WriteSize)>,
+    ) -> Option<&'static str> {
+        let write_size = estimate.map_or_else(WriteSize::default, |(_, write_size)| write_size);
+        let script_error = match self.shard.script_space(write_size) {
+            ScriptSpace::Available => None,
+            ScriptSpace::Full => Some(POOL_FULL),
+            ScriptSpace::Exceeded => Some(NO_SPACE_FOR_SCRIPTS),
+        };
+        let reserved = self.shard.reserve_transaction(write_size);
+        if let Some((client, _)) = estimate {
+            self.write_stall.reserve(client, reserved.unwrap_or_default());
+        }
+        let full = if write_size.grows_data { POOL_FULL } else { NO_SPACE_FOR_MARKERS };
+        let lacks_memory = write_size.bytes > 0 && self.write_stall.is_transaction_refused;
+        let shortage = lacks_memory.then_some(OUT_OF_MEMORY).or(reserved.is_none().then_some(full));
+        self.storage_error().or(script_error).or(shortage)
+    }
+
+    /// Whether this server is a primary with fewer good replicas than `min-replicas-to-write`.
+    #[inline]
+    pub(crate) fn lacks_replicas(&self) -> bool {
+        let replica = &self.config.replica;
+        replica.min_replicas > 0
+            && replica.primary.is_empty()
+            && self.shared.replicas.good_count() < replica.min_replicas as usize
+    }
+
+    /// Whether this server is a replica that serves no data, because its link is down.
+    #[inline]
+    pub(crate) fn refuses_stale_data(&self) -> bool {
+        let replica = &self.config.replica;
+        !replica.serves_stale && !replica.primary.is_empty() && !self.shared.primary_link.is_up()
+    }
+
+    /// The error if the server's role or its replicas forbid commands with these flags.
+    #[inline]
+    pub(crate) fn role_error(&self, flags: CommandFlags) -> Option<&'static str> {
+        let writes = flags.contains(CommandFlags::WRITE);
+        let replica = &self.config.replica;
+        if replica.is_primary() {
+            return (writes && self.lacks_replicas()).then_some(NO_REPLICAS);
+        }
+        let is_stale = self.refuses_stale_data() && !flags.contains(CommandFlags::STALE);
+        if replica.is_read_only && writes {
+            return Some(READ_ONLY_REPLICA);
+        }
+        is_stale.then_some(
+            "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.",
+        )
+    }
+
+    /// Decides on the first write of a script, whose shards had this `space` when it began.
+    pub(crate) fn admit_script_write(
+        &self,
+        (bytes, grows_data): (usize, bool),
+        space: ScriptSpace,
+        source: RequestSource,
+    ) -> Result<(), &'static str> {
+        match space {
+            _ if grows_data && self.exceeds_cache(bytes, source) => Err(OUT_OF_MEMORY),
+            ScriptSpace::Full if grows_data => Err(POOL_FULL),
+            ScriptSpace::Exceeded => Err(NO_SPACE_FOR_SCRIPTS),
+            _ => Ok(()),
         }
     }
 }

@@ -3,13 +3,7 @@
 
 use ahash::AHashMap;
 use eagle_pmem::{ShardSet, TransactionId, TransactionMark, TransactionStep};
-use eagle_shard::{
-    command::START_SNAPSHOT,
-    error::{OUT_OF_MEMORY, POOL_FULL},
-    memory::free_space::{ScriptSpace, WriteSize},
-    shard::Shard,
-    spec::CommandSpec,
-};
+use eagle_shard::{command::START_SNAPSHOT, shard::Shard, spec::CommandSpec};
 
 use crate::{
     engine::{
@@ -19,15 +13,6 @@ use crate::{
     origin::{ClientId, ConnId, CoreId},
     shared::epochs::EpochTracker,
 };
-
-/// The reply when a shard has no space for a transaction's markers. Compaction frees space soon.
-const NO_SPACE_FOR_MARKERS: &str =
-    "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon.";
-
-/// The reply to the first write of a script at [`ScriptSpace::Exceeded`].
-pub(crate) const NO_SPACE_FOR_SCRIPTS: &str = "OOM command not allowed when the disk or \
-                                               'pool-size-max' is full. Deletes work outside \
-                                               scripts.";
 
 /// A transaction that this core coordinates.
 #[derive(Debug)]
@@ -142,30 +127,6 @@ impl ShardEngine {
         let transactions = &mut self.transactions;
         let id = transactions.next_id(self.id, &self.shared.epochs);
         transactions.adopt(conn, id, ShardSet::default());
-    }
-
-    /// Reserves log space when a command write-locks keys of this shard, and returns the error if
-    /// it cannot write. The reservation lasts until the unlock, and covers the transaction's
-    /// markers and its estimated writes. Otherwise one shard could refuse its part after others
-    /// have done theirs.
-    pub(crate) fn reserve_for_transaction(
-        &mut self,
-        estimate: Option<(ClientId, WriteSize)>,
-    ) -> Option<&'static str> {
-        let write_size = estimate.map_or_else(WriteSize::default, |(_, write_size)| write_size);
-        let script_error = match self.shard.script_space(write_size) {
-            ScriptSpace::Available => None,
-            ScriptSpace::Full => Some(POOL_FULL),
-            ScriptSpace::Exceeded => Some(NO_SPACE_FOR_SCRIPTS),
-        };
-        let reserved = self.shard.reserve_transaction(write_size);
-        if let Some((client, _)) = estimate {
-            self.write_stall.reserve(client, reserved.unwrap_or_default());
-        }
-        let full = if write_size.grows_data { POOL_FULL } else { NO_SPACE_FOR_MARKERS };
-        let lacks_memory = write_size.bytes > 0 && self.write_stall.is_transaction_refused;
-        let shortage = lacks_memory.then_some(OUT_OF_MEMORY).or(reserved.is_none().then_some(full));
-        self.storage_error().or(script_error).or(shortage)
     }
 
     /// Releases the space that an exclusive lock had reserved.

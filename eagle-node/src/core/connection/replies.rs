@@ -557,7 +557,9 @@ fn record_error(
     reply: &[u8],
 ) -> bool {
     let [b'-', line @ ..] = reply else { return false };
-    errors.push((origin, line[..line.len().min(64)].to_vec()));
+    if !matches!(origin, ReplyOrigin::Counted) {
+        errors.push((origin, line[..line.len().min(64)].to_vec()));
+    }
     true
 }
 

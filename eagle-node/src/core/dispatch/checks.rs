@@ -17,6 +17,7 @@ use crate::{
         cluster::failover_group,
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
+        metrics::errors::ReplyOrigin,
         tiering::plan,
     },
     engine::request::SlotCheck,
@@ -24,16 +25,13 @@ use crate::{
     table::{self, CommandRow},
 };
 
-/// The error for a write while there are fewer good replicas than `min-replicas-to-write`.
-pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
-
 impl Core {
     /// Checks the client's permissions, and whether this node serves the keys. Returns `Some` if
     /// the request was handled and must not be executed here.
     pub(super) fn check_access(
         &mut self,
         session: &mut Session,
-        row: &CommandRow,
+        row: &'static CommandRow,
         resolved: &DecodedRequest,
         args: Args<'_>,
         now: TurnTime,
@@ -43,6 +41,11 @@ impl Core {
             // The database of a queued command is only known when it runs.
             && !(session.is_queueing_multi() && matches!(denied, AclDenial::Database(_)))
         {
+            if let AclDenial::Option(_) = denied {
+                // Redis finds this only when the command runs.
+                self.metrics.stats.count_call(row);
+                session.replies.origin = ReplyOrigin::Started(row);
+            }
             let line = self.denial_error(session, row, args, denied, now);
             return Some(session.reply_error(line));
         }
@@ -139,33 +142,7 @@ impl Core {
         if self.ongoing.pause.is_shutting_down() && writes {
             return Some("ERR the server is shutting down");
         }
-        let replica = &self.config.replica;
-        if replica.is_primary() {
-            return (writes && self.lacks_replicas()).then_some(NO_REPLICAS);
-        }
-        let is_stale = self.refuses_stale_data() && !flags.contains(CommandFlags::STALE);
-        if replica.is_read_only && writes {
-            return Some("READONLY You can't write against a read only replica.");
-        }
-        is_stale.then_some(
-            "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.",
-        )
-    }
-
-    /// Whether this server is a primary with fewer good replicas than `min-replicas-to-write`.
-    #[inline]
-    pub(crate) fn lacks_replicas(&self) -> bool {
-        let replica = &self.config.replica;
-        replica.min_replicas > 0
-            && replica.primary.is_empty()
-            && self.shared.replicas.good_count() < replica.min_replicas as usize
-    }
-
-    /// Whether this server is a replica that serves no data, because its link is down.
-    #[inline]
-    pub(crate) fn refuses_stale_data(&self) -> bool {
-        let replica = &self.config.replica;
-        !replica.serves_stale && !replica.primary.is_empty() && !self.shared.primary_link.is_up()
+        self.engine.role_error(flags)
     }
 
     /// The error reply for a command that has waited and may no longer run. Permissions, slots or

@@ -1,12 +1,33 @@
-//! The table of what each path cannot do. A path only carries a command's steps to the shards, so
-//! all give the same result. Messages and key locks can do everything, and are the fallback.
+//! The choice of a path. A path only carries a command's steps to the shards, so all give the same
+//! result. Messages and key locks can do everything, and are the fallback.
 //!
-//! Among the possible paths, [`crate::core::hold::policy`] prefers the cheapest.
+//! [`ExecutionPath::obstacle`] is the table of what each other path cannot do. Among the possible
+//! ones, a transaction chooses like this:
+//!
+//! | situation | choice |
+//! | --- | --- |
+//! | a script that may use any key | holds: its locks would stop all cores for longer |
+//! | one of its cores is busy with commands on single keys | locks, so that those run in parallel |
+//! | several threads wait for cores all the time | locks, while they reach a higher rate ([`crate::shared::holds`]) |
+//! | scripts compute for long between their calls | locks, so that they run in parallel |
+//! | its keys are on one shard, and it would lock them | is shipped to that shard's core instead (`transaction::shipping`) |
+//! | its keys are on one shard, and the node needs more than one thread | is shipped, if it is a long script or the node has many CPUs |
+//! | a shard's writes are waiting for the disk | a writer retries for `WRITE_WAIT_US_MAX`, then locks |
+//! | a key is locked | retries for `CONFLICT_WAIT_US_MAX`, then queues in the lock table |
+
+use eagle_resp::Args;
 
 use self::ExecutionPath::{Hold, HoldForStream, Lend, Move, Ship, StreamValue};
 use crate::{
-    core::{Core, connection::Session, tiering},
+    core::{
+        Core,
+        connection::Session,
+        hold::{batch, policy::gains_from_parallelism},
+        tiering,
+        transaction::key_analysis::KeyScope,
+    },
     engine::durability::commit_gate::DurabilityLevel,
+    origin::{CoreId, TurnTime},
     shared::holds::CoreSet,
 };
 
@@ -111,4 +132,54 @@ pub(crate) fn stable_topology(core: &Core) -> Option<u64> {
 /// Whether a session's replies wait for syncs.
 pub(crate) fn waits_for_syncs(home: &Core, session: &Session) -> bool {
     home.engine.durability_level(session.options.durability) == DurabilityLevel::Synced
+}
+
+/// Whether a script can run on this core alone, and no key is locked.
+pub(crate) fn can_run_without_locks(
+    core: &Core,
+    session: &Session,
+    args: &Args<'_>,
+    key_count: usize,
+    scope: KeyScope,
+) -> bool {
+    let is_local = match scope {
+        _ if core.cores == 1 => true,
+        KeyScope::Declared => args.from(3).iter().take(key_count).all(|key| core.owns_key(key)),
+        KeyScope::HashTag(slot) => core.colocation.shard_of_slot(slot) == core.id,
+        KeyScope::All => false,
+    };
+    is_local
+        && !batch::is_open(core)
+        && core.engine.locks.is_empty()
+        && core.ongoing.pause.mode().is_none()
+        && !session.replies.has_pending()
+}
+
+/// Whether a session's next transaction may be direct, as far as its own core can know. If not,
+/// the reason is counted.
+pub(crate) fn may_run_directly(home: &mut Core, session: &Session) -> bool {
+    let obstacle = ExecutionPath::Hold.obstacle(home, session);
+    obstacle.inspect(|reason| home.metrics.stats.count_lock_fallback(reason)).is_none()
+}
+
+/// Whether these cores are within reach, and the policy prefers holding them.
+pub(crate) fn may_hold(home: &mut Core, cores: CoreSet, scope: KeyScope) -> bool {
+    let stops_others = scope != KeyScope::All && !cores.without(home.id).is_empty();
+    cores.difference(home.hold.reachable()).is_empty()
+        && !(stops_others && home.shared.holds.prefers_locks(cores))
+}
+
+/// Whether a script or an `EXEC` whose keys are all on another core had better be shipped there.
+pub(crate) fn prefers_shipping(
+    home: &mut Core,
+    session: &Session,
+    owner: CoreId,
+    is_script: bool,
+    now: TurnTime,
+) -> bool {
+    // Its reply then waits for the sync of one shard only.
+    waits_for_syncs(home, session)
+        || gains_from_parallelism(home, is_script, now)
+        || !ExecutionPath::Hold.is_possible(home, session)
+        || !may_hold(home, CoreSet::from_iter([owner]), KeyScope::Declared)
 }

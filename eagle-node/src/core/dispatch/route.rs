@@ -101,6 +101,11 @@ impl Core {
         if spec.route != CommandRoute::Keys(MultiKeyPlan::Single)
             && let Err(line) = self.engine.admit_command(spec.flags, source, scope)
         {
+            if session.replies.has_pending() && self.ongoing.sharded_batch.is_none() {
+                // An earlier command may free memory.
+                session.stop_reason = StopReason::AwaitsReplies;
+                return DispatchFlow::Wait;
+            }
             return session.reply_error(line);
         }
         if spec.route.is_multi_key()

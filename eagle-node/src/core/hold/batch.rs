@@ -29,6 +29,7 @@ use crate::{
         Core,
         call::NodeHandler,
         connection::{Session, state::HoldWaits},
+        dispatch::paths::may_hold,
         transaction::{key_analysis::KeyScope, multi},
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -121,7 +122,7 @@ pub(crate) fn join<'k>(
         return false;
     }
     let has_cores = new_cores.is_empty()
-        || direct::may_hold(home, cores, scope)
+        || may_hold(home, cores, scope)
             && home.hold.try_acquire(others, now)
             && new_cores.iter().all(|id| can_join(home, id, conn, now));
     let has_space = |id: CoreId| {

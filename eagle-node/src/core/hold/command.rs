@@ -12,13 +12,13 @@ use super::{
     batch::{self, ArgumentSize},
     core_at,
     direct::{self, CallKeys, HoldOutcome, TransactionFootprint},
-    policy, use_core,
+    use_core,
 };
 use crate::{
     core::{
         BATCH_MAX, Core,
         connection::Session,
-        dispatch::context::DispatchFlow,
+        dispatch::{context::DispatchFlow, paths::may_run_directly},
         tiering::plan,
         transaction::{multi, split::KeySplit},
     },
@@ -91,13 +91,13 @@ impl<'a> DirectCommand<'a> {
         let mode = if home.hold.in_transaction() {
             reply_bytes_max = direct::reply_bytes_max(home, context);
             CommandTransaction::Enclosing
-        } else if !has_batch && !policy::may_run_directly(home, session) {
+        } else if !has_batch && !may_run_directly(home, session) {
             return Err(None);
         } else if batch::join(home, session, member, names, now) {
             CommandTransaction::Batch
         } else if !batch::commit(home, session, now) {
             return Err(Some(DispatchFlow::Wait));
-        } else if has_batch && !policy::may_run_directly(home, session) {
+        } else if has_batch && !may_run_directly(home, session) {
             return Err(None);
         } else {
             footprint.add_writes(estimate(home));

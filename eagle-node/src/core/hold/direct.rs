@@ -47,7 +47,7 @@ use crate::{
             Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode,
             state::HoldWaits,
         },
-        dispatch::paths::{ExecutionPath, stable_topology},
+        dispatch::paths::{ExecutionPath, may_hold, stable_topology},
         locks::LockedKeys,
         tiering::plan,
         transaction::{key_analysis::KeyScope, multi},
@@ -201,7 +201,7 @@ pub(crate) fn current(home: &mut Core) -> &mut DirectTransaction {
     home.hold.transaction.as_mut().expect("a direct transaction is running")
 }
 
-/// Tries to begin a direct transaction, for a session that [`policy::may_run_directly`].
+/// Tries to begin a direct transaction, for a session that [`may_run_directly`].
 pub(crate) fn begin(
     home: &mut Core,
     session: &mut Session,
@@ -287,13 +287,6 @@ pub(super) fn has_cold_keys(home: &mut Core, db: DbId, footprint: &TransactionFo
             .keys
             .iter()
             .any(|(id, key)| !core_at(home, *id).engine.shard.is_key_in_memory(db, *key))
-}
-
-/// Whether these cores are within reach, and the policy prefers holding them.
-pub(crate) fn may_hold(home: &mut Core, cores: CoreSet, scope: KeyScope) -> bool {
-    let stops_others = scope != KeyScope::All && !cores.without(home.id).is_empty();
-    cores.difference(home.hold.access().reachable()).is_empty()
-        && !(stops_others && home.shared.holds.prefers_locks(cores))
 }
 
 /// Whether a held core can take part in a transaction, from best to worst.

@@ -208,6 +208,11 @@ impl HoldState {
     pub(crate) fn has_access(&self) -> bool {
         self.access.is_some()
     }
+
+    /// The cores that it can acquire.
+    pub(crate) fn reachable(&mut self) -> CoreSet {
+        self.access().reachable()
+    }
 }
 
 /// Resumes sessions ahead of the backlog (other sessions with unexecuted requests), whose commands

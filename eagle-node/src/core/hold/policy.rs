@@ -1,33 +1,16 @@
-//! When a transaction holds cores, and when it locks its keys instead.
+//! The loads, costs and waiting times by which `dispatch::paths` decides on holding cores.
 //!
 //! To *hold* other cores is to acquire them and call their shards from the thread of the client's
 //! core (`home`). Such a transaction is *direct*. A hold costs far less CPU time than locks, but
 //! the held cores serve nobody else meanwhile.
 //!
-//! | situation | choice |
-//! | --- | --- |
-//! | a script that may use any key | holds: its locks would stop all cores for longer |
-//! | one of its cores is busy with commands on single keys | locks, so that those run in parallel |
-//! | several threads wait for cores all the time | locks, while they reach a higher rate ([`crate::shared::holds`]) |
-//! | scripts compute for long between their calls | locks, so that they run in parallel |
-//! | its keys are on one shard, and it would lock them | is shipped to that shard's core instead (`transaction::shipping`) |
-//! | its keys are on one shard, and the node needs more than one thread | is shipped, if it is a long script or the node has many CPUs |
-//! | a shard's writes are waiting for the disk | a writer retries for [`WRITE_WAIT_US_MAX`], then locks |
-//! | a key is locked | retries for [`CONFLICT_WAIT_US_MAX`], then queues in the lock table |
-//!
 //! A transaction that queued at once would leave locks for the next one to find, and a contended
 //! key would never return to holds. While all wait instead, the lock table drains. If it does not,
 //! the locks have another cause, and all cores queue for [`QUEUEING_US`].
 
-use super::{HoldState, direct};
+use super::HoldState;
 use crate::{
-    core::{
-        Core,
-        connection::Session,
-        dispatch::paths::{ExecutionPath, waits_for_syncs},
-        moves::placement::SPREAD_CORES_MIN,
-        transaction::key_analysis::KeyScope,
-    },
+    core::{Core, moves::placement::SPREAD_CORES_MIN},
     origin::{CoreId, TurnTime},
     shared::holds::{CoreSet, SharedHoldPolicy},
 };
@@ -163,28 +146,6 @@ pub(super) fn retry_time(shared: &SharedHoldPolicy, since_us: u64, now: TurnTime
 pub(super) fn write_retry_time(since_us: u64, now: TurnTime) -> Option<u64> {
     let waited_us = now.mono_us.saturating_sub(since_us);
     (waited_us < WRITE_WAIT_US_MAX).then(|| now.mono_us + (waited_us / 2).max(WRITE_RETRY_US_MIN))
-}
-
-/// Whether a session's next transaction may be direct, as far as its own core can know. If not,
-/// the reason is counted.
-pub(crate) fn may_run_directly(home: &mut Core, session: &Session) -> bool {
-    let obstacle = ExecutionPath::Hold.obstacle(home, session);
-    obstacle.inspect(|reason| home.metrics.stats.count_lock_fallback(reason)).is_none()
-}
-
-/// Whether a script or an `EXEC` whose keys are all on another core had better be shipped there.
-pub(crate) fn prefers_shipping(
-    home: &mut Core,
-    session: &Session,
-    owner: CoreId,
-    is_script: bool,
-    now: TurnTime,
-) -> bool {
-    // Its reply then waits for the sync of one shard only.
-    waits_for_syncs(home, session)
-        || gains_from_parallelism(home, is_script, now)
-        || !ExecutionPath::Hold.is_possible(home, session)
-        || !direct::may_hold(home, CoreSet::from_iter([owner]), KeyScope::Declared)
 }
 
 /// Whether transactions on single shards are worth running on the threads of these shards.

@@ -11,6 +11,7 @@ use crate::{
     core::{
         Core,
         connection::{Session, StopReason},
+        dispatch::paths::ExecutionPath,
         moves::steering,
         transaction::key_analysis::KeyScope,
     },
@@ -33,7 +34,7 @@ pub(crate) fn add(
     if reach.is_some_and(|reach| steering::observe(home, session, reach, now)) {
         return HoldOutcome::Waits;
     }
-    if keys.len() > policy::DIRECT_ITEMS_MAX || !policy::may_run_directly(home, session) {
+    if keys.len() > policy::DIRECT_ITEMS_MAX || !ExecutionPath::Hold.is_possible(home, session) {
         return HoldOutcome::UsesLocks;
     }
     let mut footprint = TransactionFootprint::new(home, KeyScope::Declared, false);

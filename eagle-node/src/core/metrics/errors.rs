@@ -1,6 +1,7 @@
 //! How errors are counted: once, under the client's command, when the error has reached the
 //! client's reply queue. Shards, parts and steps count none. Only a script counts its own result,
-//! because that may repeat the error of one of its calls.
+//! because that may repeat the error of one of its calls. The errors of a shipped transaction are
+//! counted on the core of its keys.
 
 use crate::{core::metrics::stats::CoreStats, table::CommandRow};
 

@@ -27,12 +27,12 @@ use crate::{
         connection::{Session, StopReason, table::is_proxy},
         dispatch::context::DispatchFlow,
     },
-    engine::request::{PeerRequest, RequestContext, RequestId, RequestKind},
+    engine::{
+        admission::READ_ONLY_REPLICA,
+        request::{PeerRequest, RequestContext, RequestId, RequestKind},
+    },
     origin::{ClientId, CoreId, TurnTime},
 };
-
-/// The error of a write that was parked while the server became a replica.
-const DEMOTED: &str = "READONLY You can't write against a read only replica.";
 
 /// The parked requests of a client.
 #[derive(Debug, Default)]
@@ -288,7 +288,7 @@ fn serve(
     }
     let is_own_write = kind.is_single_command() || kind == RequestKind::RunBlocking;
     let is_refused = is_demoted && writes && is_own_write && !request.meta.source.is_replayed();
-    core.ongoing.disk_waits.failure = failure.or(is_refused.then_some(DEMOTED));
+    core.ongoing.disk_waits.failure = failure.or(is_refused.then_some(READ_ONLY_REPLICA));
     core.metrics.timing.start_batch(1);
     let before = core.peers.response_bytes(from);
     core.serve_fetched_request(from, request, args, now);

@@ -43,7 +43,7 @@ use crate::{
         connection::{CloseState, Session, StopReason, replies::MuteMode},
         dispatch::context::DispatchFlow,
         locks::{LockedKeys, sum_by_shard},
-        metrics::{CoreMetrics, call_times::CallTimer},
+        metrics::call_times::CallTimer,
         moves::steering,
         transaction::{
             commit::PrepareOutcome,
@@ -210,7 +210,7 @@ impl MultiState {
         self.stage = ExecStage::Running;
         self.started_on_primary = core.config.replica.is_primary();
         // A transaction that is certain to write was already admitted as a whole by `EXEC`.
-        self.lacks_replicas = !self.is_certain_write && core.lacks_replicas();
+        self.lacks_replicas = !self.is_certain_write && core.engine.lacks_replicas();
     }
 
     /// The flags that all its requests share, plus `WRITE` if any of them writes.
@@ -547,7 +547,7 @@ impl Core {
                 if session.transaction.as_ref().is_some_and(|multi| multi.is_stream_batch) {
                     session.close_after_error();
                 }
-                remove_multi_state(&mut self.metrics, &mut session, now);
+                remove_multi_state(self, &mut session, now);
                 self.release_locks(&locks, conn, now);
             }
         }
@@ -667,13 +667,8 @@ impl Core {
         if let Some(durable_position) = all {
             session.replies.delay_until_durable(durable_position);
         }
-        remove_multi_state(&mut self.metrics, session, now);
+        remove_multi_state(self, session, now);
         session.clear_caching_flag(None);
-        if std::mem::take(&mut session.access.is_user_stale)
-            && !(session.refresh_user(&self.config.acl) && session.may_keep_subscriptions())
-        {
-            session.close_after_replies();
-        }
         self.sessions.continue_session(session);
     }
 
@@ -733,8 +728,14 @@ fn write_refusal(line: &[u8], aborts_exec: bool, reply: &mut Vec<u8>) {
     Reply::new(reply, Protocol::Resp2).error_line(&format!("{prefix}{reason}"));
 }
 
-/// Removes a session's transaction, and shows its `EXEC` to `MONITOR` clients.
-fn remove_multi_state(metrics: &mut CoreMetrics, session: &mut Session, now: TurnTime) {
+/// Removes a session's transaction, applies a changed ACL, and shows its `EXEC` to `MONITOR`.
+fn remove_multi_state(core: &mut Core, session: &mut Session, now: TurnTime) {
+    let metrics = &mut core.metrics;
+    if std::mem::take(&mut session.access.is_user_stale)
+        && !(session.refresh_user(&core.config.acl) && session.may_keep_subscriptions())
+    {
+        session.close_after_replies();
+    }
     let mut ended = session.transaction.take();
     session.transaction = ended.as_mut().and_then(|ended| ended.interrupted.take());
     if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {

@@ -37,8 +37,10 @@ use crate::{
             CloseState, Session, StopReason, command_memory::SUSPENDED_SCRIPT_BYTES_MIN,
             replies::ReplyQueue, table::is_proxy,
         },
-        dispatch::{context::DispatchFlow, paths::ExecutionPath},
-        hold::batch,
+        dispatch::{
+            context::DispatchFlow,
+            paths::{ExecutionPath, can_run_without_locks},
+        },
         metrics::{
             call_times::CallTimer, errors::ReplyOrigin, slowlog::request_bytes, timing::CommandCost,
         },
@@ -683,25 +685,4 @@ fn waits_for_replies(session: &mut Session) -> bool {
         session.stop_reason = StopReason::AwaitsReplies;
     }
     waits
-}
-
-/// Whether a script can run on this core alone, and no key is locked.
-fn can_run_without_locks(
-    core: &Core,
-    session: &Session,
-    args: &Args<'_>,
-    key_count: usize,
-    scope: KeyScope,
-) -> bool {
-    let is_local = match scope {
-        _ if core.cores == 1 => true,
-        KeyScope::Declared => args.from(3).iter().take(key_count).all(|key| core.owns_key(key)),
-        KeyScope::HashTag(slot) => core.colocation.shard_of_slot(slot) == core.id,
-        KeyScope::All => false,
-    };
-    is_local
-        && !batch::is_open(core)
-        && core.engine.locks.is_empty()
-        && core.ongoing.pause.mode().is_none()
-        && !session.replies.has_pending()
 }

@@ -12,10 +12,8 @@ use eagle_resp::Args;
 use eagle_shard::spec::{CommandFlags, CommandSpec};
 
 use crate::{
-    core::{
-        Core, connection::Session, dispatch::checks::NO_REPLICAS,
-        transaction::script_cache::ScriptSource,
-    },
+    core::{Core, connection::Session, transaction::script_cache::ScriptSource},
+    engine::admission::NO_REPLICAS,
     script::{ScriptFlags, parse_shebang_flags},
 };
 
@@ -32,7 +30,7 @@ impl Core {
     /// Whether a script that this session starts now has too few replicas to write.
     pub(super) fn script_lacks_replicas(&self, session: &Session) -> bool {
         !session.is_internal()
-            && session.transaction_lacks_replicas().unwrap_or_else(|| self.lacks_replicas())
+            && session.transaction_lacks_replicas().unwrap_or_else(|| self.engine.lacks_replicas())
     }
 
     /// Checks `maxmemory` for a script that has not written. Within `EXEC`, that has decided.
@@ -66,7 +64,7 @@ impl Core {
         if spec.writes() && script.lacks_replicas && !script.is_read_only() {
             return Some(NO_REPLICAS);
         }
-        let is_stale = self.refuses_stale_data()
+        let is_stale = self.engine.refuses_stale_data()
             && !spec.flags.contains(CommandFlags::STALE)
             && !session.is_internal()
             && !session.started_on_primary();

@@ -16,11 +16,14 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::{context::DispatchFlow, paths::ExecutionPath},
+        dispatch::{
+            context::DispatchFlow,
+            paths::{ExecutionPath, may_run_directly},
+        },
         hold::{
             batch::{self, ArgumentSize},
             direct::{self, DirectTransaction, HoldOutcome, TransactionFootprint},
-            policy::{self, DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
+            policy::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
             watch,
         },
     },
@@ -57,7 +60,7 @@ pub(super) fn start_exec(
         && !transaction.changes_libraries
         && match transaction.is_stream_batch {
             true => ExecutionPath::HoldForStream.is_possible(home, session),
-            false => policy::may_run_directly(home, session),
+            false => may_run_directly(home, session),
         };
     let mut footprint = is_direct.then(|| exec_footprint(home, session, &transaction));
     if let Some(footprint) = &footprint
@@ -148,7 +151,7 @@ pub(super) fn run_exec(
             None
         });
         session.transaction = Some(transaction);
-        remove_multi_state(&mut home.metrics, session, now);
+        remove_multi_state(home, session, now);
         return DispatchFlow::Next;
     }
     let count = transaction.is_exec().then_some(transaction.count);

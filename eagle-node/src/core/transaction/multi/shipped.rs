@@ -11,7 +11,6 @@ use crate::{
         connection::{Session, state::TurnUsage},
         dispatch::{context::DispatchFlow, paths::ExecutionPath},
         hold::policy::DIRECT_ITEMS_MAX,
-        metrics::errors::ReplyOrigin,
         transaction::shipping::{self, Shipment, ShippingTarget},
     },
     engine::request::RequestContext,
@@ -79,9 +78,7 @@ pub(in crate::core::transaction) fn run(
     if let Some(reason) =
         home.engine.reserve_for_transaction(Some((client, context.meta.write_estimate)))
     {
-        proxy.replies.origin = ReplyOrigin::Started(crate::table::row(spec));
         proxy.reply_error(format!("EXECABORT Transaction discarded because of: {reason}"));
-        proxy.replies.count_errors(&mut home.metrics.stats);
         return home.engine.release_reservation(client);
     }
     home.engine.begin_atomic_group();

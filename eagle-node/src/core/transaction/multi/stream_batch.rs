@@ -28,7 +28,10 @@ use crate::{
         BATCH_MAX, Core,
         call::NodeHandler,
         connection::{Session, StopReason, decoder_limits},
-        dispatch::{context::DispatchFlow, paths::ExecutionPath},
+        dispatch::{
+            context::DispatchFlow,
+            paths::{ExecutionPath, may_hold},
+        },
         hold::{
             self,
             direct::{HoldOutcome, TransactionFootprint},
@@ -113,7 +116,7 @@ fn should_hold_all_cores(core: &mut Core, session: &Session, count: u64) -> bool
     count > COMMANDS_PER_CORE_MIN * u64::from(core.cores - 1)
         && !core.engine.shard.has_cold_data()
         && ExecutionPath::HoldForStream.is_possible(core, session)
-        && hold::direct::may_hold(core, CoreSet::first(core.cores), KeyScope::Declared)
+        && may_hold(core, CoreSet::first(core.cores), KeyScope::Declared)
 }
 
 /// Records the keys and the writes of the requests. The error is that of an unknown command.

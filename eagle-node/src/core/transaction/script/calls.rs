@@ -2,7 +2,6 @@
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
-    error::{OUT_OF_MEMORY, POOL_FULL},
     memory::free_space::{ScriptSpace, WriteSize},
     search::IndexCatalog,
     slot::SlotId,
@@ -19,7 +18,6 @@ use crate::{
         metrics::{errors::ReplyOrigin, stats::CoreStats, timing::CommandCost},
         transaction::key_analysis::{self, AllowedKeys},
     },
-    engine::transactions::NO_SPACE_FOR_SCRIPTS,
     origin::TurnTime,
     script::{ACL_CHECK_COMMAND, CallArgs},
     table::{self, CommandRow, FoundCommand},
@@ -104,20 +102,17 @@ impl Core {
         if grows_data && !script.is_admitted {
             self.admit_script(session)?;
         }
-        if grows_data && self.engine.exceeds_cache(args.bytes_len(), session.options.source) {
-            return Err(OUT_OF_MEMORY);
-        }
         let space = match session.script_space() {
             Some(space) => space,
             // It would have locked its keys if one of its shards were full.
             None if self.hold.in_transaction() => ScriptSpace::Available,
             None => self.engine.shard.script_space(WriteSize::for_script(script.command.as_args())),
         };
-        match space {
-            ScriptSpace::Full if grows_data => Err(POOL_FULL),
-            ScriptSpace::Exceeded => Err(NO_SPACE_FOR_SCRIPTS),
-            _ => Ok(()),
-        }
+        self.engine.admit_script_write(
+            (args.bytes_len(), grows_data),
+            space,
+            session.options.source,
+        )
     }
 
     /// Handles a call with an undeclared key. The script restarts with all keys locked, if that is

@@ -11,11 +11,11 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::DispatchFlow,
+        dispatch::{context::DispatchFlow, paths::may_run_directly},
         hold::{
             batch::{self, ArgumentSize},
             direct::{self, HoldOutcome, TransactionFootprint},
-            policy::{self, DIRECT_BYTES_MAX},
+            policy::DIRECT_BYTES_MAX,
         },
         transaction::{key_analysis::KeyScope, multi},
     },
@@ -36,7 +36,7 @@ pub(super) fn run(
 ) -> Option<DispatchFlow> {
     // With locks, such a script would run in parallel with others.
     let is_parallel = scope != KeyScope::All;
-    if !policy::may_run_directly(home, session)
+    if !may_run_directly(home, session)
         || is_parallel
             && (args.bytes_len() > DIRECT_BYTES_MAX || home.hold.script_costs.prefers_locks(now))
     {

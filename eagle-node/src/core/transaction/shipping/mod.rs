@@ -12,7 +12,7 @@
 //!
 //! Only transactions whose commands each run in one step on their keys are shipped, so that the
 //! keys' core needs no other core and nothing of the client's session. If the client's core could
-//! also hold that core, `policy::prefers_shipping` decides. `home` is the client's core.
+//! also hold that core, `prefers_shipping` decides. `home` is the client's core.
 
 pub(crate) mod proxy;
 
@@ -29,11 +29,8 @@ use crate::{
     core::{
         Core,
         connection::{Session, StopReason},
-        dispatch::context::DispatchFlow,
-        hold::{
-            self,
-            policy::{self, DIRECT_BYTES_MAX},
-        },
+        dispatch::{context::DispatchFlow, paths::prefers_shipping},
+        hold::{self, policy::DIRECT_BYTES_MAX},
         metrics::errors::ReplyOrigin,
     },
     engine::request::{
@@ -76,7 +73,7 @@ pub(super) fn choose_target<'k>(
     let core = home.owning_core(&first);
     let is_shipped = keys.all(|key| home.owning_core(&home.hash_key(key)) == core)
         && (session.replies.has_pending()
-            || core != home.id && policy::prefers_shipping(home, session, core, is_script, now));
+            || core != home.id && prefers_shipping(home, session, core, is_script, now));
     is_shipped.then_some(ShippingTarget { core, first_key: first.hashed })
 }
 

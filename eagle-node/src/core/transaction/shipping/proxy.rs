@@ -16,6 +16,7 @@ use crate::{
             command_memory::is_script_memory_full,
             table::{SessionTable, proxy_conn},
         },
+        metrics::errors::ReplyOrigin,
         rpc::message::RequestOutcome,
         transaction::{key_analysis::KeyScope, multi},
     },
@@ -92,6 +93,7 @@ pub(crate) fn serve(
     home.metrics.stats.peer_requests_served += 1;
     home.ongoing.proxies.is_running = true;
     let mut proxy = take_proxy(home, shipped, context);
+    proxy.replies.origin = ReplyOrigin::Started(shipped.row);
     let timer = home.metrics.call_times.start();
     match &shipped.script {
         Some(script) => {
