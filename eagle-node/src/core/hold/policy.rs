@@ -12,7 +12,7 @@ use super::HoldState;
 use crate::{
     core::{Core, moves::placement::SPREAD_CORES_MIN},
     origin::{CoreId, TurnTime},
-    shared::holds::{CoreSet, SharedHoldPolicy},
+    shared::holds::SharedHoldPolicy,
 };
 
 /// The maximum size of a direct transaction's requests. Larger ones are worth the messages, and
@@ -161,6 +161,7 @@ pub(crate) fn gains_from_parallelism(home: &Core, is_script: bool, now: TurnTime
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shared::holds::CoreSet;
 
     fn at(mono_us: u64) -> TurnTime {
         TurnTime { mono_us, ..TurnTime::default() }

@@ -115,7 +115,7 @@ pub(super) struct PathCase {
     pub(super) command: DrawnCommand,
     /// The key of the transaction's other write.
     pub(super) other_key: String,
-    pub(super) is_on_one_shard: bool,
+    is_on_one_shard: bool,
     /// The time of the setup. The requests come a second later.
     pub(super) time: UnixMs,
     /// The operator creates the keys.

@@ -12,7 +12,7 @@ use eagle_resp::RespValue;
 use eagle_shard::spec::{CommandRoute, CommandSpec, MultiKeyPlan};
 use eagle_tests::sim::link::has_error;
 
-use super::case::{CallContext, PathCase};
+use super::case::PathCase;
 
 /// The prefixes of the compared fields of `INFO`.
 const COUNTERS: [&str; 9] = [
@@ -140,20 +140,11 @@ fn differing<'m, T: Debug + Default + PartialEq>(
 
 impl CaseOutcome {
     /// The differences from the outcome on one shard: the kind of each, and its details.
-    pub(super) fn differences(&self, expected: &Self, case: &PathCase) -> Vec<(String, String)> {
-        let (spec, mut found) = (case.command.spec, Vec::new());
+    pub(super) fn differences(&self, expected: &Self, spec: &CommandSpec) -> Vec<(String, String)> {
+        let mut found = Vec::new();
         if let Some(replica) = &self.replica_data {
             let lines = differing(&self.data, replica);
             found.extend(lines.map(|(_, line)| ("data of the replica".to_owned(), line)));
-        }
-        // A client that is blocked on several shards may be served despite a key of another type.
-        if case.context == CallContext::Blocked
-            && spec.route == CommandRoute::Keys(MultiKeyPlan::BlockingPop)
-            && !case.is_on_one_shard
-            && expected.replies.starts_with(b"-WRONGTYPE")
-            && matches!(parse_all(&self.replies)[..], [RespValue::Array(_)])
-        {
-            return found;
         }
         if !replies_match(spec, &expected.replies, &self.replies) {
             let both = [&expected.replies, &self.replies];

@@ -83,7 +83,7 @@ impl PathComparison {
         });
         let result = catch_unwind(AssertUnwindSafe(|| node.run(case)));
         let differences = match &result {
-            Ok(outcome) => outcome.differences(expected.unwrap_or(outcome), case),
+            Ok(outcome) => outcome.differences(expected.unwrap_or(outcome), case.command.spec),
             Err(panic) => {
                 self.nodes.remove(&path);
                 let literal = panic.downcast_ref::<&str>().map(ToString::to_string);

@@ -155,6 +155,7 @@ fn take_proxy(
 /// Sends a finished proxy's reply as the response, once the data that it exposes is durable.
 fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
     let ProxiedRequest { from, request_id, request_bytes, .. } = request;
+    proxy.replies.count_errors(&mut home.metrics.stats);
     let (reply, position) = proxy.replies.take_all();
     let gate = &home.engine.gate;
     let position = position.filter(|position| !gate.watermarks().covers(*position));
