@@ -117,7 +117,7 @@ pub struct RequestMeta {
     pub scope: RequestScope,
     /// Who gets its reply.
     pub reply_use: ReplyUse,
-    /// When its transaction or script started, or 0. Keys do not expire while that runs.
+    /// When its transaction or its first step started, or 0. No key expires from then on.
     pub transaction_time: UnixMs,
     /// How durable the data that the reply exposes must be before it is sent.
     pub durability: DurabilityLevel,

@@ -128,11 +128,11 @@ impl Core {
     }
 
     /// Whether large responses have reached their limit and this command's may be truncated.
-    /// Transactions and scripts (which have a `transaction_time`) must run to completion.
+    /// Transactions and scripts must run to completion.
     #[inline]
     fn has_too_many_responses(&self, meta: &RequestMeta) -> bool {
         self.shared.command_memory.responses.bytes() >= self.client_memory_limit()
-            && meta.transaction_time.0 == 0
+            && meta.scope != RequestScope::Transaction
     }
 
     /// The maximum response size for a request whose keys are locked. Data that a command passes

@@ -454,7 +454,7 @@ impl Core {
                     shard.execute_search(&part.request, call, options);
                     None
                 };
-                self.admit_and_execute(Some(client), &context.started(), &mut bytes, None, search)
+                self.admit_and_execute(Some(client), context, &mut bytes, None, search)
             }
         };
         *self.peers.links[from.index()].outbox.response_bytes() = bytes;

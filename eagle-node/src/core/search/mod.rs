@@ -54,7 +54,7 @@ use crate::{
         transaction::fan_out::{FanOut, FanOutFailure, FanOutKind},
     },
     engine::request::{
-        PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, SearchPart,
+        PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SearchPart,
         internal_request_context,
     },
     origin::{CoreId, NO_CLIENT, TurnTime},
@@ -360,7 +360,8 @@ impl Core {
         }
         // A transaction that has locked all keys must not wait for them.
         let kind = if is_nested { RequestKind::RunLocked } else { RequestKind::RunOnAnyKey };
-        let meta = RequestMeta { spec: &SHARD_SEARCH, first_key: None, ..meta };
+        let scope = if is_nested { RequestScope::Transaction } else { RequestScope::Internal };
+        let meta = RequestMeta { spec: &SHARD_SEARCH, first_key: None, scope, ..meta };
         let mut local: Vec<_> = (0..).zip(requests).filter(|(_, (to, _))| to.is_local()).collect();
         // As in `request_part`, this core runs its own part at once.
         local.sort_by_key(|(_, (to, _))| to.core != self.id.0);

@@ -44,10 +44,7 @@ use crate::{
     },
     engine::{
         durability::commit_gate::DurablePosition,
-        request::{
-            RequestContext, RequestId, RequestKind, RequestMeta, RequestScope,
-            internal_request_context,
-        },
+        request::{RequestContext, RequestId, RequestKind, RequestMeta, internal_request_context},
     },
     origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     shared::moves::MovePin,
@@ -347,8 +344,7 @@ impl Core {
         context: &RequestContext<'_>,
     ) {
         let request_id = RequestId::FanOut { fan_out, part: part as u32 };
-        let is_part = kind.is_single_command()
-            || kind == RequestKind::RunLocked && context.meta.scope != RequestScope::Step;
+        let is_part = kind.is_single_command() || kind == RequestKind::RunLocked;
         if to == self.id && is_part {
             if context.meta.spec.writes() {
                 self.enlist_shard(to, conn);

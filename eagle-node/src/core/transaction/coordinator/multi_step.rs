@@ -44,7 +44,9 @@ use crate::{
             snapshot::PendingSnapshot,
         },
     },
-    engine::request::{RequestContext, RequestKind, RequestMeta, RequestScope, SlotCheck},
+    engine::request::{
+        RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SlotCheck,
+    },
     origin::{NO_CLIENT, TurnTime},
     shared::waiters::WaiterClaim,
 };
@@ -347,10 +349,11 @@ impl Core {
             let args = args.as_args();
             let first_key = meta.spec.first_key(args).map(|index| self.key_at(args, index).hashed);
             let is_retryable_fetch = multi_step.is_retryable_fetch() && fetches_values(meta.spec);
-            let meta =
-                RequestMeta { first_key, is_retryable_fetch, scope: RequestScope::Step, ..*meta };
+            let scope = if meta.scope.is_locked() { meta.scope } else { RequestScope::Step };
+            let meta = RequestMeta { first_key, is_retryable_fetch, scope, ..*meta };
             let context = RequestContext { meta, args, reply_bytes_max, now };
-            self.request_part(*to, index, part, conn, RequestKind::RunLocked, &context);
+            let request_id = RequestId::FanOut { fan_out: index, part: part as u32 };
+            self.send_request(*to, request_id, conn, RequestKind::RunLocked, &context);
         }
     }
 
