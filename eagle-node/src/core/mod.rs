@@ -280,7 +280,7 @@ impl Core {
                 tiering::on_disk_op_done(self, number, result, now);
             }
             CoreEvent::LoadRecords { records } => {
-                self.engine.load_next_records(now, records, &mut actions.storage)
+                self.engine.load_next_records(now, records, &mut actions.storage);
             }
             CoreEvent::Tick => self.tick(now, actions),
             CoreEvent::Background { units, idle } => self.run_background_work(units, idle, now),

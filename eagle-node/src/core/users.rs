@@ -1,6 +1,6 @@
 //! A core's part in access control: the users of its sessions, and its ACL log.
 
-use eagle_shard::spec::CommandSpec;
+use eagle_shard::spec::{CommandSpec, CommandTraits};
 
 use crate::{
     acl,
@@ -18,9 +18,7 @@ pub(super) fn refresh_session_users(core: &mut Core) {
     let acl = core.config.acl.clone();
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.connections_mut() {
-        let changes_acl = |spec: &CommandSpec| {
-            matches!(spec.name, "acl|setuser" | "acl|deluser" | "acl|load" | "config|set")
-        };
+        let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
         if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
             session.access.is_user_stale = true;
         } else if !session.refresh_user(&acl) || !session.may_keep_subscriptions() {

@@ -1,6 +1,8 @@
 //! The node-wide state of the policy that decides between holding cores and locking keys
 //! (`core::hold`).
 
+pub(crate) mod waiters;
+
 use std::sync::{
     Mutex,
     atomic::{AtomicBool, AtomicU64, Ordering},

@@ -24,7 +24,6 @@ pub(crate) mod shutdown;
 pub mod snapshots;
 pub mod subscribers;
 pub mod sync_positions;
-pub(crate) mod waiters;
 
 use std::{
     convert::Infallible,
@@ -107,7 +106,7 @@ pub struct SharedState {
     /// Decides with each core's own policy whether a transaction holds cores.
     pub holds: holds::SharedHoldPolicy,
     /// The shards that cannot serve their blocked clients yet.
-    pub(crate) delayed_shards: waiters::DelayedShards,
+    pub(crate) delayed_shards: holds::waiters::DelayedShards,
     /// The connections that move between cores.
     pub moves: moves::ConnectionMoves,
     /// Storage faults injected by tests.
@@ -240,7 +239,7 @@ impl SharedState {
             primary_link: PrimaryLinkState::default(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),
-            delayed_shards: waiters::DelayedShards::default(),
+            delayed_shards: holds::waiters::DelayedShards::default(),
             moves: moves::ConnectionMoves::default(),
             faults: FaultInjector::default(),
             client_memory: ClientMemory::default(),

@@ -3,7 +3,9 @@
 //! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` and `[name: ...]` are named
 //! groups, and `word:type` gives a type. `secret_args` are redacted in logs.
 
-use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec, SecretArgs};
+use eagle_shard::spec::{
+    CommandFlags, CommandGroup, CommandRunner, CommandSpec, CommandTraits, SecretArgs,
+};
 
 /// Template of the subcommands that any client may use.
 pub(crate) const ACL: CommandSpec = CommandSpec {
@@ -47,6 +49,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|deluser",
+        traits: CommandTraits::CHANGES_USERS,
         secret_args: SecretArgs::From(2),
         syntax: "username...",
         arity: -3,
@@ -105,6 +108,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|load",
+        traits: CommandTraits::CHANGES_USERS,
         arity: 2,
         since: "6.0.0",
         complexity: EACH_USER,
@@ -135,6 +139,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|setuser",
+        traits: CommandTraits::CHANGES_USERS,
         secret_args: SecretArgs::From(2),
         syntax: "username [rule...]",
         arity: -3,

@@ -160,8 +160,6 @@ pub fn all_commands() -> impl Iterator<Item = &'static CommandSpec> {
 pub static DEL: &CommandSpec = find_spec(key::COMMANDS, "del");
 /// `EXISTS`, for commands that look for keys on several shards.
 pub static EXISTS: &CommandSpec = find_spec(key::COMMANDS, "exists");
-/// `MGET`, whose keys the node may read one by one ([`multi_key::try_read_key`]).
-pub static MGET: &CommandSpec = find_spec(multi_key::COMMANDS, "mget");
 /// `MSET`, for commands that set keys on several shards.
 pub static MSET: &CommandSpec = find_spec(multi_key::COMMANDS, "mset");
 

@@ -28,6 +28,8 @@ bitflags::bitflags! {
         const STORES_LAST_ARG = 1 << 7;
         /// Need not be split by shard, because it can read other shards in place (`MGET`).
         const READS_SOURCES = 1 << 8;
+        /// It changes users, which also applies to the rest of its own transaction.
+        const CHANGES_USERS = 1 << 9;
     }
 }
 

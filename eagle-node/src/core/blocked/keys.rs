@@ -30,7 +30,7 @@ use smallvec::SmallVec;
 use crate::{
     engine::request::PeerRequest,
     origin::{ConnId, CoreId},
-    shared::waiters::{DelayedShards, WaiterClaim},
+    shared::holds::waiters::{DelayedShards, WaiterClaim},
 };
 
 /// Types of keys that clients wait for, as `TYPE` prints them.

@@ -50,7 +50,7 @@ use crate::{
         },
     },
     origin::{ConnId, CoreId, TurnTime},
-    shared::waiters::WaiterClaim,
+    shared::holds::waiters::WaiterClaim,
     table,
 };
 

@@ -41,13 +41,7 @@ impl Core {
             // The database of a queued command is only known when it runs.
             && !(session.is_queueing_multi() && matches!(denied, AclDenial::Database(_)))
         {
-            if let AclDenial::Option(_) = denied {
-                // Redis finds this only when the command runs.
-                self.metrics.stats.count_call(row);
-                session.replies.origin = ReplyOrigin::Started(row);
-            }
-            let line = self.denial_error(session, row, args, denied, now);
-            return Some(session.reply_error(line));
+            return Some(self.reject_denied(session, (row, args), denied, now));
         }
         if self.config.cluster.is_failover_group()
             && !session.is_internal()
@@ -179,6 +173,24 @@ impl Core {
             let row = table::row(meta.spec);
             session.user.check(row, args, meta.db, self.engine.shard.catalog()).is_ok()
         })
+    }
+
+    /// Refuses a command for which the session's user has no permission.
+    #[cold]
+    fn reject_denied(
+        &mut self,
+        session: &mut Session,
+        (row, args): (&'static CommandRow, Args<'_>),
+        denied: AclDenial,
+        now: TurnTime,
+    ) -> DispatchFlow {
+        if let AclDenial::Option(_) = denied {
+            // Redis finds this only when the command runs.
+            self.metrics.stats.count_call(row);
+            session.replies.origin = ReplyOrigin::Started(row);
+        }
+        let line = self.denial_error(session, row, args, denied, now);
+        session.reply_error(line)
     }
 
     /// Builds the error line for a denied command, and records the denial in the ACL log.

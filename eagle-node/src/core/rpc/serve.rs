@@ -257,13 +257,8 @@ impl Core {
         now: TurnTime,
     ) {
         let reply_bytes_max = self.response_bytes_max(request);
-        let context = RequestContext {
-            meta: request.meta,
-            args,
-            reply_bytes_max,
-            now: request.meta.effective_time(now),
-        };
-        let (client, id) = ((from, request.conn), request.request_id);
+        let (meta, client, id) = (request.meta, (from, request.conn), request.request_id);
+        let context = RequestContext { meta, args, reply_bytes_max, now: meta.effective_time(now) };
         match request.kind {
             RequestKind::ScriptBusy | RequestKind::ScriptBusyAll => {
                 self.on_busy_notice(from, request, &context);

@@ -56,7 +56,7 @@ impl Core {
             None => {}
             Some(id) if to == self.id => self.engine.transactions.adopt_part((to, conn), id, None),
             Some(id) => {
-                self.send_notice(to, conn, RequestKind::BeginTransaction, &[&id_to_bytes(id)])
+                self.send_notice(to, conn, RequestKind::BeginTransaction, &[&id_to_bytes(id)]);
             }
         }
     }

@@ -124,6 +124,9 @@ impl<'ast> Visit<'ast> for ImportCollector {
         }
     }
 
+    // `pub(super)` imports nothing.
+    fn visit_visibility(&mut self, _: &'ast syn::Visibility) {}
+
     fn visit_item_use(&mut self, item: &'ast syn::ItemUse) {
         self.record_use_tree(&[], &item.tree);
     }

@@ -48,7 +48,7 @@ use crate::{
         RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SlotCheck,
     },
     origin::{NO_CLIENT, TurnTime},
-    shared::waiters::WaiterClaim,
+    shared::holds::waiters::WaiterClaim,
 };
 
 /// The state of a multi-step command.
