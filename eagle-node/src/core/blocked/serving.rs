@@ -10,7 +10,7 @@
 //! - A ready key is served before any other command, so no other client can take a blocked client's
 //!   data. Keys written by a transaction or script are served after it ends.
 //! - A client whose keys are all on this shard is served directly.
-//! - So is one that pops from several shards, if this shard wins its claim (`shared::waiters`).
+//! - So is one that pops from several shards, if this shard wins its claim (`WaiterClaim`).
 //! - For other clients with keys on other shards, this core locks the client's local keys and
 //!   notifies the client's core ([`WakeReason::KeysLocked`]), which then resumes the command
 //!   ([`crate::core::transaction::coordinator`]). The same happens if the client's permissions may

@@ -7,7 +7,7 @@
 //!
 //! When a shard reports that the client is next, it has already locked the client's keys, so no
 //! other client can take the new items. The wait is cancelled on the other shards, which respond
-//! immediately. A shard may also have popped for the client (`shared::waiters`), which ends it.
+//! immediately. A shard may also have popped for the client (`WaiterClaim`), which ends it.
 //!
 //! Before a command is retried, it is checked again: its user may have lost the permission, and
 //! memory may be short. A client of Redis 7.2 gets the same errors.
