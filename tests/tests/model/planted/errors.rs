@@ -110,7 +110,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         name: "MSET locks its keys as if it only read them",
         file: "eagle-node/src/core/transaction/per_shard.rs",
         original: "LockedKeys::new(batch.spec, self.group_by_shard(keys))",
-        mutated: "LockedKeys::new(table::spec_by_name(\"mget\"), self.group_by_shard(keys))",
+        mutated: "LockedKeys::new(crate::table::spec_by_name(\"mget\"), self.group_by_shard(keys))",
         found_by: ATOMICITY,
     },
     SourceMutation {
