@@ -137,7 +137,8 @@ impl CommandKind {
                 let expect = ExpectedReply::Fixed { length: head.len(), head };
                 RequestList::encoded(expect, keys.chunks_exact(2).map(pair))
             }
-            Self::Smove => from_text(keys, ":1\r\n:1\r\n", 0, |number| {
+            // Now and then, another connection is moving the same member.
+            Self::Smove => from_text(keys, ":", "1\r\n:1\r\n".len(), |number| {
                 format!("SMOVE online idle {number:06}; SMOVE idle online {number:06}")
             }),
             Self::Bitop => from_text(keys, &format!(":{VALUE_BYTES}\r\n"), 0, |number| {
@@ -157,7 +158,8 @@ impl CommandKind {
                 })
             }
             Self::Watch => from_text(keys, "+OK\r\n+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n", 0, |number| {
-                format!("WATCH watched{number}; MULTI; SET watched{number} 1; EXEC")
+                // Nobody writes the watched key, so that no `EXEC` is aborted.
+                format!("WATCH {{{number}}}:owner; MULTI; SET {{{number}}}:state 1; EXEC")
             }),
         }
     }

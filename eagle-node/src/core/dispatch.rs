@@ -351,7 +351,7 @@ impl Core {
     }
 
     /// Refuses, queues, defers or runs a command.
-    #[inline]
+    #[inline(always)]
     fn check_and_run(
         &mut self,
         session: &mut Session,

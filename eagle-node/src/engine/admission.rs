@@ -58,7 +58,7 @@ pub(crate) enum Admission {
 
 impl ShardEngine {
     /// Decides whether a command runs on this shard, and frees memory for it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn admit(&mut self, context: &RequestContext<'_>) -> Admission {
         let RequestMeta { spec, source, scope, .. } = context.meta;
         if let Some(reason) = self.storage_error()

@@ -146,7 +146,7 @@ impl ShardEngine {
     }
 
     /// The durable position that the reply to an executed command waits for.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn reply_durable_position(
         &mut self,
         context: &RequestContext<'_>,
