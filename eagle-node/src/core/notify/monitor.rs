@@ -3,7 +3,7 @@
 //! ```text
 //!  MONITOR ─▶ a shared count of monitor clients per core ─▶ each core checks its version once per turn
 //!  a command starts ─▶ its line, batched per turn and core ─┬─▶ this core's monitor clients
-//!                                                           └─▶ PeerEvents ─▶ another core's monitor clients
+//!                                                           └─▶ PeerEvents ─▶ other cores
 //! ```
 //!
 //! While there is no monitor client, the cost per command is one flag check. A *turn* is one

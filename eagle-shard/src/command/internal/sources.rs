@@ -8,7 +8,7 @@
 //! | --------------------------------------------------------- | ------------------------- |
 //! | `#length key`                                             | the number of its members |
 //! | `#fetch key`                                              | a type tag and the value  |
-//! | `#combine keys key... count argument... [index value]...` | that of the command       |
+//! | `#combine keys key... count argument... [index value]...` | the inner command's reply |
 //! | `#store key event value`                                  | the number of members     |
 //!
 //! `#combine` gets its shard's keys, the whole command, and the `#fetch` reply for the key at each
