@@ -173,7 +173,7 @@ fn setinfo(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn info(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let line = client_info::client_info_during(call.session, call.spec, call.now);
+    let line = client_info::format_client_info(call.session, call.spec.name, call.now);
     call.reply.verbatim("txt", line.as_bytes());
     Ok(())
 }

@@ -116,7 +116,7 @@ fn authenticate(
     let (limit, now_us) = (config.auth_failures_per_minute, call.now.mono_us);
     if core.shared().login_limiter.is_locked_out(&call.session.peer, user, limit, now_us) {
         // These attempts are not logged individually, but the counter shows that they continue.
-        core.count_denied(DenialReason::Auth);
+        core.stats_mut().acl_denials[DenialReason::Auth as usize] += 1;
         return Err(Error::Message(TOO_OFTEN));
     }
     let node_password = (user == NODE_USER).then(|| config.cluster.node_password()).flatten();

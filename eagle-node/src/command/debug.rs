@@ -22,7 +22,7 @@ use crate::{
     core::{
         Core,
         blocked::{
-            pause::{PauseMode, PausePurpose},
+            pause_state::{PauseMode, PausePurpose},
             timers::ReplyDelay,
         },
         call::{

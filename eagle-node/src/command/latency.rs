@@ -72,7 +72,7 @@ fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
 fn per_core(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     CoreReport {
         core: core.id(),
-        payload: ReportPayload::LatencyEvents(Box::new(core.latency_events().clone())),
+        payload: ReportPayload::LatencyEvents(Box::new(core.engine.latency_events.clone())),
     }
 }
 
@@ -133,7 +133,7 @@ fn requested_events(call: &CoreCall<'_>) -> Vec<LatencyEvent> {
 fn reset_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let mut cleared = LatencyEvents::default();
     for event in requested_events(call) {
-        if core.latency_events_mut().reset(event).is_some() {
+        if core.engine.latency_events.reset(event).is_some() {
             // A placeholder sample, so that the merge counts this event.
             cleared.record(event, 0, 0);
         }

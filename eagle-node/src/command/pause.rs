@@ -6,7 +6,7 @@ use eagle_shard::{command::args::is_keyword, error::Error};
 
 use crate::core::{
     Core,
-    blocked::pause::{PauseMode, PausePurpose},
+    blocked::pause_state::{PauseMode, PausePurpose},
     call::{
         CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
         reply_subcommand_arity_error,

@@ -14,6 +14,7 @@ use crate::{
         replication::ReplicaHandshake,
         rpc::report::CoreReport,
     },
+    engine::replication::StreamEvent,
     shared::cluster::failover_group::GroupService,
 };
 
@@ -77,7 +78,8 @@ fn attach_after_promotion(
     _: Vec<CoreReport>,
     _: &mut Reply<'_>,
 ) {
-    core.attach_replica_session(call.conn, parse_psync_position(call.args).ok());
+    let position = parse_psync_position(call.args).ok();
+    core.update_session(call.conn, |core, session| core.attach_replica(session, position));
 }
 
 /// If the replica is a cluster node, checks that this node is the primary of its group (a primary
@@ -114,8 +116,7 @@ fn attach_replica(
             "NOMASTERLINK This node is not the present primary of the group",
         ));
     }
-    let sync_request = call.session.attach_as_replica(position);
-    core.queue_sync_request(sync_request);
+    core.attach_replica(call.session, position);
     Ok(())
 }
 
@@ -200,7 +201,7 @@ fn add_capability(handshake: &mut ReplicaHandshake, name: &[u8]) {
 /// The replica is shutting down and reads no reply.
 fn detach_replica(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if call.session.is_replica() {
-        core.engine.replication.report_replica_shutdown(call.session.id);
+        core.engine.replication.add(StreamEvent::ReplicaShuttingDown(call.session.id));
     }
     Ok(())
 }
@@ -211,7 +212,11 @@ fn handle_ack(core: &mut Core, replica: u64, offset: &[u8], rest: &[&[u8]]) {
     let synced = rest.first_chunk().filter(|[name, _]| is_keyword(name, "fack"));
     let synced = synced.and_then(|[_, value]| number::parse_u64(value));
     if let Some(offset) = number::parse_u64(offset) {
-        core.engine.replication.report_replica_ack(replica, offset, synced);
+        core.engine.replication.add(StreamEvent::ReplicaAck {
+            client: replica,
+            applied: offset,
+            synced,
+        });
     }
 }
 

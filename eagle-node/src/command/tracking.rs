@@ -15,7 +15,7 @@ use crate::{
         call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
         connection::Session,
         moves,
-        notify::tracking::{ClientTracking, TrackingMode},
+        notify::tables::{ClientTracking, TrackingMode},
         rpc::report::{CoreReport, ReportPayload},
     },
     origin::ConnId,

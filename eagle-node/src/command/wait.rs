@@ -31,12 +31,18 @@ use crate::{
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     (
         "wait",
-        NodeHandler::AllCoresDelayed { begin: wait_begin, per_core: wait_each, merge: wait_merge },
+        NodeHandler::AllCoresPlanned {
+            begin: wait_begin,
+            plan: |_, _| {},
+            per_core: wait_each,
+            merge: wait_merge,
+        },
     ),
     (
         "waitaof",
-        NodeHandler::AllCoresDelayed {
+        NodeHandler::AllCoresPlanned {
             begin: waitaof_begin,
+            plan: |_, _| {},
             per_core: waitaof_each,
             merge: waitaof_merge,
         },

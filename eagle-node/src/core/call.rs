@@ -46,16 +46,7 @@ pub enum NodeHandler {
         /// Writes the reply.
         merge: fn(&mut Core, &MergeCall<'_>, Vec<CoreReport>, &mut Reply<'_>),
     },
-    /// Like [`Self::AllCores`], but the reply may be delayed.
-    AllCoresDelayed {
-        /// Validates the arguments and does the work that is needed only once.
-        begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<StartOutcome, Error>,
-        /// Runs on each core.
-        per_core: fn(&mut Core, &CoreCall<'_>) -> CoreReport,
-        /// Writes the reply, and returns its delay.
-        merge: fn(&mut Core, &MergeCall<'_>, Vec<CoreReport>, &mut Reply<'_>) -> Option<ReplyDelay>,
-    },
-    /// Like [`Self::AllCoresDelayed`], for a command that reads records which may be on the disk.
+    /// Like [`Self::AllCores`], but it may read records from the disk, or delay its reply.
     AllCoresPlanned {
         /// Validates the arguments and does the work that is needed only once.
         begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<StartOutcome, Error>,
@@ -177,9 +168,6 @@ pub struct MergeCall<'a> {
 impl NodeHandler {
     /// Whether other cores may run a part of it.
     pub(crate) fn uses_other_cores(self) -> bool {
-        matches!(
-            self,
-            Self::AllCores { .. } | Self::AllCoresDelayed { .. } | Self::AllCoresPlanned { .. }
-        )
+        matches!(self, Self::AllCores { .. } | Self::AllCoresPlanned { .. })
     }
 }

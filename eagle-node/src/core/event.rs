@@ -11,7 +11,7 @@ use eagle_pmem::DiskOp;
 
 use crate::{
     core::{
-        blocked::pause::PausePurpose, jobs::BackgroundJob, moves::MovedSocket,
+        blocked::pause_state::PausePurpose, jobs::BackgroundJob, moves::MovedSocket,
         replication::SyncRequest, rpc::message::PeerMessage, transaction::snapshot::SnapshotPart,
     },
     engine::{
@@ -233,4 +233,21 @@ impl CoreActions {
             || fatal_error.is_some()
             || shutdown.is_some()
     }
+}
+
+/// The sockets of a core's connections.
+pub trait SocketIo: Send {
+    /// Sends these parts in order, as far as the socket buffer allows. Returns the bytes accepted:
+    /// 0 if the connection is closed or does not support direct sends.
+    ///
+    /// The core has no other send in flight on the connection.
+    fn send(&self, conn: ConnId, parts: &[&[u8]]) -> usize;
+
+    /// The number of bytes available to read.
+    fn readable_bytes(&self, conn: ConnId) -> usize;
+
+    /// Receives as many available bytes as fit. Returns the count.
+    ///
+    /// Nothing else receives on the connection.
+    fn receive(&self, conn: ConnId, into: &mut [u8]) -> usize;
 }

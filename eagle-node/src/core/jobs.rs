@@ -12,10 +12,9 @@
 
 use std::sync::{Arc, OnceLock};
 
-use eagle_resp::{Args, OwnedArgs, Reply};
+use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{call::DbId, slot::SlotId};
 
-use super::cluster::key_migration::MigratedKeys;
 use crate::{
     config::Config,
     core::{
@@ -23,13 +22,13 @@ use crate::{
         connection::{Session, connection_span},
         dispatch::context::DispatchFlow,
         offload::OffloadJob,
+        rpc::merge::encode_error,
         transaction::fan_out::FanOutKind,
     },
-    engine::request::internal_request_context,
+    engine::request::RequestContext,
     origin::TurnTime,
     script::library::LibraryChange,
     shared::replication::failover::FailoverRequest,
-    table::CommandRow,
     topology::{MigrationId, NodeId, TopologyEntry},
 };
 
@@ -112,6 +111,10 @@ pub enum JobTask {
         cluster_change: Box<ClusterChange>,
     },
 }
+
+/// The keys that the target of a `MIGRATE` has acknowledged. The job sets them before it ends, also
+/// if other keys have failed.
+pub type MigratedKeys = Arc<OnceLock<OwnedArgs>>;
 
 /// A client's change of the users or scripts that all nodes share.
 #[derive(Clone, Debug)]
@@ -196,18 +199,16 @@ impl Core {
     pub(crate) fn start_job(
         &mut self,
         session: &mut Session,
-        row: &'static CommandRow,
-        args: Args<'_>,
+        context: &RequestContext<'_>,
         task: JobTask,
         log_job: JobLogger,
     ) -> DispatchFlow {
-        let context = internal_request_context(row.spec, args, session.db, session.protocol);
         let kind = match &task {
             JobTask::Migrate { migrated, .. } => FanOutKind::Migrate(Arc::clone(migrated)),
             _ => FanOutKind::BackgroundJob(log_job),
         };
         // It awaits one response, and the session runs nothing else meanwhile.
-        let fan_out = self.begin_fan_out(session, &context, kind, 1, true);
+        let fan_out = self.begin_fan_out(session, context, kind, 1, true);
         self.ongoing.jobs.push(BackgroundJob { fan_out, task });
         DispatchFlow::Stop
     }
@@ -215,41 +216,20 @@ impl Core {
     /// Handles a finished background job. On success all cores report; on failure the client gets
     /// the error.
     pub(crate) fn on_job_done(&mut self, index: u32, result: Result<i64, String>, now: TurnTime) {
-        if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Search(_)) {
-            return self.on_node_responses(index, result, now);
-        }
-        if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Offload(_)) {
-            return self.on_offload_done(index, result, now);
-        }
-        if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Migrate(_)) {
-            return self.delete_migrated(index, result, now);
-        }
-        if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Coordinated(_)) {
-            return self.commit_flush(index, result, now);
-        }
-        if let Err(line) = &result {
-            let fan_out = self.ongoing.fan_outs.remove(index as usize);
-            let mut reply = Vec::new();
-            Reply::new(&mut reply, fan_out.meta.protocol).error_line(line);
-            return self.end_fan_out(&fan_out, reply);
-        }
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.merge_arg = result.unwrap_or(0);
-        let previous_kind = std::mem::replace(&mut fan_out.kind, FanOutKind::Reports);
-        fan_out.pending_responses = u32::from(self.cores);
-        let args = std::mem::take(&mut fan_out.args);
-        let context = internal_request_context(
-            fan_out.meta.spec,
-            args.as_args(),
-            fan_out.meta.db,
-            fan_out.meta.protocol,
-        );
-        let conn = fan_out.conn;
-        if let FanOutKind::BackgroundJob(log_job) = previous_kind {
-            let _connection = self.sessions.get_mut(conn).map(|session| connection_span(session));
-            log_job(&self.config, context.args);
+        let log_job = match fan_out.kind {
+            FanOutKind::BackgroundJob(log_job) => log_job,
+            FanOutKind::Search(_) => return self.on_node_responses(index, result, now),
+            FanOutKind::Offload(_) => return self.on_offload_done(index, result, now),
+            FanOutKind::Migrate(_) => return self.delete_migrated(index, result, now),
+            _ => return self.commit_flush(index, result, now),
+        };
+        match result {
+            Ok(merge_arg) => (fan_out.merge_arg, fan_out.kind) = (merge_arg, FanOutKind::Reports),
+            Err(line) => return self.refuse_fan_out(index, encode_error(line)),
         }
-        self.request_reports(index, conn, &context);
-        self.ongoing.fan_outs[index as usize].args = args;
+        let _connection = self.sessions.get(fan_out.conn).map(connection_span);
+        log_job(&self.config, fan_out.args.as_args());
+        self.request_reports(index);
     }
 }

@@ -65,7 +65,7 @@ impl PeerRequest {
                 !spec.keys.is_empty()
             }
             // The borrower's other clients must not wait for a slow command on another shard.
-            RequestKind::Run | RequestKind::TryLockAndRun | RequestKind::RunLocked => {
+            RequestKind::Run | RequestKind::TryLockAndRun(_) | RequestKind::RunLocked => {
                 spec.flags.contains(CommandFlags::FAST)
                     || matches!(spec.route, CommandRoute::Split(_))
                     || spec.time_class == TimeClass::Constant
@@ -75,12 +75,9 @@ impl PeerRequest {
             RequestKind::BlockOnKeys
             | RequestKind::StopWaiting
             | RequestKind::DropServedWaiter
-            | RequestKind::Lock
-            | RequestKind::LockAll
-            | RequestKind::TryLock
-            | RequestKind::TryLockAll
-            | RequestKind::Unlock
-            | RequestKind::UnlockAll
+            | RequestKind::Lock(_)
+            | RequestKind::TryLock(_)
+            | RequestKind::Unlock(_)
             | RequestKind::BeginTransaction
             | RequestKind::Prepare
             | RequestKind::Unwatch => true,

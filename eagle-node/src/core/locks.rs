@@ -16,10 +16,8 @@
 //! `index` identifies the command's *fan-out*, its entry in the table of commands that await other
 //! cores. Each request to a shard is a numbered *part* of it.
 
-use eagle_resp::{Args, OwnedArgs, Protocol};
+use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
-    call::DbId,
-    dash::HashedKey,
     error::POOL_FULL,
     memory::free_space::{ScriptSpace, WriteSize},
     spec::CommandSpec,
@@ -30,14 +28,14 @@ use crate::{
         Core,
         blocked::table::WakeOn,
         cluster::slot_migration::has_frozen_slots,
+        connection::Session,
         rpc::message::{BUSY_PREFIX, REDIRECT_PREFIX, WOULD_BLOCK},
     },
     engine::{
+        ShardEngine,
         admission::NO_SPACE_FOR_SCRIPTS,
-        locks::KeyHashes,
         request::{
-            PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestSource,
-            SlotCheck, internal_request_context,
+            LockRange, PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, SlotCheck,
         },
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -58,23 +56,18 @@ enum LockStage {
     AwaitsSlot,
     /// This many shards are locked, or have a pending lock request.
     InOrder(usize),
-    /// All shards have locked their keys.
-    Locked,
 }
 
 /// A set of keys that are locked together.
 #[derive(Debug)]
 pub(crate) struct LockedKeys {
-    /// The command that the locks are for. If it may write, they are exclusive.
-    spec: &'static CommandSpec,
-    /// The database in which the shards look for the keys, to read their records from the disk.
-    db: DbId,
-    /// The source of the command.
-    source: RequestSource,
+    /// That of the lock requests. If its command may write, the locks are exclusive. The shard of
+    /// its first key, if it has one, checks that this cluster node serves that slot.
+    pub(crate) meta: RequestMeta,
     /// The keys grouped by shard, in ascending shard order.
     pub(crate) shards: Vec<(CoreId, OwnedArgs)>,
-    /// Whether all keys of these shards are locked.
-    is_all_keys: bool,
+    /// Whether these keys are locked, or all keys of these shards.
+    pub(crate) range: LockRange,
     stage: LockStage,
     /// A key that the connection watches has changed (`WATCH`).
     pub(crate) is_watch_dirty: bool,
@@ -84,8 +77,6 @@ pub(crate) struct LockedKeys {
     pub(crate) is_redirect: bool,
     /// The error is due to a busy script. Only the shards remaining in the list are locked.
     pub(crate) is_refused_as_busy: bool,
-    /// A key whose shard checks, once the keys are locked, that this cluster node serves its slot.
-    slot_check_key: Option<(HashedKey, SlotCheck)>,
     /// The estimated writes on each shard, which reserves space for them.
     pub(crate) write_estimates: Vec<(CoreId, WriteSize)>,
     /// What the fullest of the shards allows a script.
@@ -100,17 +91,14 @@ impl LockedKeys {
     /// A lock set for these keys, grouped by shard. Nothing is locked yet.
     pub(crate) fn new(spec: &'static CommandSpec, shards: Vec<(CoreId, OwnedArgs)>) -> Self {
         Self {
-            spec,
-            db: DbId(0),
-            source: RequestSource::Client,
+            meta: RequestMeta::internal(spec),
             shards,
-            is_all_keys: false,
+            range: LockRange::Keys,
             stage: LockStage::Initial,
             is_watch_dirty: false,
             error_reply: None,
             is_redirect: false,
             is_refused_as_busy: false,
-            slot_check_key: None,
             write_estimates: Vec::new(),
             script_space: ScriptSpace::Available,
             library_change: None,
@@ -130,20 +118,25 @@ impl LockedKeys {
         shards: impl IntoIterator<Item = CoreId>,
     ) -> Self {
         let shards = shards.into_iter().map(|core| (core, OwnedArgs::default())).collect();
-        Self { is_all_keys: true, ..Self::new(spec, shards) }
+        Self { range: LockRange::Shard, ..Self::new(spec, shards) }
     }
 
     /// Whether there are any keys.
     pub(crate) fn has_keys(&self) -> bool {
-        self.is_all_keys || self.shards.iter().any(|(_, keys)| !keys.as_args().is_empty())
+        self.range == LockRange::Shard
+            || self.shards.iter().any(|(_, keys)| !keys.as_args().is_empty())
     }
 
-    /// Records that the keys are locked without requests, exclusively if `writes`. Returns whether
-    /// that means all keys of the shards.
-    pub(crate) fn mark_locked(&mut self, writes: bool) -> bool {
-        assert_eq!(self.spec.writes(), writes, "the unlock matches the lock");
-        self.stage = LockStage::Locked;
-        self.is_all_keys
+    /// Locks the keys of its `nth` shard without a request. They must be available.
+    pub(crate) fn grant(&self, nth: usize, engine: &mut ShardEngine) {
+        engine.grant_locks(RequestKind::Lock(self.range), &self.request(nth));
+    }
+
+    /// The lock request for its `nth` shard.
+    fn request(&self, nth: usize) -> RequestContext<'_> {
+        let (to, keys) = &self.shards[nth];
+        let write_estimate = write_size_on(&self.write_estimates, *to);
+        RequestMeta { write_estimate, ..self.meta }.with_args(keys.as_args(), TurnTime::default())
     }
 
     /// Restarts acquisition after the keys were unlocked.
@@ -202,8 +195,8 @@ impl Core {
             return;
         };
         let key = self.hash_key(first);
-        locks.slot_check_key = Some((key.hashed, slot_check));
-        if locks.is_all_keys {
+        (locks.meta.first_key, locks.meta.slot_check) = (Some(key.hashed), slot_check);
+        if locks.range == LockRange::Shard {
             let owner = self.owning_core(&key);
             let shard = locks.shards.iter_mut().find(|(core, _)| *core == owner);
             shard.expect("all shards are held").1 = keys.into();
@@ -212,26 +205,14 @@ impl Core {
 
     /// Processes the responses to the last lock requests, and requests the missing locks. Returns
     /// true once all keys are locked, or cannot be.
-    pub(crate) fn acquire_locks(
-        &mut self,
-        index: u32,
-        locks: &mut LockedKeys,
-        responses: &[Vec<u8>],
-        now: TurnTime,
-    ) -> bool {
-        locks.record_responses(responses);
-        let conn = self.ongoing.fan_outs[index as usize].conn;
-        let meta = &self.ongoing.fan_outs[index as usize].meta;
-        (locks.db, locks.source) = (meta.db, meta.source);
+    pub(crate) fn acquire_locks(&mut self, index: u32, locks: &mut LockedKeys) -> bool {
+        let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        let (conn, mut responses) = (fan_out.conn, std::mem::take(&mut fan_out.responses));
+        (locks.meta.db, locks.meta.source) = (fan_out.meta.db, fan_out.meta.source);
+        locks.record_responses(&responses);
         match locks.stage {
-            LockStage::Locked => return true,
-            LockStage::Partial => {
-                locks.stage = LockStage::TriedAll;
-                return !self.lock_missing(index, locks, responses, now);
-            }
             LockStage::InOrder(requested) if locks.is_refused_as_busy => {
                 locks.shards.truncate(requested - 1);
-                locks.stage = LockStage::Locked;
                 return true;
             }
             LockStage::Initial
@@ -242,41 +223,38 @@ impl Core {
             }
             // A single shard cannot deadlock, so skip the try-lock.
             LockStage::Initial if locks.shards.len() < 2 => locks.restart_in_order(),
-            LockStage::Initial => {
-                let kind =
-                    if locks.is_all_keys { RequestKind::TryLockAll } else { RequestKind::TryLock };
-                self.expect_responses(index, locks.shards.len());
-                for (part, (core, keys)) in locks.shards.iter().enumerate() {
-                    let request = lock_request(locks, *core, keys, now);
-                    self.request_part(*core, index, part, conn, kind, &request);
+            LockStage::Initial | LockStage::Partial => {
+                let is_missing =
+                    |nth: &usize| responses.get(*nth).is_none_or(|it| it == WOULD_BLOCK);
+                let missing: Vec<usize> = (0..locks.shards.len()).filter(is_missing).collect();
+                responses.resize(locks.shards.len(), Vec::new());
+                (fan_out.responses, fan_out.pending_responses) = (responses, missing.len() as u32);
+                for &nth in &missing {
+                    let (to, kind) = (locks.shards[nth].0, RequestKind::TryLock(locks.range));
+                    self.request_part(to, index, nth, conn, kind, &locks.request(nth));
                 }
                 locks.stage = LockStage::TriedAll;
-                return false;
+                return missing.is_empty();
             }
             LockStage::TriedAll if responses.iter().any(|response| response == WOULD_BLOCK) => {
-                self.release_acquired_locks(locks, responses, conn, now);
+                self.release_acquired_locks(locks, &responses, conn);
                 locks.stage = LockStage::AwaitsSlot;
             }
-            LockStage::TriedAll => locks.stage = LockStage::Locked,
-            LockStage::AwaitsSlot | LockStage::InOrder(_) => {}
+            LockStage::TriedAll | LockStage::AwaitsSlot | LockStage::InOrder(_) => {}
         }
         if locks.stage == LockStage::AwaitsSlot {
             // The migration's barrier may have passed while this command held no lock.
-            if locks.slot_check_key.is_some_and(|(key, _)| self.is_slot_frozen(key.slot)) {
+            if locks.meta.first_key.is_some_and(|key| self.is_slot_frozen(key.slot)) {
                 self.ongoing.parked.add_command(WakeOn::NextTick, index);
                 return false;
             }
             locks.restart_in_order();
         }
         let LockStage::InOrder(locked) = locks.stage else { return true };
-        let Some((core, keys)) = locks.shards.get(locked) else {
-            locks.stage = LockStage::Locked;
-            return true;
-        };
-        let kind = if locks.is_all_keys { RequestKind::LockAll } else { RequestKind::Lock };
+        let Some(nth) = (0..locks.shards.len()).nth(locked) else { return true };
         self.expect_responses(index, 1);
-        let request = lock_request(locks, *core, keys, now);
-        self.request_part(*core, index, 0, conn, kind, &request);
+        let (to, kind) = (locks.shards[nth].0, RequestKind::Lock(locks.range));
+        self.request_part(to, index, 0, conn, kind, &locks.request(nth));
         locks.stage = LockStage::InOrder(locked + 1);
         false
     }
@@ -309,55 +287,11 @@ impl Core {
             || write_size.bytes > 0 && self.waits_for_admission(write_size, source, context.now)
     }
 
-    /// Try-locks the shards that these responses show as not locked. Returns whether there were
-    /// any.
-    fn lock_missing(
-        &mut self,
-        index: u32,
-        locks: &LockedKeys,
-        responses: &[Vec<u8>],
-        now: TurnTime,
-    ) -> bool {
-        let is_missing = |part: &usize| responses[*part] == WOULD_BLOCK;
-        let missing: Vec<usize> = (0..responses.len()).filter(is_missing).collect();
-        let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.responses = responses.to_vec();
-        fan_out.pending_responses = missing.len() as u32;
-        let conn = fan_out.conn;
-        for part in &missing {
-            let (core, keys) = &locks.shards[*part];
-            let context = lock_request(locks, *core, keys, now);
-            let kind = RequestKind::TryLock;
-            self.request_part(*core, index, *part, conn, kind, &context);
-        }
-        !missing.is_empty()
-    }
-
-    /// Locks keys of this shard directly. They must be available.
-    pub(crate) fn lock_locally(&mut self, mut locks: LockedKeys) -> LockedKeys {
-        let writes = locks.spec.writes();
-        if writes {
-            self.engine.reserve_for_transaction(None);
-        }
-        if locks.is_all_keys {
-            self.engine.locks.lock_all_keys(writes);
-        } else {
-            let keys = locks.shards.iter().flat_map(|(_, keys)| keys.as_args().iter());
-            let hashes: KeyHashes = keys.map(|key| self.hash_key(key).hashed.hash.raw()).collect();
-            self.engine.locks.lock(writes, &hashes);
-        }
-        locks.stage = LockStage::Locked;
-        locks
-    }
-
     /// Unlocks the keys on all shards, each of which must hold its locks.
-    pub(crate) fn release_locks(&mut self, locks: &LockedKeys, conn: ConnId, now: TurnTime) {
+    pub(crate) fn release_locks(&mut self, locks: &LockedKeys, conn: ConnId) {
         // Readers propagate too: the deletion of each expired key that they find.
         self.engine.propagate_transaction_end(conn);
-        locks
-            .shards
-            .iter()
-            .for_each(|(core, keys)| self.unlock_shard(*core, locks, keys, conn, now));
+        (0..locks.shards.len()).for_each(|nth| self.unlock_shard(locks, nth, conn));
         self.engine.transactions.remove_transaction(conn);
     }
 
@@ -367,86 +301,32 @@ impl Core {
         locks: &LockedKeys,
         responses: &[Vec<u8>],
         conn: ConnId,
-        now: TurnTime,
     ) {
-        let locked =
-            locks.shards.iter().zip(responses).filter(|(_, response)| *response != WOULD_BLOCK);
-        locked.for_each(|((core, keys), _)| self.unlock_shard(*core, locks, keys, conn, now));
-    }
-
-    /// Notifies the shards that the script holding these locks is busy.
-    pub(crate) fn notify_shards_of_busy_script(
-        &mut self,
-        locks: &LockedKeys,
-        conn: ConnId,
-        now: TurnTime,
-    ) {
-        let kind =
-            if locks.is_all_keys { RequestKind::ScriptBusyAll } else { RequestKind::ScriptBusy };
-        for (core, keys) in &locks.shards {
-            let request_id = RequestId::Reply { conn, request: 0 };
-            self.send_request(
-                *core,
-                request_id,
-                conn,
-                kind,
-                &lock_request(locks, *core, keys, now),
-            );
-        }
+        let locked = (0..responses.len()).filter(|nth| responses[*nth] != WOULD_BLOCK);
+        locked.for_each(|nth| self.unlock_shard(locks, nth, conn));
     }
 
     /// Unlocks keys on one shard.
-    pub(crate) fn unlock_shard(
-        &mut self,
-        to: CoreId,
-        locks: &LockedKeys,
-        keys: &OwnedArgs,
-        conn: ConnId,
-        now: TurnTime,
-    ) {
-        let kind = if locks.is_all_keys { RequestKind::UnlockAll } else { RequestKind::Unlock };
+    fn unlock_shard(&mut self, locks: &LockedKeys, nth: usize, conn: ConnId) {
+        let (to, id) = (locks.shards[nth].0, RequestId::Reply { conn, request: 0 });
         self.peers.links[to.index()].unlocks_sent.count(conn);
-        self.send_request(
-            to,
-            RequestId::Reply { conn, request: 0 },
-            conn,
-            kind,
-            &lock_request(locks, to, keys, now),
-        );
+        self.send_request(to, id, conn, RequestKind::Unlock(locks.range), &locks.request(nth));
     }
-}
 
-/// Sums the write estimates by shard.
-pub(crate) fn sum_by_shard(
-    parts: impl Iterator<Item = (CoreId, WriteSize)>,
-) -> Vec<(CoreId, WriteSize)> {
-    let mut written: Vec<(CoreId, WriteSize)> = Vec::new();
-    for (core, part) in parts {
-        match written.iter_mut().find(|(other, _)| *other == core) {
-            Some((_, sum)) => sum.add(part),
-            None => written.push((core, part)),
+    /// Notifies the shards on which a connection's script holds locks that it is busy.
+    pub(crate) fn announce_busy_script(&mut self, conn: ConnId) {
+        let Some(locks) = self.sessions.get(conn).and_then(Session::locks) else { return };
+        let (id, kind) =
+            (RequestId::Reply { conn, request: 0 }, RequestKind::ScriptBusy(locks.range));
+        for (nth, (to, _)) in locks.shards.iter().enumerate() {
+            self.peers.links[to.index()].outbox.add_request(id, conn, kind, &locks.request(nth));
         }
     }
-    written
 }
 
-fn lock_request<'k>(
-    locks: &LockedKeys,
-    to: CoreId,
-    keys: &'k OwnedArgs,
-    now: TurnTime,
-) -> RequestContext<'k> {
-    let context = internal_request_context(locks.spec, keys.as_args(), locks.db, Protocol::Resp2);
-    let (first_key, slot_check) = locks.slot_check_key.unzip();
-    let write_estimate = locks.write_estimates.iter().find(|(core, _)| *core == to);
-    let write_estimate =
-        write_estimate.map_or(WriteSize::default(), |(_, write_estimate)| *write_estimate);
-    let meta = RequestMeta {
-        first_key,
-        slot_check: slot_check.unwrap_or_default(),
-        write_estimate,
-        source: locks.source,
-        ..context.meta
-    };
-    RequestContext { now, meta, ..context }
+/// The sum of the estimated writes on one shard.
+pub(crate) fn write_size_on(estimates: &[(CoreId, WriteSize)], id: CoreId) -> WriteSize {
+    let mut sum = WriteSize::default();
+    estimates.iter().filter(|(core, _)| *core == id).for_each(|(_, size)| sum.add(*size));
+    sum
 }

@@ -36,6 +36,7 @@ pub mod moves;
 pub mod notify;
 pub mod offload;
 pub mod ongoing;
+mod replica_sessions;
 pub mod replication;
 pub mod rpc;
 mod search;
@@ -48,24 +49,20 @@ mod users;
 
 use std::sync::Arc;
 
-use eagle_pmem::{PoolError, SlotMap};
+use eagle_pmem::PoolError;
 use eagle_resp::ArgsBatch;
 use eagle_shard::{
     WorkBudget,
     call::KeyRef,
     shard::{Shard, ShardConfig},
+    slot::SlotId,
 };
 
 use self::{
-    blocked::{
-        pause::{PauseMode, PausePurpose},
-        table::WakeOn,
-    },
+    blocked::table::WakeOn,
     call::NodeHandler,
     cluster::redirect::SlotView,
-    connection::{
-        CloseState, Session, output_limit::ReplyLimit, socket_io::SocketIo, table::SessionTable,
-    },
+    connection::{CloseState, Session, output_limit::ReplyLimit, table::SessionTable},
     event::{CoreActions, CoreEvent, ShutdownMode},
     metrics::CoreMetrics,
     ongoing::OngoingWork,
@@ -74,7 +71,9 @@ use self::{
 use crate::{
     config::Config,
     core::{
+        blocked::pause_state::{PauseMode, PausePurpose},
         dispatch::context::DecodedRequest,
+        event::SocketIo,
         metrics::{
             call_times::CallTimes,
             slowlog::{CommandLog, CommandLogKind},
@@ -85,7 +84,7 @@ use crate::{
     engine::{
         ShardEngine,
         durability::{commit_gate::CommitMode, recovery::RecoveryPhase, sync_round},
-        latency_events::{LatencyEvent, LatencyEvents},
+        latency_events::LatencyEvent,
         replication::journal,
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -141,7 +140,6 @@ pub struct Core {
     /// Its shard, with the locks and the durability of its keys.
     pub engine: ShardEngine,
     hash_seed: u64,
-    slot_map: SlotMap,
     /// Maps keys to shards.
     colocation: KeyColocation,
     sessions: SessionTable,
@@ -196,7 +194,6 @@ impl Core {
             cores: config.cores,
             config_version: version,
             hash_seed: shard.config().seed,
-            slot_map: shard.config().slot_map,
             colocation: KeyColocation::new(
                 &settings.colocated_patterns,
                 shard.config().slot_map,
@@ -551,12 +548,6 @@ impl Core {
         })
     }
 
-    /// How long the core busy-polls before it sleeps, in microseconds.
-    #[must_use]
-    pub fn spin_us(&self) -> u64 {
-        u64::from(self.config.spin_us)
-    }
-
     /// Its log of slow or large commands.
     #[must_use]
     pub fn command_log(&self, kind: CommandLogKind) -> &CommandLog {
@@ -566,17 +557,6 @@ impl Core {
     /// Its log of slow or large commands, mutably.
     pub fn command_log_mut(&mut self, kind: CommandLogKind) -> &mut CommandLog {
         &mut self.metrics.command_logs[kind as usize]
-    }
-
-    /// The latency events of this core.
-    #[must_use]
-    pub fn latency_events(&self) -> &LatencyEvents {
-        &self.engine.latency_events
-    }
-
-    /// The latency events of this core, mutably.
-    pub fn latency_events_mut(&mut self) -> &mut LatencyEvents {
-        &mut self.engine.latency_events
     }
 
     /// How many connections are open.
@@ -658,6 +638,11 @@ impl Core {
         self.colocation.shard_of_key(key) == self.id
     }
 
+    /// The core that owns the keys of a slot.
+    pub(crate) fn core_of_slot(&self, slot: SlotId) -> CoreId {
+        self.colocation.shard_of_slot(slot)
+    }
+
     fn owning_core(&self, key: &KeyRef<'_>) -> CoreId {
         self.colocation.shard_of(key.bytes, key.hashed.slot)
     }
@@ -702,7 +687,7 @@ impl Core {
             _ => LatencyEvent::Background,
         };
         if let Some(ns) = self.metrics.timing.take_sample(0) {
-            self.engine.latency_events.record_if_slow(&self.config, event, ns / 1000, now);
+            self.engine.record_latency(event, ns / 1000, now);
         }
         self.metrics.timing.suspend();
         self.engine.background_due = progress.has_more_work;

@@ -40,6 +40,7 @@ use crate::{
         ongoing::OngoingWork,
         rpc::{
             link::GatedResponse,
+            merge::encode_error,
             message::{LARGE_BUFFER_BYTES, RequestOutcome},
         },
         transaction::fan_out::{FanOut, FanOutKind, FanOutTable},
@@ -119,7 +120,8 @@ enum OffloadStage {
     Queued(OffloadedCommand),
     Copying(OffloadedCommand),
     Running(Arc<OffloadJob>),
-    Writing(OffloadedResult),
+    /// The next slice is written at this event.
+    Writing(OffloadedResult, WakeOn),
 }
 
 /// A command that is handed to a thread, and its result.
@@ -130,10 +132,6 @@ pub struct OffloadJob {
 }
 
 impl OffloadJob {
-    fn new(command: OffloadedCommand) -> Arc<Self> {
-        Arc::new(Self { command: Mutex::new(Some(command)), result: Mutex::new(None) })
-    }
-
     /// Runs the command.
     pub fn run(&self) {
         if let Some(command) = take_from_mutex(&self.command) {
@@ -165,10 +163,6 @@ pub(crate) struct OffloadArgsInInput {
 }
 
 impl FanOutTable {
-    fn put_offload(&mut self, index: u32, offload: OffloadState) {
-        self[index as usize].kind = FanOutKind::Offload(Box::new(offload));
-    }
-
     fn take_offload(&mut self, index: u32) -> OffloadState {
         let kind = &mut self[index as usize].kind;
         match std::mem::replace(kind, FanOutKind::Reports) {
@@ -214,28 +208,29 @@ impl OngoingWork {
         }
     }
 
-    /// Registers an offloaded command. Unless it is queued, its next slice is due.
-    fn register_offload(&mut self, offload: OffloadState) -> u32 {
-        let is_queued = matches!(offload.stage, OffloadStage::Queued(_));
-        let (meta, kind) = (offload.request.request.meta, FanOutKind::Offload(Box::new(offload)));
-        let fan_out = FanOut::new(NO_CLIENT, meta, OwnedArgs::default(), kind);
-        let index = self.fan_outs.insert(fan_out) as u32;
-        if is_queued {
-            self.offloads.queued.push_back(index);
-            self.offloads.may_start = true;
-        } else {
-            self.parked.add_command(WakeOn::NextTurn, index);
+    /// Stores an offloaded command, and schedules the work of its stage.
+    fn schedule_offload(&mut self, index: u32, request: OffloadedRequest, stage: OffloadStage) {
+        match &stage {
+            OffloadStage::Queued(_) => {
+                self.offloads.queued.push_back(index);
+                self.offloads.may_start = true;
+            }
+            OffloadStage::Running(job) => {
+                let task = JobTask::Offload(Arc::clone(job));
+                self.jobs.push(BackgroundJob { fan_out: index, task });
+            }
+            OffloadStage::Writing(_, event) => self.parked.add_command(*event, index),
+            _ => self.parked.add_command(WakeOn::NextTurn, index),
         }
-        index
+        let state = Box::new(OffloadState { request, stage });
+        self.fan_outs[index as usize].kind = FanOutKind::Offload(state);
     }
 
     fn start_offload(&mut self, index: u32, permit: OffloadPermit) {
         let OffloadState { mut request, stage } = self.fan_outs.take_offload(index);
         let OffloadStage::Queued(command) = stage else { unreachable!("it was in the queue") };
         request.permit = Some(permit);
-        self.fan_outs
-            .put_offload(index, OffloadState { request, stage: OffloadStage::Copying(command) });
-        self.parked.add_command(WakeOn::NextTurn, index);
+        self.schedule_offload(index, request, OffloadStage::Copying(command));
     }
 
     /// Incrementally frees the buffers of finished offloaded commands.
@@ -303,7 +298,9 @@ impl Core {
         let queued_us = context.now.mono_us;
         let request =
             OffloadedRequest { from, request, keys, queued_us, _memory: memory, permit: None };
-        self.ongoing.register_offload(OffloadState { request, stage })
+        let index = self.ongoing.fan_outs.add(NO_CLIENT, meta);
+        self.ongoing.schedule_offload(index, request, stage);
+        index
     }
 
     /// Starts queued commands while permits and memory are available.
@@ -352,31 +349,22 @@ impl Core {
             OffloadStage::Refused => return self.fail_offloaded(index, request, QUEUE_FULL, now),
             OffloadStage::Copying(mut command) => {
                 // False once the copy is complete.
-                if !self.engine.shard.copy_offload_slice(&mut command) {
+                if self.engine.shard.copy_offload_slice(&mut command) {
+                    OffloadStage::Copying(command)
+                } else {
                     self.ongoing.offer_copy(&mut request, &mut command, now);
-                    let job = OffloadJob::new(command);
-                    let task = JobTask::Offload(Arc::clone(&job));
-                    self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
-                    return self.ongoing.fan_outs.put_offload(
-                        index,
-                        OffloadState { request, stage: OffloadStage::Running(job) },
-                    );
+                    let (command, result) = (Mutex::new(Some(command)), Mutex::new(None));
+                    OffloadStage::Running(Arc::new(OffloadJob { command, result }))
                 }
-                OffloadStage::Copying(command)
             }
-            OffloadStage::Writing(mut result) => {
+            OffloadStage::Writing(mut result, _) => {
                 let may_wait = self.engine.write_stall.may_wait();
                 match self.engine.shard.write_offload_slice(&mut result, may_wait) {
                     // `true`: more slices follow.
-                    Ok(true) => {}
+                    Ok(true) => OffloadStage::Writing(result, WakeOn::NextTurn),
                     Ok(false) => return self.finish_offload(index, request, result, now),
                     Err(_) if self.engine.waits_for_space(now) => {
-                        self.ongoing.parked.add_command(WakeOn::Space, index);
-                        let stage = OffloadStage::Writing(result);
-                        return self
-                            .ongoing
-                            .fan_outs
-                            .put_offload(index, OffloadState { request, stage });
+                        OffloadStage::Writing(result, WakeOn::Space)
                     }
                     Err(error) => {
                         self.engine.shard.abort_offload(&result);
@@ -384,14 +372,12 @@ impl Core {
                         return self.finish_offload(index, request, result, now);
                     }
                 }
-                OffloadStage::Writing(result)
             }
             OffloadStage::Queued(_) | OffloadStage::Running(_) => {
                 unreachable!("only a copying or writing command has a slice")
             }
         };
-        self.ongoing.fan_outs.put_offload(index, OffloadState { request, stage });
-        self.ongoing.parked.add_command(WakeOn::NextTurn, index);
+        self.ongoing.schedule_offload(index, request, stage);
     }
 
     /// Handles the end of an offloaded command's thread, or the failure to start one.
@@ -404,10 +390,8 @@ impl Core {
         let OffloadState { request, stage } = self.ongoing.fan_outs.take_offload(index);
         let OffloadStage::Running(job) = stage else { unreachable!("its thread has ended") };
         if let Some(result) = take_from_mutex(&job.result) {
-            self.ongoing
-                .fan_outs
-                .put_offload(index, OffloadState { request, stage: OffloadStage::Writing(result) });
-            return self.ongoing.parked.add_command(WakeOn::NextTurn, index);
+            let stage = OffloadStage::Writing(result, WakeOn::NextTurn);
+            return self.ongoing.schedule_offload(index, request, stage);
         }
         let line = job_result.err().unwrap_or_else(|| "ERR its thread has ended".to_owned());
         self.fail_offloaded(index, request, &line, now);
@@ -415,10 +399,8 @@ impl Core {
 
     /// Fails a command that has not run.
     fn fail_offloaded(&mut self, index: u32, request: OffloadedRequest, line: &str, now: TurnTime) {
-        self.ongoing.fan_outs.remove(index as usize);
-        let reply = format!("-{line}\r\n").into_bytes();
-        self.respond_offloaded(&request, Ok(ExecOutcome::default()), vec![reply]);
-        self.release_offload(request, now);
+        self.respond_offloaded(&request, Ok(ExecOutcome::default()), vec![encode_error(line)]);
+        self.release_offload(index, request, now);
     }
 
     /// Applies the result of an offloaded command, replies, and unlocks its keys.
@@ -429,13 +411,11 @@ impl Core {
         mut result: OffloadedResult,
         now: TurnTime,
     ) {
-        self.ongoing.fan_outs.remove(index as usize);
         if !self.engine.shard.is_copy_current(&result) {
             // The key has expired or was evicted meanwhile.
             self.engine.shard.abort_offload(&result);
             let stage = OffloadStage::Copying(result.into_command());
-            self.ongoing.register_offload(OffloadState { request, stage });
-            return;
+            return self.ongoing.schedule_offload(index, request, stage);
         }
         let meta = request.request.meta;
         // The new primary may lack a write that a client started here.
@@ -448,9 +428,7 @@ impl Core {
             result.fail(Error::Message(reason));
         }
         let args = result.take_args();
-        let (reply_bytes_max, effective_now) = (usize::MAX, meta.effective_time(now));
-        let context =
-            RequestContext { meta, args: args.as_args(), reply_bytes_max, now: effective_now };
+        let context = meta.with_args(args.as_args(), meta.effective_time(now));
         let client = (request.from, request.request.conn);
         let mut reply = Vec::new();
         let end = |shard: &mut Shard, call: &mut Call<'_>, options: ExecOptions| {
@@ -468,7 +446,7 @@ impl Core {
         }
         self.respond_offloaded(&request, executed, pieces);
         self.share_copy(&mut request, &result);
-        self.release_offload(request, now);
+        self.release_offload(index, request, now);
         self.ongoing
             .offload_garbage
             .extend([args.into_bytes(), std::mem::take(&mut result.garbage)]);
@@ -501,7 +479,8 @@ impl Core {
     }
 
     /// Unlocks the keys of a command that has replied, and resumes its client's requests.
-    fn release_offload(&mut self, mut request: OffloadedRequest, now: TurnTime) {
+    fn release_offload(&mut self, index: u32, mut request: OffloadedRequest, now: TurnTime) {
+        self.ongoing.fan_outs.remove(index as usize);
         let offloads = &mut self.ongoing.offloads;
         offloads.running -= usize::from(request.permit.take().is_some());
         offloads.may_start = !offloads.queued.is_empty();

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use crate::{
     core::{
         blocked::{
-            keys::BlockedClients, pause::PauseState, table::ParkedTable, timers::DelayedReplies,
+            keys::BlockedClients, pause_state::PauseState, table::ParkedTable,
+            timers::DelayedReplies,
         },
-        connection::kill::PendingKills,
         jobs::BackgroundJob,
-        notify::{keyspace_events::KeyspaceEvents, pubsub::ChannelTable, tracking::TrackingTable},
+        notify::tables::{ChannelTable, KeyspaceEvents, TrackingTable},
         offload::{OffloadArgsInInput, OffloadQueue},
         replication::SyncRequest,
         tiering::DiskWaits,
@@ -50,8 +50,6 @@ pub(crate) struct OngoingWork {
     pub sharded_batch: Option<ShardedBatch>,
     /// The client pause state.
     pub pause: PauseState,
-    /// `CLIENT KILL`s that wait for the writes of their victims.
-    pub pending_kills: PendingKills,
     /// Delayed replies.
     pub delayed_replies: DelayedReplies,
     /// Clients that wait for replicas (`WAIT`, `WAITAOF`), to be passed to the replication thread.

@@ -9,12 +9,7 @@
 use std::sync::Arc;
 
 use crate::{
-    acl::AclUser,
-    core::{
-        Core,
-        connection::{Session, replies::MuteMode},
-    },
-    origin::{ClientId, ConnId, PeerAddr, TurnTime},
+    origin::ConnId,
     shared::replication::replicas::SyncFormats,
     topology::{NodeId, SlotSet},
 };
@@ -117,123 +112,6 @@ impl SyncRequest {
             None if info.is_redis_8 || is_tool || assumes_field_expiry => SyncFormats::REDIS,
             _ => SyncFormats::NO_FIELD_EXPIRY,
         }
-    }
-}
-
-impl Session {
-    /// The peer's replica handshake, which is created if needed.
-    pub(crate) fn handshake(&mut self) -> &mut ReplicaHandshake {
-        self.replica_handshake.get_or_insert_default()
-    }
-
-    /// The memory of the peer's request for a rewind, in bytes.
-    pub(crate) fn rewind_request_bytes(&self) -> usize {
-        let request = self.replica_handshake.as_ref().and_then(|of| of.rewind_request.as_ref());
-        request.map_or(0, |request| request.len())
-    }
-
-    /// Whether the peer is an attached replica.
-    #[must_use]
-    pub fn is_replica(&self) -> bool {
-        self.replica_handshake.as_ref().is_some_and(|replica| replica.is_attached)
-    }
-
-    /// Whether it describes the link to this server's primary.
-    #[must_use]
-    pub fn is_primary_link(&self) -> bool {
-        self.replica_handshake.as_ref().is_some_and(|other| other.is_primary_link)
-    }
-
-    /// Turns this into a replica session, which sends no more replies.
-    pub(crate) fn attach_as_replica(
-        &mut self,
-        psync_position: Option<(String, i64)>,
-    ) -> SyncRequest {
-        self.set_reply_mode(MuteMode::All);
-        let peer_ip = match &self.peer {
-            PeerAddr::Tcp { remote, .. } => remote.ip().to_canonical().to_string(),
-            _ => String::new(),
-        };
-        let user = self.user.name().to_vec();
-        let info = self.handshake();
-        (info.is_attached, info.peer_ip, info.user) = (true, peer_ip, user);
-        let handshake = info.clone();
-        info.rewind_request = None;
-        let ip = if info.ip.is_empty() { info.peer_ip.clone() } else { info.ip.clone() };
-        SyncRequest { conn: self.conn, client: self.id, ip, handshake, psync_position }
-    }
-}
-
-impl Core {
-    /// Attaches this connection's client as a replica, unless it has disconnected.
-    pub(crate) fn attach_replica_session(
-        &mut self,
-        conn: ConnId,
-        psync_position: Option<(String, i64)>,
-    ) {
-        if let Some(sync_request) =
-            self.sessions.get_mut(conn).map(|session| session.attach_as_replica(psync_position))
-        {
-            self.queue_sync_request(sync_request);
-        }
-    }
-
-    /// A pseudo-session that describes the link to the primary, for `CLIENT LIST` and `CLIENT
-    /// KILL`. A separate thread owns that link, so the first core reports it.
-    pub(crate) fn describe_primary_link(&self, now: TurnTime) -> Option<Session> {
-        let upstream = &self.shared.primary_link;
-        let connection = upstream.connection().filter(|_| self.id.0 == 0)?;
-        let conn = ConnId { index: u32::MAX, generation: 0 };
-        let (acl, link) = (&self.config.acl, upstream.status());
-        let mut session =
-            Session::new(conn, connection.id, connection.peer, connection.fd, acl, now);
-        let mono_us =
-            |unix_ms| now.mono_us.saturating_sub(1000 * now.unix.0.saturating_sub(unix_ms));
-        session.activity.created_us = mono_us(connection.created_unix_ms);
-        session.activity.active_us = mono_us(link.last_io_unix_ms.max(connection.created_unix_ms));
-        session.user = Arc::new(AclUser::unrestricted(b"(superuser)", u64::MAX));
-        session.handshake().is_primary_link = true;
-        Some(session)
-    }
-
-    /// Whether this cluster node has become a replica. Writes that its clients started while it was
-    /// the primary are not acknowledged, because the new primary may lack them.
-    pub(crate) fn is_demoted(&self) -> bool {
-        self.slot_view.is_some() && !self.config.replica.primary.is_empty()
-    }
-
-    /// Refreshes whether replies wait for replicas, and which batch those have acknowledged. They
-    /// only do in cluster mode (`slot_view`).
-    #[inline]
-    pub(crate) fn refresh_replica_gate(&mut self) {
-        if self.slot_view.is_some() {
-            let waits =
-                self.config.replica.primary.is_empty() && self.config.cluster.waits_for_replicas;
-            let generation = if waits { self.shared.replicas.generation() } else { 0 };
-            let replica_gate = &mut self.engine.gate.replicas;
-            replica_gate.set_generation(generation);
-            if generation > 0 {
-                let replicas = &self.shared.replicas;
-                replica_gate
-                    .set_acked(replicas.acked_batch(self.id), replicas.synced_batch(self.id));
-            }
-        }
-    }
-
-    /// Runs internal writes, and propagates them as part of a client's transaction.
-    pub(crate) fn propagate_in_transaction(
-        &mut self,
-        transaction: Option<ClientId>,
-        write: impl FnOnce(&mut Self),
-    ) {
-        self.engine.replication.enclosing_transaction = transaction;
-        write(self);
-        self.engine.replication.enclosing_transaction = None;
-    }
-
-    /// Queues a replica's sync request for the replication thread.
-    pub(crate) fn queue_sync_request(&mut self, sync_request: SyncRequest) {
-        self.ongoing.sync_requests.push(sync_request);
     }
 }
 

@@ -33,11 +33,6 @@ pub(super) fn refresh_session_users(core: &mut Core) {
 }
 
 impl Core {
-    /// Counts a denied command or login.
-    pub fn count_denied(&mut self, denied: acl::log::DenialReason) {
-        self.metrics.stats.acl_denials[denied as usize] += 1;
-    }
-
     /// Counts a denied command or login, and records it in the ACL log.
     pub fn log_denial(
         &mut self,
@@ -47,7 +42,7 @@ impl Core {
         object_and_user: [&[u8]; 2],
         now: TurnTime,
     ) {
-        self.count_denied(denied);
+        self.metrics.stats.acl_denials[denied as usize] += 1;
         let [object, user] = object_and_user;
         let (id, at_ms) = (self.shared.next_acl_log_id(), now.unix.0);
         let entry = acl::log::AclLogEntry {
@@ -56,7 +51,7 @@ impl Core {
             context: session.acl_context(),
             object: object.to_vec(),
             user: user.to_vec(),
-            client: client_info::client_info_during(session, spec, now).trim_end().into(),
+            client: client_info::format_client_info(session, spec.name, now).trim_end().into(),
             id,
             created_ms: at_ms,
             updated_ms: at_ms,

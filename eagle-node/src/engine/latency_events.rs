@@ -6,8 +6,6 @@
 
 use std::collections::VecDeque;
 
-use crate::{config::Config, origin::TurnTime};
-
 /// The maximum samples per event.
 pub const SAMPLES_MAX: usize = 160;
 
@@ -129,20 +127,6 @@ impl LatencyEvents {
     /// Resets an event, and returns its samples.
     pub fn reset(&mut self, event: LatencyEvent) -> Option<LatencySeries> {
         self.series[event as usize].take()
-    }
-
-    /// Records a latency event if it reaches `latency-monitor-threshold`.
-    pub(crate) fn record_if_slow(
-        &mut self,
-        config: &Config,
-        event: LatencyEvent,
-        us: u64,
-        now: TurnTime,
-    ) {
-        let (threshold_ms, ms) = (config.latency_threshold_ms, us / 1000);
-        if threshold_ms > 0 && ms >= threshold_ms {
-            self.record(event, now.unix.0 / 1000, ms);
-        }
     }
 }
 

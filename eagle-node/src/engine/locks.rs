@@ -19,6 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use RequestKind::{Lock, ScriptBusy, TryLock, Unlock};
 use ahash::{AHashMap, AHashSet};
 use eagle_resp::OwnedArgs;
 use smallvec::SmallVec;
@@ -26,7 +27,7 @@ use smallvec::SmallVec;
 use crate::{
     engine::{
         ShardEngine,
-        request::{PeerRequest, RequestContext, RequestKind},
+        request::{LockRange, PeerRequest, RequestContext, RequestKind, RequestMeta},
     },
     origin::{ClientId, ConnId, CoreId},
 };
@@ -76,7 +77,7 @@ pub struct LockTable {
     waiting: BTreeMap<u64, LockWaiter>,
     /// The last ticket issued.
     last_ticket: u64,
-    /// The ticket and client of the request that [`Self::pop_runnable`] has just returned, and
+    /// The ticket and client of the request that `pop_runnable_if` has just returned, and
     /// whether it was in `not_overtaken`.
     just_dequeued: Option<(u64, (CoreId, ConnId), bool)>,
     by_key: AHashMap<u64, BTreeSet<u64>>,
@@ -231,7 +232,7 @@ impl LockTable {
         self.update_in_use();
     }
 
-    /// Releases a lock on all keys. [`Self::pop_runnable`] then returns the requests that can
+    /// Releases a lock on all keys. `pop_runnable_if` then returns the requests that can
     /// proceed.
     pub fn unlock_all_keys(&mut self, writes: bool) {
         if writes {
@@ -245,7 +246,7 @@ impl LockTable {
         self.update_in_use();
     }
 
-    /// Unlocks keys. [`Self::pop_runnable`] then returns the requests that can proceed.
+    /// Unlocks keys. `pop_runnable_if` then returns the requests that can proceed.
     pub(crate) fn unlock(&mut self, keys: &[u64]) {
         for (index, key) in keys.iter().enumerate() {
             match self.locked.get(key).copied() {
@@ -280,13 +281,8 @@ impl LockTable {
     /// Removes the requests that wait for keys of scripts that have exceeded
     /// `busy-reply-threshold`.
     pub(crate) fn cancel_busy_waiters(&mut self, busy: &BusyKeys) -> Vec<LockWaiter> {
-        let is_blocked = |waiting: &LockWaiter| {
-            !waiting.request.meta.waits_for_busy_scripts()
-                && busy.would_block(
-                    waiting.request.kind,
-                    waiting.request.meta.spec.writes(),
-                    &waiting.keys,
-                )
+        let is_blocked = |LockWaiter { request, keys, .. }: &LockWaiter| {
+            busy.would_block(request.kind, &request.meta, keys)
         };
         let stopped = self.waiting.iter().filter(|(_, waiting)| is_blocked(waiting));
         let cancelled: Vec<u64> = stopped.map(|(ticket, _)| *ticket).collect();
@@ -294,12 +290,8 @@ impl LockTable {
     }
 
     /// Dequeues the first request that can proceed: its keys are free, and no earlier request waits
-    /// for any of them or comes from its connection.
-    pub fn pop_runnable(&mut self) -> Option<LockWaiter> {
-        self.pop_runnable_if(|_| true)
-    }
-
-    /// The same among those that `is_ready` accepts. The others stay until [`Self::wake_all`].
+    /// for any of them or comes from its connection. Those that `is_ready` rejects stay until
+    /// [`Self::wake_all`].
     pub(crate) fn pop_runnable_if(
         &mut self,
         mut is_ready: impl FnMut(&LockWaiter) -> bool,
@@ -314,13 +306,9 @@ impl LockTable {
                 .woken_from
                 .and_then(|from| self.waiting.range(from..).next())
                 .map(|(ticket, _)| *ticket);
-            let ticket = match (self.woken.first().copied(), after) {
-                (Some(woken), Some(after)) => woken.min(after),
-                (Some(ticket), None) | (None, Some(ticket)) => ticket,
-                (None, None) => {
-                    self.woken_from = None;
-                    return None;
-                }
+            let Some(ticket) = self.woken.first().copied().into_iter().chain(after).min() else {
+                self.woken_from = None;
+                return None;
             };
             self.woken.remove(&ticket);
             if after == Some(ticket) {
@@ -365,7 +353,7 @@ impl LockTable {
         waiting
     }
 
-    /// Makes [`Self::pop_runnable`] check every request again.
+    /// Makes `pop_runnable_if` check every request again.
     pub(crate) fn wake_all(&mut self) {
         self.woken_from = Some(0);
     }
@@ -400,14 +388,15 @@ struct BusyLock {
 }
 
 impl BusyKeys {
-    /// Whether a request would wait for a busy script.
-    pub(crate) fn would_block(&self, kind: RequestKind, writes: bool, keys: &[u64]) -> bool {
+    /// Whether a request is refused, because it would wait for a busy script.
+    pub(crate) fn would_block(&self, kind: RequestKind, meta: &RequestMeta, keys: &[u64]) -> bool {
         let blocks = |lock: &BusyLock| {
             let overlaps = |locked: &AHashSet<u64>| keys.iter().any(|key| locked.contains(key));
-            (writes || lock.writes)
+            (meta.spec.writes() || lock.writes)
                 && (kind.needs_all_keys() || lock.keys.as_ref().is_none_or(overlaps))
         };
-        self.0.iter().any(blocks)
+        // A replayed write waits instead.
+        !(meta.source.is_replayed() && meta.spec.writes()) && self.0.iter().any(blocks)
     }
 
     /// Records the lock of a busy script.
@@ -428,27 +417,11 @@ impl ShardEngine {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) -> KeyHashes {
-        match kind {
-            RequestKind::Lock
-            | RequestKind::TryLock
-            | RequestKind::ScriptBusy
-            | RequestKind::Unlock => {
-                return context
-                    .args
-                    .iter()
-                    .map(|key| self.shard.key(key).hashed.hash.raw())
-                    .collect();
-            }
-            // Their arguments are keys for the slot check, not keys to lock individually.
-            RequestKind::LockAll
-            | RequestKind::TryLockAll
-            | RequestKind::ScriptBusyAll
-            | RequestKind::UnlockAll => {
-                return KeyHashes::new();
-            }
-            _ => {}
-        }
-        context.key_hashes(self.hash_seed).collect()
+        let (Lock(range) | TryLock(range) | ScriptBusy(range) | Unlock(range)) = kind else {
+            return context.key_hashes(self.hash_seed).collect();
+        };
+        let keys = context.args.iter().filter(|_| range == LockRange::Keys);
+        keys.map(|key| self.shard.key(key).hashed.hash.raw()).collect()
     }
 
     /// Queues another core's request until its keys are unlocked.
@@ -464,12 +437,12 @@ impl ShardEngine {
     }
 
     /// Grants the locks of a lock request.
-    pub(crate) fn grant_locks(&mut self, request: &PeerRequest, context: &RequestContext<'_>) {
-        let writes = request.meta.spec.writes();
-        if request.kind.locks_all() {
+    pub(crate) fn grant_locks(&mut self, kind: RequestKind, context: &RequestContext<'_>) {
+        let writes = context.meta.spec.writes();
+        if kind.locks_all() {
             self.locks.lock_all_keys(writes);
         } else {
-            let keys = self.request_key_hashes(request.kind, context);
+            let keys = self.request_key_hashes(kind, context);
             self.locks.lock(writes, &keys);
         }
     }
@@ -482,7 +455,8 @@ impl ShardEngine {
         context: &RequestContext<'_>,
     ) {
         let keys = self.request_key_hashes(kind, context);
-        let (is_all_keys, writes) = (kind == RequestKind::UnlockAll, context.meta.spec.writes());
+        let (is_all_keys, writes) =
+            (kind == RequestKind::Unlock(LockRange::Shard), context.meta.spec.writes());
         self.busy_script_keys.remove_client(client);
         self.commit_participant(client, &keys, is_all_keys);
         if writes {
@@ -543,12 +517,13 @@ mod tests {
         locks.enqueue(barrier);
         locks.unlock_all_keys(false);
         // The write finds no space in the log at first, which stalls all writers by a shared lock.
-        let write = locks.pop_runnable().expect("the write");
+        let write = locks.pop_runnable_if(|_| true).expect("the write");
         locks.lock_all_keys(false);
         locks.enqueue(write);
-        assert!(locks.pop_runnable().is_none());
+        assert!(locks.pop_runnable_if(|_| true).is_none());
         locks.unlock_all_keys(false);
-        let order = std::iter::from_fn(|| Some(locks.pop_runnable()?.request.conn.index));
+        let order =
+            std::iter::from_fn(|| Some(locks.pop_runnable_if(|_| true)?.request.conn.index));
         assert_eq!(order.collect::<Vec<_>>(), [1, 2]);
     }
 }

@@ -44,7 +44,7 @@ use crate::{
             sync_round::SyncRounds,
         },
         epoch::EpochState,
-        latency_events::LatencyEvents,
+        latency_events::{LatencyEvent, LatencyEvents},
         locks::{BusyKeys, LockTable},
         memory_limit::MemoryAccounting,
         replication::{ReplicationStream, journal::JournalRecorder, local_keys::ReplicaLocalKeys},
@@ -52,7 +52,7 @@ use crate::{
         watch::WatchedKeys,
         write_stall::WriteStall,
     },
-    origin::CoreId,
+    origin::{CoreId, TurnTime},
     shared::SharedState,
 };
 
@@ -183,6 +183,14 @@ impl ShardEngine {
         if !Arc::ptr_eq(&catalog, shard.catalog()) {
             // `false`: this is not the startup, which would index all keys.
             shard.set_catalog(&catalog, false);
+        }
+    }
+
+    /// Records a latency event if it reaches `latency-monitor-threshold`.
+    pub(crate) fn record_latency(&mut self, event: LatencyEvent, us: u64, now: TurnTime) {
+        let (threshold_ms, ms) = (self.config.latency_threshold_ms, us / 1000);
+        if threshold_ms > 0 && ms >= threshold_ms {
+            self.latency_events.record(event, now.unix.0 / 1000, ms);
         }
     }
 }

@@ -140,11 +140,6 @@ impl RequestMeta {
         }
     }
 
-    /// Whether it waits for the keys of a busy script, instead of being refused.
-    pub(crate) fn waits_for_busy_scripts(&self) -> bool {
-        self.source.is_replayed() && self.spec.writes()
-    }
-
     /// The metadata of a keyless command with default settings, for internal use.
     pub(crate) fn plain(spec: &'static CommandSpec, db: DbId, protocol: Protocol) -> Self {
         Self {
@@ -165,6 +160,16 @@ impl RequestMeta {
             acl_version: 0,
             write_estimate: WriteSize::default(),
         }
+    }
+
+    /// The same for a request of the node itself.
+    pub(crate) fn internal(spec: &'static CommandSpec) -> Self {
+        Self::plain(spec, DbId(0), Protocol::Resp2)
+    }
+
+    /// A request with this metadata. The core that serves it limits its response.
+    pub(crate) fn with_args(self, args: Args<'_>, now: TurnTime) -> RequestContext<'_> {
+        RequestContext { meta: self, args, reply_bytes_max: usize::MAX, now }
     }
 }
 
@@ -196,22 +201,6 @@ impl RequestContext<'_> {
         self.meta.spec.key_indices(self.args).map(move |index| {
             first.take().map_or_else(|| KeyHash::of(seed, &self.args[index]), |key| key.hash).raw()
         })
-    }
-}
-
-/// The request context of a node command. Its parts carry no timestamp, and wait for no durable
-/// position.
-pub(crate) fn internal_request_context<'a>(
-    spec: &'static CommandSpec,
-    args: Args<'a>,
-    db: DbId,
-    protocol: Protocol,
-) -> RequestContext<'a> {
-    RequestContext {
-        meta: RequestMeta::plain(spec, db, protocol),
-        args,
-        reply_bytes_max: usize::MAX,
-        now: TurnTime::default(),
     }
 }
 
@@ -267,27 +256,17 @@ pub enum RequestKind {
     RunOnAnyKey,
     /// Execute the command at once, because its scope has locked its keys.
     RunLocked,
-    /// Lock the keys in the arguments, and respond once they are locked.
-    Lock,
-    /// Lock all keys of the shard, and respond once they are locked.
-    LockAll,
+    /// Lock keys, and respond once they are locked.
+    Lock(LockRange),
     /// Like `Lock`, but responds immediately, with `WOULD_BLOCK` if it would have to wait.
-    TryLock,
-    /// Like `LockAll`, but responds immediately.
-    TryLockAll,
-    /// Lock the command's keys and execute it, or respond with `WOULD_BLOCK`. The keys stay locked.
-    TryLockAndRun,
-    /// Like [`Self::TryLockAndRun`], for a command that reads the whole shard.
-    TryLockAllAndRun,
-    /// The connection runs a busy script (past `busy-reply-threshold`) that holds the keys in the
-    /// arguments (`core::transaction::busy_script`). No response.
-    ScriptBusy,
-    /// Like [`Self::ScriptBusy`], for a script that has locked all keys of the shard. No response.
-    ScriptBusyAll,
-    /// Unlock the keys in the arguments. No response.
-    Unlock,
-    /// Unlock all keys of the shard. No response.
-    UnlockAll,
+    TryLock(LockRange),
+    /// Like `TryLock`, and then execute the command. The keys stay locked.
+    TryLockAndRun(LockRange),
+    /// The connection runs a busy script (past `busy-reply-threshold`) that holds these locks
+    /// (`core::transaction::busy_script`). No response.
+    ScriptBusy(LockRange),
+    /// Unlock keys. No response.
+    Unlock(LockRange),
     /// The connection's writes from now on belong to this transaction
     /// ([`crate::core::transaction::commit`]). No response.
     BeginTransaction,
@@ -320,23 +299,52 @@ pub enum RequestKind {
     /// From the keys' core to the client's: the wait of a [`Self::RunBlocking`] or
     /// [`Self::BlockOnKeys`] has ended, because a key is ready or the wait was cancelled. No
     /// response.
-    BlockingEnded,
+    BlockingEnded(WakeReason),
+}
+
+/// Which keys of a shard a lock covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockRange {
+    /// Those of the request's command, or else all its arguments.
+    Keys,
+    /// All. The arguments only serve the slot check.
+    Shard,
+}
+
+/// Why a client was unblocked. What follows is in the request's arguments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WakeReason {
+    /// The client was served. The reply follows.
+    Reply,
+    /// No data: the timeout expired, or the wait was cancelled.
+    NoData,
+    /// The client is next, and this core has locked its keys. The response to a
+    /// `RequestKind::TryLock` follows. If all keys are on this shard, so do the arguments as of the
+    /// start of the wait.
+    KeysLocked,
+    /// The server has become a replica.
+    Demoted,
+    /// The reply exceeds the output limit.
+    Truncated,
+    /// The reply exposes data that can never become durable.
+    Failed,
 }
 
 impl RequestKind {
     /// Whether it locks keys.
     pub(crate) fn takes_locks(self) -> bool {
-        matches!(self, Self::Lock | Self::TryLock | Self::TryLockAndRun) || self.locks_all()
+        matches!(self, Self::Lock(_) | Self::TryLock(_) | Self::TryLockAndRun(_))
     }
 
     /// Whether it locks keys and runs no command.
     pub(crate) fn only_locks(self) -> bool {
-        matches!(self, Self::Lock | Self::LockAll | Self::TryLock | Self::TryLockAll)
+        matches!(self, Self::Lock(_) | Self::TryLock(_))
     }
 
     /// Whether it locks all keys of the shard.
     pub(crate) fn locks_all(self) -> bool {
-        matches!(self, Self::LockAll | Self::TryLockAll | Self::TryLockAllAndRun)
+        use LockRange::Shard;
+        matches!(self, Self::Lock(Shard) | Self::TryLock(Shard) | Self::TryLockAndRun(Shard))
     }
 
     /// Whether it waits until no key of the shard is locked.
@@ -364,10 +372,8 @@ impl RequestKind {
     pub fn has_response(self) -> bool {
         !matches!(
             self,
-            Self::ScriptBusy
-                | Self::ScriptBusyAll
-                | Self::Unlock
-                | Self::UnlockAll
+            Self::ScriptBusy(_)
+                | Self::Unlock(_)
                 | Self::BeginTransaction
                 | Self::Abort
                 | Self::StopWaiting
@@ -377,7 +383,7 @@ impl RequestKind {
                 | Self::CacheScript
                 | Self::Unwatch
                 | Self::BlockOnKeys
-                | Self::BlockingEnded
+                | Self::BlockingEnded(_)
         )
     }
 }
@@ -418,7 +424,7 @@ pub struct ShippedTransaction {
     /// The client's command.
     pub(crate) row: &'static CommandRow,
     /// `None` for `EXEC`.
-    pub(crate) script: Option<ShippedScript>,
+    pub(crate) script: Option<ResolvedScript>,
     /// Keeps a function from being replaced before it starts.
     pub library_pin: Option<LibraryGuard>,
     /// The number of queued requests, for `EXEC`.
@@ -430,8 +436,15 @@ pub struct ShippedTransaction {
     pub(crate) peer: PeerAddr,
 }
 
-/// A script, its declared flags, and whether its command is read-only (`EVAL_RO`).
-pub(crate) type ShippedScript = (ScriptJob, Option<ScriptFlags>, bool);
+/// The script that a command runs.
+#[derive(Clone, Debug)]
+pub(crate) struct ResolvedScript {
+    pub(crate) job: ScriptJob,
+    pub(crate) declared_flags: Option<ScriptFlags>,
+    pub(crate) key_count: usize,
+    /// Neither its flags nor its command (`EVAL_RO`) forbid writes.
+    pub(crate) writes: bool,
+}
 
 impl ShippedTransaction {
     /// Whether it is an `EXEC`.

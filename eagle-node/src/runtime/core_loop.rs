@@ -68,7 +68,7 @@ use crate::{
     cluster::driver::PublishSender,
     core::{
         Core,
-        blocked::pause::PausePurpose,
+        blocked::pause_state::PausePurpose,
         event::{CoreActions, CoreEvent, ShutdownMode},
         hold,
         replication::SyncRequest,

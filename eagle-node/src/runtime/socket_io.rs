@@ -15,7 +15,7 @@ use std::{
 
 use socket2::SockRef;
 
-use crate::{core::connection::socket_io::SocketIo, origin::ConnId};
+use crate::{core::event::SocketIo, origin::ConnId};
 
 /// Maximum number of parts in one system call: 4 MB of a string, more than a socket buffer holds.
 const IO_VECTORS_MAX: usize = 66;

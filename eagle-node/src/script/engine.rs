@@ -84,6 +84,19 @@ pub enum ScriptJob {
     },
 }
 
+impl ScriptJob {
+    /// The script's SHA-1, or the function's name.
+    pub(crate) fn name(&self) -> &str {
+        let (Self::Script { name, .. } | Self::Function { name, .. }) = self;
+        name
+    }
+
+    /// Whether it is a library function.
+    pub(crate) fn is_function(&self) -> bool {
+        matches!(self, Self::Function { .. })
+    }
+}
+
 /// What the coroutine is to run.
 enum LuaTask {
     /// The compiled script at the top of the stack.

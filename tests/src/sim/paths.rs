@@ -44,7 +44,7 @@ impl PathCounts {
         for request in &message.requests {
             match request.kind {
                 RequestKind::Run | RequestKind::RunBlocking => self.commands += 1,
-                RequestKind::Unlock | RequestKind::UnlockAll => self.unlocks += 1,
+                RequestKind::Unlock(_) => self.unlocks += 1,
                 _ => {}
             }
         }

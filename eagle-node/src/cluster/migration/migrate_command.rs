@@ -26,7 +26,7 @@ use crate::{
         connection::{ConnectionError, ServerConnection, TlsOptions},
     },
     config::Config,
-    core::cluster::key_migration::MigratedKeys,
+    core::jobs::MigratedKeys,
     import::files::unix_ms,
     shared::SharedState,
 };

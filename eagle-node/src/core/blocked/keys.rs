@@ -100,10 +100,8 @@ struct KeyQueue {
     waiter_ids: BTreeSet<u64>,
     /// How many of them are in `XREADGROUP`.
     group_readers: usize,
-    /// How many of them may wait for several items.
-    multi_item_waiters: usize,
-    /// How many of them use `CLAIM`.
-    claimers: usize,
+    /// How many of them any change may serve: they wait for several items, or use `CLAIM`.
+    change_waiters: usize,
     /// The key is in the ready queue or the locked list.
     is_ready: bool,
 }
@@ -231,8 +229,7 @@ impl BlockedClients {
             let key_queue = self.queues.entry(db).or_default().entry(key.into()).or_default();
             if key_queue.waiter_ids.insert(waiter_id) {
                 key_queue.group_readers += usize::from(waiter.reads_for_group());
-                key_queue.multi_item_waiters += usize::from(waiter.waits_for_many_items());
-                key_queue.claimers += usize::from(claims);
+                key_queue.change_waiters += usize::from(claims || waiter.waits_for_many_items());
                 if waiter.claim.is_some()
                     && !key_queue.claimed_types.contains(&waiter.expected_type())
                 {
@@ -255,8 +252,7 @@ impl BlockedClients {
             let Some(key_queue) = queues.get_mut(key) else { continue };
             if key_queue.waiter_ids.remove(&waiter_id) {
                 key_queue.group_readers -= usize::from(waiter.reads_for_group());
-                key_queue.multi_item_waiters -= usize::from(waiter.waits_for_many_items());
-                key_queue.claimers -= usize::from(claims);
+                key_queue.change_waiters -= usize::from(claims || waiter.waits_for_many_items());
             }
             if key_queue.waiter_ids.is_empty() {
                 queues.remove(key);
@@ -292,7 +288,7 @@ impl BlockedClients {
             key_queue.claimed_types.clear();
             key_queue.waiter_ids.iter().map(|id| &self.waiters[id]).for_each(revoke_claim);
         }
-        let any_change_counts = key_queue.multi_item_waiters + key_queue.claimers > 0;
+        let any_change_counts = key_queue.change_waiters > 0;
         let appears = (event == KeyEvent::NEW || event == KeyEvent::XADD || any_change_counts)
             && is_blocking_type(kind);
         let disappears = kind != Some("stream") || event == KeyEvent::XGROUP_DESTROY;

@@ -4,6 +4,7 @@
 
 pub(crate) mod keys;
 pub mod pause;
+pub mod pause_state;
 pub(crate) mod serving;
 pub(crate) mod table;
 pub(crate) mod timers;

@@ -23,23 +23,23 @@
 
 use std::sync::atomic::Ordering;
 
-use eagle_resp::{OwnedArgs, Protocol};
-use eagle_shard::{
-    call::DbId,
-    spec::{ChannelArgs, CommandGroup, CommandRunner, CommandSpec, KeyFlags, KeySpec},
-};
+use eagle_resp::Args;
+use eagle_shard::spec::CommandSpec;
 
 use crate::{
     core::{
         Core,
-        blocked::table::{ParkedEntry, WakeOn},
-        connection::{Session, StopReason},
+        blocked::{
+            pause_state::{PauseMode, PausePurpose},
+            table::{ParkedEntry, WakeOn},
+        },
+        connection::{CloseState, Session, StopReason},
         event::ShutdownMode,
         rpc::{link::ReportRequest, report::ReportPayload},
-        transaction::fan_out::{FanOut, FanOutKind},
+        transaction::fan_out::FanOutKind,
     },
-    engine::request::internal_request_context,
-    origin::{NO_CLIENT, TurnTime},
+    engine::request::RequestMeta,
+    origin::TurnTime,
     shared::heartbeat::ServiceFault,
     table,
 };
@@ -47,148 +47,12 @@ use crate::{
 /// How long replies may wait for replicas during shutdown, in microseconds.
 const REPLICA_WAIT_US_MAX: u64 = 500_000;
 
-/// Which commands are paused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PauseMode {
-    /// Commands that may change data.
-    Writes,
-    /// All commands.
-    All,
-}
-
-/// Why commands are paused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PausePurpose {
-    /// `CLIENT PAUSE`.
-    Client,
-    /// `DEBUG SLEEP`.
-    Sleep,
-    /// The node waits for its replicas before it shuts down.
-    Shutdown,
-    /// A node without persistence is taking its final snapshot.
-    FinalSnapshot,
-    /// The node is handing over to a cluster replica, to which clients are then redirected.
-    Handover,
-    /// `FAILOVER` waits until a replica has all writes.
-    Failover,
-}
-
-impl PausePurpose {
-    const ALL: [Self; 6] = [
-        Self::Client,
-        Self::Sleep,
-        Self::Shutdown,
-        Self::FinalSnapshot,
-        Self::Handover,
-        Self::Failover,
-    ];
-}
-
-/// The pauses of a core.
-#[derive(Debug, Default)]
-pub struct PauseState {
-    /// By [`PausePurpose`]: which commands are paused, and until when (monotonic microseconds).
-    pauses: [Option<(PauseMode, u64)>; PausePurpose::ALL.len()],
-    /// The widest active pause, which is checked before each command.
-    mode: Option<PauseMode>,
-    /// Clients that wait until this core is quiescent.
-    pub(crate) quiescence_waiters: Vec<ReportRequest>,
-    /// All commands started before the pause have finished, and the pause was acknowledged.
-    is_quiescent: bool,
-    /// This core is counted as quiescent for the final snapshot.
-    is_counted_quiescent: bool,
-    /// The node is shutting down. Paused writes will never be executed.
-    is_shutting_down: bool,
-    /// When replies started waiting for replicas during shutdown, in monotonic microseconds.
-    replica_wait_since_us: Option<u64>,
-}
-
-impl PauseState {
-    /// Which commands are paused now, if any.
-    #[inline]
-    #[must_use]
-    pub fn mode(&self) -> Option<PauseMode> {
-        self.mode
-    }
-
-    /// Whether `CLIENT PAUSE` has paused commands.
-    pub(crate) fn is_by_client(&self) -> bool {
-        self.pauses[PausePurpose::Client as usize].is_some()
-    }
-
-    /// Whether `DEBUG SLEEP` has paused commands.
-    pub(crate) fn is_debug_sleep(&self) -> bool {
-        self.pauses[PausePurpose::Sleep as usize].is_some()
-    }
-
-    /// Whether the node is waiting for its replicas before it shuts down.
-    pub(crate) fn is_for_shutdown(&self) -> bool {
-        self.pauses[PausePurpose::Shutdown as usize].is_some()
-    }
-
-    /// Whether the requests of a paused client are dropped when it disconnects.
-    pub(crate) fn drops_input_on_disconnect(&self) -> bool {
-        let is_for = |purpose: PausePurpose| self.pauses[purpose as usize].is_some();
-        let hands_over = is_for(PausePurpose::Handover) || is_for(PausePurpose::Failover);
-        self.is_by_client() || self.is_for_shutdown() || self.is_for_final_snapshot() || hands_over
-    }
-
-    fn is_for_final_snapshot(&self) -> bool {
-        self.pauses[PausePurpose::FinalSnapshot as usize].is_some()
-    }
-
-    /// Whether the node is shutting down and refuses all further writes.
-    #[inline]
-    pub(crate) fn is_shutting_down(&self) -> bool {
-        self.is_shutting_down
-    }
-
-    /// Whether the pause is acknowledged, so that the data no longer changes.
-    #[inline]
-    pub(crate) fn is_quiescent(&self) -> bool {
-        self.is_quiescent
-    }
-
-    fn set(&mut self, purpose: PausePurpose, pause: Option<(PauseMode, u64)>) {
-        self.pauses[purpose as usize] = pause;
-        self.mode = self.pauses.iter().flatten().map(|(mode, _)| *mode).max();
-    }
-
-    /// When it ends, in monotonic microseconds; 0 if nothing is paused.
-    #[must_use]
-    pub fn until_us(&self) -> u64 {
-        self.pauses.iter().flatten().map(|(_, until_us)| *until_us).max().unwrap_or(0)
-    }
-
-    pub(crate) fn covers(&self, spec: &CommandSpec) -> bool {
-        match self.mode() {
-            None => false,
-            Some(PauseMode::Writes) => spec.writes() || may_replicate(spec),
-            Some(PauseMode::All) => true,
-        }
-    }
-
-    /// Which commands are paused now, if any, and for how many milliseconds.
-    pub(crate) fn status(&self, now: TurnTime) -> Option<(&'static str, u64)> {
-        let commands = if self.mode()? == PauseMode::All { "all" } else { "write" };
-        Some((commands, self.until_us().saturating_sub(now.mono_us) / 1000))
-    }
-}
-
-/// Whether a command is read-only but, as in Redis, paused with the writes because it may be
-/// replicated: `PUBLISH`, and `PFCOUNT`, which may cache its count.
-pub(crate) fn may_replicate(spec: &CommandSpec) -> bool {
-    let publishes = spec.group == CommandGroup::PubSub && spec.channels == ChannelArgs::One;
-    let may_update = |key: &KeySpec| key.access.contains(KeyFlags::RW);
-    publishes || matches!(spec.run, CommandRunner::Shard(_)) && spec.keys.iter().any(may_update)
-}
-
 impl Core {
     /// Pauses commands for `ms` milliseconds, unless an existing pause lasts longer.
     pub fn pause(&mut self, purpose: PausePurpose, mode: PauseMode, ms: u64, now: TurnTime) {
         let until_us = now.mono_us.saturating_add(ms.saturating_mul(1000));
-        let wider = |(before, until): (PauseMode, u64)| (before.max(mode), until.max(until_us));
-        let before = self.ongoing.pause.pauses[purpose as usize];
+        let wider = |&(_, before, until): &_| (mode.max(before), until_us.max(until));
+        let before = self.ongoing.pause.pauses.iter().find(|pause| pause.0 == purpose);
         self.ongoing.pause.set(purpose, Some(before.map_or((mode, until_us), wider)));
         self.update_active_expiry();
         self.engine.shard.eviction_enabled = false;
@@ -205,7 +69,7 @@ impl Core {
             self.ongoing.pause.quiescence_waiters.iter().any(is_own)
         };
         let is_done = |session: &Session| {
-            let waits = session.is_command_blocked()
+            let waits = session.is_command_blocked
                 && session.activity.last_command.is_some_and(CommandSpec::writes);
             !session.has_started_writing()
                 && session.replies.pending_write_count() <= usize::from(waits)
@@ -242,20 +106,14 @@ impl Core {
     /// Ends a client pause on all cores, after it has failed on one of them. It runs
     /// `CLIENT UNPAUSE` as a *fan-out* (a command that awaits other cores) without a client.
     pub(crate) fn abort_pause(&mut self) {
-        let args = OwnedArgs::default();
-        let spec = table::spec_by_name("client|unpause");
-        let context = internal_request_context(spec, args.as_args(), DbId(0), Protocol::Resp2);
-        let fan_out =
-            FanOut::new(NO_CLIENT, context.meta, OwnedArgs::default(), FanOutKind::Reports);
-        let fan_out = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.expect_responses(fan_out, usize::from(self.cores));
-        self.request_reports(fan_out, NO_CLIENT, &context);
+        let index = self.ongoing.fan_outs.add_internal("client|unpause", &[], FanOutKind::Reports);
+        self.request_reports(index);
     }
 
     /// Whether writes are paused for this purpose and this core is quiescent. In a cluster, all
     /// in-sync replicas then have its clients' writes.
     pub fn is_quiescent_for(&mut self, purpose: PausePurpose) -> bool {
-        let is_quiescent = self.ongoing.pause.pauses[purpose as usize].is_some()
+        let is_quiescent = self.ongoing.pause.is_for(purpose)
             && self.has_finished_writes()
             && (purpose != PausePurpose::Handover || self.engine.gate.replicas.is_fully_acked());
         self.ongoing.pause.is_quiescent |= is_quiescent;
@@ -267,7 +125,7 @@ impl Core {
     fn update_final_snapshot_pause(&mut self, now: TurnTime) {
         let (wants_pause, is_paused) = (
             self.shared.snapshots.pause_holder().is_some(),
-            self.ongoing.pause.is_for_final_snapshot(),
+            self.ongoing.pause.is_for(PausePurpose::FinalSnapshot),
         );
         if self.engine.draining || !wants_pause && !is_paused {
             return;
@@ -363,21 +221,26 @@ impl Core {
         spec: &'static CommandSpec,
     ) -> bool {
         let stops = self.ongoing.pause.covers(spec);
-        if stops && self.ongoing.pause.closes_session(session) {
+        let has_left = session.socket.is_eof && session.close_state == CloseState::Open;
+        if stops && has_left && self.ongoing.pause.drops_input_on_disconnect() {
             session.close_after_replies();
         } else if stops {
-            session.stop_reason = StopReason::Paused;
-            session.activity.last_command = Some(spec);
-            self.sessions.blocked_count += 1;
-            self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
+            self.pause_session(session, spec);
         }
         stops
+    }
+
+    /// Stops a session before a command, until [`Self::resume_paused_clients`].
+    pub(crate) fn pause_session(&mut self, session: &mut Session, spec: &'static CommandSpec) {
+        session.activity.last_command = Some(spec);
+        self.sessions.blocked_count += 1;
+        self.ongoing.parked.add_client(WakeOn::PauseEnds, session, StopReason::Paused);
     }
 
     /// Whether the node is waiting for its replicas before it shuts down.
     #[must_use]
     pub fn is_shutdown_awaiting_replicas(&self) -> bool {
-        self.ongoing.pause.is_for_shutdown()
+        self.ongoing.pause.is_for(PausePurpose::Shutdown)
     }
 
     /// At shutdown, drops the paused commands and refuses further writes, because another server
@@ -402,9 +265,8 @@ impl Core {
             && !self.engine.draining
             && self.shared.replicas.acking_replicas() > 0
         {
-            let (spec, args) = (table::spec_by_name("shutdown"), OwnedArgs::default());
-            let context =
-                internal_request_context(spec, args.as_args(), session.db, session.protocol);
+            let meta = RequestMeta::internal(table::spec_by_name("shutdown"));
+            let context = meta.with_args(Args::EMPTY, TurnTime::default());
             // It awaits no responses, and only keeps a place for the error reply.
             let fan_out = self.begin_fan_out(session, &context, FanOutKind::Reports, 0, false);
             self.ongoing.parked.add_command(WakeOn::Shutdown, fan_out);
@@ -429,19 +291,16 @@ impl Core {
 
     /// Ends the pauses that have timed out, or all of them if `all`.
     pub(crate) fn expire_pauses(&mut self, all: bool, now: TurnTime) {
-        for purpose in PausePurpose::ALL {
-            if self.ongoing.pause.pauses[purpose as usize]
-                .is_some_and(|(_, until_us)| all || until_us <= now.mono_us)
-            {
-                self.unpause(purpose, now);
-            }
+        let has_ended = |(.., until_us): &&(_, _, u64)| all || *until_us <= now.mono_us;
+        while let Some(&(purpose, ..)) = self.ongoing.pause.pauses.iter().find(has_ended) {
+            self.unpause(purpose, now);
         }
     }
 
     /// The fault that prevents this core from serving, if any.
     #[must_use]
     pub fn service_fault(&self, now: TurnTime) -> Option<ServiceFault> {
-        let is_hung = self.ongoing.pause.is_debug_sleep();
+        let is_hung = self.ongoing.pause.is_for(PausePurpose::Sleep);
         is_hung.then_some(ServiceFault::CoreHung).or_else(|| self.engine.storage_fault(now))
     }
 }

@@ -23,67 +23,28 @@
 
 use std::sync::Arc;
 
-use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
+use eagle_resp::{OwnedArgs, number::parse_u64};
 use eagle_shard::{
-    call::{DbId, UnixMs},
     command::{list::lmove, stream::wait},
-    keyspace::change::KeyChange,
-    shard::Shard,
     spec::{CommandRoute, MultiKeyPlan},
 };
 
 use crate::{
     core::{
         Core,
-        blocked::keys::{BlockedClient, BlockedClients, DbKey},
+        blocked::keys::{BlockedClient, DbKey},
         cluster::redirect,
-        dispatch::context::copy_args,
-        rpc::link::GatedResponse,
+        rpc::{link::GatedResponse, merge::encode_error},
     },
     engine::{
         durability::commit_gate::DurablePosition,
         execute::{ExecOutcome, NoReply},
         locks::KeyHashes,
-        request::{
-            PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta,
-            internal_request_context,
-        },
+        request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, WakeReason},
     },
-    origin::{ConnId, CoreId, TurnTime},
+    origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     shared::holds::waiters::WaiterClaim,
-    table,
 };
-
-/// Why a client was unblocked. The keys' core sends it as one byte, followed by its payload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub(crate) enum WakeReason {
-    /// The client was served. The reply follows.
-    Reply = b'+',
-    /// No data: the timeout expired, or the wait was cancelled.
-    NoData = b'0',
-    /// The client is next, and this core has locked its keys. The response to a
-    /// `RequestKind::TryLock` follows. If all keys are on this shard, so do the arguments as of the
-    /// start of the wait.
-    KeysLocked = b'!',
-    /// The server has become a replica.
-    Demoted = b'<',
-    /// The reply exceeds the output limit.
-    Truncated = b'/',
-    /// The reply exposes data that can never become durable.
-    Failed = b'-',
-}
-
-impl WakeReason {
-    const ALL: [Self; 6] =
-        [Self::Reply, Self::NoData, Self::KeysLocked, Self::Demoted, Self::Truncated, Self::Failed];
-
-    /// Parses the first argument sent by [`Core::send_unblocked`].
-    pub(crate) fn from_args(args: Args<'_>) -> Self {
-        let is_match = |wake_reason: &Self| args[0] == [*wake_reason as u8];
-        Self::ALL.into_iter().find(is_match).expect("cores only send valid wake reasons")
-    }
-}
 
 impl Core {
     /// Whether there are ready keys that may be served now. Nothing is served once a pause is
@@ -95,19 +56,7 @@ impl Core {
             && !self.engine.transactions.in_atomic_group()
             && !self.ongoing.pause.is_quiescent()
     }
-}
 
-impl BlockedClients {
-    /// Handles a change that may make a key ready.
-    #[cold]
-    pub(crate) fn signal_key_change(&mut self, shard: &Shard, change: KeyChange<'_>) {
-        // At time 0, no key counts as expired.
-        let kind = |db, key: &[u8]| shard.type_of(db, shard.key(key), UnixMs(0));
-        self.signal_change(change, kind);
-    }
-}
-
-impl Core {
     /// Blocks a client because its keys have no data for it.
     pub(crate) fn block_client(
         &mut self,
@@ -134,7 +83,7 @@ impl Core {
             _ => Vec::new(),
         };
         let args = match &last_ids[..] {
-            [] => copy_args(context.args),
+            [] => context.args.into(),
             last_ids => wait::resolve_dollar_ids(context.args, last_ids.iter().map(Vec::as_slice)),
         };
         let request = PeerRequest { first_arg: 0, ..request.clone() };
@@ -235,11 +184,11 @@ impl Core {
             Some(None) => {}
             // The client's core runs the command, which then fails.
             Some(Some(_)) if waiter.request.kind != RequestKind::RunBlocking => {
-                let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
+                let context = meta.with_args(args, now);
                 return self.lock_keys_for_waiter(waiter_id, waiter, &context);
             }
             Some(Some(line)) => {
-                self.reply_to_waiter(waiter_id, format!("-{line}\r\n").into_bytes(), None);
+                self.reply_to_waiter(waiter_id, encode_error(line), None);
                 return true;
             }
             None => return false,
@@ -348,11 +297,8 @@ impl Core {
         }
         let writes = context.meta.spec.writes();
         self.engine.locks.lock(writes, &hashes);
-        let (mut lock_response, reason) =
-            (Vec::new(), if writes { self.engine.reserve_for_transaction(None) } else { None });
-        if let Some(reason) = reason {
-            Reply::new(&mut lock_response, context.meta.protocol).error_line(reason);
-        }
+        let error = if writes { self.engine.reserve_for_transaction(None) } else { None };
+        let lock_response = error.map(encode_error).unwrap_or_default();
         let mut payload = vec![&lock_response[..]];
         if waiter.request.kind == RequestKind::RunBlocking {
             payload.extend(waiter.args.as_args());
@@ -389,14 +335,9 @@ impl Core {
     }
 
     /// Unblocks a client, and notifies its core of the reason.
-    fn unblock_waiter(&mut self, waiter_id: u64, wake_reason: WakeReason, payload: &[&[u8]]) {
+    fn unblock_waiter(&mut self, waiter_id: u64, reason: WakeReason, payload: &[&[u8]]) {
         if let Some(waiter) = self.remove_waiter(waiter_id) {
-            self.send_unblocked(
-                waiter.client_core,
-                waiter.request.request_id,
-                wake_reason,
-                payload,
-            );
+            self.send_unblocked(waiter.client_core, waiter.request.request_id, reason, payload);
         }
     }
 
@@ -425,24 +366,13 @@ impl Core {
         &mut self,
         to: CoreId,
         request_id: RequestId,
-        wake_reason: WakeReason,
+        reason: WakeReason,
         payload: &[&[u8]],
     ) {
-        let tag = [wake_reason as u8];
-        let args: OwnedArgs = std::iter::once(&tag[..]).chain(payload.iter().copied()).collect();
-        let context = internal_request_context(
-            table::spec_by_name("client|unblock"),
-            args.as_args(),
-            DbId(0),
-            Protocol::Resp2,
-        );
-        self.send_request(
-            to,
-            request_id,
-            ConnId { index: 0, generation: 0 },
-            RequestKind::BlockingEnded,
-            &context,
-        );
+        let args: OwnedArgs = payload.iter().copied().collect();
+        let context = RequestMeta::internal(&wait::CHECK_READY)
+            .with_args(args.as_args(), TurnTime::default());
+        self.send_request(to, request_id, NO_CLIENT, RequestKind::BlockingEnded(reason), &context);
         self.count_response_memory(to, None, context.args.bytes_len());
     }
 
@@ -468,10 +398,8 @@ impl Core {
             let (meta, args) = (waiter.request.meta, waiter.args.as_args());
             let keys = redirect::command_keys(meta.spec, args);
             if let Some(reason) = self.redirect_for_keys(meta.spec, &keys, meta.slot_check) {
-                let mut line = Vec::new();
-                Reply::new(&mut line, meta.protocol).error_line(&reason.to_string());
                 let durable_position = self.redirect_durable_position(&reason);
-                self.reply_to_waiter(waiter_id, line, durable_position);
+                self.reply_to_waiter(waiter_id, encode_error(reason.to_string()), durable_position);
             }
         }
     }

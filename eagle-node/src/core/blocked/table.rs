@@ -57,9 +57,10 @@ impl ParkedTable {
         self.0[event as usize].push(ParkedEntry::Command(fan_out));
     }
 
-    /// Parks a stopped session.
-    pub(crate) fn add_client(&mut self, event: WakeOn, session: &Session) {
-        self.0[event as usize].push(ParkedEntry::Client(session.conn, session.stop_reason));
+    /// Stops a session, and parks it.
+    pub(crate) fn add_client(&mut self, event: WakeOn, session: &mut Session, reason: StopReason) {
+        session.stop_reason = reason;
+        self.0[event as usize].push(ParkedEntry::Client(session.conn, reason));
     }
 
     /// Whether anything waits for an event.

@@ -7,17 +7,15 @@
 //!
 //! `CLIENT UNBLOCK` only affects blocking commands, never a pause, as in Redis 7.2.
 
-use eagle_resp::Reply;
 use eagle_shard::spec::CommandFlags;
 
 use crate::{
     core::{
         Core,
-        blocked::{pause::PauseState, serving::WakeReason},
-        connection::{CloseState, Session, StopReason, input::InputBuffer, table::SessionTable},
-        rpc::message::RequestOutcome,
+        connection::{Session, StopReason, input::InputBuffer, table::SessionTable},
+        rpc::{merge::encode_error, message::RequestOutcome},
     },
-    engine::request::RequestKind,
+    engine::request::{RequestKind, WakeReason},
     origin::{ConnId, CoreId, TurnTime},
 };
 
@@ -66,32 +64,12 @@ impl Session {
     }
 }
 
-impl PauseState {
-    /// Whether a session should close instead of pausing, because its client has closed its side.
-    pub(crate) fn closes_session(&self, session: &Session) -> bool {
-        session.socket.is_eof
-            && session.close_state == CloseState::Open
-            && self.drops_input_on_disconnect()
-    }
-}
-
 impl SessionTable {
-    /// Marks a client as blocked.
-    pub(crate) fn mark_blocked(&mut self, conn: ConnId) {
-        if let Some(session) = self.get_mut(conn)
-            && !std::mem::replace(&mut session.is_command_blocked, true)
-        {
-            self.blocked_count += 1;
-        }
-    }
-
-    /// Marks a client as unblocked, before its command is retried.
-    pub(crate) fn mark_unblocked(&mut self, conn: ConnId) {
-        if let Some(session) = self.get_mut(conn)
-            && std::mem::take(&mut session.is_command_blocked)
-        {
-            self.blocked_count -= 1;
-        }
+    /// Marks a client as blocked, or as unblocked before its command is retried.
+    pub(crate) fn set_blocked(&mut self, conn: ConnId, is_blocked: bool) {
+        let Some(session) = self.get_mut(conn) else { return };
+        let before = std::mem::replace(&mut session.is_command_blocked, is_blocked);
+        self.blocked_count = self.blocked_count + usize::from(is_blocked) - usize::from(before);
     }
 }
 
@@ -167,13 +145,10 @@ impl Core {
         let Some(session) = self.sessions.get_mut(conn) else {
             return;
         };
-        let mut reply_override = (mode != UnblockMode::Timeout).then(Vec::new);
         // A failover group only closes the connection. Celery's workers exit after the error.
         let is_silent = mode == UnblockMode::Demoted && self.config.cluster.is_failover_group();
-        let error_line = mode.error_line().filter(|_| !is_silent);
-        if let (Some(reply), Some(line)) = (&mut reply_override, error_line) {
-            Reply::new(reply, session.protocol).error_line(line);
-        }
+        let error = mode.error_line().filter(|_| !is_silent).map(encode_error);
+        let reply_override = (mode != UnblockMode::Timeout).then(|| error.unwrap_or_default());
         if mode == UnblockMode::Demoted {
             session.close_after_replies();
         }

@@ -21,7 +21,7 @@ use super::redirect::SlotView;
 use crate::{
     config::Config,
     core::{
-        Core, blocked::pause::may_replicate, call::NodeHandler, connection::Session,
+        Core, blocked::pause_state::may_replicate, call::NodeHandler, connection::Session,
         dispatch::context::DispatchFlow,
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -46,7 +46,7 @@ const LEASE_WAIT_US: u64 = 1_000_000;
 const STALE_ADDRESS_US: u64 = 5_000_000;
 
 /// What a core knows of its node's role in a failover group.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct GroupGate {
     service: GroupService,
     /// Until when commands wait, in monotonic microseconds. `None` while the node serves.
@@ -76,19 +76,6 @@ pub(super) struct GroupInput<'a> {
 }
 
 impl GroupGate {
-    pub(super) fn new() -> Self {
-        Self {
-            service: GroupService::AwaitingRole,
-            wait_until_us: None,
-            primary_epoch: None,
-            is_unleased: false,
-            first_current_client: 0,
-            is_named: false,
-            misdirected_until_us: 0,
-            joined_us: 0,
-        }
-    }
-
     /// Whether commands that use data run.
     pub(super) fn is_open(&self) -> bool {
         matches!(self.service, GroupService::Primary | GroupService::Replica)
@@ -300,7 +287,7 @@ fn check_without_lease(
         return None;
     }
     if uses_data && gate.is_waiting() {
-        core.park_until_slots_settle(session, spec);
+        core.pause_session(session, spec);
         return Some(DispatchFlow::Wait);
     }
     let has_data = gate.primary_epoch.is_some();

@@ -10,7 +10,7 @@
 //! in-sync replicas have acknowledged a numbered *batch* of the core's replication stream. The
 //! *replica gate* tracks which keys have unacknowledged changes.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use eagle_resp::{OwnedArgs, Reply};
 use eagle_shard::{
@@ -23,21 +23,18 @@ use super::redirect::SlotRedirect;
 use crate::{
     core::{
         Core,
-        blocked::table::WakeOn,
-        connection::{Session, StopReason},
+        connection::Session,
+        jobs::MigratedKeys,
+        rpc::merge::encode_error,
         transaction::fan_out::{FanOut, FanOutKind},
     },
     engine::{
         durability::commit_gate::{DurabilityLevel, DurablePosition},
-        request::{RequestContext, RequestKind, RequestMeta, RequestScope},
+        request::{RequestKind, RequestMeta, RequestScope},
     },
     origin::TurnTime,
     shared::SharedState,
 };
-
-/// The keys that the target of a `MIGRATE` has acknowledged. The job sets them before it ends, also
-/// if other keys have failed.
-pub type MigratedKeys = Arc<OnceLock<OwnedArgs>>;
 
 impl Core {
     /// Deletes the migrated keys when the `MIGRATE` job ends. This is part of the client's
@@ -55,10 +52,7 @@ impl Core {
         let (migrated, conn, meta) = (Arc::clone(migrated), fan_out.conn, fan_out.meta);
         match result {
             Ok(found) => fan_out.merge_arg = found,
-            Err(line) => {
-                Reply::new(fan_out.reply_override.insert(Vec::new()), meta.protocol)
-                    .error_line(&line);
-            }
+            Err(line) => fan_out.reply_override = Some(encode_error(line)),
         }
         let shards =
             self.group_by_shard(migrated.get().into_iter().flat_map(|keys| keys.as_args().iter()));
@@ -70,8 +64,7 @@ impl Core {
             let del_args: OwnedArgs =
                 [&b"DEL"[..]].into_iter().chain(keys.as_args().iter()).collect();
             let meta = RequestMeta::plain(DEL, meta.db, meta.protocol);
-            let context =
-                RequestContext { meta, args: del_args.as_args(), reply_bytes_max: usize::MAX, now };
+            let context = meta.with_args(del_args.as_args(), now);
             let context = context.in_scope(RequestScope::Transaction);
             self.request_part(*core, index, part, conn, RequestKind::RunLocked, &context);
         }
@@ -175,10 +168,7 @@ pub(super) fn waits_for_search(
     let waits = spec.traits.contains(CommandTraits::MOVES_KEYS)
         && core.shared.cluster.migrations.key_moves.is_paused(mono_us);
     if waits {
-        // Commands that wait for memory are retried by a short timer.
-        session.stop_reason = StopReason::AwaitsCredit;
-        core.ongoing.parked.add_client(WakeOn::Memory, session);
-        core.ongoing.schedule_memory_retry(TurnTime { mono_us, ..TurnTime::default() });
+        core.ongoing.retry_session_soon(session, TurnTime { mono_us, ..TurnTime::default() });
     }
     waits
 }

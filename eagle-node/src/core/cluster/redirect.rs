@@ -24,7 +24,7 @@ use eagle_resp::{Args, Reply};
 use eagle_shard::{
     call::DbId,
     dash::HashedKey,
-    slot::{SLOT_COUNT, SlotId},
+    slot::{SlotBits, SlotId},
     spec::{CommandGroup, CommandSpec, CommandTraits},
 };
 use smallvec::SmallVec;
@@ -76,9 +76,9 @@ pub(crate) enum SlotRedirect {
     /// No node owns the slot.
     Unbound,
     /// Another node owns the slot: the slot, and that node's host and port.
-    Moved(SlotId, String, u16),
+    Moved(SlotId, String),
     /// The migration target has the key: the slot, and that node's host and port.
-    Ask(SlotId, String, u16),
+    Ask(SlotId, String),
 }
 
 impl fmt::Display for SlotRedirect {
@@ -98,14 +98,14 @@ impl fmt::Display for SlotRedirect {
                 out.write_str("CLUSTERDOWN The cluster is down and only accepts read commands")
             }
             Self::Unbound => out.write_str("CLUSTERDOWN Hash slot not served"),
-            Self::Moved(slot, host, port) => write!(out, "MOVED {} {host}:{port}", slot.get()),
-            Self::Ask(slot, host, port) => write!(out, "ASK {} {host}:{port}", slot.get()),
+            Self::Moved(slot, address) => write!(out, "MOVED {} {address}", slot.get()),
+            Self::Ask(slot, address) => write!(out, "ASK {} {address}", slot.get()),
         }
     }
 }
 
 /// A core's view of the cluster.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SlotView {
     /// The version of the cached view.
     version: u64,
@@ -115,10 +115,10 @@ pub(crate) struct SlotView {
     /// Other nodes' slots that a client has deleted here: each one's owner, and until when this
     /// node may claim it, in monotonic microseconds.
     claimable_slots: BTreeMap<u16, (NodeId, u64)>,
-    /// Bitmap of the slots that are served and have all their keys here.
-    served_slots: Box<[u64; SLOT_COUNT / 64]>,
-    /// Bitmap of the slots of the primary that this node replicates.
-    replicated_slots: Box<[u64; SLOT_COUNT / 64]>,
+    /// The slots that are served and have all their keys here.
+    served_slots: Option<SlotBits>,
+    /// The slots of the primary that this node replicates.
+    replicated_slots: Option<SlotBits>,
     /// When a Raft leader was last known, in monotonic microseconds; 0 if never.
     leader_seen_us: u64,
     /// The time of the last refresh, in monotonic microseconds.
@@ -145,25 +145,8 @@ pub(crate) struct SlotView {
 
 impl SlotView {
     fn new(config: &Config) -> Self {
-        Self {
-            version: u64::MAX,
-            view: None,
-            departed_nodes: Vec::new(),
-            claimable_slots: BTreeMap::new(),
-            served_slots: Box::new([0; SLOT_COUNT / 64]),
-            replicated_slots: Box::new([0; SLOT_COUNT / 64]),
-            leader_seen_us: 0,
-            refreshed_us: 0,
-            lease_until_us: u64::MAX,
-            primary_since_us: None,
-            is_serving: false,
-            is_cluster_up: false,
-            served_epoch: None,
-            pending_promotion: None,
-            migrations: MigrationView::default(),
-            group_gate: config.cluster.is_failover_group().then(GroupGate::new),
-            scripts: AdoptedScripts::default(),
-        }
+        let group_gate = config.cluster.is_failover_group().then(GroupGate::default);
+        Self { version: u64::MAX, lease_until_us: u64::MAX, group_gate, ..Self::default() }
     }
 
     /// The gate of a failover group, and the facts that it depends on.
@@ -185,12 +168,12 @@ impl SlotView {
 
     #[inline]
     pub(crate) fn serves_slot(&self, slot: SlotId) -> bool {
-        self.served_slots[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
+        self.served_slots.as_ref().is_some_and(|slots| slots.contains(slot))
     }
 
     /// Whether this node, as a replica, serves the command's reads on a slot.
     fn allows_replica_read(&self, spec: &CommandSpec, slot: SlotId, slot_check: SlotCheck) -> bool {
-        self.replicated_slots[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
+        self.replicated_slots.as_ref().is_some_and(|slots| slots.contains(slot))
             && matches!(slot_check, SlotCheck::Checked { reads_replicas: true, .. })
             && spec.shard_channels.is_empty()
     }
@@ -247,8 +230,7 @@ impl SlotView {
     /// Recomputes which slots are served. `confirmed_epoch` is the election epoch in which this
     /// node is confirmed to serve.
     fn recompute_served_slots(&mut self, config: &Config, confirmed_epoch: u64) {
-        self.served_slots.fill(0);
-        self.replicated_slots.fill(0);
+        (self.served_slots, self.replicated_slots) = (None, None);
         let Some(view) = &self.view else {
             (self.is_serving, self.is_cluster_up) = (false, false);
             return;
@@ -269,23 +251,18 @@ impl SlotView {
         let serves = has_role && self.refreshed_us <= self.lease_until_us;
         self.is_serving = serves && self.is_cluster_up;
         if self.group_gate.is_some() {
-            return self.served_slots.fill(u64::MAX);
+            self.served_slots = Some(SlotBits::from_iter([]).complement());
+            return;
         }
         let election_epoch =
             group.filter(|group| !group.replicas.is_empty()).map(|group| group.primary_epoch);
         if self.is_serving {
-            for slot in view.topology.slots_of(view.me).iter() {
-                self.served_slots[slot.index() / 64] |= 1 << (slot.index() % 64);
-            }
-            if let Some(group) = view.topology.group_of(view.me).filter(|of| of.primary != view.me)
-            {
-                for slot in view.topology.slots_of(group.primary).iter() {
-                    self.replicated_slots[slot.index() / 64] |= 1 << (slot.index() % 64);
-                }
-            }
-            for (slot, _) in view.topology.key_migrations() {
-                self.served_slots[slot.index() / 64] &= !(1 << (slot.index() % 64));
-            }
+            let is_whole = |slot: &SlotId| view.topology.key_migration(*slot).is_none();
+            self.served_slots =
+                Some(view.topology.slots_of(view.me).iter().filter(is_whole).collect());
+            let group = view.topology.group_of(view.me).filter(|of| of.primary != view.me);
+            self.replicated_slots =
+                group.map(|of| view.topology.slots_of(of.primary).iter().collect());
             self.served_epoch = election_epoch;
         }
         // At startup, no leader is known yet.
@@ -293,9 +270,7 @@ impl SlotView {
             !serves && is_covered && (self.is_cluster_up || self.leader_seen_us == 0);
         self.pending_promotion = self.next_promotion(election_epoch, do_clients_wait);
     }
-}
 
-impl SlotView {
     /// Computes until when clients wait for this node, which was elected at epoch `election_epoch`.
     /// They do not wait for a primary that has already served in that epoch.
     fn next_promotion(
@@ -540,7 +515,7 @@ impl Core {
         if matches!(redirect, SlotRedirect::ClusterDown | SlotRedirect::ReadOnly)
             && self.is_promotion_pending()
         {
-            self.park_until_slots_settle(session, spec);
+            self.pause_session(session, spec);
             return Some(DispatchFlow::Wait);
         }
         if is_exec {
@@ -574,18 +549,11 @@ impl Core {
         let slots = self.slot_view.as_deref().filter(|_| slot_check != SlotCheck::Unchecked)?;
         let (first, others) = keys.split_first()?;
         let slot = SlotId::of(first);
-        let is_cross_slot = others.iter().any(|key| SlotId::of(key) != slot);
-        if !is_cross_slot
-            && (slots.serves_slot(slot) || slots.allows_replica_read(spec, slot, slot_check))
-        {
-            return None;
+        if others.iter().all(|key| SlotId::of(key) == slot) {
+            return self.redirect_for_slot(spec, slot, keys.iter().copied(), slot_check);
         }
         let owner = slots.view.as_deref().and_then(|view| view.topology.owner(slot));
-        match owner {
-            None => Some(SlotRedirect::Unbound),
-            Some(_) if is_cross_slot => Some(SlotRedirect::CrossSlot),
-            Some(_) => self.redirect_for_slot(spec, slot, keys.iter().copied(), slot_check),
-        }
+        Some(if owner.is_some() { SlotRedirect::CrossSlot } else { SlotRedirect::Unbound })
     }
 
     /// The redirect or error for keys of a slot, if they are not served here.
@@ -626,11 +594,14 @@ impl Core {
         {
             return None;
         }
+        let address = |node| {
+            let Some(node) = view.topology.node(node) else { return ":0".to_owned() };
+            let port = node.addresses.port_of(slot, uses_tls);
+            format!("{}:{port}", endpoint(&node.addresses, &self.config))
+        };
         let serves_import = is_importing && admit_to_import(&self.shared, spec, is_asking);
         if migrating_to.is_none() && !serves_import {
-            let moved = |(host, port)| SlotRedirect::Moved(slot, host, port);
-            return (owner != view.me)
-                .then(|| moved(redirect_address(&self.config, view, owner, slot, uses_tls)));
+            return (owner != view.me).then(|| SlotRedirect::Moved(slot, address(owner)));
         }
         if !spec.shard_channels.is_empty()
             || self.core_of_slot(slot) != self.id
@@ -650,10 +621,7 @@ impl Core {
             }
             _ if missing.is_empty() => None,
             Some(_) if !present.is_empty() => Some(SlotRedirect::PartlyMigrated),
-            Some(to) => {
-                let (host, port) = redirect_address(&self.config, view, to, slot, uses_tls);
-                Some(SlotRedirect::Ask(slot, host, port))
-            }
+            Some(to) => Some(SlotRedirect::Ask(slot, address(to))),
             None => (present.len() + missing.len() > 1).then_some(SlotRedirect::PartlyMigrated),
         }
     }
@@ -690,23 +658,4 @@ impl Core {
         self.refuse_request(from, request, args, (None, &redirect.to_string()), position);
         true
     }
-
-    /// The core that owns the keys of a slot.
-    #[inline]
-    pub(crate) fn core_of_slot(&self, slot: SlotId) -> CoreId {
-        CoreId(self.slot_map.shard_of(slot.get(), self.cores))
-    }
-}
-
-/// The host and port at which a node serves a slot.
-fn redirect_address(
-    config: &Config,
-    view: &ClusterView,
-    node: NodeId,
-    slot: SlotId,
-    uses_tls: bool,
-) -> (String, u16) {
-    let Some(node) = view.topology.node(node) else { return (String::new(), 0) };
-    let port = node.addresses.port_of(slot, uses_tls);
-    (endpoint(&node.addresses, config), port)
 }

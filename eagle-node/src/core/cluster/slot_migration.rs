@@ -19,13 +19,7 @@ use eagle_shard::{
 };
 
 use crate::{
-    core::{
-        Core,
-        blocked::table::WakeOn,
-        call::NodeHandler,
-        connection::{Session, StopReason},
-        search::consistency::DataPlacement,
-    },
+    core::{Core, call::NodeHandler, connection::Session, search::consistency::DataPlacement},
     engine::request::SlotCheck,
     shared::cluster::migration::{IncomingMigration, SlotMigrations},
     table::CommandRow,
@@ -56,11 +50,6 @@ impl MigrationView {
         if self.frozen_slots.is_none() {
             self.frozen_slots = migrations.frozen_slots();
         }
-    }
-
-    /// Whether a slot is frozen, so that its clients wait.
-    pub(crate) fn is_frozen(&self, slot: SlotId) -> bool {
-        self.frozen_slots.as_ref().is_some_and(|frozen| frozen.contains(slot))
     }
 }
 
@@ -113,7 +102,7 @@ impl Core {
         {
             return false;
         }
-        self.park_until_slots_settle(session, row.spec);
+        self.pause_session(session, row.spec);
         true
     }
 
@@ -169,7 +158,8 @@ impl Core {
 
     /// Whether a slot is frozen, so that its clients wait.
     pub(crate) fn is_slot_frozen(&self, slot: SlotId) -> bool {
-        self.slot_view.as_ref().is_some_and(|slots| slots.migrations.is_frozen(slot))
+        let frozen = self.slot_view.as_ref().and_then(|it| it.migrations.frozen_slots.as_ref());
+        frozen.is_some_and(|frozen| frozen.contains(slot))
     }
 
     /// Whether this node owns a slot and it is not migrating, even if the node is not serving.
@@ -185,18 +175,6 @@ impl Core {
     /// The incoming slot migrations.
     pub(crate) fn incoming_migrations(&self) -> &[Arc<IncomingMigration>] {
         self.slot_view.as_ref().map_or(&[], |slots| &slots.migrations.incoming_migrations)
-    }
-
-    /// Parks a command before it starts, until this node knows whether it serves the keys.
-    pub(crate) fn park_until_slots_settle(
-        &mut self,
-        session: &mut Session,
-        spec: &'static CommandSpec,
-    ) {
-        session.stop_reason = StopReason::Paused;
-        session.activity.last_command = Some(spec);
-        self.sessions.blocked_count += 1;
-        self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
     }
 }
 

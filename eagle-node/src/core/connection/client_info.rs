@@ -2,11 +2,9 @@
 
 use std::fmt::Write as _;
 
-use eagle_shard::spec::CommandSpec;
-
 use super::Session;
 use crate::{
-    core::{notify::tracking::TrackingMode, rpc::report::SubscriptionKind},
+    core::{notify::tables::TrackingMode, rpc::report::SubscriptionKind},
     origin::{PeerAddr, TurnTime, local_address, remote_address, seconds_since},
 };
 
@@ -15,14 +13,10 @@ pub(crate) fn client_info(session: &Session, now: TurnTime) -> String {
     format_client_info(session, session.activity.last_command.map_or("NULL", |spec| spec.name), now)
 }
 
-/// The `CLIENT LIST` line of a client that is executing `spec`.
-pub(crate) fn client_info_during(session: &Session, spec: &CommandSpec, now: TurnTime) -> String {
-    format_client_info(session, spec.name, now)
-}
-
+/// The line of a client that is executing `command`.
 /// The fields are in the order of Redis 7.4, followed by Redis 8's traffic counters. An idle
 /// connection holds no buffers, so those fields are 0.
-fn format_client_info(session: &Session, command: &str, now: TurnTime) -> String {
+pub(crate) fn format_client_info(session: &Session, command: &str, now: TurnTime) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut line = String::with_capacity(400);
     let _ = writeln!(

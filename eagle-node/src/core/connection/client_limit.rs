@@ -4,8 +4,6 @@
 //! bytes show. Until they arrive it is *unidentified*. A node then gets a reserved permit, and any
 //! other client the error. The greeting grants nothing else: a node must still log in.
 
-use eagle_resp::{Protocol, Reply};
-
 use super::{CloseState, Session};
 use crate::{
     core::Core,
@@ -82,10 +80,7 @@ pub(super) fn is_login_overdue(session: &Session, now: TurnTime) -> bool {
 /// Closes a new connection with this error.
 pub(super) fn refuse(session: &mut Session, line: &str) {
     if session.close_state == CloseState::Open {
-        session.replies.write_ready(|out| {
-            Reply::new(out, Protocol::Resp2).error_line(line);
-            None
-        });
+        session.reply_error(line);
         session.close_after_error();
     }
 }

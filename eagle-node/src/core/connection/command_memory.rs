@@ -77,6 +77,12 @@ impl OngoingWork {
     pub(crate) fn schedule_memory_retry(&mut self, now: TurnTime) {
         self.memory_retry_us.get_or_insert(now.mono_us + RETRY_US);
     }
+
+    /// Stops a session until that retry.
+    pub(crate) fn retry_session_soon(&mut self, session: &mut Session, now: TurnTime) {
+        self.parked.add_client(WakeOn::Memory, session, StopReason::AwaitsCredit);
+        self.schedule_memory_retry(now);
+    }
 }
 
 impl Core {
@@ -184,7 +190,7 @@ impl Core {
             let is_fetched = spec.is_some_and(fetches_values);
             let counter = if is_fetched { &memory.fetched } else { &memory.responses };
             let reservation = counter.reserve(bytes).owned_by(&memory.in_messages);
-            self.peers.links[to.index()].outbox.add_reservation(reservation);
+            self.peers.links[to.index()].outbox.growing.reservations.push(reservation);
             self.peers.large_bytes_in_turn += bytes;
         }
     }
@@ -248,9 +254,7 @@ impl Core {
     pub(crate) fn waits_for_script_memory(&mut self, session: &mut Session, now: TurnTime) -> bool {
         let waits = is_script_memory_full(self) && !session.is_internal();
         if waits {
-            session.stop_reason = StopReason::AwaitsCredit;
-            self.ongoing.parked.add_client(WakeOn::Memory, session);
-            self.ongoing.schedule_memory_retry(now);
+            self.ongoing.retry_session_soon(session, now);
         }
         waits
     }

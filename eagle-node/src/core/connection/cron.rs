@@ -21,7 +21,7 @@ use crate::{
         event::CoreActions,
         metrics::stats::CoreStats,
     },
-    engine::durability::commit_gate::DurableWatermarks,
+    engine::{durability::commit_gate::DurableWatermarks, replication::StreamEvent},
     origin::{ConnId, TurnTime},
 };
 
@@ -46,12 +46,6 @@ const UNAUTHENTICATED_OUTPUT_MAX: u64 = 128 << 10;
 const SWEEP_US_MAX: u64 = 5_000_000;
 /// The number of ticks for one scan of the whole session table.
 const SWEEP_TICKS: usize = 10;
-
-/// Counts a connection that is closed because it exceeded a limit.
-fn count_exceeded_limit(exceeded: &ExceededLimit, stats: &mut CoreStats) {
-    stats.closed_by_output_limit += u64::from(*exceeded == ExceededLimit::Output);
-    stats.closed_by_input_limit += u64::from(*exceeded == ExceededLimit::Input);
-}
 
 impl SessionTable {
     /// The largest connection buffers that the clients cron saw in the last two seconds.
@@ -86,8 +80,7 @@ impl Core {
             }
             let exceeded = exceeded_limit(session, &self.config, now);
             if let Some(exceeded) = &exceeded {
-                count_exceeded_limit(exceeded, &mut self.metrics.stats);
-                exceeded.log(session);
+                exceeded.report(session, &mut self.metrics.stats);
             }
             if exceeded.is_some() || session.close_state == CloseState::Immediate {
                 session.close_state = CloseState::Closed;
@@ -96,13 +89,8 @@ impl Core {
             }
             apply_backpressure(session, input_max, actions);
             if session.replies.is_sendable(watermarks) {
-                match update_linger(session, is_crowded, now) {
-                    LingerState::No => actions.send.push(conn),
-                    LingerState::Starts => {
-                        let until_us = session.output_timers.linger_until_us;
-                        insert_by_deadline(&mut self.sessions.lingering, conn, until_us);
-                    }
-                    LingerState::Continues => {}
+                if !should_linger(session, &mut self.sessions.lingering, is_crowded, now) {
+                    actions.send.push(conn);
                 }
             } else {
                 if let Some(buffer) = session.replies.reclaim_buffer() {
@@ -193,7 +181,7 @@ impl Core {
             if session.is_replica()
                 && now.mono_us.saturating_sub(session.activity.active_us) < SWEEP_US_MAX
             {
-                self.engine.replication.report_replica_alive(session.id);
+                self.engine.replication.add(StreamEvent::ReplicaAlive(session.id));
             }
             if self.sessions.idle_tracker.check_idle(session, &self.config, now)
                 || exceeded_limit(session, &self.config, now).is_some()
@@ -222,9 +210,11 @@ enum ExceededLimit {
 }
 
 impl ExceededLimit {
-    /// Logs which client is closed, and why.
+    /// Counts and logs which client is closed, and why.
     #[cold]
-    fn log(&self, session: &Session) {
+    fn report(self, session: &Session, stats: &mut CoreStats) {
+        stats.closed_by_output_limit += u64::from(self == Self::Output);
+        stats.closed_by_input_limit += u64::from(self == Self::Input);
         let (id, name) = (session.id, String::from_utf8_lossy(&session.identity.name));
         match self {
             Self::Output => tracing::warn!(
@@ -270,38 +260,31 @@ fn exceeded_limit(session: &mut Session, config: &Config, now: TurnTime) -> Opti
     (session.query_bytes() as u64 > limit).then_some(ExceededLimit::Input)
 }
 
-/// Whether replies are held back for later ones.
-enum LingerState {
-    No,
-    Starts,
-    Continues,
-}
-
 /// Decides whether to hold a session's replies back for later ones: once while replies are pending
 /// from other cores, and on a crowded core repeatedly while requests remain.
-fn update_linger(session: &mut Session, is_crowded: bool, now: TurnTime) -> LingerState {
+fn should_linger(
+    session: &mut Session,
+    lingering: &mut VecDeque<(ConnId, u64)>,
+    is_crowded: bool,
+    now: TurnTime,
+) -> bool {
     let is_pipelining = is_crowded && session.lists.is_backlogged;
+    let until_us = &mut session.output_timers.linger_until_us;
     if !session.replies.has_pending() && !is_pipelining {
-        session.output_timers.linger_until_us = 0;
-        LingerState::No
-    } else if session.output_timers.linger_until_us == 0
-        && session.replies.unsent_bytes() < LINGER_BYTES_MAX
-    {
+        *until_us = 0;
+    } else if *until_us == 0 && session.replies.unsent_bytes() < LINGER_BYTES_MAX {
         let linger_us = match session.replies.pending_count() {
             _ if is_pipelining => LINGER_CROWDED_US,
             0 | 1 => LINGER_US,
             _ => LINGER_PIPELINE_US,
         };
-        session.output_timers.linger_until_us = now.mono_us + linger_us;
-        LingerState::Starts
-    } else if session.output_timers.linger_until_us > now.mono_us {
-        LingerState::Continues
-    } else {
-        if is_pipelining {
-            session.output_timers.linger_until_us = 0;
-        }
-        LingerState::No
+        *until_us = now.mono_us + linger_us;
+        let earlier = lingering.partition_point(|(_, other_us)| *other_us <= *until_us);
+        lingering.insert(earlier, (session.conn, *until_us));
+    } else if is_pipelining && *until_us <= now.mono_us {
+        *until_us = 0;
     }
+    *until_us > now.mono_us
 }
 
 /// Removes the first entries of the lingering queue whose replies have been sent, so that their
@@ -315,12 +298,6 @@ fn drop_ended_lingers(sessions: &mut SessionTable) {
     {
         sessions.lingering.pop_front();
     }
-}
-
-/// Inserts a session into the lingering queue, which is sorted by deadline.
-fn insert_by_deadline(lingering: &mut VecDeque<(ConnId, u64)>, conn: ConnId, until_us: u64) {
-    let later = lingering.iter().rev().take_while(|(_, other_us)| *other_us > until_us).count();
-    lingering.insert(lingering.len() - later, (conn, until_us));
 }
 
 /// Pauses or resumes reading, depending on the pending input. A single incomplete request does not

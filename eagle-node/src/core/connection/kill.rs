@@ -7,35 +7,16 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        rpc::{link::ReportRequest, report::ReportPayload},
+        rpc::{
+            link::{PendingKill, ReportRequest},
+            report::ReportPayload,
+        },
     },
     origin::{ConnId, TurnTime},
 };
 
 /// How long a kill waits at most. A write whose disk has failed never gets its response.
 const WAIT_MAX_US: u64 = 10_000_000;
-
-/// A `CLIENT KILL` that this core has yet to report on. Each core kills its own clients, and
-/// reports their number to the killer's core.
-#[derive(Debug)]
-struct PendingKill {
-    request: ReportRequest,
-    killed: u64,
-    /// The killed clients with writes in progress.
-    writers: Vec<ConnId>,
-    deadline_us: u64,
-}
-
-/// The pending kills of a core.
-#[derive(Debug, Default)]
-pub(crate) struct PendingKills(Vec<PendingKill>);
-
-impl PendingKills {
-    /// Whether a kill waits for this connection, whose session must stay until then.
-    pub(crate) fn awaits(&self, conn: ConnId) -> bool {
-        self.0.iter().any(|kill| kill.writers.contains(&conn))
-    }
-}
 
 /// A transaction that is still waiting for its locks is dropped once it has them, so it does not
 /// count.
@@ -62,8 +43,8 @@ impl Core {
     /// Sends the reports of kills whose victims have no writes in progress any more.
     #[inline]
     pub(crate) fn report_finished_kills(&mut self, now: TurnTime) {
-        if !self.ongoing.pending_kills.0.is_empty() {
-            for kill in std::mem::take(&mut self.ongoing.pending_kills.0) {
+        if !self.peers.pending_kills.is_empty() {
+            for kill in std::mem::take(&mut self.peers.pending_kills) {
                 self.report_or_defer_kill(kill, now);
             }
             self.drain_local_messages(now);
@@ -76,7 +57,7 @@ impl Core {
         });
         // During shutdown (`draining`) it does not wait.
         if !kill.writers.is_empty() && now.mono_us < kill.deadline_us && !self.engine.draining {
-            return self.ongoing.pending_kills.0.push(kill);
+            return self.peers.pending_kills.push(kill);
         }
         self.send_report(kill.request, ReportPayload::Killed(kill.killed));
     }

@@ -12,6 +12,7 @@ use crate::{
         connection::{CloseState, connection_span, table::SessionTable},
         dispatch, moves,
     },
+    engine::replication::StreamEvent,
     origin::{ConnId, PeerAddr, TurnTime},
 };
 
@@ -78,7 +79,7 @@ impl Core {
             self.unblock_on_disconnect(&session);
             moves::on_disconnected(self, &session);
             if session.is_replica() {
-                self.engine.replication.report_replica_disconnect(session.id);
+                self.engine.replication.add(StreamEvent::ReplicaDisconnected(session.id));
             }
             self.sessions.client_memory.remove(&mut session, &self.shared.client_memory);
             if tracing::enabled!(tracing::Level::DEBUG) {

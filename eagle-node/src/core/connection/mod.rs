@@ -47,7 +47,7 @@ use crate::{
     core::{
         connection::state::{HoldWaits, WatchSet},
         moves::placement::ConnectionPlacement,
-        notify::{pubsub::ClientSubscriptions, tracking::ClientTracking},
+        notify::tables::{ClientSubscriptions, ClientTracking},
         replication::ReplicaHandshake,
         transaction::{multi::MultiState, script::ScriptRun},
     },
@@ -369,11 +369,6 @@ impl Session {
     #[must_use]
     pub fn is_internal(&self) -> bool {
         matches!(self.peer, PeerAddr::Internal { .. })
-    }
-
-    /// Whether its command is blocked.
-    pub(super) fn is_command_blocked(&self) -> bool {
-        self.is_command_blocked
     }
 
     /// Whether it is an internal session that works for a command which already holds the key

@@ -25,7 +25,7 @@ use crate::{
 const BYTES_MAX: u64 = u32::MAX as u64;
 
 /// The maximum size of a reply, and the directive that sets it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplyLimit {
     /// Indexed by [`ReplyUse`]. Each use is exempt from one more limit.
     bytes: [usize; 4],

@@ -21,6 +21,7 @@ use crate::{
     core::{
         Core,
         connection::{Session, StopReason, table::SessionTable},
+        event::SocketIo,
     },
     engine::request::RequestContext,
     origin::{ConnId, TurnTime},
@@ -30,23 +31,6 @@ use crate::{
 const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// The periodic timer ends that wait after this many microseconds.
 const WAIT_US_MAX: u64 = 100_000;
-
-/// The sockets of a core's connections.
-pub trait SocketIo: Send {
-    /// Sends these parts in order, as far as the socket buffer allows. Returns the bytes accepted:
-    /// 0 if the connection is closed or does not support direct sends.
-    ///
-    /// The core has no other send in flight on the connection.
-    fn send(&self, conn: ConnId, parts: &[&[u8]]) -> usize;
-
-    /// The number of bytes available to read.
-    fn readable_bytes(&self, conn: ConnId) -> usize;
-
-    /// Receives as many available bytes as fit. Returns the count.
-    ///
-    /// Nothing else receives on the connection.
-    fn receive(&self, conn: ConnId, into: &mut [u8]) -> usize;
-}
 
 /// Sends directly to the socket of the current command's client.
 pub(crate) struct DirectSender<'a> {

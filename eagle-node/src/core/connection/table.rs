@@ -74,6 +74,7 @@ impl SessionSlots {
 }
 
 /// A core's sessions.
+#[derive(Default)]
 pub(crate) struct SessionTable {
     /// All but the one whose command is executing.
     pub all: SessionSlots,
@@ -116,25 +117,7 @@ pub(crate) struct SessionTable {
 impl SessionTable {
     /// An empty table.
     pub(crate) fn new(output_limit: ReplyLimit) -> Self {
-        Self {
-            all: SessionSlots::default(),
-            open_count: 0,
-            blocked_count: 0,
-            unidentified: VecDeque::new(),
-            to_flush: Vec::new(),
-            lingering: VecDeque::new(),
-            backlog: VecDeque::new(),
-            awaiting_durability: Vec::new(),
-            socket_waits: BTreeMap::new(),
-            scheduler: FairScheduler::default(),
-            output_limit,
-            client_memory: client_eviction::CoreClientMemory::default(),
-            sweep_cursor: 0,
-            idle_tracker: IdleTracker::default(),
-            largest_buffers: Default::default(),
-            moves: MoveState::default(),
-            spare_buffers: Vec::new(),
-        }
+        Self { output_limit, ..Self::default() }
     }
 
     /// The session of a connection, if it still exists.

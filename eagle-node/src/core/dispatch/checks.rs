@@ -18,6 +18,7 @@ use crate::{
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
         metrics::errors::ReplyOrigin,
+        rpc::merge::encode_error,
         tiering::plan,
     },
     engine::request::SlotCheck,
@@ -157,10 +158,7 @@ impl Core {
                 .map(|line| line.as_bytes().to_vec()),
         };
         self.sessions.put_back(session);
-        let line = line?;
-        let mut reply = Vec::new();
-        Reply::new(&mut reply, meta.protocol).error_bytes(&line);
-        Some(reply)
+        line.map(encode_error)
     }
 
     /// Whether a client may continue a command that takes several event loop turns. The name of a
@@ -254,9 +252,13 @@ impl Session {
     #[cold]
     pub(crate) fn reply_error(&mut self, line: impl AsRef<[u8]>) -> DispatchFlow {
         self.on_command_refused();
-        let protocol = self.protocol;
+        self.reply(|reply| reply.error_bytes(line.as_ref()))
+    }
+
+    /// Replies to the current request with something that waits for no commit.
+    pub(crate) fn reply(&mut self, write: impl FnOnce(&mut Reply<'_>)) -> DispatchFlow {
         self.replies.write_ready(|out| {
-            Reply::new(out, protocol).error_bytes(line.as_ref());
+            write(&mut Reply::new(out, self.protocol));
             None
         });
         DispatchFlow::Next

@@ -1,6 +1,5 @@
 //! The request context: the metadata and arguments that a command needs for its execution.
 
-use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{dash::HashedKey, spec::CommandSpec};
 
 use crate::{origin::CoreId, table::FoundCommand};
@@ -26,15 +25,6 @@ pub(crate) enum DispatchFlow {
     QuotaExhausted,
     /// Stop: this request was not started.
     Wait,
-}
-
-/// Copies the arguments of a command that resumes later.
-pub(crate) fn copy_args(args: Args<'_>) -> OwnedArgs {
-    let mut owned = OwnedArgs::default();
-    for argument in args.iter() {
-        owned.push(argument);
-    }
-    owned
 }
 
 impl DecodedRequest {

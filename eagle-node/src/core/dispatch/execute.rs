@@ -152,7 +152,7 @@ impl Core {
         if self.engine.shard.stats.evicted > evicted {
             let (event, us) =
                 (LatencyEvent::EvictionCycle, (self.metrics.timing.now_ns() - start_ns) / 1000);
-            self.engine.latency_events.record_if_slow(&self.config, event, us, context.now);
+            self.engine.record_latency(event, us, context.now);
         }
         admission
     }

@@ -187,7 +187,7 @@ impl Core {
 
     fn run_input(&mut self, session: &mut Session, now: TurnTime) {
         if session.has_pending_script_call() {
-            return self.resume_script(session, now);
+            return self.resume_script(session, false, now);
         }
         if session.is_executing_exec_queue() {
             return self.run_transaction(session, now);
@@ -211,10 +211,5 @@ impl Core {
             self.stream_large_value_to_log(session);
         }
         self.sessions.add_to_backlog_if(session, progress.has_more);
-    }
-
-    /// Resumes a session if it stopped for this reason.
-    pub(crate) fn resume_session(&mut self, conn: ConnId, stop_reason: StopReason) {
-        self.sessions.resume_session(conn, stop_reason);
     }
 }

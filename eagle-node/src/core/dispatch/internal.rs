@@ -13,7 +13,7 @@ use crate::{
     core::Core,
     engine::{
         replication::local_keys::ReplicaLocalKeys,
-        request::{RequestScope, RequestSource, internal_request_context},
+        request::{RequestMeta, RequestScope, RequestSource},
     },
     origin::TurnTime,
     table,
@@ -50,8 +50,8 @@ impl Core {
         db: DbId,
         now: TurnTime,
     ) {
-        let mut context = internal_request_context(spec, args, db, Protocol::Resp2);
-        (context.now, context.meta.first_key) = (now, Some(self.key_at(args, 1).hashed));
+        let mut context = RequestMeta::plain(spec, db, Protocol::Resp2).with_args(args, now);
+        context.meta.first_key = Some(self.key_at(args, 1).hashed);
         let _ = self.execute(None, &context.in_scope(RequestScope::Internal), &mut Vec::new());
     }
 

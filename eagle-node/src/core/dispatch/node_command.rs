@@ -16,6 +16,7 @@ use crate::{
         dispatch::checks::error_line,
         transaction::key_analysis::KeyScope,
     },
+    engine::request::RequestMeta,
     origin::TurnTime,
     table::CommandRow,
 };
@@ -50,9 +51,9 @@ impl Core {
             NodeHandler::Transaction | NodeHandler::Script { .. } | NodeHandler::HashImport => {
                 unreachable!("these handlers are dispatched earlier")
             }
-            NodeHandler::AllCores { begin, .. }
-            | NodeHandler::AllCoresDelayed { begin, .. }
-            | NodeHandler::AllCoresPlanned { begin, .. } => begin(self, &mut call),
+            NodeHandler::AllCores { begin, .. } | NodeHandler::AllCoresPlanned { begin, .. } => {
+                begin(self, &mut call)
+            }
         };
         let is_truncated = call.reply.is_truncated();
         let flow = match result {
@@ -80,18 +81,14 @@ impl Core {
         reply: &[u8],
         now: TurnTime,
     ) -> DispatchFlow {
+        let meta = RequestMeta::plain(row.spec, session.db, session.protocol);
+        let context = &meta.with_args(args, now);
         match outcome {
-            StartOutcome::Replied => {
-                session.replies.write_ready(|replies| {
-                    replies.extend_from_slice(reply);
-                    None
-                });
-                DispatchFlow::Next
-            }
+            StartOutcome::Replied => session.reply(|to| to.out.extend_from_slice(reply)),
             // 0: no value for the merge step.
-            StartOutcome::FanOut => self.start_reports(session, row, args, 0),
+            StartOutcome::FanOut => self.start_reports(session, context, 0),
             StartOutcome::FanOutTo(cores, sequence) => {
-                self.start_reports_from(session, row, args, (&cores, sequence))
+                self.start_reports_from(session, context, (&cores, sequence))
             }
             // Too many requests to another core are in flight.
             StartOutcome::RetryLater => {
@@ -99,9 +96,7 @@ impl Core {
                 DispatchFlow::Wait
             }
             StartOutcome::Waits => DispatchFlow::Wait,
-            StartOutcome::FanOutWith(merge_arg) => {
-                self.start_reports(session, row, args, merge_arg)
-            }
+            StartOutcome::FanOutWith(merge_arg) => self.start_reports(session, context, merge_arg),
             // `true`, here and below: the command may write.
             StartOutcome::LockKeysAndRestart => {
                 self.run_as_transaction(session, row, args, (KeyScope::Declared, true), now)
@@ -110,9 +105,9 @@ impl Core {
                 self.run_as_transaction(session, row, args, (KeyScope::All, true), now)
             }
             StartOutcome::BackgroundJob(task, log_job) => {
-                self.start_job(session, row, args, task, log_job)
+                self.start_job(session, context, task, log_job)
             }
-            StartOutcome::Snapshot(after) => self.begin_snapshot(session, row, args, after, now),
+            StartOutcome::Snapshot(after) => self.begin_snapshot(session, context, after),
         }
     }
 }

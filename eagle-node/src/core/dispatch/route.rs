@@ -205,7 +205,6 @@ impl Core {
         }
         if owner != self.id {
             if !self.has_credit(owner, session) {
-                session.stop_reason = StopReason::AwaitsCredit;
                 return DispatchFlow::Wait;
             }
             let request = session.reserve_reply_slot(context.meta.spec);
@@ -231,7 +230,6 @@ impl Core {
                     return session.reply_error(self.busy_script_message());
                 }
                 if !self.has_credit(self.id, session) {
-                    session.stop_reason = StopReason::AwaitsCredit;
                     return DispatchFlow::Wait;
                 }
                 let request = session.reserve_reply_slot(context.meta.spec);

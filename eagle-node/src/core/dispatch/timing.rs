@@ -106,7 +106,7 @@ impl Core {
         } else {
             LatencyEvent::Command
         };
-        self.engine.latency_events.record_if_slow(&self.config, event, cost.ns / 1000, now);
+        self.engine.record_latency(event, cost.ns / 1000, now);
         // The commands with which `MIGRATE` reads its keys do not come from a client.
         if spec.flags.contains(CommandFlags::SKIP_SLOWLOG)
             || session.is_some_and(Session::acts_for_lock_holder)
@@ -160,8 +160,7 @@ impl Core {
         let is_command_part = matches!(
             request.kind,
             RequestKind::RunLocked
-                | RequestKind::TryLockAndRun
-                | RequestKind::TryLockAllAndRun
+                | RequestKind::TryLockAndRun(_)
                 | RequestKind::RunBlocking
                 | RequestKind::NodeCommand
         );
@@ -189,7 +188,7 @@ impl Core {
             cost,
             logged_args,
         };
-        self.peers.links[from.index()].outbox.add_slowlog_part(part);
+        self.peers.links[from.index()].outbox.growing.slowlog_parts.push(part);
     }
 
     /// Records a costly part that another core executed for one of this core's clients.
@@ -318,7 +317,7 @@ impl Core {
                 if from == self.id {
                     self.ongoing.fan_outs.add_part_time(fan_out, ns);
                 } else {
-                    self.peers.links[from.index()].outbox.add_part_time(fan_out, ns);
+                    self.peers.links[from.index()].outbox.growing.part_times.push((fan_out, ns));
                 }
             }
         }

@@ -48,7 +48,7 @@ use crate::{
             state::HoldWaits,
         },
         dispatch::paths::{ExecutionPath, may_hold, stable_topology},
-        locks::LockedKeys,
+        locks::{LockedKeys, write_size_on},
         tiering::plan,
         transaction::{key_analysis::KeyScope, multi},
     },
@@ -58,8 +58,7 @@ use crate::{
             sync_round,
         },
         execute::{NoReply, batch_for_read},
-        locks::KeyHashes,
-        request::{RequestContext, RequestKind, RequestMeta, RequestScope},
+        request::{LockRange, RequestContext, RequestKind, RequestMeta, RequestScope},
     },
     origin::{ConnId, CoreId, TurnTime},
     shared::holds::CoreSet,
@@ -142,11 +141,8 @@ impl TransactionFootprint {
     }
 
     fn write_size_on(&self, id: CoreId) -> WriteSize {
-        let mut sum = self.write_size_on_each;
-        self.write_sizes
-            .iter()
-            .filter(|(core, _)| *core == id)
-            .for_each(|(_, size)| sum.add(*size));
+        let mut sum = write_size_on(&self.write_sizes, id);
+        sum.add(self.write_size_on_each);
         sum
     }
 }
@@ -359,7 +355,7 @@ fn has_conflict(
     let (client, is_unlock_late) = ((home.id, conn), awaits_unlock(home, id, conn));
     let core = core_at(home, id);
     let is_declared = footprint.scope == KeyScope::Declared;
-    let kind = if is_declared { RequestKind::Lock } else { RequestKind::LockAll };
+    let kind = RequestKind::Lock(if is_declared { LockRange::Keys } else { LockRange::Shard });
     is_unlock_late
         || !core.engine.locks.is_empty()
             && core.engine.locks.must_wait(kind, footprint.writes, client, footprint.hashes_on(id))
@@ -571,14 +567,15 @@ fn call_synced(
     Ok(Some(own))
 }
 
-/// The condition that implies two others of the same log and level.
+/// The condition that implies two others of the same log.
 #[inline]
 pub(crate) fn later(
     first: Option<DurablePosition>,
     second: Option<DurablePosition>,
 ) -> Option<DurablePosition> {
     let (Some(first), Some(second)) = (first, second) else { return first.or(second) };
-    Some(DurablePosition { position: first.position.max(second.position), ..first.after(second) })
+    let (position, level) = (first.position.max(second.position), first.level.max(second.level));
+    Some(DurablePosition { position, level, ..first.after(second) })
 }
 
 /// Runs a command of the transaction whose keys are on one shard. Returns false, after taking the
@@ -765,16 +762,9 @@ pub(crate) fn take_locks(home: &mut Core, mut locks: LockedKeys) -> LockedKeys {
     let with_keys: CoreSet = locks.shards.iter().map(|(id, _)| *id).collect();
     assert!(with_keys.difference(cores).is_empty(), "it locks no shard that it has not checked");
     locks.shards.extend(cores.difference(with_keys).iter().map(|id| (id, OwnedArgs::default())));
-    let is_all_keys = locks.mark_locked(writes);
-    for (id, keys) in &locks.shards {
-        let core = use_core(home, *id);
-        if is_all_keys {
-            core.engine.locks.lock_all_keys(writes);
-        } else {
-            let hashes = keys.as_args().iter().map(|key| core.hash_key(key).hashed.hash.raw());
-            let hashes: KeyHashes = hashes.collect();
-            core.engine.locks.lock(writes, &hashes);
-        }
+    assert_eq!(locks.meta.spec.writes(), writes, "the unlock releases its reservation");
+    for (nth, (id, _)) in locks.shards.iter().enumerate() {
+        locks.grant(nth, &mut use_core(home, *id).engine);
     }
     if let Some(id) = id.filter(|_| !home.engine.shard.config().is_memory_only) {
         let (client, level) = ((home.id, conn), prepared.map(|_| DurabilityLevel::Written));

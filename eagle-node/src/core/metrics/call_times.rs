@@ -140,11 +140,6 @@ impl CallTimes {
         ns
     }
 
-    /// Records the fan-out that the command being dispatched has started.
-    pub(crate) fn set_new_fan_out(&mut self, index: u32) {
-        self.new_fan_out = Some(index);
-    }
-
     /// `None` for an internal request, which has no statistics.
     pub(crate) fn row_of(&mut self, spec: &CommandSpec) -> Option<&'static CommandRow> {
         if !std::ptr::eq(self.last_row.spec, spec) {

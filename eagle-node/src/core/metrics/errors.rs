@@ -5,6 +5,8 @@
 
 use crate::{core::metrics::stats::CoreStats, table::CommandRow};
 
+/// The start of the error for an `EXEC` that is refused. The reason follows.
+pub(crate) const EXEC_ABORTED: &str = "EXECABORT Transaction discarded because of: ";
 /// The errors with which a shard or a coordinator refuses a command that Redis would not start.
 const REFUSALS: [&[u8]; 14] = [
     b"OOM ",
@@ -20,7 +22,7 @@ const REFUSALS: [&[u8]; 14] = [
     b"TRYAGAIN ",
     b"CLUSTERDOWN ",
     b"CROSSSLOT ",
-    b"EXECABORT Transaction discarded because of:",
+    EXEC_ABORTED.as_bytes(),
 ];
 
 /// The request that a reply belongs to.

@@ -144,7 +144,7 @@ pub struct HotKeyReport {
 }
 
 /// Accumulates the cost of commands by key.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct HotKeyTracker {
     options: HotKeyOptions,
     /// Which slots are selected, indexed by slot; all if empty.
@@ -166,18 +166,8 @@ impl HotKeyTracker {
             slots.resize(SLOT_COUNT, false);
             options.slots.iter().for_each(|slot| slots[slot.index()] = true);
         }
-        Self {
-            options,
-            slots,
-            started: (now, cpu_us),
-            ended: None,
-            rng: fastrand::Rng::with_seed(now.mono_us),
-            all: CostTotal::default(),
-            selected: CostTotal::default(),
-            sampled: CostTotal::default(),
-            by_time: TopKeys::default(),
-            by_bytes: TopKeys::default(),
-        }
+        let rng = fastrand::Rng::with_seed(now.mono_us);
+        Self { options, slots, started: (now, cpu_us), rng, ..Self::default() }
     }
 
     fn has_expired(&self, now: TurnTime) -> bool {

@@ -59,6 +59,12 @@ impl Stopwatch {
     pub const STOPPED: Self = Self(|| 1);
 }
 
+impl Default for Stopwatch {
+    fn default() -> Self {
+        Self::STOPPED
+    }
+}
+
 /// The cost of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CommandCost {
@@ -87,7 +93,7 @@ impl CommandCost {
 }
 
 /// The timing samples of a core.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct TimingSamples {
     stopwatch: Stopwatch,
     /// The stopwatch, or a stopped clock if no time threshold is set.
@@ -110,17 +116,7 @@ pub(crate) struct TimingSamples {
 
 impl TimingSamples {
     pub(crate) fn new(stopwatch: Stopwatch, config: &Config) -> Self {
-        let mut samples = Self {
-            stopwatch,
-            clock: stopwatch,
-            is_on: false,
-            is_fine: false,
-            slow_from_ns: 0,
-            report_from_ns: 0,
-            report_from_bytes: 0,
-            samples_each: false,
-            since_ns: 0,
-        };
+        let mut samples = Self { stopwatch, ..Self::default() };
         samples.configure(config, false);
         samples
     }
@@ -194,12 +190,6 @@ impl TimingSamples {
             && (self.samples_each
                 || spec.is_some_and(|spec| !is_quick(spec))
                 || bytes() > LARGE_COMMAND_BYTES)
-    }
-
-    /// Ends the sample if `is_finished`. Returns its nanoseconds if it reaches a threshold.
-    #[inline]
-    pub(crate) fn take_sample_if(&mut self, is_finished: bool) -> Option<u64> {
-        if is_finished { self.take_sample(0) } else { None }
     }
 
     /// Starts timing the serving of a blocked client, nested within a sample. Returns the current

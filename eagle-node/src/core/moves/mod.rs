@@ -37,10 +37,7 @@ use crate::{
         connection::{CloseState, Session, StopReason, table::SessionTable},
         dispatch::paths::ExecutionPath,
         event::CoreActions,
-        notify::{
-            pubsub::Subscription,
-            tracking::{ClientTracking, TrackingMode},
-        },
+        notify::tables::{ClientTracking, Subscription, TrackingMode},
         rpc::report::SubscriptionKind,
     },
     engine::request::RequestKind,

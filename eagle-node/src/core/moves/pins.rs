@@ -12,10 +12,10 @@
 //! The tracking tables and redirects name a client by its *first address*: its core and connection
 //! ID when it was first named.
 
-use eagle_shard::spec::{ChannelArgs, CommandFlags, CommandRoute, CommandSpec};
+use eagle_shard::spec::{ChannelArgs, CommandFlags, CommandSpec};
 
 use crate::{
-    core::Core,
+    core::{Core, cluster::slot_migration::is_flush},
     origin::ClientId,
     shared::moves::{MovePin, PinScope},
 };
@@ -43,8 +43,7 @@ pub(crate) fn for_fan_out(
     spec: &CommandSpec,
     has_reports: bool,
 ) -> Option<MovePin> {
-    let is_flush = matches!(spec.route, CommandRoute::Broadcast(_)) && spec.writes();
-    if is_flush || has_reports && spec.channels == ChannelArgs::One {
+    if is_flush(spec) || has_reports && spec.channels == ChannelArgs::One {
         pin_listeners(core);
         core.sessions.moves.turn_pin.clone()
     } else if has_reports && !spec.flags.contains(CommandFlags::BLOCKING) {

@@ -15,92 +15,26 @@
 //!
 //! Nothing here waits for a client. While no client needs changes, the shards report none.
 
-use ahash::AHashMap;
-use eagle_resp::{Args, OwnedArgs};
+use eagle_resp::Args;
 use eagle_shard::{
-    call::DbId,
+    call::{DbId, UnixMs},
     keyspace::change::{ChangedFields, EventClass, KeyChange, KeyEvent},
     shard::Shard,
 };
 
 use crate::{
-    config::NotifyFlags,
     core::{
         Core,
         moves::pins,
+        notify::tables::Publication,
         rpc::{
             events::{PeerEvent, PeerEvents},
             link::ReportRequest,
             report::{ReportPayload, SubscriptionKind},
         },
     },
-    origin::{ClientId, CoreId},
-    shared::subscribers::SubscriberCores,
+    origin::CoreId,
 };
-
-/// The kinds of names that are counted once across all cores: one for each [`SubscriptionKind`],
-/// and [`PREFIX_KIND`].
-const NAME_KIND_COUNT: usize = 4;
-/// The kind for tracking prefixes (`BCAST`).
-pub(crate) const PREFIX_KIND: u8 = 3;
-
-/// An event or a message that waits for those with lower sequence numbers.
-#[derive(Debug)]
-enum Publication {
-    Event(KeyEvent, DbId, Box<[u8]>),
-    /// The arguments of a `PUBLISH`, whose request gets the number of receivers.
-    Message(SubscriptionKind, OwnedArgs, ReportRequest),
-}
-
-/// A core's state for distributing key changes.
-#[derive(Debug, Default)]
-pub(crate) struct KeyspaceEvents {
-    /// The client whose command is running.
-    pub(crate) current_client: Option<ClientId>,
-    /// Which events are published (`notify-keyspace-events`).
-    pub(crate) notify_flags: NotifyFlags,
-    /// The cores with subscribers to keyspace events.
-    subscriber_cores: SubscriberCores,
-    /// The cores with clients that track keys by prefix.
-    pub(crate) bcast_cores: SubscriberCores,
-    /// The events that this core sends to itself.
-    pub(crate) local_events: PeerEvents,
-    pending: Vec<(u64, Publication)>,
-    /// All events with lower sequence numbers had arrived before the last turn.
-    complete_below_sequence: u64,
-    /// The channels, patterns and prefixes that this core counts, each with the number of cores
-    /// that use it.
-    name_use_counts: AHashMap<(u8, Box<[u8]>), u32>,
-    counts: [u64; NAME_KIND_COUNT],
-}
-
-impl KeyspaceEvents {
-    /// Whether events wait for the next turn.
-    pub(crate) fn has_pending(&self) -> bool {
-        !self.pending.is_empty()
-    }
-
-    /// The distinct names of each kind in use on any core, among those that this core counts.
-    pub(crate) fn counts(&self) -> [u64; NAME_KIND_COUNT] {
-        self.counts
-    }
-
-    fn has_subscribers(&self) -> bool {
-        !self.subscriber_cores.cores().is_empty() && !self.notify_flags.classes().is_empty()
-    }
-
-    fn count_name(&mut self, kind: u8, name: &[u8], is_added: bool) {
-        let cores = self.name_use_counts.entry((kind, name.into())).or_default();
-        let before = *cores > 0;
-        *cores = if is_added { *cores + 1 } else { cores.saturating_sub(1) };
-        let after = *cores > 0;
-        if !after {
-            self.name_use_counts.remove(&(kind, name.into()));
-        }
-        let count = &mut self.counts[usize::from(kind)];
-        *count = *count + u64::from(after) - u64::from(before);
-    }
-}
 
 impl Core {
     /// The outgoing events for a core.
@@ -156,7 +90,10 @@ impl Core {
         for change in changes.iter() {
             if !self.ongoing.blocked_clients.is_empty() && change.event.class != EventClass::SUBKEYS
             {
-                self.ongoing.blocked_clients.signal_key_change(&self.engine.shard, change);
+                // At time 0, no key counts as expired.
+                let shard = &self.engine.shard;
+                let kind = |db, key: &[u8]| shard.type_of(db, shard.key(key), UnixMs(0));
+                self.ongoing.blocked_clients.signal_change(change, kind);
             }
             if change.event.class.contains(EventClass::CHANGE) {
                 self.invalidate_key(change);

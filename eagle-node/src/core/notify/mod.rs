@@ -6,5 +6,6 @@ pub(crate) mod cluster_pubsub;
 pub(crate) mod keyspace_events;
 pub mod monitor;
 pub(crate) mod pubsub;
+pub(crate) mod tables;
 pub(crate) mod tracking;
 pub(crate) mod watch;

@@ -6,103 +6,20 @@
 //!
 //! A client that does not read is closed at its limit (`client-output-buffer-limit pubsub`).
 
-use std::sync::Arc;
-
-use ahash::{AHashMap, AHashSet};
+use ahash::AHashSet;
 use eagle_resp::{Protocol, Reply};
 use eagle_shard::{glob, slot::SlotId};
-use smallvec::SmallVec;
 
 use crate::{
-    core::{Core, connection::Session, moves::pins, rpc::report::SubscriptionKind},
+    core::{
+        Core,
+        connection::Session,
+        moves::pins,
+        notify::tables::{ChannelName, ChannelTable, Subscription},
+        rpc::report::SubscriptionKind,
+    },
     origin::{ConnId, CoreId},
-    shared::subscribers::SubscriberCores,
 };
-
-/// A channel or pattern, shared by the client's table and the core's.
-type ChannelName = Arc<[u8]>;
-/// One subscription of a client.
-pub(crate) type Subscription = (SubscriptionKind, ChannelName);
-
-/// The overhead of a subscription in both tables, in bytes.
-const SUBSCRIPTION_OVERHEAD_BYTES: usize = 100;
-
-/// The subscriptions of one client, by kind.
-#[derive(Debug, Default)]
-pub(crate) struct ClientSubscriptions {
-    names: [AHashSet<ChannelName>; 3],
-    bytes: usize,
-}
-
-impl ClientSubscriptions {
-    /// The subscribed names of one kind.
-    pub(crate) fn names(&self, kind: SubscriptionKind) -> impl Iterator<Item = &ChannelName> {
-        self.names[kind as usize].iter()
-    }
-
-    fn is_empty(&self) -> bool {
-        self.names.iter().all(|names| names.is_empty())
-    }
-
-    fn has(&self, kind: SubscriptionKind, name: &[u8]) -> bool {
-        self.names[kind as usize].contains(name)
-    }
-
-    fn add(&mut self, kind: SubscriptionKind, name: ChannelName) {
-        self.bytes += name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
-        self.names[kind as usize].insert(name);
-    }
-
-    /// Returns whether the subscription existed.
-    fn remove(&mut self, kind: SubscriptionKind, name: &[u8]) -> bool {
-        let existed = self.names[kind as usize].remove(name);
-        if existed {
-            self.bytes -= name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
-        }
-        existed
-    }
-
-    /// Memory in bytes, as if no other client had subscribed to the same names.
-    pub(crate) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-}
-
-/// The subscribers of a core, by channel and pattern.
-#[derive(Debug, Default)]
-pub(crate) struct ChannelTable {
-    tables: [AHashMap<ChannelName, SmallVec<[ConnId; 2]>>; 3],
-    /// Clients with subscriptions.
-    pub(crate) subscriber_count: u64,
-    /// How many subscriptions may match keyspace events.
-    keyspace_subscriptions: u64,
-    /// The cores with subscribers.
-    subscriber_cores: SubscriberCores,
-}
-
-impl ChannelTable {
-    /// The names of one kind that have subscribers.
-    pub(crate) fn names(&self, kind: SubscriptionKind) -> impl Iterator<Item = &ChannelName> {
-        self.tables[kind as usize].keys()
-    }
-
-    /// How many clients have subscribed to a name.
-    pub(crate) fn count(&self, kind: SubscriptionKind, name: &[u8]) -> u64 {
-        self.tables[kind as usize].get(name).map_or(0, |clients| clients.len() as u64)
-    }
-
-    /// Removes a subscription. Returns whether it was the last to that name.
-    fn remove(&mut self, kind: SubscriptionKind, name: &[u8], conn: ConnId) -> bool {
-        let table = &mut self.tables[kind as usize];
-        let Some(clients) = table.get_mut(name) else { return false };
-        clients.retain(|client| *client != conn);
-        let is_last = clients.is_empty();
-        if is_last {
-            table.remove(name);
-        }
-        is_last
-    }
-}
 
 /// Whether keyspace events may be published on a channel, or on one that the pattern matches.
 fn matches_keyspace_events(kind: SubscriptionKind, name: &[u8]) -> bool {

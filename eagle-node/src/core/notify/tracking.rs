@@ -14,25 +14,22 @@
 //!
 //! The messages match those of Redis 7.2. As there, keys are tracked regardless of their database.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::ops::Bound;
 
-use ahash::{AHashSet, RandomState};
 use eagle_resp::{Protocol, Reply, encode_into};
 use eagle_shard::{
     call::DbId,
     keyspace::change::{EventClass, KeyChange, KeyEvent},
-    slot::{SLOT_COUNT, SlotBits, SlotId},
+    slot::SlotId,
     spec::{CommandFlags, CommandSpec, CommandTraits},
 };
-use indexmap::IndexMap;
-use smallvec::SmallVec;
 
 use crate::{
     core::{
         Core,
         connection::{Session, table::SessionTable},
         moves::pins,
-        notify::keyspace_events::PREFIX_KIND,
+        notify::tables::{ClientTracking, PREFIX_KIND, TrackingMode},
         rpc::events::PeerEvent,
     },
     engine::request::RequestContext,
@@ -50,95 +47,6 @@ const EVICTED_MAX: usize = 100;
 
 /// The maximum tracked keys checked against lost slots per turn: about a millisecond of work.
 const SLOT_CHECKS_MAX: usize = 10_000;
-
-/// Which keys a client caches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum TrackingMode {
-    /// All that it reads.
-    #[default]
-    Read,
-    /// Those that it reads after `CLIENT CACHING YES`.
-    OptIn,
-    /// All that it reads, except after `CLIENT CACHING NO`.
-    OptOut,
-    /// Any key that matches its prefixes (`BCAST`).
-    Broadcast,
-}
-
-/// A client's tracking settings.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ClientTracking {
-    pub(crate) mode: TrackingMode,
-    /// It gets no invalidations for its own changes (`NOLOOP`).
-    pub(crate) skips_own_changes: bool,
-    /// The client that receives the invalidations instead (`REDIRECT`): its ID, and its first
-    /// address ([`pins`]).
-    pub(crate) redirect: Option<(u64, ClientId)>,
-    /// That client has disconnected.
-    pub(crate) is_redirect_broken: bool,
-    pub(crate) prefixes: Vec<Box<[u8]>>,
-    /// Memory of the prefixes.
-    pub(crate) prefix_bytes: usize,
-    /// `CLIENT CACHING` was sent for the next command.
-    pub(crate) has_caching_flag: bool,
-}
-
-/// A shard's tracking table, and the tracking clients of its core.
-#[derive(Debug, Default)]
-pub(crate) struct TrackingTable {
-    /// Keys of this core's shard, with the clients of any core that cache them.
-    keys: IndexMap<Box<[u8]>, SmallVec<[ClientId; 2]>, RandomState>,
-    /// The total number of (key, client) pairs.
-    items: u64,
-    /// Memory of the table.
-    bytes: usize,
-    /// Clients of this core that track keys.
-    pub(crate) clients: AHashSet<ConnId>,
-    /// For `BCAST` clients: the keys changed in this turn, with the first client that changed each.
-    changed: BTreeMap<Box<[u8]>, Option<ClientId>>,
-    /// Everything that this core's clients cache is stale.
-    pub(crate) invalidates_all: bool,
-    /// Slots that have moved to another node, and how many keys remain to be checked against them.
-    lost_slots: Option<(SlotBits, usize)>,
-}
-
-impl TrackingTable {
-    /// Whether no client caches a key of this shard.
-    #[inline]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.keys.is_empty()
-    }
-
-    /// The number of tracked keys, of (key, client) pairs, and of this core's tracking clients.
-    pub(crate) fn counts(&self) -> [u64; 3] {
-        [self.keys.len() as u64, self.items, self.clients.len() as u64]
-    }
-
-    /// Memory of the tracked keys.
-    pub(crate) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Records that these slots have moved to another node, which may change their keys.
-    pub(crate) fn mark_slots_lost(&mut self, slots: &SlotBits) {
-        let before = self.lost_slots.take();
-        let is_lost = |slot: &SlotId| {
-            slots.contains(*slot)
-                || before.as_ref().is_some_and(|(before, _)| before.contains(*slot))
-        };
-        let all = (0..SLOT_COUNT as u16).filter_map(SlotId::new).filter(is_lost).collect();
-        self.lost_slots = (!self.keys.is_empty()).then_some((all, self.keys.len()));
-    }
-
-    /// Whether some keys remain to be checked against lost slots.
-    pub(crate) fn has_lost_slots(&self) -> bool {
-        self.lost_slots.is_some()
-    }
-
-    pub(crate) fn record_change(&mut self, key: &[u8], writer: Option<ClientId>) {
-        self.changed.entry(key.into()).or_insert(writer);
-    }
-}
 
 impl Session {
     /// The ID of the client to which invalidations are redirected: 0 if there is none, and -1 if

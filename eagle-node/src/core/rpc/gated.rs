@@ -11,7 +11,6 @@ use std::ops::Range;
 use crate::{
     core::{
         Core,
-        blocked::serving::WakeReason,
         rpc::{
             link::{DelayedReport, GatedResponse, PeerLinks, ReportRequest, ResponseBytes},
             message::RequestOutcome,
@@ -23,7 +22,7 @@ use crate::{
             commit_gate::{DurabilityLevel, DurablePosition},
             sync_round,
         },
-        request::RequestId,
+        request::{RequestId, WakeReason},
     },
     origin::{ConnId, CoreId, TurnTime},
 };
@@ -212,8 +211,8 @@ impl Core {
         }
         while let Some((to, position)) = self.engine.rounds.messages.pop() {
             match (&mut self.peers.links[to.index()].outbox, position) {
-                (outbox, Some(position)) => outbox.request_sync(position),
-                (outbox, None) => outbox.report_sync(),
+                (outbox, Some(position)) => outbox.growing.sync_request = Some(position),
+                (outbox, None) => outbox.growing.reports_sync = true,
             }
         }
     }

@@ -127,6 +127,17 @@ pub(crate) struct DelayedReport {
     pub report_window_us: Range<u64>,
 }
 
+/// A `CLIENT KILL` that this core has yet to report on. Each core kills its own clients, and
+/// reports their number to the killer's core.
+#[derive(Debug)]
+pub(crate) struct PendingKill {
+    pub request: ReportRequest,
+    pub killed: u64,
+    /// The killed clients with writes in progress.
+    pub writers: Vec<ConnId>,
+    pub deadline_us: u64,
+}
+
 /// The links of a core.
 #[derive(Debug)]
 pub(crate) struct PeerLinks {
@@ -148,6 +159,7 @@ pub(crate) struct PeerLinks {
     pub large_bytes_in_turn: usize,
     /// Reports that are not due yet.
     pub delayed_reports: Vec<DelayedReport>,
+    pub pending_kills: Vec<PendingKill>,
 }
 
 impl PeerLinks {
@@ -168,6 +180,7 @@ impl PeerLinks {
             gated_memory: responses.reserve(0),
             large_bytes_in_turn: 0,
             delayed_reports: Vec::new(),
+            pending_kills: Vec::new(),
         }
     }
 

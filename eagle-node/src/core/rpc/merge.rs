@@ -47,6 +47,13 @@ pub(crate) fn merge_parts(
     }
 }
 
+/// An error reply, which is the same in both protocols.
+pub(crate) fn encode_error(line: impl AsRef<[u8]>) -> Vec<u8> {
+    let mut reply = Vec::new();
+    Reply::new(&mut reply, Protocol::Resp2).error_bytes(line.as_ref());
+    reply
+}
+
 // Replies from our own shards are complete and well-formed. Anything else is a bug.
 
 /// The length of an array, and the offset of its first element. `None` for other replies.

@@ -19,13 +19,10 @@
 
 use std::collections::VecDeque;
 
-use eagle_pmem::LogPosition;
-use eagle_shard::memory::reservation::MemoryReservation;
-
 use super::message::{PeerMessage, PeerResponse};
 use crate::{
-    core::{metrics::timing::SlowlogPart, rpc::events::PeerEvents},
-    engine::request::{PeerRequest, RequestContext, RequestId, RequestKind},
+    core::rpc::events::PeerEvents,
+    engine::request::{RequestContext, RequestId, RequestKind},
     origin::ConnId,
 };
 
@@ -40,7 +37,8 @@ const SPARE_MESSAGES_MAX: usize = 4;
 #[expect(clippy::vec_box, reason = "messages are sent boxed, so they are stored boxed")]
 pub(crate) struct PeerOutbox {
     full: VecDeque<Box<PeerMessage>>,
-    growing: Box<PeerMessage>,
+    /// The last message. What concerns a response must be added before it.
+    pub(crate) growing: Box<PeerMessage>,
     spare: Vec<Box<PeerMessage>>,
     bytes_max: usize,
 }
@@ -79,51 +77,14 @@ impl PeerOutbox {
         self.growing.add_request(request_id, conn, kind, context);
     }
 
-    /// The request that was just added.
-    pub(crate) fn last_request(&mut self) -> &mut PeerRequest {
-        self.growing.requests.last_mut().expect("a request was added")
-    }
-
-    /// Adds a request without arguments.
-    pub(crate) fn add_typed_request(&mut self, request: PeerRequest) {
-        debug_assert_eq!((request.first_arg, request.argc), (0, 0));
-        self.growing.requests.push(request);
-    }
-
     /// Adds a response. Its bytes, if it has any, are at the end of [`Self::response_bytes`].
     pub(crate) fn add_response(&mut self, response: PeerResponse) {
         self.growing.responses.push(response);
     }
 
-    /// Reports a slow request. Its response must be added afterwards.
-    pub(crate) fn add_slowlog_part(&mut self, part: SlowlogPart) {
-        self.growing.slowlog_parts.push(part);
-    }
-
-    /// Holds a memory reservation until the current message has been received.
-    pub(crate) fn add_reservation(&mut self, reservation: MemoryReservation) {
-        self.growing.reservations.push(reservation);
-    }
-
-    /// Adds the time of this core's part of a multi-core command (a fan-out). Its response must be
-    /// added afterwards.
-    pub(crate) fn add_part_time(&mut self, fan_out: u32, ns: u64) {
-        self.growing.part_times.push((fan_out, ns));
-    }
-
     /// Events for that core and its clients.
     pub(crate) fn events(&mut self) -> &mut PeerEvents {
         &mut self.growing.events
-    }
-
-    /// Asks that core to sync its log up to `position`, and to report that.
-    pub(crate) fn request_sync(&mut self, position: LogPosition) {
-        self.growing.sync_request = Some(position);
-    }
-
-    /// Makes that core check its sync round.
-    pub(crate) fn report_sync(&mut self) {
-        self.growing.reports_sync = true;
     }
 
     /// The buffer to which the next response's bytes are appended.
@@ -172,24 +133,19 @@ impl PeerOutbox {
 
 #[cfg(test)]
 mod tests {
-    use eagle_resp::{OwnedArgs, Protocol};
-    use eagle_shard::call::DbId;
+    use eagle_resp::OwnedArgs;
 
     use super::*;
     use crate::{
-        core::rpc::message::RequestOutcome, engine::request::internal_request_context, table,
+        core::rpc::message::RequestOutcome, engine::request::RequestMeta, origin::TurnTime, table,
     };
 
     const CONN: ConnId = ConnId { index: 0, generation: 0 };
 
     fn add_request(outbox: &mut PeerOutbox, nth: u32, parts: &[&[u8]]) {
         let args: OwnedArgs = parts.iter().copied().collect();
-        let context = internal_request_context(
-            table::spec_by_name("mset"),
-            args.as_args(),
-            DbId(0),
-            Protocol::Resp2,
-        );
+        let meta = RequestMeta::internal(table::spec_by_name("mset"));
+        let context = meta.with_args(args.as_args(), TurnTime::default());
         outbox.add_request(
             RequestId::FanOut { fan_out: nth, part: 0 },
             CONN,

@@ -13,8 +13,8 @@
 
 use std::sync::LazyLock;
 
-use eagle_resp::{OwnedArgs, Protocol};
-use eagle_shard::{call::DbId, spec::CommandSpec};
+use eagle_resp::OwnedArgs;
+use eagle_shard::spec::CommandSpec;
 
 use crate::{
     core::{
@@ -26,15 +26,15 @@ use crate::{
             message::{PeerMessage, PeerResponse, RequestOutcome},
         },
     },
-    engine::request::{RequestContext, RequestId, RequestKind, internal_request_context},
+    engine::request::{RequestContext, RequestId, RequestKind, RequestMeta},
     origin::{ConnId, CoreId, TurnTime},
     table,
 };
 
 impl Core {
-    /// Whether a session's ordinary command may send a request to `to`. If not, the session is
-    /// resumed when credit returns.
-    pub(crate) fn has_credit(&mut self, to: CoreId, session: &Session) -> bool {
+    /// Whether a session's ordinary command may send a request to `to`. If not, the session stops
+    /// until credit returns.
+    pub(crate) fn has_credit(&mut self, to: CoreId, session: &mut Session) -> bool {
         if session.keys_are_locked() {
             // The requests that used up the credit may be waiting for its keys.
             return true;
@@ -45,6 +45,7 @@ impl Core {
         let is_allowed = has_capacity && link.has_credit(self.peers.credit);
         if !is_allowed {
             link.credit_waiters.push_back(session.conn);
+            session.stop_reason = StopReason::AwaitsCredit;
         }
         is_allowed
     }
@@ -79,7 +80,7 @@ impl Core {
     ) {
         static PING: LazyLock<&CommandSpec> = LazyLock::new(|| table::spec_by_name("ping"));
         let args: OwnedArgs = args.iter().copied().collect();
-        let context = internal_request_context(*PING, args.as_args(), DbId(0), Protocol::Resp2);
+        let context = RequestMeta::internal(*PING).with_args(args.as_args(), TurnTime::default());
         self.send_request(to, RequestId::Reply { conn, request: 0 }, conn, kind, &context);
     }
 

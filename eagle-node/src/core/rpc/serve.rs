@@ -28,7 +28,7 @@ use crate::{
             report::{CoreReport, ReportPayload},
         },
         tiering::{self, parked},
-        transaction::{commit::id_from_bytes, shipping::proxy},
+        transaction::{commit::id_from_args, shipping::proxy},
     },
     engine::{
         durability::{commit_gate::DurablePosition, sync_round},
@@ -226,8 +226,8 @@ impl Core {
             }
         }
         let request_size = |request: &&PeerRequest| message.args(request).bytes_len();
-        if let Some(ns) = self.metrics.timing.take_sample_if(sampled < requests.len())
-            && let Some(request) = requests[sampled..].iter().max_by_key(request_size)
+        if let Some(request) = requests[sampled..].iter().max_by_key(request_size)
+            && let Some(ns) = self.metrics.timing.take_sample(0)
         {
             self.report_costly_part(from, request, message.args(request), (ns, 0));
         }
@@ -260,16 +260,14 @@ impl Core {
         let (meta, client, id) = (request.meta, (from, request.conn), request.request_id);
         let context = RequestContext { meta, args, reply_bytes_max, now: meta.effective_time(now) };
         match request.kind {
-            RequestKind::ScriptBusy | RequestKind::ScriptBusyAll => {
-                self.on_busy_notice(from, request, &context);
-            }
-            RequestKind::Unlock | RequestKind::UnlockAll => {
+            RequestKind::ScriptBusy(_) => self.on_busy_notice(from, request, &context),
+            RequestKind::Unlock(_) => {
                 self.engine.unlock(client, request.kind, &context);
                 self.peers.links[from.index()].unlocks_served.count(request.conn);
                 self.serve_after_unlock(now);
             }
             RequestKind::BeginTransaction => {
-                self.engine.transactions.adopt_part(client, id_from_bytes(&args[0]), None);
+                self.engine.transactions.adopt_part(client, id_from_args(from, args), None);
             }
             RequestKind::Prepare => self.respond_prepared(from, request, args),
             // Another shard has failed in a common transaction, so this one stops writing too.
@@ -286,10 +284,9 @@ impl Core {
             RequestKind::Unwatch => self.serve_unwatch(from, request.conn),
             RequestKind::DropServedWaiter => self.drop_served_waiter(client),
             RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
-            RequestKind::BlockingEnded => self.on_blocking_ended(request.request_id, args, now),
+            RequestKind::BlockingEnded(reason) => self.on_blocking_ended(id, reason, args, now),
             RequestKind::NodeCommand => self.serve_node_command(from, request, args, now),
-            RequestKind::Lock
-            | RequestKind::LockAll
+            RequestKind::Lock(_)
             | RequestKind::Run
             | RequestKind::RunOnAnyKey
             | RequestKind::RunBlocking => {
@@ -302,10 +299,7 @@ impl Core {
                     self.serve_now(from, request, &context);
                 }
             }
-            RequestKind::TryLock
-            | RequestKind::TryLockAll
-            | RequestKind::TryLockAndRun
-            | RequestKind::TryLockAllAndRun => {
+            RequestKind::TryLock(_) | RequestKind::TryLockAndRun(_) => {
                 if self.must_request_wait(from, request, &context) {
                     self.peers.respond_with(from, id, args.bytes_len(), WOULD_BLOCK);
                 } else {
@@ -343,9 +337,7 @@ impl Core {
     ) {
         let run = self.handler_of(table::row(request.meta.spec));
         let Some(
-            NodeHandler::AllCores { per_core, .. }
-            | NodeHandler::AllCoresDelayed { per_core, .. }
-            | NodeHandler::AllCoresPlanned { per_core, .. },
+            NodeHandler::AllCores { per_core, .. } | NodeHandler::AllCoresPlanned { per_core, .. },
         ) = run
         else {
             unreachable!("only a command of all cores asks for reports: {}", request.meta.spec.name)
@@ -432,7 +424,7 @@ impl Core {
             return proxy::serve(self, from, request, shipped, context);
         }
         if request.kind.takes_locks() {
-            self.engine.grant_locks(request, context);
+            self.engine.grant_locks(request.kind, context);
         }
         if request.kind.only_locks() {
             return self.respond_locked(from, request, context);

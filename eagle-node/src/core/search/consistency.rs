@@ -20,10 +20,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use eagle_resp::number::parse_u64;
-
 use crate::{
-    core::{Core, metrics::stats::ClusterAvailability},
+    core::{Core, metrics::stats::ClusterAvailability, search::remote::NodeState},
     origin::TurnTime,
     shared::cluster::ClusterView,
     topology::NodeId,
@@ -99,15 +97,6 @@ impl SearchConflict {
     }
 }
 
-/// The state of a node after its shards have responded.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct NodeState {
-    placement: u64,
-    key_moves: u64,
-    is_serving: bool,
-    may_have_duplicates: bool,
-}
-
 impl NodeState {
     /// The state of this node, if it is in a cluster.
     pub(super) fn of(core: &Core) -> Option<Self> {
@@ -126,28 +115,6 @@ impl NodeState {
                 .interrupted()
                 .into_iter()
                 .any(is_migrating),
-        })
-    }
-
-    /// Encodes it for another node. Later releases may append numbers.
-    pub(super) fn encode(self) -> String {
-        let Self { placement, key_moves, is_serving, may_have_duplicates } = self;
-        format!(
-            "{placement} {key_moves} {} {}",
-            u8::from(is_serving),
-            u8::from(may_have_duplicates)
-        )
-    }
-
-    pub(super) fn decode(text: &[u8]) -> Option<Self> {
-        let mut numbers = text.split(|byte| *byte == b' ').map(parse_u64);
-        let mut next = || numbers.next().flatten();
-        let (placement, key_moves) = (next()?, next()?);
-        Some(Self {
-            placement,
-            key_moves,
-            is_serving: next()? > 0,
-            may_have_duplicates: next()? > 0,
         })
     }
 }

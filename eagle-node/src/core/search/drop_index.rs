@@ -16,9 +16,6 @@
 //! The drop is a *fan-out*, a command that awaits a *report* from each core, and `index` identifies
 //! it. The search index is given by `name`. `NO_CLIENT` stands for the node itself.
 
-use eagle_resp::{Args, OwnedArgs, Protocol};
-use eagle_shard::call::DbId;
-
 use crate::{
     core::{
         Core,
@@ -26,9 +23,9 @@ use crate::{
         connection::{Session, StopReason},
         jobs::{BackgroundJob, JobTask},
         rpc::report::ReportPayload,
-        transaction::fan_out::{FanOut, FanOutKind},
+        transaction::fan_out::FanOutKind,
     },
-    engine::request::{RequestKind, internal_request_context},
+    engine::request::{LockRange, RequestKind},
     origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     table,
 };
@@ -73,20 +70,10 @@ impl Core {
     }
 
     fn start_index_drop(&mut self, client: ConnId, name: &[u8], operation: &[u8]) {
-        let args: OwnedArgs = [b"ft.dropindex", name, b"DD", operation].into_iter().collect();
-        let spec = table::spec_by_name("ft.dropindex");
-        let meta = internal_request_context(spec, args.as_args(), DbId(0), Protocol::Resp2).meta;
-        let fan_out = FanOut::new(NO_CLIENT, meta, args, FanOutKind::DropDocuments(client));
-        let fan_out = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.request_drop_slice(fan_out);
-    }
-
-    fn request_drop_slice(&mut self, index: u32) {
-        let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.pending_responses = u32::from(self.cores);
-        let (meta, args) = (fan_out.meta, fan_out.args.clone());
-        let context = internal_request_context(meta.spec, args.as_args(), meta.db, meta.protocol);
-        self.request_reports(index, NO_CLIENT, &context);
+        let (args, kind) =
+            ([b"ft.dropindex", name, b"DD", operation], FanOutKind::DropDocuments(client));
+        let fan_out = self.ongoing.fan_outs.add_internal("ft.dropindex", &args, kind);
+        self.request_reports(fan_out);
     }
 
     /// Runs a core's part, if the request belongs to a sliced drop.
@@ -140,43 +127,42 @@ impl Core {
         {
             let args = [&b"ft.dropindex"[..], &name, b"DD", DELETE_SLICE];
             self.ongoing.fan_outs[index as usize].args = args.into_iter().collect();
-            return self.request_drop_slice(index);
+            return self.request_reports(index);
         }
         if !is_usage_query && can_drop && !is_abandoned && max_count > 0 {
-            return self.request_drop_slice(index);
+            return self.request_reports(index);
         }
         self.ongoing.fan_outs.remove(index as usize);
         if let Some(session) = self.sessions.all.get_mut(client) {
             session.has_dropped_documents = true;
             // The command that started the deletion has stopped its session with this reason.
-            self.resume_session(client, StopReason::AwaitsCredit);
+            self.sessions.resume_session(client, StopReason::AwaitsCredit);
         } else if client == NO_CLIENT && !is_usage_query && can_drop {
-            self.drop_definition([&b"ft.dropindex"[..], &name, b"DD"].into_iter().collect());
+            self.drop_definition(&name);
         }
     }
 
     /// Drops an index without a client. Snapshots and other changes of definitions lock the keys of
     /// all shards, so a lock on this one orders the drop with them, in the replication stream too.
     /// If the keys are locked now, a later tick finds the index unused again.
-    fn drop_definition(&mut self, args: OwnedArgs) {
+    fn drop_definition(&mut self, name: &[u8]) {
         let (locks, client) = (&mut self.engine.locks, (self.id, NO_CLIENT));
         if self.ongoing.is_dropping_idle_index
-            || locks.must_wait(RequestKind::LockAll, true, client, [])
+            || locks.must_wait(RequestKind::Lock(LockRange::Shard), true, client, [])
         {
             return;
         }
         locks.lock_all_keys(true);
         self.ongoing.is_dropping_idle_index = true;
-        tracing::info!(
-            "dropping the unused temporary index {}",
-            String::from_utf8_lossy(args.as_args().get(1).unwrap_or_default())
-        );
-        let spec = table::spec_by_name("ft.dropindex");
-        let meta = internal_request_context(spec, Args::EMPTY, DbId(0), Protocol::Resp2).meta;
-        let task = JobTask::ChangeIndexDefinitions(args.clone());
-        let fan_out_kind = FanOutKind::BackgroundJob(|_, _| {});
-        let fan_out =
-            self.ongoing.fan_outs.insert(FanOut::new(NO_CLIENT, meta, args, fan_out_kind)) as u32;
+        tracing::info!("dropping the unused temporary index {}", String::from_utf8_lossy(name));
+        let args = [b"ft.dropindex", name, b"DD"];
+        self.start_drop_job(&args, JobTask::ChangeIndexDefinitions(args.into_iter().collect()));
+    }
+
+    /// Runs a job that drops index definitions, for the node itself. Then all cores load them.
+    pub(super) fn start_drop_job(&mut self, args: &[&[u8]], task: JobTask) {
+        let kind = FanOutKind::BackgroundJob(|_, _| {});
+        let fan_out = self.ongoing.fan_outs.add_internal("ft.dropindex", args, kind);
         self.ongoing.jobs.push(BackgroundJob { fan_out, task });
     }
 }

@@ -26,7 +26,7 @@ mod tests;
 
 use std::sync::{Arc, OnceLock};
 
-use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
+use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     call::DbId,
     command::SHARD_SEARCH,
@@ -39,7 +39,7 @@ use eagle_shard::{
 };
 
 use self::{
-    consistency::{ConsistencyCheck, NodeState, SearchAttempts},
+    consistency::{ConsistencyCheck, SearchAttempts},
     memory::{SearchAdmission, SearchReservation},
     remote::{CoreSelector, decode_shard_responses, encode_shard_responses, node_states},
 };
@@ -50,15 +50,14 @@ use crate::{
         connection::Session,
         dispatch::context::DispatchFlow,
         jobs::{BackgroundJob, JobTask, NodeRequests},
-        rpc::merge::reply_bulk,
+        rpc::merge::{encode_error, reply_bulk},
+        search::remote::NodeState,
         transaction::fan_out::{FanOut, FanOutFailure, FanOutKind},
     },
     engine::request::{
         PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SearchPart,
-        internal_request_context,
     },
     origin::{CoreId, NO_CLIENT, TurnTime},
-    table,
     topology::NodeId,
 };
 
@@ -73,12 +72,14 @@ const SHORT_PARTS_NS_MAX: u64 = 200_000;
 type SearchRound = Vec<(ShardAddress, ShardRequest)>;
 
 /// The state of a search in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SearchFanOut {
     /// `None` if another node coordinates the search, and gets the shards' responses unmerged.
     coordinator: Option<SearchCoordinator>,
     /// The shards that the last round's requests went to.
     targets: Vec<ShardAddress>,
+    /// Their responses, until the next round begins.
+    parts: Vec<Vec<u8>>,
     /// The cluster's other primaries, indexed by [`ShardAddress::node`], starting at 1.
     other_primaries: Vec<NodeId>,
     /// Their responses in the last round.
@@ -98,22 +99,6 @@ pub(crate) struct SearchFanOut {
 }
 
 impl SearchFanOut {
-    /// The state for a search that only forwards requests to this node's shards.
-    fn without_coordinator(is_nested: bool, now: TurnTime) -> Self {
-        Self {
-            coordinator: None,
-            targets: Vec::new(),
-            other_primaries: Vec::new(),
-            responses: Arc::default(),
-            is_nested,
-            start_us: now.mono_us,
-            memory: None,
-            deferred: None,
-            check: None,
-            retry: None,
-        }
-    }
-
     /// Starts an attempt of a search. Returns its first requests, or the reply.
     fn start(
         core: &Core,
@@ -152,13 +137,16 @@ impl SearchFanOut {
                 !is_nested,
                 now,
             )),
-            ..Self::without_coordinator(is_nested, now)
+            is_nested,
+            start_us: now.mono_us,
+            ..Self::default()
         };
         Ok((Box::new(search), requests))
     }
 
     /// Passes the responses of a round to the coordinator, if this node has it.
-    fn handle_round(&mut self, core: &mut Core, parts: &[Vec<u8>], now: TurnTime) -> SearchStep {
+    fn handle_round(&mut self, core: &mut Core, now: TurnTime) -> SearchStep {
+        let parts = &self.parts;
         let Some(coordinator) = &mut self.coordinator else {
             core.update_cluster_view(now);
             let state = NodeState::of(core);
@@ -176,23 +164,17 @@ impl SearchFanOut {
     }
 
     /// Ends an attempt with its reply, unless it had a conflict and is repeated.
-    fn end_attempt(
-        self,
-        core: &mut Core,
-        index: u32,
-        (parts, reply): (&[Vec<u8>], Vec<u8>),
-        now: TurnTime,
-    ) {
+    fn end_attempt(self, core: &mut Core, index: u32, reply: Vec<u8>, now: TurnTime) {
         let (Some(check), Some(coordinator)) = (&self.check, &self.coordinator) else {
-            return core.end_search(index, self, parts, reply, now);
+            return core.end_search(index, self, reply, now);
         };
         match check.conflict.map(|conflict| (conflict, check.retry(core, now))) {
-            None => core.end_search(index, self, parts, reply, now),
-            Some((conflict, None)) => core.end_search(index, self, parts, conflict.reply(), now),
+            None => core.end_search(index, self, reply, now),
+            Some((conflict, None)) => core.end_search(index, self, conflict.reply(), now),
             Some((_, Some(attempts))) => {
                 let retry = Some((attempts, coordinator.client_memory().clone()));
-                core.cancel_shard_searches(self, parts, now);
-                let waiting = Self { retry, ..Self::without_coordinator(false, now) };
+                core.cancel_shard_searches(self, now);
+                let waiting = Self { retry, ..Self::default() };
                 core.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(Box::new(waiting));
                 // Commands that wait for memory are retried by a short timer.
                 core.wait_for_memory(index, now);
@@ -211,11 +193,11 @@ impl SearchFanOut {
         let FanOut { meta, args, .. } = &core.ongoing.fan_outs[index as usize];
         let CommandRoute::Search(kind) = meta.spec.route else { unreachable!("it is a search") };
         let (meta, args) = (*meta, args.as_args());
-        let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
+        let context = meta.with_args(args, now);
         match Self::start(core, (kind, &context), (&client, false), Some(attempts)) {
             Ok((search, requests)) => core.begin_round(index, search, requests, now),
             Err(reply) => {
-                core.end_search(index, Self::without_coordinator(false, now), &[], reply, now);
+                core.end_search(index, Self::default(), reply, now);
             }
         }
     }
@@ -249,17 +231,11 @@ impl Core {
         let started = SearchFanOut::start(self, (kind, &context), (client, is_nested), None);
         let (search, requests) = match started {
             Ok(started) => started,
-            Err(reply) => {
-                session.replies.write_ready(|out| {
-                    out.extend_from_slice(&reply);
-                    None
-                });
-                return DispatchFlow::Next;
-            }
+            Err(reply) => return session.reply(|out| out.out.extend_from_slice(&reply)),
         };
         let plan = FanOutKind::Search(search);
         // `true`: the session runs nothing else until the reply.
-        let fan_out = self.begin_fan_out(session, &context, plan, requests.len(), true);
+        let fan_out = self.begin_fan_out(session, &context, plan, 0, true);
         self.send_search_requests(fan_out, requests, context.now);
         DispatchFlow::Stop
     }
@@ -288,22 +264,18 @@ impl Core {
             Ok(request) if selector.takes_partial_results() => request,
             Ok(request) => request.without_partial_results(),
             Err(response) => {
-                session.replies.write_ready(|out| {
-                    let mut reply = Reply::new(out, Protocol::Resp2);
+                return session.reply(|reply| {
                     reply.array(2);
                     reply.integer(i64::from(cores[0].0));
                     reply.bulk(&response);
-                    None
                 });
-                return DispatchFlow::Next;
             }
         };
         let target = |core: &CoreId| (ShardAddress::local(core.0), request.clone());
         let requests: Vec<(ShardAddress, ShardRequest)> = cores.iter().map(target).collect();
-        let kind = FanOutKind::Search(Box::new(SearchFanOut::without_coordinator(false, now)));
-        let meta = RequestMeta::plain(&SHARD_SEARCH, DbId(0), Protocol::Resp2);
-        let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
-        let fan_out = self.begin_fan_out(session, &context, kind, requests.len(), true);
+        let kind = FanOutKind::Search(Box::default());
+        let context = RequestMeta::internal(&SHARD_SEARCH).with_args(args, now);
+        let fan_out = self.begin_fan_out(session, &context, kind, 0, true);
         self.send_search_requests(fan_out, requests, now);
         DispatchFlow::Stop
     }
@@ -328,7 +300,7 @@ impl Core {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let FanOutKind::Search(search) = &mut fan_out.kind else { unreachable!("it is a search") };
         search.targets = requests.iter().map(|(target, _)| *target).collect();
-        search.responses = Arc::default();
+        (search.responses, fan_out.responses) = (Arc::default(), vec![Vec::new(); requests.len()]);
         let pause_ms = search.check.as_ref().map_or(0, |check| check.attempts.pause_ms);
         let remote: Vec<(NodeId, OwnedArgs)> = requests
             .iter()
@@ -369,20 +341,13 @@ impl Core {
         for (part, (to, request)) in local {
             let request_id = RequestId::FanOut { fan_out: index, part };
             let search = Some(Arc::new(SearchPart { request, is_short }));
-            let request = PeerRequest {
-                request_id,
-                conn,
-                kind,
-                meta,
-                first_arg: 0,
-                argc: 0,
-                search,
-                shipped: None,
-            };
+            let context = meta.with_args(Args::EMPTY, now);
+            let request =
+                PeerRequest { search, ..PeerRequest::new(request_id, conn, kind, &context) };
             let link = &mut self.peers.links[usize::from(to.core)];
             link.expect_response(0);
             if to.core != self.id.0 || is_nested {
-                link.outbox.add_typed_request(request);
+                link.outbox.growing.requests.push(request);
                 continue;
             }
             let start_ns = (others > 0).then(|| self.metrics.timing.now_ns());
@@ -406,37 +371,30 @@ impl Core {
         let FanOutKind::Search(search) = &fan_out.kind else { unreachable!("it is a search") };
         let responses = search.responses.get().cloned().unwrap_or_default();
         let mut responses = responses.into_iter();
-        let error = result.err().map(|line| {
-            let mut reply = Vec::new();
-            Reply::new(&mut reply, Protocol::Resp2).error_line(&line);
-            reply
-        });
+        let error = result.err().map(encode_error);
         for (target, part) in search.targets.iter().zip(&mut fan_out.responses) {
             if !target.is_local() {
                 *part = error.clone().or_else(|| responses.next()).unwrap_or_default();
             }
         }
-        fan_out.pending_responses -= 1;
-        if fan_out.pending_responses == 0 {
-            self.complete_fan_out(index, now);
-        }
+        self.count_response(index, now);
     }
 
     /// Starts the next round or replies, once all shards have responded.
     pub(crate) fn advance_search(&mut self, index: u32, now: TurnTime) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let parts = std::mem::take(&mut fan_out.responses);
         let FanOutKind::Search(mut search) =
             std::mem::replace(&mut fan_out.kind, FanOutKind::Reports)
         else {
             unreachable!("the fan-out is a search")
         };
+        search.parts = std::mem::take(&mut fan_out.responses);
         fan_out.release_responses();
         let is_truncated =
             fan_out.failure.take_if(|failure| *failure == FanOutFailure::ReplyTooLong).is_some();
         let (conn, has_failed) = (fan_out.conn, fan_out.failure.is_some());
-        let error = parts.iter().find(|part| part.first() == Some(&b'-')).cloned();
-        let error = error.or_else(|| is_truncated.then(out_of_memory));
+        let error = search.parts.iter().find(|part| part.first() == Some(&b'-')).cloned();
+        let error = error.or_else(|| is_truncated.then(|| encode_error(SEARCH_OUT_OF_MEMORY)));
         let reply = if has_failed || !self.sessions.is_open(conn) && !search.is_nested {
             Vec::new()
         } else if let Some(error) = error {
@@ -445,21 +403,18 @@ impl Core {
             && !self.is_still_allowed(conn, index)
             && let Some(rejection) = self.recheck_command(index, now)
         {
-            // It counts as rejected, not as failed.
-            let fan_out = self.ongoing.fan_outs.remove(index as usize);
-            self.cancel_shard_searches(*search, &parts, now);
-            return self.end_fan_out(&fan_out, rejection);
+            rejection
         } else if let Some(requests) = search.deferred.take() {
             return self.begin_round(index, search, requests, now);
         } else if let Some(retry) = search.retry.take() {
             return SearchFanOut::repeat(self, index, retry, now);
         } else {
-            return match search.handle_round(self, &parts, now) {
-                SearchStep::Reply(reply) => search.end_attempt(self, index, (&parts, reply), now),
+            return match search.handle_round(self, now) {
+                SearchStep::Reply(reply) => search.end_attempt(self, index, reply, now),
                 SearchStep::Send(requests) => self.begin_round(index, search, requests, now),
             };
         };
-        self.end_search(index, *search, &parts, reply, now);
+        self.end_search(index, *search, reply, now);
     }
 
     /// Sends the next requests of a search, if there is memory for their results.
@@ -474,11 +429,11 @@ impl Core {
         else {
             unreachable!("only a coordinated search has several rounds")
         };
+        search.parts.clear();
         let all = (&self.shared.command_memory, self.client_memory_limit());
         match memory.admit(all, (coordinator.memory_bytes(), coordinator.should_yield()), now) {
             SearchAdmission::Proceed { waited_ms } => {
                 coordinator.extend_timeout(waited_ms);
-                self.expect_responses(index, requests.len());
                 self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
                 self.send_search_requests(index, requests, now);
             }
@@ -487,62 +442,39 @@ impl Core {
                 self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
                 self.wait_for_memory(index, now);
             }
-            SearchAdmission::Refuse => self.end_search(index, *search, &[], out_of_memory(), now),
+            SearchAdmission::Refuse => {
+                self.end_search(index, *search, encode_error(SEARCH_OUT_OF_MEMORY), now)
+            }
         }
     }
 
-    /// Makes this node's shards drop their state for a search that is ending. `parts` are their
-    /// last responses.
-    fn cancel_shard_searches(
-        &mut self,
-        mut search: SearchFanOut,
-        parts: &[Vec<u8>],
-        now: TurnTime,
-    ) {
+    /// Makes this node's shards drop their state for a search that is ending.
+    fn cancel_shard_searches(&mut self, mut search: SearchFanOut, now: TurnTime) {
         let (Some(coordinator), Some(memory)) = (search.coordinator, &mut search.memory) else {
             return;
         };
         memory.stop_waiting(&self.shared.command_memory);
-        let local = search
-            .targets
-            .iter()
-            .zip(parts)
-            .enumerate()
-            .filter(|(_, (target, _))| target.is_local());
-        let responses: Vec<ReceivedResponse<'_>> = local
-            .filter_map(|(request_index, (target, part))| {
-                Some(ReceivedResponse {
-                    request: request_index,
-                    shard: *target,
-                    response: reply_bulk(part)?,
-                })
-            })
-            .collect();
-        let requests = coordinator.cancel(&responses);
+        let local = search.targets.iter().zip(&search.parts).enumerate();
+        let responses =
+            local.filter(|(_, (to, _))| to.is_local()).filter_map(|(request, (to, part))| {
+                Some(ReceivedResponse { request, shard: *to, response: reply_bulk(part)? })
+            });
+        let requests = coordinator.cancel(&responses.collect::<Vec<_>>());
         if requests.is_empty() {
             return;
         }
         // These requests read no keys, so they need not wait for locks.
-        let kind = FanOutKind::Search(Box::new(SearchFanOut::without_coordinator(true, now)));
-        let meta = RequestMeta::plain(&SHARD_SEARCH, DbId(0), Protocol::Resp2);
-        let fan_out = FanOut::new(NO_CLIENT, meta, OwnedArgs::default(), kind);
-        let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.expect_responses(index, requests.len());
+        let search = Box::new(SearchFanOut { is_nested: true, ..SearchFanOut::default() });
+        let index = self.ongoing.fan_outs.add(NO_CLIENT, RequestMeta::internal(&SHARD_SEARCH));
+        self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
         self.send_search_requests(index, requests, now);
     }
 
     /// Ends a search with its reply.
-    fn end_search(
-        &mut self,
-        index: u32,
-        search: SearchFanOut,
-        parts: &[Vec<u8>],
-        reply: Vec<u8>,
-        now: TurnTime,
-    ) {
+    fn end_search(&mut self, index: u32, search: SearchFanOut, reply: Vec<u8>, now: TurnTime) {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         if search.coordinator.is_some() {
-            self.cancel_shard_searches(search, parts, now);
+            self.cancel_shard_searches(search, now);
             if reply.len() > self.sessions.output_limit.bytes(fan_out.meta.reply_use) {
                 fan_out.failure = fan_out.failure.or(Some(FanOutFailure::ReplyTooLong));
             }
@@ -595,25 +527,8 @@ impl Core {
             Ok::<_, std::convert::Infallible>(Arc::clone(if is_first { &flushed } else { current }))
         });
         published.unwrap_or_else(|never| match never {});
-        if !is_first || self.shared.index_definitions_file.is_none() {
-            return;
+        if is_first && self.shared.index_definitions_file.is_some() {
+            self.start_drop_job(&[], JobTask::StoreIndexDefinitions);
         }
-        let spec = table::spec_by_name("ft.dropindex");
-        let args = OwnedArgs::default();
-        let context = internal_request_context(
-            spec,
-            args.as_args(),
-            eagle_shard::call::DbId(0),
-            eagle_resp::Protocol::Resp2,
-        );
-        let kind = FanOutKind::BackgroundJob(|_, _| {});
-        let fan_out = FanOut::new(NO_CLIENT, context.meta, OwnedArgs::default(), kind);
-        let fan_out = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.ongoing.jobs.push(BackgroundJob { fan_out, task: JobTask::StoreIndexDefinitions });
     }
-}
-
-/// The reply to a search for which there is no memory.
-fn out_of_memory() -> Vec<u8> {
-    format!("-{SEARCH_OUT_OF_MEMORY}\r\n").into_bytes()
 }

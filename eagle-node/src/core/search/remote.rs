@@ -15,7 +15,6 @@ use std::fmt::{self, Display, Formatter};
 use eagle_resp::{Protocol, Reply, number::parse_u64};
 use eagle_shard::search::{ReceivedResponse, ShardAddress};
 
-use super::consistency::NodeState;
 use crate::{
     core::rpc::merge::{reply_bulk, reply_elements, reply_integer},
     topology::NodeId,
@@ -68,6 +67,39 @@ impl Display for CoreSelector {
             Self::All { pause_ms } => write!(f, "*/{pause_ms}"),
             Self::AllPlain => f.write_str("*"),
         }
+    }
+}
+
+/// The state of a node after its shards have responded.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NodeState {
+    pub(super) placement: u64,
+    pub(super) key_moves: u64,
+    pub(super) is_serving: bool,
+    pub(super) may_have_duplicates: bool,
+}
+
+impl NodeState {
+    /// Encodes it for another node. Later releases may append numbers.
+    pub(super) fn encode(self) -> String {
+        let Self { placement, key_moves, is_serving, may_have_duplicates } = self;
+        format!(
+            "{placement} {key_moves} {} {}",
+            u8::from(is_serving),
+            u8::from(may_have_duplicates)
+        )
+    }
+
+    pub(super) fn decode(text: &[u8]) -> Option<Self> {
+        let mut numbers = text.split(|byte| *byte == b' ').map(parse_u64);
+        let mut next = || numbers.next().flatten();
+        let (placement, key_moves) = (next()?, next()?);
+        Some(Self {
+            placement,
+            key_moves,
+            is_serving: next()? > 0,
+            may_have_duplicates: next()? > 0,
+        })
     }
 }
 

@@ -24,7 +24,7 @@ use super::plan::{self, RequestReadiness};
 use crate::{
     core::{
         Core,
-        connection::{Session, StopReason, table::is_proxy},
+        connection::{Session, table::is_proxy},
         dispatch::context::DispatchFlow,
     },
     engine::{
@@ -101,7 +101,8 @@ impl ParkedRequests {
             earlier
                 .any(|(_, (other, _))| other.meta.spec.writes() || !other.kind.is_single_command())
         };
-        matches!(request.kind, RequestKind::LockAll | RequestKind::TryLockAll)
+        request.kind.only_locks()
+            && request.kind.locks_all()
             && self.queues.values().any(has_earlier_write)
     }
 
@@ -148,7 +149,7 @@ fn is_ordered(kind: RequestKind) -> bool {
         RequestKind::CacheScript
             | RequestKind::ReclaimMemory
             | RequestKind::ResumeMoved
-            | RequestKind::BlockingEnded
+            | RequestKind::BlockingEnded(_)
             | RequestKind::Abort
     )
 }
@@ -203,7 +204,6 @@ pub(crate) fn park_local(
         return None;
     }
     if !core.has_credit(core.id, session) {
-        session.stop_reason = StopReason::AwaitsCredit;
         return Some(DispatchFlow::Wait);
     }
     let kind = RequestKind::for_command(context);
@@ -308,7 +308,7 @@ pub(crate) fn respond_with_failure(
     line: &str,
 ) {
     if request.kind.takes_locks() {
-        core.engine.grant_locks(request, context);
+        core.engine.grant_locks(request.kind, context);
         if request.meta.spec.writes() && request.kind.only_locks() {
             core.engine.reserve_for_transaction(Some(((from, request.conn), WriteSize::default())));
         }

@@ -81,15 +81,11 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
         _ if request.shipped.is_some() => fetch_declared_keys(shard, spec, args, db),
         RequestKind::NodeCommand => fetch_declared_keys(shard, spec, args, db),
         // All shards then read at once, and a disk error refuses the command before it has begun.
-        RequestKind::Lock
-        | RequestKind::TryLock
-        | RequestKind::LockAll
-        | RequestKind::TryLockAll => fetch_keys(shard, db, args.iter()),
+        RequestKind::Lock(_) | RequestKind::TryLock(_) => fetch_keys(shard, db, args.iter()),
         RequestKind::Run
         | RequestKind::RunOnAnyKey
         | RequestKind::RunLocked
-        | RequestKind::TryLockAndRun
-        | RequestKind::TryLockAllAndRun
+        | RequestKind::TryLockAndRun(_)
         | RequestKind::RunBlocking
         | RequestKind::BlockOnKeys => {
             shard.fetch_for_command(spec, args, db, request.meta.effective_time(now).unix);

@@ -10,7 +10,7 @@
 //! A command that is refused on one shard unlocks its keys on the others, and the commands that
 //! wait for those keys proceed.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::atomic::Ordering;
 
 use eagle_resp::Args;
 use eagle_shard::spec::{CommandFlags, CommandRunner as Runs};
@@ -20,49 +20,17 @@ use crate::{
         Core,
         call::NodeHandler,
         connection::table::is_proxy,
+        metrics::errors::EXEC_ABORTED,
         rpc::message,
         transaction::{
-            script::ScriptRun,
+            script::BusyScriptGuard,
             script_cache::{BUSY_FUNCTION, BUSY_SCRIPT, KillResult, RunningScript},
         },
     },
-    engine::request::{PeerRequest, RequestContext, RequestKind},
-    origin::{ConnId, CoreId, TurnTime},
-    script::ScriptJob,
-    shared::SharedState,
+    engine::request::{LockRange, PeerRequest, RequestContext, RequestKind},
+    origin::{CoreId, TurnTime},
     table::CommandRow,
 };
-
-/// A guard that counts a script as busy on all cores until it is dropped.
-#[derive(Debug)]
-pub(crate) struct BusyScriptGuard {
-    shared: Arc<SharedState>,
-    locks_all: bool,
-    is_function: bool,
-    is_shipped_writer: bool,
-}
-
-impl BusyScriptGuard {
-    fn new(shared: &Arc<SharedState>, script: &ScriptRun, is_shipped: bool) -> Self {
-        let (locks_all, is_function) =
-            (script.allowed_keys.is_none(), matches!(script.job, ScriptJob::Function { .. }));
-        let is_shipped_writer = is_shipped && !script.is_read_only();
-        shared.busy_shipped_writers.fetch_add(usize::from(is_shipped_writer), Ordering::Relaxed);
-        shared.busy_functions.fetch_add(usize::from(is_function), Ordering::Relaxed);
-        // Index 1 counts the scripts that have locked all keys.
-        shared.busy_scripts[usize::from(locks_all)].fetch_add(1, Ordering::Relaxed);
-        Self { shared: Arc::clone(shared), locks_all, is_function, is_shipped_writer }
-    }
-}
-
-impl Drop for BusyScriptGuard {
-    fn drop(&mut self) {
-        self.shared.busy_scripts[usize::from(self.locks_all)].fetch_sub(1, Ordering::Relaxed);
-        self.shared.busy_functions.fetch_sub(usize::from(self.is_function), Ordering::Relaxed);
-        let shipped_writers = usize::from(self.is_shipped_writer);
-        self.shared.busy_shipped_writers.fetch_sub(shipped_writers, Ordering::Relaxed);
-    }
-}
 
 impl Core {
     /// Whether a command is refused because a busy script has locked all keys. Only called while
@@ -96,19 +64,16 @@ impl Core {
         context: &RequestContext<'_>,
     ) -> bool {
         // The shared counters reflect the end of a script immediately.
-        self.has_busy_scripts()
-            && !context.meta.waits_for_busy_scripts()
-            && self.engine.busy_script_keys.would_block(
-                kind,
-                context.meta.spec.writes(),
-                &self.engine.request_key_hashes(kind, context),
-            )
+        self.has_busy_scripts() && {
+            let keys = self.engine.request_key_hashes(kind, context);
+            self.engine.busy_script_keys.would_block(kind, &context.meta, &keys)
+        }
     }
 
     /// Refuses a request that would wait for a busy script.
     pub(crate) fn respond_busy(&mut self, from: CoreId, request: &PeerRequest, args: Args<'_>) {
         let is_exec = request.shipped.as_ref().is_some_and(|shipped| shipped.is_exec());
-        let prefix = if is_exec { "EXECABORT Transaction discarded because of: " } else { "" };
+        let prefix = if is_exec { EXEC_ABORTED } else { "" };
         let line = &[prefix, self.busy_script_message()].concat();
         let prefix = request.kind.takes_locks().then_some(message::BUSY_PREFIX);
         self.refuse_request(from, request, args, (prefix, line), None);
@@ -124,7 +89,7 @@ impl Core {
     ) {
         let keys = self.engine.request_key_hashes(request.kind, context).into_iter().collect();
         let (client, writes) = ((from, request.conn), request.meta.spec.writes());
-        let keys = (request.kind == RequestKind::ScriptBusy).then_some(keys);
+        let keys = (request.kind == RequestKind::ScriptBusy(LockRange::Keys)).then_some(keys);
         self.engine.busy_script_keys.remove_client(client);
         self.engine.busy_script_keys.add(client, writes, keys);
         for waiting in self.engine.locks.cancel_busy_waiters(&self.engine.busy_script_keys) {
@@ -136,7 +101,6 @@ impl Core {
     /// Detects scripts that have become busy. Runs on each tick of the periodic timer.
     pub(crate) fn detect_busy_scripts(&mut self, now: TurnTime) {
         let threshold_us = self.config.busy_reply_threshold_ms.saturating_mul(1000);
-        let mut found: Vec<ConnId> = Vec::new();
         for conn in self.ongoing.scripts.running.clone() {
             let Some(script) =
                 self.sessions.get_mut(conn).and_then(|session| session.script.as_mut())
@@ -148,18 +112,15 @@ impl Core {
                 continue;
             }
             script.busy_guard = Some(BusyScriptGuard::new(&self.shared, script, is_proxy(conn)));
-            found.push(conn);
-            let (command, name) = match &script.job {
-                ScriptJob::Script { name, .. } => ("SCRIPT KILL", name),
-                ScriptJob::Function { name, .. } => ("FUNCTION KILL", name),
-            };
+            let command = if script.job.is_function() { "FUNCTION KILL" } else { "SCRIPT KILL" };
+            let name = script.job.name();
             tracing::warn!(
                 "The script {name} has been running for {} ms. {command} stops it, unless it has \
                  written.",
                 us / 1000
             );
+            self.announce_busy_script(conn);
         }
-        found.into_iter().for_each(|conn| self.announce_busy_script(conn, now));
     }
 
     /// Kills the busy functions (or, without `of_functions`, scripts) that have not written. `None`
@@ -175,7 +136,7 @@ impl Core {
             if script.busy_guard.is_none() {
                 continue;
             }
-            let is_function = matches!(script.job, ScriptJob::Function { .. });
+            let is_function = script.job.is_function();
             let result = match script.has_written {
                 true => KillResult::Unkillable,
                 false if is_function != of_functions => KillResult::WrongKind { is_function },
@@ -197,14 +158,10 @@ impl Core {
         let running = self.ongoing.scripts.running.iter();
         let running = running.filter_map(|conn| self.sessions.get(*conn)?.script.as_ref());
         let script = running.min_by_key(|script| script.start_us)?;
-        let (name, is_function) = match &script.job {
-            ScriptJob::Script { name, .. } => (name, false),
-            ScriptJob::Function { name, .. } => (name, true),
-        };
         let elapsed_ms = now.mono_us.saturating_sub(script.start_us) / 1000;
         Some(RunningScript {
-            name: name.to_string(),
-            is_function,
+            name: script.job.name().to_owned(),
+            is_function: script.job.is_function(),
             is_busy: script.busy_guard.is_some(),
             command: script.command.clone(),
             elapsed_ms,

@@ -25,27 +25,19 @@
 //! Without persistence, shards write none of this.
 
 use eagle_pmem::{ShardSet, TransactionId};
-use eagle_resp::{Args, OwnedArgs, Protocol};
-use eagle_shard::{call::DbId, command::DEL};
+use eagle_resp::{Args, OwnedArgs};
+use eagle_shard::command::DEL;
 
 use crate::{
-    core::{Core, connection::Session},
-    engine::{
-        durability::commit_gate::{DurabilityLevel, DurablePosition},
-        request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta},
+    core::{
+        Core,
+        connection::Session,
+        locks::LockedKeys,
+        transaction::coordinator::{TransactionState, TransactionWork},
     },
+    engine::request::{PeerRequest, RequestId, RequestKind, RequestMeta},
     origin::{ConnId, CoreId, TurnTime},
 };
-
-/// The commit work that remains after an `EXEC` or a script has run.
-pub(crate) enum PrepareOutcome {
-    /// Nothing was written.
-    NothingWritten,
-    /// Only this core has written. The end of the reply waits for this position.
-    WaitDurable(DurablePosition),
-    /// Other shards have to prepare.
-    NeedsOtherShards,
-}
 
 impl Core {
     /// Called before a connection's write is sent to a shard. If the write belongs to a
@@ -56,7 +48,8 @@ impl Core {
             None => {}
             Some(id) if to == self.id => self.engine.transactions.adopt_part((to, conn), id, None),
             Some(id) => {
-                self.send_notice(to, conn, RequestKind::BeginTransaction, &[&id_to_bytes(id)]);
+                let (epoch, number) = (id.epoch.to_le_bytes(), id.number.to_le_bytes());
+                self.send_notice(to, conn, RequestKind::BeginTransaction, &[&epoch, &number]);
             }
         }
     }
@@ -66,7 +59,7 @@ impl Core {
     /// responses.
     pub(crate) fn prepare_transaction(&mut self, index: u32) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let (conn, level) = (fan_out.conn, fan_out.meta.durability);
+        let (conn, durability) = (fan_out.conn, fan_out.meta.durability);
         if !self.engine.transactions.has_transaction(conn) {
             return;
         }
@@ -77,24 +70,34 @@ impl Core {
         fan_out.responses = vec![Vec::new(); writers.len()];
         for (part, shard) in (0..).zip(writers) {
             let request_id = RequestId::FanOut { fan_out: index, part };
-            let context = control_context(args.as_args(), level);
+            let meta = RequestMeta { durability, ..RequestMeta::internal(DEL) };
+            let context = meta.with_args(args.as_args(), TurnTime::default());
             self.send_request(CoreId(shard), request_id, conn, RequestKind::Prepare, &context);
         }
     }
 
-    /// Like [`Self::prepare_transaction`], for a session that has run an `EXEC` or a script. No
-    /// message is needed if no other shard has written.
-    pub(crate) fn prepare_locally(&mut self, session: &Session) -> PrepareOutcome {
-        let conn = session.conn;
+    /// Commits a session's `EXEC` or script, which has run. No message is needed if no other shard
+    /// has written.
+    pub(super) fn commit_session(
+        &mut self,
+        session: &mut Session,
+        locks: LockedKeys,
+        now: TurnTime,
+    ) {
+        let (conn, durability) =
+            (session.conn, self.engine.durability_level(session.options.durability));
         let writers = ShardSet::from_iter(self.engine.transactions.writers(conn));
         if writers.iter().any(|shard| shard != self.id.0) {
-            return PrepareOutcome::NeedsOtherShards;
+            let meta = RequestMeta { durability, ..RequestMeta::internal(DEL) };
+            let index = self.ongoing.fan_outs.add(conn, meta);
+            let state = TransactionState::new(locks, true, TransactionWork::SessionRequests);
+            return self.commit_transaction(index, state, now);
         }
-        if writers.iter().next().is_none() {
-            return PrepareOutcome::NothingWritten;
-        }
-        let level = self.engine.durability_level(session.options.durability);
-        PrepareOutcome::WaitDurable(self.engine.prepare((self.id, conn), writers, level))
+        let has_written = writers.contains(self.id.0);
+        let position =
+            has_written.then(|| self.engine.prepare((self.id, conn), writers, durability));
+        self.release_locks(&locks, conn);
+        self.finish_transaction(session, position, now);
     }
 
     /// Handles `Prepare`: writes the prepare record, and responds when it is durable.
@@ -121,25 +124,8 @@ impl Core {
     }
 }
 
-fn control_context(args: Args<'_>, durability: DurabilityLevel) -> RequestContext<'_> {
-    let meta = RequestMeta { durability, ..RequestMeta::plain(DEL, DbId(0), Protocol::Resp2) };
-    RequestContext { meta, args, reply_bytes_max: usize::MAX, now: TurnTime::default() }
-}
-
-fn id_to_bytes(id: TransactionId) -> [u8; 10] {
-    let mut bytes = [0; 10];
-    bytes[..4].copy_from_slice(&id.epoch.to_le_bytes());
-    bytes[4..6].copy_from_slice(&id.coordinator.to_le_bytes());
-    bytes[6..].copy_from_slice(&id.number.to_le_bytes());
-    bytes
-}
-
-/// Decodes the argument of `BeginTransaction`.
-pub(crate) fn id_from_bytes(bytes: &[u8]) -> TransactionId {
-    let bytes: &[u8; 10] = bytes.try_into().expect("a transaction ID has ten bytes");
-    TransactionId {
-        epoch: u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]),
-        coordinator: u16::from_le_bytes([bytes[4], bytes[5]]),
-        number: u32::from_le_bytes([bytes[6], bytes[7], bytes[8], bytes[9]]),
-    }
+/// Decodes the arguments of a coordinator's `BeginTransaction`.
+pub(crate) fn id_from_args(coordinator: CoreId, args: Args<'_>) -> TransactionId {
+    let [epoch, number] = [0, 1].map(|at| u32::from_le_bytes(args[at].as_chunks().0[0]));
+    TransactionId { epoch, coordinator: coordinator.0, number }
 }

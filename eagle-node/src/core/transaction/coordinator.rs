@@ -118,22 +118,19 @@ impl Core {
     /// Advances a transaction, once all the responses that it awaits have arrived.
     pub(super) fn advance_transaction(&mut self, index: u32, now: TurnTime) {
         let mut state = self.ongoing.fan_outs.take_transaction(index);
-        let responses = std::mem::take(&mut self.ongoing.fan_outs[index as usize].responses);
         match (state.stage, &state.work) {
             (TransactionStage::Locking, _) => {
-                if state.is_nested || self.acquire_locks(index, &mut state.locks, &responses, now) {
+                if state.is_nested || self.acquire_locks(index, &mut state.locks) {
                     self.begin_work(index, state, now);
                 } else {
                     self.ongoing.fan_outs.store_transaction(index, state);
                 }
             }
             (TransactionStage::Running, TransactionWork::MultiStep(_)) => {
-                self.poll_multi_step(index, state, responses, now);
+                self.poll_multi_step(index, state, now);
             }
             (TransactionStage::Running, _) => self.on_batch_read(index, state, now),
-            (TransactionStage::Blocked, _) => {
-                self.retry_blocked_command(index, state, responses, now);
-            }
+            (TransactionStage::Blocked, _) => self.retry_blocked_command(index, state, now),
             (TransactionStage::Preparing, _) => self.conclude_transaction(index, *state, now),
         }
     }
@@ -178,7 +175,7 @@ impl Core {
             if failure == Some(FanOutFailure::NotDurable) {
                 self.abort_transaction(conn);
             }
-            self.release_locks(&state.locks, conn, now);
+            self.release_locks(&state.locks, conn);
         }
         match state.work {
             TransactionWork::MultiStep(function) => {

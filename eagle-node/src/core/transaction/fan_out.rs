@@ -13,10 +13,10 @@
 
 use std::ops::{Deref, DerefMut};
 
-use eagle_resp::{Args, OwnedArgs, Reply};
+use eagle_resp::{OwnedArgs, Reply};
 use eagle_shard::{
     memory::reservation::MemoryReservation,
-    spec::{CommandFlags, IndexAccess, ReplyMerge},
+    spec::{CommandFlags, CommandSpec, IndexAccess, ReplyMerge},
 };
 use slab::Slab;
 
@@ -25,10 +25,9 @@ use crate::{
         Core,
         blocked::{table::WakeOn, timers::ReplyDelay},
         call::{MergeCall, NodeHandler},
-        cluster::key_migration::MigratedKeys,
         connection::{CloseState, Session, StopReason},
-        dispatch::context::{DispatchFlow, copy_args},
-        jobs::JobLogger,
+        dispatch::context::DispatchFlow,
+        jobs::{JobLogger, MigratedKeys},
         moves::pins,
         offload::OffloadState,
         rpc::{
@@ -44,11 +43,11 @@ use crate::{
     },
     engine::{
         durability::commit_gate::DurablePosition,
-        request::{RequestContext, RequestId, RequestKind, RequestMeta, internal_request_context},
+        request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta},
     },
     origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     shared::moves::MovePin,
-    table::{self, CommandRow},
+    table,
 };
 
 /// How the responses become a reply.
@@ -104,6 +103,19 @@ impl DerefMut for FanOutTable {
     }
 }
 
+impl FanOutTable {
+    /// Adds a fan-out that has no reply, and gets its kind later.
+    pub(crate) fn add(&mut self, conn: ConnId, meta: RequestMeta) -> u32 {
+        self.insert(FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports)) as u32
+    }
+
+    /// Adds a command that the node runs for itself.
+    pub(crate) fn add_internal(&mut self, name: &str, args: &[&[u8]], kind: FanOutKind) -> u32 {
+        let meta = RequestMeta::internal(table::spec_by_name(name));
+        self.insert(FanOut::new(NO_CLIENT, meta, args.iter().copied().collect(), kind)) as u32
+    }
+}
+
 /// A command in progress that involves several cores.
 #[derive(Debug)]
 pub(crate) struct FanOut {
@@ -142,7 +154,7 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     /// A fan-out without a reserved reply slot.
-    pub(crate) fn new(conn: ConnId, meta: RequestMeta, args: OwnedArgs, kind: FanOutKind) -> Self {
+    fn new(conn: ConnId, meta: RequestMeta, args: OwnedArgs, kind: FanOutKind) -> Self {
         Self {
             conn,
             reply_slot: 0,
@@ -197,11 +209,7 @@ pub(crate) struct FinishedFanOut {
     failure: Option<FanOutFailure>,
     is_barrier: bool,
     writes: bool,
-    /// It lists or counts the keys of a slot. If there are none, a tool assigns the slot to another
-    /// node.
-    lists_slot_keys: bool,
-    /// It drops an unused `TEMPORARY` search index, under a lock on all keys.
-    drops_idle_index: bool,
+    spec: &'static CommandSpec,
 }
 
 impl FinishedFanOut {
@@ -212,19 +220,7 @@ impl FinishedFanOut {
             [&b"*-1"[..], b"$-1", b"_", b"-"].iter().any(|nil| reply.starts_with(nil));
         let is_blocking = fan_out.meta.spec.flags.contains(CommandFlags::BLOCKING);
         let writes = fan_out.meta.spec.writes() && !(is_blocking && is_empty_reply);
-        let lists_slot_keys = fan_out.meta.spec.name.ends_with("keysinslot");
-        let drops_idle_index =
-            conn == NO_CLIENT && matches!(fan_out.meta.spec.indexes, IndexAccess::Dropped);
-        Self {
-            conn,
-            reply_slot,
-            reply,
-            failure,
-            is_barrier,
-            writes,
-            lists_slot_keys,
-            drops_idle_index,
-        }
+        Self { conn, reply_slot, reply, failure, is_barrier, writes, spec: fan_out.meta.spec }
     }
 }
 
@@ -257,13 +253,13 @@ impl Core {
             _move_pin: pins::for_fan_out(self, meta.spec, matches!(kind, FanOutKind::Reports)),
             // A fan-out without arguments only locks the keys of a transaction.
             call_ns: (!context.args.is_empty()).then_some(0),
-            ..FanOut::new(session.conn, meta, copy_args(context.args), kind)
+            ..FanOut::new(session.conn, meta, context.args.into(), kind)
         };
         if context.meta.spec.writes() {
             session.replies.mark_last_write();
         }
         let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.metrics.call_times.set_new_fan_out(index);
+        self.metrics.call_times.new_fan_out = Some(index);
         index
     }
 
@@ -271,15 +267,13 @@ impl Core {
     pub(crate) fn start_reports(
         &mut self,
         session: &mut Session,
-        row: &'static CommandRow,
-        args: Args<'_>,
+        context: &RequestContext<'_>,
         merge_arg: i64,
     ) -> DispatchFlow {
-        let mut context = internal_request_context(row.spec, args, session.db, session.protocol);
-        context.meta.scope = session.scope();
+        let context = context.in_scope(session.scope());
         let fan_out = self.begin_fan_out(session, &context, FanOutKind::Reports, 0, true);
         self.ongoing.fan_outs[fan_out as usize].merge_arg = merge_arg;
-        self.request_reports(fan_out, session.conn, &context);
+        self.request_reports(fan_out);
         DispatchFlow::Stop
     }
 
@@ -288,37 +282,38 @@ impl Core {
     pub(crate) fn start_reports_from(
         &mut self,
         session: &mut Session,
-        row: &'static CommandRow,
-        args: Args<'_>,
+        context: &RequestContext<'_>,
         (cores, sequence): (&[CoreId], Option<u64>),
     ) -> DispatchFlow {
         if !cores.iter().all(|core| self.has_credit(*core, session)) {
-            session.stop_reason = StopReason::AwaitsCredit;
             return DispatchFlow::Wait;
         }
-        let context = internal_request_context(row.spec, args, session.db, session.protocol);
-        let fan_out =
-            self.begin_fan_out(session, &context, FanOutKind::Reports, cores.len(), false);
+        let fan_out = self.begin_fan_out(session, context, FanOutKind::Reports, cores.len(), false);
         session.replies.mark_last_no_effect();
+        let args = context.args;
         let numbered: Option<OwnedArgs> =
             sequence.map(|number| args.iter().chain([&number.to_le_bytes()[..]]).collect());
         let args = numbered.as_ref().map_or(args, OwnedArgs::as_args);
-        let context = RequestContext { args, ..context };
+        let context = RequestContext { args, ..*context };
         for (part, core) in cores.iter().enumerate() {
-            let id = RequestId::FanOut { fan_out, part: part as u32 };
-            self.send_request(*core, id, session.conn, RequestKind::NodeCommand, &context);
+            self.request_part(
+                *core,
+                fan_out,
+                part,
+                session.conn,
+                RequestKind::NodeCommand,
+                &context,
+            );
         }
         DispatchFlow::Next
     }
 
     /// Asks the cores of the keys of a node command (`WATCH`) to report, or else all cores.
-    pub(crate) fn request_reports(
-        &mut self,
-        fan_out: u32,
-        conn: ConnId,
-        context: &RequestContext<'_>,
-    ) {
-        let keys = context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
+    pub(crate) fn request_reports(&mut self, fan_out: u32) {
+        let FanOut { conn, meta, ref mut args, .. } = self.ongoing.fan_outs[fan_out as usize];
+        let args = std::mem::take(args);
+        let context = &meta.with_args(args.as_args(), TurnTime::default());
+        let keys = meta.spec.key_indices(context.args).map(|index| &context.args[index]);
         let mut cores = self.colocation.shards_of(keys);
         if cores.is_empty() {
             cores.extend((0..self.cores).map(CoreId));
@@ -330,6 +325,7 @@ impl Core {
             let request_id = RequestId::FanOut { fan_out, part };
             self.send_request(core, request_id, conn, RequestKind::NodeCommand, context);
         }
+        self.ongoing.fan_outs[fan_out as usize].args = args;
     }
 
     /// Requests one part. This core runs its own part immediately, to preserve the order of the
@@ -349,10 +345,9 @@ impl Core {
             if context.meta.spec.writes() {
                 self.enlist_shard(to, conn);
             }
-            let mut own = crate::core::rpc::message::PeerMessage::default();
-            own.add_request(request_id, conn, kind, context);
+            let own = PeerRequest::new(request_id, conn, kind, context);
             self.peers.links[to.index()].expect_response(context.args.bytes_len());
-            self.serve_request(to, &own.requests[0], context.args, context.now);
+            self.serve_request(to, &own, context.args, context.now);
             self.end_fan_out_sample(fan_out, &context.meta, context.args);
         } else {
             self.send_request(to, request_id, conn, kind, context);
@@ -363,12 +358,7 @@ impl Core {
         // This core runs its own part immediately, unless it may wait for locks or the disk.
         let may_wait = !self.engine.locks.is_empty() || crate::core::tiering::is_active(self);
         let own = (!may_wait).then_some(self.id);
-        let has_credit =
-            cores.iter().all(|core| Some(*core) == own || self.has_credit(*core, session));
-        if !has_credit {
-            session.stop_reason = StopReason::AwaitsCredit;
-        }
-        has_credit
+        cores.iter().all(|core| Some(*core) == own || self.has_credit(*core, session))
     }
 
     /// Handles one response to a fan-out.
@@ -402,7 +392,7 @@ impl Core {
         fan_out.responses = vec![Vec::new(); responses];
     }
 
-    fn count_response(&mut self, index: u32, now: TurnTime) {
+    pub(crate) fn count_response(&mut self, index: u32, now: TurnTime) {
         let pending_responses = &mut self.ongoing.fan_outs[index as usize].pending_responses;
         *pending_responses -= 1;
         if *pending_responses == 0 {
@@ -440,8 +430,8 @@ impl Core {
             Some(false) => return self.advance_fan_out(index, now),
             None => {}
         }
-        if self.scan_needs_more_shards(index) {
-            return self.scan_remaining_shards(index, now);
+        if self.extend_scan(index) {
+            return self.advance_transaction(index, now);
         }
         let fan_out = &self.ongoing.fan_outs[index as usize];
         if matches!(fan_out.kind, FanOutKind::Blocking { .. })
@@ -449,7 +439,7 @@ impl Core {
             && fan_out.responses[0].is_empty()
         {
             // The shard sends the reply once a key has data.
-            return self.sessions.mark_blocked(fan_out.conn);
+            return self.sessions.set_blocked(fan_out.conn, true);
         }
         self.time_step(index, |core| core.merge_responses(index, now));
     }
@@ -457,7 +447,7 @@ impl Core {
     /// Builds the reply of a fan-out from its responses.
     fn merge_responses(&mut self, index: u32, now: TurnTime) {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
-        let (mut reply, mut delay) = (Vec::new(), None);
+        let (mut reply, mut delay, protocol) = (Vec::new(), None, fan_out.meta.protocol);
         self.metrics.timing.start_batch(1);
         if fan_out.responses.iter().map(Vec::len).sum::<usize>()
             > self.sessions.output_limit.bytes(fan_out.meta.reply_use)
@@ -467,30 +457,19 @@ impl Core {
         match &fan_out.kind {
             _ if fan_out.failure.is_some() => {}
             FanOutKind::Merge { merge, key_parts } => {
-                merge_parts(
-                    *merge,
-                    key_parts,
-                    &fan_out.responses,
-                    fan_out.meta.protocol,
-                    &mut reply,
-                );
+                merge_parts(*merge, key_parts, &fan_out.responses, protocol, &mut reply);
             }
             FanOutKind::Scan { .. } => {
-                let (args, protocol) = (fan_out.args.as_args(), fan_out.meta.protocol);
+                let args = fan_out.args.as_args();
                 merge_scan_parts(args, self.cores, &fan_out.responses, protocol, &mut reply);
             }
             FanOutKind::Reports => delay = self.merge_reports(&mut fan_out, now, &mut reply),
             FanOutKind::Blocking { .. } => reply = std::mem::take(&mut fan_out.responses[0]),
             FanOutKind::Migrate(migrated) => self.reply_to_migrate(&fan_out, migrated, &mut reply),
-            FanOutKind::BackgroundJob(_) => {
-                unreachable!("a background job has no responses to merge")
-            }
-            _ => unreachable!("handled above"),
+            other => unreachable!("it has no responses to merge: {other:?}"),
         }
         let slept_us = delay.as_ref().and_then(ReplyDelay::slept_us);
-        if fan_out.is_unblocked
-            && let Some(delay) = delay.take()
-        {
+        if let Some(delay) = delay.take_if(|it| fan_out.is_unblocked || it.has_enough_acks()) {
             delay.complete_reply(&mut reply);
         }
         if let Some(reply_override) = fan_out.reply_override.take() {
@@ -500,28 +479,9 @@ impl Core {
         fan_out.call_ns = fan_out.call_ns.map(|ns| ns + slept_us.unwrap_or(0) * 1000);
         fan_out.add_slow_time(self.metrics.timing.take_sample(0));
         self.log_costly_fan_out(&fan_out, reply.len(), now);
-        self.end_fan_out_later(&fan_out, reply, delay);
-    }
-
-    /// Queues a fan-out's reply for its session once its delay has ended.
-    fn end_fan_out_later(
-        &mut self,
-        fan_out: &FanOut,
-        mut reply: Vec<u8>,
-        delay: Option<ReplyDelay>,
-    ) {
-        match delay {
-            Some(delay) if !delay.has_enough_acks() => {
-                self.metrics.record_fan_out_time(fan_out);
-                return self
-                    .ongoing
-                    .delayed_replies
-                    .add(delay, FinishedFanOut::new(fan_out, reply));
-            }
-            Some(delay) => delay.complete_reply(&mut reply),
-            None => {}
-        }
-        self.end_fan_out(fan_out, reply);
+        let Some(delay) = delay else { return self.end_fan_out(&fan_out, reply) };
+        self.metrics.record_fan_out_time(&fan_out);
+        self.ongoing.delayed_replies.add(delay, FinishedFanOut::new(&fan_out, reply));
     }
 
     /// Queues a fan-out's reply, to be passed to its session at the end of the turn.
@@ -530,11 +490,21 @@ impl Core {
         self.ongoing.finished_fan_outs.push(FinishedFanOut::new(fan_out, reply));
     }
 
+    /// Removes a fan-out, and replies with an encoded error.
+    pub(crate) fn refuse_fan_out(&mut self, index: u32, reply: Vec<u8>) {
+        let fan_out = self.ongoing.fan_outs.remove(index as usize);
+        self.end_fan_out(&fan_out, reply);
+    }
+
     /// Passes a fan-out's reply to its session.
     pub(crate) fn deliver_fan_out_reply(&mut self, finished: &FinishedFanOut, now: TurnTime) {
-        // The batch of the replication stream that replicas must acknowledge first; 0 for none.
-        let replicated = if finished.lists_slot_keys { self.batch_with_deletions() } else { 0 };
-        if finished.drops_idle_index && std::mem::take(&mut self.ongoing.is_dropping_idle_index) {
+        // If a slot has no keys, a tool assigns it to another node. Replicas must know that first.
+        let lists_slot_keys = finished.spec.name.ends_with("keysinslot");
+        let replicated = if lists_slot_keys { self.batch_with_deletions() } else { 0 };
+        if finished.conn == NO_CLIENT
+            && matches!(finished.spec.indexes, IndexAccess::Dropped)
+            && std::mem::take(&mut self.ongoing.is_dropping_idle_index)
+        {
             self.engine.locks.unlock_all_keys(true);
             self.serve_after_unlock(now);
         }
@@ -609,10 +579,9 @@ impl Core {
                 merge(self, &call, reports, &mut reply);
                 None
             }
-            Some(
-                NodeHandler::AllCoresDelayed { merge, .. }
-                | NodeHandler::AllCoresPlanned { merge, .. },
-            ) => merge(self, &call, reports, &mut reply),
+            Some(NodeHandler::AllCoresPlanned { merge, .. }) => {
+                merge(self, &call, reports, &mut reply)
+            }
             _ => unreachable!("{} gathers no reports", fan_out.meta.spec.name),
         };
         if reply.is_truncated() {

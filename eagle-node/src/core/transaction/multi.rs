@@ -32,21 +32,20 @@ use eagle_shard::{
     command::DEL,
     memory::free_space::WriteSize,
     slot::SlotId,
-    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec},
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
 };
 
 use crate::{
     core::{
         Core,
-        blocked::pause::may_replicate,
+        blocked::pause_state::may_replicate,
         call::NodeHandler,
         connection::{CloseState, Session, StopReason, replies::MuteMode},
         dispatch::context::DispatchFlow,
-        locks::{LockedKeys, sum_by_shard},
-        metrics::call_times::CallTimer,
+        locks::LockedKeys,
+        metrics::{call_times::CallTimer, errors::EXEC_ABORTED},
         moves::steering,
         transaction::{
-            commit::PrepareOutcome,
             coordinator::{TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind},
             key_analysis::{KeyScope, runs_in_one_step},
@@ -54,16 +53,13 @@ use crate::{
             shipping,
         },
     },
-    engine::{
-        durability::commit_gate::DurablePosition,
-        request::{RequestMeta, internal_request_context},
-    },
+    engine::{durability::commit_gate::DurablePosition, request::RequestMeta},
     origin::{ConnId, CoreId, TurnTime},
     table::CommandRow,
 };
 
 /// The stage of a transaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd)]
 enum ExecStage {
     /// Requests are being queued for `EXEC`.
     #[default]
@@ -153,13 +149,14 @@ impl MultiState {
     fn for_single_command(
         spec: &'static CommandSpec,
         args: Args<'_>,
-        scope: KeyScope,
+        (scope, writes): (KeyScope, bool),
     ) -> Box<Self> {
         let hash_tag_slot = if let KeyScope::HashTag(slot) = scope { Some(slot) } else { None };
         let mut transaction =
             Box::new(Self { is_single_command: true, hash_tag_slot, ..Self::default() });
         transaction.push(spec, args);
         transaction.locks_all |= scope == KeyScope::All;
+        transaction.write_command = transaction.write_command.filter(|_| writes);
         transaction
     }
 
@@ -187,7 +184,8 @@ impl MultiState {
             || is_script && !self.is_single_command
             || spec.key_pattern_option(args).is_some();
         self.needs_client_core |= !runs_in_one_step(spec);
-        self.may_need_locks |= !direct::finishes_at_once(spec);
+        self.may_need_locks |= !runs_in_one_step(spec)
+            || matches!(spec.route, CommandRoute::Keys(MultiKeyPlan::Move) | CommandRoute::Local);
         let first = self.keys.as_args().len();
         keys.for_each(|index| self.keys.push(&args[index]));
         let may_write = spec.writes() || is_script && !spec.flags.contains(CommandFlags::READONLY);
@@ -262,12 +260,7 @@ impl Core {
             transaction.replicating_command =
                 transaction.replicating_command.or(may_replicate(spec).then_some(spec));
         }
-        let protocol = session.protocol;
-        session.replies.write_ready(|out| {
-            Reply::new(out, protocol).simple("QUEUED");
-            None
-        });
-        DispatchFlow::Next
+        session.reply(|reply| reply.simple("QUEUED"))
     }
 
     /// Drops the queued requests and the watched keys.
@@ -283,12 +276,8 @@ impl Core {
         row: &'static CommandRow,
     ) -> DispatchFlow {
         self.discard_transaction(session);
-        let name = row.spec.name;
-        let line = format!(
-            "EXECABORT Transaction discarded because of: wrong number of arguments for '{name}' \
-             command"
-        );
-        session.reply_error(line)
+        let reason = format!("wrong number of arguments for '{}' command", row.spec.name);
+        session.reply_error([EXEC_ABORTED, &reason].concat())
     }
 
     /// `EXEC`: locks the keys, then runs the queued requests.
@@ -314,8 +303,7 @@ impl Core {
         let keys = transaction.keys.as_args().iter();
         let reach =
             steering::reach_of_transaction(self, (transaction.key_scope(), false), keys, now);
-        if self.ongoing.pause.mode().is_some()
-            && let Some(spec) = transaction.write_command.or(transaction.replicating_command)
+        if let Some(spec) = transaction.write_command.or(transaction.replicating_command)
             && self.waits_for_pause(session, spec)
         {
             return DispatchFlow::Wait;
@@ -339,8 +327,7 @@ impl Core {
             state_error.or(transaction.memory_error.filter(|_| transaction.needs_memory))
         {
             self.unwatch_all(session);
-            return session
-                .reply_error(format!("EXECABORT Transaction discarded because of: {line}"));
+            return session.reply_error([EXEC_ABORTED, line].concat());
         }
         match target {
             Some(target) => shipped::send(self, session, (row, &transaction), target, now),
@@ -358,10 +345,8 @@ impl Core {
         (scope, writes): (KeyScope, bool),
         now: TurnTime,
     ) -> DispatchFlow {
-        let mut transaction = MultiState::for_single_command(row.spec, args, scope);
-        transaction.write_command = transaction.write_command.filter(|_| writes);
-        if self.ongoing.pause.mode().is_some()
-            && let Some(spec) = transaction.write_command
+        let transaction = MultiState::for_single_command(row.spec, args, (scope, writes));
+        if let Some(spec) = transaction.write_command
             && self.waits_for_pause(session, spec)
         {
             return DispatchFlow::Wait;
@@ -371,25 +356,25 @@ impl Core {
     }
 
     /// Locks the keys of a script that started on this core without locks, while they were free.
-    pub(crate) fn lock_running_script(
-        &mut self,
-        session: &mut Session,
-        row: &'static CommandRow,
-        args: Args<'_>,
-        scope: KeyScope,
-    ) {
-        let mut transaction = MultiState::for_single_command(row.spec, args, scope);
-        let writes = session.script.as_ref().is_some_and(|script| !script.is_read_only());
-        transaction.write_command = transaction.write_command.filter(|_| writes);
+    pub(crate) fn lock_running_script(&mut self, session: &mut Session, scope: KeyScope) {
+        let script = session.script.as_ref().expect("it is running");
+        let (args, writes) = (script.command.as_args(), !script.is_read_only);
+        let mut transaction =
+            MultiState::for_single_command(script.row.spec, args, (scope, writes));
         (transaction.stage, transaction.consumed) =
             (ExecStage::Finishing, transaction.requests.len());
-        let mut locks =
-            self.transaction_locks(row, &transaction, transaction.keys.as_args().iter());
+        let mut locks = self.transaction_locks(&transaction, transaction.keys.as_args().iter());
         locks.script_space = self.engine.shard.script_space(transaction.script_write_estimate);
-        transaction.locks = Some(self.lock_locally(locks));
-        if transaction.write_command.is_some() {
+        if locks.shards.is_empty() {
+            // The unlock releases the reserved space.
+            locks.shards.push((self.id, OwnedArgs::default()));
+        }
+        locks.grant(0, &mut self.engine);
+        if writes {
+            self.engine.reserve_for_transaction(None);
             self.engine.begin_transaction(session.conn);
         }
+        transaction.locks = Some(locks);
         session.transaction = Some(transaction);
     }
 
@@ -402,7 +387,7 @@ impl Core {
     ) {
         let Some(mut transaction) = session.transaction.take() else { return };
         let locks = transaction.locks.take();
-        locks.iter().for_each(|locks| self.release_locks(locks, session.conn, now));
+        locks.iter().for_each(|locks| self.release_locks(locks, session.conn));
         if let Some((request, reply)) = transaction.withheld_reply.take() {
             session.replies.fill_slot(request, &reply, None);
         }
@@ -415,11 +400,10 @@ impl Core {
     /// The lock set of a transaction that uses these keys.
     fn transaction_locks<'k>(
         &self,
-        row: &CommandRow,
         transaction: &MultiState,
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> LockedKeys {
-        let spec = transaction.write_command.unwrap_or(row.spec);
+        let spec = transaction.write_command.unwrap_or_else(|| crate::table::spec_by_name("exec"));
         match transaction.key_scope() {
             KeyScope::All => LockedKeys::all_keys(spec, self.cores),
             KeyScope::HashTag(slot) => {
@@ -429,26 +413,20 @@ impl Core {
         }
     }
 
-    /// Estimates what a transaction writes on each shard.
+    /// Estimates what a transaction writes on these shards.
     fn estimate_transaction_writes(
         &self,
         transaction: &MultiState,
-        locks: &LockedKeys,
-    ) -> Vec<(CoreId, WriteSize)> {
-        if !self.engine.needs_write_estimates() || transaction.write_command.is_none() {
-            return Vec::new();
-        }
-        let keys = transaction.keys.as_args();
-        let owner =
-            |key| if self.cores == 1 { self.id } else { self.owning_core(&self.hash_key(key)) };
-        let by_keys = transaction
-            .write_estimates
-            .iter()
-            .map(|(key, write_size)| (owner(&keys[*key]), *write_size));
-        let by_scripts =
-            Some(transaction.script_write_estimate).filter(|write_size| write_size.bytes > 0);
-        let shards = locks.shards.iter().map(|(core, _)| *core);
-        sum_by_shard(by_keys.chain(shards.flat_map(|core| Some(core).zip(by_scripts))))
+        shards: impl Iterator<Item = CoreId>,
+    ) -> impl Iterator<Item = (CoreId, WriteSize)> {
+        let is_needed = self.engine.needs_write_estimates() && transaction.write_command.is_some();
+        let by_keys = transaction.write_estimates.iter().map(|&(key, size)| match self.cores {
+            1 => (self.id, size),
+            _ => (self.colocation.shard_of_key(&transaction.keys.as_args()[key]), size),
+        });
+        let by_scripts = Some(transaction.script_write_estimate).filter(|size| size.bytes > 0);
+        let all = by_keys.chain(shards.filter_map(move |core| Some(core).zip(by_scripts)));
+        is_needed.then_some(all).into_iter().flatten()
     }
 
     /// Starts locking the keys of a transaction.
@@ -470,10 +448,11 @@ impl Core {
         }
         let watched = session.watched_keys.names().filter(|_| !transaction.is_single_command);
         let keys = transaction.keys.as_args();
-        let mut locks = self.transaction_locks(row, &transaction, keys.iter().chain(watched));
+        let mut locks = self.transaction_locks(&transaction, keys.iter().chain(watched));
         locks.library_pin = library_pin;
         locks.library_change = transaction.changes_libraries.then(|| guards.announce_change());
-        locks.write_estimates = self.estimate_transaction_writes(&transaction, &locks);
+        let shards = locks.shards.iter().map(|(core, _)| *core);
+        locks.write_estimates = self.estimate_transaction_writes(&transaction, shards).collect();
         self.metrics.stats.all_shards_locks += u64::from(transaction.locks_all && self.cores > 1);
         self.check_slot_when_locked(&mut locks, keys, session.slot_check);
         if locks.shards.is_empty() {
@@ -489,9 +468,9 @@ impl Core {
         session.transaction = Some(transaction);
         // From now on its last command is `EXEC`, which waits for locks.
         session.activity.last_command = Some(row.spec);
-        let mut context =
-            internal_request_context(row.spec, Args::new(&[], &[]), session.db, session.protocol);
-        context.meta.source = session.options.source;
+        let meta = RequestMeta::plain(row.spec, session.db, session.protocol);
+        let context =
+            RequestMeta { source: session.options.source, ..meta }.with_args(Args::EMPTY, now);
         let fan_out =
             self.begin_fan_out(session, &context, FanOutKind::Coordinated(state), 0, true);
         self.advance_transaction(fan_out, now);
@@ -509,7 +488,7 @@ impl Core {
         locks.library_pin = None;
         let (conn, is_open) = (fan_out.conn, self.sessions.is_open(fan_out.conn));
         let Some(mut session) = self.sessions.take(conn) else {
-            return self.release_locks(&locks, conn, now);
+            return self.release_locks(&locks, conn);
         };
         let mut reply = Vec::new();
         let is_exec = session.transaction.as_ref().is_none_or(|multi| multi.is_exec());
@@ -518,7 +497,6 @@ impl Core {
         let is_aborted = locks.is_watch_dirty && is_exec || fan_out.failure.is_some() || !is_open;
         // `ASK` is only sent once the replicas know that the keys are gone.
         let replicated = if locks.is_redirect { self.batch_with_deletions() } else { 0 };
-        let mut is_withheld = false;
         let timer = is_exec.then(|| self.metrics.call_times.start());
         session.transaction.iter_mut().for_each(|transaction| transaction.timer = timer);
         match &mut session.transaction {
@@ -528,8 +506,7 @@ impl Core {
                 }
                 transaction.start_running(self);
                 let is_local = locks.shards.iter().all(|(core, _)| *core == self.id);
-                is_withheld = !is_local && self.engine.transactions.has_transaction(conn);
-                if is_withheld {
+                if !is_local && self.engine.transactions.has_transaction(conn) {
                     transaction.withheld_reply =
                         Some((fan_out.reply_slot, std::mem::take(&mut reply)));
                 }
@@ -541,17 +518,19 @@ impl Core {
                     self.metrics.stats.count_call(crate::table::row(fan_out.meta.spec));
                 }
                 match error_reply {
-                    Some(line) => write_refusal(&line, is_exec && !locks.is_redirect, &mut reply),
+                    // Only an aborted `EXEC` wraps the error, as in Redis.
+                    Some(line) if !is_exec || locks.is_redirect => reply = line,
+                    Some(line) => reply = [b"-", EXEC_ABORTED.as_bytes(), &line[1..]].concat(),
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }
                 if session.transaction.as_ref().is_some_and(|multi| multi.is_stream_batch) {
                     session.close_after_error();
                 }
                 remove_multi_state(self, &mut session, now);
-                self.release_locks(&locks, conn, now);
+                self.release_locks(&locks, conn);
             }
         }
-        if !is_withheld {
+        if session.transaction.as_ref().is_none_or(|multi| multi.withheld_reply.is_none()) {
             let position = (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
             session.replies.fill_slot(fan_out.reply_slot, &reply, position);
             session.replies.count_errors(&mut self.metrics.stats);
@@ -606,25 +585,9 @@ impl Core {
         if transaction.stage != ExecStage::Finishing || is_pending || self.hold.in_transaction() {
             return;
         }
-        let (locks, conn) = (transaction.locks.take().expect("it has run"), session.conn);
-        let durable_position = match self.prepare_locally(session) {
-            PrepareOutcome::NothingWritten => None,
-            PrepareOutcome::WaitDurable(durable_position) => Some(durable_position),
-            PrepareOutcome::NeedsOtherShards => {
-                session.transaction.iter_mut().for_each(|own| own.stage = ExecStage::Preparing);
-                let meta = RequestMeta::plain(DEL, session.db, session.protocol);
-                let meta = RequestMeta {
-                    durability: self.engine.durability_level(session.options.durability),
-                    ..meta
-                };
-                let fan_out = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
-                let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-                let state = TransactionState::new(locks, true, TransactionWork::SessionRequests);
-                return self.commit_transaction(index, state, now);
-            }
-        };
-        self.release_locks(&locks, conn, now);
-        self.finish_transaction(session, durable_position, now);
+        transaction.stage = ExecStage::Preparing;
+        let locks = transaction.locks.take().expect("it has run");
+        self.commit_session(session, locks, now);
     }
 
     /// Finishes a transaction once all shards have prepared its writes, or some have failed.
@@ -639,7 +602,7 @@ impl Core {
 
     /// Sends the reply of a transaction whose keys are unlocked. The end of the reply waits for
     /// this position.
-    fn finish_transaction(
+    pub(super) fn finish_transaction(
         &mut self,
         session: &mut Session,
         durable_position: Option<DurablePosition>,
@@ -674,26 +637,12 @@ impl Core {
 
     /// Resumes or ends a transaction after a reply has arrived, which may be its last.
     pub(crate) fn try_end_transaction(&mut self, conn: ConnId, now: TurnTime) {
-        if let Some(mut session) = self.sessions.take(conn) {
+        self.update_session(conn, |core, session| {
             if session.script.is_some() {
-                self.resume_script(&mut session, now);
+                core.resume_script(session, false, now);
             }
-            self.end_transaction(&mut session, now);
-            self.sessions.put_back(session);
-        }
-    }
-
-    /// Notifies the shards on which a connection's script holds locks that it is *busy*: it has
-    /// exceeded `busy-reply-threshold`.
-    pub(crate) fn announce_busy_script(&mut self, conn: ConnId, now: TurnTime) {
-        let session = self.sessions.get_mut(conn);
-        let locks = session.and_then(|session| session.transaction.as_mut()?.locks.take());
-        if let Some(locks) = locks {
-            self.notify_shards_of_busy_script(&locks, conn, now);
-            let session = self.sessions.get_mut(conn);
-            let transaction = session.and_then(|session| session.transaction.as_mut());
-            transaction.expect("checked above").locks = Some(locks);
-        }
+            core.end_transaction(session, now);
+        });
     }
 
     /// Whether a closed connection is still needed: its transaction must run to completion, or
@@ -701,13 +650,13 @@ impl Core {
     #[must_use]
     pub fn needs_connection(&self, conn: ConnId) -> bool {
         self.sessions.get(conn).is_some_and(Session::is_in_transaction)
-            || self.ongoing.pending_kills.awaits(conn)
+            || self.peers.pending_kills.iter().any(|kill| kill.writers.contains(&conn))
     }
 
     /// Unlocks the keys of a transaction that cannot continue because its client has disconnected.
     pub(crate) fn abandon_transaction(&mut self, session: &mut Session) {
         if let Some(locks) = session.transaction.take().and_then(|transaction| transaction.locks) {
-            self.release_locks(&locks, session.conn, TurnTime::default());
+            self.release_locks(&locks, session.conn);
         }
     }
 }
@@ -717,15 +666,6 @@ fn error_prevents_exec(locks: &LockedKeys, session: &Session) -> bool {
     locks.is_redirect
         || locks.is_refused_as_busy
         || session.transaction.as_ref().is_some_and(|transaction| transaction.is_certain_write)
-}
-
-/// Replies that a transaction does not run, because a shard cannot write, another node has its
-/// keys, or a busy script holds them. Only an aborted `EXEC` wraps the error, as in Redis.
-fn write_refusal(line: &[u8], aborts_exec: bool, reply: &mut Vec<u8>) {
-    let reason = String::from_utf8_lossy(line);
-    let reason = reason.trim_start_matches('-').trim_end();
-    let prefix = if aborts_exec { "EXECABORT Transaction discarded because of: " } else { "" };
-    Reply::new(reply, Protocol::Resp2).error_line(&format!("{prefix}{reason}"));
 }
 
 /// Removes a session's transaction, applies a changed ACL, and shows its `EXEC` to `MONITOR`.

@@ -30,7 +30,7 @@ use crate::{
         Core,
         connection::{Session, StopReason},
         dispatch::context::DispatchFlow,
-        locks::{LockedKeys, sum_by_shard},
+        locks::LockedKeys,
         rpc::message::WOULD_BLOCK,
         transaction::{
             coordinator::{TransactionStage, TransactionState, TransactionWork},
@@ -39,7 +39,7 @@ use crate::{
             split::KeySplit,
         },
     },
-    engine::request::{RequestContext, RequestKind, RequestMeta, RequestScope},
+    engine::request::{LockRange, RequestContext, RequestKind, RequestMeta, RequestScope},
     origin::{ConnId, CoreId, TurnTime},
 };
 
@@ -86,11 +86,12 @@ impl FanOutTable {
 
     /// Estimates what the commands write on each shard.
     fn estimate_batch_writes(&self, batch: &ShardedBatch) -> Vec<(CoreId, WriteSize)> {
-        sum_by_shard(batch.parts.iter().map(|part| {
+        let estimate = |part: &ShardPart| {
             let fan_out = &self[part.fan_out as usize];
             let part_args = fan_out.args.as_args().with_ranges(&part.arg_ranges);
             (part.to, WriteSize::for_command(fan_out.meta.spec, part_args))
-        }))
+        };
+        batch.parts.iter().map(estimate).collect()
     }
 }
 
@@ -149,8 +150,7 @@ impl Core {
         session.stop_reason = StopReason::Barrier;
         let (spec, conn) = (batch.spec, session.conn);
         let meta = self.ongoing.fan_outs[batch.commands[0] as usize].meta;
-        let batch_fan_out = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
-        let index = self.ongoing.fan_outs.insert(batch_fan_out) as u32;
+        let index = self.ongoing.fan_outs.add(conn, meta);
         if spec.writes() {
             let mut locks = self.locks_of_batch(&batch);
             locks.write_estimates = self.ongoing.fan_outs.estimate_batch_writes(&batch);
@@ -161,10 +161,9 @@ impl Core {
             return self.advance_transaction(index, now);
         }
         // Reads try-lock as they execute. Their responses show which shards hold locks.
-        let (kind, locks) = match batch.reads_all_keys() {
-            true => (RequestKind::TryLockAllAndRun, LockedKeys::whole_shards(spec, [])),
-            false => (RequestKind::TryLockAndRun, LockedKeys::new(spec, Vec::new())),
-        };
+        let mut locks = LockedKeys::new(spec, Vec::new());
+        locks.range = if batch.reads_all_keys() { LockRange::Shard } else { LockRange::Keys };
+        let kind = RequestKind::TryLockAndRun(locks.range);
         self.ongoing.fan_outs.await_commands(index, &batch);
         batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, kind, now));
         let mut state = TransactionState::new(locks, false, TransactionWork::ShardParts(batch));
@@ -203,12 +202,7 @@ impl Core {
             RequestScope::Command => RequestScope::Part,
             enclosing => enclosing,
         };
-        let context = RequestContext {
-            meta: RequestMeta { first_key, scope, ..meta },
-            args: part_args,
-            reply_bytes_max: usize::MAX,
-            now,
-        };
+        let context = RequestMeta { first_key, scope, ..meta }.with_args(part_args, now);
         self.request_part(part.to, part.fan_out, part.number, conn, kind, &context);
         self.ongoing.fan_outs[part.fan_out as usize].args = args;
     }
@@ -241,7 +235,7 @@ impl Core {
         if is_fully_locked {
             return self.commit_transaction(index, state, now);
         }
-        self.release_locks(&state.locks, self.ongoing.fan_outs[index as usize].conn, now);
+        self.release_locks(&state.locks, self.ongoing.fan_outs[index as usize].conn);
         for command in &batch.commands {
             let fan_out = &mut self.ongoing.fan_outs[*command as usize];
             fan_out.lock_holder = None;
@@ -265,7 +259,7 @@ impl Core {
             unreachable!("it has parts")
         };
         if let Some(line) = state.locks.error_reply.take() {
-            batch.commands.drain(..).for_each(|command| self.refuse_fan_out(command, &line));
+            batch.commands.drain(..).for_each(|command| self.refuse_fan_out(command, line.clone()));
             return self.commit_transaction(index, state, now);
         }
         // The logs and replicas get all parts of a write atomically, so the keys stay locked until
@@ -297,11 +291,5 @@ impl Core {
             self.complete_fan_out(*command, now);
         }
         self.sessions.resume_session(batch_fan_out.conn, StopReason::Barrier);
-    }
-
-    /// Fails a command with an error before any of its parts has started.
-    fn refuse_fan_out(&mut self, index: u32, line: &[u8]) {
-        let fan_out = self.ongoing.fan_outs.remove(index as usize);
-        self.end_fan_out(&fan_out, line.to_vec());
     }
 }

@@ -17,7 +17,10 @@
 mod calls;
 mod direct;
 
-use std::{fmt, sync::Arc};
+use std::{
+    borrow::Cow,
+    sync::{Arc, atomic::Ordering},
+};
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
@@ -25,14 +28,11 @@ use eagle_shard::{
     command::args::integer,
     memory::{free_space::WriteSize, reservation::MemoryReservation},
     slot::SlotId,
-    spec::{CommandGroup, CommandSpec},
 };
 
-use self::calls::take_reply;
 use crate::{
     core::{
         Core,
-        call::NodeHandler,
         connection::{
             CloseState, Session, StopReason, command_memory::SUSPENDED_SCRIPT_BYTES_MIN,
             replies::ReplyQueue, table::is_proxy,
@@ -41,52 +41,46 @@ use crate::{
             context::DispatchFlow,
             paths::{ExecutionPath, can_run_without_locks},
         },
+        hold::direct::later,
         metrics::{
             call_times::CallTimer, errors::ReplyOrigin, slowlog::request_bytes, timing::CommandCost,
         },
         moves::{self, steering},
+        rpc::merge::encode_error,
         transaction::{
-            busy_script::BusyScriptGuard,
             key_analysis::{AllowedKeys, KeyScope},
             multi::MultiState,
-            script_cache::{ScriptBuffers, ScriptCache, ScriptSource, ScriptSyntaxError},
+            script_cache::{ScriptBuffers, ScriptCache, ScriptSource},
             shipping::{self, Shipment},
         },
     },
     engine::{
         durability::commit_gate::DurablePosition,
-        request::{ReplyUse, RequestKind},
+        request::{ReplyUse, RequestKind, ResolvedScript},
     },
     origin::{CoreId, NO_CLIENT, TurnTime},
-    script::{ScriptEngine, ScriptFlags, ScriptJob, ScriptStep, parse_shebang_flags},
-    table::{self, CommandRow},
+    script::{ScriptEngine, ScriptFlags, ScriptJob, ScriptStep},
+    shared::SharedState,
+    table::CommandRow,
 };
 
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 /// The maximum capacity of a buffer that is retained for the next script.
 const RETAINED_BYTES_MAX: usize = 16 << 10;
 
-/// Why a script does not start. It is displayed as the error line for the client.
-#[derive(Debug)]
-enum ScriptStartError {
-    /// An error with a fixed text.
-    Fixed(&'static str),
-    /// Its source is invalid.
-    Syntax(ScriptSyntaxError),
+/// A client's command that runs a script.
+pub(super) struct ScriptCommand<'a> {
+    pub(super) row: &'static CommandRow,
+    pub(super) args: Args<'a>,
+    pub(super) script: ResolvedScript,
+    /// The keys that it may use.
+    pub(super) scope: KeyScope,
 }
 
-impl From<&'static str> for ScriptStartError {
-    fn from(line: &'static str) -> Self {
-        Self::Fixed(line)
-    }
-}
-
-impl fmt::Display for ScriptStartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Fixed(line) => f.write_str(line),
-            Self::Syntax(error) => write!(f, "ERR {error}"),
-        }
+impl<'a> ScriptCommand<'a> {
+    /// Its declared keys.
+    fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.args.from(3).iter().take(self.script.key_count)
     }
 }
 
@@ -119,14 +113,15 @@ pub struct ScriptRun {
     has_visible_effects: bool,
     /// It must stop with this error line.
     pub(crate) stop_error: Option<&'static str>,
-    row: &'static CommandRow,
+    pub(super) row: &'static CommandRow,
     /// The client's reply queue, and the slot reserved for the script's reply.
     pub(crate) client_replies: ReplyQueue,
     reply_slot: u32,
     /// The client's protocol and database. The script's commands may use others.
     protocol: Protocol,
     db: DbId,
-    is_read_only: bool,
+    /// It is forbidden to write.
+    pub(super) is_read_only: bool,
     /// It declares flags, so `maxmemory` was checked before it started.
     is_admitted: bool,
     pub(crate) has_written: bool,
@@ -145,16 +140,6 @@ pub struct ScriptRun {
 }
 
 impl ScriptRun {
-    /// Whether it is forbidden to write.
-    pub(crate) fn is_read_only(&self) -> bool {
-        self.is_read_only
-    }
-
-    /// The spec of the client's command.
-    pub(super) fn spec(&self) -> &'static CommandSpec {
-        self.row.spec
-    }
-
     /// Its memory in bytes: Lua values, its command, and its client's earlier replies.
     pub(crate) fn memory(&self) -> usize {
         self.values_bytes() + self.command.memory_bytes() + self.client_replies.memory()
@@ -162,6 +147,36 @@ impl ScriptRun {
 
     fn values_bytes(&self) -> usize {
         self.engine.memory().saturating_sub(self.engine_bytes_before)
+    }
+}
+
+/// A guard that counts a script as busy on all cores until it is dropped.
+#[derive(Debug)]
+pub(crate) struct BusyScriptGuard {
+    shared: Arc<SharedState>,
+    locks_all: bool,
+    is_function: bool,
+    is_shipped_writer: bool,
+}
+
+impl BusyScriptGuard {
+    pub(super) fn new(shared: &Arc<SharedState>, script: &ScriptRun, is_shipped: bool) -> Self {
+        let (locks_all, is_function) = (script.allowed_keys.is_none(), script.job.is_function());
+        let is_shipped_writer = is_shipped && !script.is_read_only;
+        shared.busy_shipped_writers.fetch_add(usize::from(is_shipped_writer), Ordering::Relaxed);
+        shared.busy_functions.fetch_add(usize::from(is_function), Ordering::Relaxed);
+        // Index 1 counts the scripts that have locked all keys.
+        shared.busy_scripts[usize::from(locks_all)].fetch_add(1, Ordering::Relaxed);
+        Self { shared: Arc::clone(shared), locks_all, is_function, is_shipped_writer }
+    }
+}
+
+impl Drop for BusyScriptGuard {
+    fn drop(&mut self) {
+        self.shared.busy_scripts[usize::from(self.locks_all)].fetch_sub(1, Ordering::Relaxed);
+        self.shared.busy_functions.fetch_sub(usize::from(self.is_function), Ordering::Relaxed);
+        let shipped_writers = usize::from(self.is_shipped_writer);
+        self.shared.busy_shipped_writers.fetch_sub(shipped_writers, Ordering::Relaxed);
     }
 }
 
@@ -208,6 +223,18 @@ impl Session {
     pub(crate) fn has_pending_script_call(&self) -> bool {
         self.script.as_ref().is_some_and(|script| script.pending_call.is_some())
     }
+
+    /// Takes the reply to a script's call, if it has arrived. The script's own reply inherits its
+    /// *durable position*: how far the log must be written, synced or replicated before it is sent.
+    fn take_call_reply(&mut self) -> Option<Vec<u8>> {
+        if self.replies.has_pending() {
+            return None;
+        }
+        let (bytes, durable_position) = self.replies.take_all();
+        let script = self.script.as_mut()?;
+        script.durable_position = later(durable_position, script.durable_position);
+        Some(bytes)
+    }
 }
 
 impl Core {
@@ -249,36 +276,34 @@ impl Core {
         if !may_ship && waits_for_replies(session) || self.waits_for_script_memory(session, now) {
             return DispatchFlow::Wait;
         }
-        let (job, declared_flags, key_count) =
-            match self.prepare_script(session, source, is_read_only, args) {
-                Ok(prepared) => prepared,
-                Err(error) => {
-                    // As in Redis, `MONITOR` still shows it.
-                    if self.metrics.monitor.has_monitors() {
-                        self.metrics.monitor.feed_script(session, args, now);
-                    }
-                    return session.reply_error(error.to_string());
+        let script = match self.prepare_script(session, source, is_read_only, args) {
+            Ok(prepared) => prepared,
+            Err(error) => {
+                // As in Redis, `MONITOR` still shows it.
+                if self.metrics.monitor.has_monitors() {
+                    self.metrics.monitor.feed_script(session, args, now);
                 }
-            };
-        if let Some(line) = self.script_start_error(session, declared_flags) {
+                return session.reply_error(&*error);
+            }
+        };
+        if let Some(line) = self.script_start_error(session, script.declared_flags) {
             return session.reply_error(line);
         }
-        let script = (job, declared_flags, is_read_only);
         if session.keys_are_locked() {
             let scope = session.transaction.as_deref().map_or(KeyScope::All, MultiState::key_scope);
-            return self.begin_script(session, row, script, args, (key_count, scope), now);
+            return self.begin_script(session, ScriptCommand { row, args, script, scope }, now);
         }
-        let scope = self.script_key_scope(&script.0, args, key_count);
-        let keys = args.from(3).iter().take(key_count);
-        let reach = steering::reach_of_transaction(self, (scope, true), keys, now);
+        let ResolvedScript { key_count, writes, .. } = script;
+        let scope = self.script_key_scope(&script.job, args, key_count);
+        let command = ScriptCommand { row, args, script, scope };
+        let reach = steering::reach_of_transaction(self, (scope, true), command.keys(), now);
         if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
             return DispatchFlow::Wait;
         }
-        let writes = !is_read_only && !declared_flags.is_some_and(ScriptFlags::never_writes);
-        let (keys, size) = (args.from(3).iter().take(key_count), (args.bytes_len(), true));
+        let size = (args.bytes_len(), true);
         if may_ship
-            && self.ongoing.scripts.is_shippable(&script.0)
-            && let Some(target) = shipping::choose_target(self, session, keys, size, now)
+            && self.ongoing.scripts.is_shippable(&command.script.job)
+            && let Some(target) = shipping::choose_target(self, session, command.keys(), size, now)
             && let Some(library_pin) = match source {
                 ScriptSource::Function => self.shared.library_guards.try_pin().map(Some),
                 _ => Some(None),
@@ -287,25 +312,22 @@ impl Core {
             if shipping::must_wait(self, session, target, now) {
                 return DispatchFlow::Wait;
             }
-            let (write_size, script) = (writes.then(|| WriteSize::for_script(args)), Some(script));
+            let (write_size, script) =
+                (writes.then(|| WriteSize::for_script(args)), Some(command.script));
             let call = Shipment { row, args, write_size, script, library_pin, request_count: 1 };
             return shipping::send(self, session, target, call, now);
         }
-        if waits_for_replies(session) {
-            return DispatchFlow::Wait;
-        }
-        if !can_run_without_locks(self, session, &args, key_count, scope) {
-            let flow = direct::run(self, session, (row, args), script, (key_count, scope), now);
-            let writes = !declared_flags.is_some_and(ScriptFlags::never_writes);
-            return flow.unwrap_or_else(|| {
-                self.run_as_transaction(session, row, args, (scope, writes), now)
-            });
-        }
         let source = session.options.source;
-        if writes && self.waits_for_admission(WriteSize::for_script(args), source, now) {
-            return self.run_as_transaction(session, row, args, (scope, true), now);
-        }
-        self.run_script_without_locks(session, (row, args), script, (key_count, scope), now)
+        let flow = if waits_for_replies(session) {
+            Some(DispatchFlow::Wait)
+        } else if !can_run_without_locks(self, session, &args, key_count, scope) {
+            direct::run(self, session, command, now)
+        } else if writes && self.waits_for_admission(WriteSize::for_script(args), source, now) {
+            None
+        } else {
+            Some(self.run_script_without_locks(session, command, now))
+        };
+        flow.unwrap_or_else(|| self.run_as_transaction(session, row, args, (scope, writes), now))
     }
 
     /// The keys that a script may use, given that it declares `key_count` keys.
@@ -327,7 +349,7 @@ impl Core {
         source: ScriptSource,
         is_read_only: bool,
         args: Args<'_>,
-    ) -> Result<(ScriptJob, Option<ScriptFlags>, usize), ScriptStartError> {
+    ) -> Result<ResolvedScript, Cow<'static, str>> {
         if source == ScriptSource::Function
             && self.ongoing.scripts.libraries.find(&args[1]).is_none()
         {
@@ -346,7 +368,8 @@ impl Core {
         declared_flags.map_or(Ok(()), |declared_flags| {
             self.check_script_flags(session, declared_flags, is_read_only)
         })?;
-        Ok((job, declared_flags, key_count))
+        let writes = !is_read_only && !declared_flags.is_some_and(ScriptFlags::never_writes);
+        Ok(ResolvedScript { job, declared_flags, key_count, writes })
     }
 
     /// Starts a script whose keys are on this core's shard and are not locked. No other command
@@ -354,16 +377,15 @@ impl Core {
     pub(super) fn run_script_without_locks(
         &mut self,
         session: &mut Session,
-        (row, args): (&'static CommandRow, Args<'_>),
-        script: (ScriptJob, Option<ScriptFlags>, bool),
-        (key_count, scope): (usize, KeyScope),
+        command: ScriptCommand<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
-        let opened_group = !script.2 && self.engine.begin_atomic_group();
-        let flow = self.begin_script(session, row, script, args, (key_count, scope), now);
+        let scope = command.scope;
+        let opened_group = command.script.writes && self.engine.begin_atomic_group();
+        let flow = self.begin_script(session, command, now);
         if session.script.is_some() {
             // It has to wait after all, so it needs locks.
-            self.lock_running_script(session, row, args, scope);
+            self.lock_running_script(session, scope);
         } else {
             self.engine.propagate_transaction_end(session.conn);
         }
@@ -373,16 +395,14 @@ impl Core {
         flow
     }
 
-    /// Starts a script that declares `key_count` keys.
+    /// Starts a script.
     fn begin_script(
         &mut self,
         session: &mut Session,
-        row: &'static CommandRow,
-        (job, declared_flags, is_read_only): (ScriptJob, Option<ScriptFlags>, bool),
-        args: Args<'_>,
-        (key_count, scope): (usize, KeyScope),
+        ScriptCommand { row, args, script, scope }: ScriptCommand<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
+        let ResolvedScript { job, declared_flags, key_count, writes } = script;
         if self.metrics.monitor.has_monitors() {
             self.metrics.monitor.feed_script(session, args, now);
         }
@@ -420,7 +440,7 @@ impl Core {
             reply_slot,
             protocol: session.protocol,
             db: session.db,
-            is_read_only: is_read_only || declared_flags.is_some_and(ScriptFlags::never_writes),
+            is_read_only: !writes,
             is_admitted: declared_flags.is_some(),
             has_written: false,
             slot: script_args.get(0).filter(|_| key_count > 0).map(SlotId::of),
@@ -440,7 +460,7 @@ impl Core {
         &mut self,
         source: ScriptSource,
         args: Args<'_>,
-    ) -> Result<(ScriptJob, Option<ScriptFlags>), ScriptStartError> {
+    ) -> Result<(ScriptJob, Option<ScriptFlags>), Cow<'static, str>> {
         if source == ScriptSource::Function {
             let libraries = &self.ongoing.scripts.libraries;
             let (library, member) = libraries.find(&args[1]).ok_or("ERR Function not found")?;
@@ -459,30 +479,11 @@ impl Core {
         }
         let mut name = scripts.name_of(&args[1]);
         if name.is_none() {
-            scripts.check_syntax(&args[1]).map_err(ScriptStartError::Syntax)?;
+            scripts.check_syntax(&args[1]).map_err(|error| format!("ERR {error}"))?;
             self.cache_script_on_all_cores(&args[1]);
             name = self.ongoing.scripts.name_of(&args[1]);
         }
         Ok(name.and_then(|name| self.ongoing.scripts.use_script(&name)).ok_or(NO_SCRIPT)?)
-    }
-
-    /// Whether a request runs a script that has declared `no-writes`. A function does not count,
-    /// because it can be replaced before `EXEC`.
-    pub(crate) fn is_script_without_writes(&mut self, spec: &CommandSpec, args: Args<'_>) -> bool {
-        if spec.group != CommandGroup::Scripting {
-            return false;
-        }
-        let declared_flags = match self.handler_of(table::row(spec)) {
-            Some(NodeHandler::Script { source: ScriptSource::Text, .. }) => {
-                parse_shebang_flags(&args[1]).ok()
-            }
-            Some(NodeHandler::Script { source: ScriptSource::Sha1, .. }) => self
-                .resolve_script(ScriptSource::Sha1, args)
-                .ok()
-                .map(|(_, declared_flags)| declared_flags),
-            _ => None,
-        };
-        declared_flags.flatten().is_some_and(ScriptFlags::never_writes)
     }
 
     /// Checks whether a script with these flags may start.
@@ -562,21 +563,13 @@ impl Core {
                     return;
                 }
                 ScriptStep::Failed { line, line_number, is_counted } => {
-                    let location = match &script.job {
-                        ScriptJob::Script { name, .. } => {
-                            format!(" script: {name}, on @user_script:{line_number}.")
-                        }
-                        ScriptJob::Function { name, .. } => {
-                            format!(" script: {name}, on @user_function:{line_number}.")
-                        }
-                    };
-                    let (row, protocol) = (script.row, script.protocol);
+                    let kind = if script.job.is_function() { "function" } else { "script" };
+                    let location =
+                        format!(" script: {}, on @user_{kind}:{line_number}.", script.job.name());
                     let uncounted = if is_counted { &[] } else { std::slice::from_ref(&line) };
-                    self.metrics.stats.count_script_errors(row, 1, uncounted);
-                    let mut out = Vec::new();
-                    Reply::new(&mut out, protocol)
-                        .error_bytes(&[&line, location.as_bytes()].concat());
-                    return self.end_script(session, out);
+                    self.metrics.stats.count_script_errors(script.row, 1, uncounted);
+                    let reply = encode_error([&line, location.as_bytes()].concat());
+                    return self.end_script(session, reply);
                 }
             };
             if reply.is_none() {
@@ -585,29 +578,30 @@ impl Core {
         }
     }
 
-    /// Resumes a script whose call may now start, or may have its reply.
-    pub(crate) fn resume_script(&mut self, session: &mut Session, now: TurnTime) {
+    /// Resumes a script that `has_yielded`, or whose call may now start or have its reply.
+    pub(crate) fn resume_script(
+        &mut self,
+        session: &mut Session,
+        has_yielded: bool,
+        now: TurnTime,
+    ) {
         let opened_group = self.engine.transactions.has_transaction(session.conn)
             && self.engine.begin_atomic_group();
-        self.resume_script_in_group(session, now);
-        if opened_group {
-            self.end_atomic_group(session.conn, false, now);
-        }
-    }
-
-    fn resume_script_in_group(&mut self, session: &mut Session, now: TurnTime) {
-        let pending = session.script.as_mut().and_then(|script| script.pending_call.take());
-        let reply = match pending {
+        let reply = match session.script.as_mut().and_then(|script| script.pending_call.take()) {
             Some(args) => {
                 self.begin_call(session, self.resolve_request(session, args.as_args()), args, now)
             }
-            None => take_reply(session),
+            None if has_yielded => None,
+            None => session.take_call_reply(),
         };
-        if reply.is_some() {
+        if has_yielded || reply.is_some() {
             self.run_script(session, reply, now);
-            if session.script.is_none() {
-                self.sessions.continue_session(session);
-            }
+        }
+        if session.script.is_none() {
+            self.sessions.continue_session(session);
+        }
+        if opened_group {
+            self.end_atomic_group(session.conn, false, now);
         }
     }
 
@@ -621,15 +615,7 @@ impl Core {
                 if self.engine.draining && !script.has_written {
                     script.stop_error = Some("ERR the server is shutting down");
                 }
-                let opened_group = self.engine.transactions.has_transaction(conn)
-                    && self.engine.begin_atomic_group();
-                self.run_script(&mut session, None, now);
-                if opened_group {
-                    self.end_atomic_group(conn, false, now);
-                }
-                if session.script.is_none() {
-                    self.sessions.continue_session(&mut session);
-                }
+                self.resume_script(&mut session, true, now);
                 self.end_transaction(&mut session, now);
             }
             self.sessions.put_back(session);

@@ -13,10 +13,10 @@ use eagle_resp::OwnedArgs;
 use crate::{
     core::{
         connection::replies::ReplyQueue,
-        metrics::stats::ScriptStats,
+        metrics::{stats::ScriptStats, timing::Stopwatch},
         transaction::key_analysis::{self, KeyUsage},
     },
-    origin::{ConnId, monotonic_ns},
+    origin::ConnId,
     script::{
         EngineError, ScriptEngine, ScriptFlags, ScriptJob, ShebangError, library::LibrarySet,
         parse_shebang_flags, sha1_hex,
@@ -54,10 +54,10 @@ struct CachedScript {
 }
 
 /// A core's cached scripts, keyed by SHA-1.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ScriptCache {
     /// The nanosecond clock that makes scripts yield.
-    clock: fn() -> u64,
+    clock: Stopwatch,
     cached: AHashMap<Arc<str>, CachedScript>,
     /// The names of the cached scripts. This lookup is much faster than a SHA-1.
     names_by_source: AHashMap<Arc<[u8]>, Arc<str>>,
@@ -132,12 +132,6 @@ pub struct RunningScript {
     pub elapsed_ms: u64,
 }
 
-impl Default for ScriptCache {
-    fn default() -> Self {
-        Self::new(monotonic_ns)
-    }
-}
-
 /// Why the source of a script is invalid.
 #[derive(Debug)]
 pub(crate) enum ScriptSyntaxError {
@@ -159,24 +153,7 @@ impl fmt::Display for ScriptSyntaxError {
 impl ScriptCache {
     /// An empty cache. Scripts yield according to this clock.
     pub(crate) fn new(clock: fn() -> u64) -> Self {
-        Self {
-            clock,
-            cached: AHashMap::new(),
-            names_by_source: AHashMap::new(),
-            eval_lru: BTreeMap::new(),
-            uses: 0,
-            source_bytes: 0,
-            loaded_bytes: 0,
-            bytes_max: usize::MAX,
-            evicted: 0,
-            libraries: Arc::default(),
-            library_key_usage: AHashMap::new(),
-            idle_engines: Vec::new(),
-            spare_buffers: ScriptBuffers::default(),
-            engines_in_use: 0,
-            running: Vec::new(),
-            yielded: Vec::new(),
-        }
+        Self { clock: Stopwatch(clock), bytes_max: usize::MAX, ..Self::default() }
     }
 
     /// Whether a script is cached.
@@ -285,7 +262,7 @@ impl ScriptCache {
     /// Takes an idle interpreter, or creates one.
     pub(crate) fn acquire_engine(&mut self) -> ScriptEngine {
         self.engines_in_use += 1;
-        self.idle_engines.pop().unwrap_or_else(|| ScriptEngine::new(self.clock))
+        self.idle_engines.pop().unwrap_or_else(|| ScriptEngine::new(self.clock.0))
     }
 
     /// Keeps an interpreter for reuse after its script has finished, if the limits allow it.

@@ -9,12 +9,13 @@
 //! The errors match those of Redis 7.2.
 
 use eagle_resp::Args;
-use eagle_shard::spec::{CommandFlags, CommandSpec};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandSpec};
 
 use crate::{
-    core::{Core, connection::Session, transaction::script_cache::ScriptSource},
+    core::{Core, call::NodeHandler, connection::Session, transaction::script_cache::ScriptSource},
     engine::admission::NO_REPLICAS,
     script::{ScriptFlags, parse_shebang_flags},
+    table,
 };
 
 /// The command flags that correspond to a script's declared flags.
@@ -61,7 +62,7 @@ impl Core {
         spec: &CommandSpec,
     ) -> Option<&'static str> {
         let script = session.script.as_ref()?;
-        if spec.writes() && script.lacks_replicas && !script.is_read_only() {
+        if spec.writes() && script.lacks_replicas && !script.is_read_only {
             return Some(NO_REPLICAS);
         }
         let is_stale = self.engine.refuses_stale_data()
@@ -82,18 +83,7 @@ impl Core {
         source: ScriptSource,
         args: Args<'_>,
     ) -> Result<(), &'static str> {
-        let scripts = &self.ongoing.scripts;
-        let declared = match source {
-            ScriptSource::Text => parse_shebang_flags(&args[1]).ok().flatten(),
-            ScriptSource::Sha1 => {
-                let text = scripts.source(&String::from_utf8_lossy(&args[1]).to_lowercase());
-                text.and_then(|text| parse_shebang_flags(text).ok().flatten())
-            }
-            ScriptSource::Function => {
-                scripts.libraries.find(&args[1]).map(|(_, function)| function.declared_flags)
-            }
-        };
-        let Some(declared) = declared else { return Ok(()) };
+        let Some(declared) = self.declared_flags(source, &args[1]) else { return Ok(()) };
         self.script_start_error(session, Some(declared)).map_or(Ok(()), Err)?;
         self.engine.admit_command(
             command_flags(declared),
@@ -102,5 +92,32 @@ impl Core {
         )?;
         session.queue_declared_flags(command_flags(declared));
         Ok(())
+    }
+
+    /// Whether a request runs a script that has declared `no-writes`. A function does not count,
+    /// because it can be replaced before `EXEC`.
+    pub(crate) fn is_script_without_writes(&self, spec: &CommandSpec, args: Args<'_>) -> bool {
+        let row = (spec.group == CommandGroup::Scripting).then(|| table::row(spec));
+        let Some(NodeHandler::Script { source, .. }) = row.and_then(|row| self.handler_of(row))
+        else {
+            return false;
+        };
+        source != ScriptSource::Function
+            && self.declared_flags(source, &args[1]).is_some_and(ScriptFlags::never_writes)
+    }
+
+    /// The flags that a script declares, if it is known.
+    fn declared_flags(&self, source: ScriptSource, script: &[u8]) -> Option<ScriptFlags> {
+        let scripts = &self.ongoing.scripts;
+        let text = match source {
+            ScriptSource::Text => script,
+            ScriptSource::Sha1 => {
+                scripts.source(&String::from_utf8_lossy(script).to_lowercase())?
+            }
+            ScriptSource::Function => {
+                return Some(scripts.libraries.find(script)?.1.declared_flags);
+            }
+        };
+        parse_shebang_flags(text).ok()?
     }
 }

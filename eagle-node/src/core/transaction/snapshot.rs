@@ -20,8 +20,8 @@
 //! *fan-out*, a command that awaits other cores, and `index` identifies it. A core is `draining`
 //! while the node shuts down.
 
-use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
-use eagle_shard::{SnapshotCut, call::DbId, spec::CommandSpec};
+use eagle_resp::Reply;
+use eagle_shard::SnapshotCut;
 
 use crate::{
     core::{
@@ -36,10 +36,10 @@ use crate::{
             fan_out::{FanOut, FanOutKind},
         },
     },
-    engine::request::{RequestContext, RequestMeta, internal_request_context},
+    engine::request::RequestContext,
     origin::{ConnId, NO_CLIENT, TurnTime},
     shared::snapshots::SnapshotState,
-    table::{self, CommandRow},
+    table,
 };
 
 /// The minimum size of a chunk of the shard's key index, except for the last.
@@ -91,11 +91,10 @@ impl Core {
     pub(crate) fn begin_snapshot(
         &mut self,
         session: &mut Session,
-        row: &'static CommandRow,
-        args: Args<'_>,
+        context: &RequestContext<'_>,
         after: AfterSnapshot,
-        now: TurnTime,
     ) -> DispatchFlow {
+        let now = context.now;
         if self.has_busy_scripts() {
             return session.reply_error(self.busy_script_message());
         }
@@ -112,8 +111,8 @@ impl Core {
                 if !snapshots.is_writing_final() {
                     snapshots.in_progress().into_iter().for_each(|number| snapshots.abort(number));
                 }
-                session.stop_reason = StopReason::AwaitsSnapshot;
-                self.ongoing.parked.add_client(WakeOn::FinalSnapshot, session);
+                let parked = &mut self.ongoing.parked;
+                parked.add_client(WakeOn::FinalSnapshot, session, StopReason::AwaitsSnapshot);
                 return DispatchFlow::Wait;
             }
             return session.reply_error("ERR Background save already in progress");
@@ -121,12 +120,8 @@ impl Core {
         if is_final {
             snapshots.begin_final();
         }
-        let context = RequestContext {
-            now,
-            ..internal_request_context(row.spec, args, session.db, session.protocol)
-        };
-        let kind = self.snapshot_transaction(row.spec, PendingSnapshot { number, after });
-        let fan_out = self.begin_fan_out(session, &context, kind, 0, true);
+        let kind = self.snapshot_transaction(PendingSnapshot { number, after });
+        let fan_out = self.begin_fan_out(session, context, kind, 0, true);
         self.advance_fan_out(fan_out, now);
         DispatchFlow::Stop
     }
@@ -161,22 +156,16 @@ impl Core {
             }
             (number, if is_final { after } else { AfterSnapshot::NoAction })
         };
-        let meta = RequestMeta::plain(table::spec_by_name("bgsave"), DbId(0), Protocol::Resp2);
-        let args = [&b"bgsave"[..]].into_iter().collect::<OwnedArgs>();
-        let kind = self.snapshot_transaction(meta.spec, PendingSnapshot { number, after });
-        let fan_out = self.ongoing.fan_outs.insert(FanOut::new(NO_CLIENT, meta, args, kind)) as u32;
+        let kind = self.snapshot_transaction(PendingSnapshot { number, after });
+        let fan_out = self.ongoing.fan_outs.add_internal("bgsave", &[b"bgsave"], kind);
         self.advance_fan_out(fan_out, now);
     }
 
     /// The transaction that makes the cut.
-    fn snapshot_transaction(
-        &self,
-        spec: &'static CommandSpec,
-        pending_snapshot: PendingSnapshot,
-    ) -> FanOutKind {
-        let locks = LockedKeys::all_keys(spec, self.cores);
+    fn snapshot_transaction(&self, snapshot: PendingSnapshot) -> FanOutKind {
+        let locks = LockedKeys::all_keys(table::spec_by_name("bgsave"), self.cores);
         FanOutKind::Coordinated(
-            MultiStepCommand::for_snapshot(pending_snapshot).into_transaction(spec, locks, false),
+            MultiStepCommand::for_snapshot(snapshot).into_transaction(locks, false),
         )
     }
 

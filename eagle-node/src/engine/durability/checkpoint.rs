@@ -43,6 +43,8 @@ const RETRY_US: u64 = 10_000_000;
 pub(crate) struct Checkpointer {
     stage: CheckpointStage,
     in_flight: bool,
+    /// The file is that of the search indexes (`index_saver`).
+    has_indexes: bool,
     /// Where the last checkpoint was cut. `None` before the first, in which case the bytes read
     /// during recovery also count.
     last_cut: Option<LogPosition>,
@@ -52,7 +54,7 @@ pub(crate) struct Checkpointer {
     /// Whether a client has requested a checkpoint.
     is_requested: bool,
     /// Whether the next one is due before `checkpoint-bytes` have been appended.
-    is_early: bool,
+    pub(super) is_early: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,8 +67,10 @@ enum CheckpointStage {
     Writing,
     /// The file is replacing the previous checkpoint.
     Finishing,
-    /// The checkpoint was aborted, and its file is being removed.
-    Aborting,
+    /// An operation has failed.
+    Failed,
+    /// A file is being removed.
+    Removing,
 }
 
 impl Checkpointer {
@@ -80,12 +84,16 @@ impl Checkpointer {
         self.is_requested = true;
     }
 
-    /// Makes a checkpoint due as soon as the appended bytes reach the size of the index.
-    pub(super) fn request_early(&mut self) {
-        self.is_early = true;
-    }
-
     pub(super) fn submit(&mut self, action: CheckpointOp, actions: &mut StorageActions) {
+        self.stage = match action {
+            CheckpointOp::Begin | CheckpointOp::BeginIndexes { .. } => {
+                (self.has_indexes, self.bytes) = (action != CheckpointOp::Begin, 0);
+                CheckpointStage::Writing
+            }
+            CheckpointOp::Write(_) => CheckpointStage::Writing,
+            CheckpointOp::Finish => CheckpointStage::Finishing,
+            CheckpointOp::Drop | CheckpointOp::RemoveIndexes => CheckpointStage::Removing,
+        };
         self.in_flight = true;
         actions.checkpoint.push(action);
     }
@@ -97,16 +105,12 @@ impl ShardEngine {
         if self.checkpointer.in_flight || self.recovery != RecoveryPhase::Open {
             return;
         }
-        if self.index_saver.is_active() {
-            return self.advance_index_save(now, actions);
-        }
         match self.checkpointer.stage {
             CheckpointStage::Idle => {
                 if self.is_checkpoint_due(now) {
                     self.shard.request_checkpoint();
                     self.background_due = true;
-                    (self.checkpointer.stage, self.checkpointer.bytes) =
-                        (CheckpointStage::Requested, 0);
+                    self.checkpointer.stage = CheckpointStage::Requested;
                     (self.checkpointer.is_requested, self.checkpointer.is_early) = (false, false);
                 } else {
                     self.start_index_save(now, actions);
@@ -120,14 +124,14 @@ impl ShardEngine {
             }
             CheckpointStage::Requested => {
                 if self.shard.checkpoint_position().is_some() {
-                    (self.checkpointer.stage, self.checkpointer.start_us) =
-                        (CheckpointStage::Writing, now.mono_us);
+                    self.checkpointer.start_us = now.mono_us;
                     self.checkpointer.submit(CheckpointOp::Begin, actions);
                 }
             }
-            CheckpointStage::Writing => self.write_checkpoint(actions),
-            CheckpointStage::Aborting => self.checkpointer.submit(CheckpointOp::Drop, actions),
-            CheckpointStage::Finishing => unreachable!("it is in flight"),
+            CheckpointStage::Writing | CheckpointStage::Failed => self.advance_file(now, actions),
+            CheckpointStage::Finishing | CheckpointStage::Removing => {
+                unreachable!("it is in flight")
+            }
         }
     }
 
@@ -144,58 +148,74 @@ impl ShardEngine {
             && now.mono_us >= state.retry_at_us
     }
 
-    fn write_checkpoint(&mut self, actions: &mut StorageActions) {
-        let (state, waiting) = (&mut self.checkpointer, self.shard.checkpoint_bytes_waiting());
-        let Some(cut) = self.shard.checkpoint_position().filter(|_| !self.draining) else {
-            self.shard.abort_checkpoint();
-            state.stage = CheckpointStage::Aborting;
-            return state.submit(CheckpointOp::Drop, actions);
+    /// Writes, finishes or drops the file of a checkpoint or of the search indexes.
+    fn advance_file(&mut self, now: TurnTime, actions: &mut StorageActions) {
+        let (state, shard) = (&mut self.checkpointer, &mut self.shard);
+        let progress = match state.has_indexes {
+            _ if self.draining || state.stage == CheckpointStage::Failed => None,
+            true => shard.index_save_progress().filter(|_| !self.storage.lacks_disk_space()),
+            false => shard.checkpoint_position().map(|cut| {
+                (shard.checkpoint_bytes_waiting(), shard.is_checkpoint_complete().then_some(cut))
+            }),
         };
-        let is_complete = self.shard.is_checkpoint_complete();
-        // The checkpoint may only replace the previous one once no crash can lose or roll back a
-        // record before the cut.
-        if waiting >= WRITE_BYTES_MIN || is_complete && waiting > 0 {
-            let bytes = self.shard.take_checkpoint_bytes();
-            state.bytes += bytes.len() as u64;
-            self.background_due = true;
-            state.submit(CheckpointOp::Write(bytes), actions);
-        } else if is_complete
-            && self.gate.synced_to() >= cut
-            && self.shard.is_safe_from_rollback(cut)
-        {
-            (state.stage, state.last_cut) = (CheckpointStage::Finishing, Some(cut));
-            state.submit(CheckpointOp::Finish, actions);
-        } else if is_complete {
-            let durable_position = DurablePosition::new(cut, DurabilityLevel::Synced);
-            self.storage.request_durability(durable_position, self.gate.storage_watermarks());
+        match progress {
+            None => {
+                if state.has_indexes {
+                    shard.end_index_save(false);
+                    self.index_saver.end_us = now.mono_us;
+                } else {
+                    shard.abort_checkpoint();
+                }
+                state.submit(CheckpointOp::Drop, actions);
+            }
+            Some((waiting, end)) if waiting >= WRITE_BYTES_MIN || end.is_some() && waiting > 0 => {
+                let bytes = match state.has_indexes {
+                    true => shard.take_index_save_bytes(),
+                    false => shard.take_checkpoint_bytes(),
+                };
+                (state.bytes, self.background_due) = (state.bytes + bytes.len() as u64, true);
+                state.submit(CheckpointOp::Write(bytes), actions);
+            }
+            Some((_, None)) => {}
+            // It may only replace the previous file once no crash can lose or roll back a record
+            // that it covers.
+            Some((_, Some(cut)))
+                if self.gate.synced_to() >= cut && shard.is_safe_from_rollback(cut) =>
+            {
+                state.last_cut = if state.has_indexes { state.last_cut } else { Some(cut) };
+                state.submit(CheckpointOp::Finish, actions);
+            }
+            Some((_, Some(cut))) => {
+                let position = DurablePosition::new(cut, DurabilityLevel::Synced);
+                self.storage.request_durability(position, self.gate.storage_watermarks());
+            }
         }
     }
 
     /// Handles the completion of the last checkpoint operation.
     pub(crate) fn on_checkpoint_io(&mut self, now: TurnTime, result: Result<(), i32>) {
         self.checkpointer.in_flight = false;
-        if self.index_saver.is_active() {
-            return self.on_index_file_io(now, result);
-        }
         let state = &mut self.checkpointer;
-        match (state.stage, result) {
-            (CheckpointStage::Aborting, _) => state.stage = CheckpointStage::Idle,
-            (CheckpointStage::Finishing, Ok(())) => {
-                let (bytes, ms) = (state.bytes, now.mono_us.saturating_sub(state.start_us) / 1000);
+        state.stage = match (state.stage, result) {
+            (CheckpointStage::Removing, _) => return state.stage = CheckpointStage::Idle,
+            (CheckpointStage::Finishing, Ok(())) => CheckpointStage::Idle,
+            (_, Ok(())) => return,
+            (_, Err(_)) => CheckpointStage::Failed,
+        };
+        match result.map(|()| state.bytes).map_err(std::io::Error::from_raw_os_error) {
+            result if state.has_indexes => self.on_index_save_done(now, result),
+            Ok(bytes) => {
+                let ms = now.mono_us.saturating_sub(state.start_us) / 1000;
                 tracing::info!("Core {} wrote a checkpoint of {bytes} bytes in {ms} ms", self.id.0);
-                state.stage = CheckpointStage::Idle;
                 self.shard.end_checkpoint();
             }
-            (_, Ok(())) => {}
-            (_, Err(code)) => {
-                let error = std::io::Error::from_raw_os_error(code);
+            Err(error) => {
                 tracing::warn!(
                     "Core {} cannot write a checkpoint: {error}. It tries again in {} seconds. \
                      Without a new one, a start after a crash takes longer.",
                     self.id.0,
                     RETRY_US / 1_000_000
                 );
-                state.stage = CheckpointStage::Aborting;
                 state.retry_at_us = now.mono_us + RETRY_US;
                 self.shard.abort_checkpoint();
             }

@@ -176,12 +176,14 @@ pub(crate) struct KeyFilter {
     count: usize,
 }
 
-impl KeyFilter {
-    pub(crate) fn new() -> Self {
+impl Default for KeyFilter {
+    fn default() -> Self {
         let (words, listed) = (Box::new([0; FILTER_BITS / 64]), [0; LISTED_KEYS_MAX]);
         Self { words, matches_all: false, has_keys: false, listed, count: 0 }
     }
+}
 
+impl KeyFilter {
     /// The index of a key's word, and its bits there. One word costs one cache miss at most.
     fn bits(hash: u64) -> (usize, u64) {
         let bit = |shift: u32| 1 << ((hash >> shift) % 64);
@@ -290,12 +292,12 @@ impl CommitGate {
             writing: None,
             syncing: None,
             has_failed: false,
-            uncommitted_keys: KeyFilter::new(),
-            being_written: KeyFilter::new(),
-            unsynced: KeyFilter::new(),
-            being_synced: KeyFilter::new(),
+            uncommitted_keys: KeyFilter::default(),
+            being_written: KeyFilter::default(),
+            unsynced: KeyFilter::default(),
+            being_synced: KeyFilter::default(),
             unstable_from: [None; 2],
-            unstable_keys: [KeyFilter::new(), KeyFilter::new()],
+            unstable_keys: [KeyFilter::default(), KeyFilter::default()],
             sync_round: 0,
             replicas: ReplicaGate::default(),
         }
@@ -639,7 +641,7 @@ mod tests {
     fn a_filter_keeps_its_keys_whether_it_lists_them_or_not() {
         // Both filters are reused, with sizes on either side of the list's.
         let (mut rng, [mut from, mut to]) =
-            (fastrand::Rng::with_seed(1), [0; 2].map(|_| KeyFilter::new()));
+            (fastrand::Rng::with_seed(1), [0; 2].map(|_| KeyFilter::default()));
         for _ in 0..200 {
             let hashes: Vec<u64> = (0..rng.usize(..50)).map(|_| rng.u64(..)).collect();
             let (first, second) = hashes.split_at(rng.usize(..=hashes.len()));

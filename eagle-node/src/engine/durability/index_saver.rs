@@ -8,15 +8,12 @@
 //! A save never delays or fails a command, and gives way to the pool on a full disk. After an error
 //! the previous file stays valid.
 
-use std::mem::replace;
+use std::{io, mem::replace};
 
 use crate::{
     engine::{
         ShardEngine,
-        durability::{
-            CheckpointOp, StorageActions,
-            commit_gate::{DurabilityLevel, DurablePosition},
-        },
+        durability::{CheckpointOp, StorageActions},
     },
     origin::TurnTime,
 };
@@ -35,13 +32,10 @@ const BYTES_PER_US: u64 = 250;
 const SYNC_US: u64 = 2_000;
 /// The delay before a retry after a failure, in microseconds.
 const RETRY_US: u64 = 60_000_000;
-/// The minimum size of a write, except for the last.
-const WRITE_BYTES_MIN: usize = 256 << 10;
 
 /// The state of saving the search indexes.
 #[derive(Debug, Default)]
 pub(crate) struct IndexSaver {
-    stage: SaveStage,
     /// A client has requested a save.
     is_requested: bool,
     next_poll_us: u64,
@@ -51,31 +45,12 @@ pub(crate) struct IndexSaver {
     is_ready: bool,
     /// The start and end of the last save.
     start_us: u64,
-    end_us: u64,
-    bytes: u64,
+    pub(super) end_us: u64,
     /// The last save failed, which is logged only once.
     has_failed: bool,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum SaveStage {
-    #[default]
-    Idle,
-    Writing,
-    /// The file is replacing the previous one.
-    Finishing,
-    /// The unfinished file must be removed.
-    Aborting,
-    /// A file is being removed.
-    Removing,
-}
-
 impl IndexSaver {
-    /// Whether it is using the file operations.
-    pub(super) fn is_active(&self) -> bool {
-        self.stage != SaveStage::Idle
-    }
-
     /// Requests a save even if little has changed.
     pub(crate) fn request(&mut self) {
         (self.is_requested, self.next_poll_us) = (true, 0);
@@ -95,7 +70,6 @@ impl ShardEngine {
             state.is_requested = false;
             if self.shard.has_index_file() {
                 self.shard.forget_index_file();
-                state.stage = SaveStage::Removing;
                 self.checkpointer.submit(CheckpointOp::RemoveIndexes, actions);
             }
             return;
@@ -116,61 +90,29 @@ impl ShardEngine {
             && unsaved.work_us > 0
             && now >= state.end_us + if state.has_failed { RETRY_US } else { pause };
         if (is_due || state.is_requested) && !unsaved.is_building && self.shard.start_index_save() {
-            (state.stage, state.is_requested) = (SaveStage::Writing, false);
-            (state.start_us, state.bytes, self.background_due) = (now, 0, true);
+            (state.is_requested, state.start_us, self.background_due) = (false, now, true);
             self.checkpointer.submit(CheckpointOp::BeginIndexes { bytes: unsaved.bytes }, actions);
         }
     }
 
-    /// Advances the save in progress. No operation is in flight.
-    pub(super) fn advance_index_save(&mut self, now: TurnTime, actions: &mut StorageActions) {
-        let state = &mut self.index_saver;
-        let goes_on =
-            state.stage == SaveStage::Writing && !self.draining && !self.storage.lacks_disk_space();
-        let Some((waiting, end)) = self.shard.index_save_progress().filter(|_| goes_on) else {
-            self.shard.end_index_save(false);
-            (state.stage, state.end_us) = (SaveStage::Removing, now.mono_us);
-            return self.checkpointer.submit(CheckpointOp::Drop, actions);
-        };
-        if waiting >= WRITE_BYTES_MIN || end.is_some() && waiting > 0 {
-            (state.bytes, self.background_due) = (state.bytes + waiting as u64, true);
-            let bytes = self.shard.take_index_save_bytes();
-            self.checkpointer.submit(CheckpointOp::Write(bytes), actions);
-        } else if let Some(end) = end {
-            if self.gate.synced_to() >= end && self.shard.is_safe_from_rollback(end) {
-                state.stage = SaveStage::Finishing;
-                return self.checkpointer.submit(CheckpointOp::Finish, actions);
-            }
-            let position = DurablePosition::new(end, DurabilityLevel::Synced);
-            self.storage.request_durability(position, self.gate.storage_watermarks());
-        }
-    }
-
-    /// Handles the completion of the last operation on the file.
-    pub(super) fn on_index_file_io(&mut self, now: TurnTime, result: Result<(), i32>) {
+    /// Handles the end of a save: the size of its file, or an error.
+    pub(super) fn on_index_save_done(&mut self, now: TurnTime, result: io::Result<u64>) {
         let (state, core) = (&mut self.index_saver, self.id.0);
-        match (state.stage, result) {
-            (SaveStage::Removing, _) => state.stage = SaveStage::Idle,
-            (SaveStage::Finishing, Ok(())) => {
-                (state.stage, state.has_failed) = (SaveStage::Idle, false);
+        let had_failed = replace(&mut state.has_failed, result.is_err());
+        match result {
+            Ok(bytes) => {
                 state.end_us = now.mono_us;
-                let (bytes, ms) = (state.bytes, (state.end_us - state.start_us) / 1000);
+                let ms = (state.end_us - state.start_us) / 1000;
                 tracing::info!("Core {core} saved its search indexes: {bytes} bytes in {ms} ms");
                 self.shard.end_index_save(true);
                 // Replaying the log could otherwise take longer than loading the indexes.
-                self.checkpointer.request_early();
+                self.checkpointer.is_early = true;
             }
-            (_, Ok(())) => {}
-            (_, Err(code)) => {
-                state.stage = SaveStage::Aborting;
-                if !replace(&mut state.has_failed, true) {
-                    tracing::warn!(
-                        "Core {core} cannot save its search indexes: {}. It tries again every \
-                         minute. Until then, a start takes longer to build them.",
-                        std::io::Error::from_raw_os_error(code)
-                    );
-                }
-            }
+            Err(_) if had_failed => {}
+            Err(error) => tracing::warn!(
+                "Core {core} cannot save its search indexes: {error}. It tries again every minute. \
+                 Until then, a start takes longer to build them."
+            ),
         }
     }
 }

@@ -52,11 +52,6 @@ impl ShardEngine {
         self.recovery != RecoveryPhase::Open
     }
 
-    /// Whether its shard has all its data.
-    pub(crate) fn is_loaded(&self) -> bool {
-        self.recovery != RecoveryPhase::Loading
-    }
-
     /// Whether any core of the node is still loading. Refreshed at the end of each turn.
     #[inline]
     pub(crate) fn is_node_loading(&self) -> bool {

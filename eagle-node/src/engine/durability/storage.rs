@@ -232,13 +232,13 @@ impl ShardEngine {
         // Expirations and evictions may be committed before they are propagated.
         journal::record_changed_keys(self);
         if !self.gate.commits_need_file_io() {
-            if self.is_loaded()
+            if !self.is_loading()
                 && self.shard.log_position() != self.gate.storage_watermarks().written
             {
                 let position = self.shard.commit().position;
                 self.gate.begin_commit(position, position);
             }
-        } else if !self.gate.has_failed() && self.is_loaded() {
+        } else if !self.gate.has_failed() && !self.is_loading() {
             self.commit_turn(now);
             self.begin_write(now, actions);
             self.begin_sync(now, actions);
@@ -536,12 +536,7 @@ impl ShardEngine {
         self.shard.end_sync(syncing.mark.expect("a sync ends after the write before it"));
         self.gate.finish_sync();
         self.storage.stats.syncs += 1;
-        self.latency_events.record_if_slow(
-            &self.config,
-            LatencyEvent::Sync,
-            now.mono_us.saturating_sub(syncing.start_us),
-            now,
-        );
+        self.record_latency(LatencyEvent::Sync, now.mono_us.saturating_sub(syncing.start_us), now);
         if self.sync_mode == SyncMode::Always {
             self.count_commit(now, syncing.start_us);
         }
@@ -550,13 +545,10 @@ impl ShardEngine {
     }
 
     fn count_commit(&mut self, now: TurnTime, start_us: u64) {
-        self.storage.count_commit(start_us, now);
-        self.latency_events.record_if_slow(
-            &self.config,
-            LatencyEvent::Commit,
-            now.mono_us.saturating_sub(start_us),
-            now,
-        );
+        let us = now.mono_us.saturating_sub(start_us);
+        self.storage.stats.commits += 1;
+        self.storage.stats.latency.record_us(us);
+        self.record_latency(LatencyEvent::Commit, us, now);
     }
 
     fn on_growth_done(&mut self, now: TurnTime, result: Result<(), i32>) {
@@ -630,7 +622,7 @@ impl ShardEngine {
     /// Finishes the shard's background work after all cores have drained, so that the next startup
     /// finds a complete pool.
     pub fn prepare_shutdown(&mut self) {
-        if self.is_durable && self.is_loaded() && !self.gate.has_failed() {
+        if self.is_durable && !self.is_loading() && !self.gate.has_failed() {
             self.shard.prepare_shutdown();
         }
     }
@@ -640,7 +632,7 @@ impl ShardEngine {
     pub fn is_storage_settled(&self) -> bool {
         let durable = !self.is_durable
             || self.gate.has_failed()
-            || !self.is_loaded()
+            || self.is_loading()
             || self.gate.synced_to() == self.shard.log_position();
         durable
             && self.storage.is_idle()
@@ -692,13 +684,6 @@ impl ShardEngine {
     /// The counters, and how many syncs are in flight.
     pub(crate) fn storage_stats(&self) -> (&StorageStats, u64) {
         (&self.storage.stats, u64::from(self.storage.syncing.is_some()))
-    }
-}
-
-impl StorageOperations {
-    fn count_commit(&mut self, start_us: u64, now: TurnTime) {
-        self.stats.commits += 1;
-        self.stats.latency.record_us(now.mono_us.saturating_sub(start_us));
     }
 }
 

@@ -152,11 +152,6 @@ impl ReplicationStream {
         self.pending.events.iter().any(|(event, _)| is_match(event))
     }
 
-    /// Reports that a replica has recently sent something.
-    pub(crate) fn report_replica_alive(&mut self, client: u64) {
-        self.add(StreamEvent::ReplicaAlive(client));
-    }
-
     /// Propagates the commands in `commands`.
     fn push(&mut self, db: DbId, transaction: Option<ClientId>) {
         if transaction.is_none() && !self.commands.for_newer_servers.is_empty() {
@@ -178,23 +173,9 @@ impl ReplicationStream {
         }
     }
 
-    fn add(&mut self, event: StreamEvent) {
+    /// Adds an event, which ends at the bytes so far.
+    pub(crate) fn add(&mut self, event: StreamEvent) {
         self.pending.events.push((event, self.pending.bytes.len()));
-    }
-
-    /// Reports how many stream bytes a replica has applied, and how many it has synced to its log.
-    pub(crate) fn report_replica_ack(&mut self, client: u64, applied: u64, synced: Option<u64>) {
-        self.add(StreamEvent::ReplicaAck { client, applied, synced });
-    }
-
-    /// Reports that a replica is shutting down.
-    pub(crate) fn report_replica_shutdown(&mut self, client: u64) {
-        self.add(StreamEvent::ReplicaShuttingDown(client));
-    }
-
-    /// Reports that a replica has disconnected.
-    pub(crate) fn report_replica_disconnect(&mut self, client: u64) {
-        self.add(StreamEvent::ReplicaDisconnected(client));
     }
 }
 

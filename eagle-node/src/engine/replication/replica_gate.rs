@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The keys whose changes the replicas may lack at one level of durability.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct DirtyKeys {
     /// Bloom filters: `current` for the batches up to `current_until`, and `next` for later ones.
     current: KeyFilter,
@@ -37,13 +37,6 @@ struct DirtyKeys {
     next: KeyFilter,
     /// The sealed batch that covers all of `next`, if there is one.
     next_until: Option<u64>,
-}
-
-impl Default for DirtyKeys {
-    fn default() -> Self {
-        let (current, next) = (KeyFilter::new(), KeyFilter::new());
-        Self { current, current_until: 0, next, next_until: None }
-    }
 }
 
 impl DirtyKeys {

@@ -105,7 +105,7 @@ impl CoreLoop {
 
     /// How long the loop spins: longer while a commit is in flight, because replies wait for it.
     pub(super) fn spin_us(&self) -> u64 {
-        match self.core.spin_us() {
+        match u64::from(self.core.config().spin_us) {
             0 => 0,
             configured if self.storage.as_ref().is_some_and(PoolIo::is_committing) => {
                 configured.max(SPIN_COMMIT_US)

@@ -18,9 +18,10 @@ use crate::{
 pub const UNKNOWN_PRIMARY: &str = "? 0";
 
 /// How a node of a failover group treats commands that use data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum GroupService {
     /// It has no role yet, or is about to change it. They wait.
+    #[default]
     AwaitingRole,
     /// It has been elected, and they wait until it may serve.
     AwaitingLease,

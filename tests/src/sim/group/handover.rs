@@ -13,7 +13,7 @@ use eagle_node::{
             HandoverAction, HandoverEvent, HandoverInput, HandoverMachine, HandoverRequest,
         },
     },
-    core::{blocked::pause::PausePurpose, event::CoreEvent, jobs::ClusterChange},
+    core::{blocked::pause_state::PausePurpose, event::CoreEvent, jobs::ClusterChange},
     shared::cluster::{ClusterView, NodeLink},
     topology::TopologyEntry,
 };

@@ -64,8 +64,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "with 'sync always' a shard responds when its part is written, not synced",
         file: "eagle-node/src/core/transaction/commit.rs",
-        original: "control_context(args.as_args(), level)",
-        mutated: "control_context(args.as_args(), level.min(DurabilityLevel::Written))",
+        original: "(fan_out.conn, fan_out.meta.durability)",
+        mutated: "(fan_out.conn, RequestMeta::internal(DEL).durability)",
         found_by: WAITS,
     },
     SourceMutation {
@@ -126,10 +126,10 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "keys are locked in any order",
         file: "eagle-node/src/core/locks.rs",
-        original: "locks.shards.get(locked)",
-        mutated: "locks.shards.iter().rev().nth(locked)
+        original: "(0..locks.shards.len()).nth(locked)",
+        mutated: "(0..locks.shards.len()).rev().nth(locked)
                    .filter(|_| self.id.0 == 1)
-                   .or(locks.shards.get(locked).filter(|_| self.id.0 != 1))",
+                   .or((0..locks.shards.len()).nth(locked).filter(|_| self.id.0 != 1))",
         found_by: ATOMICITY,
     },
     SourceMutation {

@@ -32,6 +32,7 @@ const NODE_LAYERS: Layers = Layers {
         &["core::transaction::key_analysis", "core::transaction::split"],
         &["core::transaction::script_cache"],
         &["core::rpc"],
+        &["core::notify::tables", "core::blocked::pause_state", "core::replication"],
         // These call each other through `Core`.
         &["core", "core::rpc::gated", "core::rpc::send", "core::rpc::serve"],
         &["command"],

@@ -10,8 +10,7 @@ use crate::{
     config::Config,
     core::{
         Core, CoreConfig,
-        connection::socket_io::SocketIo,
-        event::{CoreActions, CoreEvent},
+        event::{CoreActions, CoreEvent, SocketIo},
     },
     origin::{ConnId, PeerAddr, TurnTime},
     shared::SharedState,

@@ -43,7 +43,7 @@ use crate::{
         transaction::fan_out::FanOutKind,
     },
     engine::request::{RequestContext, RequestKind, RequestMeta},
-    origin::{CoreId, TurnTime},
+    origin::CoreId,
 };
 
 /// A shard's part of a `SCAN`.
@@ -117,40 +117,36 @@ pub(crate) fn merge_scan_parts(
 pub(super) async fn run(steps: &mut CommandSteps<'_, '_>, command: &StepContext) -> StepsOutcome {
     let (command_spec, args) = (command.meta.spec, command.args.as_args());
     let number = command.snapshot_number.to_string();
-    for &(to, _) in &command.shards {
-        let (spec, args) = match command_spec.route {
-            CommandRoute::Cursor => (&data::SHARD_SCAN, shard_scan_args(to, args, command.cores)),
-            CommandRoute::Random => (
-                &data::SHARD_RANDOMKEY,
-                [data::SHARD_RANDOMKEY.name.as_bytes()].into_iter().collect(),
-            ),
+    for &to in &command.shards {
+        match command_spec.route {
+            CommandRoute::Cursor => {
+                let args = shard_scan_args(to, args, command.cores);
+                steps.send_to(to, &data::SHARD_SCAN, args.as_args(), &[]);
+            }
+            CommandRoute::Random => steps.send_to(to, &data::SHARD_RANDOMKEY, args, &[]),
             // The only command without a shard handler that locks everything is a snapshot.
-            _ if matches!(command_spec.run, CommandRunner::Node) => (
-                &data::START_SNAPSHOT,
-                [data::START_SNAPSHOT.name.as_bytes(), number.as_bytes()].into_iter().collect(),
-            ),
-            _ => (command_spec, args.into()),
-        };
-        steps.send_to(to, spec, args.as_args(), &[]);
+            _ if matches!(command_spec.run, CommandRunner::Node) => {
+                let args =
+                    OwnedArgs::from_iter([data::START_SNAPSHOT.name, &number].map(str::as_bytes));
+                steps.send_to(to, &data::START_SNAPSHOT, args.as_args(), &[]);
+            }
+            _ => steps.send_to(to, command_spec, args, &[]),
+        }
     }
     let parts = steps.responses().await;
     if parts.iter().map(Vec::len).sum::<usize>() > command.reply_bytes_max {
         return StepsOutcome::Truncated;
     }
-    StepsOutcome::Reply(match command_spec.route {
-        CommandRoute::Cursor => {
-            let mut reply = Vec::new();
-            merge_scan_parts(args, command.cores, parts, command.meta.protocol, &mut reply);
-            reply
-        }
-        CommandRoute::Random => pick_random_key(parts, command.random).to_vec(),
+    let (mut reply, protocol) = (Vec::new(), command.meta.protocol);
+    match command_spec.route {
+        CommandRoute::Cursor => merge_scan_parts(args, command.cores, parts, protocol, &mut reply),
+        CommandRoute::Random => reply.extend(pick_random_key(parts, command.random)),
         CommandRoute::Broadcast(merge @ ReplyMerge::Concat) => {
-            let mut reply = Vec::new();
-            merge_parts(merge, &[], parts, command.meta.protocol, &mut reply);
-            reply
+            merge_parts(merge, &[], parts, protocol, &mut reply);
         }
-        _ => std::mem::take(&mut parts[0]),
-    })
+        _ => return steps.forward(),
+    }
+    StepsOutcome::Reply(reply)
 }
 
 /// Picks one of the shards' random keys, weighted by the size of each shard.
@@ -200,34 +196,23 @@ impl Core {
         DispatchFlow::Stop
     }
 
-    /// Whether a `SCAN` reached the end of its first shard before examining enough keys.
-    pub(crate) fn scan_needs_more_shards(&self, index: u32) -> bool {
-        let fan_out = &self.ongoing.fan_outs[index as usize];
-        if !matches!(fan_out.kind, FanOutKind::Scan { .. })
-            || fan_out.failure.is_some()
-            || fan_out.responses[0].first() == Some(&b'-')
-        {
+    /// If a `SCAN` has reached the end of its first shard before examining enough keys, turns it
+    /// into a transaction on that shard and all later ones, and returns true.
+    pub(crate) fn extend_scan(&mut self, index: u32) -> bool {
+        let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        let FanOutKind::Scan { is_nested } = fan_out.kind else { return false };
+        if fan_out.failure.is_some() || fan_out.responses[0].starts_with(b"-") {
             return false;
         }
         let (args, part) = (fan_out.args.as_args(), ScanPart::parse(&fan_out.responses[0]));
-        let position = split_cursor(args, self.cores);
-        let is_last = position.is_none_or(|(shard, _)| shard.0 + 1 == self.cores);
-        !is_last && part.cursor == 0 && parse_count(args).is_ok_and(|wanted| part.examined < wanted)
-    }
-
-    /// Restarts a `SCAN` on its first shard and all later ones.
-    pub(crate) fn scan_remaining_shards(&mut self, index: u32, now: TurnTime) {
-        let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.responses.clear();
-        let FanOutKind::Scan { is_nested } = fan_out.kind else {
-            unreachable!("only a scan continues on further shards")
-        };
-        let position = split_cursor(fan_out.args.as_args(), self.cores);
-        let mut locks = LockedKeys::all_keys(fan_out.meta.spec, self.cores);
-        locks.shards.retain(|(core, _)| position.is_none_or(|(first, _)| *core >= first));
-        let state =
-            MultiStepCommand::default().into_transaction(fan_out.meta.spec, locks, is_nested);
-        self.ongoing.fan_outs.store_transaction(index, state);
-        self.advance_transaction(index, now);
+        let (CoreId(first), _) = split_cursor(args, self.cores).expect("the cursor was checked");
+        let wants_more = parse_count(args).is_ok_and(|wanted| part.examined < wanted);
+        if !wants_more || part.cursor != 0 || first + 1 == self.cores {
+            return false;
+        }
+        let locks = LockedKeys::whole_shards(fan_out.meta.spec, (first..self.cores).map(CoreId));
+        let state = MultiStepCommand::default().into_transaction(locks, is_nested);
+        (fan_out.kind, fan_out.responses) = (FanOutKind::Coordinated(state), Vec::new());
+        true
     }
 }

@@ -24,14 +24,11 @@ use eagle_shard::{
     spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
 };
 
-use super::{
-    TransactionStage, TransactionState,
-    multi_step::{MultiStepCommand, blocking_deadline_us},
-};
+use super::{TransactionStage, TransactionState, multi_step::MultiStepCommand};
 use crate::{
     core::{
         Core,
-        blocked::{serving::WakeReason, table::WakeOn, unblock::UnblockMode},
+        blocked::{table::WakeOn, unblock::UnblockMode},
         connection::Session,
         dispatch::context::DispatchFlow,
         hold,
@@ -39,7 +36,9 @@ use crate::{
         rpc::message::WOULD_BLOCK,
         transaction::fan_out::{FanOut, FanOutFailure, FanOutKind, FanOutTable},
     },
-    engine::request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta},
+    engine::request::{
+        PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, WakeReason,
+    },
     origin::{CoreId, TurnTime},
     table,
 };
@@ -67,13 +66,7 @@ impl Core {
         let fan_out_kind = FanOutKind::Blocking { since_us: context.now.mono_us };
         // It awaits one response, and the session runs nothing else meanwhile.
         let fan_out = self.begin_fan_out(session, context, fan_out_kind, 1, true);
-        self.send_request(
-            owner,
-            RequestId::FanOut { fan_out, part: 0 },
-            session.conn,
-            RequestKind::RunBlocking,
-            context,
-        );
+        self.request_part(owner, fan_out, 0, session.conn, RequestKind::RunBlocking, context);
         DispatchFlow::Stop
     }
 
@@ -91,7 +84,7 @@ impl Core {
         (state.stage, multi_step.was_blocked) = (TransactionStage::Blocked, true);
         let (plan, deadline_us) =
             (multi_step.plan, self.ongoing.fan_outs.client_deadline_us(index, multi_step));
-        self.sessions.mark_blocked(conn);
+        self.sessions.set_blocked(conn, true);
         let remaining_ms = match deadline_us {
             u64::MAX => 0,
             _ => deadline_us.saturating_sub(context.now.mono_us).div_ceil(1000).max(1),
@@ -158,40 +151,40 @@ impl Core {
     /// Handles a shard's report that one of this core's clients was unblocked.
     pub(crate) fn on_blocking_ended(
         &mut self,
-        request_id: RequestId,
+        id: RequestId,
+        reason: WakeReason,
         args: Args<'_>,
         now: TurnTime,
     ) {
-        let RequestId::FanOut { fan_out: index, part } = request_id else {
+        let RequestId::FanOut { fan_out: index, part } = id else {
             unreachable!("clients wait by fan-outs");
         };
-        let (wake_reason, fan_out) =
-            (WakeReason::from_args(args), &mut self.ongoing.fan_outs[index as usize]);
+        let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let conn = fan_out.conn;
-        fan_out.failure = match wake_reason {
+        fan_out.failure = match reason {
             WakeReason::Truncated => Some(FanOutFailure::ReplyTooLong),
             WakeReason::Failed => Some(FanOutFailure::NotDurable),
             _ => fan_out.failure,
         };
-        if wake_reason == WakeReason::Demoted && !fan_out.is_unblocked {
+        if reason == WakeReason::Demoted && !fan_out.is_unblocked {
             self.unblock_session(conn, UnblockMode::Demoted);
         }
         match self.ongoing.fan_outs[index as usize].kind {
-            FanOutKind::Blocking { since_us } if wake_reason == WakeReason::KeysLocked => {
-                self.resume_with_locks(index, since_us, args.from(1));
+            FanOutKind::Blocking { since_us } if reason == WakeReason::KeysLocked => {
+                self.resume_with_locks(index, since_us, args);
                 self.advance_transaction(index, now);
             }
             FanOutKind::Blocking { .. } => {
                 let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
-                let reply = match wake_reason {
+                let reply = match reason {
                     // An item that was already popped for the client is not lost, even after
                     // `CLIENT UNBLOCK`.
-                    WakeReason::Reply => Some(args[1].to_vec()),
+                    WakeReason::Reply => Some(args[0].to_vec()),
                     _ => fan_out.reply_override.take(),
                 };
                 self.finish_blocking_command(&mut fan_out, reply, now);
             }
-            _ => self.on_shard_wakeup(index, part as usize, args, now),
+            _ => self.on_shard_wakeup(index, part as usize, reason, args, now),
         }
     }
 
@@ -200,23 +193,12 @@ impl Core {
     fn resume_with_locks(&mut self, index: u32, since_us: u64, command_args: Args<'_>) {
         let meta = self.ongoing.fan_outs[index as usize].meta;
         let args: OwnedArgs = command_args.from(1).into();
-        let context = RequestContext {
-            meta,
-            args: args.as_args(),
-            reply_bytes_max: 0,
-            now: TurnTime::default(),
-        };
+        let context =
+            meta.with_args(args.as_args(), TurnTime { mono_us: since_us, ..TurnTime::default() });
         let CommandRoute::Keys(plan) = meta.spec.route else { unreachable!("it waits for keys") };
-        let keys = meta.spec.key_indices(context.args).map(|index| &context.args[index]);
-        let (plan, deadline_us) = (Some(plan), blocking_deadline_us(&context, since_us));
-        let multi_step = MultiStepCommand {
-            plan,
-            deadline_us,
-            was_blocked: true,
-            ..MultiStepCommand::default()
-        };
-        let locks = LockedKeys::new(meta.spec, self.group_by_shard(keys));
-        let mut state = multi_step.into_transaction(meta.spec, locks, false);
+        let (mut multi_step, locks) = self.plan_multi_step(&context, plan);
+        multi_step.was_blocked = true;
+        let mut state = multi_step.into_transaction(locks, false);
         state.stage = TransactionStage::Blocked;
         self.ongoing.fan_outs.store_transaction(index, state);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
@@ -226,14 +208,21 @@ impl Core {
 
     /// Handles one shard's response to a multi-shard wait, and cancels the wait on the others. The
     /// command continues once all have responded, or one has served it.
-    fn on_shard_wakeup(&mut self, index: u32, part: usize, args: Args<'_>, now: TurnTime) {
+    fn on_shard_wakeup(
+        &mut self,
+        index: u32,
+        part: usize,
+        reason: WakeReason,
+        args: Args<'_>,
+        now: TurnTime,
+    ) {
         let mut state = self.ongoing.fan_outs.take_transaction(index);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        match WakeReason::from_args(args) {
-            WakeReason::KeysLocked => fan_out.responses[part] = args[1].to_vec(),
+        match reason {
+            WakeReason::KeysLocked => fan_out.responses[part] = args[0].to_vec(),
             // The retry reports an error, if it still applies.
-            WakeReason::Reply if !args[1].starts_with(b"-") => {
-                state.work.multi_step().reply = args[1].to_vec();
+            WakeReason::Reply if !args[0].starts_with(b"-") => {
+                state.work.multi_step().reply = args[0].to_vec();
             }
             _ => {}
         }
@@ -256,15 +245,14 @@ impl Core {
     }
 
     /// Retries a blocked command, unless its wait is over. If `CLIENT PAUSE` covers it, it is
-    /// retried later. `lock_responses` are its shards' responses, some of which have locked its
-    /// keys.
+    /// retried later. Some of its shards may have responded that they have locked its keys.
     pub(super) fn retry_blocked_command(
         &mut self,
         index: u32,
         mut state: Box<TransactionState>,
-        lock_responses: Vec<Vec<u8>>,
         now: TurnTime,
     ) {
+        let lock_responses = std::mem::take(&mut self.ongoing.fan_outs[index as usize].responses);
         let FanOut { conn, meta, failure, .. } = self.ongoing.fan_outs[index as usize];
         let popped = Some(std::mem::take(&mut state.work.multi_step().reply))
             .filter(|reply| !reply.is_empty());
@@ -276,13 +264,13 @@ impl Core {
             || !self.sessions.is_open(conn);
         let rejection = if has_ended { None } else { self.recheck_command(index, now) };
         if has_ended || rejection.is_some() {
-            self.release_acquired_locks(&state.locks, &lock_responses, conn, now);
+            self.release_acquired_locks(&state.locks, &lock_responses, conn);
             let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
             let reply = popped.or(rejection).or(fan_out.reply_override.take());
             return self.finish_blocking_command(&mut fan_out, reply, now);
         }
         if self.ongoing.pause.covers(meta.spec) {
-            self.release_acquired_locks(&state.locks, &lock_responses, conn, now);
+            self.release_acquired_locks(&state.locks, &lock_responses, conn);
             self.ongoing.fan_outs.store_transaction(index, state);
             return self.ongoing.parked.add_command(WakeOn::EndOfTurn, index);
         }
@@ -292,7 +280,7 @@ impl Core {
         } else {
             state.locks.restart();
         }
-        self.sessions.mark_unblocked(conn);
+        self.sessions.set_blocked(conn, false);
         self.ongoing.fan_outs[index as usize].responses = lock_responses;
         self.ongoing.fan_outs.store_transaction(index, state);
         self.advance_transaction(index, now);
@@ -300,19 +288,14 @@ impl Core {
 
     /// Handles a retry that runs into a script past `busy-reply-threshold`. The client is not
     /// refused for that, but retried at the next tick.
-    pub(super) fn stay_blocked(
-        &mut self,
-        index: u32,
-        mut state: Box<TransactionState>,
-        now: TurnTime,
-    ) {
+    pub(super) fn stay_blocked(&mut self, index: u32, mut state: Box<TransactionState>) {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         let (conn, spec, command_args) = (fan_out.conn, fan_out.meta.spec, fan_out.args.as_args());
         let keys = spec.key_indices(command_args).map(|index| &command_args[index]);
         let locks = LockedKeys::new(spec, self.group_by_shard(keys));
-        self.release_locks(&std::mem::replace(&mut state.locks, locks), conn, now);
+        self.release_locks(&std::mem::replace(&mut state.locks, locks), conn);
         state.stage = TransactionStage::Blocked;
-        self.sessions.mark_blocked(conn);
+        self.sessions.set_blocked(conn, true);
         self.ongoing.fan_outs[index as usize].responses =
             vec![WOULD_BLOCK.to_vec(); state.locks.shards.len()];
         self.ongoing.fan_outs.store_transaction(index, state);
@@ -326,12 +309,12 @@ impl Core {
         reply: Option<Vec<u8>>,
         now: TurnTime,
     ) {
-        self.metrics.timing.start_batch(1);
         let reply = reply.unwrap_or_else(|| {
             let mut reply = Vec::new();
             Reply::new(&mut reply, fan_out.meta.protocol).null_array();
             reply
         });
+        self.metrics.timing.start_batch(1);
         fan_out.add_slow_time(self.metrics.timing.take_sample(0));
         self.log_costly_fan_out(fan_out, reply.len(), now);
         self.end_fan_out(fan_out, reply);

@@ -56,8 +56,8 @@ pub(super) struct StepContext {
     pub plan: Option<MultiKeyPlan>,
     pub meta: RequestMeta,
     pub args: OwnedArgs,
-    /// The participating shards in ascending order, each with its keys.
-    pub shards: Vec<(CoreId, OwnedArgs)>,
+    /// The participating shards in ascending order.
+    pub shards: Vec<CoreId>,
     /// The core and the hash of each key.
     pub keys: Vec<(CoreId, HashedKey)>,
     /// The number of the snapshot that it takes (SAVE).
@@ -310,9 +310,9 @@ impl RunningCommand {
         }
     }
 
-    /// Drops the function, which has finished or is abandoned, and returns its context.
-    pub(super) fn into_context(self) -> StepContext {
+    /// Drops the function, which has finished or is abandoned, and returns its arguments.
+    pub(super) fn into_args(self) -> OwnedArgs {
         drop(self.future);
-        Rc::into_inner(self.context).expect("only its function shares it")
+        Rc::into_inner(self.context).expect("only its function shares it").args
     }
 }

@@ -16,7 +16,7 @@
 
 use std::sync::Arc;
 
-use eagle_resp::{OwnedArgs, Protocol, Reply};
+use eagle_resp::OwnedArgs;
 use eagle_shard::{
     command::{self as data, list::lmove::ListMove},
     error::Error,
@@ -37,8 +37,8 @@ use crate::{
         dispatch::context::DispatchFlow,
         jobs::{BackgroundJob, JobTask},
         locks::LockedKeys,
+        rpc::merge::encode_error,
         transaction::{
-            coordinator::reservation::may_retry_with_more_space,
             fan_out::{FanOut, FanOutFailure, FanOutKind},
             multi,
             snapshot::PendingSnapshot,
@@ -86,15 +86,12 @@ impl MultiStepCommand {
     /// Wraps it in a transaction. If it `is_nested` in an `EXEC` or a script, that holds the locks.
     pub(crate) fn into_transaction(
         self,
-        spec: &CommandSpec,
         locks: LockedKeys,
         is_nested: bool,
     ) -> Box<TransactionState> {
-        let mut state = TransactionState::new(
-            locks,
-            is_two_phase(spec, self.plan),
-            TransactionWork::MultiStep(self),
-        );
+        let is_two_phase = is_two_phase(locks.meta.spec, self.plan);
+        let mut state =
+            TransactionState::new(locks, is_two_phase, TransactionWork::MultiStep(self));
         state.is_nested = is_nested;
         state
     }
@@ -146,7 +143,7 @@ impl Core {
         plan: MultiKeyPlan,
     ) -> DispatchFlow {
         let (multi_step, locks) = self.plan_multi_step(context, plan);
-        let mut state = multi_step.into_transaction(context.meta.spec, locks, false);
+        let mut state = multi_step.into_transaction(locks, false);
         // This kind marks the session as blocked. The transaction then replaces it.
         let index = self.begin_fan_out(session, context, FanOutKind::Reports, 0, true);
         self.block_on_shards(&mut state, index, *context, true);
@@ -154,7 +151,7 @@ impl Core {
         DispatchFlow::Stop
     }
 
-    fn plan_multi_step(
+    pub(super) fn plan_multi_step(
         &self,
         context: &RequestContext<'_>,
         plan: MultiKeyPlan,
@@ -170,7 +167,7 @@ impl Core {
             let keys: OwnedArgs = keys().collect();
             self.check_slot_when_locked(&mut locks, keys.as_args(), slot_check);
         }
-        let deadline_us = blocking_deadline_us(context, context.now.mono_us);
+        let deadline_us = blocking_deadline_us(context);
         (MultiStepCommand { plan: Some(plan), deadline_us, ..MultiStepCommand::default() }, locks)
     }
 
@@ -195,8 +192,7 @@ impl Core {
         multi_step: MultiStepCommand,
         locks: LockedKeys,
     ) -> DispatchFlow {
-        let state =
-            multi_step.into_transaction(context.meta.spec, locks, session.keys_are_locked());
+        let state = multi_step.into_transaction(locks, session.keys_are_locked());
         // It awaits no response yet, and the session runs nothing else meanwhile.
         let fan_out = self.begin_fan_out(session, context, FanOutKind::Coordinated(state), 0, true);
         self.advance_transaction(fan_out, context.now);
@@ -224,7 +220,7 @@ impl Core {
         let FanOut { conn, meta, failure, .. } = self.ongoing.fan_outs[index as usize];
         // An automatic snapshot is retried until the long-running script has ended.
         if state.locks.is_refused_as_busy && conn == NO_CLIENT {
-            self.release_locks(&state.locks, conn, now);
+            self.release_locks(&state.locks, conn);
             state.locks = LockedKeys::all_keys(meta.spec, self.cores);
             state.stage = TransactionStage::Locking;
             self.ongoing.fan_outs.store_transaction(index, state);
@@ -232,7 +228,7 @@ impl Core {
         }
         let multi_step = state.work.multi_step();
         if state.locks.is_refused_as_busy && multi_step.was_blocked {
-            return self.stay_blocked(index, state, now);
+            return self.stay_blocked(index, state);
         }
         if state.locks.error_reply.is_some() || failure.is_some() {
             let reply = state.locks.error_reply.take().unwrap_or_default();
@@ -247,7 +243,7 @@ impl Core {
             plan: multi_step.plan,
             meta,
             args,
-            shards: std::mem::take(&mut state.locks.shards),
+            shards: state.locks.shards.iter().map(|(core, _)| *core).collect(),
             keys,
             snapshot_number: multi_step.snapshot.map_or(0, |snapshot| snapshot.number),
             reply_bytes_max,
@@ -257,7 +253,7 @@ impl Core {
             random: self.rng.u64(..),
             exchange: StepExchange::default(),
         }));
-        self.poll_multi_step(index, state, Vec::new(), now);
+        self.poll_multi_step(index, state, now);
     }
 
     /// Polls a command's function until it awaits responses again or finishes. An error response
@@ -266,9 +262,9 @@ impl Core {
         &mut self,
         index: u32,
         mut state: Box<TransactionState>,
-        responses: Vec<Vec<u8>>,
         now: TurnTime,
     ) {
+        let responses = std::mem::take(&mut self.ongoing.fan_outs[index as usize].responses);
         let FanOut { conn, meta, failure, .. } = self.ongoing.fan_outs[index as usize];
         let multi_step = state.work.multi_step();
         let Some(mut running) = multi_step.running.take() else {
@@ -276,10 +272,8 @@ impl Core {
         };
         if failure == Some(FanOutFailure::ReplyTooLong) && multi_step.is_retryable_fetch() {
             // It has written nothing. It retains its locks, and restarts when there is memory.
-            let (command, fan_out) =
-                (running.into_context(), &mut self.ongoing.fan_outs[index as usize]);
-            (state.locks.shards, fan_out.args, fan_out.failure) =
-                (command.shards, command.args, None);
+            let fan_out = &mut self.ongoing.fan_outs[index as usize];
+            (fan_out.args, fan_out.failure) = (running.into_args(), None);
             fan_out.release_responses();
             return self.retry_fetch(index, state, now);
         }
@@ -298,10 +292,9 @@ impl Core {
                 }
             }
         };
-        let command = running.into_context();
-        let should_retry = may_retry_with_more_space(&self.config, &mut state, &end);
+        let should_retry = state.may_retry_with_more_space(&self.config, &end);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        (state.locks.shards, fan_out.args) = (command.shards, command.args);
+        fan_out.args = running.into_args();
         match end {
             StepsOutcome::Reply(_) if should_retry => self.retry_with_more_space(index, state, now),
             StepsOutcome::Reply(reply) => self.commit_multi_step(index, state, reply, now),
@@ -312,9 +305,8 @@ impl Core {
             StepsOutcome::Block(resolved) => {
                 let args = resolved.unwrap_or_else(|| std::mem::take(&mut fan_out.args));
                 fan_out.release_responses();
-                self.release_locks(&state.locks, conn, now);
-                let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
-                let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
+                self.release_locks(&state.locks, conn);
+                let context = meta.with_args(args.as_args(), now);
                 self.block_on_shards(&mut state, index, context, false);
                 self.ongoing.fan_outs[index as usize].args = args;
                 self.ongoing.fan_outs.store_transaction(index, state);
@@ -342,8 +334,7 @@ impl Core {
         requests: &[StepRequest],
         now: TurnTime,
     ) {
-        let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
-        let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
+        let conn = self.ongoing.fan_outs[index as usize].conn;
         self.expect_responses(index, requests.len());
         for (part, (to, meta, args)) in requests.iter().enumerate() {
             let args = args.as_args();
@@ -351,7 +342,7 @@ impl Core {
             let is_retryable_fetch = multi_step.is_retryable_fetch() && fetches_values(meta.spec);
             let scope = if meta.scope.is_locked() { meta.scope } else { RequestScope::Step };
             let meta = RequestMeta { first_key, is_retryable_fetch, scope, ..*meta };
-            let context = RequestContext { meta, args, reply_bytes_max, now };
+            let context = meta.with_args(args, now);
             let request_id = RequestId::FanOut { fan_out: index, part: part as u32 };
             self.send_request(*to, request_id, conn, RequestKind::RunLocked, &context);
         }
@@ -369,9 +360,7 @@ impl Core {
             (state.work.multi_step(), &mut self.ongoing.fan_outs[index as usize]);
         let FanOut { conn, meta, failure, .. } = *fan_out;
         if failure.is_none() {
-            let args = std::mem::take(&mut fan_out.args);
-            let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
-            let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
+            let context = meta.with_args(fan_out.args.as_args(), now);
             let is_partial =
                 multi_step.plan.is_none() && state.locks.shards.len() < usize::from(self.cores);
             if is_partial && meta.spec.writes() {
@@ -380,7 +369,6 @@ impl Core {
             } else {
                 self.engine.propagate_multi_step(multi_step.plan, conn, &context, &reply);
             }
-            self.ongoing.fan_outs[index as usize].args = args;
         }
         multi_step.reply = reply;
         if multi_step.stores_index_definitions {
@@ -398,9 +386,7 @@ impl Core {
     pub(crate) fn commit_flush(&mut self, index: u32, stored: Result<i64, String>, now: TurnTime) {
         let mut state = self.ongoing.fan_outs.take_transaction(index);
         if let Err(line) = stored {
-            let reply = &mut state.work.multi_step().reply;
-            reply.clear();
-            Reply::new(reply, Protocol::Resp2).error_line(&line);
+            state.work.multi_step().reply = encode_error(line);
         }
         self.commit_transaction(index, state, now);
     }
@@ -423,13 +409,13 @@ impl Core {
     }
 }
 
-/// The deadline of a blocking command that started at `since_us`, in monotonic microseconds.
-pub(super) fn blocking_deadline_us(context: &RequestContext<'_>, since_us: u64) -> u64 {
+/// The deadline of a blocking command that starts now, in monotonic microseconds.
+fn blocking_deadline_us(context: &RequestContext<'_>) -> u64 {
     if !context.meta.spec.flags.contains(CommandFlags::BLOCKING) {
         return u64::MAX;
     }
     match data::blocking::timeout(context.meta.spec, context.args) {
-        Ok(ms @ 1..) => since_us.saturating_add(ms.saturating_mul(1000)),
+        Ok(ms @ 1..) => context.now.mono_us.saturating_add(ms.saturating_mul(1000)),
         _ => u64::MAX,
     }
 }

@@ -14,7 +14,7 @@ use eagle_shard::{
 use super::{TransactionStage, TransactionState, driver::StepsOutcome};
 use crate::{
     config::Config,
-    core::{Core, locks::sum_by_shard},
+    core::Core,
     engine::request::RequestContext,
     origin::{CoreId, TurnTime},
 };
@@ -35,7 +35,7 @@ impl Core {
         }
         let owner = |index| self.owning_core(&self.key_at(args, index));
         let by_key =
-            || sum_by_shard(spec.key_indices(args).map(owner).zip(WriteSize::by_key(spec, args)));
+            || spec.key_indices(args).map(owner).zip(WriteSize::by_key(spec, args)).collect();
         let CommandRoute::Keys(plan) = spec.route else { return by_key() };
         // The index of the argument that is the destination key.
         let destination = match plan {
@@ -60,7 +60,7 @@ impl Core {
         mut state: Box<TransactionState>,
         now: TurnTime,
     ) {
-        self.release_locks(&state.locks, self.ongoing.fan_outs[index as usize].conn, now);
+        self.release_locks(&state.locks, self.ongoing.fan_outs[index as usize].conn);
         let multi_step = state.work.multi_step();
         let (divisor, is_contiguous) = RETRIES[multi_step.retries];
         multi_step.retries += 1;
@@ -81,17 +81,19 @@ impl Core {
     }
 }
 
-/// Whether a command failed only because its result was larger than estimated.
-pub(super) fn may_retry_with_more_space(
-    config: &Config,
-    state: &mut TransactionState,
-    end: &StepsOutcome,
-) -> bool {
-    let StepsOutcome::Reply(reply) = end else { return false };
-    reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()))
-        && !state.is_nested
-        && config.eviction().policy.is_some()
-        && matches!(state.locks.write_estimates[..], [(_, write_size)] if write_size.is_estimate)
-        && state.work.multi_step().plan != Some(MultiKeyPlan::BlockingMove)
-        && state.work.multi_step().retries < RETRIES.len()
+impl TransactionState {
+    /// Whether a command failed only because its result was larger than estimated.
+    pub(super) fn may_retry_with_more_space(
+        &mut self,
+        config: &Config,
+        end: &StepsOutcome,
+    ) -> bool {
+        let StepsOutcome::Reply(reply) = end else { return false };
+        reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()))
+            && !self.is_nested
+            && config.eviction().policy.is_some()
+            && matches!(self.locks.write_estimates[..], [(_, write_size)] if write_size.is_estimate)
+            && self.work.multi_step().plan != Some(MultiKeyPlan::BlockingMove)
+            && self.work.multi_step().retries < RETRIES.len()
+    }
 }

@@ -6,10 +6,7 @@
 //! the transaction would lock and write. If it cannot finish at once, it takes those locks.
 
 use eagle_resp::{Args, Protocol, Reply};
-use eagle_shard::{
-    command::DEL,
-    spec::{CommandRoute, CommandRunner, CommandSpec, KeySpec, MultiKeyPlan},
-};
+use eagle_shard::{command::DEL, spec::CommandSpec};
 
 use super::{ExecStage, MultiState, remove_multi_state};
 use crate::{
@@ -29,22 +26,8 @@ use crate::{
     },
     engine::request::RequestContext,
     origin::TurnTime,
-    table::{self, CommandRow},
+    table::CommandRow,
 };
-
-/// Whether a queued request needs only direct calls of the shards of its keys.
-pub(super) fn finishes_at_once(spec: &CommandSpec) -> bool {
-    matches!(spec.run, CommandRunner::Shard(_))
-        && match spec.route {
-            CommandRoute::Keys(
-                MultiKeyPlan::Move | MultiKeyPlan::Copy | MultiKeyPlan::RandomFields,
-            ) => false,
-            CommandRoute::Keys(_) | CommandRoute::Split(_) => {
-                !spec.keys.iter().any(KeySpec::is_derived)
-            }
-            _ => false,
-        }
-}
 
 /// Runs a session's queued requests, directly if possible.
 pub(super) fn start_exec(
@@ -76,7 +59,8 @@ pub(super) fn start_exec(
         transaction = session.transaction.take().expect("a commit leaves it there");
     }
     if let Some(footprint) = &mut footprint {
-        add_write_estimates(home, &transaction, footprint);
+        let shards = footprint.cores().iter();
+        footprint.add_writes(home.estimate_transaction_writes(&transaction, shards));
         match direct::begin(home, session, footprint, now) {
             HoldOutcome::Direct => return run_exec(home, session, transaction, footprint, now),
             HoldOutcome::Waits => {
@@ -119,22 +103,6 @@ fn exec_footprint(
     footprint
 }
 
-fn add_write_estimates(
-    home: &Core,
-    transaction: &MultiState,
-    footprint: &mut TransactionFootprint,
-) {
-    if transaction.write_command.is_some() && home.engine.needs_write_estimates() {
-        let keys = transaction.keys.as_args();
-        let owner = |index: usize| {
-            if home.cores == 1 { home.id } else { home.colocation.shard_of_key(&keys[index]) }
-        };
-        let estimates = transaction.write_estimates.iter();
-        footprint.add_writes(estimates.map(|(index, size)| (owner(*index), *size)));
-        footprint.write_size_on_each = transaction.script_write_estimate;
-    }
-}
-
 /// Runs the requests of a direct transaction that has begun.
 pub(super) fn run_exec(
     home: &mut Core,
@@ -143,13 +111,9 @@ pub(super) fn run_exec(
     footprint: &TransactionFootprint,
     now: TurnTime,
 ) -> DispatchFlow {
-    let protocol = session.protocol;
     if !session.watched_keys.is_empty() && watch::take(home, session, now) {
         assert!(direct::commit(home, footprint, now), "it has written nothing");
-        session.replies.write_ready(|out| {
-            Reply::new(out, protocol).null_array();
-            None
-        });
+        session.reply(|reply| reply.null_array());
         session.transaction = Some(transaction);
         remove_multi_state(home, session, now);
         return DispatchFlow::Next;
@@ -202,7 +166,7 @@ pub(super) fn run_exec(
 pub(crate) fn continue_with_locks(home: &mut Core, session: &mut Session) {
     let transaction = session.transaction.take().unwrap_or_else(|| {
         let script = session.script.as_ref().expect("a direct transaction runs a script or EXEC");
-        single_command(home, script.spec(), script.command.as_args())
+        single_command(home, script.row.spec, script.command.as_args())
     });
     attach_locks(home, session, transaction);
 }
@@ -249,8 +213,7 @@ pub(crate) fn reply_to_batch_when_written(home: &mut Core, session: &mut Session
 /// The state of a started script or command that is the running direct transaction.
 fn single_command(home: &mut Core, spec: &'static CommandSpec, args: Args<'_>) -> Box<MultiState> {
     let DirectTransaction { scope, writes, withheld_slot, .. } = *direct::current(home);
-    let mut transaction = MultiState::for_single_command(spec, args, scope);
-    transaction.write_command = transaction.write_command.filter(|_| writes);
+    let mut transaction = MultiState::for_single_command(spec, args, (scope, writes));
     transaction.withheld_reply = withheld_slot.map(|slot| (slot, Vec::new()));
     (transaction.stage, transaction.consumed) = (ExecStage::Finishing, transaction.requests.len());
     transaction
@@ -262,8 +225,7 @@ fn attach_locks(home: &mut Core, session: &mut Session, mut transaction: Box<Mul
         transaction.locks_all |= batch.has_all_keys;
         transaction.withheld_reply = Some(batch.withheld_reply);
     }
-    let row = table::row(table::spec_by_name("exec"));
-    let locks = home.transaction_locks(row, &transaction, transaction.keys.as_args().iter());
+    let locks = home.transaction_locks(&transaction, transaction.keys.as_args().iter());
     transaction.locks = Some(direct::take_locks(home, locks));
     session.transaction = Some(transaction);
 }

@@ -3,7 +3,6 @@
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     call::UnixMs,
-    memory::free_space::ScriptSpace,
     spec::{CommandFlags, CommandSpec, CommandTraits},
 };
 
@@ -26,12 +25,15 @@ impl Session {
         self.transaction = Some(Box::new(transaction));
     }
 
+    #[inline]
+    fn exec_stage(&self) -> Option<ExecStage> {
+        Some(self.transaction.as_ref()?.stage)
+    }
+
     /// Whether requests are being queued for `EXEC`.
     #[inline]
     pub(crate) fn is_queueing_multi(&self) -> bool {
-        self.transaction
-            .as_ref()
-            .is_some_and(|transaction| transaction.stage == ExecStage::Queueing)
+        self.exec_stage() == Some(ExecStage::Queueing)
     }
 
     /// Whether any queued request writes.
@@ -72,20 +74,14 @@ impl Session {
     /// Whether it is running a transaction or script, which must run to completion.
     #[inline]
     pub(crate) fn is_in_transaction(&self) -> bool {
-        self.script.is_some()
-            || self.transaction.as_ref().is_some_and(|transaction| {
-                matches!(
-                    transaction.stage,
-                    ExecStage::Running | ExecStage::Finishing | ExecStage::Preparing
-                )
-            })
+        self.script.is_some() || self.exec_stage() >= Some(ExecStage::Running)
     }
 
     /// Whether its transaction has run, and waits until all shards have *prepared*: made their
     /// parts of its two-phase commit durable.
     #[inline]
     pub(crate) fn is_preparing(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|multi| multi.stage == ExecStage::Preparing)
+        self.exec_stage() == Some(ExecStage::Preparing)
     }
 
     /// Whether the keys of its next command are already locked: by its transaction or script, or by
@@ -128,15 +124,14 @@ impl Session {
             (Some(transaction), _) => {
                 transaction.stage != ExecStage::Queueing && transaction.write_command.is_some()
             }
-            (None, Some(script)) => !script.is_read_only(),
+            (None, Some(script)) => !script.is_read_only,
             (None, None) => false,
         }
     }
 
     /// Whether its transaction has locked keys, for which others may wait.
     pub(crate) fn holds_transaction_locks(&self) -> bool {
-        let locks = self.transaction.as_ref().and_then(|transaction| transaction.locks.as_ref());
-        locks.is_some_and(LockedKeys::has_keys)
+        self.locks().is_some_and(LockedKeys::has_keys)
     }
 
     /// Whether it is running a transaction or script that started on a primary. That runs to
@@ -183,7 +178,7 @@ impl Session {
     /// Whether its next requests come from a running transaction.
     #[inline]
     pub(crate) fn is_executing_exec_queue(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.stage == ExecStage::Running)
+        self.exec_stage() == Some(ExecStage::Running)
     }
 
     /// Whether `MONITOR` shows this request only when its transaction ends. As in Redis, `EXEC`
@@ -224,8 +219,8 @@ impl Session {
         }
     }
 
-    /// What the shards allowed its scripts when they locked its keys, if they have.
-    pub(crate) fn script_space(&self) -> Option<ScriptSpace> {
-        Some(self.transaction.as_ref()?.locks.as_ref()?.script_space)
+    /// The locks of its running transaction.
+    pub(crate) fn locks(&self) -> Option<&LockedKeys> {
+        self.transaction.as_ref()?.locks.as_ref()
     }
 }

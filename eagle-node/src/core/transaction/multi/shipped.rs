@@ -1,7 +1,7 @@
 //! `EXEC` as a shipped transaction ([`crate::core::transaction::shipping`]): how the client's core
 //! sends it, and how the core of its keys runs it. `home` is the core that does either.
 
-use eagle_resp::{OwnedArgs, Protocol, Reply};
+use eagle_resp::OwnedArgs;
 use eagle_shard::memory::free_space::WriteSize;
 
 use super::MultiState;
@@ -11,6 +11,7 @@ use crate::{
         connection::{Session, state::TurnUsage},
         dispatch::{context::DispatchFlow, paths::ExecutionPath},
         hold::policy::DIRECT_ITEMS_MAX,
+        metrics::errors::EXEC_ABORTED,
         transaction::shipping::{self, Shipment, ShippingTarget},
     },
     engine::request::RequestContext,
@@ -78,7 +79,7 @@ pub(in crate::core::transaction) fn run(
     if let Some(reason) =
         home.engine.reserve_for_transaction(Some((client, context.meta.write_estimate)))
     {
-        proxy.reply_error(format!("EXECABORT Transaction discarded because of: {reason}"));
+        proxy.reply_error([EXEC_ABORTED, reason].concat());
         return home.engine.release_reservation(client);
     }
     home.engine.begin_atomic_group();
@@ -90,10 +91,7 @@ pub(in crate::core::transaction) fn run(
 
 fn run_requests(home: &mut Core, proxy: &mut Session, count: usize, context: &RequestContext<'_>) {
     proxy.replies.supply_buffer(|| home.sessions.spare_buffers.pop().unwrap_or_default());
-    proxy.replies.write_ready(|out| {
-        Reply::new(out, Protocol::Resp2).array(count);
-        None
-    });
+    proxy.reply(|reply| reply.array(count));
     let is_certain_write = context.meta.spec.writes();
     let mut transaction = Box::new(MultiState { count, is_certain_write, ..MultiState::default() });
     transaction.start_running(home);

@@ -38,7 +38,7 @@ use crate::{
         },
         transaction::{key_analysis::KeyScope, script_cache::ScriptSource},
     },
-    engine::request::{RequestContext, RequestMeta},
+    engine::request::RequestMeta,
     origin::TurnTime,
     shared::{cluster::pool_positions::MARK_AFTER_ERROR, holds::CoreSet},
     table::{self, FoundCommand},
@@ -193,7 +193,6 @@ pub(crate) fn write_mark(
         ..RequestMeta::plain(&SET_REPLICA_MARK, session.db, session.protocol)
     };
     let request = mark_request(core, &mark);
-    let context =
-        RequestContext { meta, args: request.as_args(), reply_bytes_max: usize::MAX, now };
+    let context = meta.with_args(request.as_args(), now);
     core.run_data_command(session, context, core.id)
 }

@@ -1,6 +1,6 @@
 //! The commands that a script calls (`redis.call`): their checks, their dispatch and their replies.
 
-use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
+use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     memory::free_space::{ScriptSpace, WriteSize},
     search::IndexCatalog,
@@ -11,16 +11,20 @@ use eagle_shard::{
 use crate::{
     core::{
         Core,
-        blocked::pause,
+        blocked::pause_state::may_replicate,
         cluster::redirect::{self, SlotRedirect},
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
-        metrics::{errors::ReplyOrigin, stats::CoreStats, timing::CommandCost},
-        transaction::key_analysis::{self, AllowedKeys},
+        metrics::{errors::ReplyOrigin, timing::CommandCost},
+        rpc::merge::encode_error,
+        transaction::{
+            key_analysis::{self, AllowedKeys},
+            script::ScriptRun,
+        },
     },
     origin::TurnTime,
     script::{ACL_CHECK_COMMAND, CallArgs},
-    table::{self, CommandRow, FoundCommand},
+    table::{self, FoundCommand},
 };
 
 impl Core {
@@ -33,13 +37,13 @@ impl Core {
     ) -> Option<Vec<u8>> {
         let args = match script_args {
             Ok(args) => args,
-            Err(line) => return error_reply(line),
+            Err(line) => return Some(encode_error(line)),
         };
         match args.as_args().get(0) {
             None => {
-                return error_reply(
+                return Some(encode_error(
                     "ERR Please specify at least one argument for this redis lib call",
-                );
+                ));
             }
             Some(ACL_CHECK_COMMAND) => {
                 return acl_check_cmd(session, args.as_args().from(1), self.engine.shard.catalog());
@@ -47,46 +51,56 @@ impl Core {
             Some(_) => {}
         }
         let resolved = self.resolve_request(session, args.as_args());
-        let FoundCommand::Command(row) = resolved.lookup else {
-            let line = "ERR Unknown Redis command called from script";
-            return refuse_call(&mut self.metrics.stats, None, line);
+        let (origin, line) = match resolved.lookup {
+            FoundCommand::Command(row) => {
+                match self.check_call(session, row.spec, args.as_args()) {
+                    Ok(true) => return self.begin_call(session, resolved, args, now),
+                    Ok(false) => return None,
+                    Err(line) => (ReplyOrigin::Unchecked(row), line),
+                }
+            }
+            _ => (ReplyOrigin::Unknown(None), "ERR Unknown Redis command called from script"),
         };
-        if !row.spec.accepts_argc(args.as_args().len()) {
-            let line = "ERR Wrong number of args calling Redis command from script";
-            return refuse_call(&mut self.metrics.stats, Some(row), line);
+        self.metrics.stats.count_error(origin, line.as_bytes());
+        Some(encode_error(line))
+    }
+
+    /// Checks a call. Returns false if the script must restart with all keys locked.
+    fn check_call(
+        &mut self,
+        session: &mut Session,
+        spec: &CommandSpec,
+        args: Args<'_>,
+    ) -> Result<bool, &'static str> {
+        if !spec.accepts_argc(args.len()) {
+            return Err("ERR Wrong number of args calling Redis command from script");
         }
-        if row.spec.flags.contains(CommandFlags::NOSCRIPT) {
-            let line = "ERR This Redis command is not allowed from script";
-            return refuse_call(&mut self.metrics.stats, Some(row), line);
+        if spec.flags.contains(CommandFlags::NOSCRIPT) {
+            return Err("ERR This Redis command is not allowed from script");
         }
-        if let Some(line) = self.script_call_error(session, row.spec) {
-            return refuse_call(&mut self.metrics.stats, Some(row), line);
+        self.script_call_error(session, spec).map_or(Ok(()), Err)?;
+        if self.config.cluster.is_enabled {
+            self.script_slot_error(session, spec, args).map_or(Ok(()), Err)?;
         }
-        if self.config.cluster.is_enabled
-            && let Some(line) = self.script_slot_error(session, row.spec, args.as_args())
-        {
-            return refuse_call(&mut self.metrics.stats, Some(row), line);
-        }
-        let script = session.script.as_mut()?;
+        let script = session.script.as_mut().expect("it has made the call");
         if let Some(keys) = &script.allowed_keys
-            && !key_analysis::uses_only_keys(row.spec, args.as_args(), |key| {
+            && !key_analysis::uses_only_keys(spec, args, |key| {
                 keys.contains(script.command.as_args().from(3), key, &self.colocation)
             })
         {
-            return self.on_undeclared_key(session, row);
+            self.request_restart(script)?;
+            self.ongoing.scripts.yielded.push(session.conn);
+            return Ok(false);
         }
-        script.has_visible_effects |= row.spec.writes() || row.spec.channels != ChannelArgs::None;
-        if script.is_read_only && (row.spec.writes() || pause::may_replicate(row.spec)) {
-            let line = "ERR Write commands are not allowed from read-only scripts.";
-            return refuse_call(&mut self.metrics.stats, Some(row), line);
+        script.has_visible_effects |= spec.writes() || spec.channels != ChannelArgs::None;
+        if script.is_read_only && (spec.writes() || may_replicate(spec)) {
+            return Err("ERR Write commands are not allowed from read-only scripts.");
         }
-        if !script.has_written
-            && let Err(line) = self.admit_first_write(session, row.spec, args.as_args())
-        {
-            return refuse_call(&mut self.metrics.stats, Some(row), line);
+        if spec.writes() && !script.has_written {
+            self.admit_first_write(session, spec, args)?;
+            session.script.iter_mut().for_each(|script| script.has_written = true);
         }
-        session.script.as_mut()?.has_written |= row.spec.writes();
-        self.begin_call(session, resolved, args, now)
+        Ok(true)
     }
 
     /// Checks memory and pool space for a call of a script that has not written. Later calls are
@@ -97,13 +111,13 @@ impl Core {
         spec: &CommandSpec,
         args: Args<'_>,
     ) -> Result<(), &'static str> {
-        let Some(script) = session.script.as_ref().filter(|_| spec.writes()) else { return Ok(()) };
+        let Some(script) = session.script.as_ref() else { return Ok(()) };
         let grows_data = spec.flags.contains(CommandFlags::DENYOOM);
         if grows_data && !script.is_admitted {
             self.admit_script(session)?;
         }
-        let space = match session.script_space() {
-            Some(space) => space,
+        let space = match session.locks() {
+            Some(locks) => locks.script_space,
             // It would have locked its keys if one of its shards were full.
             None if self.hold.in_transaction() => ScriptSpace::Available,
             None => self.engine.shard.script_space(WriteSize::for_script(script.command.as_args())),
@@ -117,38 +131,22 @@ impl Core {
 
     /// Handles a call with an undeclared key. The script restarts with all keys locked, if that is
     /// allowed and none of its effects can have been seen.
-    fn on_undeclared_key(
-        &mut self,
-        session: &mut Session,
-        row: &'static CommandRow,
-    ) -> Option<Vec<u8>> {
-        let script = session.script.as_mut()?;
+    fn request_restart(&mut self, script: &mut ScriptRun) -> Result<(), &'static str> {
         if !self.config.script_undeclared_keys {
-            let line = "ERR Script attempted to access a key that it did not declare";
-            return refuse_call(&mut self.metrics.stats, Some(row), line);
+            return Err("ERR Script attempted to access a key that it did not declare");
         }
         self.ongoing.scripts.mark_uses_undeclared_keys(&script.job);
-        if script.has_visible_effects
-            && matches!(script.allowed_keys, Some(AllowedKeys::HashTag(_)))
-        {
-            return refuse_call(
-                &mut self.metrics.stats,
-                Some(row),
+        script.needs_restart = !script.has_visible_effects;
+        Err(match script.allowed_keys {
+            _ if script.needs_restart => return Ok(()),
+            Some(AllowedKeys::HashTag(_)) => {
                 "ERR Script attempted to access a key without the tag of its keys, after it had \
-                 written. See 'script-keys-share-tag'",
-            );
-        }
-        if script.has_visible_effects {
-            return refuse_call(
-                &mut self.metrics.stats,
-                Some(row),
-                "ERR Script attempted to access a key that it did not declare, after it had \
-                 written",
-            );
-        }
-        script.needs_restart = true;
-        self.ongoing.scripts.yielded.push(session.conn);
-        None
+                 written. See 'script-keys-share-tag'"
+            }
+            _ => {
+                "ERR Script attempted to access a key that it did not declare, after it had written"
+            }
+        })
     }
 
     /// The error if a script may not use a call's keys on this cluster node. Declared keys were
@@ -224,55 +222,18 @@ impl Core {
             self.metrics.monitor.feed(session, row.spec, args.as_args(), now);
         }
         session.script.as_ref()?.engine.recycle_args(args);
-        take_reply(session)
+        session.take_call_reply()
     }
-}
-
-/// Takes the reply to a script's call, if it has arrived. The script's own reply inherits its
-/// *durable position*: how far the log must be written, synced or replicated before it is sent.
-pub(super) fn take_reply(session: &mut Session) -> Option<Vec<u8>> {
-    if session.replies.has_pending() {
-        return None;
-    }
-    let (bytes, durable_position) = session.replies.take_all();
-    let script = session.script.as_mut()?;
-    if let Some(durable_position) = durable_position
-        && script.durable_position.is_none_or(|before| !before.covers(durable_position))
-    {
-        let before = script.durable_position.unwrap_or(durable_position);
-        script.durable_position = Some(durable_position.after(before));
-    }
-    Some(bytes)
-}
-
-/// Encodes an error as the reply to a script's call.
-fn error_reply(line: &str) -> Option<Vec<u8>> {
-    let mut reply = Vec::new();
-    Reply::new(&mut reply, Protocol::Resp2).error_line(line);
-    Some(reply)
 }
 
 /// Whether the script's user may call a command (`redis.acl_check_cmd`).
 fn acl_check_cmd(session: &Session, args: Args<'_>, indexes: &IndexCatalog) -> Option<Vec<u8>> {
     let FoundCommand::Command(row) = table::find(args) else {
-        return error_reply("ERR Invalid command passed to redis.acl_check_cmd()");
+        return Some(encode_error("ERR Invalid command passed to redis.acl_check_cmd()"));
     };
     if !row.spec.accepts_argc(args.len()) {
-        return error_reply("ERR Wrong number of args for redis.acl_check_cmd()");
+        return Some(encode_error("ERR Wrong number of args for redis.acl_check_cmd()"));
     }
     let is_allowed = session.user.check(row, args, session.db, indexes).is_ok();
     Some(if is_allowed { b":1\r\n" } else { b":0\r\n" }.to_vec())
-}
-
-/// Replies to a script's call with a rejection.
-fn refuse_call(
-    stats: &mut CoreStats,
-    row: Option<&'static CommandRow>,
-    line: &str,
-) -> Option<Vec<u8>> {
-    stats.count_error(
-        row.map_or(ReplyOrigin::Unknown(None), ReplyOrigin::Unchecked),
-        line.as_bytes(),
-    );
-    error_reply(line)
 }

@@ -4,7 +4,6 @@
 //! instead of locking keys by messages. `home` is the client's core, and the *footprint* is what
 //! the script would lock and write. A script that cannot finish at once takes those locks.
 
-use eagle_resp::Args;
 use eagle_shard::memory::free_space::WriteSize;
 
 use crate::{
@@ -17,23 +16,20 @@ use crate::{
             direct::{self, HoldOutcome, TransactionFootprint},
             policy::DIRECT_BYTES_MAX,
         },
-        transaction::{key_analysis::KeyScope, multi},
+        transaction::{key_analysis::KeyScope, multi, script::ScriptCommand},
     },
+    engine::request::ResolvedScript,
     origin::TurnTime,
-    script::{ScriptFlags, ScriptJob},
-    table::CommandRow,
 };
 
-/// Runs a script that declares `key_count` keys directly. `None` if it must lock them. `script` has
-/// its declared flags, and whether the command is read-only (`EVAL_RO`).
+/// Runs a script directly. `None` if it must lock its keys.
 pub(super) fn run(
     home: &mut Core,
     session: &mut Session,
-    (row, args): (&'static CommandRow, Args<'_>),
-    script: (ScriptJob, Option<ScriptFlags>, bool),
-    (key_count, scope): (usize, KeyScope),
+    command: ScriptCommand<'_>,
     now: TurnTime,
 ) -> Option<DispatchFlow> {
+    let ScriptCommand { row, args, scope, script: ResolvedScript { writes, .. } } = command;
     // With locks, such a script would run in parallel with others.
     let is_parallel = scope != KeyScope::All;
     if !may_run_directly(home, session)
@@ -42,15 +38,14 @@ pub(super) fn run(
     {
         return (!batch::commit(home, session, now)).then_some(DispatchFlow::Wait);
     }
-    let writes = !script.2 && !script.1.is_some_and(ScriptFlags::never_writes);
     let mut footprint = TransactionFootprint::new(home, scope, writes);
-    let keys = || args.from(3).iter().take(key_count);
-    footprint.add_keys(home, keys());
+    footprint.add_keys(home, command.keys());
     // A script that restarts with other locks would commit a batch shard by shard.
     let never_restarts = scope == KeyScope::All
-        || scope == KeyScope::Declared && home.ongoing.scripts.is_shippable(&script.0);
+        || scope == KeyScope::Declared && home.ongoing.scripts.is_shippable(&command.script.job);
     let member = (&footprint, ArgumentSize { bytes: args.from(3).bytes_len(), count: args.len() });
-    let is_member = writes && never_restarts && batch::join(home, session, member, keys(), now);
+    let is_member =
+        writes && never_restarts && batch::join(home, session, member, command.keys(), now);
     if !is_member {
         if !batch::commit(home, session, now) {
             return Some(DispatchFlow::Wait);
@@ -69,7 +64,7 @@ pub(super) fn run(
     let withheld_slot = is_withheld.then(|| session.replies.reserve_slot());
     direct::current(home).withheld_slot = withheld_slot;
     let start = is_parallel.then(|| (home.metrics.timing.now_ns(), session.activity.commands));
-    home.begin_script(session, row, script, args, (key_count, scope), now);
+    home.begin_script(session, command, now);
     if let Some((start_ns, commands)) = start {
         let took_ns = home.metrics.timing.now_ns().saturating_sub(start_ns);
         home.hold.script_costs.record(took_ns, session.activity.commands - commands, now);

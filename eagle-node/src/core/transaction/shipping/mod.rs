@@ -28,14 +28,13 @@ use eagle_shard::{
 use crate::{
     core::{
         Core,
-        connection::{Session, StopReason},
+        connection::Session,
         dispatch::{context::DispatchFlow, paths::prefers_shipping},
         hold::{self, policy::DIRECT_BYTES_MAX},
         metrics::errors::ReplyOrigin,
     },
     engine::request::{
-        PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, ShippedScript,
-        ShippedTransaction,
+        PeerRequest, RequestId, RequestKind, RequestMeta, ResolvedScript, ShippedTransaction,
     },
     origin::{CoreId, TurnTime},
     shared::library_guard::LibraryGuard,
@@ -55,7 +54,7 @@ pub(super) struct Shipment<'a> {
     pub(super) args: Args<'a>,
     /// What it may write, unless it only reads.
     pub(super) write_size: Option<WriteSize>,
-    pub(super) script: Option<ShippedScript>,
+    pub(super) script: Option<ResolvedScript>,
     pub(super) library_pin: Option<LibraryGuard>,
     pub(super) request_count: usize,
 }
@@ -85,14 +84,7 @@ pub(super) fn must_wait(
     target: ShippingTarget,
     now: TurnTime,
 ) -> bool {
-    if !hold::batch::commit(home, session, now) {
-        return true;
-    }
-    let waits = !home.has_credit(target.core, session);
-    if waits {
-        session.stop_reason = StopReason::AwaitsCredit;
-    }
-    waits
+    !hold::batch::commit(home, session, now) || !home.has_credit(target.core, session)
 }
 
 /// The spec of a shipped request. It copies the spec of the client's command, and takes its key
@@ -146,10 +138,10 @@ pub(super) fn send(
     let request_id = RequestId::Reply { conn, request: session.reserve_reply_slot(spec) };
     let link = &mut home.peers.links[target.core.index()];
     link.expect_response(args.bytes_len());
-    let context = RequestContext { meta, args, reply_bytes_max: usize::MAX, now };
+    let context = meta.with_args(args, now);
     if target.core != home.id {
         link.outbox.add_request(request_id, conn, kind, &context);
-        link.outbox.last_request().shipped = shipped;
+        link.outbox.growing.requests.last_mut().expect("it was added").shipped = shipped;
         home.metrics.stats.shipped_transactions += 1;
         return DispatchFlow::Next;
     }

@@ -18,7 +18,7 @@ use crate::{
         },
         metrics::errors::ReplyOrigin,
         rpc::message::RequestOutcome,
-        transaction::{key_analysis::KeyScope, multi},
+        transaction::{key_analysis::KeyScope, multi, script::ScriptCommand},
     },
     engine::{
         durability::commit_gate::DurabilityLevel,
@@ -97,9 +97,9 @@ pub(crate) fn serve(
     let timer = home.metrics.call_times.start();
     match &shipped.script {
         Some(script) => {
-            let keys = (context.meta.spec.key_indices(context.args).count(), KeyScope::Declared);
-            let command = (shipped.row, context.args);
-            home.run_script_without_locks(&mut proxy, command, script.clone(), keys, context.now);
+            let (row, args, script) = (shipped.row, context.args, script.clone());
+            let command = ScriptCommand { row, args, script, scope: KeyScope::Declared };
+            home.run_script_without_locks(&mut proxy, command, context.now);
         }
         None => multi::shipped::run(home, &mut proxy, shipped.request_count, context),
     }

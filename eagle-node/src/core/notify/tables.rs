@@ -1,0 +1,260 @@
+//! The state of notifications: subscriptions, tracked keys and unpublished events.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use ahash::{AHashMap, AHashSet, RandomState};
+use eagle_resp::OwnedArgs;
+use eagle_shard::{
+    call::DbId,
+    keyspace::change::KeyEvent,
+    slot::{SLOT_COUNT, SlotBits, SlotId},
+};
+use indexmap::IndexMap;
+use smallvec::SmallVec;
+
+use crate::{
+    config::NotifyFlags,
+    core::rpc::{events::PeerEvents, link::ReportRequest, report::SubscriptionKind},
+    origin::{ClientId, ConnId},
+    shared::subscribers::SubscriberCores,
+};
+
+/// A channel or pattern, shared by the client's table and the core's.
+pub(super) type ChannelName = Arc<[u8]>;
+
+/// One subscription of a client.
+pub(crate) type Subscription = (SubscriptionKind, ChannelName);
+
+/// The overhead of a subscription in both tables, in bytes.
+const SUBSCRIPTION_OVERHEAD_BYTES: usize = 100;
+
+/// The subscriptions of one client, by kind.
+#[derive(Debug, Default)]
+pub(crate) struct ClientSubscriptions {
+    pub(super) names: [AHashSet<ChannelName>; 3],
+    pub(super) bytes: usize,
+}
+
+impl ClientSubscriptions {
+    /// The subscribed names of one kind.
+    pub(crate) fn names(&self, kind: SubscriptionKind) -> impl Iterator<Item = &ChannelName> {
+        self.names[kind as usize].iter()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.names.iter().all(|names| names.is_empty())
+    }
+
+    pub(super) fn has(&self, kind: SubscriptionKind, name: &[u8]) -> bool {
+        self.names[kind as usize].contains(name)
+    }
+
+    pub(super) fn add(&mut self, kind: SubscriptionKind, name: ChannelName) {
+        self.bytes += name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
+        self.names[kind as usize].insert(name);
+    }
+
+    /// Returns whether the subscription existed.
+    pub(super) fn remove(&mut self, kind: SubscriptionKind, name: &[u8]) -> bool {
+        let existed = self.names[kind as usize].remove(name);
+        if existed {
+            self.bytes -= name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
+        }
+        existed
+    }
+
+    /// Memory in bytes, as if no other client had subscribed to the same names.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// The subscribers of a core, by channel and pattern.
+#[derive(Debug, Default)]
+pub(crate) struct ChannelTable {
+    pub(super) tables: [AHashMap<ChannelName, SmallVec<[ConnId; 2]>>; 3],
+    /// Clients with subscriptions.
+    pub(crate) subscriber_count: u64,
+    /// How many subscriptions may match keyspace events.
+    pub(super) keyspace_subscriptions: u64,
+    /// The cores with subscribers.
+    pub(super) subscriber_cores: SubscriberCores,
+}
+
+impl ChannelTable {
+    /// The names of one kind that have subscribers.
+    pub(crate) fn names(&self, kind: SubscriptionKind) -> impl Iterator<Item = &ChannelName> {
+        self.tables[kind as usize].keys()
+    }
+
+    /// How many clients have subscribed to a name.
+    pub(crate) fn count(&self, kind: SubscriptionKind, name: &[u8]) -> u64 {
+        self.tables[kind as usize].get(name).map_or(0, |clients| clients.len() as u64)
+    }
+
+    /// Removes a subscription. Returns whether it was the last to that name.
+    pub(super) fn remove(&mut self, kind: SubscriptionKind, name: &[u8], conn: ConnId) -> bool {
+        let table = &mut self.tables[kind as usize];
+        let Some(clients) = table.get_mut(name) else { return false };
+        clients.retain(|client| *client != conn);
+        let is_last = clients.is_empty();
+        if is_last {
+            table.remove(name);
+        }
+        is_last
+    }
+}
+
+/// Which keys a client caches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum TrackingMode {
+    /// All that it reads.
+    #[default]
+    Read,
+    /// Those that it reads after `CLIENT CACHING YES`.
+    OptIn,
+    /// All that it reads, except after `CLIENT CACHING NO`.
+    OptOut,
+    /// Any key that matches its prefixes (`BCAST`).
+    Broadcast,
+}
+
+/// A client's tracking settings.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClientTracking {
+    pub(crate) mode: TrackingMode,
+    /// It gets no invalidations for its own changes (`NOLOOP`).
+    pub(crate) skips_own_changes: bool,
+    /// The client that receives the invalidations instead (`REDIRECT`): its ID, and its first
+    /// address (`moves::pins`).
+    pub(crate) redirect: Option<(u64, ClientId)>,
+    /// That client has disconnected.
+    pub(crate) is_redirect_broken: bool,
+    pub(crate) prefixes: Vec<Box<[u8]>>,
+    /// Memory of the prefixes.
+    pub(crate) prefix_bytes: usize,
+    /// `CLIENT CACHING` was sent for the next command.
+    pub(crate) has_caching_flag: bool,
+}
+
+/// A shard's tracking table, and the tracking clients of its core.
+#[derive(Debug, Default)]
+pub(crate) struct TrackingTable {
+    /// Keys of this core's shard, with the clients of any core that cache them.
+    pub(super) keys: IndexMap<Box<[u8]>, SmallVec<[ClientId; 2]>, RandomState>,
+    /// The total number of (key, client) pairs.
+    pub(super) items: u64,
+    /// Memory of the table.
+    pub(super) bytes: usize,
+    /// Clients of this core that track keys.
+    pub(crate) clients: AHashSet<ConnId>,
+    /// For `BCAST` clients: the keys changed in this turn, with the first client that changed each.
+    pub(super) changed: BTreeMap<Box<[u8]>, Option<ClientId>>,
+    /// Everything that this core's clients cache is stale.
+    pub(crate) invalidates_all: bool,
+    /// Slots that have moved to another node, and how many keys remain to be checked against them.
+    pub(super) lost_slots: Option<(SlotBits, usize)>,
+}
+
+impl TrackingTable {
+    /// Whether no client caches a key of this shard.
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// The number of tracked keys, of (key, client) pairs, and of this core's tracking clients.
+    pub(crate) fn counts(&self) -> [u64; 3] {
+        [self.keys.len() as u64, self.items, self.clients.len() as u64]
+    }
+
+    /// Memory of the tracked keys.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Records that these slots have moved to another node, which may change their keys.
+    pub(crate) fn mark_slots_lost(&mut self, slots: &SlotBits) {
+        let before = self.lost_slots.take();
+        let is_lost = |slot: &SlotId| {
+            slots.contains(*slot)
+                || before.as_ref().is_some_and(|(before, _)| before.contains(*slot))
+        };
+        let all = (0..SLOT_COUNT as u16).filter_map(SlotId::new).filter(is_lost).collect();
+        self.lost_slots = (!self.keys.is_empty()).then_some((all, self.keys.len()));
+    }
+
+    /// Whether some keys remain to be checked against lost slots.
+    pub(crate) fn has_lost_slots(&self) -> bool {
+        self.lost_slots.is_some()
+    }
+
+    pub(crate) fn record_change(&mut self, key: &[u8], writer: Option<ClientId>) {
+        self.changed.entry(key.into()).or_insert(writer);
+    }
+}
+
+/// The kinds of names that are counted once across all cores: one for each [`SubscriptionKind`],
+/// and [`PREFIX_KIND`].
+const NAME_KIND_COUNT: usize = 4;
+
+/// The kind for tracking prefixes (`BCAST`).
+pub(crate) const PREFIX_KIND: u8 = 3;
+
+/// An event or a message that waits for those with lower sequence numbers.
+#[derive(Debug)]
+pub(super) enum Publication {
+    Event(KeyEvent, DbId, Box<[u8]>),
+    /// The arguments of a `PUBLISH`, whose request gets the number of receivers.
+    Message(SubscriptionKind, OwnedArgs, ReportRequest),
+}
+
+/// A core's state for distributing key changes.
+#[derive(Debug, Default)]
+pub(crate) struct KeyspaceEvents {
+    /// The client whose command is running.
+    pub(crate) current_client: Option<ClientId>,
+    /// Which events are published (`notify-keyspace-events`).
+    pub(crate) notify_flags: NotifyFlags,
+    /// The cores with subscribers to keyspace events.
+    pub(super) subscriber_cores: SubscriberCores,
+    /// The cores with clients that track keys by prefix.
+    pub(crate) bcast_cores: SubscriberCores,
+    /// The events that this core sends to itself.
+    pub(crate) local_events: PeerEvents,
+    pub(super) pending: Vec<(u64, Publication)>,
+    /// All events with lower sequence numbers had arrived before the last turn.
+    pub(super) complete_below_sequence: u64,
+    /// The channels, patterns and prefixes that this core counts, each with the number of cores
+    /// that use it.
+    pub(super) name_use_counts: AHashMap<(u8, Box<[u8]>), u32>,
+    pub(super) counts: [u64; NAME_KIND_COUNT],
+}
+
+impl KeyspaceEvents {
+    /// Whether events wait for the next turn.
+    pub(crate) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// The distinct names of each kind in use on any core, among those that this core counts.
+    pub(crate) fn counts(&self) -> [u64; NAME_KIND_COUNT] {
+        self.counts
+    }
+
+    pub(super) fn has_subscribers(&self) -> bool {
+        !self.subscriber_cores.cores().is_empty() && !self.notify_flags.classes().is_empty()
+    }
+
+    pub(super) fn count_name(&mut self, kind: u8, name: &[u8], is_added: bool) {
+        let cores = self.name_use_counts.entry((kind, name.into())).or_default();
+        let before = *cores > 0;
+        *cores = if is_added { *cores + 1 } else { cores.saturating_sub(1) };
+        let after = *cores > 0;
+        if !after {
+            self.name_use_counts.remove(&(kind, name.into()));
+        }
+        let count = &mut self.counts[usize::from(kind)];
+        *count = *count + u64::from(after) - u64::from(before);
+    }
+}
