@@ -20,6 +20,8 @@ struct CoordinatedTransaction {
     id: TransactionId,
     /// Shards that have written, or are about to.
     writers: ShardSet,
+    /// Their prepare records are written, so no other shard can join.
+    is_prepared: bool,
 }
 
 /// This shard's part of a transaction.
@@ -80,8 +82,14 @@ impl TransactionTable {
     }
 
     /// Starts coordinating a connection's transaction, in which these shards have written.
-    pub(crate) fn adopt(&mut self, conn: ConnId, id: TransactionId, writers: ShardSet) {
-        self.coordinated.insert(conn, CoordinatedTransaction { id, writers });
+    pub(crate) fn adopt(
+        &mut self,
+        conn: ConnId,
+        id: TransactionId,
+        writers: ShardSet,
+        is_prepared: bool,
+    ) {
+        self.coordinated.insert(conn, CoordinatedTransaction { id, writers, is_prepared });
     }
 
     /// Enlists this shard in a transaction. With `prepared`, it has written its prepare record.
@@ -112,7 +120,8 @@ impl TransactionTable {
     /// Adds a writer to a connection's transaction. Returns its ID if the shard is new to it.
     #[inline]
     pub(crate) fn add_writer(&mut self, conn: ConnId, shard: CoreId) -> Option<TransactionId> {
-        let own = self.coordinated.get_mut(&conn).filter(|own| !own.writers.contains(shard.0))?;
+        let own = self.coordinated.get_mut(&conn);
+        let own = own.filter(|own| !own.is_prepared && !own.writers.contains(shard.0))?;
         own.writers.insert(shard.0);
         Some(own.id)
     }
@@ -126,7 +135,7 @@ impl ShardEngine {
         }
         let transactions = &mut self.transactions;
         let id = transactions.next_id(self.id, &self.shared.epochs);
-        transactions.adopt(conn, id, ShardSet::default());
+        transactions.adopt(conn, id, ShardSet::default(), false);
     }
 
     /// Releases the space that an exclusive lock had reserved.

@@ -628,6 +628,30 @@ pub(super) fn reply_bytes_max(home: &Core, context: &RequestContext<'_>) -> usiz
         .max(context.reply_bytes_max)
 }
 
+/// The shards that a transaction must wait for.
+fn writers(home: &mut Core) -> CoreSet {
+    let DirectTransaction { called, unwritten, .. } = *current(home);
+    let writers = called.iter().filter(|id| core_at(home, *id).engine.shard.group_has_records());
+    unwritten.union(writers.collect())
+}
+
+/// Commits the holder's earlier writes if only other shards have written, perhaps what was read
+/// here. If that fails, the holder counts as a writer, so a crash takes both or neither.
+fn commit_sources(home: &mut Core, now: TurnTime) {
+    let (id, DirectTransaction { writes, called, .. }) = (home.id, *current(home));
+    if !writes || !called.contains(id) || !home.engine.gate.is_dirty(DurabilityLevel::Written) {
+        return;
+    }
+    let writers = writers(home);
+    if !writers.is_empty() && !writers.contains(id) {
+        home.engine.shard.end_group(None);
+        if !commit_now(home, now) {
+            current(home).unwritten.insert(id);
+        }
+        home.engine.shard.begin_group();
+    }
+}
+
 /// Ends the open groups, with the marker from `step` on the shards that have written. Returns those
 /// shards, and the transaction's ID if `step` has given a marker for them. It may write more unless
 /// it `is_complete`.
@@ -636,12 +660,11 @@ fn end_groups(
     is_complete: bool,
     step: impl FnOnce(CoreSet) -> Option<TransactionStep>,
 ) -> (CoreSet, Option<TransactionId>) {
-    let DirectTransaction { writes, level, called, unwritten, .. } = *current(home);
+    let DirectTransaction { writes, level, called, .. } = *current(home);
     if !writes {
         return (CoreSet::default(), None);
     }
-    let writers = called.iter().filter(|id| core_at(home, *id).engine.shard.group_has_records());
-    let mut writers = unwritten.union(writers.collect());
+    let mut writers = writers(home);
     if level == DurabilityLevel::Synced && !(is_complete && writers.is_empty()) {
         // A power loss that takes what it has read must take its writes too.
         let is_unsynced = |id: &CoreId| core_at(home, *id).engine.gate.is_dirty(level);
@@ -689,14 +712,11 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
         (writers.len() > 1)
             .then(|| TransactionStep::Prepare(writers.iter().map(|id| id.0).collect()))
     };
+    commit_sources(home, now);
     let (writers, marked) = end_groups(home, true, prepare);
     let written_before = home.engine.gate.storage_watermarks().written;
     // The commit gate covers a transaction that has only written to the holder's log.
     if !writers.without(home.id).is_empty() {
-        if !writers.contains(home.id) {
-            // The other shards may have written what was read here.
-            commit_now(home, now);
-        }
         let is_written = writers.iter().all(|id| commit_now(core_at(home, id), now));
         if !is_written {
             let id = marked
@@ -771,7 +791,8 @@ pub(crate) fn take_locks(home: &mut Core, mut locks: LockedKeys) -> LockedKeys {
         for writer in writers.iter() {
             core_at(home, writer).engine.transactions.adopt_part(client, id, level);
         }
-        home.engine.transactions.adopt(conn, id, writers.iter().map(|id| id.0).collect());
+        let writers = writers.iter().map(|id| id.0).collect();
+        home.engine.transactions.adopt(conn, id, writers, prepared.is_some());
     }
     locks
 }

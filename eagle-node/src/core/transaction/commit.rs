@@ -35,7 +35,10 @@ use crate::{
         locks::LockedKeys,
         transaction::coordinator::{TransactionState, TransactionWork},
     },
-    engine::request::{PeerRequest, RequestId, RequestKind, RequestMeta},
+    engine::{
+        durability::commit_gate::DurabilityLevel,
+        request::{PeerRequest, RequestId, RequestKind, RequestMeta},
+    },
     origin::{ConnId, CoreId, TurnTime},
 };
 
@@ -88,6 +91,14 @@ impl Core {
             (session.conn, self.engine.durability_level(session.options.durability));
         let writers = ShardSet::from_iter(self.engine.transactions.writers(conn));
         if writers.iter().any(|shard| shard != self.id.0) {
+            // They may have stored unwritten data of this shard, whose reads do not wait.
+            if self.engine.gate.is_dirty(DurabilityLevel::Written)
+                && session.replies.awaits_durability(self.engine.gate.storage_watermarks())
+                && locks.shards.iter().any(|(core, _)| *core == self.id)
+                && self.engine.storage_error().is_none()
+            {
+                self.enlist_shard(self.id, conn);
+            }
             let meta = RequestMeta { durability, ..RequestMeta::internal(DEL) };
             let index = self.ongoing.fan_outs.add(conn, meta);
             let state = TransactionState::new(locks, true, TransactionWork::SessionRequests);

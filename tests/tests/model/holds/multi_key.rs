@@ -137,3 +137,39 @@ fn watch_follows_the_earlier_commands_of_its_pipeline() {
         assert_eq!(reply != RespValue::Array(Vec::new()), is_changed, "{seed}");
     }
 }
+
+#[test]
+fn a_result_does_not_outlive_its_unwritten_source() {
+    // The source is on the client's core, whose disk hangs. Nobody sees the result before the
+    // source is written, and a crash does not leave it behind alone.
+    let script = "return redis.call('SET', KEYS[2], redis.call('GET', KEYS[1]))";
+    for seed in 0..16 {
+        let mut sim = SimNode::with_config(params(seed), Config::default());
+        sim.set_holding(seed & 1 == 0);
+        let ([writer, copier, reader], [a, b, _]) =
+            ([0, 0, 1].map(|core| sim.connect(core)), keys_by_core(&sim, "k"));
+        let copy: &[&str] =
+            if seed & 2 == 0 { &["BITOP", "OR", &b, &a] } else { &["EVAL", script, "2", &a, &b] };
+        sim.stalled[0] = true;
+        for (at, command) in
+            [(writer, &["SET", &a, "x"][..]), (copier, copy), (reader, &["GET", &b])]
+        {
+            send(&mut sim, at, &[command]);
+            assert!(
+                !sim.run_until(400, |sim| !received(sim, at).is_empty()),
+                "{seed}: {command:?}"
+            );
+        }
+        sim.stalled[0] = false;
+        let is_written = seed & 4 == 0;
+        if is_written {
+            assert!(sim.run_until(3000, |sim| received(sim, reader) == "$1\r\nx\r\n"), "{seed}");
+        }
+        sim.restart(&Config::default(), true, &mut fastrand::Rng::with_seed(seed))
+            .expect("it opens");
+        sim.run_until(100, |_| false);
+        let at = sim.connect(0);
+        let expected = RespValue::Integer(is_written.into());
+        assert_eq!(sim.request(at, &["EXISTS", &b]), expected, "{seed}");
+    }
+}
