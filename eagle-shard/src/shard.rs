@@ -31,8 +31,8 @@ use crate::{
     dash::{DashCursor, HashedKey, IndexEntry, LookupHint},
     error::Error,
     keyspace::{
-        Database, change::ChangeList, databases::DatabaseList, export::PendingImport,
-        flush::LazyFreeQueue, offset_of,
+        Database, change::ChangeList, change_counter::ChangeCounter, databases::DatabaseList,
+        export::PendingImport, flush::LazyFreeQueue, offset_of,
     },
     memory::{
         evict::KeyEvictor, expire::ExpirySweeper, free_space::SpaceAccess, limit::MemoryLimit,
@@ -242,6 +242,8 @@ pub struct Shard {
     pub(crate) access_aging: AgingPass,
     pub(crate) memory_limit: MemoryLimit,
     pub(crate) changes: ChangeList,
+    /// Which keys have changed lately.
+    pub change_counter: ChangeCounter,
     pub(crate) evictor: KeyEvictor,
     /// Search indexes.
     pub(crate) search: LocalIndexes,
@@ -362,6 +364,7 @@ impl Shard {
             access_aging: AgingPass::default(),
             memory_limit: MemoryLimit::default(),
             changes: ChangeList::default(),
+            change_counter: ChangeCounter::new(config.shard_count > 1),
             evictor: KeyEvictor::default(),
             search: LocalIndexes::default(),
             swap_record: None,

@@ -42,8 +42,8 @@ pub use file::ConfigError;
 pub use grammar::NotifyFlags;
 pub use value::{
     AllowedClients, AnnounceSettings, BloomSettings, ClusterSettings, EndpointType, EvictionPolicy,
-    ImportSettings, IoBackendChoice, LogLevel, OomScoreAdj, OutputLimit, OutputLimits, PoolMode,
-    ReplicaSettings, SecretBytes, SupervisorMode, SyncMode, TlsSettings,
+    ImportSettings, IoBackendChoice, LogLevel, OomScoreAdj, OutputLimit, OutputLimits,
+    PipelineOrder, PoolMode, ReplicaSettings, SecretBytes, SupervisorMode, SyncMode, TlsSettings,
 };
 
 use eagle_shard::{
@@ -115,6 +115,8 @@ pub struct Config {
     pub spin_us: u32,
     /// Whether other threads may run a sleeping core to serve short requests.
     pub lends_cores: bool,
+    /// The order in which the commands of a pipeline take effect.
+    pub pipeline_order: PipelineOrder,
     /// Whether connections move to the cores that suit their requests.
     pub moves_connections: bool,
     /// Number of databases.
@@ -555,6 +557,7 @@ fn blank_config() -> Config {
         io_backend: IoBackendChoice::Auto,
         spin_us: 0,
         lends_cores: false,
+        pipeline_order: PipelineOrder::Runs,
         moves_connections: false,
         databases: 0,
         maxclients: 0,

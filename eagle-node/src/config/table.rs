@@ -13,7 +13,7 @@ mod rows;
 use self::{inert::INERT, modules::MODULES, rows::EFFECTIVE};
 use super::{
     AllowedClients, Config, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj,
-    PoolMode, SecretBytes, SupervisorMode, SyncMode,
+    PipelineOrder, PoolMode, SecretBytes, SupervisorMode, SyncMode,
     format::{DirectiveError, DirectiveValue, OutputClass, ValueFormat},
 };
 
@@ -94,6 +94,8 @@ pub enum ConfigField {
     EvictionPolicy,
     /// The storage medium of the pools, which are the shards' log files.
     Pool,
+    /// The order of pipelined commands.
+    PipelineOrder,
     /// The I/O backend.
     IoBackend,
     /// The endpoint type that is advertised to clients.
@@ -316,6 +318,7 @@ impl DirectiveSpec {
             ConfigField::LogLevel => config.loglevel = LogLevel::ALL[index],
             ConfigField::EvictionPolicy => config.maxmemory_policy = EvictionPolicy::ALL[index],
             ConfigField::Pool => config.pool = PoolMode::ALL[index],
+            ConfigField::PipelineOrder => config.pipeline_order = PipelineOrder::ALL[index],
             ConfigField::IoBackend => config.io_backend = IoBackendChoice::ALL[index],
             ConfigField::Endpoint => config.cluster.endpoint = EndpointType::ALL[index],
             ConfigField::Supervision => config.supervised = SupervisorMode::ALL[index],
@@ -361,6 +364,7 @@ impl DirectiveSpec {
             ConfigField::LogLevel => DirectiveValue::Choice(config.loglevel as usize),
             ConfigField::EvictionPolicy => DirectiveValue::Choice(config.maxmemory_policy as usize),
             ConfigField::Pool => DirectiveValue::Choice(config.pool as usize),
+            ConfigField::PipelineOrder => DirectiveValue::Choice(config.pipeline_order as usize),
             ConfigField::IoBackend => DirectiveValue::Choice(config.io_backend as usize),
             ConfigField::Endpoint => DirectiveValue::Choice(config.cluster.endpoint as usize),
             ConfigField::Supervision => DirectiveValue::Choice(config.supervised as usize),

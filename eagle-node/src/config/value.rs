@@ -308,6 +308,22 @@ impl PoolMode {
     }
 }
 
+/// Which commands of a pipeline take effect in the order in which they were sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PipelineOrder {
+    /// All.
+    Strict,
+    /// All, except within a run of one write command.
+    Runs,
+    /// Those on the same shard.
+    Shard,
+}
+
+impl PipelineOrder {
+    pub(crate) const ALL: [Self; 3] = [Self::Strict, Self::Runs, Self::Shard];
+    pub(crate) const NAMES: &[&str] = &["strict", "runs", "shard"];
+}
+
 /// The configured way for cores to do network and file I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoBackendChoice {

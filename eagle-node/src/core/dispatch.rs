@@ -51,9 +51,10 @@ use crate::{
         },
         hold,
         metrics::{errors::ReplyOrigin, stats::CoreStats},
+        order,
         transaction::{multi::stream_batch, script_cache::ScriptSource},
     },
-    engine::request::{RequestContext, RequestMeta, SlotCheck},
+    engine::request::{PipelineRole, RequestContext, RequestMeta, SlotCheck},
     log,
     origin::{PeerAddr, TurnTime},
     table::{self, CommandRow, FoundCommand, names::RenamedCommands},
@@ -202,19 +203,12 @@ impl Core {
         streamed_bytes: usize,
         now: TurnTime,
     ) -> (usize, DispatchFlow) {
-        let mut decoded_batch = std::mem::take(&mut self.decoded_batch);
-        decoded_batch.clear();
-        let resolve = |index| self.resolve_request(session, requests.args(index, bytes));
-        decoded_batch.extend((0..requests.len()).map(resolve));
-        // The keys of a short `EXEC` were prefetched when its commands were queued.
-        let is_exec = session.is_executing_exec_queue();
-        if decoded_batch.len() > if is_exec { SHORT_EXEC_COMMANDS } else { 1 } {
-            self.prefetch_batch(session.db, &decoded_batch, requests, bytes);
-        }
+        let is_ordered = order::applies(self, session);
+        let decoded_batch = self.resolve_batch(session, (requests, bytes), is_ordered, now);
         let mut result = (requests.len(), DispatchFlow::Next);
         let (batch, mut from) =
             (SampledBatch::new(&decoded_batch, requests, bytes, streamed_bytes), 0);
-        match is_exec {
+        match session.is_executing_exec_queue() {
             true => self.metrics.timing.start_nested_batch(),
             false => self.metrics.timing.start_batch(decoded_batch.len()),
         }
@@ -260,8 +254,34 @@ impl Core {
             self.send_sharded_batch(session, now);
             result.1 = DispatchFlow::Stop;
         }
+        if is_ordered || session.order.mixed_ahead > 0 {
+            order::end_batch(session, &decoded_batch, result.0);
+        }
         self.decoded_batch = decoded_batch;
         result
+    }
+
+    /// Finds the commands and shards of a batch, and prefetches its keys.
+    #[inline]
+    fn resolve_batch(
+        &mut self,
+        session: &mut Session,
+        (requests, bytes): (&ArgsBatch, &[u8]),
+        is_ordered: bool,
+        now: TurnTime,
+    ) -> Vec<DecodedRequest> {
+        let mut batch = std::mem::take(&mut self.decoded_batch);
+        batch.clear();
+        let resolve = |index| self.resolve_request(session, requests.args(index, bytes));
+        batch.extend((0..requests.len()).map(resolve));
+        // The keys of a short `EXEC` were prefetched when its commands were queued.
+        if batch.len() > if session.is_executing_exec_queue() { SHORT_EXEC_COMMANDS } else { 1 } {
+            self.prefetch_batch(session.db, &batch, requests, bytes);
+        }
+        if is_ordered && order::assign_roles(self, session, &mut batch) {
+            hold::pipeline::prefetch(self, session, &batch, now);
+        }
+        batch
     }
 
     /// Shows a started command to `MONITOR` clients, unless its transaction shows it later.
@@ -325,11 +345,17 @@ impl Core {
             }
             _ => None,
         };
+        let role = PipelineRole::Single;
         match key {
-            None => DecodedRequest { lookup, key: None, owner: self.id },
+            None => DecodedRequest { lookup, key: None, owner: self.id, role },
             Some(bytes) => {
                 let key = self.hash_key(bytes);
-                DecodedRequest { lookup, key: Some(key.hashed), owner: self.owning_core(&key) }
+                DecodedRequest {
+                    lookup,
+                    key: Some(key.hashed),
+                    owner: self.owning_core(&key),
+                    role,
+                }
             }
         }
     }
@@ -403,7 +429,7 @@ impl Core {
             {
                 return session.reply_error(self.busy_script_message());
             }
-            if self.waits_for_earlier_work(session, row)
+            if self.waits_for_earlier_work(session, row, now)
                 || self.waits_for_frozen_slots(session, row, resolved.key)
             {
                 return DispatchFlow::Wait;
@@ -428,11 +454,12 @@ impl Core {
             return DispatchFlow::Wait;
         }
         session.replies.origin = ReplyOrigin::Started(row);
-        let meta = self.request_meta(session, row, resolved.key, now);
+        let meta = self.request_meta(session, row, resolved, now);
         let reply_bytes_max = self.sessions.output_limit.remaining_for(session, meta.reply_use);
         let context = RequestContext { meta, args, reply_bytes_max, now: meta.effective_time(now) };
         // The core that executes a command measures it.
         let is_local = resolved.owner == self.id
+            || resolved.role == PipelineRole::Mixed
             || matches!(row.spec.run, CommandRunner::Node)
             || hold::direct::may_call_other_shards(self, row, args);
         let timer = if is_local { self.metrics.call_times.start_call(row, args) } else { None };
@@ -468,7 +495,12 @@ impl Core {
     /// Whether a command has to wait for something earlier: an unsent batch of multi-shard commands
     /// that lock their keys together, the end of a pause, or pending replies.
     #[inline]
-    fn waits_for_earlier_work(&mut self, session: &mut Session, row: &'static CommandRow) -> bool {
+    fn waits_for_earlier_work(
+        &mut self,
+        session: &mut Session,
+        row: &'static CommandRow,
+        now: TurnTime,
+    ) -> bool {
         if let Some(batch) = &self.ongoing.sharded_batch
             && (!batch.accepts(row.spec)
                 || session.slot_check != SlotCheck::Unchecked
@@ -511,6 +543,10 @@ impl Core {
             session.stop_reason = StopReason::AwaitsReplies;
         }
         waits
+            || matches!(row.spec.run, CommandRunner::Node)
+                && row.spec.writes()
+                && order::applies(self, session)
+                && order::waits(self, session, None, true, now)
     }
 
     /// Builds the request metadata, which travels with the command to other cores.
@@ -519,14 +555,16 @@ impl Core {
         &self,
         session: &mut Session,
         row: &CommandRow,
-        first_key: Option<HashedKey>,
+        resolved: DecodedRequest,
         now: TurnTime,
     ) -> RequestMeta {
         RequestMeta {
             spec: row.spec,
             db: session.db,
             protocol: session.protocol,
-            first_key,
+            first_key: resolved.key,
+            role: resolved.role,
+            unchanged_since: None,
             no_touch: session.options.no_touch,
             is_auxiliary: false,
             is_retryable_fetch: false,

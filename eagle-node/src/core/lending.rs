@@ -48,6 +48,7 @@ impl PeerMessage {
         self.requests.len() <= LIGHT_MESSAGE_REQUESTS_MAX
             && self.bytes.len() <= LIGHT_MESSAGE_BYTES_MAX
             && self.responses.is_empty()
+            && self.order_notices.is_empty()
             && self.slowlog_parts.is_empty()
             && self.events.is_empty()
             && self.requests.iter().all(PeerRequest::is_short)

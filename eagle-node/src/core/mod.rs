@@ -13,8 +13,7 @@
 //! Invariants:
 //! - A core never blocks. Work that cannot proceed is parked in a table until a later event resumes
 //!   it.
-//! - The commands of one connection on one shard take effect in order. Replies are sent in request
-//!   order.
+//! - The commands of a connection take effect in order (`order`), and so are their replies sent.
 //! - No reply is sent before the data that it exposes is durable ([`crate::engine`]).
 //! - At most `credit` requests of ordinary commands are in flight between two cores (credit-based
 //!   flow control), so buffers are bounded.
@@ -36,6 +35,7 @@ pub mod moves;
 pub mod notify;
 pub mod offload;
 pub mod ongoing;
+mod order;
 mod replica_sessions;
 pub mod replication;
 pub mod rpc;
@@ -343,6 +343,8 @@ impl Core {
         self.drain_local_messages(now);
         self.advance_sync_rounds();
         self.engine.commit(now, &mut actions.storage);
+        let changes = self.engine.shard.change_counter.count();
+        self.shared.change_counts(self.cores)[self.id.index()].publish(changes);
         // Updates the search indexes. True if a flush has dropped them.
         if self.engine.shard.index_at_turn_end() {
             self.publish_flushed_definitions();

@@ -91,6 +91,19 @@ pub enum ReplyUse {
     Discarded,
 }
 
+/// The place of a request in its client's pipeline (`core::order`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PipelineRole {
+    /// No later request is expected to wait for it.
+    Single,
+    /// It came with requests that need not wait for each other: reads, or those of one shard.
+    Uniform,
+    /// It came with requests that must.
+    Mixed,
+    /// It is in a run of one write command.
+    Run,
+}
+
 /// The request metadata, which travels with a command to other cores.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestMeta {
@@ -117,6 +130,10 @@ pub struct RequestMeta {
     pub scope: RequestScope,
     /// Who gets its reply.
     pub reply_use: ReplyUse,
+    /// Its place in a pipeline.
+    pub role: PipelineRole,
+    /// For a checked read: a count of changes that its shard had reached when it was sent.
+    pub unchanged_since: Option<u32>,
     /// When its transaction or its first step started, or 0. No key expires from then on.
     pub transaction_time: UnixMs,
     /// How durable the data that the reply exposes must be before it is sent.
@@ -151,6 +168,8 @@ impl RequestMeta {
             source: RequestSource::Client,
             scope: RequestScope::Command,
             reply_use: ReplyUse::Client,
+            role: PipelineRole::Single,
+            unchanged_since: None,
             transaction_time: UnixMs(0),
             is_auxiliary: false,
             is_retryable_fetch: false,

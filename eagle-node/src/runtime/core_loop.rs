@@ -487,6 +487,14 @@ impl CoreLoop {
         if connection.closing {
             return self.connections.release_if_finished(conn);
         }
+        // The client has closed without reading. Its replies are dropped, but the requests up to
+        // the end of its input still run.
+        let result = match result {
+            Err(libc::EPIPE | libc::ECONNRESET) => {
+                Ok(connection.send_buffer.len() - connection.sent_bytes)
+            }
+            _ => result,
+        };
         match result {
             Ok(bytes) if bytes > 0 => {
                 connection.sent_bytes += bytes;

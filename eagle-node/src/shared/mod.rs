@@ -29,8 +29,8 @@ use std::{
     convert::Infallible,
     path::PathBuf,
     sync::{
-        Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        Arc, OnceLock,
+        atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -105,6 +105,7 @@ pub struct SharedState {
     pub heartbeat: CoreHeartbeats,
     /// Decides with each core's own policy whether a transaction holds cores.
     pub holds: holds::SharedHoldPolicy,
+    change_counts: OnceLock<Box<[ChangeCount]>>,
     /// The shards that cannot serve their blocked clients yet.
     pub(crate) delayed_shards: holds::waiters::DelayedShards,
     /// The connections that move between cores.
@@ -239,6 +240,7 @@ impl SharedState {
             primary_link: PrimaryLinkState::default(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),
+            change_counts: OnceLock::new(),
             delayed_shards: holds::waiters::DelayedShards::default(),
             moves: moves::ConnectionMoves::default(),
             faults: FaultInjector::default(),
@@ -341,8 +343,33 @@ impl SharedState {
     pub fn client_count(&self) -> usize {
         self.client_permits.used()
     }
+
+    /// The count of changes of each of the node's `cores`.
+    #[inline]
+    pub(crate) fn change_counts(&self, cores: u16) -> &[ChangeCount] {
+        self.change_counts.get_or_init(|| (0..cores).map(|_| ChangeCount::default()).collect())
+    }
 }
 
 fn random_hex_id(rng: &mut fastrand::Rng) -> String {
     (0..40).map(|_| char::from_digit(rng.u32(0..16), 16).expect("below 16")).collect()
+}
+
+/// A shard's count of changes at the end of its core's last turn, in its own cache lines. The
+/// count in its last message could be much older, and would cause needless repeats of reads.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(crate) struct ChangeCount(AtomicU32);
+
+impl ChangeCount {
+    #[inline]
+    pub(crate) fn get(&self) -> u32 {
+        self.0.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn publish(&self, count: u32) {
+        if self.get() != count {
+            self.0.store(count, Ordering::Release);
+        }
+    }
 }

@@ -16,6 +16,7 @@ use std::ops::Range;
 
 use crate::{
     call::{DbId, KeyRef},
+    dash::HashedKey,
     keyspace::FoundKey,
     search::DirtyKeys,
     shard::Shard,
@@ -365,6 +366,7 @@ impl Shard {
         key: KeyRef<'_>,
         fields: impl Iterator<Item = &'f [u8]> + Clone,
     ) {
+        self.change_counter.record(key.hashed.hash.raw());
         self.stats.expired_fields += fields.clone().count() as u64;
         if !self.changes.wanted_classes.is_empty() {
             fields.clone().for_each(|field| self.changes.push(db, field, KeyEvent::FIELD));
@@ -381,6 +383,7 @@ impl Shard {
         event: KeyEvent,
         fields: impl Iterator<Item = &'f [u8]>,
     ) {
+        self.change_counter.record(key.hashed.hash.raw());
         if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, key.bytes, event);
             self.changes.push_fields(db, key.bytes, event, fields);
@@ -396,6 +399,7 @@ impl Shard {
         event: KeyEvent,
         fields: impl Iterator<Item = &'f [u8]>,
     ) {
+        self.change_counter.record(key.hashed.hash.raw());
         if !self.changes.wanted_classes.is_empty() {
             self.notify_removal(db, key, event);
             self.changes.push_fields(db, key.bytes, event, fields);
@@ -410,6 +414,9 @@ impl Shard {
     /// Records an event for a key.
     #[inline]
     pub fn notify(&mut self, db: DbId, key: KeyRef<'_>, event: KeyEvent) {
+        if event.class.intersects(EventClass::CHANGE.union(EventClass::INTERNAL)) {
+            self.change_counter.record(key.hashed.hash.raw());
+        }
         if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, key.bytes, event);
         }
@@ -436,6 +443,7 @@ impl Shard {
     /// Records a removal from a value, and the deletion of the key if it is now empty.
     #[inline]
     pub(crate) fn notify_removal(&mut self, db: DbId, key: KeyRef<'_>, event: KeyEvent) {
+        self.change_counter.record(key.hashed.hash.raw());
         if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, key.bytes, event);
             if self.find_even_if_expired(db, key).is_none() {
@@ -446,7 +454,14 @@ impl Shard {
 
     /// Records an event for a key that is still in the index.
     #[inline]
-    pub(crate) fn notify_found(&mut self, db: DbId, found: FoundKey, event: KeyEvent) {
+    pub(crate) fn notify_found(
+        &mut self,
+        db: DbId,
+        hashed: HashedKey,
+        found: FoundKey,
+        event: KeyEvent,
+    ) {
+        self.change_counter.record(hashed.hash.raw());
         if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, self.log.read(found.offset()).key(), event);
         }
@@ -454,6 +469,7 @@ impl Shard {
 
     /// Records an event for all keys of a database.
     pub(crate) fn notify_database(&mut self, db: DbId, event: KeyEvent) {
+        self.change_counter.record_all();
         if !self.changes.wanted_classes.is_empty() {
             self.changes.push(db, b"", event);
         }

@@ -15,6 +15,7 @@
 //! are equal.
 
 pub mod change;
+pub mod change_counter;
 pub(crate) mod copy;
 pub(crate) mod databases;
 pub(crate) mod digest;
@@ -624,7 +625,7 @@ impl Shard {
     #[cold]
     pub(crate) fn expire(&mut self, db: DbId, hashed: HashedKey, found: FoundKey) {
         self.stats.expired += 1;
-        self.notify_found(db, found, KeyEvent::EXPIRED);
+        self.notify_found(db, hashed, found, KeyEvent::EXPIRED);
         self.remove_from_index(db, hashed, found);
         self.delete_record(found);
     }

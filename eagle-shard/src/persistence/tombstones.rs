@@ -71,7 +71,7 @@ impl Shard {
         reason: KeyEvent,
     ) -> bool {
         if self.config.is_memory_only {
-            self.notify_found(db, found, reason);
+            self.notify_found(db, hashed, found, reason);
             self.remove_from_index(db, hashed, found);
             // The other records of the value: its elements, chunks or patch.
             self.drop_dependent_records(found.value_type(), found.offset());
@@ -103,7 +103,7 @@ impl Shard {
             // reused before this is durable.
             self.flush_tombstones();
         }
-        self.notify_found(db, found, reason);
+        self.notify_found(db, hashed, found, reason);
         self.remove_from_index(db, hashed, found);
         self.drop_dependent_records(found.value_type(), found.offset());
         self.log.mark_dead(found.offset());

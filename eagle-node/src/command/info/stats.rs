@@ -296,6 +296,12 @@ stat_table! {
     DIRECT_TRANSACTIONS = stat(|s| s.stats.direct_transactions).info("direct_transactions")
         .core_counter("eagle_direct_transactions_total",
             "Scripts, transactions and multi-shard commands that ran without locks.");
+    PIPELINE_ORDER_WAITS = stat(|s| s.stats.pipeline_order_waits).info("pipeline_order_waits")
+        .core_counter("eagle_pipeline_order_waits_total",
+            "Commands that waited for earlier ones of their pipeline on another shard.");
+    PIPELINE_REPEATED_READS = stat(|s| s.stats.pipeline_repeated_reads)
+        .info("pipeline_repeated_reads").core_counter("eagle_pipeline_repeated_reads_total",
+            "Pipelined reads that ran again, because the key of an earlier one had changed.");
     MOVED_CONNECTIONS = stat(|s| s.stats.moved_connections).info("moved_connections")
         .core_counter("eagle_moved_connections_total",
             "Connections that moved from this core to another.");

@@ -7,8 +7,8 @@
 
 use super::{ConfigField, DirectiveSpec, fixed, live};
 use crate::config::{
-    AllowedClients, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj, PoolMode,
-    SupervisorMode, SyncMode, format::ValueFormat, grammar::CustomSyntax,
+    AllowedClients, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj,
+    PipelineOrder, PoolMode, SupervisorMode, SyncMode, format::ValueFormat, grammar::CustomSyntax,
 };
 
 const I32: i64 = i32::MAX as i64;
@@ -180,6 +180,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("If a command needs a shard whose core sleeps, the core of the client executes that \
                part itself. This saves CPU time and shortens replies. With 'no', each core is \
                woken for its own shard, and no core holds others for a transaction."),
+    live("pipeline-order", ValueFormat::Choice(PipelineOrder::NAMES), "runs",
+        ConfigField::PipelineOrder, "which pipelined commands take effect in the order sent")
+        .long("With 'strict', all commands of a connection take effect in order, as in Redis. \
+               'runs' exempts bulk loads: eight or more consecutive writes of the same command \
+               may take effect in any order among themselves. 'shard' only orders the commands \
+               on the same shard. Replies are always in order."),
     live("move-connections", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.moves_connections),
         "move connections to the cores that suit their requests")
@@ -198,8 +204,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("timeout", ValueFormat::Integer(0, I32), "300", ConfigField::U32(|c| &mut c.timeout),
         "seconds until an idle client is disconnected, 0 for never")
         .long("After how many seconds an idle client is disconnected. 0 keeps idle clients, as \
-               Redis does by default. Replicas, subscribers and clients that wait for a reply are \
-               not idle."),
+               Redis does by default. Replicas, subscribers, clients that wait for a reply and \
+               those whose tracking is redirected are not idle."),
     fixed("tcp-backlog", ValueFormat::Integer(0, I32), "511",
         ConfigField::U32(|c| &mut c.tcp_backlog),
         "connections that may wait to be accepted")

@@ -261,7 +261,8 @@ fn exceeded_limit(session: &mut Session, config: &Config, now: TurnTime) -> Opti
 }
 
 /// Decides whether to hold a session's replies back for later ones: once while replies are pending
-/// from other cores, and on a crowded core repeatedly while requests remain.
+/// from other cores, and repeatedly while requests remain on a crowded core or wait for their
+/// order.
 fn should_linger(
     session: &mut Session,
     lingering: &mut VecDeque<(ConnId, u64)>,
@@ -269,19 +270,20 @@ fn should_linger(
     now: TurnTime,
 ) -> bool {
     let is_pipelining = is_crowded && session.lists.is_backlogged;
+    let awaits_order = session.stop_reason == StopReason::AwaitsOrder;
     let until_us = &mut session.output_timers.linger_until_us;
     if !session.replies.has_pending() && !is_pipelining {
         *until_us = 0;
     } else if *until_us == 0 && session.replies.unsent_bytes() < LINGER_BYTES_MAX {
         let linger_us = match session.replies.pending_count() {
             _ if is_pipelining => LINGER_CROWDED_US,
-            0 | 1 => LINGER_US,
+            0 | 1 if !awaits_order => LINGER_US,
             _ => LINGER_PIPELINE_US,
         };
         *until_us = now.mono_us + linger_us;
         let earlier = lingering.partition_point(|(_, other_us)| *other_us <= *until_us);
         lingering.insert(earlier, (session.conn, *until_us));
-    } else if is_pipelining && *until_us <= now.mono_us {
+    } else if (is_pipelining || awaits_order) && *until_us <= now.mono_us {
         *until_us = 0;
     }
     *until_us > now.mono_us
@@ -323,6 +325,7 @@ fn is_ready_to_close(session: &Session) -> bool {
     let ends = matches!(session.close_state, CloseState::AfterReplies | CloseState::AfterError)
         || (session.socket.is_eof
             && !session.lists.is_backlogged
+            && !session.is_in_transaction()
             && session.stop_reason == StopReason::None);
     ends && session.replies.is_idle()
 }

@@ -169,6 +169,8 @@ impl Session {
     pub(crate) fn batch_max(&self) -> usize {
         if self.incoming_migration.is_some() {
             migration_batch_size(self.turn.commands, self.turn.request_bytes)
+        } else if self.order.mixed_ahead > 0 && !self.keys_are_locked() {
+            1
         } else {
             BATCH_MAX
         }
@@ -184,6 +186,7 @@ fn migration_batch_size(requests: usize, bytes: usize) -> usize {
 
 fn is_interactive(session: &Session) -> bool {
     (1..=INTERACTIVE_COMMANDS_MAX).contains(&session.turn.commands)
+        && session.order.mixed_ahead == 0
 }
 
 #[cfg(test)]

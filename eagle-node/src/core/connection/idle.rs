@@ -31,6 +31,8 @@ impl IdleTracker {
             && !waits
             && !session.is_monitor()
             && !session.is_subscriber()
+// Its invalidations would end, and the connection that gets them would not learn that.
+&& session.tracking.as_ref().is_none_or(|tracking| tracking.redirect.is_none())
             && !session.is_replica()
             && !session.options.source.is_replayed();
         if is_idle {

@@ -48,6 +48,7 @@ use crate::{
         connection::state::{HoldWaits, WatchSet},
         moves::placement::ConnectionPlacement,
         notify::tables::{ClientSubscriptions, ClientTracking},
+        order::state::OrderState,
         replication::ReplicaHandshake,
         transaction::{multi::MultiState, script::ScriptRun},
     },
@@ -68,6 +69,8 @@ pub enum StopReason {
     AwaitsCredit,
     /// Too many replies are queued after one that is pending from another core.
     AwaitsReplies,
+    /// Its earlier commands must be applied first (`core::order`).
+    AwaitsOrder,
     /// Its transaction waits for exclusive use of other cores ([`crate::core::hold`]).
     AwaitsCores,
     /// Commands are paused.
@@ -187,6 +190,7 @@ pub struct Session<Script = Option<Box<ScriptRun>>> {
     /// The long string of a partial request, if it is being streamed to the log.
     pub(super) value_streamed_to_log: Option<Box<StreamedValue>>,
     pub(super) replies: ReplyQueue,
+    pub(super) order: OrderState,
 }
 
 impl<Script> Session<Script> {
@@ -200,7 +204,7 @@ impl<Script> Session<Script> {
             fieldsets is_command_blocked transaction incoming_migration fencing_token tracking
             replica_handshake subscriptions watched_keys is_addressed placement activity
             output_timers accounting search_memory stop_reason hold_waits close_state socket
-            has_dropped_documents turn lists decoder input value_streamed_to_log replies
+            has_dropped_documents turn lists decoder input value_streamed_to_log replies order
         )
     }
 }
@@ -260,6 +264,7 @@ impl Session {
             input: InputBuffer::default(),
             value_streamed_to_log: None,
             replies: ReplyQueue::default(),
+            order: OrderState::default(),
         };
         session.set_import_source(false);
         session.log_out(acl);
@@ -509,7 +514,7 @@ impl Session {
     #[must_use]
     pub fn memory(&self) -> usize {
         let transaction = self.transaction.as_ref().map_or(0, |transaction| transaction.memory());
-        let buffers = self.input.memory() + self.replies.memory();
+        let buffers = self.input.memory() + self.replies.memory() + self.order.memory();
         let script = self.script.as_ref().map_or(0, |script| script.memory());
         let barrier =
             if self.stop_reason == StopReason::Barrier { self.accounting.barrier_bytes } else { 0 };

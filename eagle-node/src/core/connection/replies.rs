@@ -213,10 +213,44 @@ impl ReplyQueue {
         (self.first_request, self.out.split_off(from))
     }
 
-    /// Marks the last reserved request as having no effect that others can observe.
-    pub(crate) fn mark_last_no_effect(&mut self) {
-        if let Some(ReplySlot::Pending { has_effect, .. }) = self.slots.back_mut() {
+    /// Reserves a slot that belongs to no request, and takes no reply.
+    pub(crate) fn reserve_empty_slot(&mut self) -> u32 {
+        let mute = std::mem::replace(&mut self.mute, MuteMode::All);
+        let request = self.reserve_slot();
+        self.mute = mute;
+        request
+    }
+
+    /// The sequence number of the last slot.
+    #[inline]
+    pub(crate) fn last_request(&self) -> u32 {
+        self.first_request.wrapping_add(self.slots.len() as u32).wrapping_sub(1)
+    }
+
+    /// Records that a pending request has no further effect that others can observe.
+    pub(crate) fn mark_applied(&mut self, request: u32) {
+        let index = request.wrapping_sub(self.first_request) as usize;
+        if let Some(ReplySlot::Pending { has_effect, .. }) = self.slots.get_mut(index) {
             self.pending_effects -= u32::from(std::mem::take(has_effect));
+        }
+    }
+
+    /// Makes a slot wait for its request to run again. Returns whether it was pending already.
+    pub(crate) fn reopen_slot(&mut self, request: u32) -> bool {
+        self.mark_applied(request);
+        self.pending_effects += 1;
+        let slot = &mut self.slots[request.wrapping_sub(self.first_request) as usize];
+        match slot {
+            ReplySlot::Pending { has_effect, .. } => {
+                *has_effect = true;
+                true
+            }
+            ReplySlot::Ready { start, end, .. } => {
+                self.parked_garbage += *end - *start;
+                self.pending_count += 1;
+                *slot = ReplySlot::pending(false, ReplyOrigin::Counted);
+                false
+            }
         }
     }
 
@@ -530,6 +564,11 @@ impl ReplyQueue {
         self.pending_effects > 0
     }
 
+    /// How many they are.
+    pub(crate) fn pending_effect_count(&self) -> usize {
+        self.pending_effects as usize
+    }
+
     /// How many requests may still write.
     pub(crate) fn pending_write_count(&self) -> usize {
         self.pending_writes
@@ -564,202 +603,4 @@ fn record_error(
 }
 
 #[cfg(test)]
-mod tests {
-    use eagle_pmem::LogPosition;
-
-    use super::*;
-    use crate::engine::durability::commit_gate::DurabilityLevel;
-
-    fn at(committed: u64) -> DurableWatermarks {
-        DurableWatermarks::all_at(LogPosition::from_raw(committed))
-    }
-
-    fn take(replies: &mut ReplyQueue, committed: u64) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        replies.take_sendable(at(committed), &mut bytes);
-        replies.mark_sent(bytes.len());
-        bytes
-    }
-
-    fn put(replies: &mut ReplyQueue, reply: &[u8], gate: Option<u64>) {
-        replies.write_ready(|out| {
-            out.extend_from_slice(reply);
-            gate.map(|raw| {
-                DurablePosition::new(LogPosition::from_raw(raw), DurabilityLevel::Written)
-            })
-        });
-    }
-
-    #[test]
-    fn a_partly_sent_buffer_counts_as_a_whole() {
-        // The runtime frees it only after its last byte.
-        let mut replies = ReplyQueue { in_flight_bytes: 1000, ..ReplyQueue::default() };
-        replies.mark_sent(900);
-        assert_eq!((replies.unsent_bytes(), replies.memory()), (100, 1000));
-        replies.mark_sent(100);
-        assert_eq!(replies.memory(), 0);
-    }
-
-    #[test]
-    fn replies_are_sent_in_request_order() {
-        // Two pending replies arrive in reverse order. Replies that were ready meanwhile stay
-        // between them.
-        let mut replies = ReplyQueue::default();
-        put(&mut replies, b"1", None);
-        let second = replies.reserve_slot();
-        put(&mut replies, b"3", None);
-        let fourth = replies.reserve_slot();
-        put(&mut replies, b"5", None);
-        assert_eq!(take(&mut replies, 0), b"1");
-        replies.fill_slot(fourth, b"4", None);
-        assert_eq!(take(&mut replies, 0), b"");
-        replies.fill_slot(second, b"2", None);
-        assert_eq!(take(&mut replies, 0), b"2345");
-        assert!(replies.is_idle());
-    }
-
-    #[test]
-    fn sent_replies_are_freed_while_others_are_pending() {
-        // A client that never stops sending: whenever a pending reply arrives, the next is already
-        // pending.
-        let mut replies = ReplyQueue::default();
-        let local = [b'x'; 1000];
-        let mut awaited = replies.reserve_slot();
-        for round in 0_u32..1000 {
-            put(&mut replies, &local, None);
-            let next = replies.reserve_slot();
-            put(&mut replies, b"behind", None);
-            replies.fill_slot(awaited, b"remote", None);
-            awaited = next;
-            let bytes = take(&mut replies, 0);
-            let before: &[u8] = if round == 0 { b"" } else { b"behind" };
-            // The replies that were parked earlier are sent first.
-            assert!(bytes.starts_with(b"remote") && bytes.ends_with(&local), "round {round}");
-            assert_eq!(bytes.len(), 6 + before.len() + local.len(), "round {round}");
-            assert_eq!(replies.unsent_bytes(), 6, "round {round}");
-            assert!(replies.memory() < 100_000, "round {round}: {} bytes", replies.memory());
-        }
-    }
-
-    #[test]
-    fn large_replies_are_sent_in_order_from_several_buffers() {
-        // Also if the last of them, or a small part of a buffer, waits for a commit.
-        let mut replies = ReplyQueue::default();
-        let large = |byte: u8| vec![byte; FULL_BYTES + 100];
-        for byte in *b"abc" {
-            put(&mut replies, &large(byte), None);
-        }
-        put(&mut replies, b"d", Some(10));
-        put(&mut replies, &large(b'e'), None);
-        assert_eq!(replies.unsent_bytes(), 4 * (FULL_BYTES + 100) + 1);
-        assert!(replies.memory() < 7 * FULL_BYTES, "{}", replies.memory());
-        let mut all = Vec::new();
-        for committed in [9, 9, 9, 9, 10] {
-            assert_eq!(
-                replies.is_sendable(at(committed)),
-                all.len() < 3 * (FULL_BYTES + 100) || committed == 10
-            );
-            all.extend(take(&mut replies, committed));
-        }
-        let rest = [&b"d"[..], &large(b'e')].concat();
-        assert_eq!(all, [large(b'a'), large(b'b'), large(b'c'), rest].concat());
-        assert!(replies.is_idle());
-        // A full buffer can still be gated, or taken all at once.
-        put(&mut replies, &large(b'f'), None);
-        put(&mut replies, b"", None);
-        replies.delay_until_durable(DurablePosition::new(
-            LogPosition::from_raw(20),
-            DurabilityLevel::Written,
-        ));
-        assert_eq!(take(&mut replies, 19).len(), FULL_BYTES + 99);
-        put(&mut replies, &large(b'g'), None);
-        assert_eq!(replies.take_all().0.len(), FULL_BYTES + 101);
-        assert!(replies.is_idle());
-    }
-
-    #[test]
-    fn nothing_is_sent_before_its_commit() {
-        // A gate holds back everything after it. Gates open in order, and a parked reply has its
-        // own.
-        let mut replies = ReplyQueue::default();
-        put(&mut replies, b"a", None);
-        put(&mut replies, b"b", Some(10));
-        put(&mut replies, b"c", None);
-        let remote = replies.reserve_slot();
-        put(&mut replies, b"e", Some(20));
-        assert_eq!(take(&mut replies, 9), b"a");
-        replies.fill_slot(remote, b"d", None);
-        assert!(!replies.is_sendable(at(9)));
-        assert_eq!(take(&mut replies, 10), b"bcd");
-        assert!(replies.awaits_durability(at(19)));
-        assert_eq!(take(&mut replies, 20), b"e");
-    }
-
-    #[test]
-    fn a_gate_waits_at_its_level() {
-        // Synced is stronger than written. Replies that only need a write still wait after a gate
-        // for a sync. A gate that the last one covers adds nothing.
-        let mut replies = ReplyQueue::default();
-        let mut put = |reply: &[u8], raw, level| {
-            replies.write_ready(|out| {
-                out.extend_from_slice(reply);
-                Some(DurablePosition::new(LogPosition::from_raw(raw), level))
-            });
-        };
-        put(b"a", 10, DurabilityLevel::Written);
-        put(b"b", 20, DurabilityLevel::Synced);
-        put(b"c", 15, DurabilityLevel::Synced);
-        put(b"d", 30, DurabilityLevel::Written);
-        let mut take = |written, synced| {
-            let [written, synced] = [written, synced].map(LogPosition::from_raw);
-            let mut bytes = Vec::new();
-            replies.take_sendable(
-                DurableWatermarks { written, ..DurableWatermarks::all_at(synced) },
-                &mut bytes,
-            );
-            replies.mark_sent(bytes.len());
-            bytes
-        };
-        assert_eq!(take(10, 0), b"a");
-        assert_eq!(take(40, 19), b"");
-        assert_eq!(take(29, 20), b"bc");
-        assert_eq!(take(30, 20), b"d");
-    }
-
-    #[test]
-    fn one_send_at_a_time() {
-        // While bytes are in flight, no more can be taken.
-        let mut replies = ReplyQueue::default();
-        put(&mut replies, b"xy", None);
-        let mut bytes = Vec::new();
-        assert!(replies.take_sendable(at(0), &mut bytes));
-        put(&mut replies, b"z", None);
-        assert!(!replies.take_sendable(at(0), &mut Vec::new()));
-        replies.mark_sent(1);
-        assert!(!replies.is_sendable(at(0)));
-        replies.mark_sent(1);
-        assert_eq!(take(&mut replies, 0), b"z");
-    }
-
-    #[test]
-    fn muted_requests_have_no_reply() {
-        // Covers `SKIP` and `OFF`, for local and remote replies, between pending ones.
-        let mut replies = ReplyQueue::default();
-        let first = replies.reserve_slot();
-        replies.mute(MuteMode::ThisAndNext);
-        put(&mut replies, b"skip", None);
-        let muted = replies.reserve_slot();
-        put(&mut replies, b"3", None);
-        replies.mute(MuteMode::All);
-        put(&mut replies, b"off", None);
-        let off = replies.reserve_slot();
-        put(&mut replies, b"off", None);
-        replies.mute(MuteMode::Unmuted);
-        put(&mut replies, b"4", None);
-        replies.fill_slot(off, b"off", None);
-        replies.fill_slot(muted, b"muted", None);
-        replies.fill_slot(first, b"1", None);
-        assert_eq!(take(&mut replies, 0), b"134");
-        assert!(replies.is_idle());
-    }
-}
+mod tests;

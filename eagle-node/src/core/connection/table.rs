@@ -7,6 +7,7 @@ use crate::{
     core::{
         connection::{fairness::FairScheduler, output_limit::ReplyLimit},
         moves::MoveState,
+        order::state::SpareReadLists,
     },
     origin::ConnId,
 };
@@ -112,6 +113,7 @@ pub(crate) struct SessionTable {
     pub moves: MoveState,
     /// Spare output buffers, shared by all connections.
     pub spare_buffers: Vec<Vec<u8>>,
+    pub spare_reads: SpareReadLists,
 }
 
 impl SessionTable {

@@ -2,7 +2,7 @@
 
 use eagle_shard::{dash::HashedKey, spec::CommandSpec};
 
-use crate::{origin::CoreId, table::FoundCommand};
+use crate::{engine::request::PipelineRole, origin::CoreId, table::FoundCommand};
 
 /// A decoded request's command, first key and owning core.
 #[derive(Clone, Copy, Debug)]
@@ -10,6 +10,7 @@ pub(crate) struct DecodedRequest {
     pub(crate) lookup: FoundCommand,
     pub(crate) key: Option<HashedKey>,
     pub(crate) owner: CoreId,
+    pub(crate) role: PipelineRole,
 }
 
 /// Whether dispatch can continue with the connection's next request.

@@ -14,6 +14,9 @@
 //! | its keys are on one shard, and the node needs more than one thread | is shipped, if it is a long script or the node has many CPUs |
 //! | a shard's writes are waiting for the disk | a writer retries for `WRITE_WAIT_US_MAX`, then locks |
 //! | a key is locked | retries for `CONFLICT_WAIT_US_MAX`, then queues in the lock table |
+//!
+//! A command on one shard is sent there, unless its pipeline is mixed and that core is idle
+//! (`hold::pipeline`).
 
 use eagle_resp::Args;
 

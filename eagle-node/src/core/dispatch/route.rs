@@ -19,10 +19,11 @@ use crate::{
         dispatch::checks::error_line,
         hold,
         moves::steering,
+        order,
         tiering::{self, parked},
         transaction::coordinator,
     },
-    engine::request::{RequestContext, RequestId, RequestKind, RequestMeta},
+    engine::request::{PipelineRole, RequestContext, RequestId, RequestKind, RequestMeta},
     origin::CoreId,
 };
 
@@ -43,6 +44,21 @@ impl Session {
 #[inline]
 fn reads_in_rounds(core: &Core, spec: &CommandSpec) -> bool {
     spec.route == CommandRoute::Broadcast(ReplyMerge::Concat) && core.config.tiering
+}
+
+/// Whether a command whose keys are on one shard is certain to be one request to that shard.
+#[inline]
+fn is_one_step(context: &RequestContext<'_>) -> bool {
+    match context.meta.spec.route {
+        CommandRoute::Keys(MultiKeyPlan::Copy) => false,
+        CommandRoute::Keys(MultiKeyPlan::RandomFields) => {
+            random_fields::sliced_count(context.args).is_none()
+        }
+        CommandRoute::Keys(MultiKeyPlan::Fetch) => {
+            context.meta.spec.key_pattern_option(context.args).is_none()
+        }
+        _ => true,
+    }
 }
 
 impl Core {
@@ -84,7 +100,7 @@ impl Core {
     fn route_command(
         &mut self,
         session: &mut Session,
-        context: RequestContext<'_>,
+        mut context: RequestContext<'_>,
         owner: CoreId,
         waits: bool,
     ) -> DispatchFlow {
@@ -93,7 +109,13 @@ impl Core {
             CommandRoute::Keys(_) | CommandRoute::Split(_) => self.has_single_owner(context, owner),
             _ => false,
         };
-        if steering::observe_command(self, session, &context, has_single_owner.then_some(owner)) {
+        let shard = (has_single_owner && !waits && is_one_step(&context)).then_some(owner);
+        // The commands of a sharded batch are one transaction.
+        if order::applies(self, session)
+            && self.ongoing.sharded_batch.is_none()
+            && order::command_waits(self, session, &mut context, shard)
+            || steering::observe_command(self, session, &context, has_single_owner.then_some(owner))
+        {
             return DispatchFlow::Wait;
         }
         // The steps of a command cannot be refused, so it is admitted before its path is chosen.
@@ -108,12 +130,15 @@ impl Core {
             }
             return session.reply_error(line);
         }
-        if spec.route.is_multi_key()
-            && let Some(flow) = coordinator::direct::run(self, session, &context, has_single_owner)
-        {
-            return flow;
+        let log_start = self.engine.shard.log_position();
+        let direct = || coordinator::direct::run(self, session, &context, has_single_owner);
+        let flow = spec.route.is_multi_key().then(direct).flatten().unwrap_or_else(|| {
+            self.start_by_messages(session, context, (owner, has_single_owner), waits)
+        });
+        if flow != DispatchFlow::Wait {
+            order::on_started(self, session, &context, shard, log_start);
         }
-        self.start_by_messages(session, context, (owner, has_single_owner), waits)
+        flow
     }
 
     /// Starts an admitted command that has one shard, or must lock its keys.
@@ -206,6 +231,11 @@ impl Core {
         if owner != self.id {
             if !self.has_credit(owner, session) {
                 return DispatchFlow::Wait;
+            }
+            if context.meta.role == PipelineRole::Mixed
+                && hold::pipeline::run(self, session, &context, owner)
+            {
+                return DispatchFlow::Next;
             }
             let request = session.reserve_reply_slot(context.meta.spec);
             let request_id = RequestId::Reply { conn: session.conn, request };

@@ -30,6 +30,7 @@ use crate::{
         call::NodeHandler,
         connection::{Session, state::HoldWaits},
         dispatch::paths::may_hold,
+        order,
         transaction::{key_analysis::KeyScope, multi},
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -49,8 +50,7 @@ pub(super) struct TransactionBatch {
     reserved: CoreSet,
     open: CoreSet,
     written_bytes: usize,
-    /// A member that may write has used several cores. Otherwise the shards need no markers.
-    needs_markers: bool,
+
     /// The keys that it may have changed: all, or those with these hashes and names.
     has_all_keys: bool,
     keys: Vec<(CoreId, HashedKey)>,
@@ -143,7 +143,7 @@ pub(crate) fn join<'k>(
         }
         let batch = &mut home.hold.batch;
         batch.reserved = batch.reserved.union(cores);
-        batch.needs_markers |= cores.len() > 1;
+
         batch.has_all_keys |= scope == KeyScope::All;
         batch.written_bytes += size.bytes;
         batch.keys.extend_from_slice(footprint.keys());
@@ -201,13 +201,11 @@ fn commit_open(home: &mut Core, session: &mut Session, now: TurnTime) -> bool {
         return true;
     }
     let scope = if batch.has_all_keys { KeyScope::All } else { KeyScope::Declared };
-    let TransactionBatch { reserved, open, needs_markers, .. } = *batch;
+    let TransactionBatch { reserved, open, .. } = *batch;
     let mut transaction = DirectTransaction::new(home, session, (scope, true), reserved);
     transaction.called = open;
     home.hold.transaction = Some(transaction);
-    if !needs_markers {
-        direct::commit_separately(home, now);
-    }
+
     let mut keys = std::mem::take(&mut home.hold.batch.keys);
     if !direct::commit_keys(home, &keys, now) {
         multi::direct::reply_to_batch_when_written(home, session, now);
@@ -217,7 +215,7 @@ fn commit_open(home: &mut Core, session: &mut Session, now: TurnTime) -> bool {
     keys.clear();
     names.clear();
     home.hold.batch = TransactionBatch { keys, names, ..TransactionBatch::default() };
-    true
+    !order::waits_for_local_writes(home, session, now)
 }
 
 /// Ends the batch, if there is one, because the running direct transaction takes its locks. That

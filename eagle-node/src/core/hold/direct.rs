@@ -160,6 +160,7 @@ pub(crate) struct DirectTransaction {
     pub(super) called: CoreSet,
     /// Those that it must wait for even without records in that group.
     unwritten: CoreSet,
+
     /// The reply slot that holds back the reply of a script until it is committed.
     pub(crate) withheld_slot: Option<u32>,
     /// The shards that have written its prepare record, but not all to their stages.
@@ -469,7 +470,7 @@ pub(super) fn open(home: &mut Core, id: CoreId, now: TurnTime) -> &mut Core {
 
 /// Gives a core the transaction's time, and opens a group of records there if it `writes`.
 #[inline]
-fn enter_core(home: &mut Core, id: CoreId, writes: bool, now: TurnTime) -> &mut Core {
+pub(super) fn enter_core(home: &mut Core, id: CoreId, writes: bool, now: TurnTime) -> &mut Core {
     let core = use_core(home, id);
     core.hold.last_time = now.unix;
     core.engine.shard.set_monotonic_time(now.unix, core.shared.steady_time(now));
@@ -682,18 +683,6 @@ fn end_groups(
         }
     }
     (writers, mark.map(|mark| mark.id))
-}
-
-/// Commits the records so far without markers, because no shard's depend on another's. The
-/// transaction's own commit then only waits for the shards that could not write them at once.
-pub(super) fn commit_separately(home: &mut Core, now: TurnTime) {
-    let (others, called) =
-        (end_groups(home, true, |_| None).0.without(home.id), current(home).called);
-    let unwritten = others.iter().filter(|id| !commit_now(core_at(home, *id), now)).collect();
-    current(home).unwritten = unwritten;
-    for id in called.iter() {
-        enter_core(home, id, true, now);
-    }
 }
 
 /// Commits the transaction. Returns false if a part is not written yet; it must then

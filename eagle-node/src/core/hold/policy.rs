@@ -47,6 +47,8 @@ const STREAK_SCRIPTS: u8 = 16;
 const STREAK_US: u64 = 200_000;
 /// From this sum of all threads' loads on, in percent, one thread is hardly enough for the node.
 const PARALLEL_LOAD: u32 = 70;
+/// A core is idle while the load of its thread is below this, in percent.
+const IDLE_LOAD: u32 = 50;
 
 /// Measures whether a core is busy with commands on single keys.
 #[derive(Debug, Default)]
@@ -156,6 +158,22 @@ pub(crate) fn gains_from_parallelism(home: &Core, is_script: bool, now: TurnTime
     let is_long = is_script && now.mono_us < script_costs.long.until_us;
     *node_load >= PARALLEL_LOAD && (can_spread || is_long)
         || is_script && script_costs.prefers_locks(now)
+}
+
+/// Whether mixed pipelines gain from more than one thread. Messages cost them a few times as much
+/// CPU time as holds.
+#[inline]
+pub(crate) fn spreads_pipelines(home: &Core) -> bool {
+    home.cores.min(home.sessions.moves.cpus) >= SPREAD_CORES_MIN
+}
+
+/// Whether a pipeline may hold a core for commands that a message could carry.
+pub(super) fn is_idle(home: &Core, id: CoreId) -> bool {
+    let load = |id| u32::from(home.shared.moves.load(id));
+    // Threads that hold each other's cores all look idle, although the node is saturated.
+    let others_work = || home.hold.node_load.saturating_sub(load(home.id)) >= PARALLEL_LOAD;
+    !home.sessions.moves.is_enabled
+        || load(id) < IDLE_LOAD && !(spreads_pipelines(home) && others_work())
 }
 
 #[cfg(test)]

@@ -100,6 +100,10 @@ pub struct CoreStats {
     /// Scripts, transactions and multi-shard commands that called the shards of other cores from
     /// their own thread, without key locks.
     pub direct_transactions: u64,
+    /// Commands that waited for earlier ones of their pipeline.
+    pub pipeline_order_waits: u64,
+    /// Pipelined reads that ran again, because the key of an earlier one had changed.
+    pub pipeline_repeated_reads: u64,
     /// Connections that have moved from this core to another.
     pub moved_connections: u64,
     /// Scripts and transactions that were sent to the core of their keys as one request.
@@ -140,6 +144,8 @@ impl Default for CoreStats {
             all_shards_locks: 0,
             lent_turns: 0,
             direct_transactions: 0,
+            pipeline_order_waits: 0,
+            pipeline_repeated_reads: 0,
             moved_connections: 0,
             shipped_transactions: 0,
             commands: vec![CommandStats::default(); table::row_count()],
@@ -160,6 +166,7 @@ impl CoreStats {
         add_fields!(self, other; connections rejected_connections closed_by_output_limit
             evicted_clients closed_by_input_limit reads writes turns turns_ns bytes_in bytes_out
             peer_requests_served all_shards_locks lent_turns direct_transactions moved_connections
+            pipeline_order_waits pipeline_repeated_reads
             shipped_transactions);
         add_each(&mut self.acl_denials, &other.acl_denials);
         for (command, addend) in self.commands.iter_mut().zip(&other.commands) {

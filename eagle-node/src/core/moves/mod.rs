@@ -28,6 +28,7 @@ pub mod steering;
 
 use std::any::Any;
 
+use eagle_pmem::LogPosition;
 use eagle_shard::memory::reservation::MemoryCounter;
 
 use crate::{
@@ -64,10 +65,10 @@ pub type MovedSocket = Box<dyn Any + Send>;
 /// A core's state for moving connections.
 #[derive(Debug, Default)]
 pub(crate) struct MoveState {
-    is_enabled: bool,
+    pub(crate) is_enabled: bool,
     pub(super) has_own_cpus: bool,
     /// The CPUs of the process, at least 1.
-    cpus: u16,
+    pub(crate) cpus: u16,
     departures: Vec<Departure>,
     /// When the departures are retried, in monotonic microseconds.
     pub(super) poll_us: Option<u64>,
@@ -170,6 +171,7 @@ fn may_move(core: &Core, session: &Session) -> bool {
         StopReason::None
             | StopReason::AwaitsCredit
             | StopReason::AwaitsReplies
+            | StopReason::AwaitsOrder
             | StopReason::AwaitsCores
             | StopReason::Leaving
     );
@@ -226,7 +228,7 @@ fn advance(
         core.sessions.resume_session(conn, StopReason::Leaving);
         return is_forced && !has_expired;
     }
-    if session.replies.is_idle() {
+    if session.replies.is_idle() && core.engine.is_written(session.order.local_writes_end) {
         actions.move_out.push(conn);
     }
     if let Some(session) = core.sessions.get_mut(conn)
@@ -307,6 +309,7 @@ fn detach(core: &mut Core, transfer: Transfer, new_conn: ConnId, socket: MovedSo
     core.sessions.client_memory.remove(&mut session, &core.shared.client_memory);
     core.sessions.open_count -= 1;
     (session.core, session.conn) = (transfer.to, new_conn);
+    session.order.local_writes_end = LogPosition::default();
     (session.stop_reason, session.is_addressed) = (StopReason::Arriving, transfer.is_addressed);
     (session.accounting, session.lists, session.turn) = Default::default();
     (session.output_timers, session.hold_waits) = Default::default();

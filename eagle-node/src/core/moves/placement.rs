@@ -4,7 +4,7 @@
 //! | most of a connection's requests | it goes to | unless |
 //! | --- | --- | --- |
 //! | use one shard | that shard's core | that thread is half busy, and busier than its own |
-//! | use several shards, or are short transactions on changing shards | the *gathering* core | that thread is half busy, and the node has enough CPUs to gain from more threads |
+//! | use several shards, or are short transactions or mixed pipelines on changing shards | the *gathering* core | that thread is half busy, and the node has enough CPUs to gain from more threads |
 //! | may use any key | the gathering core | |
 //! | use single keys of many shards | it stays | there are more cores than CPUs: then it goes to a *batching* core |
 //!
@@ -51,7 +51,7 @@ const SETTLED_US: u64 = 60_000_000;
 pub enum RequestReach {
     /// The shard of this core.
     Shard(CoreId),
-    /// The same, for a script or an `EXEC` that holds that core unless it runs there.
+    /// The same, for a request that holds that core unless it runs there.
     HeldShard(CoreId),
     /// Some keys on several shards.
     Several,

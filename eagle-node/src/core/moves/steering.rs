@@ -7,7 +7,7 @@ use crate::{
         Core, connection::Session, dispatch::paths::ExecutionPath, hold,
         transaction::key_analysis::KeyScope,
     },
-    engine::request::RequestContext,
+    engine::request::{PipelineRole, RequestContext},
     origin::{CoreId, TurnTime},
 };
 
@@ -49,6 +49,12 @@ pub(crate) fn observe_command(
         return false;
     }
     let reach = match (owner, context.meta.spec.route) {
+        (Some(owner), _)
+            if context.meta.role == PipelineRole::Mixed
+                && !hold::policy::spreads_pipelines(core) =>
+        {
+            RequestReach::HeldShard(owner)
+        }
         (Some(owner), _) => RequestReach::Shard(owner),
         (None, route) if route.is_multi_key() => RequestReach::Several,
         // It gains nothing on any core.

@@ -78,6 +78,7 @@ impl Core {
     /// Moves responses that are durable now into their outboxes.
     pub(crate) fn send_gated_responses(&mut self, now: TurnTime) {
         let watermarks = self.engine.gate.watermarks();
+        self.peers.report_applied(watermarks.written);
         for queue in 0..self.peers.gated_responses.len() {
             while self.peers.gated_responses[queue]
                 .front()

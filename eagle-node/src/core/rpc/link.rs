@@ -2,13 +2,17 @@
 
 use std::{collections::VecDeque, ops::Range};
 
+use eagle_pmem::LogPosition;
 use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
 use smallvec::SmallVec;
 
 use super::{message::PeerMessage, outbox::PeerOutbox};
 use crate::{
-    core::rpc::message::LARGE_BUFFER_BYTES,
-    engine::{durability::commit_gate::DurablePosition, request::RequestId},
+    core::rpc::message::{LARGE_BUFFER_BYTES, OrderNotice},
+    engine::{
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
+        request::{PipelineRole, RequestId},
+    },
     origin::{ConnId, CoreId},
 };
 
@@ -151,6 +155,8 @@ pub(crate) struct PeerLinks {
     /// then the same for those that also wait for replicas. A hung replica must not delay the
     /// others.
     pub gated_responses: [VecDeque<GatedResponse>; 4],
+    /// The requests with gated responses that are reported as applied once the log is written.
+    unreported: Vec<(CoreId, RequestId, LogPosition)>,
     /// The total bytes ever added to these queues (wraps).
     pub gated_bytes: usize,
     /// Accounts for the large responses that are in them now.
@@ -176,6 +182,7 @@ impl PeerLinks {
             unserved_messages: VecDeque::new(),
             credit: credit.max(1),
             gated_responses: Default::default(),
+            unreported: Vec::new(),
             gated_bytes: 0,
             gated_memory: responses.reserve(0),
             large_bytes_in_turn: 0,
@@ -190,6 +197,29 @@ impl PeerLinks {
         self.gated_memory.resize(self.gated_memory.bytes() + gated.large_bytes());
         let DurablePosition { level, replica_batch, .. } = gated.durable_position;
         self.gated_responses[level as usize + 2 * usize::from(replica_batch > 0)].push_back(gated);
+    }
+
+    /// Lets a pipeline continue before a response that waits for more than the write.
+    #[inline]
+    pub(crate) fn report_when_applied(
+        &mut self,
+        to: CoreId,
+        request_id: RequestId,
+        role: PipelineRole,
+        gate: DurablePosition,
+    ) {
+        if role != PipelineRole::Single
+            && (gate.level == DurabilityLevel::Synced || gate.replica_batch > 0)
+        {
+            self.unreported.push((to, request_id, gate.position));
+        }
+    }
+
+    /// Reports the requests that are applied, given how far the log is written.
+    pub(crate) fn report_applied(&mut self, written: LogPosition) {
+        for (to, id, _) in self.unreported.extract_if(.., |(.., position)| *position <= written) {
+            self.links[to.index()].outbox.growing.order_notices.push((id, OrderNotice::Applied));
+        }
     }
 
     /// Releases the memory of a gated response that is sent or dropped.

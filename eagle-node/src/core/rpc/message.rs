@@ -82,6 +82,15 @@ impl RequestOutcome {
     }
 }
 
+/// What a pipeline learns about a request before the response (`core::order`).
+#[derive(Clone, Copy, Debug)]
+pub enum OrderNotice {
+    /// It has been applied. The response waits for a sync or for replicas.
+    Applied,
+    /// It has read a key that may have changed since the request was sent.
+    KeyChanged,
+}
+
 /// The response to a request.
 #[derive(Debug)]
 pub struct PeerResponse {
@@ -105,6 +114,8 @@ pub struct PeerMessage {
     pub args: Vec<ArgRange>,
     /// Bytes of the arguments.
     pub bytes: Vec<u8>,
+    /// Notices, which are handled before the responses.
+    pub order_notices: Vec<(RequestId, OrderNotice)>,
     /// Responses.
     pub responses: Vec<PeerResponse>,
     /// Bytes of the replies, in the order of `responses`.
@@ -138,6 +149,7 @@ impl PeerMessage {
     pub fn is_empty(&self) -> bool {
         self.requests.is_empty()
             && self.responses.is_empty()
+            && self.order_notices.is_empty()
             && self.slowlog_parts.is_empty()
             && self.events.is_empty()
             && self.sync_request.is_none()
@@ -192,6 +204,7 @@ impl PeerMessage {
         self.args.extend(later.args.drain(..).map(shifted));
         self.bytes.append(&mut later.bytes);
         self.responses.append(&mut later.responses);
+        self.order_notices.append(&mut later.order_notices);
         self.response_bytes.append(&mut later.response_bytes);
         self.slowlog_parts.append(&mut later.slowlog_parts);
         self.part_times.append(&mut later.part_times);
@@ -207,6 +220,7 @@ impl PeerMessage {
         self.requests.clear();
         self.args.clear();
         self.responses.clear();
+        self.order_notices.clear();
         self.reservations.clear();
         (self.posted_us, self.sync_request, self.reports_sync) = (0, None, false);
         self.slowlog_parts.clear();

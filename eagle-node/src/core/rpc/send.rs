@@ -21,6 +21,7 @@ use crate::{
         Core,
         connection::{CloseState, Session, StopReason},
         event::CoreActions,
+        order,
         rpc::{
             link::IN_FLIGHT_BYTES_MAX,
             message::{PeerMessage, PeerResponse, RequestOutcome},
@@ -109,6 +110,7 @@ impl Core {
             }
             RequestId::Reply { conn, request } => {
                 self.on_reply_response((conn, request), response.outcome, bytes, now);
+                order::advance(self, conn);
             }
         }
     }
@@ -130,6 +132,9 @@ impl Core {
         let Some(session) = self.sessions.all.get_mut(conn) else {
             return;
         };
+        if session.order.reads.as_mut().is_some_and(|reads| reads.drops_response(request)) {
+            return;
+        }
         let level = self.engine.durability_level(session.options.durability);
         let replicas = &mut self.engine.gate.replicas;
         let gate = if is_unreplicated { replicas.require_position(level) } else { None };
@@ -202,8 +207,10 @@ impl Core {
             }
         }
         // Invalidations are posted before the response to the write that caused them.
-        actions.messages[first..]
-            .sort_by_key(|(_, message)| (message.events.is_empty(), !message.responses.is_empty()));
+        actions.messages[first..].sort_by_key(|(_, message)| {
+            let responds = !message.responses.is_empty() || !message.order_notices.is_empty();
+            (message.events.is_empty(), responds)
+        });
     }
 
     /// Requests to other cores that have no response yet.

@@ -18,7 +18,7 @@ use crate::{
         call::{self, NodeHandler},
         connection::fairness::QUOTA_REPLY_BYTES,
         metrics::errors::ReplyOrigin,
-        moves,
+        moves, order,
         rpc::{
             link::{DelayedReport, PeerLinks, ReportRequest, ResponseBytes, UnservedMessage},
             message::{
@@ -131,6 +131,9 @@ impl Core {
             sync_round::on_request(&mut self.engine, from, position);
         }
         message.reservations.clear();
+        for (request_id, notice) in message.order_notices.drain(..) {
+            order::on_notice(self, request_id, notice);
+        }
         let mut start = 0;
         for response in message.responses.drain(..) {
             let len = response.outcome.reply_len().unwrap_or_default();
@@ -457,6 +460,7 @@ impl Core {
             self.block_client(from, request, context, wait_ms, None);
             return self.peers.respond_with(from, request_id, request_bytes, &[]);
         }
+        order::reads::check(self, from, request_id, context);
         self.respond_executed(from, request, context, executed, start);
         if !in_transaction && self.can_serve_blocked() {
             self.serve_ready_keys(context.now);
@@ -499,6 +503,12 @@ impl Core {
             Ok(Some(durable_position)) if !watermarks.covers(durable_position) => {
                 let gated = (ResponseBytes::from_slice(&bytes[start..]), is_unreplicated);
                 bytes.truncate(start);
+                self.peers.report_when_applied(
+                    from,
+                    request_id,
+                    context.meta.role,
+                    durable_position,
+                );
                 self.peers.respond_when_durable(
                     from,
                     request_id,

@@ -30,6 +30,7 @@ use crate::{
         jobs::{JobLogger, MigratedKeys},
         moves::pins,
         offload::OffloadState,
+        order,
         rpc::{
             merge::merge_parts,
             message::RequestOutcome,
@@ -289,7 +290,7 @@ impl Core {
             return DispatchFlow::Wait;
         }
         let fan_out = self.begin_fan_out(session, context, FanOutKind::Reports, cores.len(), false);
-        session.replies.mark_last_no_effect();
+        session.replies.mark_applied(session.replies.last_request());
         let args = context.args;
         let numbered: Option<OwnedArgs> =
             sequence.map(|number| args.iter().chain([&number.to_le_bytes()[..]]).collect());
@@ -543,6 +544,7 @@ impl Core {
         if is_in_transaction {
             self.try_end_transaction(finished.conn, now);
         }
+        order::advance(self, finished.conn);
         self.sessions.mark_for_flush(finished.conn);
         self.enforce_client_memory_limit(finished.conn, finished.reply.len());
     }

@@ -45,6 +45,7 @@ use crate::{
         locks::LockedKeys,
         metrics::{call_times::CallTimer, errors::EXEC_ABORTED},
         moves::steering,
+        order,
         transaction::{
             coordinator::{TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind},
@@ -308,7 +309,9 @@ impl Core {
         {
             return DispatchFlow::Wait;
         }
-        if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
+        if target.is_none() && order::waits_for_local_writes(self, session, now)
+            || reach.is_some_and(|reach| steering::observe(self, session, reach, now))
+        {
             return DispatchFlow::Wait;
         }
         let mut transaction = session.transaction.take().expect("checked above");
@@ -624,6 +627,9 @@ impl Core {
         let level = self.engine.durability_level(session.options.durability);
         let end = if writes { self.engine.gate.replicas.require_position(level) } else { None };
         let replica_batch = end.map_or(0, |end| end.replica_batch);
+        if let Some(prepared) = durable_position {
+            session.order.local_writes_end = prepared.position;
+        }
         let durable_position = durable_position.filter(|_| self.engine.gate.commits_need_file_io());
         let all =
             durable_position.map(|position| DurablePosition { replica_batch, ..position }).or(end);

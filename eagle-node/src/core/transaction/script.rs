@@ -46,6 +46,7 @@ use crate::{
             call_times::CallTimer, errors::ReplyOrigin, slowlog::request_bytes, timing::CommandCost,
         },
         moves::{self, steering},
+        order,
         rpc::merge::encode_error,
         transaction::{
             key_analysis::{AllowedKeys, KeyScope},
@@ -321,6 +322,9 @@ impl Core {
         let flow = if waits_for_replies(session) {
             Some(DispatchFlow::Wait)
         } else if !can_run_without_locks(self, session, &args, key_count, scope) {
+            if writes && order::waits_for_local_writes(self, session, now) {
+                return DispatchFlow::Wait;
+            }
             direct::run(self, session, command, now)
         } else if writes && self.waits_for_admission(WriteSize::for_script(args), source, now) {
             None

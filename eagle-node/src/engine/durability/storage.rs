@@ -256,6 +256,13 @@ impl ShardEngine {
         }
     }
 
+    /// Whether a process crash loses nothing before this position, or there is no persistence.
+    #[inline]
+    pub(crate) fn is_written(&self, position: LogPosition) -> bool {
+        position <= self.gate.storage_watermarks().written
+            || !self.is_durable && self.shard.config().is_memory_only
+    }
+
     /// Commits the writes so far in the middle of a turn. Returns whether they survive a process
     /// crash now; otherwise the end of the turn starts their write.
     pub(crate) fn commit_now(&mut self, now: TurnTime) -> bool {
@@ -282,10 +289,11 @@ impl ShardEngine {
             return;
         }
         let storage = &mut self.storage;
-        // With `always`, only direct transactions need the stage: they commit before the sync.
+        // With `always`, the stage lets transactions and pipelines on several shards proceed before
+        // the sync.
         let is_always = self.sync_mode == SyncMode::Always;
-        let has_holders = self.config.lends_cores && self.shard.config().shard_count > 1;
-        let uses_stage = (!is_always || has_holders && self.shard.stage().is_some())
+        let has_peers = self.shard.config().shard_count > 1;
+        let uses_stage = (!is_always || has_peers && self.shard.stage().is_some())
             && !self.recovery.wants_sync();
         if is_always && !uses_stage && storage.syncing.is_some() && !storage.is_next_write_awaited {
             return;

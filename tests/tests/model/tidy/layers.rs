@@ -30,7 +30,7 @@ const NODE_LAYERS: Layers = Layers {
         &["core::metrics", "core::dispatch::context", "core::moves::placement"],
         &["core::connection::replies", "core::connection::state", "core::blocked::keys"],
         &["core::transaction::key_analysis", "core::transaction::split"],
-        &["core::transaction::script_cache"],
+        &["core::transaction::script_cache", "core::order::state"],
         &["core::rpc"],
         &["core::notify::tables", "core::blocked::pause_state", "core::replication"],
         // These call each other through `Core`.

@@ -32,9 +32,11 @@ use crate::{
         dispatch::{context::DispatchFlow, paths::prefers_shipping},
         hold::{self, policy::DIRECT_BYTES_MAX},
         metrics::errors::ReplyOrigin,
+        order,
     },
     engine::request::{
-        PeerRequest, RequestId, RequestKind, RequestMeta, ResolvedScript, ShippedTransaction,
+        PeerRequest, PipelineRole, RequestId, RequestKind, RequestMeta, ResolvedScript,
+        ShippedTransaction,
     },
     origin::{CoreId, TurnTime},
     shared::library_guard::LibraryGuard,
@@ -76,7 +78,7 @@ pub(super) fn choose_target<'k>(
     is_shipped.then_some(ShippingTarget { core, first_key: first.hashed })
 }
 
-/// Whether a session must wait for the writes of its direct transactions, or until fewer requests
+/// Whether a session must wait for its earlier commands, or until fewer requests
 /// are in flight to the target. If so, stops it.
 pub(super) fn must_wait(
     home: &mut Core,
@@ -84,7 +86,10 @@ pub(super) fn must_wait(
     target: ShippingTarget,
     now: TurnTime,
 ) -> bool {
-    !hold::batch::commit(home, session, now) || !home.has_credit(target.core, session)
+    !hold::batch::commit(home, session, now)
+        || order::applies(home, session)
+            && order::waits(home, session, Some(target.core), true, now)
+        || !home.has_credit(target.core, session)
 }
 
 /// The spec of a shipped request. It copies the spec of the client's command, and takes its key
@@ -117,6 +122,11 @@ pub(super) fn send(
         no_touch: session.options.no_touch,
         durability: home.engine.durability_level(session.options.durability),
         slot_check: session.slot_check,
+        role: if session.order.is_pipelining {
+            PipelineRole::Uniform
+        } else {
+            PipelineRole::Single
+        },
         write_estimate: write_size
             .filter(|_| home.engine.needs_write_estimates())
             .unwrap_or_default(),

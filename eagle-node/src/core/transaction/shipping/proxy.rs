@@ -22,7 +22,7 @@ use crate::{
     },
     engine::{
         durability::commit_gate::DurabilityLevel,
-        request::{PeerRequest, RequestContext, RequestId, ShippedTransaction},
+        request::{PeerRequest, PipelineRole, RequestContext, RequestId, ShippedTransaction},
     },
     origin::{ConnId, CoreId, TurnTime},
 };
@@ -51,6 +51,7 @@ struct ProxiedRequest {
     proxy: ConnId,
     request_id: RequestId,
     request_bytes: usize,
+    role: PipelineRole,
 }
 
 impl ProxyTable {
@@ -109,6 +110,7 @@ pub(crate) fn serve(
         proxy: proxy.conn,
         request_id: request.request_id,
         request_bytes: context.args.bytes_len(),
+        role: context.meta.role,
     };
     home.ongoing.proxies.is_running = false;
     if let Some(script) = &mut proxy.script {
@@ -164,6 +166,7 @@ fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
         return home.peers.respond(from, request_id, request_bytes, RequestOutcome::Failed);
     }
     if let Some(position) = position {
+        home.peers.report_when_applied(from, request_id, request.role, position);
         home.peers.respond_when_durable(from, request_id, request_bytes, position, (reply, false));
     } else {
         home.count_response_memory(from, None, reply.len());

@@ -1,0 +1,127 @@
+//! The single-shard commands of a mixed pipeline on idle cores.
+//!
+//! By messages, such a pipeline would wait for a response at each change of shard
+//! ([`crate::core::order`]). On a held core a command is applied at once. It is no transaction: it
+//! runs as it would after a message, and is sent as one if it would have to wait there.
+
+use eagle_shard::spec::CommandRunner;
+use smallvec::SmallVec;
+
+use super::{
+    collect_stream, core_at,
+    direct::{self, CoreReadiness},
+    policy::{DIRECT_BYTES_MAX, is_idle},
+};
+use crate::{
+    core::{
+        BATCH_MAX, Core,
+        connection::Session,
+        dispatch::{context::DecodedRequest, paths::ExecutionPath},
+        tiering::{self, plan},
+    },
+    engine::{
+        execute::NoReply,
+        request::{PipelineRole, RequestContext, RequestId},
+    },
+    origin::{CoreId, TurnTime},
+    shared::holds::CoreSet,
+};
+
+/// Acquires a core if it is idle. Never waits.
+#[inline]
+fn try_hold(home: &mut Core, id: CoreId, now: TurnTime) -> bool {
+    home.hold.held.contains(id)
+        || is_idle(home, id)
+            && home.hold.reachable().contains(id)
+            && home.hold.try_acquire(CoreSet::from_iter([id]), now)
+}
+
+/// Prefetches the keys that a mixed batch has on idle cores, in the stages of `Core::prefetch`.
+pub(crate) fn prefetch(
+    home: &mut Core,
+    session: &Session,
+    batch: &[DecodedRequest],
+    now: TurnTime,
+) {
+    if batch.len() == 1 || !ExecutionPath::Hold.is_possible(home, session) {
+        return;
+    }
+    let (db, mut located) = (session.db, SmallVec::<[_; BATCH_MAX]>::new());
+    let is_data = |request: &&DecodedRequest| {
+        request.spec().is_some_and(|spec| matches!(spec.run, CommandRunner::Shard(_)))
+    };
+    for &DecodedRequest { key, owner, role, .. } in batch.iter().filter(is_data) {
+        if let Some(key) = key.filter(|_| role == PipelineRole::Mixed && owner != home.id) {
+            if !try_hold(home, owner, now) {
+                break;
+            }
+            located.push((owner, core_at(home, owner).engine.shard.prefetch_bucket(db, key)));
+        }
+    }
+    located.iter().for_each(|&(id, at)| core_at(home, id).engine.shard.prefetch_entries(db, at));
+    located.iter().for_each(|&(id, at)| core_at(home, id).engine.shard.prefetch_record(db, at));
+}
+
+/// Whether a command can run on the core `to` now, which is then held.
+fn is_ready(home: &mut Core, session: &Session, context: &RequestContext<'_>, to: CoreId) -> bool {
+    !session.replies.has_pending_effects()
+        && context.args.bytes_len() <= DIRECT_BYTES_MAX
+        && ExecutionPath::Hold.is_possible(home, session)
+        && try_hold(home, to, context.now)
+        && direct::prepare_core(home, to, context.now) == CoreReadiness::Ready
+        && !direct::awaits_unlock(home, to, session.conn)
+        && {
+            let core = direct::enter_core(home, to, false, context.now);
+            core.engine.locks.is_empty()
+                && (!tiering::is_active(core)
+                    || plan::is_command_ready(&core.engine.shard, context))
+        }
+}
+
+/// Runs a command on another core, for which the session has credit. Returns false if it must be
+/// sent there.
+pub(crate) fn run(
+    home: &mut Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+    to: CoreId,
+) -> bool {
+    if !is_ready(home, session, context, to) {
+        return false;
+    }
+    let (from, conn, mut reply) = (home.id, session.conn, std::mem::take(&mut home.reply_scratch));
+    reply.clear();
+    let core = core_at(home, to);
+    let executed = core.execute(Some((from, conn)), context, &mut reply);
+    // The work of a holder does not make a core busy.
+    core.hold.load.commands -= 1;
+    if core.can_serve_blocked() {
+        core.serve_ready_keys(context.now);
+    }
+    let is_applied = !context.meta.spec.writes()
+        || core.engine.is_written(core.engine.shard.log_position())
+        || core.engine.commit_now(context.now);
+    match executed.map(|executed| executed.durable_position) {
+        Ok(Some(position)) if !core.engine.gate.watermarks().covers(position) => {
+            let request = session.reserve_reply_slot(context.meta.spec);
+            let id = RequestId::Reply { conn, request };
+            match is_applied {
+                true => session.replies.mark_applied(request),
+                false => core.peers.report_when_applied(from, id, context.meta.role, position),
+            }
+            core.peers.respond_when_durable(from, id, 0, position, (&reply[..], false));
+            home.peers.links[to.index()].expect_response(0);
+        }
+        Ok(_) => session.replies.write_ready(|out| {
+            out.extend_from_slice(&reply);
+            None
+        }),
+        Err(NoReply::Truncated) => home.handle_truncated_reply(session, false),
+        Err(NoReply::Stalled | NoReply::NeedsOffload) => {}
+    }
+    collect_stream(home, to);
+    if reply.capacity() <= DIRECT_BYTES_MAX {
+        home.reply_scratch = reply;
+    }
+    matches!(executed, Ok(_) | Err(NoReply::Truncated))
+}
