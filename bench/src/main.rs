@@ -23,7 +23,6 @@ mod cache;
 mod client;
 mod compare;
 mod cpu_hogs;
-mod crossing;
 mod deadlines;
 mod documents;
 mod durable;
@@ -39,7 +38,6 @@ mod memory;
 mod messages;
 mod million;
 mod moves;
-mod one_shard;
 mod paced;
 mod peers;
 mod pinger;
@@ -60,6 +58,7 @@ mod setup;
 mod shards;
 mod summary;
 mod tiering;
+mod workloads;
 
 use std::path::PathBuf;
 
@@ -90,14 +89,12 @@ enum BenchCommand {
     Documents(documents::DocumentsArgs),
     /// Pub/Sub: throughput, CPU time per message, and bytes per subscription
     Messages(messages::MessagesArgs),
-    /// CPU time of commands that arrive on a different core from their key's
-    Crossing(crossing::CrossingArgs),
-    /// CPU time of scripts, transactions and other commands over several shards
+    /// CPU time and written bytes of many commands and sizes, compared with Redis and Valkey
+    Workloads(workloads::WorkloadsArgs),
+    /// Scripts by the number of shards: BullMQ, throughput, and the latency of other clients
     Shards(shards::ShardsArgs),
     /// Simulates 2, 8 and 64 busy cores, with holds and with locks for commands over several shards
     ShardsModel(shards::model::ModelCosts),
-    /// CPU time of queues, streams and scripts on one shard, compared with a peer and its AOF
-    OneShard(one_shard::OneShardArgs),
     /// Memory and hit ratio of a cache at its limit
     Eviction(eviction::EvictionArgs),
     /// Key churn under `maxmemory`: keys held, writes rejected, and the latency of other clients
@@ -151,10 +148,9 @@ fn main() -> Result<()> {
         BenchCommand::Million(arguments) => million::run(&arguments),
         BenchCommand::Documents(arguments) => documents::run(&arguments),
         BenchCommand::Messages(arguments) => messages::run(&arguments),
-        BenchCommand::Crossing(arguments) => crossing::run(&arguments),
+        BenchCommand::Workloads(arguments) => workloads::run(&arguments),
         BenchCommand::Shards(arguments) => shards::run(&arguments),
         BenchCommand::ShardsModel(costs) => shards::model::run(costs),
-        BenchCommand::OneShard(arguments) => one_shard::run(&arguments),
         BenchCommand::Eviction(arguments) => eviction::run(&arguments),
         BenchCommand::Cache(arguments) => cache::run(&arguments),
         BenchCommand::Quiet(arguments) => quiet::run(&arguments),

@@ -23,7 +23,7 @@ pub(crate) struct SetupArgs {
     eagledb_args: Vec<String>,
 
     /// The servers to compare with [default: those of redis,valkey,redis8 that are installed;
-    /// for `tiering`, kvrocks]
+    /// for `workloads`, redis8,valkey; for `tiering`, kvrocks]
     #[arg(long = "peer", value_name = "PEERS", value_delimiter = ',')]
     peers: Option<Vec<PeerServer>>,
 
@@ -102,6 +102,17 @@ impl SetupArgs {
             arguments: self.eagledb_args.clone(),
             host: ServerHost::SAME,
         })
+    }
+
+    /// EagleDB with its pool, for each of these numbers of shards and named after it.
+    pub(crate) fn eagledb_with_pools(&self, shards: &[usize]) -> Result<Vec<ServerProgram>> {
+        let program = |shards: &usize| {
+            let mut program = self.eagledb(*shards)?;
+            program.name = if *shards == 1 { "1 shard".into() } else { format!("{shards} shards") };
+            program.arguments.splice(..0, ["--pool", "auto"].map(String::from));
+            Ok(program)
+        };
+        shards.iter().map(program).collect()
     }
 
     /// Moves this thread to the generator's core. Call before the load begins.
