@@ -44,6 +44,10 @@ pub fn parse_u64(text: &[u8]) -> Option<u64> {
 /// number for C's `strtod`: `1e3`, `.5`, `+7`, `0x1p-3`, `inf`, `-Infinity`. Spaces, NaN, and
 /// numbers that overflow to infinity or underflow to zero are refused.
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
+    // Many scores are integers, whose conversion rounds as parsing does.
+    if let Some(integer) = parse_i64(text) {
+        return Some(integer as f64);
+    }
     if hex::has_prefix(text) {
         return hex::parse::<Double>(text).map(|n| f64::from_bits(n.to_bits() as u64));
     }

@@ -21,7 +21,7 @@
 
 use std::{fmt, iter, ops::ControlFlow};
 
-use crate::number::{F64_TEXT_MAX, format_f64};
+use crate::number::{F64_TEXT_MAX, LongDouble, format_f64};
 
 /// The protocol version of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -144,13 +144,41 @@ impl<'a> Reply<'a> {
 
     /// A bulk string.
     pub fn bulk(&mut self, bytes: &[u8]) {
-        if !self.fits(bytes.len()) {
-            return;
+        let len = bytes.len();
+        if len > SHORT_LEN_MAX {
+            return self.long_bulk(bytes);
         }
-        self.out.reserve(bytes.len() + HEADER_LEN_MAX + 2);
-        self.header(b'$', bytes.len());
-        self.out.extend_from_slice(bytes);
-        self.out.extend_from_slice(b"\r\n");
+        if self.fits(len) {
+            match len as u8 {
+                ones @ ..10 => self.short_line([b'$', b'0' + ones, b'\r', b'\n'], bytes),
+                n => self.short_line([b'$', b'0' + n / 10, b'0' + n % 10, b'\r', b'\n'], bytes),
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn long_bulk(&mut self, bytes: &[u8]) {
+        self.bulk_with(bytes.len(), |out| out.extend_from_slice(bytes));
+    }
+
+    /// Appends a prefix, a short text and a line ending, with one check of the capacity and no
+    /// call of `memcpy`. These would take longer than the copy.
+    #[inline(always)]
+    fn short_line<const N: usize>(&mut self, prefix: [u8; N], text: &[u8]) {
+        let (start, len) = (self.out.len(), text.len());
+        self.out.extend_from_slice(&[0; SHORT_LEN_MAX + 8]);
+        let (head, rest) = self.out[start..start + SHORT_LEN_MAX + 8].split_at_mut(N);
+        head.copy_from_slice(&prefix);
+        match len {
+            16.. => copy_ends::<16>(text, rest),
+            8..16 => copy_ends::<8>(text, rest),
+            4..8 => copy_ends::<4>(text, rest),
+            2..4 => copy_ends::<2>(text, rest),
+            1 => rest[0] = text[0],
+            0 => {}
+        }
+        rest[len..len + 2].copy_from_slice(b"\r\n");
+        self.out.truncate(start + N + len + 2);
     }
 
     /// A bulk string of `len` bytes, which `write` appends if they fit. Panics if it appends
@@ -314,9 +342,9 @@ impl<'a> Reply<'a> {
 
     /// A floating point number with up to 17 decimals, as Redis writes degrees.
     pub fn decimal(&mut self, n: f64) {
-        let text = format!("{n:.17}");
-        let text = text.trim_end_matches('0').trim_end_matches('.');
-        self.double_text(if text == "-0" { "0" } else { text }.as_bytes());
+        let mut text = Vec::with_capacity(F64_TEXT_MAX);
+        LongDouble::from_f64(n).write(&mut text);
+        self.double_text(&text);
     }
 
     /// True or false.
@@ -379,6 +407,9 @@ impl<'a> Reply<'a> {
         if !self.fits(text.len()) {
             return;
         }
+        if text.len() <= SHORT_LEN_MAX {
+            return self.short_line([kind], text);
+        }
         self.out.reserve(text.len() + 3);
         self.out.push(kind);
         self.out.extend_from_slice(text);
@@ -414,6 +445,17 @@ impl<'a> Reply<'a> {
 const HEADER_LEN_MAX: usize = 23;
 /// The shortest reply, `_\r\n`.
 const REPLY_LEN_MIN: usize = 3;
+/// The longest text that is copied without `memcpy`.
+const SHORT_LEN_MAX: usize = 32;
+
+/// Copies `N` to 2 `N` bytes as their first and their last `N`.
+#[inline(always)]
+fn copy_ends<const N: usize>(from: &[u8], to: &mut [u8]) {
+    if let (Some(first), Some(last)) = (from.first_chunk::<N>(), from.last_chunk::<N>()) {
+        to[..N].copy_from_slice(first);
+        to[from.len() - N..from.len()].copy_from_slice(last);
+    }
+}
 
 /// The bytes of `parts` after the first `sent`.
 fn unsent_bytes(parts: &[&[u8]], sent: usize) -> Vec<u8> {
@@ -616,5 +658,17 @@ mod tests {
         reply.sink = Some(&mut socket);
         reply.bulk_pieces(string.len(), string.chunks(100));
         assert!(out == whole && socket.sent.is_empty(), "many short pieces are copied");
+    }
+
+    #[test]
+    fn texts_of_every_short_length_are_copied_whole() {
+        // Each range of lengths has its own copy.
+        for len in 0..SHORT_LEN_MAX + 3 {
+            let (text, mut out): (String, _) = (('A'..).take(len).collect(), Vec::new());
+            let mut reply = Reply::new(&mut out, Protocol::Resp2);
+            reply.bulk(text.as_bytes());
+            reply.simple(&text);
+            assert_eq!(out, format!("${len}\r\n{text}\r\n+{text}\r\n").as_bytes());
+        }
     }
 }

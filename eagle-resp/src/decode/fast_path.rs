@@ -42,11 +42,20 @@ pub(super) fn multibulk(
 
 /// Parses a header that starts with `kind` and has up to nine digits. Returns the number and the
 /// position after the header.
+#[inline(always)]
 fn parse_header(bytes: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
-    let line = bytes.get(at..)?;
-    if *line.first()? != kind {
-        return None;
+    let line = bytes.get(at..).filter(|line| line.first() == Some(&kind))?;
+    match *line {
+        [_, ones @ b'0'..=b'9', b'\r', _, ..] => Some((usize::from(ones - b'0'), at + 4)),
+        [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', _, ..] => {
+            Some((usize::from((tens - b'0') * 10 + (ones - b'0')), at + 5))
+        }
+        _ => parse_long_header(line, at),
     }
+}
+
+/// The same for any number of digits. `line` begins with the header.
+fn parse_long_header(line: &[u8], at: usize) -> Option<(usize, usize)> {
     let mut number = 0;
     for (i, &byte) in line.iter().enumerate().skip(1).take(10) {
         let digit = byte.wrapping_sub(b'0');

@@ -5,8 +5,8 @@
 //! with trailing zeros removed. A number is a sign, a 64-bit significand and an exponent: value =
 //! significand * 2^exponent. The accepted texts and the printed digits match those of Redis 7.2.
 
-use rustc_apfloat::ieee::X87DoubleExtended;
-use rustc_apfloat::{Float, Round, Status};
+use rustc_apfloat::ieee::{Double, X87DoubleExtended};
+use rustc_apfloat::{Float, FloatConvert, Round, Status};
 
 use super::{hex, is_decimal, is_literal_zero, parse_infinity};
 
@@ -47,6 +47,11 @@ impl LongDouble {
         let is_out_of_range = parsed.status.contains(Status::OVERFLOW)
             || parsed.value.is_zero() && !is_literal_zero(text.as_bytes());
         (!is_out_of_range).then_some(Self(parsed.value))
+    }
+
+    /// The same number, which must not be NaN.
+    pub(crate) fn from_f64(n: f64) -> Self {
+        Self(Double::from_bits(n.to_bits().into()).convert(&mut false).value)
     }
 
     /// The sum, or `None` if it is infinite or NaN.

@@ -32,7 +32,7 @@ pub fn format_f64(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &str {
         let n = n.abs();
         if n.is_infinite() {
             text.push(b"inf");
-        } else if n <= INTEGER_MAX && n.fract() == 0.0 {
+        } else if n <= INTEGER_MAX && (n as i64) as f64 == n {
             text.push(itoa::Buffer::new().format(n as u64).as_bytes());
         } else {
             let (significand, power) = RoundingInterval::around(n).shortest_decimal();
