@@ -7,7 +7,12 @@
 
 use std::ops::Range;
 
+use fearless_simd::{Level, dispatch, prelude::*, u8x32, u64x4};
+
 use crate::value::{StringRef, large::is_hole};
+
+/// The bytes of eight vectors, which the loops take at once.
+type VectorBlock = [[u8; 32]; 8];
 
 /// Bytes scanned between two checks for an early exit.
 const WINDOW_BYTES: usize = 64 << 10;
@@ -92,50 +97,65 @@ fn find_byte(string: StringRef<'_>, bytes: Range<usize>, filler: u8) -> Option<(
 
 /// Index of the first byte that is not `filler`.
 fn first_mismatch(bytes: &[u8], filler: u8) -> Option<usize> {
-    let (words, rest) = bytes.as_chunks::<32>();
-    let skipped = words.iter().take_while(|word| **word == [filler; 32]).count() * 32;
-    let rest = if skipped < words.len() * 32 { &bytes[skipped..] } else { rest };
-    rest.iter().position(|byte| *byte != filler).map(|index| skipped + index)
+    let blocks = bytes.as_chunks().0.as_chunks().0;
+    let skipped = dispatch!(Level::new(), simd => filled_blocks(simd, blocks, filler));
+    let skipped = skipped * size_of::<VectorBlock>();
+    bytes[skipped..].iter().position(|byte| *byte != filler).map(|index| skipped + index)
 }
 
-/// Counts the set bits in all bytes.
-///
-/// Uses carry-save adders (Harley and Seal) on blocks of words, so that most words cost a few
-/// logical operations, which the compiler vectorizes. The CPU may lack a popcount instruction.
-fn popcount(bytes: &[u8]) -> u64 {
-    const LANES: usize = 4;
-    type WordLanes = [u64; LANES];
-    fn add(sum: &mut WordLanes, a: WordLanes, b: WordLanes) -> WordLanes {
-        let mut carry = [0; LANES];
-        for lane in 0..LANES {
-            let both = sum[lane] ^ a[lane];
-            carry[lane] = (sum[lane] & a[lane]) | (both & b[lane]);
-            sum[lane] = both ^ b[lane];
+/// The number of leading blocks that have only this byte.
+#[inline(always)]
+fn filled_blocks<S: Simd>(simd: S, blocks: &[VectorBlock], filler: u8) -> usize {
+    for (index, block) in blocks.iter().enumerate() {
+        let mut differences = u8x32::splat(simd, 0);
+        for bytes in block {
+            differences |= u8x32::from_slice(simd, bytes) ^ filler;
         }
-        carry
+        if differences.simd_eq(0).any_false() {
+            return index;
+        }
     }
-    let set = |words: WordLanes| words.iter().map(|word| u64::from(word.count_ones())).sum::<u64>();
-    let (blocks, rest) = bytes.as_chunks::<{ 8 * LANES * 8 }>();
-    let (mut ones, mut twos, mut fours, mut eights) = ([0; LANES], [0; LANES], [0; LANES], 0);
+    blocks.len()
+}
+
+/// Counts the set bits in all bytes, with the vector instructions that the CPU has.
+fn popcount(bytes: &[u8]) -> u64 {
+    dispatch!(Level::new(), simd => popcount_with(simd, bytes))
+}
+
+/// Uses carry-save adders (Harley and Seal), so that the bits of only one vector in eight are
+/// counted. The others cost a few logical operations.
+#[inline(always)]
+fn popcount_with<S: Simd>(simd: S, bytes: &[u8]) -> u64 {
+    let blocks: &[VectorBlock] = bytes.as_chunks().0.as_chunks().0;
+    let zero = u64x4::splat(simd, 0);
+    let [mut ones, mut twos, mut fours, mut eights] = [zero; 4];
     for block in blocks {
-        let word = |index: usize| -> WordLanes {
-            std::array::from_fn(|lane| {
-                u64::from_ne_bytes(block.as_chunks::<8>().0[index * LANES + lane])
-            })
-        };
-        let twos_a = add(&mut ones, word(0), word(1));
-        let twos_b = add(&mut ones, word(2), word(3));
-        let fours_a = add(&mut twos, twos_a, twos_b);
-        let twos_a = add(&mut ones, word(4), word(5));
-        let twos_b = add(&mut ones, word(6), word(7));
-        let fours_b = add(&mut twos, twos_a, twos_b);
-        eights += set(add(&mut fours, fours_a, fours_b));
+        let mut carries = [zero; 4];
+        for (carry, [a, b]) in carries.iter_mut().zip(block.as_chunks().0) {
+            let (a, b) = (u8x32::from_slice(simd, a), u8x32::from_slice(simd, b));
+            *carry = add_bits(&mut ones, a.bitcast(), b.bitcast());
+        }
+        let low = add_bits(&mut twos, carries[0], carries[1]);
+        let high = add_bits(&mut twos, carries[2], carries[3]);
+        eights += add_bits(&mut fours, low, high).count_ones();
     }
-    let (words, tail) = rest.as_chunks::<8>();
-    let in_words: u64 =
-        words.iter().map(|word| u64::from(u64::from_ne_bytes(*word).count_ones())).sum();
-    let in_tail: u64 = tail.iter().map(|byte| u64::from(byte.count_ones())).sum();
-    8 * eights + 4 * set(fours) + 2 * set(twos) + set(ones) + in_words + in_tail
+    let sums = (eights << 3) + (fours.count_ones() << 2) + (twos.count_ones() << 1);
+    let mut count = (sums + ones.count_ones()).reduce_sum();
+    let (words, tail) = bytes[size_of_val(blocks)..].as_chunks();
+    for word in words {
+        count += u64::from(u64::from_ne_bytes(*word).count_ones());
+    }
+    count + tail.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>()
+}
+
+/// Adds two bits to each bit of `sum`, and returns the carries.
+#[inline(always)]
+fn add_bits<S: Simd>(sum: &mut u64x4<S>, a: u64x4<S>, b: u64x4<S>) -> u64x4<S> {
+    let either = a ^ b;
+    let carries = (a & b) | (either & *sum);
+    *sum ^= either;
+    carries
 }
 
 #[cfg(test)]

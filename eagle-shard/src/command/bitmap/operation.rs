@@ -6,6 +6,8 @@
 //! `ReplEffect::VerbatimUnless` replicates the result in place of the newer operations, which a
 //! replica may not know.
 
+use fearless_simd::{Level, dispatch};
+
 use super::BITMAP_DEFAULTS;
 use crate::{
     call::{Call, KeyRef},
@@ -36,6 +38,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     run: CommandRunner::Shard(bitop),
     ..BITMAP_DEFAULTS
 }];
+
+/// Bytes of the result that are computed together, so that they stay in the CPU's cache.
+const BLOCK_BYTES: usize = 16 << 10;
 
 const ONE_SOURCE: Error = Error::Message("ERR BITOP NOT must be called with a single source key.");
 
@@ -86,58 +91,62 @@ impl BitOperation {
 
     fn combine(self, sources: &[StringRef<'_>]) -> Vec<u8> {
         let len = sources.iter().map(StringRef::len).max().unwrap_or(0);
-        if matches!(self, Self::Diff | Self::Diff1 | Self::AndOr | Self::One) {
-            return self.combine_by_count(sources, len);
-        }
         let mut result = Vec::with_capacity(len);
-        sources[0].for_each(|piece| result.extend_from_slice(piece));
-        result.resize(len, 0);
-        if self == Self::Not {
-            result.iter_mut().for_each(|byte| *byte = !*byte);
-        }
-        for source in &sources[1..] {
-            let mut at = 0;
-            source.for_each(|piece| {
-                let bytes = result[at..at + piece.len()].iter_mut().zip(piece);
-                match self {
-                    Self::And => bytes.for_each(|(byte, other)| *byte &= other),
-                    Self::Or => bytes.for_each(|(byte, other)| *byte |= other),
-                    Self::Xor => bytes.for_each(|(byte, other)| *byte ^= other),
-                    _ => unreachable!("it has one source, or compares them"),
-                }
-                at += piece.len();
-            });
-            if self == Self::And {
-                result[at..].fill(0);
-            }
+        for start in (0..len).step_by(BLOCK_BYTES) {
+            result
+                .resize(len.min(start + BLOCK_BYTES), if self == Self::And { u8::MAX } else { 0 });
+            self.combine_block(sources, start, &mut result[start..]);
         }
         result
     }
 
-    /// Combines strings by how many of them have a bit.
-    fn combine_by_count(self, sources: &[StringRef<'_>], len: usize) -> Vec<u8> {
-        let (mut any, mut several) = (vec![0; len], vec![0; len]);
-        let mut first = Vec::with_capacity(len);
-        sources[0].for_each(|piece| first.extend_from_slice(piece));
-        first.resize(len, 0);
-        for source in &sources[usize::from(self != Self::One)..] {
-            let mut at = 0;
-            source.for_each(|piece| {
-                for (byte, at) in piece.iter().zip(at..) {
-                    several[at] |= any[at] & byte;
-                    any[at] |= byte;
+    /// Computes the result from `start` on, in a block that has the operation's neutral element.
+    fn combine_block(self, sources: &[StringRef<'_>], start: usize, block: &mut [u8]) {
+        let (first, others) = sources.split_at(1);
+        if matches!(self, Self::Diff | Self::Diff1 | Self::AndOr) {
+            Self::Or.combine_block(others, start, block);
+        }
+        match self {
+            Self::And => fold(block, sources, start, |all, byte| all & byte),
+            Self::Or => fold(block, sources, start, |any, byte| any | byte),
+            Self::Xor => fold(block, sources, start, |odd, byte| odd ^ byte),
+            Self::Not => fold(block, first, start, |_, byte| !byte),
+            Self::Diff => fold(block, first, start, |any, byte| byte & !any),
+            Self::Diff1 => fold(block, first, start, |any, byte| !byte & any),
+            Self::AndOr => Self::And.combine_block(first, start, block),
+            Self::One => {
+                let (mut several, mut repeated) = (vec![0; block.len()], Vec::new());
+                for source in sources.chunks(1) {
+                    block.clone_into(&mut repeated);
+                    Self::And.combine_block(source, start, &mut repeated);
+                    Self::Or.combine_block(&[StringRef::Whole(&repeated)], 0, &mut several);
+                    Self::Or.combine_block(source, start, block);
                 }
+                fold(block, &[StringRef::Whole(&several)], 0, |any, several| any & !several);
+            }
+        }
+    }
+}
+
+/// Combines a block with the bytes of each source from `start` on, with the vector instructions
+/// that the CPU has.
+fn fold(block: &mut [u8], sources: &[StringRef<'_>], start: usize, combine: impl Fn(u8, u8) -> u8) {
+    for source in sources {
+        let (mut at, end) = (0, source.len().min(start + block.len()));
+        if start < end {
+            source.slice(start, end).for_each(|piece| {
+                dispatch!(Level::new(), _ => fold_piece(&mut block[at..], piece, &combine));
                 at += piece.len();
             });
         }
-        let bytes = first.into_iter().zip(any).zip(several);
-        let combine = |((first, any), several): ((u8, u8), u8)| match self {
-            Self::Diff => first & !any,
-            Self::Diff1 => !first & any,
-            Self::AndOr => first & any,
-            _ => any & !several,
-        };
-        bytes.map(combine).collect()
+        block[at..].iter_mut().for_each(|byte| *byte = combine(*byte, 0));
+    }
+}
+
+#[inline(always)]
+fn fold_piece(block: &mut [u8], piece: &[u8], combine: &impl Fn(u8, u8) -> u8) {
+    for (byte, other) in block.iter_mut().zip(piece) {
+        *byte = combine(*byte, *other);
     }
 }
 
@@ -198,5 +207,26 @@ mod tests {
         ] {
             assert_eq!(operation.combine(sources), expected, "{operation:?}");
         }
+    }
+
+    #[test]
+    fn sources_may_end_in_different_blocks() {
+        // Each operation is compared with its definition for one byte.
+        let mut rng = fastrand::Rng::with_seed(1);
+        let strings = [BLOCK_BYTES + 5, 2 * BLOCK_BYTES + 77, BLOCK_BYTES]
+            .map(|len| (0..len).map(|_| rng.u8(..)).collect::<Vec<u8>>());
+        let sources = strings.each_ref().map(|bytes| StringRef::Whole(bytes));
+        let check = |operation: BitOperation, definition: fn([u8; 3]) -> u8| {
+            let bytes = |at| strings.each_ref().map(|bytes| bytes.get(at).copied().unwrap_or(0));
+            let expected = (0..strings[1].len()).map(bytes).map(definition);
+            assert!(expected.eq(operation.combine(&sources)), "{operation:?}");
+        };
+        check(BitOperation::And, |[a, b, c]| a & b & c);
+        check(BitOperation::Or, |[a, b, c]| a | b | c);
+        check(BitOperation::Xor, |[a, b, c]| a ^ b ^ c);
+        check(BitOperation::Diff, |[a, b, c]| a & !(b | c));
+        check(BitOperation::Diff1, |[a, b, c]| !a & (b | c));
+        check(BitOperation::AndOr, |[a, b, c]| a & (b | c));
+        check(BitOperation::One, |[a, b, c]| (a ^ b ^ c) & !(a & b & c));
     }
 }

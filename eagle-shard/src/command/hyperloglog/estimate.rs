@@ -6,6 +6,8 @@
 //! from Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches"
 //! (arXiv:1702.01284). Redis has used it since 5.0, so both give the same number.
 
+use super::dense;
+
 /// The number of registers.
 pub(super) const REGISTERS: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 14;
@@ -49,7 +51,7 @@ fn murmur(bytes: &[u8], seed: u64) -> u64 {
 }
 
 /// All registers, one byte each.
-pub(super) struct HllRegisters(Box<[u8; REGISTERS]>);
+pub(super) struct HllRegisters(pub(super) Box<[u8; REGISTERS]>);
 
 impl Default for HllRegisters {
     fn default() -> Self {
@@ -76,13 +78,12 @@ impl HllRegisters {
     }
 
     pub(super) fn count(&self) -> u64 {
-        let mut histogram = RegisterHistogram::default();
-        self.0.iter().for_each(|value| histogram.add(*value, 1));
-        histogram.count()
+        dense::histogram(&self.0).count()
     }
 }
 
 /// The number of registers with each value.
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct RegisterHistogram([u32; VALUE_MAX as usize + 1]);
 
 impl Default for RegisterHistogram {

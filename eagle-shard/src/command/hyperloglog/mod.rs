@@ -21,6 +21,7 @@ use crate::{
 };
 
 pub(super) mod debug;
+mod dense;
 mod estimate;
 mod sketch;
 mod sparse;
@@ -175,10 +176,11 @@ fn pfmerge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         None => (HllSketch::empty(), None),
     };
     if merged.is_dense {
-        sketch.make_dense().ok_or(CORRUPTED)?;
-    }
-    for update in merged.registers.nonzero() {
-        sketch.raise(update, shard.config().hll_sparse_bytes_max).ok_or(CORRUPTED)?;
+        sketch.set_dense(&merged.registers);
+    } else {
+        for update in merged.registers.nonzero() {
+            sketch.raise(update, shard.config().hll_sparse_bytes_max).ok_or(CORRUPTED)?;
+        }
     }
     sketch.invalidate_cache();
     shard.put_string(call.db, key, old, sketch.bytes(), expires_at, StringEncoding::Raw)?;

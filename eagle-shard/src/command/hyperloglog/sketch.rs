@@ -10,6 +10,7 @@
 //! of the first byte. Sparse registers are run-length encoded ([`sparse`]).
 
 use super::{
+    dense,
     estimate::{HllRegisters, REGISTERS, RegisterHistogram, RegisterUpdate},
     sparse::{self, RaiseResult},
 };
@@ -51,6 +52,10 @@ pub(super) fn encode_cached_count(count: u64) -> (usize, [u8; 8]) {
 
 /// Computes the estimate from the registers. `None` if they are corrupted.
 pub(super) fn count(bytes: &[u8]) -> Option<u64> {
+    if is_dense(bytes) {
+        let mut registers = HllRegisters::default();
+        return merge_into(bytes, &mut registers).map(|()| registers.count());
+    }
     let mut histogram = RegisterHistogram::default();
     for_each(bytes, |_, len, value| histogram.add(value, len))?;
     Some(histogram.count())
@@ -58,7 +63,15 @@ pub(super) fn count(bytes: &[u8]) -> Option<u64> {
 
 /// Merges a sketch into `registers`. `None` if the sketch is corrupted.
 pub(super) fn merge_into(bytes: &[u8], registers: &mut HllRegisters) -> Option<()> {
-    for_each(bytes, |first, len, value| registers.raise(first, len, value))
+    if is_dense(bytes) {
+        dense::merge(bytes, &mut registers.0);
+        return Some(());
+    }
+    for_each(bytes, |first, len, value| {
+        if value > 0 {
+            registers.raise(first, len, value);
+        }
+    })
 }
 
 /// Calls `visit` with the first register, the number of registers and the value of each run.
@@ -140,17 +153,17 @@ impl HllSketch {
         if is_dense(&self.0) {
             return Some(());
         }
-        let mut dense = Self(vec![0; DENSE_BYTES]);
-        dense.0[..HEADER_BYTES].copy_from_slice(&self.0[..HEADER_BYTES]);
-        dense.0[ENCODING_AT] = DENSE;
-        for_each(&self.0, |first, len, value| {
-            if value > 0 {
-                (first..first + len)
-                    .for_each(|register| dense.set(RegisterUpdate { register, value }));
-            }
-        })?;
-        *self = dense;
+        let mut registers = HllRegisters::default();
+        merge_into(&self.0, &mut registers)?;
+        self.set_dense(&registers);
         Some(())
+    }
+
+    /// Replaces all registers, in the dense encoding.
+    pub(super) fn set_dense(&mut self, registers: &HllRegisters) {
+        self.0.resize(DENSE_BYTES, 0);
+        self.0[ENCODING_AT] = DENSE;
+        dense::pack(&registers.0, &mut self.0[HEADER_BYTES..]);
     }
 
     /// Sets a dense register.
