@@ -2,10 +2,9 @@
 //!
 //! Every core reports its metrics; the client's core sums them and writes the requested sections
 //! (`info_sections`). Field names and order follow Redis 7.2, with EagleDB's own after them.
+//! Cores report only what those sections show, and are not asked if these show only shared state.
 
 pub(crate) mod stats;
-
-use std::fmt::Write as _;
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{command::args::is_keyword, error::Error};
@@ -16,7 +15,7 @@ use crate::{
     core::{
         Core,
         call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
-        metrics::stats::StatsSnapshot,
+        metrics::stats::{StatsDetail, StatsSnapshot},
         rpc::report::{CoreReport, ReportPayload},
     },
     origin::TurnTime,
@@ -27,13 +26,13 @@ pub(super) const HANDLER: NodeHandler = NodeHandler::AllCores { begin, per_core,
 
 /// The input of the INFO sections: the current state of the whole node.
 #[derive(Debug)]
-pub struct InfoContext<'a> {
+pub struct InfoContext<'a, Metrics = StatsSnapshot> {
     /// State shared by all cores.
     pub shared: &'a SharedState,
     /// The current configuration.
     pub config: &'a Config,
     /// The sum of all cores' metrics.
-    pub metrics: StatsSnapshot,
+    pub metrics: Metrics,
     /// The number of cores.
     pub cores: usize,
     /// The current time.
@@ -45,61 +44,98 @@ pub(super) struct InfoSection {
     pub(super) name: &'static str,
     pub(super) title: &'static str,
     pub(super) is_default: bool,
-    pub(super) write: fn(&InfoContext<'_>, &mut String),
+    pub(super) write: SectionWriter,
+}
+
+/// The function that writes a section, by what it reads.
+#[derive(Clone, Copy)]
+pub(super) enum SectionWriter {
+    /// Only the state that all cores share.
+    Shared(fn(&InfoContext<'_, ()>, &mut String)),
+    /// Also this much of their metrics.
+    Metrics(StatsDetail, fn(&InfoContext<'_>, &mut String)),
 }
 
 /// The requested sections, in table order.
 fn selected_sections(args: Args<'_>) -> impl Iterator<Item = &'static InfoSection> {
-    let requested: Vec<&[u8]> = args.iter().skip(1).collect();
-    let all =
-        requested.iter().any(|name| is_keyword(name, "all") || is_keyword(name, "everything"));
-    let default = requested.is_empty() || requested.iter().any(|name| is_keyword(name, "default"));
-    let named: Vec<bool> = SECTIONS
-        .iter()
-        .map(|section| requested.iter().any(|name| is_keyword(name, section.name)))
-        .collect();
-    let chosen = move |(index, section): &(usize, &InfoSection)| {
-        all || default && section.is_default || named[*index]
+    let has = move |wanted: &str| args.iter().skip(1).any(|name| is_keyword(name, wanted));
+    let (all, default) = (has("all") || has("everything"), args.len() == 1 || has("default"));
+    SECTIONS.iter().filter(move |section| all || default && section.is_default || has(section.name))
+}
+
+/// How much of the cores' metrics the requested sections show, if any.
+fn needed_detail(args: Args<'_>) -> Option<StatsDetail> {
+    let detail = |section: &InfoSection| match section.write {
+        SectionWriter::Shared(_) => None,
+        SectionWriter::Metrics(detail, _) => Some(detail),
     };
-    SECTIONS.iter().enumerate().filter(chosen).map(|(_, section)| section)
+    selected_sections(args).filter_map(detail).max()
 }
 
-fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    Ok(StartOutcome::FanOut)
+fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    if needed_detail(call.args).is_some() {
+        return Ok(StartOutcome::FanOut);
+    }
+    let text = InfoContext::new(core, (), call.now).text(selected_sections(call.args), None);
+    call.reply.verbatim("txt", text.as_bytes());
+    Ok(StartOutcome::Replied)
 }
 
-pub(super) fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    report_stats(core, needed_detail(call.args).unwrap_or(StatsDetail::Basic), call.now)
+}
+
+/// A core's report of its metrics.
+pub(super) fn report_stats(core: &mut Core, detail: StatsDetail, now: TurnTime) -> CoreReport {
     // Brings `rdb_changes_since_last_save` up to date.
     core.publish_write_count();
     CoreReport {
         core: core.id(),
-        payload: ReportPayload::Stats(Box::new(core.stats_snapshot(call.now))),
+        payload: ReportPayload::Stats(Box::new(core.stats_snapshot_with(detail, now))),
     }
 }
 
 fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    let cores = reports.len();
-    let metrics = StatsSnapshot::merge_reports(reports);
-    let node =
-        InfoContext { shared: core.shared(), config: core.config(), metrics, cores, now: call.now };
-    reply.verbatim("txt", node.text(selected_sections(call.args)).as_bytes());
+    let node = InfoContext::new(core, StatsSnapshot::merge_reports(reports), call.now);
+    reply.verbatim("txt", node.text(selected_sections(call.args), Some(&node)).as_bytes());
 }
 
 impl InfoContext<'_> {
     /// The text of all sections.
     #[must_use]
     pub fn all_sections_text(&self) -> String {
-        self.text(SECTIONS.iter())
+        self.text(SECTIONS.iter(), Some(self))
+    }
+}
+
+impl<'a, Metrics> InfoContext<'a, Metrics> {
+    fn new(core: &'a Core, metrics: Metrics, now: TurnTime) -> Self {
+        Self {
+            shared: core.shared(),
+            config: core.config(),
+            metrics,
+            cores: core.cores().into(),
+            now,
+        }
     }
 
-    fn text(&self, sections: impl Iterator<Item = &'static InfoSection>) -> String {
-        let mut text = String::with_capacity(4096);
+    fn text(
+        &self,
+        sections: impl Iterator<Item = &'static InfoSection>,
+        with_metrics: Option<&InfoContext<'_>>,
+    ) -> String {
+        let Self { shared, config, cores, now, .. } = *self;
+        let mut text = String::with_capacity(if with_metrics.is_some() { 8192 } else { 1024 });
         for section in sections {
-            if !text.is_empty() {
-                text.push_str("\r\n");
+            text.extend([if text.is_empty() { "# " } else { "\r\n# " }, section.title, "\r\n"]);
+            match section.write {
+                SectionWriter::Shared(write) => {
+                    write(&InfoContext { shared, config, metrics: (), cores, now }, &mut text);
+                }
+                SectionWriter::Metrics(_, write) => {
+                    write(with_metrics.expect("the cores have reported"), &mut text);
+                }
             }
-            let _ = write!(text, "# {}\r\n", section.title);
-            (section.write)(self, &mut text);
         }
         text
     }
@@ -213,5 +249,21 @@ mod tests {
         assert_eq!(names("INFO all").len(), SECTIONS.len());
         assert!(names("INFO default commandstats").contains(&"commandstats"));
         assert!(names("INFO nothing").is_empty());
+    }
+
+    #[test]
+    fn a_section_alone_has_the_same_fields_as_among_all() {
+        // The cores report less for it, or nothing.
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
+        let mut names = |section: &str| -> Vec<String> {
+            let info = fixture.call(client, &format!("INFO {section}"));
+            info.lines().filter_map(|line| Some(line.split_once(':')?.0.to_owned())).collect()
+        };
+        // It adds the lines about itself.
+        names("everything");
+        let alone: Vec<String> = SECTIONS.iter().flat_map(|section| names(section.name)).collect();
+        assert_eq!(alone, names("everything"));
+        assert!(!fixture.call(client, "INFO stats").contains("total_commands_processed:0"));
     }
 }

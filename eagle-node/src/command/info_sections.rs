@@ -13,49 +13,67 @@ use std::{fmt::Write as _, sync::atomic::Ordering};
 use super::{
     info::{
         InfoContext, InfoSection,
+        SectionWriter::{Metrics, Shared},
         stats::{self, StatRow},
     },
     memory::MemoryFootprint,
     modules,
 };
 use crate::{
-    REDIS_VERSION, acl::log::DenialReason, core::connection::Session,
-    shared::replication::replicas::ReplicaStatus, table::all_rows,
+    REDIS_VERSION,
+    acl::log::DenialReason,
+    core::{connection::Session, metrics::stats::StatsDetail},
+    shared::replication::replicas::ReplicaStatus,
+    table::all_rows,
 };
 
 #[rustfmt::skip]
 pub(super) const SECTIONS: &[InfoSection] = &[
-    InfoSection { name: "server", title: "Server", is_default: true, write: server },
-    InfoSection { name: "clients", title: "Clients", is_default: true, write: clients },
-    InfoSection { name: "memory", title: "Memory", is_default: true, write: memory },
-    InfoSection { name: "persistence", title: "Persistence", is_default: true, write: persistence },
-    InfoSection { name: "stats", title: "Stats", is_default: true, write: stats },
-    InfoSection { name: "replication", title: "Replication", is_default: true, write: replication },
-    InfoSection { name: "cpu", title: "CPU", is_default: true, write: cpu },
-    InfoSection { name: "modules", title: "Modules", is_default: true, write: modules::write_info },
+    InfoSection { name: "server", title: "Server", is_default: true,
+        write: Shared(server) },
+    InfoSection { name: "clients", title: "Clients", is_default: true,
+        write: Metrics(StatsDetail::Basic, clients) },
+    InfoSection { name: "memory", title: "Memory", is_default: true,
+        write: Metrics(StatsDetail::Basic, memory) },
+    InfoSection { name: "persistence", title: "Persistence", is_default: true,
+        write: Metrics(StatsDetail::Counters, persistence) },
+    InfoSection { name: "stats", title: "Stats", is_default: true,
+        write: Metrics(StatsDetail::Counters, stats) },
+    InfoSection { name: "replication", title: "Replication", is_default: true,
+        write: Shared(replication) },
+    InfoSection { name: "cpu", title: "CPU", is_default: true,
+        write: Shared(cpu) },
+    InfoSection { name: "modules", title: "Modules", is_default: true,
+        write: Shared(modules::write_info) },
     InfoSection { name: "commandstats", title: "Commandstats", is_default: false,
-        write: commandstats },
-    InfoSection { name: "errorstats", title: "Errorstats", is_default: true, write: errorstats },
+        write: Metrics(StatsDetail::Counters, commandstats) },
+    InfoSection { name: "errorstats", title: "Errorstats", is_default: true,
+        write: Metrics(StatsDetail::Basic, errorstats) },
     InfoSection { name: "latencystats", title: "Latencystats", is_default: false,
-        write: latencystats },
-    InfoSection { name: "cluster", title: "Cluster", is_default: true, write: cluster },
-    InfoSection { name: "keyspace", title: "Keyspace", is_default: true, write: keyspace },
+        write: Metrics(StatsDetail::Latencies, latencystats) },
+    InfoSection { name: "cluster", title: "Cluster", is_default: true,
+        write: Shared(cluster) },
+    InfoSection { name: "keyspace", title: "Keyspace", is_default: true,
+        write: Metrics(StatsDetail::Basic, keyspace) },
 ];
 
 /// Writes a `name:value` line.
 fn write_field(text: &mut String, name: &str, value: impl std::fmt::Display) {
-    let _ = write!(text, "{name}:{value}\r\n");
+    text.push_str(name);
+    text.push(':');
+    let _ = write!(text, "{value}");
+    text.push_str("\r\n");
 }
 
 /// Writes the field of a statistic that other outputs show too.
 fn write_stat<Source>(text: &mut String, source: &Source, row: &StatRow<Source>) {
     let field = row.info_field.expect("the row has an INFO field");
-    write_field(text, field, (row.get)(source));
+    text.extend([field, ":", itoa::Buffer::new().format((row.get)(source)), "\r\n"]);
 }
 
 /// Writes 0 for fields that do not apply to EagleDB.
 fn write_zeros(text: &mut String, names: &[&str]) {
-    names.iter().for_each(|name| write_field(text, name, 0));
+    names.iter().for_each(|name| text.extend([name, ":0\r\n"]));
 }
 
 /// Formats a byte count in Redis' human-readable form.
@@ -70,14 +88,14 @@ fn human_bytes(count: u64) -> String {
 /// Writes a byte count and its `_human` field.
 fn write_bytes(text: &mut String, name: &str, count: u64) {
     write_field(text, name, count);
-    write_field(text, &format!("{name}_human"), human_bytes(count));
+    text.extend([name, "_human:", &human_bytes(count), "\r\n"]);
 }
 
 fn ratio(a: u64, b: u64) -> f64 {
     if b == 0 { 0.0 } else { a as f64 / b as f64 }
 }
 
-fn server(node: &InfoContext<'_>, text: &mut String) {
+fn server(node: &InfoContext<'_, ()>, text: &mut String) {
     // Redis' LRU clock is 24 bits of seconds.
     const LRU_MASK: u64 = (1 << 24) - 1;
     let (shared, config) = (node.shared, node.config);
@@ -471,7 +489,7 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "patches_folded", metrics.shard.merged_patches);
 }
 
-fn replication(node: &InfoContext<'_>, text: &mut String) {
+fn replication(node: &InfoContext<'_, ()>, text: &mut String) {
     let primary = node.shared.reported_primary(node.config, node.shared.cluster.group_service());
     match primary.split_once(' ') {
         None => write_field(text, "role", "master"),
@@ -524,7 +542,7 @@ fn replication(node: &InfoContext<'_>, text: &mut String) {
 }
 
 /// Writes the state of the link to the primary.
-fn primary_link_lines(node: &InfoContext<'_>, host: &str, port: &str, text: &mut String) {
+fn primary_link_lines(node: &InfoContext<'_, ()>, host: &str, port: &str, text: &mut String) {
     let (link, replica) = (node.shared.primary_link.status(), &node.config.replica);
     let seconds_since = |then_ms: u64| match then_ms {
         0 => -1,
@@ -568,7 +586,7 @@ fn primary_link_lines(node: &InfoContext<'_>, host: &str, port: &str, text: &mut
 }
 
 /// There is no main thread, so its fields report the total of all cores.
-fn cpu(node: &InfoContext<'_>, text: &mut String) {
+fn cpu(node: &InfoContext<'_, ()>, text: &mut String) {
     let seconds = |us: u64| format!("{:.6}", us as f64 / 1e6);
     let shared = node.shared;
     let system = seconds(shared.cpu_system_us.load(Ordering::Relaxed));
@@ -621,7 +639,7 @@ fn latencystats(node: &InfoContext<'_>, text: &mut String) {
     }
 }
 
-fn cluster(node: &InfoContext<'_>, text: &mut String) {
+fn cluster(node: &InfoContext<'_, ()>, text: &mut String) {
     write_field(text, "cluster_enabled", u8::from(node.config.cluster.is_enabled));
 }
 

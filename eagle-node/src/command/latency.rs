@@ -15,7 +15,7 @@ use crate::{
         call::{
             CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, reply_help as write_help,
         },
-        metrics::stats::StatsSnapshot,
+        metrics::stats::{StatsDetail, StatsSnapshot},
         rpc::report::{CoreReport, ReportPayload},
     },
     engine::{
@@ -37,7 +37,11 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("latency|help", NodeHandler::Local(help)),
     (
         "latency|histogram",
-        NodeHandler::AllCores { begin, per_core: info::per_core, merge: histogram },
+        NodeHandler::AllCores {
+            begin,
+            per_core: |core, call| info::report_stats(core, StatsDetail::Latencies, call.now),
+            merge: histogram,
+        },
     ),
     ("latency|history", NodeHandler::AllCores { begin, per_core, merge: history }),
     ("latency|latest", NodeHandler::AllCores { begin, per_core, merge: latest }),

@@ -36,7 +36,7 @@ pub(super) fn group_of(name: &[u8]) -> Option<CommandGroup> {
 }
 
 /// Writes the `INFO modules` section.
-pub(super) fn write_info(_: &InfoContext<'_>, text: &mut String) {
+pub(super) fn write_info(_: &InfoContext<'_, ()>, text: &mut String) {
     for BuiltinModule { name, version, .. } in MODULES {
         let _ = write!(
             text,

@@ -15,7 +15,7 @@ use crate::{
         Core,
         metrics::{
             slowlog::CommandLogKind,
-            stats::{DatabaseStats, RecoveryStats, StatsSnapshot},
+            stats::{DatabaseStats, RecoveryStats, StatsDetail, StatsSnapshot},
         },
         rpc::report::{CoreReport, ReportPayload},
     },
@@ -27,10 +27,16 @@ impl Core {
     /// A snapshot of this core's stats.
     #[must_use]
     pub fn stats_snapshot(&self, now: TurnTime) -> StatsSnapshot {
+        self.stats_snapshot_with(StatsDetail::Latencies, now)
+    }
+
+    /// The same, without what exceeds this level of detail.
+    pub(crate) fn stats_snapshot_with(&self, detail: StatsDetail, now: TurnTime) -> StatsSnapshot {
+        let pool_file = self.shard().pool_file().filter(|_| detail >= StatsDetail::Counters);
         let (storage, syncs_in_flight) = self.engine.storage_stats();
         let largest = self.sessions.largest_buffers();
         StatsSnapshot {
-            stats: self.stats().clone(),
+            stats: self.stats().copy(detail),
             rates: self.stats().rates(),
             shard: self.shard().stats,
             usage: self.shard().usage(),
@@ -56,7 +62,7 @@ impl Core {
             extent_bytes: self.shard().config().extent_size as u64,
             snapshot_pinned_bytes: self.shard().snapshot_pinned_bytes(),
             pool_bytes: self.shard().pool_file_bytes(),
-            pool_allocated_bytes: self.shard().pool_file().map_or(0, PoolFile::allocated_bytes),
+            pool_allocated_bytes: pool_file.map_or(0, PoolFile::allocated_bytes),
             has_storage_failed: self.engine.has_storage_failed(),
             lacks_storage_space: self.engine.lacks_storage_space(),
             lacks_memory: self.shard().free_memory_bytes() < 0

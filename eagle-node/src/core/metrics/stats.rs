@@ -64,6 +64,16 @@ impl CommandStats {
     }
 }
 
+/// How much a snapshot of the stats has. Each level includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StatsDetail {
+    Basic,
+    /// The counters of each command, and the pool's disk space, which takes a system call.
+    Counters,
+    /// The histogram of each command.
+    Latencies,
+}
+
 /// One core's counters since startup or `CONFIG RESETSTAT`.
 #[derive(Clone, Debug)]
 pub struct CoreStats {
@@ -185,6 +195,25 @@ impl CoreStats {
         for (code, by_command) in &other.errors {
             let own = self.errors.entry(code.clone()).or_default();
             by_command.iter().for_each(|(row, count)| *own.entry(*row).or_default() += count);
+        }
+    }
+
+    /// A copy whose tables by command are empty unless this level of detail has them.
+    pub(crate) fn copy(&self, detail: StatsDetail) -> Self {
+        let has = |level| detail >= level;
+        Self {
+            commands: if has(StatsDetail::Counters) { self.commands.clone() } else { Vec::new() },
+            latencies: if has(StatsDetail::Latencies) {
+                self.latencies.clone()
+            } else {
+                Vec::new()
+            },
+            request_waits: self.request_waits.clone(),
+            message_waits: self.message_waits.clone(),
+            lock_fallbacks: self.lock_fallbacks.clone(),
+            errors: self.errors.clone(),
+            rates: self.rates.clone(),
+            ..*self
         }
     }
 
