@@ -308,7 +308,7 @@ impl ConfigBuilder {
             let resets = values.iter().any(Vec::is_empty);
             let adds =
                 row.format.accumulates() && !resets && self.appends_save_point(source, depth);
-            let value = if adds { [row.get(&mut self.config), value].join(&b' ') } else { value };
+            let value = if adds { [row.get(&self.config), value].join(&b' ') } else { value };
             row.set(&mut self.config, &value)
         });
         set.map_err(|error| hints::invalid_value(row, &values.concat(), error))?;

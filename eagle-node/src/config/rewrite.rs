@@ -217,11 +217,8 @@ fn directive_lines(row: &DirectiveSpec, config: &Config, is_named: bool) -> Vec<
     if matches!(row.format, ValueFormat::OutputLimits) {
         return output_limit_lines(config, is_named);
     }
-    let value = config
-        .values_before_auto_tuning
-        .get(row.name)
-        .cloned()
-        .unwrap_or_else(|| row.get(&mut config.clone()));
+    let value =
+        config.values_before_auto_tuning.get(row.name).cloned().unwrap_or_else(|| row.get(config));
     // A value derived from other directives is not written. An explicit `sync`, `appendonly` or
     // search setting always is, because the derived value might differ.
     let is_default = match row.field {
@@ -231,7 +228,7 @@ fn directive_lines(row: &DirectiveSpec, config: &Config, is_named: bool) -> Vec<
             return Vec::new();
         }
         ConfigField::Sync | ConfigField::AppendOnly | ConfigField::Search(_) => false,
-        _ => value == row.get(&mut Config::default()),
+        _ => value == row.get(&Config::default()),
     };
     if is_default && !is_named {
         return Vec::new();

@@ -131,14 +131,14 @@ impl Config {
         }
         // `check` rejects `replicaof` in a cluster. But there the cluster itself has set the node's
         // primary, so it is left out of the check.
-        let mut candidate = changed.clone();
-        candidate.replica.primary.clear();
-        candidate.check().map_err(|(name, reason)| {
+        let primary = std::mem::take(&mut changed.replica.primary);
+        changed.check().map_err(|(name, reason)| {
             ConfigSetError::Rejected(
                 name.as_bytes().to_vec(),
                 SetFailure::InvalidValue(DirectiveError::NotAvailable(reason)),
             )
         })?;
+        changed.replica.primary = primary;
         Ok(changed)
     }
 
@@ -153,11 +153,10 @@ impl Config {
     /// echoed in the client's spelling. Matching is case-insensitive.
     #[must_use]
     pub fn get_matching(&self, patterns: &[&[u8]]) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let mut config = self.clone();
         let mut found: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
         let mut add = |name: &[u8], row: &DirectiveSpec| {
             if !found.iter().any(|(earlier, _)| earlier.eq_ignore_ascii_case(name)) {
-                found.push((name.to_vec(), row.get(&mut config)));
+                found.push((name.to_vec(), row.get(self)));
             }
         };
         for pattern in patterns {
@@ -186,7 +185,7 @@ impl Config {
     #[must_use]
     pub fn value(&self, name: &str) -> String {
         let row = table::find(name.as_bytes()).expect("a directive of the table");
-        String::from_utf8_lossy(&row.get(&mut self.clone())).into_owned()
+        String::from_utf8_lossy(&row.get(self)).into_owned()
     }
 
     /// The named directives that have no effect, for logging.

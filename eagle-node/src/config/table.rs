@@ -6,9 +6,23 @@
 //! echoed, and a startup log message says so. `unsupported` ones name a feature that EagleDB lacks,
 //! so they accept only the value that turns it off. Directives are defined nowhere else.
 
+/// The [`FieldAccessor`] for a field of [`Config`].
+macro_rules! field {
+    ($($name:ident).+) => {
+        super::FieldAccessor {
+            get: |config| &config.$($name).+,
+            get_mut: |config| &mut config.$($name).+,
+        }
+    };
+}
+
 mod inert;
 mod modules;
 mod rows;
+
+use std::sync::LazyLock;
+
+use ahash::AHashMap;
 
 use self::{inert::INERT, modules::MODULES, rows::EFFECTIVE};
 use super::{
@@ -63,7 +77,20 @@ pub struct DirectiveSpec {
     pub long_doc: &'static str,
 }
 
-type FieldAccessor<T> = fn(&mut Config) -> &mut T;
+/// Reads and writes a field of [`Config`].
+#[derive(Debug)]
+pub struct FieldAccessor<T> {
+    get: fn(&Config) -> &T,
+    get_mut: fn(&mut Config) -> &mut T,
+}
+
+impl<T> Clone for FieldAccessor<T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T> Copy for FieldAccessor<T> {}
 
 /// Where a directive's value is stored.
 #[derive(Clone, Copy, Debug)]
@@ -265,31 +292,34 @@ impl DirectiveSpec {
             (_, DirectiveValue::Choice(index)) if self.has_effect() => {
                 self.store_choice(config, index);
             }
-            (ConfigField::Flag(accessor), DirectiveValue::Flag(flag)) => *accessor(config) = flag,
-            (ConfigField::U16(accessor), DirectiveValue::Number(number)) => {
-                *accessor(config) = narrow(number);
+            (ConfigField::Flag(field), DirectiveValue::Flag(flag)) => {
+                *(field.get_mut)(config) = flag
             }
-            (ConfigField::U32(accessor), DirectiveValue::Number(number)) => {
-                *accessor(config) = narrow(number);
+            (ConfigField::U16(field), DirectiveValue::Number(number)) => {
+                *(field.get_mut)(config) = narrow(number);
             }
-            (ConfigField::U64(accessor), DirectiveValue::Number(number)) => {
-                *accessor(config) = narrow(number);
+            (ConfigField::U32(field), DirectiveValue::Number(number)) => {
+                *(field.get_mut)(config) = narrow(number);
             }
-            (ConfigField::I64(accessor), DirectiveValue::Number(number)) => {
-                *accessor(config) = number;
+            (ConfigField::U64(field), DirectiveValue::Number(number)) => {
+                *(field.get_mut)(config) = narrow(number);
             }
-            (ConfigField::Text(accessor), DirectiveValue::Text(text)) => {
-                *accessor(config) = String::from_utf8(text).map_err(|_| DirectiveError::NotUtf8)?;
+            (ConfigField::I64(field), DirectiveValue::Number(number)) => {
+                *(field.get_mut)(config) = number;
+            }
+            (ConfigField::Text(field), DirectiveValue::Text(text)) => {
+                *(field.get_mut)(config) =
+                    String::from_utf8(text).map_err(|_| DirectiveError::NotUtf8)?;
             }
             (ConfigField::Requirepass, DirectiveValue::Text(text)) => {
                 config.acl = config.acl.with_password(&text).into();
                 config.requirepass.0 = text;
             }
-            (ConfigField::Redacted(accessor), DirectiveValue::Text(text)) => {
-                accessor(config).0 = text;
+            (ConfigField::Redacted(field), DirectiveValue::Text(text)) => {
+                (field.get_mut)(config).0 = text;
             }
-            (ConfigField::Words(accessor), DirectiveValue::Words(words)) => {
-                *accessor(config) = words;
+            (ConfigField::Words(field), DirectiveValue::Words(words)) => {
+                *(field.get_mut)(config) = words;
             }
             (ConfigField::AdminPort, DirectiveValue::Number(number)) => {
                 (config.admin_port, config.admin_port_is_explicit) = (narrow(number), true);
@@ -314,7 +344,7 @@ impl DirectiveSpec {
     /// Stores the keyword with this index in the directive's field.
     fn store_choice(&self, config: &mut Config, index: usize) {
         match self.field {
-            ConfigField::Choice(accessor) => *accessor(config) = narrow(index),
+            ConfigField::Choice(field) => *(field.get_mut)(config) = narrow(index),
             ConfigField::LogLevel => config.loglevel = LogLevel::ALL[index],
             ConfigField::EvictionPolicy => config.maxmemory_policy = EvictionPolicy::ALL[index],
             ConfigField::Pool => config.pool = PoolMode::ALL[index],
@@ -324,7 +354,7 @@ impl DirectiveSpec {
             ConfigField::Supervision => config.supervised = SupervisorMode::ALL[index],
             ConfigField::OomScoreAdj => config.oom_score_adj = OomScoreAdj::ALL[index],
             ConfigField::Sync => config.sync = Some(SyncMode::ALL[index]),
-            ConfigField::Allowed(accessor) => *accessor(config) = AllowedClients::ALL[index],
+            ConfigField::Allowed(field) => *(field.get_mut)(config) = AllowedClients::ALL[index],
             field => unreachable!("{}: {field:?} cannot hold a keyword", self.name),
         }
     }
@@ -344,23 +374,22 @@ impl DirectiveSpec {
         Ok(())
     }
 
-    /// The value as `CONFIG GET` shows it. `config` is not modified; it is `&mut` because each
-    /// field has a single, mutable accessor.
+    /// The value as `CONFIG GET` shows it.
     #[must_use]
-    pub fn get(&self, config: &mut Config) -> Vec<u8> {
+    pub fn get(&self, config: &Config) -> Vec<u8> {
         let value = match self.field {
-            ConfigField::Flag(accessor) => DirectiveValue::Flag(*accessor(config)),
-            ConfigField::U16(accessor) => DirectiveValue::Number(i64::from(*accessor(config))),
-            ConfigField::U32(accessor) => DirectiveValue::Number(i64::from(*accessor(config))),
-            ConfigField::U64(accessor) => DirectiveValue::Number(narrow(*accessor(config))),
-            ConfigField::I64(accessor) => DirectiveValue::Number(*accessor(config)),
-            ConfigField::Text(accessor) => {
-                DirectiveValue::Text(accessor(config).as_bytes().to_vec())
+            ConfigField::Flag(field) => DirectiveValue::Flag(*(field.get)(config)),
+            ConfigField::U16(field) => DirectiveValue::Number(i64::from(*(field.get)(config))),
+            ConfigField::U32(field) => DirectiveValue::Number(i64::from(*(field.get)(config))),
+            ConfigField::U64(field) => DirectiveValue::Number(narrow(*(field.get)(config))),
+            ConfigField::I64(field) => DirectiveValue::Number(*(field.get)(config)),
+            ConfigField::Text(field) => {
+                DirectiveValue::Text((field.get)(config).as_bytes().to_vec())
             }
             ConfigField::Requirepass => DirectiveValue::Text(config.requirepass.0.clone()),
-            ConfigField::Redacted(accessor) => DirectiveValue::Text(accessor(config).0.clone()),
-            ConfigField::Words(accessor) => DirectiveValue::Words(accessor(config).clone()),
-            ConfigField::Choice(accessor) => DirectiveValue::Choice(usize::from(*accessor(config))),
+            ConfigField::Redacted(field) => DirectiveValue::Text((field.get)(config).0.clone()),
+            ConfigField::Words(field) => DirectiveValue::Words((field.get)(config).clone()),
+            ConfigField::Choice(field) => DirectiveValue::Choice(usize::from(*(field.get)(config))),
             ConfigField::LogLevel => DirectiveValue::Choice(config.loglevel as usize),
             ConfigField::EvictionPolicy => DirectiveValue::Choice(config.maxmemory_policy as usize),
             ConfigField::Pool => DirectiveValue::Choice(config.pool as usize),
@@ -375,10 +404,10 @@ impl DirectiveSpec {
             ConfigField::AdminPort => DirectiveValue::Number(i64::from(config.admin_port)),
             ConfigField::Sync => DirectiveValue::Choice(config.sync() as usize),
             ConfigField::AppendOnly => DirectiveValue::Flag(config.appendonly()),
-            ConfigField::Allowed(accessor) => DirectiveValue::Choice(*accessor(config) as usize),
+            ConfigField::Allowed(field) => DirectiveValue::Choice(*(field.get)(config) as usize),
             ConfigField::OutputLimits => {
                 let classes = [OutputClass::Normal, OutputClass::Replica, OutputClass::PubSub];
-                let limits = &mut config.client_output_buffer_limit;
+                let limits = &mut { config.client_output_buffer_limit };
                 DirectiveValue::OutputLimits(
                     classes.map(|class| (class, *class.limit_mut(limits))).to_vec(),
                 )
@@ -414,8 +443,13 @@ where
 /// Finds a directive by name or alias, case-insensitively.
 #[must_use]
 pub fn find(name: &[u8]) -> Option<&'static DirectiveSpec> {
-    let is = |known: &str| name.eq_ignore_ascii_case(known.as_bytes());
-    TABLE.iter().find(|row| is(row.name) || row.alias.is_some_and(is))
+    static BY_NAME: LazyLock<AHashMap<&[u8], &DirectiveSpec>> = LazyLock::new(|| {
+        let names = |row: &'static DirectiveSpec| {
+            std::iter::once(row.name).chain(row.alias).map(move |name| (name.as_bytes(), row))
+        };
+        TABLE.iter().flat_map(names).collect()
+    });
+    BY_NAME.get(name).or_else(|| BY_NAME.get(&*name.to_ascii_lowercase())).copied()
 }
 
 #[cfg(test)]
@@ -426,7 +460,7 @@ mod tests {
 
     #[test]
     fn names_and_aliases_are_unique_and_lower_case() {
-        // Lookup returns the first match, so a duplicate row would never be found.
+        // Lookup returns one row, so a duplicate row would never be found.
         let mut seen = HashSet::new();
         for row in TABLE {
             for name in std::iter::once(row.name).chain(row.alias) {
@@ -482,7 +516,7 @@ mod tests {
                 row.set(&mut config, value.as_bytes())
                     .unwrap_or_else(|error| panic!("{}: {error}", row.name));
                 let shown = if value == "relative" { "yes" } else { &value };
-                assert_eq!(String::from_utf8(row.get(&mut config)).unwrap(), shown, "{}", row.name);
+                assert_eq!(String::from_utf8(row.get(&config)).unwrap(), shown, "{}", row.name);
             }
         }
     }
@@ -506,7 +540,7 @@ mod tests {
                 ),
                 "{name}"
             );
-            assert_eq!(row.get(&mut config), row.default.as_bytes());
+            assert_eq!(row.get(&config), row.default.as_bytes());
         }
     }
 
@@ -515,9 +549,9 @@ mod tests {
         // An alias refers to the same value. Nothing is stored for a default value.
         let mut config = Config::default();
         let row = find(b"HASH-MAX-ziplist-entries").unwrap();
-        assert_eq!(row.get(&mut config), b"512");
+        assert_eq!(row.get(&config), b"512");
         row.set(&mut config, b"7").unwrap();
-        assert_eq!(row.get(&mut config), b"7");
+        assert_eq!(row.get(&config), b"7");
         row.set(&mut config, b"512").unwrap();
         assert!(config.inert_values.is_empty());
     }

@@ -59,16 +59,16 @@ pub(super) const MODULES: &[DirectiveSpec] = &[
         .long("After how many milliseconds an idle cursor of FT.AGGREGATE is deleted, at the \
                latest."),
     live("bf-error-rate", ValueFormat::Custom(CustomSyntax::Probability), "0.01",
-        ConfigField::Text(|c| &mut c.bloom.error_rate),
+        ConfigField::Text(field!(bloom.error_rate)),
         "false positive rate of new Bloom filters").alias("bf.bloom-fp-rate")
         .long("The false positive rate of a Bloom filter that is created without one. A rate above \
                0.25 counts as 0.25."),
     live("bf-initial-size", ValueFormat::Integer(1, 1 << 30), "100",
-        ConfigField::U32(|c| &mut c.bloom.capacity),
+        ConfigField::U32(field!(bloom.capacity)),
         "capacity of new Bloom filters").alias("bf.bloom-capacity")
         .long("The capacity of a Bloom filter that is created without one."),
     live("bf-expansion-factor", ValueFormat::Integer(0, 32_768), "2",
-        ConfigField::U32(|c| &mut c.bloom.expansion),
+        ConfigField::U32(field!(bloom.expansion)),
         "growth of new Bloom filters when full, 0 for none").alias("bf.bloom-expansion")
         .long("The expansion factor of a Bloom filter that is created without one. With 0, a full \
                filter does not grow."),
