@@ -662,7 +662,7 @@ impl CommandSpec {
     #[must_use]
     pub fn likely_element<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
         match self.group {
-            CommandGroup::Hash | CommandGroup::Set => args.get(2),
+            CommandGroup::Hash | CommandGroup::Set | CommandGroup::Geo => args.get(2),
             // After the score, if there is one.
             CommandGroup::SortedSet => args.get(args.len().checked_sub(1)?),
             _ => None,

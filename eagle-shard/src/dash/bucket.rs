@@ -58,7 +58,7 @@ const _: () = assert!(offset_of!(Bucket, fingerprints) == 0 && offset_of!(Bucket
 const _: () = assert!(offset_of!(Bucket, entries) == 32);
 
 /// A set of entry indexes in one bucket, iterated in ascending order.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(super) struct EntrySet(u32);
 
 impl EntrySet {

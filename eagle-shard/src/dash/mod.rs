@@ -43,7 +43,7 @@ pub use hash::{HashedKey, KeyHash};
 pub use image::ImageLoader;
 pub use word::{ACCESS_BITS, IndexEntry, OFFSET_BITS, TAG_BITS};
 
-use bucket::BUCKET_ENTRIES;
+use bucket::{BUCKET_ENTRIES, Bucket, EntrySet};
 use directory::DirectorySet;
 use hash::HashPosition;
 use image::ImageWriter;
@@ -288,7 +288,10 @@ impl Dash {
 
     /// All entries, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (EntryPos, IndexEntry)> {
-        (0..self.segments.len() as u32).flat_map(|segment| self.segment_entries(SegmentId(segment)))
+        let buckets = (0..).zip(&self.segments).flat_map(|(id, segment)| {
+            (0..).zip(segment.buckets()).map(move |(number, bucket)| (id, number, bucket))
+        });
+        EntryIter { buckets, current: (0, 0, &Bucket::EMPTY), rest: EntrySet::default() }
     }
 
     /// The entries of one segment; none if it does not exist.
@@ -401,6 +404,28 @@ impl Dash {
             Some(segment) if segment.covers(at.position) => Some((at.segment, segment)),
             _ => self.directories.get(at.position).map(|id| (id, &self.segments[id as usize])),
         }
+    }
+}
+
+/// The entries of buckets, each of which comes with its segment and its number there. Unlike with
+/// `flat_map`, the step within a bucket is inlined.
+struct EntryIter<'a, B> {
+    buckets: B,
+    current: (u32, u32, &'a Bucket),
+    rest: EntrySet,
+}
+
+impl<'a, B: Iterator<Item = (u32, u32, &'a Bucket)>> Iterator for EntryIter<'a, B> {
+    type Item = (EntryPos, IndexEntry);
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Self::Item> {
+        while self.rest.is_empty() {
+            self.current = self.buckets.next()?;
+            self.rest = self.current.2.occupied();
+        }
+        let ((segment, bucket, entries), index) = (self.current, self.rest.next()?);
+        Some((EntryPos { segment, bucket, entry_index: index as u8 }, entries.entry(index)))
     }
 }
 

@@ -66,6 +66,16 @@ impl Dash {
         }
     }
 
+    /// Presizes a new index for the elements of a collection, which are all in the first root. It
+    /// gets one segment at most, because the count may include duplicates.
+    pub fn reserve_elements(&mut self, count: usize) {
+        debug_assert!(self.segments.is_empty(), "the index is new");
+        // No larger than it would grow.
+        let size = SIZE_CLASSES[size_class_for(count - count / 8)];
+        let segment = self.add(Segment::empty(0, ROOT_BITS as u8, ROOT_BITS as u8, size));
+        self.directories.init_root(0, segment, 0);
+    }
+
     #[cold]
     pub(super) fn init_root(&mut self, position: HashPosition) -> u32 {
         let segment = self.add(Segment::for_root(position.root_index()));

@@ -21,6 +21,7 @@ pub(crate) mod databases;
 pub(crate) mod digest;
 pub(crate) mod export;
 pub(crate) mod flush;
+pub(crate) mod prefetch;
 mod scan;
 mod slot_keys;
 
@@ -98,7 +99,7 @@ pub(crate) fn offset_of(entry: IndexEntry) -> PoolOffset {
     PoolOffset::from_raw(entry.offset())
 }
 
-/// Compares two keys. Inlined for keys of 8 to 32 bytes, which most are.
+/// Compares two keys. Inlined for keys of 4 to 32 bytes, which most are.
 #[inline(always)]
 pub(crate) fn keys_equal(one: &[u8], other: &[u8]) -> bool {
     if one.len() != other.len() {
@@ -108,6 +109,9 @@ pub(crate) fn keys_equal(one: &[u8], other: &[u8]) -> bool {
         (Some(last), Some(other_last)) if one.len() <= 32 => {
             let words = one.as_chunks::<8>().0.iter().zip(other.as_chunks::<8>().0);
             last == other_last && words.into_iter().all(|(chunk, other)| chunk == other)
+        }
+        (None, None) if one.len() >= 4 => {
+            one.last_chunk::<4>() == other.last_chunk() && one[..4] == other[..4]
         }
         _ => one == other,
     }

@@ -10,7 +10,10 @@ use eagle_pmem::Record;
 use crate::{
     call::{DbId, UnixMs},
     dash::{DashCursor, IndexEntry},
-    keyspace::{FoundKey, offset_of},
+    keyspace::{
+        FoundKey, offset_of,
+        prefetch::{PrefetchIter, scan_prefetched},
+    },
     shard::Shard,
     slot::{SlotBits, SlotId},
     value::{ValueType, fetch::ValueFetcher},
@@ -35,7 +38,8 @@ impl Shard {
         mut emit: impl FnMut(&[u8], &'static str),
     ) -> DashCursor {
         let key_index = &self.databases[usize::from(db.0)].key_index;
-        key_index.scan(cursor, |entry, _| self.emit_unexpired(entry, now, &mut emit))
+        let emit = |entry| self.emit_unexpired(entry, now, &mut emit);
+        scan_prefetched(&self.log, key_index, cursor, emit)
     }
 
     /// Fetches what [`Shard::scan`] or [`Shard::scan_slot`] will read, and returns the next cursor.
@@ -113,7 +117,8 @@ impl Shard {
         mut emit: impl FnMut(&[u8], &'static str) -> ControlFlow<()>,
     ) {
         let mut flow = ControlFlow::Continue(());
-        for (_, entry) in self.databases[usize::from(db.0)].key_index.iter() {
+        let entries = self.databases[usize::from(db.0)].key_index.iter().map(|(_, entry)| entry);
+        for entry in PrefetchIter::new(&self.log, entries, offset_of) {
             self.emit_unexpired(entry, now, &mut |key: &[u8], type_name| {
                 flow = emit(key, type_name);
             });

@@ -431,6 +431,7 @@ impl Shard {
         let id = self.new_collection(type_info.element_order);
         let log = &mut self.log;
         let added = self.collections.change(id, |elements| {
+            elements.reserve(before.len() + entries.clone().count());
             before.for_each(|(item, value)| {
                 elements.put(log, item, value);
             });

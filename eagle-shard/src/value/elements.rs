@@ -53,7 +53,10 @@ use super::{
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     dash::{Dash, DashCursor, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
-    keyspace::{FoundKey, NewValue, keys_equal, offset_of},
+    keyspace::{
+        FoundKey, NewValue, keys_equal, offset_of,
+        prefetch::{PrefetchIter, scan_prefetched},
+    },
     shard::Shard,
 };
 
@@ -165,14 +168,7 @@ impl ElementTable {
         &'s self,
         log: &'s Log,
     ) -> impl Iterator<Item = (PoolOffset, Record<'s>)> {
-        let mut ahead = self.field_index.iter().map(|(_, entry)| offset_of(entry));
-        ahead.by_ref().take(PREFETCH_DISTANCE).for_each(|offset| log.prefetch(offset));
-        self.field_index.iter().map(move |(_, entry)| {
-            if let Some(offset) = ahead.next() {
-                log.prefetch(offset);
-            }
-            (offset_of(entry), log.read(offset_of(entry)))
-        })
+        PrefetchIter::new(log, self.offsets(), |at| at).map(|at| (at, log.read(at)))
     }
 
     /// The ordered index.
@@ -214,19 +210,18 @@ impl ElementTable {
     /// Adds an element's record to the ordered index.
     #[inline]
     fn index_element(&mut self, log: &Log, offset: PoolOffset) {
-        if let Some(tree) = &mut self.ordered_index
+        if self.ordered_index.is_some()
             && let record = log.read(offset)
             && self.order.is_in_ordered_index(record)
         {
             let key = self.order.rank_key(record.key(), record.value());
-            let ranked = TreeEntry::new(key, offset);
-            if self.order != ElementOrder::Position {
-                return tree.insert(ranked, &compare(log, record.key()));
-            }
-            let weight = self.item_count(log, record);
+            let entry = TreeEntry::new(key, offset).with_weight(self.item_count(log, record));
             self.adjust_loose_count(record.tag(), 1);
             let tree = self.ordered_index.as_mut().expect("it is there");
-            tree.insert(ranked.with_weight(weight), &compare(log, record.key()));
+            let probe = TreeProbe { key, compare: &compare(log, record.key()) };
+            // A planner has fetched what a search from the root compares.
+            let path = if log.has_cold_data() { tree.find(probe) } else { tree.find_gap(probe) };
+            tree.insert(path, entry);
         }
     }
 
@@ -244,8 +239,9 @@ impl ElementTable {
             let (by_item, by_offset) =
                 (compare(log, record.key()), |other| (other != offset).cmp(&false));
             let compare: &dyn Fn(_) -> _ = if is_first { &by_offset } else { &by_item };
-            let removed = tree.remove(TreeProbe { key, compare });
-            debug_assert_eq!(removed.map(TreeEntry::offset), Some(offset));
+            let path = tree.find_entry(TreeProbe { key, compare }, offset);
+            debug_assert!(path.is_some(), "the element is in the ordered index");
+            path.into_iter().for_each(|path| tree.remove(path));
             self.adjust_loose_count(record.tag(), -1);
         }
     }
@@ -335,7 +331,7 @@ impl ElementTable {
         cursor: DashCursor,
         mut emit: impl FnMut(Record<'l>),
     ) -> DashCursor {
-        self.field_index.scan(cursor, |entry, _| emit(log.read(offset_of(entry))))
+        scan_prefetched(log, &self.field_index, cursor, |entry| emit(log.read(offset_of(entry))))
     }
 
     /// Scans buckets into `slice` until it has at least `elements` records or `bytes` bytes.
@@ -373,6 +369,11 @@ impl ElementTable {
             (sampled, bytes) = (sampled + 1, bytes + record.stored_bytes());
         }
         self.bytes() + bytes * self.field_index.len() / sampled.max(1)
+    }
+
+    /// Prepares a new table for about this many elements.
+    pub(crate) fn reserve(&mut self, elements: usize) {
+        self.field_index.reserve_elements(elements);
     }
 
     /// Sets a field to a value. Space for the record must be reserved. Returns whether the field is
@@ -537,7 +538,9 @@ impl ElementTable {
             && self.order.is_in_ordered_index(record)
         {
             let key = self.order.rank_key(record.key(), record.value());
-            tree.on_moved(TreeProbe { key, compare: &compare(log, record.key()) }, offset);
+            let probe = TreeProbe { key, compare: &compare(log, record.key()) };
+            let path = tree.find_entry(probe, offset_of(entry));
+            tree.on_moved(path.expect("the element is in the ordered index"), offset);
         }
     }
 }

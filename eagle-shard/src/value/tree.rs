@@ -21,11 +21,13 @@ use std::{cmp::Ordering, ops::Range};
 use eagle_pmem::PoolOffset;
 
 mod image;
+mod path;
 mod relocate;
 mod ties;
 
 pub(crate) use image::TreeImageLoader;
 use image::TreeImageWriter;
+use path::{TreeFinger, TreePath};
 pub(crate) use relocate::LeafPos;
 pub(crate) use ties::{TracedOperation, TreeOperation};
 
@@ -97,51 +99,6 @@ pub(crate) struct TreeProbe<'f> {
     pub(crate) compare: &'f dyn Fn(PoolOffset) -> Ordering,
 }
 
-/// Selects the entries to remove.
-#[derive(Clone, Copy)]
-enum RemovalTarget<'f> {
-    /// The entry at a position, if there is one.
-    At(TreeProbe<'f>),
-    /// Up to this many entries from this rank on, within one leaf. Each has weight 1.
-    Ranks(usize, usize),
-}
-
-impl RemovalTarget<'_> {
-    /// The index of the child that holds it.
-    fn choose(&mut self, leaves: &LeafArena, children: &[TreeChild]) -> usize {
-        match self {
-            Self::At(probe) => leaves.choose(children, *probe),
-            Self::Ranks(rank, _) => {
-                let is_before = |child: &&TreeChild| {
-                    let is_before = *rank >= child.len;
-                    *rank -= if is_before { child.len } else { 0 };
-                    is_before
-                };
-                children.iter().take_while(is_before).count()
-            }
-        }
-    }
-
-    /// Their index range in a leaf.
-    fn find(self, entries: &[TreeEntry]) -> Option<Range<usize>> {
-        match self {
-            Self::At(probe) => {
-                let at = probe.position(entries);
-                let is_match = |entry: &&TreeEntry| probe.order(**entry) == Ordering::Equal;
-                entries.get(at).filter(is_match).map(|_| at..at + 1)
-            }
-            Self::Ranks(mut rank, count) => {
-                let at = entries.iter().position(|entry| {
-                    let is_match = rank < entry.weight();
-                    rank = rank.saturating_sub(entry.weight());
-                    is_match
-                })?;
-                Some(at..entries.len().min(at + count))
-            }
-        }
-    }
-}
-
 impl TreeProbe<'_> {
     #[inline]
     fn order(self, entry: TreeEntry) -> Ordering {
@@ -196,6 +153,12 @@ struct TreeLeaf {
     last_checkpoint: u32,
 }
 
+impl TreeLeaf {
+    fn index_of(&self, offset: PoolOffset) -> Option<usize> {
+        self.entries.iter().position(|entry| entry.offset() == offset)
+    }
+}
+
 /// A leaf or branch, with its parent's summary of it.
 struct TreeChild {
     /// The rank key of its first entry.
@@ -226,6 +189,8 @@ pub(crate) struct RankTree {
     leaves: LeafArena,
     root: TreeNode,
     len: usize,
+    /// The most recent first.
+    fingers: Vec<TreeFinger>,
 }
 
 impl LeafArena {
@@ -277,10 +242,9 @@ impl LeafArena {
     }
 
     /// Inserts an entry into a leaf. A full leaf is split, and the new right leaf is returned.
-    fn insert(&mut self, leaf: u32, entry: TreeEntry, probe: TreeProbe<'_>) -> Option<TreeChild> {
+    fn insert(&mut self, leaf: u32, at: usize, entry: TreeEntry) -> Option<TreeChild> {
         self.save_image_before_change(leaf as usize);
         let this = &mut self.all[leaf as usize];
-        let at = probe.position(&this.entries);
         if this.entries.len() < LEAF_MAX {
             let capacity = this.entries.capacity();
             if this.entries.len() == capacity {
@@ -296,16 +260,16 @@ impl LeafArena {
         } else if at == 0 && this.prev == NO_LEAF {
             self.capacity = self.capacity + 1 - this.entries.capacity();
             std::mem::replace(&mut this.entries, vec![entry])
-        } else {
-            let mut right = Vec::with_capacity(LEAF_MAX);
-            right.extend_from_slice(&this.entries[LEAF_MAX / 2..]);
-            this.entries.truncate(LEAF_MAX / 2);
-            if at <= LEAF_MAX / 2 {
-                this.entries.insert(at, entry);
-            } else {
-                right.insert(at - LEAF_MAX / 2, entry);
-            }
+        } else if at <= LEAF_MAX / 2 {
+            // Only the half that gets the entry has spare capacity, as more are likely to follow.
+            let right = this.entries.split_off(LEAF_MAX / 2);
+            this.entries.insert(at, entry);
             right
+        } else {
+            let left: Vec<_> = this.entries.drain(..LEAF_MAX / 2).collect();
+            this.entries.insert(at - LEAF_MAX / 2, entry);
+            self.capacity = self.capacity + left.capacity() - this.entries.capacity();
+            std::mem::replace(&mut this.entries, left)
         };
         let (first, len) = (right[0].key, weight_of(&right));
         Some(TreeChild { first, len, node: TreeNode::Leaf(self.add(leaf, right)) })
@@ -336,7 +300,7 @@ impl RankTree {
     pub(crate) fn new() -> Self {
         let mut leaves = LeafArena::default();
         let leaf = leaves.add(NO_LEAF, Vec::new());
-        Self { leaves, root: TreeNode::Leaf(leaf), len: 0 }
+        Self { leaves, root: TreeNode::Leaf(leaf), len: 0, fingers: Vec::new() }
     }
 
     /// Bulk-loads a tree from sorted entries.
@@ -368,7 +332,7 @@ impl RankTree {
             }
         }
         let root = level.pop().expect("there are entries");
-        Self { leaves, root: root.node, len: root.len }
+        Self { leaves, root: root.node, len: root.len, fingers: Vec::new() }
     }
 
     /// The number of items.
@@ -395,12 +359,13 @@ impl RankTree {
         size_of::<Self>()
             + self.leaves.capacity * size_of::<TreeEntry>()
             + self.leaves.all.len() * leaf
+            + self.fingers.capacity() * size_of::<TreeFinger>()
     }
 
-    /// Inserts an entry at a position that must be free.
-    pub(crate) fn insert(&mut self, entry: TreeEntry, compare: &dyn Fn(PoolOffset) -> Ordering) {
-        let probe = TreeProbe { key: entry.key, compare };
-        if let Some(right) = insert(&mut self.leaves, &mut self.root, entry, probe) {
+    /// Inserts an entry at the path to its position, which must be free.
+    pub(crate) fn insert(&mut self, path: TreePath, entry: TreeEntry) {
+        let place = (&path.children[..], path.index.into());
+        if let Some(right) = insert(&mut self.leaves, &mut self.root, place, entry) {
             let left = std::mem::replace(&mut self.root, TreeNode::Branch(Vec::with_capacity(4)));
             let first = self.leaves.first_of(&left).key;
             let left = TreeChild { first, len: self.len + entry.weight() - right.len, node: left };
@@ -409,9 +374,9 @@ impl RankTree {
         self.len += entry.weight();
     }
 
-    /// Removes and returns the entry at a position, if there is one.
-    pub(crate) fn remove(&mut self, probe: TreeProbe<'_>) -> Option<TreeEntry> {
-        self.remove_target(RemovalTarget::At(probe)).map(|(entry, _)| entry)
+    /// Removes an entry.
+    pub(crate) fn remove(&mut self, path: TreePath) {
+        self.remove_in_leaf(path, 1);
     }
 
     /// Removes the entries of these ranks, each of weight 1. Reads no record.
@@ -420,31 +385,28 @@ impl RankTree {
     /// If the ranks are out of bounds.
     pub(crate) fn remove_ranks(&mut self, mut ranks: Range<usize>) {
         while !ranks.is_empty() {
-            let removed = self.remove_target(RemovalTarget::Ranks(ranks.start, ranks.len()));
-            ranks.end -= removed.expect("the rank is that of an item").1;
+            assert!(ranks.end <= self.len, "the ranks are those of items");
+            ranks.end -= self.remove_in_leaf(self.find_rank(ranks.start).0, ranks.len());
         }
     }
 
-    fn remove_target(&mut self, target: RemovalTarget<'_>) -> Option<(TreeEntry, usize)> {
-        let removed = remove(&mut self.leaves, &mut self.root, target)?;
-        self.len -= removed.1;
+    /// Removes up to `count` entries of one leaf, and returns their total weight.
+    fn remove_in_leaf(&mut self, path: TreePath, count: usize) -> usize {
+        let place = (&path.children[..], path.index.into());
+        let removed = remove(&mut self.leaves, &mut self.root, place, count);
+        self.len -= removed;
         while let TreeNode::Branch(children) = &mut self.root
             && children.len() == 1
         {
             self.root = children.pop().expect("one").node;
         }
-        Some(removed)
+        removed
     }
 
-    /// Updates the offset of the entry at a position.
-    ///
-    /// # Panics
-    /// If there is none.
-    pub(crate) fn on_moved(&mut self, probe: TreeProbe<'_>, offset: PoolOffset) {
-        let leaf = self.leaf_of(probe);
-        let entries = &mut self.leaves.get_mut(leaf).entries;
-        let at = probe.position(entries);
-        entries[at] = entries[at].with_offset(offset);
+    /// Updates the offset of an entry.
+    pub(crate) fn on_moved(&mut self, path: TreePath, offset: PoolOffset) {
+        let leaf = self.leaf_at(&path).expect("the path is current");
+        self.set_offset(LeafPos { leaf, index: path.index.into() }, offset);
     }
 
     /// Sets the weight of the entry at a position.
@@ -506,24 +468,9 @@ impl RankTree {
     }
 
     /// Locates a rank: its leaf, the entry's index in the leaf, and the item's index in the entry.
-    fn locate_rank(&self, mut rank: usize) -> (u32, usize, usize) {
-        let (mut node, mut len) = (&self.root, self.len);
-        loop {
-            match node {
-                TreeNode::Leaf(leaf) => {
-                    let entries = &self.leaves.get(*leaf).entries;
-                    if len == entries.len() {
-                        return (*leaf, rank, 0);
-                    }
-                    let (at, within) = locate(entries, len, rank, |entry| entry.weight());
-                    return (*leaf, at, within);
-                }
-                TreeNode::Branch(children) => {
-                    let (at, within) = locate(children, len, rank, |child| child.len);
-                    (node, len, rank) = (&children[at].node, children[at].len, within);
-                }
-            }
-        }
+    fn locate_rank(&self, rank: usize) -> (u32, usize, usize) {
+        let (path, leaf, within) = self.find_rank(rank);
+        (leaf, path.index.into(), within)
     }
 
     /// Iterates forwards from the entry that holds this rank.
@@ -583,15 +530,15 @@ impl RankTree {
 fn insert(
     leaves: &mut LeafArena,
     node: &mut TreeNode,
+    (path, index): (&[u8], usize),
     entry: TreeEntry,
-    probe: TreeProbe<'_>,
 ) -> Option<TreeChild> {
     let children = match node {
-        TreeNode::Leaf(leaf) => return leaves.insert(*leaf, entry, probe),
+        TreeNode::Leaf(leaf) => return leaves.insert(*leaf, index, entry),
         TreeNode::Branch(children) => children,
     };
-    let at = leaves.choose(children, probe);
-    let new = insert(leaves, &mut children[at].node, entry, probe);
+    let at = usize::from(path[0]);
+    let new = insert(leaves, &mut children[at].node, (&path[1..], index), entry);
     let child = &mut children[at];
     child.len += entry.weight();
     child.first = child.first.min(entry.key);
@@ -608,30 +555,25 @@ fn insert(
     Some(TreeChild { first: right[0].first, len, node: TreeNode::Branch(right) })
 }
 
-/// Removes entries below a node, which may become empty. Returns the first of them and their total
-/// weight.
+/// Removes up to `count` entries of one leaf below a node, which may become empty. Returns their
+/// total weight.
 fn remove(
     leaves: &mut LeafArena,
     node: &mut TreeNode,
-    mut target: RemovalTarget<'_>,
-) -> Option<(TreeEntry, usize)> {
+    (path, index): (&[u8], usize),
+    count: usize,
+) -> usize {
     let children = match node {
         TreeNode::Leaf(leaf) => {
             let entries = &mut leaves.get_mut(*leaf).entries;
-            let found = target.find(entries)?;
-            if found.len() == 1 {
-                let removed = entries.remove(found.start);
-                return Some((removed, removed.weight()));
-            }
-            let removed = (entries[found.start], weight_of(&entries[found.clone()]));
-            entries.drain(found);
-            return Some(removed);
+            let end = entries.len().min(index + count);
+            return entries.drain(index..end).map(TreeEntry::weight).sum();
         }
         TreeNode::Branch(children) => children,
     };
-    let at = target.choose(leaves, children);
-    let removed = remove(leaves, &mut children[at].node, target)?;
-    children[at].len -= removed.1;
+    let at = usize::from(path[0]);
+    let removed = remove(leaves, &mut children[at].node, (&path[1..], index), count);
+    children[at].len -= removed;
     if children[at].len == 0 {
         if let TreeNode::Leaf(leaf) = children.remove(at).node {
             leaves.remove(leaf);
@@ -649,7 +591,7 @@ fn remove(
             merge(leaves, &mut children[left], right);
         }
     }
-    Some(removed)
+    removed
 }
 
 /// Whether two neighbours are small enough to merge.

@@ -10,7 +10,7 @@ use crate::{
         first_key_at,
     },
     error::Error,
-    keyspace::change::KeyEvent,
+    keyspace::{change::KeyEvent, keys_equal},
     shard::Shard,
     spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads},
     tiering::PlannedValue,
@@ -79,7 +79,7 @@ fn for_each_match(
     list.for_each_list_item(if is_reverse { len - 1 } else { 0 }, is_reverse, |item| {
         let index = if is_reverse { len - 1 - visited } else { visited };
         visited += 1;
-        if item == wanted {
+        if keys_equal(item, wanted) {
             emit(index)?;
         }
         if visited == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -185,12 +185,13 @@ fn write_claimed_list(
     reply: &mut Reply<'_>,
 ) {
     reply.array(claimed.len());
-    for id in claimed {
-        match stream.entry(*id) {
-            Some(fields) if !just_ids => range::write_entry(*id, &fields, reply),
-            _ => ids::write(*id, reply),
-        }
+    if just_ids {
+        return claimed.iter().for_each(|id| ids::write(*id, reply));
     }
+    stream.for_each_entry(claimed, |id, fields| match fields {
+        Some(fields) => range::write_entry(id, &fields, reply),
+        None => ids::write(id, reply),
+    });
 }
 
 /// The options of `XCLAIM`.
@@ -391,19 +392,17 @@ fn xautoclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (mut stream, now_ms) = (shard.stream(Some(found))?, call.now.0);
     let is_new = stream.consumer(group, call.arg(3)?).is_none();
     let mut consumer = claiming_consumer(&mut stream, &mut group, call)?;
-    let AutoclaimScan { claimed, deleted, next, .. } =
+    let AutoclaimScan { mut claimed, deleted, next, .. } =
         scan_pending(&stream, group, (from, count), idle_ms_min, now_ms);
-    deleted.iter().for_each(|id| stream.remove_pending(group, *id));
-    for (id, pending) in &claimed {
+    deleted.iter().for_each(|id| _ = stream.remove_pending(group, *id));
+    for (_, pending) in &mut claimed {
         let delivery_count = pending.delivery_count_after(u64::from(!just_ids));
         let (number, delivered_ms) = (consumer.number, now_ms);
-        stream.set_pending(
-            group,
-            *id,
-            PendingEntry { consumer: number, delivered_ms, delivery_count, release_order: 0 },
-        );
+        *pending =
+            PendingEntry { consumer: number, delivered_ms, delivery_count, release_order: 0 };
         consumer.active_ms = Some(now_ms);
     }
+    stream.set_all_pending(group, &claimed);
     stream.set_consumer(group, call.arg(3)?, consumer);
     let (reply_start, reply) = (call.reply.out.len(), &mut call.reply);
     reply.array(3);
@@ -442,6 +441,10 @@ fn fetch_claims(
         } else {
             stream.remove_pending(group, *id);
         }
+    }
+    // The reply reads on after each claimed entry.
+    for id in ids {
+        range::fetch(&stream, (*id, StreamId::MAX), false, ids.len().min(2));
     }
     stream.set_group(call.arg(2)?, group);
     stream.set_consumer(group, call.arg(3)?, consumer);

@@ -146,7 +146,7 @@ fn delete_entry(
 ) -> i64 {
     if policy == RefPolicy::DelRef {
         // This also applies if the entry was deleted earlier.
-        groups.iter().for_each(|(_, group)| stream.remove_pending(*group, id));
+        groups.iter().for_each(|(_, group)| _ = stream.remove_pending(*group, id));
     }
     if policy == RefPolicy::Acked && stream.is_needed_by_group(id, groups) {
         return STILL_REFERENCED;
@@ -228,7 +228,7 @@ fn plan_delete_all(
     let (groups, acked) = (stream.all_groups(), group.and_then(|name| stream.group(name)));
     for id in ids {
         _ = stream.contains(id);
-        acked.into_iter().for_each(|group| stream.remove_pending(group, id));
+        acked.into_iter().for_each(|group| _ = stream.remove_pending(group, id));
         delete_entry(&mut stream, id, policy, &groups);
     }
     stream.set_metadata(stream.metadata());

@@ -68,8 +68,7 @@ fn xack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.args.from(3).iter().map(|text| ids::parse(text, 0)).collect::<Result<Vec<_>, _>>()?;
     let mut acked = 0;
     for id in ids {
-        acked += i64::from(stream.pending(group, id).is_some());
-        stream.remove_pending(group, id);
+        acked += i64::from(stream.remove_pending(group, id));
     }
     let changes = stream.into_changes();
     apply_changes(shard, call, key, found, &changes)?;

@@ -528,7 +528,8 @@ fn deliver(
             if !request.no_ack && ids.len() > claimed {
                 consumer.active_ms = Some(now_ms);
                 let pending = PendingEntry { delivery_count: 1, ..pending };
-                ids[claimed..].iter().for_each(|id| stream.set_pending(group, *id, pending));
+                let all: Vec<_> = ids[claimed..].iter().map(|id| (*id, pending)).collect();
+                stream.set_all_pending(group, &all);
             }
         }
         reply.set_deferred_array(header, ids.len());

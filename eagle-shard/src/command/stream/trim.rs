@@ -279,7 +279,7 @@ impl TrimSpec {
         });
         for id in &removed {
             stream.remove(*id);
-            groups.iter().for_each(|(_, group)| stream.remove_pending(*group, *id));
+            groups.iter().for_each(|(_, group)| _ = stream.remove_pending(*group, *id));
         }
         removed
     }

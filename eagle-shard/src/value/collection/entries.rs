@@ -8,8 +8,9 @@
 //! (`CollectionType::items_per_entry` is 1), values are empty. Packed integers are returned as
 //! text, in ascending order.
 
-use std::{borrow::Cow, cmp::Ordering, collections::HashSet, ops::ControlFlow};
+use std::{borrow::Cow, cmp::Ordering, ops::ControlFlow};
 
+use ahash::AHashSet;
 use eagle_pmem::{Log, Record};
 use smallvec::SmallVec;
 
@@ -508,7 +509,7 @@ impl<'a> CollectionView<'a> {
     ) {
         let len = self.len();
         if self.is_multi_record() && count < len / 3 {
-            let mut seen = HashSet::with_capacity(count);
+            let mut seen = AHashSet::with_capacity(count);
             while seen.len() < count {
                 let entry = self.random_entry(rng);
                 if seen.insert(entry.0) && emit(entry).is_break() {

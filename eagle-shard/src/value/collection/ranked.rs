@@ -14,13 +14,14 @@ use super::{
     entries::{CollectionRepr, CollectionView, EntryRef},
     timed::EXPIRY_PREFIX_BYTES,
 };
+use crate::keyspace::prefetch::PrefetchIter;
 use crate::value::{
     PackedLimits,
     elements::ElementFetcher,
     order::{ElementOrder, decode_score, score_key},
     packed::{self, PackedEditor, PackedView},
     patch::PatchBuilder,
-    tree::TreeProbe,
+    tree::{TreeEntry, TreeProbe},
 };
 
 impl PackedLimits {
@@ -269,14 +270,16 @@ impl<'a> CollectionView<'a> {
             }
             CollectionRepr::Large(elements, log) => {
                 let tree = elements.ordered_index();
-                let mut emit = |at| {
-                    let record = log.read(at);
+                let emit = |entry: TreeEntry| {
+                    let record = log.read(entry.offset());
                     emit((record.key(), record.value()))
                 };
                 if is_reverse {
-                    tree.rev_iter_from(rank).try_for_each(|ranked| emit(ranked.offset()))
+                    PrefetchIter::new(log, tree.rev_iter_from(rank), TreeEntry::offset)
+                        .try_for_each(emit)
                 } else {
-                    tree.iter_from(rank).try_for_each(|ranked| emit(ranked.offset()))
+                    PrefetchIter::new(log, tree.iter_from(rank), TreeEntry::offset)
+                        .try_for_each(emit)
                 }
             }
             CollectionRepr::Packed(packed) => {
@@ -289,6 +292,6 @@ impl<'a> CollectionView<'a> {
     }
 }
 
-fn first_key(first: Option<crate::value::tree::TreeEntry>) -> u64 {
+fn first_key(first: Option<TreeEntry>) -> u64 {
     first.map_or(0, |entry| entry.key)
 }

@@ -112,7 +112,7 @@ impl ElementTable {
     }
 
     /// The node of an entry in the ordered index, if it is one.
-    #[inline]
+    #[inline(always)]
     pub(super) fn node<'l>(&self, log: &'l Log, entry: TreeEntry) -> Option<NodeView<'l>> {
         let record = log.read(entry.offset());
         (record.tag() == NODE_TAG).then(|| {
@@ -266,16 +266,7 @@ impl ElementTable {
     ) -> SmallVec<[PlannedRemoval; 2]> {
         let mut plan = SmallVec::new();
         for key in keys {
-            if !node::is_stream_entry_key(key) {
-                // It has its own record, if it exists, so its rank need not be looked up.
-                let field = ElementKey::from_slice(key);
-                plan.push(PlannedRemoval {
-                    field,
-                    deleted: None,
-                    count: 1,
-                    has_deletion_bitmap: false,
-                });
-            } else if let Some((entry, number)) = self.find_entry(log, key).1 {
+            if let Some((entry, number)) = self.find_entry(log, key).1 {
                 self.plan_element(log, entry, number..number + 1, &mut plan);
             }
         }

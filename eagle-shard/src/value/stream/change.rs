@@ -19,7 +19,9 @@ use crate::{
     shard::Shard,
     value::{
         STREAM,
-        elements::{ElementTable, element_bytes_max, sequence::REMOVAL_BYTES_MAX},
+        elements::{
+            ElementTable, PREFETCH_DISTANCE, element_bytes_max, sequence::REMOVAL_BYTES_MAX,
+        },
         large_collection_id,
         node::{self, NodeWriter, SequenceEnd},
         packed::{self, PackedEditor, PackedItems, PackedView},
@@ -347,10 +349,22 @@ impl Shard {
 
 fn change(elements: &mut ElementTable, log: &mut Log, changes: &StreamChanges) {
     let removed = changes.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| &key[..]);
-    let plan = elements.plan_entry_removal(log, removed);
+    // Only entries may share a record.
+    let (mut ahead, is_entry) = (removed.clone(), |key: &&[u8]| node::is_stream_entry_key(key));
+    let plan = elements.plan_entry_removal(log, removed.clone().filter(is_entry));
+    for (nth, key) in removed.filter(|key| !is_entry(key)).enumerate() {
+        if nth % PREFETCH_DISTANCE == 0 {
+            elements.prefetch(log, &mut ahead);
+        }
+        elements.remove(log, key);
+    }
     plan.iter().for_each(|removal| elements.apply_removal(log, removal));
-    for (key, value) in changes {
-        let Some(value) = value else { continue };
+    let written = changes.iter().filter_map(|(key, value)| Some((&key[..], value.as_deref()?)));
+    let mut ahead = written.clone().map(|(key, _)| key);
+    for (nth, (key, value)) in written.enumerate() {
+        if nth % PREFETCH_DISTANCE == 0 {
+            elements.prefetch(log, &mut ahead);
+        }
         let is_loose = node::is_stream_entry_key(key)
             && match elements.get(log, key) {
                 Some(before) => before.tag() == SequenceEnd::Last.loose_tag(),

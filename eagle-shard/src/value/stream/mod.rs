@@ -271,6 +271,30 @@ impl<'a> StreamView<'a> {
         }
     }
 
+    /// Visits the stored entries with these IDs, in this order. Those that follow each other in the
+    /// stream take one search together.
+    pub fn for_each_entry(
+        &self,
+        mut ids: &[StreamId],
+        mut emit: impl FnMut(StreamId, Option<EntryFields<'_>>),
+    ) {
+        while let [first, ..] = *ids {
+            let mut found = 0;
+            self.range(first, StreamId::MAX, false, |id, fields| {
+                if id != ids[found] {
+                    return ControlFlow::Break(());
+                }
+                emit(id, Some(fields));
+                found += 1;
+                if found < ids.len() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+            if found == 0 {
+                emit(first, None);
+            }
+            ids = &ids[found.max(1)..];
+        }
+    }
+
     /// Whether there is an entry with this ID.
     #[must_use]
     pub fn contains(&self, id: StreamId) -> bool {
@@ -586,7 +610,7 @@ impl StreamView<'_> {
     #[must_use]
     pub fn last_pending(&self, group: ConsumerGroup) -> Option<StreamId> {
         let (mut last, prefix) = (None, item::pending_prefix(group.number));
-        let upper = self.count_before(&prefix) + self.count(&prefix);
+        let upper = self.ranks(&prefix).end;
         self.entries.as_ref()?.for_each_from_rank(upper.checked_sub(1)?, true, |(key, _)| {
             last = key.strip_prefix(&prefix[..]).map(StreamId::from_bytes);
             ControlFlow::Break(())
@@ -618,25 +642,57 @@ impl StreamView<'_> {
 
     /// Changes a pending entry, or adds it.
     pub fn set_pending(&mut self, group: ConsumerGroup, id: StreamId, pending: PendingEntry) {
-        let before = self.pending(group, id).map(|before| before.consumer);
-        if before != Some(pending.consumer) {
-            if let Some(consumer) = before {
-                self.changes.insert(item::consumer_pending_key(group.number, consumer, id), None);
-            }
-            self.changes.insert(
-                item::consumer_pending_key(group.number, pending.consumer, id),
-                Some(Vec::new()),
-            );
-        }
-        self.changes.insert(item::pending_key(group.number, id), Some(pending.value()));
+        let before = self.pending(group, id);
+        self.changes.extend(pending_changes(group, id, before, pending).into_iter().flatten());
     }
 
-    /// Removes a pending entry, if it exists.
-    pub fn remove_pending(&mut self, group: ConsumerGroup, id: StreamId) {
-        if let Some(pending) = self.pending(group, id) {
-            self.changes
-                .insert(item::consumer_pending_key(group.number, pending.consumer, id), None);
-            self.changes.insert(item::pending_key(group.number, id), None);
+    /// The same for entries with ascending IDs.
+    pub fn set_all_pending(&mut self, group: ConsumerGroup, all: &[(StreamId, PendingEntry)]) {
+        let Some(entries) = self.entries.filter(|_| all.len() > self.changes.len() + 2) else {
+            return all.iter().for_each(|(id, pending)| self.set_pending(group, *id, *pending));
+        };
+        let keys: Vec<_> = all.iter().map(|(id, _)| item::pending_key(group.number, *id)).collect();
+        // Building a map from sorted runs is faster than inserting each change.
+        let (mut runs, mut at) = ([(); 3].map(|()| Vec::with_capacity(all.len())), 0);
+        entries.get_each(keys.iter().map(ItemKey::as_slice), |stored| {
+            let before = self.changes.get(&keys[at]).map_or(stored, Option::as_deref);
+            let (id, pending) = all[at];
+            let changes = pending_changes(group, id, before.map(PendingEntry::read), pending);
+            runs.iter_mut().zip(changes).for_each(|(run, change)| run.extend(change));
+            at += 1;
+            ControlFlow::Continue(())
+        });
+        let earlier = std::mem::replace(&mut self.changes, runs.into_iter().flatten().collect());
+        for (key, value) in earlier {
+            self.changes.entry(key).or_insert(value);
         }
     }
+
+    /// Removes a pending entry. Returns whether it existed.
+    pub fn remove_pending(&mut self, group: ConsumerGroup, id: StreamId) -> bool {
+        let Some(pending) = self.pending(group, id) else { return false };
+        self.changes.insert(item::pending_key(group.number, id), None);
+        self.changes.insert(item::consumer_pending_key(group.number, pending.consumer, id), None);
+        true
+    }
+}
+
+/// The key of an item, and its new value or `None` for a removal.
+type ItemChange = (ItemKey, Option<Vec<u8>>);
+
+/// The changes that write a pending entry: its item, and those of its old and its new consumer.
+fn pending_changes(
+    group: ConsumerGroup,
+    id: StreamId,
+    before: Option<PendingEntry>,
+    after: PendingEntry,
+) -> [Option<ItemChange>; 3] {
+    let owned_by =
+        |entry: PendingEntry| item::consumer_pending_key(group.number, entry.consumer, id);
+    let has_new_owner = before.is_none_or(|before| before.consumer != after.consumer);
+    [
+        Some((item::pending_key(group.number, id), Some(after.value()))),
+        before.filter(|_| has_new_owner).map(|before| (owned_by(before), None)),
+        has_new_owner.then(|| (owned_by(after), Some(Vec::new()))),
+    ]
 }

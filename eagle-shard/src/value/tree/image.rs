@@ -213,7 +213,13 @@ impl<'a> TreeImageLoader<'a> {
 mod tests {
     use eagle_pmem::PoolOffset;
 
-    use super::{super::TreeProbe, *};
+    use super::{
+        super::{
+            TreeProbe,
+            tests::{insert, remove},
+        },
+        *,
+    };
 
     /// Reads a tree's entries back from checkpoint blocks.
     fn read(blocks: &mut CheckpointBlocks) -> Option<Vec<TreeEntry>> {
@@ -246,7 +252,7 @@ mod tests {
             for _ in 0..rng.u32(0..3000) {
                 let at = rng.usize(..model.len());
                 if model.len() > 1 {
-                    tree.remove(TreeProbe { key: model[at], compare: &compare(model[at]) });
+                    remove(&mut tree, entry(model[at]));
                     model.remove(at);
                 }
             }
@@ -258,16 +264,16 @@ mod tests {
                     let number = rng.u64(1..20_000);
                     match model.binary_search(&number) {
                         Ok(at) if rng.bool() => {
-                            tree.remove(TreeProbe { key: number, compare: &compare(number) });
+                            remove(&mut tree, entry(number));
                             model.remove(at);
                         }
                         Err(at) => {
-                            tree.insert(entry(number), &compare(number));
+                            insert(&mut tree, entry(number));
                             model.insert(at, number);
                         }
                         Ok(_) => {
                             tree.on_moved(
-                                TreeProbe { key: number, compare: &compare(number) },
+                                tree.find(TreeProbe { key: number, compare: &compare(number) }),
                                 PoolOffset::from_raw(number),
                             );
                         }

@@ -5,13 +5,13 @@ use std::cmp::Ordering;
 
 use eagle_pmem::PoolOffset;
 
-use super::{NO_LEAF, RankTree, TreeNode, TreeProbe};
+use super::{NO_LEAF, RankTree, TreeProbe};
 
 /// The place of an entry. Valid until the tree changes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeafPos {
-    leaf: u32,
-    index: usize,
+    pub(super) leaf: u32,
+    pub(super) index: usize,
 }
 
 impl RankTree {
@@ -22,7 +22,7 @@ impl RankTree {
         offset: PoolOffset,
         leaves_max: usize,
     ) -> Option<LeafPos> {
-        let mut leaf = self.leaf_of(TreeProbe { key, compare: &|_| Ordering::Greater });
+        let (_, mut leaf) = self.find_leaf(TreeProbe { key, compare: &|_| Ordering::Greater });
         for _ in 0..leaves_max {
             if let Some(pos) = self.find_in_leaf(leaf, offset) {
                 return Some(pos);
@@ -38,7 +38,7 @@ impl RankTree {
         probe: TreeProbe<'_>,
         offset: PoolOffset,
     ) -> Option<LeafPos> {
-        self.find_in_leaf(self.leaf_of(probe), offset)
+        self.find_in_leaf(self.find_leaf(probe).1, offset)
     }
 
     /// Updates the offset of an entry.
@@ -47,22 +47,7 @@ impl RankTree {
         *entry = entry.with_offset(offset);
     }
 
-    /// The leaf that covers a position.
-    pub(super) fn leaf_of(&self, probe: TreeProbe<'_>) -> u32 {
-        let mut node = &self.root;
-        loop {
-            match node {
-                TreeNode::Leaf(leaf) => return *leaf,
-                TreeNode::Branch(children) => {
-                    node = &children[self.leaves.choose(children, probe)].node;
-                }
-            }
-        }
-    }
-
     fn find_in_leaf(&self, leaf: u32, offset: PoolOffset) -> Option<LeafPos> {
-        let entries = &self.leaves.get(leaf).entries;
-        let index = entries.iter().position(|entry| entry.offset() == offset)?;
-        Some(LeafPos { leaf, index })
+        Some(LeafPos { leaf, index: self.leaves.get(leaf).index_of(offset)? })
     }
 }

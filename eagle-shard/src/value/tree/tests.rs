@@ -9,12 +9,23 @@ fn entry(key: u64, number: u64) -> TreeEntry {
     TreeEntry::new(key, PoolOffset::from_raw(number)).with_weight(weight)
 }
 
-fn insert(tree: &mut RankTree, entry: TreeEntry) {
-    tree.insert(entry, &|offset| offset.cmp(&entry.offset()));
+pub(super) fn insert(tree: &mut RankTree, entry: TreeEntry) {
+    let probe = TreeProbe { key: entry.key, compare: &|offset| offset.cmp(&entry.offset()) };
+    let path = tree.find_gap(probe);
+    assert_eq!(place(tree, path), place(tree, tree.find(probe)));
+    tree.insert(path, entry);
 }
 
-fn remove(tree: &mut RankTree, entry: TreeEntry) -> Option<TreeEntry> {
-    tree.remove(TreeProbe { key: entry.key, compare: &|offset| offset.cmp(&entry.offset()) })
+pub(super) fn remove(tree: &mut RankTree, entry: TreeEntry) -> Option<TreeEntry> {
+    let probe = TreeProbe { key: entry.key, compare: &|offset| offset.cmp(&entry.offset()) };
+    let path = tree.find(probe);
+    let (leaf, index) = place(tree, path);
+    let found = *tree.leaves.get(leaf).entries.get(index)?;
+    probe.order(found).is_eq().then(|| tree.remove(path)).map(|()| found)
+}
+
+fn place(tree: &RankTree, path: TreePath) -> (u32, usize) {
+    (tree.leaf_at(&path).unwrap(), path.index.into())
 }
 
 fn check(tree: &RankTree, expected: &[TreeEntry]) {
@@ -125,5 +136,35 @@ fn bulk_loaded_tree_supports_inserts_and_removals() {
         insert(&mut tree, entry(1, 1));
         model.insert(0, entry(1, 1));
         check(&tree, &model);
+    }
+}
+
+#[test]
+fn queues_among_ties_read_few_records() {
+    // Three interleaved queues with one rank key, like the pending entries of groups. A search
+    // from the root compares about 15 records, and leaves that split evenly take 34 bytes an entry.
+    const LEN: usize = 30_000;
+    let (mut tree, reads) = (RankTree::new(), std::cell::Cell::new(0));
+    for is_insert in [true, false] {
+        for number in 0..LEN as u64 {
+            let entry = entry(0, 1 + number % 3 * 100_000 + number / 3);
+            let compare = |offset: PoolOffset| {
+                reads.set(reads.get() + 1);
+                offset.cmp(&entry.offset())
+            };
+            let probe = TreeProbe { key: 0, compare: &compare };
+            if is_insert {
+                let path = tree.find_gap(probe);
+                tree.insert(path, entry);
+            } else {
+                let path = tree.find_entry(probe, entry.offset()).unwrap();
+                tree.remove(path);
+            }
+        }
+        assert!(tree.iter_from(0).is_sorted_by_key(TreeEntry::offset));
+        assert_eq!(tree.len(), if is_insert { LEN } else { 0 });
+        assert!(reads.get() < if is_insert { 7 * LEN } else { LEN }, "{reads:?}");
+        assert!(tree.bytes() < 20 * LEN, "{}", tree.bytes());
+        reads.set(0);
     }
 }

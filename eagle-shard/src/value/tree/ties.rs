@@ -8,11 +8,10 @@
 //! the first entries of the children of the branches above it.
 
 use eagle_pmem::PoolOffset;
-use smallvec::SmallVec;
 
 use super::{
     LEAF_MAX, MERGED_LEN_MAX, NO_LEAF, RankTree, TreeChild, TreeEntry, TreeLeaf, TreeNode,
-    TreeProbe,
+    TreePath, TreeProbe,
 };
 
 /// What is done at a position in the tree.
@@ -28,11 +27,8 @@ pub(crate) enum TreeOperation {
 pub(crate) struct TracedOperation {
     operation: TreeOperation,
     key: u64,
-    /// The index of the child in each branch from the root down.
-    path: SmallVec<[u8; 8]>,
+    path: TreePath,
     leaf: u32,
-    /// The index in the leaf.
-    index: usize,
 }
 
 fn count(operations: &[TracedOperation], kind: TreeOperation) -> usize {
@@ -51,20 +47,9 @@ struct TieVisitor<'a> {
 impl RankTree {
     /// Searches for a position as the operation would, and so compares the same records.
     pub(crate) fn trace(&self, operation: TreeOperation, probe: TreeProbe<'_>) -> TracedOperation {
-        let (mut node, mut path) = (&self.root, SmallVec::new());
-        loop {
-            match node {
-                TreeNode::Branch(children) => {
-                    let at = self.leaves.choose(children, probe);
-                    path.push(at as u8);
-                    node = &children[at].node;
-                }
-                TreeNode::Leaf(leaf) => {
-                    let index = probe.position(&self.leaves.get(*leaf).entries);
-                    return TracedOperation { operation, key: probe.key, path, leaf: *leaf, index };
-                }
-            }
-        }
+        let path = self.find(probe);
+        let leaf = self.leaf_at(&path).expect("the path is current");
+        TracedOperation { operation, key: probe.key, path, leaf }
     }
 
     /// Visits the records that operations may compare if they run in this order, besides those that
@@ -81,7 +66,7 @@ impl RankTree {
         let mut keys: Vec<u64> = operations.iter().map(|traced| traced.key).collect();
         keys.sort_unstable();
         keys.dedup();
-        operations.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        operations.sort_unstable_by_key(|traced| traced.path.children);
         let removals = count(&operations, TreeOperation::Remove);
         let by_leaf = || operations.chunk_by(|a, b| a.leaf == b.leaf);
         let has_inserts = count(&operations, TreeOperation::Insert) > 0;
@@ -94,7 +79,10 @@ impl RankTree {
             match group {
                 _ if count(group, TreeOperation::Search) == group.len() => {}
                 // The entry before a removed one may become the last of its rank key.
-                [only] => visitor.visit(&entries[only.index.saturating_sub(1)..only.index]),
+                [only] => {
+                    let index = usize::from(only.path.index);
+                    visitor.visit(&entries[index.saturating_sub(1)..index]);
+                }
                 _ => visitor.visit(entries),
             }
         }
@@ -110,7 +98,7 @@ impl RankTree {
                     <= MERGED_LEN_MAX + removals
         };
         let changes_first = |traced: &TracedOperation| {
-            traced.operation != TreeOperation::Search && traced.index == 0
+            traced.operation != TreeOperation::Search && traced.path.index == 0
         };
         entries.len() + count(group, TreeOperation::Insert) > LEAF_MAX
             || group.iter().any(changes_first)
@@ -142,8 +130,8 @@ impl TieVisitor<'_> {
             TreeNode::Branch(children) => children,
         };
         self.visit_first_entries(children);
-        for group in operations.chunk_by(|a, b| a.path[depth] == b.path[depth]) {
-            let at = usize::from(group[0].path[depth]);
+        for group in operations.chunk_by(|a, b| a.path.children[depth] == b.path.children[depth]) {
+            let at = usize::from(group[0].path.children[depth]);
             let (child, before, after) = (&children[at].node, &children[..at], &children[at + 1..]);
             self.visit_subtree(child, group, depth + 1);
             before.last().into_iter().for_each(|left| self.visit_edge(&left.node, true));
@@ -184,7 +172,7 @@ impl TieVisitor<'_> {
             return;
         }
         // Once its first entry is gone, a position before the second belongs to the previous leaf.
-        if self.has_inserts && operations.iter().any(|traced| traced.index == 0) {
+        if self.has_inserts && operations.iter().any(|traced| traced.path.index == 0) {
             let other = if own.prev == NO_LEAF { own.next } else { own.prev };
             if other != NO_LEAF {
                 self.visit(&leaves.get(other).entries);

@@ -1,0 +1,66 @@
+//! Iteration that prefetches records, so that their cache misses overlap. An index lists records
+//! in another order than the log stores them, so each read would otherwise wait for memory.
+
+use eagle_pmem::{Log, PoolOffset};
+use smallvec::SmallVec;
+
+use super::offset_of;
+use crate::dash::{Dash, DashCursor, IndexEntry};
+
+/// Items of the first batch. Many iterations end after one or a few.
+const BATCH_LEN_MIN: usize = 4;
+const BATCH_LEN_MAX: usize = 32;
+
+/// Yields the items of an iterator, whose records it prefetches in batches.
+pub(crate) struct PrefetchIter<'l, I: Iterator, F> {
+    log: &'l Log,
+    items: I,
+    offset_of: F,
+    batch: SmallVec<[I::Item; BATCH_LEN_MAX]>,
+    next: usize,
+}
+
+impl<'l, I: Iterator<Item: Copy>, F: Fn(I::Item) -> PoolOffset> PrefetchIter<'l, I, F> {
+    #[inline]
+    pub(crate) fn new(log: &'l Log, items: I, offset_of: F) -> Self {
+        Self { log, items, offset_of, batch: SmallVec::new(), next: 0 }
+    }
+
+    fn refill(&mut self) {
+        let len = (2 * self.next).clamp(BATCH_LEN_MIN, BATCH_LEN_MAX);
+        let prefetch = |item: &I::Item| self.log.prefetch((self.offset_of)(*item));
+        self.batch.clear();
+        self.batch.extend(self.items.by_ref().take(len).inspect(prefetch));
+        self.next = 0;
+    }
+}
+
+impl<I: Iterator<Item: Copy>, F: Fn(I::Item) -> PoolOffset> Iterator for PrefetchIter<'_, I, F> {
+    type Item = I::Item;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<I::Item> {
+        if self.next == self.batch.len() {
+            self.refill();
+        }
+        let item = *self.batch.get(self.next)?;
+        self.next += 1;
+        Some(item)
+    }
+}
+
+/// Like [`Dash::scan`], but it prefetches all records of the bucket before it visits the first.
+pub(crate) fn scan_prefetched(
+    log: &Log,
+    table: &Dash,
+    cursor: DashCursor,
+    emit: impl FnMut(IndexEntry),
+) -> DashCursor {
+    let mut entries = SmallVec::<[IndexEntry; 2 * BATCH_LEN_MAX]>::new();
+    let next = table.scan(cursor, |entry, _| {
+        log.prefetch(offset_of(entry));
+        entries.push(entry);
+    });
+    entries.iter().copied().for_each(emit);
+    next
+}
