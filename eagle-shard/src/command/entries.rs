@@ -28,6 +28,9 @@ use crate::{
     value::{CollectionType, CollectionView, EntryRef, HASH, decode_score, order::ElementOrder},
 };
 
+/// A copy of a member or list item. Most are short, and need no allocation.
+pub(super) type OwnedItem = smallvec::SmallVec<[u8; 24]>;
+
 const COUNT_RANGE: Error = Error::Message(
     "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
 );

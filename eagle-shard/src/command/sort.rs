@@ -9,13 +9,17 @@
 //!
 //! Replies and errors match those of Redis in the C locale: strings are compared byte by byte.
 
-use std::{cmp::Ordering, ops::ControlFlow};
+use std::{
+    cmp::Ordering,
+    ops::{ControlFlow, Range},
+};
 
 use eagle_resp::{Args, number::parse_f64};
 
 use super::{
     GENERIC_DEFAULTS,
     args::{self, OptionParser, is_keyword},
+    entries::OwnedItem,
     internal::sources,
     set, sorted_set,
 };
@@ -30,12 +34,12 @@ use crate::{
         MultiKeyPlan, ReplEffect, ValueReads,
     },
     tiering::PlannedValue,
-    value::{self, packed::PackedItems},
+    value::{self, CollectionType, CollectionView, order::score_key, packed::PackedItems},
 };
 
 const DERIVED: KeySpec = KeySpec::after_option("", 2, KeyFlags::RO_ACCESS)
     .with_notes("The keys that BY and GET read depend on the elements, so no argument names them");
-const COMPLEXITY: &str = "O(N*log(N)) for N elements, or O(N) if BY turns sorting off";
+const COMPLEXITY: &str = "O(N*log(N)) for N elements, or O(M) for M results without sorting";
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
@@ -77,6 +81,7 @@ const SORT_DEFAULTS: CommandSpec = CommandSpec {
         .union(AclCategories::DANGEROUS),
     complexity: COMPLEXITY,
     route: CommandRoute::Keys(MultiKeyPlan::Fetch),
+    value_reads: ValueReads::Planned(plan_elements),
     keyspace_planner: Some(plan_patterns),
     run: CommandRunner::Shard(sort),
     ..GENERIC_DEFAULTS
@@ -160,6 +165,28 @@ impl<'a> SortOptions<'a> {
     fn weights(&self) -> Option<&'a [u8]> {
         self.by.filter(|_| !self.is_unsorted)
     }
+
+    /// The part of this many ordered elements that `LIMIT` selects.
+    fn selection(&self, len: usize) -> Range<usize> {
+        let (offset, count) = self.limit.unwrap_or((0, -1));
+        let start = usize::try_from(offset).unwrap_or(0).min(len);
+        start..start + usize::try_from(count).unwrap_or(usize::MAX).min(len - start)
+    }
+
+    /// Adapts the options to a source of this order and length, and returns the ranks to read:
+    /// all if they are sorted, and otherwise those of the result.
+    fn adapt_to_source(&mut self, order: SourceOrder, len: usize) -> Range<usize> {
+        if self.is_unsorted && order == SourceOrder::Unordered {
+            if self.destination.is_some() {
+                // The stored result should not depend on the internal order of a set.
+                (self.by, self.is_unsorted, self.is_alpha) = (None, false, true);
+            } else {
+                self.is_reversed = false;
+            }
+        }
+        let Range { start, end } = if self.is_unsorted { self.selection(len) } else { 0..len };
+        if self.is_reversed { len - end..len - start } else { start..end }
+    }
 }
 
 /// A key derived from an element by a pattern, with a hash field that is empty for a string.
@@ -236,10 +263,8 @@ fn cluster_error(args: Args<'_>) -> Option<&'static str> {
 /// sorted key.
 #[must_use]
 pub fn derived_keys(args: Args<'_>, value: &[u8]) -> Vec<DerivedKey> {
-    let (Ok(query), Some((_, elements))) = (SortOptions::parse(args, true), decode_fetched(value))
-    else {
-        return Vec::new();
-    };
+    let Ok(mut query) = SortOptions::parse(args, true) else { return Vec::new() };
+    let elements = fetched_elements(value, &mut query).unwrap_or_default();
     let patterns: Vec<&[u8]> =
         query.weights().into_iter().chain(query.get.iter().copied()).collect();
     elements
@@ -257,50 +282,48 @@ enum SourceOrder {
     Unordered,
 }
 
-/// The elements of a fetched value, if it can be sorted.
-fn decode_fetched(value: &[u8]) -> Option<(SourceOrder, Vec<Vec<u8>>)> {
-    let (tag, elements) = match value {
-        [] => return Some((SourceOrder::Ordered, Vec::new())),
-        [tag, elements @ ..] => (*tag, elements),
+/// The elements that a command needs of a fetched value.
+fn fetched_elements(value: &[u8], query: &mut SortOptions<'_>) -> Result<Vec<OwnedItem>, Error> {
+    // It is a type tag, an 8-byte count, and length-prefixed items. In a sorted set, members and
+    // scores alternate.
+    let Some((tag, items)) = value.split_first() else { return Ok(Vec::new()) };
+    let (order, step) = match *tag {
+        sources::LIST_TAG => (SourceOrder::Ordered, 1),
+        set::source::TYPE_TAG => (SourceOrder::Unordered, 1),
+        sorted_set::source::TYPE_TAG => (SourceOrder::Ordered, 2),
+        _ => return Err(Error::WrongType),
     };
-    // A fetched value is a type tag, an 8-byte count, and length-prefixed items. In a sorted set,
-    // members and scores alternate.
-    let elements = || PackedItems::from(elements, 8).map(<[u8]>::to_vec);
-    match tag {
-        sources::LIST_TAG => Some((SourceOrder::Ordered, elements().collect())),
-        set::source::TYPE_TAG => Some((SourceOrder::Unordered, elements().collect())),
-        sorted_set::source::TYPE_TAG => {
-            Some((SourceOrder::Ordered, elements().step_by(2).collect()))
-        }
-        _ => None,
-    }
+    let all = PackedItems::from(items, 8).step_by(step);
+    let ranks = query.adapt_to_source(order, all.clone().count());
+    Ok(all.skip(ranks.start).take(ranks.len()).map(OwnedItem::from_slice).collect())
 }
 
-/// The elements of the key that is sorted.
-fn elements(shard: &mut Shard, call: &Call<'_>) -> Result<(SourceOrder, Vec<Vec<u8>>), Error> {
-    let (mut elements, mut source_order) = (Vec::new(), SourceOrder::Ordered);
-    let key = shard.key(call.arg(1)?);
-    let (shard, found) = match sources::find(shard, call, 1, key) {
-        KeySource::Local | KeySource::Missing => return Ok((source_order, elements)),
-        KeySource::Fetched(value) => return decode_fetched(value).ok_or(Error::WrongType),
-        KeySource::Stored(shard, found) => (shard, found),
+/// The same of a stored value, which `open` views as a type.
+fn stored_elements<'s>(
+    open: impl Fn(&'static CollectionType) -> Result<CollectionView<'s>, Error>,
+    query: &mut SortOptions<'_>,
+) -> Result<Vec<OwnedItem>, Error> {
+    let (list, set) = (open(&value::LIST).ok(), open(&value::SET).ok());
+    let source = list.or(set).map_or_else(|| open(&value::SORTED_SET), Ok)?;
+    let order = if set.is_some() { SourceOrder::Unordered } else { SourceOrder::Ordered };
+    let ranks = query.adapt_to_source(order, source.len());
+    let mut elements = Vec::with_capacity(ranks.len());
+    let mut rank = if set.is_some() { 0 } else { ranks.start };
+    let mut visit = |item: &[u8]| {
+        if ranks.contains(&rank) {
+            elements.push(OwnedItem::from_slice(item));
+        }
+        rank += 1;
+        if rank < ranks.end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
-    if let Ok(list) = shard.entries(&value::LIST, found) {
-        // From index 0 on, not in reverse.
-        list.for_each_list_item(0, false, |item| {
-            elements.push(item.to_vec());
-            ControlFlow::Continue(())
-        });
-    } else if let Ok(set) = shard.entries(&value::SET, found) {
-        set.for_each(|(member, _)| elements.push(member.to_vec()));
-        source_order = SourceOrder::Unordered;
-    } else {
-        shard.entries(&value::SORTED_SET, found)?.for_each_from_rank(0, false, |(member, _)| {
-            elements.push(member.to_vec());
-            ControlFlow::Continue(())
-        });
+    // `false`: not in reverse.
+    match (list, set) {
+        _ if ranks.is_empty() => {}
+        (Some(list), _) => list.for_each_list_item(ranks.start, false, visit),
+        (_, Some(set)) => set.try_for_each(|(member, _)| visit(member)),
+        _ => source.for_each_from_rank(ranks.start, false, |(member, _)| visit(member)),
     }
-    Ok((source_order, elements))
+    Ok(elements)
 }
 
 /// The value that a pattern refers to for an element.
@@ -309,17 +332,18 @@ fn resolve_pattern(
     call: &Call<'_>,
     pattern: &[u8],
     element: &[u8],
-) -> Option<Vec<u8>> {
+) -> Option<OwnedItem> {
     if pattern == b"#" {
-        return Some(element.to_vec());
+        return Some(OwnedItem::from_slice(element));
     }
     let derived_key = DerivedKey::new(pattern, element)?;
     let key = shard.key(&derived_key.key);
-    let Some(fetched) = shard.derived_values.get(&derived_key.name()) else {
+    let all_fetched = Some(&shard.derived_values).filter(|values| !values.is_empty());
+    let Some(fetched) = all_fetched.and_then(|values| values.get(&derived_key.name())) else {
         let found = shard.find_for_read(call.db, key, call.now)?;
         return read_derived(shard, found, &derived_key.field);
     };
-    let value = fetched.strip_prefix(&[sources::STRING_TAG]).map(<[u8]>::to_vec);
+    let value = fetched.strip_prefix(&[sources::STRING_TAG]).map(OwnedItem::from_slice);
     match fetched.is_empty() {
         true => shard.record_miss(call.db, key),
         false => shard.record_hit(),
@@ -328,13 +352,13 @@ fn resolve_pattern(
 }
 
 /// The string or hash field under a derived key of this shard.
-fn read_derived(shard: &Shard, found: FoundKey, field: &[u8]) -> Option<Vec<u8>> {
+fn read_derived(shard: &Shard, found: FoundKey, field: &[u8]) -> Option<OwnedItem> {
     if field.is_empty() {
-        let mut bytes = Vec::new();
+        let mut bytes = OwnedItem::new();
         shard.string(found).ok()?.for_each(|piece| bytes.extend_from_slice(piece));
         return Some(bytes);
     }
-    shard.entries(&value::HASH, found).ok()?.get(field).map(<[u8]>::to_vec)
+    shard.entries(&value::HASH, found).ok()?.get(field).map(OwnedItem::from_slice)
 }
 
 fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -362,59 +386,54 @@ fn parse_weight(text: &[u8]) -> Result<f64, Error> {
     number.ok_or(Error::Message("ERR One or more scores can't be converted into double"))
 }
 
-/// Sorts the elements as the options require.
+/// Sorts the elements as the options require, and returns those that `LIMIT` selects.
 fn sort_elements(
     shard: &mut Shard,
     call: &Call<'_>,
     query: &SortOptions<'_>,
-    elements: &mut Vec<Vec<u8>>,
-) -> Result<(), Error> {
-    let values: Vec<Option<Vec<u8>>> = match query.weights() {
-        Some(pattern) => {
-            elements.iter().map(|element| resolve_pattern(shard, call, pattern, element)).collect()
-        }
-        None => Vec::new(),
-    };
-    let value = |at: usize, element: &[u8]| match query.weights() {
-        Some(_) => values[at].clone(),
-        None => Some(element.to_vec()),
-    };
-    let directed = |order: Ordering| if query.is_reversed { order.reverse() } else { order };
-    let all = std::mem::take(elements).into_iter().enumerate();
-    if query.is_alpha {
-        let mut all: Vec<_> = all.map(|(at, element)| (value(at, &element), element)).collect();
-        all.sort_by(|a, b| directed(a.0.cmp(&b.0)));
-        elements.extend(all.into_iter().map(|(_, element)| element));
-        return Ok(());
-    }
-    let weighed = all.map(|(at, element)| {
-        Ok((value(at, &element).map_or(Ok(0.0), |text| parse_weight(&text))?, element))
+    mut elements: Vec<OwnedItem>,
+) -> Result<Vec<OwnedItem>, Error> {
+    let weights: Option<Vec<_>> = query.weights().map(|pattern| {
+        elements.iter().map(|element| resolve_pattern(shard, call, pattern, element)).collect()
     });
-    let mut all = weighed.collect::<Result<Vec<(f64, Vec<u8>)>, Error>>()?;
-    let compare = |a: &(f64, Vec<u8>), b: &(f64, Vec<u8>)| {
-        a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(&b.1))
-    };
-    all.sort_by(|a, b| directed(compare(a, b)));
-    elements.extend(all.into_iter().map(|(_, element)| element));
-    Ok(())
+    let weight =
+        |at: usize| weights.as_ref().map_or(Some(&*elements[at]), |all| all[at].as_deref());
+    // 64 bits that sort as an element's weight does, and its index.
+    let mut order = Vec::with_capacity(elements.len());
+    for at in 0..elements.len() {
+        let text = weight(at).unwrap_or_default();
+        let prefix = || std::array::from_fn(|nth| text.get(nth).copied().unwrap_or(0));
+        let key = if query.is_alpha {
+            u64::from_be_bytes(prefix())
+        } else {
+            score_key(parse_weight(text)?)
+        };
+        order.push((if query.is_reversed { !key } else { key }, at));
+    }
+    order.sort_unstable_by_key(|(key, _)| *key);
+    let directed = |order: Ordering| if query.is_reversed { order.reverse() } else { order };
+    let text = |at: usize| if query.is_alpha { weight(at) } else { Some(&*elements[at]) };
+    for ties in order.chunk_by_mut(|a, b| a.0 == b.0) {
+        ties.sort_unstable_by(|(_, a), (_, b)| directed(text(*a).cmp(&text(*b))).then(a.cmp(b)));
+    }
+    let selected = &order[query.selection(order.len())];
+    Ok(selected.iter().map(|(_, at)| std::mem::take(&mut elements[*at])).collect())
 }
 
 fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut query = SortOptions::parse(call.args, call.spec.writes())?;
-    let (source_order, mut elements) = elements(shard, call)?;
-    if query.is_unsorted && source_order == SourceOrder::Unordered && query.destination.is_some() {
-        // The stored result should not depend on the internal order of a set.
-        query = SortOptions { by: None, is_unsorted: false, is_alpha: true, ..query };
-    }
+    let key = shard.key(call.arg(1)?);
+    let mut elements = match sources::find(shard, call, 1, key) {
+        KeySource::Local | KeySource::Missing => Vec::new(),
+        KeySource::Fetched(value) => fetched_elements(value, &mut query)?,
+        KeySource::Stored(shard, found) => {
+            stored_elements(|type_info| shard.entries(type_info, found), &mut query)?
+        }
+    };
     if !query.is_unsorted {
-        sort_elements(shard, call, &query, &mut elements)?;
-    } else if query.is_reversed && source_order == SourceOrder::Ordered {
+        elements = sort_elements(shard, call, &query, elements)?;
+    } else if query.is_reversed {
         elements.reverse();
-    }
-    if let Some((offset, count)) = query.limit {
-        let offset = usize::try_from(offset).unwrap_or(0).min(elements.len());
-        elements.drain(..offset);
-        elements.truncate(usize::try_from(count).unwrap_or(usize::MAX));
     }
     if let Some(destination) = query.destination {
         return store_result(shard, call, &query, destination, elements);
@@ -443,7 +462,7 @@ fn store_result(
     call: &mut Call<'_>,
     query: &SortOptions<'_>,
     destination: usize,
-    mut elements: Vec<Vec<u8>>,
+    mut elements: Vec<OwnedItem>,
 ) -> Result<(), Error> {
     if !query.get.is_empty() {
         let values = elements
@@ -455,7 +474,7 @@ fn store_result(
             })
             .collect();
     }
-    let items: Vec<&[u8]> = elements.iter().map(Vec::as_slice).collect();
+    let items: Vec<&[u8]> = elements.iter().map(OwnedItem::as_slice).collect();
     let key = shard.key(call.arg(destination)?);
     match shard.find(call.db, key, call.now) {
         Some(found) if items.is_empty() => {
@@ -473,24 +492,31 @@ fn store_result(
     Ok(())
 }
 
+fn plan_elements(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let mut query = SortOptions::parse(call.args, call.spec.writes())?;
+    if query.is_unsorted && query.limit.is_some() {
+        stored_elements(|type_info| value.entries(type_info), &mut query)?;
+    } else {
+        value.fetch_all();
+    }
+    Ok(())
+}
+
 /// Fetches the keys that the patterns name for the elements.
 fn plan_patterns(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let query = SortOptions::parse(call.args, call.spec.writes())?;
+    let mut query = SortOptions::parse(call.args, call.spec.writes())?;
     let patterns: Vec<_> = query.weights().into_iter().chain(query.get.iter().copied()).collect();
     let found = shard.fetch_key(call.db, shard.key(call.arg(1)?));
     let Some(found) = found.filter(|_| !patterns.is_empty()) else { return Ok(()) };
     let source = PlannedValue::new(shard, call, 1, found);
-    let elements = source.any_entries()?;
-    let is_large_list = elements.is_multi_record() && source.entries(&value::LIST).is_ok();
-    elements.for_each(|(item, value)| {
-        let element = if is_large_list { value } else { item };
+    for element in &stored_elements(|type_info| source.entries(type_info), &mut query)? {
         for derived in patterns.iter().filter_map(|pattern| DerivedKey::new(pattern, element)) {
             if let Some(found) = shard.fetch_key(call.db, shard.key(&derived.key)) {
                 // A key of another type counts as missing.
                 let _ = fetch_derived(&PlannedValue::new(shard, call, 0, found), &derived.field);
             }
         }
-    });
+    }
     Ok(())
 }
 

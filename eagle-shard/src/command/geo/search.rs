@@ -12,6 +12,7 @@ use crate::{
     call::Call,
     command::{
         args::{integer, is_keyword},
+        entries::OwnedItem,
         sorted_set::{
             range::store_members,
             source::{self, ZsetSource},
@@ -239,7 +240,7 @@ struct GeoQuery {
 
 /// A matching member.
 struct GeoHit {
-    member: Vec<u8>,
+    member: OwnedItem,
     score: f64,
     point: GeoPoint,
     distance_m: f64,
@@ -442,7 +443,12 @@ impl GeoQuery {
                 }
                 let point = GeoCell::from_score(score).center();
                 if let Some(distance_m) = self.shape.distance_if_inside(point) {
-                    hits.push(GeoHit { member: member.to_vec(), score, point, distance_m });
+                    hits.push(GeoHit {
+                        member: OwnedItem::from_slice(member),
+                        score,
+                        point,
+                        distance_m,
+                    });
                 }
                 ControlFlow::Continue(())
             });

@@ -252,6 +252,8 @@ fn compute(
             check_limit(&result)
         }),
         SetOperation::Union => {
+            let largest = sets.iter().flatten().map(SetSource::len).max();
+            result.reserve(largest.unwrap_or(0).min(members_max));
             for set in sets.iter().flatten() {
                 if check_limit(&result).is_break() {
                     break;

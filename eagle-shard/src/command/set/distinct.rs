@@ -42,6 +42,14 @@ impl MemberSet {
         }
     }
 
+    /// Prepares an empty set for this many calls of [`Self::insert`].
+    pub(super) fn reserve(&mut self, members: usize) {
+        debug_assert!(self.members.is_empty(), "nothing must be rehashed");
+        self.table = HashTable::with_capacity(members);
+        self.members.reserve(members);
+        self.bytes.reserve(members * size_of::<u64>());
+    }
+
     pub(super) fn len(&self) -> usize {
         self.members.len()
     }

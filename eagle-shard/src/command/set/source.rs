@@ -24,7 +24,7 @@ use crate::{
 pub(in crate::command) const TYPE_TAG: u8 = b'm';
 
 /// The number of lookups from which a hash table is built for a packed set.
-const TABLE_LOOKUPS_MIN: usize = 8;
+const TABLE_LOOKUPS_MIN: usize = 16;
 
 /// A local or fetched set.
 #[derive(Clone)]
@@ -71,6 +71,7 @@ impl<'s> SetLookup<'s> {
     /// One table with the members of all `sets`.
     pub(super) fn union(sets: &[SetSource<'s>], seed: u64) -> Self {
         let mut table = MemberSet::new(seed);
+        table.reserve(sets.iter().map(SetSource::len).max().unwrap_or(0));
         for set in sets {
             set.try_for_each(|member| {
                 table.insert(member);

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     call::Call,
     command::args::{self, OptionParser, is_keyword},
-    command::entries::{plan_difference, plan_intersection},
+    command::entries::{OwnedItem, plan_difference, plan_intersection},
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
@@ -234,7 +234,7 @@ impl ZsetOpOptions {
     }
 }
 
-type MemberScores = Vec<(Vec<u8>, f64)>;
+type MemberScores = Vec<(OwnedItem, f64)>;
 
 fn run_operation(
     shard: &mut Shard,
@@ -302,14 +302,15 @@ fn sort_members(members: &mut MemberScores, output: OutputMode) {
 fn union_of(sets: &[Option<ZsetSource<'_>>], parsed: &ZsetOpOptions, seed: u64) -> MemberScores {
     let mut sets: Vec<(usize, &ZsetSource<'_>)> = existing_sets(sets).collect();
     sets.sort_by_key(|(_, set)| set.len());
-    let mut all: HashMap<Vec<u8>, f64, RandomState> =
-        HashMap::with_hasher(RandomState::with_seeds(seed, !seed, 1, 2));
+    let capacity = sets.iter().rev().take(2).map(|(_, set)| set.len()).sum();
+    let mut all: HashMap<OwnedItem, f64, RandomState> =
+        HashMap::with_capacity_and_hasher(capacity, RandomState::with_seeds(seed, !seed, 1, 2));
     for (number, set) in sets {
         set.for_each(|member, score| {
             let score = parsed.apply_weight(number, score);
             match all.get_mut(member) {
                 Some(sum) => *sum = parsed.aggregate.combine(*sum, score),
-                None => drop(all.insert(member.to_vec(), score)),
+                None => drop(all.insert(OwnedItem::from_slice(member), score)),
             }
         });
     }
@@ -334,7 +335,7 @@ fn intersect(sets: Vec<Option<ZsetSource<'_>>>, parsed: &ZsetOpOptions, seed: u6
         let sum = others.iter().fold(first, |sum, (number, scores)| {
             Some(parsed.aggregate.combine(sum?, parsed.apply_weight(*number, scores.get(member)?)))
         });
-        common.extend(sum.map(|sum| (member.to_vec(), sum)));
+        common.extend(sum.map(|sum| (OwnedItem::from_slice(member), sum)));
         let is_enough = parsed.limit > 0 && common.len() == parsed.limit;
         if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
@@ -351,7 +352,7 @@ fn subtract(sets: &[Option<ZsetSource<'_>>], seed: u64) -> MemberScores {
     let mut left = Vec::new();
     first.for_each(|member, score| {
         if others.iter().all(|scores| scores.get(member).is_none()) {
-            left.push((member.to_vec(), score));
+            left.push((OwnedItem::from_slice(member), score));
         }
     });
     left

@@ -15,6 +15,7 @@ use crate::{
     command::{
         args::{OptionParser, is_keyword},
         blocking::timeout,
+        entries::OwnedItem,
         first_key_at,
     },
     error::Error,
@@ -76,7 +77,7 @@ const NO_COUNT: Error = Error::Message("ERR count should be greater than 0");
 const NEGATIVE: Error = Error::Message("ERR value is out of range, must be positive");
 
 /// Members with their scores.
-type PoppedMembers = Vec<(Vec<u8>, f64)>;
+type PoppedMembers = Vec<(OwnedItem, f64)>;
 
 /// Removes `count` members, going up or down from a rank. Returns them with their scores, in that
 /// order.
@@ -94,7 +95,7 @@ pub(super) fn remove_by_rank(
     let mut removed = Vec::with_capacity(count.min(set.len()));
     if count > 0 {
         set.for_each_from_rank(rank, is_reverse, |(member, score)| {
-            removed.push((member.to_vec(), decode_score(score)));
+            removed.push((OwnedItem::from_slice(member), decode_score(score)));
             if removed.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
     }

@@ -21,6 +21,7 @@ use crate::{
     call::Call,
     command::{
         args::{self, OptionParser, is_keyword},
+        entries::OwnedItem,
         first_key_at,
         internal::sources,
     },
@@ -473,13 +474,13 @@ fn zrevrangebylex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn zrangestore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let query = RangeQuery::parse(call, 3, RangeKind::Rank, false, true)?;
-    let mut members: Vec<(Vec<u8>, f64)> = Vec::new();
+    let mut members: Vec<(OwnedItem, f64)> = Vec::new();
     // `false`: a plain set is a type error.
     if let Some(set) = source::open_sorted_sets(shard, call, 2..3, false)?.pop().flatten() {
         let (first, count) = query.resolve(&set);
         if count > 0 {
             set.for_each_from_rank(first, query.is_reversed, |member, score| {
-                members.push((member.to_vec(), score));
+                members.push((OwnedItem::from_slice(member), score));
                 if members.len() == count {
                     ControlFlow::Break(())
                 } else {

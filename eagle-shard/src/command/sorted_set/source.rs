@@ -15,7 +15,7 @@ use eagle_resp::Reply;
 
 use crate::{
     call::{Call, KeySource},
-    command::{internal::sources, set},
+    command::{entries::OwnedItem, internal::sources, set},
     error::Error,
     shard::Shard,
     value::{
@@ -40,7 +40,7 @@ pub(super) enum ScoreLookup<'s> {
     Local(CollectionView<'s>),
     /// A plain set, where every score is 1.
     PlainSet(CollectionView<'s>),
-    Table(HashMap<Vec<u8>, f64, RandomState>),
+    Table(HashMap<OwnedItem, f64, RandomState>),
 }
 
 impl ScoreLookup<'_> {
@@ -142,7 +142,7 @@ impl<'s> ZsetSource<'s> {
             RandomState::with_seeds(seed, !seed, 5, 7),
         );
         self.for_each(|member, score| {
-            table.insert(member.to_vec(), score);
+            table.insert(OwnedItem::from_slice(member), score);
         });
         ScoreLookup::Table(table)
     }

@@ -257,6 +257,8 @@ fn lists_sets_and_strings_do_not_stall() {
         "BITFIELD b INCRBY u63 524280 1",
         "GETRANGE b %99999 %99999",
         "SORT m BY w* GET b* GET l* LIMIT 0 3",
+        "SORT l BY nosort LIMIT %999 %99 DESC GET b*",
+        "SORT s BY nosort LIMIT %9 %9 STORE sorted",
     ];
     run_templates(load, &templates, 900);
 }
@@ -424,6 +426,8 @@ fn commands_on_single_elements_read_few_records() {
             &[
                 "ZRANGE z 100 104",
                 "LRANGE l 1000 1020",
+                "SORT l BY nosort LIMIT 1000 20",
+                "SORT z BY nosort LIMIT 100 5 DESC GET #",
                 "LSET l 2000 x",
                 "LMOVE l l LEFT RIGHT",
                 "XADD x * f v",
