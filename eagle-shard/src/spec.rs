@@ -18,6 +18,7 @@
 //! layer above the shards, which routes commands and runs those that need no shard.
 
 mod effect;
+mod key_indices;
 mod planner;
 mod traits;
 
@@ -323,22 +324,6 @@ impl KeySpec {
     #[must_use]
     pub const fn is_derived(&self) -> bool {
         self.last == Self::AFTER_KEYWORD && self.option.is_empty()
-    }
-
-    /// The indices of these keys among the arguments of a command.
-    #[inline]
-    pub fn indices(&self, args: Args<'_>) -> impl Iterator<Item = usize> + use<> {
-        let (first, step) = (usize::from(self.first), usize::from(self.step));
-        let mut range = match usize::try_from(self.last) {
-            Ok(last) => first..args.len().min(first + last + 1),
-            Err(_) => self.variable_range(args),
-        };
-        // `step_by` would divide.
-        std::iter::from_fn(move || {
-            let index = range.start;
-            range.start += step;
-            (index < range.end).then_some(index)
-        })
     }
 
     /// The arguments from the first key to the last, if the command's arguments determine them.
@@ -708,11 +693,6 @@ impl CommandSpec {
     pub fn accepts_argc(&self, argc: usize) -> bool {
         let bound = self.arity.unsigned_abs() as usize;
         if self.arity >= 0 { argc == bound } else { argc >= bound }
-    }
-
-    /// Indices of all keys among the arguments, in the order of the key specifications.
-    pub fn key_indices<'a>(&'a self, args: Args<'a>) -> impl Iterator<Item = usize> + 'a {
-        self.keys.iter().flat_map(move |range| range.indices(args))
     }
 
     /// Whether each key has all of its arguments: `MSET` takes pairs.

@@ -75,7 +75,6 @@ impl PeerRequest {
             RequestKind::NodeCommand => spec.group == CommandGroup::Transactions,
             RequestKind::BlockOnKeys
             | RequestKind::StopWaiting
-            | RequestKind::DropServedWaiter
             | RequestKind::Lock(_)
             | RequestKind::TryLock(_)
             | RequestKind::Unlock(_)

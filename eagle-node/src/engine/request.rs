@@ -297,8 +297,6 @@ pub enum RequestKind {
     /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]). No
     /// response.
     StopWaiting,
-    /// Another shard has served the connection, which was also blocked here. No response.
-    DropServedWaiter,
     /// The connection no longer watches any keys. No response.
     Unwatch,
     /// Check the memory budget, and evict if memory is short. No response.
@@ -396,7 +394,6 @@ impl RequestKind {
                 | Self::BeginTransaction
                 | Self::Abort
                 | Self::StopWaiting
-                | Self::DropServedWaiter
                 | Self::ReclaimMemory
                 | Self::ResumeMoved
                 | Self::CacheScript

@@ -36,6 +36,9 @@ use crate::{
 /// Types of keys that clients wait for, as `TYPE` prints them.
 const BLOCKING_TYPES: [&str; 3] = ["list", "zset", "stream"];
 
+/// How many clients a sweep checks per tick, on average.
+const SWEEP_CLIENTS: usize = 256;
+
 /// A database and a key.
 pub(crate) type DbKey = (DbId, Box<[u8]>);
 
@@ -67,6 +70,11 @@ impl BlockedClient {
             CommandGroup::Stream => "stream",
             _ => "list",
         }
+    }
+
+    /// Whether a shard has won its claim.
+    fn is_served(&self) -> bool {
+        self.claim.as_ref().is_some_and(|claim| claim.winner().is_some())
     }
 
     /// Whether it reads streams.
@@ -120,6 +128,8 @@ pub(crate) struct BlockedClients {
     claimable_us: BTreeMap<u64, u64>,
     by_client: AHashMap<(CoreId, ConnId), u64>,
     next_id: u64,
+    /// How many clients the next sweep may check. It grows faster than their number.
+    sweep_budget: usize,
     ready: VecDeque<DbKey>,
     /// Ready keys that are deferred because they are locked.
     ready_but_locked: Vec<DbKey>,
@@ -211,8 +221,17 @@ impl BlockedClients {
 
     /// The same, if a shard has won its claim.
     pub(crate) fn served_waiter_of(&self, client: (CoreId, ConnId)) -> Option<u64> {
-        let waiter_id = self.waiter_id_of(client)?;
-        self.waiters[&waiter_id].claim.as_ref()?.winner().and(Some(waiter_id))
+        self.waiter_id_of(client).filter(|waiter_id| self.waiters[waiter_id].is_served())
+    }
+
+    /// The clients whose claims a shard has won, if a sweep is due.
+    pub(crate) fn sweep(&mut self) -> Vec<u64> {
+        self.sweep_budget += SWEEP_CLIENTS;
+        if self.sweep_budget < self.waiters.len() {
+            return Vec::new();
+        }
+        self.sweep_budget = 0;
+        self.waiters.iter().filter(|(_, waiter)| waiter.is_served()).map(|(id, _)| *id).collect()
     }
 
     /// All clients, in order.
@@ -223,10 +242,15 @@ impl BlockedClients {
     pub(crate) fn add(&mut self, waiter: BlockedClient) {
         let waiter_id = self.next_id;
         self.next_id += 1;
+        self.sweep_budget += 2;
         let claims = waiter.uses_claim();
         self.claimers += usize::from(claims);
         for (db, key) in waiter.blocked_keys() {
-            let key_queue = self.queues.entry(db).or_default().entry(key.into()).or_default();
+            let queues = self.queues.entry(db).or_default();
+            let key_queue = match queues.get_mut(key) {
+                Some(key_queue) => key_queue,
+                None => queues.entry(key.into()).or_default(),
+            };
             if key_queue.waiter_ids.insert(waiter_id) {
                 key_queue.group_readers += usize::from(waiter.reads_for_group());
                 key_queue.change_waiters += usize::from(claims || waiter.waits_for_many_items());
@@ -259,7 +283,10 @@ impl BlockedClients {
             }
         }
         self.by_deadline.remove(&(waiter.deadline_us, waiter_id));
-        self.by_client.remove(&(waiter.client_core, waiter.request.conn));
+        let client = (waiter.client_core, waiter.request.conn);
+        if self.waiter_id_of(client) == Some(waiter_id) {
+            self.by_client.remove(&client);
+        }
         Some(waiter)
     }
 

@@ -66,8 +66,8 @@ impl Core {
         wait_ms: u64,
         claim: Option<Arc<WaiterClaim>>,
     ) {
-        // A call on a held core may overtake the notice about its last wait.
-        self.drop_served_waiter((client_core, request.conn));
+        // Another shard has ended its last wait.
+        let last_wait = self.ongoing.blocked_clients.served_waiter_of((client_core, request.conn));
         let deadline_us = match wait_ms {
             0 => u64::MAX,
             ms => context.now.mono_us.saturating_add(ms.saturating_mul(1000)),
@@ -93,6 +93,8 @@ impl Core {
         );
         let claims = waiter.uses_claim();
         self.ongoing.blocked_clients.add(waiter);
+        // Removing it afterwards keeps the queues of its keys.
+        last_wait.and_then(|waiter_id| self.remove_waiter(waiter_id));
         // The shard only reports the key changes that some client needs.
         if is_first || claims {
             self.update_change_filter();
@@ -354,9 +356,10 @@ impl Core {
         waiter.filter(|_| winner.is_none_or(|id| id == self.id))
     }
 
-    /// Removes a client that another shard has served.
-    pub(crate) fn drop_served_waiter(&mut self, client: (CoreId, ConnId)) {
-        if let Some(waiter_id) = self.ongoing.blocked_clients.served_waiter_of(client) {
+    /// At a tick, removes clients that other shards have served. Notifying this one would cost each
+    /// pop a message, and most such clients soon block again.
+    pub(crate) fn drop_served_waiters(&mut self) {
+        for waiter_id in self.ongoing.blocked_clients.sweep() {
             self.remove_waiter(waiter_id);
         }
     }

@@ -151,6 +151,7 @@ impl Core {
         self.engine.background_due = true;
         crate::core::tiering::tick(self);
         self.detect_busy_scripts(now);
+        self.drop_served_waiters();
         self.sessions.expire_socket_waits(now);
         self.metrics.stats.tick(now.mono_us);
         self.poll_hot_keys(now);

@@ -3,8 +3,12 @@
 
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
-    call::KeyRef, dash::HashedKey, error::POOL_FULL, keyspace::FoundKey,
-    keyspace::change::EventClass, memory::free_space::WriteSize,
+    call::KeyRef,
+    dash::HashedKey,
+    error::POOL_FULL,
+    keyspace::{FoundKey, change::EventClass},
+    memory::free_space::WriteSize,
+    shard::Shard,
 };
 use smallvec::SmallVec;
 
@@ -36,10 +40,13 @@ pub(crate) struct CommandBuffers {
     /// The arguments of a step.
     pub(crate) step: OwnedArgs,
     pub(crate) split: KeySplit,
+    /// The two lists of [`CallKeys`].
+    pub(crate) hashes: Vec<HashedKey>,
+    pub(crate) remote: Vec<RemoteKey>,
 }
 
-/// The keys that a command reads in place, as in [`CallKeys::remote`].
-pub(crate) type RemoteKeys = SmallVec<[(usize, CoreId, Option<FoundKey>); 16]>;
+/// A key that a command reads in place: its argument index, its core, and whether it exists.
+type RemoteKey = (usize, CoreId, Option<FoundKey>);
 
 /// The transaction that a command belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,40 +150,72 @@ impl<'a> DirectCommand<'a> {
 
     /// Prefetches the records of its keys, in the stages of `Core::prefetch`.
     pub(crate) fn prefetch(&mut self) {
-        let (home, RequestMeta { spec, db, .. }) = (&mut *self.home, self.context.meta);
-        for keys in self.footprint.keys().chunks(BATCH_MAX) {
-            let mut located = SmallVec::<[_; BATCH_MAX]>::new();
-            for &(id, key) in keys {
-                located.push((id, core_at(home, id).engine.shard.prefetch_bucket(db, key)));
+        let RequestMeta { spec, db, .. } = self.context.meta;
+        super::with_cores(self.home, |cores| {
+            let shard = |id: CoreId| &cores[id.index()].as_ref().expect("it is held").engine.shard;
+            for keys in self.footprint.keys().chunks(BATCH_MAX) {
+                let mut located = SmallVec::<[_; BATCH_MAX]>::new();
+                located.extend(
+                    keys.iter().map(|&(id, key)| (shard(id), shard(id).prefetch_bucket(db, key))),
+                );
+                located.iter().for_each(|(shard, at)| shard.prefetch_entries(db, *at));
+                located.iter().for_each(|(shard, at)| match spec.writes() {
+                    true => shard.prefetch_record(db, *at),
+                    false => shard.prefetch_record_for_read(db, *at),
+                });
             }
-            located
-                .iter()
-                .for_each(|&(id, at)| core_at(home, id).engine.shard.prefetch_entries(db, at));
-            located.iter().for_each(|&(id, at)| match spec.writes() {
-                true => core_at(home, id).engine.shard.prefetch_record(db, at),
-                false => core_at(home, id).engine.shard.prefetch_record_for_read(db, at),
-            });
+        });
+    }
+
+    /// Whether each read has effects on its shard: its key is tracked, or the reply may wait.
+    /// Otherwise the data of other cores is written already, or is part of the same transaction.
+    fn reads_need_steps(&self) -> bool {
+        let meta = &self.context.meta;
+        meta.tracks_reads
+            || meta.durability != DurabilityLevel::Written
+            || self.home.engine.gate.replicas.is_on()
+    }
+
+    /// The shard of its `nth` key, for a look at that key which saves a step. `None` if only a step
+    /// may read it.
+    #[inline]
+    pub(crate) fn peek(&mut self, nth: usize) -> Option<&Shard> {
+        if self.has_cold_data || self.reads_need_steps() {
+            return None;
         }
+        let ((id, key), home) = (self.footprint.keys()[nth], &mut *self.home);
+        let (engine, level) = (&mut home.engine, DurabilityLevel::Written);
+        if id == home.id
+            && let Some(end) =
+                engine.gate.dirty_position(key.hash.raw(), level, engine.shard.log_position())
+        {
+            let position = DurablePosition::new(end, level);
+            engine.storage.request_durability(position, engine.gate.watermarks());
+            self.position = direct::later(self.position, Some(position));
+            direct::open(home, id, self.context.now);
+        }
+        Some(&core_at(home, id).engine.shard)
     }
 
     /// Looks up the keys that are not on the core `to`. Returns whether reading them has effects
     /// that need a command on their shards: a key is tracked or removed, or the reply must wait.
-    pub(crate) fn find_remote_keys(&mut self, to: CoreId, remote: &mut RemoteKeys) -> bool {
+    pub(crate) fn find_remote_keys(&mut self, to: CoreId, remote: &mut Vec<RemoteKey>) -> bool {
         let (RequestContext { meta, now, .. }, cores) = (self.context, self.footprint.cores());
-        let (keys, home) = (self.keys(), &mut *self.home);
-        // The data of other cores is written already, or is part of the same transaction.
-        let mut has_effects = meta.tracks_reads
-            || meta.durability != DurabilityLevel::Written
-            || home.engine.gate.replicas.is_on()
-            || cores.without(to).contains(home.id)
-                && home.engine.read_log_position(self.context).is_some();
+        let (keys, mut has_effects) = (self.keys(), self.reads_need_steps());
+        let home = &mut *self.home;
+        has_effects |= cores.without(to).contains(home.id)
+            && home.engine.read_log_position(self.context).is_some();
         let options = home.engine.exec_options(&self.context.started());
         for id in cores.without(to).iter() {
             direct::open(home, id, *now).engine.shard.begin_source_reads(now.unix, options);
         }
-        for (index, id, key) in keys.filter(|(_, id, _)| *id != to) {
-            let found = core_at(home, id).engine.shard.find_source(meta.db, key, &mut has_effects);
-            remote.push((index, id, found));
+        remote.clear();
+        for (index, id, key) in keys {
+            if id != to {
+                let found =
+                    core_at(home, id).engine.shard.find_source(meta.db, key, &mut has_effects);
+                remote.push((index, id, found));
+            }
         }
         has_effects
     }
@@ -194,7 +233,7 @@ impl<'a> DirectCommand<'a> {
         to: CoreId,
         step: &mut RequestContext<'_>,
         hashes: &[HashedKey],
-        remote: &[(usize, CoreId, Option<FoundKey>)],
+        remote: &[RemoteKey],
         out: &mut Vec<u8>,
     ) {
         // What a step reads may depend on the responses to earlier ones.

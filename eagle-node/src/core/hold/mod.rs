@@ -275,12 +275,7 @@ fn with_sources<T>(
     remote: &[(usize, CoreId, Option<FoundKey>)],
     run: impl FnOnce(&mut Core, &[KeySource<'_>]) -> T,
 ) -> T {
-    let mut access = home.hold.access.take().expect("cores are held");
-    let result = {
-        let mut cores = [const { None }; CoreSet::CORES_MAX as usize];
-        let (own, held) = (home.id, home.hold.held);
-        cores[own.index()] = Some(&mut *home);
-        access.visit_acquired(held, &mut |core| _ = cores[core.id.index()].insert(core));
+    with_cores(home, |cores| {
         let target = cores[to.index()].take().expect("it is held");
         let len = remote.last().map_or(0, |(index, ..)| index + 1);
         let mut sources: SmallVec<[_; 16]> = smallvec![KeySource::Local; len];
@@ -289,7 +284,19 @@ fn with_sources<T>(
             sources[*index] = found.map_or(KeySource::Missing, |at| KeySource::Stored(shard, at));
         }
         run(target, &sources)
-    };
+    })
+}
+
+/// Calls `run` with the holder and all held cores, by their index. For many keys, that is faster
+/// than [`core_at`].
+#[inline]
+fn with_cores<T>(home: &mut Core, run: impl FnOnce(&mut [Option<&mut Core>]) -> T) -> T {
+    let mut access = home.hold.access.take().expect("cores are held");
+    let mut cores = [const { None }; CoreSet::CORES_MAX as usize];
+    let (own, held) = (home.id, home.hold.held);
+    cores[own.index()] = Some(&mut *home);
+    access.visit_acquired(held, &mut |core| _ = cores[core.id.index()].insert(core));
+    let result = run(&mut cores);
     home.hold.access = Some(access);
     result
 }

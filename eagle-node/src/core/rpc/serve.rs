@@ -285,7 +285,6 @@ impl Core {
             RequestKind::ReclaimMemory => {}
             RequestKind::ResumeMoved => moves::resume(self, request.conn),
             RequestKind::Unwatch => self.serve_unwatch(from, request.conn),
-            RequestKind::DropServedWaiter => self.drop_served_waiter(client),
             RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
             RequestKind::BlockingEnded(reason) => self.on_blocking_ended(id, reason, args, now),
             RequestKind::NodeCommand => self.serve_node_command(from, request, args, now),

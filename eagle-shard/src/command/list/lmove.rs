@@ -131,6 +131,19 @@ impl ListMove {
         self.from == ListEnd::Left
     }
 
+    /// The first item that it would take from the source, if that is a list. Changes nothing.
+    #[must_use]
+    pub fn peek(
+        self,
+        shard: &Shard,
+        db: DbId,
+        source: KeyRef<'_>,
+        now: UnixMs,
+    ) -> Option<SmallVec<[u8; 64]>> {
+        let found = shard.find_visible(db, source, now)?;
+        Some(shard.plan_pop(source, found, self.pops_head()).ok()?.item)
+    }
+
     /// Whether it puts them at the head of the destination.
     #[must_use]
     pub fn pushes_to_head(self) -> bool {

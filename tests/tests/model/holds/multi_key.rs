@@ -94,6 +94,34 @@ fn one_shard_serves_a_client_that_waits_on_several() {
 }
 
 #[test]
+fn a_served_client_takes_nothing_from_its_other_shards() {
+    // They still list it for a while. Their items stay, or go to the client that waits behind it.
+    for seed in 0..6 {
+        let mut sim = node(seed);
+        let ([worker, next, pusher], mut keys) =
+            ([0, 1, 2].map(|core| sim.connect(core)), keys_by_core(&sim, "q"));
+        for round in 0..6 {
+            keys.rotate_left(1);
+            let [a, b, c] = &keys;
+            for at in [worker, next] {
+                send(&mut sim, at, &[&["BRPOP", a, b, c, "0"]]);
+                sim.run_until(200, |_| false);
+            }
+            for (at, key) in [(worker, a), (next, b)] {
+                sim.request(pusher, &["LPUSH", key, "job"]);
+                let reply = format!("*2\r\n${}\r\n{key}\r\n$3\r\njob\r\n", key.len());
+                assert!(sim.run_until(3000, |sim| received(sim, at) == reply), "{seed}, {round}");
+                sim.clear_received(at);
+            }
+            if round % 2 == 0 {
+                sim.request(pusher, &["LPUSH", c, "job"]);
+                assert_eq!(sim.request(pusher, &["DEL", a, b, c]), RespValue::Integer(1));
+            }
+        }
+    }
+}
+
+#[test]
 fn a_waiter_gets_its_first_key_of_those_that_a_transaction_fills() {
     // Whichever shard is served or unlocked first.
     for seed in 0..16 {

@@ -97,11 +97,13 @@ impl Core {
         fan_out.responses = vec![WOULD_BLOCK.to_vec(); shards.len()];
         let claim = (is_held && pops_one_item(context.meta.spec)).then(Arc::default);
         multi_step.claim.clone_from(&claim);
+        let (mut args, seconds) = (OwnedArgs::from(context.args), format!("{remaining_ms}e-3"));
         for (part, (core, keys)) in (0..).zip(shards) {
             if source.is_some_and(|source| source != *core) {
                 continue;
             }
-            let (spec, args) = self.wait_command(&context, (*core, keys.as_args()), remaining_ms);
+            let timeout = (remaining_ms, seconds.as_bytes());
+            let spec = self.wait_command(&context, (*core, keys.as_args()), timeout, &mut args);
             let meta = RequestMeta { spec, first_key: None, ..context.meta };
             let context = RequestContext { meta, args: args.as_args(), ..context };
             let (request_id, kind) =
@@ -116,25 +118,29 @@ impl Core {
         }
     }
 
-    /// The command with which a client waits for the `keys` of one core.
+    /// Writes the command with which a client waits for the `keys` of one core.
     fn wait_command(
         &self,
         context: &RequestContext<'_>,
         (core, keys): (CoreId, Args<'_>),
-        remaining_ms: u64,
-    ) -> (&'static CommandSpec, OwnedArgs) {
-        let (spec, args, seconds) = (context.meta.spec, context.args, format!("{remaining_ms}e-3"));
+        (remaining_ms, seconds): (u64, &[u8]),
+        out: &mut OwnedArgs,
+    ) -> &'static CommandSpec {
+        let (spec, args) = (context.meta.spec, context.args);
+        out.clear();
         let keys = match spec.route {
             CommandRoute::Keys(MultiKeyPlan::Streams) => {
                 let is_here = |index: &usize| self.colocation.shard_of_key(&args[*index]) == core;
                 let indices: Vec<usize> = spec.key_indices(args).filter(is_here).collect();
-                return (spec, wait::command_for_keys(args, &indices, remaining_ms));
+                *out = wait::command_for_keys(args, &indices, remaining_ms);
+                return spec;
             }
             // `BLMOVEM` may need several items. The source replaces the destination.
             CommandRoute::Keys(MultiKeyPlan::BlockingMove) if !moves_one_item(spec) => {
                 let mut own: Vec<&[u8]> = args.iter().collect();
-                (own[2], own[5]) = (own[1], seconds.as_bytes());
-                return (spec, own.into_iter().collect());
+                (own[2], own[5]) = (own[1], seconds);
+                out.extend(own);
+                return spec;
             }
             CommandRoute::Keys(MultiKeyPlan::BlockingMove) => args.first(2).from(1),
             _ => keys,
@@ -145,7 +151,8 @@ impl Core {
             CommandGroup::SortedSet => table::spec_by_name("bzpopmin"),
             _ => table::spec_by_name("blpop"),
         };
-        (spec, [spec.name.as_bytes()].into_iter().chain(keys).chain([seconds.as_bytes()]).collect())
+        out.extend([spec.name.as_bytes()].into_iter().chain(keys).chain([seconds]));
+        spec
     }
 
     /// Handles a shard's report that one of this core's clients was unblocked.
@@ -229,13 +236,13 @@ impl Core {
         let (conn, pending) = (fan_out.conn, fan_out.pending_responses as usize);
         let is_served =
             state.work.multi_step().claim.take().is_some_and(|claim| claim.winner().is_some());
-        let kind = if is_served { RequestKind::DropServedWaiter } else { RequestKind::StopWaiting };
         fan_out.pending_responses -= if is_served { pending as u32 } else { 1 };
-        if pending == state.locks.shards.len() {
+        // The other shards drop a served client by themselves.
+        if !is_served && pending == state.locks.shards.len() {
             for (_, (core, _)) in
                 state.locks.shards.iter().enumerate().filter(|(at, _)| *at != part)
             {
-                self.send_notice(*core, conn, kind, &[]);
+                self.send_notice(*core, conn, RequestKind::StopWaiting, &[]);
             }
         }
         self.ongoing.fan_outs.store_transaction(index, state);

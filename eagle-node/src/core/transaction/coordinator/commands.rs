@@ -8,7 +8,7 @@
 use std::{mem, sync::LazyLock};
 
 use ahash::AHashSet;
-use eagle_resp::{Args, OwnedArgs};
+use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
     ExportCursor, ExportedValue,
     call::DbId,
@@ -248,10 +248,15 @@ async fn lmove(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     let (end, pop) = if list_move.pops_head() { ("0", lpop) } else { ("-1", rpop) };
     let push = if list_move.pushes_to_head() { lpush } else { rpush };
     if moves_one_item(spec) {
-        let read = mem::take(steps.call(0, lindex, &[&args[1], end.as_bytes()]).await);
-        if let Some(item) = reply_bulk(&read) {
+        let (db, now) = (steps.db, steps.context.now.unix);
+        let mut item =
+            steps.peek(0, &args[1]).and_then(|(shard, key)| list_move.peek(shard, db, key, now));
+        if item.is_none() {
+            let read = steps.call(0, lindex, &[&args[1], end.as_bytes()]).await;
+            item = reply_bulk(read).map(SmallVec::from_slice);
+        }
+        if let Some(item) = &item {
             steps.call(1, push, &[&args[2], item]).await;
-            steps.buffers.responses[0] = read;
             steps.call(0, pop, &[&args[1]]).await;
             return steps.forward();
         }
@@ -280,11 +285,18 @@ async fn pop_first_nonempty(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     let first = usize::from(spec.keys[0].first);
     let mut single: SmallVec<[&[u8]; 8]> = args.first(first + 1).iter().collect();
     single.extend(args.from(first + count));
-    if spec.keys[0].last == KeySpec::AFTER_NUMKEYS {
+    let (has_options, db) = (spec.keys[0].last == KeySpec::AFTER_NUMKEYS, steps.db);
+    if has_options {
         single[first - 1] = b"1";
     }
     for nth in 0..count {
         single[first] = &args[first + nth];
+        // A missing key needs no step, but one step must check the options.
+        let is_missing =
+            steps.peek(nth, single[first]).is_some_and(|(shard, key)| !shard.contains_key(db, key));
+        if is_missing && !(has_options && nth + 1 == count) {
+            continue;
+        }
         let response = steps.call(nth, spec, &single[1..]).await;
         if response.starts_with(b"*") && response != b"*-1\r\n" {
             return steps.forward();
@@ -295,6 +307,9 @@ async fn pop_first_nonempty(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
 
 /// Which of its keys a command stores its result under. 0 if it stores nothing.
 fn destination(RequestContext { meta, args, .. }: &RequestContext<'_>) -> usize {
+    if !meta.spec.writes() {
+        return 0;
+    }
     let index = meta.spec.destination(*args);
     meta.spec.key_indices(*args).position(|at| Some(at) == index).expect("it has keys")
 }
@@ -393,15 +408,13 @@ async fn run_with_fetched<'s>(
 async fn xread(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     let (spec, args, keys) = (steps.context.meta.spec, steps.context.args, steps.keys);
     let first = spec.first_key(args).expect("it has keys");
-    let send_each = |steps: &mut CommandSteps<'_, '_>, spec, args: Args<'_>| {
-        for (at, (to, _)) in (first..).zip(keys) {
-            steps.send_to(*to, spec, read::single_stream_command(args, at).as_args(), &[]);
-        }
+    let send = |steps: &mut CommandSteps<'_, '_>, nth: usize, spec, args: Args<'_>| {
+        steps.send_part(nth, spec, args, (0..first).chain([first + nth, first + keys.len() + nth]));
     };
     let mut resolved = None;
     if spec.writes() {
         // Every stream must have the group before the first one is changed.
-        send_each(steps, &read::CHECK_XREADGROUP, args);
+        (0..keys.len()).for_each(|nth| send(steps, nth, &read::CHECK_XREADGROUP, args));
         steps.responses().await;
     } else {
         let unresolved = wait::dollar_key_indices(args);
@@ -410,30 +423,31 @@ async fn xread(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
         resolved = (!unresolved.is_empty()).then(|| wait::resolve_dollar_ids(args, last));
     }
     let (args, mut parts) = (resolved.as_ref().map_or(args, OwnedArgs::as_args), Vec::new());
-    if read::is_limited(args) {
+    let protocol = steps.context.meta.protocol;
+    let parts = if read::is_limited(args) {
         // The limits apply to all streams together.
         for (at, (to, _)) in (first..).zip(keys) {
             let Some(part) = read::single_stream_command_within_limits(args, at, &parts) else {
                 // It is not read, but its type and ID must be valid.
-                let part = read::single_stream_command(args, at);
-                steps.send_to(*to, &wait::CHECK_READY, part.as_args(), &[]);
+                send(steps, at - first, &wait::CHECK_READY, args);
                 steps.responses().await;
                 continue;
             };
             steps.send_to(*to, spec, part.as_args(), &[]);
             parts.push(mem::take(&mut steps.responses().await[0]));
         }
+        &mut parts[..]
     } else {
-        send_each(steps, spec, args);
-        parts.extend(steps.responses().await.iter_mut().map(mem::take));
-    }
-    // Calls check the limit themselves.
+        (0..keys.len()).for_each(|nth| send(steps, nth, spec, args));
+        steps.responses().await
+    };
     let bytes: usize = parts.iter().map(Vec::len).sum();
-    if steps.held().is_none() && bytes > steps.context.reply_bytes_max {
-        StepsOutcome::Truncated
-    } else if wait::block_ms(args).is_some() && !read::has_any_stream(&parts) {
-        steps.block(resolved)
-    } else {
-        steps.reply(|reply| read::merge_replies(&parts, reply))
+    if !read::has_any_stream(parts) && wait::block_ms(args).is_some() {
+        return steps.block(resolved);
     }
+    let mut reply = Vec::with_capacity(bytes);
+    read::merge_replies(parts, &mut Reply::new(&mut reply, protocol));
+    // Calls check the limit themselves.
+    let is_too_long = steps.held().is_none() && bytes > steps.context.reply_bytes_max;
+    if is_too_long { StepsOutcome::Truncated } else { StepsOutcome::Reply(reply) }
 }

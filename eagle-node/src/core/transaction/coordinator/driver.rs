@@ -18,9 +18,10 @@ use std::{
 
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
-    call::DbId,
+    call::{DbId, KeyRef},
     command::{self as data, list::lmove::blocks_for_one_item},
     dash::HashedKey,
+    shard::Shard,
     spec::{CommandSpec, MultiKeyPlan},
 };
 use smallvec::SmallVec;
@@ -29,7 +30,7 @@ use super::commands;
 use crate::{
     core::{
         connection::command_memory::fetches_values,
-        hold::command::{CommandBuffers, DirectCommand, RemoteKeys},
+        hold::command::{CommandBuffers, DirectCommand},
     },
     engine::request::{RequestContext, RequestMeta},
     origin::{CoreId, TurnTime},
@@ -164,7 +165,7 @@ impl<'h> CommandSteps<'_, 'h> {
 
     /// Sends the whole command to one of the held shards, which reads the others in place.
     pub(super) fn send_whole(&mut self, to: CoreId) {
-        let mut remote = RemoteKeys::new();
+        let mut remote = mem::take(&mut self.buffers.remote);
         if self.held().is_some_and(|held| held.find_remote_keys(to, &mut remote))
             && !remote.is_empty()
         {
@@ -173,12 +174,34 @@ impl<'h> CommandSteps<'_, 'h> {
         let StepTransport::Calls(held) = &mut self.transport else {
             unreachable!("it holds cores")
         };
-        let (mut whole, mut hashes) = (*self.context, SmallVec::<[_; 16]>::new());
+        let (mut whole, mut hashes) = (*self.context, mem::take(&mut self.buffers.hashes));
+        hashes.clear();
         hashes.extend(self.keys.iter().map(|(_, hashed)| *hashed));
         // Each key's own shard has tracked it.
         whole.meta.tracks_reads &= remote.is_empty();
         self.sent = 1;
         held.call(to, &mut whole, &hashes, &remote, response_buffer(self.buffers, 0));
+        (self.buffers.hashes, self.buffers.remote) = (hashes, remote);
+    }
+
+    /// The shard of the `nth` key, whose name is `bytes`, if it can be read without a step.
+    #[inline]
+    pub(super) fn peek<'k>(&mut self, nth: usize, bytes: &'k [u8]) -> Option<(&Shard, KeyRef<'k>)> {
+        let key = KeyRef { bytes, hashed: self.keys[nth].1 };
+        Some((self.held()?.peek(nth)?, key))
+    }
+
+    /// Sends a step whose only key is the `nth`, and whose arguments are some of `args`.
+    pub(super) fn send_part(
+        &mut self,
+        nth: usize,
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+        indices: impl Iterator<Item = usize>,
+    ) {
+        let ((to, hashed), mut ranges) = (self.keys[nth], SmallVec::<[_; 12]>::new());
+        ranges.extend(indices.map(|index| args.ranges()[index]));
+        self.send_to(to, spec, args.with_ranges(&ranges), &[hashed]);
     }
 
     /// Awaits the responses to the steps that were sent, in their order.
