@@ -39,8 +39,9 @@ pub(super) const SECTIONS: &[InfoSection] = &[
         write: Metrics(StatsDetail::Counters, persistence) },
     InfoSection { name: "stats", title: "Stats", is_default: true,
         write: Metrics(StatsDetail::Counters, stats) },
+    // Asks every core, so that the offset includes the connection's earlier writes.
     InfoSection { name: "replication", title: "Replication", is_default: true,
-        write: Shared(replication) },
+        write: Metrics(StatsDetail::Basic, replication) },
     InfoSection { name: "cpu", title: "CPU", is_default: true,
         write: Shared(cpu) },
     InfoSection { name: "modules", title: "Modules", is_default: true,
@@ -489,7 +490,7 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "patches_folded", metrics.shard.merged_patches);
 }
 
-fn replication(node: &InfoContext<'_, ()>, text: &mut String) {
+fn replication(node: &InfoContext<'_>, text: &mut String) {
     let primary = node.shared.reported_primary(node.config, node.shared.cluster.group_service());
     match primary.split_once(' ') {
         None => write_field(text, "role", "master"),
@@ -542,7 +543,7 @@ fn replication(node: &InfoContext<'_, ()>, text: &mut String) {
 }
 
 /// Writes the state of the link to the primary.
-fn primary_link_lines(node: &InfoContext<'_, ()>, host: &str, port: &str, text: &mut String) {
+fn primary_link_lines(node: &InfoContext<'_>, host: &str, port: &str, text: &mut String) {
     let (link, replica) = (node.shared.primary_link.status(), &node.config.replica);
     let seconds_since = |then_ms: u64| match then_ms {
         0 => -1,
