@@ -92,10 +92,15 @@ impl BitOperation {
     fn combine(self, sources: &[StringRef<'_>]) -> Vec<u8> {
         let len = sources.iter().map(StringRef::len).max().unwrap_or(0);
         let mut result = Vec::with_capacity(len);
+        // Only the first source has a role of its own.
+        let mut sources = sources.to_vec();
+        sources[1..].sort_unstable_by_key(|source| std::cmp::Reverse(source.len()));
         for start in (0..len).step_by(BLOCK_BYTES) {
             result
                 .resize(len.min(start + BLOCK_BYTES), if self == Self::And { u8::MAX } else { 0 });
-            self.combine_block(sources, start, &mut result[start..]);
+            // One of the others that have ended supplies the zero padding for all of them.
+            sources.truncate(2 + sources[1..].partition_point(|source| source.len() > start));
+            self.combine_block(&sources, start, &mut result[start..]);
         }
         result
     }
