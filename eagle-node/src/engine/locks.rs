@@ -507,13 +507,16 @@ mod tests {
         let mut locks = LockTable::default();
         locks.lock_all_keys(false);
         locks.enqueue(waiter(1, RequestKind::Run, "set", &[7]));
-        let barrier = waiter(2, RequestKind::LockAll, "dbsize", &[]);
+        let barrier = waiter(2, RequestKind::Lock(LockRange::Shard), "dbsize", &[]);
         let must_wait =
             |locks: &LockTable, kind| locks.must_wait(kind, false, barrier.client(), []);
-        assert!(!must_wait(&locks, RequestKind::LockAll), "ordinary readers share the lock");
+        assert!(
+            !must_wait(&locks, RequestKind::Lock(LockRange::Shard)),
+            "ordinary readers share the lock"
+        );
         locks.prioritize_writers();
-        assert!(must_wait(&locks, RequestKind::TryLockAll));
-        assert!(must_wait(&locks, RequestKind::LockAll));
+        assert!(must_wait(&locks, RequestKind::TryLock(LockRange::Shard)));
+        assert!(must_wait(&locks, RequestKind::Lock(LockRange::Shard)));
         locks.enqueue(barrier);
         locks.unlock_all_keys(false);
         // The write finds no space in the log at first, which stalls all writers by a shared lock.
