@@ -22,6 +22,7 @@ mod moving;
 mod paths;
 mod pools;
 pub mod process;
+mod replica_gate;
 mod rewind_files;
 mod sockets;
 

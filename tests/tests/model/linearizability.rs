@@ -1,30 +1,29 @@
 //! Linearizability tests. Clients run random commands, transactions and scripts on shared keys or
 //! on the whole keyspace. Each history must have a serial order that explains all replies, even if
-//! the node crashes during it.
+//! the node crashes during it. That order includes the order of each connection ([`pipelines`]).
 //!
 //! `EAGLE_SEED=n` repeats the history that a failure printed.
 
+mod pipelines;
+mod recorder;
+mod replica;
+
 use std::collections::HashSet;
 
-use eagle_node::{
-    config::{Config, SyncMode},
-    origin::ConnId,
-};
+use eagle_node::config::{Config, SyncMode};
 use eagle_resp::RespValue;
 use eagle_tests::{
-    raw_client::encode,
     seeds,
     sim::{SimNode, SimParams, with_cold_records},
 };
 use fastrand::Rng;
 
+use self::recorder::HistoryRecorder;
+
 const KEYS: usize = 6;
 const CLIENTS: usize = 4;
-/// Operations per history. The search needs one bit for each, and one for the final read after each
-/// start.
+/// Operations per history.
 const OPERATIONS: usize = 48;
-/// The maximum number of turns per history.
-const TURNS_MAX: u64 = 1_000_000;
 
 /// Calls the commands in `ARGV`, each of which is preceded by its length.
 const SCRIPT: &str = "local replies, at = {}, 1 while at <= #ARGV do local last = at + ARGV[at] \
@@ -40,6 +39,8 @@ const NAMES: [&str; 12] = [
 /// The values of the keys, in the clients' database and in a second one.
 type KeyspaceState = [[Option<u32>; KEYS]; 2];
 type TextCommand = Vec<String>;
+/// Entries of a history, with one bit for each.
+type EntrySet = u128;
 
 /// An atomic operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,12 +48,17 @@ enum AtomicOp {
     Single(TextCommand),
     Transaction(Vec<TextCommand>),
     Script(Vec<TextCommand>),
+    /// A script whose text shows that it uses only its declared keys, so that it can be shipped. It
+    /// ends with a loop of this many iterations, in which it may yield.
+    DeclaredScript(Vec<TextCommand>, u32),
 }
 
 /// An operation of a history.
 #[derive(Debug)]
 struct HistoryEntry {
     operation: AtomicOp,
+    /// The entries of its pipeline that must take effect before it.
+    after: EntrySet,
     sent: u64,
     /// When its reply arrived, or the node crashed.
     ended: u64,
@@ -100,11 +106,16 @@ fn keyed_command(rng: &mut Rng) -> TextCommand {
         "RENAME" | "COPY" => 2,
         _ => rng.usize(1..5),
     });
+    command_on(name, keys, rng)
+}
+
+/// A command on these keys. Its values are large, so that each identifies its command.
+fn command_on(name: &str, keys: impl IntoIterator<Item = String>, rng: &mut Rng) -> TextCommand {
     let mut line = vec![name.to_owned()];
     for key in keys {
         line.push(key);
         if matches!(name, "MSET" | "MSETNX" | "SET") {
-            line.push(rng.u32(..1000).to_string());
+            line.push(rng.u32(1000..1 << 31).to_string());
         }
     }
     if name == "COPY" {
@@ -141,13 +152,25 @@ impl AtomicOp {
                 });
                 vec![begin.chain(counted).collect()]
             }
+            Self::DeclaredScript(commands, loops) => vec![declared_script(commands, *loops)],
         }
+    }
+
+    fn commands(&self) -> &[TextCommand] {
+        match self {
+            Self::Single(command) => std::slice::from_ref(command),
+            Self::Transaction(all) | Self::Script(all) | Self::DeclaredScript(all, _) => all,
+        }
+    }
+
+    fn only_reads_keys(&self) -> bool {
+        self.commands().iter().all(|line| matches!(&*line[0], "GET" | "MGET" | "EXISTS"))
     }
 
     /// The number of replies to its requests.
     fn reply_count(&self) -> usize {
         match self {
-            Self::Single(_) | Self::Script(_) => 1,
+            Self::Single(_) | Self::Script(_) | Self::DeclaredScript(..) => 1,
             Self::Transaction(commands) => commands.len() + 2,
         }
     }
@@ -157,18 +180,35 @@ impl AtomicOp {
     fn apply(&self, state: &mut KeyspaceState, observed: Option<&RespValue>) -> RespValue {
         match self {
             Self::Single(command) => execute(state, command, observed),
-            Self::Transaction(commands) | Self::Script(commands) => {
+            _ => {
                 let observed = |at: usize| match observed {
                     Some(RespValue::Array(all)) => all.get(at),
                     _ => None,
                 };
-                let each = commands.iter().enumerate();
+                let each = self.commands().iter().enumerate();
                 RespValue::Array(
                     each.map(|(at, line)| execute(state, line, observed(at))).collect(),
                 )
             }
         }
     }
+}
+
+fn declared_script(commands: &[TextCommand], loops: u32) -> TextCommand {
+    let mut keys = Vec::new();
+    let mut argument = |word: &String| {
+        if !word.starts_with("key:") {
+            return format!("'{word}'");
+        }
+        keys.push(word.clone());
+        format!("KEYS[{}]", keys.len())
+    };
+    let call = |line: &TextCommand| {
+        format!("redis.pcall({})", line.iter().map(&mut argument).collect::<Vec<_>>().join(", "))
+    };
+    let calls = commands.iter().map(call).collect::<Vec<_>>().join(", ");
+    let source = format!("local replies = {{{calls}}} for i = 1, {loops} do end return replies");
+    [to_line(&["EVAL", &source, &keys.len().to_string()]), keys].concat()
 }
 
 /// Sorts lists of keys.
@@ -184,6 +224,9 @@ fn sorted(reply: RespValue) -> RespValue {
 }
 
 fn execute(all: &mut KeyspaceState, line: &[String], observed: Option<&RespValue>) -> RespValue {
+    if line.get(1).is_some_and(|first| first.starts_with("key:")) {
+        return execute_on_keys(&mut all[0], line);
+    }
     let name = |index: usize| RespValue::Bulk(format!("key:{index}").into_bytes());
     let existing: Vec<RespValue> =
         (0..KEYS).filter(|key| all[0][*key].is_some()).map(name).collect();
@@ -210,7 +253,7 @@ fn execute(all: &mut KeyspaceState, line: &[String], observed: Option<&RespValue
             let if_existing = observed.filter(|observed| existing.contains(observed)).cloned();
             if_existing.or_else(|| existing.into_iter().next()).unwrap_or(RespValue::Null)
         }
-        _ => execute_on_keys(&mut all[0], line),
+        other => panic!("{other} has no model"),
     }
 }
 
@@ -269,34 +312,53 @@ fn execute_on_keys(state: &mut [Option<u32>; KEYS], line: &[String]) -> RespValu
 }
 
 /// Whether some order of the operations explains all replies, with each operation preceding all
-/// that were sent after it completed. From Wing and Gong, 1993.
+/// that were sent after it completed, and following those that it is `after`. So a crash may keep
+/// only a prefix of a pipeline. From Wing and Gong, 1993.
 fn is_linearizable(history: &[HistoryEntry]) -> bool {
-    let mut seen: HashSet<(u64, KeyspaceState)> = HashSet::new();
-    let mut stack = vec![(0_u64, KeyspaceState::default())];
+    let mut seen: HashSet<(EntrySet, KeyspaceState)> = HashSet::new();
+    let mut stack = vec![(0, KeyspaceState::default())];
     while let Some((done, state)) = stack.pop() {
-        let is_done = |at: usize| done >> at & 1 == 1;
-        let open = || history.iter().enumerate().filter(|(at, _)| !is_done(*at));
-        let replied = open().filter(|(_, invocation)| invocation.reply.is_some());
-        // An operation without a reply need not have executed.
-        let Some(first_end) = replied.map(|(_, invocation)| invocation.ended).min() else {
-            return true;
-        };
         if !seen.insert((done, state)) {
             continue;
         }
-        let sent = history.iter().enumerate().filter(|(at, _)| is_done(*at));
-        let last_sent = sent.map(|(_, invocation)| invocation.sent).max().unwrap_or_default();
-        for (at, invocation) in open()
-            .filter(|(_, invocation)| invocation.sent <= first_end && last_sent <= invocation.ended)
-        {
+        let Some(candidates) = next_entries(history, done) else { return true };
+        let choices_from = stack.len();
+        for &(at, entry) in candidates.iter().rev() {
             let mut state = state;
-            let reply = invocation.operation.apply(&mut state, invocation.reply.as_ref());
-            if invocation.reply.as_ref().is_none_or(|observed| *observed == reply) {
-                stack.push((done | 1 << at, state));
+            let reply = entry.operation.apply(&mut state, entry.reply.as_ref());
+            if entry.reply.as_ref().is_some_and(|observed| *observed != reply) {
+                continue;
+            }
+            stack.push((done | 1 << at, state));
+            // A read that fits here, and rules out no other entry, need not be tried later.
+            let is_concurrent = || candidates.iter().all(|(_, other)| entry.sent <= other.ended);
+            if entry.operation.only_reads_keys() && is_concurrent() {
+                stack.drain(choices_from..stack.len() - 1);
+                break;
             }
         }
     }
     false
+}
+
+/// The entries that may follow those that are `done`. `None` if no others have a reply, so that
+/// they need not have executed. The history is in the order of sending.
+fn next_entries(history: &[HistoryEntry], done: EntrySet) -> Option<Vec<(usize, &HistoryEntry)>> {
+    let last_sent = done.checked_ilog2().map_or(0, |last| history[last as usize].sent);
+    let (mut entries, mut first_end) = (Vec::new(), u64::MAX);
+    for (at, entry) in history.iter().enumerate().skip(done.trailing_ones() as usize) {
+        if entry.sent > first_end {
+            break;
+        }
+        if done >> at & 1 == 0 && entry.reply.is_some() {
+            first_end = first_end.min(entry.ended);
+        }
+        if done >> at & 1 == 0 && entry.after & !done == 0 && last_sent <= entry.ended {
+            entries.push((at, entry));
+        }
+    }
+    entries.sort_by_key(|(_, entry)| entry.ended);
+    (first_end < u64::MAX).then_some(entries)
 }
 
 /// Whether the node of this seed has pools and crashes mid-history. Such a history takes as long as
@@ -305,144 +367,41 @@ fn crashes(seed: u64) -> bool {
     seed.is_multiple_of(6)
 }
 
-/// A node with clients that each send one operation at a time.
-struct HistoryRecorder {
-    sim: SimNode,
-    config: Config,
-    rng: Rng,
-    /// The number of completed operations after which the node crashes, if it does.
-    crash: Option<usize>,
-    /// The turns elapsed before the node's last start.
-    turn_offset: u64,
-    clients: Vec<(usize, ConnId)>,
-    in_flight: Vec<Option<(u64, AtomicOp)>>,
-    history: Vec<HistoryEntry>,
-}
-
-impl HistoryRecorder {
-    fn new(seed: u64) -> Self {
-        let mut rng = Rng::with_seed(seed ^ 0x415);
-        let config = Config {
-            sync: Some([SyncMode::EverySec, SyncMode::Always][rng.usize(..2)]),
-            // Scripts lock either their declared keys or all keys.
-            script_undeclared_keys: rng.bool(),
-            ..Config::default()
-        };
-        let crash = crashes(seed).then(|| rng.usize(1..OPERATIONS - CLIENTS));
-        let any = SimParams::random(seed);
-        let cores = if rng.u8(..4) == 0 { 1 } else { any.cores };
-        let params = SimParams { cores, is_durable: crash.is_some(), ..any };
-        let mut sim = if rng.bool() {
-            SimNode::with_stages(params, config.clone())
-        } else {
-            SimNode::with_config(params, config.clone())
-        };
-        sim.enable_moves_by_seed();
-        let (clients, in_flight) = (Vec::new(), Vec::new());
-        let history = Vec::new();
-        let mut recorder =
-            Self { sim, config, rng, crash, turn_offset: 0, clients, in_flight, history };
-        recorder.connect();
-        recorder
-    }
-
-    fn connect(&mut self) {
-        let cores = self.sim.cores.len();
-        self.clients = (0..CLIENTS).map(|client| self.sim.connect(client % cores)).collect();
-        self.in_flight = vec![None; CLIENTS];
-    }
-
-    fn now(&self) -> u64 {
-        self.turn_offset + self.sim.turn
-    }
-
-    /// Consumes the received replies.
-    fn collect_replies(&mut self) {
-        for client in 0..CLIENTS {
-            let mut bytes = &self.sim.connection(self.clients[client]).received[..];
-            let Some((_, operation)) =
-                self.in_flight[client].as_ref().filter(|_| !bytes.is_empty())
-            else {
-                continue;
-            };
-            let mut replies = Vec::new();
-            while let Some((reply, len)) = RespValue::parse(bytes).expect("well-formed") {
-                replies.push(reply);
-                bytes = &bytes[len..];
-            }
-            if replies.len() == operation.reply_count() {
-                self.sim.clear_received(self.clients[client]);
-                self.finish_op(client, replies.pop().map(sorted));
-            }
-        }
-    }
-
-    fn finish_op(&mut self, client: usize, reply: Option<RespValue>) {
-        if let Some((sent, operation)) = self.in_flight[client].take() {
-            self.history.push(HistoryEntry { operation, sent, ended: self.now(), reply });
-        }
-    }
-
-    fn send(&mut self, client: usize, operation: AtomicOp) {
-        for request in operation.requests() {
-            let args: Vec<&[u8]> = request.iter().map(String::as_bytes).collect();
-            self.sim.send(self.clients[client], &encode(&args));
-        }
-        self.in_flight[client] = Some((self.now(), operation));
-    }
-
-    /// Crashes and restarts the node. Power is cut only under sync always, where no acknowledged
-    /// write may be lost.
-    fn crash(&mut self) {
-        (0..CLIENTS).for_each(|client| self.finish_op(client, None));
-        self.turn_offset = self.now() + 1;
-        let is_killed = self.config.sync != Some(SyncMode::Always) || self.rng.bool();
-        self.sim.restart(&self.config, is_killed, &mut self.rng).expect("the pools open");
-        self.connect();
-        for client in &self.clients {
-            // A core learns in its next turn that the others have finished loading.
-            while matches!(self.sim.request(*client, &["EXISTS", "key:0"]), RespValue::Error(_)) {}
-            self.sim.clear_received(*client);
-        }
-        self.read_all();
-    }
-
-    /// Reads all keys while the other clients are idle.
-    fn read_all(&mut self) {
-        self.send(0, AtomicOp::Single(read_all_command()));
-        while self.in_flight[0].is_some() {
-            self.sim.step();
-            self.collect_replies();
-        }
-    }
-}
-
-/// Records a history of concurrent clients.
+/// Records a history of concurrent clients that each send one operation at a time.
 fn history(seed: u64) -> Vec<HistoryEntry> {
-    let mut recorder = HistoryRecorder::new(seed);
+    let mut rng = Rng::with_seed(seed ^ 0x415);
+    let config = Config {
+        sync: Some([SyncMode::EverySec, SyncMode::Always][rng.usize(..2)]),
+        // Scripts lock either their declared keys or all keys.
+        script_undeclared_keys: rng.bool(),
+        ..Config::default()
+    };
+    // The number of completed operations after which the node crashes.
+    let mut crash = crashes(seed).then(|| rng.usize(1..OPERATIONS - CLIENTS));
+    let any = SimParams::random(seed);
+    let cores = if rng.u8(..4) == 0 { 1 } else { any.cores };
+    let params = SimParams { cores, is_durable: crash.is_some(), ..any };
+    let new_node = if rng.bool() { SimNode::with_stages } else { SimNode::with_config };
+    let mut recorder = HistoryRecorder::new(new_node(params, config.clone()));
+    recorder.sim.enable_moves_by_seed();
     let mut started = 0;
     loop {
-        recorder.collect_replies();
-        if recorder.crash.is_some_and(|ended| ended <= recorder.history.len())
-            && recorder.rng.u8(..30) == 0
-        {
-            recorder.crash = None;
-            recorder.crash();
+        if crash.take_if(|ended| *ended <= recorder.completed() && rng.u8(..30) == 0).is_some() {
+            // Power is cut only under sync always, where no acknowledged write may be lost.
+            let is_killed = config.sync != Some(SyncMode::Always) || rng.bool();
+            recorder.crash(&config, is_killed, &mut rng);
         }
         for client in 0..CLIENTS {
-            if recorder.in_flight[client].is_none() && started < OPERATIONS {
-                let operation =
-                    AtomicOp::random(&mut recorder.rng, recorder.config.script_undeclared_keys);
-                recorder.send(client, operation);
+            if recorder.is_idle(client) && started < OPERATIONS {
+                recorder.send(client, &[AtomicOp::random(&mut rng, config.script_undeclared_keys)]);
                 started += 1;
             }
         }
-        if recorder.in_flight.iter().all(Option::is_none) {
+        if recorder.completed() == recorder.history.len() {
             recorder.read_all();
             return recorder.history;
         }
-        recorder.sim.step();
-        assert!(recorder.sim.turn < TURNS_MAX, "EAGLE_SEED={seed}: all operations get a reply");
+        recorder.step();
     }
 }
 
@@ -479,7 +438,8 @@ fn operations_on_cold_records_have_an_order_too() {
 #[test]
 fn a_non_linearizable_history_is_detected() {
     // Invalid histories of two or three operations, each next to a valid one.
-    let invocation = |sent, ended, operation, reply| HistoryEntry { operation, sent, ended, reply };
+    let invocation =
+        |sent, ended, operation, reply| HistoryEntry { operation, after: 0, sent, ended, reply };
     let single = |text: &[&str]| AtomicOp::Single(to_line(text));
     let number = |value: &str| RespValue::Bulk(value.as_bytes().to_vec());
     let set = || single(&["MSET", "key:0", "1", "key:1", "1"]);
@@ -506,6 +466,12 @@ fn a_non_linearizable_history_is_detected() {
         seen(nothing(), 20),
         seen(whole(), 40)
     ]));
+    // The second write of a pipeline is not seen without the first, also after a crash.
+    for (reply, read_at, after) in [(ok(), 2, 0), (ok(), 2, 1), (None, 20, 0), (None, 20, 1)] {
+        let write = |key| invocation(1, 11, single(&["SET", key, "1"]), reply.clone());
+        let second = HistoryEntry { after, ..write("key:0") };
+        assert_eq!(is_linearizable(&[write("key:1"), second, seen(part(), read_at)]), after == 0);
+    }
     // Of two concurrent increments, one comes first.
     let count = |reply: i64| {
         let commands = vec![to_line(&["INCR", "key:0"]), to_line(&["GET", "key:0"])];

@@ -78,7 +78,7 @@ fn requests(grammar: &CommandGenerator, rng: &mut fastrand::Rng) -> Vec<Vec<Vec<
 }
 
 /// Cuts all shards, as for a full sync.
-fn start_stream(sim: &mut SimNode) {
+pub(crate) fn start_stream(sim: &mut SimNode) {
     let shared = sim.cores[0].shared().clone();
     shared.replicas.request_full_sync();
     let cuts = |sim: &SimNode| {
@@ -90,8 +90,8 @@ fn start_stream(sim: &mut SimNode) {
     shared.snapshots.end_for_full_sync();
 }
 
-/// The replication stream since the first cut.
-fn stream(sim: &SimNode) -> Vec<u8> {
+/// The replication stream since the first cut, and whether all its transactions have ended.
+pub(crate) fn stream(sim: &SimNode) -> (Vec<u8>, bool) {
     let (mut merge, mut stream) = (StreamMerger::default(), Backlog::default());
     for part in &sim.propagated {
         let mut start = 0;
@@ -109,12 +109,11 @@ fn stream(sim: &SimNode) -> Vec<u8> {
             }
         }
     }
-    assert_eq!(merge.buffered_bytes(), 0, "all units have ended");
     let mut all = Vec::new();
     while let bytes @ [_, ..] = stream.bytes_from(all.len() as u64) {
         all.extend_from_slice(bytes);
     }
-    all
+    (all, merge.buffered_bytes() == 0)
 }
 
 /// Each key with the digest of its value and its expiry.
@@ -190,7 +189,8 @@ fn run_and_replay(seed: u64, config: &Config) -> (usize, u64) {
     (0..500).for_each(|_| sim.step());
 
     let on_primary = dump_keys(&mut sim);
-    let mut stream = stream(&sim);
+    let (mut stream, is_complete) = stream(&sim);
+    assert!(is_complete, "EAGLE_SEED={seed}: all transactions have ended");
     stream.extend(encode(&[b"PING"]));
     let mut replica =
         SimNode::new(SimParams { cores: 1, is_durable: false, credit: 64, ring: 16, ..params });

@@ -35,6 +35,7 @@ mod migration;
 mod moves;
 mod operation;
 mod partitions;
+mod pipelines;
 mod process;
 mod released;
 mod replicas;

@@ -245,6 +245,31 @@ fn an_idle_client_is_closed_and_a_busy_one_is_not() {
 }
 
 #[test]
+fn an_idle_client_whose_tracking_is_redirected_stays_open() {
+    // Its subscriber would not learn that the invalidations have ended. Two clients that track for
+    // themselves are closed one after the other, so the core has checked all its clients.
+    let clock = TestClock::new();
+    let arguments = ["--shards", "1", "--timeout", "3600"];
+    let node = ServerProcess::eagledb_with(&clock.variables(), &arguments);
+    let [mut subscriber, mut reader] = [(); 2].map(|()| RawClient::connect(node.address()));
+    let RespValue::Integer(id) = subscriber.call(&["CLIENT", "ID"]) else { panic!("an ID") };
+    subscriber.call(&["SUBSCRIBE", "__redis__:invalidate"]);
+    assert_eq!(reader.call(&["CLIENT", "TRACKING", "ON", "REDIRECT", &id.to_string()]), ok());
+    assert_eq!(reader.call_when_ready(&["GET", "page"]), RespValue::Null);
+    for _ in 0..2 {
+        let mut idle = RawClient::connect(node.address());
+        idle.call(&["HELLO", "3"]);
+        assert_eq!(idle.call(&["CLIENT", "TRACKING", "ON"]), ok());
+        wait_until("the other client is closed", || {
+            clock.advance_monotonic(Duration::from_secs(1200));
+            !idle.has_no_input()
+        });
+    }
+    assert_eq!(reader.call(&["SET", "page", "new"]), ok());
+    assert!(subscriber.reply_bytes().expect("an invalidation").ends_with(b"page\r\n"));
+}
+
+#[test]
 fn a_pipeline_is_answered_although_nothing_is_read_meanwhile() {
     // As redis-py does: all requests are written before the first reply is read.
     let node = node(&[]);

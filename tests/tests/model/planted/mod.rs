@@ -14,6 +14,7 @@ mod holds;
 mod identity;
 mod migration;
 mod moves;
+mod order;
 mod power_loss;
 mod replicas;
 mod rewind;
@@ -50,6 +51,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(identity::MUTATIONS)
         .chain(migration::MUTATIONS)
         .chain(moves::MUTATIONS)
+        .chain(order::MUTATIONS)
         .chain(power_loss::MUTATIONS)
         .chain(replicas::MUTATIONS)
         .chain(rewind::MUTATIONS)
