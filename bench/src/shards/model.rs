@@ -1,11 +1,14 @@
 //! `eagle-bench shards-model`: simulates a node whose cores are all busy, to compare holding cores
-//! with locking keys on more CPUs than the machine has. It starts no server.
+//! with locking keys, and the settings of `pipeline-order`, on more CPUs than the machine has. It
+//! starts no server.
 //!
 //! Each core has a thread with a CPU of its own, and clients that send pipelines of single-key
 //! commands and of `MSET`s on random keys. A thread works in *turns*. A command on another core's
 //! key travels there as a message at the end of the turn. An `MSET` either locks its keys in two
 //! round trips, or *holds* its cores: between two turns its thread queues for them all, and they do
 //! nothing else until its next turn has ended. Keys never conflict, and the CPUs share no cache.
+//!
+//! In a *strict* pipeline, a command waits for the earlier ones unless they are on its shard.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -57,6 +60,23 @@ enum MsetMethod {
     Locks,
 }
 
+/// A node and its clients, which are spread evenly over its cores.
+#[derive(Clone, Copy)]
+struct ModelLoad {
+    cores: usize,
+    clients: usize,
+    mset_percent: u32,
+    method: MsetMethod,
+    is_strict: bool,
+}
+
+impl ModelLoad {
+    /// Enough clients to keep all cores busy, whose commands on single keys form runs.
+    fn busy(cores: usize, mset_percent: u32, method: MsetMethod) -> Self {
+        Self { cores, clients: cores * CLIENTS_PER_CORE, mset_percent, method, is_strict: false }
+    }
+}
+
 #[derive(Clone, Copy)]
 enum CoreMessage {
     /// Work of this many nanoseconds for a client, which awaits the response.
@@ -74,6 +94,9 @@ struct ModelClient {
     /// The requests of its pipeline that have not started, and the responses that it awaits.
     unstarted: u32,
     pending: u32,
+    /// The core of its last single-key command, and whether that has yet to start.
+    owner: usize,
+    awaits_order: bool,
     /// The core of each key of its next `MSET`, once that is drawn.
     mset: Vec<usize>,
     /// How many round trips that `MSET` has started.
@@ -95,8 +118,7 @@ struct ModelCore {
 
 struct NodeModel {
     costs: ModelCosts,
-    method: MsetMethod,
-    mset_percent: u32,
+    load: ModelLoad,
     rng: Rng,
     cores: Vec<ModelCore>,
     clients: Vec<ModelClient>,
@@ -107,19 +129,19 @@ struct NodeModel {
 
 impl NodeModel {
     /// The requests per second of a node.
-    fn rate(costs: ModelCosts, cores: usize, mset_percent: u32, method: MsetMethod) -> f64 {
+    fn rate(costs: ModelCosts, load: ModelLoad) -> f64 {
+        let ModelLoad { cores, clients, .. } = load;
         let new_core = |id: usize| ModelCore {
-            runnable: (id * CLIENTS_PER_CORE..(id + 1) * CLIENTS_PER_CORE).collect(),
+            runnable: (id..clients).step_by(cores).collect(),
             ..ModelCore::default()
         };
         let new_client = || ModelClient { unstarted: PIPELINE, ..ModelClient::default() };
         let mut node = Self {
             costs,
-            method,
-            mset_percent,
+            load,
             rng: Rng::with_seed(1),
             cores: (0..cores).map(new_core).collect(),
-            clients: (0..cores * CLIENTS_PER_CORE).map(|_| new_client()).collect(),
+            clients: (0..clients).map(|_| new_client()).collect(),
             turn_ends: BinaryHeap::new(),
             completed: 0,
         };
@@ -158,7 +180,7 @@ impl NodeModel {
             match message {
                 CoreMessage::Request { client, ns: work_ns } => {
                     ns += work_ns;
-                    outbox.push((client / CLIENTS_PER_CORE, CoreMessage::Response { client }));
+                    outbox.push((client % self.load.cores, CoreMessage::Response { client }));
                 }
                 CoreMessage::Response { client } => {
                     self.clients[client].pending -= 1;
@@ -198,11 +220,17 @@ impl NodeModel {
         }
         while self.clients[client].unstarted > 0 {
             let state = &mut self.clients[client];
-            if state.mset.is_empty() && self.rng.u32(..100) < self.mset_percent {
+            let is_drawn = mem::take(&mut state.awaits_order) || !state.mset.is_empty();
+            if !is_drawn && self.rng.u32(..100) < self.load.mset_percent {
                 state.mset = (0..MSET_KEYS).map(|_| self.rng.usize(..cores)).collect();
             }
             if state.mset.is_empty() {
-                let owner = self.rng.usize(..cores);
+                let owner = if is_drawn { state.owner } else { self.rng.usize(..cores) };
+                let changes_shard = mem::replace(&mut state.owner, owner) != owner;
+                if self.load.is_strict && changes_shard && state.pending > 0 {
+                    state.awaits_order = true;
+                    break;
+                }
                 ns += if owner == id { key_ns } else { message_ns / 2 };
                 if owner != id {
                     outbox.push((
@@ -236,7 +264,7 @@ impl NodeModel {
         let mut owners = state.mset.clone();
         owners.sort_unstable();
         let parts = owners.chunk_by(|a, b| a == b).map(|keys| (keys[0], keys.len() as u64));
-        if self.method == MsetMethod::Holds {
+        if self.load.method == MsetMethod::Holds {
             // A direct call does not overtake the client's earlier requests.
             if state.pending > 0 {
                 return (0, false);
@@ -296,16 +324,35 @@ pub(crate) fn run(costs: ModelCosts) -> Result<()> {
     let one_shard = ModelCosts { call_ns: 0, ..costs };
     for cores in [2, 8, 64] {
         for percent in [0, 1, 10, 100] {
-            let base = NodeModel::rate(one_shard, 1, percent, MsetMethod::Holds);
-            let [holds, locks] = [MsetMethod::Holds, MsetMethod::Locks]
-                .map(|method| NodeModel::rate(costs, cores, percent, method) / base);
+            let base = NodeModel::rate(one_shard, ModelLoad::busy(1, percent, MsetMethod::Holds));
+            let [holds, locks] = [MsetMethod::Holds, MsetMethod::Locks].map(|method| {
+                NodeModel::rate(costs, ModelLoad::busy(cores, percent, method)) / base
+            });
             let choice = format!("{:?}", chosen_method(percent, holds, locks)).to_lowercase();
             let (cores, mix) = (cores.to_string(), format!("{percent} %"));
             table.row(vec![cores, mix, format!("{holds:.1}"), format!("{locks:.1}"), choice]);
         }
     }
     report.table("rates", &table);
+    report.print_paragraph("Pipelined SET by messages, with each setting of pipeline-order.");
+    report.table("pipeline order", &pipeline_order_table(costs));
     report.finish()
+}
+
+fn pipeline_order_table(costs: ModelCosts) -> ReportTable {
+    let mut table = ReportTable::new(&["cores", "connections", "runs", "strict"]);
+    let one_shard = ModelLoad::busy(1, 0, MsetMethod::Locks);
+    let base = NodeModel::rate(costs, one_shard);
+    for cores in [8, 64] {
+        for clients in [1, 50, cores * CLIENTS_PER_CORE] {
+            let [runs, strict] = [false, true].map(|is_strict| {
+                let load = ModelLoad { cores, clients, is_strict, ..one_shard };
+                format!("{:.2}", NodeModel::rate(costs, load) / base)
+            });
+            table.row(vec![cores.to_string(), clients.to_string(), runs, strict]);
+        }
+    }
+    table
 }
 
 #[cfg(test)]
@@ -324,10 +371,23 @@ mod tests {
     #[test]
     fn free_messages_scale_and_holds_of_all_cores_do_not() {
         // A request takes 10 us, and an `MSET` 55 us.
-        let rate = |cores, percent, method| NodeModel::rate(COSTS, cores, percent, method);
+        let rate = |cores, percent, method| {
+            NodeModel::rate(COSTS, ModelLoad::busy(cores, percent, method))
+        };
         assert!((90e3..=100e3).contains(&rate(1, 0, MsetMethod::Locks)));
         assert!((300e3..=400e3).contains(&rate(4, 0, MsetMethod::Locks)));
         assert!((10e3..=20e3).contains(&rate(4, 100, MsetMethod::Holds)));
         assert!((40e3..=73e3).contains(&rate(4, 100, MsetMethod::Locks)));
+    }
+
+    #[test]
+    fn a_strict_pipeline_pays_a_round_trip_for_each_change_of_shard() {
+        // That is two wake-ups of 10 us. Many connections hide them.
+        let strict =
+            |cores| ModelLoad { is_strict: true, ..ModelLoad::busy(cores, 0, MsetMethod::Locks) };
+        let alone = ModelLoad { clients: 1, ..strict(64) };
+        assert!((33e3..=36e3).contains(&NodeModel::rate(COSTS, alone)));
+        assert!(NodeModel::rate(COSTS, ModelLoad { is_strict: false, ..alone }) > 100e3);
+        assert!((300e3..=400e3).contains(&NodeModel::rate(COSTS, strict(4))));
     }
 }
