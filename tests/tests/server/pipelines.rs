@@ -11,19 +11,19 @@ use eagle_tests::{
 /// unlock.
 fn increment_under_lock(client: &mut RawClient, number: usize) {
     let value = loop {
-        let requests = format!("SET lock:{number} 1 NX\r\nGET count:{number}\r\n");
+        let requests = format!("SET lock 1 NX\r\nGET count:{number}\r\n");
         client.write(requests.as_bytes()).expect("sent");
         let [locked, value] = [(); 2].map(|()| client.reply().expect("a reply"));
         if locked != RespValue::Null {
             break text(&value).parse::<usize>().expect("a number") + 1;
         }
     };
-    client.run_pipeline([format!("SET count:{number} {value}"), format!("DEL lock:{number}")]);
+    client.run_pipeline([format!("SET count:{number} {value}"), "DEL lock".to_owned()]);
 }
 
 #[test]
 fn a_lock_protects_the_commands_that_are_pipelined_with_it() {
-    // With holds, and with messages only. Most counters are on another shard than their locks.
+    // With holds, and with messages only. Each shard has one of the counters.
     const CLIENTS: usize = 6;
     let increments = rounds(30, 300);
     for lends_cores in ["yes", "no"] {
