@@ -76,11 +76,10 @@ use crate::record::Record;
 use crate::stage::Stage;
 use crate::superblock::Superblock;
 use crate::sync::LogSyncState;
-use cold::ColdState;
+use cold::{ColdState, FileMappedExtents};
 use compact::ExtentSampler;
 use dead::DeadBitmaps;
 use pin::PinState;
-use std::collections::BTreeSet;
 use std::ops::Range;
 use superblock_state::SuperblockState;
 use transaction::UnstableTransactions;
@@ -355,8 +354,7 @@ pub struct Log {
     are_dirty_ranges_taken: bool,
     /// The sync state of the backing store, if there is one.
     durability: Option<Box<LogSyncState>>,
-    /// Extents of the opened file whose mapping was replaced with fresh memory.
-    remapped_extents: BTreeSet<u32>,
+    file_mapped: FileMappedExtents,
     /// The backing store, if it is a file.
     file: Option<PoolFile>,
     /// Holds commits that are not written to the file yet, in case the process crashes.
@@ -425,7 +423,7 @@ impl Log {
             replaceable: None.into(),
             dirty_ranges: Vec::new(),
             are_dirty_ranges_taken: false,
-            remapped_extents: BTreeSet::new(),
+            file_mapped: FileMappedExtents::new(0),
             durability: None,
             file: None,
             stage: None,

@@ -11,19 +11,21 @@
 //! used, not the whole reservation.
 //!
 //! The contents of a pool's file at opening are mapped privately over the start of the range: they
-//! are read in place from the page cache, and stores stay in this process. A released part of it
-//! becomes anonymous memory. So new records never fault in file pages only to overwrite them, and
-//! only the runtime writes to the file. On persistent memory (DAX), the existing bytes of the file
+//! are read in place from the page cache, and stores stay in this process. An extent gets anonymous
+//! memory before it is reused (`log::cold::remap`), and only the runtime writes to the file.
+//! On persistent memory (DAX), the existing bytes of the file
 //! are mapped shared with `MAP_SYNC`, so a store goes to the backing store.
 //!
 //! The range gets the NUMA policy of the thread that reserves it, so its pages are on that thread's
 //! node whichever thread writes them first.
 
+mod limit;
 mod page_cache;
 
 use crate::error::PoolError;
+pub use limit::{MappingLimit, PROCESS_MAPPINGS};
 use std::ops::Range;
-pub(crate) use system::{SharedMapMode, probe_sync};
+pub(crate) use system::{SharedMapMode, page_bytes, probe_sync};
 
 /// The readable bytes after the pool: more than the longest record with short lengths (one byte for
 /// the key, two for the value).
@@ -92,17 +94,16 @@ impl PoolMapping {
         is_mapped
     }
 
-    /// Drops the resident pages of a range that [`Self::remap_to_file`] has mapped.
-    pub(crate) fn drop_file_pages(&mut self, range: Range<u64>) {
+    /// Replaces the whole pages within `range` by zeros in anonymous memory. Returns false, with
+    /// nothing changed, if the system allows no further mapping.
+    pub(crate) fn remap_to_anonymous(&mut self, range: Range<u64>) -> bool {
         let pages = self.whole_pages(&range);
-        if !pages.is_empty() {
-            self.memory.discard_pages(pages);
-        }
+        pages.is_empty() || self.memory.replace(pages, self.huge_pages)
     }
 
     fn whole_pages(&self, range: &Range<u64>) -> Range<usize> {
         self.checked_len(range);
-        let pages = releasable_pages(range.start, range.clone(), system::page_bytes() as u64);
+        let pages = releasable_pages(range.start, range.clone(), page_bytes() as u64);
         pages.start as usize..pages.end as usize
     }
 
@@ -195,13 +196,8 @@ impl PoolMapping {
         (range.end - range.start) as usize
     }
 
-    /// Whether a byte is, or was, mapped privately from the file.
-    pub(crate) fn is_file_backed(&self, byte: u64) -> bool {
-        byte < self.file_len
-    }
-
     /// Releases the whole pages within `range` to the system. They then use no memory, and read as
-    /// zeros.
+    /// zeros, or as the file where that is mapped.
     pub(crate) fn release_pages(&mut self, range: Range<u64>) {
         self.release_slice(range.start, range);
     }
@@ -212,14 +208,9 @@ impl PoolMapping {
     pub(crate) fn release_slice(&mut self, free_start: u64, slice: Range<u64>) {
         self.checked_len(&slice);
         assert!(free_start >= self.shared_len, "persistent memory is never released");
-        let range = releasable_pages(free_start, slice, system::page_bytes() as u64);
-        if range.is_empty() {
-            return;
-        }
-        let is_from_file = self.is_file_backed(range.start);
-        let range = range.start as usize..range.end as usize;
-        if !is_from_file || !self.memory.replace(range.clone(), self.huge_pages) {
-            self.memory.discard_pages(range);
+        let range = releasable_pages(free_start, slice, page_bytes() as u64);
+        if !range.is_empty() {
+            self.memory.discard_pages(range.start as usize..range.end as usize);
         }
     }
 }
@@ -228,7 +219,7 @@ impl PoolMapping {
 pub(crate) fn discard_buffer(mut buffer: Vec<u8>) {
     let start = buffer.as_mut_ptr();
     let bytes = start.addr() as u64..(start.addr() + buffer.capacity()) as u64;
-    let pages = releasable_pages(bytes.start, bytes, system::page_bytes() as u64);
+    let pages = releasable_pages(bytes.start, bytes, page_bytes() as u64);
     if cfg!(not(miri)) && !pages.is_empty() {
         let (first, len) = (start.with_addr(pages.start as usize), pages.end - pages.start);
         // SAFETY: the pages are within the buffer, whose contents are not read again.
@@ -392,7 +383,7 @@ mod system {
         if unmapped == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    pub(super) fn page_bytes() -> usize {
+    pub(crate) fn page_bytes() -> usize {
         // SAFETY: only queries a system constant.
         let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
         usize::try_from(bytes).expect("the system has a page size")
@@ -469,7 +460,7 @@ mod system {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    pub(super) fn page_bytes() -> usize {
+    pub(crate) fn page_bytes() -> usize {
         4096
     }
 

@@ -79,6 +79,7 @@ impl Shard {
         if !self.lazy_free.is_empty() {
             left = left.saturating_sub(self.sweep_lazy_free(left));
         }
+        left -= self.field_expiries.free_flushed(left);
         // Work that may wait for the disk for minutes takes at most half of what is left.
         let cold_work = self.run_cold_work(now, left.div_ceil(2));
         left = left.saturating_sub(cold_work);

@@ -606,6 +606,7 @@ impl Shard {
             + self.collections.bytes()
             + self.patches.bytes()
             + self.search.bytes()
+            + self.field_expiries.bytes()
     }
 
     /// Sets whether the shard copies another server's data. Its log may then exceed the capacity

@@ -21,8 +21,9 @@ pub(crate) fn read() -> HostInfo {
     }
 }
 
-/// Refreshes the resident memory and the CPU time.
+/// Refreshes the number of mappings, the resident memory and the CPU time.
 pub(crate) fn refresh(shared: &SharedState) {
+    eagle_pmem::PROCESS_MAPPINGS.refresh();
     if let Some(bytes) = resident_bytes() {
         shared.rss_bytes.store(bytes, Ordering::Relaxed);
     }

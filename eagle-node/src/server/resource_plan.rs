@@ -22,8 +22,8 @@ const CLUSTER_THREADS: usize = 5;
 /// need one per shard, which reads its replies.
 const SPARE_THREADS: usize = 4;
 /// A core's threads for file operations with epoll: one for each kind that can be in flight, and a
-/// few for the ranges of a direct write.
-const FILE_THREADS_MAX: usize = 8;
+/// few for the ranges of a direct write and for cold reads.
+const FILE_THREADS_MAX: usize = 10;
 
 /// The number of shards before it is fitted.
 #[derive(Clone, Copy, Debug)]

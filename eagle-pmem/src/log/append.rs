@@ -232,6 +232,7 @@ impl Log {
         // first.
         self.dead_bitmaps.clear_extents(id.raw()..id.raw() + count);
         self.extents.get_mut(id).index_size_hint = self.index_size_hint;
+        self.map_extents_for_appends(&(id.raw()..id.raw() + count));
         self.mapping.include_in_dumps(
             self.extents.start_offset(id) + u64::from(count) * self.extents.extent_bytes(),
         );

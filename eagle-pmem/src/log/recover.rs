@@ -240,11 +240,11 @@ impl Log {
         let holes = file.holes()?;
         log.extents.register_holes(&holes);
         if crate::filesystem::is_on_tmpfs(file.file()) {
-            // Holes read as zeros anyway.
-            holes.into_iter().for_each(|hole| log.mapping.release_pages(hole));
+            log.unmap_holes(holes);
         }
         log.superblock_state = Some(Box::new(SuperblockState::new(file.superblock())));
         if !file.is_new() {
+            log.file_mapped = super::FileMappedExtents::new(log.extents.len());
             log.begin_file_reads();
         }
         log.file = Some(file);

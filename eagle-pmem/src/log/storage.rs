@@ -351,13 +351,10 @@ impl Log {
         let Some(sync) = self.durability.as_mut() else {
             return false;
         };
-        // Memory that is mapped from the file is not worth keeping, because a store to it copies
-        // the page. Nor is that of a hole, which must be filled before it is reused.
+        // Memory that is mapped from the file is not worth keeping, because it is replaced before
+        // reuse. Nor is that of a hole, which must be filled before it is reused.
         let is_worth_keeping = |index: u32| {
-            let start = self.extents.start_offset(ExtentId::from_index(index));
-            !is_dax
-                && !self.extents.was_opened_as_hole(index)
-                && (!self.mapping.is_file_backed(start) || self.remapped_extents.contains(&index))
+            !is_dax && !self.extents.was_opened_as_hole(index) && !self.file_mapped.contains(index)
         };
         if sync.freed_extents.next_unreleased().is_some_and(is_worth_keeping)
             && self.extents.may_stay_resident(sync.freed_extents.resident())
@@ -374,9 +371,6 @@ impl Log {
         // changed.
         let range = start + range.start.max(PAGE_BYTES)..start + range.end;
         if !is_dax {
-            if self.mapping.is_file_backed(range.start) && range.end == start + extent_bytes {
-                self.remapped_extents.insert(index);
-            }
             self.mapping.release_slice(start + PAGE_BYTES, range);
         }
         true

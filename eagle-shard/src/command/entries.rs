@@ -76,7 +76,8 @@ pub(super) fn scan(
     let reply = &mut call.reply;
     let (header_at, mut written) = (reply.defer_header(), 0);
     let step = if filter.no_values { 1 } else { type_info.items_per_entry };
-    let next = scan::visit_buckets(cursor, wanted, |cursor, visited| {
+    let is_in_memory = |next| entries.is_bucket_in_memory(next);
+    let next = scan::visit_buckets(cursor, wanted, is_in_memory, |cursor, visited| {
         let next = entries.scan(cursor, |(item, value)| {
             *visited += 1;
             if filter.matches_name(item) {
@@ -224,9 +225,8 @@ pub(super) fn plan_scan(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result
     let cursor = scan::parse_cursor(call.arg(2)?).ok_or(Error::InvalidCursor)?;
     let (_, wanted) = scan::ScanFilter::parse_elements(OptionParser::new(call.args, 3), true)?;
     let entries = value.any_entries()?;
-    scan::visit_buckets(cursor, wanted, |cursor, visited| {
-        let next = entries.fetch_bucket(cursor, visited);
-        scan::limit_round(entries.is_fetched(), *visited, next)
+    scan::fetch_buckets(value.shard, cursor, wanted, |at, visited| {
+        entries.fetch_bucket(at, visited)
     });
     Ok(())
 }

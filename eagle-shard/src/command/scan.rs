@@ -150,7 +150,8 @@ fn continue_scan(
     let (filter, wanted) = ScanFilter::parse(OptionParser::new(call.args, 2), false)?;
     let reply = &mut call.reply;
     let (header, mut written, mut examined) = (reply.defer_header(), 0, 0);
-    let next = visit_buckets(cursor, wanted, |cursor, visited| {
+    let is_in_memory = |next| shard.is_bucket_in_memory(call.db, next);
+    let next = visit_buckets(cursor, wanted, is_in_memory, |cursor, visited| {
         let next = shard.scan(call.db, cursor, call.now, |key, kind| {
             *visited += 1;
             if filter.matches_key(key, kind) {
@@ -190,7 +191,7 @@ pub fn scan_slot(
                 keys.push(key.to_vec());
             }
         });
-        if cursor.is_none() || examined >= wanted {
+        if examined >= wanted || cursor.is_none_or(|next| !shard.is_bucket_in_memory(db, next)) {
             break;
         }
     }
@@ -210,7 +211,8 @@ pub fn scan_slots(
     let cursor = args.get(1).and_then(parse_cursor).ok_or(Error::InvalidCursor)?;
     let (filter, wanted) = ScanFilter::parse(OptionParser::new(args, 2), false)?;
     let mut keys = Vec::new();
-    let next = visit_buckets(cursor, wanted, |cursor, visited| {
+    let is_in_memory = |next| shard.is_bucket_in_memory(db, next);
+    let next = visit_buckets(cursor, wanted, is_in_memory, |cursor, visited| {
         ControlFlow::Continue(shard.scan(db, cursor, now, |key, kind| {
             *visited += 1;
             if slots.contains(&SlotId::of(key)) && filter.matches_key(key, kind) {
@@ -225,9 +227,11 @@ pub fn scan_slots(
 /// returns the next cursor. Stops once `wanted` entries were visited, at the end, or when `step`
 /// breaks. Visits at most ten times `wanted` buckets, as in Redis, or [`BUCKET_BUDGET_MIN`] if that
 /// is more. An invalid cursor counts as the end, like a cursor beyond the table in Redis.
+/// Each bucket but the first is only visited if `may_visit` holds for it.
 pub(super) fn visit_buckets(
     cursor: u64,
     wanted: usize,
+    may_visit: impl Fn(DashCursor) -> bool,
     mut step: impl FnMut(DashCursor, &mut usize) -> ControlFlow<(), DashCursor>,
 ) -> DashCursor {
     let (mut cursor, mut visited) = (DashCursor::from_raw(cursor), 0);
@@ -239,7 +243,7 @@ pub(super) fn visit_buckets(
             break;
         };
         cursor = Some(next).filter(|next| *next != DashCursor::START);
-        if visited >= wanted {
+        if visited >= wanted || !cursor.is_some_and(&may_visit) {
             break;
         }
     }
@@ -386,30 +390,29 @@ pub fn fetch_scan(
     let cursor = args.get(1).and_then(parse_cursor).ok_or(Error::InvalidCursor)?;
     // The scan of a slot begins again if its cursor is invalid.
     let cursor = if slot.is_some() && DashCursor::from_raw(cursor).is_none() { 0 } else { cursor };
-    let mut is_fetched = true;
-    visit_buckets(cursor, parse_count(args)?, |cursor, visited| {
-        let next = shard.fetch_bucket((db, slot), cursor, now, |is_visible| {
-            *visited += usize::from(is_visible != Some(false));
-            is_fetched &= is_visible.is_some();
-        });
-        limit_round(is_fetched, *visited, next)
+    fetch_buckets(shard, cursor, parse_count(args)?, |cursor, visited| {
+        let count = |is_visible| *visited += usize::from(is_visible != Some(false));
+        shard.fetch_bucket((db, slot), cursor, now, count)
     });
     Ok(())
 }
 
-/// Continues the planning of a scan at `next`. But a round with missing records ends after about
-/// 65,536 entries, so that a huge `COUNT` is refused before all of its reads are queued.
-pub(super) fn limit_round(
-    is_fetched: bool,
-    visited: usize,
-    next: DashCursor,
-) -> ControlFlow<(), DashCursor> {
-    const ENTRIES_MAX: usize = 64 << 10;
-    if is_fetched || visited < ENTRIES_MAX {
-        ControlFlow::Continue(next)
-    } else {
-        ControlFlow::Break(())
-    }
+/// Drives the planner of a scan. `COUNT` is only a hint, so it fetches no more than fits in memory,
+/// and the handler stops at the first bucket that is missing.
+pub(super) fn fetch_buckets(
+    shard: &Shard,
+    cursor: u64,
+    wanted: usize,
+    mut fetch: impl FnMut(DashCursor, &mut usize) -> DashCursor,
+) {
+    const BYTES_MAX: u64 = 4 << 20;
+    // The other half is for the last bucket, which cannot be divided.
+    let bytes_max = BYTES_MAX.min(shard.log.fetch_bytes_max() / 2);
+    shard.log.make_fetch_mandatory(1);
+    let has_room = |_| shard.log.fetched_bytes() < bytes_max;
+    visit_buckets(cursor, wanted, has_room, |at, visited| {
+        ControlFlow::Continue(fetch(at, visited))
+    });
 }
 
 fn plan_random_key(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {

@@ -269,6 +269,7 @@ impl Shard {
         let encoding = if cursor == ExportCursor::START { FIRST_SLICE } else { NEXT_SLICE };
         let mut exported = ExportedValue::new(value_type, encoding, expiry);
         let (mut cursor, mut count) = (cursor.0, 0);
+        elements.read_scan_ahead(&self.log, cursor, SLICE_ELEMENTS);
         while count < SLICE_ELEMENTS && exported.0.len() < SLICE_BYTES {
             cursor = elements.scan(&self.log, cursor, |record| {
                 exported.push(record.key());

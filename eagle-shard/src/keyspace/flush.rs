@@ -198,6 +198,7 @@ impl Shard {
         let database = &mut self.databases[usize::from(db.0)];
         let old_index = database.key_index.clear();
         database.expiring_keys = 0;
+        self.field_expiries.flush(db);
         self.lazy_free.push(LazyFreeItem::Table(old_index.detach()));
         // Tells the `maxmemory` accounting that memory is about to be freed.
         self.record_flush();
@@ -216,7 +217,7 @@ impl Shard {
             self.databases.swap_databases(usize::from(first.0), usize::from(second.0));
             return Err(error);
         }
-        self.walker.expiries.repeat_walks(&self.log);
+        self.field_expiries.swap(first, second);
         self.notify_database(first, KeyEvent::SWAPPED);
         self.notify_database(second, KeyEvent::SWAPPED);
         Ok(())

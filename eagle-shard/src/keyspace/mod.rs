@@ -565,6 +565,9 @@ impl Shard {
         if entry == found.entry && expiry.is_none() {
             return;
         }
+        if entry.tag() != found.entry.tag() && Self::is_expiring_hash(found) {
+            self.unschedule_replaced_hash(db, offset_of(entry));
+        }
         let database = &mut self.databases[usize::from(db.0)];
         database.key_index.set(found.pos, entry);
         database.expiring_keys += usize::from(expiry.is_some());
@@ -576,6 +579,9 @@ impl Shard {
 
     /// Removes the key's entry from the index.
     pub(crate) fn remove_from_index(&mut self, db: DbId, hashed: HashedKey, found: FoundKey) {
+        if Self::is_expiring_hash(found) {
+            self.field_expiries.remove(db, hashed);
+        }
         let database = &mut self.databases[usize::from(db.0)];
         let entry = database.key_index.remove(found.pos, hashed);
         debug_assert_eq!(entry.offset(), found.entry.offset(), "a stale entry position was used");

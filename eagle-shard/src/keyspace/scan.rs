@@ -16,7 +16,10 @@ use crate::{
     },
     shard::Shard,
     slot::{SlotBits, SlotId},
-    value::{ValueType, fetch::ValueFetcher},
+    value::{
+        ValueType,
+        fetch::{ValueFetcher, is_bucket_in_memory},
+    },
 };
 
 /// Maximum number of index entries that [`Shard::average_ttl_ms`] examines.
@@ -63,6 +66,11 @@ impl Shard {
             }
             None => key_index.scan(cursor, fetch),
         }
+    }
+
+    /// Whether scanning a bucket needs no disk.
+    pub(crate) fn is_bucket_in_memory(&self, db: DbId, cursor: DashCursor) -> bool {
+        is_bucket_in_memory(&self.log, &self.databases[usize::from(db.0)].key_index, cursor)
     }
 
     /// Fetches the records of all keys of a database.

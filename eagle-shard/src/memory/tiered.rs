@@ -68,15 +68,15 @@ impl Shard {
     /// The memory that tiering cannot free, in bytes.
     #[must_use]
     pub fn untierable_bytes(&self) -> u64 {
-        (self.databases.index_bytes() + self.other_bytes() + self.field_expiries.bytes()) as u64
+        (self.databases.index_bytes() + self.other_bytes()) as u64
     }
 
     /// The memory that counts with tiering in addition to [`Shard::memory_bytes`], because it is
-    /// large beside a small limit: the schedule of field expiries, and the *stage*, which holds
+    /// large beside a small limit: the schedule of cold expiries, and the *stage*, which holds
     /// commits until they are written.
     #[must_use]
     pub fn tiering_overhead_bytes(&self) -> u64 {
-        (self.field_expiries.bytes() + self.log.stage().map_or(0, Stage::memory_bytes)) as u64
+        (self.walker.expiries.bytes() + self.log.stage().map_or(0, Stage::memory_bytes)) as u64
     }
 
     /// Reports the [`Shard::untierable_bytes`] of the whole node, after each

@@ -161,7 +161,11 @@ impl Shard {
         if record.kind() == RecordKind::Packed {
             self.patches.collect_candidates(id, small);
         } else if is_collection_head(record) {
-            small.extend(self.collections.get(id).offsets());
+            let elements = self.collections.get(id);
+            // More might leave the page cache before they are used. Their reader reads ahead.
+            if elements.field_index().len() <= BATCH_RECORDS_MAX {
+                small.extend(elements.offsets());
+            }
         } else {
             chunks.extend(self.large_strings.records_of(id));
         }

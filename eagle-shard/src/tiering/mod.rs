@@ -32,7 +32,7 @@ use crate::{
     dash::HashedKey,
     keyspace::{FoundKey, offset_of},
     shard::Shard,
-    spec::CommandSpec,
+    spec::{CommandFlags, CommandSpec},
 };
 
 /// The error of a command whose record cannot be read, or is damaged.
@@ -41,6 +41,9 @@ pub const READ_FAILED: &str =
 /// The error of a command whose records do not fit in memory together.
 pub const TOO_LARGE: &str =
     "OOM The command needs more data from the disk than 'maxmemory' allows.";
+
+/// How many times the usual limit a replayed command may fetch. Its primary may have more memory.
+const REPLAYED_FETCH_FACTOR: u64 = 4;
 
 /// A command whose records are to be fetched.
 #[derive(Clone, Copy, Debug)]
@@ -110,9 +113,17 @@ impl Shard {
         self.log.set_checks_reads(checked);
     }
 
-    /// Within a plan: its command must run, however large its records are.
+    /// Within a plan: its command is replayed, and so must run, however large its records are.
     pub fn make_fetch_mandatory(&self) {
-        self.log.make_fetch_mandatory();
+        self.log.make_fetch_mandatory(REPLAYED_FETCH_FACTOR);
+    }
+
+    /// The same if the command is a write that `maxmemory` does not refuse. Data that was accepted
+    /// can then always be removed.
+    pub fn make_removal_mandatory(&self, spec: &CommandSpec) {
+        if spec.writes() && !spec.flags.contains(CommandFlags::DENYOOM) {
+            self.log.make_fetch_mandatory(1);
+        }
     }
 
     /// Releases the pins of a command that no longer waits.
@@ -129,6 +140,7 @@ impl Shard {
         now: UnixMs,
     ) {
         let request = FetchRequest { spec, args, db, now };
+        self.make_removal_mandatory(spec);
         spec.key_indices(args).for_each(|index| self.fetch_declared(&request, index));
         self.fetch_undeclared(&request);
     }

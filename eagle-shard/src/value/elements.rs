@@ -161,7 +161,7 @@ impl ElementTable {
 
     /// The records of all elements, in arbitrary order.
     pub(crate) fn records<'s>(&'s self, log: &'s Log) -> impl Iterator<Item = Record<'s>> {
-        self.records_with_offsets(log).map(|(_, record)| record)
+        self.records_in_read_order(log).map(|(_, record)| record)
     }
 
     fn records_with_offsets<'s>(

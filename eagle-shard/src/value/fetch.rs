@@ -9,6 +9,11 @@ use std::cell::Cell;
 
 use eagle_pmem::{Log, PoolOffset, Record};
 
+use crate::{
+    dash::{Dash, DashCursor},
+    keyspace::offset_of,
+};
+
 /// How many missing records a round requests from one range, unless more were in memory.
 const ROUND_RECORDS_MIN: usize = 1024;
 
@@ -107,4 +112,13 @@ impl<'a> ValueFetcher<'a> {
     pub(crate) fn records(&self, offsets: impl Iterator<Item = PoolOffset>) -> bool {
         self.fetch_each(offsets, |offset| _ = self.record(offset))
     }
+}
+
+/// Whether the records of a scan's next bucket are in memory.
+pub(crate) fn is_bucket_in_memory(log: &Log, table: &Dash, cursor: DashCursor) -> bool {
+    let mut has_all = true;
+    if log.has_cold_data() {
+        table.scan(cursor, |entry, _| has_all &= log.try_read(offset_of(entry)).is_some());
+    }
+    has_all
 }

@@ -212,7 +212,7 @@ pub(crate) fn park_local(
     // It gets a response like any other request, in a message from this core to itself.
     core.peers.links[core.id.index()].expect_response(context.args.bytes_len());
     if !park_request(core, core.id, &request, context.args, context.now) {
-        // A replayed command is too large to be fetched, and runs without its records.
+        // A mandatory command is too large to be fetched, and runs without its records.
         let (client, parked) = ((core.id, conn), &mut core.ongoing.disk_waits.parked);
         parked.push(client, &request, context.args);
         parked.woken.push_back(client);

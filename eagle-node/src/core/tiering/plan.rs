@@ -76,6 +76,7 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
     if request.meta.source.is_replayed() {
         shard.make_fetch_mandatory();
     }
+    shard.make_removal_mandatory(spec);
     match request.kind {
         _ if !shard.has_cold_data() => {}
         _ if request.shipped.is_some() => fetch_declared_keys(shard, spec, args, db),

@@ -26,7 +26,7 @@ use crate::runtime::ring::Ring;
 const SECTOR_BYTES_MIN: usize = 512;
 /// A buffer up to this size is kept for the next read.
 const RETAINED_BYTES_MAX: usize = 16 << 10;
-/// How often an operation is repeated that was interrupted, or read too little.
+/// How often an operation is repeated that was interrupted.
 const ATTEMPTS_MAX: u32 = 100;
 
 /// An operation in flight, or the last one with its number.
@@ -37,6 +37,8 @@ struct ColdOperation {
     buffer: Vec<u8>,
     /// The alignment of the read in flight; 1 if it is not direct.
     align: usize,
+    /// The bytes that short reads have left in the buffer.
+    bytes_read: usize,
     attempts: u32,
 }
 
@@ -88,28 +90,36 @@ impl ColdReader {
         let memory =
             if let DiskOp::Load(range) = &op { memory(range.clone()) } else { [].as_ptr() };
         let buffer = self.operations[index].take().map(|last| last.buffer).unwrap_or_default();
-        self.operations[index] = Some(ColdOperation { op, memory, buffer, align: 1, attempts: 0 });
+        self.operations[index] =
+            Some(ColdOperation { op, memory, buffer, align: 1, bytes_read: 0, attempts: 0 });
         self.in_flight += 1;
         self.submit(number, ring);
     }
 
     fn submit(&mut self, number: u32, ring: &mut Ring) {
         let operation = self.operations[number as usize].as_mut().expect("it was started");
-        let file = self.direct.as_ref().filter(|_| self.align > 1).or(self.buffered.as_ref());
+        if std::mem::replace(&mut operation.align, self.align) != self.align {
+            operation.bytes_read = 0;
+        }
+        // A short read may have ended within a sector.
+        let is_direct = self.align > 1 && operation.bytes_read.is_multiple_of(self.align);
+        let file = self.direct.as_ref().filter(|_| is_direct).or(self.buffered.as_ref());
         // Without a descriptor the operation fails with `EBADF`.
         let (tag, fd) = (COLD_TAG | number, file.map_or(-1, File::as_raw_fd));
-        (operation.align, operation.attempts) = (self.align, operation.attempts + 1);
+        operation.attempts += 1;
         match &operation.op {
             DiskOp::Read(range) => {
                 let align = self.align as u64;
                 let start = range.start / align * align;
                 let len = (range.end.next_multiple_of(align) - start) as usize;
-                operation.buffer.clear();
+                // This only allocates before the first read.
                 operation.buffer.reserve(len + ALIGN);
-                let target = operation.buffer.as_mut_ptr().wrapping_add(operation.buffer_start());
-                // SAFETY: the buffer has room for `len` bytes from there, and is not touched until
-                // the completion.
-                unsafe { ring.read(tag, fd, start, (target, len as u32)) };
+                let done = operation.bytes_read;
+                let at = operation.buffer_start() + done;
+                let target = (operation.buffer.as_mut_ptr().wrapping_add(at), (len - done) as u32);
+                // SAFETY: the buffer has room for `len` bytes from its aligned start, and is not
+                // touched until the completion.
+                unsafe { ring.read(tag, fd, start + done as u64, target) };
             }
             // Page faults alone would read around the range too: twice as much for a megabyte.
             DiskOp::Load(range) if operation.attempts == 1 => {
@@ -149,18 +159,17 @@ impl ColdReader {
                 }
                 return self.submit(number, ring);
             }
+            // The file is shorter than the pool.
+            (DiskOp::Read(_), Ok(0)) => Err(libc::EIO),
             (DiskOp::Read(range), Ok(read)) => {
                 let lead = (range.start % operation.align as u64) as usize;
-                if read < lead + (range.end - range.start) as usize {
-                    if may_repeat && read > 0 {
-                        return self.submit(number, ring);
-                    }
-                    Err(libc::EIO)
-                } else {
-                    let start = operation.buffer.as_ptr().wrapping_add(operation.buffer_start());
-                    // SAFETY: the kernel has written `read` bytes there, and has finished.
-                    Ok(&unsafe { std::slice::from_raw_parts(start, read) }[lead..])
+                (operation.bytes_read, operation.attempts) = (operation.bytes_read + read, 0);
+                if operation.bytes_read < lead + (range.end - range.start) as usize {
+                    return self.submit(number, ring);
                 }
+                let start = operation.buffer.as_ptr().wrapping_add(operation.buffer_start());
+                // SAFETY: the kernel has written that many bytes there, and has finished.
+                Ok(&unsafe { std::slice::from_raw_parts(start, operation.bytes_read) }[lead..])
             }
             (DiskOp::Read(_), Err(code)) => Err(code),
             (DiskOp::Load(_), Err(libc::EFAULT | libc::EHWPOISON | libc::EIO)) => Err(libc::EIO),

@@ -98,10 +98,13 @@ impl ScrubReader {
                 ScrubStep::DropCache
             }
             // The file is shorter than the pool.
-            (ScrubStep::Read, Ok(0..ALIGN)) => return self.outcome = Some(Err(libc::EIO)),
+            (ScrubStep::Read, Ok(0)) => return self.outcome = Some(Err(libc::EIO)),
             (ScrubStep::Read, Ok(read)) => {
-                // A direct read must start at a page boundary, also after a short read.
-                self.bytes_read += read / ALIGN * ALIGN;
+                // A direct read should start at a page boundary, also after a short read. If it
+                // cannot and is rejected, the page cache takes over.
+                let is_rounded = self.is_direct && read >= ALIGN;
+                let end = self.bytes_read + read;
+                self.bytes_read = if is_rounded { end / ALIGN * ALIGN } else { end };
                 if self.bytes_read < self.memory.1 { ScrubStep::Read } else { ScrubStep::Populate }
             }
             // Out of memory: nothing is read, which is not corruption.

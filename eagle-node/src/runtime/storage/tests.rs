@@ -18,6 +18,7 @@ on_both_backends!(
     a_short_write_is_done_in_full_before_its_sync,
     errors_are_reported_once_and_a_failed_write_has_no_sync,
     a_scrub_read_returns_the_file_contents,
+    short_reads_are_continued,
     the_file_grows_by_zeros,
     holes_are_punched_and_filled_again,
 );
@@ -250,6 +251,39 @@ fn a_scrub_read_returns_the_file_contents(backend: IoBackend) {
         expected[70_000 - 65_536..][..9].fill(u8::from(is_direct));
         assert!(read(&mut fixture, 65_536..262_144) == Ok(expected));
         assert_eq!(read(&mut fixture, 1 << 20..(1 << 20) + 4096), Err(libc::EIO));
+    }
+}
+
+fn short_reads_are_continued(backend: IoBackend) {
+    // No read reports more than a few bytes, a sector, or a little more than a page. The cold
+    // reader and the scrub both get all of their ranges.
+    for bytes_max in [100, 512, 5000] {
+        let mut fixture = StorageFixture::new(backend, 1 << 16).with_misalignment(0);
+        fixture.start(write(0..1 << 16, true));
+        fixture.run_until_idle();
+        let StorageFixture { ring, storage, memory, start, faults, .. } = &mut fixture;
+        let (memory, mut cold) = (&memory[*start..], None);
+        let cold_read = (0, eagle_pmem::DiskOp::Read(1000..30_000));
+        // SAFETY: the memory belongs to the fixture, which outlives the reads.
+        unsafe {
+            storage.read(4096, &memory[4096..20_480], ring);
+            storage.cold_reader.start(cold_read, |_| memory.as_ptr(), ring);
+        }
+        while !storage.is_idle() {
+            ring.wait(Duration::from_millis(100));
+            while let Some(RingCompletion::Storage { operation, result }) = ring.next() {
+                let result = result.map(|read| read.min(bytes_max));
+                if PoolIo::is_cold_operation(operation) {
+                    storage.cold_reader.on_completion(operation, result, ring, |_, bytes| {
+                        cold = Some(bytes.map(|bytes| bytes.starts_with(&memory[1000..30_000])));
+                    });
+                } else {
+                    storage.on_completion(operation, result, ring, faults);
+                }
+            }
+        }
+        assert_eq!(cold, Some(Ok(true)), "{bytes_max} bytes at a time");
+        assert!(storage.take_read() == Some(Ok(&memory[4096..20_480])), "{bytes_max} at a time");
     }
 }
 

@@ -235,14 +235,11 @@ impl Log {
         indexes: &Range<u32>,
         sequence: u64,
     ) -> bool {
-        let (Some(file), Some(sync)) = (&self.file, &self.durability) else { return false };
+        let (Some(_), Some(sync)) = (&self.file, &self.durability) else { return false };
         if !self.cold.is_tiered || !sync.synced.covers(sequence) {
             return false;
         }
-        if self.mapping.remap_to_file(file.file(), self.byte_range(indexes)) {
-            for index in indexes.clone() {
-                self.remapped_extents.remove(&index);
-            }
+        if self.map_extents_to_file(indexes) {
             self.set_unmappable_in_views(indexes, sequence, true);
         }
         true

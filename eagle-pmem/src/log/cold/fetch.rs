@@ -17,8 +17,6 @@ use crate::record::Record;
 
 /// A command that needs at most this many bytes is never deferred.
 const SMALL_FETCH_BYTES: u64 = 128 << 10;
-/// How many times the usual limit a command may pin that must not fail.
-const MANDATORY_FETCH_FACTOR: u64 = 4;
 /// The capacity of the scope's lists that is kept for the next command.
 const SCOPE_CAPACITY_MAX: usize = 1024;
 
@@ -26,14 +24,17 @@ const SCOPE_CAPACITY_MAX: usize = 1024;
 pub(super) struct FetchScope {
     /// Each with its size, which is an estimate unless it is cached.
     records: Vec<(PoolOffset, u64)>,
+    /// The sum of those sizes.
+    record_bytes: u64,
     missing: Vec<PoolOffset>,
     /// One that could not be read.
     failed: Option<PoolOffset>,
     /// The size of the records that waiting commands have pinned, except small commands.
     pinned_bytes: u64,
     bytes_max: u64,
-    /// The current command must run, however large its records are.
-    is_mandatory: bool,
+    /// The current command must run, however large its records are. It may pin this many times
+    /// `bytes_max`.
+    mandatory_factor: Option<u64>,
 }
 
 impl Default for FetchScope {
@@ -41,11 +42,12 @@ impl Default for FetchScope {
         let (records, missing) = Default::default();
         Self {
             records,
+            record_bytes: 0,
             missing,
             failed: None,
             pinned_bytes: 0,
             bytes_max: u64::MAX,
-            is_mandatory: false,
+            mandatory_factor: None,
         }
     }
 }
@@ -100,14 +102,15 @@ impl Log {
         scope.records.shrink_to(SCOPE_CAPACITY_MAX);
         scope.missing.clear();
         scope.missing.shrink_to(SCOPE_CAPACITY_MAX);
-        (scope.failed, scope.is_mandatory) = (None, false);
+        (scope.record_bytes, scope.failed, scope.mandatory_factor) = (0, None, None);
     }
 
-    /// Rules out [`FetchOutcome::TooLarge`] for the current command. It may pin more than others.
-    /// Beyond that it counts as ready and reads through the mapping, which blocks: the alternative
-    /// would be to run out of memory.
-    pub fn make_fetch_mandatory(&self) {
-        self.cold.scope.borrow_mut().is_mandatory = true;
+    /// Rules out [`FetchOutcome::TooLarge`] for the current command. It may pin `factor` times the
+    /// usual limit. Beyond that it counts as ready and reads through the mapping, which blocks: the
+    /// alternative would be to run out of memory.
+    pub fn make_fetch_mandatory(&self, factor: u64) {
+        let scope = &mut *self.cold.scope.borrow_mut();
+        scope.mandatory_factor = scope.mandatory_factor.max(Some(factor));
     }
 
     /// The record, if it is in memory. If not, the current command will wait for it.
@@ -127,7 +130,7 @@ impl Log {
 
     /// The size of the cold records that the current command has named, partly estimated.
     pub fn fetched_bytes(&self) -> u64 {
-        self.cold.scope.borrow().records.iter().map(|(_, bytes)| bytes).sum()
+        self.cold.scope.borrow().record_bytes
     }
 
     fn fetch_cold(&self, offset: PoolOffset) -> Option<Record<'_>> {
@@ -142,6 +145,7 @@ impl Log {
         let bytes = record
             .map_or_else(|| self.mean_record_bytes(offset), |record| record.stored_bytes() as u64);
         scope.records.push((offset, bytes));
+        scope.record_bytes += bytes;
         if record.is_none() {
             scope.missing.push(offset);
         }
@@ -172,10 +176,16 @@ impl Log {
         scope.records.dedup();
         let bytes: u64 = scope.records.iter().map(|(_, bytes)| bytes).sum();
         let pinned_by_others = scope.pinned_bytes - previous_bytes;
-        let factor = if scope.is_mandatory { MANDATORY_FETCH_FACTOR } else { 1 };
-        let bytes_max = scope.bytes_max.saturating_mul(factor);
+        let bytes_max = scope.bytes_max.saturating_mul(scope.mandatory_factor.unwrap_or(1));
         if bytes > SMALL_FETCH_BYTES.max(bytes_max) {
-            return if scope.is_mandatory { FetchOutcome::Ready } else { FetchOutcome::TooLarge };
+            if scope.mandatory_factor.is_none() {
+                return FetchOutcome::TooLarge;
+            }
+            // The reads of the headers then overlap, and the kernel does not read around them.
+            for start in scope.missing.iter().map(|offset| offset.byte_offset()) {
+                self.mapping.read_ahead(start..start + 1);
+            }
+            return FetchOutcome::Ready;
         }
         if bytes > SMALL_FETCH_BYTES && pinned_by_others + bytes > bytes_max {
             return FetchOutcome::Deferred;
@@ -194,8 +204,7 @@ impl Log {
     /// pins nothing.
     pub fn end_lookahead(&self) {
         let scope = &mut *self.cold.scope.borrow_mut();
-        let bytes: u64 = scope.records.iter().map(|(_, bytes)| bytes).sum();
-        if scope.failed.is_none() && bytes <= SMALL_FETCH_BYTES {
+        if scope.failed.is_none() && scope.record_bytes <= SMALL_FETCH_BYTES {
             self.queue_missing(&mut scope.missing, ReadPriority::Command);
         }
     }

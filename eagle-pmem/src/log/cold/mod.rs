@@ -25,10 +25,12 @@ mod blocking;
 mod cache;
 mod fetch;
 mod reads;
+mod remap;
 mod start;
 
 pub use fetch::{FetchOutcome, RecordPins};
 pub use reads::{DiskOp, ReadFailure};
+pub(super) use remap::FileMappedExtents;
 
 use super::Log;
 use crate::domain::PersistenceDomain;
@@ -147,6 +149,10 @@ impl ColdState {
         self.residency_of(index) != ExtentResidency::InMemory
     }
 
+    fn count_stall(&self) {
+        self.stalls.set(self.stalls.get() + 1);
+    }
+
     fn set_residency(&mut self, extents: Range<u32>, residency: ExtentResidency) {
         let len = self.residency.len().max(extents.end as usize);
         self.residency.resize(len, ExtentResidency::InMemory);
@@ -252,7 +258,7 @@ impl Log {
             return self.read_blocking(offset);
         }
         self.read_if_in_memory(offset).unwrap_or_else(|| {
-            self.cold.stalls.set(self.cold.stalls.get() + 1);
+            self.cold.count_stall();
             assert!(!aborts_on_stall(), "a cold record at {offset:?} was not fetched");
             self.read_in_place(offset)
         })
@@ -324,7 +330,7 @@ impl Log {
         id.raw()..id.raw() + self.extents.get(id).run_len
     }
 
-    fn byte_range(&self, extents: &Range<u32>) -> Range<u64> {
+    pub(super) fn byte_range(&self, extents: &Range<u32>) -> Range<u64> {
         let start_of = |index| self.extents.start_offset(ExtentId::from_index(index));
         start_of(extents.start)..start_of(extents.end)
     }
@@ -339,12 +345,9 @@ impl Log {
         }
         let indexes = self.indexes_of(id);
         let bytes = self.byte_range(&indexes);
-        if let Some(file) = &self.file {
-            if !self.mapping.remap_to_file(file.file(), bytes.clone()) {
+        if self.file.is_some() {
+            if !self.map_extents_to_file(&indexes) {
                 return false;
-            }
-            for index in indexes.clone() {
-                self.remapped_extents.remove(&index);
             }
             self.set_unmappable_in_views(&indexes, self.extents.get(id).sequence, true);
             if self.cold.is_tiered {
@@ -510,7 +513,7 @@ impl Log {
         let first = self.extents.index_of(range.start).saturating_sub(1);
         for index in first..=self.extents.index_of(range.end) + 1 {
             if self.cold.residency_of(index) == ExtentResidency::Cold {
-                self.mapping.drop_file_pages(self.byte_range(&(index..index + 1)));
+                self.mapping.release_pages(self.byte_range(&(index..index + 1)));
             }
         }
     }
@@ -524,7 +527,7 @@ impl Log {
             let indexes = start..start + stretch.len() as u32;
             start = indexes.end;
             if is_cold(&stretch[0]) {
-                self.mapping.drop_file_pages(self.byte_range(&indexes));
+                self.mapping.release_pages(self.byte_range(&indexes));
             }
         }
     }

@@ -548,10 +548,14 @@ fn remove_range(shard: &mut Shard, call: &mut Call<'_>, by: RangeKind) -> Result
         RangeKind::Score => KeyEvent::ZREMRANGEBYSCORE,
         RangeKind::Lex => KeyEvent::ZREMRANGEBYLEX,
     };
-    // `false`: in ascending order.
-    let removed =
+    if ranks.len() == set.len() {
+        shard.remove(call.db, key, found);
+        shard.notify_removal(call.db, key, event);
+    } else {
+        // `false`: in ascending order.
         super::pop::remove_by_rank(shard, call, key, ranks.start, ranks.len(), false, event)?;
-    call.reply.integer(removed.len() as i64);
+    }
+    call.reply.integer(ranks.len() as i64);
     Ok(())
 }
 
@@ -575,7 +579,8 @@ fn plan_bounds(value: &PlannedValue<'_>, call: &Call<'_>, by: RangeKind) -> Resu
     let range = RangeSpec::parse(by, call.arg(2)?, call.arg(3)?)?;
     let set = value.entries(&value::SORTED_SET)?;
     let ranks = range.ranks(&ZsetSource::Local(set), false);
-    if call.spec.writes() {
+    // Deleting the key reads no member.
+    if call.spec.writes() && ranks.len() < set.len() {
         set.fetch_removed_ranks(ranks);
     }
     Ok(())

@@ -6,6 +6,10 @@
 //! removed, and the others tell when it is due again. The walk also schedules the hashes with
 //! expiring fields.
 //!
+//! A walk only pays if it finds many expired keys. The *early* keys, which expire long before the
+//! next walk, are remembered and read one by one. So the bytes read follow the keys that expire,
+//! and not the size of the pool.
+//!
 //! Notes are lost in a restart, but the index's bounds on expiry times are not. So a bucket with a
 //! cold key stays due from time to time, and notes its extent again.
 
@@ -21,10 +25,14 @@ use crate::{
     shard::Shard,
 };
 
-/// An extent is due again when one in this many of its keys with an expiry has expired, or when the
-/// first has been for [`DELAY_MS_MAX`].
+/// An extent is walked again when one in this many of its keys with an expiry has expired, and more
+/// than the second number.
 const KEYS_PER_EXPIRED_KEY: usize = 16;
+const EXPIRED_KEYS_MIN: usize = 4;
+/// How long an expired key may wait for that walk, in milliseconds.
 const DELAY_MS_MAX: u64 = 60_000;
+/// The early keys whose reads are awaited at a time.
+const PENDING_READS_MAX: usize = 32;
 /// The minimum interval between two walks of an extent, and between two sweeps of a bucket for its
 /// cold keys, in milliseconds.
 const INTERVAL_MS_MIN: u64 = 1_000;
@@ -39,8 +47,8 @@ const LOOKAHEAD_RECORDS: usize = 64;
 /// A walk in progress.
 struct ExpiryWalk {
     position: ExtentWalk,
-    /// When the keys that it has kept expire.
-    expiries: Vec<u64>,
+    /// When the keys that it has kept expire, and their records.
+    expiries: Vec<(u64, PoolOffset)>,
     was_cold: bool,
 }
 
@@ -54,21 +62,45 @@ enum RecordOutcome {
     Pending,
 }
 
+/// What is known of the expiries in an extent.
+#[derive(Default)]
+struct NotedExtent {
+    /// Its sequence when it was noted, or 0.
+    sequence: u64,
+    /// When it is walked next; `u64::MAX` for never.
+    walk_ms: u64,
+    /// The times and records of its early keys, the earliest last.
+    early_keys: Vec<(u64, PoolOffset)>,
+}
+
+impl NotedExtent {
+    fn due_ms(&self) -> u64 {
+        self.early_keys.last().map_or(self.walk_ms, |(time, _)| self.walk_ms.min(*time))
+    }
+}
+
 /// When the noted extents are due.
 #[derive(Default)]
 pub(crate) struct ExtentExpiries {
-    /// By extent: its sequence when it was noted, or 0, and its time.
-    by_extent: Vec<(u64, u64)>,
-    /// The same by time, except for the extent that is being walked.
+    by_extent: Vec<NotedExtent>,
+    /// The extents by their next walk, except for the one that is being walked.
     schedule: BTreeSet<(u64, ExtentId)>,
+    /// The extents by their next early key.
+    early_schedule: BTreeSet<(u64, ExtentId)>,
+    early_key_count: usize,
     walk: Option<ExpiryWalk>,
 }
 
 impl ExtentExpiries {
-    /// Whether no extent is waiting for a walk.
+    /// Whether no extent is waiting for a walk, and no early key for its time.
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.schedule.is_empty() && self.walk.is_none()
+        self.schedule.is_empty() && self.early_schedule.is_empty() && self.walk.is_none()
+    }
+
+    /// Its approximate memory in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of_val(&self.by_extent[..]) + self.early_key_count * size_of::<(u64, PoolOffset)>()
     }
 
     /// Notes the extent of a cold record, and returns when it is due.
@@ -76,9 +108,9 @@ impl ExtentExpiries {
         let id = log.extent_of(offset);
         let sequence = log.extent(id).sequence();
         match self.by_extent.get(id.raw() as usize) {
-            Some((noted, due_ms)) if *noted == sequence => *due_ms,
+            Some(noted) if noted.sequence == sequence => noted.due_ms(),
             _ => {
-                self.set(id, sequence, 0);
+                self.set(id, NotedExtent { sequence, ..NotedExtent::default() });
                 0
             }
         }
@@ -97,29 +129,36 @@ impl ExtentExpiries {
         self.note(log, offset).max(now.0 + interval_ms).min(UnixMs::MAX.0)
     }
 
-    /// Sets when an extent is due; `u64::MAX` for never.
-    fn set(&mut self, id: ExtentId, sequence: u64, due_ms: u64) {
+    fn set(&mut self, id: ExtentId, new: NotedExtent) {
         let index = id.raw() as usize;
-        self.by_extent.resize(self.by_extent.len().max(index + 1), (0, 0));
-        let (_, before_ms) = std::mem::replace(&mut self.by_extent[index], (sequence, due_ms));
-        self.schedule.remove(&(before_ms, id));
-        if due_ms < u64::MAX {
-            self.schedule.insert((due_ms, id));
+        self.by_extent.resize_with(self.by_extent.len().max(index + 1), NotedExtent::default);
+        let noted = &mut self.by_extent[index];
+        self.schedule.remove(&(noted.walk_ms, id));
+        (noted.sequence, noted.walk_ms) = (new.sequence, new.walk_ms);
+        if new.walk_ms < u64::MAX {
+            self.schedule.insert((new.walk_ms, id));
         }
+        self.change_early_keys(id, |keys| *keys = new.early_keys);
     }
 
-    /// Makes all noted extents due, because the databases of their hashes have changed.
-    pub(crate) fn repeat_walks(&mut self, log: &Log) {
-        if self.by_extent.is_empty() {
-            return;
+    fn forget(&mut self, id: ExtentId) {
+        self.set(id, NotedExtent { walk_ms: u64::MAX, ..NotedExtent::default() });
+    }
+
+    fn change_early_keys(
+        &mut self,
+        id: ExtentId,
+        change: impl FnOnce(&mut Vec<(u64, PoolOffset)>),
+    ) {
+        let keys = &mut self.by_extent[id.raw() as usize].early_keys;
+        if let Some((time, _)) = keys.last() {
+            self.early_schedule.remove(&(*time, id));
         }
-        self.walk = None;
-        for (id, extent) in log.extents() {
-            let noted = self.by_extent.get(id.raw() as usize);
-            if noted.is_some_and(|(sequence, _)| *sequence == extent.sequence()) {
-                self.set(id, extent.sequence(), 0);
-            }
-        }
+        self.early_key_count -= keys.len();
+        change(keys);
+        keys.sort_unstable_by(|one, other| other.cmp(one));
+        self.early_key_count += keys.len();
+        self.early_schedule.extend(keys.last().map(|(time, _)| (*time, id)));
     }
 
     /// Removes an extent that is due from the schedule.
@@ -127,7 +166,7 @@ impl ExtentExpiries {
         loop {
             self.schedule.first().filter(|(due_ms, _)| *due_ms <= now.0)?;
             let (_, id) = self.schedule.pop_first()?;
-            if self.by_extent[id.raw() as usize].0 == log.extent(id).sequence() {
+            if self.by_extent[id.raw() as usize].sequence == log.extent(id).sequence() {
                 return Some(id);
             }
         }
@@ -135,20 +174,60 @@ impl ExtentExpiries {
 }
 
 impl ExpiryWalk {
-    /// When its extent is due again. Reading an extent for each single key would keep the disk
-    /// busy.
-    fn next_due_ms(&mut self, now: UnixMs) -> u64 {
-        let Some(first) = self.expiries.iter().copied().min() else { return u64::MAX };
-        let nth = self.expiries.len() / KEYS_PER_EXPIRED_KEY;
-        let (_, many, _) = self.expiries.select_nth_unstable(nth);
-        (*many).min(first + DELAY_MS_MAX).max(now.0 + INTERVAL_MS_MIN)
+    /// When its extent is walked again, and which keys cannot wait for that.
+    fn into_note(mut self, now: UnixMs) -> NotedExtent {
+        let nth = (self.expiries.len() / KEYS_PER_EXPIRED_KEY).max(EXPIRED_KEYS_MIN);
+        let mut walk_ms = u64::MAX;
+        if nth < self.expiries.len() {
+            let (_, (time, _), _) = self.expiries.select_nth_unstable(nth);
+            walk_ms = (*time).max(now.0 + INTERVAL_MS_MIN);
+        }
+        self.expiries.retain(|(time, _)| time + DELAY_MS_MAX < walk_ms);
+        self.expiries.shrink_to_fit();
+        NotedExtent { sequence: self.position.sequence(), walk_ms, early_keys: self.expiries }
     }
 }
 
 impl Shard {
-    /// Walks due extents, with a budget of about `budget` records. Returns the budget used.
+    /// Removes up to `budget` early keys that are due. Returns the budget used.
+    fn expire_early_keys(&mut self, now: UnixMs, budget: usize) -> usize {
+        let (mut done, mut pending) = (0, 0);
+        while done < budget
+            && pending < PENDING_READS_MAX
+            && let Some(&(time, id)) = self.walker.expiries.early_schedule.iter().nth(pending)
+            && time <= now.0
+        {
+            let noted = &self.walker.expiries.by_extent[id.raw() as usize];
+            if noted.sequence != self.log.extent(id).sequence() {
+                self.walker.expiries.forget(id);
+                done += 1;
+                continue;
+            }
+            let (_, offset) = *noted.early_keys.last().expect("it is scheduled");
+            let outcome = match Availability::fetch(&self.log, offset) {
+                Availability::Ready => self.visit_for_expiry(offset, now),
+                Availability::Pending => RecordOutcome::Pending,
+                Availability::Unreadable => RecordOutcome::Done,
+            };
+            if matches!(outcome, RecordOutcome::Pending) {
+                pending += 1;
+                continue;
+            }
+            self.walker.expiries.change_early_keys(id, |keys| {
+                keys.pop();
+                if let RecordOutcome::Later(time) = outcome {
+                    keys.push((time, offset));
+                }
+            });
+            done += 1;
+        }
+        self.flush_tombstones();
+        done
+    }
+
+    /// Removes expired keys, with a budget of about `budget` records. Returns the budget used.
     pub(super) fn expire_cold_keys(&mut self, now: UnixMs, budget: usize) -> usize {
-        let mut done = 0;
+        let mut done = self.expire_early_keys(now, budget);
         while done < budget && !self.walker.expiries.is_empty() {
             let walk = self.walker.expiries.walk.take();
             let Some(mut walk) = walk.or_else(|| self.start_expiry_walk(now)) else { break };
@@ -183,19 +262,19 @@ impl Shard {
         Some(ExpiryWalk { position, expiries: Vec::new(), was_cold })
     }
 
-    fn end_expiry_walk(&mut self, mut walk: ExpiryWalk, now: UnixMs) {
+    fn end_expiry_walk(&mut self, walk: ExpiryWalk, now: UnixMs) {
         let (id, sequence) = (walk.position.extent(), walk.position.sequence());
         if self.log.extent(id).sequence() != sequence {
             return;
         }
         if !self.log.is_tiered() {
             // It stays in memory, so the sweep takes over.
-            return self.walker.expiries.set(id, 0, u64::MAX);
+            return self.walker.expiries.forget(id);
         }
-        self.walker.expiries.set(id, sequence, walk.next_due_ms(now));
         if walk.was_cold {
             self.unload_extent(id);
         }
+        self.walker.expiries.set(id, walk.into_note(now));
     }
 
     /// Visits up to `budget` records. Returns how many, and whether the walk is at its end.
@@ -217,7 +296,7 @@ impl Shard {
                 visit if ahead > 0 || matches!(visit, RecordOutcome::Pending) => ahead += 1,
                 visit => {
                     if let RecordOutcome::Later(time) = visit {
-                        walk.expiries.push(time);
+                        walk.expiries.push((time, offset));
                     }
                     (walk.position, done) = (position, done + 1);
                 }
@@ -247,12 +326,9 @@ impl Shard {
         if !self.log.is_tiered() {
             self.databases[usize::from(db.0)].key_index.record_expiry(found.pos, expiry);
         }
-        let mut time = if expiry <= now.0 { now.0 + RETRY_MS } else { expiry };
+        let time = if expiry <= now.0 { now.0 + RETRY_MS } else { expiry };
         if Self::is_expiring_hash(found) {
             self.schedule_expiring_hashes(db, std::iter::once(offset), now);
-            if self.field_expiries.is_full() {
-                time = time.min(now.0 + DELAY_MS_MAX);
-            }
         }
         if time == u64::MAX { RecordOutcome::Done } else { RecordOutcome::Later(time) }
     }

@@ -462,6 +462,12 @@ impl<'a> CollectionView<'a> {
         }
     }
 
+    /// Whether [`Self::scan`] needs no disk.
+    pub(crate) fn is_bucket_in_memory(&self, cursor: DashCursor) -> bool {
+        let CollectionRepr::Large(elements, log) = self.repr else { return true };
+        crate::value::fetch::is_bucket_in_memory(log, elements.field_index(), cursor)
+    }
+
     /// Passes a random entry, chosen about uniformly, to `emit`.
     pub fn random<T>(&self, rng: &mut fastrand::Rng, emit: impl FnOnce(EntryRef<'_>) -> T) -> T {
         let entry = self.random_entry(rng);

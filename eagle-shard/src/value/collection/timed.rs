@@ -13,17 +13,18 @@
 //!
 //! For a command that a replica applies, no field has expired ([`Shard::field_expiry_time`]).
 
-use std::{collections::BTreeSet, ops::ControlFlow};
+use std::ops::ControlFlow;
 
-use ahash::AHashMap;
 use eagle_pmem::{PoolOffset, RecordKind, layout::record_bytes_max};
 use smallvec::SmallVec;
 
+pub(crate) use self::schedule::FieldExpirySchedule;
 use super::{CollectionView, EntryRef, tombstones_bytes_max};
 use crate::{
     call::{DbId, KeyRef, UnixMs},
+    dash::HashedKey,
     error::Error,
-    keyspace::{FoundKey, NewValue, change::KeyEvent},
+    keyspace::{FoundKey, NewValue, change::KeyEvent, offset_of},
     rdb::ExpiringField,
     shard::Shard,
     tiering::walker::Availability,
@@ -33,65 +34,12 @@ use crate::{
 /// Length of the expiry prefix of a value.
 pub(crate) const EXPIRY_PREFIX_BYTES: usize = 8;
 
-/// Maximum number of scheduled hashes.
-const SCHEDULED_HASHES_MAX: usize = 1_000_000;
-
 /// Delay before background work retries fields that it could not remove, in milliseconds.
 const RETRY_MS: u64 = 1000;
 
 /// The hashes whose reads background work awaits at a time, and the fields of each.
 const PENDING_HASHES_MAX: usize = 32;
 const FETCHED_FIELDS_MAX: usize = 64;
-
-/// The schedule on which background work checks hashes with expiring fields.
-#[derive(Debug, Default)]
-pub(crate) struct FieldExpirySchedule {
-    due: BTreeSet<(UnixMs, DbId, Box<[u8]>)>,
-    /// The same by key, so that each hash is scheduled once.
-    times: AHashMap<(DbId, Box<[u8]>), UnixMs>,
-}
-
-impl FieldExpirySchedule {
-    /// Schedules a hash for `time`, unless it is scheduled earlier.
-    fn schedule(&mut self, time: UnixMs, db: DbId, key: &[u8]) {
-        let (key, is_full) = (Box::<[u8]>::from(key), self.is_full());
-        let scheduled = self.times.get(&(db, key.clone())).copied();
-        if scheduled.is_some_and(|scheduled| scheduled <= time) || (scheduled.is_none() && is_full)
-        {
-            return;
-        }
-        if let Some(scheduled) = scheduled {
-            self.due.remove(&(scheduled, db, key.clone()));
-        }
-        self.times.insert((db, key.clone()), time);
-        self.due.insert((time, db, key));
-    }
-
-    /// Its approximate memory in bytes, for keys of a usual length.
-    pub(crate) fn bytes(&self) -> usize {
-        const HASH_BYTES: usize = 200;
-        self.times.len() * HASH_BYTES
-    }
-
-    /// Whether no further hash can be scheduled.
-    pub(crate) fn is_full(&self) -> bool {
-        self.times.len() >= SCHEDULED_HASHES_MAX
-    }
-
-    /// Whether a hash is scheduled.
-    fn is_scheduled(&self, db: DbId, key: &[u8]) -> bool {
-        self.times.contains_key(&(db, Box::from(key)))
-    }
-
-    /// Removes and returns a hash that is due.
-    fn pop_due(&mut self, now: UnixMs) -> Option<(DbId, Box<[u8]>)> {
-        self.due.first().filter(|(time, ..)| *time <= now)?;
-        let (_, db, key) = self.due.pop_first()?;
-        let key = (db, key);
-        self.times.remove(&key);
-        Some(key)
-    }
-}
 
 /// The sort key of a value's expiry prefix. Fields that never expire sort last.
 pub(in crate::value) fn expiry_key(value: &[u8]) -> u64 {
@@ -288,7 +236,7 @@ impl Shard {
         times: impl Iterator<Item = UnixMs>,
     ) {
         if let Some(first) = times.min() {
-            self.field_expiries.schedule(first, db, key.bytes);
+            self.field_expiries.schedule(first, db, key.hashed);
         }
     }
 
@@ -361,11 +309,26 @@ impl Shard {
                 self.walker.expiries.note(&self.log, offset);
                 continue;
             }
-            let key = self.log.read(offset).key();
-            if !self.field_expiries.is_scheduled(db, key) {
+            let key = self.key(self.log.read(offset).key()).hashed;
+            if self.field_expiries.time_of(db, key).is_none() {
                 self.field_expiries.schedule(now, db, key);
             }
         }
+    }
+
+    /// Unschedules a hash that a record of another type has replaced.
+    #[cold]
+    pub(crate) fn unschedule_replaced_hash(&mut self, db: DbId, record: PoolOffset) {
+        self.field_expiries.remove(db, self.key(self.log.read(record).key()).hashed);
+    }
+
+    /// The hash for an entry of the schedule, expired or not.
+    fn find_scheduled(&self, db: DbId, hashed: HashedKey) -> Option<FoundKey> {
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        let is_match = |entry| self.key(self.log.read(offset_of(entry)).key()).hashed == hashed;
+        let pos = key_index.find(hashed, is_match)?;
+        let found = FoundKey::new(&self.log, pos, key_index.entry(pos));
+        Self::is_expiring_hash(found).then_some(found)
     }
 
     /// Removes expired fields from due hashes, with a budget of about `budget` fields or hashes.
@@ -375,47 +338,46 @@ impl Shard {
         let fields_max = if self.log.has_cold_data() { FETCHED_FIELDS_MAX } else { usize::MAX };
         while done < budget
             && pending.len() < PENDING_HASHES_MAX
-            && let Some((db, bytes)) = self.field_expiries.pop_due(now)
+            && let Some((db, hashed)) = self.field_expiries.pop_due(now)
         {
             let limit = fields_max.min(budget - done);
-            let availability = self.fetch_due_fields(db, &bytes, limit);
+            let availability = self.fetch_due_fields(db, hashed, limit);
             if availability == Availability::Pending {
-                pending.push((db, bytes));
+                pending.push((db, hashed));
                 continue;
             }
+            done += 1;
+            let retry_at = UnixMs(now.0 + RETRY_MS);
+            if availability == Availability::Unreadable {
+                self.field_expiries.schedule(retry_at, db, hashed);
+                continue;
+            }
+            let Some(found) = self.find_scheduled(db, hashed) else { continue };
+            let bytes = self.record(found).key().to_vec();
             // A crash may still roll back its last write, or another shard owns its slot.
-            if availability == Availability::Unreadable || self.is_exempt_from_eviction(&bytes) {
-                self.field_expiries.schedule(UnixMs(now.0 + RETRY_MS), db, &bytes);
-                done += 1;
+            if self.is_exempt_from_eviction(&bytes) {
+                self.field_expiries.schedule(retry_at, db, hashed);
                 continue;
             }
             let key = self.key(&bytes);
-            let Some(found) =
-                self.find(db, key, now).filter(|found| Self::is_expiring_hash(*found))
-            else {
-                done += 1;
-                continue;
-            };
+            let Some(found) = self.find(db, key, now) else { continue };
             let removed = self.remove_due_fields(db, key, found, limit);
-            done += removed + 1;
+            done += removed;
             if let Some(next) =
                 self.find(db, key, now).and_then(|found| self.earliest_field_expiry(found))
             {
                 let is_blocked = removed == 0 && next <= now;
-                self.field_expiries.schedule(
-                    if is_blocked { UnixMs(now.0 + RETRY_MS) } else { next },
-                    db,
-                    &bytes,
-                );
+                self.field_expiries.schedule(if is_blocked { retry_at } else { next }, db, hashed);
             }
         }
         // They come first, while their records are still cached.
-        pending.iter().for_each(|(db, key)| self.field_expiries.schedule(UnixMs(0), *db, key));
+        pending.iter().for_each(|(db, key)| self.field_expiries.schedule(UnixMs(0), *db, *key));
         done
     }
 }
 
 mod cold;
 mod count;
+mod schedule;
 #[cfg(test)]
 mod tests;

@@ -10,10 +10,11 @@ use eagle_pmem::{Log, PoolOffset, Record};
 
 use super::ElementTable;
 use crate::{
+    dash::DashCursor,
     keyspace::offset_of,
     persistence::{
         checkpoint::u64s_to_bytes,
-        file_order::{ELEMENT_BYTES, collect_candidates, in_read_order},
+        file_order::{ELEMENT_BYTES, collect_candidates, in_read_order, read_ahead_unsorted},
     },
     value::{node, order::ElementOrder, tree::TreeEntry},
 };
@@ -28,13 +29,26 @@ impl ElementTable {
     pub(super) fn records_in_read_order<'s>(
         &'s self,
         log: &'s Log,
-    ) -> Box<dyn Iterator<Item = (PoolOffset, Record<'s>)> + 's> {
-        if !log.reads_from_disk() {
-            return Box::new(self.records_with_offsets(log));
+    ) -> impl Iterator<Item = (PoolOffset, Record<'s>)> {
+        let in_memory = (!log.reads_from_disk()).then(|| self.records_with_offsets(log));
+        let on_disk = log.reads_from_disk().then(|| {
+            let sizes = (self.field_index.len(), ELEMENT_BYTES);
+            let entries = in_read_order(log, sizes, || self.field_index.iter());
+            Box::new(entries.map(|(_, entry)| (offset_of(entry), log.read(offset_of(entry)))))
+        });
+        in_memory.into_iter().flatten().chain(on_disk.into_iter().flatten())
+    }
+
+    /// Starts reading about `count` elements of a scan, if the log reads from the disk.
+    pub(crate) fn read_scan_ahead(&self, log: &Log, mut cursor: DashCursor, count: usize) {
+        let mut offsets = Vec::new();
+        while log.reads_from_disk() && offsets.len() < count {
+            cursor = self.field_index.scan(cursor, |entry, _| offsets.push(offset_of(entry)));
+            if cursor == DashCursor::START {
+                break;
+            }
         }
-        let sizes = (self.field_index.len(), ELEMENT_BYTES);
-        let entries = in_read_order(log, sizes, || self.field_index.iter());
-        Box::new(entries.map(|(_, entry)| (offset_of(entry), log.read(offset_of(entry)))))
+        read_ahead_unsorted(log, &mut offsets, ELEMENT_BYTES);
     }
 
     /// Adds the records that replaying an element with this field may read.

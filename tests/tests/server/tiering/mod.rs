@@ -5,12 +5,14 @@
 //! | --- | --- |
 //! | `capacity` | ten times `maxmemory` through a crash, expiry, a snapshot and a new replica |
 //! | `damage` | a record that is damaged in the file |
+//! | `large_values` | snapshots and removals of more than fits in memory |
 //! | `migration` | slots that move to another node |
 //! | `search` | queries and indexing |
 //! | `transactions` | scripts and transactions over several shards |
 
 mod capacity;
 mod damage;
+mod large_values;
 mod migration;
 mod search;
 mod transactions;
@@ -45,6 +47,11 @@ impl TieredServer {
     fn restart(&mut self, signal: &str) {
         assert_no_stalls(&mut self.conn);
         self.process.signal(signal);
+        self.start_again();
+    }
+
+    /// Starts it once it has ended.
+    fn start_again(&mut self) {
         self.process.wait(TIMEOUT).expect("it ends");
         let dir = self.process.dir_handle();
         self.process = ServerProcess::start_in(&eagledb_path(), &dir, &split(&self.options));

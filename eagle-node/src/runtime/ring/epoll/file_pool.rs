@@ -4,8 +4,8 @@
 //! One thread runs the operations of a *job* in order. A job is a chain of *linked* operations
 //! (each runs only if the previous one has succeeded in full), consecutive buffered writes to one
 //! file, which would only contend for its lock, or a single operation. Jobs run in parallel: a
-//! thread is added when a job finds none idle, up to a limit, so that a write of the log does not
-//! queue behind background writes or reads.
+//! thread is added when a job finds none idle, up to a limit. There can be hundreds of reads, so
+//! they come last and leave some threads free: a write of the log does not queue behind them.
 //!
 //! The mutex is never held during a system call.
 
@@ -27,6 +27,8 @@ use crate::{
 
 /// The stack size of a thread, which only makes system calls.
 const STACK_BYTES: usize = 256 << 10;
+/// The threads that reads leave free if there are more: for a write of the log, and for a sync.
+const WRITE_THREADS: usize = 2;
 /// How long no thread is added after the system has refused one.
 const SPAWN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -38,6 +40,15 @@ struct FileJob(Vec<(u32, FileOp)>);
 unsafe impl Send for FileJob {}
 
 impl FileJob {
+    fn is_read(&self) -> bool {
+        matches!(
+            self.0[0].1,
+            FileOp::Read { .. }
+                | FileOp::Populate { .. }
+                | FileOp::Advise { advice: libc::POSIX_FADV_WILLNEED, .. }
+        )
+    }
+
     /// Whether an operation belongs to this job, as its next.
     fn is_continued_by(&self, next: &FileOp) -> bool {
         match (self.0.last(), next) {
@@ -63,11 +74,38 @@ struct PoolShared {
 
 #[derive(Default)]
 struct PoolQueues {
-    jobs: VecDeque<FileJob>,
+    reads: VecDeque<FileJob>,
+    other_jobs: VecDeque<FileJob>,
+    /// How many more reads may run.
+    read_permits: usize,
     /// Jobs that are queued or running.
     unfinished_jobs: usize,
     results: FileResults,
     is_closed: bool,
+}
+
+impl PoolQueues {
+    fn new(threads_max: usize) -> Self {
+        Self { read_permits: threads_max.saturating_sub(WRITE_THREADS).max(1), ..Self::default() }
+    }
+
+    fn push(&mut self, job: FileJob) {
+        self.unfinished_jobs += 1;
+        if job.is_read() { &mut self.reads } else { &mut self.other_jobs }.push_back(job);
+    }
+
+    /// The next job that may run.
+    fn pop(&mut self) -> Option<FileJob> {
+        if !self.other_jobs.is_empty() || self.read_permits == 0 {
+            return self.other_jobs.pop_front();
+        }
+        self.reads.pop_front().inspect(|_| self.read_permits -= 1)
+    }
+
+    fn finish(&mut self, job: &FileJob) {
+        self.unfinished_jobs -= 1;
+        self.read_permits += usize::from(job.is_read());
+    }
 }
 
 /// A core's threads for file operations. Dropping it waits for the running jobs.
@@ -86,8 +124,8 @@ pub(super) struct FilePool {
 impl FilePool {
     /// Creates a pool. Unless `threads_max` is 0, it starts one thread, which guarantees progress.
     pub(super) fn new(threads_max: usize) -> io::Result<Self> {
-        let shared =
-            PoolShared { queues: Mutex::default(), has_jobs: Condvar::new(), eventfd: eventfd()? };
+        let queues = Mutex::new(PoolQueues::new(threads_max));
+        let shared = PoolShared { queues, has_jobs: Condvar::new(), eventfd: eventfd()? };
         let mut pool = Self {
             shared: Arc::new(shared),
             threads: Vec::new(),
@@ -124,8 +162,7 @@ impl FilePool {
             return;
         }
         let mut queues = self.shared.lock();
-        queues.jobs.extend(self.queued.drain(..));
-        queues.unfinished_jobs += new_jobs;
+        self.queued.drain(..).for_each(|job| queues.push(job));
         let threads_wanted = queues.unfinished_jobs.min(self.threads_max);
         drop(queues);
         (0..new_jobs.min(self.threads.len())).for_each(|_| self.shared.has_jobs.notify_one());
@@ -188,10 +225,14 @@ impl PoolShared {
 
     /// Waits for a job. Returns `None` once the pool is closed.
     fn next_job(&self) -> Option<FileJob> {
-        let must_wait = |queues: &mut PoolQueues| queues.jobs.is_empty() && !queues.is_closed;
-        let queues = self.has_jobs.wait_while(self.lock(), must_wait);
-        let mut queues = queues.unwrap_or_else(PoisonError::into_inner);
-        if queues.is_closed { None } else { queues.jobs.pop_front() }
+        let mut queues = self.lock();
+        while !queues.is_closed {
+            if let Some(job) = queues.pop() {
+                return Some(job);
+            }
+            queues = self.has_jobs.wait(queues).unwrap_or_else(PoisonError::into_inner);
+        }
+        None
     }
 
     fn run_job(&self, job: &FileJob, results: &mut FileResults) {
@@ -199,7 +240,7 @@ impl PoolShared {
         for &(operation, op) in &job.0 {
             if matches!(op, FileOp::Sync { .. }) && !is_chain_broken && !results.is_empty() {
                 // The core can already release the memory of the writes.
-                self.publish(results, 0);
+                self.publish(results, None);
             }
             let result = match is_chain_broken {
                 true => Err(libc::ECANCELED),
@@ -212,13 +253,13 @@ impl PoolShared {
             };
             results.push((operation, result));
         }
-        self.publish(results, 1);
+        self.publish(results, Some(job));
     }
 
     /// Passes results to the core, and wakes it.
-    fn publish(&self, results: &mut FileResults, finished_jobs: usize) {
+    fn publish(&self, results: &mut FileResults, finished: Option<&FileJob>) {
         let mut queues = self.lock();
-        queues.unfinished_jobs -= finished_jobs;
+        finished.into_iter().for_each(|job| queues.finish(job));
         // The core has yet to collect earlier results, and will find these too.
         let is_signalled = !queues.results.is_empty();
         if is_signalled {
@@ -242,5 +283,26 @@ fn block_file_size_signal() {
         libc::sigemptyset(signals.as_mut_ptr());
         libc::sigaddset(signals.as_mut_ptr(), libc::SIGXFSZ);
         libc::pthread_sigmask(libc::SIG_BLOCK, signals.as_ptr(), std::ptr::null_mut());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_leave_threads_free_and_come_last() {
+        // A single thread runs reads too, but a later sync passes those that are queued.
+        let read = FileOp::Read { fd: -1, offset: 0, bytes: (std::ptr::null_mut(), 0) };
+        for (threads, reads_max) in [(1, 1), (2, 1), (10, 8)] {
+            let mut queues = PoolQueues::new(threads);
+            (0..100).for_each(|number| queues.push(FileJob(vec![(number, read)])));
+            let running: Vec<_> = std::iter::from_fn(|| queues.pop()).collect();
+            assert_eq!(running.len(), reads_max);
+            queues.push(FileJob(vec![(100, FileOp::Sync { fd: -1 })]));
+            queues.finish(&running[0]);
+            let next: Vec<_> = std::iter::from_fn(|| queues.pop()).map(|job| job.0[0].0).collect();
+            assert_eq!(next, [100, reads_max as u32]);
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 mod limits;
 mod random;
+mod scale;
 
 use eagle_pmem::{DiskOp, FetchOutcome, MappedCheckpoint};
 use eagle_resp::{OwnedArgs, Protocol, Reply};

@@ -1,0 +1,190 @@
+//! Switches the addresses of an *extent* (the log's unit of allocation) between the pool's file and
+//! anonymous memory.
+//!
+//! An extent maps the file after a start, and once it is *cold*: not in memory. It gets anonymous
+//! memory when it is opened again, because a store to a page of the file would first read it.
+//!
+//! Each stretch of one kind is a mapping, and the process has a [limit](MappingLimit) on those. So
+//! extents switch as a whole, which lets the kernel merge neighbours. When mappings get scarce,
+//! stretches may still grow, but no new one begins. An extent is then reused as it is, and the
+//! others become cold in another order.
+
+use crate::log::Log;
+use crate::mapping::{MappingLimit, PROCESS_MAPPINGS, page_bytes};
+use std::ops::Range;
+
+/// The percentage of the limit up to which new stretches begin. Those of the file have priority,
+/// because they free memory.
+const ANONYMOUS_PERCENT_MAX: u64 = 60;
+const FILE_PERCENT_MAX: u64 = 80;
+
+/// The extents that map the file.
+pub(in crate::log) struct FileMappedExtents {
+    /// By index. Extents beyond the end never did.
+    flags: Vec<bool>,
+    limit: &'static MappingLimit,
+}
+
+impl FileMappedExtents {
+    /// The first `count` extents.
+    pub(in crate::log) fn new(count: usize) -> Self {
+        Self { flags: vec![true; count], limit: &PROCESS_MAPPINGS }
+    }
+
+    pub(in crate::log) fn contains(&self, index: u32) -> bool {
+        self.flags.get(index as usize).is_some_and(|flag| *flag)
+    }
+
+    /// Whether these extents extend a stretch of the given kind, or may begin a new one.
+    fn may_switch(&self, indexes: &Range<u32>, to_file: bool) -> bool {
+        let mut near = indexes.start.saturating_sub(1)..=indexes.end;
+        let percent = if to_file { FILE_PERCENT_MAX } else { ANONYMOUS_PERCENT_MAX };
+        indexes.start == 0
+            || near.any(|index| self.contains(index) == to_file)
+            || self.limit.allows_split(percent)
+    }
+
+    fn set(&mut self, indexes: &Range<u32>, maps_file: bool) {
+        self.flags.resize(self.flags.len().max(indexes.end as usize), false);
+        self.flags[indexes.start as usize..indexes.end as usize].fill(maps_file);
+    }
+}
+
+impl Log {
+    /// Replaces the memory of extents by the file, which must have the same bytes. Returns false,
+    /// with nothing changed, if mappings are too scarce.
+    pub(in crate::log) fn map_extents_to_file(&mut self, indexes: &Range<u32>) -> bool {
+        let (mut bytes, page) = (self.byte_range(indexes), page_bytes() as u64);
+        // With pages above 8 KiB neighbours share one, which would keep their mappings apart.
+        if indexes.start > 0 && self.cold.is_on_disk(indexes.start - 1) {
+            bytes.start -= bytes.start % page;
+        }
+        if self.cold.is_on_disk(indexes.end) {
+            bytes.end = bytes.end.next_multiple_of(page);
+        }
+        let Some(file) = &self.file else { return false };
+        let is_mapped = self.file_mapped.may_switch(indexes, true)
+            && self.mapping.remap_to_file(file.file(), bytes);
+        if is_mapped {
+            self.file_mapped.set(indexes, true);
+        }
+        is_mapped
+    }
+
+    /// Gives anonymous memory to extents that are being opened.
+    pub(in crate::log) fn map_extents_for_appends(&mut self, indexes: &Range<u32>) {
+        if !indexes.clone().any(|index| self.file_mapped.contains(index)) {
+            return;
+        }
+        let bytes = self.byte_range(indexes);
+        // The file may end within the last extent that maps it.
+        let may_switch = indexes.end as usize >= self.file_mapped.flags.len()
+            || match bytes.start.is_multiple_of(page_bytes() as u64) {
+                true => self.file_mapped.may_switch(indexes, false),
+                false => self.file_mapped.limit.allows_split(ANONYMOUS_PERCENT_MAX),
+            };
+        if may_switch && self.mapping.remap_to_anonymous(bytes.clone()) {
+            self.file_mapped.set(indexes, false);
+        } else {
+            // Appends then wait for the disk once, and not for each page.
+            self.mapping.read_ahead(bytes);
+            self.cold.count_stall();
+        }
+    }
+
+    /// Gives anonymous memory to holes of the file, which read as zeros anyway.
+    pub(in crate::log) fn unmap_holes(&mut self, holes: Vec<Range<u64>>) {
+        for hole in holes {
+            if self.file_mapped.limit.allows_split(ANONYMOUS_PERCENT_MAX) {
+                self.mapping.remap_to_anonymous(hole);
+            }
+        }
+    }
+}
+
+#[cfg(all(test, not(miri)))]
+mod tests {
+    use super::*;
+    use crate::{LogConfig, PoolFile, PoolOffset, RecordKind, RecordParts, Superblock};
+    use std::os::unix::fs::FileExt;
+
+    const EXTENTS: usize = 200;
+    /// One record fills an extent.
+    const VALUE_BYTES: usize = 60_000;
+
+    /// Writes and syncs until the freed extents are reusable.
+    fn sync(log: &mut Log) {
+        for _ in 0..4 {
+            let commit = log.commit();
+            let (position, ranges) = (commit.position, commit.ranges.to_vec());
+            for range in ranges {
+                let file = log.file().unwrap().file();
+                file.write_all_at(log.bytes(range.clone()), range.start).unwrap();
+            }
+            log.finish_write(position);
+            while log.release_memory() {}
+            let ticket = log.begin_sync();
+            log.end_sync(ticket);
+        }
+    }
+
+    fn append(log: &mut Log, byte: u8) -> PoolOffset {
+        log.reserve(VALUE_BYTES + 100).unwrap();
+        let parts = RecordParts::new(RecordKind::String, b"key", &[]);
+        log.append_with(&parts, VALUE_BYTES, |value| value.fill(byte))
+    }
+
+    /// The number of mappings within the pool.
+    fn count_mappings(log: &Log) -> usize {
+        let base = log.mapping.base().addr();
+        let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
+        let start = |line: &str| usize::from_str_radix(line.split('-').next()?, 16).ok();
+        let is_within = |start: &usize| (base..base + log.mapping.len()).contains(start);
+        maps.lines().filter_map(start).filter(is_within).count()
+    }
+
+    /// Makes a pool cold, and replaces the record of each `step`th extent. Returns the number of
+    /// mappings and stalls then. It has few mappings before that, and once it is cold again.
+    fn reuse_cold_extents(step: usize, limit: &'static MappingLimit) -> (usize, u64) {
+        let dir = tempfile::tempdir().unwrap();
+        let file = PoolFile::create(&dir.path().join("pool"), &Superblock::sample()).unwrap();
+        let (mut log, mut scan) = Log::from_file(file, LogConfig::new(5, 64 << 20), None).unwrap();
+        assert!(log.scan_next(&mut scan).is_none());
+        log.end_scan(scan);
+        sync(&mut log);
+        log.file_mapped.limit = limit;
+        let make_all_cold = |log: &mut Log| {
+            sync(log);
+            let ids: Vec<_> = log.extents().map(|(id, _)| id).collect();
+            ids.into_iter().for_each(|id| _ = log.make_cold(id));
+            assert!(count_mappings(log) < 12, "{} mappings", count_mappings(log));
+        };
+        let old: Vec<_> = (0..EXTENTS).map(|_| append(&mut log, 1)).collect();
+        make_all_cold(&mut log);
+        old.iter().step_by(step).for_each(|offset| log.mark_dead(*offset));
+        sync(&mut log);
+        assert!(count_mappings(&log) < 12, "freeing adds no mapping");
+        let stalls = log.cold_stats().stalls;
+        let new: Vec<_> = (0..EXTENTS / step).map(|_| append(&mut log, 2)).collect();
+        let counts = (count_mappings(&log), log.cold_stats().stalls - stalls);
+        make_all_cold(&mut log);
+        assert!(new.iter().all(|offset| log.read(*offset).value() == [2; VALUE_BYTES]));
+        counts
+    }
+
+    #[test]
+    fn adjacent_reused_extents_share_a_mapping() {
+        // Their header pages do not keep them apart, unless the system's pages are larger.
+        let (mappings, stalls) = reuse_cold_extents(1, &PROCESS_MAPPINGS);
+        assert!(mappings < 12 || page_bytes() > 8 << 10, "{mappings} mappings");
+        assert_eq!(stalls, 0);
+    }
+
+    #[test]
+    fn scattered_reuse_stays_below_the_limit_on_mappings() {
+        // Each second extent is reused, which would take 200 mappings.
+        static LIMIT: MappingLimit = MappingLimit::new(100);
+        let (mappings, stalls) = reuse_cold_extents(2, &LIMIT);
+        assert!((50..75).contains(&mappings) && stalls > 50, "{mappings}, {stalls} stalls");
+    }
+}

@@ -1,0 +1,52 @@
+//! Snapshots and removals of values that are larger than `maxmemory`.
+
+use std::fs;
+
+use eagle_resp::RespValue;
+use eagle_tests::cluster::text;
+
+use super::{TieredServer, write_all};
+
+#[test]
+fn more_than_fits_in_memory_can_be_removed_at_once() {
+    // A command may fetch 4 MiB from each shard. These need more, and so may stall.
+    let mut server = TieredServer::start("--shards 2 --maxmemory 8mb");
+    let value = "v".repeat(20_000);
+    let keys: String = (0..800).map(|key| format!(" {key}")).collect();
+    let cases = [
+        ("RPUSH list ", "LTRIM list -1 -1", "LLEN list"),
+        ("XADD stream * field ", "XTRIM stream MAXLEN 1", "XLEN stream"),
+        ("XADD stream * field ", "XADD stream MAXLEN 1 * field value", "XLEN stream"),
+        ("ZADD ranking # #", "ZREMRANGEBYRANK ranking 1 -1", "ZCARD ranking"),
+        ("SET # ", &format!("DEL{keys}"), "EXISTS 0 799 800"),
+    ];
+    for (write, removal, count) in cases {
+        write_all(&mut server.conn, (0..=800).map(|n| write.replace('#', &n.to_string()) + &value));
+        server.expect_ok("DEBUG COLD NOW");
+        let reply = server.call(removal);
+        assert!(!matches!(reply, RespValue::Error(_)), "{removal:.30}: {}", text(&reply));
+        assert_eq!(server.call(count), RespValue::Integer(1), "{count}");
+    }
+    server.process.signal("KILL");
+    server.start_again();
+    assert_eq!(server.call("DBSIZE"), RespValue::Integer(4));
+    for (.., count) in cases {
+        assert_eq!(server.call(count), RespValue::Integer(1), "{count} after a crash");
+    }
+}
+
+#[test]
+fn a_snapshot_reads_a_cold_collection_in_file_order() {
+    // In the order of its hash table, each member would cost a read of the disk. The snapshot shows
+    // the order in which they were read.
+    let mut server = TieredServer::start("--shards 1 --maxmemory 8mb");
+    let members = |batch| (0..1000).map(move |n| format!(" member:{:05}", batch * 1000 + n));
+    let lines = (0..40).map(|batch| format!("SADD set{}", members(batch).collect::<String>()));
+    write_all(&mut server.conn, lines);
+    server.expect_ok("DEBUG COLD NOW");
+    server.expect_ok("SAVE");
+    let file = fs::read(server.process.dir().join("snapshots/dump.rdb")).expect("a snapshot");
+    let found: Vec<_> = file.windows(12).filter(|bytes| bytes.starts_with(b"member:")).collect();
+    let jumps = found.windows(2).filter(|pair| pair[0] > pair[1]).count();
+    assert!(found.len() == 40_000 && jumps < 100, "{jumps} jumps in {} members", found.len());
+}
