@@ -38,8 +38,7 @@ use std::ops::Range;
 /// The maximum number of free extents that stay resident.
 pub(crate) const RESIDENT_FREE_MAX: usize = 4;
 /// The same limit with a backing store, where a freed extent can be reused only after two syncs. It
-/// covers overwrites at 150 MB/s during that time, and is also capped at half of the extents in
-/// use.
+/// covers what is overwritten during that time, and is also capped at half of the extents in use.
 const RESIDENT_FREE_MAX_PERSISTENT: usize = 32;
 
 /// The index of an extent in its pool, from 0.

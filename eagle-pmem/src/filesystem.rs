@@ -9,6 +9,7 @@ use std::{
     fs::File,
     io,
     mem::MaybeUninit,
+    ops::Range,
     os::{fd::AsRawFd, unix::fs::FileExt},
 };
 
@@ -24,6 +25,54 @@ const PROBE_BYTES: usize = 64 << 10;
 /// On an I/O error.
 pub fn overwrites_in_place(file: &File) -> io::Result<bool> {
     Ok(!COPY_ON_WRITE.contains(&file_system(file)?.f_type) && !shares_blocks(file)?)
+}
+
+/// The argument of `FS_IOC_FIEMAP`, which lists the allocated ranges of a file.
+#[derive(Default)]
+#[repr(C)]
+struct AllocationQuery {
+    start: u64,
+    len: u64,
+    flags: u32,
+    found: u32,
+    capacity: u32,
+    reserved: u32,
+    /// Each has its offset in the file, its offset on the device, its length, and flags.
+    ranges: [[u64; 7]; 32],
+}
+const FS_IOC_FIEMAP: u32 = 0xc020_660b;
+
+/// The parts of a range that have no disk space. Unlike `SEEK_HOLE`, this tells them from space
+/// that is allocated and was never written. `None` if the file system cannot.
+pub(crate) fn unallocated_parts(file: &File, mut range: Range<u64>) -> Option<Vec<Range<u64>>> {
+    let mut parts = Vec::new();
+    while !range.is_empty() {
+        let (start, len) = (range.start, range.end - range.start);
+        let mut query = AllocationQuery { start, len, ..AllocationQuery::default() };
+        query.capacity = query.ranges.len() as u32;
+        // SAFETY: an open descriptor, and a query with room for as many ranges as it says.
+        if unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP as _, &raw mut query) } != 0 {
+            return None;
+        }
+        for &[start, _, len, ..] in query.ranges.get(..query.found as usize)? {
+            parts.push(range.start..start.min(range.end));
+            range.start = start + len;
+        }
+        if query.found < query.capacity {
+            break;
+        }
+    }
+    parts.push(range);
+    parts.retain(|part| !part.is_empty());
+    Some(parts)
+}
+
+/// Whether space from `fallocate` can be relied on without writing it, also after a restart on a
+/// full disk.
+#[must_use]
+pub fn tracks_unwritten_space(file: &File) -> bool {
+    file_system(file).is_ok_and(|stat| !COPY_ON_WRITE.contains(&stat.f_type))
+        && unallocated_parts(file, 0..1).is_some()
 }
 
 /// The free bytes of the file's file system.

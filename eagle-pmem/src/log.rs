@@ -233,6 +233,9 @@ impl RecordLocation {
 /// still in the CPU cache when the checksums are computed.
 const UNCHECKSUMMED_BYTES_MAX: u64 = 128 << 10;
 
+/// Fresh memory is faulted in ahead of the appends, in steps of this size.
+const PREFAULT_STEP_BYTES: u64 = 64 << 10;
+
 /// The append position in an open extent.
 #[derive(Clone, Copy)]
 struct AppendCursor {
@@ -243,6 +246,8 @@ struct AppendCursor {
     end: u64,
     /// Records up to here have their checksums and are marked as written.
     checksummed_to: u64,
+    /// The memory up to here is resident, or is not to be faulted in ahead.
+    prefaulted_to: u64,
     seed: ExtentSeed,
     extent: ExtentId,
 }
@@ -254,6 +259,7 @@ impl AppendCursor {
         fast_path_end: 0,
         end: 0,
         checksummed_to: 0,
+        prefaulted_to: 0,
         seed: ExtentSeed::NONE,
         extent: ExtentId::FIRST,
     };
@@ -275,8 +281,14 @@ impl AppendCursor {
     }
 
     /// Extends the fast path by at least `len` bytes, which must fit.
-    fn extend_fast_path(&mut self, len: u64) {
+    fn extend_fast_path(&mut self, len: u64, mapping: &PoolMapping) {
         self.fast_path_end = self.end.min(self.next + len.max(UNCHECKSUMMED_BYTES_MAX));
+        // A group may declare much more than it appends.
+        let wanted = self.fast_path_end.min(self.next + UNCHECKSUMMED_BYTES_MAX);
+        if wanted > self.prefaulted_to {
+            let end = self.end.min(wanted.next_multiple_of(PREFAULT_STEP_BYTES));
+            mapping.prefault(std::mem::replace(&mut self.prefaulted_to, end).max(self.next)..end);
+        }
     }
 
     /// Moves the end. It must not be before `next`.

@@ -200,16 +200,17 @@ impl PoolFile {
         allocate_zeroed(&self.file, range)
     }
 
-    /// The ranges that are unallocated or were never written. Empty if the file is read-only.
+    /// The ranges that may have no disk space. Empty if the file is read-only.
     ///
     /// # Errors
     /// On an I/O error.
     pub(crate) fn holes(&self) -> Result<Vec<Range<u64>>, PoolError> {
         let found = if self.may_write { holes(&self.file) } else { Ok(Vec::new()) };
-        found.map_err(|source| PoolError::File {
-            path: self.path.clone(),
-            operation: "look for holes in",
-            source,
+        let unallocated = |hole: Range<u64>| {
+            crate::filesystem::unallocated_parts(&self.file, hole.clone()).unwrap_or(vec![hole])
+        };
+        found.map(|holes| holes.into_iter().flat_map(unallocated).collect()).map_err(|source| {
+            PoolError::File { path: self.path.clone(), operation: "look for holes in", source }
         })
     }
 
@@ -420,6 +421,20 @@ mod tests {
         found.extend(len + 3 * extent..len + 4 * extent).unwrap();
         assert_eq!(holes(found.file()).unwrap(), []);
         assert_eq!(found.file().metadata().unwrap().len(), len + 4 * extent);
+    }
+
+    #[test]
+    fn allocated_space_is_no_hole_although_it_is_unwritten() {
+        // Otherwise a start on a full disk would not use the space that is reserved for deletes.
+        const MB: u64 = 1 << 20;
+        let dir = tempfile::tempdir().unwrap();
+        let pool = PoolFile::create(&dir.path().join("pool"), &Superblock::sample()).unwrap();
+        let part = |nth: u64| (64 + nth) * MB..(65 + nth) * MB;
+        let is_tracked = crate::tracks_unwritten_space(pool.file());
+        let grow = if is_tracked { allocate } else { allocate_zeroed };
+        (0..=40).for_each(|nth| grow(pool.file(), part(2 * nth)).unwrap());
+        let expected: Vec<_> = (0..40).map(|nth| part(2 * nth + 1)).collect();
+        assert_eq!(pool.holes().unwrap()[1..], expected);
     }
 
     #[test]

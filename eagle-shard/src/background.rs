@@ -94,7 +94,9 @@ impl Shard {
             // Gives up the space that was kept for the next large string.
             self.drop_spare_chunks();
             self.shrink_empty_shard();
-            self.log.start_memory_purge();
+            if self.is_purge_due() {
+                self.log.start_memory_purge();
+            }
         }
         left = left.saturating_sub(self.continue_index_save(left));
         left = left.saturating_sub(self.build_indexes(left));

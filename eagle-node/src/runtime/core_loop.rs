@@ -645,6 +645,8 @@ impl CoreLoop {
                 && self.core.shared().replicas.acking_replicas() > 0;
             let shards = if has_replicas { self.core.cores() } else { 0 };
             storage.replicated_bytes = shard.usage().log_live_bytes * u64::from(shards);
+            storage.wants_zeros = shard.commits_immediately()
+                || self.core.config().sync() == crate::config::SyncMode::Always;
         }
         // SAFETY: the log keeps a commit's ranges in place until the core reports the commit as
         // written, which it does on the write's completion. The core is not dropped before the

@@ -9,6 +9,9 @@
 //!   Sync   ─▶ fdatasync                                         Punch ─▶ fallocate, range by range
 //! ```
 //!
+//! A growth skips the zeros unless [`PoolIo::wants_zeros`] or the file system needs them. They
+//! double the bytes written, and only save the first sync of each block an update of metadata.
+//!
 //! It also performs the reads of the background scrub, which checks the file for damage
 //! ([`scrub_reader`]), and those of records that are not in memory ([`cold_reader`]).
 //!
@@ -71,6 +74,8 @@ const KIND_MASK: u32 = !0 << 24;
 /// Writes of at least this size bypass the page cache even if no sync is awaited. They hold many
 /// staged commits, and the copy would cost more than the wait.
 const DIRECT_BYTES_MIN: u64 = 256 << 10;
+/// A write of more pieces does not sync itself, because each would flush the device.
+const SYNCED_PIECES_MAX: usize = 4;
 /// The longest chain of linked writes. With more pieces, the sync is submitted after they have
 /// completed.
 const CHAIN_MAX: usize = 64;
@@ -103,6 +108,9 @@ pub(super) struct PoolIo {
     growth_file: File,
     /// The approximate size of the node's data if it has replicas, and otherwise 0.
     pub(super) replicated_bytes: u64,
+    /// Whether a growth writes zeros: on persistent memory, and if all replies wait for syncs.
+    pub(super) wants_zeros: bool,
+    tracks_unwritten_space: bool,
     /// The number of started writes that do not sync themselves, and how many of them a sync has
     /// covered. Writes from before startup count as one.
     plain_writes: u64,
@@ -183,6 +191,7 @@ struct PendingGrowth {
     zeroed_until: u64,
     step: GrowthStep,
     fault: Option<i32>,
+    writes_zeros: bool,
     zeros: Box<[u8]>,
 }
 
@@ -210,6 +219,8 @@ impl PoolIo {
             core,
             file,
             direct,
+            wants_zeros: true,
+            tracks_unwritten_space: eagle_pmem::tracks_unwritten_space(&growth_file),
             growth_file,
             replicated_bytes: 0,
             plain_writes,
@@ -309,6 +320,7 @@ impl PoolIo {
             zeroed_until: 0,
             step: GrowthStep::Allocating,
             fault,
+            writes_zeros: self.wants_zeros || !self.tracks_unwritten_space,
             zeros,
         });
     }
@@ -385,7 +397,8 @@ impl PoolIo {
             && faults.sync_error(self.core).is_none()
             && faults.sync_delay_ms(self.core) == 0;
         let is_aligned = || write.pieces.iter().all(WriteRange::is_aligned);
-        let is_worthwhile = write.needs_sync
+        let has_few_pieces = pieces <= SYNCED_PIECES_MAX;
+        let is_worthwhile = write.needs_sync && has_few_pieces
             || write.pieces.iter().map(|piece| piece.left).sum::<u64>() >= DIRECT_BYTES_MIN;
         let mut direct = self.direct.as_mut().filter(|direct| {
             is_worthwhile
@@ -396,7 +409,7 @@ impl PoolIo {
         });
         let is_all_synced = self.plain_writes == self.plain_writes_synced;
         write.is_direct = direct.is_some();
-        write.syncs_itself = write.is_direct && can_sync && is_all_synced;
+        write.syncs_itself = write.is_direct && can_sync && is_all_synced && has_few_pieces;
         self.plain_writes += u64::from(!write.syncs_itself);
         let links =
             !write.is_direct && can_sync && pieces <= CHAIN_MAX && ring.reserve_entries(pieces + 1);
@@ -562,7 +575,10 @@ impl PoolIo {
                 return ring.sync(GROW_TAG, fd);
             }
             // If the file system cannot preallocate, writing the zeros allocates the space.
-            (Ok(_) | Err(libc::EOPNOTSUPP), GrowthStep::Allocating) => growth.range_index += 1,
+            (result @ (Ok(_) | Err(libc::EOPNOTSUPP)), GrowthStep::Allocating) => {
+                growth.writes_zeros |= result.is_err();
+                growth.range_index += 1;
+            }
             (Ok(written @ 1..), GrowthStep::Zeroing) => growth.zeroed_until += written as u64,
             (Err(libc::EINTR | libc::EAGAIN), GrowthStep::Zeroing) => {}
             (Ok(_), GrowthStep::Zeroing) => return self.end_growth(Err(libc::ENOSPC)),
@@ -617,6 +633,10 @@ impl PendingGrowth {
         if self.step == GrowthStep::Allocating {
             match self.ranges.get(self.range_index) {
                 Some(range) => return ring.allocate(GROW_TAG, fd, &allocation_range(range)),
+                None if !self.writes_zeros => {
+                    self.step = GrowthStep::Syncing;
+                    return ring.sync(GROW_TAG, fd);
+                }
                 None => {
                     (self.step, self.range_index, self.zeroed_until) =
                         (GrowthStep::Zeroing, 0, self.ranges[0].start);

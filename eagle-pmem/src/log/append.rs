@@ -205,7 +205,7 @@ impl Log {
     fn allocate_slow(&mut self, target: AppendTarget, len: u64) {
         if len <= self.append_cursors[target as usize].remaining() {
             self.checksum_pending(target);
-            self.append_cursors[target as usize].extend_fast_path(len);
+            self.append_cursors[target as usize].extend_fast_path(len, &self.mapping);
             return;
         }
         let is_bounded = self.open_group.is_some_and(|group| group.is_bounded)
@@ -226,6 +226,7 @@ impl Log {
         };
         // The header records how far the log is synced and safe from transaction rollback.
         let synced = self.synced_and_stable();
+        let resident_before = self.extents.bytes_free_resident();
         let opened = self.extents.open(count, kind, self.next_version, &synced);
         let id = opened.expect("space is reserved before it is used");
         // Clears the dead-record bitmaps left by a run's later extents that were freed before its
@@ -246,16 +247,22 @@ impl Log {
         self.defer_run_body_write(id);
         self.queue_for_eviction(id);
         let next = self.extents.records_start(id);
+        // A small log stays small in memory.
+        let prefaults = self.extents.in_use() > self.append_cursors.len()
+            && self.extents.bytes_free_resident() == resident_before
+            && !self.domain.is_dax()
+            && !self.file_mapped.contains(id.raw());
         let cursor = &mut self.append_cursors[target as usize];
         *cursor = AppendCursor {
             next,
             fast_path_end: next,
             end: self.extents.records_limit(id),
             checksummed_to: next,
+            prefaulted_to: if prefaults { next } else { u64::MAX },
             seed: self.extents.get(id).seed,
             extent: id,
         };
-        cursor.extend_fast_path(len);
+        cursor.extend_fast_path(len, &self.mapping);
     }
 
     pub(super) fn write_header(&mut self, id: ExtentId) {

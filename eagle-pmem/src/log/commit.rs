@@ -171,7 +171,7 @@ impl Log {
         let range = cursor.checksummed_to..cursor.next;
         if !range.is_empty() {
             cursor.checksummed_to = cursor.next;
-            cursor.extend_fast_path(0);
+            cursor.extend_fast_path(0, &self.mapping);
             self.mark_dirty(range);
         }
     }

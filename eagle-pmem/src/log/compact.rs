@@ -13,7 +13,7 @@
 //! it, so a second walk over the same extent would treat the tombstones that the first one moved as
 //! live.
 //!
-//! A pool that is partly on disk may have hundreds of thousands of extents. Searches then examine a
+//! A large pool may have hundreds of thousands of extents. Searches then examine a
 //! *sample*, every nth extent, and the next sample only if they find nothing.
 
 use super::tombstone::TombstoneFloors;
@@ -193,7 +193,7 @@ impl Log {
 
     /// The number of samples that cover all extents.
     pub(super) fn sample_count(&self) -> usize {
-        if self.has_cold_data() { (self.extents.len() / SAMPLE_EXTENTS).max(1) } else { 1 }
+        (self.extents.len() / SAMPLE_EXTENTS).max(1)
     }
 
     /// The sealed extents of the sample after `round`.

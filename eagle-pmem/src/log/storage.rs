@@ -191,8 +191,8 @@ impl Log {
         self.extents.finish_punch(succeeded);
     }
 
-    /// Reports a completed growth: the file has these bytes as written zeros, which on persistent
-    /// memory are also synced.
+    /// Reports a completed growth: the file has space for these bytes, and they read as zeros. On
+    /// persistent memory those are written and synced.
     ///
     /// # Errors
     /// If the new bytes of a persistent memory file cannot be mapped. The growth has then failed.

@@ -1,5 +1,4 @@
-//! Advice to the kernel about the part of a pool's mapping that shows its file, and queries of the
-//! page cache behind it.
+//! Advice to the kernel about a pool's mapping, and queries of the page cache behind it.
 
 use super::{PoolMapping, system::page_bytes};
 use std::ops::Range;
@@ -14,6 +13,14 @@ impl PoolMapping {
         let pages = self.covering_file_pages(range);
         for start in pages.clone().step_by(READ_AHEAD_STEP_BYTES) {
             self.advise(start..pages.end.min(start + READ_AHEAD_STEP_BYTES), libc::MADV_WILLNEED);
+        }
+    }
+
+    /// Faults in a range that is about to be written. One call costs less than a fault for each
+    /// page. Kernels before 5.14 ignore it.
+    pub(crate) fn prefault(&self, range: Range<u64>) {
+        if cfg!(not(miri)) {
+            self.advise(self.whole_pages(&range), libc::MADV_POPULATE_WRITE);
         }
     }
 

@@ -20,6 +20,7 @@
 //! ```text
 //!  free space                   dead space allowed            victim extent
 //!  plenty, core busy            busy_dead_percent_max         cost-benefit by age
+//!  plenty, core idle, on disk   DEAD_PERCENT_MAX_IDLE_ON_DISK cost-benefit by age
 //!  a quarter, or core idle      DEAD_PERCENT_MAX_EAGER        cost-benefit by age
 //!  and nothing appended lately  quiet_dead_percent_max        cost-benefit by age
 //!  a snapshot is written        the busy limit, per extent    one that the snapshot does not pin
@@ -29,6 +30,7 @@
 //! Extents that are only on disk have other thresholds ([`crate::tiering::walker`]).
 
 mod relocate;
+mod write_load;
 
 use std::ops::ControlFlow;
 
@@ -37,7 +39,7 @@ use eagle_pmem::{
     WalkedRecord as Scanned,
 };
 
-use self::relocate::MoveBlocked;
+use self::{relocate::MoveBlocked, write_load::WriteLoad};
 use crate::{
     call::UnixMs,
     dash::{HashedKey, LookupHint},
@@ -53,7 +55,10 @@ const DEAD_PERCENT_MAX_BUSY: u64 = 35;
 /// one of 300,000 keys, in pipelines of 32 with `sync everysec`, takes 0.72 us of CPU time instead
 /// of 0.82.
 const DEAD_PERCENT_MAX_BUSY_ON_DISK: u64 = 50;
-/// The same when memory is short or the core idle.
+/// The same if neither the core nor the disk is busy. Uniform overwrites then cost about 0.6 copied
+/// bytes per byte, and at the next bound 2.
+const DEAD_PERCENT_MAX_IDLE_ON_DISK: u64 = 35;
+/// The same when memory is short, or the core is idle and nothing is written to disk.
 pub(crate) const DEAD_PERCENT_MAX_EAGER: u64 = 18;
 /// The same on an idle core without recent appends. Copying then delays no client and causes no
 /// wear in memory. The last bytes reclaimed cost about fifty copied bytes each, once.
@@ -62,6 +67,11 @@ const DEAD_PERCENT_MAX_QUIET: u64 = 2;
 const DEAD_PERCENT_MAX_QUIET_ON_DISK: u64 = 8;
 /// Time without appends after which the shard counts as quiet, in milliseconds.
 const QUIET_MS: u64 = 200;
+/// The same before the memory of free extents is released. The next burst would fault it in again.
+const PURGE_AFTER_MS: u64 = 1000;
+/// In a shorter pause, compaction writes no more to disk than clients did. At the quiet bound, a
+/// load that comes in bursts would be copied six times.
+const LONG_PAUSE_MS: u64 = 60_000;
 /// The log is low on space when less than this percentage of its capacity is free.
 const LOW_SPACE_PERCENT: u64 = 25;
 /// Percentage of tombstones in all record bytes above which the extents with the oldest dead
@@ -150,8 +160,9 @@ pub(crate) struct LogCompactor {
     debt: u64,
     /// When a slice last saw an append.
     appended_at: UnixMs,
-    /// Whether that was at least `QUIET_MS` ago.
-    is_quiet: bool,
+    /// How long ago that was at the last slice.
+    pause_ms: u64,
+    write_load: WriteLoad,
     /// Dead space, in extents, when the search for a victim last failed during a snapshot.
     dead_extents_at_last_search: Option<u64>,
 }
@@ -293,18 +304,26 @@ impl Shard {
         let usage = self.log.usage();
         let is_short = self.is_log_space_low() || self.is_memory_short();
         let tiered_percent = self.tiered_dead_percent_max();
-        let percent = match (tiered_percent, is_idle) {
+        let mut ignored_bytes = 0;
+        let percent = match tiered_percent {
             // The threshold below which writes are rejected.
             _ if self.compactor.is_needed() || self.lacks_replica_margin() => {
                 DEAD_PERCENT_MIN.into()
             }
-            (Some(percent), _) => percent,
-            (None, true) if self.compactor.is_quiet => self.quiet_dead_percent_max(),
-            (None, false) if !is_short => self.busy_dead_percent_max(),
-            _ => DEAD_PERCENT_MAX_EAGER,
+            Some(percent) => percent,
+            None if is_idle && self.affords_quiet_bound() => self.quiet_dead_percent_max(),
+            None if is_short || is_idle && self.config.is_memory_only => DEAD_PERCENT_MAX_EAGER,
+            None => {
+                // These cannot be compacted before a sync. Fuller extents would be in their place.
+                ignored_bytes = self.log.bytes_dead_pending().min(usage.bytes_dead);
+                match is_idle && !self.compactor.write_load.is_heavy() {
+                    true => DEAD_PERCENT_MAX_IDLE_ON_DISK,
+                    false => self.busy_dead_percent_max(),
+                }
+            }
         };
-        let has_dead =
-            usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
+        let has_dead = usage.extents as u64 > EXTENTS_MIN
+            && (usage.bytes_dead - ignored_bytes) * 100 > (usage.bytes - ignored_bytes) * percent;
         has_dead
             // Otherwise its extent would be loaded twice.
             || tiered_percent.is_some() && self.compactor.is_compacting()
@@ -332,7 +351,7 @@ impl Shard {
     /// Does a slice of compaction while dead space is above its bound: `records` records, or more
     /// to keep pace with writers. Returns the number of records examined.
     pub(crate) fn compact(&mut self, records: usize, is_idle: bool) -> usize {
-        self.update_quiet();
+        self.update_write_load();
         if self.has_many_tombstones() {
             self.log.free_obsolete_tombstones();
         }
@@ -382,12 +401,20 @@ impl Shard {
         }
     }
 
-    fn update_quiet(&mut self) {
+    fn update_write_load(&mut self) {
         let (now, compactor) = (self.now, &mut self.compactor);
         if compactor.debt > 0 || compactor.appended_at > now {
             compactor.appended_at = now;
         }
-        compactor.is_quiet = now.0 - compactor.appended_at.0 >= QUIET_MS;
+        compactor.pause_ms = now.0 - compactor.appended_at.0;
+        let totals = (self.log.position().raw(), self.stats.moved_bytes);
+        compactor.write_load.update(now, totals, self.log.usage().bytes_used);
+    }
+
+    /// Whether the shard is quiet, and the copies for its lowest bound are worth their writes.
+    fn affords_quiet_bound(&self) -> bool {
+        let is_cheap = self.config.is_memory_only || self.compactor.write_load.has_copy_credit();
+        self.compactor.pause_ms >= if is_cheap { QUIET_MS } else { LONG_PAUSE_MS }
     }
 
     fn busy_dead_percent_max(&self) -> u64 {
@@ -408,7 +435,12 @@ impl Shard {
 
     /// Whether the last slice found no recent appends.
     pub(crate) fn is_quiet(&self) -> bool {
-        self.compactor.is_quiet
+        self.compactor.pause_ms >= QUIET_MS
+    }
+
+    /// Whether the pause is so long that free extents should not stay resident.
+    pub(crate) fn is_purge_due(&self) -> bool {
+        self.compactor.pause_ms >= PURGE_AFTER_MS
     }
 
     /// Processes about `records` records that are or may be dead. Returns the progress in
@@ -542,8 +574,7 @@ impl Shard {
                 Some(self.victim_during_snapshot()?)
             }
             ReclaimUrgency::Background => {
-                let percent = if self.compactor.is_quiet && self.tiered_dead_percent_max().is_none()
-                {
+                let percent = if self.is_quiet() && self.tiered_dead_percent_max().is_none() {
                     self.quiet_dead_percent_max()
                 } else {
                     DEAD_PERCENT_MAX_EAGER

@@ -110,7 +110,17 @@ impl Shard {
         self.log.wants_sync_to_free_space() || self.needs_sync_for_space()
     }
 
-    /// File ranges to allocate and fill with zeros in the background. Returns `None` from then
+    /// Whether the log fills so fast that such a sync should not wait for its interval. Otherwise
+    /// more freed extents would wait than may stay resident, and be faulted in again.
+    #[must_use]
+    pub fn is_sync_for_reuse_urgent(&self) -> bool {
+        const UNSYNCED_BYTES_MAX: u64 = 6 << 20;
+        self.log.bytes_opened_since_sync() >= UNSYNCED_BYTES_MAX
+            && (self.log.wants_sync_to_free_space()
+                || self.log.bytes_dead_pending() >= UNSYNCED_BYTES_MAX)
+    }
+
+    /// File ranges to allocate in the background, which read as zeros. Returns `None` from then
     /// until [`Shard::on_grown`] or [`Shard::on_growth_failed`] is called.
     pub fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
         self.log.next_growth()
@@ -128,8 +138,8 @@ impl Shard {
         self.log.finish_punch(succeeded);
     }
 
-    /// Reports that the growth is done: the zeros are written and, if commits are durable
-    /// immediately, synced.
+    /// Reports that the growth is done: the space is allocated. If commits are durable
+    /// immediately, its zeros are also written and synced.
     ///
     /// # Errors
     /// The new bytes cannot be mapped: the growth has failed.

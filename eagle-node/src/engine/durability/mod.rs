@@ -27,7 +27,7 @@ pub enum StorageOp {
     },
     /// Sync all completed writes.
     Sync,
-    /// Allocate these ranges of the storage, in order, and write zeros to them. None is in use.
+    /// Allocate these ranges of the storage, in order. They then read as zeros. None is in use.
     Grow(Vec<Range<u64>>),
     /// Punch holes for these ranges. None is in use.
     Punch(Vec<Range<u64>>),

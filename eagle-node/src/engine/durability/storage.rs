@@ -396,6 +396,7 @@ impl ShardEngine {
         let for_space = match self.shard.has_writers_awaiting_space() {
             // Only synced data can be compacted.
             true => unsynced || self.shard.wants_sync_to_free_space(),
+            false if unsynced && self.shard.is_sync_for_reuse_urgent() => true,
             false => since_us >= SYNC_FOR_SPACE_US && self.shard.wants_sync_to_free_space(),
         };
         let unblocks_progress = || {

@@ -25,8 +25,9 @@ use super::super::ring::{AnonMapping, Ring};
 /// The alignment of direct writes, in the file and in memory. The ranges of a commit (a batch of
 /// log records) are whole pages of this size.
 pub(super) const ALIGN: usize = 4096;
-/// Maximum number of pieces (contiguous ranges of a write) in flight at once.
-pub(super) const PIECES_MAX: usize = 4;
+/// Maximum number of pieces (contiguous ranges of a write) in flight at once. The header of each
+/// freed extent is one.
+pub(super) const PIECES_MAX: usize = 64;
 
 /// The file opened with `O_DIRECT`, and the buffers of its writes in flight.
 pub(super) struct DirectIoWriter {

@@ -20,6 +20,7 @@ on_both_backends!(
     a_scrub_read_returns_the_file_contents,
     short_reads_are_continued,
     the_file_grows_by_zeros,
+    a_growth_writes_no_zeros_unless_they_are_needed,
     holes_are_punched_and_filled_again,
 );
 
@@ -300,6 +301,17 @@ fn the_file_grows_by_zeros(backend: IoBackend) {
     fixture.start(grow(2 << 20..4 << 20));
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Grow, Err(libc::ENOSPC))]);
     assert_eq!(fixture.file.metadata().expect("a file").len(), 2 << 20);
+}
+
+fn a_growth_writes_no_zeros_unless_they_are_needed(backend: IoBackend) {
+    // It only allocates, syncs and drops the cache, if the file system allows that.
+    use std::os::unix::fs::MetadataExt;
+    let mut fixture = StorageFixture::new(backend, 4096);
+    fixture.storage.wants_zeros = false;
+    fixture.start(grow(0..2 << 20));
+    assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Grow, Ok(()))]);
+    assert_eq!(fixture.completions == 3, fixture.storage.tracks_unwritten_space);
+    assert!(fixture.file.metadata().expect("a file").blocks() * 512 >= 2 << 20);
 }
 
 fn holes_are_punched_and_filled_again(backend: IoBackend) {

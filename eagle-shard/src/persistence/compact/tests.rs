@@ -44,29 +44,60 @@ fn run_until_idle(shard: &mut Shard, now: UnixMs) {
 
 #[test]
 fn idle_shard_keeps_little_dead_space_and_no_free_extents() {
-    // The eager bound applies immediately. After a time without appends the quiet bound applies,
+    // The idle bound applies immediately. After a time without appends the quiet bound applies,
     // which is lower in memory, and the memory of free extents is released too.
-    for (in_place, percent) in
-        [(true, DEAD_PERCENT_MAX_QUIET), (false, DEAD_PERCENT_MAX_QUIET_ON_DISK)]
-    {
+    for (in_place, idle_percent, percent) in [
+        (true, DEAD_PERCENT_MAX_EAGER, DEAD_PERCENT_MAX_QUIET),
+        (false, DEAD_PERCENT_MAX_IDLE_ON_DISK, DEAD_PERCENT_MAX_QUIET_ON_DISK),
+    ] {
         let now = UnixMs(1_700_000_000_000);
         let mut shard = shard_with_dead_records(in_place, now);
         run_until_idle(&mut shard, now);
         let usage = shard.usage();
-        assert!(
-            usage.log_dead_bytes * 100 <= usage.log_bytes * DEAD_PERCENT_MAX_EAGER,
-            "{usage:?}"
-        );
+        assert!(usage.log_dead_bytes * 100 <= usage.log_bytes * idle_percent, "{usage:?}");
         assert!(
             usage.log_dead_bytes * 100 > usage.log_bytes * percent,
             "copying waits for quiet: {usage:?}"
         );
-        assert!(usage.log_free_bytes > 0, "free extents are retained for reuse: {usage:?}");
         run_until_idle(&mut shard, UnixMs(now.0 + QUIET_MS));
         let usage = shard.usage();
         assert!(usage.log_dead_bytes * 100 <= usage.log_bytes * percent, "{usage:?}");
-        assert_eq!(usage.log_free_bytes, 0, "{usage:?}");
+        assert!(usage.log_free_bytes > 0, "free extents are retained for reuse: {usage:?}");
+        run_until_idle(&mut shard, UnixMs(now.0 + PURGE_AFTER_MS));
+        assert_eq!(shard.usage().log_free_bytes, 0);
         shard.check().expect("the log's accounts");
+    }
+}
+
+#[test]
+fn an_idle_core_copies_less_than_clients_write() {
+    // Uniform overwrites at a heavy rate, at a moderate one, and in bursts with pauses. A long
+    // pause then removes most of the dead space.
+    const KEYS: u64 = 4000;
+    const VALUE: [u8; 4000] = [b'v'; 4000];
+    for (pause_ms, copied_percent_max) in [(2, 35), (100, 75), (2000, 105)] {
+        let (mut shard, mut now) = (shard(false), UnixMs(1_700_000_000_000));
+        let (mut rng, mut copied_before) = (fastrand::Rng::with_seed(1), 0);
+        for step in 0..8 * KEYS {
+            let name = if step < KEYS { step } else { rng.u64(..KEYS) }.to_string();
+            let key = shard.key(name.as_bytes());
+            let old = shard.find(DB, key, now);
+            shard.put_string(DB, key, old, &VALUE, None, StringEncoding::Raw).expect("room");
+            if step % 50 == 49 {
+                run_until_idle(&mut shard, now);
+                now.0 += pause_ms;
+                run_until_idle(&mut shard, now);
+            }
+            if step == 4 * KEYS {
+                copied_before = shard.stats.moved_bytes;
+            }
+        }
+        let written = 4 * KEYS * VALUE.len() as u64;
+        let percent = (shard.stats.moved_bytes - copied_before) * 100 / written;
+        assert!(percent <= copied_percent_max, "{percent} % with pauses of {pause_ms} ms");
+        run_until_idle(&mut shard, UnixMs(now.0 + LONG_PAUSE_MS));
+        let usage = shard.usage();
+        assert!(usage.log_dead_bytes * 100 <= usage.log_bytes * DEAD_PERCENT_MAX_QUIET_ON_DISK);
     }
 }
 

@@ -1,0 +1,46 @@
+//! The recent writes of a shard, which decide how much copying compaction can afford.
+
+use crate::call::UnixMs;
+
+/// The log is under heavy load while this many bytes are appended in a period. The disk may then be
+/// busy although the core is not.
+const HEAVY_BYTES: u64 = 16 << 20;
+const PERIOD_MS: u64 = 1000;
+
+/// What was appended to a log, and what compaction has copied for it.
+#[derive(Default)]
+pub(super) struct WriteLoad {
+    /// The log's position and the total of copied bytes at the last update.
+    totals: (u64, u64),
+    period: u64,
+    /// The bytes appended in the previous period, and in this one.
+    appended: [u64; 2],
+    /// By how many bytes the appends exceed the copies.
+    copy_credit: u64,
+}
+
+impl WriteLoad {
+    /// Takes the log's position, which includes copies, and the total of those.
+    pub(super) fn update(&mut self, now: UnixMs, totals: (u64, u64), credit_max: u64) {
+        let before = std::mem::replace(&mut self.totals, totals);
+        // `CONFIG RESETSTAT` resets the second.
+        let copied = totals.1.saturating_sub(before.1);
+        let appended = totals.0.saturating_sub(before.0 + copied);
+        self.copy_credit = (self.copy_credit + appended).saturating_sub(copied).min(credit_max);
+        let period = now.0 / PERIOD_MS;
+        if period != self.period {
+            self.appended = [if period == self.period + 1 { self.appended[1] } else { 0 }, 0];
+            self.period = period;
+        }
+        self.appended[1] += appended;
+    }
+
+    pub(super) fn is_heavy(&self) -> bool {
+        self.appended.iter().any(|bytes| *bytes >= HEAVY_BYTES)
+    }
+
+    /// Whether compaction has copied less than was appended.
+    pub(super) fn has_copy_credit(&self) -> bool {
+        self.copy_credit > 0
+    }
+}
