@@ -6,6 +6,8 @@ use crate::call::UnixMs;
 /// busy although the core is not.
 const HEAVY_BYTES: u64 = 16 << 20;
 const PERIOD_MS: u64 = 1000;
+/// A slice may overdraw the credit. Copies beyond this had other reasons, and are not paid back.
+const OVERDRAFT_BYTES_MAX: i64 = 4 << 20;
 
 /// What was appended to a log, and what compaction has copied for it.
 #[derive(Default)]
@@ -16,7 +18,7 @@ pub(super) struct WriteLoad {
     /// The bytes appended in the previous period, and in this one.
     appended: [u64; 2],
     /// By how many bytes the appends exceed the copies.
-    copy_credit: u64,
+    copy_credit: i64,
 }
 
 impl WriteLoad {
@@ -26,7 +28,8 @@ impl WriteLoad {
         // `CONFIG RESETSTAT` resets the second.
         let copied = totals.1.saturating_sub(before.1);
         let appended = totals.0.saturating_sub(before.0 + copied);
-        self.copy_credit = (self.copy_credit + appended).saturating_sub(copied).min(credit_max);
+        let credit = self.copy_credit + appended as i64 - copied as i64;
+        self.copy_credit = credit.clamp(-OVERDRAFT_BYTES_MAX, credit_max as i64);
         let period = now.0 / PERIOD_MS;
         if period != self.period {
             self.appended = [if period == self.period + 1 { self.appended[1] } else { 0 }, 0];

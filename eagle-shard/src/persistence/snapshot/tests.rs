@@ -267,6 +267,10 @@ fn records_pinned_by_a_snapshot_are_not_compacted() {
         assert!(workload.shard.log.usage().bytes_used < before * 3 / 2, "in place: {in_place}");
         workload.shard.abort_snapshot();
         (0..1000).for_each(|_| write(&mut workload, 0));
+        // With a pool, that much is only compacted in a pause.
+        let (later, idle) =
+            (UnixMs(workload.now.0 + 1000), WorkBudget { records: 100, is_idle: true });
+        while workload.shard.run_background(later, idle).has_more_work {}
         let usage = workload.shard.log.usage();
         assert!(usage.bytes_dead * 4 < usage.bytes_used, "{usage:?}");
         workload.shard.check().expect("the log's accounts");
