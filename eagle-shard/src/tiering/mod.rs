@@ -32,7 +32,7 @@ use crate::{
     dash::HashedKey,
     keyspace::{FoundKey, offset_of},
     shard::Shard,
-    spec::{CommandFlags, CommandSpec},
+    spec::{CommandSpec, KeyFlags},
 };
 
 /// The error of a command whose record cannot be read, or is damaged.
@@ -118,10 +118,13 @@ impl Shard {
         self.log.make_fetch_mandatory(REPLAYED_FETCH_FACTOR);
     }
 
-    /// The same if the command is a write that `maxmemory` does not refuse. Data that was accepted
-    /// can then always be removed.
+    /// The same if the command removes data without returning it. Data that was accepted can then
+    /// always be removed.
     pub fn make_removal_mandatory(&self, spec: &CommandSpec) {
-        if spec.writes() && !spec.flags.contains(CommandFlags::DENYOOM) {
+        if let [keys] = spec.keys
+            && keys.access.contains(KeyFlags::DELETE)
+            && !keys.access.contains(KeyFlags::ACCESS)
+        {
             self.log.make_fetch_mandatory(1);
         }
     }

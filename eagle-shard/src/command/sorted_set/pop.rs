@@ -5,7 +5,7 @@
 //! If the keys of `ZMPOP` are on several shards, the server finds the first non-empty one
 //! (`MultiKeyPlan::PopFirst`). `notify_removal` also emits `del` if the sorted set became empty.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use eagle_resp::{Protocol, number::parse_i64};
 
@@ -19,7 +19,7 @@ use crate::{
         first_key_at,
     },
     error::Error,
-    keyspace::change::KeyEvent,
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
@@ -81,7 +81,7 @@ type PoppedMembers = Vec<(OwnedItem, f64)>;
 
 /// Removes `count` members, going up or down from a rank. Returns them with their scores, in that
 /// order.
-pub(super) fn remove_by_rank(
+fn remove_by_rank(
     shard: &mut Shard,
     call: &Call<'_>,
     key: KeyRef<'_>,
@@ -114,6 +114,49 @@ pub(super) fn remove_by_rank(
         shard.notify_removal(call.db, key, event);
     }
     Ok(removed)
+}
+
+/// Removes the members of a range that is not empty. Those of a large set are copied in batches,
+/// because with tiering they may not fit in memory.
+pub(super) fn discard_ranks(
+    shard: &mut Shard,
+    call: &Call<'_>,
+    (key, found): (KeyRef<'_>, FoundKey),
+    ranks: Range<usize>,
+) -> Result<(), Error> {
+    const BATCH_MEMBERS: usize = 256;
+    let visit = |set: value::CollectionView<'_>, mut left: usize, emit: &mut dyn FnMut(&[u8])| {
+        set.for_each_from_rank(ranks.start, false, |(member, _)| {
+            emit(member);
+            left -= 1;
+            if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+    };
+    let remove = |shard: &mut Shard, count: usize| {
+        let (found, mut members) = (shard.find_after_reserve(call.db, key), Vec::new());
+        let set = shard.entries(&value::SORTED_SET, found)?;
+        visit(set, count, &mut |member| members.push(member.to_vec()));
+        let members = members.iter().map(Vec::as_slice);
+        shard.remove_entries(&value::SORTED_SET, call.db, key, found, members).map(drop)
+    };
+    let set = shard.entries(&value::SORTED_SET, found)?;
+    if ranks.len() == set.len() {
+        shard.remove(call.db, key, found);
+        return Ok(());
+    }
+    let (is_large, mut bytes) = (set.is_multi_record(), 0);
+    visit(set, ranks.len(), &mut |member| {
+        bytes += value::tombstones_bytes_max(std::iter::once(member));
+    });
+    shard.reserve_tombstones(bytes)?;
+    if !is_large {
+        return remove(shard, ranks.len());
+    }
+    shard.log.begin_group(bytes);
+    let mut starts = ranks.clone().step_by(BATCH_MEMBERS);
+    let removed = starts.try_for_each(|start| remove(shard, BATCH_MEMBERS.min(ranks.end - start)));
+    shard.log.end_group();
+    removed
 }
 
 /// Pops the `count` lowest or highest members. `None` if the key does not exist.

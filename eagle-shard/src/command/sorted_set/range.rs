@@ -548,14 +548,12 @@ fn remove_range(shard: &mut Shard, call: &mut Call<'_>, by: RangeKind) -> Result
         RangeKind::Score => KeyEvent::ZREMRANGEBYSCORE,
         RangeKind::Lex => KeyEvent::ZREMRANGEBYLEX,
     };
-    if ranks.len() == set.len() {
-        shard.remove(call.db, key, found);
+    let count = ranks.len();
+    if count > 0 {
+        super::pop::discard_ranks(shard, call, (key, found), ranks)?;
         shard.notify_removal(call.db, key, event);
-    } else {
-        // `false`: in ascending order.
-        super::pop::remove_by_rank(shard, call, key, ranks.start, ranks.len(), false, event)?;
     }
-    call.reply.integer(ranks.len() as i64);
+    call.reply.integer(count as i64);
     Ok(())
 }
 

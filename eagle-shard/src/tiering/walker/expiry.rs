@@ -87,6 +87,7 @@ pub(crate) struct ExtentExpiries {
     schedule: BTreeSet<(u64, ExtentId)>,
     /// The extents by their next early key.
     early_schedule: BTreeSet<(u64, ExtentId)>,
+    /// The capacity of all lists of early keys.
     early_key_count: usize,
     walk: Option<ExpiryWalk>,
 }
@@ -154,10 +155,11 @@ impl ExtentExpiries {
         if let Some((time, _)) = keys.last() {
             self.early_schedule.remove(&(*time, id));
         }
-        self.early_key_count -= keys.len();
+        self.early_key_count -= keys.capacity();
         change(keys);
         keys.sort_unstable_by(|one, other| other.cmp(one));
-        self.early_key_count += keys.len();
+        keys.shrink_to(2 * keys.len());
+        self.early_key_count += keys.capacity();
         self.early_schedule.extend(keys.last().map(|(time, _)| (*time, id)));
     }
 

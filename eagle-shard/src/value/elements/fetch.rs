@@ -360,8 +360,6 @@ impl<'a> ChangeFetcher<'a> {
     /// Adds the removal of the items of these ranks from a list or stream.
     pub(crate) fn remove_items(&mut self, ranks: Range<usize>) {
         let elements = self.elements;
-        // A trim must not fail for its size, also as part of a command that adds data.
-        elements.fetcher.log().make_fetch_mandatory(1);
         elements.fetcher.fetch_each(elements.entries_of(ranks), |entry| self.remove_element(entry));
     }
 

@@ -66,6 +66,8 @@ impl<'a> StreamView<'a> {
     ) {
         let Some(elements) = self.element_fetcher().filter(|_| self.is_fetched()) else { return };
         let mut changes = elements.changes();
+        // A trim must not fail for its size, also as a part of `XADD`.
+        elements.fetcher.log().make_fetch_mandatory(1);
         changes.remove_items(trimmed);
         if let Some(id) = new {
             fetch_put(elements, &mut changes, &item::METADATA_KEY);
