@@ -142,7 +142,7 @@ impl LockedKeys {
     /// Restarts acquisition after the keys were unlocked.
     pub(crate) fn restart(&mut self) {
         (self.stage, self.error_reply, self.is_redirect) = (LockStage::Initial, None, false);
-        self.is_refused_as_busy = false;
+        (self.is_refused_as_busy, self.script_space) = (false, ScriptSpace::Available);
     }
 
     /// Like [`Self::restart`], when some shards have already locked their keys.
@@ -238,6 +238,7 @@ impl Core {
             }
             LockStage::TriedAll if responses.iter().any(|response| response == WOULD_BLOCK) => {
                 self.release_acquired_locks(locks, &responses, conn);
+                locks.restart();
                 locks.stage = LockStage::AwaitsSlot;
             }
             LockStage::TriedAll | LockStage::AwaitsSlot | LockStage::InOrder(_) => {}

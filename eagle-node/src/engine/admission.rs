@@ -135,6 +135,19 @@ impl ShardEngine {
         }
     }
 
+    /// The same, also for its size, of which each shard only sees a part.
+    #[inline]
+    pub(crate) fn admit_whole(&mut self, context: &RequestContext<'_>) -> Result<(), &'static str> {
+        let RequestMeta { spec, source, scope, .. } = context.meta;
+        let is_limited = self.config.memory_limit() > 0
+            && spec.flags.contains(CommandFlags::DENYOOM)
+            && scope.may_wait();
+        if is_limited && self.exceeds_cache(context.args.bytes_len(), source) {
+            return Err(OUT_OF_MEMORY);
+        }
+        self.admit_command(spec.flags, source, scope)
+    }
+
     /// Whether lock requests must include the size of their transaction's writes.
     pub(crate) fn needs_write_estimates(&self) -> bool {
         !self.shard.config().is_memory_only || self.config.memory_limit() > 0

@@ -456,6 +456,7 @@ impl Shard {
         let is_nearly_full = !self.config.is_memory_only
             && (self.lacks_extents() || needed > 0 && self.is_wait_stalled());
         self.compactor.set_nearly_full(is_nearly_full);
+        self.compactor.has_exceeded_pool &= is_nearly_full;
     }
 
     /// Whether too few extents are free, wherever they are.

@@ -23,7 +23,7 @@ use crate::{
         tiering::{self, parked},
         transaction::coordinator,
     },
-    engine::request::{PipelineRole, RequestContext, RequestId, RequestKind, RequestMeta},
+    engine::request::{PipelineRole, RequestContext, RequestId, RequestKind},
     origin::CoreId,
 };
 
@@ -119,9 +119,9 @@ impl Core {
             return DispatchFlow::Wait;
         }
         // The steps of a command cannot be refused, so it is admitted before its path is chosen.
-        let RequestMeta { spec, source, scope, .. } = context.meta;
+        let spec = context.meta.spec;
         if spec.route != CommandRoute::Keys(MultiKeyPlan::Single)
-            && let Err(line) = self.engine.admit_command(spec.flags, source, scope)
+            && let Err(line) = self.engine.admit_whole(&context)
         {
             if session.replies.has_pending() && self.ongoing.sharded_batch.is_none() {
                 // An earlier command may free memory.

@@ -93,7 +93,8 @@ impl Core {
         if writers.iter().any(|shard| shard != self.id.0) {
             // They may have stored unwritten data of this shard, whose reads do not wait.
             if self.engine.gate.is_dirty(DurabilityLevel::Written)
-                && session.replies.awaits_durability(self.engine.gate.storage_watermarks())
+                && (session.replies.is_muted()
+                    || session.replies.awaits_durability(self.engine.gate.storage_watermarks()))
                 && locks.shards.iter().any(|(core, _)| *core == self.id)
                 && self.engine.storage_error().is_none()
             {

@@ -82,8 +82,10 @@ fn a_request_larger_than_maxmemory_evicts_nothing() {
     for (path, mut sim) in nodes_by_path(params(1), config) {
         let (at, [a, b, c]) = (sim.connect(0), keys_by_core(&sim, "k"));
         sim.request(at, &["MSET", &a, "1", &b, "1", &c, "1"]);
-        let cases: [&[&[&str]]; 5] = [
+        let part = &value[..1 << 20];
+        let cases: [&[&[&str]]; 6] = [
             &[&["SET", &a, &value]],
+            &[&["MSET", &a, part, &b, part, &c, part]],
             &[&["APPEND", &b, &value]],
             &[&["MSET", &a, "2", &b, &value]],
             &[&["MULTI"], &["INCR", &c], &["SET", &b, &value], &["EXEC"]],
