@@ -409,6 +409,9 @@ impl CoreLoop {
                     if self.core.has_invalidation_receivers() {
                         self.take_invalidations(now);
                     }
+                    // A reset only ends the input, so that the requests before it still run.
+                    let is_reset = matches!(result, Err(libc::ECONNRESET | libc::EPIPE));
+                    let result = if is_reset { Ok(0) } else { result };
                     self.on_receive_completion(tag, result, input, more, *now);
                 }
                 RingCompletion::Send { tag, result } => self.on_send_completion(tag, result, *now),

@@ -131,8 +131,10 @@ impl Core {
             return session.reply_error(line);
         }
         let log_start = self.engine.shard.log_position();
+        let may_be_direct =
+            spec.route.is_multi_key() || hold::batch::takes_plain_command(self, spec);
         let direct = || coordinator::direct::run(self, session, &context, has_single_owner);
-        let flow = spec.route.is_multi_key().then(direct).flatten().unwrap_or_else(|| {
+        let flow = may_be_direct.then(direct).flatten().unwrap_or_else(|| {
             self.start_by_messages(session, context, (owner, has_single_owner), waits)
         });
         if flow != DispatchFlow::Wait {

@@ -10,15 +10,20 @@
 //! *members* of a *batch* share these steps: their records form one transaction, which is larger
 //! than the client has asked for, and so as atomic as needed.
 //!
-//! A core only joins if no key is locked there, and it has ample memory and space. Any other
-//! command commits the batch first. Replies are sent at the end of the turn, after the commit. If
-//! that has to wait for the disk, or a member cannot finish at once, the transaction that takes
-//! locks inherits the keys of the batch and withholds its replies ([`hand_over`]).
+//! A core only joins if no key is locked there, and it has ample memory and space. Short
+//! commands on single keys join an open batch too. Any other command commits it first. Replies are
+//! sent at the end of the turn, after the commit. If that has to wait for the disk, or a member
+//! cannot finish at once, the transaction that takes locks inherits the keys of the batch and
+//! withholds its replies ([`hand_over`]).
 //!
 //! `home` is the client's core.
 
 use eagle_resp::OwnedArgs;
-use eagle_shard::{dash::HashedKey, memory::free_space::WriteSize, spec::CommandGroup};
+use eagle_shard::{
+    dash::HashedKey,
+    memory::free_space::WriteSize,
+    spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
+};
 
 use super::{
     core_at,
@@ -80,6 +85,16 @@ pub(crate) fn is_open(home: &Core) -> bool {
     !home.hold.batch.cores.is_empty()
 }
 
+/// Whether a command on a single key may join an open batch, instead of ending it.
+#[inline]
+pub(crate) fn takes_plain_command(home: &Core, spec: &CommandSpec) -> bool {
+    is_open(home) && !home.hold.in_transaction()
+&& spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
+&& direct::is_short(spec)
+// A member cannot be offloaded.
+&& spec.group != CommandGroup::Json
+}
+
 /// Commits the batch unless a command may join it, or only queues. Returns as [`commit`] does.
 #[inline]
 pub(super) fn before_command(
@@ -92,7 +107,7 @@ pub(super) fn before_command(
         Some(NodeHandler::Script { .. } | NodeHandler::Transaction) => true,
         // `MULTI` and `DISCARD`.
         Some(_) => row.spec.group == CommandGroup::Transactions && row.spec.keys.is_empty(),
-        None => row.spec.route.is_multi_key(),
+        None => row.spec.route.is_multi_key() || takes_plain_command(home, row.spec),
     };
     home.hold.in_transaction() || keeps_batch(home) || commit(home, session, now)
 }

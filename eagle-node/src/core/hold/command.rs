@@ -104,7 +104,7 @@ impl<'a> DirectCommand<'a> {
             CommandTransaction::Batch
         } else if !batch::commit(home, session, now) {
             return Err(Some(DispatchFlow::Wait));
-        } else if has_batch && !may_run_directly(home, session) {
+        } else if has_batch && !(spec.route.is_multi_key() && may_run_directly(home, session)) {
             return Err(None);
         } else {
             footprint.add_writes(estimate(home));

@@ -431,6 +431,7 @@ pub(crate) fn is_short(spec: &CommandSpec) -> bool {
 #[inline]
 pub(crate) fn may_call_other_shards(home: &Core, row: &CommandRow, args: Args<'_>) -> bool {
     home.hold.in_transaction()
+        || batch::is_open(home)
         || row.spec.route != CommandRoute::Keys(MultiKeyPlan::Single) && args.len() > 2
 }
 

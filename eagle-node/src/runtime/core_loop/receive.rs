@@ -31,9 +31,6 @@ impl CoreLoop {
         now: TurnTime,
     ) {
         let (conn, connection) = self.connections.by_tag(tag);
-        // A reset only ends the input, so that the requests before it still run.
-        let result =
-            if matches!(result, Err(libc::ECONNRESET | libc::EPIPE)) { Ok(0) } else { result };
         if !more {
             connection.receive_state = ReceiveState::Off;
         }

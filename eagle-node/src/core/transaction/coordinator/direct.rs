@@ -38,7 +38,7 @@ pub(crate) fn run(
     // A message to its only shard would end the batch, and stall the commands after it.
     let may_join =
         || batch::is_open(home) && is_short(spec) && !spec.flags.contains(CommandFlags::BLOCKING);
-    if (!has_single_owner || !is_nested && args.len() > 2 && may_join())
+    if (!has_single_owner || !is_nested && may_join())
         && (is_nested || !session.keys_are_locked() && is_small())
         && spec.key_pattern_option(args).is_none()
         && check_arguments(&home.engine.shard, context).is_ok()
