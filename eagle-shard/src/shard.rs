@@ -22,13 +22,13 @@ use std::{
 
 use eagle_pmem::{
     CollectionId, DeferredCommit, Log, LogCheckError, LogCommit, LogPosition, MapMode, PoolError,
-    PoolOffset, Record, RecordKind, RecoveryReport, SlotMap,
+    PoolOffset, Record, RecoveryReport, SlotMap,
 };
 
 use crate::{
     background::AgingPass,
     call::{Call, DbId, KeyRef, UnixMs},
-    dash::{DashCursor, HashedKey, IndexEntry, LookupHint},
+    dash::{DashCursor, HashedKey, LookupHint},
     error::Error,
     keyspace::{
         Database, change::ChangeList, change_counter::ChangeCounter, databases::DatabaseList,
@@ -653,9 +653,9 @@ impl Shard {
         CollectionId::from_raw(self.collection_id_max)
     }
 
-    /// Whether a record is the base of a patch.
-    fn has_patch(&self, record: Record<'_>) -> bool {
-        record.kind() == RecordKind::Packed && self.patches.get(&self.log, record).is_some()
+    /// The number of records that the patch table has for a key's record.
+    fn level_count(&self, record: Record<'_>) -> usize {
+        self.patches.levels_of(&self.log, record).iter_from(0).count()
     }
 
     /// Verifies all records against all accounting, for tests and the scrubber.
@@ -697,10 +697,12 @@ impl Shard {
                         self.config.is_memory_only || self.large_strings.is_intact(record),
                         "a string matches its chunks"
                     );
-                }
-                if self.has_patch(record) {
-                    self.check_patch(entry);
-                    patched += 1;
+                } else {
+                    assert!(
+                        self.patches.matches_base(&self.log, record),
+                        "patches match their base"
+                    );
+                    patched += self.level_count(record);
                 }
                 add(offset_of(entry), "key");
             }
@@ -718,7 +720,7 @@ impl Shard {
             heads += usize::from(
                 large_collection_id(record).is_some_and(|id| self.collections.find(id).is_some()),
             );
-            patched += usize::from(self.has_patch(record));
+            patched += self.level_count(record);
             strings += usize::from(self.large_strings.has_head(record));
             add(offset, "flushed record");
         });
@@ -730,16 +732,6 @@ impl Shard {
         assert_eq!(strings, self.large_strings.head_count(), "each large string has one head");
         self.tombstones().for_each(|offset| add(offset, "tombstone"));
         self.log.check(|offset| alive.contains_key(&offset))
-    }
-
-    /// Asserts that the patch of a key matches its base record.
-    fn check_patch(&self, entry: IndexEntry) {
-        let base = self.log.read(offset_of(entry));
-        let items_per_entry = ValueType::from_entry(&self.log, entry).items_per_entry();
-        assert!(
-            self.patches.matches_base(&self.log, base, items_per_entry),
-            "a patch matches its base"
-        );
     }
 }
 

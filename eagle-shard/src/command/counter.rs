@@ -144,8 +144,5 @@ fn incrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 pub(super) fn parse_float(string: StringRef<'_>) -> Result<LongDouble, Error> {
-    match string {
-        StringRef::Whole(text) => LongDouble::parse(text).ok_or(Error::NotFloat),
-        StringRef::Chunks(_) => Err(Error::NotFloat),
-    }
+    string.to_short().and_then(|text| LongDouble::parse(&text)).ok_or(Error::NotFloat)
 }

@@ -2,8 +2,8 @@
 //!
 //! The log copies the record. Its dependent records (the *chunks* of a large string, the *elements*
 //! of a large collection) carry an id, which the *head* record links to the key. They stay in place
-//! for a move, and are copied under a new id for a copy. A packed (single-record) collection is
-//! merged with its patch of recent changes. `reserve_space` returns whether compaction has moved
+//! for a move, and are copied under a new id for a copy. So does the body of a split value, but
+//! a copy merges it with its patches. `reserve_space` returns whether compaction has moved
 //! records, in which case the key is looked up again. A *group* of records is atomic with respect
 //! to a crash. Values go to another shard in serialized form: [`crate::keyspace::export`].
 //!
@@ -61,9 +61,7 @@ impl Shard {
         to: (DbId, KeyRef<'_>),
     ) -> Result<(), Error> {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot move onto itself");
-        let value_len = self.record(found).value().len() + self.patch_bytes(found);
-        let bytes =
-            record_bytes_max(to.1.bytes.len(), value_len) + self.log.delete_bytes(found.offset());
+        let bytes = self.renamed_bytes_max(found, to.1) + self.log.delete_bytes(found.offset());
         let found = if self.reserve_space(bytes)? {
             self.find_after_reserve(from.0, from.1)
         } else {
@@ -72,17 +70,9 @@ impl Shard {
         let expiry = self.expiry(found);
         self.remove_from_index(from.0, from.1.hashed, found);
         self.log.begin_group(bytes);
-        let offset = if self.uses_patches(found) {
-            self.append_with_patch_merged(found, to, expiry)
-        } else {
-            // The database number in records, which differs from the index after `SWAPDB`.
-            let stored_db = self.databases.stored_db(usize::from(to.0.0));
-            let edit =
-                RecordEdit { key: Some(to.1.bytes), db: Some(stored_db), ..RecordEdit::default() };
-            self.log.append_copy(found.offset(), &edit)
-        };
+        let (offset, value_type) = self.append_renamed(found, to);
         let old = self.find_even_if_expired(to.0, to.1);
-        self.link_record(to.0, to.1, old, offset, found.value_type(), expiry);
+        self.link_record(to.0, to.1, old, offset, value_type, expiry);
         self.log.delete(found.offset());
         self.log.end_group();
         self.notify_replaced(to, old);
@@ -105,17 +95,13 @@ impl Shard {
     ) -> Result<(), Error> {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot be copied onto itself");
         let record = self.record(found);
+        let has_id = record.id().is_some();
         let bytes = match (found.value_type(), large_collection_id(record)) {
             (ValueType::LargeString, _) => {
                 self.large_string_copy_bytes(found.offset(), to.1.bytes.len())
             }
             (_, Some(id)) => return self.copy_collection(found, to, id),
-            (ValueType::Collection(_), None) if record.id().is_some() => {
-                let (old, expiry) = (self.find_even_if_expired(to.0, to.1), self.expiry(found));
-                self.put_with_patch_merged(found, to, old, expiry)?;
-                self.notify_replaced(to, old);
-                return Ok(());
-            }
+            (_, None) if has_id => self.merged_bytes_max(found, to.1),
             (_, None) => record_bytes_max(to.1.bytes.len(), record.value().len()),
         };
         let longest = match found.value_type() {
@@ -126,16 +112,7 @@ impl Shard {
         let found = if may_have_moved { self.find_after_reserve(from.0, from.1) } else { found };
         let expiry = self.expiry(found);
         placement.begin_group(&mut self.log, bytes);
-        let offset = match found.value_type() {
-            ValueType::String | ValueType::Collection(_) => {
-                let stored_db = self.databases.stored_db(usize::from(to.0.0));
-                let edit = RecordEdit {
-                    key: Some(to.1.bytes),
-                    db: Some(stored_db),
-                    ..RecordEdit::default()
-                };
-                self.log.append_copy(found.offset(), &edit)
-            }
+        let (offset, value_type) = match found.value_type() {
             ValueType::LargeString => {
                 let id = self.copy_chunks(found.offset());
                 let record = self.record(found);
@@ -145,11 +122,17 @@ impl Shard {
                 );
                 let (value_type, kind) = (ValueType::LargeString, RecordKind::Head);
                 let new = NewValue { value_type, kind, tag, expiry, id: Some(id), value: &[&head] };
-                self.log.append(&self.record_parts(to.0, to.1, new))
+                (self.log.append(&self.record_parts(to.0, to.1, new)), value_type)
+            }
+            _ if has_id => self.append_merged(found, to, expiry),
+            value_type => {
+                let db = Some(self.databases.stored_db(usize::from(to.0.0)));
+                let edit = RecordEdit { key: Some(to.1.bytes), db, ..RecordEdit::default() };
+                (self.log.append_copy(found.offset(), &edit), value_type)
             }
         };
         let old = self.find_even_if_expired(to.0, to.1);
-        self.link_record(to.0, to.1, old, offset, found.value_type(), expiry);
+        self.link_record(to.0, to.1, old, offset, value_type, expiry);
         self.log.end_group();
         self.notify_replaced(to, old);
         Ok(())

@@ -114,7 +114,7 @@ impl ExportedValue {
         let (value_type, encoding) = (bytes.get(..HEADER_BYTES)?[0], bytes[ENCODING_AT]);
         let is_valid = match ValueType::try_from_number(value_type)? {
             ValueType::String => StringEncoding::from_byte(encoding).is_some(),
-            ValueType::LargeString => false,
+            ValueType::SplitString | ValueType::LargeString => false,
             ValueType::Collection(_) => encoding <= NEXT_SLICE,
         };
         is_valid.then_some(Self(bytes))
@@ -230,7 +230,7 @@ impl Shard {
         let (value_type, expiry) = (found.value_type(), self.expiry(found));
         let record = self.record(found);
         match value_type {
-            ValueType::String | ValueType::LargeString => {
+            ValueType::String | ValueType::SplitString | ValueType::LargeString => {
                 let mut exported = ExportedValue::new(
                     ValueType::String,
                     self.string_encoding(found) as u8,
@@ -244,14 +244,7 @@ impl Shard {
             ValueType::Collection(_) => match large_collection_id(record) {
                 None => {
                     let mut exported = ExportedValue::new(value_type, PACKED, expiry);
-                    let packed = PackedView::new(record.value());
-                    // A patch is a separate record with the recent changes.
-                    match self.patches.get(&self.log, record) {
-                        Some(patch) => {
-                            PatchedView::new(packed, patch.value()).write(&mut exported.0);
-                        }
-                        None => packed.write(&mut exported.0),
-                    }
+                    PatchedView::new(self.patch_stack(found)).write(&mut exported.0);
                     exported
                 }
                 Some(id) => self.export_slice(value_type, self.collections.get(id), expiry, cursor),
@@ -312,7 +305,7 @@ impl Shard {
         }
         let expiry = exported.expiry();
         match (exported.value_type(), exported.encoding()) {
-            (ValueType::String | ValueType::LargeString, encoding) => {
+            (ValueType::String | ValueType::SplitString | ValueType::LargeString, encoding) => {
                 let encoding =
                     StringEncoding::from_byte(encoding).expect("validated in from_bytes");
                 self.put_string(db, key, old, exported.body(), expiry, encoding)?;

@@ -1,7 +1,7 @@
 //! The keyspace: databases of keys, each key an index entry that points at a log record.
 //!
 //! A value may have *dependent records* besides its key's: the *chunks* of a large string, the
-//! *elements* of a large collection, or the *patch* (recent changes) of a small one. An entry's
+//! *elements* of a large collection, or the *body* and the *patches* of another value. An entry's
 //! *access stamp* is its LRU time or LFU count, taken from `idle_clock`, a clock that never goes
 //! back.
 //!
@@ -327,7 +327,7 @@ impl Shard {
             (ValueType::Collection(_), Some(id)) => {
                 self.collections.get(id).memory_usage(&self.log)
             }
-            (ValueType::Collection(_), None) => self.patch_bytes(found),
+            (ValueType::SplitString | ValueType::Collection(_), _) => self.level_bytes(found),
         };
         entry_bytes + record.stored_bytes() + dependent_bytes
     }
@@ -385,16 +385,21 @@ impl Shard {
             self.databases[usize::from(db.0)].key_index.record_expiry(found.pos, at.0);
             return Ok(());
         }
-        if self.uses_patches(found) {
-            return self.put_with_patch_merged(found, (db, key), Some(found), expiry);
-        }
-        let record = self.record(found);
-        let bytes = eagle_pmem::layout::record_bytes_max(record.key().len(), record.value().len());
+        let (record, is_merged) = (self.record(found), self.needs_merge_to_move(found, key));
+        let bytes = match is_merged {
+            true => self.merged_bytes_max(found, key),
+            false => eagle_pmem::layout::record_bytes_max(record.key().len(), record.value().len()),
+        };
         let found = if self.reserve_with_headroom(bytes)? {
             self.find_after_reserve(db, key)
         } else {
             found
         };
+        if is_merged {
+            let (offset, value_type) = self.append_merged(found, (db, key), expiry);
+            self.link_record(db, key, Some(found), offset, value_type, expiry);
+            return Ok(());
+        }
         let edit = RecordEdit { expiry: Some(expiry.map(|at| at.0)), ..RecordEdit::default() };
         let offset = self.log.append_copy(found.offset(), &edit);
         self.log.mark_dead(found.offset());
@@ -603,15 +608,16 @@ impl Shard {
         self.log.mark_dead(found.offset());
     }
 
-    /// Frees a value's dependent records: chunks, elements or patch.
+    /// Frees a value's dependent records: chunks, elements, body or patches.
     #[inline]
     pub(crate) fn drop_dependent_records(&mut self, value_type: ValueType, record: PoolOffset) {
         match value_type {
             ValueType::String => {}
+            ValueType::SplitString => self.drop_levels(record),
             ValueType::LargeString => self.drop_large_string(record),
             ValueType::Collection(_) => match large_collection_id(self.log.read(record)) {
                 Some(id) => self.drop_elements(id),
-                None => self.drop_patch(record),
+                None => self.drop_levels(record),
             },
         }
     }
@@ -621,7 +627,7 @@ impl Shard {
     fn is_single_record(&self, found: FoundKey) -> bool {
         match found.value_type() {
             ValueType::String => true,
-            ValueType::LargeString => false,
+            ValueType::SplitString | ValueType::LargeString => false,
             ValueType::Collection(_) => self.record(found).id().is_none(),
         }
     }

@@ -12,8 +12,8 @@
 //!  BLOCK_SEGMENT  table id (a database, the patch table, or a collection), a segment of its index
 //!  BLOCK_ORDERED_LEAF    a leaf of the ordered index of a collection (`value::tree::image`)
 //!  BLOCK_LOOSE_COUNTS    a list or stream: id, number of unpacked items at each end
-//!  BLOCK_STRING          a large string: id, offsets of its chunks, hash of each chunk
-//!  BLOCK_STRING_PATCHES  the same for the patches of its chunks, if any has one
+//!  BLOCKS_STRING         a large string: id, offsets of its chunks, hash of each chunk
+//!                 the same for each level of patches that any of its chunks has
 //!  BLOCK_DEAD_RECORDS    offsets of dead records that are not yet counted as dead
 //! ```
 //!
@@ -44,6 +44,7 @@ use crate::{
     shard::Shard,
     value::{
         order::ElementOrder,
+        patch::LEVELS,
         tree::{TreeEntry, TreeImageLoader},
     },
 };
@@ -53,10 +54,10 @@ pub(crate) use online::{CheckpointCut, CheckpointJob, active_checkpoint_job};
 const BLOCK_LOG: u8 = 1;
 const BLOCK_SHARD: u8 = 2;
 // 3 is `BLOCK_SEGMENT`, which `dash` writes.
-pub(crate) const BLOCK_STRING: u8 = 4;
+/// By level: for a large string's chunks, and for their patches.
+pub(crate) const BLOCKS_STRING: [u8; LEVELS] = [4, 7, 9, 10];
 const BLOCK_DEAD_RECORDS: u8 = 5;
 pub(crate) const BLOCK_ORDERED_LEAF: u8 = 6;
-pub(crate) const BLOCK_STRING_PATCHES: u8 = 7;
 pub(crate) const BLOCK_LOOSE_COUNTS: u8 = 8;
 
 /// In the list of dead records, marks that some value may have no record with its key: a string is
@@ -91,7 +92,7 @@ pub(crate) struct CheckpointIndex {
 /// The offsets and hashes of a large string's chunks, or of their patches.
 struct CheckpointString {
     id: CollectionId,
-    are_patches: bool,
+    level: usize,
     offsets: Vec<u64>,
     hashes: Vec<u64>,
 }
@@ -103,7 +104,7 @@ impl CheckpointString {
         let (offsets, hashes) = words.split_at(words.len() / 2);
         (offsets.len() == hashes.len()).then_some(Self {
             id: parse_id(*id)?,
-            are_patches: kind == BLOCK_STRING_PATCHES,
+            level: BLOCKS_STRING.iter().position(|block| *block == kind)?,
             offsets: offsets.to_vec(),
             hashes: hashes.to_vec(),
         })
@@ -239,12 +240,12 @@ impl Shard {
         remove_stale(&mut patches, log, stale, drop);
         self.patches.restore(patches);
         let keep = |raw: &u64| *raw == 0 || !log.is_stale(stale, PoolOffset::from_raw(*raw));
-        for CheckpointString { id, are_patches, mut offsets, mut hashes } in loaded.strings {
+        for CheckpointString { id, level, mut offsets, mut hashes } in loaded.strings {
             for (raw, hash) in offsets.iter_mut().zip(&mut hashes).filter(|(raw, _)| !keep(raw)) {
                 (*raw, *hash) = (0, 0);
                 changes.on_stale_chunk();
             }
-            self.large_strings.restore(id, are_patches, offsets, hashes);
+            self.large_strings.restore(id, level, offsets, hashes);
         }
         let dead: Vec<u64> = loaded.dead.into_iter().filter(keep).collect();
         if !dead.is_empty() {
@@ -269,8 +270,8 @@ impl Shard {
             self.collections.restore(id, self.config.seed, key_index);
         }
         self.patches.restore(loaded.patches);
-        for CheckpointString { id, are_patches, offsets, hashes } in loaded.strings {
-            self.large_strings.restore(id, are_patches, offsets, hashes);
+        for CheckpointString { id, level, offsets, hashes } in loaded.strings {
+            self.large_strings.restore(id, level, offsets, hashes);
         }
         Some(())
     }
@@ -319,7 +320,7 @@ impl CheckpointIndex {
                         return None;
                     }
                 }
-                (BLOCK_STRING | BLOCK_STRING_PATCHES, Some(loaded)) => {
+                (_, Some(loaded)) if BLOCKS_STRING.contains(&kind) => {
                     loaded.strings.push(CheckpointString::parse(kind, payload)?);
                 }
                 // The snapshot reader builds the ordered indexes that it needs.

@@ -12,7 +12,7 @@ use crate::{
     dash::{Dash, EntryPos, HashedKey, IndexEntry},
     keyspace::{FoundKey, offset_of},
     shard::Shard,
-    value::{ValueType, is_collection_head, large::CHUNK_BYTES},
+    value::{ValueType, is_collection_head, large::CHUNK_BYTES, patch::split::is_split},
 };
 
 /// What is read ahead of a record whose header and key are needed.
@@ -98,7 +98,7 @@ impl<F: Fn() -> I, I: Iterator<Item = LocatedEntry>> FileOrderCursor<F> {
     /// Replaces `batch` by the next keys, and reads their dependent records ahead. Returns false
     /// after the last key.
     pub(crate) fn next_keys(&mut self, shard: &Shard, batch: &mut Vec<FoundKey>) -> bool {
-        let (mut small, mut chunks) = (Vec::new(), Vec::new());
+        let (mut small, mut bodies, mut chunks) = (Vec::new(), Vec::new(), Vec::new());
         batch.clear();
         while batch.len() < BATCH_KEYS
             && small.len() + chunks.len() * (CHUNK_BYTES / ELEMENT_BYTES as usize)
@@ -108,10 +108,12 @@ impl<F: Fn() -> I, I: Iterator<Item = LocatedEntry>> FileOrderCursor<F> {
             let found = FoundKey::new(&shard.log, pos, entry);
             batch.push(found);
             if found.value_type() != ValueType::String {
-                shard.collect_dependent_records(found, &mut small, &mut chunks);
+                let records = if is_split(shard.record(found)) { &mut bodies } else { &mut small };
+                shard.collect_dependent_records(found, records, &mut chunks);
             }
         }
         read_ahead_unsorted(&shard.log, &mut small, ELEMENT_BYTES);
+        read_ahead_unsorted(&shard.log, &mut bodies, VALUE_BYTES);
         read_ahead_unsorted(&shard.log, &mut chunks, CHUNK_BYTES as u64 + KEY_BYTES);
         !batch.is_empty()
     }
@@ -149,7 +151,7 @@ pub(crate) fn collect_candidates(index: &Dash, hashed: HashedKey, offsets: &mut 
 }
 
 impl Shard {
-    /// Adds the offsets of a value's elements or patch to `small`, and of its chunks to `chunks`.
+    /// Adds the offsets of a value's chunks to `chunks`, and of its other records to `small`.
     fn collect_dependent_records(
         &self,
         found: FoundKey,
@@ -158,7 +160,7 @@ impl Shard {
     ) {
         let record = self.record(found);
         let Some(id) = record.id() else { return };
-        if record.kind() == RecordKind::Packed {
+        if record.kind() != RecordKind::Head {
             self.patches.collect_candidates(id, small);
         } else if is_collection_head(record) {
             let elements = self.collections.get(id);

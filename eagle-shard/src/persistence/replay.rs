@@ -37,9 +37,13 @@ use super::{
 use crate::{
     call::UnixMs,
     dash::{Dash, HashedKey, IndexEntry, KeyHash, LookupHint},
-    keyspace::{EXTENDED_TYPES_VERSION, offset_of},
+    keyspace::offset_of,
     shard::{Shard, ShardConfig},
-    value::{ValueType, large::ChunkId},
+    value::{
+        ValueType,
+        large::ChunkId,
+        patch::{self, LEVELS, LevelOffsets},
+    },
 };
 pub(crate) use changes::ValueChanges;
 use classify::classify;
@@ -76,10 +80,10 @@ pub(crate) struct LogReplay {
     shared_tombstones: Vec<(PoolOffset, u64)>,
     /// What has changed since the checkpoint; `None` without one.
     changes: Option<ValueChanges>,
-    /// Whether the head record of a collection or a large string was found.
+    /// Whether the head record of a collection or a string was found.
     has_heads: bool,
-    /// Whether a key of an extended type, such as a JSON document, was found.
-    has_extended_types: bool,
+    /// The highest format version that a record needs.
+    format_version: u32,
     /// Whether corrupt data is skipped instead of failing the recovery.
     accept_damage: bool,
 }
@@ -99,7 +103,7 @@ enum RecordOwner {
     Collection(CollectionId),
     /// A chunk of a large string, or the patch of a chunk.
     LargeString(ChunkId),
-    /// The patch of the base with this id.
+    /// The body or a patch of the value with this id.
     Patches(CollectionId),
     Flush(u16),
     Swap,
@@ -119,6 +123,8 @@ struct ReplayedRecord {
     value_type: Option<ValueType>,
     /// Whether it is a head record, which has dependent records.
     is_head: bool,
+    /// The format version that it needs.
+    format_version: u32,
     expiry: Option<u64>,
 }
 
@@ -272,7 +278,7 @@ impl Shard {
             shared_tombstones,
             changes,
             has_heads: false,
-            has_extended_types: false,
+            format_version: 0,
             accept_damage,
         }));
         shard
@@ -414,13 +420,12 @@ impl Shard {
     }
 
     fn apply_record(&mut self, replayed: &ReplayedRecord, replay: &mut LogReplay) {
+        replay.format_version = replay.format_version.max(replayed.format_version);
         match replayed.owner {
             RecordOwner::Database(db) => {
                 let stamp = self.evictor.metric().initial_stamp(self.idle_clock);
                 let database = &mut self.databases[db];
                 replay.has_heads |= replayed.is_head;
-                replay.has_extended_types |=
-                    replayed.value_type.is_some_and(ValueType::is_extended);
                 let target = ReplayTarget {
                     key_index: &mut database.key_index,
                     log: &mut self.log,
@@ -465,39 +470,43 @@ impl Shard {
     }
 
     fn apply_chunk(&mut self, pos: ChunkId, replayed: &ReplayedRecord, replay: &mut LogReplay) {
-        let [chunk, patch] = self.large_strings.replayed_records(pos);
-        let mut is_newer =
-            |old: &PoolOffset| self.log.is_newer(&mut replay.scan, replayed.version, *old);
-        // A patch applies to the chunk written before it, so a newer chunk makes it dead.
-        let existing = [chunk, patch.filter(|_| pos.is_patch)];
-        if !existing.iter().flatten().all(&mut is_newer) {
-            return self.log.mark_recovered_dead(replayed.offset);
+        let old = self.large_strings.levels(pos.id, pos.index);
+        if let Some(new) = self.apply_level(old, pos.level, replayed, replay) {
+            self.large_strings.replay_record(pos, new, self.log.read(replayed.offset).value());
         }
-        let dead = if pos.is_patch { [None, patch] } else { [chunk, patch.filter(is_newer)] };
-        if !pos.is_patch && dead[1].is_some() {
-            self.large_strings.take_patch(pos.id, pos.index);
-        }
-        dead.into_iter().flatten().for_each(|old| self.log.mark_recovered_superseded(old));
-        self.log.mark_recovered_live(replayed.offset, replayed.version);
-        self.large_strings.replay_record(
-            pos,
-            replayed.offset,
-            self.log.read(replayed.offset).value(),
-        );
     }
 
     fn apply_patch(&mut self, id: CollectionId, replayed: &ReplayedRecord, replay: &mut LogReplay) {
-        let before = self.patches.offset(&self.log, id);
-        let is_newer =
-            before.is_none_or(|old| self.log.is_newer(&mut replay.scan, replayed.version, old));
-        if !is_newer {
-            return self.log.mark_recovered_dead(replayed.offset);
+        let level = patch::level_of(self.log.read(replayed.offset));
+        let old = self.patches.levels(&self.log, id);
+        if let Some(new) = self.apply_level(old, level, replayed, replay) {
+            self.patches.update(&self.log, id, old, new);
         }
-        if let Some(old) = before {
-            self.log.mark_recovered_superseded(old);
+    }
+
+    /// Adds a base or a patch to the records found so far; `None` if it is dead. A record
+    /// supersedes the older ones of its level and above.
+    fn apply_level(
+        &mut self,
+        mut levels: LevelOffsets,
+        level: usize,
+        replayed: &ReplayedRecord,
+        replay: &mut LogReplay,
+    ) -> Option<LevelOffsets> {
+        let mut is_newer = |log: &Log, old| log.is_newer(&mut replay.scan, replayed.version, old);
+        if !(0..=level).filter_map(|lower| levels.get(lower)).all(|old| is_newer(&self.log, old)) {
+            self.log.mark_recovered_dead(replayed.offset);
+            return None;
+        }
+        for above in level..LEVELS {
+            if let Some(old) = levels.get(above).filter(|old| is_newer(&self.log, *old)) {
+                self.log.mark_recovered_superseded(old);
+                levels.0[above] = 0;
+            }
         }
         self.log.mark_recovered_live(replayed.offset, replayed.version);
-        self.patches.set(&self.log, id, replayed.offset);
+        levels.0[level] = replayed.offset.raw();
+        Some(levels)
     }
 
     fn end_replay(&mut self, mut replay: LogReplay) -> Result<(), ReplayError> {
@@ -541,10 +550,8 @@ impl Shard {
         let quarantine = quarantine.map_err(ReplayError::Quarantine)?;
         self.log.upgrade_format().map_err(ReplayError::Upgrade)?;
         let (report, id_max) = self.log.end_scan(replay.scan);
-        if replay.has_extended_types {
-            // The crash may have happened before a superblock copy recorded the version.
-            self.log.require_format_version(EXTENDED_TYPES_VERSION);
-        }
+        // The crash may have happened before a superblock copy recorded the version.
+        self.log.require_format_version(replay.format_version);
         self.collection_id_max = self.collection_id_max.max(id_max);
         self.recovery_report = RecoveryReport { quarantine, ..report };
         self.read_tail_for_indexes(true);

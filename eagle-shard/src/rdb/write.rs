@@ -9,7 +9,7 @@ use crate::{
     call::UnixMs,
     keyspace::FoundKey,
     shard::Shard,
-    value::{self, CollectionView, bloom::BloomFilter, decode_score, string::StringRef},
+    value::{self, CollectionView, bloom::BloomFilter, decode_score},
 };
 
 /// Writes the type byte and value of a key. In an RDB file, the key's name goes between them. Each
@@ -23,12 +23,11 @@ pub(super) fn value(
 ) {
     if let Ok(bytes) = shard.string(found) {
         write_type_and_key(out, kind::STRING, key);
-        match bytes {
-            StringRef::Whole(bytes) => out.put_string(bytes),
-            StringRef::Chunks(pieces) => {
-                let compresses = out.compresses().unwrap_or(false);
-                put_long_string(out, pieces.len(), &|emit| pieces.for_each(emit), compresses);
-            }
+        if let Some(bytes) = bytes.to_short() {
+            out.put_string(&bytes);
+        } else {
+            let compresses = out.compresses().unwrap_or(false);
+            put_long_string(out, bytes.len(), &|emit| bytes.for_each(emit), compresses);
         }
     } else if let Ok(list) = shard.entries(&value::LIST, found) {
         write_type_and_key(out, kind::LIST, key);

@@ -149,7 +149,10 @@ impl Shard {
             for offset in entries.iter().map(|(_, entry)| offset_of(*entry)) {
                 budget.count(offset);
                 if let Some(record) = self.log.fetch(offset).filter(|_| scan.with_patches) {
-                    self.patches.fetch_for(record, |patch| self.log.fetch(patch));
+                    self.patches.fetch_for(record, |level| {
+                        budget.count(level);
+                        self.log.fetch(level)
+                    });
                 }
             }
         }

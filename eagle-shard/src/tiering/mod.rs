@@ -162,12 +162,15 @@ impl Shard {
     #[must_use]
     pub fn is_key_in_memory(&self, db: DbId, key: HashedKey) -> bool {
         let key_index = &self.databases[usize::from(db.0)].key_index;
-        let is_missing = |entry| self.log.try_read(offset_of(entry)).is_none();
+        let read = |offset| self.log.try_read(offset);
+        let is_missing = |entry| {
+            read(offset_of(entry)).is_none_or(|record| !self.patches.fetch_for(record, read))
+        };
         !self.has_cold_data() || key_index.find(key, is_missing).is_none()
     }
 
-    /// Fetches a key's record, and its *patch* (the record of recent changes to a small
-    /// collection). Returns the key, expired or not, if it exists and both are in memory.
+    /// Fetches a key's record, and the body and the patches of its value. Returns the key, expired
+    /// or not, if it exists and all are in memory.
     pub fn fetch_key(&self, db: DbId, key: KeyRef<'_>) -> Option<FoundKey> {
         self.fetch_key_by(db, key, |offset| self.log.fetch(offset))
     }

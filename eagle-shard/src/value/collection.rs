@@ -9,18 +9,19 @@
 //! for a set its members, see `members`) until it has more entries, or a longer item, than its
 //! [`PackedLimits`] allow. Then it becomes *large* and stays so, as in Redis: each entry is an
 //! *element* record (`elements`), and the key has a *head* record. The key's record tells which:
-//! that of a large collection has an id.
+//! that of a large collection is a head. A collection of a few KiB stays packed with longer items
+//! too, and has a flag for `OBJECT ENCODING`.
 //!
 //! ```text
 //!  HSET ─▶ packed, one field, value as long as before ─▶ those bytes, in place where the log allows it
-//!       ├▶ packed, above 1 KiB, persistent log        ─▶ a patch with the changes since it was last written whole
+//!       ├▶ packed, not tiny, persistent log           ─▶ a patch with the change
 //!       ├▶ packed                                     ─▶ changed in a copy, written over the old or as a new record
 //!       ├▶ packed, too large now                      ─▶ a record for each entry, then the head in place of the packed one
 //!       └▶ large                                      ─▶ a record for each entry given, as one group
 //! ```
 //!
-//! With a persistent log, each change of a packed collection rewrites its record, or above 1 KiB
-//! writes a *patch*: a record with all changes since that *base* record (`patch`). Read commands
+//! With a persistent log, a change of a packed collection rewrites its record, or writes a *patch*:
+//! a record with changes to that *base* record (`patch`). Read commands
 //! use a view ([`CollectionView`]). Write commands use a few methods of the shard, which take the
 //! result of [`Shard::find`] and the type's descriptor ([`CollectionType`]).
 //!
@@ -43,6 +44,7 @@ use crate::{
     shard::Shard,
 };
 
+mod bulk;
 pub mod entries;
 pub(crate) mod fetch;
 pub mod list;
@@ -50,11 +52,24 @@ mod members;
 pub mod ranked;
 pub(crate) mod timed;
 
+use bulk::{BULK_ITEMS_MIN, IndexedEntries};
 pub use entries::{CollectionView, EntryRef};
 
-/// With tiering, a collection up to this size stays packed however long its items are. A large one
-/// keeps about 680 bytes in memory, and takes a read for each element.
+/// A collection up to this size stays packed however long its items are, because a large one takes
+/// about 700 bytes more.
+const LONG_PACKED_BYTES_MAX: usize = 4 << 10;
+/// The same with tiering. Those bytes stay in memory, and each element takes a read.
 const TIERED_PACKED_BYTES_MAX: usize = 16 << 10;
+
+/// What a rewritten collection starts from.
+#[derive(Clone, Copy)]
+enum RewriteBase {
+    Empty,
+    /// The entries of this packed collection.
+    Entries(FoundKey),
+    /// Only its encoding.
+    Encoding(FoundKey),
+}
 
 impl PackedLimits {
     /// Whether a packed collection with `items_per_entry` items per entry is within these limits
@@ -110,12 +125,10 @@ impl Shard {
         if record.kind() == RecordKind::Head {
             return Ok(CollectionView::large(type_info, self.collections.get(id), &self.log));
         }
-        let base = PackedView::new(record.value());
-        Ok(match self.patches.get(&self.log, record) {
-            Some(patch) => {
-                CollectionView::patched(type_info, PatchedView::new(base, patch.value()))
-            }
-            None => CollectionView::packed(type_info, base),
+        let stack = self.patches.levels(&self.log, id).read(&self.log, record.value());
+        Ok(match stack.is_patched() {
+            true => CollectionView::patched(type_info, PatchedView::new(stack)),
+            false => CollectionView::packed(type_info, PackedView::new(stack.base())),
         })
     }
 
@@ -155,7 +168,13 @@ impl Shard {
             }
         }
         let expiry = old.and_then(|found| self.expiry(found));
-        self.rewrite_with_entries(type_info, (db, key), old, (old, expiry), entries)
+        self.rewrite_with_entries(
+            type_info,
+            (db, key),
+            old,
+            (old.map_or(RewriteBase::Empty, RewriteBase::Entries), expiry),
+            entries,
+        )
     }
 
     /// Stores a collection of these entries under a key, replacing `old` of any type. Returns their
@@ -171,24 +190,31 @@ impl Shard {
         old: Option<FoundKey>,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
-        self.rewrite_with_entries(type_info, (db, key), old, (None, None), entries)
+        self.rewrite_with_entries(type_info, (db, key), old, (RewriteBase::Empty, None), entries)
     }
 
-    /// Rewrites the collection of `base`, or an empty one, with additional entries under a key with
-    /// this expiry, replacing `old`. Returns how many are new.
+    /// Writes `base` with additional entries under a key with this expiry, replacing `old`.
+    /// Returns how many are new.
     fn rewrite_with_entries<'p>(
         &mut self,
         type_info: &'static CollectionType,
         (db, key): (DbId, KeyRef<'_>),
         old: Option<FoundKey>,
-        (base, expiry): (Option<FoundKey>, Option<UnixMs>),
+        (base, expiry): (RewriteBase, Option<UnixMs>),
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
+        let had_long_items = matches!(base, RewriteBase::Encoding(old) if self.has_long_items(old));
+        let base = if let RewriteBase::Entries(found) = base { Some(found) } else { None };
         let mut editor = std::mem::take(&mut self.packed_editor);
         self.load_packed(&mut editor, base);
         let before = editor.packed().len();
-        let limits = self.packed_limits_for(type_info, base, entries.clone());
-        let added = if pack(&mut editor, type_info, &limits, entries.clone()) {
+        let (limits, is_long) =
+            self.packed_limits_for(type_info, editor.packed().bytes_len(), entries.clone());
+        let is_long = is_long || had_long_items || editor.packed().has_long_items();
+        let added = if pack(&mut editor, type_info, (&limits, is_long), entries.clone()) {
+            if is_long && !editor.packed().has_integers() {
+                editor.mark_long_items();
+            }
             let added = (editor.packed().len() - before) / type_info.items_per_entry;
             if let Some(found) = base
                 && added == 0
@@ -207,40 +233,42 @@ impl Shard {
         added
     }
 
-    /// The limits for adding entries to the packed collection of `base`, or to an empty one.
+    /// The limits for adding entries to a packed collection of `bytes`, and whether one of them is
+    /// too long for the configured limits.
     #[inline]
     fn packed_limits_for<'p>(
         &self,
         type_info: &CollectionType,
-        base: Option<FoundKey>,
+        bytes: usize,
         entries: impl Iterator<Item = EntryRef<'p>>,
-    ) -> PackedLimits {
+    ) -> (PackedLimits, bool) {
         let mut limits = *(type_info.packed_limits)(&self.config.packed_limits);
-        if self.is_tiered() {
-            let stored =
-                base.map_or(0, |found| self.record(found).value().len() + self.patch_bytes(found));
-            let added: usize = entries.map(|(item, value)| item.len() + value.len()).sum();
-            if stored + added <= TIERED_PACKED_BYTES_MAX {
-                limits.item_bytes_max = limits.item_bytes_max.max(TIERED_PACKED_BYTES_MAX);
-            }
+        let (mut added, mut is_long) = (0, false);
+        for entry in entries.take(packed::ITEMS_MAX) {
+            added += entry.0.len() + entry.1.len();
+            is_long |= longest_item(type_info.element_order, entry) > limits.item_bytes_max;
         }
-        limits
+        let bytes_max =
+            if self.is_tiered() { TIERED_PACKED_BYTES_MAX } else { LONG_PACKED_BYTES_MAX };
+        // Not their sum, because the entries may replace others.
+        if is_long && bytes.max(added) <= bytes_max {
+            limits.item_bytes_max = bytes_max;
+        }
+        (limits, is_long)
     }
 
-    /// Whether a collection is only packed because of tiering: one of its items is too long.
-    pub(crate) fn is_packed_for_tiering(
-        &self,
-        type_info: &'static CollectionType,
-        found: FoundKey,
-    ) -> bool {
-        let is_hash = type_info.name == HASH.name;
-        let entries = self.entries(if is_hash { &HASH } else { type_info }, found);
-        let Some(entries) = entries.ok().filter(|_| self.is_tiered()) else { return false };
-        let mut longest = 0;
-        entries.for_each(|(item, value)| {
-            longest = longest.max(item.len()).max(if is_hash { value.len() } else { 0 });
-        });
-        longest > (type_info.packed_limits)(&self.config.packed_limits).item_bytes_max
+    /// As [`PackedView::has_long_items`], for a key with a packed collection.
+    pub(crate) fn has_long_items(&self, found: FoundKey) -> bool {
+        let is_flagged = PackedView::new(self.patch_stack(found).base()).has_long_items();
+        let type_info = found.value_type().collection_type();
+        let Some(type_info) = type_info.filter(|_| !is_flagged && self.is_tiered()) else {
+            return is_flagged;
+        };
+        // Before format version 8, tiering packed long items without the flag.
+        let bytes_max = (type_info.packed_limits)(&self.config.packed_limits).item_bytes_max;
+        let is_long = |entry| longest_item(type_info.element_order, entry) > bytes_max;
+        self.entries(type_info, found)
+            .is_ok_and(|view| !view.has_integers() && view.packed_entries().any(is_long))
     }
 
     /// Removes items and their values from a collection, and the key if none remain. Returns how
@@ -322,16 +350,23 @@ impl Shard {
         found: FoundKey,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<Option<usize>, Error> {
-        let limits = self.packed_limits_for(type_info, Some(found), entries.clone());
         let mut builder = std::mem::take(&mut self.patch_builder);
-        let added =
-            self.load_patch(found, &mut builder).and_then(|base| match type_info.items_per_entry {
+        let added = self.load_patch(found, &mut builder).and_then(|base| {
+            let bytes = base.bytes_len() + builder.bytes_len();
+            let (limits, is_long) = self.packed_limits_for(type_info, bytes, entries.clone());
+            match type_info.items_per_entry {
+                // Only a base has the flag.
+                _ if is_long && !base.has_long_items() => None,
+                _ if !builder.has_space_for(entries.clone().map(|entry| entry.1.len()).sum()) => {
+                    None
+                }
                 _ if type_info.element_order != ElementOrder::None => {
                     ranked::patch(&mut builder, base, type_info.element_order, &limits, entries)
                 }
                 1 => members::patch(&mut builder, base, &limits, entries.map(|(member, _)| member)),
                 _ => patch(&mut builder, base, &limits, entries),
-            });
+            }
+        });
         let done = match added {
             Some(0) if type_info.items_per_entry == 1 => {
                 self.record_access(db, found);
@@ -361,9 +396,9 @@ impl Shard {
                 if let Some((number, _)) =
                     builder.patched(base).find(item, type_info.items_per_entry)
                 {
-                    builder.splice(base, number, type_info.items_per_entry, &[]);
+                    builder.splice(number, type_info.items_per_entry, &[]);
                 }
-                if builder.is_too_large(base) {
+                if builder.is_too_large() {
                     return None;
                 }
             }
@@ -403,7 +438,7 @@ impl Shard {
             return false;
         };
         let fits = span.bytes().len() == value.len()
-            && limits.allows_item(value)
+            && (limits.allows_item(value) || packed.has_long_items())
             && limits.allows(packed, type_info.items_per_entry);
         fits && self
             .log
@@ -508,21 +543,30 @@ fn check_type(type_info: &CollectionType, found: FoundKey) -> Result<(), Error> 
 }
 
 /// Adds `entries` to a packed collection. Returns false, leaving it in an unspecified state, if it
-/// must become large.
+/// must become large. `is_long`: Redis would not use a listpack for it.
 fn pack<'p>(
     editor: &mut PackedEditor,
     type_info: &CollectionType,
-    limits: &PackedLimits,
+    (limits, is_long): (&PackedLimits, bool),
     entries: impl Iterator<Item = EntryRef<'p>> + Clone,
 ) -> bool {
     if type_info.items_per_entry == 1 {
         return members::pack(editor, limits, entries.map(|(member, _)| member));
     }
     if type_info.element_order != ElementOrder::None {
-        return ranked::pack(editor, type_info.element_order, limits, entries);
+        let order = type_info.element_order;
+        return ranked::pack(
+            editor,
+            order,
+            limits,
+            entries.map(|entry| ranked::packed_entry(order, is_long, entry)),
+        );
     }
     if !limits.allows_entries(entries.clone()) {
         return false;
+    }
+    if entries.clone().count() >= BULK_ITEMS_MIN {
+        return pack_in_bulk(editor, (2, ElementOrder::None), limits.entries_max, entries);
     }
     for (item, value) in entries {
         match editor.packed().find(item, type_info.items_per_entry) {
@@ -534,6 +578,41 @@ fn pack<'p>(
         }
     }
     limits.allows(editor.packed(), type_info.items_per_entry)
+}
+
+/// The same in one pass, for entries in their stored form whose lengths are allowed.
+fn pack_in_bulk<'p>(
+    editor: &mut PackedEditor,
+    (items_per_entry, order): (usize, ElementOrder),
+    entries_max: usize,
+    added: impl Iterator<Item = EntryRef<'p>> + Clone,
+) -> bool {
+    let old = editor.packed();
+    let mut indexed = IndexedEntries::new(old.len() / items_per_entry + added.clone().count());
+    entries::entries(old.items(), items_per_entry).for_each(|entry| indexed.insert(entry));
+    added.for_each(|entry| indexed.insert(entry));
+    let mut all = indexed.entries;
+    if all.len() > entries_max.min(packed::ITEMS_MAX / items_per_entry) {
+        return false;
+    }
+    if order != ElementOrder::None {
+        all.sort_by_cached_key(|&(item, value)| (order.rank_key(item, value), item));
+    }
+    *editor = match items_per_entry {
+        1 => editor.with_items(all.iter().map(|entry| entry.0)),
+        _ => editor.with_items(all.iter().flat_map(|entry| <[_; 2]>::from(*entry))),
+    };
+    editor.packed().bytes_len() <= packed::BYTES_MAX
+}
+
+/// The length of an entry's item or value, whichever is longer. Scores and times do not count.
+#[inline]
+fn longest_item(order: ElementOrder, (item, value): EntryRef<'_>) -> usize {
+    item.len().max(match order {
+        ElementOrder::None => value.len(),
+        ElementOrder::Expiry => value.len().saturating_sub(timed::EXPIRY_PREFIX_BYTES),
+        ElementOrder::Score | ElementOrder::Position => 0,
+    })
 }
 
 /// Adds `entries` to a patch of `base`. Returns how many are new, or `None` if a full rewrite is
@@ -551,13 +630,13 @@ fn patch<'p>(
     for (item, value) in entries {
         let patched = builder.patched(base);
         match (patched.find(item, 2), patched.len()) {
-            (Some((number, _)), _) => builder.splice(base, number + 1, 1, &[value]),
+            (Some((number, _)), _) => builder.splice(number + 1, 1, &[value]),
             (None, len) if len + 2 <= packed::ITEMS_MAX => {
-                builder.splice(base, len, 0, &[item, value]);
+                builder.splice(len, 0, &[item, value]);
             }
             _ => return None,
         }
-        if builder.is_too_large(base) {
+        if builder.is_too_large() {
             return None;
         }
     }

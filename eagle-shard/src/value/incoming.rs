@@ -17,7 +17,7 @@
 use eagle_pmem::{PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
 
 use super::{
-    StringEncoding, ValueType,
+    StringEncoding,
     large::{CHUNK_BYTES, ChunkId, large_string_bytes_max},
 };
 use crate::{
@@ -217,13 +217,7 @@ impl Shard {
         if value.len() > CHUNK_BYTES {
             return self.put_large_string(db, key, old, value, expiry);
         }
-        let (value_type, kind, tag) = (ValueType::String, RecordKind::String, encoding as u8);
-        self.put(
-            db,
-            key,
-            old,
-            NewValue { value_type, kind, tag, expiry, id: None, value: &[value] },
-        )
+        self.put_unchunked((db, key), old, NewValue::string(&[value], expiry, encoding), false)
     }
 
     fn put_incoming(

@@ -1,12 +1,12 @@
 //! Large strings: a *head* record with the key, and a vector of chunk records. A change rewrites a
-//! chunk instead of the string, and a small change only the chunk's *patch*, a record of its recent
-//! changes ([`patch`]).
+//! chunk instead of the string, and a small change only writes a *patch* of that chunk
+//! ([`patch`]). The tag of a record is its level, which is 0 for a chunk.
 //!
 //! ```text
 //!  index entry ─▶ head record: key, id, length, sum LargeStrings: id ─▶ [offset, offset, 0, offset, ...]
 //!                                                                          │       │     hole: 64 KiB of zeros
 //!                 chunk record: id, index, bytes ◀─────────────────────────┘       ▼
-//!                 patch record: id, index, ranges of bytes ◀──────── [0, offset, ...]
+//!                 patch record: id, index, ranges of bytes ◀──────── [0, offset, ...] for each level
 //! ```
 //!
 //! The head holds the length and a *checksum* over the hashes of all chunks and patches. So a
@@ -22,7 +22,6 @@
 //! that is freed in the background), or is still being received ([`super::incoming`]).
 
 mod change;
-mod patch;
 mod pieces;
 
 use std::convert::Infallible;
@@ -32,10 +31,13 @@ use eagle_pmem::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{by_id::IdMap, spare::SpareChunk, string::StringEncoding};
-use crate::persistence::checkpoint::{
-    BLOCK_STRING, BLOCK_STRING_PATCHES, CheckpointCut, u64s_to_bytes,
+use super::{
+    by_id::IdMap,
+    patch::{self, LEVELS, LevelOffsets},
+    spare::SpareChunk,
+    string::StringEncoding,
 };
+use crate::persistence::checkpoint::{BLOCKS_STRING, CheckpointCut, u64s_to_bytes};
 
 pub(crate) use pieces::{ChunkedSlice, ZEROS, is_hole};
 
@@ -44,9 +46,6 @@ pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 
 /// The length of a chunk record's key, which is its index.
 const CHUNK_KEY_BYTES: usize = 4;
-
-/// The tag of a patch. That of a chunk is 0.
-const PATCH_TAG: u8 = 1;
 
 /// No record: the chunk is all zeros, or it has no patch.
 const HOLE: u64 = 0;
@@ -65,27 +64,23 @@ pub(crate) struct ChunkId {
     pub(crate) id: CollectionId,
     /// The index of the chunk.
     pub(crate) index: usize,
-    /// Whether this is the chunk's patch.
-    pub(crate) is_patch: bool,
+    /// 0 for the chunk itself, or the level of its patch.
+    pub(crate) level: usize,
 }
 
 impl ChunkId {
     pub(crate) const fn chunk(id: CollectionId, index: usize) -> Self {
-        Self { id, index, is_patch: false }
-    }
-
-    pub(crate) const fn patch(id: CollectionId, index: usize) -> Self {
-        Self { id, index, is_patch: true }
+        Self { id, index, level: 0 }
     }
 
     /// The chunk id stored in a record.
     pub(crate) fn from_record(record: Record<'_>) -> Option<Self> {
         let index = u32::from_le_bytes(record.key().try_into().ok()?) as usize;
-        Some(Self { id: record.id()?, index, is_patch: record.tag() == PATCH_TAG })
+        Some(Self { id: record.id()?, index, level: record.tag().into() })
     }
 }
 
-/// The record offsets of a string's chunks, or of their patches.
+/// The record offsets of a string's chunks, or of their patches of one level.
 #[derive(Debug, Default)]
 struct ChunkTable {
     /// By chunk index; [`HOLE`] where there is none.
@@ -118,30 +113,37 @@ impl ChunkTable {
 /// The records of one string.
 #[derive(Debug, Default)]
 struct LargeString {
-    chunks: ChunkTable,
-    /// It ends with the last chunk that ever had a patch.
-    patches: ChunkTable,
+    /// By level. That of a patch level ends with the last chunk that ever had such a patch.
+    tables: [ChunkTable; LEVELS],
+    /// The XOR of all hashes.
+    checksum: u64,
     /// The last checkpoint that it was written into.
     last_checkpoint: u32,
 }
 
 impl LargeString {
-    fn table(&mut self, is_patch: bool) -> &mut ChunkTable {
-        if is_patch { &mut self.patches } else { &mut self.chunks }
+    /// The records of a chunk.
+    #[inline]
+    fn levels(&self, index: usize) -> LevelOffsets {
+        let offset = |level: usize| self.tables[level].offsets.get(index).copied().unwrap_or(HOLE);
+        LevelOffsets(std::array::from_fn(offset))
     }
 
-    fn checksum(&self) -> u64 {
-        self.chunks.checksum() ^ self.patches.checksum()
+    fn set(&mut self, (index, level): (usize, usize), raw_offset: u64, hash: u64) {
+        let table = &mut self.tables[level];
+        table.extend(index + 1);
+        table.offsets[index] = raw_offset;
+        self.checksum ^= hash ^ std::mem::replace(&mut table.hashes[index], hash);
     }
 
     /// The number of slots in its tables.
     fn slots(&self) -> usize {
-        self.chunks.offsets.len() + self.patches.offsets.len()
+        self.tables.iter().map(|table| table.offsets.len()).sum()
     }
 
     /// The offsets of its records.
     fn records(&self) -> impl Iterator<Item = PoolOffset> {
-        let all = self.chunks.offsets.iter().chain(&self.patches.offsets);
+        let all = self.tables.iter().flat_map(|table| &table.offsets);
         all.filter(|raw| **raw != HOLE).map(|raw| PoolOffset::from_raw(*raw))
     }
 
@@ -152,9 +154,8 @@ impl LargeString {
         mut write: impl FnMut(u8, &[&[u8]]) -> Result<(), E>,
     ) -> Result<(), E> {
         let id = id.raw().to_le_bytes();
-        for (block, table) in [(BLOCK_STRING, &self.chunks), (BLOCK_STRING_PATCHES, &self.patches)]
-        {
-            if block == BLOCK_STRING || !table.offsets.is_empty() {
+        for (block, table) in BLOCKS_STRING.into_iter().zip(&self.tables) {
+            if block == BLOCKS_STRING[0] || !table.offsets.is_empty() {
                 let (offsets, hashes) = (&table.offsets, &table.hashes);
                 write(block, &[&id, &u64s_to_bytes(offsets), &u64s_to_bytes(hashes)])?;
             }
@@ -165,7 +166,7 @@ impl LargeString {
 
 /// The hash of a chunk's or patch's content and index; never 0.
 fn hash_chunk(chunk_id: ChunkId, content: &[u8]) -> u64 {
-    let seed = chunk_id.index as u64 | u64::from(chunk_id.is_patch) << u32::BITS;
+    let seed = chunk_id.index as u64 | (chunk_id.level as u64) << u32::BITS;
     xxh3_64_with_seed(content, seed) | 1
 }
 
@@ -273,14 +274,12 @@ impl LargeStrings {
 
     /// The offsets of a string's chunks. They have no patches while it is being received.
     pub(super) fn chunks_of(&self, id: CollectionId) -> &[u64] {
-        &self.strings[&id].chunks.offsets
+        &self.strings[&id].tables[0].offsets
     }
 
     /// The string with this head.
     pub(crate) fn chunked_slice<'a>(&'a self, log: &'a Log, head: Record<'a>) -> ChunkedSlice<'a> {
-        let LargeString { chunks, patches, .. } = &self.strings[&id_of(head)];
-        let (chunks, patches) = (&chunks.offsets, &patches.offsets);
-        ChunkedSlice { log, chunks, patches, start: 0, end: len_of(head) }
+        ChunkedSlice::of_large(log, &self.strings[&id_of(head)], len_of(head))
     }
 
     /// Bytes of the records of the string with this head, and of their tables.
@@ -293,7 +292,8 @@ impl LargeStrings {
                 .sum()
         };
         // A chunk that is only on disk counts as full, and such a patch as empty.
-        let bytes = bytes_of(&string.chunks, CHUNK_BYTES) + bytes_of(&string.patches, 0);
+        let patches: usize = string.tables[1..].iter().map(|table| bytes_of(table, 0)).sum();
+        let bytes = bytes_of(&string.tables[0], CHUNK_BYTES) + patches;
         bytes + string.slots() * 2 * size_of::<u64>()
     }
 
@@ -305,28 +305,20 @@ impl LargeStrings {
     /// Updates a chunk or patch whose record was relocated.
     pub(crate) fn on_moved(&mut self, chunk_id: ChunkId, offset: PoolOffset) {
         self.change(chunk_id.id, |string| {
-            string.table(chunk_id.is_patch).offsets[chunk_id.index] = offset.raw();
+            string.tables[chunk_id.level].offsets[chunk_id.index] = offset.raw();
         });
     }
 
-    /// Sets the record of a chunk or patch. Returns the previous one's offset.
-    fn set(&mut self, chunk_id: ChunkId, offset: PoolOffset, hash: u64) -> Option<PoolOffset> {
-        self.change(chunk_id.id, |string| {
-            let table = string.table(chunk_id.is_patch);
-            table.extend(chunk_id.index + 1);
-            let before = table.get(chunk_id.index);
-            (table.offsets[chunk_id.index], table.hashes[chunk_id.index]) = (offset.raw(), hash);
-            before
-        })
-    }
-
-    /// Removes the patch of a chunk. The caller must mark the returned record as dead.
-    pub(crate) fn take_patch(&mut self, id: CollectionId, index: usize) -> Option<PoolOffset> {
-        let patch = self.offset(ChunkId::patch(id, index))?;
+    /// Replaces the records of a chunk. Only that of `chunk_id` is new, and has this hash.
+    fn update(&mut self, chunk_id: ChunkId, new: LevelOffsets, hash: u64) {
+        let ChunkId { id, index, level } = chunk_id;
         self.change(id, |string| {
-            (string.patches.offsets[index], string.patches.hashes[index]) = (HOLE, 0);
+            let old = string.levels(index);
+            string.set((index, level), new.0[level], hash);
+            for above in (level + 1..LEVELS).filter(|above| old.0[*above] != new.0[*above]) {
+                string.set((index, above), HOLE, 0);
+            }
         });
-        Some(patch)
     }
 
     /// Adds a string of `count` chunks, all holes.
@@ -340,21 +332,21 @@ impl LargeStrings {
         self.save_image_before_change(id);
         let string = self.strings.remove(&id).expect("a head has its string");
         self.slots -= string.slots();
-        let mut records = string.chunks.offsets;
-        records.extend(string.patches.offsets);
+        let [chunks, patches @ ..] = string.tables;
+        let mut records = chunks.offsets;
+        records.extend(patches.iter().flat_map(|table| &table.offsets).filter(|raw| **raw != HOLE));
         records
     }
 
-    /// The chunk and patch that replay has found so far for this index.
-    pub(crate) fn replayed_records(&mut self, chunk_id: ChunkId) -> [Option<PoolOffset>; 2] {
-        let ChunkId { id, index, .. } = chunk_id;
-        self.ensure_string(id, index + 1);
-        [ChunkId::chunk(id, index), ChunkId::patch(id, index)].map(|chunk_id| self.offset(chunk_id))
+    /// The records of a chunk; none if the string does not exist.
+    pub(crate) fn levels(&self, id: CollectionId, index: usize) -> LevelOffsets {
+        self.strings.get(&id).map_or_else(LevelOffsets::default, |string| string.levels(index))
     }
 
-    /// Records the newest record that replay has found so far for a chunk or patch.
-    pub(crate) fn replay_record(&mut self, chunk_id: ChunkId, offset: PoolOffset, content: &[u8]) {
-        self.set(chunk_id, offset, hash_chunk(chunk_id, content));
+    /// Sets the records of a chunk after replay has found a newer one, which has this content.
+    pub(crate) fn replay_record(&mut self, chunk_id: ChunkId, new: LevelOffsets, content: &[u8]) {
+        self.ensure_string(chunk_id.id, chunk_id.index + 1);
+        self.update(chunk_id, new, hash_chunk(chunk_id, content));
     }
 
     /// Replays a head record, which sets the string's length. Returns whether the chunks match its
@@ -388,12 +380,15 @@ impl LargeStrings {
     pub(crate) fn restore(
         &mut self,
         id: CollectionId,
-        is_patch: bool,
+        level: usize,
         offsets: Vec<u64>,
         hashes: Vec<u64>,
     ) {
         self.ensure_string(id, 0);
-        self.change(id, |string| *string.table(is_patch) = ChunkTable { offsets, hashes });
+        self.change(id, |string| {
+            let old = std::mem::replace(&mut string.tables[level], ChunkTable { offsets, hashes });
+            string.checksum ^= old.checksum() ^ string.tables[level].checksum();
+        });
     }
 
     /// Removes the strings that `keep` rejects, and returns their records.
@@ -411,7 +406,7 @@ impl LargeStrings {
     }
 
     fn extend(&mut self, id: CollectionId, count: usize) {
-        self.change(id, |string| string.chunks.extend(count));
+        self.change(id, |string| string.tables[0].extend(count));
     }
 
     /// The record offset of a chunk or patch, if it has one.
@@ -425,13 +420,12 @@ impl LargeStrings {
     }
 
     fn table(&self, chunk_id: ChunkId) -> Option<&ChunkTable> {
-        let string = self.strings.get(&chunk_id.id)?;
-        Some(if chunk_id.is_patch { &string.patches } else { &string.chunks })
+        self.strings.get(&chunk_id.id)?.tables.get(chunk_id.level)
     }
 
     /// The checksum of a string.
     fn checksum(&self, id: CollectionId) -> u64 {
-        self.strings[&id].checksum()
+        self.strings[&id].checksum
     }
 
     /// The offsets of a string's records.
@@ -470,9 +464,12 @@ pub(crate) fn is_head(record: Record<'_>) -> bool {
 /// Whether a record is a valid chunk or patch.
 pub(crate) fn is_chunk(record: Record<'_>) -> bool {
     ChunkId::from_record(record).is_some_and(|chunk_id| chunk_id.index < CHUNKS_MAX)
-        && match record.tag() {
-            PATCH_TAG => patch::is_valid(record.value()),
-            tag => tag == 0 && record.value().len() <= CHUNK_BYTES,
+        && match usize::from(record.tag()) {
+            0 => record.value().len() <= CHUNK_BYTES,
+            level @ 1..LEVELS => {
+                patch::ranges::is_valid(patch::without_link(level, record.value()))
+            }
+            _ => false,
         }
 }
 

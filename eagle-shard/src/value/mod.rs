@@ -5,9 +5,9 @@
 //! descriptor ([`CollectionType`]). A value that spans several records has a *head* record with its
 //! key.
 //!
-//! The entry tag has 3 bits, which the original types have used up. All *extended* types share the
-//! tag of a chunked string, and their records identify them. A log file with such a record needs
-//! format version 7.
+//! The entry tag has 3 bits, which the original types have used up. Split strings and all
+//! *extended* types share the tag of a chunked string, and their records identify them. A log file
+//! with an extended type needs format version 7.
 
 use eagle_pmem::{CollectionId, Log, Record, RecordKind};
 
@@ -51,10 +51,12 @@ pub use types::{
 pub(crate) enum ValueType {
     /// A string in one record.
     String,
+    /// A string in a body record, perhaps with patches ([`patch::split`]).
+    SplitString,
     /// A string in chunks. The key's record is their head record.
     LargeString,
     /// A collection of the type with this descriptor index: either packed in one record, perhaps
-    /// with a *patch* (a record of recent changes), or a head record with a record per element.
+    /// with *patches* (records of recent changes), or a head record with a record per element.
     Collection(u8),
 }
 
@@ -77,7 +79,7 @@ impl ValueType {
     pub(crate) const fn number(self) -> u8 {
         match self {
             Self::String => 0,
-            Self::LargeString => LARGE_STRING,
+            Self::SplitString | Self::LargeString => LARGE_STRING,
             Self::Collection(index) => FIRST_COLLECTION + index,
         }
     }
@@ -119,7 +121,7 @@ impl ValueType {
     pub(crate) fn try_from_number(number: u8) -> Option<Self> {
         Some(Self::from_number(number)).filter(|value_type| match value_type {
             Self::Collection(index) => usize::from(*index) < types::COLLECTION_TYPES.len(),
-            Self::String | Self::LargeString => true,
+            Self::String | Self::SplitString | Self::LargeString => true,
         })
     }
 
@@ -128,13 +130,19 @@ impl ValueType {
     pub(crate) fn from_record(record: Record<'_>) -> Option<Self> {
         match record.kind() {
             RecordKind::Packed | RecordKind::Head if record.tag() & COLLECTION_FLAG != 0 => {
-                Self::try_from_number(record.tag() ^ COLLECTION_FLAG)
-                    .filter(|value_type| value_type.collection_type().is_some())
+                Self::from_collection_tag(record.tag())
             }
             RecordKind::Head => Some(Self::LargeString),
             RecordKind::Packed => None,
+            RecordKind::String if record.id().is_some() => Some(Self::SplitString),
             _ => Some(Self::String),
         }
+    }
+
+    /// The collection type with this record tag.
+    pub(crate) fn from_collection_tag(tag: u8) -> Option<Self> {
+        Self::try_from_number(tag ^ COLLECTION_FLAG)
+            .filter(|value_type| value_type.collection_type().is_some())
     }
 
     /// The record tag for a collection of this type, by which replay identifies it.
@@ -147,7 +155,7 @@ impl ValueType {
     #[inline]
     pub(crate) fn collection_type(self) -> Option<&'static CollectionType> {
         match self {
-            Self::String | Self::LargeString => None,
+            Self::String | Self::SplitString | Self::LargeString => None,
             Self::Collection(index) => Some(types::COLLECTION_TYPES[usize::from(index)]),
         }
     }

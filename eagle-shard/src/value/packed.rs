@@ -6,14 +6,15 @@
 //!  │ count │ spare │ len │ item 0 │ len │ item 1 │   │ len │ item n │ spare     │
 //!  └───────┴───────┴─────┴────────┴─────┴────────┴ ┄ ┴─────┴────────┴┄┄┄┄┄┄┄┄┄┄┄┘
 //!  len: one byte below 255, else 255 and the length in 4 bytes
-//!  spare: number of bytes, in 15 bits; the top bit is set if the items are integers (`integer`)
+//!  spare: number of bytes, in 14 bits; bit 15 is set if the items are integers (`integer`), and
+//!         bit 14 if an item has ever been too long for Redis' listpack
 //! ```
 //!
 //! The meaning of the items depends on the type: a hash alternates fields and values, a set has
 //! members. They stay in insertion order. If records may be changed in place, one that has grown
 //! gets spare bytes at its end, so that a collection built item by item is not rewritten for each.
-//! Otherwise each change rewrites the record, or above 1 KiB writes a *patch*, a separate record
-//! with the changes (`patch`).
+//! Otherwise each change rewrites the record, or for all but the smallest writes a *patch*, a
+//! separate record with the change (`patch`).
 //!
 //! A change is made in a copy of the items, the [`PackedEditor`], which then overwrites the old
 //! ones or goes into a new record. The idea is that of Redis' listpack, in a different format.
@@ -22,7 +23,10 @@ use std::ops::Range;
 
 use eagle_pmem::RecordKind;
 
-use super::{integer::PackedInt, patch::PatchedView};
+use super::{
+    integer::PackedInt,
+    patch::{LEVELS_VERSION, PatchStack, PatchedView, split::is_split},
+};
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     error::Error,
@@ -48,10 +52,16 @@ const LONG_LENGTH_MARKER: u8 = u8::MAX;
 const SPARE_DIVISOR: usize = 8;
 
 /// Maximum spare bytes of a record.
-const SPARE_BYTES_MAX: usize = INTEGERS_FLAG - 1;
+const SPARE_BYTES_MAX: usize = LONG_ITEMS_FLAG - 1;
+
+/// The flag in `spare` that means that Redis would have converted it, because of a long item.
+const LONG_ITEMS_FLAG: usize = 1 << 14;
 
 /// The flag in `spare` that means that the items are integers.
 const INTEGERS_FLAG: usize = 1 << 15;
+
+/// So many items of one length are skipped together.
+const BLOCK_ITEMS: usize = 8;
 
 /// The filler for spare bytes.
 static SPARE_ZEROS: [u8; SPARE_BYTES_MAX] = [0; SPARE_BYTES_MAX];
@@ -107,7 +117,18 @@ impl<'a> PackedView<'a> {
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(self.bytes);
-        out[start..start + ITEMS_AT].copy_from_slice(&header(self.len(), self.has_integers()));
+        out[start..start + ITEMS_AT].copy_from_slice(&self.header_with_len(self.len()));
+    }
+
+    /// Its header for another number of items, without spare bytes.
+    pub(crate) fn header_with_len(self, count: usize) -> [u8; ITEMS_AT] {
+        header(count, read_u16(self.bytes, SPARE_AT) & !SPARE_BYTES_MAX)
+    }
+
+    /// Whether it has ever had an item that is longer than its limits allow.
+    #[inline]
+    pub(crate) fn has_long_items(self) -> bool {
+        read_u16(self.bytes, SPARE_AT) & LONG_ITEMS_FLAG != 0
     }
 
     /// Whether the items are integers.
@@ -143,31 +164,43 @@ impl<'a> PackedView<'a> {
         items_per_entry: usize,
     ) -> Option<(usize, ItemSpan)> {
         if items_per_entry == 2 {
-            self.find_among::<2>(wanted)
+            self.find_field(wanted)
         } else if self.has_integers() {
-            self.find_among::<1>(PackedInt::parse(wanted)?.item())
+            self.find_member(PackedInt::parse(wanted)?.item())
         } else {
-            self.find_among::<1>(wanted)
+            self.find_member(wanted)
         }
     }
 
     #[inline]
-    fn find_among<const STEP: usize>(self, wanted: &[u8]) -> Option<(usize, ItemSpan)> {
-        let (mut next, mut number) = (ITEMS_AT, 0);
+    fn find_field(self, wanted: &[u8]) -> Option<(usize, ItemSpan)> {
+        let (mut next, mut index) = (ITEMS_AT, 0);
         while next < self.bytes.len() {
             let span = span(self.bytes, next);
-            // Items often have one length and a common prefix, so this saves most comparisons.
-            let item = self.item(span);
-            if item.len() == wanted.len() && item.last() == wanted.last() && item == wanted {
-                return Some((number, span));
+            if is_same_item(self.item(span), wanted) {
+                return Some((index, span));
             }
-            next = span.end;
-            for _ in 1..STEP {
-                next = self::span(self.bytes, next).end;
-            }
-            number += STEP;
+            (next, index) = (self.next_span(span).end, index + 2);
         }
         None
+    }
+
+    fn find_member(self, wanted: &[u8]) -> Option<(usize, ItemSpan)> {
+        let (mut next, mut index) = (ITEMS_AT, 0);
+        loop {
+            while let Some(block) =
+                uniform_block(self.bytes, next).filter(|block| !may_contain(block, wanted))
+            {
+                (next, index) = (next + block.len(), index + BLOCK_ITEMS);
+            }
+            for _ in 0..2 * BLOCK_ITEMS {
+                let span = (next < self.bytes.len()).then(|| span(self.bytes, next))?;
+                if is_same_item(self.item(span), wanted) {
+                    return Some((index, span));
+                }
+                (next, index) = (span.end, index + 1);
+            }
+        }
     }
 
     /// The item at a span.
@@ -194,7 +227,7 @@ impl ItemSpan {
 }
 
 /// Iterator over the items of a packed collection.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct PackedItems<'a> {
     bytes: &'a [u8],
     next: usize,
@@ -216,6 +249,28 @@ impl<'a> PackedItems<'a> {
     /// Skips up to `count` items.
     #[inline]
     pub(crate) fn advance(&mut self, count: usize) {
+        if count < 2 * BLOCK_ITEMS {
+            self.advance_singly(count);
+        } else {
+            self.advance_by_blocks(count);
+        }
+    }
+
+    fn advance_by_blocks(&mut self, mut count: usize) {
+        while count > 0 && self.next < self.bytes.len() {
+            while count >= BLOCK_ITEMS
+                && let Some(block) = uniform_block(self.bytes, self.next)
+            {
+                (self.next, count) = (self.next + block.len(), count - BLOCK_ITEMS);
+            }
+            let step = count.min(4 * BLOCK_ITEMS);
+            self.advance_singly(step);
+            count -= step;
+        }
+    }
+
+    #[inline]
+    fn advance_singly(&mut self, count: usize) {
         let mut next = self.next;
         for _ in 0..count {
             next = match self.bytes.get(next) {
@@ -262,6 +317,37 @@ impl<'a> Iterator for PackedItems<'a> {
     }
 }
 
+/// Compares two items. They often have one length, and differ only at one end.
+#[inline]
+pub(crate) fn is_same_item(item: &[u8], other: &[u8]) -> bool {
+    item.len() == other.len()
+        && item.last() == other.last()
+        && item.first() == other.first()
+        && item == other
+}
+
+/// The bytes of the next [`BLOCK_ITEMS`] items, if they have one length, as IDs and integers often
+/// do. The CPU reads their lengths in parallel, while a walk must wait for each.
+#[inline]
+fn uniform_block(bytes: &[u8], begin: usize) -> Option<&[u8]> {
+    let len = bytes.get(begin).copied().filter(|len| *len != LONG_LENGTH_MARKER)?;
+    let stride = 1 + usize::from(len);
+    let block = bytes[begin..].get(..BLOCK_ITEMS * stride)?;
+    ((1..BLOCK_ITEMS).fold(0, |bits, nth| bits | (block[nth * stride] ^ len)) == 0).then_some(block)
+}
+
+/// Whether an item of such a block has the length and both ends of `wanted`.
+#[inline]
+fn may_contain(block: &[u8], wanted: &[u8]) -> bool {
+    let (Some(first), Some(last), len) = (wanted.first(), wanted.last(), wanted.len()) else {
+        return true;
+    };
+    block.len() == BLOCK_ITEMS * (1 + len)
+        && (0..BLOCK_ITEMS)
+            .map(|nth| nth * (1 + len))
+            .any(|at| (block[at + 1] ^ first) | (block[at + len] ^ last) == 0)
+}
+
 /// The span of the item that begins at `begin`.
 #[inline]
 fn span(bytes: &[u8], begin: usize) -> ItemSpan {
@@ -299,11 +385,11 @@ fn length_prefix(item: &[u8]) -> ([u8; 5], usize) {
 }
 
 /// The header of a collection without spare bytes.
-pub(crate) fn header(count: usize, has_integers: bool) -> [u8; ITEMS_AT] {
+fn header(count: usize, flags: usize) -> [u8; ITEMS_AT] {
     let count = u16::try_from(count)
         .expect("a packed collection has at most ITEMS_MAX items")
         .to_le_bytes();
-    [count[0], count[1], 0, if has_integers { (INTEGERS_FLAG >> 8) as u8 } else { 0 }]
+    [count[0], count[1], 0, (flags >> 8) as u8]
 }
 
 /// Appends an item with its length.
@@ -358,11 +444,11 @@ impl PackedEditor {
     /// Starts an empty set of integers or of strings.
     pub(crate) fn begin_members(&mut self, has_integers: bool) {
         self.bytes.clear();
-        self.bytes.extend_from_slice(&header(0, has_integers));
+        self.bytes.extend_from_slice(&header(0, if has_integers { INTEGERS_FLAG } else { 0 }));
     }
 
-    /// Starts with the items of `source`, with its patch applied.
-    pub(crate) fn begin_patched(&mut self, source: PatchedView<'_>) {
+    /// Starts with the items of `source`, with its patches applied.
+    pub(crate) fn begin_patched(&mut self, source: &PatchedView<'_>) {
         self.bytes.clear();
         source.write(&mut self.bytes);
     }
@@ -376,6 +462,19 @@ impl PackedEditor {
             count += 1;
         });
         self.set_len(count);
+    }
+
+    /// An editor with the same flags and these items, of which there are at most [`ITEMS_MAX`].
+    pub(crate) fn with_items<'i>(&self, items: impl Iterator<Item = &'i [u8]>) -> Self {
+        let mut other = Self { bytes: Vec::with_capacity(self.bytes.capacity()) };
+        other.begin_items(items);
+        other.bytes[SPARE_AT..ITEMS_AT].copy_from_slice(&self.bytes[SPARE_AT..ITEMS_AT]);
+        other
+    }
+
+    /// Sets [`PackedView::has_long_items`].
+    pub(crate) fn mark_long_items(&mut self) {
+        self.bytes[SPARE_AT + 1] |= (LONG_ITEMS_FLAG >> 8) as u8;
     }
 
     /// The items as they are now.
@@ -470,10 +569,10 @@ impl Shard {
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
         let len = editor.bytes.len();
-        let spare_max = len / SPARE_DIVISOR;
+        let spare_max = (len / SPARE_DIVISOR).min(SPARE_BYTES_MAX);
         let changed = old.filter(|found| found.value_type() == value_type);
-        let patch_bytes = changed.map_or(0, |found| self.patch_bytes(found));
-        let old_len = old.map_or(0, |found| self.record(found).value().len()) + patch_bytes;
+        let stack = old.map_or(PatchStack::new(&[]), |found| self.patch_stack(found));
+        let (old_len, was_patched) = (stack.bytes_from(0), stack.is_patched());
         let is_compatible =
             |found: &FoundKey| found.value_type() == value_type && self.expiry(*found) == expiry;
         let old_len_max = len + (2 * spare_max).min(SPARE_BYTES_MAX);
@@ -492,8 +591,11 @@ impl Shard {
         };
         editor.set_spare(spare);
         let value: &[&[u8]] = &[&editor.bytes, &SPARE_ZEROS[..spare]];
+        let was_split = changed.is_some_and(|found| is_split(self.record(found)));
+        let splits = self.should_split(key, len, was_split);
         // With an id, later changes are written as patches that refer to it.
-        let id = changed.and_then(|_| self.new_base_id(len));
+        let id = (!splits && changed.is_some() && self.can_be_base(len))
+            .then(|| self.new_collection_id());
         let new = NewValue {
             value_type,
             kind: RecordKind::Packed,
@@ -502,24 +604,24 @@ impl Shard {
             id,
             value,
         };
-        let done = if len <= old_len {
-            self.put_with_headroom(db, key, old, new)
-        } else {
-            self.put(db, key, old, new)
-        };
-        self.stats.merged_patches += u64::from(patch_bytes > 0 && done.is_ok());
-        done
+        match (splits, len <= old_len) {
+            (true, true) => self.put_split((db, key), old, new, Self::reserve_with_headroom),
+            (true, false) => self.put_split((db, key), old, new, Self::reserve_space),
+            (false, true) => self.put_with_headroom(db, key, old, new),
+            (false, false) => self.put(db, key, old, new),
+        }?;
+        if editor.packed().has_long_items() {
+            self.log.require_format_version(LEVELS_VERSION);
+        }
+        self.stats.merged_patches += u64::from(was_patched && changed.is_some());
+        Ok(())
     }
 
-    /// Loads the packed collection `old`, with its patch applied, or an empty one for editing.
+    /// Loads the packed collection `old`, with its patches applied, or an empty one for editing.
     pub(crate) fn load_packed(&self, editor: &mut PackedEditor, old: Option<FoundKey>) {
-        let Some(record) = old.map(|found| self.record(found)) else {
-            return editor.begin(None);
-        };
-        let base = PackedView::new(record.value());
-        match self.patches.get(&self.log, record) {
-            Some(patch) => editor.begin_patched(PatchedView::new(base, patch.value())),
-            None => editor.begin(Some(base)),
+        match old {
+            Some(found) => editor.begin_patched(&PatchedView::new(self.patch_stack(found))),
+            None => editor.begin(None),
         }
     }
 }
@@ -534,8 +636,8 @@ impl PackedEditor {
     }
 
     fn set_spare(&mut self, spare: usize) {
-        assert!(spare <= SPARE_BYTES_MAX, "spare bytes are counted in 15 bits");
-        let spare = spare | read_u16(&self.bytes, SPARE_AT) & INTEGERS_FLAG;
+        assert!(spare <= SPARE_BYTES_MAX, "spare bytes are counted in 14 bits");
+        let spare = spare | read_u16(&self.bytes, SPARE_AT) & !SPARE_BYTES_MAX;
         self.bytes[SPARE_AT..ITEMS_AT].copy_from_slice(&(spare as u16).to_le_bytes());
     }
 }
@@ -572,6 +674,25 @@ mod tests {
     }
 
     #[test]
+    fn blocks_of_one_length_hide_no_item() {
+        // Runs of items of one length alternate with others. Each is found, and reached by index.
+        let mut rng = fastrand::Rng::with_seed(1);
+        let (mut items, mut editor, mut len) = (vec![Vec::new()], PackedEditor::default(), 3);
+        for number in 0..600 {
+            len = if rng.u8(..25) == 0 { [3, 4, 9, 254, 255][rng.usize(..5)] } else { len };
+            items.push(format!("{number:0len$}").into_bytes());
+        }
+        items.rotate_left(300);
+        editor.begin_items(items.iter().map(Vec::as_slice));
+        let packed = editor.packed();
+        for (index, item) in items.iter().enumerate() {
+            assert_eq!(packed.find_with_index(item, 1).map(|found| found.0), Some(index));
+            assert_eq!(packed.items().nth(index), Some(&item[..]));
+        }
+        assert_eq!((packed.find(b"0x0", 1), packed.items().nth(700)), (None, None));
+    }
+
+    #[test]
     fn only_every_step_is_searched() {
         // A value that equals a field name is not matched.
         let mut editor = PackedEditor::default();
@@ -604,7 +725,11 @@ mod tests {
                 changed[at] = changed[at].wrapping_add(by);
                 changed
             };
-            assert!((1..=255).all(|by| !PackedView::is_valid(&changed(by), 2)), "byte {at}");
+            let is_flag = |by| (at, usize::from(by) << 8) == (SPARE_AT + 1, LONG_ITEMS_FLAG);
+            assert!(
+                (1..=255).all(|by| PackedView::is_valid(&changed(by), 2) == is_flag(by)),
+                "byte {at}"
+            );
         }
         let mut spare = vec![0; value.len() + 9];
         editor.write_into(&mut spare);

@@ -1,430 +1,308 @@
-//! Patches: all changes to a packed (single-record) collection since it was written whole (its
-//! *base*), in one small separate record.
+//! Patches: small records with the changes to a value since it was written whole (its *base*). A
+//! base is a string of up to 64 KiB, a chunk of a longer one, or a packed collection.
 //!
 //! ```text
-//!  index entry ─▶ base: key, id, items          Patches: id ─▶ offset
-//!                            ▲                                   │
-//!                            │ same id                           ▼
-//!                 patch: id, splices of the base's items ◀───────┘
-//!
-//!  0         4       6         8                                     the value's end
-//!  ├─────────┼───────┼─────────┼──────────┬──────────┬ ┄ ┬──────────┤
-//!  │ written │ items │ splices │ splice 0 │ splice 1 │   │ splice n │
-//!  └─────────┴───────┴─────────┴──────────┴──────────┴ ┄ ┴──────────┘
-//!  splice:   │ at 2  │ removed 2 │ inserted 2 │ the new items, each as in a packed collection
+//!  index entry ─▶ key's record: key, expiry, id      PatchTable: id ─▶ level 3  newest changes
+//!                                                                      level 2
+//!                                                                      level 1  oldest changes
+//!                                                                      level 0  body
+//!  0         4                                 the value's end
+//!  ├─────────┼──────────────────────────┬┄┄┄┄┄┄┄┄┤
+//!  │ written │ `ranges` or `splices`    │ link 4 │    a patch; the link only above level 1
+//!  └─────────┴──────────────────────────┴┄┄┄┄┄┄┄┄┘
 //! ```
 //!
-//! A splice removes `removed` items of the base, starting at index `at`, and inserts others.
-//! Splices are sorted, with at least one base item between them. So one format describes any change
-//! of packed items, for every collection type. `items` is the item count with the patch applied.
+//! The base is in the key's record, or in a *body* record of its own ([`split`]). A patch of a
+//! string has byte [`ranges`], and one of a collection has [`splices`] of items.
 //!
-//! **One patch, not a chain.** A change writes a patch with everything that changed since the base,
-//! and the previous patch is dead. So a read always needs two records; the newest patch of an id is
-//! correct wherever it is in the log, and in any scan order; and any state that corruption may
-//! bring back really existed. Consecutive changes in one commit leave only their last patch.
+//! **Levels.** Each patch applies to the result of the levels below it. A change writes one record.
+//! It goes to a free level, or replaces a level and all above it, and then includes their changes.
+//! So a read needs at most [`LEVELS`] records, and a change is copied a few times before it reaches
+//! the base. [`PatchStack::next_slot`] chooses the level from `written`, the total size of the
+//! patch records since the base.
 //!
-//! **Merging.** Each base record has a new id, so a patch can only apply to its own base. When the
-//! patches written since (`written`, in record bytes) would total more than the base, the whole is
-//! rewritten under a new id. So patches cost at most as much as the base, which is the best that a
-//! bound on their sum can do. With changes of `e` bytes to different parts of a base of `b` bytes,
-//! about √(2b/e) patches are written per base, and 2·√(be/2) bytes per change instead of `b`. For
-//! 100 fields of 4 + 16 bytes that is 340 instead of 2150, and 100 if one field changes repeatedly.
-//! A patch larger than the base divided by [`PATCH_SIZE_DIVISOR`] is merged instead of written,
-//! because a read scans both and each change rewrites the patch. Below [`BASE_BYTES_MIN`],
-//! rewriting the whole is as cheap as a patch and its lookup.
+//! **Recovery.** A record is dead if its own level or a lower one has a newer record. That holds in
+//! any scan order and needs no tombstones, so compaction moves each record independently. Records
+//! whose id no key has are dead. A key's base gets a new id whenever it is rewritten, and `link`
+//! repeats `written` of the level below. So corruption can bring back a state that existed, or
+//! lose the key, but cannot combine records of different states.
 //!
-//! The first change above that size writes the whole under an id; a collection that never changes
-//! has none. Any other rewrite of the base (a new key or expiry) merges the patch too: if
-//! corruption then loses the new record and the old one comes back, it comes with its patches and
-//! shows the key's earlier state. Compaction moves base and patch independently. A base without a
-//! patch is complete; a patch without a base is dead. Patches are not used when records are changed
-//! in place.
+//! Patches are not used in a memory-only log, where records are changed in place.
 //!
-//! Invariant: the table holds exactly the patches of bases in the index or the lazy-free queue
-//! (removed data that is freed in the background).
+//! Invariant: the table holds exactly the bodies and patches of keys in the index or the lazy-free
+//! queue (removed data that is freed in the background).
+//!
+//! From: Mathieu et al., "Bigtable Merge Compaction", 2015, for the choice of the level.
 
 mod builder;
+pub(crate) mod ranges;
+mod splices;
+pub(crate) mod split;
 mod table;
 
-use eagle_pmem::{CollectionId, PoolOffset, RecordKind, RecordParts};
-
-use super::{
-    integer::PackedInt,
-    packed::{self, PackedItems, PackedView, items_end, read_u16},
+use eagle_pmem::{
+    CollectionId, Log, PoolOffset, Record, RecordKind, RecordParts, layout::record_bytes_max,
 };
+
+use super::{StringEncoding, ValueType, large::CHUNK_BYTES, packed::PackedView};
 use crate::{
-    call::{DbId, KeyRef, UnixMs},
+    call::{DbId, KeyRef},
     error::Error,
-    keyspace::{FoundKey, NewValue},
+    keyspace::FoundKey,
     shard::Shard,
 };
 
 pub(crate) use builder::PatchBuilder;
+pub(crate) use splices::PatchedView;
 pub(crate) use table::PatchTable;
 
-/// Packed bytes above which changes are written as patches.
-pub(crate) const BASE_BYTES_MIN: usize = 1 << 10;
+/// The format version of the log's file that introduced bodies, patches above level 1, and the flag
+/// of packed collections with long items.
+pub(crate) const LEVELS_VERSION: u32 = 8;
 
-/// A patch may take at most the base's size divided by this.
+/// The number of levels, including that of the base.
+pub(crate) const LEVELS: usize = 4;
+
+/// Up to this size, rewriting a value is about as cheap as a patch and its lookup.
+const BASE_BYTES_MIN: usize = 512;
+/// The same with tiering, where each further record may cost a read from the disk.
+const TIERED_BASE_BYTES_MIN: usize = 2 << 10;
+
+/// Patches may add at most the value's size divided by this to its memory.
 const PATCH_SIZE_DIVISOR: usize = 4;
+
+/// Patches may have one range or splice for so many bytes of the value, since each slows reads.
+const BYTES_PER_CHANGE_MIN: usize = 64;
+
+/// A patch up to this size is rewritten with the next change: another record would save nothing.
+const SMALL_PATCH_BYTES_MAX: usize = 48;
+/// The same for a patch that is not committed yet, so that its successor can take its place.
+const REPLACED_PATCH_BYTES_MAX: usize = 512;
 
 /// Higher ids are reserved for large collections and strings. Bases use one id per merge, and
 /// without one they are written whole.
 const BASE_ID_MAX: u64 = 3 << (CollectionId::BITS - 2);
 
-const ITEMS_AT: usize = 4;
-const SPLICES_AT: usize = 6;
-const HEADER_BYTES: usize = 8;
+/// The size of `written`, and of a link.
+const LINK_BYTES: usize = 4;
 
-/// The size of a splice's header.
-const SPLICE_HEADER_BYTES: usize = 6;
+/// The key of a record in the patch table, by level.
+const LEVEL_KEYS: [&[u8]; LEVELS] = [&[0], &[], &[2], &[3]];
 
-/// A view of a packed collection with its patch applied.
+/// The raw offsets of the records of one base, by level; 0 where there is none.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct LevelOffsets(pub(crate) [u64; LEVELS]);
+
+impl LevelOffsets {
+    #[inline]
+    pub(crate) fn get(self, level: usize) -> Option<PoolOffset> {
+        (self.0[level] != 0).then(|| PoolOffset::from_raw(self.0[level]))
+    }
+
+    /// The records of a level and of those above it.
+    pub(crate) fn iter_from(self, level: usize) -> impl Iterator<Item = PoolOffset> {
+        (level..LEVELS).filter_map(move |level| self.get(level))
+    }
+
+    /// The levels after a record was written at this one.
+    pub(crate) fn with_top(mut self, level: usize, offset: PoolOffset) -> Self {
+        self.0[level..].fill(0);
+        self.0[level] = offset.raw();
+        self
+    }
+
+    /// Reads the records. `base` is used if level 0 has none.
+    #[inline]
+    pub(crate) fn read<'a>(self, log: &'a Log, base: &'a [u8]) -> PatchStack<'a> {
+        let mut stack = PatchStack::new(self.get(0).map_or(base, |body| log.read(body).value()));
+        for (level, offset) in (1..LEVELS).map_while(|level| Some((level, self.get(level)?))) {
+            stack.push(without_link(level, log.read(offset).value()));
+        }
+        stack
+    }
+}
+
+/// A base and its patches, without their links.
 #[derive(Clone, Copy)]
-pub(crate) struct PatchedView<'a> {
-    base: PackedView<'a>,
-    patch: &'a [u8],
+pub(crate) struct PatchStack<'a> {
+    levels: [&'a [u8]; LEVELS],
+    /// The highest level in use.
+    top: usize,
 }
 
-impl<'a> PatchedView<'a> {
-    pub(crate) const fn new(base: PackedView<'a>, patch: &'a [u8]) -> Self {
-        Self { base, patch }
-    }
-
-    /// The number of items.
+impl<'a> PatchStack<'a> {
     #[inline]
-    pub(crate) fn len(self) -> usize {
-        read_u16(self.patch, ITEMS_AT)
+    pub(crate) const fn new(base: &'a [u8]) -> Self {
+        Self { levels: [base; LEVELS], top: 0 }
     }
 
-    /// The size of the base and the patch, in bytes.
-    pub(crate) fn bytes_len(self) -> usize {
-        self.base.bytes_len() + self.patch.len()
-    }
-
-    /// The items in their order.
     #[inline]
-    pub(crate) fn items(self) -> PatchedItems<'a> {
-        let mut items = PatchedItems {
-            base: self.base.items(),
-            base_len: self.base.len(),
-            until: 0,
-            passed: 0,
-            splice: SpliceHeader::default(),
-            splices: read_u16(self.patch, SPLICES_AT),
-            inserted: PackedItems::from(self.patch, HEADER_BYTES),
-            left: 0,
+    fn push(&mut self, patch: &'a [u8]) {
+        self.top += 1;
+        self.levels[self.top] = patch;
+    }
+
+    #[inline]
+    pub(crate) const fn base(&self) -> &'a [u8] {
+        self.levels[0]
+    }
+
+    #[inline]
+    pub(crate) const fn is_patched(&self) -> bool {
+        self.top > 0
+    }
+
+    /// The patches, oldest first.
+    #[inline]
+    fn patches(&self) -> &[&'a [u8]] {
+        &self.levels[1..=self.top]
+    }
+
+    /// The size of a level and of those above it, in bytes.
+    pub(crate) fn bytes_from(&self, level: usize) -> usize {
+        self.levels[..=self.top][level..].iter().map(|bytes| bytes.len()).sum()
+    }
+
+    /// The field `written` of a level.
+    fn written(&self, level: usize) -> u32 {
+        let field = self.levels[level].first_chunk().filter(|_| level > 0);
+        field.map_or(0, |field| u32::from_le_bytes(*field))
+    }
+
+    /// Where the next change of a value of `len` bytes goes; `None` if the base is due.
+    ///
+    /// A level is rewritten once the levels above it have cost a multiple of what that costs. The
+    /// multiple grows with their number, so that each level takes a similar share of the writes.
+    fn next_slot(&self, len: usize, level_max: usize, can_replace: bool) -> Option<PatchSlot> {
+        let (top_bytes, mut written) = (self.levels[self.top].len(), self.written(self.top));
+        let is_replaced = can_replace && top_bytes <= REPLACED_PATCH_BYTES_MAX;
+        let is_due = |level: &usize| {
+            let cost = if *level == 0 { len } else { self.bytes_from(*level) };
+            let spent = written.saturating_sub(self.written(*level)) as usize;
+            spent >= 2 * (level_max - level) * cost
+                || *level == self.top.max(1) && (is_replaced || top_bytes <= SMALL_PATCH_BYTES_MAX)
         };
-        items.read_next_splice();
-        items
-    }
-
-    /// The index of the item equal to `wanted`, comparing only the first item of each entry, and
-    /// the next item if it belongs to the same entry. Only for collections with unique entries,
-    /// whose splices keep entries whole.
-    #[inline]
-    pub(crate) fn find(
-        self,
-        wanted: &[u8],
-        items_per_entry: usize,
-    ) -> Option<(usize, Option<&'a [u8]>)> {
-        self.find_in_base(wanted, items_per_entry)
-            .or_else(|| self.find_inserted(wanted, items_per_entry))
-    }
-
-    /// The same among the remaining base items: searches the base directly, then applies the
-    /// splices to the index.
-    fn find_in_base(
-        self,
-        wanted: &[u8],
-        items_per_entry: usize,
-    ) -> Option<(usize, Option<&'a [u8]>)> {
-        let (number, span) = self.base.find_with_index(wanted, items_per_entry)?;
-        let (mut moved, mut following) = (number, None);
-        for (splice, mut inserted) in splices(self.patch) {
-            if splice.at > number {
-                following = (items_per_entry > 1 && splice.at == number + 1 && splice.removed > 0)
-                    .then(|| inserted.next())
-                    .flatten();
-                break;
-            }
-            if number < splice.at + splice.removed {
-                return None;
-            }
-            moved = moved + splice.inserted - splice.removed;
+        let level = (0..=self.top).find(is_due).unwrap_or(self.top + 1);
+        if can_replace && level == self.top {
+            written = written.saturating_sub(patch_cost(top_bytes));
         }
-        let following = following
-            .or_else(|| (items_per_entry > 1).then(|| self.base.item(self.base.next_span(span))));
-        Some((moved, following))
-    }
-
-    /// The same among the items that splices insert.
-    fn find_inserted(
-        self,
-        wanted: &[u8],
-        items_per_entry: usize,
-    ) -> Option<(usize, Option<&'a [u8]>)> {
-        let integer = if self.base.has_integers() { Some(PackedInt::parse(wanted)?) } else { None };
-        let wanted = integer.as_ref().map_or(wanted, PackedInt::item);
-        let (mut kept, mut passed) = (0, 0);
-        for (splice, mut inserted) in splices(self.patch) {
-            passed += splice.at - kept;
-            kept = splice.at + splice.removed;
-            let first = passed;
-            passed += splice.inserted;
-            for number in first..passed {
-                let item = inserted.next()?;
-                if item == wanted && number.is_multiple_of(items_per_entry) {
-                    let following = if number + 1 < passed { inserted.next() } else { None };
-                    return Some((number, following));
-                }
-            }
-        }
-        None
-    }
-
-    /// Whether the items are integers.
-    #[inline]
-    pub(crate) fn has_integers(self) -> bool {
-        self.base.has_integers()
-    }
-
-    /// The item at an index, which must exist. `base_item` returns one of the base.
-    #[inline]
-    pub(crate) fn item(
-        self,
-        mut index: usize,
-        base_item: impl FnOnce(PackedView<'a>, usize) -> &'a [u8],
-    ) -> &'a [u8] {
-        let mut kept = 0;
-        for (splice, mut inserted) in splices(self.patch) {
-            let Some(within) = index.checked_sub(splice.at - kept) else { break };
-            if within < splice.inserted {
-                return inserted.nth(within).expect("a splice has its items");
-            }
-            (index, kept) = (within - splice.inserted, splice.at + splice.removed);
-        }
-        base_item(self.base, kept + index)
-    }
-
-    /// Appends it to `out` as a packed collection without a patch.
-    pub(crate) fn write(self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&packed::header(self.len(), self.base.has_integers()));
-        let (mut base, mut passed) = (self.base.items(), 0);
-        for (splice, inserted) in splices(self.patch) {
-            let start = base.at();
-            if splice.at == self.base.len() {
-                base = PackedItems::from(base.bytes(), base.bytes().len());
-            }
-            base.advance(splice.at - passed);
-            out.extend_from_slice(&base.bytes()[start..base.at()]);
-            out.extend_from_slice(inserted.bytes());
-            base.advance(splice.removed);
-            passed = splice.at + splice.removed;
-        }
-        out.extend_from_slice(&base.bytes()[base.at()..]);
-    }
-
-    /// Whether the patch, which must be valid, matches this base.
-    fn fits(self, items_per_entry: usize) -> bool {
-        let (mut removed, mut inserted) = (0, 0);
-        let ends_within = splices(self.patch).all(|(splice, _)| {
-            (removed, inserted) = (removed + splice.removed, inserted + splice.inserted);
-            splice.at + splice.removed <= self.base.len()
-        });
-        ends_within
-            && self.base.len() + inserted == self.len() + removed
-            && self.len() > 0
-            && self.len().is_multiple_of(items_per_entry)
+        Some(PatchSlot { level, written, link: self.written(level.checked_sub(1)?) })
     }
 }
 
-/// The header of one splice.
+/// The place of a new patch in its stack.
 #[derive(Clone, Copy, Default)]
-struct SpliceHeader {
-    at: usize,
-    removed: usize,
-    inserted: usize,
+pub(crate) struct PatchSlot {
+    level: usize,
+    /// The total size of the earlier patch records.
+    written: u32,
+    link: u32,
 }
 
-impl SpliceHeader {
-    #[inline]
-    fn read(bytes: &[u8], at: usize) -> Self {
-        Self {
-            at: read_u16(bytes, at),
-            removed: read_u16(bytes, at + 2),
-            inserted: read_u16(bytes, at + 4),
+impl PatchSlot {
+    /// Completes a patch for this place, as the value of its record.
+    fn finish(self, patch: &mut Vec<u8>) {
+        let written = self.written + patch_cost(patch.len());
+        patch[..LINK_BYTES].copy_from_slice(&written.to_le_bytes());
+        if self.level > 1 {
+            patch.extend_from_slice(&self.link.to_le_bytes());
         }
     }
 }
 
-/// The splices of a valid patch, each with exactly the items that it inserts.
-fn splices(patch: &[u8]) -> impl Iterator<Item = (SpliceHeader, PackedItems<'_>)> {
-    let mut next = HEADER_BYTES;
-    (0..read_u16(patch, SPLICES_AT)).rev().map(move |remaining| {
-        let splice = SpliceHeader::read(patch, next);
-        let start = next + SPLICE_HEADER_BYTES;
-        let items = match remaining {
-            0 => &patch[start..],
-            _ => PackedItems::from(patch, start).take_encoded(splice.inserted),
-        };
-        next = start + items.len();
-        (splice, PackedItems::from(items, 0))
-    })
+/// What a patch of this length adds to `written`.
+const fn patch_cost(len: usize) -> u32 {
+    record_bytes_max(0, len + LINK_BYTES) as u32
 }
 
-/// Whether a record's value is a valid patch, for any base.
-pub(crate) fn is_valid(patch: &[u8]) -> bool {
-    if patch.len() < HEADER_BYTES {
-        return false;
-    }
-    let (mut next, mut free) = (HEADER_BYTES, 0);
-    for _ in 0..read_u16(patch, SPLICES_AT) {
-        if patch.len() - next < SPLICE_HEADER_BYTES {
-            return false;
-        }
-        let splice = SpliceHeader::read(patch, next);
-        let items = items_end(patch, next + SPLICE_HEADER_BYTES, splice.inserted);
-        let Some(end) = items.filter(|_| splice.at >= free && splice.removed + splice.inserted > 0)
-        else {
-            return false;
-        };
-        (next, free) = (end, splice.at + splice.removed + 1);
-    }
-    next == patch.len()
+/// The patch in the value of a record of this level.
+#[inline]
+pub(crate) fn without_link(level: usize, value: &[u8]) -> &[u8] {
+    if level > 1 { &value[..value.len().saturating_sub(LINK_BYTES)] } else { value }
 }
 
-/// Iterator over the items of a patched collection.
-#[derive(Clone)]
-pub(crate) struct PatchedItems<'a> {
-    base: PackedItems<'a>,
-    base_len: usize,
-    /// Base items left before the next splice; unlimited after the last.
-    until: usize,
-    /// The base index just after the items that the next splice removes.
-    passed: usize,
-    /// The next splice.
-    splice: SpliceHeader,
-    /// The number of splices after it.
-    splices: usize,
-    /// The inserted items, and how many of the current splice are left.
-    inserted: PackedItems<'a>,
-    left: usize,
+/// The level of a record in the patch table.
+#[inline]
+pub(crate) fn level_of(record: Record<'_>) -> usize {
+    record.key().first().map_or(1, |level| usize::from(*level))
 }
 
-impl<'a> PatchedItems<'a> {
-    /// The next item at a splice, which may insert nothing.
-    #[inline(never)]
-    fn next_at_splice(&mut self) -> Option<&'a [u8]> {
-        while self.until == 0 {
-            if self.left > 0 {
-                self.left -= 1;
-                let item = self.inserted.next();
-                if self.left == 0 {
-                    self.read_next_splice();
-                }
-                return item;
-            }
-            self.base.advance(self.splice.removed);
-            self.left = self.splice.inserted;
-            if self.left == 0 {
-                self.read_next_splice();
-            }
-        }
-        self.next()
-    }
-
-    /// Reads the next splice.
-    #[inline]
-    fn read_next_splice(&mut self) {
-        if self.splices == 0 {
-            self.until = usize::MAX;
-            return;
-        }
-        self.splices -= 1;
-        self.splice = self.inserted.splice();
-        self.until = self.splice.at - self.passed;
-        self.passed = self.splice.at + self.splice.removed;
-    }
+/// The id under which the patch table may have records for a key's record.
+#[inline]
+pub(crate) fn base_id(record: Record<'_>) -> Option<CollectionId> {
+    record.id().filter(|_| matches!(record.kind(), RecordKind::String | RecordKind::Packed))
 }
 
-impl<'a> PackedItems<'a> {
-    /// Reads the splice header here, and advances to its items.
-    #[inline]
-    fn splice(&mut self) -> SpliceHeader {
-        let splice = SpliceHeader::read(self.bytes(), self.at());
-        *self = PackedItems::from(self.bytes(), self.at() + SPLICE_HEADER_BYTES);
-        splice
-    }
-}
-
-impl<'a> Iterator for PatchedItems<'a> {
-    type Item = &'a [u8];
-
-    #[inline]
-    fn next(&mut self) -> Option<&'a [u8]> {
-        if self.until > 0 {
-            self.until -= 1;
-            return self.base.next();
+/// Whether an untrusted record is a valid body or patch. It has the tag of its key's record.
+pub(crate) fn is_valid(record: Record<'_>) -> bool {
+    let (level, is_string) = (level_of(record), record.tag() == StringEncoding::Raw as u8);
+    let value = without_link(level, record.value());
+    LEVEL_KEYS.contains(&record.key())
+        && match (level, ValueType::from_collection_tag(record.tag())) {
+            (0, Some(value_type)) => PackedView::is_valid(value, value_type.items_per_entry()),
+            (_, Some(_)) => splices::is_valid(value),
+            (0, None) => is_string && value.len() <= CHUNK_BYTES,
+            (_, None) => is_string && ranges::is_valid(value),
         }
-        self.next_at_splice()
-    }
-
-    /// Skips whole runs. It does not scan the base for an item that follows all of it.
-    fn nth(&mut self, mut count: usize) -> Option<&'a [u8]> {
-        let mut base_skipped = 0;
-        while self.until <= count {
-            count -= self.until;
-            base_skipped += std::mem::take(&mut self.until);
-            if self.left == 0 {
-                base_skipped += self.splice.removed;
-                self.left = self.splice.inserted;
-            }
-            let skipped = count.min(self.left);
-            self.inserted.advance(skipped);
-            (count, self.left) = (count - skipped, self.left - skipped);
-            if self.passed == self.base_len {
-                let bytes = self.base.bytes();
-                self.base = PackedItems::from(bytes, bytes.len());
-            }
-            if self.left > 0 {
-                self.base.advance(base_skipped);
-                return self.next_at_splice();
-            }
-            self.read_next_splice();
-        }
-        self.until -= count + 1;
-        self.base.nth(base_skipped + count)
-    }
 }
 
 impl Shard {
-    /// A new base id for a changed packed collection of this size; `None` if the next change should
-    /// rewrite it too.
-    pub(crate) fn new_base_id(&mut self, bytes: usize) -> Option<CollectionId> {
-        let is_base = !self.config.is_memory_only
-            && bytes > BASE_BYTES_MIN
-            && self.collection_id_max < BASE_ID_MAX;
-        is_base.then(|| self.new_collection_id())
+    /// Whether changes to a value of this size are written as patches.
+    #[inline]
+    pub(crate) fn is_patchable(&self, bytes: usize) -> bool {
+        bytes > BASE_BYTES_MIN
+            && !self.config.is_memory_only
+            && (!self.is_tiered() || bytes > TIERED_BASE_BYTES_MIN)
     }
 
-    /// Loads the current patch of a packed collection into the builder. Returns the base, or `None`
-    /// if it does not use patches.
+    /// Whether a value of this size can get an id in the patch table.
+    #[inline]
+    pub(crate) fn can_be_base(&self, bytes: usize) -> bool {
+        self.is_patchable(bytes) && self.collection_id_max < BASE_ID_MAX
+    }
+
+    /// The base and the patches of a key that is not a large string or a large collection.
+    #[inline]
+    pub(crate) fn patch_stack(&self, found: FoundKey) -> PatchStack<'_> {
+        let record = self.record(found);
+        self.patches.levels_of(&self.log, record).read(&self.log, record.value())
+    }
+
+    /// As [`PatchStack::next_slot`], for the stack that was read from `levels`.
+    fn next_patch_slot(
+        &self,
+        levels: LevelOffsets,
+        stack: &PatchStack<'_>,
+        len: usize,
+    ) -> Option<PatchSlot> {
+        let level_max = if self.is_tiered() { 1 } else { LEVELS - 1 };
+        let can_replace = levels.get(stack.top).is_some_and(|top| self.log.can_replace(top));
+        stack.next_slot(len, level_max, can_replace)
+    }
+
+    /// The records below the next patch of a key; `None` if it cannot have patches.
+    pub(crate) fn levels_to_patch(&self, found: FoundKey) -> Option<LevelOffsets> {
+        let record = self.record(found);
+        let id = base_id(record).filter(|_| !split::is_renamed(record))?;
+        Some(self.patches.levels(&self.log, id))
+    }
+
+    /// Begins the next patch of a packed collection. Returns the base, or `None` if a change must
+    /// rewrite it.
     pub(crate) fn load_patch(
         &self,
         found: FoundKey,
         builder: &mut PatchBuilder,
     ) -> Option<PackedView<'_>> {
-        let record = self.record(found);
-        record.id()?;
-        let base = PackedView::new(record.value());
-        builder.begin(base, self.patches.get(&self.log, record).map(|patch| patch.value()));
-        Some(base)
+        let levels = self.levels_to_patch(found)?;
+        let stack = levels.read(&self.log, self.record(found).value());
+        builder.begin(&stack, self.next_patch_slot(levels, &stack, stack.base().len())?);
+        Some(PackedView::new(stack.base()))
     }
 
-    /// Writes a patch, replacing the previous one. Returns false, with nothing changed, if it must
-    /// be merged by a full rewrite. `reserve` reserves log space, and returns whether compaction
-    /// may have moved records.
+    /// Writes the patch of a packed collection. Returns false, with nothing changed, if it must be
+    /// merged by a full rewrite. `reserve` reserves log space, and returns whether compaction may
+    /// have moved records.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -436,104 +314,52 @@ impl Shard {
         builder: &mut PatchBuilder,
         reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<bool, Error> {
-        let (base, value_type) = (self.record(found), found.value_type());
-        let id = base.id().expect("a base has an id");
+        let Some(patch) = builder.finish() else { return Ok(false) };
+        self.put_patch_record((db, key), found, patch, reserve).map(|()| true)
+    }
+
+    /// Writes a finished patch of a key at its level.
+    pub(crate) fn put_patch_record(
+        &mut self,
+        (db, key): (DbId, KeyRef<'_>),
+        found: FoundKey,
+        (level, patch): (usize, &[u8]),
+        reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
+    ) -> Result<(), Error> {
+        let (record, value) = (self.record(found), [patch]);
         let parts = RecordParts {
-            id: Some(id),
-            tag: value_type.collection_tag(),
-            ..RecordParts::new(RecordKind::Patch, &[], &[])
+            id: record.id(),
+            tag: record.tag(),
+            ..RecordParts::new(RecordKind::Patch, LEVEL_KEYS[level], &value)
         };
-        let value: &[&[u8]] = &[&builder.bytes];
-        let before = self.patches.offset(&self.log, id);
-        // A patch that this one replaces in the log is never written out.
-        let replaced = before.filter(|before| self.log.can_replace(*before));
-        let replaced_bytes = replaced.map_or(0, |patch| self.log.read(patch).stored_bytes());
-        let written = builder.total_patch_bytes().saturating_sub(replaced_bytes)
-            + RecordParts { value, ..parts }.bytes();
-        if written > base.stored_bytes() || builder.is_too_large(PackedView::new(base.value())) {
-            return Ok(false);
-        }
-        builder.set_total_patch_bytes(written);
-        let value: &[&[u8]] = &[&builder.bytes];
-        let parts = RecordParts { value, ..parts };
         let may_have_moved = reserve(self, parts.bytes())?;
         let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
-        self.patches.append(&mut self.log, id, &parts);
-        self.stats.patches += 1;
+        self.patches.append(&mut self.log, level, &parts);
+        self.count_patch(level);
         self.record_access(db, found);
-        Ok(true)
+        Ok(())
     }
 
-    /// Marks the patch of this base as dead, if it has one.
-    pub(crate) fn drop_patch(&mut self, base: PoolOffset) {
-        if let Some(id) = self.log.read(base).id()
-            && let Some(patch) = self.patches.remove(&self.log, id)
-        {
-            self.log.mark_dead(patch);
+    /// Accounts for a patch that was written.
+    pub(crate) fn count_patch(&mut self, level: usize) {
+        self.stats.patches += 1;
+        if level > 1 {
+            self.log.require_format_version(LEVELS_VERSION);
         }
     }
 
-    /// Whether a key holds a packed collection that is changed by patches.
-    #[inline]
-    pub(crate) fn uses_patches(&self, found: FoundKey) -> bool {
-        let record = self.record(found);
-        record.kind() == RecordKind::Packed && record.id().is_some()
+    /// Marks the body and the patches of a key's record as dead.
+    pub(crate) fn drop_levels(&mut self, record: PoolOffset) {
+        if let Some(id) = base_id(self.log.read(record)) {
+            let levels = self.patches.remove(&self.log, id);
+            levels.iter_from(0).for_each(|offset| self.log.mark_dead(offset));
+        }
     }
 
-    /// Merges a patched collection and stores it under a key, replacing `old`.
-    ///
-    /// # Errors
-    /// Out of memory. Nothing was changed.
-    pub(crate) fn put_with_patch_merged(
-        &mut self,
-        found: FoundKey,
-        to: (DbId, KeyRef<'_>),
-        old: Option<FoundKey>,
-        expiry: Option<UnixMs>,
-    ) -> Result<(), Error> {
-        let mut editor = std::mem::take(&mut self.packed_editor);
-        self.load_packed(&mut editor, Some(found));
-        let done = self.put_packed(to.0, to.1, old, found.value_type(), &mut editor, expiry);
-        self.packed_editor = editor;
-        done
-    }
-
-    /// Merges a patched collection, appends it under another key, and drops its patch. The space
-    /// must be reserved.
-    pub(crate) fn append_with_patch_merged(
-        &mut self,
-        found: FoundKey,
-        to: (DbId, KeyRef<'_>),
-        expiry: Option<UnixMs>,
-    ) -> PoolOffset {
-        let mut editor = std::mem::take(&mut self.packed_editor);
-        self.load_packed(&mut editor, Some(found));
-        let (value_type, id, value) =
-            (found.value_type(), self.new_base_id(editor.value().len()), editor.value());
-        let new = NewValue {
-            value_type,
-            kind: RecordKind::Packed,
-            tag: value_type.collection_tag(),
-            expiry,
-            id,
-            value: &[value],
-        };
-        let parts = self.record_parts(to.0, to.1, new);
-        let offset = self.log.append(&parts);
-        self.packed_editor = editor;
-        self.drop_patch(found.offset());
-        offset
-    }
-
-    /// The record size of a key's patch, or 0 if it has none.
-    pub(crate) fn patch_bytes(&self, found: FoundKey) -> usize {
-        let base = self.record(found);
-        let patch = if base.kind() == RecordKind::Packed {
-            self.patches.get(&self.log, base)
-        } else {
-            None
-        };
-        patch.map_or(0, |patch| patch.stored_bytes())
+    /// The record size of a key's body and patches.
+    pub(crate) fn level_bytes(&self, found: FoundKey) -> usize {
+        let levels = self.patches.levels_of(&self.log, self.record(found));
+        levels.iter_from(0).map(|offset| self.log.read(offset).stored_bytes()).sum()
     }
 }
 

@@ -1,5 +1,5 @@
 //! The string type: one record up to 64 KiB, and a vector of chunk records above that (see
-//! `large`).
+//! `large`). In a persistent log that record may be split, and have patches (see `patch`).
 //!
 //! The value is stored as the client sent it, integers included. The record's tag holds what the
 //! bytes cannot show: that Redis would not use its integer encoding (`INCRBYFLOAT`), or would store
@@ -8,6 +8,8 @@
 //! Reserving log space may run compaction, which moves records, so a key is looked up again
 //! afterwards. A value of unchanged length is overwritten in place if the log allows it, and so are
 //! ranges within one. The results of `OBJECT ENCODING` match those of Redis 7.2.
+
+use std::borrow::Cow;
 
 use eagle_pmem::{Record, RecordKind, layout::record_bytes_max};
 use eagle_resp::{Reply, number};
@@ -18,6 +20,10 @@ use super::{
     large::{CHUNK_BYTES, ChunkedSlice, LARGE_STRING_BYTES_MAX, large_string_bytes_max},
     large_collection_id,
     packed::PackedView,
+    patch::{
+        ranges::{PatchedChunk, apply},
+        split::SPLIT_BYTES_MIN,
+    },
 };
 use crate::{
     call::{DbId, KeyRef, UnixMs},
@@ -58,12 +64,25 @@ impl StringEncoding {
     }
 }
 
+impl<'a> NewValue<'a> {
+    /// A string in one record.
+    #[inline]
+    pub(crate) const fn string(
+        value: &'a [&'a [u8]],
+        expiry: Option<UnixMs>,
+        encoding: StringEncoding,
+    ) -> Self {
+        let (value_type, kind, tag) = (ValueType::String, RecordKind::String, encoding as u8);
+        Self { value_type, kind, tag, expiry, id: None, value }
+    }
+}
+
 /// A borrowed view of a stored string.
 #[derive(Clone, Copy)]
 pub enum StringRef<'a> {
     /// In one piece.
     Whole(&'a [u8]),
-    /// In chunks.
+    /// In chunks, or with patches.
     Chunks(ChunkedSlice<'a>),
 }
 
@@ -89,7 +108,7 @@ impl<'a> StringRef<'a> {
     pub fn write_bulk(&self, reply: &mut Reply<'_>) {
         match self {
             Self::Whole(bytes) => reply.bulk(bytes),
-            Self::Chunks(pieces) => reply.bulk_pieces(pieces.len(), pieces.iter()),
+            Self::Chunks(pieces) => write_chunks(pieces, reply),
         }
     }
 
@@ -112,22 +131,46 @@ impl<'a> StringRef<'a> {
             Self::Chunks(pieces) => {
                 buffer.clear();
                 buffer.reserve_exact(pieces.len());
-                pieces.for_each(|piece| buffer.extend_from_slice(piece));
+                pieces.write(buffer);
                 buffer
             }
         }
+    }
+
+    /// The string as one slice; `None` if it is longer than one record.
+    #[must_use]
+    pub fn to_short(&self) -> Option<Cow<'a, [u8]>> {
+        match self {
+            Self::Whole(bytes) => Some(Cow::Borrowed(bytes)),
+            Self::Chunks(_) => (self.len() <= ONE_RECORD_BYTES_MAX).then(|| self.to_vec().into()),
+        }
+    }
+
+    /// The `N` bytes from an offset on, with zeros after the end.
+    #[inline]
+    #[must_use]
+    pub fn bytes_at<const N: usize>(&self, at: usize) -> [u8; N] {
+        let (mut bytes, mut filled) = ([0; N], 0);
+        self.slice(at.min(self.len()), (at + N).min(self.len())).for_each(|piece| {
+            bytes[filled..filled + piece.len()].copy_from_slice(piece);
+            filled += piece.len();
+        });
+        bytes
     }
 
     /// A copy of it.
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
         let mut copy = Vec::with_capacity(self.len());
-        self.for_each(|piece| copy.extend_from_slice(piece));
+        match self {
+            Self::Whole(bytes) => copy.extend_from_slice(bytes),
+            Self::Chunks(pieces) => pieces.write(&mut copy),
+        }
         copy
     }
 
     /// Visits it piece by piece.
-    pub fn for_each(&self, mut emit: impl FnMut(&'a [u8])) {
+    pub fn for_each(&self, mut emit: impl FnMut(&[u8])) {
         match self {
             Self::Whole(bytes) => emit(bytes),
             Self::Chunks(pieces) => pieces.for_each(emit),
@@ -154,11 +197,21 @@ impl Shard {
     pub fn string(&self, found: FoundKey) -> Result<StringRef<'_>, Error> {
         match found.value_type() {
             ValueType::String => Ok(StringRef::Whole(self.record(found).value())),
+            ValueType::SplitString => Ok(self.split_string(found)),
             ValueType::LargeString => Ok(StringRef::Chunks(
                 self.large_strings.chunked_slice(&self.log, self.record(found)),
             )),
             ValueType::Collection(_) => Err(Error::WrongType),
         }
+    }
+
+    fn split_string(&self, found: FoundKey) -> StringRef<'_> {
+        let levels = self.patches.levels_of(&self.log, self.record(found));
+        let stack = levels.read(&self.log, &[]);
+        if !stack.is_patched() {
+            return StringRef::Whole(stack.base());
+        }
+        StringRef::Chunks(ChunkedSlice::of_split(&self.log, levels, PatchedChunk(stack).len()))
     }
 
     /// Length of the string under a key.
@@ -179,9 +232,8 @@ impl Shard {
             let at = match type_info.value_type == LIST.value_type {
                 true if self.entries(&LIST, found).is_ok_and(|list| self.is_quicklist(list)) => 2,
                 true => 0,
-                false if is_large => 2,
-                false if PackedView::new(record.value()).has_integers() => 1,
-                false if self.is_packed_for_tiering(type_info, found) => 2,
+                false if is_large || self.has_long_items(found) => 2,
+                false if PackedView::new(self.patch_stack(found).base()).has_integers() => 1,
                 false => 0,
             };
             return type_info.encodings[at];
@@ -224,11 +276,28 @@ impl Shard {
         expiry: Option<UnixMs>,
         encoding: StringEncoding,
     ) -> Result<(), Error> {
-        if value.len() >= ONE_RECORD_BYTES_MAX {
-            return self.put_long_string(db, key, old, value, expiry, encoding);
+        let pieces = [value];
+        let new = NewValue::string(&pieces, expiry, encoding);
+        match value.len() {
+            ..SPLIT_BYTES_MIN => self.put(db, key, old, new),
+            SPLIT_BYTES_MIN..ONE_RECORD_BYTES_MAX => self.put_unchunked((db, key), old, new, false),
+            _ => self.put_long_string(db, key, old, value, expiry, encoding),
         }
-        let (value_type, kind, tag) = (ValueType::String, RecordKind::String, encoding as u8);
-        let new = NewValue { value_type, kind, tag, expiry, id: None, value: &[value] };
+    }
+
+    /// Stores a string of up to one chunk, split if [`Shard::should_split`].
+    #[inline(never)]
+    pub(super) fn put_unchunked(
+        &mut self,
+        (db, key): (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
+        new: NewValue<'_>,
+        is_split_wanted: bool,
+    ) -> Result<(), Error> {
+        let len = new.value.iter().map(|piece| piece.len()).sum();
+        if self.should_split(key, len, is_split_wanted) {
+            return self.put_split((db, key), old, new, Self::reserve_space);
+        }
         self.put(db, key, old, new)
     }
 
@@ -271,11 +340,10 @@ impl Shard {
         if value.len() > ONE_RECORD_BYTES_MAX {
             return self.put_large_string_in_group(db, key, old, value, expiry);
         }
-        let (value_type, tag, value): (_, _, &[&[u8]]) =
-            (ValueType::String, StringEncoding::Auto as u8, &[value]);
-        let new = NewValue { value_type, kind: RecordKind::String, tag, expiry, id: None, value };
+        let pieces = [value];
+        let new = NewValue::string(&pieces, expiry, StringEncoding::Auto);
         let offset = self.log.append(&self.record_parts(db, key, new));
-        self.link_record(db, key, old, offset, value_type, expiry);
+        self.link_record(db, key, old, offset, ValueType::String, expiry);
     }
 
     /// Ends a group of string writes.
@@ -340,9 +408,13 @@ impl Shard {
         let len = old_len.max(at + bytes.len());
         match old {
             Some(found)
-                if found.value_type() == ValueType::String && len <= ONE_RECORD_BYTES_MAX =>
+                if found.value_type() != ValueType::LargeString && len <= ONE_RECORD_BYTES_MAX =>
             {
-                self.splice_single_record(db, key, found, len, ranges)?;
+                if found.value_type() == ValueType::String && !self.is_patchable(len) {
+                    self.splice_single_record(db, key, found, len, ranges)?;
+                } else {
+                    self.patch_string((db, key), found, ranges)?;
+                }
             }
             None if len <= ONE_RECORD_BYTES_MAX => {
                 let mut value: SmallVec<[&[u8]; 4]> = SmallVec::new();
@@ -351,14 +423,35 @@ impl Shard {
                     value.extend([&super::large::ZEROS[..at - end], bytes]);
                     end = at + bytes.len();
                 }
-                let (value_type, kind, tag) =
-                    (ValueType::String, RecordKind::String, StringEncoding::Raw as u8);
-                let new = NewValue { value_type, kind, tag, expiry: None, id: None, value: &value };
-                self.put(db, key, None, new)?;
+                let new = NewValue::string(&value, None, StringEncoding::Raw);
+                self.put_unchunked((db, key), None, new, false)?;
             }
             _ => self.splice_large_string(db, key, old, len, ranges)?,
         }
         Ok(len)
+    }
+
+    /// Writes into a string of up to one chunk with a patch, or else merges its patches.
+    fn patch_string(
+        &mut self,
+        key: (DbId, KeyRef<'_>),
+        found: FoundKey,
+        ranges: &[(usize, &[u8])],
+    ) -> Result<(), Error> {
+        if let Some(levels) = self.levels_to_patch(found)
+            && let Some((level, patch)) = self.build_range_patch(levels, ranges)
+        {
+            return self.put_patch_record(key, found, (level, &patch), Self::reserve_space);
+        }
+        let chunk = PatchedChunk(self.patch_stack(found));
+        let is_split_wanted =
+            found.value_type() == ValueType::SplitString || chunk.has_space_for(ranges);
+        let (merged, was_patched) = (chunk.merged_with(ranges), chunk.0.is_patched());
+        let pieces = [&merged[..]];
+        let new = NewValue::string(&pieces, self.expiry(found), StringEncoding::Raw);
+        self.put_unchunked(key, Some(found), new, is_split_wanted)?;
+        self.stats.merged_patches += u64::from(was_patched);
+        Ok(())
     }
 
     /// Writes into a string that is and stays one record.
@@ -373,20 +466,14 @@ impl Shard {
         let record = self.record(found);
         let (is_raw, old_len) = (record.tag() == StringEncoding::Raw as u8, record.value().len());
         let expiry = record.expiry().map(UnixMs);
-        if is_raw && len == old_len {
-            let in_place = self.log.change_value(found.offset(), |value| {
-                ranges
-                    .iter()
-                    .for_each(|(at, bytes)| value[*at..at + bytes.len()].copy_from_slice(bytes));
-            });
-            if in_place {
-                self.record_access(db, found);
-                return Ok(());
-            }
+        if is_raw
+            && len == old_len
+            && self.log.change_value(found.offset(), |value| apply(ranges, value))
+        {
+            self.record_access(db, found);
+            return Ok(());
         }
-        let (value_type, kind, tag) =
-            (ValueType::String, RecordKind::String, StringEncoding::Raw as u8);
-        let new = NewValue { value_type, kind, tag, expiry, id: None, value: &[] };
+        let new = NewValue::string(&[], expiry, StringEncoding::Raw);
         let may_have_moved =
             self.reserve_space(eagle_pmem::layout::record_bytes_max(key.bytes.len(), len))?;
         let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
@@ -413,7 +500,16 @@ pub(crate) fn splice_value(old: Record<'_>, value: &mut [u8], ranges: &[(usize, 
     let kept = old.value().len().min(value.len());
     value[..kept].copy_from_slice(&old.value()[..kept]);
     value[kept..].fill(0);
-    ranges.iter().for_each(|(at, bytes)| value[*at..at + bytes.len()].copy_from_slice(bytes));
+    apply(ranges, value);
+}
+
+/// Writes a string of several records as a bulk string.
+fn write_chunks(pieces: &ChunkedSlice<'_>, reply: &mut Reply<'_>) {
+    if pieces.is_fragmented() {
+        reply.bulk_with(pieces.len(), |out| pieces.write(out));
+    } else {
+        reply.bulk_pieces(pieces.len(), pieces.iter());
+    }
 }
 
 fn string_encoding_name(record: Record<'_>) -> &'static str {

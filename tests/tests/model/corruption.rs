@@ -498,9 +498,23 @@ fn multiple_corruptions_never_invent_values() {
 fn a_corrupt_hash_patch_never_invents_values() {
     // Corrupts the records of patched hashes, but not the extent headers. A base or a patch may be
     // lost. The result must be a complete earlier version of the hash that can be compacted.
-    for seed in seeds(200..204) {
+    corrupt_patches(200..204, random_hash_command);
+}
+
+#[test]
+fn corrupt_levels_never_invent_values() {
+    // The same for split strings and hashes with several levels of patches, which are also renamed.
+    corrupt_patches(210..211, |rng, _| {
+        let argv = crate::small_changes::random_change(rng, 2);
+        let key = argv[if matches!(&argv[0][..], b"RENAME" | b"COPY") { 2 } else { 1 }].clone();
+        (argv, vec![key])
+    });
+}
+
+fn corrupt_patches(range: std::ops::Range<u64>, command: fn(&mut Rng, usize) -> CommandAndKeys) {
+    for seed in seeds(range) {
         let mut rng = Rng::with_seed(seed);
-        let fixture = PersistedShard::fill(&mut rng, 4000, random_hash_command);
+        let fixture = PersistedShard::fill(&mut rng, 4000, command);
         let (before, stats) = (digest(&fixture.shard), fixture.shard.stats);
         assert!(stats.patches > 500 && stats.merged_patches > 50, "{stats:?}");
         let mut outcomes = CorruptionStats::default();

@@ -23,6 +23,7 @@ use eagle_shard::{
     call::{Call, DbId, UnixMs},
     command::{self, lookup::SpecLookup, request_check},
     shard::{Shard, ShardConfig},
+    value::EncodingLimits,
 };
 
 const NOW: UnixMs = UnixMs(1_700_000_000_000);
@@ -126,13 +127,22 @@ fn write_transactions(shard: &mut Shard, path: &Path) {
     commit(shard, path);
 }
 
-/// Builds a pool with every kind of record of a format version.
-fn build_pool(path: &Path, version: u32) {
+fn empty_pool(path: &Path) -> Shard {
     PoolFile::create(path, &superblock()).expect("a pool");
     let mut shard = load(path, false).expect("an empty pool");
     while shard.load_progress().is_some() {
         commit(&mut shard, path);
     }
+    shard
+}
+
+/// Builds a pool with every kind of record.
+fn build_pool(path: &Path) {
+    let mut shard = empty_pool(path);
+    // A third field makes a hash large.
+    let mut limits = EncodingLimits::default();
+    limits.hash.entries_max = 2;
+    shard.set_packed_limits(limits);
     let long = "y".repeat(100);
     for line in [
         "SET string value",
@@ -171,41 +181,87 @@ fn build_pool(path: &Path, version: u32) {
         execute_line(&mut shard, 0, line);
         commit(&mut shard, path);
     }
-    if version >= 6 {
-        // A patched chunk after a hole.
-        for line in
-            [&format!("SETRANGE patched 66000 {}", "y".repeat(2000)), "SETBIT patched 536001 0"]
-        {
-            execute_line(&mut shard, 0, line);
-            commit(&mut shard, path);
-        }
-    }
-    if version >= 7 {
-        // A packed document with a patch, a large document, and a Bloom filter.
-        let zeros = format!("\"{}\"", "\\u0000".repeat(4000));
-        for line in [
-            "JSON.SET document $ {\"a\":[1,2.5,\"x\",null],\"b\":{\"c\":true}}",
-            "JSON.NUMINCRBY document $.a[0] 41",
-            &format!("JSON.SET wide $ [{}]", vec![zeros; 40].join(",")),
-            "JSON.SET wide $[20] {\"changed\":-1}",
-            "BF.ADD filter one",
-            "BF.ADD filter two",
-        ] {
-            execute_line(&mut shard, 0, line);
-            commit(&mut shard, path);
-        }
-    }
+    write_later_formats(&mut shard, path);
     // The expired key is removed by a roll record.
     shard.run_background(UnixMs(NOW.0 + 2), WorkBudget { records: 1000, is_idle: true });
     execute_line(&mut shard, 2, "SET flushed value");
     execute_line(&mut shard, 2, "FLUSHDB");
     execute_line(&mut shard, 2, "SET third value");
     execute_line(&mut shard, 0, "SWAPDB 1 2");
-    if version >= 4 {
-        write_transactions(&mut shard, path);
-    }
+    write_transactions(&mut shard, path);
     for _ in 0..20 {
         commit(&mut shard, path);
+    }
+}
+
+/// Writes the records that were added after version 5.
+fn write_later_formats(shard: &mut Shard, path: &Path) {
+    // A patched chunk after a hole.
+    for line in [&format!("SETRANGE patched 66000 {}", "y".repeat(2000)), "SETBIT patched 536001 0"]
+    {
+        execute_line(shard, 0, line);
+        commit(shard, path);
+    }
+    // A packed document with a patch, a large document, and a Bloom filter.
+    let zeros = format!("\"{}\"", "\\u0000".repeat(4000));
+    for line in [
+        "JSON.SET document $ {\"a\":[1,2.5,\"x\",null],\"b\":{\"c\":true}}",
+        "JSON.NUMINCRBY document $.a[0] 41",
+        &format!("JSON.SET wide $ [{}]", vec![zeros; 40].join(",")),
+        "JSON.SET wide $[20] {\"changed\":-1}",
+        "BF.ADD filter one",
+        "BF.ADD filter two",
+    ] {
+        execute_line(shard, 0, line);
+        commit(shard, path);
+    }
+    write_levels(shard, path);
+}
+
+/// Writes split values and three levels of patches. A transaction on them is rolled back.
+fn write_levels(shard: &mut Shard, path: &Path) {
+    let text = |letter: &str| letter.repeat(60);
+    let mut lines = vec![
+        format!("HSET session agent {}", "a".repeat(90)),
+        format!("SET text {}", "-".repeat(2000)),
+        format!("RPUSH items {}", vec![text("-"); 40].join(" ")),
+        "PEXPIREAT text 1800000000000".to_owned(),
+        "PEXPIREAT items 1800000000000".to_owned(),
+    ];
+    for (at, letter) in ["a", "b", "c"].into_iter().enumerate() {
+        lines.push(format!("SETRANGE text {at} {}", text(letter)));
+        lines.push(format!("SETRANGE chunks {} {}", 70_000 + at, text(letter)));
+        lines.push(format!("LSET items {at} {}", text(letter)));
+    }
+    lines.push("RENAME items moved".to_owned());
+    for line in lines {
+        execute_line(shard, 0, &line);
+        commit(shard, path);
+    }
+    shard.begin_group();
+    for line in
+        ["SETRANGE text 0 lost", "PERSIST text", "LPOP moved", "SETBIT chunks 560000 1"].repeat(12)
+    {
+        execute_line(shard, 0, line);
+    }
+    let id = TransactionId { epoch: 1, coordinator: 0, number: 2 };
+    shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));
+}
+
+/// Checks and deletes the keys of [`write_levels`].
+fn check_levels(shard: &mut Shard) {
+    for (line, expected) in [
+        ("OBJECT ENCODING session", "$9\r\nhashtable\r\n"),
+        ("GETRANGE text 0 3", "$4\r\nabcc\r\n"),
+        ("GETRANGE text 61 62", "$2\r\nc-\r\n"),
+        ("PEXPIRETIME text", ":1800000000000\r\n"),
+        ("GETRANGE chunks 69999 70003", "$5\r\n\0abcc\r\n"),
+        (&format!("LPOS moved {}", "c".repeat(60)), ":2\r\n"),
+        (&format!("LPOS moved {}", "-".repeat(60)), ":3\r\n"),
+        ("LLEN moved", ":40\r\n"),
+        ("DEL session text chunks moved items", ":4\r\n"),
+    ] {
+        assert_eq!(execute_line(shard, 0, line), expected, "{line}");
     }
 }
 
@@ -319,18 +375,21 @@ fn pools_of_every_format_version_load_intact() {
     let dir = tempfile::tempdir().expect("a directory");
     if std::env::var_os("EAGLE_BLESS").is_some() && !fixture(FORMAT_VERSION).exists() {
         let path = dir.path().join("new.pool");
-        build_pool(&path, FORMAT_VERSION);
+        build_pool(&path);
         bless(&path, &fixture(FORMAT_VERSION));
     }
     // Versions that no release wrote have no fixture.
     let versions: Vec<u32> =
         (1..=FORMAT_VERSION).filter(|version| fixture(*version).exists()).collect();
-    assert!([1, 2, 3, 5, 6, FORMAT_VERSION].iter().all(|version| versions.contains(version)));
+    assert!([1, 2, 3, 5, 6, 7, FORMAT_VERSION].iter().all(|version| versions.contains(version)));
     for version in versions {
         let path = dir.path().join(format!("v{version}.pool"));
         restore(version, &path);
         let mut shard =
             load(&path, false).unwrap_or_else(|error| panic!("version {version}: {error}"));
+        if version >= 8 {
+            check_levels(&mut shard);
+        }
         check_contents(&mut shard, version);
         shard.check().expect("a consistent shard");
     }
@@ -340,14 +399,34 @@ fn pools_of_every_format_version_load_intact() {
 fn a_new_pool_matches_its_fixture_byte_for_byte() {
     // The comparison is byte for byte, because any format change needs a new version.
     let dir = tempfile::tempdir().expect("a directory");
-    for version in FORMAT_VERSION_BASE..=FORMAT_VERSION {
-        let [made, stored] =
-            ["made", "kept"].map(|name| dir.path().join(format!("{name}-{version}.pool")));
-        build_pool(&made, version);
-        restore(version, &stored);
-        let (made, stored) = (fs::read(&made).expect("a pool"), fs::read(&stored).expect("a pool"));
-        let differs = made.iter().zip(&stored).position(|(made, stored)| made != stored);
-        assert_eq!(differs, None, "version {version}: the first differing byte");
+    let [made, stored] = ["made.pool", "kept.pool"].map(|name| dir.path().join(name));
+    build_pool(&made);
+    restore(FORMAT_VERSION, &stored);
+    let (made, stored) = (fs::read(&made).expect("a pool"), fs::read(&stored).expect("a pool"));
+    let differs = made.iter().zip(&stored).position(|(made, stored)| made != stored);
+    assert_eq!(differs, None, "the first differing byte");
+}
+
+#[test]
+fn a_pool_gets_a_version_with_the_first_record_that_needs_it() {
+    // Until then an older release can open it.
+    let dir = tempfile::tempdir().expect("a directory");
+    let text = |len| "x".repeat(len);
+    let cases = [
+        (format!("SET a {}; SET b 1; EXPIRE b 9; HSET h f v; SETBIT c 999999 1", text(8000)), 6),
+        ("JSON.SET a $ 1".to_owned(), 7),
+        (format!("SET a {}", text(9000)), 8),
+        (format!("SET a {}; EXPIRE a 9", text(600)), 8),
+        (format!("HSET a f {}", text(65)), 8),
+        (format!("SETRANGE a 70000 {}; APPEND a b", text(60)), 8),
+    ];
+    for (nth, (lines, version)) in cases.into_iter().enumerate() {
+        let path = dir.path().join(format!("{nth}.pool"));
+        let mut shard = empty_pool(&path);
+        lines.split("; ").for_each(|line| drop(execute_line(&mut shard, 0, line)));
+        (0..3).for_each(|_| commit(&mut shard, &path));
+        drop(shard);
+        assert_eq!(PoolFile::open(&path).expect("a pool").superblock().version, version, "{nth}");
     }
 }
 

@@ -7,7 +7,9 @@
 //! a missing field, and `Some(None)` for one without a TTL. `Shard::field_expiry_time` is the
 //! current time, but 0 for a command from the primary, which alone decides when fields expire.
 
-use std::collections::HashSet;
+use std::ops::ControlFlow;
+
+use ahash::AHashSet;
 
 use super::{
     HASH_DEFAULTS, existing_fields, fetch_fields, find_for_write,
@@ -24,7 +26,10 @@ use crate::{
     shard::Shard,
     spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, ValueReads},
     tiering::PlannedValue,
-    value::{self, collection::fetch::FieldChange},
+    value::{
+        self,
+        collection::{entries::FieldValue, fetch::FieldChange},
+    },
 };
 
 const FIELDS_COMPLEXITY: &str = "O(N) for N named fields";
@@ -226,10 +231,14 @@ fn set_field_expiries(
         shard.notify_fields_removed(call.db, key, KeyEvent::HDEL, existing.into_iter());
         return Ok(());
     }
-    let entries = shard.entries(&value::HASH, found)?;
-    let values: Vec<(&[u8], Vec<u8>)> =
-        fields.iter().filter_map(|field| Some((*field, entries.get(field)?.to_vec()))).collect();
-    let changed: Vec<_> = values.iter().map(|(field, value)| (*field, &value[..], time)).collect();
+    let old = lookup(shard, Some(found), fields);
+    let values = old.iter().flatten().map(|field| field.0).collect::<Vec<_>>().concat();
+    let mut rest = &values[..];
+    let existing = fields
+        .iter()
+        .zip(old)
+        .filter_map(|(field, old)| Some((*field, rest.split_off(..old?.0.len())?, time)));
+    let changed: Vec<_> = existing.collect();
     shard.put_fields_with_expiry(call.db, key, Some(found), &changed)?;
     let event = if time.is_some() { KeyEvent::HEXPIRE } else { KeyEvent::HPERSIST };
     shard.notify_fields(call.db, key, event, fields.iter().copied());
@@ -246,12 +255,12 @@ fn hexpire_generic(
     let Some(options) = FieldOptions::parse(call, FieldCommand::Expire)? else { return Ok(()) };
     let (conditions, deletes) = (options.conditions(), time <= shard.field_expiry_time());
     let (mut replies, mut changed) = (Vec::with_capacity(options.field_args.len()), Vec::new());
-    let mut seen = HashSet::new();
-    for field in options.field_args {
+    let mut seen = AHashSet::with_capacity(options.field_args.len());
+    for (&field, old) in options.field_args.iter().zip(lookup(shard, found, &options.field_args)) {
         // A repeated field is already deleted, or already has its new expiry.
         let old = match seen.contains(field) {
             true => (!deletes).then_some(Some(time)),
-            false => found.and_then(|found| shard.field_expiry(found, field)),
+            false => old.map(|old| old.1),
         };
         replies.push(match old {
             None => -2,
@@ -300,8 +309,8 @@ fn reply_ttls(
     }
     let fields = fields(call)?;
     call.reply.array(fields.len());
-    for field in fields {
-        call.reply.integer(match found.and_then(|found| shard.field_expiry(found, field)) {
+    for field in lookup(shard, found, &fields) {
+        call.reply.integer(match field.map(|field| field.1) {
             None => -2,
             Some(None) => -1,
             Some(Some(time)) => convert(time, call.now) as i64,
@@ -326,16 +335,14 @@ fn hpexpiretime(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     reply_ttls(shard, call, |time, _| time.0)
 }
 
-fn hpersist<'a>(shard: &mut Shard, call: &mut Call<'a>) -> Result<(), Error> {
+fn hpersist(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (key, found) = find_hash(shard, call)?;
     let fields = fields(call)?;
-    let mut seen = HashSet::new();
+    let mut seen = AHashSet::new();
     // A repeated field has already lost its expiry.
-    let time_of = |field: &&'a [u8]| {
-        let time = shard.field_expiry(found?, field)?;
-        Some(time.filter(|_| seen.insert(*field)))
-    };
-    let times: Vec<_> = fields.iter().map(time_of).collect();
+    let times = fields.iter().zip(lookup(shard, found, &fields));
+    let times: Vec<_> =
+        times.map(|(field, old)| Some(old?.1.filter(|_| seen.insert(*field)))).collect();
     let timed = fields.iter().zip(&times).filter(|(_, time)| matches!(time, Some(Some(_))));
     let timed: Vec<&[u8]> = timed.map(|(field, _)| *field).collect();
     if let Some(found) = found {
@@ -354,16 +361,29 @@ fn hpersist<'a>(shard: &mut Shard, call: &mut Call<'a>) -> Result<(), Error> {
 
 /// The values of fields.
 fn values(shard: &Shard, found: Option<FoundKey>, fields: &[&[u8]]) -> Vec<Option<Vec<u8>>> {
-    let entries = found.and_then(|found| shard.entries(&value::HASH, found).ok());
-    fields
-        .iter()
-        .map(|field| entries.and_then(|entries| entries.get(field)).map(<[u8]>::to_vec))
-        .collect()
+    lookup(shard, found, fields).into_iter().map(|field| Some(field?.0.to_vec())).collect()
+}
+
+/// The value and the expiry of each field.
+fn lookup<'s>(
+    shard: &'s Shard,
+    found: Option<FoundKey>,
+    fields: &[&[u8]],
+) -> Vec<Option<FieldValue<'s>>> {
+    let mut values = Vec::with_capacity(fields.len());
+    if let Some(hash) = found.and_then(|found| shard.entries(&value::HASH, found).ok()) {
+        hash.get_each_with_expiry(fields.iter().copied(), |field| {
+            values.push(field);
+            ControlFlow::Continue(())
+        });
+    }
+    values.resize(fields.len(), None);
+    values
 }
 
 /// For commands that delete their fields: a repeated field is null the second time.
 fn null_repeated(fields: &[&[u8]], values: &mut [Option<Vec<u8>>]) {
-    let mut seen = HashSet::new();
+    let mut seen = AHashSet::new();
     for (field, value) in fields.iter().zip(values) {
         if !seen.insert(*field) {
             *value = None;

@@ -57,7 +57,7 @@ fn pfdebug(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let subcommand = call.arg(1)?;
     let key = first_key_at(shard, call, 2)?;
     let found = shard.find(call.db, key, call.now).ok_or(NO_KEY)?;
-    let bytes = sketch_bytes(shard.string(found)?)?;
+    let bytes = &sketch_bytes(shard.string(found)?)?.into_owned()[..];
     let is_dense = sketch::is_dense(bytes);
     if is_keyword(subcommand, "ENCODING") {
         call.reply.simple(if is_dense { "dense" } else { "sparse" });

@@ -7,6 +7,8 @@
 //! To *raise* a register is to set it to at least a value. Sources may be on other shards
 //! (`internal::sources`).
 
+use std::borrow::Cow;
+
 use super::{first_key_at, internal::sources};
 use crate::{
     call::Call,
@@ -91,11 +93,8 @@ const CORRUPTED: Error = Error::Message("INVALIDOBJ Corrupted HLL object detecte
 ///
 /// # Errors
 /// The string is not a HyperLogLog.
-fn sketch_bytes(string: StringRef<'_>) -> Result<&[u8], Error> {
-    match string {
-        StringRef::Whole(bytes) if sketch::is_sketch(bytes) => Ok(bytes),
-        _ => Err(NOT_HLL),
-    }
+fn sketch_bytes(string: StringRef<'_>) -> Result<Cow<'_, [u8]>, Error> {
+    sketch::header(&string).and_then(|_| string.to_short()).ok_or(NOT_HLL)
 }
 
 fn pfadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -105,17 +104,18 @@ fn pfadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let old = shard.find(call.db, key, call.now);
     let (mut sketch, expires_at) = match old {
         Some(found) => {
-            let bytes = sketch_bytes(shard.string(found)?)?;
-            let is_raw = shard.string_encoding(found) == StringEncoding::Raw;
-            if is_raw
-                && sketch::is_dense(bytes)
-                && elements.clone().all(|update| sketch::is_at_least(bytes, update))
-            {
-                // The common case for a large set, which needs no copy.
-                call.reply.integer(0);
+            let string = shard.string(found)?;
+            if let Some(changes) = sketch::dense_changes(&string, elements.clone()) {
+                if !changes.is_empty() {
+                    let ranges: Vec<_> =
+                        changes.iter().map(|(at, bytes)| (*at, &bytes[..])).collect();
+                    shard.set_ranges(call.db, key, old, &ranges)?;
+                    shard.notify(call.db, key, KeyEvent::PFADD);
+                }
+                call.reply.integer(i64::from(!changes.is_empty()));
                 return Ok(());
             }
-            (HllSketch::new(bytes), shard.expiry(found))
+            (HllSketch::new(&sketch_bytes(string)?), shard.expiry(found))
         }
         None => (HllSketch::empty(), None),
     };
@@ -147,11 +147,11 @@ fn pfcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.reply.integer(0);
         return Ok(());
     };
-    let bytes = sketch_bytes(shard.string(found)?)?;
-    let cached = sketch::cached_count(bytes);
+    let string = shard.string(found)?;
+    let cached = sketch::cached_count(&sketch::header(&string).ok_or(NOT_HLL)?);
     let count = match cached {
         Some(count) => count,
-        None => sketch::count(bytes).ok_or(CORRUPTED)?,
+        None => sketch::count(&sketch_bytes(string)?).ok_or(CORRUPTED)?,
     };
     let is_raw = shard.string_encoding(found) == StringEncoding::Raw;
     // `removes_expired` is false while writes are paused. As in Redis, the value also gets the
@@ -172,7 +172,7 @@ fn pfmerge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let (mut sketch, expires_at) = match old {
-        Some(found) => (HllSketch::new(sketch_bytes(shard.string(found)?)?), shard.expiry(found)),
+        Some(found) => (HllSketch::new(&sketch_bytes(shard.string(found)?)?), shard.expiry(found)),
         None => (HllSketch::empty(), None),
     };
     if merged.is_dense {
@@ -216,7 +216,7 @@ impl MergedSketch {
         let mut merged = Self::default();
         for string in strings {
             if let Some(string) = string? {
-                let bytes = sketch_bytes(string)?;
+                let bytes = &*sketch_bytes(string)?;
                 merged.is_dense |= sketch::is_dense(bytes);
                 sketch::merge_into(bytes, &mut merged.registers).ok_or(CORRUPTED)?;
             }

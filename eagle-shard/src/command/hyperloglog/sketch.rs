@@ -9,11 +9,14 @@
 //! stale if its highest bit is set. Dense registers have 6 bits each, starting at the lowest bits
 //! of the first byte. Sparse registers are run-length encoded ([`sparse`]).
 
+use smallvec::SmallVec;
+
 use super::{
     dense,
     estimate::{HllRegisters, REGISTERS, RegisterHistogram, RegisterUpdate},
     sparse::{self, RaiseResult},
 };
+use crate::value::StringRef;
 
 const MAGIC: &[u8; 4] = b"HYLL";
 const ENCODING_AT: usize = 4;
@@ -27,12 +30,40 @@ const SPARSE: u8 = 1;
 /// Set in the last byte of a stale estimate.
 const STALE: u8 = 0x80;
 
-/// Whether a string has a valid HyperLogLog header. Sparse registers may still be corrupted.
-pub(super) fn is_sketch(bytes: &[u8]) -> bool {
-    bytes.len() >= HEADER_BYTES
-        && bytes.starts_with(MAGIC)
-        && (bytes[ENCODING_AT] == SPARSE
-            || bytes[ENCODING_AT] == DENSE && bytes.len() == DENSE_BYTES)
+/// The header of a string, if it is that of a HyperLogLog. Sparse registers may still be corrupted.
+pub(super) fn header(string: &StringRef<'_>) -> Option<[u8; HEADER_BYTES]> {
+    let (header, len) = (string.bytes_at(0), string.len());
+    let is_valid = len >= HEADER_BYTES
+        && header.starts_with(MAGIC)
+        && (header[ENCODING_AT] == SPARSE || is_dense(&header) && len == DENSE_BYTES);
+    is_valid.then_some(header)
+}
+
+/// The bytes that raising registers changes in a string, by ascending offset. `None` unless it is
+/// a dense sketch.
+pub(super) fn dense_changes(
+    string: &StringRef<'_>,
+    updates: impl Iterator<Item = RegisterUpdate>,
+) -> Option<Vec<(usize, [u8; 3])>> {
+    let [.., low, middle, high] = header(string).filter(|header| is_dense(header))?;
+    let mut updates: SmallVec<[RegisterUpdate; 8]> = updates.collect();
+    updates.sort_unstable_by_key(|update| update.register);
+    let mut changes = Vec::new();
+    // Three bytes hold four registers.
+    for group in updates.chunk_by(|one, other| one.register / 4 == other.register / 4) {
+        let at = HEADER_BYTES + group[0].register / 4 * 3;
+        let old = u32::from_le_bytes(string.bytes_at(at));
+        let new = group.iter().fold(old, |bits, update| {
+            let shift = update.register % 4 * REGISTER_BITS;
+            bits + (u32::from(update.value).saturating_sub(bits >> shift & 0x3f) << shift)
+        });
+        let [bytes @ .., _] = new.to_le_bytes();
+        changes.extend((new != old).then_some((at, bytes)));
+    }
+    if !changes.is_empty() && high & STALE == 0 {
+        changes.insert(0, (HEADER_BYTES - 3, [low, middle, high | STALE]));
+    }
+    Some(changes)
 }
 
 pub(super) fn is_dense(bytes: &[u8]) -> bool {
@@ -91,7 +122,7 @@ pub(super) fn for_each(bytes: &[u8], mut visit: impl FnMut(usize, usize, u8)) ->
 }
 
 /// Whether this register of a dense sketch already has at least this value.
-pub(super) fn is_at_least(dense: &[u8], update: RegisterUpdate) -> bool {
+fn is_at_least(dense: &[u8], update: RegisterUpdate) -> bool {
     let (index, shift) = register_position(update.register);
     let pair = u16::from_le_bytes([dense[index], dense.get(index + 1).copied().unwrap_or(0)]);
     (pair >> shift & 0x3f) as u8 >= update.value
@@ -117,7 +148,7 @@ impl HllSketch {
         Self(bytes)
     }
 
-    /// Copies a string for which [`is_sketch`] holds.
+    /// Copies a string that has a valid [`header`].
     pub(super) fn new(bytes: &[u8]) -> Self {
         Self(bytes.to_vec())
     }
@@ -207,7 +238,7 @@ mod tests {
         assert_eq!(sketch.raise(RegisterUpdate { register: 100, value: 1 }, 21), Some(true));
         assert!(!is_dense(sketch.bytes()));
         assert_eq!(sketch.raise(RegisterUpdate { register: 200, value: 1 }, 21), Some(true));
-        assert!(is_dense(sketch.bytes()) && is_sketch(sketch.bytes()));
+        assert!(is_dense(sketch.bytes()) && header(&StringRef::Whole(sketch.bytes())).is_some());
         let mut sketch = HllSketch::empty();
         assert_eq!(
             sketch.raise(RegisterUpdate { register: REGISTERS - 1, value: 33 }, 3000),

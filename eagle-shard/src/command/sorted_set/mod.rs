@@ -392,11 +392,16 @@ fn zmscore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let set = open_sorted_set(shard, call, key)?;
     let reply = &mut call.reply;
     reply.array(call.args.len() - 2);
-    for member in call.args.from(2).iter() {
-        match set.and_then(|set| set.get(member)) {
-            Some(score) => reply.double(decode_score(score)),
-            None => reply.null(),
-        }
+    let members = call.args.from(2).iter();
+    match set {
+        Some(set) => set.get_each(members, |score| {
+            match score {
+                Some(score) => reply.double(decode_score(score)),
+                None => reply.null(),
+            }
+            reply.break_if_truncated()
+        }),
+        None => members.for_each(|_| reply.null()),
     }
     Ok(())
 }

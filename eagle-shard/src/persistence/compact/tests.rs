@@ -161,6 +161,7 @@ fn collection_can_be_evicted_between_its_elements() {
     // Large hashes share extents with their elements, so an evicting walk finds elements of hashes
     // that it has just evicted.
     let mut shard = shard(false);
+    shard.config.packed_limits.hash.entries_max = 2;
     let policy = Some(crate::EvictPolicy { volatile: false, order: crate::EvictionOrder::Random });
     shard.set_eviction(crate::EvictionConfig { policy, ..crate::EvictionConfig::default() });
     for number in 0..2_000 {

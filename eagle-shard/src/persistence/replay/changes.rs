@@ -163,5 +163,7 @@ impl Shard {
 /// The id of a head or base; `None` for any other record.
 pub(super) fn head_id(log: &Log, offset: PoolOffset) -> Option<CollectionId> {
     let record = log.read(offset);
-    record.id().filter(|_| matches!(record.kind(), RecordKind::Head | RecordKind::Packed))
+    record.id().filter(|_| {
+        matches!(record.kind(), RecordKind::Head | RecordKind::Packed | RecordKind::String)
+    })
 }

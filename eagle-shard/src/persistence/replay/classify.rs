@@ -9,18 +9,22 @@
 //! and records are later served without checks. So everything that commands rely on is validated
 //! here: types, ids, packed encodings and lengths.
 
-use eagle_pmem::{CollectionId, Record, RecordKind, WalkedRecord, layout::SEQUENCE_OR_VERSION_MAX};
+use eagle_pmem::{
+    CollectionId, FORMAT_VERSION_BASE, Record, RecordKind, WalkedRecord,
+    layout::SEQUENCE_OR_VERSION_MAX,
+};
 
 use super::{RecordOwner, ReplayError, ReplayedRecord};
 use crate::{
     dash::HashedKey,
+    keyspace::EXTENDED_TYPES_VERSION,
     persistence::tombstones::{self, SHARED_TAG},
     value::{
         StringEncoding, ValueType, is_collection_head,
         large::{self, ChunkId},
         order::ElementOrder,
         packed::PackedView,
-        patch,
+        patch::{self, LEVELS_VERSION, split::is_split},
     },
 };
 
@@ -56,6 +60,7 @@ pub(super) fn classify(
                 hint: None,
                 value_type: None,
                 is_head: false,
+                format_version: FORMAT_VERSION_BASE,
                 expiry: None,
             })
         } else {
@@ -77,7 +82,7 @@ pub(super) fn classify(
     } else {
         Some(ValueType::from_record(record).ok_or(invalid("an unknown value type"))?)
     };
-    let is_head = kind == RecordKind::Head;
+    let is_head = kind == RecordKind::Head || is_split(record);
     Ok(ReplayedRecord {
         offset,
         version,
@@ -86,8 +91,21 @@ pub(super) fn classify(
         hint: None,
         value_type,
         is_head,
+        format_version: format_version(record, value_type),
         expiry: record.expiry(),
     })
+}
+
+/// The format version that a valid record needs.
+fn format_version(record: Record<'_>, value_type: Option<ValueType>) -> u32 {
+    match record.kind() {
+        _ if is_split(record) => LEVELS_VERSION,
+        RecordKind::Patch if patch::level_of(record) != 1 => LEVELS_VERSION,
+        RecordKind::Chunk if record.tag() > 1 => LEVELS_VERSION,
+        RecordKind::Packed if PackedView::new(record.value()).has_long_items() => LEVELS_VERSION,
+        _ if value_type.is_some_and(ValueType::is_extended) => EXTENDED_TYPES_VERSION,
+        _ => FORMAT_VERSION_BASE,
+    }
 }
 
 /// The owner and key hash of a record of this kind; for a tombstone, the kind of the deleted
@@ -124,21 +142,24 @@ const fn has_tombstones(kind: RecordKind) -> bool {
 /// Describes what is wrong with a record other than a tombstone, if anything.
 fn find_defect(record: Record<'_>) -> Option<&'static str> {
     let reason = match record.kind() {
-        RecordKind::String if record.id().is_some() => "a string and the id of a collection",
+        RecordKind::String if record.id().is_some() && !is_split(record) => {
+            "a string and the id of a collection"
+        }
         RecordKind::String if StringEncoding::from_byte(record.tag()).is_none() => {
             "a string in an unknown encoding"
         }
         RecordKind::Packed if ValueType::from_record(record).is_none() => "an unknown value type",
         RecordKind::Packed
-            if !PackedView::is_valid(
-                record.value(),
-                ValueType::from_record(record)?.items_per_entry(),
-            ) =>
+            if !is_split(record)
+                && !PackedView::is_valid(
+                    record.value(),
+                    ValueType::from_record(record)?.items_per_entry(),
+                ) =>
         {
             "an invalid packed collection"
         }
         RecordKind::Patch if record.expiry().is_some() => "a patch that expires",
-        RecordKind::Patch if !patch::is_valid(record.value()) => "an invalid patch",
+        RecordKind::Patch if !patch::is_valid(record) => "an invalid patch",
         RecordKind::Head if record.id().is_none() => "a head and no id",
         RecordKind::Head if is_collection_head(record) && !record.value().is_empty() => {
             "a head with a value"

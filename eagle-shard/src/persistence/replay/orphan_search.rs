@@ -203,8 +203,8 @@ impl Shard {
                 self.patches.collect_candidates(id, &mut candidates);
                 candidates.retain(|offset| self.log.fetch_ahead(*offset).is_none());
                 if candidates.is_empty() {
-                    let patch = self.patches.remove(&self.log, id);
-                    patch.into_iter().for_each(|offset| self.log.mark_dead(offset));
+                    let levels = self.patches.remove(&self.log, id);
+                    levels.iter_from(0).for_each(|offset| self.log.mark_dead(offset));
                 } else if !candidates.iter().any(|offset| self.log.is_record_unreadable(*offset)) {
                     break;
                 }

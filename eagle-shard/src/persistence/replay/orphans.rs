@@ -22,7 +22,10 @@ use crate::{
     keyspace::{flush::LazyFreeItem, offset_of},
     persistence::file_order::{KEY_BYTES, VALUE_BYTES, in_read_order, read_ahead_unsorted},
     shard::Shard,
-    value::{ValueType, is_collection_head},
+    value::{
+        ValueType, is_collection_head,
+        patch::{base_id, split::is_split},
+    },
 };
 
 /// The number of patches that are read ahead together.
@@ -108,7 +111,11 @@ impl Shard {
         for (db, database) in self.databases.iter().enumerate().filter(|_| scans_index) {
             let wanted = || database.key_index.iter().filter(|(_, entry)| is_wanted(*entry));
             for (_, entry) in in_read_order(log, (database.key_index.len(), KEY_BYTES), wanted) {
-                self.add_head(&mut heads, (db, entry), replay);
+                // Bases share the tag of large strings. Those of the checkpoint are no orphans.
+                let base = base_id(log.read(offset_of(entry))).zip(changes);
+                if base.is_none_or(|(id, changes)| changes.has_no_checkpointed_head(id)) {
+                    self.add_head(&mut heads, (db, entry), replay);
+                }
             }
         }
         for offset in changes.into_iter().flat_map(ValueChanges::replayed_heads) {
@@ -137,12 +144,13 @@ impl Shard {
             // With tiering there may be no memory for all bases. Only damage duplicates one.
             RecordKind::Packed
                 if self.log.is_tiered()
+                    && !is_split(head)
                     && replay.scan.report().damage.is_empty()
                     && !self.patches.may_contain(id) =>
             {
                 return;
             }
-            RecordKind::Packed => &mut found.bases,
+            RecordKind::Packed | RecordKind::String => &mut found.bases,
             _ if is_collection_head(head) => &mut found.collections,
             _ => &mut found.strings,
         };
@@ -178,8 +186,7 @@ impl Shard {
         // A base with an older id was only moved, and its patch may be anywhere on the disk.
         let is_new = |id: CollectionId| changes.is_none_or(|changes| changes.is_new(id));
         take_incomplete(log, (&mut heads.bases, VALUE_BYTES), incomplete, is_new, |entry| {
-            let items_per_entry = ValueType::from_entry(log, entry).items_per_entry();
-            patches.matches_base(log, log.read(offset_of(entry)), items_per_entry)
+            patches.matches_base(log, log.read(offset_of(entry)))
         });
     }
 
@@ -197,7 +204,8 @@ impl Shard {
             candidates.clear();
             batch.iter().for_each(|id| self.patches.collect_candidates(*id, &mut candidates));
             read_ahead_unsorted(&self.log, &mut candidates, KEY_BYTES);
-            let removed = batch.iter().filter_map(|id| self.patches.remove(&self.log, *id));
+            let removed =
+                batch.iter().flat_map(|id| self.patches.remove(&self.log, *id).iter_from(0));
             dead.extend(removed.map(PoolOffset::raw));
         }
         if !dead.is_empty() {

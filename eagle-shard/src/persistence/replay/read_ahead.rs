@@ -37,8 +37,7 @@ impl Shard {
                 }
             }
             (RecordOwner::LargeString(ChunkId { id, index, .. }), _) => {
-                let both = [ChunkId::chunk(id, index), ChunkId::patch(id, index)];
-                offsets.extend(both.into_iter().filter_map(|at| self.large_strings.offset(at)));
+                offsets.extend(self.large_strings.levels(id, index).iter_from(0));
             }
             (RecordOwner::Patches(id), _) => self.patches.collect_candidates(id, offsets),
             (RecordOwner::SharedTombstone, _) => {

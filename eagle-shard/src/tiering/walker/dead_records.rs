@@ -13,11 +13,14 @@
 
 use std::collections::BTreeMap;
 
-use eagle_pmem::{ExtentId, Log, PoolOffset, RecordKind};
+use eagle_pmem::{ExtentId, Log, PoolOffset};
 use smallvec::SmallVec;
 
 use super::Availability;
-use crate::{shard::Shard, value::ValueType};
+use crate::{
+    shard::Shard,
+    value::{ValueType, patch::base_id},
+};
 
 /// The extents whose records a slice works on.
 const EXTENTS_PER_SLICE: usize = 32;
@@ -158,10 +161,7 @@ impl Shard {
     /// whether it did.
     pub(crate) fn defer_cold_owner(&mut self, offset: PoolOffset) -> bool {
         let is_deferred = self.log.has_cold_data()
-            && self
-                .log
-                .try_read(offset)
-                .is_none_or(|record| record.kind() == RecordKind::Packed && record.id().is_some());
+            && self.log.try_read(offset).is_none_or(|record| base_id(record).is_some());
         if is_deferred {
             self.lazy_free.cold.push(&self.log, offset, true);
         }

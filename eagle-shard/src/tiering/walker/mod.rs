@@ -17,10 +17,14 @@ pub(crate) mod dead_records;
 mod expiry;
 mod splits;
 
-use eagle_pmem::{ExtentId, Log, PoolOffset, RecordKind};
+use eagle_pmem::{ExtentId, Log, PoolOffset};
 
 use self::{expiry::ExtentExpiries, splits::PostponedSplits};
-use crate::{call::UnixMs, shard::Shard, value::patch::PatchTable};
+use crate::{
+    call::UnixMs,
+    shard::Shard,
+    value::patch::{PatchTable, base_id},
+};
 
 /// Unused load allowance is kept for this long, in milliseconds: two ticks of an idle core.
 const CREDIT_MS_MAX: u64 = 200;
@@ -54,14 +58,14 @@ impl Availability {
         Self::Pending
     }
 
-    /// The same for all that removing a key reads: its record, and its *patch* (the record of
-    /// recent changes to a small collection).
+    /// The same for all that removing a key reads: its record, and the body and the patches
+    /// of its value.
     pub(crate) fn fetch_with_patch(log: &Log, patches: &PatchTable, offset: PoolOffset) -> Self {
         if !log.has_cold_data() {
             return Self::Ready;
         }
         let Some(record) = log.try_read(offset) else { return Self::fetch(log, offset) };
-        match record.id().filter(|_| record.kind() == RecordKind::Packed) {
+        match base_id(record) {
             Some(id) => patches.fetch_ahead(log, id),
             None => Self::Ready,
         }

@@ -14,7 +14,10 @@ use ahash::AHashSet;
 use eagle_pmem::{Log, Record};
 use smallvec::SmallVec;
 
-use super::timed::{EXPIRY_PREFIX_BYTES, expiry_key, parse_expiry};
+use super::{
+    BULK_ITEMS_MIN, IndexedEntries,
+    timed::{EXPIRY_PREFIX_BYTES, expiry_key, parse_expiry},
+};
 use crate::{
     call::UnixMs,
     dash::DashCursor,
@@ -36,6 +39,9 @@ pub(super) const RANDOM_PICKS_MAX: usize = 64;
 /// An item and its value.
 pub type EntryRef<'a> = (&'a [u8], &'a [u8]);
 
+/// The value of a field, and when it expires.
+pub(crate) type FieldValue<'a> = (&'a [u8], Option<UnixMs>);
+
 /// A read-only view of a stored collection.
 #[derive(Clone, Copy)]
 pub struct CollectionView<'a> {
@@ -52,7 +58,7 @@ pub struct CollectionView<'a> {
 pub(super) enum CollectionRepr<'a> {
     /// In one record.
     Packed(PackedView<'a>),
-    /// In one record, plus a patch record with its recent changes.
+    /// In one record, plus patch records with its recent changes.
     Patched(PatchedView<'a>),
     /// In one record per entry.
     Large(&'a ElementTable, &'a Log),
@@ -327,13 +333,20 @@ impl<'a> CollectionView<'a> {
 
     /// When a field expires. `None` without such a field, `Some(None)` if it never does.
     pub(crate) fn field_expiry(&self, field: &[u8]) -> Option<Option<UnixMs>> {
-        let (value, has_expiry_prefix) = self.find(field)?;
-        self.visible_value(value, has_expiry_prefix)?;
-        Some(if has_expiry_prefix && self.visible_at.is_some() {
-            parse_expiry(value)
-        } else {
-            None
-        })
+        self.visible_field(self.find(field)?).map(|field| field.1)
+    }
+
+    /// The value and the expiry of a result of [`Self::find`]; `None` if it has expired.
+    #[inline]
+    fn visible_field(
+        &self,
+        (value, has_expiry_prefix): (&'a [u8], bool),
+    ) -> Option<FieldValue<'a>> {
+        let has_expiry = has_expiry_prefix && self.visible_at.is_some();
+        Some((
+            self.visible_value(value, has_expiry_prefix)?,
+            has_expiry.then(|| parse_expiry(value)).flatten(),
+        ))
     }
 
     /// The stored value of an item, and whether it may have an expiry prefix.
@@ -376,6 +389,23 @@ impl<'a> CollectionView<'a> {
         items: impl Iterator<Item = &'f [u8]> + Clone,
         mut emit: impl FnMut(Option<&'a [u8]>) -> ControlFlow<()>,
     ) {
+        self.get_each_with_expiry(items, |field| emit(field.map(|field| field.0)));
+    }
+
+    /// The same with their expiry times.
+    pub(crate) fn get_each_with_expiry<'f>(
+        &self,
+        items: impl Iterator<Item = &'f [u8]> + Clone,
+        mut emit: impl FnMut(Option<FieldValue<'a>>) -> ControlFlow<()>,
+    ) {
+        let is_bulk = !self.is_multi_record()
+            && !self.has_integers()
+            && items.clone().nth(BULK_ITEMS_MIN - 1).is_some();
+        let indexed = is_bulk.then(|| {
+            let mut indexed = IndexedEntries::new(Self { visible_at: None, ..*self }.len());
+            self.packed_entries().for_each(|entry| indexed.insert(entry));
+            indexed
+        });
         let mut ahead = items.clone();
         for (nth, item) in items.enumerate() {
             if let CollectionRepr::Large(elements, log) = self.repr
@@ -383,9 +413,22 @@ impl<'a> CollectionView<'a> {
             {
                 elements.prefetch(log, &mut ahead);
             }
-            if emit(self.get(item)).is_break() {
+            let found = match &indexed {
+                Some(indexed) => indexed.get(item).map(|value| (value, true)),
+                None => self.find(item),
+            };
+            if emit(found.and_then(|found| self.visible_field(found))).is_break() {
                 return;
             }
+        }
+    }
+
+    /// Whether the items are packed as integers.
+    pub(super) fn has_integers(&self) -> bool {
+        match self.repr {
+            CollectionRepr::Packed(packed) => packed.has_integers(),
+            CollectionRepr::Patched(patched) => patched.has_integers(),
+            CollectionRepr::Large(..) => false,
         }
     }
 
@@ -471,12 +514,7 @@ impl<'a> CollectionView<'a> {
     /// Passes a random entry, chosen about uniformly, to `emit`.
     pub fn random<T>(&self, rng: &mut fastrand::Rng, emit: impl FnOnce(EntryRef<'_>) -> T) -> T {
         let entry = self.random_entry(rng);
-        let has_integers = match self.repr {
-            CollectionRepr::Packed(packed) => packed.has_integers(),
-            CollectionRepr::Patched(patched) => patched.has_integers(),
-            CollectionRepr::Large(..) => false,
-        };
-        if has_integers {
+        if self.has_integers() {
             return emit((itoa::Buffer::new().format(integer::decode(entry.0)).as_bytes(), &[]));
         }
         emit(entry)
@@ -538,7 +576,7 @@ impl<'a> CollectionView<'a> {
 }
 
 /// Groups packed items into entries.
-fn entries<'a>(
+pub(super) fn entries<'a>(
     mut items: impl Iterator<Item = &'a [u8]>,
     items_per_entry: usize,
 ) -> impl Iterator<Item = EntryRef<'a>> {

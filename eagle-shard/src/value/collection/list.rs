@@ -7,7 +7,7 @@
 //! Every change is a splice: a range of items is replaced by other items.
 //!
 //! ```text
-//!  packed (one record), up to 16 KiB ─▶ rewritten, or above 1 KiB a patch record with the changes
+//!  packed (one record), up to 16 KiB ─▶ rewritten, or a patch record with the change
 //!  large ─▶ nodes of up to 64 items (`large`)
 //! ```
 //!
@@ -38,6 +38,9 @@ pub(crate) mod pop;
 
 /// Maximum size of a packed list in bytes.
 const PACKED_BYTES_MAX: usize = 16 << 10;
+
+/// Maximum number of ranges that a patch removes, since each one copies the patch.
+const PATCH_RANGES_MAX: usize = 16;
 
 /// A range of items and its replacement.
 pub(in crate::value) struct ListSplice<'i> {
@@ -86,7 +89,7 @@ impl Shard {
                 self.record_access(db, found);
                 return self.splice_elements(id, &splice).map(|()| len);
             }
-            if self.patch_list(db, key, found, &splice)? {
+            if self.patch_list(db, key, found, std::slice::from_ref(&splice.range), items)? {
                 return Ok(len);
             }
         }
@@ -155,6 +158,10 @@ impl Shard {
                 self.splice_list(db, key, Some(found), range.clone(), &[]).map(drop)
             });
         };
+        if ranges.len() <= PATCH_RANGES_MAX && self.patch_list(db, key, found, ranges, &[])? {
+            return Ok(());
+        }
+        let list = self.entries(&LIST, found)?;
         // The items between them are rewritten.
         let (all, mut kept, mut index) = (first.start..last.end, Vec::new(), first.start);
         list.for_each_list_item(index, false, |item| {
@@ -168,29 +175,32 @@ impl Shard {
         self.splice_list(db, key, Some(found), all, &kept).map(drop)
     }
 
-    /// Splices with a patch. Returns false, with nothing changed, if a full rewrite is needed.
+    /// Replaces each of these ascending ranges with `items`, by a patch.
+    /// Returns false, with nothing changed, if a full rewrite is needed.
     fn patch_list(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
         found: FoundKey,
-        splice: &ListSplice<'_>,
+        ranges: &[Range<usize>],
+        items: &[&[u8]],
     ) -> Result<bool, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
         let is_patch = self.load_patch(found, &mut builder).is_some_and(|base| {
-            let len = builder.patched(base).len() + splice.items.len() - splice.range.len();
-            let bytes: usize = splice.items.iter().map(|item| item.len() + 5).sum();
-            if len > packed::ITEMS_MAX
-                || base.bytes_len() + builder.bytes_len() + bytes > PACKED_BYTES_MAX
-            {
-                return false;
-            }
-            builder.splice(base, splice.range.start, splice.range.len(), splice.items);
-            !builder.is_too_large(base)
+            let bytes: usize = items.iter().map(|item| item.len() + 5).sum();
+            ranges.iter().rev().all(|range| {
+                let len = builder.patched(base).len() + items.len() - range.len();
+                let fits = len <= packed::ITEMS_MAX
+                    && base.bytes_len() + builder.bytes_len() + bytes <= PACKED_BYTES_MAX;
+                if fits {
+                    builder.splice(range.start, range.len(), items);
+                }
+                fits
+            })
         });
         let done = match is_patch {
             // It takes less space in the end.
-            true if splice.items.is_empty() => {
+            true if items.is_empty() => {
                 self.put_patch(db, key, found, &mut builder, Self::reserve_with_headroom)
             }
             true => self.put_patch(db, key, found, &mut builder, Self::reserve_space),

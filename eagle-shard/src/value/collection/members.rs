@@ -13,9 +13,11 @@
 //!
 //! The results of `OBJECT ENCODING` match those of Redis 7.2.
 
+use super::{BULK_ITEMS_MIN, pack_in_bulk};
 use crate::value::{
     PackedLimits,
     integer::{self, PackedInt},
+    order::ElementOrder,
     packed::{self, PackedEditor, PackedView},
     patch::PatchBuilder,
 };
@@ -54,6 +56,11 @@ pub(super) fn pack<'m>(
     if !limits.allows_members(count, editor.packed().has_integers()) {
         return false;
     }
+    if count >= BULK_ITEMS_MIN
+        && let Some(fits) = pack_many(editor, limits, members.clone())
+    {
+        return fits;
+    }
     for member in members {
         let packed = editor.packed();
         // 1: each entry of a set is one item.
@@ -78,6 +85,23 @@ pub(super) fn pack<'m>(
         editor.push(member);
     }
     true
+}
+
+/// The same in one pass. `None`, with nothing changed, if a member does not suit the encoding.
+fn pack_many<'m>(
+    editor: &mut PackedEditor,
+    limits: &PackedLimits,
+    members: impl Iterator<Item = &'m [u8]> + Clone,
+) -> Option<bool> {
+    let (layout, len) = ((1, ElementOrder::None), editor.packed().len());
+    if editor.packed().has_integers() {
+        let integers: Vec<_> = members.map(PackedInt::parse).collect::<Option<_>>()?;
+        let entries = integers.iter().map(|integer| (integer.item(), &[][..]));
+        return Some(pack_in_bulk(editor, layout, limits.integers_max.max(len), entries));
+    }
+    let are_short = members.clone().all(|member| member.len() <= limits.item_bytes_max);
+    let entries = members.map(|member| (member, &[][..]));
+    are_short.then(|| pack_in_bulk(editor, layout, limits.entries_max.max(len), entries))
 }
 
 /// Converts packed integers to strings. Returns false, leaving the set in an unspecified state, if
@@ -115,13 +139,13 @@ pub(super) fn patch<'m>(
         if has_integers {
             let integer = PackedInt::parse(member).filter(|_| limits.allows_integer(len))?;
             // Inserts at the end, and removes nothing.
-            builder.splice(base, len, 0, &[integer.item()]);
+            builder.splice(len, 0, &[integer.item()]);
         } else if limits.allows_text(member, len, base.bytes_len() + builder.bytes_len()) {
-            builder.splice(base, len, 0, &[member]);
+            builder.splice(len, 0, &[member]);
         } else {
             return None;
         }
-        if builder.is_too_large(base) {
+        if builder.is_too_large() {
             return None;
         }
     }

@@ -11,8 +11,9 @@ use std::{cmp::Ordering, ops::ControlFlow};
 use eagle_pmem::PoolOffset;
 
 use super::{
+    BULK_ITEMS_MIN,
     entries::{CollectionRepr, CollectionView, EntryRef},
-    timed::EXPIRY_PREFIX_BYTES,
+    longest_item, pack_in_bulk,
 };
 use crate::keyspace::prefetch::PrefetchIter;
 use crate::value::{
@@ -33,22 +34,20 @@ impl PackedLimits {
         items: usize,
         bytes: usize,
     ) -> bool {
-        // The values of the other orders are short.
-        let value_len = if order == ElementOrder::Expiry {
-            entry.1.len().saturating_sub(EXPIRY_PREFIX_BYTES)
-        } else {
-            0
-        };
-        entry.0.len().max(value_len) <= self.item_bytes_max
+        longest_item(order, entry) <= self.item_bytes_max
             && items + 2 <= self.entries_max.saturating_mul(2).min(packed::ITEMS_MAX)
-            && bytes + entry.0.len() + value_len + 16 <= packed::BYTES_MAX
+            && bytes + entry.0.len() + entry.1.len() + 16 <= packed::BYTES_MAX
     }
 }
 
-/// An entry in packed form, where zero has no sign, as in Redis.
-fn packed_entry(order: ElementOrder, entry: EntryRef<'_>) -> EntryRef<'_> {
+/// An entry in packed form, where zero has no sign, as in Redis unless it has long items.
+pub(super) fn packed_entry(
+    order: ElementOrder,
+    has_long_items: bool,
+    entry: EntryRef<'_>,
+) -> EntryRef<'_> {
     let is_zero = order == ElementOrder::Score && decode_score(entry.1) == 0.0;
-    if is_zero { (entry.0, &[0]) } else { entry }
+    if is_zero && !has_long_items { (entry.0, &[0]) } else { entry }
 }
 
 /// Whether an entry sorts before another.
@@ -62,13 +61,16 @@ fn is_before(order: ElementOrder, entry: EntryRef<'_>, other: EntryRef<'_>) -> b
 fn insertion_index<'a>(
     order: ElementOrder,
     mut items: impl Iterator<Item = &'a [u8]> + Clone,
-    len: usize,
+    (len, is_new): (usize, bool),
     entry: EntryRef<'_>,
 ) -> usize {
-    // Scores are often times, and skipping to the last entry is cheaper than decoding them all.
-    let mut last = items.clone().skip(len.saturating_sub(2));
-    if last.next().zip(last.next()).is_none_or(|last| is_before(order, last, entry)) {
-        return len;
+    // The score of a new entry is often a time, and skipping to the last entry is cheaper than
+    // decoding them all.
+    if is_new {
+        let mut last = items.clone().skip(len.saturating_sub(2));
+        if last.next().zip(last.next()).is_none_or(|last| is_before(order, last, entry)) {
+            return len;
+        }
     }
     let mut index = 0;
     while items.next().zip(items.next()).is_some_and(|other| is_before(order, other, entry)) {
@@ -88,8 +90,13 @@ pub(super) fn pack<'p>(
     if entries.clone().count() > limits.entries_max {
         return false;
     }
-    for entry in entries.map(|entry| packed_entry(order, entry)) {
-        if let Some(span) = editor.packed().find(entry.0, 2) {
+    if entries.clone().count() >= BULK_ITEMS_MIN {
+        return entries.clone().all(|entry| longest_item(order, entry) <= limits.item_bytes_max)
+            && pack_in_bulk(editor, (2, order), limits.entries_max, entries);
+    }
+    for entry in entries {
+        let old = editor.packed().find(entry.0, 2);
+        if let Some(span) = old {
             editor.remove(span, 2);
         }
         let packed = editor.packed();
@@ -97,7 +104,7 @@ pub(super) fn pack<'p>(
             return false;
         }
         let mut items = packed.items();
-        items.advance(insertion_index(order, items.clone(), packed.len(), entry));
+        items.advance(insertion_index(order, items.clone(), (packed.len(), old.is_none()), entry));
         let at = items.at();
         editor.splice_items(at, 0, &[entry.0, entry.1]);
     }
@@ -117,9 +124,10 @@ pub(super) fn patch<'p>(
         return None;
     }
     let before = builder.patched(base).len();
-    for entry in entries.map(|entry| packed_entry(order, entry)) {
-        if let Some((number, _)) = builder.patched(base).find(entry.0, 2) {
-            builder.splice(base, number, 2, &[]);
+    for entry in entries.map(|entry| packed_entry(order, base.has_long_items(), entry)) {
+        let old = builder.patched(base).find(entry.0, 2).map(|found| found.0);
+        if let Some(number) = old {
+            builder.splice(number, 2, &[]);
         }
         let patched = builder.patched(base);
         if !limits.allows_ranked(
@@ -130,9 +138,9 @@ pub(super) fn patch<'p>(
         ) {
             return None;
         }
-        let number = insertion_index(order, patched.items(), patched.len(), entry);
-        builder.splice(base, number, 0, &[entry.0, entry.1]);
-        if builder.is_too_large(base) {
+        let number = insertion_index(order, patched.items(), (patched.len(), old.is_none()), entry);
+        builder.splice(number, 0, &[entry.0, entry.1]);
+        if builder.is_too_large() {
             return None;
         }
     }

@@ -19,7 +19,7 @@ use eagle_pmem::{PoolOffset, RecordKind, layout::record_bytes_max};
 use smallvec::SmallVec;
 
 pub(crate) use self::schedule::FieldExpirySchedule;
-use super::{CollectionView, EntryRef, tombstones_bytes_max};
+use super::{CollectionView, EntryRef, RewriteBase, tombstones_bytes_max};
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     dash::HashedKey,
@@ -179,30 +179,35 @@ impl Shard {
         old: Option<FoundKey>,
         fields: &[(&[u8], &[u8], Option<UnixMs>)],
     ) -> Result<usize, Error> {
-        let changed = fields
-            .iter()
-            .map(|(field, value, time)| (field.to_vec(), with_expiry_prefix(value, *time)));
+        let mut values = Vec::with_capacity(
+            fields.iter().map(|field| EXPIRY_PREFIX_BYTES + field.1.len()).sum(),
+        );
+        for (_, value, time) in fields {
+            values.extend_from_slice(&time.unwrap_or(UnixMs::MAX).0.to_le_bytes());
+            values.extend_from_slice(value);
+        }
+        let changed = fields.iter().scan(&values[..], |rest, (field, value, _)| {
+            Some((*field, rest.split_off(..EXPIRY_PREFIX_BYTES + value.len())?))
+        });
         let plain = old.filter(|found| !Self::is_expiring_hash(*found));
         let id = plain.and_then(|found| large_collection_id(self.record(found)));
         let added = if let (Some(found), None) = (plain, id) {
-            // A packed hash is rewritten with expiry prefixes, from an empty base (`None`) and with
-            // the key's own expiry.
+            // A packed hash is rewritten with expiry prefixes, and with the key's own expiry.
             let mut all: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
             let hash = self.entries(&HASH, found)?;
             hash.for_each(|(field, value)| {
                 all.push((field.to_vec(), with_expiry_prefix(value, None)));
             });
             let (before, expiry) = (all.len(), self.expiry(found));
-            all.extend(changed);
-            self.rewrite_with_entries(&EXPIRING_HASH, (db, key), old, (None, expiry), pairs(&all))?
+            let (base, all) = (RewriteBase::Encoding(found), pairs(&all).chain(changed));
+            self.rewrite_with_entries(&EXPIRING_HASH, (db, key), old, (base, expiry), all)?
                 .saturating_sub(before)
         } else {
-            let changed: Vec<_> = changed.collect();
             let old = match plain {
                 Some(found) => Some(self.convert_to_expiring_hash(db, key, found)?),
                 None => old,
             };
-            self.put_entries(&EXPIRING_HASH, db, key, old, pairs(&changed))?
+            self.put_entries(&EXPIRING_HASH, db, key, old, changed)?
         };
         self.schedule_field_expiry(db, key, fields.iter().filter_map(|(.., time)| *time));
         Ok(added)
@@ -223,7 +228,7 @@ impl Shard {
             .iter()
             .map(|(field, value, time)| (field.clone(), with_expiry_prefix(value, *time)))
             .collect();
-        self.rewrite_with_entries(&EXPIRING_HASH, (db, key), old, (None, None), pairs(&all))?;
+        self.replace_entries(&EXPIRING_HASH, db, key, old, pairs(&all))?;
         self.schedule_field_expiry(db, key, fields.iter().filter_map(|(.., time)| *time));
         Ok(())
     }

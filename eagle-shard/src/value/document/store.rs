@@ -422,8 +422,8 @@ impl Shard {
             let mut edits = edits.iter().rev();
             builder.patched(base).len() + inserted <= packed::ITEMS_MAX
                 && edits.all(|(removed, inserted)| {
-                    builder.splice(base, removed.start, removed.len(), &inserted);
-                    !builder.is_too_large(base)
+                    builder.splice(removed.start, removed.len(), &inserted);
+                    !builder.is_too_large()
                 })
         });
         let done = if is_patch {

@@ -77,7 +77,7 @@ impl Shard {
             ValueType::Collection(_) => {
                 self.collections.find(self.log.try_read(offset_of(entry))?.id()?)
             }
-            ValueType::String | ValueType::LargeString => None,
+            ValueType::String | ValueType::SplitString | ValueType::LargeString => None,
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Writes to large strings, which are stored as a *head* record with the key and 64 KiB chunks. A
-//! write replaces whole chunks or, if it is small, only a chunk's *patch* record of recent changes.
+//! write replaces whole chunks or, if it is small, adds a *patch* record to a chunk.
 //!
 //! A *hole* is a chunk without a record, which reads as zeros. A *group* of records is atomic with
 //! respect to a crash. Reserving log space may run compaction, which moves records, so a key is
@@ -11,16 +11,22 @@ use eagle_pmem::{
 use smallvec::SmallVec;
 
 use super::{
-    CHUNK_BYTES, CHUNK_KEY_BYTES, ChunkId, HEAD_VALUE_BYTES, HOLE, PATCH_TAG, hash_chunk, id_of,
+    CHUNK_BYTES, CHUNK_KEY_BYTES, ChunkId, HEAD_VALUE_BYTES, HOLE, hash_chunk, id_of,
     large_string_bytes_max,
-    patch::{ChunkPatch, apply},
 };
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::{FoundKey, NewValue, flush::LazyFreeItem},
     shard::Shard,
-    value::{StringEncoding, ValueType, string::splice_value},
+    value::{
+        StringEncoding, ValueType,
+        patch::{
+            LEVELS, LevelOffsets,
+            ranges::{PatchedChunk, apply},
+        },
+        string::splice_value,
+    },
 };
 
 /// A removed string with more chunks and patches than this is freed in the background.
@@ -32,14 +38,17 @@ struct ChunkWrite<'a> {
     index: usize,
     /// Offsets in the chunk, and their new bytes.
     ranges: SmallVec<[(usize, &'a [u8]); 2]>,
-    /// The new patch that holds the writes. `None` if the chunk is written whole.
-    patch: Option<Vec<u8>>,
+    /// The level and the patch that hold the writes. `None` if the chunk is written whole.
+    patch: Option<(usize, Vec<u8>)>,
 }
 
 impl ChunkWrite<'_> {
     /// Its maximum size in the log.
     fn bytes_max(&self) -> usize {
-        record_bytes_max(CHUNK_KEY_BYTES, self.patch.as_ref().map_or(CHUNK_BYTES, Vec::len))
+        record_bytes_max(
+            CHUNK_KEY_BYTES,
+            self.patch.as_ref().map_or(CHUNK_BYTES, |patch| patch.1.len()),
+        )
     }
 }
 
@@ -104,7 +113,7 @@ impl Shard {
     }
 
     /// Writes ranges of the string under a key, which then has the length `len`. A missing or
-    /// single-record string is converted to chunks.
+    /// shorter string is converted to chunks.
     pub(crate) fn splice_large_string(
         &mut self,
         db: DbId,
@@ -115,15 +124,17 @@ impl Shard {
     ) -> Result<(), Error> {
         let id = old.filter(|found| found.value_type() == ValueType::LargeString);
         let id = id.map(|found| id_of(self.record(found)));
-        let is_single_record = id.is_none() && old.is_some();
+        let is_short = id.is_none() && old.is_some();
         let mut changes = split_by_chunk(ranges);
-        if is_single_record && changes[0].index > 0 {
+        if is_short && changes[0].index > 0 {
             changes.insert(0, ChunkWrite { index: 0, ranges: SmallVec::new(), patch: None });
         }
         for change in &mut changes {
-            // The string's single record becomes its first chunk.
-            let is_converted = is_single_record && change.index == 0;
-            change.patch = if is_converted { None } else { self.build_patch(id, change) };
+            // A shorter string becomes the first chunk.
+            if !is_short || change.index > 0 {
+                let levels = id.map(|id| self.large_strings.levels(id, change.index));
+                change.patch = self.build_range_patch(levels.unwrap_or_default(), &change.ranges);
+            }
         }
         let bytes_max = changes.iter().map(ChunkWrite::bytes_max).sum::<usize>()
             + record_bytes_max(key.bytes.len(), HEAD_VALUE_BYTES);
@@ -132,14 +143,16 @@ impl Shard {
         let expiry = old.and_then(|found| self.expiry(found));
         let id = id.unwrap_or_else(|| self.add_large_string(0));
         self.large_strings.extend(id, len.div_ceil(CHUNK_BYTES));
-        let single_record = old.filter(|_| is_single_record).map(FoundKey::offset);
-        for change in &changes {
-            match &change.patch {
-                Some(patch) => self.append_patch(id, change.index, patch),
-                None => {
-                    let source = single_record.filter(|_| change.index == 0);
-                    self.write_chunk(id, change.index, source, &change.ranges);
+        for ChunkWrite { index, ranges, patch } in &changes {
+            match (patch, old.filter(|_| is_short && *index == 0)) {
+                (Some((level, patch)), _) => {
+                    self.append_patch(ChunkId { id, index: *index, level: *level }, patch)
                 }
+                (None, Some(found)) => {
+                    let chunk = PatchedChunk(self.patch_stack(found)).merged_with(ranges);
+                    self.append_chunk(id, 0, &chunk);
+                }
+                (None, None) => self.write_chunk(id, *index, ranges),
             }
         }
         self.put_string_head(db, key, old, id, len, expiry);
@@ -147,81 +160,48 @@ impl Shard {
         Ok(())
     }
 
-    /// The patch that applies a change to a chunk of an existing or new string. `None` if the chunk
-    /// must be written whole.
-    fn build_patch(&self, id: Option<CollectionId>, change: &ChunkWrite<'_>) -> Option<Vec<u8>> {
-        if self.config.is_memory_only {
-            return None;
-        }
-        let value = |chunk_id| Some(self.log.read(self.large_strings.offset(chunk_id)?).value());
-        let chunk = id.and_then(|id| value(ChunkId::chunk(id, change.index)));
-        let patch = id.and_then(|id| value(ChunkId::patch(id, change.index)));
-        patch
-            .map_or(ChunkPatch::NONE, ChunkPatch::new)
-            .with_changes(chunk.unwrap_or_default(), &change.ranges)
+    /// Writes a patch of a chunk, and discards those of its level and above.
+    fn append_patch(&mut self, chunk_id: ChunkId, patch: &[u8]) {
+        let ChunkId { id, index, level } = chunk_id;
+        let (number, value) = ((index as u32).to_le_bytes(), [patch]);
+        let parts = RecordParts::new(RecordKind::Chunk, &number, &value);
+        let offset = self.log.append(&RecordParts { id: Some(id), tag: level as u8, ..parts });
+        let old = self.large_strings.levels(id, index);
+        self.large_strings.update(
+            chunk_id,
+            old.with_top(level, offset),
+            hash_chunk(chunk_id, patch),
+        );
+        old.iter_from(level).for_each(|dead| self.log.mark_dead(dead));
+        self.count_patch(level);
     }
 
-    /// Writes the patch of a chunk, replacing the previous one.
-    fn append_patch(&mut self, id: CollectionId, index: usize, patch: &[u8]) {
-        let (chunk_id, number) = (ChunkId::patch(id, index), (index as u32).to_le_bytes());
-        let (id, value): (_, &[&[u8]]) = (Some(id), &[patch]);
-        let parts = RecordParts {
-            id,
-            tag: PATCH_TAG,
-            ..RecordParts::new(RecordKind::Chunk, &number, value)
-        };
-        let offset = self.log.append(&parts);
-        if let Some(before) = self.large_strings.set(chunk_id, offset, hash_chunk(chunk_id, patch))
-        {
-            self.log.mark_dead(before);
+    /// Writes ranges into a chunk. Its patches are merged in.
+    fn write_chunk(&mut self, id: CollectionId, index: usize, ranges: &[(usize, &[u8])]) {
+        let old = self.large_strings.levels(id, index);
+        let chunk = PatchedChunk(old.read(&self.log, &[]));
+        let (len, old_len, is_patched) =
+            (chunk.len_with(ranges), chunk.len(), chunk.0.is_patched());
+        if let Some(current) = old.get(0).filter(|_| !is_patched) {
+            if len == old_len && self.log.change_value(current, |value| apply(ranges, value)) {
+                return;
+            }
+            let number = (index as u32).to_le_bytes();
+            let parts =
+                RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &number, &[]) };
+            let offset = self.log.append_from(current, &parts, len, |old, value| {
+                splice_value(old, value, ranges);
+            });
+            self.set_chunk(id, index, offset);
+        } else {
+            let merged = chunk.merged_with(ranges);
+            self.append_chunk(id, index, &merged);
         }
-        self.stats.patches += 1;
+        self.stats.merged_patches += u64::from(is_patched);
+        old.iter_from(0).for_each(|dead| self.log.mark_dead(dead));
     }
 
-    /// Writes ranges into a chunk, based on `source` if given and otherwise on its current
-    /// contents. Its patch is merged in.
-    fn write_chunk(
-        &mut self,
-        id: CollectionId,
-        index: usize,
-        source: Option<PoolOffset>,
-        ranges: &[(usize, &[u8])],
-    ) {
-        let current = self.large_strings.offset(ChunkId::chunk(id, index));
-        let end = ranges.last().map_or(0, |(at, bytes)| at + bytes.len());
-        let ranges = || ranges.iter().copied();
-        if let Some(offset) = current
-            && self.log.read(offset).value().len() >= end
-            && self.log.change_value(offset, |value| apply(ranges(), 0, value))
-        {
-            return;
-        }
-        let patch = self.large_strings.take_patch(id, index);
-        let merged = patch.map(|patch| self.log.read(patch).value().to_vec());
-        let merged = merged.as_deref().map_or(ChunkPatch::NONE, ChunkPatch::new);
-        let number = (index as u32).to_le_bytes();
-        let parts =
-            RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &number, &[]) };
-        let source = source.or(current);
-        let source_len = source.map_or(0, |source| self.log.read(source).value().len());
-        let len = end.max(merged.end()).max(source_len);
-        let change = |value: &mut [u8]| apply(merged.ranges().chain(ranges()), 0, value);
-        let offset = match source {
-            Some(source) => self.log.append_from(source, &parts, len, |old, value| {
-                splice_value(old, value, &[]);
-                change(value);
-            }),
-            None => self.log.append_with(&parts, len, |value| {
-                value.fill(0);
-                change(value);
-            }),
-        };
-        self.set_chunk(id, index, offset);
-        self.stats.merged_patches += u64::from(patch.is_some());
-        current.into_iter().chain(patch).for_each(|dead| self.log.mark_dead(dead));
-    }
-
-    /// Records a chunk that was written.
+    /// Records a chunk that was written. It has no patches.
     pub(in crate::value) fn set_chunk(
         &mut self,
         id: CollectionId,
@@ -232,7 +212,7 @@ impl Shard {
         let is_recoverable = self.log.is_recoverable();
         let hash =
             if is_recoverable { hash_chunk(chunk_id, self.log.read(offset).value()) } else { 0 };
-        self.large_strings.set(chunk_id, offset, hash);
+        self.large_strings.update(chunk_id, LevelOffsets::default().with_top(0, offset), hash);
     }
 
     /// Adds a string of `count` chunks, all holes.
@@ -285,14 +265,16 @@ impl Shard {
         let count = self.large_strings.chunks_of(source).len();
         let id = self.add_large_string(count);
         for index in 0..count {
-            for chunk_id in [ChunkId::chunk(source, index), ChunkId::patch(source, index)] {
+            let mut copies = LevelOffsets::default();
+            for chunk_id in (0..LEVELS).map(|level| ChunkId { id: source, index, level }) {
                 let Some(offset) = self.large_strings.offset(chunk_id) else { continue };
                 let copy = self
                     .log
                     .append_copy(offset, &RecordEdit { id: Some(id), ..RecordEdit::default() });
-                self.large_strings.set(
+                copies = copies.with_top(chunk_id.level, copy);
+                self.large_strings.update(
                     ChunkId { id, ..chunk_id },
-                    copy,
+                    copies,
                     self.large_strings.chunk_hash(chunk_id),
                 );
             }

@@ -1,12 +1,17 @@
-//! Zero-copy reads of a large string, as byte slices of its 64 KiB chunks and of their patches
-//! (records of recent changes).
+//! Reads of a string that has several records: chunks of 64 KiB, and their patches.
 
 use std::ops::Range;
 
-use eagle_pmem::{Log, PoolOffset};
+use eagle_pmem::Log;
 
-use super::{CHUNK_BYTES, HOLE, patch::ChunkPatch};
-use crate::value::fetch::ValueFetcher;
+use super::{CHUNK_BYTES, LargeString};
+use crate::value::{
+    fetch::ValueFetcher,
+    patch::{LevelOffsets, ranges::PatchedChunk},
+};
+
+/// Copying so many bytes takes about as long as visiting one range of a patch in place.
+const RANGE_COST_BYTES: usize = 2 << 10;
 
 /// The contents of a *hole*: a chunk that was never written.
 pub(crate) static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
@@ -17,18 +22,32 @@ pub(crate) fn is_hole(piece: &[u8]) -> bool {
     std::ptr::eq(piece.as_ptr(), ZEROS.as_ptr())
 }
 
-/// A range of a large string, to be read piece by piece.
+/// A range of a large or patched string, to be read piece by piece.
 #[derive(Clone, Copy)]
 pub struct ChunkedSlice<'a> {
-    pub(super) log: &'a Log,
-    /// The offsets of the chunks, and of their patches, which may be fewer.
-    pub(super) chunks: &'a [u64],
-    pub(super) patches: &'a [u64],
-    pub(super) start: usize,
-    pub(super) end: usize,
+    log: &'a Log,
+    records: ChunkRecords<'a>,
+    start: usize,
+    end: usize,
+}
+
+/// The records of a string's chunks.
+#[derive(Clone, Copy)]
+enum ChunkRecords<'a> {
+    /// A split string is one chunk.
+    Split(LevelOffsets),
+    Large(&'a LargeString),
 }
 
 impl<'a> ChunkedSlice<'a> {
+    pub(super) const fn of_large(log: &'a Log, string: &'a LargeString, len: usize) -> Self {
+        Self { log, records: ChunkRecords::Large(string), start: 0, end: len }
+    }
+
+    pub(crate) const fn of_split(log: &'a Log, levels: LevelOffsets, len: usize) -> Self {
+        Self { log, records: ChunkRecords::Split(levels), start: 0, end: len }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.end - self.start
     }
@@ -38,28 +57,35 @@ impl<'a> ChunkedSlice<'a> {
         Self { start: self.start + start, end: self.start + end, ..*self }
     }
 
-    /// Visits the bytes, one run of a record or of zeros at a time ([`is_hole`]).
-    pub(crate) fn for_each(&self, emit: impl FnMut(&'a [u8])) {
-        self.iter().for_each(emit);
+    /// Visits the bytes, one run of a record or of zeros at a time ([`is_hole`]). A chunk with many
+    /// runs is assembled first.
+    pub(crate) fn for_each(&self, mut emit: impl FnMut(&[u8])) {
+        let mut buffer = Vec::new();
+        for (chunk, range) in self.chunks() {
+            if is_fragmented(&chunk, &range) {
+                buffer.clear();
+                chunk.write(range.start, range.end, &mut buffer);
+                emit(&buffer);
+            } else {
+                runs(chunk, range).for_each(&mut emit);
+            }
+        }
     }
 
-    /// Iterates over the same runs.
+    /// Iterates over the runs.
     pub(crate) fn iter(self) -> impl Iterator<Item = &'a [u8]> + Clone {
-        let (mut at, mut chunk) = (self.start, None::<PatchedChunk<'a>>);
-        std::iter::from_fn(move || {
-            if at == self.end {
-                return None;
-            }
-            let within = at % CHUNK_BYTES;
-            let chunk = match &mut chunk {
-                Some(chunk) if within > 0 => chunk,
-                chunk => chunk.insert(self.chunk(at / CHUNK_BYTES, within)),
-            };
-            let run = chunk.run(within);
-            let piece = &run[..run.len().min(self.end - at)];
-            at += piece.len();
-            Some(piece)
-        })
+        self.chunks().flat_map(|(chunk, range)| runs(chunk, range))
+    }
+
+    /// Whether [`Self::write`] is faster than [`Self::iter`].
+    pub(crate) fn is_fragmented(&self) -> bool {
+        let ranges: usize = self.chunks().map(|(chunk, _)| chunk.range_count()).sum();
+        ranges * RANGE_COST_BYTES > self.len()
+    }
+
+    /// Appends the bytes to `out`.
+    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+        self.chunks().for_each(|(chunk, range)| chunk.write(range.start, range.end, out));
     }
 
     /// Fetches the records of the bytes of a range that are in the slice.
@@ -69,49 +95,44 @@ impl<'a> ChunkedSlice<'a> {
         if range.start < end {
             let indices =
                 (self.start + range.start) / CHUNK_BYTES..(self.start + end).div_ceil(CHUNK_BYTES);
-            let raw = indices.flat_map(|index| [self.chunks.get(index), self.patches.get(index)]);
-            fetcher.records(
-                raw.flatten().filter(|raw| **raw != HOLE).map(|raw| PoolOffset::from_raw(*raw)),
-            );
+            fetcher.records(indices.flat_map(|index| self.levels(index).iter_from(0)));
         }
     }
 
-    /// A reader for a chunk, starting at byte `from`.
-    fn chunk(&self, index: usize, from: usize) -> PatchedChunk<'a> {
-        let value = |table: &[u64]| {
-            let raw = table.get(index).copied().filter(|raw| *raw != HOLE)?;
-            Some(self.log.read(PoolOffset::from_raw(raw)).value())
-        };
-        let patch = value(self.patches).map_or(ChunkPatch::NONE, ChunkPatch::new);
-        let bytes = value(self.chunks).unwrap_or_default();
-        PatchedChunk { bytes, patch, next: patch.first_from(from) }
-    }
-}
-
-/// A reader for a chunk with its patch.
-#[derive(Clone, Copy)]
-struct PatchedChunk<'a> {
-    bytes: &'a [u8],
-    patch: ChunkPatch<'a>,
-    /// The next range of the patch.
-    next: usize,
-}
-
-impl<'a> PatchedChunk<'a> {
-    /// The longest run that begins at byte `at`, where the last one ended.
     #[inline]
-    fn run(&mut self, at: usize) -> &'a [u8] {
-        let end = match self.patch.range(self.next) {
-            Some((start, bytes)) if start <= at => {
-                self.next += 1;
-                return &bytes[at - start..];
-            }
-            Some((start, _)) => start,
-            None => CHUNK_BYTES,
-        };
-        match self.bytes.get(at..self.bytes.len().min(end)) {
-            Some(bytes) if !bytes.is_empty() => bytes,
-            _ => &ZEROS[..end - at],
+    fn levels(&self, index: usize) -> LevelOffsets {
+        match self.records {
+            ChunkRecords::Split(levels) => levels,
+            ChunkRecords::Large(string) => string.levels(index),
         }
     }
+
+    /// The chunks, each with its bytes that are in the slice.
+    #[inline]
+    fn chunks(self) -> impl Iterator<Item = (PatchedChunk<'a>, Range<usize>)> + Clone {
+        let mut at = self.start;
+        std::iter::from_fn(move || {
+            let (index, within) = (at / CHUNK_BYTES, at % CHUNK_BYTES);
+            let len = (self.end - at).min(CHUNK_BYTES - within);
+            at += len;
+            let read = || PatchedChunk(self.levels(index).read(self.log, &[]));
+            (len > 0).then(|| (read(), within..within + len))
+        })
+    }
+}
+
+/// Whether assembling a range of a chunk is faster than visiting its runs.
+#[inline]
+fn is_fragmented(chunk: &PatchedChunk<'_>, range: &Range<usize>) -> bool {
+    range.len() >= RANGE_COST_BYTES && chunk.range_count() * RANGE_COST_BYTES > range.len()
+}
+
+#[inline]
+fn runs(chunk: PatchedChunk<'_>, mut range: Range<usize>) -> impl Iterator<Item = &[u8]> + Clone {
+    std::iter::from_fn(move || {
+        let run = (!range.is_empty()).then(|| chunk.run(range.start))?;
+        let piece = &run[..run.len().min(range.len())];
+        range.start += piece.len();
+        Some(piece)
+    })
 }

@@ -32,7 +32,7 @@ fn setting_bits_of_a_long_bitmap_writes_little() {
     let (mut model, mut rng) = (vec![0x55; 1_250_000], fastrand::Rng::with_seed(1));
     let key = shard.key(b"users");
     shard.put_string(DB, key, None, &model, None, StringEncoding::Auto).unwrap();
-    for (bits, bytes_max) in [(400, 70_000), (40_000, 40_000 * 900)] {
+    for (bits, bytes_max) in [(400, 70_000), (40_000, 40_000 * 300)] {
         let before = shard.log_position().raw();
         for _ in 0..bits {
             let bit = rng.usize(0..model.len() * 8);

@@ -1,206 +1,185 @@
-//! The patch builder. A *patch* is a record with all changes to a packed collection since its
-//! *base* record was written; the builder rewrites it with one more change.
+//! The builder of the next patch of a packed collection.
 //!
-//! It iterates over the items as they are with the current patch: runs of the base, and inserted
-//! items. A change removes some and inserts others, and the result is encoded again in as few
-//! *splices* as possible. A splice removes base items from an index on, and inserts others.
+//! Adding a change to a patch, and merging two levels, are the same operation: splices are applied
+//! to the items as they are with a patch, and the result is encoded in as few splices as possible.
 
 use std::ops::Range;
 
 use super::{
-    super::packed::{ITEMS_MAX, PackedItems, PackedView, write_item},
-    HEADER_BYTES, ITEMS_AT, PATCH_SIZE_DIVISOR, PatchedView, SPLICE_HEADER_BYTES, SPLICES_AT,
-    splices,
+    super::packed::{PackedItems, PackedView, read_u16, write_item},
+    BYTES_PER_CHANGE_MIN, LEVELS, PATCH_SIZE_DIVISOR, PatchSlot, PatchStack, PatchedView,
+    splices::{
+        HEADER_BYTES, ITEMS_AT, LevelCursor, SPLICE_HEADER_BYTES, SPLICES_AT, SpliceHeader, splices,
+    },
 };
 
 /// A patch under construction.
 #[derive(Default)]
 pub(crate) struct PatchBuilder {
     pub(super) bytes: Vec<u8>,
-    /// Scratch buffer for the patch before the last change.
+    slot: PatchSlot,
+    /// Copies of the patches below it.
+    lower: [Vec<u8>; LEVELS - 2],
+    /// The number of items that it applies to.
+    lower_len: usize,
+    base_bytes: usize,
+    /// Scratch buffers: the patch before the last change, and the items of that change.
     before: Vec<u8>,
+    items: Vec<u8>,
 }
 
 impl PatchBuilder {
-    /// Begins with a patch of `base`, or with none.
-    pub(crate) fn begin(&mut self, base: PackedView<'_>, patch: Option<&[u8]>) {
-        self.bytes.clear();
-        match patch {
-            Some(patch) => self.bytes.extend_from_slice(patch),
-            None => {
-                let len = u16::try_from(base.len()).expect("items are counted in 2 bytes");
-                self.bytes.resize(HEADER_BYTES, 0);
-                self.bytes[ITEMS_AT..SPLICES_AT].copy_from_slice(&len.to_le_bytes());
-            }
+    /// Begins with the changes of the levels that a patch in this slot replaces.
+    pub(super) fn begin(&mut self, stack: &PatchStack<'_>, slot: PatchSlot) {
+        let (lower, replaced) = stack.patches().split_at(slot.level - 1);
+        for (copy, patch) in self.lower.iter_mut().zip(lower) {
+            (*patch).clone_into(copy);
         }
+        self.lower_len = PatchedView::new(PatchStack { top: lower.len(), ..*stack }).len();
+        (self.slot, self.base_bytes) = (slot, stack.base().len());
+        self.bytes.clear();
+        let Some((first, others)) = replaced.split_first() else {
+            self.bytes.resize(HEADER_BYTES, 0);
+            return write_u16(&mut self.bytes, ITEMS_AT, self.lower_len);
+        };
+        self.bytes.extend_from_slice(first);
+        others.iter().for_each(|patch| self.apply(splices(patch)));
     }
 
-    /// The base with the current patch applied.
+    /// All patches, this one last.
+    fn patches(&self) -> impl Iterator<Item = &[u8]> {
+        self.lower[..self.slot.level - 1].iter().chain([&self.bytes]).map(Vec::as_slice)
+    }
+
+    /// The base with all patches applied.
+    #[inline]
     pub(crate) fn patched<'p>(&'p self, base: PackedView<'p>) -> PatchedView<'p> {
-        PatchedView::new(base, &self.bytes)
+        let mut stack = PatchStack::new(base.items().bytes());
+        self.patches().for_each(|patch| stack.push(patch));
+        PatchedView::new(stack)
     }
 
-    /// Bytes of the patch.
-    pub(crate) const fn bytes_len(&self) -> usize {
-        self.bytes.len()
+    /// Bytes of all patches.
+    pub(crate) fn bytes_len(&self) -> usize {
+        self.patches().map(<[u8]>::len).sum()
     }
 
-    /// Whether the patch exceeds the size limit for `base`.
-    pub(crate) fn is_too_large(&self, base: PackedView<'_>) -> bool {
-        self.bytes.len() > base.bytes_len() / PATCH_SIZE_DIVISOR
+    /// Whether the patches stay within their size limit with so many more bytes.
+    pub(crate) fn has_space_for(&self, bytes: usize) -> bool {
+        self.bytes_len() + bytes <= self.base_bytes / PATCH_SIZE_DIVISOR
     }
 
-    /// Replaces `removed` items of the patched `base`, starting at index `at`, with `items`.
+    /// Whether the patches exceed their size limit.
+    pub(crate) fn is_too_large(&self) -> bool {
+        !self.has_space_for(0)
+    }
+
+    /// Replaces `removed` items of the patched base, starting at index `at`, with `items`.
     ///
     /// # Panics
-    /// If the result has more than [`ITEMS_MAX`] items.
-    pub(crate) fn splice(
-        &mut self,
-        base: PackedView<'_>,
-        at: usize,
-        removed: usize,
-        items: &[&[u8]],
-    ) {
+    /// If the result has more items than a packed collection can have.
+    pub(crate) fn splice(&mut self, at: usize, removed: usize, items: &[&[u8]]) {
+        let mut encoded = std::mem::take(&mut self.items);
+        encoded.clear();
+        items.iter().for_each(|item| write_item(&mut encoded, item));
+        let splice = SpliceHeader { at, removed, inserted: items.len() };
+        self.apply(std::iter::once((splice, PackedItems::from(&encoded, 0))));
+        self.items = encoded;
+    }
+
+    /// Adds ascending splices of the patched base.
+    fn apply<'s>(&mut self, splices: impl Iterator<Item = (SpliceHeader, PackedItems<'s>)>) {
         std::mem::swap(&mut self.bytes, &mut self.before);
-        let (mut rewriter, mut kept) =
-            (PatchRewriter::new(&mut self.bytes, at..at + removed, items), 0);
-        for (splice, put) in splices(&self.before) {
-            rewriter.keep(kept..splice.at);
-            rewriter.put(put, splice.inserted);
-            kept = splice.at + splice.removed;
+        let mut writer = SpliceWriter::new(&mut self.bytes);
+        let (mut cursor, mut done) = (LevelCursor::of_patch(&self.before), 0);
+        for (splice, inserted) in splices {
+            writer.copy(&mut cursor, done..splice.at);
+            writer.insert(inserted.bytes(), splice.inserted);
+            done = splice.at + splice.removed;
         }
-        rewriter.keep(kept..base.len());
-        rewriter.end(base.len());
-        self.bytes[..ITEMS_AT].copy_from_slice(&self.before[..ITEMS_AT]);
+        let len = read_u16(&self.before, ITEMS_AT);
+        assert!(done <= len, "a change is within bounds");
+        writer.copy(&mut cursor, done..len);
+        writer.end(self.lower_len);
     }
 
-    /// Total record bytes of the patches since the base was written, as stored in the header.
-    pub(super) fn total_patch_bytes(&self) -> usize {
-        u32::from_le_bytes(*self.bytes.first_chunk().expect("a patch has a head")) as usize
-    }
-
-    pub(super) fn set_total_patch_bytes(&mut self, bytes: usize) {
-        let bytes = u32::try_from(bytes).expect("patches come to no more than a base");
-        self.bytes[..ITEMS_AT].copy_from_slice(&bytes.to_le_bytes());
+    /// The level and the value of the patch's record; `None` if the patches exceed a limit.
+    pub(super) fn finish(&mut self) -> Option<(usize, &[u8])> {
+        let splices: usize = self.patches().map(|patch| read_u16(patch, SPLICES_AT)).sum();
+        if self.is_too_large() || splices > self.base_bytes / BYTES_PER_CHANGE_MIN {
+            return None;
+        }
+        self.slot.finish(&mut self.bytes);
+        Some((self.slot.level, &self.bytes))
     }
 }
 
-/// Rewrites a patch with one more change.
-struct PatchRewriter<'a> {
+/// Encodes a patch from the items that it keeps and inserts, in their order.
+struct SpliceWriter<'a> {
     out: &'a mut Vec<u8>,
-    /// The items to remove, indexed as with the old patch, and the items to insert until they are
-    /// written.
-    range: Range<usize>,
-    put: Option<&'a [&'a [u8]]>,
-    /// Old items processed so far.
-    passed: usize,
-    /// Base items that were kept, or removed by finished splices.
-    base_done: usize,
+    /// The end of the last kept items, as an index in the level below.
+    kept_end: usize,
     /// The offset of the open splice in `out`, and how many items it has inserted.
     open: Option<(usize, usize)>,
     splices: usize,
     items: usize,
 }
 
-impl<'a> PatchRewriter<'a> {
-    fn new(out: &'a mut Vec<u8>, range: Range<usize>, put: &'a [&'a [u8]]) -> Self {
+impl<'a> SpliceWriter<'a> {
+    fn new(out: &'a mut Vec<u8>) -> Self {
         out.clear();
         out.extend_from_slice(&[0; HEADER_BYTES]);
-        Self {
-            out,
-            range,
-            put: Some(put),
-            passed: 0,
-            base_done: 0,
-            open: None,
-            splices: 0,
-            items: 0,
-        }
+        Self { out, kept_end: 0, open: None, splices: 0, items: 0 }
     }
 
-    /// Processes a run of base items.
-    fn keep(&mut self, base: Range<usize>) {
-        let head = self.range.start.saturating_sub(self.passed).min(base.len());
-        let tail = self.range.end.saturating_sub(self.passed).clamp(head, base.len());
-        self.write_kept(base.start..base.start + head);
-        self.passed += head;
-        self.insert_if_due();
-        self.write_kept(base.start + tail..base.end);
-        self.passed += base.len() - head;
-    }
-
-    /// Processes the `count` items that a splice of the old patch inserted.
-    fn put(&mut self, mut items: PackedItems<'_>, count: usize) {
-        let head = self.range.start.saturating_sub(self.passed).min(count);
-        let tail = self.range.end.saturating_sub(self.passed).clamp(head, count);
-        let all = items.bytes();
-        self.write_put(if head == count { all } else { items.take_encoded(head) }, head);
-        self.passed += head;
-        self.insert_if_due();
-        if tail < count {
-            items.advance(tail - head);
-            self.write_put(&all[items.at()..], count - tail);
+    /// Adds a range of the items as they are with another patch of the same level.
+    fn copy(&mut self, cursor: &mut LevelCursor<'_>, mut range: Range<usize>) {
+        while !range.is_empty() {
+            let (lower_index, len) = cursor.seek(range.start);
+            let len = len.min(range.len());
+            if let Some(index) = lower_index {
+                self.end_splice(index);
+                (self.items, self.kept_end) = (self.items + len, index + len);
+            } else {
+                self.insert(cursor.take_encoded(len), len);
+            }
+            range.start += len;
         }
-        self.passed += count - head;
-    }
-
-    fn insert_if_due(&mut self) {
-        if self.passed == self.range.start
-            && let Some(items) = self.put.take()
-        {
-            self.count_put(items.len());
-            items.iter().for_each(|item| write_item(self.out, item));
-        }
-    }
-
-    fn write_kept(&mut self, base: Range<usize>) {
-        if base.is_empty() {
-            return;
-        }
-        self.end_splice(base.start);
-        self.items += base.len();
-        self.base_done = base.end;
     }
 
     /// Inserts `count` items that are encoded already.
-    fn write_put(&mut self, items: &[u8], count: usize) {
+    fn insert(&mut self, items: &[u8], count: usize) {
         if count > 0 {
-            self.count_put(count);
+            *self.open_splice() += count;
+            self.items += count;
             self.out.extend_from_slice(items);
         }
     }
 
-    /// Counts items that are about to be inserted, and opens a splice for them if needed.
-    fn count_put(&mut self, count: usize) {
-        if count == 0 {
-            return;
-        }
+    /// Opens a splice, unless one is open. Returns its number of inserted items.
+    fn open_splice(&mut self) -> &mut usize {
         let open = self.open.get_or_insert_with(|| {
             self.out.extend_from_slice(&[0; SPLICE_HEADER_BYTES]);
             (self.out.len() - SPLICE_HEADER_BYTES, 0)
         });
-        open.1 += count;
-        self.items += count;
+        &mut open.1
     }
 
-    /// Ends the open splice at this base index.
-    fn end_splice(&mut self, base: usize) {
-        if base > self.base_done && self.open.is_none() {
-            self.open = Some((self.out.len(), 0));
-            self.out.extend_from_slice(&[0; SPLICE_HEADER_BYTES]);
+    /// Removes the items up to this index of the level below, and ends the open splice.
+    fn end_splice(&mut self, index: usize) {
+        if index > self.kept_end {
+            self.open_splice();
         }
-        if let Some((at, put)) = self.open.take() {
-            write_u16(self.out, at, self.base_done);
-            write_u16(self.out, at + 2, base - self.base_done);
-            write_u16(self.out, at + 4, put);
+        if let Some((at, inserted)) = self.open.take() {
+            write_u16(self.out, at, self.kept_end);
+            write_u16(self.out, at + 2, index - self.kept_end);
+            write_u16(self.out, at + 4, inserted);
             self.splices += 1;
         }
     }
 
-    fn end(mut self, base: usize) {
-        self.insert_if_due();
-        self.end_splice(base);
-        assert!(self.put.is_none() && self.items <= ITEMS_MAX, "a change is within bounds");
+    fn end(mut self, lower_len: usize) {
+        self.end_splice(lower_len);
         write_u16(self.out, ITEMS_AT, self.items);
         write_u16(self.out, SPLICES_AT, self.splices);
     }

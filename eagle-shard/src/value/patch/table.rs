@@ -1,19 +1,16 @@
-//! The patch table: maps the id of a packed collection's *base* record to its newest *patch*, the
-//! record with all changes since.
+//! The patch table: maps the id in a key's record to the body and the patches of its value.
 //!
-//! It is a hash index (`Dash`) of entries that point at records, which carry their own lookup key.
-//! A read consults this one table for the whole shard, which has no more entries than there are
-//! recently changed bases.
+//! It is a hash index (`Dash`) of entries that point at records, which carry their own id and
+//! level. The records of one id have the same hash, so one lookup finds them all. There is one
+//! table for the whole shard.
 
 use std::cell::Cell;
 
-use eagle_pmem::{
-    CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordKind, RecordParts,
-};
+use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordParts};
 
 use super::{
     super::packed::{PackedItems, PackedView},
-    PatchedView,
+    LEVELS, LevelOffsets, PatchedView, base_id, level_of, split,
 };
 use crate::{
     dash::{Dash, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
@@ -23,13 +20,11 @@ use crate::{
         file_order::collect_candidates,
     },
     tiering::walker::Availability,
+    value::ValueType,
 };
 
 /// The number of cached lookups.
 const RECENT_COUNT: usize = 16;
-
-/// An id, and the entry of its patch if it has one.
-type PatchLookup = (CollectionId, Option<EntryPos>);
 
 /// A cursor is at a multiple of this index, so that it also serves a few pops from the tail.
 const CURSOR_STRIDE: usize = 8;
@@ -43,13 +38,12 @@ struct BaseCursor {
     at: usize,
 }
 
-/// The newest patch of each base, by the base's id.
+/// The body and the patches of each base, by the base's id.
 pub(crate) struct PatchTable {
     seed: u64,
     table: Dash,
-    /// Where recent lookups have found their entries, by id. One command looks its patch up several
-    /// times. Cleared whenever entries may move.
-    recent: [Cell<Option<PatchLookup>>; RECENT_COUNT],
+    /// The results of recent lookups, by id. One command looks its value up several times.
+    recent: [Cell<Option<(CollectionId, LevelOffsets)>>; RECENT_COUNT],
     /// Where recent calls of [`Self::base_item`] have read, by id.
     cursors: [Cell<Option<BaseCursor>>; RECENT_COUNT],
 }
@@ -59,7 +53,7 @@ impl PatchTable {
         Self { seed, table: Dash::new(), recent: Default::default(), cursors: Default::default() }
     }
 
-    /// The number of patches.
+    /// The number of records.
     pub(crate) fn len(&self) -> usize {
         self.table.len()
     }
@@ -69,67 +63,78 @@ impl PatchTable {
         self.table.bytes()
     }
 
-    /// The patch of a base, if it has one.
+    /// The records that belong to a key's record.
     #[inline]
-    pub(crate) fn get<'l>(&self, log: &'l Log, base: Record<'_>) -> Option<Record<'l>> {
-        debug_assert_eq!(base.kind(), RecordKind::Packed);
-        self.offset(log, base.id()?).map(|offset| log.read(offset))
+    pub(crate) fn levels_of(&self, log: &Log, key: Record<'_>) -> LevelOffsets {
+        base_id(key).map_or_else(LevelOffsets::default, |id| self.levels(log, id))
     }
 
-    /// The offset of the patch for an id.
-    pub(crate) fn offset(&self, log: &Log, id: CollectionId) -> Option<PoolOffset> {
-        self.find(log, id).map(|pos| offset_of(self.table.entry(pos)))
-    }
-
-    #[inline]
-    fn find(&self, log: &Log, id: CollectionId) -> Option<EntryPos> {
+    /// The records of an id.
+    pub(crate) fn levels(&self, log: &Log, id: CollectionId) -> LevelOffsets {
         let recent = &self.recent[id.raw() as usize % RECENT_COUNT];
-        if let Some((_, pos)) = recent.get().filter(|(known, _)| *known == id) {
-            return pos;
+        if let Some((_, levels)) = recent.get().filter(|(known, _)| *known == id) {
+            return levels;
         }
-        let is_match = |entry| log.read(offset_of(entry)).id() == Some(id);
-        let pos = self.table.find(hashed(self.seed, id), is_match);
-        recent.set(Some((id, pos)));
-        pos
+        let (mut levels, hashed) = (LevelOffsets::default(), hashed(self.seed, id));
+        self.table.find(hashed, |entry| {
+            log.prefetch(offset_of(entry));
+            false
+        });
+        self.table.find(hashed, |entry| {
+            let record = log.read(offset_of(entry));
+            if record.id() == Some(id) {
+                levels.0[level_of(record)] = entry.offset();
+            }
+            false
+        });
+        recent.set(Some((id, levels)));
+        levels
     }
 
-    /// Passes the records that looking up the patch of a key's record reads to `fetch`. Returns
+    /// Passes the records that [`Self::levels_of`] a key's record reads to `fetch`. Returns
     /// whether they are all in memory.
     pub(crate) fn fetch_for<'l>(
         &self,
         base: Record<'_>,
-        fetch: impl Fn(PoolOffset) -> Option<Record<'l>>,
+        mut fetch: impl FnMut(PoolOffset) -> Option<Record<'l>>,
     ) -> bool {
-        let Some(id) = base.id().filter(|_| base.kind() == RecordKind::Packed) else { return true };
+        let Some(id) = base_id(base) else { return true };
         let mut is_complete = true;
         self.table.find(hashed(self.seed, id), |entry| {
-            let record = fetch(offset_of(entry));
-            is_complete &= record.is_some();
-            record.is_some_and(|record| record.id() == Some(id))
+            is_complete &= fetch(offset_of(entry)).is_some();
+            false
         });
         is_complete
     }
 
-    /// Sets the newest patch for an id. Returns the offset of the previous one.
-    pub(crate) fn set(
+    /// Replaces the records of an id, which are `old`.
+    pub(crate) fn update(
         &mut self,
         log: &Log,
         id: CollectionId,
-        offset: PoolOffset,
-    ) -> Option<PoolOffset> {
-        let Some(pos) = self.find(log, id) else {
-            let seed = self.seed;
-            let rehash = |entry| Some(hashed(seed, id_of(log.try_read(offset_of(entry))?)).hash);
-            self.table.insert(hashed(seed, id), IndexEntry::new(offset.raw(), 0), rehash);
-            self.recent = Default::default();
-            return None;
-        };
-        let entry = self.table.entry(pos);
-        self.table.set(pos, entry.with_offset(offset.raw()));
-        Some(offset_of(entry))
+        old: LevelOffsets,
+        new: LevelOffsets,
+    ) {
+        let (seed, key) = (self.seed, hashed(self.seed, id));
+        for (old, new) in old.0.into_iter().zip(new.0).filter(|(old, new)| old != new) {
+            if old == 0 {
+                let rehash =
+                    |entry| Some(hashed(seed, id_of(log.try_read(offset_of(entry))?)).hash);
+                self.table.insert(key, IndexEntry::new(new, 0), rehash);
+                continue;
+            }
+            let pos = self.table.find(key, |entry| entry.offset() == old);
+            let pos = pos.expect("the old records are in the table");
+            if new == 0 {
+                self.table.remove(pos, key);
+            } else {
+                self.table.set(pos, IndexEntry::new(new, 0));
+            }
+        }
+        self.recent[id.raw() as usize % RECENT_COUNT].set(Some((id, new)));
     }
 
-    /// For background work: fetches all records that looking up the patch for an id may read.
+    /// For background work: fetches all records that looking up an id may read.
     pub(crate) fn fetch_ahead(&self, log: &Log, id: CollectionId) -> Availability {
         let mut availability = Availability::Ready;
         self.table.find(hashed(self.seed, id), |entry| {
@@ -139,18 +144,16 @@ impl PatchTable {
         availability
     }
 
-    /// Writes the newest patch for an id, and discards the previous one. Space must be reserved.
-    pub(crate) fn append(&mut self, log: &mut Log, id: CollectionId, patch: &RecordParts<'_>) {
-        let Some(pos) = self.find(log, id) else {
-            let offset = log.append(patch);
-            self.set(log, id, offset);
-            return;
+    /// Writes a patch, and discards those of its level and above. Space must be reserved.
+    pub(super) fn append(&mut self, log: &mut Log, level: usize, patch: &RecordParts<'_>) {
+        let id = patch.id.expect("a patch carries the id of its base");
+        let old = self.levels(log, id);
+        let offset = match old.get(level) {
+            Some(before) => log.append_or_replace(before, patch),
+            None => log.append(patch),
         };
-        let before = offset_of(self.table.entry(pos));
-        let offset = log.append_or_replace(before, patch);
-        if offset != before {
-            self.on_moved(pos, offset);
-        }
+        self.update(log, id, old, old.with_top(level, offset));
+        old.iter_from(level + 1).for_each(|above| log.mark_dead(above));
     }
 
     /// The item at an index of the base with this id. Fast if it is near the last one read there.
@@ -170,24 +173,24 @@ impl PatchTable {
         items.nth(within).expect("the index is within the base")
     }
 
-    /// Removes the patch for an id. The caller must mark the returned record as dead.
-    pub(crate) fn remove(&mut self, log: &Log, id: CollectionId) -> Option<PoolOffset> {
-        let pos = self.find(log, id)?;
-        self.recent = Default::default();
-        Some(offset_of(self.table.remove(pos, hashed(self.seed, id))))
+    /// Removes the records of an id. The caller must mark them as dead.
+    pub(crate) fn remove(&mut self, log: &Log, id: CollectionId) -> LevelOffsets {
+        let old = self.levels(log, id);
+        self.update(log, id, old, LevelOffsets::default());
+        old
     }
 
-    /// Whether an id may have a patch. This reads no record.
+    /// Whether an id may have records. This reads no record.
     pub(crate) fn may_contain(&self, id: CollectionId) -> bool {
         self.table.find(hashed(self.seed, id), |_| true).is_some()
     }
 
-    /// Adds the records that looking up the patch for an id may read.
+    /// Adds the records that looking up an id may read.
     pub(crate) fn collect_candidates(&self, id: CollectionId, offsets: &mut Vec<PoolOffset>) {
         collect_candidates(&self.table, hashed(self.seed, id), offsets);
     }
 
-    /// The offsets of all patches.
+    /// The offsets of all records.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = PoolOffset> {
         self.table.iter().map(|(_, entry)| offset_of(entry))
     }
@@ -199,7 +202,6 @@ impl PatchTable {
 
     /// The table, for a split.
     pub(crate) fn table_mut(&mut self) -> &mut Dash {
-        self.recent = Default::default();
         &mut self.table
     }
 
@@ -242,8 +244,12 @@ impl PatchTable {
     pub(crate) fn reload(&mut self, log: &Log) {
         self.recent = Default::default();
         for (_, entry) in self.table.clear().iter() {
-            let before = self.set(log, id_of(log.read(offset_of(entry))), offset_of(entry));
-            assert_eq!(before, None, "a base has one patch");
+            let record = log.read(offset_of(entry));
+            let old = self.levels(log, id_of(record));
+            let mut new = old;
+            let before = std::mem::replace(&mut new.0[level_of(record)], entry.offset());
+            assert_eq!(before, 0, "a level has one record");
+            self.update(log, id_of(record), old, new);
         }
     }
 
@@ -264,16 +270,30 @@ impl PatchTable {
 
     /// Updates a patch whose record was relocated.
     pub(crate) fn on_moved(&mut self, pos: EntryPos, offset: PoolOffset) {
+        self.recent = Default::default();
         let entry = self.table.entry(pos);
         self.table.set(pos, entry.with_offset(offset.raw()));
     }
 
-    /// Whether a base's patch, if any, matches it.
-    pub(crate) fn matches_base(&self, log: &Log, base: Record<'_>, items_per_entry: usize) -> bool {
-        let patch = self.get(log, base);
-        patch.is_none_or(|patch| {
-            PatchedView::new(PackedView::new(base.value()), patch.value()).fits(items_per_entry)
-        })
+    /// Whether a key's record and the records with its id are one state of a value.
+    pub(crate) fn matches_base(&self, log: &Log, key: Record<'_>) -> bool {
+        let levels = self.levels_of(log, key);
+        let stack = levels.read(log, key.value());
+        let links_to = |record: Record<'_>, level| {
+            record.value().ends_with(&stack.written(level).to_le_bytes())
+        };
+        let are_linked = (0..LEVELS).all(|level| {
+            levels.get(level).map(|offset| log.read(offset)).is_none_or(|record| {
+                level <= stack.top
+                    && record.tag() == key.tag()
+                    && (level <= 1 || links_to(record, level - 1))
+            })
+        });
+        are_linked
+            && levels.get(0).is_some() == split::is_split(key)
+            && (!split::is_renamed(key) || links_to(key, stack.top))
+            && ValueType::from_collection_tag(key.tag())
+                .is_none_or(|value_type| PatchedView::new(stack).fits(value_type.items_per_entry()))
     }
 }
 

@@ -1,12 +1,15 @@
 //! Tests of patches: any sequence of splices matches a list, invalid patches are rejected, and a
-//! change of a packed hash writes no more than the module documentation states.
+//! change of a packed hash writes little.
 
 #![allow(
     clippy::print_stderr,
     reason = "a random test names its seed, and a measurement its results"
 )]
 
-use super::*;
+use super::{
+    splices::{HEADER_BYTES, SPLICE_HEADER_BYTES, SPLICES_AT, is_valid},
+    *,
+};
 use crate::{
     WorkBudget,
     call::UnixMs,
@@ -24,6 +27,29 @@ fn packing(items: &[Vec<u8>]) -> PackedEditor {
     packing
 }
 
+/// Begins the first patch of a base.
+fn begin(builder: &mut PatchBuilder, base: PackedView<'_>) {
+    builder.begin(
+        &PatchStack::new(base.items().bytes()),
+        PatchSlot { level: 1, ..PatchSlot::default() },
+    );
+}
+
+/// Puts the builder's patch on top of `lower`, and begins the next one at a random level.
+fn begin_any_level(
+    builder: &mut PatchBuilder,
+    base: PackedView<'_>,
+    lower: &mut Vec<Vec<u8>>,
+    rng: &mut fastrand::Rng,
+) {
+    lower.push(builder.bytes.clone());
+    let mut stack = PatchStack::new(base.items().bytes());
+    lower.iter().for_each(|patch| stack.push(patch));
+    let level = rng.usize(1..2 * LEVELS).min(stack.top + 1).min(LEVELS - 1);
+    builder.begin(&stack, PatchSlot { level, ..PatchSlot::default() });
+    lower.truncate(level - 1);
+}
+
 #[test]
 fn a_patched_collection_is_a_list() {
     // After any splices the items equal those of a list changed the same way. The patch is valid,
@@ -38,12 +64,13 @@ fn a_patched_collection_is_a_list() {
         let mut list: Vec<Vec<u8>> = (0..rng.usize(1..60)).map(|_| any_item(&mut rng)).collect();
         let packing = packing(&list);
         let (base, mut builder) = (packing.packed(), PatchBuilder::default());
-        builder.begin(base, None);
+        begin(&mut builder, base);
+        let mut lower = Vec::new();
         for _ in 0..rng.usize(0..40) {
             let at = rng.usize(..=list.len());
             let removed = rng.usize(..=(list.len() - at).min(4));
             let items: Vec<Vec<u8>> = (0..rng.usize(0..4)).map(|_| any_item(&mut rng)).collect();
-            builder.splice(base, at, removed, &items.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            builder.splice(at, removed, &items.iter().map(Vec::as_slice).collect::<Vec<_>>());
             list.splice(at..at + removed, items);
             let patched = builder.patched(base);
             assert_eq!((patched.len(), patched.items().count()), (list.len(), list.len()));
@@ -56,11 +83,14 @@ fn a_patched_collection_is_a_list() {
                 assert!(items.clone().eq(expected.clone()));
             }
             let mut folded = PackedEditor::default();
-            folded.begin_patched(patched);
+            folded.begin_patched(&patched);
             assert!(folded.packed().items().eq(list.iter().map(Vec::as_slice)));
-            // Reloading the patch does not change it.
-            let bytes = builder.bytes.clone();
-            builder.begin(base, Some(&bytes));
+            if list.is_empty() {
+                break;
+            }
+            let index = rng.usize(..list.len());
+            assert_eq!(patched.item(index, |base, at| base.items().nth(at).unwrap()), list[index]);
+            begin_any_level(&mut builder, base, &mut lower, &mut rng);
         }
     }
 }
@@ -80,21 +110,22 @@ fn fields_of_a_patched_hash_are_found_with_their_values() {
         let mut list: Vec<Vec<u8>> = (0..rng.usize(1..20)).flat_map(|_| entry(&mut rng)).collect();
         let packing = packing(&list);
         let (base, mut builder) = (packing.packed(), PatchBuilder::default());
-        builder.begin(base, None);
+        begin(&mut builder, base);
+        let mut lower = Vec::new();
         for _ in 0..rng.usize(1..30) {
             let at = if list.is_empty() { 0 } else { 2 * rng.usize(..list.len() / 2) };
             match rng.u8(0..3) {
                 0 if list.len() > 2 => {
-                    builder.splice(base, at, 2, &[]);
+                    builder.splice(at, 2, &[]);
                     list.drain(at..at + 2);
                 }
                 1 if !list.is_empty() => {
                     list[at + 1] = rng.u32(1..50).to_string().into_bytes();
-                    builder.splice(base, at + 1, 1, &[&list[at + 1]]);
+                    builder.splice(at + 1, 1, &[&list[at + 1]]);
                 }
                 _ => {
                     let [field, value] = entry(&mut rng);
-                    builder.splice(base, list.len(), 0, &[&field, &value]);
+                    builder.splice(list.len(), 0, &[&field, &value]);
                     list.extend([field, value]);
                 }
             }
@@ -104,6 +135,7 @@ fn fields_of_a_patched_hash_are_found_with_their_values() {
                 let expected = number.map(|number| (number, Some(&list[number + 1][..])));
                 assert_eq!(builder.patched(base).find(&name, 2), expected);
             }
+            begin_any_level(&mut builder, base, &mut lower, &mut rng);
         }
     }
 }
@@ -114,10 +146,10 @@ fn corrupt_patches_are_rejected() {
     // item counts. A patch does not match another base.
     let packing = packing(&(0..8).map(|number| vec![b'a' + number]).collect::<Vec<_>>());
     let (base, mut builder) = (packing.packed(), PatchBuilder::default());
-    builder.begin(base, None);
-    builder.splice(base, 1, 1, &[b"changed"]);
-    builder.splice(base, 4, 2, &[]);
-    builder.splice(base, 6, 0, &[b"field", &[7; 300]]);
+    begin(&mut builder, base);
+    builder.splice(1, 1, &[b"changed"]);
+    builder.splice(4, 2, &[]);
+    builder.splice(6, 0, &[b"field", &[7; 300]]);
     let patch = builder.bytes.clone();
     assert!(is_valid(&patch) && builder.patched(base).fits(2) && !builder.patched(base).fits(3));
     assert!((0..patch.len()).all(|len| !is_valid(&patch[..len])));
@@ -167,7 +199,7 @@ fn set(shard: &mut Shard, name: &str, field: u32, value: &[u8]) {
 #[test]
 fn a_change_writes_little_of_a_hash() {
     // Log bytes per field update in hashes of 100 fields of 4 + 16 bytes, for varying fields and
-    // for one field. They match the module documentation, and small hashes get no patches.
+    // for one field. Small hashes get no patches.
     let appended = |fields: u32, field: &dyn Fn(u32) -> u32, changes_per_commit: u32| {
         let mut shard = shard();
         fill(&mut shard, "hash", fields);
@@ -187,17 +219,17 @@ fn a_change_writes_little_of_a_hash() {
         (bytes, shard.stats.patches, shard.stats.merged_patches)
     };
     let any = |number: u32| number * 37 % 100;
-    assert!(matches!(appended(100, &any, 1), (250..360, 900.., 50..100)));
-    assert!(matches!(appended(100, &|_| 50, 1), (60..120, 950.., 10..40)));
+    assert!(matches!(appended(100, &any, 1), (..230, 900.., 30..100)));
+    assert!(matches!(appended(100, &|_| 50, 1), (..70, 950.., 1..40)));
     // The changes of one commit leave a single record.
     assert!(matches!(appended(100, &|_| 50, 50), (..10, 950.., 0)));
-    assert!(matches!(appended(40, &|number| number % 40, 50), (..30, 0, 0)));
-    assert!(matches!(appended(40, &|number| number % 40, 1), (_, 0, 0)));
+    assert!(matches!(appended(20, &|number| number % 20, 50), (..30, 0, 0)));
+    assert!(matches!(appended(20, &|number| number % 20, 1), (_, 0, 0)));
 }
 
 #[test]
 fn patch_is_merged_or_dropped_with_its_hash() {
-    // On rename, expiry change, flush, overwrite, delete and expiry, the patch is merged or dies
+    // On rename, expiry change, flush, overwrite, delete and expiry, the patch stays or dies
     // with its base, also after the table is rebuilt. MEMORY USAGE counts it.
     for scenario in ["delete", "expire", "overwrite", "flush", "fold", "rename over"] {
         let mut shard = shard();
@@ -214,11 +246,11 @@ fn patch_is_merged_or_dropped_with_its_hash() {
                 && shard.memory_usage(found) > before + 30
         );
         shard.move_key((DB, key), found, (DB, new)).expect("room");
-        assert_eq!(shard.patches.len(), 0, "what is renamed is folded");
+        assert_eq!(shard.patches.len(), 1, "what is renamed is merged into a body");
         set(&mut shard, "new", 9, b"third");
         let found = shard.find(DB, new, NOW).expect("it was renamed");
         shard.set_expiry(DB, new, found, Some(UnixMs(NOW.0 + 10))).expect("room");
-        assert_eq!(shard.patches.len(), 0, "what gets another expiry is folded");
+        assert_eq!(shard.patches.len(), 2, "another expiry keeps body and patch");
         set(&mut shard, "new", 10, b"fourth");
         shard.reload();
         let found = shard.find(DB, new, NOW).expect("it is there");
@@ -226,7 +258,7 @@ fn patch_is_merged_or_dropped_with_its_hash() {
         assert!(hash.is_patched());
         assert_eq!([hash.get(b"0007"), hash.get(b"0010")], [Some(&b"first"[..]), Some(b"fourth")]);
         shard.copy_key((DB, new), found, (DbId(1), key)).expect("room");
-        assert_eq!(shard.patches.len(), 1, "a copy is folded");
+        assert_eq!(shard.patches.len(), 3, "a copy is merged into a body");
         match scenario {
             "delete" => shard.remove(DB, new, found),
             "expire" => assert!(shard.find(DB, new, UnixMs(NOW.0 + 10)).is_none()),
@@ -254,9 +286,50 @@ fn patch_is_merged_or_dropped_with_its_hash() {
         shard.check().expect("the log's accounts");
         while shard.run_background(NOW, WorkBudget { records: 100, is_idle: true }).has_more_work {}
         shard.check().expect("the log's accounts");
-        assert_eq!(shard.patches.len(), usize::from(scenario == "fold"), "{scenario}");
+        assert_eq!(shard.patches.len() > 1, scenario == "fold", "{scenario}");
         let copy = shard.find(DbId(1), key, NOW).expect("it was copied");
         let copy = shard.entries(&HASH, copy).expect("a hash");
         assert_eq!((copy.len(), copy.get(b"0010")), (100, Some(&b"fourth"[..])));
     }
+}
+
+#[test]
+fn a_change_that_a_full_log_refuses_changes_nothing() {
+    // Values are split and patched until even the headroom is used up.
+    let config = ShardConfig {
+        extent_size: 64 << 10,
+        capacity_max: 1 << 20,
+        is_memory_only: false,
+        ..ShardConfig::default()
+    };
+    let (mut shard, mut models) = (Shard::new(config).expect("a shard"), Vec::new());
+    loop {
+        let (name, value) = (models.len().to_string(), vec![7; [3000, 9000][models.len() % 2]]);
+        let key = shard.key(name.as_bytes());
+        if shard.put_string(DB, key, None, &value, None, StringEncoding::Auto).is_err() {
+            break;
+        }
+        models.push((name, value));
+    }
+    let mut refused = 0;
+    for round in 1..10 {
+        for (name, model) in &mut models {
+            let (key, expiry) = (shard.key(name.as_bytes()), Some(UnixMs(NOW.0 + round)));
+            let found = shard.find(DB, key, NOW).expect("it was set");
+            let before = shard.expiry(found);
+            let expiry = shard.set_expiry(DB, key, found, expiry).map_or(before, |()| expiry);
+            let found = shard.find(DB, key, NOW);
+            match shard.append_string(DB, key, found, &[round as u8; 100]) {
+                Ok(len) => model.resize(len, round as u8),
+                Err(_) => refused += 1,
+            }
+            shard.commit();
+            let found = shard.find(DB, key, NOW).expect("it was set");
+            assert!(
+                shard.string(found).unwrap().to_vec() == *model && shard.expiry(found) == expiry
+            );
+        }
+    }
+    assert!(refused > 0 && shard.stats.patches > 0);
+    shard.check().expect("the log's accounts");
 }

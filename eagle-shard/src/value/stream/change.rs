@@ -437,9 +437,9 @@ fn patch(
     }
     let removal = if exists { 2 } else { 0 };
     match value {
-        Some(value) => builder.splice(base, number, removal, &[key, value]),
-        None if exists => builder.splice(base, number, removal, &[]),
+        Some(value) => builder.splice(number, removal, &[key, value]),
+        None if exists => builder.splice(number, removal, &[]),
         None => {}
     }
-    !builder.is_too_large(base)
+    !builder.is_too_large()
 }

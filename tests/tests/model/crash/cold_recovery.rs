@@ -52,7 +52,12 @@ fn run_cold(workload: CrashWorkload, seed_count: u64) -> u32 {
 #[test]
 fn a_cold_recovery_keeps_all_values_and_no_orphans() {
     // Heads and patch bases are moved, replaced and deleted, and their extents are reused.
-    let workloads = [CrashWorkload::All, CrashWorkload::WideHashes, CrashWorkload::Sets];
+    let workloads = [
+        CrashWorkload::All,
+        CrashWorkload::WideHashes,
+        CrashWorkload::Sets,
+        CrashWorkload::SmallChanges,
+    ];
     let searches: u32 = workloads.into_iter().map(|workload| run_cold(workload, 2)).sum();
     assert!(searches > 0 || std::env::var_os("EAGLE_SEED").is_some(), "no head was stale");
 }

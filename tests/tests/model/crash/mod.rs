@@ -34,6 +34,8 @@ use eagle_tests::{
 };
 use fastrand::Rng;
 
+use crate::small_changes;
+
 /// The start time of each run.
 const START: UnixMs = UnixMs(1_700_000_000_000);
 const DATABASES: u16 = 3;
@@ -53,6 +55,8 @@ enum CrashWorkload {
     /// Mostly changes to hashes of a few KiB, which are written as patches. No value exceeds an
     /// extent.
     WideHashes,
+    /// Small changes, expiry times and names of split values with several levels of patches.
+    SmallChanges,
     /// Mostly changes to sets of up to a thousand members, including multi-key commands.
     Sets,
     /// Mostly changes to sorted sets and lists, including in the middle.
@@ -118,6 +122,7 @@ impl CrashWorkload {
             Self::LargeStrings => ((64 << 10) << (seed % 3 / 2), 12 << 20),
             Self::All
             | Self::WideHashes
+            | Self::SmallChanges
             | Self::Sets
             | Self::Ordered
             | Self::Streams
@@ -339,6 +344,15 @@ impl<K: CrashStorage> CrashFixture<K> {
             execute_as(&mut self.shard, &self.lookup, &command, read_only)
                 == execute(model, &self.lookup, &command)
         });
+        let keys = small_changes::KEYS
+            .into_iter()
+            .filter(|_| self.workload == CrashWorkload::SmallChanges);
+        let is_same = is_same
+            && keys.map(|key| vec!["PEXPIRETIME".into(), key.into()]).all(|argv| {
+                let command = (DbId(0), argv, self.now);
+                execute_as(&mut self.shard, &self.lookup, &command, read_only)
+                    == execute(model, &self.lookup, &command)
+            });
         // Digests do not cover field expiry times either.
         let databases = if self.workload == CrashWorkload::FieldExpiry { DATABASES } else { 0 };
         let queries = |db| field_expiry::expiry_queries().map(move |argv| (DbId(db), argv));
@@ -512,6 +526,7 @@ fn run_crash_test<K: CrashStorage>(
     };
     let are_patched = match workload {
         CrashWorkload::WideHashes => exceeds(40, 4),
+        CrashWorkload::SmallChanges => exceeds(300, 10),
         CrashWorkload::Documents => exceeds(10, 0),
         CrashWorkload::LargeStrings => exceeds(100, 2),
         _ => true,
@@ -572,6 +587,13 @@ fn a_shard_recovers_patched_hashes_from_pmem() {
 }
 
 #[test]
+fn a_shard_recovers_small_changes() {
+    // Heads, bodies and patches of all levels are torn, moved and superseded in any order.
+    run_crash_test::<FileStorage>("a file", CrashWorkload::SmallChanges, (3, 24));
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::SmallChanges, (2, 12));
+}
+
+#[test]
 fn a_shard_recovers_field_expiry_times() {
     // No expired field reappears, and no live field is lost.
     run_crash_test::<FileStorage>("a file", CrashWorkload::FieldExpiry, (2, 12));
@@ -588,8 +610,8 @@ fn a_shard_recovers_its_sets() {
 #[test]
 fn a_shard_recovers_sorted_sets_and_lists() {
     // Their order is loaded from the checkpoint, or rebuilt.
-    run_crash_test::<FileStorage>("a file", CrashWorkload::Ordered, (1, 12));
-    run_crash_test::<PmemStorage>("memory", CrashWorkload::Ordered, (1, 8));
+    run_crash_test::<FileStorage>("a file", CrashWorkload::Ordered, (2, 12));
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::Ordered, (2, 8));
 }
 
 #[test]

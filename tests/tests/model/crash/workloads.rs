@@ -33,7 +33,7 @@ impl<K: CrashStorage> CrashFixture<K> {
             93..95 => vec!["PERSIST".into(), hash],
             95 => vec!["DEL".into(), hash],
             96 => vec!["SET".into(), hash, number],
-            97 => vec!["HSET".into(), hash, one, vec![b'v'; 70]],
+            97 => vec!["HSET".into(), hash, one, vec![b'v'; if rng.bool() { 70 } else { 5000 }]],
             98 => vec!["SWAPDB".into(), "0".into(), rng.u16(0..DATABASES).to_string().into()],
             _ if rng.u8(0..4) == 0 => vec!["FLUSHDB".into()],
             _ => vec!["HLEN".into(), hash],
@@ -171,6 +171,9 @@ impl<K: CrashStorage> CrashFixture<K> {
     }
 
     pub(super) fn random_command(&mut self) -> TimedCommand {
+        if self.workload == CrashWorkload::SmallChanges && self.rng.u8(0..12) > 0 {
+            return (DbId(0), crate::small_changes::random_change(&mut self.rng, 5), self.now);
+        }
         if self.workload == CrashWorkload::Sessions && self.rng.u8(0..10) > 0 {
             return self.random_session_command();
         }

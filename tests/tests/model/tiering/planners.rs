@@ -462,6 +462,18 @@ fn commands_on_single_elements_read_few_records() {
 }
 
 #[test]
+fn split_values_and_their_patches_do_not_stall() {
+    // A key's body and all its levels are fetched with it.
+    let (mut pair, mut rng) =
+        (ColdPair::new(1, EncodingLimits::default()), fastrand::Rng::with_seed(1));
+    for _ in 0..2000 {
+        let argv = crate::small_changes::random_change(&mut rng, 5);
+        pair.run_args(&argv.iter().map(Vec::as_slice).collect()).expect("a command");
+    }
+    assert!(pair.cold.stats.patches > 500, "{:?}", pair.cold.stats);
+}
+
+#[test]
 fn digests_are_computed_in_rounds() {
     // A round reads about a megabyte, so each large value takes several.
     let mut pair = ColdPair::new(3, EncodingLimits::default());

@@ -23,7 +23,7 @@ fn node(cores: u16, is_tiered: bool) -> SimNode {
 fn a_tiered_node_replies_like_one_with_all_data_in_memory() {
     // The document is long enough for its commands to run on another thread.
     let pairs: Vec<String> = (0..1500).map(|nth| format!("key:{nth} {nth}")).collect();
-    let (pairs, long) = (pairs.join(" "), "v".repeat(3000));
+    let (pairs, long) = (pairs.join(" "), "v".repeat(5000));
     let document = format!("[{}]", vec![format!("\"{}\"", "d".repeat(900)); 320].join(","));
     let script = [
         format!("MSET {pairs}"),
