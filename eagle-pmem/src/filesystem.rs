@@ -51,7 +51,7 @@ pub(crate) fn unallocated_parts(file: &File, mut range: Range<u64>) -> Option<Ve
         let mut query = AllocationQuery { start, len, ..AllocationQuery::default() };
         query.capacity = query.ranges.len() as u32;
         // SAFETY: an open descriptor, and a query with room for as many ranges as it says.
-        if unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP as _, &raw mut query) } != 0 {
+        if unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP.into(), &raw mut query) } != 0 {
             return None;
         }
         for &[start, _, len, ..] in query.ranges.get(..query.found as usize)? {

@@ -293,7 +293,7 @@ impl DirectiveSpec {
                 self.store_choice(config, index);
             }
             (ConfigField::Flag(field), DirectiveValue::Flag(flag)) => {
-                *(field.get_mut)(config) = flag
+                *(field.get_mut)(config) = flag;
             }
             (ConfigField::U16(field), DirectiveValue::Number(number)) => {
                 *(field.get_mut)(config) = narrow(number);

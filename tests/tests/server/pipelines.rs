@@ -35,7 +35,7 @@ fn a_lock_protects_the_commands_that_are_pipelined_with_it() {
             thread::scope(|scope| {
                 for client in &mut clients {
                     scope.spawn(|| {
-                        (0..increments).for_each(|_| increment_under_lock(client, number))
+                        (0..increments).for_each(|_| increment_under_lock(client, number));
                     });
                 }
             });

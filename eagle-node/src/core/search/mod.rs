@@ -443,7 +443,7 @@ impl Core {
                 self.wait_for_memory(index, now);
             }
             SearchAdmission::Refuse => {
-                self.end_search(index, *search, encode_error(SEARCH_OUT_OF_MEMORY), now)
+                self.end_search(index, *search, encode_error(SEARCH_OUT_OF_MEMORY), now);
             }
         }
     }
