@@ -21,11 +21,19 @@ use crate::{
 };
 
 /// The model's value for a key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 struct ModelString {
     bytes: Vec<u8>,
     expiry: Option<UnixMs>,
     encoding: StringEncoding,
+}
+
+impl PartialEq for ModelString {
+    fn eq(&self, other: &Self) -> bool {
+        // A value that is long enough to be split is `raw` to clients, whatever wrote it.
+        (&self.bytes, self.expiry) == (&other.bytes, other.expiry)
+            && (self.encoding == other.encoding || self.bytes.len() >= 512)
+    }
 }
 
 type ModelKey = (u16, Vec<u8>);

@@ -146,7 +146,7 @@ impl Shard {
         for ChunkWrite { index, ranges, patch } in &changes {
             match (patch, old.filter(|_| is_short && *index == 0)) {
                 (Some((level, patch)), _) => {
-                    self.append_patch(ChunkId { id, index: *index, level: *level }, patch)
+                    self.append_patch(ChunkId { id, index: *index, level: *level }, patch);
                 }
                 (None, Some(found)) => {
                     let chunk = PatchedChunk(self.patch_stack(found)).merged_with(ranges);

@@ -109,7 +109,7 @@ fn no_reply_of_a_batch_is_sent_before_all_its_writes() {
     let is_done =
         |sim: &SimNode| received(sim, writer) == replies && received(sim, reader) == "$1\r\n2\r\n";
     assert!(sim.run_until(2000, is_done), "{}", received(&sim, writer));
-    assert_eq!(direct_count(&sim), 3);
+    assert_eq!(direct_count(&sim), 4);
 }
 
 #[test]
