@@ -223,7 +223,12 @@ impl<K: CrashStorage> CrashFixture<K> {
             execute(&mut self.shard, &self.lookup, &command),
             execute(&mut self.model, &self.lookup, &command),
         );
-        if reply.starts_with(b"-OOM") {
+        // Without space, `PFCOUNT` replies but leaves its cached count marked as stale.
+        let is_uncached = command.1[0] == b"PFCOUNT" && reply == expected && {
+            let argv = vec!["GETBIT".into(), command.1[1].clone(), "120".into()];
+            execute(&mut self.shard, &self.lookup, &(command.0, argv, command.2)) == b":1\r\n"
+        };
+        if reply.starts_with(b"-OOM") || is_uncached {
             // The shard is full of tombstones and unsynced extents, but the model was not. Undo the
             // command there.
             self.model = self.model_after(self.history.len());

@@ -56,7 +56,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         original: "self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), \
                    durable_position);",
         mutated: "let position = eagle_pmem::LogPosition::default();
-               let durable_position = DurablePosition { position, ..durable_position };
+               let mut durable_position = durable_position;
+               durable_position.position = position;
                self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), \
                    durable_position);",
         found_by: CRASHES,
