@@ -431,6 +431,31 @@ fn whole_transactions_survive_crashes_while_they_wait_for_reads() {
 }
 
 #[test]
+fn a_script_that_outlasts_epochs_is_rolled_back() {
+    // It has written, and never ends. Other transactions become stable meanwhile.
+    let params =
+        SimParams { seed: 5, cores: 2, credit: 8, ring: 4, is_durable: true, delay_max: 2 };
+    let mut sim = SimNode::with_config(params, Config::default());
+    sim.set_holding(false);
+    let [a, b, c, d] = [("k", 0), ("k", 1), ("other", 0), ("other", 1)].map(|(name, core)| {
+        let mut keys = (0..).map(|number: u32| format!("{name}{number}"));
+        keys.find(|key| sim.cores[core].owns_key(key.as_bytes())).expect("one of them is there")
+    });
+    let (at, other) = (sim.connect(0), sim.connect(1));
+    let script = "redis.call('SET', KEYS[1], 1) while true do redis.call('GET', KEYS[2]) end";
+    sim.send(at, &encode(&["EVAL", script, "2", &a, &b].map(str::as_bytes)));
+    for _ in 0..20 {
+        sim.run_until(200, |_| false);
+        sim.request(other, &["MSET", &c, "1", &d, "1"]);
+    }
+    sim.restart(&Config::default(), true, &mut Rng::with_seed(1)).expect("it recovers");
+    sim.run_until(200, |_| false);
+    let at = sim.connect(0);
+    let values = array(sim.request(at, &["MGET", &a, &c, &d]));
+    assert_eq!(values.iter().map(integer).collect::<Vec<_>>(), [0, 1, 1]);
+}
+
+#[test]
 fn a_reply_waits_for_each_shard_that_writes() {
     // One of two shards cannot write, or cannot sync under `sync always`. A command, a transaction
     // and a script that write to both get no reply until it can.

@@ -309,7 +309,9 @@ pub fn single_stream_command_within_limits(
     let streams = streams_in(before).filter_map(|part| part.strip_prefix(b"*2\r\n").or(Some(part)));
     let streams = streams.map(|part| {
         let name = RespValue::parse(part).ok().flatten().map_or(0, |(_, len)| len);
-        (entries(&part[name..]), part.len() - name)
+        // As on one shard, only the entries count, and not the header of their array.
+        let header = part[name..].iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        (entries(&part[name..]), part.len() - name - header)
     });
     let spent = streams.fold((0, 0), |all, part| (all.0 + part.0, all.1 + part.1));
     let left = ReplyBudget {

@@ -103,7 +103,11 @@ fn flatten(value: &RespValue, is_random: bool, parts: &mut Vec<String>) {
 
 fn replies_match(spec: &CommandSpec, expected: &[u8], actual: &[u8]) -> bool {
     let is_random = RANDOM_ELEMENTS.contains(&spec.name);
-    let is_unspecified = UNSPECIFIED_REPLIES.contains(&spec.name);
+    // The pages of a large collection depend on its hash seed, which differs between shards.
+    let last_page = b"*2\r\n$1\r\n0\r\n";
+    let is_partial_scan = spec.name.ends_with("scan")
+        && !expected.windows(last_page.len()).any(|bytes| bytes == last_page);
+    let is_unspecified = UNSPECIFIED_REPLIES.contains(&spec.name) || is_partial_scan;
     let is_unordered = spec.tips.contains(&"nondeterministic_output_order");
     let specified_parts = |reply: &RespValue| {
         let mut parts = Vec::new();

@@ -145,7 +145,10 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: "eagle-node/src/engine/epoch.rs",
         original: "self.transactions.oldest_epoch().map_or(number, |oldest| oldest.min(number))",
         mutated: "number",
-        found_by: CRASHES,
+        found_by: DetectingTest {
+            name: "transactions::a_script_that_outlasts_epochs_is_rolled_back",
+            ..CRASHES
+        },
     },
     SourceMutation {
         name: "transactions after a start have the names of transactions before it",
