@@ -60,7 +60,7 @@ pub(crate) use table::PatchTable;
 /// of packed collections with long items.
 pub(crate) const LEVELS_VERSION: u32 = 8;
 
-/// The number of levels, including that of the base.
+/// The number of levels. The base is level 0.
 pub(crate) const LEVELS: usize = 4;
 
 /// Up to this size, rewriting a value is about as cheap as a patch and its lookup.

@@ -26,7 +26,7 @@ use crate::{
     core::{
         Core,
         moves::pins,
-        notify::tables::Publication,
+        notify::tables::PendingPublication,
         rpc::{
             events::{PeerEvent, PeerEvents},
             link::ReportRequest,
@@ -141,12 +141,12 @@ impl Core {
         let pending = &mut self.ongoing.keyspace_events.pending;
         let given = args.get(3).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
         // Without one, it must still follow the earlier messages from its core.
-        let is_earlier = |(_, earlier): &&(u64, Publication)| match earlier {
-            Publication::Message(.., other) => other.from == request.from,
-            Publication::Event(..) => false,
+        let is_earlier = |(_, earlier): &&(u64, PendingPublication)| match earlier {
+            PendingPublication::Message(.., other) => other.from == request.from,
+            PendingPublication::Event(..) => false,
         };
         match given.or_else(|| Some(pending.iter().rfind(is_earlier)?.0)) {
-            Some(at) => pending.push((at, Publication::Message(kind, args.into(), request))),
+            Some(at) => pending.push((at, PendingPublication::Message(kind, args.into(), request))),
             None => self.publish_message(kind, args, request),
         }
     }
@@ -168,7 +168,7 @@ impl Core {
         for (event, db, key) in events.iter() {
             match event {
                 PeerEvent::Keyspace(sequence, event) => {
-                    let event = Publication::Event(event, db, key.into());
+                    let event = PendingPublication::Event(event, db, key.into());
                     self.ongoing.keyspace_events.pending.push((sequence, event));
                 }
                 PeerEvent::MonitorLines => self.deliver_monitor_lines(key),
@@ -228,8 +228,8 @@ impl Core {
         let due = pending.partition_point(|(sequence, _)| *sequence < horizon);
         for (_, publication) in pending.drain(..due) {
             match publication {
-                Publication::Event(event, db, key) => self.publish_event(event, db, &key),
-                Publication::Message(kind, args, request) => {
+                PendingPublication::Event(event, db, key) => self.publish_event(event, db, &key),
+                PendingPublication::Message(kind, args, request) => {
                     self.publish_message(kind, args.as_args(), request);
                 }
             }

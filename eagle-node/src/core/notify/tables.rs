@@ -203,7 +203,7 @@ pub(crate) const PREFIX_KIND: u8 = 3;
 
 /// An event or a message that waits for those with lower sequence numbers.
 #[derive(Debug)]
-pub(super) enum Publication {
+pub(super) enum PendingPublication {
     Event(KeyEvent, DbId, Box<[u8]>),
     /// The arguments of a `PUBLISH`, whose request gets the number of receivers.
     Message(SubscriptionKind, OwnedArgs, ReportRequest),
@@ -222,7 +222,7 @@ pub(crate) struct KeyspaceEvents {
     pub(crate) bcast_cores: SubscriberCores,
     /// The events that this core sends to itself.
     pub(crate) local_events: PeerEvents,
-    pub(super) pending: Vec<(u64, Publication)>,
+    pub(super) pending: Vec<(u64, PendingPublication)>,
     /// All events with lower sequence numbers had arrived before the last turn.
     pub(super) complete_below_sequence: u64,
     /// The channels, patterns and prefixes that this core counts, each with the number of cores

@@ -21,7 +21,7 @@ use std::ptr;
 use eagle_pmem::LogPosition;
 use eagle_shard::spec::{CommandRoute, CommandSpec, MultiKeyPlan};
 
-use self::state::Overlap;
+use self::state::AllowedOverlap;
 use crate::{
     config::PipelineOrder,
     core::{
@@ -102,7 +102,7 @@ pub(crate) fn end_batch(session: &mut Session, batch: &[DecodedRequest], started
 
 impl Session {
     fn continues_run(&self, spec: &CommandSpec) -> bool {
-        self.order.overlap == Overlap::Run
+        self.order.overlap == AllowedOverlap::Run
             && self.activity.last_command.is_some_and(|last| ptr::eq(last, spec))
     }
 }
@@ -117,25 +117,25 @@ pub(crate) fn command_waits(
     shard: Option<CoreId>,
 ) -> bool {
     let overlap = match meta.role {
-        _ if shard.is_none() => Overlap::Nothing,
-        PipelineRole::Run => Overlap::Run,
+        _ if shard.is_none() => AllowedOverlap::Nothing,
+        PipelineRole::Run => AllowedOverlap::Run,
         PipelineRole::Uniform | PipelineRole::Mixed
             if reads::is_read(meta.spec) && !session.replies.is_muted() =>
         {
-            Overlap::Reads
+            AllowedOverlap::Reads
         }
-        _ => Overlap::Nothing,
+        _ => AllowedOverlap::Nothing,
     };
     let joins = match overlap {
-        Overlap::Run => session.continues_run(meta.spec),
-        Overlap::Reads => session.order.accepts_read(),
-        Overlap::Nothing => false,
+        AllowedOverlap::Run => session.continues_run(meta.spec),
+        AllowedOverlap::Reads => session.order.accepts_read(),
+        AllowedOverlap::Nothing => false,
     };
     if joins {
         session.order.shard = shard.filter(|_| session.order.shard == shard);
     } else {
         // The rest of a run must not overtake what its first write is queued behind.
-        let queue = shard.filter(|_| overlap != Overlap::Run);
+        let queue = shard.filter(|_| overlap != AllowedOverlap::Run);
         if waits(core, session, queue, meta.spec.writes(), *now) {
             return true;
         }
@@ -144,7 +144,7 @@ pub(crate) fn command_waits(
             session.order.overlap = overlap;
         }
     }
-    if let Some(shard) = shard.filter(|_| session.order.overlap == Overlap::Reads) {
+    if let Some(shard) = shard.filter(|_| session.order.overlap == AllowedOverlap::Reads) {
         meta.unchanged_since = Some(reads::change_count(core, shard));
     }
     false
@@ -163,7 +163,7 @@ pub(crate) fn waits(
     if session.replies.has_pending_effects() && (shard.is_none() || shard != session.order.shard) {
         return stop(core, session);
     }
-    (session.order.shard, session.order.overlap) = (shard, Overlap::Nothing);
+    (session.order.shard, session.order.overlap) = (shard, AllowedOverlap::Nothing);
     // A read of several shards may open a batch, which later writes join.
     shard.is_none_or(|shard| writes && shard != core.id)
         && waits_for_local_writes(core, session, now)
@@ -218,7 +218,7 @@ pub(crate) fn on_started(
     log_start: LogPosition,
 ) {
     if context.meta.scope.is_locked() {
-        session.order.overlap = Overlap::Nothing;
+        session.order.overlap = AllowedOverlap::Nothing;
     }
     if let Some(shard) = shard.filter(|_| context.meta.unchanged_since.is_some()) {
         if session.replies.has_pending_effects() {

@@ -17,7 +17,7 @@ const SPARE_BYTES_MAX: usize = 16 << 10;
 
 /// Which commands may start on any shard, although those in flight have not been applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Overlap {
+pub(super) enum AllowedOverlap {
     #[default]
     Nothing,
     /// Reads, because all in flight are checked reads.
@@ -31,7 +31,7 @@ pub(super) enum Overlap {
 pub(crate) struct OrderState {
     /// The shard that has all commands in flight, if one has.
     pub(super) shard: Option<CoreId>,
-    pub(super) overlap: Overlap,
+    pub(super) overlap: AllowedOverlap,
     pub(crate) reads: Option<Box<CheckedReads>>,
     /// The end of its last write in the log of its own core.
     pub(crate) local_writes_end: LogPosition,
@@ -46,7 +46,7 @@ impl OrderState {
     /// Whether a read may join those in flight.
     #[inline]
     pub(super) fn accepts_read(&self) -> bool {
-        self.overlap == Overlap::Reads
+        self.overlap == AllowedOverlap::Reads
             && self.reads.as_ref().is_some_and(|reads| reads.discarded_from.is_none())
             && self.memory() < READS_BYTES_MAX
     }

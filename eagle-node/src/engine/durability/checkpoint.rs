@@ -43,7 +43,7 @@ const RETRY_US: u64 = 10_000_000;
 pub(crate) struct Checkpointer {
     stage: CheckpointStage,
     in_flight: bool,
-    /// The file is that of the search indexes (`index_saver`).
+    /// The file holds the search indexes (`index_saver`).
     has_indexes: bool,
     /// Where the last checkpoint was cut. `None` before the first, in which case the bytes read
     /// during recovery also count.

@@ -61,7 +61,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         name: "a pipelined write awaits no reads if the last is on its shard",
         file: ORDER,
         original: "shard.filter(|_| session.order.shard == shard)",
-        mutated: "shard.filter(|_| session.order.shard == shard || overlap == Overlap::Reads)",
+        mutated: "shard.filter(|_| session.order.shard == shard \
+                  || overlap == AllowedOverlap::Reads)",
         found_by: HISTORIES,
     },
     SourceMutation {
