@@ -39,8 +39,8 @@ use eagle_shard::{call::UnixMs, search::IndexCatalog};
 use self::{
     cluster::pool_positions,
     replication::{
-        key_journal::KeyJournal, primary_link::PrimaryLinkState, replicas::ReplicaRegistry,
-        replication_id::SharedReplicationId,
+        backup::BackupStatus, key_journal::KeyJournal, primary_link::PrimaryLinkState,
+        replicas::ReplicaRegistry, replication_id::SharedReplicationId,
     },
 };
 use crate::{
@@ -142,6 +142,8 @@ pub struct SharedState {
     pub snapshots: SnapshotState,
     /// This node's replicas.
     pub replicas: ReplicaRegistry,
+    /// The status of the backup to `backup-url`.
+    pub backup: RcuCell<BackupStatus>,
     /// The cores with pub/sub subscribers.
     pub subscribers: SubscriberCounts,
     /// The cores with subscribers to keyspace events.
@@ -259,6 +261,7 @@ impl SharedState {
             index_definitions_file: None,
             snapshots: SnapshotState::default(),
             replicas: ReplicaRegistry::default(),
+            backup: RcuCell::new(BackupStatus::default()),
             subscribers: SubscriberCounts::default(),
             keyspace_subscribers: SubscriberCounts::default(),
             bcast_clients: SubscriberCounts::default(),

@@ -1,6 +1,7 @@
 //! The state of replication that cores, commands and the replication threads share.
 
 pub mod acks;
+pub mod backup;
 pub mod failover;
 pub mod key_journal;
 pub mod key_list;

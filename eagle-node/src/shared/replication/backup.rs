@@ -1,0 +1,52 @@
+//! The status of the backup to `backup-url`. The threads of [`crate::backup`] publish it, and
+//! `INFO`, the metrics and the status page read it.
+
+/// What the backup is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BackupState {
+    /// There is no `backup-url`.
+    #[default]
+    Off,
+    /// The store has no snapshot of the current data yet.
+    Starting,
+    /// The store has a snapshot, and uploads succeed.
+    Ok,
+    /// The last snapshot, upload or write to the spool has failed. It is retried.
+    Failing,
+    /// This node is not a primary. Its primary makes the backup.
+    Standby,
+    /// The store has the backup of another server, so nothing is written or deleted there.
+    Foreign,
+}
+
+impl BackupState {
+    /// Its name in `INFO` and in metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::Starting => "starting",
+            Self::Ok => "ok",
+            Self::Failing => "failing",
+            Self::Standby => "standby",
+            Self::Foreign => "foreign",
+        }
+    }
+}
+
+/// The status of the backup. Times are Unix milliseconds, and 0 if they are unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BackupStatus {
+    /// What the backup is doing.
+    pub state: BackupState,
+    /// The latest time that can be restored from this node's uploads.
+    pub until_ms: u64,
+    /// The longest planned time between two advances of `until_ms`, in milliseconds.
+    pub period_ms: u64,
+    /// The time of this node's last snapshot in the store.
+    pub snapshot_ms: u64,
+    /// The bytes on the local disk that wait for their upload.
+    pub spool_bytes: u64,
+    /// Why the state is `failing` or `foreign`, as one line without secrets. Otherwise empty.
+    pub error: String,
+}
