@@ -332,7 +332,7 @@ impl PoolSet {
             version,
             pool_id: params.pool_id,
             boot_id,
-            set_version: 0,
+            checkpoint: 0,
             stable_epoch: 0,
             slot_map,
             colocation_patterns_id: params.colocation_digest,
@@ -455,7 +455,7 @@ impl PoolSet {
                 extent_bytes: params.extent_bytes,
                 hash_seed: params.hash_seed,
                 boot_id,
-                set_version: 0,
+                checkpoint: 0,
                 stable_epoch: 0,
                 colocation_patterns_id: params.colocation_digest,
             };
