@@ -132,7 +132,7 @@ pub fn path(config: &Config) -> io::Result<PathBuf> {
 
 /// Logs the startup banner, which is the first thing to read when something is wrong.
 pub fn log_banner(config: &Config) {
-    let (version, redis, pid) = (crate::VERSION, crate::REDIS_VERSION, std::process::id());
+    let (version, redis, pid) = (crate::VERSION, &config.redis_version, std::process::id());
     tracing::info!("EagleDB version={version} (as Redis {redis}), pid={pid}, just started");
     match config.config_file.as_str() {
         "" => tracing::info!(
@@ -190,7 +190,12 @@ struct LogFile {
 
 impl LogFile {
     fn open(path: &Path) -> io::Result<Self> {
+        let is_new = !path.exists();
         let file = OpenOptions::new().create(true).append(true).open(path)?;
+        if is_new && let Some(mode) = crate::config::file_modes::under_original_umask(0o666) {
+            // Some file systems have no permissions.
+            let _ = file.set_permissions(mode);
+        }
         let metadata = file.metadata()?;
         Ok(Self { path: path.to_owned(), file, identity: (metadata.dev(), metadata.ino()) })
     }

@@ -6,7 +6,7 @@
 use std::{error::Error, fmt, process::ExitCode};
 
 use eagle_node::{
-    config::{Config, StartupAction, args::DirectiveSources},
+    config::{Config, StartupAction, args::DirectiveSources, file_modes},
     log, server,
     tool::{check, cluster, doctor, generate, snapshot},
 };
@@ -18,6 +18,7 @@ use eagle_node::{
 )]
 fn main() -> ExitCode {
     abort_on_panic();
+    file_modes::make_new_files_private();
     let arguments: Vec<String> =
         std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
     let environment: Vec<(String, String)> = std::env::vars_os()

@@ -30,7 +30,7 @@ pub(super) fn health(view: Option<&AdminView>) -> Value {
         "state": state.name(),
         "reasons": reasons,
         "version": crate::VERSION,
-        "redis_version": REDIS_VERSION,
+        "redis_version": view.map_or(REDIS_VERSION, |view| &view.config.redis_version),
         "pid": std::process::id(),
     });
     if let Some(view) = view {

@@ -9,7 +9,6 @@ use std::collections::HashMap;
 
 use super::{AdminView, exposition::MetricsWriter, state};
 use crate::{
-    REDIS_VERSION,
     command::{
         cluster::info_text,
         info::{
@@ -221,7 +220,7 @@ fn write_instance_metrics(
     let info_field = |field: &'static str| (field, info.get(field).copied().unwrap_or_default());
     let labels = [
         info_field("role"),
-        ("redis_version", REDIS_VERSION),
+        info_field("redis_version"),
         info_field("redis_build_id"),
         info_field("redis_mode"),
         info_field("os"),

@@ -11,7 +11,6 @@ use eagle_shard::{
 
 use super::channels::write_subscriber_pong;
 use crate::{
-    REDIS_VERSION,
     acl::{AclUser, DEFAULT_USER, NODE_USER, log::DenialReason},
     config::Config,
     core::{
@@ -211,7 +210,7 @@ fn write_hello_reply(call: &mut NodeCall<'_>, config: &Config, is_primary: bool)
     reply.bulk(b"server");
     reply.bulk(b"redis");
     reply.bulk(b"version");
-    reply.bulk(REDIS_VERSION.as_bytes());
+    reply.bulk(config.redis_version.as_bytes());
     reply.bulk(b"proto");
     reply.integer(match reply.protocol {
         Protocol::Resp2 => 2,

@@ -20,7 +20,6 @@ use super::{
     modules,
 };
 use crate::{
-    REDIS_VERSION,
     acl::log::DenialReason,
     core::{connection::Session, metrics::stats::StatsDetail},
     shared::replication::replicas::ReplicaStatus,
@@ -101,7 +100,7 @@ fn server(node: &InfoContext<'_, ()>, text: &mut String) {
     const LRU_MASK: u64 = (1 << 24) - 1;
     let (shared, config) = (node.shared, node.config);
     let uptime_s = node.now.mono_us.saturating_sub(shared.started_mono_us) / 1_000_000;
-    write_field(text, "redis_version", REDIS_VERSION);
+    write_field(text, "redis_version", &config.redis_version);
     // The values of a Redis that was built neither from a Git checkout nor with GCC.
     write_field(text, "redis_git_sha1", "00000000");
     write_field(text, "redis_git_dirty", 0);

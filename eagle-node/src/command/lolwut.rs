@@ -22,7 +22,7 @@ const LARGE: [usize; 3] = [66, 8, 12];
 const COLUMNS_MAX: i64 = 1000;
 const SQUARES_MAX: i64 = 200;
 
-fn lolwut(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+fn lolwut(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let mut size = SMALL;
     if let (Some(option), Some(version)) = (call.args.get(1), call.args.get(2))
         && is_keyword(option, "VERSION")
@@ -41,7 +41,7 @@ fn lolwut(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         "{}\nAfter 'Schotter' (1968) by Georg Nees. EagleDB ver. {} (as Redis {})\n",
         schotter(size, &mut rng),
         crate::VERSION,
-        crate::REDIS_VERSION
+        core.config().redis_version
     );
     call.reply.verbatim("txt", text.as_bytes());
     Ok(())

@@ -114,7 +114,8 @@ impl Config {
     ) -> Result<StartupAction, ConfigError> {
         match args.first().map(String::as_str) {
             Some("-v" | "--version") => return Ok(StartupAction::Print(version())),
-            Some("-h" | "--help") => return Ok(StartupAction::Print(help())),
+            Some("-h") => return Ok(StartupAction::Print(short_help())),
+            Some("--help") => return Ok(StartupAction::Print(help())),
             Some("topology") => {
                 return match Self::from_args(&args[1..], environment)? {
                     StartupAction::Serve { config, .. } => Ok(StartupAction::Topology(config)),
@@ -170,6 +171,9 @@ impl Config {
         // `CONFIG REWRITE` cannot change a `replicaof` that comes from a flag, a variable or
         // standard input.
         config.replica.is_set_outside_file = !sources.get("replicaof").is_none_or(is_in_file);
+        config.declines_persistence = config.appendonly == Some(false)
+            && sources.contains_key("save")
+            && config.save.is_empty();
         Ok(StartupAction::Serve { config: Box::new(config), startup_messages, sources })
     }
 }
@@ -280,21 +284,42 @@ const WIDTH: usize = 100;
 const USAGE: &str = "\
 Usage: eagle-node [FILE] [--DIRECTIVE VALUE...]... [-]
 
-Serves clients of Redis. FILE is a configuration like redis.conf, and - reads it from standard
-input. Each directive is also a variable and a flag. Flags win over variables, and variables over
-the file:
+Serves clients of Redis. FILE is a configuration like redis.conf, and - reads it
+from standard input. Each directive is also a variable and a flag. Flags win
+over variables, and variables over the file:
 
   EAGLE_CONF_MAXMEMORY=1gb eagle-node --port 7000 --dir /tmp
 
-  -h, --help       Prints this text.
-  -v, --version    Prints the version.
-
-Other commands:
-
+  -h                  prints a summary
+  --help              prints all commands and directives
+  -v, --version       prints the version
 ";
 
-fn help() -> String {
+/// The directives that `-h` shows.
+const COMMON_DIRECTIVES: [&str; 9] = [
+    "port",
+    "bind",
+    "requirepass",
+    "dir",
+    "sync",
+    "maxmemory",
+    "maxmemory-policy",
+    "shards",
+    "replicaof",
+];
+
+/// The help for a terminal of 80 columns and 24 lines.
+fn short_help() -> String {
     let mut text = USAGE.to_owned();
+    for row in COMMON_DIRECTIVES.iter().filter_map(|name| find(name.as_bytes())) {
+        text.push_str(&format!("  --{:<17} {}\n", row.name, row.doc));
+    }
+    let names: Vec<_> = SUBCOMMANDS.iter().map(|subcommand| subcommand.name).collect();
+    format!("{text}\nOther commands:\n  {}\n", names.join(", "))
+}
+
+fn help() -> String {
+    let mut text = format!("{USAGE}\nOther commands:\n\n");
     for CliSubcommand { name, arguments, description } in SUBCOMMANDS {
         text.push_str(&format!("  eagle-node {name} {arguments}\n"));
         text.push_str(&wrap(description.split(' '), 6));

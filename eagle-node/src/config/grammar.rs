@@ -38,6 +38,8 @@ pub enum CustomSyntax {
     Probability,
     /// `cluster-slot-stats-enabled`: `yes`, `no`, or the kinds of statistics.
     SlotStats,
+    /// `redis-version`: three numbers with dots between them.
+    Version,
 }
 
 /// Event letters in the order in which Redis prints them. `A` stands for the first ten, and for
@@ -128,6 +130,7 @@ impl CustomSyntax {
             Self::Probability => parse_probability(text),
             Self::SlotStats => parse_slot_stats(&words),
             Self::Title => parse_title(text),
+            Self::Version => parse_version(text),
             Self::Hostname => parse_hostname(text),
             Self::NodeName if text.bytes().any(|byte| NOT_IN_NODE_NAMES.contains(&byte)) => {
                 Err(DirectiveError::CustomSyntax(
@@ -191,6 +194,7 @@ impl CustomSyntax {
             Self::Title => "template",
             Self::Hostname => "host name",
             Self::NodeName | Self::Zone | Self::GroupName => "name",
+            Self::Version => "major.minor.patch",
             Self::Ipv4 => "IPv4 address",
             Self::Ipv6 => "IPv6 address",
             Self::Primary => "host port",
@@ -212,6 +216,7 @@ impl CustomSyntax {
             Self::Hostname => "node-1.example",
             Self::NodeName => "node-1",
             Self::Zone => "eu-west-1a",
+            Self::Version => "8.0.0",
             Self::GroupName => "main",
             Self::Ipv4 => "192.0.2.1",
             Self::Ipv6 => "2001:db8::1",
@@ -321,6 +326,13 @@ fn parse_probability(text: &str) -> Result<String, DirectiveError> {
     match text.parse::<f64>() {
         Ok(number) if number > 0.0 && number < 1.0 => Ok(text.to_owned()),
         _ => Err(DirectiveError::CustomSyntax("argument must be above 0 and below 1")),
+    }
+}
+
+fn parse_version(text: &str) -> Result<String, DirectiveError> {
+    match text.split('.').map(str::parse::<u8>).collect::<Vec<_>>()[..] {
+        [Ok(major), Ok(minor), Ok(patch)] => Ok(format!("{major}.{minor}.{patch}")),
+        _ => Err(DirectiveError::CustomSyntax("A version has three numbers from 0 to 255")),
     }
 }
 

@@ -20,6 +20,7 @@
 pub mod args;
 pub mod encoding;
 pub mod file;
+pub mod file_modes;
 pub mod format;
 pub mod grammar;
 pub mod hints;
@@ -82,9 +83,15 @@ pub struct Config {
     pub unixsocketperm: u32,
     /// Working directory.
     pub dir: String,
-    /// Number of cores (pinned threads), each of which owns one shard of the keys. 0 means one per
-    /// physical core, but only one on a two-core machine.
+    /// Number of cores (threads), each of which owns one shard of the keys. 0 means as many
+    /// as suit the CPUs, the memory and the disk.
     pub shards: u16,
+    /// Whether cores are pinned: 0 for `auto`, 1 for `yes`, 2 for `no`.
+    pub pin_cores: u8,
+    /// The CPUs for the cores, such as `0-7:2`. Empty for all.
+    pub server_cpulist: String,
+    /// The Redis version that clients are told.
+    pub redis_version: String,
     /// Patterns of keys that are placed on the same shard.
     pub colocated_patterns: Vec<String>,
     /// The storage medium of the pools, which are the shards' log files.
@@ -94,6 +101,9 @@ pub struct Config {
     pub sync: Option<SyncMode>,
     /// `appendonly`, if set explicitly. [`Config::appendonly`] gives the effective value.
     pub appendonly: Option<bool>,
+    /// Whether `save ""` and `appendonly no` were both set explicitly at startup, with which Redis
+    /// writes nothing.
+    pub declines_persistence: bool,
     /// Directories for the pools; empty for the working directory.
     pub pool_dirs: Vec<String>,
     /// Maximum total size of all pools in bytes, 0 for no limit.
@@ -358,6 +368,12 @@ impl Config {
         self.sync.unwrap_or(implied)
     }
 
+    /// The value of `pin-cores`. `None` for `auto`.
+    #[must_use]
+    pub fn pins_cores(&self) -> Option<bool> {
+        (self.pin_cores > 0).then_some(self.pin_cores == 1)
+    }
+
     /// Whether `appendonly` is on and there is a pool.
     #[must_use]
     pub fn appendonly(&self) -> bool {
@@ -543,10 +559,14 @@ fn blank_config() -> Config {
         unixsocketperm: 0,
         dir: String::new(),
         shards: 0,
+        pin_cores: 0,
+        server_cpulist: String::new(),
+        redis_version: String::new(),
         colocated_patterns: Vec::new(),
         pool: PoolMode::Auto,
         sync: None,
         appendonly: None,
+        declines_persistence: false,
         pool_dirs: Vec::new(),
         pool_size_max: 0,
         checkpoint_bytes: 0,

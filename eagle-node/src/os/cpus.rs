@@ -1,14 +1,13 @@
-//! CPU placement: pins each *core* of the node (the thread that serves one shard) to a CPU within
+//! CPU placement: assigns each *core* of the node (the thread that serves one shard) a CPU within
 //! the process's affinity mask. Physical cores come first and their siblings (hyper-threads) last.
-//! NUMA nodes alternate, so that even a few shards use the memory of all nodes.
+//! NUMA nodes alternate, so that even a few shards use the memory of all nodes. More shards than
+//! CPUs are allowed, and then share CPUs round-robin.
 //!
-//! By default there is one shard per physical core in the mask, but no more than the cgroup's CPU
-//! quota allows, because a throttled thread stalls everyone who waits for its shard. Two physical
-//! cores get one shard. With two shards, half of all commands would cross to the other core, which
-//! costs about as much as the second core adds, and local clients would have no CPU left. More
-//! shards than CPUs are allowed, for tests and experiments, and then share CPUs round-robin.
+//! A core is pinned to its CPU only if the node fills its CPUs, or the operator has named them.
+//! Otherwise all servers of a host would run on its first CPUs. An unpinned core may run anywhere
+//! on the NUMA node of its CPU.
 //!
-//! Memory is first touched by its core's pinned thread, so the kernel allocates it on that thread's
+//! Memory is first touched by its core's thread, so the kernel allocates it on that thread's
 //! NUMA node. The thread also sets that as its policy ([`CpuPlacement::bind_memory`]), because
 //! `numactl --interleave` or a container's policy would override it. It prefers its node, but falls
 //! back to another rather than fail.
@@ -30,8 +29,11 @@ use hwlocality::{
 use rustix::{
     io::Errno,
     process::getpid,
-    thread::{CpuSet as AffinityMask, sched_getaffinity, sched_setaffinity},
+    thread::{CpuSet as AffinityMask, sched_getaffinity, sched_getcpu, sched_setaffinity},
 };
+
+use super::device::BlockDevice;
+use crate::config::Config;
 
 /// A CPU number, as the system assigns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +47,9 @@ pub struct CpuPlacement {
     numa_nodes: Vec<Option<usize>>,
     /// How many of them, at the front, are on distinct physical cores.
     physical_cores: usize,
+    /// Whether `server-cpulist` has selected them.
+    is_from_list: bool,
+    is_pinned: bool,
     /// The hwloc topology, for binding memory.
     topology: Option<Arc<Topology>>,
 }
@@ -73,13 +78,43 @@ impl fmt::Display for BindMemoryError {
 impl std::error::Error for BindMemoryError {}
 
 impl CpuPlacement {
-    /// Reads the machine's topology from hwloc, and this thread's affinity mask.
+    /// Reads the machine's topology from hwloc, and this thread's affinity mask. Takes only the
+    /// CPUs of `server-cpulist`, unless that names none of them.
     #[must_use]
-    pub fn of_this_process() -> Self {
-        Self::from_hwloc().unwrap_or_else(Self::without_topology)
+    pub fn of_this_process(config: &Config) -> Self {
+        let (cores, topology) = Self::from_hwloc().unzip();
+        let mut cores = cores.unwrap_or_else(Self::without_topology);
+        let is_listed = |cpu: &CpuNumber| list_contains(&config.server_cpulist, *cpu);
+        let is_from_list = cores.iter().flat_map(|(_, cpus)| cpus).any(is_listed);
+        if is_from_list {
+            cores.iter_mut().for_each(|(_, cpus)| cpus.retain(is_listed));
+        }
+        Self { is_from_list, topology, ..Self::from_physical_cores(cores) }
     }
 
-    fn from_hwloc() -> Option<Self> {
+    /// Decides whether this many cores are pinned. Unpinned ones begin at the NUMA node of the
+    /// data folder's device, or else at the one that the kernel has chosen for this process.
+    pub fn place_cores(&mut self, config: &Config, cores: u16) {
+        let fills_cpus = (self.physical_cores..=self.count()).contains(&usize::from(cores));
+        self.is_pinned = config.pins_cores().unwrap_or(self.is_from_list || fills_cpus);
+        // Pools in several folders stay with the nodes for which they were created.
+        if !self.is_pinned && config.pool_dirs.is_empty() && self.numa_node_count() > 1 {
+            let device = BlockDevice::of(Path::new(&config.dir)).numa_node;
+            let first = self.numa_nodes.iter().position(|node| *node == device);
+            let current = CpuNumber(sched_getcpu());
+            let first = first.or(self.order.iter().position(|cpu| *cpu == current)).unwrap_or(0);
+            self.order.rotate_left(first);
+            self.numa_nodes.rotate_left(first);
+        }
+    }
+
+    /// Whether `server-cpulist` applies.
+    #[must_use]
+    pub const fn is_from_list(&self) -> bool {
+        self.is_from_list
+    }
+
+    fn from_hwloc() -> Option<(Vec<PhysicalCore>, Arc<Topology>)> {
         // hwloc would retry forever with ever larger masks. EINVAL does mean a mask too small.
         if sched_getaffinity(None).is_err_and(|error| error != Errno::INVAL) {
             return None;
@@ -91,33 +126,37 @@ impl CpuPlacement {
             let node = core.nodeset().and_then(|nodes| nodes.iter_set().next()).map(usize::from);
             Some((node, usable.iter_set().map(|cpu| CpuNumber(usize::from(cpu))).collect()))
         });
-        let mut cpus = Self::from_physical_cores(cores.collect());
-        cpus.topology = Some(Arc::new(topology));
-        (!cpus.order.is_empty()).then_some(cpus)
+        let cores: Vec<PhysicalCore> = cores.collect();
+        cores.iter().any(|(_, cpus)| !cpus.is_empty()).then(|| (cores, Arc::new(topology)))
     }
 
     /// Takes each CPU of the affinity mask for a physical core.
-    fn without_topology() -> Self {
+    fn without_topology() -> Vec<PhysicalCore> {
         let cpus: Vec<usize> = match sched_getaffinity(None) {
             Ok(mask) => (0..AffinityMask::MAX_CPU).filter(|&cpu| mask.is_set(cpu)).collect(),
             Err(_) => (0..thread::available_parallelism().map_or(1, usize::from)).collect(),
         };
-        Self::from_physical_cores(
-            cpus.into_iter().map(|cpu| (None, vec![CpuNumber(cpu)])).collect(),
-        )
+        cpus.into_iter().map(|cpu| (None, vec![CpuNumber(cpu)])).collect()
     }
 
-    /// Pins this thread to a core's CPU.
+    /// The CPUs on which a core may run.
+    fn cpus_of_core(&self, core: u16) -> Vec<CpuNumber> {
+        let (pinned, own_node) = (self.pinned_cpu(core), self.numa_node_of_core(core));
+        let near = self.order.iter().zip(&self.numa_nodes).filter(|(_, node)| **node == own_node);
+        pinned.map_or_else(|| near.map(|(cpu, _)| *cpu).collect(), |cpu| vec![cpu])
+    }
+
+    /// Confines this thread to a core's CPU or NUMA node.
     ///
     /// # Errors
     /// The system refuses.
-    pub fn pin_this_thread(&self, core: u16) -> io::Result<()> {
-        let CpuNumber(cpu) = self.cpu_of_core(core);
-        if cpu >= AffinityMask::MAX_CPU {
-            return Err(io::ErrorKind::InvalidInput.into());
+    pub fn confine_this_thread(&self, core: u16) -> io::Result<()> {
+        if !self.is_pinned && !self.is_from_list && self.numa_node_count() == 1 {
+            return Ok(());
         }
         let mut mask = AffinityMask::new();
-        mask.set(cpu);
+        let cpus = self.cpus_of_core(core).into_iter().map(|cpu| cpu.0);
+        cpus.filter(|cpu| *cpu < AffinityMask::MAX_CPU).for_each(|cpu| mask.set(cpu));
         Ok(sched_setaffinity(None, &mask)?)
     }
 
@@ -147,7 +186,14 @@ impl CpuPlacement {
                 .filter_map(move |(_, (node, cpus))| cpus.get(nth).map(|cpu| (*cpu, *node)))
         };
         let (order, numa_nodes) = (0..threads_max).flat_map(nth_of_all).unzip();
-        Self { order, numa_nodes, physical_cores: interleaved.len(), topology: None }
+        Self {
+            order,
+            numa_nodes,
+            physical_cores: interleaved.len(),
+            is_from_list: false,
+            is_pinned: false,
+            topology: None,
+        }
     }
 
     /// Binds this thread's allocations to a core's NUMA node, if there is more than one node.
@@ -191,22 +237,10 @@ impl CpuPlacement {
         self.physical_cores
     }
 
-    /// The default number of shards: one per physical core, limited by `quota` (in CPUs), and one
-    /// on two cores.
+    /// The CPU to which a core is pinned, if cores are pinned.
     #[must_use]
-    pub fn default_shards(&self, quota: Option<f64>) -> u16 {
-        // At least one and at most all. The cast rounds down.
-        let allowed = quota.map_or(self.physical_cores, |cpus| cpus.max(1.0) as usize);
-        match u16::try_from(self.physical_cores.min(allowed)).unwrap_or(u16::MAX) {
-            2 => 1,
-            shards => shards,
-        }
-    }
-
-    /// The CPU assigned to a core.
-    #[must_use]
-    pub fn cpu_of_core(&self, core: u16) -> CpuNumber {
-        self.order[usize::from(core) % self.order.len()]
+    pub fn pinned_cpu(&self, core: u16) -> Option<CpuNumber> {
+        self.is_pinned.then(|| self.order[usize::from(core) % self.order.len()])
     }
 
     /// The number of usable CPUs.
@@ -214,6 +248,17 @@ impl CpuPlacement {
     pub fn count(&self) -> usize {
         self.order.len()
     }
+}
+
+/// Whether a list such as `0,4-7,8-15:2` has this CPU. Malformed parts have none.
+fn list_contains(list: &str, CpuNumber(cpu): CpuNumber) -> bool {
+    list.split(',').any(|part| {
+        let (range, step) = part.split_once(':').unwrap_or((part, "1"));
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let numbers = [first, last, step].map(|number| number.trim().parse::<usize>());
+        let [Ok(first), Ok(last), Ok(step)] = numbers else { return false };
+        (first..=last).contains(&cpu) && (cpu - first).is_multiple_of(step)
+    })
 }
 
 /// Checks that threads may be pinned, without changing anything.
@@ -325,10 +370,13 @@ mod tests {
         // The order on physical cores with two threads each, where some CPUs are not in the mask.
         let one_node =
             [cpus(&[0, 4]), cpus(&[1, 5]), cpus(&[]), cpus(&[3])].map(|cpus| (Some(0), cpus));
-        let found = CpuPlacement::from_physical_cores(one_node.to_vec());
+        let found = CpuPlacement {
+            is_pinned: true,
+            ..CpuPlacement::from_physical_cores(one_node.to_vec())
+        };
         assert_eq!(found.order, cpus(&[0, 1, 3, 4, 5]));
-        assert_eq!(found.default_shards(None), 3);
-        assert_eq!((found.cpu_of_core(4), found.cpu_of_core(5)), (CpuNumber(5), CpuNumber(0)));
+        assert_eq!(found.physical_cores(), 3);
+        assert_eq!((found.cpus_of_core(4), found.cpus_of_core(5)), (cpus(&[5]), cpus(&[0])));
     }
 
     #[test]
@@ -345,30 +393,21 @@ mod tests {
             (nodes, found.numa_node_count(), found.physical_cores()),
             (vec![0, 1, 0, 1, 1, 0, 0, 0], 2, 5)
         );
-    }
-
-    #[test]
-    fn the_default_stays_within_the_quota() {
-        // The quota is rounded down, there is always at least one shard, and there are never two.
-        let found =
-            CpuPlacement::from_physical_cores((0..8).map(|cpu| (None, cpus(&[cpu]))).collect());
-        let shards = [None, Some(0.5), Some(1.9), Some(2.0), Some(3.0), Some(64.0)]
-            .map(|quota| found.default_shards(quota));
-        assert_eq!(shards, [8, 1, 1, 1, 3, 8]);
+        assert_eq!(found.cpus_of_core(1), cpus(&[4, 5, 6]), "unpinned, within its node");
     }
 
     #[test]
     fn this_machine_has_the_cpus_of_the_mask() {
         // hwloc and the affinity mask are read: each CPU appears once, and all are usable.
-        let found = CpuPlacement::of_this_process();
+        let found = CpuPlacement::of_this_process(&Config::default());
         let usable = std::thread::available_parallelism().expect("known").get();
         assert!(found.count() >= usable, "{found:?}");
-        assert_eq!(CpuPlacement::without_topology().count(), found.count());
+        assert_eq!(CpuPlacement::without_topology().len(), found.count());
         let mut numbers: Vec<usize> = found.order.iter().map(|cpu| cpu.0).collect();
         numbers.sort_unstable();
         numbers.dedup();
         assert_eq!(numbers.len(), found.count());
-        assert!((1..=found.count()).contains(&usize::from(found.default_shards(None))));
+        assert!((1..=found.count()).contains(&found.physical_cores()));
         assert!(
             (0..4).all(|core| found.bind_memory(core).is_ok()),
             "this thread may bind its memory"

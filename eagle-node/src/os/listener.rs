@@ -350,6 +350,9 @@ pub(crate) fn listen_unix(path: &Path, config: &ListenConfig<'_>) -> io::Result<
     socket.bind(&SockAddr::unix(path)?)?;
     if config.unix_mode != 0 {
         fs::set_permissions(path, Permissions::from_mode(config.unix_mode))?;
+    } else if let Some(mode) = crate::config::file_modes::under_original_umask(0o777) {
+        // Some file systems have no permissions.
+        let _ = fs::set_permissions(path, mode);
     }
     let listener = ListenSocket { socket: Arc::new(socket), is_tls: false };
     listener.listen(config.backlog)?;

@@ -40,6 +40,10 @@ pub use load_error::{EngineError, LibraryError, ShebangError};
 pub use reply::ReplyErrors;
 pub use stack::calls::CallArgs;
 
+/// `redis-version`, set at startup. It is global, because a function library must register the same
+/// functions in every interpreter.
+pub(crate) static REPORTED_VERSION: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
 /// The pseudo-command that `redis.acl_check_cmd` calls, followed by the arguments to check. No real
 /// command has this name.
 pub const ACL_CHECK_COMMAND: &[u8] = b"\0check";

@@ -65,23 +65,24 @@ pub(super) struct CoreThreadArgs {
 }
 
 impl CoreThreadArgs {
-    /// Pins this thread, and runs the core until shutdown. Returns the core.
+    /// Places this thread, and runs the core until shutdown. Returns the core.
     pub(super) fn serve(self, sender: &Sender<MainEvent>) -> Result<Core, StartError> {
         let core = self.config.id.0;
         if let Err(error) = self.cpus.bind_memory(core) {
             tracing::warn!("Core {core} cannot bind its memory to its NUMA node: {error}");
         }
-        let pinned = self.cpus.pin_this_thread(core);
+        let pinned = self.cpus.confine_this_thread(core);
         // If no thread may be pinned, that was logged once.
         if let (Err(error), Ok(())) = (&pinned, cpus::check_pinning()) {
-            let CpuNumber(cpu) = self.cpus.cpu_of_core(core);
-            tracing::warn!("Core {core} cannot be pinned to CPU {cpu}, and runs unpinned: {error}");
+            tracing::warn!(
+                "Core {core} cannot be confined to its CPUs, and runs unpinned: {error}"
+            );
         }
         if self.handles.io_backend != IoBackend::IoUring {
             // glommio needs io_uring.
             return self.run(sender);
         }
-        let cpu = pinned.ok().map(|()| self.cpus.cpu_of_core(core));
+        let cpu = pinned.ok().and(self.cpus.pinned_cpu(core));
         let executor = LocalExecutorBuilder::new(executor_placement(cpu))
             .io_memory(EXECUTOR_IO_BYTES)
             .preempt_timer(PREEMPT_TIMER)

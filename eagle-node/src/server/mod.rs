@@ -185,6 +185,7 @@ fn import_error(error: impl std::fmt::Display) -> StartError {
 /// Applies the process-wide settings that precede everything else.
 fn prepare_process(config: &Config) -> Result<(), StartError> {
     allocator::tune_malloc(host::usable_memory(config.maxmemory), config.tiering);
+    crate::script::REPORTED_VERSION.get_or_init(|| config.redis_version.clone());
     signal::allow_interrupts()
         .map_err(|error| StartError::System { operation: "handle SIGURG", error })
 }
@@ -246,11 +247,11 @@ impl ServerNode {
         start::enter_directory(&mut config)?;
         let admin = AdminServer::start(&mut config)?;
         let mut config = start::load_users(config)?;
-        let cpus = CpuPlacement::of_this_process();
+        let mut cpus = CpuPlacement::of_this_process(&config);
         let mut pool_set = PoolSet::lock_dirs(&config)?;
         restore_role(&mut config).map_err(|error| StartError::Pools(error.to_string()))?;
         let saved_backlog = pool_set.as_mut().and_then(|pool_set| pool_set.saved_backlog.take());
-        let io_backend = start::decide_shards_and_clients(&mut config, pool_set.as_ref(), &cpus)?;
+        let io_backend = start::plan_resources(&mut config, pool_set.as_ref(), &mut cpus)?;
         let cores = config.shards;
         let listeners = start::listen(&config)?;
         let meshes = ring_mesh::mesh(cores)

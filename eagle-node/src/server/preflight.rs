@@ -19,6 +19,7 @@ use std::{
 use crate::{
     config::{Config, PoolMode},
     core::connection::client_limit::UNIDENTIFIED_MAX,
+    datadir::pools,
     os::{start_error::StartError, threads},
     runtime::{core_loop::LINGERING_MAX, ring},
     shared::client_permits::{NODE_RESERVE, SENTINEL_RESERVE},
@@ -50,6 +51,23 @@ pub(crate) const READ_ONLY_DIRECTORY: &str = "snapshots and changes of role cann
 /// Whether the server cannot run without writing to its directory.
 pub(crate) fn needs_writable_directory(config: &Config) -> bool {
     config.pool != PoolMode::None || config.cluster.has_control_plane()
+}
+
+/// Sets `pool none` for a server that was told to keep nothing and cannot write its directory, in
+/// which Redis would start. Existing pools, or settings that need them, prevent that. Returns
+/// whether it did.
+pub(crate) fn drop_unwritable_pools(config: &mut Config) -> bool {
+    let is_dropped = config.declines_persistence
+        && config.pool == PoolMode::Auto
+        && config.pool_dirs.is_empty()
+        && !config.tiering
+        && !config.cluster.has_control_plane()
+        && !is_writable(Path::new(&config.dir))
+        && pools::find(config).is_ok_and(|found| found.is_empty());
+    if is_dropped {
+        config.set_auto_value("pool", "none");
+    }
+    is_dropped
 }
 
 /// Enters the working directory, and checks that it is writable.

@@ -1,5 +1,5 @@
-//! Fits a node to what the system allows: chooses its I/O backend, and lowers the default number of
-//! shards if threads are scarce. Startup and `eagle-node doctor` share this, so they agree.
+//! Fits a node to what the system allows: chooses its I/O backend and its default number of
+//! shards. Startup, `eagle-node doctor` and `eagle-node topology` share this, so they agree.
 //!
 //! With `io-backend auto`, the node gives up io_uring first, then the parallelism of its file
 //! operations, then shards, and finally the spare threads for replication and background jobs.
@@ -7,10 +7,18 @@
 //! A *core* is the thread that serves one shard, and a *pool* is a shard's log file. glommio is the
 //! executor that runs a core with io_uring.
 
+use std::{collections::BTreeMap, os::unix::fs::MetadataExt};
+
 use super::preflight;
 use crate::{
     config::{Config, IoBackendChoice, PoolMode},
-    os::{start_error::StartError, threads},
+    datadir::pool_dirs,
+    os::{
+        cpus::{self, CpuPlacement},
+        host,
+        start_error::StartError,
+        threads,
+    },
     runtime::ring::IoBackend,
 };
 
@@ -24,6 +32,58 @@ const SPARE_THREADS: usize = 4;
 /// A core's threads for file operations with epoll: one for each kind that can be in flight, and a
 /// few for the ranges of a direct write and for cold reads.
 const FILE_THREADS_MAX: usize = 10;
+
+/// The memory for each default shard. Its buffers under load fit into the fifth that `doctor`
+/// leaves beside `maxmemory`.
+const MEMORY_BYTES_PER_SHARD: u64 = 64 << 20;
+/// The disk space for each default shard. Its stage and free extents take an eighth of that.
+const DISK_BYTES_PER_SHARD: u64 = 128 << 20;
+
+/// The number of shards for a new data folder, if none is configured.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DefaultShards {
+    pub(crate) count: u16,
+    /// What limits it.
+    pub(crate) reason: &'static str,
+}
+
+impl DefaultShards {
+    pub(crate) fn for_this_system(config: &Config, cpus: &CpuPlacement) -> Self {
+        let memory = Some(host::usable_memory(config.maxmemory)).filter(|bytes| *bytes > 0);
+        Self::within(cpus.physical_cores(), cpus::cpu_quota(), memory, pool_capacity(config))
+    }
+
+    fn within(cores: usize, quota: Option<f64>, memory: Option<u64>, disk: Option<u64>) -> Self {
+        let limits = [
+            (Some(cores as u64), "one for each physical core"),
+            // A throttled thread stalls everyone who waits for its shard.
+            (quota.map(|cpus| cpus as u64), "as many as the CPU quota allows"),
+            (memory.map(|bytes| bytes / MEMORY_BYTES_PER_SHARD), "as many as suit the memory"),
+            (disk.map(|bytes| bytes / DISK_BYTES_PER_SHARD), "as many as suit the disk space"),
+        ];
+        let limits = limits.into_iter().filter_map(|(count, reason)| Some((count?, reason)));
+        match limits.min_by_key(|(count, _)| *count).expect("the cores are a limit") {
+            // Half of all commands would cross to the other core.
+            (2, _) => Self { count: 1, reason: "since only two fit, and would not be faster" },
+            (count, reason) => Self { count: count.clamp(1, u16::MAX.into()) as u16, reason },
+        }
+    }
+}
+
+/// How large the pools can become: the size of their volumes, or `pool-size-max`. Free space is not
+/// used, because it would give the nodes of a group different numbers of shards.
+fn pool_capacity(config: &Config) -> Option<u64> {
+    let dirs = pool_dirs::configured(config).into_iter().filter(|_| config.pool != PoolMode::None);
+    let volumes: BTreeMap<u64, u64> = dirs
+        .filter_map(|directory| {
+            let volume = rustix::fs::statvfs(&directory.dir).ok()?;
+            let bytes = volume.f_blocks.saturating_mul(volume.f_frsize);
+            Some((directory.dir.metadata().ok()?.dev(), bytes))
+        })
+        .collect();
+    let total = volumes.into_values().fold(0, u64::saturating_add);
+    [total, config.pool_size_max].into_iter().filter(|bytes| *bytes > 0).min()
+}
 
 /// The number of shards before it is fitted.
 #[derive(Clone, Copy, Debug)]
@@ -155,6 +215,14 @@ mod tests {
     fn demand(choice: IoBackendChoice, count: u16, is_default: bool) -> NodeDemand {
         let shards = WantedShards { count, is_default };
         NodeDemand { choice, shards, has_pools: true, other_threads: SERVICE_THREADS }
+    }
+
+    #[test]
+    fn the_default_stays_within_the_quota() {
+        // The quota is rounded down, there is always at least one shard, and there are never two.
+        let shards = [None, Some(0.5), Some(1.9), Some(2.0), Some(3.0), Some(64.0)]
+            .map(|quota| DefaultShards::within(8, quota, None, None).count);
+        assert_eq!(shards, [8, 1, 1, 1, 3, 8]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use eagle_pmem::SlotMap;
 
 use super::{
     core_config, extent_bytes, import_error, log_pools, preflight,
-    resource_plan::{ResourcePlan, WantedShards},
+    resource_plan::{DefaultShards, ResourcePlan, WantedShards},
 };
 use crate::{
     client::{LoopbackListeners, tls_proxy},
@@ -53,6 +53,9 @@ use crate::{
 
 /// Enters the node's directory, and sets the OOM score.
 pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
+    if preflight::drop_unwritable_pools(config) {
+        tracing::warn!("With 'save \"\"', 'appendonly no' and a read-only folder, no data is kept");
+    }
     preflight::enter_directory(config)?;
     if let Ok(path) = std::env::current_dir() {
         config.dir = path.display().to_string();
@@ -72,11 +75,11 @@ pub(super) fn load_users(config: Config) -> Result<Config, StartError> {
 }
 
 /// Decides the number of shards and clients, within what the configuration and the machine allow.
-/// Returns the I/O backend.
-pub(super) fn decide_shards_and_clients(
+/// Places the cores, and returns the I/O backend.
+pub(super) fn plan_resources(
     config: &mut Config,
     pool_set: Option<&PoolSet>,
-    cpus: &CpuPlacement,
+    cpus: &mut CpuPlacement,
 ) -> Result<IoBackend, StartError> {
     if let Some(pool_set) = pool_set
         && let Some(shards) = pool_set.shard_count(config.shards)?
@@ -84,13 +87,19 @@ pub(super) fn decide_shards_and_clients(
         config.set_auto_value("shards", shards);
     }
     let is_default = config.shards == 0;
-    let count = if is_default { cpus.default_shards(cpus::cpu_quota()) } else { config.shards };
+    let mut count = config.shards;
+    if is_default {
+        let default = DefaultShards::for_this_system(config, cpus);
+        tracing::info!("Shards: {}, {}", default.count, default.reason);
+        count = default.count;
+    }
     let plan = ResourcePlan::for_this_system(config, WantedShards { count, is_default }, 0)?;
     if is_default {
         config.set_auto_value("shards", plan.shards);
     }
     plan.log();
-    log_cpu_restrictions();
+    cpus.place_cores(config, plan.shards);
+    log_cpu_restrictions(config, cpus);
     let listeners = 2 * config.bind.len() + 1;
     let clients = preflight::effective_maxclients(config.maxclients, config.shards, listeners)?;
     config.set_auto_value("maxclients", clients);
@@ -99,7 +108,10 @@ pub(super) fn decide_shards_and_clients(
 }
 
 /// Logs what a sandbox withholds from the placement of the cores.
-fn log_cpu_restrictions() {
+fn log_cpu_restrictions(config: &Config, cpus: &CpuPlacement) {
+    if !config.server_cpulist.is_empty() && !cpus.is_from_list() {
+        tracing::warn!("server-cpulist names no CPU that this process may use, and is ignored");
+    }
     if let Err(error) = cpus::check_pinning() {
         tracing::warn!(
             "Threads may not be pinned to CPUs here, so the cores run unpinned: {error}"

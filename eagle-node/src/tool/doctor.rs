@@ -34,7 +34,7 @@ use crate::{
     runtime::ring::IoBackend,
     server::{
         preflight,
-        resource_plan::{ResourcePlan, WantedShards},
+        resource_plan::{DefaultShards, ResourcePlan, WantedShards},
     },
 };
 
@@ -103,8 +103,8 @@ pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
     let is_json = args.iter().any(|arg| arg == "--json");
     let options: Vec<String> = args.iter().filter(|arg| *arg != "--json").cloned().collect();
     let findings = match Config::from_args(&options, environment) {
-        Ok(StartupAction::Serve { config, .. }) => run_checks(&config),
-        Ok(StartupAction::Topology(config)) => run_checks(&config),
+        Ok(StartupAction::Serve { config, .. }) => run_checks(*config),
+        Ok(StartupAction::Topology(config)) => run_checks(*config),
         Ok(StartupAction::Print(text)) => return (text, 0),
         Err(error) => {
             let mut findings = vec![DoctorFinding::failure(
@@ -112,7 +112,7 @@ pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
                 error.to_string(),
                 "correct it as it says",
             )];
-            findings.extend(run_checks(&Config::default()));
+            findings.extend(run_checks(Config::default()));
             findings
         }
     };
@@ -153,17 +153,22 @@ fn to_text(report: &DoctorReport) -> String {
     }
 }
 
-fn run_checks(config: &Config) -> Vec<DoctorFinding> {
+fn run_checks(mut config: Config) -> Vec<DoctorFinding> {
+    preflight::drop_unwritable_pools(&mut config);
+    let config = &config;
     let read = |path: &str| fs::read_to_string(path).ok();
     let mut findings = vec![machine::kernel(&preflight::kernel_release())];
-    let (cpus, quota) = (CpuPlacement::of_this_process(), cpus::cpu_quota());
-    let wanted = wanted_shards(config, &cpus, quota);
+    let (mut cpus, quota) = (CpuPlacement::of_this_process(config), cpus::cpu_quota());
+    let default = DefaultShards::for_this_system(config, &cpus);
+    let wanted = wanted_shards(config, default);
     // A node has started `log`, `signals` and `admin` by the time it makes its plan.
     let plan =
         ResourcePlan::for_this_system(config, wanted, 2 + usize::from(config.admin_port != 0));
     let shards = plan.as_ref().map_or(wanted.count, |plan| plan.shards);
+    cpus.place_cores(config, shards);
     findings.extend(check_plan(&plan));
     findings.push(machine::cpus(shards, cpus.count(), cpus.physical_cores(), quota));
+    findings.extend(check_folder_shards(wanted.count, default).filter(|_| config.shards == 0));
     findings.extend(machine::sandbox(cpus::check_pinning().err(), cpus::has_sysfs()));
     findings.push(check_open_files(config, shards));
     findings.push(machine::memory(config.maxmemory, cpus::memory_limit(), &read));
@@ -189,8 +194,24 @@ fn check_address_space(config: &Config, shards: u16) -> Option<DoctorFinding> {
     ))
 }
 
+/// A finding if the data folder has at most a third of the shards that a new one would get.
+fn check_folder_shards(
+    shards: u16,
+    DefaultShards { count, .. }: DefaultShards,
+) -> Option<DoctorFinding> {
+    (shards <= count / 3).then(|| {
+        DoctorFinding::advice(
+            "shards",
+            format!("the data folder has {shards}, and this machine could use {count}"),
+            format!(
+                "if CPU is the limit, set --shards {count}; else --shards {shards} confirms it"
+            ),
+        )
+    })
+}
+
 /// The number of shards that a start would ask for.
-fn wanted_shards(config: &Config, cpus: &CpuPlacement, quota: Option<f64>) -> WantedShards {
+fn wanted_shards(config: &Config, default: DefaultShards) -> WantedShards {
     let in_pools = || {
         let found = pools::find(config).ok()?;
         let file = eagle_pmem::PoolFile::open(&found.first()?.1).ok()?;
@@ -201,7 +222,7 @@ fn wanted_shards(config: &Config, cpus: &CpuPlacement, quota: Option<f64>) -> Wa
         0 => None,
         configured => Some(configured),
     };
-    let count = fixed.unwrap_or_else(|| cpus.default_shards(quota));
+    let count = fixed.unwrap_or(default.count);
     WantedShards { count, is_default: fixed.is_none() }
 }
 

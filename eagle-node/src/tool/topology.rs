@@ -3,7 +3,7 @@
 //!
 //! It makes the same decisions as a start, in the same order, and changes nothing: it takes no
 //! lock, and only opens pools (the shards' log files) to read their superblocks (headers). A *core*
-//! is the pinned thread that serves one shard.
+//! is the thread that serves one shard.
 
 use std::{
     fmt::Write as _,
@@ -23,6 +23,7 @@ use crate::{
         device::BlockDevice,
         start_error::StartError,
     },
+    server::{preflight, resource_plan::DefaultShards},
 };
 
 /// Returns the description.
@@ -30,9 +31,12 @@ use crate::{
 /// # Errors
 /// The configured directories cannot be read.
 pub fn describe(config: &Config) -> Result<String, StartError> {
-    let cpus = CpuPlacement::of_this_process();
+    let config = &mut config.clone();
+    preflight::drop_unwritable_pools(config);
+    let mut cpus = CpuPlacement::of_this_process(config);
     let found = if config.pool == PoolMode::None { Vec::new() } else { pools::find(config)? };
     let (shards, reason) = shards(config, &cpus, &found);
+    cpus.place_cores(config, shards);
     let mut text = String::new();
     // Writing to a string cannot fail.
     let _ = writeln!(
@@ -52,8 +56,9 @@ pub fn describe(config: &Config) -> Result<String, StartError> {
     let chosen = pool_dirs::choose(&nodes, &pool_dirs);
     for (core, (dir_index, reason)) in (0..shards).zip(chosen) {
         let node = nodes[usize::from(core)];
-        let _ =
-            writeln!(text, "core {core}:  CPU {}, {}", cpus.cpu_of_core(core).0, node_name(node));
+        let cpu = cpus.pinned_cpu(core).map(|cpu| cpu.0.to_string());
+        let cpu = cpu.as_deref().unwrap_or("chosen by the kernel");
+        let _ = writeln!(text, "core {core}:  CPU {cpu}, {}", node_name(node));
         let _ = match (config.pool, found.iter().find(|(shard, _)| *shard == core)) {
             (PoolMode::None, _) => writeln!(text, "         no pool ('pool none')"),
             (_, Some((_, path))) => describe_pool(&mut text, config, path, node, "it is there"),
@@ -81,7 +86,6 @@ fn shards(config: &Config, cpus: &CpuPlacement, found: &[(u16, PathBuf)]) -> (u1
         .first()
         .and_then(|(_, path)| PoolFile::open(path).ok())
         .map(|file| file.superblock().shards);
-    let quota = cpus::cpu_quota();
     match (in_pools, config.shards) {
         (Some(shards), configured) if configured == 0 || configured == shards => {
             (shards, "as many as the pools are of".to_owned())
@@ -91,15 +95,8 @@ fn shards(config: &Config, cpus: &CpuPlacement, found: &[(u16, PathBuf)]) -> (u1
             format!("as 'shards' says; a start first deals out to them the keys of {shards}"),
         ),
         (None, 0) => {
-            let shards = cpus.default_shards(quota);
-            let reason = if shards == 1 && cpus.physical_cores() > 1 {
-                "one core's work is not shared out, as two would mostly ask each other"
-            } else if usize::from(shards) < cpus.physical_cores() {
-                "as many as the quota pays for"
-            } else {
-                "one a physical core"
-            };
-            (shards, reason.to_owned())
+            let DefaultShards { count, reason } = DefaultShards::for_this_system(config, cpus);
+            (count, reason.to_owned())
         }
         (None, configured) => (configured, "as 'shards' says".to_owned()),
     }

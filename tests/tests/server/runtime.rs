@@ -102,7 +102,7 @@ fn each_core_is_pinned_to_one_cpu() {
     // Threads are named after their cores, including the executors' blocking threads, and each may
     // run on only one CPU. One core may already reply while another's thread is named but not yet
     // pinned.
-    let node = node(&[]);
+    let node = node(&["--pin-cores", "yes"]);
     let cores = || -> Vec<(String, String)> {
         let tasks = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("ours");
         let paths = tasks.map(|task| task.expect("a thread").path().join("status"));

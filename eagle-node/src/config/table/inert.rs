@@ -155,7 +155,6 @@ pub(super) const INERT: &[DirectiveSpec] = &[
     inert("replica-lazy-flush", ValueFormat::Flag, "no").alias("slave-lazy-flush"),
     inert("replica-priority", ValueFormat::Integer(0, I32), "100").alias("slave-priority"),
     inert("sanitize-dump-payload", ValueFormat::Choice(&["no", "yes", "clients"]), "no"),
-    inert("server_cpulist", ValueFormat::Text, "").alias("server-cpulist").startup_only(),
     inert("set-proc-title", ValueFormat::Flag, "yes").startup_only(),
     inert("shutdown-on-sigint", ValueFormat::Custom(CustomSyntax::ShutdownOptions), "default"),
     inert("shutdown-on-sigterm", ValueFormat::Custom(CustomSyntax::ShutdownOptions), "default"),

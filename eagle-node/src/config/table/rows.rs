@@ -100,11 +100,20 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("shards", ValueFormat::Integer(0, 1024), "0", ConfigField::U16(field!(shards)),
         "cores to use, 0 to choose by the machine")
         .long("How many cores the server uses. Each core owns one shard: a part of the keys. 0 \
-               takes one shard for each physical core, but a single shard on two cores. Several \
-               shards serve several commands at the same time. A transaction, script or MSET takes \
-               more CPU time if its keys are on several shards. Each shard takes about 3 MB of \
-               memory and 16 MB of disk before it has any data. The next start with another number \
-               moves the keys to their new shards first."),
+               takes one shard for each physical core, but at most one for each 64 MB of memory \
+               and 128 MB of disk, and one instead of two. Several shards serve several commands \
+               at the same time. A transaction, script or MSET takes more CPU time if its keys are \
+               on several shards. The next start with another number moves the keys to their new \
+               shards first."),
+    fixed("pin-cores", ValueFormat::Choice(&["auto", "yes", "no"]), "auto",
+        ConfigField::Choice(field!(pin_cores)), "pin the thread of each shard to a CPU")
+        .long("'auto' pins the thread of each shard to a CPU if server-cpulist is set, or if each \
+               usable physical core gets a shard and no CPU gets two. Otherwise the kernel places \
+               each thread, within the NUMA node of its shard."),
+    fixed("server_cpulist", ValueFormat::Text, "", ConfigField::Text(field!(server_cpulist)),
+        "CPUs for the shards, \"\" for all").alias("server-cpulist")
+        .long("The CPUs for the threads of the shards, such as 0,2,8-15, or 0-7:2 for every second \
+               one. A list without a usable CPU is ignored with a warning."),
     fixed("together", ValueFormat::Words, "", ConfigField::Words(field!(colocated_patterns)),
         "patterns of keys that share a shard, such as \"bull:*:\"")
         .long("Patterns of keys that belong together. A pattern matches a prefix of a key, and * \
@@ -127,7 +136,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("appendonly", ValueFormat::Flag, "yes", ConfigField::AppendOnly,
         "'no' means 'sync no', unless 'sync' is set")
         .long("For configurations of Redis: 'no' means 'sync no', unless 'sync' is set too. The \
-               pool is written in both cases. With 'pool none' the only value is 'no'."),
+               pool is written in both cases. Only with 'save \"\"' too, and a 'dir' that is not \
+               writable, it means 'pool none'. With 'pool none' the only value is 'no'."),
     fixed("pool-dirs", ValueFormat::Words, "", ConfigField::Words(field!(pool_dirs)),
         "folders for new pools, \"\" for 'dir'").protected()
         .long("The folders for new pools. Each shard takes a folder whose device is on the NUMA \
@@ -192,6 +202,10 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("A connection that mostly uses one shard moves to the core of that shard. \
                Connections that mostly use several shards at once gather on one core. With 'no', \
                each connection stays on its core."),
+    fixed("redis-version", ValueFormat::Custom(CustomSyntax::Version), crate::REDIS_VERSION,
+        ConfigField::Text(field!(redis_version)), "version of Redis that clients are told")
+        .long("The version of Redis in INFO, HELLO and scripts. Some clients use newer commands \
+               only with a higher one. It changes neither commands nor file formats."),
     fixed("databases", ValueFormat::Integer(1, 65535), "16", ConfigField::U16(field!(databases)),
         "number of databases")
         .long("The number of databases that SELECT can choose."),

@@ -15,7 +15,6 @@ use super::{
     subcommands,
 };
 use crate::{
-    REDIS_VERSION,
     acl::{AclUser, DEFAULT_USER},
     config::Config,
     core::connection::cross_protocol::is_http,
@@ -326,7 +325,7 @@ impl SentinelSession {
         (self.protocol, call.reply.protocol) = (protocol, protocol);
         let reply = &mut call.reply;
         reply.map(6);
-        ["server", "redis", "version", REDIS_VERSION, "proto"]
+        ["server", "redis", "version", &call.config.redis_version, "proto"]
             .iter()
             .for_each(|text| reply.bulk(text.as_bytes()));
         reply.integer(self.protocol_number());
@@ -399,9 +398,10 @@ impl SentinelSession {
             let uptime_s = seconds_since(node.shared.started_mono_us, node.clock.now());
             let _ = write!(
                 text,
-                "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\nos:{}\r\n\
+                "# Server\r\nredis_version:{}\r\nredis_mode:sentinel\r\nos:{}\r\n\
                  process_id:{}\r\nrun_id:{}\r\ntcp_port:{}\r\nuptime_in_seconds:{uptime_s}\r\n\
                  uptime_in_days:{}\r\n\r\n",
+                call.config.redis_version,
                 node.shared.host.os,
                 std::process::id(),
                 node.shared.run_id,

@@ -3,7 +3,7 @@
 use mlua::{Error, Lua, MultiValue, Table, Value};
 
 use crate::script::{
-    ACL_CHECK_COMMAND, bits, errors, json, msgpack, random, sha1_hex,
+    ACL_CHECK_COMMAND, REPORTED_VERSION, bits, errors, json, msgpack, random, sha1_hex,
     stack::{
         builtins,
         native::{self, LuaArgs, NativeFunction, NativeResult},
@@ -44,8 +44,9 @@ pub(super) fn create(lua: &Lua) -> mlua::Result<Table> {
         "locate",
         lua.create_function(|lua, error: Value| Ok(errors::to_located_table(lua, error)))?,
     )?;
-    natives.set("version", crate::REDIS_VERSION)?;
-    natives.set("version_number", version_number(crate::REDIS_VERSION))?;
+    let version = REPORTED_VERSION.get().map_or(crate::REDIS_VERSION, String::as_str);
+    natives.set("version", version)?;
+    natives.set("version_number", version_number(version))?;
     natives.set("xpcall", lua.globals().get::<Value>("xpcall")?)?;
     natives.set("shared", builtins::install(lua)?)?;
     natives.set("cjson", json::library(lua)?)?;

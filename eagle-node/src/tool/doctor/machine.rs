@@ -174,8 +174,8 @@ pub(super) fn numa(read: ReadFileFn<'_>) -> DoctorFinding {
         return DoctorFinding::advice(
             "numa",
             format!(
-                "{found}; the kernel moves memory to its threads (numa_balancing). Cores are \
-                 pinned, so that only costs time"
+                "{found}; the kernel moves memory to its threads (numa_balancing). Cores stay \
+                 on their nodes, so that only costs time"
             ),
             "sysctl kernel.numa_balancing=0",
         );

@@ -5,6 +5,7 @@ mod boot_id;
 mod fallbacks;
 mod memory;
 mod read_only;
+mod shared_host;
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 

@@ -40,3 +40,29 @@ fn a_server_without_pools_serves_and_replicates_in_a_read_only_directory() {
     let (output, code) = restricted.run(&["--dir", dir, "--port", "0", "--admin-port", "0"]);
     assert!(code == Some(1) && output.contains("is not writable"), "{output}");
 }
+
+#[test]
+fn the_flags_of_a_pure_cache_need_no_writable_directory() {
+    // Both flags are needed, and the server does not start empty beside pools.
+    let (restricted, dir) = (RestrictedServer::new(DROP_CAPABILITIES), TempDir::new().expect("it"));
+    let set_mode = |mode| {
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).expect("its mode");
+    };
+    let path = dir.path().to_str().expect("text");
+    let options =
+        ["--dir", path, "--shards", "1", "--pool", "auto", "--appendonly", "no", "--save", ""];
+    let can_serve = |options: &[&str]| {
+        restricted.run(&[&["doctor", "--port", "0"], options].concat()).1 != Some(2)
+    };
+    set_mode(0o555);
+    assert!(can_serve(&options) && !can_serve(&options[..8]));
+    for (mode, pools) in [(0o555, "Pools: none"), (0o755, "Pools: 1 shards")] {
+        set_mode(mode);
+        let server = ServerProcess::start(&restricted.path(), &options);
+        let reply = RawClient::connect(server.address()).call(&["INCR", "k"]);
+        assert!(reply == RespValue::Integer(1) && server.wait_for_log(pools), "{}", server.log());
+    }
+    set_mode(0o555);
+    assert!(!can_serve(&options));
+    set_mode(0o755);
+}
