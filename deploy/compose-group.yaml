@@ -19,6 +19,8 @@ x-node: &node
     default:
       aliases: [eagledb]
   read_only: true
+  # Without capabilities, the entry point cannot change the user.
+  user: "10001:10001"
   cap_drop: [ALL]
   restart: unless-stopped
   # For the handover to a replica, and shutdown-timeout.

@@ -19,6 +19,8 @@ services:
     volumes:
       - data:/data
     read_only: true
+    # Without capabilities, the entry point cannot change the user.
+    user: "10001:10001"
     cap_drop: [ALL]
     restart: unless-stopped
     # For shutdown-timeout and the last writes.

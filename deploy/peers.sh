@@ -5,12 +5,15 @@
 #
 #   EAGLE_REDIS8_BIN    Redis 8.8, the oracle for all that is newer than Debian's redis-server; unset without micromamba
 #   EAGLE_VALKEY9_BIN   Valkey 9.1, the oracle for what only Valkey has; unset without micromamba
-#   EAGLE_PYTHON        a Python that has redis-py and applications that use it
+#   EAGLE_PYTHON        a Python that has redis-py, applications that use it, and the schemas of Kubernetes
 #   EAGLE_NODE_MODULES  a node_modules folder that has ioredis, node-redis and applications that use them
 #   EAGLE_PROMETHEUS    a folder that has Debian's prometheus and promtool, unpacked; unset where there is none
 #   EAGLE_CHROMIUM      a Chromium for the status page; unset where there is none
 #   EAGLE_ACTIONLINT    actionlint, which checks the workflow; unset without micromamba
 #   EAGLE_COMPOSE       docker-compose, which checks compose.yaml; unset without micromamba
+#   EAGLE_HELM          helm, which renders the chart; unset without micromamba
+#   EAGLE_KUBE_APISERVER, EAGLE_KUBECTL, EAGLE_ETCD
+#                       with --long, what the chart and the manifests are applied with; unset without micromamba
 #   EAGLE_VM_KERNEL     with --long, the unpacked package of a kernel for the virtual machine; unset where there is none
 #   EAGLE_GOPATH        with --long, Debian's Go libraries; set if its clients for Go and Ruby are installed
 set -euo pipefail
@@ -24,10 +27,11 @@ command -v node >/dev/null 2>&1 || install_packages nodejs
 command -v npm >/dev/null 2>&1 || install_packages npm
 
 venv=$CARGO_TARGET_DIR/venv
-if ! "$venv/bin/python" -c 'import redis, celery, rq' 2>/dev/null; then
-  say "installing redis-py, Celery and RQ under $venv"
+if ! "$venv/bin/python" -c 'import redis, celery, rq, kubernetes_validate' 2>/dev/null; then
+  say "installing redis-py, Celery, RQ and kubernetes-validate under $venv"
   python3 -m venv --clear "$venv"
-  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check 'redis==8.1.0' 'celery[redis]==5.7.0' 'rq==3.1.0' >&2
+  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check 'redis==8.1.0' 'celery[redis]==5.7.0' 'rq==3.1.0' \
+    'kubernetes-validate==1.37.0' >&2
 fi
 
 npm=$CARGO_TARGET_DIR/npm
@@ -41,16 +45,16 @@ if ! (cd "$npm/node_modules" && ls -d "${modules[@]%@*}") >/dev/null 2>&1; then
   npm install --silent --no-audit --no-fund --no-save --prefix "$npm" "${modules[@]}" >&2
 fi
 
-# conda_program NAME VERSION: the path of a program of conda-forge. Says on standard error why there is none.
+# conda_program PACKAGE VERSION [PROGRAM]: the path of a program of conda-forge. Says on standard error why there is none.
 conda_program() {
   local prefix=$CARGO_TARGET_DIR/oracles/$1-$2
-  if [ ! -x "$prefix/bin/$1" ]; then
+  if [ ! -x "$prefix/bin/${3-$1}" ]; then
     command -v micromamba >/dev/null 2>&1 || { say "no $1 $2 for the tests: it comes from conda-forge, by micromamba" && return; }
     say "installing $1 $2 under $prefix"
     micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$1=$2" >&2 ||
       { say "no $1 $2 for the tests: micromamba could not install it" && return; }
   fi
-  echo "$prefix/bin/$1"
+  echo "$prefix/bin/${3-$1}"
 }
 
 # A kernel that has what the virtual machine needs, unpacked and not installed. Says on standard error why there is none.
@@ -97,6 +101,7 @@ found EAGLE_REDIS8_BIN "$(conda_program redis-server 8.8.0)"
 found EAGLE_VALKEY9_BIN "$(conda_program valkey-server 9.1.0)"
 found EAGLE_ACTIONLINT "$(conda_program actionlint 1.7.12)"
 found EAGLE_COMPOSE "$(conda_program docker-compose 5.5.1)"
+found EAGLE_HELM "$(conda_program kubernetes-helm 4.2.0 helm)"
 found EAGLE_PYTHON "$venv/bin/python"
 found EAGLE_NODE_MODULES "$npm/node_modules"
 found EAGLE_PROMETHEUS "$(prometheus_folder)"
@@ -105,5 +110,8 @@ if [ "${1-}" = --long ]; then
   install_packages iproute2 nftables btrfs-progs xfsprogs
   install_packages golang-go golang-gopkg-redis.v5-dev golang-github-gomodule-redigo-dev ruby ruby-redis
   ! package_installed golang-gopkg-redis.v5-dev || found EAGLE_GOPATH /usr/share/gocode
+  found EAGLE_KUBE_APISERVER "$(conda_program kubernetes-server 1.34.3 kube-apiserver)"
+  found EAGLE_KUBECTL "$(conda_program kubernetes-client 1.34.3 kubectl)"
+  found EAGLE_ETCD "$(conda_program etcd 3.4.16)"
   found EAGLE_VM_KERNEL "$(vm_kernel)"
 fi

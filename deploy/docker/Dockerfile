@@ -17,16 +17,21 @@ RUN env ${VERSION:+EAGLE_VERSION=$VERSION} cargo build --release --locked --pack
   && rm -rf target
 
 FROM docker.io/library/debian:bookworm-slim
-RUN apt-get update && apt-get install --yes --no-install-recommends libhwloc15 curl redis-tools \
+# The users redis and valkey exist for services that name them. Any user can write to a new volume.
+RUN for name in redis valkey; do \
+    groupadd --system --non-unique --gid 999 $name \
+    && useradd --system --non-unique --uid 999 --gid $name --home-dir /data $name || exit; \
+  done \
+  && apt-get update \
+  && apt-get install --yes --no-install-recommends ca-certificates libhwloc15 curl redis-tools \
   && rm -rf /var/lib/apt/lists/* \
   && groupadd --system --gid 10001 eagledb \
   && useradd --system --uid 10001 --gid eagledb --no-create-home --home-dir /data eagledb \
-  && install --directory --owner eagledb --group eagledb --mode 0750 /data
+  && install --directory --owner eagledb --group eagledb --mode 1777 /data
 COPY deploy/docker/*.sh /tmp/commands/
 RUN sh /tmp/commands/install-commands.sh /usr/local && rm -r /tmp/commands
 COPY --from=build /usr/local/share/doc/eagledb /usr/share/doc/eagledb
 COPY --from=build /usr/local/bin/eagle-node /usr/local/libexec/eagledb/eagle-node
-USER 10001:10001
 VOLUME /data
 WORKDIR /data
 EXPOSE 6379 9121
@@ -34,9 +39,10 @@ EXPOSE 6379 9121
 # Swarm would stop a server that is still loading. It does not wait for a cluster to form, because
 # whatever forms the cluster may wait for healthy containers.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=1h --retries=3 \
-  CMD ["curl", "--fail", "--silent", "--show-error", "--noproxy", "*", "--output", "/dev/null", "http://127.0.0.1:9121/started"]
+  CMD ["/usr/local/libexec/eagledb/health-check.sh"]
 STOPSIGNAL SIGTERM
-# As in the image of Redis, other containers may connect without a password. A file, a variable or
-# a flag overrides this default.
-ENV EAGLE_CONF_DEFAULT_PROTECTED_MODE=no
+# As in the image of Redis, other containers may connect without a password, and idle connections
+# stay open. A file, a variable or a flag overrides these defaults.
+ENV EAGLE_CONF_DEFAULT_PROTECTED_MODE=no EAGLE_CONF_DEFAULT_TIMEOUT=0
+# It starts as root, and runs the server as the owner of the volume.
 ENTRYPOINT ["/usr/local/libexec/eagledb/entrypoint.sh"]

@@ -1,6 +1,6 @@
 #!/bin/bash
 # The entry point of the image. It accepts the arguments and variables of the Redis and Valkey
-# images, and replaces itself with the server. See deploy/manual/containers.md.
+# images, drops root, and replaces itself with the server. See deploy/manual/containers.md.
 #
 # The image also installs this script as redis-server, valkey-server and eagle-node, so that the
 # variables apply to a command that bypasses the entry point.
@@ -10,6 +10,10 @@ set -euo pipefail
 
 script=$(readlink -f "${BASH_SOURCE[0]}")
 server=${script%/*}/eagle-node
+# The user eagledb of the Dockerfile.
+default_user=10001
+declare -A settings=([dir]=. [port]=6379 [bind]='*' [admin-port]=9121 [admin-bind]='*'
+  [unixsocket]='' [requirepass]='' [tls-port]=0 [tls-cert-file]='' [tls-key-file]='')
 
 warn() { printf 'eagledb: warning: %s\n' "$*" >&2; }
 fail() { printf 'eagledb: error: %s\n' "$*" >&2; exit 1; }
@@ -173,17 +177,137 @@ report_overridden_password() {
   [[ $1 == "$line" ]] || warn "the flag --requirepass overrides $password_source"
 }
 
+# Notes the value of a directive, if `settings` has it. Errors are left to the server.
+note_setting() {
+  local name=${1,,} depth=${3-0} line
+  # The server reads a pipe, which can be read only once. The depth ends a cycle of includes.
+  if [[ $name == include && -f $2 && -r $2 ]] && ((depth < 4)); then
+    while IFS= read -r line || [[ -n $line ]]; do
+      [[ $line == '#'* ]] || note_line "$line" $((depth + 1))
+    done <"$2"
+  elif [[ -n $name && -n ${settings[$name]+known} ]]; then
+    settings[$name]=$2
+  fi
+}
+
+# Notes the first value of a line in the syntax of the configuration file.
+note_line() {
+  local pattern="^[[:space:]]*([[:alpha:]-]+)[[:space:]]+(\"([^\"]*)\"|'([^']*)'|([^[:space:]]+))"
+  [[ $1 =~ $pattern ]] || return 0
+  note_setting "${BASH_REMATCH[1]}" "${BASH_REMATCH[3]}${BASH_REMATCH[4]}${BASH_REMATCH[5]}" "${2-0}"
+}
+
+note_variables() {
+  local name variable
+  for name in "${!settings[@]}"; do
+    variable=$1${name^^} variable=${variable//-/_}
+    [[ ! -v $variable ]] || settings[$name]=${!variable}
+  done
+}
+
+# Fills `settings` from the sources that the server reads, in its order.
+read_settings() {
+  local flag
+  set -- "${arguments[@]}"
+  note_variables EAGLE_CONF_DEFAULT_
+  while (($#)) && [[ $1 != --* || $1 == --json ]]; do
+    note_setting include "$1"
+    shift
+  done
+  note_variables EAGLE_CONF_
+  while (($#)); do
+    flag=$1
+    shift
+    if [[ $flag =~ ^--([^=\ ]+)=(.*) ]]; then
+      note_setting "${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}"
+    elif [[ $flag == --*' '* ]]; then
+      note_line "${flag#--}"
+    elif [[ $flag == --* ]]; then
+      note_setting "${flag#--}" "${1-}"
+    fi
+  done
+}
+
+# Prints an address at which this container reaches the first listener of a `bind` directive.
+local_address() {
+  local address=${1%% *}
+  case ${address#-} in
+    '*' | 0.0.0.0 | '') echo 127.0.0.1 ;;
+    '::*' | ::) echo ::1 ;;
+    *) echo "${address#-}" ;;
+  esac
+}
+
+# Tells health-check.sh where the server listens. /dev/shm is writable in a read-only container.
+save_health_target() {
+  local file=/dev/shm/eagledb-health-$HOSTNAME host target=(ping "${settings[requirepass]}")
+  host=$(local_address "${settings[bind]}")
+  if [[ ${settings[admin-port]} != 0 ]]; then
+    host=$(local_address "${settings[admin-bind]}")
+    [[ $host != *:* ]] || host=[$host]
+    target=(http "$host:${settings[admin-port]}")
+  elif [[ ${settings[port]} != 0 ]]; then
+    target+=(-h "$host" -p "${settings[port]}")
+  elif [[ -n ${settings[unixsocket]} ]]; then
+    target+=(-s "${settings[unixsocket]}")
+  else
+    # The certificate need not name a local address.
+    target+=(-h "$host" -p "${settings[tls-port]}" --tls --insecure)
+    target+=(--cert "${settings[tls-cert-file]}" --key "${settings[tls-key-file]}")
+  fi
+  (umask 077 && set -C && rm -f "$file" && printf '%s\0' "${target[@]}" >"$file") 2>/dev/null ||
+    warn "cannot write to /dev/shm, so the health check assumes the default admin port"
+}
+
+# Gives the data folder, its files and the server's subfolders to an owner. Other subfolders may
+# belong to other programs. Errors show later, because a read-only mount is usually harmless.
+take_over_folder() {
+  # find refuses -execdir if PATH has a relative folder.
+  local owner=$1 folder=$2 PATH=/usr/bin:/bin
+  [[ $folder != / ]] || return 0
+  local change=(! -uid "${owner%:*}" -execdir chown --no-dereference "$owner" {} +)
+  # Folders come after their contents, which root may lack the capability to reach afterwards.
+  find "$folder"/{appendonlydir,snapshots,backup-spool} -xdev -depth "${change[@]}" || true
+  find "$folder" -maxdepth 1 -type f "${change[@]}" || true
+  find "$folder" -maxdepth 0 ! -perm -o+w "${change[@]}" || true
+} 2>/dev/null
+
+# Sets `user` to the owner of the data folder, unless that is root, and `as_user` to the command
+# that runs a program as that user. The volume then still suits the image that wrote it.
+drop_root() {
+  local folder=$1 owner uid gid group groups capabilities
+  owner=$(stat --format %u:%g "$folder" 2>/dev/null) || owner=0:0
+  uid=${owner%:*} gid=${owner#*:}
+  ((uid != 0)) || uid=$default_user
+  ((gid != 0)) || gid=$uid
+  groups=$gid
+  for group in "${GROUPS[@]}"; do ((group == 0)) || groups+=,$group; done
+  capabilities=0x$(sed -n 's/^CapEff:\s*//p' "/proc/$$/status")
+  # The bits of CAP_SETGID and CAP_SETUID.
+  if (((capabilities & 0xc0) != 0xc0)); then
+    warn "the server runs as root, because the container may not change its user; start it with" \
+      "--user $uid:$gid"
+    return
+  fi
+  user=$uid as_user=(setpriv --reuid "$uid" --regid "$gid" --groups "$groups" --no-new-privs)
+  "${as_user[@]}" true || fail "cannot become user $uid; pass --user, or set SKIP_DROP_PRIVS=1"
+  [[ -n ${SKIP_FIX_PERMS-} ]] || take_over_folder "$uid:$gid" "$folder"
+  # Pipes belong to root, and the server opens some by name: /dev/stdout, and those with passwords.
+  # Other users cannot reach them, because /proc guards the descriptors of a process.
+  find "/proc/$$/fd" -lname 'pipe:*' -exec chmod a+rw {} + 2>/dev/null || true
+}
+
 if [[ ${0##*/} == "${script##*/}" ]]; then
   case ${1-} in
     redis-server | valkey-server | eagle-node) shift ;;
     redis-sentinel | valkey-sentinel) fail "this image has no Sentinel; use the image of Redis for it" ;;
-    '' | check | cluster | doctor | generate | snapshot | topology) ;;
+    '' | backup | check | cluster | doctor | generate | snapshot | topology) ;;
     *) if is_program "$1"; then exec "$@"; fi ;;
   esac
 fi
 case ${1-} in
   # These read no configuration.
-  check | generate | snapshot | -h | --help | -v | --version) exec "$server" "$@" ;;
+  backup | check | generate | snapshot | -h | --help | -v | --version) exec "$server" "$@" ;;
 esac
 
 apply_password
@@ -196,11 +320,15 @@ if (($# > 1)) && [[ ${!#} == - ]]; then
   last=(-)
 fi
 for name in {REDIS,VALKEY}_{ARGS,EXTRA_FLAGS}; do append_flags "$name"; done
+read_settings
 hide_passwords
+[[ ${1-} =~ ^(cluster|doctor|topology)$ ]] || save_health_target
 
-# Typically a volume that another image has written, or a folder of the host.
-if [[ ! -w . && $PWD == /data ]]; then
-  warn "user $EUID cannot write to /data, which belongs to $(stat --format %u:%g .); run the" \
-    "container as that user, or change the owner of the volume"
+folder=$(realpath --canonicalize-missing -- "${settings[dir]:-.}")
+user=$EUID as_user=()
+if ((EUID == 0)) && [[ -z ${SKIP_DROP_PRIVS-} ]]; then drop_root "$folder"; fi
+if [[ -d $folder ]] && ! "${as_user[@]}" test -w "$folder"; then
+  warn "user $user cannot write to $folder, which belongs to $(stat --format %u:%g "$folder"); to" \
+    "keep data there, mount a writable volume, and run the container as its owner"
 fi
-exec "$server" "${arguments[@]}" "${last[@]}"
+exec "${as_user[@]}" "$server" "${arguments[@]}" "${last[@]}"

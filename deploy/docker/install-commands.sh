@@ -7,8 +7,9 @@
 set -eu
 here=$(dirname "$0") prefix=$1
 
-install -D --mode 0755 "$here/entrypoint.sh" "$prefix/libexec/eagledb/entrypoint.sh"
+install -D --mode 0755 -t "$prefix/libexec/eagledb" "$here/entrypoint.sh" "$here/health-check.sh"
 install -D --mode 0755 "$here/valkey-cli.sh" "$prefix/bin/valkey-cli"
+install --mode 0755 "$here/docker-entrypoint.sh" "$prefix/bin"
 for name in eagle-node redis-server valkey-server; do
   ln -s ../libexec/eagledb/entrypoint.sh "$prefix/bin/$name"
 done

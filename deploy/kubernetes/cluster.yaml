@@ -1,10 +1,45 @@
-# A cluster on Kubernetes: three primaries, each with a replica. Its pods meet the restricted Pod Security
-# Standard. First its secrets, which are in no file:
+# A cluster of three primaries, each with a replica. See deploy/manual/kubernetes.md.
 #   kubectl create secret generic eagledb-cluster --from-literal=password=... --from-literal=secret=...
-# Then: kubectl apply --filename deploy/kubernetes/cluster.yaml
-# The nodes find each other. The Job gives them slots and roles, once. A new image or configuration is rolled out
-# node by node: a replica takes over before its primary stops, and the next node waits until this one is in sync.
-# To grow: kubectl scale statefulset eagledb-cluster --replicas=8
+#   kubectl apply --filename deploy/kubernetes/cluster.yaml
+# generate.sh writes this file from the chart in deploy/helm.
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: eagledb-cluster
+  labels: {app.kubernetes.io/name: eagledb-cluster}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: eagledb-cluster}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: {}
+      ports: [{port: redis}]
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: monitoring
+      ports: [{port: admin}]
+    - from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: eagledb-cluster}
+      ports: [{port: redis}, {port: nodes}]
+    - from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: eagledb-cluster-roles}
+      ports: [{port: redis}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: eagledb-cluster
+  labels: {app.kubernetes.io/name: eagledb-cluster}
+spec:
+  # A drain evicts one node at a time, and waits until it is in sync again.
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: eagledb-cluster}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -13,19 +48,17 @@ metadata:
   labels: {app.kubernetes.io/name: eagledb-cluster}
 data:
   eagledb.conf: |
+    admin-bind * -::*
+    cluster-enabled yes
+    cluster-join eagledb-cluster-0.eagledb-cluster-nodes:6379 eagledb-cluster-1.eagledb-cluster-nodes:6379
     dir /data
-    shards 2
+    cluster-node-timeout 5000
+    cluster-rebalance auto
     maxmemory 3276mb
     maxmemory-policy noeviction
-    admin-bind * -::*
+    shards 2
     shutdown-timeout 60
-    cluster-enabled yes
-    cluster-node-timeout 5000
-    # A pod that is added takes its share of the slots, and the next one is its replica.
-    cluster-rebalance auto
-    cluster-join eagledb-cluster-0.eagledb-cluster-nodes:6379 eagledb-cluster-1.eagledb-cluster-nodes:6379
 ---
-# Clients ask any node for the others.
 apiVersion: v1
 kind: Service
 metadata:
@@ -36,7 +69,7 @@ spec:
   ports:
     - {name: redis, port: 6379, targetPort: redis}
 ---
-# By which nodes find each other, also before they are ready.
+# Gives each pod a host name, also before it is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -56,31 +89,36 @@ kind: StatefulSet
 metadata:
   name: eagledb-cluster
   labels: {app.kubernetes.io/name: eagledb-cluster}
+  annotations: {eagledb/mode: cluster}
 spec:
   serviceName: eagledb-cluster-nodes
   replicas: 6
+  # No node is ready before a majority runs.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: eagledb-cluster}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: eagledb-cluster}
+      labels:
+        app.kubernetes.io/name: eagledb-cluster
       annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "9121"
+        checksum/config: 9c4fce5afbefd77a29ddb17009ef60ddd910b0a8e296d6a8e8de21a0acd5aec6
         prometheus.io/path: /metrics
+        prometheus.io/port: "9121"
+        prometheus.io/scrape: "true"
     spec:
-      terminationGracePeriodSeconds: 150
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      # Spread over machines, because a majority must live. The Job also parts primaries from their replicas.
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      # For shutdown-timeout, the handover to a replica, and the last writes.
+      terminationGracePeriodSeconds: 150
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -89,29 +127,36 @@ spec:
             matchLabels: {app.kubernetes.io/name: eagledb-cluster}
       containers:
         - name: eagledb
-          image: eagledb:0.1.0
-          args: ["/etc/eagledb/eagledb.conf"]
+          image: "eagledb:0.1.0"
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          args: [/etc/eagledb/eagledb.conf]
           env:
             - name: EAGLE_CONF_REQUIREPASS
               valueFrom:
-                secretKeyRef: {name: eagledb-cluster, key: password}
-            - name: EAGLE_CONF_MASTERAUTH
-              valueFrom:
-                secretKeyRef: {name: eagledb-cluster, key: password}
+                secretKeyRef: {name: "eagledb-cluster", key: "password"}
             - name: EAGLE_CONF_CLUSTER_SECRET
               valueFrom:
-                secretKeyRef: {name: eagledb-cluster, key: secret}
-            # A pod that comes again has another address, and tells the others.
+                secretKeyRef: {name: "eagledb-cluster", key: "secret"}
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
-            # Each pod has an address of its own, so only this tells which pods share a machine. Voters and new replicas
-            # are spread by it. For availability zones, use metadata.labels['topology.kubernetes.io/zone'] if your
-            # pods get that label, and the same topologyKey above.
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            # A pod's address changes. By this name, a pod without its volume replaces its old node.
+            - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HOSTNAME
+              value: $(POD_NAME).eagledb-cluster-nodes.$(POD_NAMESPACE).svc
+            # Voters and replicas are spread by these two.
             - name: EAGLE_CONF_CLUSTER_ZONE
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
-            # The Job asks for it.
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HUMAN_NODENAME
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
@@ -120,12 +165,10 @@ spec:
             - {name: nodes, containerPort: 16379}
             - {name: admin, containerPort: 9121}
           resources:
-            requests: {cpu: "2", memory: 4Gi}
-            limits: {cpu: "2", memory: 4Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            limits:
+              cpu: "2"
+              memory: 4Gi
+          # /live succeeds while the data loads, which may take long.
           startupProbe:
             httpGet: {path: /live, port: admin}
             periodSeconds: 2
@@ -135,7 +178,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-          # A replica is ready when it is in sync. A rollout waits for that before it stops the next node.
+          # A full server stays ready, so that clients can delete keys. A replica must be in sync.
           readinessProbe:
             httpGet: {path: /serving, port: admin}
             periodSeconds: 5
@@ -156,92 +199,127 @@ spec:
           requests: {storage: 20Gi}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
 ---
-# Gives the first three nodes a third of the slots each, and each of them a replica on another machine if it can. It is
-# tried again until all that is so, and changes nothing that is so already.
+# The template of a Job is immutable, so its hash is part of the name.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: eagledb-cluster-roles
+  name: eagledb-cluster-roles-1b8775c9
   labels: {app.kubernetes.io/name: eagledb-cluster-roles}
 spec:
   backoffLimit: 20
   template:
     metadata:
-      labels: {app.kubernetes.io/name: eagledb-cluster-slots}
+      labels: {app.kubernetes.io/name: eagledb-cluster-roles}
     spec:
-      restartPolicy: OnFailure
       automountServiceAccountToken: false
+      enableServiceLinks: false
       securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
+      restartPolicy: OnFailure
       containers:
         - name: roles
-          image: eagledb:0.1.0
-          env:
-            - name: REDISCLI_AUTH
-              valueFrom:
-                secretKeyRef: {name: eagledb-cluster, key: password}
-          command: [sh, -euc]
-          args:
-            - |
-              say() { node=$1; shift; redis-cli -h "eagledb-cluster-$node.eagledb-cluster-nodes" "$@"; }
-              is_whole() {
-                say 0 CLUSTER INFO | grep -q cluster_slots_assigned:16384 &&
-                  [ "$(say 0 CLUSTER NODES | grep -c slave)" -ge 3 ]
-              }
-              machine() { say "$1" CONFIG GET cluster-announce-human-nodename | tail -n 1; }
-              is_whole && exit 0
-              say 5 CLUSTER INFO | grep -q cluster_known_nodes:6
-              # What an earlier try has done is refused.
-              for order in "3 4 5" "4 5 3" "5 3 4" "3 5 4" "5 4 3" "4 3 5"; do
-                set -- $order
-                if [ "$(machine "$1")" != "$(machine 0)" ] && [ "$(machine "$2")" != "$(machine 1)" ] &&
-                  [ "$(machine "$3")" != "$(machine 2)" ]; then break; fi
-              done
-              say "$1" CLUSTER REPLICATE "$(say 0 CLUSTER MYID)"
-              say "$2" CLUSTER REPLICATE "$(say 1 CLUSTER MYID)"
-              say "$3" CLUSTER REPLICATE "$(say 2 CLUSTER MYID)"
-              # Last: when all slots have owners, a node without a role takes one by itself.
-              say 0 CLUSTER ADDSLOTSRANGE 0 5460
-              say 1 CLUSTER ADDSLOTSRANGE 5461 10922
-              say 2 CLUSTER ADDSLOTSRANGE 10923 16383
-              for _ in 1 2 3 4 5; do is_whole && exit 0; sleep 1; done
-              exit 1
+          image: "eagledb:0.1.0"
+          imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+          resources:
+            limits: {cpu: 250m, memory: 64Mi}
+          command: [bash, -euo, pipefail, -c]
+          args:
+            - |
+              # Makes the first PRIMARIES of the NODES pods of the StatefulSet NAME primaries, and the others
+              # their replicas. It can be repeated after a failure, and leaves a finished cluster alone.
+              cli() { timeout 30 redis-cli ${TLS_OPTIONS-} -h "$NAME-$1.$NAME-nodes" "${@:2}"; }
+              info() { cli "$1" CLUSTER INFO | tr -d '\r' | sed -n "s/^cluster_$2://p"; }
+              setting() { cli "$1" CONFIG GET "$2" | tail -n 1; }
+              fail() { echo "$*" >&2; exit 1; }
+              has_slots=0
+              for ((node = 0; node < NODES; node++)); do
+                slots=$(info $node slots_assigned)
+                [[ $slots != 16384 ]] || exit 0
+                [[ $slots == 0 ]] || has_slots=1
+                [[ $(info $node known_nodes) -ge $NODES ]] || fail "$NAME-$node does not know all nodes yet"
+                zone[node]=$(setting $node cluster-zone)
+                machine[node]=$(setting $node cluster-announce-human-nodename)
+                primary[node]=$((node % PRIMARIES))
+              done
+              # Counts the zones and machines that these nodes share with others of their replication groups.
+              count_conflicts() {
+                conflicts=0
+                for node; do
+                  for ((other = 0; other < NODES; other++)); do
+                    ((other != node && primary[other] == primary[node])) || continue
+                    [[ ${zone[other]} != "${zone[node]}" ]] || ((++conflicts))
+                    [[ ${machine[other]} != "${machine[node]}" ]] || ((++conflicts))
+                  done
+                done
+              }
+              swap() { local first=${primary[$1]}; primary[$1]=${primary[$2]} primary[$2]=$first; }
+              # Two replicas swap their primaries as long as that removes a conflict.
+              has_improved=1
+              while ((has_improved)); do
+                has_improved=0
+                for ((a = PRIMARIES; a < NODES; a++)); do
+                  for ((b = a + 1; b < NODES; b++)); do
+                    count_conflicts $a $b
+                    before=$conflicts
+                    swap $a $b
+                    count_conflicts $a $b
+                    if ((conflicts < before)); then has_improved=1; else swap $a $b; fi
+                  done
+                done
+              done
+              # Once there are slots, a replica may have keys, which it would drop for those of another primary.
+              for ((node = PRIMARIES; node < NODES && !has_slots; node++)); do
+                reply=$(cli $node CLUSTER REPLICATE "$(cli "${primary[node]}" CLUSTER MYID)")
+                [[ $reply == OK ]] || fail "$NAME-$node: $reply"
+              done
+              # Slots come last: once all have owners, a node without a role takes one by itself. A range that
+              # an earlier attempt has assigned is refused.
+              for ((node = 0; node < PRIMARIES; node++)); do
+                cli $node CLUSTER ADDSLOTSRANGE $((16384 * node / PRIMARIES)) $((16384 * (node + 1) / PRIMARIES - 1))
+              done
+              [[ $(info $((PRIMARIES - 1)) slots_assigned) == 16384 ]] || fail "some slots have no owner yet"
+          env:
+            - {name: NAME, value: eagledb-cluster}
+            - {name: NODES, value: "6"}
+            - {name: PRIMARIES, value: "3"}
+            - name: REDISCLI_AUTH
+              valueFrom:
+                secretKeyRef: {name: "eagledb-cluster", key: "password"}
 ---
-# A drain evicts one node at a time, and waits until its successor is in sync.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
+# Refuses a manifest with fewer replicas than the StatefulSet has. `kubectl scale` uses a
+# subresource, which the policy does not match.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
 metadata:
   name: eagledb-cluster
   labels: {app.kubernetes.io/name: eagledb-cluster}
 spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: eagledb-cluster}
+  matchConstraints:
+    objectSelector:
+      matchLabels: {app.kubernetes.io/name: eagledb-cluster}
+    resourceRules:
+      - {apiGroups: [apps], apiVersions: [v1], resources: [statefulsets], operations: [UPDATE]}
+  validations:
+    - expression: object.spec.replicas >= oldObject.spec.replicas
+      messageExpression: >-
+        'this could remove a primary together with its replicas: set replicas to ' +
+        string(oldObject.spec.replicas) + ', or let the last nodes leave and use kubectl scale'
 ---
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: eagledb-cluster
   labels: {app.kubernetes.io/name: eagledb-cluster}
 spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: eagledb-cluster}
-  policyTypes: [Ingress]
-  ingress:
-    - from:
-        - podSelector: {}
-      ports: [{port: redis}]
-    - from:
-        - podSelector:
-            matchLabels: {app.kubernetes.io/name: eagledb-cluster}
-      ports: [{port: nodes}]
-    - from:
-        - namespaceSelector:
-            matchLabels: {kubernetes.io/metadata.name: monitoring}
-      ports: [{port: admin}]
+  policyName: eagledb-cluster
+  validationActions: [Deny]

@@ -1,9 +1,41 @@
-# A failover group on Kubernetes: a primary and two replicas, for applications without a cluster client. Its pods meet
-# the restricted Pod Security Standard. First its secrets, which are in no file:
+# A failover group of three nodes. See deploy/manual/kubernetes.md.
 #   kubectl create secret generic eagledb-group --from-literal=password=... --from-literal=secret=...
-# Then: kubectl apply --filename deploy/kubernetes/failover-group.yaml
-# Applications connect to eagledb-group:6379, as to a single server. A new image or configuration is rolled out
-# node by node: a replica takes over before its primary stops, and the next node waits until this one is in sync.
+#   kubectl apply --filename deploy/kubernetes/failover-group.yaml
+# generate.sh writes this file from the chart in deploy/helm.
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: eagledb-group
+  labels: {app.kubernetes.io/name: eagledb-group}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: eagledb-group}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: {}
+      ports: [{port: redis}, {port: primary}, {port: sentinel}]
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: monitoring
+      ports: [{port: admin}]
+    - from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: eagledb-group}
+      ports: [{port: redis}, {port: primary}, {port: sentinel}, {port: nodes}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: eagledb-group
+  labels: {app.kubernetes.io/name: eagledb-group}
+spec:
+  # A drain evicts one node at a time, and waits until it is in sync again.
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: eagledb-group}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -12,19 +44,18 @@ metadata:
   labels: {app.kubernetes.io/name: eagledb-group}
 data:
   eagledb.conf: |
-    dir /data
-    shards 2
-    maxmemory 3276mb
-    maxmemory-policy noeviction
     admin-bind * -::*
-    shutdown-timeout 60
+    cluster-join eagledb-group-0.eagledb-group-nodes:6379 eagledb-group-1.eagledb-group-nodes:6379 eagledb-group-2.eagledb-group-nodes:6379
+    dir /data
     failover-group main
     primary-port 6380
     sentinel-port 26379
     cluster-node-timeout 5000
-    cluster-join eagledb-group-0.eagledb-group-nodes:6379 eagledb-group-1.eagledb-group-nodes:6379 eagledb-group-2.eagledb-group-nodes:6379
+    maxmemory 3276mb
+    maxmemory-policy noeviction
+    shards 2
+    shutdown-timeout 60
 ---
-# Every pod leads to the primary, so nothing has to change its labels after a failover.
 apiVersion: v1
 kind: Service
 metadata:
@@ -33,10 +64,11 @@ metadata:
 spec:
   selector: {app.kubernetes.io/name: eagledb-group}
   ports:
+    # Every pod forwards to the primary, so no label changes after a failover.
     - {name: redis, port: 6379, targetPort: primary}
     - {name: sentinel, port: 26379, targetPort: sentinel}
 ---
-# By which nodes find each other, also before they are ready.
+# Gives each pod a host name, also before it is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -56,31 +88,36 @@ kind: StatefulSet
 metadata:
   name: eagledb-group
   labels: {app.kubernetes.io/name: eagledb-group}
+  annotations: {eagledb/mode: group}
 spec:
   serviceName: eagledb-group-nodes
   replicas: 3
+  # No node is ready before a majority runs.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: eagledb-group}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: eagledb-group}
+      labels:
+        app.kubernetes.io/name: eagledb-group
       annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "9121"
+        checksum/config: 9b1fac6d3d2332144458375a93ad7dfa4f036144625dda3ff030b9d0e2799f3c
         prometheus.io/path: /metrics
+        prometheus.io/port: "9121"
+        prometheus.io/scrape: "true"
     spec:
-      terminationGracePeriodSeconds: 150
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      # Spread over machines, because a majority must live.
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      # For shutdown-timeout, the handover to a replica, and the last writes.
+      terminationGracePeriodSeconds: 150
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -89,21 +126,37 @@ spec:
             matchLabels: {app.kubernetes.io/name: eagledb-group}
       containers:
         - name: eagledb
-          image: eagledb:0.1.0
-          args: ["/etc/eagledb/eagledb.conf"]
+          image: "eagledb:0.1.0"
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          args: [/etc/eagledb/eagledb.conf]
           env:
             - name: EAGLE_CONF_REQUIREPASS
               valueFrom:
-                secretKeyRef: {name: eagledb-group, key: password}
+                secretKeyRef: {name: "eagledb-group", key: "password"}
             - name: EAGLE_CONF_CLUSTER_SECRET
               valueFrom:
-                secretKeyRef: {name: eagledb-group, key: secret}
-            # A pod that comes again has another address, and tells the others.
+                secretKeyRef: {name: "eagledb-group", key: "secret"}
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
-            # Tells which pods share a machine, for the warning that its loss would stop the group.
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            # A pod's address changes. By this name, a pod without its volume replaces its old node.
+            - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HOSTNAME
+              value: $(POD_NAME).eagledb-group-nodes.$(POD_NAMESPACE).svc
+            # Voters and replicas are spread by these two.
             - name: EAGLE_CONF_CLUSTER_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
+            - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HUMAN_NODENAME
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
           ports:
@@ -113,12 +166,10 @@ spec:
             - {name: nodes, containerPort: 16379}
             - {name: admin, containerPort: 9121}
           resources:
-            requests: {cpu: "2", memory: 4Gi}
-            limits: {cpu: "2", memory: 4Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            limits:
+              cpu: "2"
+              memory: 4Gi
+          # /live succeeds while the data loads, which may take long.
           startupProbe:
             httpGet: {path: /live, port: admin}
             periodSeconds: 2
@@ -128,7 +179,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-          # A replica is ready when it is in sync. A rollout waits for that before it stops the next node.
+          # A full server stays ready, so that clients can delete keys. A replica must be in sync.
           readinessProbe:
             httpGet: {path: /serving, port: admin}
             periodSeconds: 5
@@ -149,35 +200,30 @@ spec:
           requests: {storage: 20Gi}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
 ---
-# A drain evicts one node at a time, and waits until its successor is in sync.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
+# Refuses a manifest with fewer replicas than the StatefulSet has. `kubectl scale` uses a
+# subresource, which the policy does not match.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
 metadata:
   name: eagledb-group
   labels: {app.kubernetes.io/name: eagledb-group}
 spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: eagledb-group}
+  matchConstraints:
+    objectSelector:
+      matchLabels: {app.kubernetes.io/name: eagledb-group}
+    resourceRules:
+      - {apiGroups: [apps], apiVersions: [v1], resources: [statefulsets], operations: [UPDATE]}
+  validations:
+    - expression: object.spec.replicas >= oldObject.spec.replicas
+      messageExpression: >-
+        'this could remove a primary together with its replicas: set replicas to ' +
+        string(oldObject.spec.replicas) + ', or let the last nodes leave and use kubectl scale'
 ---
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: eagledb-group
   labels: {app.kubernetes.io/name: eagledb-group}
 spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: eagledb-group}
-  policyTypes: [Ingress]
-  ingress:
-    - from:
-        - podSelector: {}
-      ports: [{port: redis}, {port: primary}, {port: sentinel}]
-    - from:
-        - podSelector:
-            matchLabels: {app.kubernetes.io/name: eagledb-group}
-      ports: [{port: nodes}]
-    - from:
-        - namespaceSelector:
-            matchLabels: {kubernetes.io/metadata.name: monitoring}
-      ports: [{port: admin}]
+  policyName: eagledb-group
+  validationActions: [Deny]

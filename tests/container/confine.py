@@ -1,8 +1,15 @@
-"""Runs a program as a container runtime would: as a user, with a limit and a seccomp profile.
+"""Runs a program as a container runtime would. Needs root.
 
-    confine.py PROFILE UID:GID MEMLOCK_BYTES PROGRAM [ARGUMENT]...
+    confine.py SPEC PROGRAM [ARGUMENT]...
 
-PROFILE has Docker's format. libseccomp compiles it, as it does for runc. Needs root.
+SPEC is a JSON object:
+
+    root, read_only   the folder that becomes /, into which this machine's programs are mounted
+    mounts            for each path in the container, its source and whether it is read-only
+    user, groups      [UID, GID], and the supplementary groups
+    capabilities      the numbers of those that root keeps
+    profile           a seccomp profile in Docker's format. libseccomp compiles it, as for runc
+    memlock, workdir, variables
 """
 
 import ctypes
@@ -14,6 +21,12 @@ import sys
 
 ALLOW, ERRNO = 0x7FFF0000, 0x00050000
 OPERATORS = {"SCMP_CMP_NE": 1, "SCMP_CMP_EQ": 4, "SCMP_CMP_MASKED_EQ": 7}
+CLONE_NEWNS, PR_CAPBSET_DROP = 0x20000, 24
+MS_RDONLY, MS_REMOUNT, MS_BIND, MS_REC, MS_PRIVATE = 1, 0x20, 0x1000, 0x4000, 0x40000
+SYSTEM_PATHS = """/bin /lib /lib64 /usr/bin /usr/lib /usr/lib64 /usr/share /etc/alternatives
+    /proc /sys /dev/null /dev/urandom""".split()
+
+libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Comparison(ctypes.Structure):
@@ -50,14 +63,49 @@ def compile_filter(library, profile):
     return context
 
 
+def check(result, subject):
+    if result:
+        sys.exit(f"{subject}: {os.strerror(ctypes.get_errno())}")
+
+
+def mount(source, target, flags):
+    check(libc.mount(source.encode(), target.encode(), None, ctypes.c_ulong(flags), None), target)
+
+
+def enter_root(spec):
+    """Changes the root folder. No other process sees the mounts."""
+    root = spec["root"]
+    check(libc.unshare(CLONE_NEWNS), "unshare")
+    mount("", "/", MS_REC | MS_PRIVATE)
+    mount(root, root, MS_BIND)
+    system = {path: (path, True) for path in SYSTEM_PATHS if os.path.exists(path)}
+    for path, (source, is_read_only) in sorted({**system, **spec["mounts"]}.items()):
+        target = root + path
+        os.makedirs(target if os.path.isdir(source) else os.path.dirname(target), exist_ok=True)
+        if not os.path.exists(target):
+            open(target, "w").close()
+        mount(source, target, MS_BIND | MS_REC)
+        if is_read_only:
+            mount("", target, MS_BIND | MS_REMOUNT | MS_RDONLY)
+    if spec["read_only"]:
+        mount("", root, MS_BIND | MS_REMOUNT | MS_RDONLY)
+    os.chroot(root)
+    os.chdir(spec["workdir"])
+
+
 def main():
-    path, user, memlock, *command = sys.argv[1:]
+    spec, command = json.loads(sys.argv[1]), sys.argv[2:]
     library = ctypes.CDLL("libseccomp.so.2")
-    with open(path) as file:
+    with open(spec["profile"]) as file:
         context = compile_filter(library, json.load(file))
-    resource.setrlimit(resource.RLIMIT_MEMLOCK, (int(memlock), int(memlock)))
-    uid, gid = map(int, user.split(":"))
-    os.setgroups([])
+    resource.setrlimit(resource.RLIMIT_MEMLOCK, (spec["memlock"], spec["memlock"]))
+    os.umask(0o022)
+    enter_root(spec)
+    with open("/proc/sys/kernel/cap_last_cap") as file:
+        for capability in set(range(int(file.read()) + 1)) - set(spec["capabilities"]):
+            check(libc.prctl(PR_CAPBSET_DROP, ctypes.c_ulong(capability)), "prctl")
+    uid, gid = spec["user"]
+    os.setgroups(spec["groups"])
     os.setgid(gid)
     os.setuid(uid)
     # Python ignores these, and the program would inherit that.
@@ -65,7 +113,7 @@ def main():
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
     if library.seccomp_load(context):
         sys.exit("the kernel refuses the filter")
-    os.execv(command[0], command)
+    os.execve("/usr/bin/env", ["env", *command], spec["variables"])
 
 
 main()

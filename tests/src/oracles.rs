@@ -26,6 +26,20 @@ pub fn docker_compose() -> Option<PathBuf> {
     find_program("EAGLE_COMPOSE", "docker-compose")
 }
 
+/// Helm, which renders the chart.
+pub fn helm() -> Option<PathBuf> {
+    find_program("EAGLE_HELM", "helm")
+}
+
+/// etcd, the API server of Kubernetes, and kubectl.
+pub fn kubernetes_api() -> Option<[PathBuf; 3]> {
+    Some([
+        find_program("EAGLE_ETCD", "etcd")?,
+        find_program("EAGLE_KUBE_APISERVER", "kube-apiserver")?,
+        find_program("EAGLE_KUBECTL", "kubectl")?,
+    ])
+}
+
 #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
 fn find_program(variable: &str, name: &str) -> Option<PathBuf> {
     let path = std::env::var_os(variable).map(PathBuf::from);

@@ -1,17 +1,18 @@
 //! Runs the commands of the image without a container engine.
 //!
-//! The entry point, user, variables and health check come from the Dockerfile, and the commands are
-//! installed by its script, below a temporary folder. Each process runs in a network namespace,
-//! under a seccomp profile and a limit of locked memory (`tests/container/confine.py`). The
-//! libraries and other programs are those of this machine.
+//! The entry point, variables and health check come from the Dockerfile, and the commands are
+//! installed by its script, below a temporary folder. Each process has that folder as its root. It
+//! runs in a network namespace, with Docker's capabilities, a seccomp profile and a limit of locked
+//! memory (`tests/container/confine.py`). The libraries and other programs are this machine's.
 
 use std::{
-    env,
+    collections::BTreeMap,
     fs::{self, File},
-    net::{SocketAddr, TcpStream},
-    os::unix::fs::{PermissionsExt as _, chown},
+    net::SocketAddr,
+    os::unix::fs::{PermissionsExt as _, chown, symlink},
     path::PathBuf,
     process::{Child, Command, ExitStatus, Stdio},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
@@ -21,14 +22,19 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use serde_json::json;
 use tempfile::TempDir;
 
-use super::{deploy, output_text, read_deploy_file};
+use super::{container_script, deploy, read_deploy_file, stdout_of};
 
 /// How long a start may take on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The prefix below which the image has its commands.
 const PREFIX: &str = "/usr/local";
+/// The ID of the user and group eagledb.
+pub(super) const IMAGE_USER: u32 = 10001;
+/// The capabilities that Docker leaves to root.
+pub(super) const DEFAULT_CAPABILITIES: &[u8] = &[0, 1, 3, 4, 5, 6, 7, 8, 10, 13, 18, 27, 29, 31];
 
 /// Environment variables, by name and value.
 pub(super) type Variables<'a> = &'a [(&'a str, &'a str)];
@@ -45,43 +51,80 @@ fn instruction_words(keyword: &str) -> Vec<String> {
     serde_json::from_str(&instruction(keyword)).expect("a list of strings")
 }
 
-/// The installed image with its volume, on host 0 of a network. Host 1 is another container.
+/// Creates hosts for containers. Returns `None` without the right to create namespaces and change
+/// users.
+#[expect(clippy::print_stdout, reason = "a skipped test prints the reason")]
+pub(super) fn network(hosts: usize) -> Option<Arc<VirtualHosts>> {
+    let folder = TempDir::new().expect("a folder");
+    let hosts = chown(&folder, Some(IMAGE_USER), None).and_then(|()| VirtualHosts::new(hosts));
+    hosts.inspect_err(|cause| println!("skipped: {cause}")).ok().map(Arc::new)
+}
+
+/// The installed image with its volume, on a host of a network. Host 0 is another container.
 pub(super) struct InstalledImage {
     root: TempDir,
-    hosts: VirtualHosts,
+    hosts: Arc<VirtualHosts>,
+    pub(super) host: usize,
     /// The seccomp profile. The default has the rules of Docker's.
     pub(super) profile: PathBuf,
     /// The limit of locked memory in bytes.
     pub(super) memlock: u64,
+    /// The user and the group.
+    pub(super) user: [u32; 2],
+    pub(super) groups: Vec<u32>,
+    pub(super) capabilities: &'static [u8],
+    pub(super) is_read_only: bool,
+    /// For each path in the container, its source and whether it is read-only.
+    pub(super) mounts: BTreeMap<String, (PathBuf, bool)>,
 }
 
 impl InstalledImage {
-    /// Returns `None` without the right to create namespaces and change users.
-    #[expect(clippy::print_stdout, reason = "a skipped test prints the reason")]
+    /// Returns `None` if [`network`] does.
     pub(super) fn new() -> Option<Self> {
-        let hosts = VirtualHosts::new(2).inspect_err(|cause| println!("skipped: {cause}")).ok()?;
-        let root = TempDir::new().expect("a folder");
-        fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).expect("a mode");
-        let profile = deploy().join("../tests/container/docker-default.json");
-        let image = Self { root, hosts, profile, memlock: 8 << 20 };
-        let mut install = Command::new(deploy().join("docker/install-commands.sh"));
-        let output = install.arg(image.path(PREFIX)).output().expect("it runs");
-        assert!(output.status.success(), "{}", output_text(&output));
+        Some(Self::on_host(network(2)?, 1))
+    }
 
+    pub(super) fn on_host(hosts: Arc<VirtualHosts>, host: usize) -> Self {
+        assert!(!read_deploy_file("docker/Dockerfile").contains("\nUSER "), "it starts as root");
         let copy = instruction("COPY --from=build");
-        let server = image.path(copy.split(' ').next_back().expect("a destination"));
-        // Another process copies it: a file that this one has open for writing could be inherited
-        // by the child of another test, and could then not be executed.
-        let status = Command::new("install").arg(eagledb_path()).arg(server).status();
-        assert!(status.expect("it runs").success());
+        let server = copy.split(' ').next_back().expect("a destination").to_owned();
+        let mut image = Self {
+            root: TempDir::new().expect("a folder"),
+            hosts,
+            host,
+            profile: deploy().join("../tests/container/docker-default.json"),
+            memlock: 8 << 20,
+            user: [0, 0],
+            groups: Vec::new(),
+            capabilities: DEFAULT_CAPABILITIES,
+            is_read_only: false,
+            mounts: BTreeMap::from([(server, (eagledb_path(), true))]),
+        };
+        let mut install = Command::new(deploy().join("docker/install-commands.sh"));
+        stdout_of(install.arg(image.path(PREFIX)));
+        for (path, mode) in [("/", 0o755), ("/etc", 0o755), ("/dev", 0o755), ("/tmp", 0o1777)] {
+            image.create_folder(path, 0, mode);
+        }
+        symlink("/proc/self/fd", image.path("/dev/fd")).expect("a link");
+        image.mount("/etc/nsswitch.conf", "hosts: files\n", 0o644);
+        image.add_volume("/dev/shm", 0, 0o1777);
+        let volume = instruction("&& install --directory --owner eagledb --group eagledb --mode");
+        let (mode, path) = volume.split_once(' ').expect("a mode and a path");
+        image.add_volume(path, IMAGE_USER, u32::from_str_radix(mode, 8).expect("a mode"));
+        image
+    }
 
-        let user = instruction("USER ");
-        let [uid, gid] = [0, 1].map(|nth| user.split(':').nth(nth).and_then(|id| id.parse().ok()));
-        assert!(uid.is_some_and(|uid| uid > 0), "Kubernetes needs a numeric user other than root");
-        fs::create_dir(image.volume()).expect("a folder");
-        let result = chown(image.volume(), uid, gid);
-        result.inspect_err(|cause| println!("skipped: no user {user}: {cause}")).ok()?;
-        Some(image)
+    pub(super) fn create_folder(&self, path: &str, owner: u32, mode: u32) {
+        let path = self.path(path);
+        fs::create_dir_all(&path).expect("a folder");
+        chown(&path, Some(owner), Some(owner)).expect("an owner");
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("a mode");
+    }
+
+    /// Creates a folder that stays writable in a read-only container.
+    pub(super) fn add_volume(&mut self, path: &str, owner: u32, mode: u32) {
+        self.create_folder(path, owner, mode);
+        self.mounts.insert(path.to_owned(), (self.path(path), false));
     }
 
     /// Where a path of the image is on this machine.
@@ -94,48 +137,52 @@ impl InstalledImage {
         self.path(&instruction("WORKDIR "))
     }
 
-    /// Creates a file that the container can read, and returns its path on this machine.
+    /// Creates or atomically replaces a file of root, and returns its path in the container.
     pub(super) fn mount(&self, path: &str, text: &str, mode: u32) -> String {
-        let path = self.path(path);
-        fs::write(&path, text).expect("a file");
-        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("a mode");
-        path.display().to_string()
+        let new = self.path("new-file");
+        fs::write(&new, text).expect("a file");
+        fs::set_permissions(&new, fs::Permissions::from_mode(mode)).expect("a mode");
+        fs::rename(new, self.path(path)).expect("its folder exists");
+        format!("/{}", path.trim_start_matches('/'))
     }
 
-    fn spawn(&self, variables: Variables<'_>, words: &[&str], log: &str) -> Child {
-        let log = File::create(self.path(log)).expect("a file");
-        let defaults = instruction("ENV ");
-        let mut command = Command::new(env::var_os("EAGLE_PYTHON").unwrap_or("python3".into()));
-        command
-            .arg(deploy().join("../tests/container/confine.py"))
-            .arg(&self.profile)
-            .args([instruction("USER "), self.memlock.to_string()])
-            .arg("/usr/bin/env")
-            .arg("--ignore-environment")
-            .arg(format!("PATH={}/bin:/usr/bin:/bin", self.path(PREFIX).display()))
-            .args(defaults.split(' '))
-            // Otherwise there is one shard for each CPU of this machine.
-            .arg("EAGLE_CONF_DEFAULT_SHARDS=2")
-            .args(variables.iter().map(|(name, value)| format!("{name}={value}")))
-            .args(words)
-            .current_dir(self.volume())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a descriptor"))
-            .stderr(log);
-        self.hosts.run_on(0, || command.spawn()).expect("Python runs")
+    /// Starts a command, whose output goes to the file `log` of the container.
+    pub(super) fn spawn(
+        &self,
+        variables: Variables<'_>,
+        words: &[&str],
+        log: &str,
+    ) -> RunningContainer {
+        let log = self.path(log);
+        let output = File::create(&log).expect("a file");
+        // Otherwise there is one shard for each CPU of this machine.
+        let defaults = instruction("ENV ")
+            + &format!(" EAGLE_CONF_DEFAULT_SHARDS=2 PATH={PREFIX}/bin:/usr/bin:/bin");
+        let defaults = defaults.split(' ').filter_map(|variable| variable.split_once('='));
+        let variables: BTreeMap<_, _> = defaults.chain(variables.iter().copied()).collect();
+        let spec = json!({
+            "root": self.root.path(), "read_only": self.is_read_only, "mounts": self.mounts,
+            "user": self.user, "groups": self.groups, "capabilities": self.capabilities,
+            "profile": self.profile, "memlock": self.memlock,
+            "workdir": instruction("WORKDIR "), "variables": variables,
+        });
+        let mut command = container_script("confine.py");
+        command.arg(spec.to_string()).args(words).stdin(Stdio::null());
+        command.stdout(output.try_clone().expect("a descriptor")).stderr(output);
+        let child = self.hosts.run_on(self.host, || command.spawn()).expect("Python runs");
+        RunningContainer { child, log }
     }
 
     /// The path of the entry point.
     pub(super) fn entry_point(&self) -> String {
-        let [path] = &instruction_words("ENTRYPOINT ")[..] else { panic!("one word") };
-        self.path(path).display().to_string()
+        let [path] = instruction_words("ENTRYPOINT ").try_into().expect("one word");
+        path
     }
 
     /// Runs a command to its end, as `docker exec` does. Returns whether it succeeded, and its
     /// output.
     pub(super) fn exec(&self, variables: Variables<'_>, words: &[&str]) -> (bool, String) {
-        let child = self.spawn(variables, words, "exec.log");
-        let mut process = RunningContainer { image: self, child, log: "exec.log" };
+        let mut process = self.spawn(variables, words, "exec.log");
         (process.wait().success(), process.log())
     }
 
@@ -145,7 +192,7 @@ impl InstalledImage {
     }
 
     /// Starts the entry point, as `docker run --detach` does, and waits until it is healthy.
-    pub(super) fn start(&self, variables: Variables<'_>, args: &[&str]) -> RunningContainer<'_> {
+    pub(super) fn start(&self, variables: Variables<'_>, args: &[&str]) -> RunningContainer {
         self.start_command(variables, &[&[&*self.entry_point()], args].concat())
     }
 
@@ -154,43 +201,41 @@ impl InstalledImage {
         &self,
         variables: Variables<'_>,
         words: &[&str],
-    ) -> RunningContainer<'_> {
-        let child = self.spawn(variables, words, "container.log");
-        let mut container = RunningContainer { image: self, child, log: "container.log" };
+    ) -> RunningContainer {
+        let mut container = self.spawn(variables, words, "container.log");
         let deadline = Instant::now() + START_TIMEOUT;
-        let is_listening = || self.hosts.run_on(0, || TcpStream::connect("127.0.0.1:9121").is_ok());
-        while !(is_listening() && self.is_healthy(variables)) {
-            let has_ended = container.child.try_wait().expect("a child").is_some();
+        while !self.check_health(variables).0 {
+            let has_ended = container.has_ended();
             assert!(!has_ended && Instant::now() < deadline, "{words:?}: {}", container.log());
-            thread::sleep(Duration::from_millis(50));
+            thread::sleep(Duration::from_millis(200));
         }
         container
     }
 
     /// Runs the health check of the image.
-    pub(super) fn is_healthy(&self, variables: Variables<'_>) -> bool {
+    pub(super) fn check_health(&self, variables: Variables<'_>) -> (bool, String) {
         let check = instruction_words("CMD ");
-        self.exec(variables, &check.iter().map(String::as_str).collect::<Vec<_>>()).0
+        self.exec(variables, &check.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     /// Connects from another container.
     pub(super) fn connect(&self) -> RawClient {
-        let address = SocketAddr::new(self.hosts.address(0).parse().expect("an address"), 6379);
-        self.hosts.run_on(1, || RawClient::connect(address))
+        let address =
+            SocketAddr::new(self.hosts.address(self.host).parse().expect("an address"), 6379);
+        self.hosts.run_on(0, || RawClient::connect(address))
     }
 }
 
 /// The first process of a container. It is killed on drop.
-pub(super) struct RunningContainer<'a> {
-    image: &'a InstalledImage,
+pub(super) struct RunningContainer {
     child: Child,
-    log: &'static str,
+    log: PathBuf,
 }
 
-impl RunningContainer<'_> {
+impl RunningContainer {
     /// What `docker logs` would show.
     pub(super) fn log(&self) -> String {
-        fs::read_to_string(self.image.path(self.log)).expect("text")
+        fs::read_to_string(&self.log).expect("text")
     }
 
     /// A file of the process below `/proc`.
@@ -205,7 +250,11 @@ impl RunningContainer<'_> {
         self.wait()
     }
 
-    fn wait(&mut self) -> ExitStatus {
+    pub(super) fn has_ended(&mut self) -> bool {
+        self.child.try_wait().expect("a child").is_some()
+    }
+
+    pub(super) fn wait(&mut self) -> ExitStatus {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait().expect("a child") {
@@ -217,7 +266,7 @@ impl RunningContainer<'_> {
     }
 }
 
-impl Drop for RunningContainer<'_> {
+impl Drop for RunningContainer {
     fn drop(&mut self) {
         let _ = self.child.kill().and_then(|()| self.child.wait());
     }

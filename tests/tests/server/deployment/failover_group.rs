@@ -1,4 +1,4 @@
-//! Checks the Kubernetes manifest, the compose file and the script that start a failover group.
+//! Checks the compose file and the script that start a failover group.
 
 use std::{
     fs,
@@ -16,10 +16,10 @@ use eagle_tests::{
 };
 use serde_json::Value as Json;
 
-use super::{ScriptGuard, deploy, output_text, read_deploy_file};
+use super::{ScriptGuard, deploy, output_text};
 
 /// Checks that three nodes with these arguments form a group. Their addresses are overridden.
-fn assert_forms_group(arguments: &[&str]) {
+pub(super) fn assert_forms_group(arguments: &[&str]) {
     let group = GroupWithPorts::start(
         &[arguments, &LONG_TIMEOUT, &["--admin-bind", "127.0.0.1", "--shards", "1"]].concat(),
     );
@@ -30,31 +30,6 @@ fn assert_forms_group(arguments: &[&str]) {
                 .filter(|reply| text(reply) == "OK")
         });
     }
-}
-
-#[test]
-fn the_service_of_the_manifest_leads_to_the_primary() {
-    // Its ports are those of the configuration, which names all pods and forms a group.
-    let manifest = read_deploy_file("kubernetes/failover-group.yaml");
-    let (_, rest) = manifest.split_once("  eagledb.conf: |\n").expect("a configuration");
-    let lines: Vec<&str> = rest.lines().map_while(|line| line.strip_prefix("    ")).collect();
-    let value = |name: &str| {
-        lines.iter().find_map(|line| line.strip_prefix(name)).expect("the directive").trim()
-    };
-    for (service, name) in [("redis, port: 6379", "primary"), ("sentinel, port: 26379", "sentinel")]
-    {
-        let port = value(&format!("{name}-port"));
-        assert!(manifest.contains(&format!("{{name: {service}, targetPort: {name}}}")));
-        assert!(manifest.contains(&format!("{{name: {name}, containerPort: {port}}}")));
-        assert!(manifest.contains(&format!("{{port: {name}}}")), "the network policy allows it");
-    }
-    assert!(manifest.contains("serviceName: eagledb-group-nodes\n  replicas: 3\n"));
-    let pods = [0, 1, 2].map(|pod| format!("eagledb-group-{pod}.eagledb-group-nodes:6379"));
-    assert_eq!(value("cluster-join"), pods.join(" "));
-    let file = tempfile::NamedTempFile::new().expect("a file");
-    let local = lines.iter().filter(|line| !line.starts_with("cluster-join"));
-    fs::write(&file, local.copied().collect::<Vec<_>>().join("\n")).expect("written");
-    assert_forms_group(&[file.path().to_str().expect("text")]);
 }
 
 #[test]
@@ -75,6 +50,7 @@ fn the_compose_file_demands_its_secrets_and_forms_a_group() {
         let service = &project["services"][name];
         assert_eq!(&service["command"], command);
         assert_eq!(service["environment"]["EAGLE_CONF_CLUSTER_SECRET"], "secret");
+        assert_eq!(service["user"], "10001:10001");
         assert_eq!(service["volumes"][0]["source"], format!("data-{name}"));
         assert_eq!(service["ports"][0]["host_ip"], "127.0.0.1");
         assert_eq!(service["ports"][0]["target"], 6380);

@@ -7,12 +7,15 @@ use eagle_node::config::args::SUBCOMMANDS;
 use eagle_resp::RespValue;
 use eagle_tests::{cluster::text, process::run_eagledb, raw_client::RawClient};
 
-use super::{container::InstalledImage, deploy};
+use super::{
+    container::{IMAGE_USER, InstalledImage},
+    deploy,
+};
 
 /// A password with every character that a shell or the configuration syntax treats specially.
 const PASSWORD: &str = "--Sesame 'a' \"b\" \\x41 $HOME `id` * # é\t\\";
 
-fn setting(client: &mut RawClient, name: &str) -> String {
+pub(super) fn setting(client: &mut RawClient, name: &str) -> String {
     match client.call(&["CONFIG", "GET", name]) {
         RespValue::Array(pair) if pair.len() == 2 => text(&pair[1]),
         other => panic!("{name}: {other:?}"),
@@ -20,7 +23,7 @@ fn setting(client: &mut RawClient, name: &str) -> String {
 }
 
 /// Connects from another container, and checks that the server demands this password.
-fn log_in(image: &InstalledImage, password: &str) -> RawClient {
+pub(super) fn log_in(image: &InstalledImage, password: &str) -> RawClient {
     let mut client = image.connect();
     assert!(text(&client.call(&["PING"])).starts_with("NOAUTH"));
     assert_eq!(text(&client.call(&["AUTH", password])), "OK");
@@ -39,7 +42,7 @@ fn data_survives_restarts_under_the_default_profile() {
     for memlock in [64 << 10, 8 << 20] {
         let Some(mut image) = InstalledImage::new() else { return };
         image.memlock = memlock;
-        assert!(!image.is_healthy(&[]));
+        assert!(!image.check_health(&[]).0);
         let value = |round: usize, key: usize| format!("{round}:{key};").repeat(1 + key * key);
         for round in 0..3 {
             // Docker passes the proxy of its client to containers, and the health check ignores it.
@@ -94,6 +97,7 @@ fn each_form_of_command_starts_the_server() {
         &[&entry, "valkey-server", "--timeout 77"],
         &[&entry, "eagle-node", "--timeout=77", "-"],
         &[&entry, "sh", "-c", "exec redis-server - <<END\ntimeout 77\nEND"],
+        &["docker-entrypoint.sh", "redis-server", &conf],
         &["valkey-server", &conf],
         &["eagle-node", &conf],
     ] {
@@ -102,6 +106,41 @@ fn each_form_of_command_starts_the_server() {
         let mut client = log_in(&image, "secret");
         let settings = ["timeout", "maxclients"].map(|name| setting(&mut client, name));
         assert_eq!(settings, ["77", "55"], "{words:?}");
+    }
+}
+
+#[test]
+#[ignore = "long: needs root and network namespaces"]
+fn the_health_check_follows_the_ports_of_the_server() {
+    // They come from flags, variables or an included file. It fails once the server has stopped.
+    let Some(mut image) = InstalledImage::new() else { return };
+    image.is_read_only = true;
+    image.mount("ports.conf", "Admin-Port 0\r\n  port \"7000\"\r\nrequirepass 'a b'", 0o644);
+    image.mount("redis.conf", "port 1\ninclude /ports.conf\n# port 2\n", 0o644);
+    let tls = rcgen::generate_simple_self_signed(["db".to_owned()]).expect("a certificate");
+    image.mount("tls.pem", &(tls.cert.pem() + &tls.signing_key.serialize_pem()), 0o644);
+    let tls = "--admin-port 0 --port 0 --tls-port 7000 --tls-cert-file /tls.pem \
+        --tls-key-file /tls.pem --tls-ca-cert-file /tls.pem";
+    // Only an authenticated PING tells whether the data is loaded.
+    for (variables, arguments, output) in [
+        (&[][..], "--admin-port 9122 --admin-bind 192.0.2.2", ""),
+        (&[], "--admin-port 0 --requirepass secret --bind 192.0.2.2", "PONG\n"),
+        (&[("EAGLE_CONF_ADMIN_PORT", "0"), ("REDIS_PASSWORD", PASSWORD)], "--port=7000", "PONG\n"),
+        (&[("REDIS_ARGS", "--admin-port 0")], "--port 0 --unixsocket /data/socket", "PONG\n"),
+        (&[], "/redis.conf", "PONG\n"),
+        (&[], tls, "PONG\n"),
+    ] {
+        let mut container = image.start(variables, &arguments.split(' ').collect::<Vec<_>>());
+        // A tool has other options, which the check must not take for those of the server.
+        assert!(image.exec(&[], &["eagle-node", "topology"]).0);
+        assert_eq!(image.check_health(variables), (true, output.to_owned()), "{arguments}");
+        assert!(container.stop().success());
+        assert!(!image.check_health(variables).0, "{arguments}");
+    }
+    // A stand-in for redis-cli gives the replies of a loading server, and of one with other users.
+    for (reply, is_healthy) in [("LOADING", false), ("NOAUTH", true)] {
+        image.mount("/usr/local/bin/redis-cli", &format!("#!/bin/sh\necho {reply} now\n"), 0o755);
+        assert_eq!(image.check_health(&[]), (is_healthy, format!("{reply} now\n")));
     }
 }
 
@@ -244,7 +283,8 @@ fn an_unsupported_variable_never_leaves_the_server_open_in_silence() {
 #[ignore = "long: needs root and network namespaces"]
 fn wrong_variables_and_arguments_stop_the_container() {
     // The message names the mistake and no password, and the volume stays empty.
-    let Some(image) = InstalledImage::new() else { return };
+    let Some(mut image) = InstalledImage::new() else { return };
+    image.user = [IMAGE_USER; 2];
     let (empty, private) = (image.mount("empty", "\n", 0o644), image.mount("private", "a", 0o600));
     let both = [("REDIS_PASSWORD", "Sesame"), ("VALKEY_PASSWORD", "Sesame 2")];
     for (variables, arguments, message) in [

@@ -7,27 +7,30 @@
 //! | module | contents |
 //! | --- | --- |
 //! | `container` | runs the commands of the image without a container engine |
-//! | `failover_group` | the manifest, the compose file and the script that start a failover group |
+//! | `failover_group` | the compose file and the script that start a failover group |
 //! | `image` | the image's entry point, variables and health checks |
-//! | `release` | the tarball, the workflow, `compose.yaml` and the pod security of the manifests |
+//! | `kubernetes` | the Helm chart and the manifests |
+//! | `release` | the tarball, the workflow and `compose.yaml` |
+//! | `services` | the image in place of that of Redis: volumes, users and capabilities |
 
 mod container;
 mod failover_group;
 mod image;
+mod kubernetes;
 mod release;
+mod services;
 
 use std::{
     collections::BTreeSet,
     fs,
     net::SocketAddr,
-    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
     time::{Duration, Instant},
 };
 
 use eagle_tests::{
-    cluster::{CLUSTER_TIMEOUT, ClusterClient, LONG_TIMEOUT, TestCluster, text as reply},
+    cluster::{CLUSTER_TIMEOUT, ClusterClient, LONG_TIMEOUT, text as reply},
     http,
     ports::{free_port, free_ports},
     process::{ServerProcess, eagledb_path, run_eagledb},
@@ -46,6 +49,20 @@ fn read_deploy_file(path: &str) -> String {
 
 fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
+}
+
+/// Runs a command that must succeed, and returns its standard output.
+fn stdout_of(command: &mut Command) -> String {
+    let output = command.output().expect("it runs");
+    assert!(output.status.success(), "{command:?}: {}", output_text(&output));
+    String::from_utf8(output.stdout).expect("text")
+}
+
+/// The command that runs a Python script of `tests/container`.
+fn container_script(name: &str) -> Command {
+    let mut command = Command::new(std::env::var_os("EAGLE_PYTHON").unwrap_or("python3".into()));
+    command.arg(deploy().join("../tests/container").join(name));
+    command
 }
 
 /// Whether a program is installed. Prints a skip message if not.
@@ -254,72 +271,6 @@ fn alerts_fire_when_they_should() {
             .expect("promtool runs");
         assert!(output.status.success(), "{args:?}: {}", output_text(&output));
     }
-}
-
-/// The script of the Kubernetes Job that assigns the cluster roles.
-fn job_script() -> String {
-    let manifest = read_deploy_file("kubernetes/cluster.yaml");
-    let (_, commands) = manifest.split_once("            - |\n").expect("a script");
-    let lines = commands.lines().map_while(|line| line.strip_prefix("              "));
-    lines.map(|line| format!("{line}\n")).collect()
-}
-
-#[test]
-fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
-    // The first attempt only configured the first node. The Job fails while the second is down, the
-    // next attempt completes it, and another is a no-op. Only one assignment keeps each replica off
-    // its primary's machine.
-    let mut cluster = TestCluster::start(6, &["--pool", "none", "--shards", "1"]);
-    for (node, machine) in ["a", "b", "c", "a", "c", "b"].into_iter().enumerate() {
-        let mut conn = cluster.connect(node);
-        conn.call(&["CONFIG", "SET", "cluster-announce-human-nodename", machine]);
-        if node > 0 {
-            cluster.meet(0, node);
-        }
-    }
-    cluster.connect(0).call(&["CLUSTER", "ADDSLOTSRANGE", "0", "5460"]);
-    let dir = tempfile::tempdir().expect("a directory");
-    let path = std::env::var("PATH").expect("a path");
-    let ports: String = (0..6)
-        .map(|node| format!("eagledb-cluster-{node}.*) port={};; ", cluster.port(node)))
-        .collect();
-    let tool = format!(
-        "#!/bin/sh\ncase $2 in {ports}esac\nshift 2\nPATH='{path}' exec redis-cli -p $port \"$@\"\n"
-    );
-    let tool_path = dir.path().join("redis-cli");
-    fs::write(&tool_path, tool).expect("written");
-    fs::set_permissions(&tool_path, fs::Permissions::from_mode(0o755)).expect("it may run");
-    let run = || {
-        let mut command = Command::new("sh");
-        command
-            .args(["-euc", &job_script()])
-            .env("PATH", format!("{}:{path}", dir.path().display()));
-        command.output().expect("it runs")
-    };
-    let node = &mut cluster.nodes[1];
-    node.process.signal("KILL");
-    assert!(node.process.wait(CLUSTER_TIMEOUT).is_some());
-    assert!(!run().status.success());
-    node.start_again();
-    cluster.connect(1).call(&["CONFIG", "SET", "cluster-announce-human-nodename", "b"]);
-    // An attempt takes half a minute if the nodes are busy.
-    let deadline = Instant::now() + 4 * CLUSTER_TIMEOUT;
-    loop {
-        let output = run();
-        if output.status.success() {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{}", output_text(&output));
-    }
-    cluster.await_agreement();
-    assert_eq!(cluster.nodes[0].cluster_info("slots_assigned"), "16384");
-    for (primary, replica) in [(0, 5), (1, 4), (2, 3)] {
-        let nodes = reply(&cluster.connect(0).call(&["CLUSTER", "NODES"]));
-        let line = nodes.lines().find(|line| line.starts_with(&cluster.id(replica)));
-        let is_replica = line.is_some_and(|line| line.contains(&cluster.id(primary)));
-        assert!(is_replica, "{replica} of {primary}: {nodes}");
-    }
-    assert!(run().status.success());
 }
 
 /// A running script, which is stopped gracefully on drop.

@@ -1,5 +1,4 @@
-//! Checks the tarball, the Dockerfile, the workflow that builds a release, `compose.yaml`, and the
-//! pod security of the Kubernetes manifests.
+//! Checks the tarball, the Dockerfile, the workflow that builds a release, and `compose.yaml`.
 
 use std::{env, fs, path::Path, process::Command};
 
@@ -11,14 +10,7 @@ use eagle_tests::{
 };
 use serde_json::Value as Json;
 
-use super::{deploy, is_installed, output_text, read_deploy_file};
-
-/// Runs a command that must succeed, and returns its standard output.
-fn stdout_of(command: &mut Command) -> String {
-    let output = command.output().expect("it runs");
-    assert!(output.status.success(), "{command:?}: {}", output_text(&output));
-    String::from_utf8(output.stdout).expect("text")
-}
+use super::{deploy, is_installed, output_text, read_deploy_file, stdout_of};
 
 #[test]
 fn the_tarball_serves_wherever_it_is_unpacked() {
@@ -104,34 +96,7 @@ fn the_compose_file_is_valid_and_demands_a_password() {
     assert_eq!(service["environment"]["REDIS_PASSWORD"], password);
     assert_eq!(service["ports"][0]["host_ip"], "127.0.0.1");
     assert!(service["security_opt"].is_null() && service["ulimits"].is_null());
+    assert_eq!(service["user"], "10001:10001", "it lacks the capabilities to drop root");
     let build = |key: &str| service["build"][key].as_str().expect("a path");
     assert!(deploy().join(build("context")).join(build("dockerfile")).exists());
-}
-
-#[test]
-fn pods_meet_the_restricted_security_standard() {
-    // Each pod has one container, so each setting that the standard demands occurs once. Nothing
-    // that it restricts occurs at all.
-    const REQUIRED: [&str; 5] = [
-        "image: ",
-        "runAsNonRoot: true",
-        "seccompProfile: {type: RuntimeDefault}",
-        "allowPrivilegeEscalation: false",
-        "capabilities: {drop: [ALL]}",
-    ];
-    const RESTRICTED: &str = "hostNetwork hostPID hostIPC hostPort hostPath privileged procMount \
-        sysctls seLinuxOptions appArmorProfile Unconfined";
-    let manifests = ["eagledb", "cluster", "failover-group"]
-        .map(|name| read_deploy_file(&format!("kubernetes/{name}.yaml")));
-    let objects = manifests.iter().flat_map(|manifest| manifest.split("\n---\n"));
-    let pods: Vec<&str> = objects.filter(|object| object.contains(" containers:\n")).collect();
-    assert_eq!(pods.len(), 4);
-    for pod in pods {
-        for setting in REQUIRED {
-            assert_eq!(pod.matches(setting).count(), 1, "{setting}: {pod}");
-        }
-        for setting in RESTRICTED.split(' ').chain(["runAsUser: 0"]) {
-            assert!(!pod.contains(setting), "{setting}: {pod}");
-        }
-    }
 }

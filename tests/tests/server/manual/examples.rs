@@ -20,13 +20,15 @@ use tempfile::TempDir;
 use super::PROCEDURES;
 
 /// Pages that do not begin with an example that a test of the manual runs.
-const EXEMPT_PAGES: [&str; 3] = [
+const EXEMPT_PAGES: [&str; 4] = [
     // It explains the notation, and describes no task.
     "README.md",
-    // Its examples need a container engine or Kubernetes.
+    // Its examples need a container engine.
     "containers.md",
     // Its examples build a release and install packages.
     "install.md",
+    // Its examples need a Kubernetes cluster.
+    "kubernetes.md",
 ];
 /// Lines of a page before its first example, at most.
 const INTRODUCTION_LINES_MAX: usize = 12;

@@ -1,0 +1,144 @@
+{{- $name := include "eagledb.name" . }}
+{{- $hasPeers := ne .Values.mode "standalone" }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if ne .Values.mode (dig "metadata" "annotations" "eagledb/mode" .Values.mode $installed) }}
+{{- fail "mode cannot change: install another release, and move the data to it" }}
+{{- end -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ include "eagledb.name" . }}
+  labels: {{ include "eagledb.labels" . }}
+  annotations: {eagledb/mode: {{ .Values.mode }}}
+spec:
+  serviceName: {{ $name }}-nodes
+  {{- if $hasPeers }}
+  {{- /* An upgrade removes no pod, because the last ones may have the only copies of their keys. */}}
+  replicas: {{ max (include "eagledb.nodes" .) (dig "spec" "replicas" 0 $installed) }}
+  # No node is ready before a majority runs.
+  podManagementPolicy: Parallel
+  {{- else }}
+  replicas: 1
+  {{- end }}
+  selector:
+    matchLabels: {{ include "eagledb.labels" . }}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "eagledb.labels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      annotations:
+        {{- $annotations := dict "checksum/config" (include "eagledb.config" . | sha256sum) }}
+        {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9121" "prometheus.io/path" "/metrics" }}
+        {{- merge $annotations .Values.podAnnotations (ternary dict $scrape .Values.serviceMonitor.enabled) | toYaml | nindent 8 }}
+    spec:
+      {{- include "eagledb.pod" . | nindent 6 }}
+      # For shutdown-timeout, the handover to a replica, and the last writes.
+      terminationGracePeriodSeconds: {{ add (index .Values.config "shutdown-timeout") 90 }}
+      {{- with .Values.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- if $hasPeers }}
+      topologySpreadConstraints:
+        {{- range list "kubernetes.io/hostname" (ternary "topology.kubernetes.io/zone" "" .Values.spread.zones) | compact }}
+        - maxSkew: 1
+          topologyKey: {{ . }}
+          whenUnsatisfiable: {{ $.Values.spread.whenUnsatisfiable }}
+          labelSelector:
+            matchLabels: {{ include "eagledb.labels" $ }}
+        {{- end }}
+      {{- end }}
+      containers:
+        - name: eagledb
+          {{- include "eagledb.container" . | nindent 10 }}
+          args: [/etc/eagledb/eagledb.conf]
+          {{- with .Values.backup.existingSecret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
+          env:
+            - name: EAGLE_CONF_REQUIREPASS
+              valueFrom:
+                secretKeyRef: {name: {{ include "eagledb.authSecret" . }}, key: {{ quote .Values.auth.passwordKey }}}
+            {{- if $hasPeers }}
+            - name: EAGLE_CONF_CLUSTER_SECRET
+              valueFrom:
+                secretKeyRef: {name: {{ include "eagledb.authSecret" . }}, key: {{ quote .Values.auth.clusterSecretKey }}}
+            - name: EAGLE_CONF_CLUSTER_ANNOUNCE_IP
+              valueFrom:
+                fieldRef: {fieldPath: status.podIP}
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            # A pod's address changes. By this name, a pod without its volume replaces its old node.
+            - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HOSTNAME
+              value: $(POD_NAME).{{ $name }}-nodes.$(POD_NAMESPACE).svc
+            # Voters and replicas are spread by these two.
+            - name: EAGLE_CONF_CLUSTER_ZONE
+              valueFrom:
+                {{- /* Earlier versions do not copy the zone of a machine to its pods. */}}
+                {{- if and .Values.spread.zones (semverCompare ">=1.35-0" .Capabilities.KubeVersion.Version) }}
+                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+                {{- else }}
+                fieldRef: {fieldPath: spec.nodeName}
+                {{- end }}
+            - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HUMAN_NODENAME
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
+            {{- end }}
+            {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
+          ports:
+            - {name: redis, containerPort: 6379}
+            {{- if eq .Values.mode "group" }}
+            - {name: primary, containerPort: 6380}
+            - {name: sentinel, containerPort: 26379}
+            {{- end }}
+            {{- if $hasPeers }}
+            - {name: nodes, containerPort: 16379}
+            {{- end }}
+            - {name: admin, containerPort: 9121}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          # /live succeeds while the data loads, which may take long.
+          startupProbe:
+            httpGet: {path: /live, port: admin}
+            periodSeconds: 2
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: {path: /live, port: admin}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 3
+          # A full server stays ready, so that clients can delete keys. A replica must be in sync.
+          readinessProbe:
+            httpGet: {path: /serving, port: admin}
+            periodSeconds: 5
+            timeoutSeconds: 3
+            failureThreshold: 2
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: config, mountPath: /etc/eagledb, readOnly: true}
+            {{- if .Values.tls.existingSecret }}
+            - {name: tls, mountPath: /etc/eagledb-tls, readOnly: true}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
+      volumes:
+        - name: config
+          configMap: {name: {{ $name }}}
+        {{- with .Values.tls.existingSecret }}
+        - name: tls
+          secret: {secretName: {{ quote . }}}
+        {{- end }}
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [{{ .Values.persistence.accessMode }}]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.persistence.size }}}
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}

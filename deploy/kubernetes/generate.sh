@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Writes the plain manifests from the Helm chart.
+#
+#   deploy/kubernetes/generate.sh [FOLDER]
+#
+# EAGLE_HELM names helm, if it is not on the PATH.
+set -euo pipefail
+here=$(dirname "${BASH_SOURCE[0]}")
+folder=${1-$here}
+
+# generate FILE NAME MODE TITLE
+generate() {
+  local keys=--from-literal=password=... objects
+  [ "$3" = standalone ] || keys+=' --from-literal=secret=...'
+  objects=$("${EAGLE_HELM-helm}" template "$2" "$here/../helm" --namespace default \
+    --set "mode=$3,scaleDownPolicy=true,config.shards=2" | sed '/^# Source: /d; /^ *$/d')
+  cat >"$folder/$1" <<END
+# $4. See deploy/manual/kubernetes.md.
+#   kubectl create secret generic $2 $keys
+#   kubectl apply --filename deploy/kubernetes/$1
+# generate.sh writes this file from the chart in deploy/helm.
+$objects
+END
+}
+
+generate eagledb.yaml eagledb standalone 'One server'
+generate failover-group.yaml eagledb-group group 'A failover group of three nodes'
+generate cluster.yaml eagledb-cluster cluster 'A cluster of three primaries, each with a replica'
