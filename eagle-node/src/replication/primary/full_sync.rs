@@ -13,7 +13,7 @@ use std::{
 use eagle_shard::slot::SlotBits;
 
 use super::{
-    ReplicationSource, WrittenRdb,
+    Backlog, ReplicationSource, StreamMerger, WrittenRdb,
     compatibility::{CompatibilityVerdict, IncompatibleReplica},
     link::{FIELD_EXPIRY_ERROR, ReplicaLink, ReplicaState, SyncRdb},
     probe::ReplicaFeatures,
@@ -36,6 +36,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(16);
 pub(super) struct FullSyncState {
     /// A snapshot was requested and has not finished.
     pub(super) is_in_progress: bool,
+    /// It was cancelled at its cut, so its failure concerns nobody.
+    is_abandoned: bool,
     /// The snapshot's number, once the first shard was cut.
     pub(super) snapshot_id: u64,
     /// The stream's offset at the cut. `None` if no replica can start there any more.
@@ -149,9 +151,58 @@ impl FullSyncLimits {
 }
 
 impl ReplicationSource {
+    /// Called when a shard was cut for a full sync. The first cut fixes the snapshot's offset in
+    /// the stream, because no shard is written until the last one is cut.
+    pub(super) fn on_snapshot_cut(&mut self, snapshot_id: u64) {
+        if self.full_sync.snapshot_id == snapshot_id {
+            return;
+        }
+        if !self.is_active || self.is_relayed {
+            if !self.links.iter().any(ReplicaLink::awaits_snapshot) {
+                return self.abandon_snapshot(snapshot_id);
+            }
+            self.shared.replication_id.reset();
+            self.links.retain(ReplicaLink::awaits_snapshot);
+            (self.is_active, self.is_relayed, self.merger) = (true, false, StreamMerger::default());
+            // A replica that has applied nothing reports 0, so no snapshot may be at that offset.
+            self.backlog = Backlog::starting_at(self.backlog.end().max(1));
+            self.last_write_offset = self.backlog.end();
+        }
+        self.merger.reset_selected_db();
+        let formats = self.shared.replicas.sync_formats();
+        let rewound = self.links.iter().find(|link| link.awaits_rewind());
+        let rewound = rewound.filter(|_| formats.contains(SyncFormats::REWIND));
+        self.full_sync = FullSyncState {
+            is_in_progress: true,
+            snapshot_id,
+            offset: Some(self.backlog.end()),
+            formats,
+            rewound_client: rewound.map(|link| link.sync_request.client),
+            slots: self.next_snapshot_slots.clone(),
+            ..FullSyncState::default()
+        };
+        self.schedule_full_syncs();
+    }
+
+    /// Cancels a snapshot that nobody waits for any more, as after a demotion. It must not start a
+    /// stream, which would replace that of this node's primary, and its replication ID.
+    fn abandon_snapshot(&mut self, snapshot_id: u64) {
+        self.shared.replicas.set_streaming(false);
+        self.shared.snapshots.abort(snapshot_id);
+        self.full_sync = FullSyncState {
+            is_in_progress: self.full_sync.is_in_progress,
+            is_abandoned: true,
+            snapshot_id,
+            ..FullSyncState::default()
+        };
+    }
+
     /// Called when the snapshot thread has finished the RDB files.
     pub(super) fn on_snapshot_written(&mut self, number: u64, files: Option<Vec<WrittenRdb>>) {
         self.full_sync.is_in_progress = false;
+        if self.full_sync.is_abandoned && self.full_sync.snapshot_id == number {
+            return self.schedule_full_syncs();
+        }
         let Some(files) = files else {
             tracing::warn!(
                 "The snapshot for replicas failed. They are disconnected and may try again"

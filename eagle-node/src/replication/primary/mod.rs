@@ -413,36 +413,6 @@ impl ReplicationSource {
         }
     }
 
-    /// Called when a shard was cut for a full sync. The first cut fixes the snapshot's offset in
-    /// the stream, because no shard is written until the last one is cut.
-    fn on_snapshot_cut(&mut self, snapshot_id: u64) {
-        if self.full_sync.snapshot_id == snapshot_id {
-            return;
-        }
-        if !self.is_active || self.is_relayed {
-            self.shared.replication_id.reset();
-            self.links.retain(ReplicaLink::awaits_snapshot);
-            (self.is_active, self.is_relayed, self.merger) = (true, false, StreamMerger::default());
-            // A replica that has applied nothing reports 0, so no snapshot may be at that offset.
-            self.backlog = Backlog::starting_at(self.backlog.end().max(1));
-            self.last_write_offset = self.backlog.end();
-        }
-        self.merger.reset_selected_db();
-        let formats = self.shared.replicas.sync_formats();
-        let rewound = self.links.iter().find(|link| link.awaits_rewind());
-        let rewound = rewound.filter(|_| formats.contains(SyncFormats::REWIND));
-        self.full_sync = FullSyncState {
-            is_in_progress: true,
-            snapshot_id,
-            offset: Some(self.backlog.end()),
-            formats,
-            rewound_client: rewound.map(|link| link.sync_request.client),
-            slots: self.next_snapshot_slots.clone(),
-            ..FullSyncState::default()
-        };
-        self.schedule_full_syncs();
-    }
-
     /// Accepts a replica.
     fn accept_replica(&mut self, sync_request: SyncRequest, socket: OwnedFd) {
         let (shared, repl_id) = (self.shared.clone(), self.shared.replication_id.get());

@@ -17,7 +17,7 @@
 //! `is_active` means that it has a stream, and `is_relayed` that the stream is its primary's. A
 //! *cut* is the point in time of a full sync's snapshot.
 
-use super::{Backlog, ReplicaLink, ReplicationSource, StreamMerger};
+use super::{Backlog, ReplicaLink, ReplicaState, ReplicationSource, StreamMerger};
 use crate::{
     replication::replica::relay::{BacklogMessage, ReplPosition, StreamChunk},
     shared::replication::replication_id::ReplicationId,
@@ -125,6 +125,8 @@ impl ReplicationSource {
     fn become_replica(&mut self) -> Option<ReplPosition> {
         let is_complete =
             self.merger.buffered_bytes() == 0 && !self.shared.replicas.take_overflow();
+        // Only a primary migrates slots.
+        self.links.retain(ReplicaLink::is_replica);
         if !self.is_active {
             return None;
         }
@@ -137,7 +139,10 @@ impl ReplicationSource {
             self.selected_db = position.db;
             self.is_relayed = true;
             self.shared.replicas.set_streams_without_cut(false);
-            self.shared.replicas.set_streaming(false);
+            // A replica that still waits for its cut needs the cores' writes after it.
+            let awaits_cut =
+                |link: &ReplicaLink| matches!(link.state, ReplicaState::WaitSnapshotStart);
+            self.shared.replicas.set_streaming(self.links.iter().any(awaits_cut));
         }
         self.disconnect_replicas(|_| true);
         (self.full_sync.offset, self.full_sync.files) = (None, Vec::new());
