@@ -64,7 +64,8 @@ impl FullSyncState {
         if link.awaits_rewind() {
             return self.is_rewind_of(link);
         }
-        link.is_replica() || link.sync_request.handshake.slots == self.slots
+        self.snapshot_id >= link.snapshot_id_min
+            && (link.is_replica() || link.sync_request.handshake.slots == self.slots)
     }
 
     /// Whether the replica waits for this snapshot to be rewound.

@@ -101,6 +101,8 @@ pub(super) struct ReplicaLink {
     pub(super) sync_request: SyncRequest,
     /// The RDB format that it needs for a full sync.
     pub(super) rdb_format: SyncFormats,
+    /// The number of the oldest snapshot that it may get.
+    pub(super) snapshot_id_min: u64,
     pub(super) state: ReplicaState,
     /// The offset of the next byte to send.
     pub(super) offset: u64,
@@ -145,6 +147,7 @@ impl ReplicaLink {
             socket,
             sync_request,
             rdb_format,
+            snapshot_id_min: 0,
             state: ReplicaState::WaitSnapshotStart,
             offset: u64::MAX,
             reads_spill: false,

@@ -423,6 +423,12 @@ impl ReplicationSource {
         if !self.admit_group_member(&mut link) {
             return;
         }
+        let SyncRequest { handshake, psync_position, .. } = &link.sync_request;
+        if handshake.wants_snapshot_only || psync_position.is_none() {
+            // A download reads no stream, so an earlier snapshot would lack acknowledged writes.
+            let last = shared.snapshots.in_progress().unwrap_or(self.full_sync.snapshot_id);
+            link.snapshot_id_min = last + 1;
+        }
         link.compatibility = self.tls_connect.and_then(|tls_connect| {
             CompatibilityCheck::for_replica(&link.sync_request, &shared, tls_connect)
         });
