@@ -31,7 +31,12 @@ use std::{
 
 use tracing::{Level, span::EnteredSpan};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
-use tracing_subscriber::{Registry, filter::LevelFilter, prelude::*, reload};
+use tracing_subscriber::{
+    Registry,
+    filter::{LevelFilter, Targets},
+    prelude::*,
+    reload,
+};
 
 use crate::config::{Config, LogLevel};
 
@@ -111,7 +116,11 @@ pub fn start(config: &Config) -> Result<(), LogError> {
     let lines =
         tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).with_writer(queue);
     let lines = if config.log_json { lines.json().boxed() } else { lines.boxed() };
-    let subscriber = tracing_subscriber::registry().with(filter).with(lines);
+    // The backup's HTTP client would log responses, which can repeat credentials.
+    let targets = Targets::new().with_default(LevelFilter::TRACE).with_targets(
+        ["object_store", "reqwest", "hyper_util::client"].map(|name| (name, LevelFilter::OFF)),
+    );
+    let subscriber = tracing_subscriber::registry().with(filter).with(lines).with(targets);
     tracing::subscriber::set_global_default(subscriber).map_err(|_| LogError::AlreadyStarted)?;
     LOG.set(LoggerState { level: handle, dropped, guard: Mutex::new(Some(guard)) })
         .map_err(|_| LogError::AlreadyStarted)

@@ -8,7 +8,7 @@ use std::{error::Error, fmt, process::ExitCode};
 use eagle_node::{
     config::{Config, StartupAction, args::DirectiveSources, file_modes},
     log, server,
-    tool::{check, cluster, doctor, generate, snapshot},
+    tool::{backup, check, cluster, doctor, generate, snapshot},
 };
 
 #[expect(
@@ -28,6 +28,7 @@ fn main() -> ExitCode {
         .collect();
     if let Some((first, rest)) = arguments.split_first()
         && let Some((text, code)) = match first.as_str() {
+            "backup" => Some((String::new(), backup::run(rest))),
             "check" => Some(check::run(rest)),
             "cluster" => Some(cluster::run(rest, &environment)),
             "doctor" => Some(doctor::run(rest, &environment)),

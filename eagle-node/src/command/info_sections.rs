@@ -309,6 +309,12 @@ fn snapshot_lines(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "rdb_saves", snapshots.saves());
     write_field(text, "rdb_last_cow_size", snapshots.last_pinned_peak());
     write_field(text, "rdb_last_load_keys_expired", 0);
+    let backup = shared.backup.load();
+    write_field(text, "eagle_backup_state", backup.state.name());
+    write_field(text, "eagle_backup_until_ms", backup.until_ms);
+    write_field(text, "eagle_backup_snapshot_ms", backup.snapshot_ms);
+    write_field(text, "eagle_backup_spool_bytes", backup.spool_bytes);
+    write_field(text, "eagle_backup_last_error", &backup.error);
 }
 
 fn loading_lines(node: &InfoContext<'_>, text: &mut String) {

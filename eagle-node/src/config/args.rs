@@ -76,6 +76,12 @@ pub const SUBCOMMANDS: &[CliSubcommand] = &[
                       unreadable.",
     },
     CliSubcommand {
+        name: "backup",
+        arguments: "list|verify URL | find URL NAME | restore URL DIR [--until TIME]",
+        description: "Lists the times that a backup covers, checks it, finds commands in it, or \
+                      restores it. Exit code 0: done, 1: damaged or not covered, 2: unreachable.",
+    },
+    CliSubcommand {
         name: "generate",
         arguments: "config|man|bash|zsh|fish",
         description: "Prints the annotated default configuration, the man page, or the completions \

@@ -42,9 +42,10 @@ pub use args::StartupAction;
 pub use file::ConfigError;
 pub use grammar::NotifyFlags;
 pub use value::{
-    AllowedClients, AnnounceSettings, BloomSettings, ClusterSettings, EndpointType, EvictionPolicy,
-    ImportSettings, IoBackendChoice, LogLevel, OomScoreAdj, OutputLimit, OutputLimits,
-    PipelineOrder, PoolMode, ReplicaSettings, SecretBytes, SupervisorMode, SyncMode, TlsSettings,
+    AllowedClients, AnnounceSettings, BackupSettings, BloomSettings, ClusterSettings, EndpointType,
+    EvictionPolicy, ImportSettings, IoBackendChoice, LogLevel, OomScoreAdj, OutputLimit,
+    OutputLimits, PipelineOrder, PoolMode, ReplicaSettings, SecretBytes, SupervisorMode, SyncMode,
+    TlsSettings,
 };
 
 use eagle_shard::{
@@ -211,6 +212,8 @@ pub struct Config {
     pub cluster: ClusterSettings,
     /// The data to import into an empty directory.
     pub import: ImportSettings,
+    /// The backup to a folder or bucket.
+    pub backup: BackupSettings,
     /// Memory limit for the data in bytes, 0 for none.
     pub maxmemory: u64,
     /// Memory limit for clients in bytes or, if negative, as a percentage of `maxmemory`. 0 for
@@ -622,6 +625,7 @@ fn blank_config() -> Config {
         replica: ReplicaSettings::default(),
         cluster: ClusterSettings::default(),
         import: ImportSettings::default(),
+        backup: BackupSettings::default(),
         maxmemory: 0,
         maxmemory_clients: 0,
         maxmemory_policy: EvictionPolicy::NoEviction,

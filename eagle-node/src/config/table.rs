@@ -16,6 +16,7 @@ macro_rules! field {
     };
 }
 
+mod backup;
 mod inert;
 mod modules;
 mod rows;
@@ -24,7 +25,7 @@ use std::sync::LazyLock;
 
 use ahash::AHashMap;
 
-use self::{inert::INERT, modules::MODULES, rows::EFFECTIVE};
+use self::{backup::BACKUP, inert::INERT, modules::MODULES, rows::EFFECTIVE};
 use super::{
     AllowedClients, Config, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj,
     PipelineOrder, PoolMode, SecretBytes, SupervisorMode, SyncMode,
@@ -32,11 +33,11 @@ use super::{
 };
 
 /// All directives: the server's effective ones, those of modules, and the rest.
-pub const TABLE: &[DirectiveSpec] = &concat_tables([EFFECTIVE, MODULES, INERT]);
+pub const TABLE: &[DirectiveSpec] = &concat_tables([EFFECTIVE, BACKUP, MODULES, INERT]);
 
-const ROW_COUNT: usize = EFFECTIVE.len() + MODULES.len() + INERT.len();
+const ROW_COUNT: usize = EFFECTIVE.len() + BACKUP.len() + MODULES.len() + INERT.len();
 
-const fn concat_tables(tables: [&[DirectiveSpec]; 3]) -> [DirectiveSpec; ROW_COUNT] {
+const fn concat_tables(tables: [&[DirectiveSpec]; 4]) -> [DirectiveSpec; ROW_COUNT] {
     let mut all = [EFFECTIVE[0]; ROW_COUNT];
     let (mut table, mut start, mut index) = (0, 0, 0);
     while index < ROW_COUNT {

@@ -62,6 +62,19 @@ impl ReplicaSettings {
     }
 }
 
+/// The settings of the backup. Durations are in seconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BackupSettings {
+    /// The folder or bucket, empty for no backup.
+    pub url: String,
+    /// How long a write may wait for its upload. 0 backs up only snapshots.
+    pub interval_s: u64,
+    /// The time between snapshots.
+    pub snapshot_interval_s: u64,
+    /// How far back a restore must be possible, 0 to delete nothing.
+    pub retention_s: u64,
+}
+
 /// The parameters of Bloom filters that are created without them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BloomSettings {

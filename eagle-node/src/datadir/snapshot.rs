@@ -398,7 +398,8 @@ impl SnapshotWriter {
             definitions: &definitions,
             sizes: db_sizes,
             compresses: config.rdbcompression,
-            has_checksum: config.rdbchecksum,
+            // Nothing else would detect a damaged snapshot in a backup.
+            has_checksum: config.rdbchecksum || !is_durable && !config.backup.url.is_empty(),
         };
         let abort_signals = cuts.abort_signals.clone();
         let target = SnapshotOutput {

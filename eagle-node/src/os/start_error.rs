@@ -90,6 +90,8 @@ pub enum StartError {
     },
     /// The ACL file is unusable, for this reason.
     Users(String),
+    /// `backup-url` is invalid, for this reason.
+    BackupUrl(&'static str),
     /// The TLS configuration is invalid.
     Tls(TlsError),
     /// The pools (the shards' log files) are unusable, with a one-sentence message.
@@ -147,6 +149,7 @@ impl StartError {
             Self::SocketTaken(_) => Some("unixsocket"),
             Self::Listen { address, .. } if address.contains('/') => Some("unixsocket"),
             Self::Listen { .. } => Some("bind"),
+            Self::BackupUrl(_) => Some("backup-url"),
             Self::Users(_) => Some("aclfile"),
             Self::AdminPortTaken(_) => Some("admin-port"),
             Self::AdminListen { .. } => Some("admin-bind"),
@@ -294,6 +297,7 @@ impl fmt::Display for StartError {
                  or use fewer --shards.",
                 needed_bytes.div_ceil(1 << 20)
             ),
+            Self::BackupUrl(reason) => f.write_str(reason),
             Self::Pools(message) => f.write_str(message),
             Self::Import(message) => write!(
                 f,

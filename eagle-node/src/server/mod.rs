@@ -62,6 +62,7 @@ use self::{
     watchdog::CoreWatchdog,
 };
 use crate::{
+    backup::BackupService,
     client::{LoopbackListener, LoopbackListeners},
     cluster::driver::ClusterHandle,
     config::{Config, PoolMode},
@@ -150,6 +151,7 @@ pub struct ServerNode {
     admin: Option<AdminServer>,
     /// `sentinel-port` and `primary-port`.
     discovery: Option<DiscoveryServer>,
+    backup: Option<BackupService>,
     /// The locks on the pools (the shards' log files), held until exit.
     pools: Option<PoolSet>,
     /// Readiness has been announced.
@@ -184,6 +186,7 @@ fn import_error(error: impl std::fmt::Display) -> StartError {
 
 /// Applies the process-wide settings that precede everything else.
 fn prepare_process(config: &Config) -> Result<(), StartError> {
+    BackupService::url(config)?;
     allocator::tune_malloc(host::usable_memory(config.maxmemory), config.tiering);
     crate::script::REPORTED_VERSION.get_or_init(|| config.redis_version.clone());
     signal::allow_interrupts()
@@ -295,6 +298,7 @@ impl ServerNode {
             cores: 0,
             admin,
             discovery: None,
+            backup: None,
             pools: pool_set,
             has_announced_ready: false,
             supervisor,
@@ -308,7 +312,7 @@ impl ServerNode {
         Ok(node)
     }
 
-    /// Starts all cores and the ports that lead to them, and waits until the cores serve.
+    /// Starts all cores, the ports that lead to them and the backup. Waits until the cores serve.
     fn start_cores(
         &mut self,
         cpus: &CpuPlacement,
@@ -322,6 +326,8 @@ impl ServerNode {
         }
         let JobContext { loopback: own_cores, cluster, .. } = &self.job_context;
         self.discovery = DiscoveryServer::start(&self.handles, own_cores, cluster.as_ref())?;
+        let NodeHandles { shared, replicas, clock, .. } = &self.handles;
+        self.backup = BackupService::start(shared, replicas, *clock)?;
         let cores = u16::try_from(meshes.len()).expect("as many as are configured");
         let endpoints = meshes
             .into_iter()

@@ -14,7 +14,7 @@
 //! the next start resumes.
 //!
 //! A snapshot in progress is cancelled when the cores drain, and its file is removed. Replicas get
-//! `shutdown-timeout`, and then slow clients get it too.
+//! `shutdown-timeout`, and then slow clients and the backup's last uploads each get it too.
 //!
 //! The options of `SHUTDOWN` have the same meaning as in Redis 7.2.
 //!
@@ -102,7 +102,7 @@ impl ShutdownProgress {
 
 impl ServerNode {
     /// Waits until a shutdown is requested and has completed. That takes at most `shutdown-timeout`
-    /// for replicas, and as long again for clients.
+    /// for replicas, and as long again for clients and for the backup.
     ///
     /// # Errors
     /// A core has failed.
@@ -164,9 +164,20 @@ impl ServerNode {
                 break;
             }
         }
+        self.finish_shutdown(&progress);
+        Ok(())
+    }
+
+    /// The last steps, after the cores have exited.
+    fn finish_shutdown(&mut self, progress: &ShutdownProgress) {
         // Later writes are sent within the rest of shutdown-timeout.
         while !self.handles.shared.replicas.is_stream_sent() && !progress.is_overdue() {
             thread::sleep(POLL_INTERVAL);
+        }
+        if let Some(backup) = &self.backup {
+            let timeout = self.shutdown_timeout().max(DRAIN_MIN);
+            self.supervisor.notify_stopping(timeout);
+            backup.shut_down(timeout);
         }
         if progress.is_link_drained {
             self.save_replication_state();
@@ -174,7 +185,6 @@ impl ServerNode {
         self.remove_unfinished_snapshot();
         self.handles.listeners.load().remove_unix_socket();
         tracing::warn!("EagleDB has stopped.");
-        Ok(())
     }
 
     /// Refreshes the host's statistics, and reports progress to the terminal and the supervisor.

@@ -71,6 +71,9 @@ fn command() -> Command {
                 .arg(Arg::new("WHAT").value_parser(["verify", "info", "indexes"]))
                 .arg(json())
                 .arg(snapshot()),
+            "backup" => subcommand
+                .arg(Arg::new("WHAT").value_parser(["list", "find", "verify", "restore"]))
+                .arg(Arg::new("URL").help("The backup-url")),
             "check" => subcommand.arg(directory()).arg(json()),
             "doctor" => subcommand.arg(json()).args(flags()),
             _ => subcommand.args(flags()),

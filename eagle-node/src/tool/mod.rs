@@ -1,5 +1,6 @@
 //! The subcommands that do not run a server. They may use any module, and only `main` uses them.
 
+pub mod backup;
 pub mod check;
 pub mod cluster;
 pub mod doctor;

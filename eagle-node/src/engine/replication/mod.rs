@@ -47,6 +47,8 @@ pub struct StreamBatch {
     pub batch_id: Option<StreamBatchId>,
     /// A point of the core's key journal, whose changes are in the stream after this batch.
     pub journal_point: Option<JournalPoint>,
+    /// When it left the core, in Unix milliseconds. The backup takes this as the time of its writes.
+    pub unix_ms: u64,
 }
 
 /// Identifies a batch whose acknowledgement a core waits for.

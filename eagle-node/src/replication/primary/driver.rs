@@ -28,6 +28,7 @@ use super::{
 };
 use crate::{
     engine::replication::{StreamBatch, StreamEvent},
+    import::files::unix_ms,
     replication::replica::relay::BacklogMessage,
 };
 
@@ -73,7 +74,10 @@ impl ReplSender {
     }
 
     /// Handles an event on this thread if that is quick, and otherwise queues it.
-    pub fn deliver(&self, event: ReplEvent) {
+    pub fn deliver(&self, mut event: ReplEvent) {
+        if let ReplEvent::Batch(batch) = &mut event {
+            batch.unix_ms = unix_ms();
+        }
         let SharedSource { source, queued } = &*self.shared;
         let is_next = || queued.load(Ordering::Acquire) == 0;
         let source = (is_small(&event) && is_next()).then(|| source.try_lock().ok()).flatten();

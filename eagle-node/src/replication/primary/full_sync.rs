@@ -158,8 +158,11 @@ impl ReplicationSource {
         if self.full_sync.snapshot_id == snapshot_id {
             return;
         }
+        self.check_backup_role();
         if !self.is_active || self.is_relayed {
-            if !self.links.iter().any(ReplicaLink::awaits_snapshot) {
+            if !self.links.iter().any(ReplicaLink::awaits_snapshot)
+                && self.backup.wanted_format().is_empty()
+            {
                 return self.abandon_snapshot(snapshot_id);
             }
             self.shared.replication_id.reset();
@@ -182,6 +185,7 @@ impl ReplicationSource {
             slots: self.next_snapshot_slots.clone(),
             ..FullSyncState::default()
         };
+        self.feed_cut();
         self.schedule_full_syncs();
     }
 
@@ -204,6 +208,7 @@ impl ReplicationSource {
         if self.full_sync.is_abandoned && self.full_sync.snapshot_id == number {
             return self.schedule_full_syncs();
         }
+        self.feed_snapshot(number, files.as_deref());
         let Some(files) = files else {
             tracing::warn!(
                 "The snapshot for replicas failed. They are disconnected and may try again"
@@ -232,7 +237,7 @@ impl ReplicationSource {
         let (id, now) = (self.shared.replication_id.get().id, self.now);
         let offset =
             self.full_sync.offset.filter(|offset| self.is_active && self.backlog.contains(*offset));
-        let (mut wanted, mut slots) = (SyncFormats::empty(), SlotSet::default());
+        let (mut wanted, mut slots) = (self.backup.wanted_format(), SlotSet::default());
         let is_waiting = |link: &&mut ReplicaLink| link.awaits_snapshot();
         let (in_sync, limits) = (&self.group_state.in_sync, &mut self.limits);
         limits.has_deferred_replica = false;

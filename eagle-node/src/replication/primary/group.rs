@@ -128,6 +128,7 @@ impl ReplicationSource {
         let now_ms = self.group_state.elapsed_ms(self.now);
         let is_primary = self.shared.config().1.replica.primary.is_empty();
         let initial_offset = is_primary.then(|| self.backlog.end());
+        let committed = self.backup_committed_offset();
         let group_state = &mut self.group_state;
         // A node with a new incarnation (data ID) has lost what it acknowledged on a link from
         // before its restart. After a power loss nothing else ends that link in time.
@@ -143,6 +144,7 @@ impl ReplicationSource {
         group_state.in_sync.set_data_unverified(view.raft.pool_state != PoolState::Current);
         let epoch = group_state.in_sync.elected_epoch();
         if epoch != before {
+            self.backup.end(committed, "the group has elected a primary");
             // The cores will send newer batch IDs.
             group_state.pending_batches.clear();
             group_state.pending_syncs.clear();

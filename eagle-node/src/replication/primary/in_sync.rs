@@ -398,6 +398,11 @@ impl InSyncSet {
         Some(all)
     }
 
+    /// The last result of [`Self::committed_offset`] since the election, or 0.
+    pub(super) fn last_committed_offset(&self) -> u64 {
+        self.last_committed
+    }
+
     /// The offset up to which replies that promise a sync may be sent.
     pub(super) fn committed_sync_offset(&mut self) -> Option<u64> {
         let mut all = self.last_committed.min(self.sync_wanted_offset);

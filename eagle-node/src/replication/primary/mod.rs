@@ -21,10 +21,12 @@
 //!   there are enough ([`crate::shared::replication::acks`]).
 //!
 //! - While this node replicates another server, it relays that server's stream (`relayed_stream`).
+//! - The backup gets the same stream and snapshots, with times ([`backup_feed`]).
 //!
 //! The wire protocol is that of Redis 7.2.
 
 pub mod backlog;
+pub mod backup_feed;
 mod compatibility;
 mod driver;
 mod full_sync;
@@ -55,6 +57,7 @@ use eagle_resp::encode;
 
 use self::{
     backlog::Backlog,
+    backup_feed::{BackupFeed, FeedRequest, FeedResponse},
     compatibility::CompatibilityCheck,
     full_sync::{FullSyncLimits, FullSyncState},
     group::GroupState,
@@ -107,8 +110,8 @@ pub enum ReplEvent {
     ReplicaConnected(SyncRequest, OwnedFd),
     /// A message from the link to this node's primary.
     Relayed(BacklogMessage),
-    /// The cluster has a new view, which may release replies.
-    ViewChanged,
+    /// The cluster has a new view since this Unix millisecond, which may release replies.
+    ViewChanged(u64),
     /// All cores have stopped. Responds with the backlog to save.
     Shutdown(Sender<Option<SavedBacklog>>),
     /// The RDB files of the snapshot with this number were written, or failed.
@@ -117,6 +120,8 @@ pub enum ReplEvent {
     RewindJob(u64, Sender<RewindJob>),
     /// For that rewind, responds with the first bytes of a range of the stream, if it has them.
     ReadBacklog(u64, Range<u64>, Sender<Vec<u8>>),
+    /// A request of the backup thread.
+    Backup(FeedRequest, Sender<FeedResponse>),
 }
 
 /// An RDB file written for full syncs.
@@ -151,7 +156,7 @@ pub fn start(
     source.tls_connect = Some(tls_connect);
     let sender = ReplSender::start(source)?;
     let views = sender.clone();
-    shared.cluster.on_change(move || views.send(ReplEvent::ViewChanged));
+    shared.cluster.on_change(move || views.send(ReplEvent::ViewChanged(unix_ms())));
     Ok(sender)
 }
 
@@ -197,6 +202,7 @@ pub struct ReplicationSource {
     group_state: GroupState,
     /// The slots of the next snapshot for a slot migration.
     next_snapshot_slots: SlotSet,
+    backup: BackupFeed,
 }
 
 impl std::fmt::Debug for ReplicationSource {
@@ -244,6 +250,7 @@ impl ReplicationSource {
             buffer: Vec::new(),
             group_state: GroupState::new(now),
             next_snapshot_slots: SlotSet::default(),
+            backup: BackupFeed::default(),
         };
         if let Some(saved) = saved {
             source.restore_backlog(saved);
@@ -287,18 +294,24 @@ impl ReplicationSource {
                 self.accept_replica(handshake, socket);
             }
             ReplEvent::Relayed(relayed) => self.handle_relay_message(relayed),
-            ReplEvent::ViewChanged => self.refresh_group(),
+            ReplEvent::ViewChanged(unix_ms) => {
+                self.refresh_group();
+                self.advance_backup(unix_ms);
+            }
             // The receiver is only gone if the shutdown has timed out.
             ReplEvent::Shutdown(reply_to) => drop(reply_to.send(self.save_backlog())),
             ReplEvent::SnapshotWritten(number, files) => self.on_snapshot_written(number, files),
             ReplEvent::RewindJob(number, reply_to) => self.send_rewind_job(number, &reply_to),
             ReplEvent::ReadBacklog(number, range, to) => self.send_backlog(number, range, &to),
+            ReplEvent::Backup(request, reply_to) => drop(reply_to.send(self.serve_backup(request))),
         }
     }
 
     /// Adds a batch of a core's events to the stream.
     fn append_batch(&mut self, batch: &StreamBatch) {
         let (mut start, before) = (0, self.backlog.end());
+        let mut unfed = (before, self.merger.selected_db());
+        self.advance_backup(batch.unix_ms);
         // A *legacy* replica may not know expiring hash fields, so transactions are split for it.
         let has_legacy_replica =
             self.links.iter().any(|link| link.rdb_format == SyncFormats::NO_FIELD_EXPIRY);
@@ -319,7 +332,11 @@ impl ReplicationSource {
                     self.merger.end_transaction(*transaction, &mut self.backlog);
                 }
                 StreamEvent::Commands { .. } | StreamEvent::TransactionEnd(_) => continue,
-                StreamEvent::SnapshotCut(number) => self.on_snapshot_cut(*number),
+                StreamEvent::SnapshotCut(number) => {
+                    self.feed_commands(unfed);
+                    self.on_snapshot_cut(*number);
+                    unfed = (self.backlog.end(), self.merger.selected_db());
+                }
                 StreamEvent::ReplicaAck { client, applied, synced } => {
                     let now = self.now;
                     if let Some(link) = self.link_of(*client) {
@@ -346,6 +363,7 @@ impl ReplicationSource {
                 self.last_write_offset = self.backlog.end();
             }
         }
+        self.feed_commands(unfed);
         if !self.links.is_empty() {
             self.shared.replicas.set_has_unsent(true);
         }
@@ -551,7 +569,7 @@ impl ReplicationSource {
         let is_backlog_expired =
             !self.may_resync || ttl_s > 0 && (now - self.last_replica_seen).as_secs() >= ttl_s;
         let is_needed = self.is_relayed || !self.links.is_empty() || self.full_sync.is_in_progress;
-        if self.is_active && !is_needed && is_backlog_expired {
+        if self.is_active && !is_needed && !self.backup.is_running() && is_backlog_expired {
             self.free_backlog("no replica comes back");
         }
         self.publish_info();
@@ -599,6 +617,7 @@ impl ReplicationSource {
 
     /// Ends the stream. Replicas that reconnect need a full sync.
     fn free_backlog(&mut self, reason: &str) {
+        self.end_backup(reason);
         if !self.shared.replicas.has_logged_refusal.load(Ordering::Relaxed) {
             tracing::info!("The replication backlog is freed: {reason}");
         }

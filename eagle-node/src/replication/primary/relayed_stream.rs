@@ -123,6 +123,7 @@ impl ReplicationSource {
 
     /// Makes this node a replica. Returns the position of its data.
     fn become_replica(&mut self) -> Option<ReplPosition> {
+        self.end_backup("this server has become a replica");
         let is_complete =
             self.merger.buffered_bytes() == 0 && !self.shared.replicas.take_overflow();
         // Only a primary migrates slots.

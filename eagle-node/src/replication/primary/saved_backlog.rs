@@ -88,7 +88,11 @@ impl ReplicationSource {
         (self.is_active, self.is_relayed) = (true, true);
         (self.last_command_offset, self.last_write_offset, self.selected_db) =
             (position.last_write, position.last_write, position.db);
-        if self.shared.config().1.replica.primary.is_empty() {
+        let (_, config) = self.shared.config();
+        if config.replica.primary.is_empty() {
+            if !config.backup.url.is_empty() && !config.cluster.has_control_plane() {
+                self.backup.resume(self.repl_position());
+            }
             self.become_primary();
         }
         // 0: no bytes queued by the cores were consumed.

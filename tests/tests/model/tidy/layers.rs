@@ -43,6 +43,7 @@ const NODE_LAYERS: Layers = Layers {
         &["replication"],
         &["cluster"],
         &["datadir"],
+        &["backup"],
         &["runtime"],
         &["discovery"],
         &["server"],

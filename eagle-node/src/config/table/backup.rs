@@ -1,0 +1,31 @@
+//! The directives of the backup. A client must not redirect or delete it, so `CONFIG SET` changes
+//! neither its URL nor its retention.
+
+use super::{ConfigField, DirectiveSpec, fixed, live};
+use crate::config::format::ValueFormat;
+
+const I32: i64 = i32::MAX as i64;
+
+/// In the order of the generated configuration file.
+#[rustfmt::skip]
+pub(super) const BACKUP: &[DirectiveSpec] = &[
+    fixed("backup-url", ValueFormat::Text, "", ConfigField::Text(field!(backup.url)),
+        "bucket or folder for a continuous backup, \"\" for none")
+        .long("Back up snapshots and all writes to s3://BUCKET/PATH or file:///PATH. Use the same \
+               URL on all nodes. The AWS_* environment variables have a bucket's endpoint and \
+               credentials. \"\" is no backup."),
+    live("backup-interval", ValueFormat::Integer(0, I32), "1",
+        ConfigField::U64(field!(backup.interval_s)),
+        "seconds between uploads of writes, 0 for only snapshots")
+        .long("Upload new writes every so many seconds. With 0, the backup has only snapshots."),
+    live("backup-snapshot-interval", ValueFormat::Integer(1, I32), "86400",
+        ConfigField::U64(field!(backup.snapshot_interval_s)),
+        "seconds between the snapshots of the backup")
+        .long("Upload a snapshot every so many seconds. A restore replays the writes since the \
+               last one."),
+    fixed("backup-retention", ValueFormat::Integer(0, I32), "604800",
+        ConfigField::U64(field!(backup.retention_s)),
+        "seconds for which the backup is kept, 0 for ever")
+        .long("Keep what is needed to restore any time within so many seconds, and delete the \
+               rest after each snapshot. 0 deletes nothing."),
+];
