@@ -44,6 +44,9 @@ pub(crate) struct ReplicasArgs {
     /// Let all servers persist their data: EagleDB in its pool, a peer in its AOF
     #[arg(long)]
     persistent: bool,
+    /// Also measure EagleDB with a continuous backup to a temporary folder
+    #[arg(long)]
+    backup: bool,
     /// Seconds per round
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
@@ -91,9 +94,13 @@ pub(crate) fn run(arguments: &ReplicasArgs) -> Result<()> {
             }
         }
     }
-    report.table("replicas", &table);
     let eagle =
         programs.iter().find(|program| matches!(program.dialect, FlagDialect::Eagle { .. }));
+    if let Some(program) = eagle.filter(|_| arguments.backup) {
+        let named = [format!("{} with a backup", program.name), "0".to_owned()];
+        table.row(named.into_iter().chain(measure_backup(arguments, program)?).collect());
+    }
+    report.table("replicas", &table);
     if let Some(program) = eagle.filter(|_| arguments.handovers > 0) {
         let ReplicaSet { primary, replicas } = start(arguments, program, 2)?;
         let nodes = [primary].into_iter().chain(replicas).collect();
@@ -101,6 +108,24 @@ pub(crate) fn run(arguments: &ReplicasArgs) -> Result<()> {
         report.table("handovers", &handover::measure(nodes, &cores, arguments.handovers)?);
     }
     report.finish()
+}
+
+/// Measures a primary without replicas, whose CPU time includes the backup's threads.
+fn measure_backup(arguments: &ReplicasArgs, program: &ServerProgram) -> Result<Vec<String>> {
+    let (store, mut program) = (tempfile::tempdir()?, program.clone());
+    program.arguments.extend(["--backup-url".to_owned(), store.path().display().to_string()]);
+    let set = start(arguments, &program, 0)?;
+    let (mut client, until) = (set.primary.server.client()?, Instant::now() + SYNC_TIMEOUT);
+    while !client.call(&["INFO", "persistence"])?.text()?.contains("eagle_backup_state:ok") {
+        ensure!(Instant::now() < until, "the backup did not start");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let cells = measure_writes(arguments, &set, None)?;
+    ensure!(
+        !set.primary.server.output().contains("of the backup ends"),
+        "the backup has missed writes"
+    );
+    Ok(cells)
 }
 
 /// Measures the write latency of one client, and the throughput and CPU time of many.
