@@ -145,6 +145,7 @@ Architecture: $(dpkg --print-architecture)
 Maintainer: $maintainer
 Installed-Size: $(du --summarize --apparent-size --block-size=1024 --exclude=DEBIAN "$root" | cut -f1)
 Depends: $depends, systemd (>= 249) | systemd-standalone-sysusers, init-system-helpers (>= 1.54)
+Recommends: ca-certificates
 Section: database
 Priority: optional
 Description: Redis-compatible key-value server, one shard a core

@@ -6,6 +6,8 @@
 #   EAGLE_REDIS8_BIN    Redis 8.8, the oracle for all that is newer than Debian's redis-server; unset without micromamba
 #   EAGLE_VALKEY9_BIN   Valkey 9.1, the oracle for what only Valkey has; unset without micromamba
 #   EAGLE_PYTHON        a Python that has redis-py, applications that use it, and the schemas of Kubernetes
+#   EAGLE_SEAWEEDFS     SeaweedFS, an S3 server for backups; unset without micromamba
+#   EAGLE_PYTHON        a Python that has redis-py and applications that use it
 #   EAGLE_NODE_MODULES  a node_modules folder that has ioredis, node-redis and applications that use them
 #   EAGLE_PROMETHEUS    a folder that has Debian's prometheus and promtool, unpacked; unset where there is none
 #   EAGLE_CHROMIUM      a Chromium for the status page; unset where there is none
@@ -99,6 +101,7 @@ browser() {
 found() { [ -z "$2" ] || printf 'export %s=%q\n' "$1" "$2"; }
 found EAGLE_REDIS8_BIN "$(conda_program redis-server 8.8.0)"
 found EAGLE_VALKEY9_BIN "$(conda_program valkey-server 9.1.0)"
+found EAGLE_SEAWEEDFS "$(conda_program seaweedfs 4.18 weed)"
 found EAGLE_ACTIONLINT "$(conda_program actionlint 1.7.12)"
 found EAGLE_COMPOSE "$(conda_program docker-compose 5.5.1)"
 found EAGLE_HELM "$(conda_program kubernetes-helm 4.2.0 helm)"

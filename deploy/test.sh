@@ -168,6 +168,7 @@ report_skipped EAGLE_REDIS8_BIN "comparisons and replication with Redis 8.8 (ins
 report_skipped EAGLE_VALKEY9_BIN "comparisons and replication with Valkey 9.1 (install micromamba)"
 report_skipped EAGLE_PROMETHEUS "checks of metrics and alerts by Prometheus"
 report_skipped EAGLE_CHROMIUM "the status page in a browser"
+report_skipped EAGLE_SEAWEEDFS "the backup to an S3 server (install micromamba)"
 report_skipped EAGLE_ACTIONLINT "the check of the workflow by actionlint (install micromamba)"
 report_skipped EAGLE_COMPOSE "the check of compose.yaml (install micromamba)"
 report_skipped EAGLE_HELM "the checks of the Helm chart (install micromamba)"

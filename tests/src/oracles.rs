@@ -16,6 +16,11 @@ pub fn valkey9() -> Option<PathBuf> {
     find_program("EAGLE_VALKEY9_BIN", "Valkey 9.1")
 }
 
+/// SeaweedFS, an S3 server for backups.
+pub fn seaweedfs() -> Option<PathBuf> {
+    find_program("EAGLE_SEAWEEDFS", "SeaweedFS")
+}
+
 /// actionlint, which checks GitHub workflows.
 pub fn actionlint() -> Option<PathBuf> {
     find_program("EAGLE_ACTIONLINT", "actionlint")

@@ -189,7 +189,8 @@ impl BackupRecorder {
             self.spool.open()?.and_then(|json| serde_json::from_slice(&json).ok());
         let items = self.request(FeedRequest::Poll(self.confirmed_time()))?.items;
         let resume = resume.filter(|resume| {
-            matches!(items.first(), Some((_, FeedItem::Resumed(at))) if resume.position == (at.id.clone(), at.last_write))
+            matches!(items.first(), Some((_, FeedItem::Resumed(at)))
+                if resume.position == (at.id.clone(), at.last_write))
         });
         let progress =
             resume.map(|resume| resume.progress).filter(|_| self.config.backup.interval_s > 0);
@@ -482,7 +483,7 @@ impl BackupRecorder {
     }
 }
 
-/// A node that has not joined a group with data is the primary of an empty one, and backs up nothing.
+/// A new node is the primary of an empty group, and backs up nothing.
 fn current_role(shared: &SharedState, config: &Config) -> BackupRole {
     if !config.replica.primary.is_empty() {
         return BackupRole::Standby;

@@ -131,7 +131,7 @@ enum ReplayEvent<'a> {
     Definitions(IndexDefinitions),
 }
 
-/// Calls `visit` with all that precedes the target. Returns the target's time, if it has reached it.
+/// Calls `visit` with all that precedes the target. Returns the target's time, if it is reached.
 fn replay(
     reader: BackupReader<'_>,
     segments: &[StoredObject],
@@ -180,8 +180,8 @@ fn parse_json<T: DeserializeOwned>(
         .map_err(|error| BackupError::Damaged(name, error.to_string()))
 }
 
-/// The slots of a group at the target. At a time, all groups must agree on the owners, so that their
-/// restores have each slot exactly once.
+/// The slots of a group at the target. At a time, all groups must agree on the owners, so that
+/// their restores have each slot exactly once.
 fn owned_slots(
     reader: BackupReader<'_>,
     catalog: &BackupCatalog,

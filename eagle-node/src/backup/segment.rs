@@ -6,8 +6,8 @@
 //!   record    kind: u8 │ Unix milliseconds: u64 │ database: u32 │ length: u32 │ payload
 //! ```
 //!
-//! A block's CRC continues that of the block before it. The last block has only an `End` record with
-//! the object's name. So a segment that is truncated, reordered or misplaced is detected.
+//! A block's CRC continues that of the block before it. The last block has only an `End` record
+//! with the object's name. So a segment that is truncated, reordered or misplaced is detected.
 
 use std::{
     fs::File,
@@ -155,7 +155,7 @@ fn read_block(rest: &mut &[u8], crc: &mut crc32fast::Hasher) -> Option<Vec<u8>> 
     let (len, expected) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);
     let body = rest.split_off(..len as usize)?;
     crc.update(body);
-    let body = Some(body).filter(|_| crc.clone().finalize() == expected)?;
+    let body = (crc.clone().finalize() == expected).then_some(body)?;
     lz4_flex::block::decompress_size_prepended(body).ok()
 }
 

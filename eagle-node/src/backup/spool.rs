@@ -53,7 +53,7 @@ impl BackupSpool {
         Self { dir: data_dir.join("backup-spool"), url, index: Mutex::default() }
     }
 
-    /// Creates the folder, or adopts the files of the last process. Removes and returns its `resume`.
+    /// Creates the folder, or adopts the files of the last process. Takes its `resume`.
     pub(super) fn open(&self) -> io::Result<Option<Vec<u8>>> {
         let (url_path, resume_path) = (self.dir.join("url"), self.dir.join("resume"));
         if fs::read_to_string(&url_path).is_ok_and(|url| url != self.url) {

@@ -262,7 +262,7 @@ fn is_plain(url: &Url) -> bool {
 }
 
 impl From<object_store::Error> for BackupError {
-    /// The body of an S3 error can repeat the request with its credentials, so only its code is kept.
+    /// The body of an S3 error can repeat the request's credentials, so only its code is kept.
     fn from(error: object_store::Error) -> Self {
         let full = error.to_string();
         let mut text = full.split(['<', '{', '\r', '\n']).next().unwrap_or_default().to_owned();

@@ -64,8 +64,8 @@ pub(super) struct TimelineWriter {
     segment_bytes: u64,
     /// When it was opened or, if there is none, when the last one was sealed.
     since: Instant,
-    /// In a cluster: the payload of the last `Slots` record, with which each segment begins, and the
-    /// version of the last index definitions since the cut.
+    /// In a cluster: the payload of the last `Slots` record, with which each segment begins, and
+    /// the version of the last index definitions since the cut.
     slots: Vec<u8>,
     definitions_version: Option<u64>,
 }

@@ -2,9 +2,9 @@
 //!
 //! Two checks precede the first upload of a process:
 //!
-//! - A node *owns* a URL if its file `eagle.backup` names it. It adds the URL when it finds no backup
-//!   there, or replicates a primary. So an empty or restored server cannot age out the backup of
-//!   the server that it replaces. A cluster needs no such check, because new groups have new folders.
+//! - A node *owns* a URL if its file `eagle.backup` names it. It adds the URL when it finds no
+//!   backup there, or replicates a primary. So an empty or restored server cannot age out the
+//!   backup of its predecessor. A cluster needs no such check: new groups have new folders.
 //! - The data folder may be an old copy, whose timeline the original has continued. Such a
 //!   *diverged* timeline is not uploaded.
 
@@ -183,7 +183,7 @@ impl SpoolUploader {
         Ok(connected.insert(Arc::new(store)).clone())
     }
 
-    /// Closes a timeline unless it is the last in the store, and ends there just before this segment.
+    /// Closes a timeline unless it is the last in the store, and ends just before this segment.
     fn check_inherited(
         &self,
         store: &BackupStore,

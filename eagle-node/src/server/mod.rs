@@ -308,7 +308,6 @@ impl ServerNode {
         };
         node.start_cores(&cpus, pool_params, meshes, pools, core_listeners)?;
         node.start_loading(import_plan)?;
-        node.announce_ready();
         Ok(node)
     }
 
@@ -363,7 +362,7 @@ impl ServerNode {
     }
 
     /// Starts the import, if there is one, and replication from the configured primary.
-    fn start_loading(&self, plan: Option<ImportPlan>) -> Result<(), StartError> {
+    fn start_loading(&mut self, plan: Option<ImportPlan>) -> Result<(), StartError> {
         host::refresh(&self.handles.shared);
         // Nothing is loaded yet, so this is the program's own memory.
         let program_bytes = self.handles.shared.rss_bytes.load(Ordering::Relaxed)
@@ -378,6 +377,7 @@ impl ServerNode {
         } else if !primary.is_empty() {
             self.job_context.replica_controller.replicate_from(&primary).map_err(import_error)?;
         }
+        self.announce_ready();
         Ok(())
     }
 

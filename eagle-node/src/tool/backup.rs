@@ -71,7 +71,7 @@ enum BackupAction {
         source: SourceArgs,
         /// The new data folder.
         dir: PathBuf,
-        /// Restores the writes before this time, or before this position of 'find'. By default, all.
+        /// Restores the writes before this time or position of 'find'. By default, all.
         #[arg(long, value_name = "TIME|POSITION", value_parser = target_argument)]
         until: Option<RestoreTarget>,
     },
@@ -209,7 +209,7 @@ fn verify(
     Ok(())
 }
 
-/// Calls `visit` with each write from a time on. Reports damaged and missing objects, and continues.
+/// Calls `visit` with each write from a time on. Reports any damage, and continues.
 fn scan_writes(
     reader: BackupReader<'_>,
     catalog: &BackupCatalog,

@@ -7,6 +7,7 @@ mod consensus;
 mod corpus;
 mod corruption;
 mod crash;
+mod demotion;
 mod documents;
 mod durability;
 mod effects;

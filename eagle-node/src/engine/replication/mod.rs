@@ -47,7 +47,7 @@ pub struct StreamBatch {
     pub batch_id: Option<StreamBatchId>,
     /// A point of the core's key journal, whose changes are in the stream after this batch.
     pub journal_point: Option<JournalPoint>,
-    /// When it left the core, in Unix milliseconds. The backup takes this as the time of its writes.
+    /// When it left the core, in Unix milliseconds: the time of its writes in a backup.
     pub unix_ms: u64,
 }
 

@@ -181,8 +181,8 @@ impl ReplicationSource {
             return;
         }
         feed.pending_bytes += end - offset;
-        let can_join = matches!(feed.pending.back(), Some((_, unix_ms, FeedItem::Commands(_, bytes)))
-            if *unix_ms == feed.unix_ms && bytes.len() < JOINED_BYTES_MAX);
+        let can_join = matches!(feed.pending.back(), Some((_, ms, FeedItem::Commands(_, bytes)))
+            if *ms == feed.unix_ms && bytes.len() < JOINED_BYTES_MAX);
         if !can_join {
             feed.push(end, FeedItem::Commands(db, Vec::new()));
         }

@@ -441,8 +441,7 @@ impl ReplicationSource {
         if !self.admit_group_member(&mut link) {
             return;
         }
-        let SyncRequest { handshake, psync_position, .. } = &link.sync_request;
-        if handshake.wants_snapshot_only || psync_position.is_none() {
+        if link.is_replica() && !link.can_resync() {
             // A download reads no stream, so an earlier snapshot would lack acknowledged writes.
             let last = shared.snapshots.in_progress().unwrap_or(self.full_sync.snapshot_id);
             link.snapshot_id_min = last + 1;

@@ -20,13 +20,14 @@ use std::{
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, TestCluster, text},
-    first_seeds, oracles,
+    first_seeds, is_long, oracles,
     process::ServerProcess,
     raw_client::RawClient,
     seeds,
 };
 
 use self::workload::{SHORT_TTL_MS, WriteWorkload};
+use crate::backup::fixture::{TestStore, await_state, await_upload};
 
 /// Commands in a burst.
 const COMMANDS: usize = 160;
@@ -205,6 +206,35 @@ fn replicas_converge_with_their_primary() {
         let pool = |role: u64| if (seed / 3 + role).is_multiple_of(2) { "none" } else { "file" };
         let servers = [0, 1, 2].map(|role| eagledb(1 + (seed + role + 1) % 3, pool(role)));
         run_chain(seed, &servers, &mut WriteWorkload::new(seed, sink.port(), |_| true), seed == 0);
+    }
+}
+
+#[test]
+fn a_backup_restores_every_command() {
+    // The import replays the stream after the short TTLs have expired. The first seed continues
+    // until every command has succeeded. The others take snapshots meanwhile.
+    let sink = eagledb(1, "none");
+    for seed in first_seeds(1, 0..3) {
+        let (store, interval) = (TestStore::new(), if seed == 0 { "86400" } else { "1" });
+        let primary = ServerProcess::eagledb(&[
+            "--backup-url",
+            &store.url,
+            "--backup-snapshot-interval",
+            interval,
+        ]);
+        await_state(primary.address(), "ok");
+        let mut workload = WriteWorkload::new(seed, sink.port(), |_| true);
+        let mut conn = RawClient::connect(primary.address());
+        for bursts_left in (0..workload.groups().len()).rev() {
+            workload.run_burst(&mut conn, COMMANDS);
+            if seed == 0 && bursts_left == 0 {
+                workload.run_remaining(&mut conn);
+            }
+            if bursts_left == 0 || is_long() {
+                await_upload(primary.address());
+                assert_same(&primary, &store.restore(""), &workload, seed);
+            }
+        }
     }
 }
 

@@ -52,6 +52,8 @@ fn assert_has_licenses(folder: &Path) {
         ("untrusted ", "Brian Smith"),
         ("glommio ", "Jens Axboe"),
         ("mlua-sys ", "Permission is hereby granted"),
+        // The Apache License requires a crate's NOTICE file too.
+        ("object_store ", "The Apache Software Foundation"),
     ] {
         assert!(notice_of(name).expect(name).contains(expected), "{name}");
     }

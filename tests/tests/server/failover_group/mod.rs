@@ -1,5 +1,6 @@
 //! Tests of failover groups: a primary and its replicas that look like standalone servers.
 
+mod backup;
 mod failover;
 mod fixture;
 mod forming;

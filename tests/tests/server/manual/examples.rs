@@ -2,7 +2,8 @@
 //!
 //! A command begins with `$ `, and continues on lines that begin with `> `. The lines up to the
 //! next command are its output, in which `...` matches any text. Each page gets an empty server,
-//! and its commands run in order in that server's data folder.
+//! and its commands run in order in that server's data folder. If they use `$BACKUP_URL`, the
+//! server backs up to it.
 
 use std::{
     env, fs,
@@ -18,6 +19,7 @@ use eagle_tests::{
 use tempfile::TempDir;
 
 use super::PROCEDURES;
+use crate::backup::fixture::TestStore;
 
 /// Pages that do not begin with an example that a test of the manual runs.
 const EXEMPT_PAGES: [&str; 4] = [
@@ -100,12 +102,23 @@ fn create_programs(port: u16, path: &str) -> TempDir {
 fn run_examples(examples: &[Example]) -> Vec<String> {
     let path = env::var("PATH").expect("a path");
     let admin_port = free_port().to_string();
-    let server = ServerProcess::eagledb(&["--admin-port", &admin_port]);
+    let (store, mut options) = (TestStore::new(), vec!["--admin-port", &admin_port]);
+    if examples.iter().any(|example| example.command.contains("$BACKUP_URL")) {
+        options.extend(["--backup-url", &store.url]);
+    }
+    let server = ServerProcess::eagledb(&options);
+    let ports = [(" 6379 ", server.port()), (" 6380 ", free_port()), (" 6381 ", free_port())];
     let programs = create_programs(server.port(), &path);
     let mut failures = Vec::new();
     for Example { command, output: expected } in examples {
         let script = command.replace("127.0.0.1:9121", &format!("127.0.0.1:{admin_port}"));
-        let result = Command::new("bash")
+        let script = ports
+            .iter()
+            .fold(script, |script, (shown, port)| script.replace(shown, &format!(" {port} ")));
+        // An example may wait in a loop.
+        let result = Command::new("timeout")
+            .args(["120", "bash"])
+            .env("BACKUP_URL", &store.url)
             .args(["-euo", "pipefail", "-c", &format!("exec 2>&1\n{script}")])
             .current_dir(server.dir())
             .env("PATH", format!("{}:{path}", programs.path().display()))

@@ -1,0 +1,8 @@
+//! Tests of `backup-url` and `eagle-node backup`. Those with random faults are in
+//! `failover_group::backup`.
+
+mod bucket;
+mod cluster;
+pub(crate) mod fixture;
+mod folder;
+mod stored;
