@@ -54,6 +54,7 @@ use crate::{
         self, ReplEvent, WrittenRdb,
         probe::{ModuleSet, ReplicaFeatures},
     },
+    script::library::LibrarySet,
     shared::{SharedState, replication::replicas::SyncFormats},
 };
 
@@ -101,6 +102,7 @@ struct SnapshotWriter {
 /// The parts received from one core.
 struct CoreParts {
     cut: SnapshotCut,
+    libraries: Arc<LibrarySet>,
     index: File,
     is_complete: bool,
 }
@@ -117,6 +119,7 @@ struct FrozenShards {
     memory_bytes: u64,
     /// The definitions of the search indexes.
     catalog: Arc<IndexCatalog>,
+    libraries: Arc<LibrarySet>,
 }
 
 impl FrozenShards {
@@ -130,6 +133,7 @@ impl FrozenShards {
             taken_at: cuts().map(|cut| cut.taken_at).max().unwrap_or_default(),
             memory_bytes: cuts().map(|cut| cut.memory_bytes).sum(),
             catalog: cuts().next().map(|cut| Arc::clone(&cut.catalog)).unwrap_or_default(),
+            libraries: gathered.first().map(|one| one.libraries.clone()).unwrap_or_default(),
         };
         for CoreParts { cut, index, .. } in gathered {
             let image =
@@ -323,10 +327,10 @@ impl SnapshotWriter {
             }
             let slot = &mut all[core.index()];
             match (part.piece, slot.as_mut()) {
-                (SnapshotPiece::Cut(cut), _) => {
+                (SnapshotPiece::Cut(cut, libraries), _) => {
                     let index = temp_file::create_in(directory)
                         .map_err(|error| with_path(&error, "make a file in", directory))?;
-                    *slot = Some(CoreParts { cut: *cut, index, is_complete: false });
+                    *slot = Some(CoreParts { cut: *cut, libraries, index, is_complete: false });
                 }
                 (SnapshotPiece::Index(bytes, is_last), Some(gathered)) => {
                     gathered
@@ -383,7 +387,7 @@ impl SnapshotWriter {
         snapshots
             .keys_total
             .store(db_sizes.iter().map(|(_, keys, _)| keys).sum(), Ordering::Relaxed);
-        let libraries = self.shared.libraries.load().clone();
+        let libraries = cuts.libraries.clone();
         let functions = libraries.iter().filter(|_| content.has_functions);
         let functions: Vec<&[u8]> = functions.map(|library| &library.source[..]).collect();
         let has_definitions = content.has_functions && !cuts.catalog.commands().is_empty();

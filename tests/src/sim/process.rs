@@ -83,7 +83,7 @@ impl SimProcess {
         // No parts are expected after a snapshot was aborted.
         let Some(entry) = self.parts.get_mut(core) else { return };
         match (part.piece, entry) {
-            (SnapshotPiece::Cut(cut), entry) => {
+            (SnapshotPiece::Cut(cut, _), entry) => {
                 *entry = Some(CollectedPart { cut: *cut, index: Vec::new(), is_complete: false });
             }
             (SnapshotPiece::Index(bytes, is_last), Some(collected)) => {

@@ -20,6 +20,8 @@
 //! *fan-out*, a command that awaits other cores, and `index` identifies it. A core is `draining`
 //! while the node shuts down.
 
+use std::sync::Arc;
+
 use eagle_resp::Reply;
 use eagle_shard::SnapshotCut;
 
@@ -38,6 +40,7 @@ use crate::{
     },
     engine::request::RequestContext,
     origin::{ConnId, NO_CLIENT, TurnTime},
+    script::library::LibrarySet,
     shared::snapshots::SnapshotState,
     table,
 };
@@ -57,8 +60,8 @@ pub struct SnapshotPart {
 /// The contents of a snapshot part.
 #[derive(Debug)]
 pub enum SnapshotPiece {
-    /// The cut, which comes first.
-    Cut(Box<SnapshotCut>),
+    /// The cut, which comes first, and the function libraries at that time.
+    Cut(Box<SnapshotCut>, Arc<LibrarySet>),
     /// The next chunk of the index, and whether it is the last.
     Index(Vec<u8>, bool),
 }
@@ -212,7 +215,7 @@ impl Core {
         }
         let mut send_piece = |piece| actions.snapshot.push(SnapshotPart { number, piece });
         if let Some(cut) = self.engine.shard.take_snapshot_cut() {
-            send_piece(SnapshotPiece::Cut(cut));
+            send_piece(SnapshotPiece::Cut(cut, self.shared.libraries.load().clone()));
         }
         if let Some((bytes, is_last_chunk)) = self.engine.shard.take_snapshot_bytes(INDEX_BYTES_MIN)
         {
