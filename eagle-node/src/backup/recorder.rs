@@ -4,7 +4,7 @@
 //! | event | effect |
 //! | --- | --- |
 //! | the node is a primary, and owns the URL | a snapshot, whose cut begins a timeline |
-//! | the feed ends, the role changes, the spool fails or is full | the timeline ends |
+//! | the feed ends, the role changes, the spool fails or is full, the clock is set back | the timeline ends |
 //! | shutdown | the next start continues the timeline, if the data is at the same position |
 //!
 //! With `backup-interval 0`, each snapshot is a timeline of its own.
@@ -52,6 +52,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The delay after a local failure doubles between these bounds, because snapshots are costly.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+
+/// Times never decrease within a timeline, so it ends if the clock is set back by more than this.
+const CLOCK_STEP_MS_MAX: u64 = 10_000;
 
 /// A node's role, as far as it concerns the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -288,7 +291,8 @@ impl BackupRecorder {
         let is_closed = self.uploader.state().closed.contains(&timeline.progress.id);
         let bytes = self.spool.bytes_of(ObjectKind::Segment);
         let is_full = bytes > 0 && bytes > self.spool.limit_bytes()?;
-        if is_complete || is_closed || is_full { self.stop_feed() } else { Ok(()) }
+        let is_ahead = timeline.progress.unix_ms > self.clock.now().unix.0 + CLOCK_STEP_MS_MAX;
+        if is_complete || is_closed || is_full || is_ahead { self.stop_feed() } else { Ok(()) }
     }
 
     fn is_snapshot_due(&self) -> bool {

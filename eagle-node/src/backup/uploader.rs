@@ -24,7 +24,10 @@ use super::{
     spool::BackupSpool,
     store::{BackupStore, StoreUrl},
 };
-use crate::config::{Config, rewrite::replace_file};
+use crate::{
+    config::{Config, rewrite::replace_file},
+    import::files::unix_ms,
+};
 
 /// The delay after a failure doubles between these bounds.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
@@ -145,7 +148,9 @@ impl SpoolUploader {
         self.spool.remove(name)?;
         let mut state = self.state();
         state.stored.insert(name.timeline);
-        state.until_ms = state.until_ms.max(name.unix_ms);
+        // After the clock was set back, a time in the future would hide a stalled backup.
+        let known_ms = Some(state.until_ms).filter(|known_ms| *known_ms <= unix_ms());
+        state.until_ms = name.unix_ms.max(known_ms.unwrap_or(0));
         if kind == ObjectKind::Snapshot {
             (state.snapshot_ms, state.errors[kind as usize]) = (name.unix_ms, None);
             drop(state);

@@ -174,13 +174,13 @@ impl ServerNode {
         while !self.handles.shared.replicas.is_stream_sent() && !progress.is_overdue() {
             thread::sleep(POLL_INTERVAL);
         }
+        if progress.is_link_drained {
+            self.save_replication_state();
+        }
         if let Some(backup) = &self.backup {
             let timeout = self.shutdown_timeout().max(DRAIN_MIN);
             self.supervisor.notify_stopping(timeout);
             backup.shut_down(timeout);
-        }
-        if progress.is_link_drained {
-            self.save_replication_state();
         }
         self.remove_unfinished_snapshot();
         self.handles.listeners.load().remove_unix_socket();

@@ -159,7 +159,9 @@ impl ReplicationSource {
         {
             self.end_backup("writes outpaced the backup");
         }
-        self.backup.unix_ms = self.backup.unix_ms.max(unix_ms);
+        if self.backup.is_running || self.backup.awaits_cut {
+            self.backup.unix_ms = self.backup.unix_ms.max(unix_ms);
+        }
         if self.backup.is_running && self.backup.view_version != self.shared.cluster.version() {
             self.feed_topology();
         }

@@ -8,7 +8,8 @@ use std::{
 
 use eagle_node::backup::format_time;
 use eagle_tests::{
-    mount::TmpfsMount, process::run_eagledb, raw_client::RawClient, wait::wait_until,
+    clock::TestClock, mount::TmpfsMount, process::run_eagledb, raw_client::RawClient,
+    wait::wait_until,
 };
 
 use super::fixture::{
@@ -79,6 +80,22 @@ fn a_clean_restart_continues_the_timeline_unless_the_folder_is_an_old_copy() {
     }
     store.lines("verify", &[]);
     points.iter().for_each(|point| store.assert_restores(point));
+}
+
+#[test]
+fn a_clock_that_is_set_back_begins_a_new_timeline() {
+    // The first clock is over an hour ahead. Its timeline would give that time to all later writes.
+    let (mut store, clock) = (TestStore::new(), TestClock::new());
+    store.variables = clock.variables().map(|(name, value)| (name.into(), value.into())).into();
+    let dir = stop(store.start(&new_dir(), "", "ok"), "TERM");
+    store.variables.clear();
+    let server = store.start(&dir, "", "ok");
+    wait_until("a snapshot", || backup_number(server.address(), "snapshot_ms") < next_ms());
+    run(server.address(), "SET a 1");
+    let point = note_digest(server.address());
+    run(server.address(), "SET a 2");
+    stop(server, "TERM");
+    store.assert_restores(&point);
 }
 
 #[test]
