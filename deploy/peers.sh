@@ -7,7 +7,6 @@
 #   EAGLE_VALKEY9_BIN   Valkey 9.1, the oracle for what only Valkey has; unset without micromamba
 #   EAGLE_PYTHON        a Python that has redis-py, applications that use it, and the schemas of Kubernetes
 #   EAGLE_SEAWEEDFS     SeaweedFS, an S3 server for backups; unset without micromamba
-#   EAGLE_PYTHON        a Python that has redis-py and applications that use it
 #   EAGLE_NODE_MODULES  a node_modules folder that has ioredis, node-redis and applications that use them
 #   EAGLE_PROMETHEUS    a folder that has Debian's prometheus and promtool, unpacked; unset where there is none
 #   EAGLE_CHROMIUM      a Chromium for the status page; unset where there is none
