@@ -126,6 +126,7 @@ fn load_commands(
         }
         requests.extend(&chunk[..len]);
         read += len as u64;
+        options.loading.mark_replayed();
         loop {
             let at = read - requests.pending_bytes() as u64;
             let invalid = |_| ImportError::InvalidAof { path: path.to_path_buf(), offset: at };

@@ -34,6 +34,8 @@ pub struct LoadingProgress {
     started_unix_ms: AtomicU64,
     duration_ms: AtomicU64,
     keys: AtomicU64,
+    /// The commands of an AOF were replayed. `keys` does not count the keys that they create.
+    has_replayed: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -149,6 +151,16 @@ impl LoadingProgress {
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
+    }
+
+    /// Records that an AOF has commands after its snapshot.
+    pub(crate) fn mark_replayed(&self) {
+        self.has_replayed.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether any keys may have been loaded.
+    pub(crate) fn may_have_keys(&self) -> bool {
+        self.keys() > 0 || self.has_replayed.load(Ordering::Relaxed)
     }
 
     /// The processed and total bytes of all cores.

@@ -42,7 +42,7 @@ impl ClusterThread {
         };
         let Some(report) = report else { return };
         let (loading, link) = (&self.shared.loading, self.shared.primary_link.status());
-        let has_stored = loading.keys() > 0 && !report.are_disabled;
+        let has_stored = loading.may_have_keys() && !report.are_disabled;
         // The node has loaded no keys, and has never synced from a primary.
         let are_empty = !loading.is_loading()
             && !has_stored
@@ -50,7 +50,7 @@ impl ClusterThread {
         if !loading.is_loading() {
             let has_definitions = self.shared.libraries.load().iter().len() > 0
                 || !self.shared.index_definitions.load().is_empty();
-            self.control_plane.report_loaded_data(loading.keys() > 0 || has_definitions);
+            self.control_plane.report_loaded_data(loading.may_have_keys() || has_definitions);
         }
         self.control_plane.report_pools(PoolReport { are_empty, ..report });
         if let Some((positions, incarnation)) =

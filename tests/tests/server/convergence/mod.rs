@@ -20,7 +20,7 @@ use std::{
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, TestCluster, text},
-    first_seeds, is_long, oracles,
+    first_seeds, oracles,
     process::ServerProcess,
     raw_client::RawClient,
     seeds,
@@ -210,6 +210,7 @@ fn replicas_converge_with_their_primary() {
 }
 
 #[test]
+#[ignore = "long: restores after each burst"]
 fn a_backup_restores_every_command() {
     // The import replays the stream after the short TTLs have expired. The first seed continues
     // until every command has succeeded. The others take snapshots meanwhile.
@@ -230,10 +231,8 @@ fn a_backup_restores_every_command() {
             if seed == 0 && bursts_left == 0 {
                 workload.run_remaining(&mut conn);
             }
-            if bursts_left == 0 || is_long() {
-                await_upload(primary.address());
-                assert_same(&primary, &store.restore(""), &workload, seed);
-            }
+            await_upload(primary.address());
+            assert_same(&primary, &store.restore(""), &workload, seed);
         }
     }
 }

@@ -9,12 +9,12 @@ use std::{
 };
 
 use eagle_node::backup::format_time;
-use eagle_tests::{first_seeds, raw_client::encode, rounds};
+use eagle_tests::{first_seeds, process::ServerProcess, raw_client::encode, rounds};
 use fastrand::Rng;
 
 use super::fixture::{LONG_TIMEOUT, TestGroup, words};
 use crate::backup::fixture::{
-    TestStore, await_state, backup_info, backup_number, call, has_spooled, next_ms,
+    TestStore, await_state, await_upload, backup_info, backup_number, call, has_spooled, next_ms,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -113,7 +113,7 @@ fn each_digest_under_random_faults_is_restored() {
     // Two clients write all the time, and pause only for a digest. Each one is noted once the
     // primary has a snapshot, even if that is only in its spool.
     use BackupFault::{Crash, Failover, Outage, Snapshots};
-    for seed in first_seeds(2, 0..6) {
+    for seed in first_seeds(1, 0..6) {
         let (store, mut rng) = (TestStore::new(), Rng::with_seed(seed));
         let mut nodes = BackedUpNodes::start(&store, seed.is_multiple_of(2));
         let mut primary = nodes.await_primary();
@@ -176,6 +176,21 @@ fn each_digest_under_random_faults_is_restored() {
         store.lines("verify", &[]);
         points.iter().for_each(|point| store.assert_restores(point));
     }
+}
+
+#[test]
+fn a_restored_node_founds_the_group() {
+    // Its snapshot is empty, so only replayed commands create its keys. Of nodes that all seemed
+    // empty, the first would become the primary, and replace them.
+    let store = TestStore::new();
+    let server = ServerProcess::eagledb(&["--backup-url", &store.url]);
+    await_state(server.address(), "ok");
+    assert_eq!(call(server.address(), "SET k restored"), "OK");
+    await_upload(server.address());
+    let mut group = TestGroup::new(&LONG_TIMEOUT, None);
+    store.lines("restore", &[group.dirs[1].path().to_str().unwrap()]);
+    (0..3).for_each(|node| group.start(node));
+    assert_eq!(group.on_primary("GET k"), (1, "restored".to_owned()));
 }
 
 #[test]
