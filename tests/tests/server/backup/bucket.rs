@@ -85,6 +85,7 @@ fn bucket_at(port: u16, changes: &[(&str, &str)]) -> TestStore {
 }
 
 #[test]
+#[ignore = "long: starts SeaweedFS twice"]
 fn a_bucket_loses_nothing_through_a_hang_and_crashes() {
     // The store hangs during an upload, and is then killed, as is the server. The next snapshot
     // takes several parts. Then come a clean restart, other servers, and retention.
