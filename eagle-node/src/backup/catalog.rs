@@ -134,6 +134,27 @@ impl BackupCatalog {
         self.timelines.iter().map(|timeline| timeline.id.group).collect()
     }
 
+    /// The timelines that cover a time, or for `None`, that may have the latest data. If there are
+    /// several, two servers were primaries at once, or a clock was set back.
+    pub(crate) fn rivals(
+        &self,
+        group: Option<GroupId>,
+        unix_ms: Option<u64>,
+    ) -> Vec<&StoredTimeline> {
+        let last_start_ms = self.of_group(group).next_back().map_or(0, |last| last.id.start_ms);
+        let is_rival = |timeline: &&StoredTimeline| match unix_ms {
+            Some(unix_ms) => timeline.ranges().iter().any(|range| range.contains(&unix_ms)),
+            None => timeline.until_ms() >= last_start_ms,
+        };
+        self.of_group(group).filter(is_rival).collect()
+    }
+
+    /// Whether the latest data is unknown, because one of several timelines ends in the future.
+    pub(crate) fn has_future_timeline(&self, group: Option<GroupId>, now_ms: u64) -> bool {
+        self.of_group(group).count() > 1
+            && self.of_group(group).any(|timeline| timeline.until_ms() > now_ms + CONCURRENT_MS)
+    }
+
     /// Describes each place at which objects are missing.
     pub(crate) fn missing_objects(&self) -> Vec<String> {
         let mut problems = Vec::new();

@@ -36,7 +36,7 @@ use crate::{
     replication::{
         primary::{
             ReplEvent, ReplSender,
-            backup_feed::{FeedItem, FeedRequest, FeedResponse},
+            backup_feed::{FeedItem, FeedRequest, FeedResponse, OVERFLOW_REASON},
         },
         replica::relay::ReplPosition,
     },
@@ -168,7 +168,9 @@ impl BackupRecorder {
             self.stop_feed()?;
             (self.role, self.snapshot_ms) = (role, 0);
         }
-        if self.shared.primary_link.has_data() && Instant::now() >= self.retry_at {
+        let link = self.shared.primary_link.status();
+        let has_replicated = link.full_syncs + link.partial_resyncs + link.rewinds > 0;
+        if has_replicated && Instant::now() >= self.retry_at {
             self.uploader.take_ownership()?;
         }
         self.uploader.state().needs_store = role != BackupRole::Standby || self.spool.bytes() > 0;
@@ -204,6 +206,7 @@ impl BackupRecorder {
         for (timeline, sequence) in segments.chain(progress.map(|next| (next.id, next.sequence))) {
             state.inherited.entry(timeline).or_insert(sequence);
         }
+        state.resumed = progress.map(|next| (next.id, next.sequence));
         self.snapshot_ms = progress.map_or(0, |progress| progress.snapshot_ms);
         if self.spool.bytes_of(ObjectKind::Snapshot) == 0 {
             state.snapshot_ms = self.snapshot_ms;
@@ -275,6 +278,9 @@ impl BackupRecorder {
                     timeline.seal()?;
                 }
                 self.timeline = None;
+                if reason == OVERFLOW_REASON {
+                    self.back_off(format!("The timeline has ended: {reason}"));
+                }
                 self.cancel_snapshot()
             }
             _ => Ok(()),
@@ -452,7 +458,12 @@ impl BackupRecorder {
             }
         };
         let state = match upload_error {
-            _ if self.role == BackupRole::Standby => BackupState::Standby,
+            // The spool of a former primary has the only copy of its timeline.
+            _ if self.role == BackupRole::Standby
+                && (upload_error.is_none() || self.spool.bytes() == 0) =>
+            {
+                BackupState::Standby
+            }
             Some(BackupError::Foreign) => BackupState::Foreign,
             _ if !errors.is_empty() => BackupState::Failing,
             _ if is_stored => BackupState::Ok,

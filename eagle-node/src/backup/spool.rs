@@ -83,6 +83,11 @@ impl BackupSpool {
         Ok(resume)
     }
 
+    /// A file that exists once this node has reached the store.
+    pub(super) fn connected_marker(&self) -> PathBuf {
+        self.dir.join("connected")
+    }
+
     pub(super) fn save_resume(&self, state: &[u8]) -> io::Result<()> {
         replace_file(&self.dir.join("resume"), state)
     }

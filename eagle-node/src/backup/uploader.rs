@@ -43,7 +43,10 @@ pub(super) struct UploadState {
     pub(super) is_owner: bool,
     /// The timelines that must not be continued.
     pub(super) closed: BTreeSet<TimelineId>,
-    diverged: BTreeSet<TimelineId>,
+    /// The timelines that are not uploaded from a sequence number on.
+    diverged: BTreeMap<TimelineId, u64>,
+    /// The timeline that this process continues, and its first segment in it.
+    pub(super) resumed: Option<(TimelineId, u64)>,
     /// The timelines of which this process has uploaded something.
     pub(super) stored: BTreeSet<TimelineId>,
     pub(super) until_ms: u64,
@@ -134,13 +137,13 @@ impl SpoolUploader {
     fn upload_next(&self, kind: ObjectKind) -> Result<(), BackupError> {
         let store = self.connect()?;
         let Some(name) = self.spool.next_upload(kind) else { return Ok(()) };
-        if self.state().diverged.contains(&name.timeline) {
+        if self.state().diverged.get(&name.timeline).is_some_and(|first| name.sequence >= *first) {
             return Ok(self.spool.remove(name)?);
         }
         match File::open(self.spool.path(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 tracing::warn!("{name} was deleted from the spool, so its timeline ends before it");
-                self.close(name.timeline, true);
+                self.close(name.timeline, Some(0));
                 return Ok(());
             }
             file => store.upload(name, &file?)?,
@@ -169,9 +172,9 @@ impl SpoolUploader {
             return Ok(store.clone());
         }
         let inherited = self.state().inherited.clone();
-        // If earlier uploads have created the folder, its volume may not be mounted.
+        // If this node has used the folder and it is missing now, its volume may not be mounted.
         if let StoreUrl::Folder(path) = &self.url
-            && inherited.values().all(|sequence| *sequence == 0)
+            && !self.spool.connected_marker().exists()
         {
             fs::create_dir_all(path)
                 .map_err(|error| BackupError::Store(format!("{}: {error}", self.url)))?;
@@ -184,6 +187,7 @@ impl SpoolUploader {
         for (timeline, sequence) in inherited {
             self.check_inherited(&store, timeline, sequence)?;
         }
+        File::create(self.spool.connected_marker())?;
         self.state().is_connected = true;
         Ok(connected.insert(Arc::new(store)).clone())
     }
@@ -206,16 +210,20 @@ impl SpoolUploader {
                 && !spooled.contains(&name)
         });
         let has_predecessor = sequence == 0 || own().any(|name| name.sequence == sequence - 1);
-        if has_diverged || !has_predecessor || own().count() < stored.len() {
-            self.close(timeline, has_diverged);
+        if has_diverged {
+            self.close(timeline, Some(0));
+        } else if !has_predecessor || own().count() < stored.len() {
+            // Its new segments would cover the time in which another node was the primary.
+            let resumed = self.state().resumed.filter(|(resumed, _)| *resumed == timeline);
+            self.close(timeline, resumed.map(|(_, sequence)| sequence));
         }
         Ok(())
     }
 
-    fn close(&self, timeline: TimelineId, has_diverged: bool) {
+    fn close(&self, timeline: TimelineId, diverged_from: Option<u64>) {
         let mut state = self.state();
         state.closed.insert(timeline);
-        state.diverged.extend(has_diverged.then_some(timeline));
+        state.diverged.extend(diverged_from.map(|sequence| (timeline, sequence)));
     }
 
     fn apply_retention(

@@ -29,6 +29,7 @@ use crate::{
         store::{BackupStore, StoredObject},
     },
     client::request_parser::iter_args,
+    import::files::unix_ms,
     topology::GroupId,
 };
 
@@ -146,6 +147,7 @@ fn execute(action: &BackupAction, terminal: &ToolOutput) -> Result<(), BackupErr
         Restore { dir, until, .. } => {
             let target = until.unwrap_or(RestoreTarget::Latest);
             let group = select_group(&catalog, source.group, target)?;
+            check_ambiguity(&catalog, group, target, terminal)?;
             let summary = restore(reader, &catalog, (group, target), dir)?;
             for error in &summary.skipped {
                 terminal.warn(&format!("{error}. An older snapshot was used"));
@@ -257,7 +259,7 @@ fn select_group(
     match (named, target, &groups[..]) {
         (Some(_), ..) => Ok(named),
         (_, RestoreTarget::Position(position), _) => Ok(position.timeline.group),
-        (_, _, [group] | [group @ None, ..]) => Ok(*group),
+        (_, _, [group]) | (_, RestoreTarget::Time(_), [group @ None, ..]) => Ok(*group),
         _ => {
             let ids: Vec<_> = groups.into_iter().flatten().map(String::from).collect();
             Err(BackupError::NotCovered(format!(
@@ -266,6 +268,33 @@ fn select_group(
             )))
         }
     }
+}
+
+/// Warns if a restore may not have the data that the operator expects.
+fn check_ambiguity(
+    catalog: &BackupCatalog,
+    group: Option<GroupId>,
+    target: RestoreTarget,
+    terminal: &ToolOutput,
+) -> Result<(), BackupError> {
+    let rivals = match target {
+        RestoreTarget::Latest if catalog.has_future_timeline(group, unix_ms()) => {
+            let reason = "A timeline ends in the future, so a clock was wrong. Use --until";
+            return Err(BackupError::NotCovered(reason.to_owned()));
+        }
+        RestoreTarget::Latest => catalog.rivals(group, None),
+        RestoreTarget::Time(unix_ms) => catalog.rivals(group, Some(unix_ms)),
+        RestoreTarget::Position(_) => Vec::new(),
+    };
+    if rivals.len() > 1 {
+        let ids: Vec<_> = rivals.iter().map(|timeline| timeline.id.to_string()).collect();
+        terminal.warn(&format!("Timelines of different primaries overlap: {}", ids.join(", ")));
+        terminal.warn("Compare the times below with 'list'. A position of 'find' selects one");
+    }
+    if group.is_some() && !matches!(target, RestoreTarget::Time(_)) {
+        terminal.warn("Without a time the groups are not compared. Check that each slot has one");
+    }
+    Ok(())
 }
 
 fn time_argument(text: &str) -> Result<u64, &'static str> {

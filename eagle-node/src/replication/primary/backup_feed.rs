@@ -22,6 +22,8 @@ use crate::{
     topology::Topology,
 };
 
+/// Why the feed ends if too many writes wait in memory.
+pub(crate) const OVERFLOW_REASON: &str = "writes outpaced the backup";
 /// The format of the backup's snapshots, which is that of `SAVE`.
 const SNAPSHOT_FORMAT: SyncFormats = SyncFormats::REDIS;
 /// Batches of the same millisecond are joined up to this size.
@@ -157,7 +159,7 @@ impl ReplicationSource {
             && (self.shared.replicas.has_overflowed()
                 || self.backup.pending_bytes > QUEUED_BYTES_MAX)
         {
-            self.end_backup("writes outpaced the backup");
+            self.end_backup(OVERFLOW_REASON);
         }
         if self.backup.is_running || self.backup.awaits_cut {
             self.backup.unix_ms = self.backup.unix_ms.max(unix_ms);

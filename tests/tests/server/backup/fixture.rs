@@ -81,7 +81,7 @@ impl TestStore {
             .envs(self.variables.iter().filter(|(_, value)| !value.is_empty()).cloned());
         let output =
             command.args(["backup", action, &self.url]).args(args).output().expect("it runs");
-        let printed = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+        let printed = String::from_utf8([output.stderr, output.stdout].concat()).expect("text");
         (output.status.code().expect("it exits"), printed)
     }
 

@@ -96,6 +96,7 @@ fn a_clock_that_is_set_back_begins_a_new_timeline() {
     run(server.address(), "SET a 2");
     stop(server, "TERM");
     store.assert_restores(&point);
+    store.assert_refuses(&[], "in the future");
 }
 
 #[test]
