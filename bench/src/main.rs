@@ -28,6 +28,7 @@ mod documents;
 mod durable;
 mod elements;
 mod eviction;
+mod footprint;
 mod generator;
 mod handover;
 mod host;
@@ -101,6 +102,8 @@ enum BenchCommand {
     Cache(cache::CacheArgs),
     /// Latency of a client that pauses, and CPU time of an idle server
     Quiet(quiet::QuietArgs),
+    /// Memory, disk space, CPU time and disk traffic of an empty, idle or lightly used server
+    Footprint(footprint::FootprintArgs),
     /// Wake-ups, timeouts and elections, each against its time limit
     Deadlines(setup::SetupArgs),
     /// Misbehaving clients, and their effect on other clients
@@ -154,6 +157,7 @@ fn main() -> Result<()> {
         BenchCommand::Eviction(arguments) => eviction::run(&arguments),
         BenchCommand::Cache(arguments) => cache::run(&arguments),
         BenchCommand::Quiet(arguments) => quiet::run(&arguments),
+        BenchCommand::Footprint(arguments) => footprint::run(&arguments),
         BenchCommand::Deadlines(setup) => deadlines::run(&setup),
         BenchCommand::Hostile(arguments) => hostile::run(&arguments),
         BenchCommand::Durable(arguments) => durable::run(&arguments),

@@ -304,7 +304,7 @@ fn spawn_on(command: &mut Command, host: &ServerHost, cores: &[CpuId]) -> Result
 }
 
 /// A port that is currently free.
-fn free_port() -> Result<u16> {
+pub(crate) fn free_port() -> Result<u16> {
     Ok(TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port())
 }
 

@@ -248,6 +248,8 @@ struct AppendCursor {
     checksummed_to: u64,
     /// The memory up to here is resident, or is not to be faulted in ahead.
     prefaulted_to: u64,
+    /// The memory after `next` was released. A reused extent is otherwise resident as a whole.
+    is_rest_released: bool,
     seed: ExtentSeed,
     extent: ExtentId,
 }
@@ -260,6 +262,7 @@ impl AppendCursor {
         end: 0,
         checksummed_to: 0,
         prefaulted_to: 0,
+        is_rest_released: true,
         seed: ExtentSeed::NONE,
         extent: ExtentId::FIRST,
     };

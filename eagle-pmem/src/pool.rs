@@ -23,9 +23,14 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// The minimum total size of the extents in a new file. It fits one extent of any size up to this.
+/// The total size of the extents in a new file, or one extent if that is more. It grows with its
+/// first record.
+pub(crate) const UNUSED_FILE_BYTES: u64 = 1 << 20;
+/// With less free disk space, a new file does not rely on growing later.
+pub(crate) const AMPLE_FREE_BYTES: u64 = 256 << 20;
+/// The minimum total size of its extents then.
 const NEW_FILE_BYTES_MIN: u64 = 8 << 20;
-/// The minimum number of extents in a new file: two open and two reserved.
+/// The minimum number of its extents then: two open and two reserved.
 const NEW_FILE_EXTENTS_MIN: u64 = 4;
 
 /// The unit in which the system reports a file's allocated space.
@@ -57,11 +62,15 @@ impl PoolFile {
         }
         let temp_path = path.with_extension("pool.new");
         let extent = superblock.extent_bytes as u64;
-        let bytes = SUPERBLOCKS_BYTES as u64
-            + extent * NEW_FILE_EXTENTS_MIN.max(NEW_FILE_BYTES_MIN / extent);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
         let file = options.open(&temp_path).map_err(to_error("create"))?;
+        let extents = if lacks_space(&file, AMPLE_FREE_BYTES) {
+            NEW_FILE_EXTENTS_MIN.max(NEW_FILE_BYTES_MIN / extent)
+        } else {
+            UNUSED_FILE_BYTES.div_ceil(extent)
+        };
+        let bytes = SUPERBLOCKS_BYTES as u64 + extents * extent;
         allocate(&file, 0..bytes).map_err(to_error("allocate space for"))?;
         write_zeros(&file, 0..bytes).and_then(|()| file.sync_all()).map_err(to_error("fill"))?;
         drop_page_cache(&file, bytes);
@@ -230,8 +239,7 @@ impl PoolFile {
 
     /// Whether the file may be unable to grow by `bytes`. False if that is unknown.
     pub(crate) fn lacks_space(&self, bytes: u64) -> bool {
-        crate::filesystem::free_bytes(&self.file).is_ok_and(|left| left < bytes)
-            || crate::filesystem::bytes_below_size_limit(&self.file).is_ok_and(|left| left < bytes)
+        lacks_space(&self.file, bytes)
     }
 
     /// The file's allocated size in bytes, or 0 if that is unknown.
@@ -280,8 +288,13 @@ impl AsFd for PoolFile {
     }
 }
 
+fn lacks_space(file: &File, bytes: u64) -> bool {
+    crate::filesystem::free_bytes(file).is_ok_and(|left| left < bytes)
+        || crate::filesystem::bytes_below_size_limit(file).is_ok_and(|left| left < bytes)
+}
+
 /// Preallocates space, if the file system supports that.
-fn allocate(file: &File, range: Range<u64>) -> io::Result<()> {
+pub(crate) fn allocate(file: &File, range: Range<u64>) -> io::Result<()> {
     let (start, len) = (range.start as libc::off_t, (range.end - range.start) as libc::off_t);
     // SAFETY: the descriptor is open.
     let done = unsafe { libc::fallocate(file.as_raw_fd(), 0, start, len) };
@@ -292,7 +305,7 @@ fn allocate(file: &File, range: Range<u64>) -> io::Result<()> {
 }
 
 /// Allocates a range of a file and fills it with zeros.
-pub(crate) fn allocate_zeroed(file: &File, range: Range<u64>) -> io::Result<()> {
+fn allocate_zeroed(file: &File, range: Range<u64>) -> io::Result<()> {
     allocate(file, range.clone())?;
     write_zeros(file, range)
 }
@@ -370,7 +383,7 @@ mod tests {
         ));
         let mut found = PoolFile::open(&path).unwrap();
         assert_eq!(found.superblock(), created.superblock());
-        assert!(!found.is_new() && found.bytes() == 8192 + (8 << 20));
+        assert!(!found.is_new() && found.bytes() == 8192 + (1 << 20));
         found.write_superblock(&Superblock { boot_id: [8; 16], ..Superblock::sample() }).unwrap();
         let again = PoolFile::open(&path).unwrap();
         assert_eq!((again.superblock().generation, again.superblock().boot_id), (3, [8; 16]));

@@ -20,6 +20,9 @@
 //! Commits go to one half while the other is being written to the pool, after which that half is
 //! free. The half with the lower generation is the older.
 //!
+//! A stage begins small, and grows when commits fill more than half of a half. Its file is extended
+//! in the background. The second half then moves, at a moment when it is empty.
+//!
 //! Invariant: a half's end is advanced with a single store, after all entries of a commit are
 //! stored. So a process that dies at any point leaves only complete commits, and rewriting them in
 //! order is harmless. After a reboot, or on another machine, the stage is ignored: unsynced data
@@ -62,6 +65,9 @@ const _: () = assert!(field::HALVES == 48 && field::END <= HEADER_BYTES);
 /// must hold what arrives while a write waits for the device. After a sync that wait is 8 ms, in
 /// which a core stages 1.5 MB. Replies whose commit does not fit wait for the write.
 const HALF_BYTES_MAX: usize = 4 << 20;
+/// The size of a half until a load needs more, and the factor by which it then grows.
+const HALF_BYTES_INITIAL: usize = 256 << 10;
+const GROWTH_FACTOR: usize = 4;
 /// The minimum size of a half, used if the disk is nearly full.
 const HALF_BYTES_MIN: usize = 64 << 10;
 /// A half may take this fraction (1/n) of the free disk space, because deletes need the rest.
@@ -83,8 +89,13 @@ pub struct StageOwner {
 pub struct Stage {
     memory: StageMemory,
     half_bytes: usize,
-    /// The part of each half that is used.
-    usable_bytes: usize,
+    /// The size of a half for which the file has space, and for which the mapping has.
+    half_bytes_allocated: usize,
+    half_bytes_max: usize,
+    /// The most of each half that may be used.
+    usable_bytes_max: usize,
+    /// The most of a half that commits have needed.
+    needed_bytes: usize,
     /// The half that receives commits, and its end.
     current: usize,
     end: usize,
@@ -95,7 +106,7 @@ pub struct Stage {
 
 enum StageMemory {
     #[cfg(not(miri))]
-    File(memmap2::MmapMut),
+    File(memmap2::MmapMut, std::fs::File),
     Plain(Box<[u64]>),
 }
 
@@ -103,7 +114,7 @@ impl StageMemory {
     fn bytes(&self) -> &[u8] {
         match self {
             #[cfg(not(miri))]
-            Self::File(map) => map,
+            Self::File(map, _) => map,
             // SAFETY: the length is that of the words, and any word may be read as bytes.
             Self::Plain(words) => unsafe {
                 std::slice::from_raw_parts(words.as_ptr().cast(), size_of_val(&**words))
@@ -114,7 +125,7 @@ impl StageMemory {
     fn bytes_mut(&mut self) -> &mut [u8] {
         match self {
             #[cfg(not(miri))]
-            Self::File(map) => map,
+            Self::File(map, _) => map,
             // SAFETY: as in `bytes`; any bytes are valid words.
             Self::Plain(words) => unsafe {
                 std::slice::from_raw_parts_mut(words.as_mut_ptr().cast(), size_of_val(&**words))
@@ -155,7 +166,7 @@ impl Stage {
             .open(&path)
             .map_err(to_error)?;
         if crate::filesystem::overwrites_in_place(&file).map_err(to_error)? {
-            Self::in_file(&file, pool, boot_id).map(Some).map_err(to_error)
+            Self::in_file(file, pool, boot_id).map(Some).map_err(to_error)
         } else {
             std::fs::remove_file(&path).map(|()| None).map_err(to_error)
         }
@@ -163,24 +174,31 @@ impl Stage {
 
     /// Creates the stage of a pool in this empty file.
     #[cfg(not(miri))]
-    fn in_file(file: &std::fs::File, pool: &PoolFile, boot_id: [u8; 16]) -> io::Result<Self> {
-        let left = crate::filesystem::free_bytes(file)? / FREE_SPACE_DIVISOR;
-        let space = usize::try_from(left).unwrap_or(usize::MAX).next_multiple_of(HALF_BYTES_MIN);
-        let half_max = (4 * pool.superblock().extent_bytes).min(HALF_BYTES_MAX);
-        let half_bytes = space.clamp(HALF_BYTES_MIN, half_max);
-        // Allocates now, so that later stores cannot run out of space.
-        crate::pool::allocate_zeroed(file, 0..(HEADER_BYTES + 2 * half_bytes) as u64)?;
+    fn in_file(file: std::fs::File, pool: &PoolFile, boot_id: [u8; 16]) -> io::Result<Self> {
+        use crate::filesystem::{is_on_tmpfs, tracks_unwritten_space};
+        use std::os::unix::fs::FileExt;
+        let usual = (4 * pool.superblock().extent_bytes).min(HALF_BYTES_MAX);
+        let half_max = affordable_half_bytes(&file)?.clamp(HALF_BYTES_MIN, usual);
+        let can_grow = tracks_unwritten_space(&file) || is_on_tmpfs(&file);
+        let half_bytes = if can_grow { half_max.min(HALF_BYTES_INITIAL) } else { half_max };
+        // Allocates now, so that later stores cannot run out of space. Larger writes or read-ahead
+        // would create large folios, which one store makes resident and dirty as a whole.
+        crate::pool::allocate(&file, 0..file_bytes(half_bytes) as u64)?;
+        for page in (0..file_bytes(half_bytes) as u64).step_by(PAGE_BYTES as usize) {
+            file.write_all_at(&[0; PAGE_BYTES as usize], page)?;
+        }
         // SAFETY: this process has locked the directory, so no other writes to or truncates the
-        // file.
-        let map = unsafe { memmap2::MmapMut::map_mut(file) }?;
+        // file. The part beyond its end is not accessed.
+        let map = unsafe { memmap2::MmapOptions::new().len(file_bytes(half_max)).map_mut(&file) }?;
+        let _unadvised = map.advise(memmap2::Advice::Random);
         let owner = StageOwner { pool_id: pool.superblock().pool_id, boot_id };
-        Ok(Self::from_memory(StageMemory::File(map), half_bytes, owner))
+        Ok(Self::from_memory(StageMemory::File(map, file), half_bytes, owner))
     }
 
     /// Creates a simulated stage in ordinary memory. `half_bytes` must be a multiple of 8.
     #[must_use]
     pub fn simulated(half_bytes: usize, owner: StageOwner) -> Self {
-        let words = vec![0; (HEADER_BYTES + 2 * half_bytes) / size_of::<u64>()].into_boxed_slice();
+        let words = vec![0; file_bytes(half_bytes) / size_of::<u64>()].into_boxed_slice();
         Self::from_memory(StageMemory::Plain(words), half_bytes, owner)
     }
 
@@ -192,11 +210,14 @@ impl Stage {
         put(field::POOL_ID, &owner.pool_id.to_le_bytes());
         put(field::BOOT_ID, &owner.boot_id);
         memory.publish(field::MAGIC, MAGIC);
-        let usable_bytes = half_bytes;
+        let half_bytes_max = (memory.bytes().len() - HEADER_BYTES) / 2;
         Self {
             memory,
             half_bytes,
-            usable_bytes,
+            half_bytes_allocated: half_bytes,
+            half_bytes_max,
+            usable_bytes_max: half_bytes_max,
+            needed_bytes: 0,
             current: 0,
             end: 0,
             generation: 0,
@@ -207,24 +228,82 @@ impl Stage {
     /// The bytes that the next process would find.
     #[must_use]
     pub fn contents(&self) -> &[u8] {
-        self.memory.bytes()
+        &self.memory.bytes()[..file_bytes(self.half_bytes)]
+    }
+
+    /// Its file, unless it is simulated.
+    #[must_use]
+    pub fn file(&self) -> Option<&std::fs::File> {
+        match &self.memory {
+            #[cfg(not(miri))]
+            StageMemory::File(_, file) => Some(file),
+            StageMemory::Plain(_) => None,
+        }
+    }
+
+    /// The range by which the file should be extended. The caller allocates it, and calls
+    /// [`Stage::finish_growth`] before it asks again.
+    #[inline]
+    pub fn next_growth(&mut self) -> Option<Range<u64>> {
+        let allocated = self.half_bytes_allocated;
+        if allocated >= self.usable_bytes_max.min(2 * self.needed_bytes) {
+            return None;
+        }
+        self.needed_bytes = 0;
+        let grown = self.grown_half_bytes();
+        let is_affordable = affordable_half_bytes(self.file()?).is_ok_and(|bytes| bytes >= grown);
+        is_affordable.then_some(file_bytes(allocated) as u64..file_bytes(grown) as u64)
+    }
+
+    /// Reports the result of a growth. After a failure, the stage keeps its size.
+    pub fn finish_growth(&mut self, succeeded: bool) {
+        if succeeded {
+            self.half_bytes_allocated = self.grown_half_bytes();
+            self.move_second_half();
+        } else {
+            self.half_bytes_max = self.half_bytes_allocated;
+            self.usable_bytes_max = self.usable_bytes_max.min(self.half_bytes_max);
+        }
+    }
+
+    fn grown_half_bytes(&self) -> usize {
+        (GROWTH_FACTOR * self.half_bytes_allocated).min(self.half_bytes_max)
+    }
+
+    /// Puts allocated space to use, if the second half is empty.
+    fn move_second_half(&mut self) {
+        let is_empty = if self.current == 1 { self.end == 0 } else { !self.is_writing };
+        if is_empty && self.half_bytes < self.half_bytes_allocated {
+            self.half_bytes = self.half_bytes_allocated;
+            self.memory.publish(field::HALF_BYTES, self.half_bytes as u64);
+        }
     }
 
     /// Uses about `bytes` of memory at most from now on. What is staged stays.
     pub(crate) fn set_memory_limit(&mut self, bytes: usize) {
-        let usable = (bytes / 2).max(2 * DRAIN_THRESHOLD_BYTES).min(self.half_bytes);
+        let usable = (bytes / 2).max(2 * DRAIN_THRESHOLD_BYTES).min(self.half_bytes_max);
+        if usable < std::mem::replace(&mut self.usable_bytes_max, usable) {
+            self.release_pages();
+        }
+    }
+
+    /// Unmaps its pages until they are used again. What is staged stays.
+    pub fn release_pages(&mut self) {
         #[cfg(not(miri))]
-        if let (StageMemory::File(map), true) = (&self.memory, usable < self.usable_bytes) {
+        if let StageMemory::File(map, _) = &self.memory {
             // SAFETY: the mapping is shared, so its pages keep their contents in the page cache.
             let _unadvised = unsafe { map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
         }
-        self.usable_bytes = usable;
+    }
+
+    fn usable_bytes(&self) -> usize {
+        self.half_bytes.min(self.usable_bytes_max)
     }
 
     /// The most memory that it uses, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        HEADER_BYTES + 2 * self.usable_bytes
+        file_bytes(self.usable_bytes_max)
     }
 
     /// Stages a commit: these ranges of the pool, whose bytes `bytes_of` returns. Returns false,
@@ -237,7 +316,9 @@ impl Stage {
         let entry_bytes = |range: &Range<u64>| {
             ENTRY_HEADER_BYTES + ((range.end - range.start) as usize).next_multiple_of(8)
         };
-        if self.end + ranges.iter().map(entry_bytes).sum::<usize>() > self.usable_bytes {
+        let end = self.end + ranges.iter().map(entry_bytes).sum::<usize>();
+        self.needed_bytes = self.needed_bytes.max(end);
+        if end > self.usable_bytes() {
             return false;
         }
         let start = HEADER_BYTES + self.current * self.half_bytes;
@@ -256,7 +337,7 @@ impl Stage {
 
     /// Whether its contents should be written now.
     pub(crate) fn should_drain(&self) -> bool {
-        self.end >= DRAIN_THRESHOLD_BYTES.min(self.usable_bytes / 2)
+        self.end >= DRAIN_THRESHOLD_BYTES.min(self.usable_bytes() / 2)
     }
 
     /// Starts writing everything that was staged so far.
@@ -275,8 +356,19 @@ impl Stage {
     pub(crate) fn finish_write(&mut self) {
         if std::mem::take(&mut self.is_writing) {
             self.memory.publish(field::HALVES + (1 - self.current) * HALF_FIELDS_BYTES + 8, 0);
+            self.move_second_half();
         }
     }
+}
+
+const fn file_bytes(half_bytes: usize) -> usize {
+    HEADER_BYTES + 2 * half_bytes
+}
+
+/// The largest half that the free disk space allows.
+fn affordable_half_bytes(file: &std::fs::File) -> io::Result<usize> {
+    let bytes = crate::filesystem::free_bytes(file)? / FREE_SPACE_DIVISOR;
+    Ok((bytes.min(HALF_BYTES_MAX as u64) as usize).next_multiple_of(HALF_BYTES_MIN))
 }
 
 /// The path of the stage for the pool at this path.
@@ -427,6 +519,30 @@ mod tests {
     }
 
     #[test]
+    fn a_growth_at_any_moment_keeps_what_is_staged() {
+        // After each step, it replays like a stage that does not grow. Then a larger commit fits.
+        for grown_at in 0..8 {
+            let memory = Stage::simulated(4096, OWNER).memory;
+            let mut stages =
+                [Stage::from_memory(memory, 1024, OWNER), Stage::simulated(1024, OWNER)];
+            for step in 0..16 {
+                for stage in &mut stages {
+                    match step % 4 {
+                        1 => stage.begin_write(),
+                        3 => stage.finish_write(),
+                        _ => assert!(take(stage, step..step + 10, step as u8 + 1)),
+                    }
+                }
+                if step == grown_at {
+                    stages[0].finish_growth(true);
+                }
+                assert_eq!(replayed(&stages[0], OWNER), replayed(&stages[1], OWNER), "{step}");
+            }
+            assert_eq!(stages.map(|mut stage| take(&mut stage, 0..3000, 1)), [true, false]);
+        }
+    }
+
+    #[test]
     fn a_stage_of_another_pool_or_boot_is_ignored() {
         // A stage is also ignored on a system without boot IDs.
         let mut stage = Stage::simulated(64 << 10, OWNER);
@@ -479,7 +595,7 @@ mod tests {
             .create_new(true)
             .open(stage_path(&path))
             .unwrap();
-        let mut stage = Stage::in_file(&file, &pool, [7; 16]).unwrap();
+        let mut stage = Stage::in_file(file, &pool, [7; 16]).unwrap();
         assert!(take(&mut stage, 100_000..100_010, 9));
         drop(stage);
         assert_eq!(staged_bytes(&pool, [7; 16]).unwrap(), 10);

@@ -75,6 +75,7 @@ impl Shard {
         self.begin_cold_slice();
         self.move_data_to_disk();
         self.log.load_cold_extents();
+        self.log.poll_deferred_growth();
         let mut left = budget.records;
         if !self.lazy_free.is_empty() {
             left = left.saturating_sub(self.sweep_lazy_free(left));
@@ -94,6 +95,7 @@ impl Shard {
             // Gives up the space that was kept for the next large string.
             self.drop_spare_chunks();
             self.shrink_empty_shard();
+            left -= self.compact_idle_log(left);
             if self.is_purge_due() {
                 self.log.start_memory_purge();
             }
@@ -118,6 +120,14 @@ impl Shard {
             || self.has_graph_work()
             || self.has_dropped_indexes();
         WorkProgress { records: budget.records - left, has_more_work }
+    }
+
+    /// Whether a key or a hash field in memory may expire by this time.
+    #[must_use]
+    pub fn has_expiry_by(&self, time: UnixMs) -> bool {
+        let mut expiring = self.databases.iter().filter(|database| database.expiring_keys > 0);
+        self.field_expiries.has_due(time)
+            || expiring.any(|db| db.key_index.next_due_segment(SegmentId::FIRST, time.0).is_some())
     }
 
     /// Returns memory of free extents to the OS: one slice, or more if the budget allows. Returns

@@ -120,6 +120,8 @@ pub struct Config {
     pub tiering_mb_per_second: u32,
     /// Megabytes of records that each shard re-reads and verifies per second.
     pub scrub_mb_per_second: u32,
+    /// Seconds between two passes of that scrub.
+    pub scrub_period_s: u32,
     /// The I/O backend, as configured.
     pub io_backend: IoBackendChoice,
     /// Microseconds that a core polls for work before it sleeps.
@@ -577,6 +579,7 @@ fn blank_config() -> Config {
         tiering: false,
         tiering_mb_per_second: 0,
         scrub_mb_per_second: 0,
+        scrub_period_s: 0,
         io_backend: IoBackendChoice::Auto,
         spin_us: 0,
         lends_cores: false,

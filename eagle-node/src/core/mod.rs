@@ -27,6 +27,7 @@ pub mod connection;
 pub mod dispatch;
 pub mod event;
 pub mod hold;
+pub(crate) mod idle;
 pub mod jobs;
 pub mod lending;
 pub(crate) mod locks;
@@ -159,6 +160,7 @@ pub struct Core {
     is_on_borrower_thread: bool,
     /// The other cores that this thread has acquired, to run transactions without key locks.
     hold: hold::HoldState,
+    idle: idle::IdleState,
     /// Buffers that are reused for each batch.
     request_batch: ArgsBatch,
     decoded_batch: Vec<DecodedRequest>,
@@ -216,6 +218,7 @@ impl Core {
             is_cron_paused: false,
             is_on_borrower_thread: false,
             hold: hold::HoldState::default(),
+            idle: idle::IdleState::default(),
             request_batch: ArgsBatch::default(),
             decoded_batch: Vec::new(),
             reply_scratch: Vec::new(),
@@ -466,6 +469,7 @@ impl Core {
             ongoing.delayed_replies.next_deadline_us(),
             self.engine.write_stall.next_poll_us(),
             self.hold.retry_us,
+            self.idle.deadline_us(self.engine.shard.log_position()),
             self.sessions.lingering.front().map(|(_, until_us)| *until_us),
             self.sessions.moves.poll_us,
         ];

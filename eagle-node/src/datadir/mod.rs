@@ -11,6 +11,7 @@ pub(crate) mod pool_dirs;
 pub(crate) mod pools;
 mod reshard;
 pub(crate) mod resume;
+pub(crate) mod scrub_file;
 pub(crate) mod search_indexes;
 pub(crate) mod snapshot;
 pub(crate) mod transactions;

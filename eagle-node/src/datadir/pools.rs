@@ -15,6 +15,7 @@
 //!   DIR/eagle.journal    on a primary with replicas, the keys that it has changed last
 //!   DIR/eagle.position   in a cluster, how far each pool was written
 //!   DIR/eagle.group      the group whose data a replica holds
+//!   DIR/eagle.scrub      how far the scrub of each shard is
 //!   DIR/eagle.dealt      exists while resharding to another number of shards
 //!   DIR/eagle.creating   in the node's directory, while pools are first created: lists their
 //!                        paths, NUL-terminated; those pools were never used

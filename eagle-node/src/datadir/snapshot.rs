@@ -355,6 +355,10 @@ impl SnapshotWriter {
         let (final_path, temp) =
             (Path::new(&config.snapshot_dir).join(&config.dbfilename), temp_path(config));
         let written = File::create(&temp).and_then(|file| {
+            if let Ok(replaced) = fs::metadata(&final_path) {
+                // A backup job of another user may read it. Some file systems have no permissions.
+                let _ = file.set_permissions(replaced.permissions());
+            }
             let mut cuts = FrozenShards::open(gathered)?;
             let format = if cuts.has_field_expiry() { RdbFormat::Redis } else { RdbFormat::Plain };
             let (has_functions, has_keys, is_slot_subset) = (true, true, false);

@@ -127,8 +127,11 @@ impl ShardEngine {
         (id, cores): (CoreId, u16),
         commit: CommitMode,
         shared: Arc<SharedState>,
-        shard: Shard,
+        mut shard: Shard,
     ) -> Self {
+        if let Some(progress) = shared.scrub_progress.get(id.index()) {
+            shard.resume_scrub(*progress.lock().expect("a panic aborts"));
+        }
         let (position, config) = (shard.log_position(), shared.config().1);
         Self {
             id,
@@ -174,6 +177,7 @@ impl ShardEngine {
         let shard = &mut self.shard;
         shard.set_eviction(config.eviction());
         shard.set_scrub_rate(u64::from(config.scrub_mb_per_second) << 20);
+        shard.set_scrub_period(u64::from(config.scrub_period_s) * 1000);
         shard.set_replica(!config.replica.primary.is_empty());
         shard.set_tiering(config.tiering);
         shard.set_tiering_rate(u64::from(config.tiering_mb_per_second) << 20);

@@ -3,7 +3,11 @@
 //! A one-megabyte request or reply briefly needs buffers of that size. By default their memory is
 //! returned to the system each time, and the kernel zeroes it again for the next one. That took
 //! half of the time for large values, so the heap of each core (a thread that serves a shard)
-//! retains some of it.
+//! retains some of it, until the server is idle.
+
+use std::sync::atomic::Ordering;
+
+use crate::shared::SharedState;
 
 /// Free bytes that each core's heap retains: 1/64 of the server's memory, within these bounds. A
 /// few clients that each request several one-megabyte values at once need 40 MB.
@@ -20,6 +24,10 @@ const MMAP_THRESHOLD_BYTES: i32 = 8 << 20;
 /// address space, so that the pools (the shards' memory-mapped logs) still fit.
 #[cfg(target_env = "gnu")]
 const ADDRESS_SPACE_PER_ARENA: u64 = 1 << 30;
+
+/// The trim threshold, if [`tune_malloc`] has set it.
+#[cfg(target_env = "gnu")]
+static TRIM_THRESHOLD: std::sync::OnceLock<i32> = std::sync::OnceLock::new();
 
 /// Makes heaps retain the memory of large buffers, unless the environment sets the thresholds.
 /// `memory` is the number of bytes that the server may use.
@@ -38,6 +46,7 @@ pub(crate) fn tune_malloc(memory: u64, is_tiered: bool) {
         if !is_set("MALLOC_TRIM_THRESHOLD_") && !is_set("MALLOC_MMAP_THRESHOLD_") {
             let min = if is_tiered { TIERED_RETAINED_BYTES_MIN } else { *RETAINED_BYTES.start() };
             let retained = (memory / 64).clamp(min, *RETAINED_BYTES.end()) as i32;
+            TRIM_THRESHOLD.get_or_init(|| retained);
             // SAFETY: mallopt takes two numbers and changes only the allocator's thresholds.
             unsafe {
                 libc::mallopt(libc::M_TRIM_THRESHOLD, retained);
@@ -53,5 +62,51 @@ pub(crate) fn trim_heaps() {
     // SAFETY: malloc_trim takes a number, and only touches free memory.
     unsafe {
         libc::malloc_trim(0);
+    }
+}
+
+/// Returns the free end of this thread's heap to the system, which [`trim_heaps`] does not do.
+pub(crate) fn trim_own_heap() {
+    #[cfg(target_env = "gnu")]
+    if let Some(&threshold) = TRIM_THRESHOLD.get() {
+        // SAFETY: mallopt takes two numbers and changes only the allocator's threshold.
+        let set_threshold = |bytes| unsafe { libc::mallopt(libc::M_TRIM_THRESHOLD, bytes) };
+        set_threshold(0);
+        // glibc applies the threshold when a block of at least this size is freed.
+        drop(std::hint::black_box(Vec::<u8>::with_capacity(64 << 10)));
+        set_threshold(threshold);
+    }
+}
+
+/// Trims the heaps after a load. Trimming blocks allocations, so it waits for a pause, and is only
+/// repeated once the process has grown.
+#[derive(Debug, Default)]
+pub(crate) struct HeapTrimmer {
+    cpu_us: u64,
+    idle_seconds: u64,
+    /// The least resident memory since the last trim.
+    resident_bytes_min: u64,
+}
+
+impl HeapTrimmer {
+    /// A second with less CPU time counts as idle.
+    const IDLE_CPU_US: u64 = 100_000;
+    /// By then the cores have freed their buffers.
+    const IDLE_SECONDS: u64 = 8;
+
+    /// Call it once a second, after [`super::host::refresh`].
+    pub(crate) fn poll(&mut self, shared: &SharedState) {
+        let [user_us, system_us, resident] =
+            [&shared.cpu_user_us, &shared.cpu_system_us, &shared.rss_bytes]
+                .map(|counter| counter.load(Ordering::Relaxed));
+        let before_us = std::mem::replace(&mut self.cpu_us, user_us + system_us);
+        let is_idle = self.cpu_us < before_us + Self::IDLE_CPU_US;
+        self.resident_bytes_min = self.resident_bytes_min.min(resident);
+        let has_grown = resident - self.resident_bytes_min > resident / 16;
+        self.idle_seconds = if is_idle && has_grown { self.idle_seconds + 1 } else { 0 };
+        if self.idle_seconds == Self::IDLE_SECONDS {
+            trim_heaps();
+            self.resident_bytes_min = resident;
+        }
     }
 }

@@ -153,6 +153,11 @@ impl<T> CoreMesh<T> {
         self.sleep_states[self.id.index()].asleep.store(false, Ordering::Relaxed);
     }
 
+    /// Sets whether the next sleep is that of an idle core, which no probe interrupts.
+    pub fn set_idle(&self, is_idle: bool) {
+        self.sleep_states[self.id.index()].is_idle.store(is_idle, Ordering::Relaxed);
+    }
+
     /// The time of a pending probe, if there is one. Call this after a wake-up.
     pub fn take_latency_probe(&self) -> Option<u64> {
         let probed_us = self.sleep_states[self.id.index()].probed_us.swap(0, Ordering::Acquire);
@@ -200,13 +205,16 @@ impl CoreWaker {
     }
 
     /// Signals every core to measure how long it takes to respond. A core that has not taken the
-    /// last probe is skipped.
+    /// last probe is skipped, and so is an idle one.
     pub fn send_latency_probe(&self, now_us: u64) {
         for state in &*self.sleep_states {
-            if state
-                .probed_us
-                .compare_exchange(0, now_us.max(1), Ordering::Release, Ordering::Relaxed)
-                .is_ok()
+            let is_idle =
+                state.is_idle.load(Ordering::Relaxed) && state.asleep.load(Ordering::Relaxed);
+            if !is_idle
+                && state
+                    .probed_us
+                    .compare_exchange(0, now_us.max(1), Ordering::Release, Ordering::Relaxed)
+                    .is_ok()
             {
                 signal_eventfd(&state.eventfd);
             }
@@ -221,6 +229,7 @@ impl CoreWaker {
 struct SleepState {
     /// The core is waiting in its event loop, which the eventfd wakes.
     asleep: AtomicBool,
+    is_idle: AtomicBool,
     /// When [`CoreWaker::send_latency_probe`] signalled. 0 once the core has taken the probe.
     probed_us: AtomicU64,
     eventfd: File,
@@ -230,6 +239,7 @@ impl SleepState {
     fn new() -> io::Result<Self> {
         Ok(Self {
             asleep: AtomicBool::new(false),
+            is_idle: AtomicBool::new(false),
             probed_us: AtomicU64::new(0),
             eventfd: File::from(eventfd()?),
         })

@@ -21,7 +21,7 @@
 //! From: `sd_notify(3)`, `sd_watchdog_enabled(3)`. The protocol is a single datagram of lines,
 //! which the standard library can send, so no crate is needed.
 //!
-//! A *core* is a thread that serves one shard. It *ticks* ten times a second, even when idle, and a
+//! A *core* is a thread that serves one shard. It *ticks* at least once a second, and a
 //! *turn* is one iteration of its event loop. A *pool* is a shard's log file.
 
 use std::{

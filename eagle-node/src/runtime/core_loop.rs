@@ -36,7 +36,7 @@ use std::{
     fs::File,
     io, mem,
     ops::Range,
-    os::fd::OwnedFd,
+    os::fd::{AsRawFd, OwnedFd},
     sync::{
         Arc,
         atomic::Ordering,
@@ -82,7 +82,7 @@ use crate::{
 pub(crate) use self::linger::{LINGER_BYTES_MAX, LINGERING_MAX};
 /// Maximum number of completions handled in one turn.
 const COMPLETIONS_PER_TURN: usize = 1024;
-/// Microseconds between ticks. No core sleeps for longer.
+/// Microseconds between ticks. Only an idle core sleeps for longer ([`crate::core::idle`]).
 const TICK_US: u64 = 100_000;
 /// How long the loop sleeps when it only waits for space in the queue to another core.
 const PEER_QUEUE_FULL_SLEEP: Duration = Duration::from_micros(50);
@@ -196,6 +196,8 @@ struct CoreLoop {
     /// Connections that found no input buffer, in order.
     awaiting_buffer: VecDeque<ConnId>,
     next_tick_us: u64,
+    /// This turn has ticked, and found the core idle.
+    may_skip_ticks: bool,
     spin_policy: SpinPolicy,
     load: LoadMeter,
     /// Something other than a send completion arrived in this turn.
@@ -216,7 +218,10 @@ impl CoreLoop {
         let (storage, checkpoint) = parts
             .pool
             .map(|(file, growth_file, checkpoint)| {
-                (PoolIo::new(parts.core.id(), file, growth_file), checkpoint)
+                let mut storage = PoolIo::new(parts.core.id(), file, growth_file);
+                let stage = parts.core.shard().stage();
+                storage.stage_file = stage.and_then(|stage| Some(stage.file()?.as_raw_fd()));
+                (storage, checkpoint)
             })
             .unzip();
         let ring = Ring::new(parts.handles.io_backend)?;
@@ -255,6 +260,7 @@ impl CoreLoop {
             tls_ready_to_send: Vec::new(),
             awaiting_buffer: VecDeque::new(),
             next_tick_us: 0,
+            may_skip_ticks: false,
             spin_policy: SpinPolicy::default(),
             load: LoadMeter::default(),
             has_new_work: false,
@@ -557,6 +563,7 @@ impl CoreLoop {
         self.close_expired_handshakes(now);
         self.close_expired_lingering(now);
         self.core.step(CoreEvent::Tick, now, &mut self.actions);
+        self.update_idleness(now);
         self.core.shared().heartbeat.set_fault(self.core.id(), self.core.service_fault(now));
         if let Some(stats_reporter) = &mut self.stats_reporter {
             stats_reporter.report_if_requested(&self.core, now);

@@ -46,8 +46,11 @@ const BORROWED_TURN_US_MAX: u64 = 100;
 const LONG_TURNS_MAX: u8 = 3;
 const BORROW_PAUSE_US: u64 = 100_000;
 
-/// Creates the endpoints of all cores, given their NUMA nodes.
-pub(crate) fn create_lenders(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<CoreLender> {
+/// Creates the endpoints of all cores, given their NUMA nodes and the CPUs that they may use.
+pub(crate) fn create_lenders(
+    numa_nodes: impl Iterator<Item = Option<usize>>,
+    cpus_max: usize,
+) -> Vec<CoreLender> {
     let new_offer = |numa_node| CoreOffer {
         numa_node,
         is_open: AtomicBool::new(false),
@@ -56,7 +59,7 @@ pub(crate) fn create_lenders(numa_nodes: impl Iterator<Item = Option<usize>>) ->
     let offers: Arc<[CoreOffer]> = numa_nodes.map(new_offer).collect();
     let locks = Arc::new(CoreLocks::new(offers.len()));
     let cpus = thread::available_parallelism()
-        .map_or(1, |cpus| u16::try_from(cpus.get()).unwrap_or(u16::MAX));
+        .map_or(1, |cpus| u16::try_from(cpus.get().min(cpus_max)).unwrap_or(u16::MAX));
     let endpoint = |id| CoreLender {
         id,
         offers: offers.clone(),

@@ -319,6 +319,11 @@ impl Ring {
         dispatch!(self.return_buffer(input.buffer));
     }
 
+    /// Returns the memory of the input buffers to the system, unless input arrives meanwhile.
+    pub(super) fn release_input_memory(&mut self) {
+        dispatch!(self.release_input_memory());
+    }
+
     /// Submits queued operations and collects completions, without waiting.
     pub(crate) fn submit(&mut self) {
         dispatch!(self.submit());

@@ -67,6 +67,7 @@ const PUNCH_TAG: u32 = 4 << 24;
 const _: () = assert!(GROW_TAG < CHECKPOINT_TAG && CHECKPOINT_TAG < PUNCH_TAG);
 const READ_TAG: u32 = 5 << 24;
 const COLD_TAG: u32 = 6 << 24;
+const STAGE_TAG: u32 = 7 << 24;
 /// Masks the kind of an operation, from [`SYNC_TAG`] upwards. The lower bits are the index of a
 /// write's piece.
 const KIND_MASK: u32 = !0 << 24;
@@ -106,6 +107,9 @@ pub(super) struct PoolIo {
     direct: Option<DirectIoWriter>,
     /// A second handle to the same file.
     growth_file: File,
+    /// The file of the stage, which the core keeps open.
+    pub(super) stage_file: Option<RawFd>,
+    is_growing_stage: bool,
     /// The approximate size of the node's data if it has replicas, and otherwise 0.
     pub(super) replicated_bytes: u64,
     /// Whether a growth writes zeros: on persistent memory, and if all replies wait for syncs.
@@ -222,6 +226,8 @@ impl PoolIo {
             wants_zeros: true,
             tracks_unwritten_space: eagle_pmem::tracks_unwritten_space(&growth_file),
             growth_file,
+            stage_file: None,
+            is_growing_stage: false,
             replicated_bytes: 0,
             plain_writes,
             plain_writes_synced,
@@ -290,6 +296,10 @@ impl PoolIo {
                 self.punch_next(ring);
             }
             StorageOp::Grow(ranges) => self.start_growth(ranges, ring, faults),
+            StorageOp::GrowStage(range) => {
+                self.is_growing_stage = true;
+                ring.allocate(STAGE_TAG, self.stage_file.expect("only a file grows"), &range);
+            }
         }
         self.advance(ring, faults);
     }
@@ -342,6 +352,10 @@ impl PoolIo {
             SYNC_TAG => self.sync_completed(result.map(drop), ring),
             GROW_TAG => self.growth_completed(result, ring),
             PUNCH_TAG => self.punch_completed(result.map(drop), ring),
+            STAGE_TAG => {
+                self.is_growing_stage = false;
+                self.finished.push_back((StorageOpKind::GrowStage, result.map(drop)));
+            }
             READ_TAG => return self.scrub_reader.on_completion(result, ring),
             _ => self.piece_completed(operation as usize, result),
         }
@@ -378,6 +392,7 @@ impl PoolIo {
         let has_no_writes = self.write.is_none()
             && self.sync.is_none()
             && self.growth.is_none()
+            && !self.is_growing_stage
             && self.punch.is_none();
         has_no_writes && self.scrub_reader.is_idle() && self.cold_reader.is_idle()
     }

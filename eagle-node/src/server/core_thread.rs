@@ -47,6 +47,8 @@ use crate::{
 /// The size of an executor's registered buffers. The default of 10 MiB is meant for heavy direct
 /// I/O.
 const EXECUTOR_IO_BYTES: usize = 64 << 10;
+/// The size of the executor's three rings, which perform no I/O.
+const EXECUTOR_RING_ENTRIES: usize = 16;
 /// The executor's preemption timer: a year. If it expired before the task starts, the executor
 /// would park and never start it (see [`crate::runtime::core_loop`]).
 const PREEMPT_TIMER: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -65,8 +67,9 @@ pub(super) struct CoreThreadArgs {
 }
 
 impl CoreThreadArgs {
-    /// Places this thread, and runs the core until shutdown. Returns the core.
-    pub(super) fn serve(self, sender: &Sender<MainEvent>) -> Result<Core, StartError> {
+    /// Places this thread, and runs the core until shutdown. Returns the core in a box, because
+    /// each frame of the executor would keep room for a copy resident.
+    pub(super) fn serve(self, sender: &Sender<MainEvent>) -> Result<Box<Core>, StartError> {
         let core = self.config.id.0;
         if let Err(error) = self.cpus.bind_memory(core) {
             tracing::warn!("Core {core} cannot bind its memory to its NUMA node: {error}");
@@ -85,6 +88,7 @@ impl CoreThreadArgs {
         let cpu = pinned.ok().and(self.cpus.pinned_cpu(core));
         let executor = LocalExecutorBuilder::new(executor_placement(cpu))
             .io_memory(EXECUTOR_IO_BYTES)
+            .ring_depth(EXECUTOR_RING_ENTRIES)
             .preempt_timer(PREEMPT_TIMER)
             .make()
             .map_err(|error| StartError::Core { core, reason: error.to_string() })?;
@@ -92,7 +96,7 @@ impl CoreThreadArgs {
     }
 
     /// Opens the pool, creates the core, and runs it until shutdown.
-    fn run(self, sender: &Sender<MainEvent>) -> Result<Core, StartError> {
+    fn run(self, sender: &Sender<MainEvent>) -> Result<Box<Core>, StartError> {
         let Self {
             config,
             handles,
@@ -156,7 +160,7 @@ impl CoreThreadArgs {
             persisted_cores.fetch_add(1, Ordering::AcqRel);
             search_indexes::save_at_shutdown(core.shard_mut(), node.config().1.shutdown_timeout_s);
         }
-        Ok(core)
+        Ok(Box::new(core))
     }
 }
 

@@ -7,8 +7,8 @@
 //!                                └───────── stats, round 7 ◀──────────────┘
 //! ```
 //!
-//! A core (a thread that serves one shard) is never woken or interrupted: it sends its stats on its
-//! regular tick, and only if they were requested since the last one. The thread also requests them
+//! A core (a thread that serves one shard) is woken in case it is idle. It sends its stats on its
+//! next tick, and only if they were requested since the last one. The thread also requests them
 //! every two seconds, for the history. It is not pinned, has a nice value, and runs hyper. Each
 //! connection carries one request, limited to [`CONNECTION_TIMEOUT`] in total and
 //! [`HEADER_BYTES_MAX`] of headers. Connections beyond [`CONNECTIONS_MAX`] are closed at once, so a
@@ -55,6 +55,7 @@ use crate::{
             SocketOptions, is_address_unavailable, is_family_unsupported, listen_exclusive,
             resolve, try_listen_exclusive,
         },
+        ring_mesh::CoreWaker,
         start_error::StartError,
     },
     runtime::{
@@ -101,12 +102,13 @@ pub(crate) struct StatsSource {
     shutdown: Arc<ShutdownState>,
     clock: NodeClock,
     cores: u16,
+    waker: CoreWaker,
 }
 
 impl StatsSource {
-    pub(crate) fn new(handles: &NodeHandles) -> Self {
+    pub(crate) fn new(handles: &NodeHandles, waker: CoreWaker) -> Self {
         let (shared, shutdown) = (handles.shared.clone(), handles.shutdown.clone());
-        Self { shared, shutdown, clock: handles.clock, cores: handles.cores }
+        Self { shared, shutdown, clock: handles.clock, cores: handles.cores, waker }
     }
 }
 
@@ -400,6 +402,7 @@ impl StatsCollector {
             }
             self.round += 1;
             self.requested_round.store(self.round, Ordering::Release);
+            source.waker.wake_all();
             self.outstanding_since.resize(usize::from(source.cores), None);
             for since in &mut self.outstanding_since {
                 since.get_or_insert(started);
@@ -461,7 +464,8 @@ mod tests {
     /// A stats source for a node with this many cores.
     fn source_of(shared: &Arc<SharedState>, cores: u16) -> StatsSource {
         let (shared, shutdown) = (Arc::clone(shared), Arc::default());
-        StatsSource { shared, shutdown, clock: NodeClock::start(), cores }
+        let waker = crate::os::ring_mesh::mesh::<()>(cores).expect("eventfds")[0].waker();
+        StatsSource { shared, shutdown, clock: NodeClock::start(), cores, waker }
     }
 
     #[test]

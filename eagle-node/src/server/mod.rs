@@ -321,16 +321,17 @@ impl ServerNode {
         loopback: Vec<LoopbackListener>,
     ) -> Result<(), StartError> {
         if let Some(admin) = &self.admin {
-            admin.attach_node(StatsSource::new(&self.handles));
+            admin.attach_node(StatsSource::new(&self.handles, self.waker.clone()));
         }
         let JobContext { loopback: own_cores, cluster, .. } = &self.job_context;
         self.discovery = DiscoveryServer::start(&self.handles, own_cores, cluster.as_ref())?;
         let NodeHandles { shared, replicas, clock, .. } = &self.handles;
         self.backup = BackupService::start(shared, replicas, *clock)?;
         let cores = u16::try_from(meshes.len()).expect("as many as are configured");
-        let endpoints = meshes
-            .into_iter()
-            .zip(lending::create_lenders((0..cores).map(|id| cpus.numa_node_of_core(id))));
+        let endpoints = meshes.into_iter().zip(lending::create_lenders(
+            (0..cores).map(|id| cpus.numa_node_of_core(id)),
+            cpus.count(),
+        ));
         for (((core, (mesh, lender)), pool), listener) in
             (0..cores).zip(endpoints).zip(pools).zip(loopback)
         {

@@ -35,9 +35,9 @@ use std::{
 use super::{MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode};
 use crate::{
     config::PoolMode,
-    core::event::ShutdownMode,
-    datadir::snapshot,
-    os::{host, start_error::StartError},
+    core::{event::ShutdownMode, idle::IDLE_TICK_US},
+    datadir::{scrub_file::ScrubFileWriter, snapshot},
+    os::{allocator::HeapTrimmer, host, start_error::StartError},
     replication::primary::ReplEvent,
     shared::{replication::acks::AckCounter, snapshots::SnapshotState},
 };
@@ -109,6 +109,8 @@ impl ServerNode {
     pub fn wait(mut self) -> Result<(), StartError> {
         let mut progress = ShutdownProgress::default();
         let (mut exited_cores, mut last_refresh, mut is_saving) = (0, Instant::now(), false);
+        let mut scrub_file = self.pools.as_ref().map(|pools| ScrubFileWriter::new(pools.dir()));
+        let mut trimmer = HeapTrimmer::default();
         while exited_cores < self.cores {
             let timeout =
                 PROBE_INTERVAL.min(self.supervisor.ping_interval()).min(progress.wait_limit());
@@ -129,23 +131,16 @@ impl ServerNode {
                 Ok(MainEvent::Loaded) => self.announce_ready(),
                 Ok(MainEvent::CoreExited(Ok(()))) => exited_cores += 1,
                 Ok(MainEvent::CoreExited(Err(error))) => return Err(error),
-                Err(RecvTimeoutError::Timeout) => {
-                    self.waker.send_latency_probe(self.handles.clock.mono_us());
-                }
+                Err(RecvTimeoutError::Timeout) => self.probe_cores(),
                 Err(RecvTimeoutError::Disconnected) => unreachable!("this thread has a sender"),
             }
             if last_refresh.elapsed() >= REFRESH_INTERVAL {
                 last_refresh = Instant::now();
                 self.refresh_status(&progress, &mut is_saving);
+                trimmer.poll(&self.handles.shared);
+                scrub_file.iter_mut().for_each(|file| file.save_if_due(&self.handles.shared));
             }
-            self.supervisor.ping(&self.handles.shared.heartbeat);
-            // Cores exit one by one, and then stop ticking.
-            if !self.handles.shutdown.draining.load(Ordering::Acquire) {
-                self.watchdog.check(
-                    &self.handles.shared.heartbeat,
-                    &self.handles.shutdown.stuck_core_wakeups,
-                );
-            }
+            self.watch_cores();
             if progress.handover.is_some() {
                 self.wait_for_handover(&mut progress);
             } else if progress.link_closed.is_some() {
@@ -185,6 +180,23 @@ impl ServerNode {
         self.remove_unfinished_snapshot();
         self.handles.listeners.load().remove_unix_socket();
         tracing::warn!("EagleDB has stopped.");
+    }
+
+    fn probe_cores(&self) {
+        self.waker.send_latency_probe(self.handles.clock.mono_us());
+        // Idle cores would not tick often enough for such a watchdog.
+        if self.supervisor.ping_interval() < Duration::from_micros(2 * IDLE_TICK_US) {
+            self.waker.wake_all();
+        }
+    }
+
+    fn watch_cores(&mut self) {
+        let (heartbeat, shutdown) = (&self.handles.shared.heartbeat, &self.handles.shutdown);
+        self.supervisor.ping(heartbeat);
+        // Cores exit one by one, and then stop ticking.
+        if !shutdown.draining.load(Ordering::Acquire) {
+            self.watchdog.check(heartbeat, &shutdown.stuck_core_wakeups);
+        }
     }
 
     /// Refreshes the host's statistics, and reports progress to the terminal and the supervisor.

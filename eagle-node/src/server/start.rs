@@ -23,7 +23,7 @@ use crate::{
     datadir::{
         functions, index_definitions,
         pools::{NewPoolParams, Pool, PoolSet},
-        snapshot,
+        scrub_file, snapshot,
     },
     import::{error::ImportError, files::ImportPlan, sync_files::remove_sync_snapshot},
     origin::{CoreId, TurnTime},
@@ -111,6 +111,12 @@ pub(super) fn plan_resources(
 fn log_cpu_restrictions(config: &Config, cpus: &CpuPlacement) {
     if !config.server_cpulist.is_empty() && !cpus.is_from_list() {
         tracing::warn!("server-cpulist names no CPU that this process may use, and is ignored");
+    } else if cpus.is_from_list() && usize::from(config.shards) > cpus.count() {
+        tracing::warn!(
+            "{} shards share the {} CPUs of server-cpulist",
+            config.shards,
+            cpus.count()
+        );
     }
     if let Err(error) = cpus::check_pinning() {
         tracing::warn!(
@@ -268,6 +274,7 @@ pub(super) fn create_shared(
         shared.pool_positions = PoolPositions::new(cores);
     }
     if let Some(pool_set) = pool_set {
+        shared.scrub_progress = scrub_file::load(pool_set.dir(), cores.into());
         functions::open(&mut shared, pool_set.dir())?;
         index_definitions::open(&mut shared, pool_set.dir())?;
     }

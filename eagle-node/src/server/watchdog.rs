@@ -7,7 +7,7 @@
 //!   no tick, and its thread has only slept since the last check ─▶ stuck: signal it; /ready is 503
 //! ```
 //!
-//! A core sleeps for at most a tenth of a second, and then ticks. A thread that sleeps longer has
+//! A core sleeps for at most a second, and then ticks. A thread that sleeps longer has
 //! lost its wake-up, or hangs in a system call. It may still run briefly now and then, when the
 //! kernel lets it complete operations of its io_uring.
 //!
@@ -25,7 +25,7 @@ use std::{
 
 use crate::{origin::CoreId, os::signal, shared::heartbeat::CoreHeartbeats};
 
-/// The interval between checks: many ticks.
+/// The interval between checks. Two of them are longer than any sleep of a core.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The most CPU time between two checks, in hundredths of a second, for a thread that counts as
 /// sleeping.

@@ -1,7 +1,7 @@
 //! Core heartbeats: each core counts its ticks in its own counter, and an observer checks whether
 //! all counters have advanced.
 //!
-//! A core ticks ten times a second, even while it is idle or loading. If its counter stands still,
+//! A core ticks ten times a second, or once while it is idle. If its counter stands still,
 //! it is busy in one event loop turn or stuck in one wait. The watchdog, which can distinguish the
 //! two, records here which cores are stuck. A tick costs one store, to a cache line that only its
 //! core writes.
@@ -76,6 +76,8 @@ pub struct CoreHeartbeats {
     stuck_cores: Box<[AtomicBool]>,
     borrowed: Box<[AtomicBool]>,
     stalled: AtomicBool,
+    /// When a core last needed the ticks of all cores, in monotonic microseconds.
+    pub(crate) active_us: AtomicU64,
 }
 
 /// Padded to avoid false sharing, including with adjacent-line prefetch.
@@ -96,6 +98,7 @@ impl CoreHeartbeats {
             stuck_cores: (0..cores).map(|_| AtomicBool::default()).collect(),
             borrowed: (0..cores).map(|_| AtomicBool::default()).collect(),
             stalled: AtomicBool::new(false),
+            active_us: AtomicU64::new(0),
         }
     }
 

@@ -152,6 +152,8 @@ pub struct SharedState {
     pub bcast_clients: SubscriberCounts,
     /// The node's view of its cluster.
     pub cluster: ClusterState,
+    /// How far the scrub of each shard is. Empty without pools.
+    pub scrub_progress: Vec<std::sync::Mutex<[eagle_shard::ScrubProgress; 2]>>,
     /// Until when the status page wants hot key stats, in monotonic microseconds.
     pub hot_keys_until_us: AtomicU64,
     /// The sequence counter of keyspace events.
@@ -266,6 +268,7 @@ impl SharedState {
             keyspace_subscribers: SubscriberCounts::default(),
             bcast_clients: SubscriberCounts::default(),
             cluster: ClusterState::default(),
+            scrub_progress: Vec::new(),
             hot_keys_until_us: AtomicU64::new(0),
             event_sequence: AtomicU64::new(0),
         }

@@ -54,13 +54,14 @@ impl ExtentTable {
     }
 
     /// Whether to open `count` extents in assumed space, because the allocated free extents barely
-    /// cover the reserve for deletes and compaction.
+    /// cover the reserve for deletes and compaction. The only extent of a new file is not saved.
     pub(super) fn should_save_allocated(&self, count: usize) -> bool {
         let (len, holes) = (self.table.len(), self.openable_holes());
         let is_growable = len + count <= self.ordinary_extents_max
             || holes > 0 && len <= self.ordinary_extents_max;
         self.growable_count() >= count
             && is_growable
+            && (len, self.in_use) != (1, 0)
             && self.backing_store.is_some()
             && self.allocated_free_count() < RESERVE_EXTENTS + count
     }

@@ -259,6 +259,7 @@ impl Log {
             end: self.extents.records_limit(id),
             checksummed_to: next,
             prefaulted_to: if prefaults { next } else { u64::MAX },
+            is_rest_released: false,
             seed: self.extents.get(id).seed,
             extent: id,
         };

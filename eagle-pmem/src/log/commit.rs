@@ -130,9 +130,18 @@ impl Log {
     }
 
     /// Makes [`Log::release_memory`] release all free extents, including those that would stay
-    /// resident for reuse.
+    /// resident for reuse. Releases the unused rest of the open extents at once.
     pub fn start_memory_purge(&mut self) {
         self.extents.start_purge();
+        if self.domain.is_dax() || self.open_group.is_some() {
+            return;
+        }
+        for cursor in &mut self.append_cursors {
+            if !std::mem::replace(&mut cursor.is_rest_released, true) {
+                cursor.prefaulted_to = u64::MAX;
+                self.mapping.release_pages(cursor.next..cursor.end);
+            }
+        }
     }
 
     /// Computes all pending checksums.
@@ -295,6 +304,21 @@ mod tests {
             let moved = log.relocate(moved, 1).unwrap();
             assert!(matches!(log.verify(moved), Err(RecordError::Checksum { .. })));
         }
+    }
+
+    #[test]
+    fn a_purge_releases_the_rest_of_a_reused_extent() {
+        // Its records stay, also the one that shares a page with the rest.
+        let mut log = log();
+        append(&mut log, 60_000);
+        log.clear();
+        let start = append(&mut log, 5000).byte_offset();
+        log.commit();
+        let stale = |log: &Log| log.bytes(start + 30_000..start + 30_001)[0];
+        assert_eq!(stale(&log), 1);
+        log.start_memory_purge();
+        assert_eq!(stale(&log), 0);
+        log.check(|_| true).unwrap();
     }
 
     #[test]

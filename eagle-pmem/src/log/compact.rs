@@ -263,6 +263,31 @@ impl Log {
     /// they can be compacted. Returns whether it sealed any. Does nothing within an atomic group of
     /// records.
     pub fn seal_if_mostly_dead(&mut self, dead_percent_min: u8) -> bool {
+        self.seal_open_extents(dead_percent_min, 1)
+    }
+
+    /// The same in a pause of the writes, for extents with at least `dead_bytes_min`. A backing
+    /// store gets a sync marker, in a new extent if necessary. That makes a commit due, and leaves
+    /// room for later markers, without which damage to the moved records would look like a torn
+    /// write.
+    pub fn seal_for_pause(&mut self, dead_percent_min: u8, dead_bytes_min: u64) {
+        /// More than a few markers need.
+        const MARKER_ROOM_BYTES: usize = 1024;
+        if self.open_group.is_some()
+            || self.reserve_scattered(self.extents.extent_bytes() as usize).is_err()
+            || !self.seal_open_extents(dead_percent_min, dead_bytes_min)
+        {
+            return;
+        }
+        let Some(sync) = &mut self.durability else { return };
+        sync.is_sync_marker_current = false;
+        if !self.fits_open_extent(MARKER_ROOM_BYTES) {
+            self.open_next_extent(AppendTarget::Appended, MARKER_ROOM_BYTES as u64);
+        }
+        self.append_sync_marker();
+    }
+
+    fn seal_open_extents(&mut self, dead_percent_min: u8, dead_bytes_min: u64) -> bool {
         if self.open_group.is_some() {
             return false;
         }
@@ -274,7 +299,9 @@ impl Log {
             }
             let extent = self.extents.get(cursor.extent);
             let dead = extent.used_bytes - extent.live_bytes;
-            if dead > 0 && dead * 100 >= extent.used_bytes * u64::from(dead_percent_min) {
+            if dead >= dead_bytes_min
+                && dead * 100 >= extent.used_bytes * u64::from(dead_percent_min)
+            {
                 self.seal_extent(target);
                 any = true;
             }

@@ -31,6 +31,16 @@ pub struct FileScrubCursor {
 }
 
 impl FileScrubCursor {
+    /// The cursor at the start of the extent with this index.
+    pub const fn at_extent(extent: u32) -> Self {
+        Self { extent, sequence: 0, next_offset: 0 }
+    }
+
+    /// The index of the current extent.
+    pub const fn extent(&self) -> u32 {
+        self.extent
+    }
+
     /// The sequence of the current extent, which distinguishes its uses.
     pub const fn sequence(&self) -> u64 {
         self.sequence

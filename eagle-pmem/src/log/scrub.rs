@@ -25,6 +25,18 @@ pub struct ScrubCursor {
     next_offset: u64,
 }
 
+impl ScrubCursor {
+    /// The cursor at the start of the extent with this index.
+    pub const fn at_extent(extent: u32) -> Self {
+        Self { extent, sequence: 0, next_offset: 0 }
+    }
+
+    /// The index of the current extent.
+    pub const fn extent(&self) -> u32 {
+        self.extent
+    }
+}
+
 /// The result of one step of a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubResult {

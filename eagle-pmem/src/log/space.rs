@@ -238,6 +238,8 @@ impl Log {
     /// compacted. A process may die while it moves their records into the last extent. The next
     /// process could then move nothing, and would reject all deletes.
     fn openable_by_deletes(&self, count: usize, reserve: usize) -> usize {
+        // An empty log has nothing to compact, and must not block deletes that span shards.
+        let reserve = reserve.min(self.extents.in_use());
         let openable = self.extents.openable_count().saturating_sub(reserve);
         let is_last = openable == count;
         openable
@@ -254,6 +256,7 @@ impl Log {
         extents_max: usize,
         reserve: usize,
     ) -> Result<(), LogFull> {
+        self.check_deferred_growth();
         let free = extents_max.saturating_sub(self.extents.in_use());
         // Space that is held for others need not be adjacent to it.
         let run = if bytes > self.extents.payload_bytes() {

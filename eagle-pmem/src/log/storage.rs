@@ -28,7 +28,7 @@ use crate::layout::{
     meta,
 };
 use crate::offset::{LogPosition, PoolOffset};
-use crate::pool::PoolFile;
+use crate::pool::{AMPLE_FREE_BYTES, PoolFile, UNUSED_FILE_BYTES};
 use crate::record::{RecordKind, RecordLayout, RecordParts};
 use crate::stage::Stage;
 use crate::sync::{SyncPoint, SyncTicket};
@@ -59,6 +59,11 @@ impl Log {
     /// The stage, if there is one.
     pub fn stage(&self) -> Option<&Stage> {
         self.stage.as_ref()
+    }
+
+    /// The same, mutably.
+    pub fn stage_mut(&mut self) -> Option<&mut Stage> {
+        self.stage.as_mut()
     }
 
     /// Limits the stage's memory to about `bytes`.
@@ -174,7 +179,35 @@ impl Log {
         // Nothing is overwritten until the recovered data is durably distinguished from the dropped
         // data.
         let may_fill = self.extents.hole_count() == 0 || self.is_recovered();
-        if may_fill { self.extents.next_growth() } else { None }
+        if may_fill && !self.defers_growth() { self.extents.next_growth() } else { None }
+    }
+
+    /// Whether the file is still new and empty. It has nothing to delete, so it needs no reserve.
+    fn defers_growth(&self) -> bool {
+        self.extents.in_use() == 0
+            && self.extents.len() as u64 <= UNUSED_FILE_BYTES.div_ceil(self.extents.extent_bytes())
+            && self.file.is_some()
+            && !self.domain.is_dax()
+            && !self.is_disk_low()
+    }
+
+    /// Lets a new file get its reserve for deletes while a filling disk still has space for those
+    /// of all pools. Call it periodically.
+    pub fn poll_deferred_growth(&mut self) {
+        self.end_deferral_below(AMPLE_FREE_BYTES);
+    }
+
+    /// Before the first record of a new file: if the disk has filled up since the last poll,
+    /// writers get no extent until that reserve is allocated.
+    pub(super) fn check_deferred_growth(&mut self) {
+        self.end_deferral_below(GROWTH_BYTES_MAX);
+    }
+
+    fn end_deferral_below(&mut self, free_bytes: u64) {
+        let lacks_space = |file: &PoolFile| file.lacks_space(free_bytes);
+        if self.defers_growth() && self.file.as_ref().is_some_and(lacks_space) {
+            self.extents.set_low_on_space(true);
+        }
     }
 
     /// The byte ranges to return to the file system, because more is free than will be needed soon.

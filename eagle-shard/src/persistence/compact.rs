@@ -23,12 +23,14 @@
 //!  plenty, core idle, on disk   DEAD_PERCENT_MAX_IDLE_ON_DISK cost-benefit by age
 //!  a quarter, or core idle      DEAD_PERCENT_MAX_EAGER        cost-benefit by age
 //!  and nothing appended lately  quiet_dead_percent_max        cost-benefit by age
+//!  and for seconds (`idle`)     a fifth, with open extents    greedy
 //!  a snapshot is written        the busy limit, per extent    one that the snapshot does not pin
 //!  a few extents                none (`free_space`: paid by bytes)  greedy
 //! ```
 //!
 //! Extents that are only on disk have other thresholds ([`crate::tiering::walker`]).
 
+mod idle;
 mod relocate;
 mod write_load;
 
@@ -163,6 +165,8 @@ pub(crate) struct LogCompactor {
     /// How long ago that was at the last slice.
     pause_ms: u64,
     write_load: WriteLoad,
+    /// The compaction of an idle log waits for a sync.
+    pub(crate) awaits_idle_sync: bool,
     /// Dead space, in extents, when the search for a victim last failed during a snapshot.
     dead_extents_at_last_search: Option<u64>,
 }

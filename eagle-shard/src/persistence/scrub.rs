@@ -9,6 +9,8 @@
 //! the file, the file is also compared with it: the shard names the next byte range, and the I/O
 //! layer supplies its contents at the same rate. With tiering, an extent that is only in the file
 //! is loaded, verified as a whole, and dropped again.
+//!
+//! After a pass, each part pauses for the period.
 
 use std::{collections::HashSet, ops::Range};
 
@@ -37,11 +39,24 @@ pub struct ScrubStats {
     pub file_bytes: u64,
 }
 
+/// What a restart needs to continue one part of the scrub.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubProgress {
+    /// When the last pass ended.
+    pub ended_at: UnixMs,
+    /// The index of the next extent.
+    pub extent: u32,
+}
+
 /// The scrubber's state.
 #[derive(Default)]
 pub(crate) struct LogScrubber {
     position: ScrubCursor,
     bytes_per_second: u64,
+    period_ms: u64,
+    /// When the last pass over memory ended, and the last one over the file.
+    ended_at: UnixMs,
+    file_ended_at: UnixMs,
     stats: ScrubStats,
     /// The remaining read allowance, in thousandths of a byte.
     credit: u64,
@@ -63,6 +78,29 @@ impl Shard {
         self.scrubber.bytes_per_second = bytes_per_second;
     }
 
+    /// Sets the pause between two passes, in milliseconds.
+    pub fn set_scrub_period(&mut self, period_ms: u64) {
+        self.scrubber.period_ms = period_ms;
+    }
+
+    /// The progress in memory, and in the file.
+    #[must_use]
+    pub fn scrub_progress(&self) -> [ScrubProgress; 2] {
+        let scrub = &self.scrubber;
+        [
+            ScrubProgress { ended_at: scrub.ended_at, extent: scrub.position.extent() },
+            ScrubProgress { ended_at: scrub.file_ended_at, extent: scrub.file_cursor.extent() },
+        ]
+    }
+
+    /// Continues from the [`Shard::scrub_progress`] of an earlier process.
+    pub fn resume_scrub(&mut self, [memory, file]: [ScrubProgress; 2]) {
+        let scrub = &mut self.scrubber;
+        (scrub.ended_at, scrub.file_ended_at) = (memory.ended_at, file.ended_at);
+        scrub.position = ScrubCursor::at_extent(memory.extent);
+        scrub.file_cursor = FileScrubCursor::at_extent(file.extent);
+    }
+
     /// The scrubber's counters.
     #[must_use]
     pub fn scrub_stats(&self) -> ScrubStats {
@@ -77,6 +115,9 @@ impl Shard {
     /// Does one short step of scrubbing. Returns whether another is due immediately.
     pub(crate) fn scrub_slice(&mut self, now: UnixMs) -> bool {
         let scrub = &mut self.scrubber;
+        if !scrub.is_due(scrub.ended_at, now) {
+            return false;
+        }
         let passed_ms = now.0.saturating_sub(scrub.last_slice_at.0).min(1000);
         scrub.last_slice_at = now;
         let earned = scrub.bytes_per_second.saturating_mul(passed_ms);
@@ -97,11 +138,18 @@ impl Shard {
             if done.is_pass_done { 0 } else { scrub.credit.saturating_sub(done.bytes * 1000) };
         scrub.stats.records += done.records;
         scrub.stats.bytes += done.bytes;
-        scrub.stats.passes += u64::from(done.is_pass_done);
+        if done.is_pass_done {
+            (scrub.stats.passes, scrub.ended_at) = (scrub.stats.passes + 1, now);
+        }
         if let Some((offset, sequence, error)) = done.damage {
             scrub.record_damage(offset.byte_offset(), sequence, || error.to_string());
         }
-        // Without tiering it is about to be loaded, and the next pass verifies it.
+        // Without tiering it is about to be loaded. The pass waits, unless the next one follows.
+        if let Some(id) = done.skipped_cold.filter(|_| !self.log.is_tiered() && scrub.period_ms > 0)
+        {
+            scrub.position = ScrubCursor::at_extent(id.raw());
+            return false;
+        }
         let cold_extent = done.skipped_cold.filter(|_| self.log.is_tiered());
         scrub.cold_extent = cold_extent.map(|id| (id, self.log.extent(id).sequence()));
         scrub.credit / 1000 >= SLICE_BYTES_MAX
@@ -128,12 +176,24 @@ impl Shard {
 
     /// The next range of the pool file to compare with memory: whole pages, up to `bytes_max`. The
     /// caller reads it past all caches and passes it to [`Shard::compare_file`]. `None` at the end
-    /// of a pass, or if there is nothing to compare.
-    pub fn next_scrub_range(&mut self, bytes_max: u64) -> Option<Range<u64>> {
+    /// of a pass, or if there is nothing to compare now.
+    pub fn next_scrub_range(&mut self, bytes_max: u64, now: UnixMs) -> Option<Range<u64>> {
+        let scrub = &self.scrubber;
+        // Extents that are still being loaded would be skipped for a whole period.
+        let is_loading =
+            |(id, _)| self.log.is_extent_cold(id) && !self.log.is_extent_unreadable(id);
+        let may_wait = scrub.period_ms > 0 && self.log.has_cold_data() && !self.log.is_tiered();
+        if !scrub.is_due(scrub.file_ended_at, now) || may_wait && self.log.extents().any(is_loading)
+        {
+            return None;
+        }
         let before = self.scrubber.file_cursor;
         let range = self.log.next_file_scrub_range(&mut self.scrubber.file_cursor, bytes_max);
         self.scrubber.stats.file_passes +=
             u64::from(range.is_none() && before != FileScrubCursor::default());
+        if range.is_none() {
+            self.scrubber.file_ended_at = now;
+        }
         range
     }
 
@@ -165,6 +225,11 @@ impl Shard {
 }
 
 impl LogScrubber {
+    /// A clock that was set back delays a pass by one more period at most.
+    fn is_due(&self, ended_at: UnixMs, now: UnixMs) -> bool {
+        now.0.abs_diff(ended_at.0) >= self.period_ms
+    }
+
     /// Counts corruption and queues its report, unless it is already known.
     pub(crate) fn record_damage(
         &mut self,

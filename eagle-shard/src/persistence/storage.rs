@@ -56,6 +56,12 @@ impl Shard {
         self.log.stage()
     }
 
+    /// The same, mutably.
+    #[inline]
+    pub fn stage_mut(&mut self) -> Option<&mut Stage> {
+        self.log.stage_mut()
+    }
+
     /// Whether the stage is so full that its contents must be written.
     #[must_use]
     pub fn should_drain_stage(&self) -> bool {
@@ -81,6 +87,7 @@ impl Shard {
 
     /// Starts a sync. It covers every commit reported by [`Shard::on_written`].
     pub fn begin_sync(&mut self) -> SyncTicket {
+        self.compactor.awaits_idle_sync = false;
         self.log.begin_sync()
     }
 
@@ -107,7 +114,9 @@ impl Shard {
     /// reclaim the memory of dead records.
     #[must_use]
     pub fn wants_sync_to_free_space(&self) -> bool {
-        self.log.wants_sync_to_free_space() || self.needs_sync_for_space()
+        self.log.wants_sync_to_free_space()
+            || self.needs_sync_for_space()
+            || self.compactor.awaits_idle_sync
     }
 
     /// Whether the log fills so fast that such a sync should not wait for its interval. Otherwise

@@ -283,6 +283,8 @@ impl SimNode {
     ) -> Self {
         let loads: Vec<bool> =
             shards.iter().map(|(shard, _)| shard.load_progress().is_some()).collect();
+        // The scrub runs beside every simulated workload, and must report nothing.
+        let config = Config { scrub_period_s: 0, ..config };
         let mut shared = SharedState::new(config, params.seed, STARTED_UNIX_MS, 0);
         shared.loading = LoadingProgress::begin(&loads, STARTED_UNIX_MS);
         shared.epochs = EpochTracker::new(params.cores.into());
@@ -470,7 +472,7 @@ impl SimNode {
         match io_kind {
             StorageOpKind::Write => self.files[core].fail_writes(&mut self.rng),
             StorageOpKind::Sync => self.files[core].fail_sync(),
-            StorageOpKind::Grow | StorageOpKind::Punch => {}
+            StorageOpKind::Grow | StorageOpKind::Punch | StorageOpKind::GrowStage => {}
         }
         self.report_io(core, io_kind, Err(code));
         true
@@ -652,6 +654,7 @@ impl SimNode {
                     }
                 }
                 StorageOp::Sync => self.files[core].end_sync(),
+                StorageOp::GrowStage(_) => unreachable!("a simulated stage has its full size"),
                 StorageOp::Grow(ranges) | StorageOp::Punch(ranges) => {
                     for range in ranges {
                         self.files[core].zero(&range);
@@ -703,7 +706,7 @@ impl SimNode {
                 self.syncs[core] += 1;
                 self.files[core].start_sync();
             }
-            StorageOp::Grow(_) | StorageOp::Punch(_) => {}
+            StorageOp::Grow(_) | StorageOp::Punch(_) | StorageOp::GrowStage(_) => {}
         }
         let due = self.random_due_turn();
         self.storage[core].push(PendingIo { action, due });
@@ -763,5 +766,6 @@ fn completion_kind(action: &StorageOp) -> StorageOpKind {
         StorageOp::Sync => StorageOpKind::Sync,
         StorageOp::Grow(_) => StorageOpKind::Grow,
         StorageOp::Punch(_) => StorageOpKind::Punch,
+        StorageOp::GrowStage(_) => StorageOpKind::GrowStage,
     }
 }

@@ -7,10 +7,10 @@ use eagle_node::config::Config;
 use eagle_resp::RespValue;
 use eagle_tests::{
     first_seeds,
-    process::ServerProcess,
+    process::{ServerProcess, eagledb_path},
     raw_client::RawClient,
     sim::{SimNode, SimParams},
-    wait::wait_until,
+    wait::{wait_for, wait_until},
 };
 
 #[test]
@@ -88,6 +88,8 @@ fn a_byte_that_changes_in_the_file_under_a_server_is_reported() {
         "1",
         "--scrub-mb-per-second",
         "400",
+        "--scrub-period",
+        "0",
     ]);
     let mut conn = RawClient::connect(node.address());
     let needle = b"a needle, which is nowhere else";
@@ -126,4 +128,41 @@ fn a_byte_that_changes_in_the_file_under_a_server_is_reported() {
     assert!(node.wait_for_log(&message), "{}", node.log());
     assert_eq!(node.log().matches(&message).count(), 1, "{}", node.log());
     assert_eq!(conn.call(&["GET", "needle"]), RespValue::Bulk(needle.to_vec()), "memory has it");
+}
+
+#[test]
+fn a_restart_continues_the_period_and_the_pass() {
+    // The saved progress is edited: the first shard's last pass has just ended, and the second's
+    // two days ago, with a new one in progress at the third extent. The rate is so high that the
+    // first shard would read all its data in the meantime.
+    let options = ["--pool", "file", "--shards", "2", "--scrub-mb-per-second", "400"];
+    let mut node = ServerProcess::eagledb(&options);
+    let (dir, path) = (node.dir_handle(), node.dir().join("eagle.scrub"));
+    let ended_after = |least_ms: u64| {
+        wait_for(|| {
+            let text = std::fs::read_to_string(&path).unwrap_or_default();
+            let ends: Vec<u64> = text.split_whitespace().step_by(2).flat_map(str::parse).collect();
+            if ends.len() == 4 && ends.iter().all(|ms| *ms > least_ms) {
+                Ok(ends)
+            } else {
+                Err(text)
+            }
+        })
+    };
+    let recent = ended_after(0)[0];
+    let (mut conn, value) = (RawClient::connect(node.address()), "v".repeat(7000));
+    conn.run_pipeline((0..1000).map(|key| format!("SET {key} {value}")));
+    conn.call(&["WAITAOF", "1", "0", "0"]);
+    assert_eq!(info(&mut conn, "eagle_scrub_bytes") + info(&mut conn, "eagle_scrub_file_bytes"), 0);
+    ServerProcess::kill_all([&mut node]);
+
+    let old = recent - 2 * 86_400_000;
+    std::fs::write(&path, format!("{recent} 0 {recent} 0\n{old} 2 {old} 2\n")).expect("a write");
+    let node = ServerProcess::start_in(&eagledb_path(), &dir, &options);
+    assert_eq!(ended_after(old)[..2], [recent; 2]);
+    let mut conn = RawClient::connect(node.address());
+    for name in ["eagle_scrub_bytes", "eagle_scrub_file_bytes"] {
+        let bytes = info(&mut conn, name);
+        assert!((1_000_000..3_000_000).contains(&bytes), "{name}: {bytes} of 3.5 MB a shard");
+    }
 }

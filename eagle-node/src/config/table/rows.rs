@@ -175,6 +175,10 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "MB a second that each shard checks for damage")
         .long("How many megabytes a second each shard verifies to detect damage, in memory and on \
                the disk. 0 turns this off."),
+    live("scrub-period", ValueFormat::Integer(0, I32), "86400",
+        ConfigField::U32(field!(scrub_period_s)), "seconds between two checks of all data")
+        .long("How many seconds a shard waits after it has verified all its data, until it begins \
+               again. A restart does not reset this. 0 verifies the data continuously."),
     fixed("io-backend", ValueFormat::Choice(IoBackendChoice::NAMES), "auto", ConfigField::IoBackend,
         "system interface for network and file I/O")
         .long("How the cores do network and file I/O. 'auto' uses io_uring if the system allows \

@@ -156,6 +156,7 @@ impl Core {
         self.metrics.stats.tick(now.mono_us);
         self.poll_hot_keys(now);
         self.engine.balance_evictions();
+        self.engine.publish_scrub_progress();
         self.publish_write_count();
         self.engine.refresh_replication_stream();
         self.engine.gate.replicas.request_heartbeat();
@@ -166,7 +167,8 @@ impl Core {
         self.wake_parked(WakeOn::NextTick, now);
         client_limit::refuse_overdue(self, now);
         let slots = self.sessions.all.connection_slots().len();
-        let sessions_to_scan = if self.is_cron_paused { 0 } else { slots.div_ceil(SWEEP_TICKS) };
+        let ticks = if self.idle.skips_ticks() { 1 } else { SWEEP_TICKS };
+        let sessions_to_scan = if self.is_cron_paused { 0 } else { slots.div_ceil(ticks) };
         for _ in 0..sessions_to_scan {
             self.sessions.sweep_cursor = (self.sessions.sweep_cursor + 1) % slots;
             if self.sessions.sweep_cursor == 0 {

@@ -301,6 +301,8 @@ struct RateSampler {
 
 impl RateSampler {
     const SAMPLES: usize = 16;
+    /// An idle core samples less often. Older samples would hide a load that has just begun.
+    const AGE_US_MAX: u64 = 2_000_000;
 
     fn sample(&mut self, mono_us: u64, counters: [u64; RATE_COUNT]) {
         self.samples[self.taken % Self::SAMPLES] = (mono_us, counters);
@@ -311,9 +313,11 @@ impl RateSampler {
         if self.taken < 2 {
             return [0.0; RATE_COUNT];
         }
-        let oldest = self.taken.saturating_sub(Self::SAMPLES);
-        let (from_us, from) = self.samples[oldest % Self::SAMPLES];
-        let (to_us, to) = self.samples[(self.taken - 1) % Self::SAMPLES];
+        let sample = |nth: usize| self.samples[nth % Self::SAMPLES];
+        let (to_us, to) = sample(self.taken - 1);
+        let mut earlier = (self.taken.saturating_sub(Self::SAMPLES)..self.taken - 1).map(sample);
+        let oldest = earlier.find(|(us, _)| us + Self::AGE_US_MAX >= to_us);
+        let (from_us, from) = oldest.unwrap_or_else(|| sample(self.taken - 2));
         let seconds = to_us.saturating_sub(from_us).max(1) as f64 / 1e6;
         std::array::from_fn(|i| to[i].saturating_sub(from[i]) as f64 / seconds)
     }

@@ -126,6 +126,14 @@ impl PeerOutbox {
         }
     }
 
+    /// Frees the buffers that are kept for reuse.
+    pub(crate) fn release_buffers(&mut self) {
+        self.spare.clear();
+        if self.growing.is_empty() && self.growing.part_times.is_empty() {
+            *self.growing = PeerMessage::default();
+        }
+    }
+
     fn take_spare(&mut self) -> Box<PeerMessage> {
         self.spare.pop().unwrap_or_default()
     }

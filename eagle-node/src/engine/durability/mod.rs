@@ -31,6 +31,8 @@ pub enum StorageOp {
     Grow(Vec<Range<u64>>),
     /// Punch holes for these ranges. None is in use.
     Punch(Vec<Range<u64>>),
+    /// Allocate this range at the end of the stage's file.
+    GrowStage(Range<u64>),
 }
 
 /// An operation on a checkpoint file: a copy of the shard's index, which shortens recovery. At most
@@ -65,6 +67,8 @@ pub enum StorageOpKind {
     Grow,
     /// A hole punch.
     Punch,
+    /// A growth of the stage.
+    GrowStage,
 }
 
 /// The file operations that an engine requests.

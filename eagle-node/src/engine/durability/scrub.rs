@@ -23,7 +23,7 @@ use crate::{
 const READ_BYTES_MAX: u64 = 256 << 10;
 /// The maximum lag that the scrubber catches up on, in microseconds.
 const LAG_US_MAX: u64 = 200_000;
-/// The pause between two passes, in microseconds.
+/// How often a core checks whether the next pass is due, in microseconds.
 const PASS_INTERVAL_US: u64 = 1_000_000;
 
 /// The scrubber state of a core.
@@ -49,7 +49,7 @@ impl ShardEngine {
         if !may_start || self.recovery != RecoveryPhase::Open || self.draining {
             return;
         }
-        let Some(range) = self.shard.next_scrub_range(READ_BYTES_MAX) else {
+        let Some(range) = self.shard.next_scrub_range(READ_BYTES_MAX, now.unix) else {
             state.next_read_us = now.mono_us + PASS_INTERVAL_US;
             return;
         };
@@ -58,6 +58,14 @@ impl ShardEngine {
             state.next_read_us.max(now.mono_us.saturating_sub(LAG_US_MAX)) + budget_us;
         state.reading = Some(range.clone());
         actions.scrub_reads.push(range);
+    }
+
+    /// Publishes the progress, which another thread saves for the next start.
+    pub(crate) fn publish_scrub_progress(&self) {
+        let published = self.shared.scrub_progress.get(self.id.index());
+        if let Some(mut progress) = published.and_then(|progress| progress.try_lock().ok()) {
+            *progress = self.shard.scrub_progress();
+        }
     }
 
     /// Handles the completion of the read in flight.

@@ -40,7 +40,7 @@
 
 use std::ops::Range;
 
-use eagle_pmem::{LogPosition, SyncTicket};
+use eagle_pmem::{LogPosition, Stage, SyncTicket};
 
 use crate::{
     config::SyncMode,
@@ -58,7 +58,7 @@ use crate::{
     shared::heartbeat::ServiceFault,
 };
 
-/// The interval between syncs that no client waits for. Together with the tick interval of an idle
+/// The interval between syncs that no client waits for. Together with the tick interval of a
 /// core, this makes one second.
 const SYNC_EVERY_US: u64 = 900_000;
 /// The interval between syncs that are only needed to reuse log space.
@@ -80,6 +80,7 @@ pub(crate) struct StorageOperations {
     writing: Option<InFlightWrite>,
     syncing: Option<InFlightSync>,
     is_growing: bool,
+    is_growing_stage: bool,
     is_punching: bool,
     punching_bytes: u64,
     /// Whether a reply of the next commit waits only for the write.
@@ -206,7 +207,11 @@ impl StorageOperations {
 
     /// Whether no operation is in flight.
     fn is_idle(&self) -> bool {
-        self.writing.is_none() && self.syncing.is_none() && !self.is_growing && !self.is_punching
+        self.writing.is_none()
+            && self.syncing.is_none()
+            && !self.is_growing
+            && !self.is_growing_stage
+            && !self.is_punching
     }
 }
 
@@ -439,7 +444,7 @@ impl ShardEngine {
         }
     }
 
-    /// Grows the pool file ahead of demand, and returns unused space to the file system.
+    /// Grows the pool and the stage ahead of demand, and returns unused space to the file system.
     fn resize_file(&mut self, now: TurnTime, actions: &mut StorageActions) {
         let storage = &mut self.storage;
         if !storage.is_growing
@@ -448,6 +453,12 @@ impl ShardEngine {
         {
             storage.is_growing = true;
             actions.pool.push(StorageOp::Grow(ranges));
+        }
+        if !storage.is_growing_stage
+            && let Some(range) = self.shard.stage_mut().and_then(Stage::next_growth)
+        {
+            storage.is_growing_stage = true;
+            actions.pool.push(StorageOp::GrowStage(range));
         }
         if !storage.is_punching
             && !self.draining
@@ -477,6 +488,10 @@ impl ShardEngine {
                 self.start_serving_if_durable(now.unix.0);
             }
             StorageOpKind::Punch => self.on_punch_done(result),
+            StorageOpKind::GrowStage => {
+                self.storage.is_growing_stage = false;
+                self.shard.stage_mut().expect("it has grown").finish_growth(result.is_ok());
+            }
         }
         Ok(())
     }

@@ -19,8 +19,9 @@ use std::{thread, time::Duration};
 
 use super::{CoreLoop, PEER_QUEUE_FULL_SLEEP, TICK_US};
 use crate::{
-    core::hold,
+    core::{hold, idle},
     origin::TurnTime,
+    os::allocator,
     runtime::{lending::CoreLoan, ring::Ring, storage::PoolIo},
     shared::holds::CoreSet,
 };
@@ -70,6 +71,7 @@ impl SpinPolicy {
 impl CoreLoop {
     /// Submits the turn's operations, and waits if there is nothing left to do.
     pub(super) fn wait_for_work(&mut self, now: TurnTime, worked: bool) {
+        let may_skip_ticks = std::mem::take(&mut self.may_skip_ticks);
         let wanted = hold::wanted_cores(&self.core);
         if !wanted.is_empty() {
             return self.acquire_cores(wanted);
@@ -93,13 +95,27 @@ impl CoreLoop {
                 self.load.idle_spin_us += ended_us.saturating_sub(now.mono_us);
             }
         } else {
-            let until_us = self
-                .core
-                .next_deadline_us()
-                .map_or(self.next_tick_us, |due_us| due_us.min(self.next_tick_us));
+            let skipped_us = if may_skip_ticks { idle::IDLE_TICK_US - TICK_US } else { 0 };
+            let tick_us = self.next_tick_us + skipped_us;
+            let until_us = self.core.next_deadline_us().map_or(tick_us, |us| us.min(tick_us));
             // Some virtual machines' monotonic clocks step back.
-            let sleep_us = until_us.saturating_sub(now.mono_us).min(TICK_US);
+            let sleep_us = until_us.saturating_sub(now.mono_us).min(TICK_US + skipped_us);
+            self.mesh.set_idle(may_skip_ticks);
             self.sleep(Duration::from_micros(sleep_us));
+        }
+    }
+
+    /// After a tick, applies what [`idle::update`] decides.
+    pub(super) fn update_idleness(&mut self, now: TurnTime) {
+        let work_us = if self.has_new_work { now.mono_us } else { self.spin_policy.last_work_us };
+        let decision = idle::update(&mut self.core, work_us, self.next_tick_us, now);
+        self.may_skip_ticks = decision.may_skip_ticks;
+        if decision.wakes_all_cores {
+            self.mesh.waker().wake_all();
+        }
+        if decision.releases_buffers {
+            self.ring.release_input_memory();
+            allocator::trim_own_heap();
         }
     }
 

@@ -27,6 +27,15 @@ impl InputMemory {
         unsafe { self.0.start.add(usize::from(buffer) * INPUT_BUFFER_STRIDE).as_ptr() }
     }
 
+    /// Returns the pages to the system, if `unused` has all buffers. The kernel must not be able to
+    /// receive into those.
+    pub(super) fn release_if_unused(&mut self, unused: &[u16]) {
+        if unused.len() == usize::from(INPUT_BUFFER_COUNT) {
+            // SAFETY: the range is this mapping, and no reference into it exists.
+            unsafe { libc::madvise(self.0.start.as_ptr().cast(), self.0.len, libc::MADV_DONTNEED) };
+        }
+    }
+
     pub(super) fn bytes(&mut self, input: &InputChunk) -> &mut [u8] {
         assert!(input.len <= INPUT_BUFFER_BYTES, "a chunk fits into its buffer");
         // SAFETY: the assertion keeps this within the buffer. Nothing is received into that as long

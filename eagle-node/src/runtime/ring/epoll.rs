@@ -155,6 +155,10 @@ impl EpollBackend {
         self.sockets.return_buffer(buffer);
     }
 
+    pub(super) fn release_input_memory(&mut self) {
+        self.sockets.release_input_memory();
+    }
+
     pub(super) fn submit(&mut self) {
         self.wait(Duration::ZERO);
     }

@@ -21,6 +21,7 @@ on_both_backends!(
     one_receive_brings_all_input_and_its_end,
     without_buffers_a_receive_ends_and_loses_nothing,
     a_stopped_receive_delivers_what_came_and_ends,
+    releasing_the_input_memory_loses_no_input,
     an_armed_wakeup_completes_once,
     all_operations_end_when_they_are_cancelled,
     a_send_waits_for_space_while_input_arrives,
@@ -67,6 +68,33 @@ fn one_receive_brings_all_input_and_its_end(backend: IoBackend) {
     let RingCompletion::Receive { result: Ok(0), input: None, more: false, .. } = end else {
         panic!("{end:?}")
     };
+}
+
+fn releasing_the_input_memory_loses_no_input(backend: IoBackend) {
+    // Input arrives before the release, while it is queued, and after it was submitted.
+    let mut ring = Ring::new(backend).expect("a ring");
+    let (local, mut peer) = UnixStream::pair().expect("a pair");
+    ring.receive(CONN, local.as_fd());
+    for round in 1..=u8::MAX {
+        for step in 0..3 {
+            if step == round % 3 {
+                peer.write_all(&[round]).expect("room");
+            }
+            if step == 0 { ring.release_input_memory() } else { ring.submit() }
+        }
+        let input = loop {
+            match await_next(&mut ring) {
+                RingCompletion::Receive { input: Some(input), .. } => break input,
+                RingCompletion::Receive { result: Err(libc::ENOBUFS), .. } => {
+                    ring.receive(CONN, local.as_fd());
+                }
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(ring.next(), None);
+        assert_eq!(ring.input_bytes(&input), [round]);
+        ring.return_buffer(input);
+    }
 }
 
 fn without_buffers_a_receive_ends_and_loses_nothing(backend: IoBackend) {

@@ -21,7 +21,9 @@
 
 use std::{
     collections::VecDeque,
-    io, ptr,
+    io::{self, Write},
+    os::{fd::AsRawFd, unix::net::UnixStream},
+    ptr,
     sync::atomic::{AtomicU16, Ordering},
     time::Duration,
 };
@@ -37,9 +39,11 @@ use super::{
 };
 
 /// The size of the submission queue. More operations in one turn cost an extra system call.
-pub(super) const SQ_ENTRIES: u32 = 2048;
+pub(super) const SQ_ENTRIES: u32 = 512;
 /// The size of the completion queue. Any overflow waits in the kernel.
 const CQ_ENTRIES: u32 = 8192;
+/// The memory of the input buffers is worth releasing after this many uses.
+const RELEASE_AFTER_USES: u64 = 16;
 /// The ID of the only buffer group.
 const BUFFER_GROUP: u16 = 0;
 /// The locked memory of one ring and its queues, measured on Linux 6.18 and rounded up.
@@ -59,6 +63,7 @@ const SEND: u64 = 3;
 const WAKEUP: u64 = 4;
 const CANCEL: u64 = 5;
 const STORAGE: u64 = 6;
+const RECLAIM: u64 = 7;
 const KIND_SHIFT: u32 = 56;
 const GENERATION_SHIFT: u32 = 32;
 
@@ -100,6 +105,7 @@ pub(super) struct UringBackend {
     /// Declared before the memory that its operations use, so that it is dropped first.
     ring: IoUring,
     buffers: ProvidedBuffers,
+    reclaim: Option<BufferReclaim>,
     wakeup_count: Box<u64>,
     /// The duration of the last sleep with each operation number.
     delays: Vec<(u32, Box<types::Timespec>)>,
@@ -117,6 +123,7 @@ impl UringBackend {
         Ok(Self {
             ring,
             buffers,
+            reclaim: None,
             wakeup_count: Box::new(0),
             delays: Vec::new(),
             overflow: VecDeque::new(),
@@ -218,7 +225,9 @@ impl UringBackend {
         loop {
             *batch = batch.checked_sub(1)?;
             let entry = self.ring.completion().next()?;
-            if let Some(completion) = decode_completion(&entry) {
+            if entry.user_data() >> KIND_SHIFT == RECLAIM {
+                self.on_reclaimed(cqueue::buffer_select(entry.flags()));
+            } else if let Some(completion) = decode_completion(&entry) {
                 return Some(completion);
             }
         }
@@ -229,7 +238,38 @@ impl UringBackend {
     }
 
     pub(super) fn return_buffer(&mut self, buffer: u16) {
+        self.buffers.uses += 1;
         self.buffers.put(buffer);
+    }
+
+    /// The kernel may fill a provided buffer at any moment. So this first takes all of them back,
+    /// by receiving one byte into each.
+    pub(super) fn release_input_memory(&mut self) {
+        if self.buffers.uses < RELEASE_AFTER_USES || self.reclaim.is_some() {
+            return;
+        }
+        let Ok((socket, mut sender)) = UnixStream::pair() else { return };
+        if sender.write_all(&[0; INPUT_BUFFER_COUNT as usize]).is_err() {
+            return;
+        }
+        let receive = opcode::Recv::new(Fd(socket.as_raw_fd()), ptr::null_mut(), 1);
+        let entry = receive.buf_group(BUFFER_GROUP).build().flags(squeue::Flags::BUFFER_SELECT);
+        (0..INPUT_BUFFER_COUNT)
+            .for_each(|_| self.push(entry.clone().user_data(user_data(RECLAIM, 0))));
+        self.buffers.uses = 0;
+        self.reclaim =
+            Some(BufferReclaim { _socket: socket, pending: INPUT_BUFFER_COUNT, taken: Vec::new() });
+    }
+
+    #[cold]
+    fn on_reclaimed(&mut self, buffer: Option<u16>) {
+        let reclaim = self.reclaim.as_mut().expect("its receives are in flight");
+        reclaim.pending -= 1;
+        reclaim.taken.extend(buffer);
+        if let Some(reclaim) = self.reclaim.take_if(|reclaim| reclaim.pending == 0) {
+            self.buffers.memory.release_if_unused(&reclaim.taken);
+            reclaim.taken.into_iter().for_each(|buffer| self.buffers.put(buffer));
+        }
     }
 
     /// Submits queued operations and lets the kernel run its task work, without waiting. Makes no
@@ -378,12 +418,21 @@ fn decode_completion(entry: &cqueue::Entry) -> Option<RingCompletion> {
     })
 }
 
+/// The receives that take the input buffers back from the kernel.
+struct BufferReclaim {
+    _socket: UnixStream,
+    pending: u16,
+    taken: Vec<u16>,
+}
+
 /// The input buffers, and the ring that provides them to the kernel.
 struct ProvidedBuffers {
     /// The ring's entries. The kernel takes them from the head, and `put` adds them at the tail.
     entries: AnonMapping,
     memory: InputMemory,
     tail: u16,
+    /// How many were returned since their memory was released.
+    uses: u64,
 }
 
 impl ProvidedBuffers {
@@ -401,7 +450,7 @@ impl ProvidedBuffers {
                 0,
             )?;
         };
-        let mut buffers = Self { entries, memory, tail: 0 };
+        let mut buffers = Self { entries, memory, tail: 0, uses: 0 };
         (0..INPUT_BUFFER_COUNT).for_each(|buffer| buffers.put(buffer));
         Ok(buffers)
     }

@@ -3,6 +3,7 @@
 
 mod boot_id;
 mod fallbacks;
+mod idle;
 mod memory;
 mod read_only;
 mod shared_host;

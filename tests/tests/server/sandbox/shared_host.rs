@@ -82,6 +82,11 @@ fn data_files_are_private() {
             fs::metadata(server.dir().join(name)).expect("a file").permissions().mode() & 0o777
         });
         assert_eq!(modes, [data_mode, data_mode, socket_mode], "umask {umask}");
+        let snapshot = server.dir().join("snapshots/dump.rdb");
+        fs::set_permissions(&snapshot, fs::Permissions::from_mode(0o644)).expect("its mode");
+        RawClient::connect(server.address()).call(&["SAVE"]);
+        let mode = fs::metadata(snapshot).expect("a file").permissions().mode();
+        assert_eq!(mode & 0o777, 0o644, "a snapshot keeps the mode of the one that it replaces");
     }
 }
 

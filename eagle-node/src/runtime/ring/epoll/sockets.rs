@@ -78,6 +78,10 @@ impl SocketTable {
         self.memory.bytes(input)
     }
 
+    pub(super) fn release_input_memory(&mut self) {
+        self.memory.release_if_unused(&self.free_buffers);
+    }
+
     pub(super) fn return_buffer(&mut self, buffer: u16) {
         self.free_buffers.push(buffer);
     }

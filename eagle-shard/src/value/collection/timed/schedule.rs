@@ -69,6 +69,12 @@ impl FieldExpirySchedule {
         Some((db, key))
     }
 
+    /// Whether any hash is due by this time.
+    pub(crate) fn has_due(&self, by: UnixMs) -> bool {
+        let mut firsts = self.databases.values().filter_map(|db| db.by_time.first_key_value());
+        firsts.any(|(&(time, _), _)| time <= by)
+    }
+
     /// The hashes of each database, in an order that is random with respect to their times.
     pub(super) fn by_database(
         &self,

@@ -1,0 +1,49 @@
+//! Compaction of a small log in a pause of the writes.
+//!
+//! The usual bounds ignore the last few extents (the log's units of allocation), and the open ones.
+//! That is megabytes for each shard, and in a small database more than the data.
+
+use eagle_pmem::CompactionPolicy;
+
+use super::ReclaimUrgency;
+use crate::shard::Shard;
+
+/// The time without appends after which it begins, in milliseconds.
+const PAUSE_MS: u64 = 2000;
+/// The percentage of dead bytes in the log, and in an extent, from which it is compacted.
+const DEAD_PERCENT: u8 = 20;
+/// Less dead space than an extent divided by this is not worth any write.
+const EXTENT_DIVISOR: u64 = 16;
+
+impl Shard {
+    /// Does a slice of about `records` records, if that is due. Returns the budget used.
+    pub(crate) fn compact_idle_log(&mut self, records: usize) -> usize {
+        let usage = self.log.usage();
+        let dead = usage.bytes_used - usage.bytes_live;
+        let dead_min = self.config.extent_size as u64 / EXTENT_DIVISOR;
+        // Cold data, snapshots and a lack of space have their own rules.
+        if self.compactor.pause_ms < PAUSE_MS
+            || dead < dead_min.max(usage.bytes_used * u64::from(DEAD_PERCENT) / 100)
+            || self.log.has_cold_data()
+            || self.log.compaction_skips_pinned()
+            || self.log.has_held_space()
+            || self.compactor.is_needed()
+            || !self.lazy_free.is_empty()
+        {
+            return 0;
+        }
+        if !self.compactor.is_compacting() {
+            if !self.affords_quiet_bound() {
+                return 0;
+            }
+            self.log.seal_for_pause(DEAD_PERCENT, dead_min);
+            let victim = self.log.pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT);
+            let Some(victim) = victim else {
+                self.compactor.awaits_idle_sync = self.log.synced_position() < self.log.position();
+                return 0;
+            };
+            self.start_walk(victim);
+        }
+        self.reclaim(records, ReclaimUrgency::Background).map_or(0, |_| records)
+    }
+}
