@@ -3,8 +3,8 @@
 //! ```text
 //!  0       8         16           24        32      34       36     37     38   40          48        64           72     80         88    4092       4096
 //!  ├───────┼─────────┼────────────┼─────────┼───────┼────────┼──────┼──────┼────┼───────────┼─────────┼────────────┼──────┼──────────┼┄┄┄┄┄┼──────────┤
-//!  │ magic │ version │ generation │ pool id │ shard │ shards │ slot │extent│ 0  │ hash seed │ boot id │ checkpoint │stable│ patterns │  0  │ checksum │
-//!  │       │ 4, zeros│            │         │       │        │ map  │shift │    │           │         │            │epoch │          │     │          │
+//!  │ magic │ version │ generation │ pool id │ shard │ shards │ slot │extent│ 0  │ hash seed │ boot id │    set     │stable│ patterns │  0  │ checksum │
+//!  │       │ 4, zeros│            │         │       │        │ map  │shift │    │           │         │  version   │epoch │          │     │          │
 //!  └───────┴─────────┴────────────┴─────────┴───────┴────────┴──────┴──────┴────┴───────────┴─────────┴────────────┴──────┴──────────┴┄┄┄┄┄┴──────────┘
 //! ```
 //!
@@ -48,8 +48,8 @@ mod field {
     pub(super) const EXTENT_SHIFT: usize = SLOT_MAP + 1;
     pub(super) const HASH_SEED: usize = EXTENT_SHIFT + 1 + 2;
     pub(super) const BOOT_ID: usize = HASH_SEED + 8;
-    pub(super) const CHECKPOINT: usize = BOOT_ID + 16;
-    pub(super) const STABLE_EPOCH: usize = CHECKPOINT + 8;
+    pub(super) const SET_VERSION: usize = BOOT_ID + 16;
+    pub(super) const STABLE_EPOCH: usize = SET_VERSION + 8;
     pub(super) const COLOCATION_PATTERNS_ID: usize = STABLE_EPOCH + 8;
     pub(super) const ZEROS: usize = COLOCATION_PATTERNS_ID + 8;
     pub(super) const CHECKSUM: usize = super::SUPERBLOCK_BYTES - 4;
@@ -109,8 +109,10 @@ pub struct Superblock {
     /// The kernel's boot ID when the pool was last opened. If it is unchanged, all writes are
     /// present, synced or not.
     pub boot_id: [u8; 16],
-    /// No longer used, always 0. Checkpoints are files of their own.
-    pub checkpoint: u64,
+    /// A counter that the pools of a node raise together: none gets `n + 1` before all have `n`
+    /// durably. So pools that differ by more than one were copied at different times. Older
+    /// programs leave it unchanged.
+    pub set_version: u64,
     /// Each transaction has an *epoch*, a number that increases periodically. Those of lower epochs
     /// are durable on all shards of the node; 0 if there was none.
     pub stable_epoch: u64,
@@ -180,7 +182,7 @@ impl Superblock {
         put(field::EXTENT_SHIFT, &[self.extent_bytes.trailing_zeros() as u8]);
         put(field::HASH_SEED, &self.hash_seed.to_le_bytes());
         put(field::BOOT_ID, &self.boot_id);
-        put(field::CHECKPOINT, &self.checkpoint.to_le_bytes());
+        put(field::SET_VERSION, &self.set_version.to_le_bytes());
         put(field::STABLE_EPOCH, &self.stable_epoch.to_le_bytes());
         put(field::COLOCATION_PATTERNS_ID, &self.colocation_patterns_id.to_le_bytes());
         let checksum = crc32fast::hash(&bytes[..field::CHECKSUM]);
@@ -241,8 +243,8 @@ impl Superblock {
             slot_map,
             extent_bytes,
             hash_seed: number(field::HASH_SEED, 8),
-            boot_id: bytes[field::BOOT_ID..field::CHECKPOINT].try_into().expect("16 bytes"),
-            checkpoint: number(field::CHECKPOINT, 8),
+            boot_id: bytes[field::BOOT_ID..field::SET_VERSION].try_into().expect("16 bytes"),
+            set_version: number(field::SET_VERSION, 8),
             stable_epoch: number(field::STABLE_EPOCH, 8),
             colocation_patterns_id: number(field::COLOCATION_PATTERNS_ID, 8),
         })
@@ -285,7 +287,7 @@ impl Superblock {
             extent_bytes: 64 << 10,
             hash_seed: 6,
             boot_id: [7; 16],
-            checkpoint: 0,
+            set_version: 0,
             stable_epoch: 0,
             colocation_patterns_id: 0,
         }
@@ -307,7 +309,7 @@ mod tests {
             extent_bytes: 8 << 20,
             hash_seed: 99,
             boot_id: *b"0123456789abcdef",
-            checkpoint: 1 << 30,
+            set_version: 1 << 30,
             stable_epoch: 77,
             colocation_patterns_id: 1 << 40,
         }
@@ -351,7 +353,7 @@ mod tests {
     fn the_newer_valid_copy_is_used() {
         // Generations are written alternately. If a copy is torn, the previous one is still valid.
         let old = superblock();
-        let new = Superblock { generation: 7, checkpoint: 0, ..old };
+        let new = Superblock { generation: 7, set_version: 0, ..old };
         assert_ne!(old.copy_offset(), new.copy_offset());
         let both = copies([old, new]);
         assert_eq!(Superblock::newest(&both), Ok(new));

@@ -333,7 +333,7 @@ impl PoolSet {
             version,
             pool_id: params.pool_id,
             boot_id,
-            checkpoint: 0,
+            set_version: 0,
             stable_epoch: 0,
             slot_map,
             colocation_patterns_id: params.colocation_digest,
@@ -456,7 +456,7 @@ impl PoolSet {
                 extent_bytes: params.extent_bytes,
                 hash_seed: params.hash_seed,
                 boot_id,
-                checkpoint: 0,
+                set_version: 0,
                 stable_epoch: 0,
                 colocation_patterns_id: params.colocation_digest,
             };

@@ -5,9 +5,9 @@
 //! start, in two copies. A *commit* closes the changes since the previous one as a batch, to be
 //! persisted. The log's *position* is a byte counter that every change increases.
 //!
-//! Two fields change: the format version, and the *stable epoch*. Each transaction has an *epoch*,
-//! a number that increases periodically. Those below the stable epoch are durable on all shards, so
-//! recovery never rolls them back.
+//! Three fields change: the format version, [`Superblock::set_version`], and the *stable epoch*.
+//! Each transaction has an *epoch*, a number that increases periodically. Those below the stable
+//! epoch are durable on all shards, so recovery never rolls them back.
 //!
 //! ```text
 //!  first record of a newer version ─▶ one copy gets that version, in the same commit
@@ -41,6 +41,9 @@ pub(super) struct SuperblockState {
     version_wanted: u32,
     /// The version of the copy that was synced last.
     version_synced: u32,
+    /// The set version that this process has synced, and the desired one.
+    set_version: u64,
+    set_version_wanted: u64,
 }
 
 impl SuperblockState {
@@ -53,12 +56,17 @@ impl SuperblockState {
             version: superblock.version,
             version_wanted: superblock.version,
             version_synced: superblock.version,
+            // What a killed process has written may not be durable.
+            set_version: 0,
+            set_version_wanted: 0,
         }
     }
 
     /// Whether another copy must be written.
     fn is_copy_due(&self) -> bool {
-        self.stable_epoch != self.stable_epoch_wanted || self.version != self.version_wanted
+        self.stable_epoch != self.stable_epoch_wanted
+            || self.version != self.version_wanted
+            || self.set_version < self.set_version_wanted
     }
 }
 
@@ -78,6 +86,19 @@ impl Log {
     /// The durably recorded epoch below which transactions are durable on all shards.
     pub fn recorded_stable_epoch(&self) -> u64 {
         self.superblock_state.as_ref().map_or(0, |state| state.stable_epoch)
+    }
+
+    /// Raises [`Superblock::set_version`] to at least this, with the next commit.
+    pub fn raise_set_version(&mut self, set_version: u64) {
+        if let Some(state) = &mut self.superblock_state {
+            state.set_version_wanted = state.set_version_wanted.max(set_version);
+            self.update_superblock();
+        }
+    }
+
+    /// The set version that is known to be durable. 0 until this process has synced a superblock.
+    pub fn synced_set_version(&self) -> u64 {
+        self.superblock_state.as_ref().map_or(0, |state| state.set_version)
     }
 
     /// Declares that the pool now has records that need at least this format version.
@@ -132,6 +153,7 @@ impl Log {
             }
             state.unsynced_copy_position = None;
             state.stable_epoch = state.superblock.stable_epoch;
+            state.set_version = state.superblock.set_version;
             // The other copy may still have the old version.
             if std::mem::replace(&mut state.version_synced, state.superblock.version)
                 == state.superblock.version
@@ -148,6 +170,7 @@ impl Log {
             generation: state.superblock.generation + 1,
             stable_epoch: state.stable_epoch_wanted,
             version: state.version_wanted,
+            set_version: state.set_version_wanted.max(state.superblock.set_version),
             ..state.superblock
         };
         state.superblock = superblock;

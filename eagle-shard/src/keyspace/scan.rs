@@ -79,24 +79,28 @@ impl Shard {
         ValueFetcher::for_command(&self.log).records(entries.map(|(_, entry)| offset_of(entry)));
     }
 
-    /// Like [`Shard::scan`], with the memory usage of each key. It skips keys that are on disk.
+    /// Like [`Shard::scan`], with the memory usage of each key, and whether it expires. It skips
+    /// keys that are on disk. Also returns the number of keys visited, including skipped ones.
     pub fn scan_sizes(
         &self,
         db: DbId,
         cursor: DashCursor,
         now: UnixMs,
-        mut emit: impl FnMut(&[u8], &'static str, usize),
-    ) -> DashCursor {
+        mut emit: impl FnMut(&[u8], &'static str, usize, bool),
+    ) -> (DashCursor, usize) {
         let key_index = &self.databases[usize::from(db.0)].key_index;
-        key_index.scan(cursor, |entry, pos| {
+        let mut visited = 0;
+        let next = key_index.scan(cursor, |entry, pos| {
+            visited += 1;
             if !self.is_entry_in_memory(entry) {
                 return;
             }
             let bytes = || self.memory_usage(FoundKey::new(&self.log, pos, entry));
             self.emit_unexpired(entry, now, &mut |key: &[u8], type_name| {
-                emit(key, type_name, bytes());
+                emit(key, type_name, bytes(), entry.has_expiry());
             });
-        })
+        });
+        (next, visited)
     }
 
     /// Continues a scan of one slot: passes the keys of one bucket, with their types, to `emit`.

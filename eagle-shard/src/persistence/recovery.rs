@@ -261,6 +261,17 @@ impl Shard {
         self.log.set_all_shards_durable_epoch(epoch);
     }
 
+    /// Raises the pool's [`eagle_pmem::Superblock::set_version`] to at least this.
+    pub fn raise_set_version(&mut self, set_version: u64) {
+        self.log.raise_set_version(set_version);
+    }
+
+    /// The set version that is known to be durable.
+    #[must_use]
+    pub fn synced_set_version(&self) -> u64 {
+        self.log.synced_set_version()
+    }
+
     /// Whether there are transactions that are not known to be stable.
     #[must_use]
     pub fn has_unstable_transactions(&self) -> bool {

@@ -22,7 +22,7 @@ pub(super) fn superblocks(config: &ShardConfig) -> Vec<u8> {
         extent_bytes: config.extent_size,
         hash_seed: config.seed,
         boot_id: [1; 16],
-        checkpoint: 0,
+        set_version: 0,
         stable_epoch: 0,
         colocation_patterns_id: 0,
     };

@@ -41,7 +41,7 @@ fn superblock() -> Superblock {
         extent_bytes: EXTENT as usize,
         hash_seed: 7,
         boot_id: [9; 16],
-        checkpoint: 0,
+        set_version: 0,
         stable_epoch: 0,
         colocation_patterns_id: 0,
     }

@@ -345,15 +345,15 @@ impl HotKeys {
         let (mut measured, mut buckets) = (0, 0);
         while measured < KEYS_PER_TICK && buckets < KEYS_PER_TICK {
             let (db, cursor) = largest.cursor;
-            let next = shard.scan_sizes(
+            let (next, visited) = shard.scan_sizes(
                 db,
                 cursor.unwrap_or(DashCursor::START),
                 now.unix,
-                |key, kind, bytes| {
-                    measured += 1;
+                |key, kind, bytes, _| {
                     LargestKeyScan::record(&mut largest.current, db, (key, kind, bytes as u64));
                 },
             );
+            measured += visited;
             buckets += 1;
             largest.cursor = (db, Some(next));
             if next == DashCursor::START {
