@@ -207,6 +207,112 @@ tests:
             exp_annotations:
               summary: "The last snapshot of a:9121 failed"
               action: "The log says why. The snapshot before it is still there. Free space in snapshot-dir, then send BGSAVE."
+  - name: EagleSnapshotOverdue
+    interval: 1m
+    input_series:
+      - series: 'eagle_snapshot_timestamp_seconds{instance="a:9121"}'
+        values: '0x90'
+      - series: 'eagle_snapshot_period_seconds{instance="a:9121"}'
+        values: '600x90'
+      - series: 'redis_uptime_in_seconds{instance="a:9121"}'
+        values: '0+60x90'
+      - series: 'eagle_snapshot_timestamp_seconds{instance="unscheduled:9121"}'
+        values: '0x90'
+      - series: 'eagle_snapshot_period_seconds{instance="unscheduled:9121"}'
+        values: '0x90'
+      - series: 'redis_uptime_in_seconds{instance="unscheduled:9121"}'
+        values: '0+60x90'
+      - series: 'eagle_snapshot_timestamp_seconds{instance="current:9121"}'
+        values: '0+60x90'
+      - series: 'eagle_snapshot_period_seconds{instance="current:9121"}'
+        values: '600x90'
+      - series: 'redis_uptime_in_seconds{instance="current:9121"}'
+        values: '0+60x90'
+    alert_rule_test:
+      - eval_time: 50m
+        alertname: EagleSnapshotOverdue
+        exp_alerts: []
+      - eval_time: 52m
+        alertname: EagleSnapshotOverdue
+        exp_alerts:
+          - exp_labels: {severity: "warning", instance: "a:9121"}
+            exp_annotations:
+              summary: "The newest snapshot of a:9121 is older than twice its schedule"
+              action: "The status page has its age, and the reason for a failure. Send BGSAVE, and read the log."
+  - name: EagleBackupFailing
+    interval: 1m
+    input_series:
+      - series: 'eagle_backup_state{state="failing",instance="a:9121"}'
+        values: '0 0 1x20'
+      - series: 'eagle_backup_state{state="ok",instance="b:9121"}'
+        values: '1x22'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: EagleBackupFailing
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: EagleBackupFailing
+        exp_alerts:
+          - exp_labels: {severity: "warning", state: "failing", instance: "a:9121"}
+            exp_annotations:
+              summary: "The backup of a:9121 is failing"
+              action: "The status page has the error. failing: check the store and the credentials. foreign: choose a new backup-url."
+  - name: EagleBackupOverdue
+    interval: 1m
+    input_series:
+      - series: 'eagle_backup_until_timestamp_seconds{instance="a:9121"}'
+        values: '0+60x10 600x50'
+      - series: 'eagle_backup_period_seconds{instance="a:9121"}'
+        values: '60x60'
+      - series: 'eagle_backup_state{state="ok",instance="a:9121"}'
+        values: '1x60'
+      - series: 'eagle_backup_until_timestamp_seconds{instance="current:9121"}'
+        values: '0+60x60'
+      - series: 'eagle_backup_period_seconds{instance="current:9121"}'
+        values: '60x60'
+      - series: 'eagle_backup_state{state="ok",instance="current:9121"}'
+        values: '1x60'
+      - series: 'eagle_backup_until_timestamp_seconds{instance="replica:9121"}'
+        values: '0x60'
+      - series: 'eagle_backup_period_seconds{instance="replica:9121"}'
+        values: '60x60'
+      - series: 'eagle_backup_state{state="standby",instance="replica:9121"}'
+        values: '1x60'
+      - series: 'eagle_backup_until_timestamp_seconds{instance="none:9121"}'
+        values: '0x60'
+      - series: 'eagle_backup_period_seconds{instance="none:9121"}'
+        values: '60x60'
+      - series: 'eagle_backup_state{state="off",instance="none:9121"}'
+        values: '1x60'
+    alert_rule_test:
+      - eval_time: 41m
+        alertname: EagleBackupOverdue
+        exp_alerts: []
+      - eval_time: 43m
+        alertname: EagleBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: "critical", instance: "a:9121"}
+            exp_annotations:
+              summary: "The backup of a:9121 is more than 30 minutes behind its schedule"
+              action: "Newer writes would be lost with the host. The status page has the state, and the bytes that wait for their upload."
+  - name: EagleDiskLow
+    interval: 1m
+    input_series:
+      - series: 'eagle_disk_free_bytes{path="/data",instance="a:9121"}'
+        values: '50 11 9x20'
+      - series: 'eagle_disk_size_bytes{path="/data",instance="a:9121"}'
+        values: '100x22'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: EagleDiskLow
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: EagleDiskLow
+        exp_alerts:
+          - exp_labels: {severity: "warning", path: "/data", instance: "a:9121"}
+            exp_annotations:
+              summary: "Less than a tenth of the disk of /data on a:9121 is free"
+              action: "Free space or enlarge the volume. On a full disk, snapshots fail first, and then writes."
   - name: EagleCommitsSlow
     interval: 1m
     input_series:

@@ -86,6 +86,38 @@ groups:
         annotations:
           summary: "The last snapshot of {{ $labels.instance }} failed"
           action: "The log says why. The snapshot before it is still there. Free space in snapshot-dir, then send BGSAVE."
+      - alert: EagleSnapshotOverdue
+        expr: >-
+          time() - eagle_snapshot_timestamp_seconds > 2 * (eagle_snapshot_period_seconds > 0)
+          and on (instance) redis_uptime_in_seconds > eagle_snapshot_period_seconds
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest snapshot of {{ $labels.instance }} is older than twice its schedule"
+          action: "The status page has its age, and the reason for a failure. Send BGSAVE, and read the log."
+      - alert: EagleBackupFailing
+        expr: eagle_backup_state{state=~"failing|foreign"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of {{ $labels.instance }} is {{ $labels.state }}"
+          action: "The status page has the error. failing: check the store and the credentials. foreign: choose a new backup-url."
+      - alert: EagleBackupOverdue
+        expr: >-
+          time() - eagle_backup_until_timestamp_seconds > eagle_backup_period_seconds
+          unless on (instance) eagle_backup_state{state=~"off|standby"} == 1
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup of {{ $labels.instance }} is more than 30 minutes behind its schedule"
+          action: "Newer writes would be lost with the host. The status page has the state, and the bytes that wait for their upload."
+      - alert: EagleDiskLow
+        expr: eagle_disk_free_bytes / eagle_disk_size_bytes < 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Less than a tenth of the disk of {{ $labels.path }} on {{ $labels.instance }} is free"
+          action: "Free space or enlarge the volume. On a full disk, snapshots fail first, and then writes."
       - alert: EagleCommitsSlow
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(eagle_commit_duration_seconds_bucket[5m]))) > 0.1
         for: 10m

@@ -1,11 +1,11 @@
 //! The superblock: the metadata at the start of a *pool*, the file that holds a shard's log.
 //!
 //! ```text
-//!  0       8         16           24        32      34       36     37     38   40          48        64           72     80         88    4092       4096
-//!  ├───────┼─────────┼────────────┼─────────┼───────┼────────┼──────┼──────┼────┼───────────┼─────────┼────────────┼──────┼──────────┼┄┄┄┄┄┼──────────┤
-//!  │ magic │ version │ generation │ pool id │ shard │ shards │ slot │extent│ 0  │ hash seed │ boot id │    set     │stable│ patterns │  0  │ checksum │
-//!  │       │ 4, zeros│            │         │       │        │ map  │shift │    │           │         │  version   │epoch │          │     │          │
-//!  └───────┴─────────┴────────────┴─────────┴───────┴────────┴──────┴──────┴────┴───────────┴─────────┴────────────┴──────┴──────────┴┄┄┄┄┄┴──────────┘
+//!  0       8         16           24        32      34       36     37     38   40          48        64           72     80         88      96    4092       4096
+//!  ├───────┼─────────┼────────────┼─────────┼───────┼────────┼──────┼──────┼────┼───────────┼─────────┼────────────┼──────┼──────────┼───────┼┄┄┄┄┄┼──────────┤
+//!  │ magic │ version │ generation │ pool id │ shard │ shards │ slot │extent│ 0  │ hash seed │ boot id │    set     │stable│ patterns │ file  │  0  │ checksum │
+//!  │       │ 4, zeros│            │         │       │        │ map  │shift │    │           │         │  version   │epoch │          │ bytes │     │          │
+//!  └───────┴─────────┴────────────┴─────────┴───────┴────────┴──────┴──────┴────┴───────────┴─────────┴────────────┴──────┴──────────┴───────┴┄┄┄┄┄┴──────────┘
 //! ```
 //!
 //! A pool has two copies, which are written alternately: generation `g` goes to copy `g % 2`. So
@@ -51,10 +51,11 @@ mod field {
     pub(super) const SET_VERSION: usize = BOOT_ID + 16;
     pub(super) const STABLE_EPOCH: usize = SET_VERSION + 8;
     pub(super) const COLOCATION_PATTERNS_ID: usize = STABLE_EPOCH + 8;
-    pub(super) const ZEROS: usize = COLOCATION_PATTERNS_ID + 8;
+    pub(super) const FILE_BYTES_MIN: usize = COLOCATION_PATTERNS_ID + 8;
+    pub(super) const ZEROS: usize = FILE_BYTES_MIN + 8;
     pub(super) const CHECKSUM: usize = super::SUPERBLOCK_BYTES - 4;
 }
-const _: () = assert!(field::HASH_SEED == 40 && field::ZEROS == 88 && field::CHECKSUM == 4092);
+const _: () = assert!(field::HASH_SEED == 40 && field::ZEROS == 96 && field::CHECKSUM == 4092);
 
 /// Set in the slot map byte if keys are also assigned to shards by patterns, so that programs
 /// without that feature reject the pool.
@@ -119,6 +120,9 @@ pub struct Superblock {
     /// Identifies the patterns of keys that share a shard (the `together` setting); 0
     /// if there are none.
     pub colocation_patterns_id: u64,
+    /// A length that the file has had durably. It never shrinks, so a shorter file is an incomplete
+    /// copy. Older programs reset this to 0.
+    pub file_bytes_min: u64,
 }
 
 /// Why bytes are not a valid superblock.
@@ -185,6 +189,7 @@ impl Superblock {
         put(field::SET_VERSION, &self.set_version.to_le_bytes());
         put(field::STABLE_EPOCH, &self.stable_epoch.to_le_bytes());
         put(field::COLOCATION_PATTERNS_ID, &self.colocation_patterns_id.to_le_bytes());
+        put(field::FILE_BYTES_MIN, &self.file_bytes_min.to_le_bytes());
         let checksum = crc32fast::hash(&bytes[..field::CHECKSUM]);
         bytes[field::CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -247,6 +252,7 @@ impl Superblock {
             set_version: number(field::SET_VERSION, 8),
             stable_epoch: number(field::STABLE_EPOCH, 8),
             colocation_patterns_id: number(field::COLOCATION_PATTERNS_ID, 8),
+            file_bytes_min: number(field::FILE_BYTES_MIN, 8),
         })
     }
 
@@ -288,6 +294,7 @@ impl Superblock {
             hash_seed: 6,
             boot_id: [7; 16],
             set_version: 0,
+            file_bytes_min: 0,
             stable_epoch: 0,
             colocation_patterns_id: 0,
         }
@@ -310,6 +317,7 @@ mod tests {
             hash_seed: 99,
             boot_id: *b"0123456789abcdef",
             set_version: 1 << 30,
+            file_bytes_min: 1 << 40,
             stable_epoch: 77,
             colocation_patterns_id: 1 << 40,
         }

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use serde_json::{Map, Value, json};
 
-use super::{AdminView, CoreView, cluster, replicas, state};
+use super::{AdminView, CoreView, backups, cluster, replicas, state};
 use crate::{
     REDIS_VERSION,
     command::info::stats::CORE_STATS,
@@ -36,6 +36,7 @@ pub(super) fn health(view: Option<&AdminView>) -> Value {
     if let Some(view) = view {
         append(&mut health, node_json(view));
         append(&mut health, replicas::health(view));
+        append(&mut health, backups::health(view));
         if let Some(cluster) = cluster::health(view) {
             append(&mut health, json!({ "cluster": cluster }));
         }

@@ -1,10 +1,14 @@
-//! The `/keys` endpoint: hot keys, largest keys and slowest commands, as JSON for the status page.
-//! The cores collect these only while the endpoint is polled, and for ten seconds afterwards.
+//! The `/keys` endpoint: memory by key prefix, hot keys, largest keys and slowest commands, as JSON
+//! for the status page. The cores collect these only while the endpoint is polled, and for ten
+//! seconds afterwards.
 
 use serde_json::{Value, json};
 
 use super::AdminView;
-use crate::core::metrics::hot_keys::{KeyStats, LargeKey, top_keys};
+use crate::core::metrics::{
+    hot_keys::{KeyStats, LargeKey, top_keys},
+    prefixes::PrefixTable,
+};
 
 /// How long the cores keep collecting after a request, in microseconds.
 pub(super) const TRACKING_US: u64 = 10_000_000;
@@ -50,7 +54,17 @@ pub(super) fn keys(view: Option<&AdminView>) -> Value {
             "key": truncated_text(&key.key), "db": key.db.0, "type": key.kind, "bytes": key.bytes,
         })
     };
+    let (mut prefixes, mut visited_keys, mut all_keys) = (PrefixTable::default(), 0, 0);
+    for sample in stats.iter().map(|stats| &stats.prefixes) {
+        let keys = sample.all_keys.max(sample.visited_keys);
+        prefixes.add_sample(&sample.table, keys as f64 / sample.visited_keys.max(1) as f64);
+        visited_keys += sample.visited_keys;
+        all_keys += keys;
+    }
     json!({
+        "prefixes": prefixes.into_rows(),
+        "sampled_keys": visited_keys,
+        "all_keys": all_keys,
         "counted_ms": stats.iter().map(|stats| stats.hot.duration_us / 1000).max(),
         "by_time": by_time.iter().map(|(key, ns)| json!({
             "key": truncated_text(key),

@@ -6,7 +6,7 @@
 //!  GET /metrics   for Prometheus, in its text format                         redis_metrics, eagle_metrics
 //!  GET /health    full status as JSON; 200 even while not serving            health
 //!  GET /history   the last ten minutes as JSON                               history
-//!  GET /keys      hot keys, largest keys and slowest commands               keys
+//!  GET /keys      key prefixes, hot and large keys, slowest commands         keys
 //!  GET /ready     200 if reads and writes are served, else 503               state
 //!  GET /serving   200 if at least reads are served, else 503                 state
 //!  GET /primary   the same, but only on a primary                            state
@@ -20,6 +20,7 @@
 //! `/healthz`, `/readyz` and `/livez` are aliases with the names that Kubernetes' components use.
 
 mod advice;
+mod backups;
 mod cluster;
 mod eagle_metrics;
 mod exposition;
@@ -188,6 +189,7 @@ fn metrics(view: Option<&AdminView>) -> AdminResponse {
     let mut exposition = exposition::MetricsWriter::default();
     eagle_metrics::write(view, &total, &mut exposition);
     cluster::write(view, &mut exposition);
+    backups::write(view, &mut exposition);
     replicas::write(view, &mut exposition);
     redis_metrics::write(view, total, &mut exposition);
     AdminResponse::new(200, exposition::CONTENT_TYPE, exposition.into_text())

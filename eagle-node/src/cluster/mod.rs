@@ -34,6 +34,7 @@ mod recovery;
 mod replacement;
 pub(crate) mod sharing;
 
+pub(crate) use self::raft::store::verify_state_file;
 pub use self::{
     control_plane::{
         ControlAction, ControlPlane, ControlReady, LocalNode, RpcError, StateWrite, WaiterId,

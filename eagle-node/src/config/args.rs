@@ -57,9 +57,9 @@ pub const SUBCOMMANDS: &[CliSubcommand] = &[
     },
     CliSubcommand {
         name: "check",
-        arguments: "--dir DIR [--json]",
-        description: "Checks the pools of a stopped server for damage, and changes nothing. Exit \
-                      code 0: sound, 1: damaged, 2: unreadable.",
+        arguments: "--dir DIR [--json] [--DIRECTIVE VALUE...]...",
+        description: "Reads a data folder as a start would, and changes nothing. Exit code 0: \
+                      sound, 1: damaged, 2: refused or without data.",
     },
     CliSubcommand {
         name: "cluster",

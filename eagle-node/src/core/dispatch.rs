@@ -13,6 +13,7 @@
 pub(crate) mod checks;
 pub(crate) mod context;
 pub(crate) mod execute;
+mod flush_log;
 mod import;
 mod incoming;
 pub(crate) mod internal;
@@ -488,6 +489,9 @@ impl Core {
         if !matches!(flow, DispatchFlow::Wait | DispatchFlow::Restart) {
             self.metrics.stats.count_command(session, row, meta.scope.is_locked());
             self.end_dispatch_timer(session, (row, args), timer, (flow, pending_before));
+            if super::cluster::slot_migration::is_flush(row.spec) {
+                flush_log::record(&self.shared, session, row.spec, args, now);
+            }
         }
         flow
     }

@@ -4,9 +4,9 @@
 //! background job, before any core (the thread of a shard) applies the change. A node without
 //! persistence has no such file.
 
-use std::{fmt, fs, io, path::Path, sync::Arc};
+use std::{fmt, io, path::Path, sync::Arc};
 
-use super::pools::file_error;
+use super::pools::{file_error, read_if_present};
 use crate::{
     config::rewrite,
     os::start_error::StartError,
@@ -67,17 +67,17 @@ pub(crate) fn change(
 /// # Errors
 /// The file cannot be read, or is corrupt.
 pub(crate) fn open(shared: &mut SharedState, dir: &Path) -> Result<(), StartError> {
-    let path = dir.join(FILE_NAME);
-    match fs::read(&path) {
-        Ok(payload) => {
-            let libraries = LibrarySet::default().restore(&payload, RestorePolicy::Flush).map_err(
-                |reason| file_error(&path, &io::Error::new(io::ErrorKind::InvalidData, reason)),
-            )?;
-            shared.libraries = crate::shared::published::RcuCell::new(Arc::new(libraries));
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(file_error(&path, &error)),
+    if let Some(libraries) = read(dir)? {
+        shared.libraries = crate::shared::published::RcuCell::new(Arc::new(libraries));
     }
-    shared.libraries_file = Some(path);
+    shared.libraries_file = Some(dir.join(FILE_NAME));
     Ok(())
+}
+
+/// The libraries in a directory, if it has the file.
+pub(super) fn read(dir: &Path) -> Result<Option<LibrarySet>, StartError> {
+    let path = dir.join(FILE_NAME);
+    let restore = |payload: Vec<u8>| LibrarySet::default().restore(&payload, RestorePolicy::Flush);
+    let libraries = read_if_present(&path)?.map(restore).transpose();
+    libraries.map_err(|reason| file_error(&path, &io::Error::other(reason)))
 }

@@ -11,7 +11,7 @@
 
 use std::{
     convert::Infallible,
-    fmt, fs, io,
+    fmt, io,
     path::Path,
     sync::{Arc, OnceLock, mpsc},
 };
@@ -19,7 +19,7 @@ use std::{
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{command::args::is_keyword, search::IndexCatalog};
 
-use super::pools::file_error;
+use super::pools::{file_error, read_if_present};
 use crate::{
     cluster::{ClusterChangeError, bus::search::NodeQueryError, driver::ClusterHandle},
     config::rewrite,
@@ -199,17 +199,16 @@ pub(crate) fn store_current(shared: &SharedState) -> Result<i64, DefinitionChang
 /// # Errors
 /// The file cannot be read, or is corrupt.
 pub(crate) fn open(shared: &mut SharedState, dir: &Path) -> Result<(), StartError> {
-    let path = dir.join(FILE_NAME);
-    match fs::read(&path) {
-        Ok(bytes) => {
-            let catalog = IndexCatalog::load(&bytes).map_err(|reason| {
-                file_error(&path, &io::Error::new(io::ErrorKind::InvalidData, reason))
-            })?;
-            shared.index_definitions = RcuCell::new(Arc::new(catalog));
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(file_error(&path, &error)),
+    if let Some(catalog) = read(dir)? {
+        shared.index_definitions = RcuCell::new(Arc::new(catalog));
     }
-    shared.index_definitions_file = Some(path);
+    shared.index_definitions_file = Some(dir.join(FILE_NAME));
     Ok(())
+}
+
+/// The definitions in a directory, if it has the file.
+pub(super) fn read(dir: &Path) -> Result<Option<IndexCatalog>, StartError> {
+    let path = dir.join(FILE_NAME);
+    let catalog = read_if_present(&path)?.map(|bytes| IndexCatalog::load(&bytes)).transpose();
+    catalog.map_err(|reason| file_error(&path, &io::Error::other(reason)))
 }

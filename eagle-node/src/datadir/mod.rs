@@ -5,6 +5,7 @@
 //! [`crate::replication`] and [`crate::cluster`].
 
 pub(crate) mod backlog_file;
+pub(crate) mod contents;
 pub(crate) mod functions;
 pub(crate) mod index_definitions;
 pub(crate) mod pool_dirs;
@@ -14,4 +15,5 @@ pub(crate) mod resume;
 pub(crate) mod scrub_file;
 pub(crate) mod search_indexes;
 pub(crate) mod snapshot;
+pub(crate) mod status;
 pub(crate) mod transactions;

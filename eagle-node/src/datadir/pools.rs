@@ -21,9 +21,8 @@
 //!                        paths, NUL-terminated; those pools were never used
 //! ```
 //!
-//! Each pool's superblock records the node's number of shards and the key hash seed. Pools are only
-//! opened if they agree with each other, with their file names and with the requested number of
-//! shards.
+//! Each pool's superblock records the node's number of shards and the key hash seed. Before pools
+//! are opened, [`super::contents`] verifies that they belong together.
 //!
 //! A *commit* closes a shard's latest log records as one batch. The *stage* is a shared-memory file
 //! in which a commit survives a process crash until it is written to the pool. An *extent* is the
@@ -31,10 +30,10 @@
 //! shard. *Colocation patterns* keep matching keys on one shard.
 
 use std::{
-    ffi::OsString,
+    ffi::OsStr,
     fs::{self, File, TryLockError},
     io::{self, Read, Write as _},
-    os::unix::ffi::{OsStrExt, OsStringExt},
+    os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
     time::Instant,
 };
@@ -46,7 +45,7 @@ use eagle_pmem::{
 use eagle_shard::shard::{Shard, ShardConfig};
 
 use super::{
-    backlog_file,
+    backlog_file, contents,
     pool_dirs::{self, PoolDir},
     reshard::{self, ReshardJob},
     resume,
@@ -195,17 +194,10 @@ impl PoolSet {
     /// Another process has locked one, one is unusable, or it does not support the requested mode.
     pub(crate) fn lock_dirs(config: &Config) -> Result<Option<Self>, StartError> {
         let dir = PathBuf::from(&config.dir);
-        let dirs = all_dirs(config)?;
         if config.pool == PoolMode::None {
-            if let Some((_, path)) = find_in_dirs(&dirs)?.first() {
-                tracing::warn!(
-                    "This directory has pools ({}, ...). With 'pool none' the server does not use \
-                     them",
-                    path.display()
-                );
-            }
             return Ok(None);
         }
+        let dirs = all_dirs(config)?;
         let last_locked_at = resume::locked_at(&dir);
         let locks = dirs.iter().map(|dir| lock(dir)).collect::<Result<_, _>>()?;
         for dir in &dirs {
@@ -220,17 +212,8 @@ impl PoolSet {
                 "A first start was interrupted. The pools in {} are created again",
                 dir.display()
             );
-            let names = fs::read(&creating).map_err(|error| file_error(&creating, &error))?;
-            for path_bytes in
-                names.split(|byte| *byte == 0).filter(|path_bytes| !path_bytes.is_empty())
-            {
-                let path = PathBuf::from(OsString::from_vec(path_bytes.to_vec()));
-                match fs::remove_file(&path) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                        return Err(file_error(&path, &error));
-                    }
-                    _ => {}
-                }
+            for path in unused_pools(&dir, &dirs)? {
+                fs::remove_file(&path).map_err(|error| file_error(&path, &error))?;
             }
         }
         reshard::recover_interrupted(&dir, &dirs)?;
@@ -289,17 +272,12 @@ impl PoolSet {
         Ok(Some(if requested == 0 { shards } else { requested }))
     }
 
-    /// Whether there are pools, which may hold data.
-    pub(crate) fn has_data(&self) -> bool {
-        !self.existing_pools.is_empty()
-    }
-
     /// Reshards the pools if their number differs from the number of cores (`numa_nodes` has each
     /// core's NUMA node), if slots should be assigned in contiguous ranges and are not, or if the
     /// key colocation patterns have changed. `config` is that of one of the node's shards.
     ///
     /// # Errors
-    /// Pools are missing, or cannot be read or written. The existing pools are then unchanged.
+    /// Pools cannot be read or written. The existing pools are then unchanged.
     pub(crate) fn reshard_if_needed(
         &mut self,
         numa_nodes: &[Option<usize>],
@@ -319,8 +297,6 @@ impl PoolSet {
         if usize::from(superblock.shards) == numa_nodes.len() && is_same {
             return Ok(());
         }
-        // Opening them unchanged verifies that they belong together.
-        self.open(&vec![None; superblock.shards.into()], params)?;
         let new_paths = (0..).zip(pool_dirs::choose(numa_nodes, &self.new_pool_dirs));
         let new_paths = new_paths
             .map(|(shard, (directory, _))| {
@@ -333,7 +309,7 @@ impl PoolSet {
             version,
             pool_id: params.pool_id,
             boot_id,
-            set_version: 0,
+            file_bytes_min: 0,
             stable_epoch: 0,
             slot_map,
             colocation_patterns_id: params.colocation_digest,
@@ -359,7 +335,7 @@ impl PoolSet {
     /// Opens or creates the pools of the shards whose cores run on these NUMA nodes.
     ///
     /// # Errors
-    /// They cannot be created or read, or do not belong together.
+    /// They cannot be created or read.
     pub(crate) fn open(
         &self,
         numa_nodes: &[Option<usize>],
@@ -368,55 +344,29 @@ impl PoolSet {
         if self.existing_pools.is_empty() {
             return self.create(numa_nodes, params);
         }
-        let shards = u16::try_from(numa_nodes.len()).unwrap_or(u16::MAX);
-        let mut pools: Vec<Pool> = Vec::new();
-        for shard in 0..shards {
-            let Some((_, path)) = self.existing_pools.iter().find(|(number, _)| *number == shard)
-            else {
-                return Err(StartError::Pools(format!(
-                    "'{}' is missing, of the pools of {shards} shards: put it back, or move the \
-                     others away to begin with nothing.",
-                    self.new_pool_dirs[0].dir.join(pool_file_name(shard)).display()
-                )));
-            };
-            let file = open(path)?;
-            let superblock = file.superblock();
-            let first = pools.first().map_or(superblock, |pool| pool.file.superblock());
-            let differs = |what: &str, found: String, wanted: String| {
-                Err(StartError::Pools(format!(
-                    "'{}' is of {what} {found} and not {wanted}: it does not belong to the other \
-                     pools of this folder.",
-                    path.display()
-                )))
-            };
-            if superblock.shard != shard {
-                return differs("shard", superblock.shard.to_string(), shard.to_string());
-            }
-            if superblock.shards != shards {
-                return differs(
-                    "a node with shards",
-                    superblock.shards.to_string(),
-                    shards.to_string(),
-                );
-            }
-            if superblock.hash_seed != first.hash_seed {
-                return differs(
-                    "seed",
-                    format!("{:#x}", superblock.hash_seed),
-                    format!("{:#x}", first.hash_seed),
-                );
-            }
-            pools.push(Pool { file, growth_file: reopen(path)? });
+        let files = self.existing_pools.iter().map(|(_, path)| open(path));
+        let mut files = files.collect::<Result<Vec<_>, _>>()?;
+        // Only `accept-damage` gets this far with such pools. From now on they are one set.
+        if contents::find_bad_copy(&files).is_some() {
+            let highest = files.iter().map(|file| file.superblock().set_version).max().unwrap_or(0);
+            write_superblocks(&mut files, highest, |_| 0)?;
         }
-        if self.existing_pools.len() > usize::from(shards) {
-            return Err(StartError::Pools(format!(
-                "There are {} pools in '{}', but they say that they are of {shards} shards: move \
-                 away what does not belong there.",
-                self.existing_pools.len(),
-                self.dir.display()
-            )));
+        files.into_iter().map(|file| Ok(Pool { growth_file: reopen(file.path())?, file })).collect()
+    }
+
+    /// Raises [`Superblock::set_version`] by two, so that no pool of an earlier copy fits, and
+    /// records the lengths of the files. All pools must be synced and closed.
+    pub(crate) fn record_clean_shutdown(&self) -> Result<(), StartError> {
+        let files = find_in_dirs(&self.dirs)?.into_iter().map(|(_, path)| open(&path));
+        let mut files = files.collect::<Result<Vec<_>, _>>()?;
+        let lowest = files.iter().map(|file| file.superblock().set_version).min().unwrap_or(0);
+        write_superblocks(&mut files, lowest + 1, |file| file.superblock().file_bytes_min)?;
+        // That has synced their lengths too.
+        write_superblocks(&mut files, lowest + 2, PoolFile::bytes)?;
+        if let Some(first) = files.first() {
+            contents::record_pools(&self.dir.join(contents::POOLS_FILE), first);
         }
-        Ok(pools)
+        Ok(())
     }
 
     fn create(
@@ -457,6 +407,7 @@ impl PoolSet {
                 hash_seed: params.hash_seed,
                 boot_id,
                 set_version: 0,
+                file_bytes_min: 0,
                 stable_epoch: 0,
                 colocation_patterns_id: params.colocation_digest,
             };
@@ -471,12 +422,43 @@ impl PoolSet {
     }
 }
 
+fn write_superblocks(
+    files: &mut [PoolFile],
+    set_version: u64,
+    bytes_min: fn(&PoolFile) -> u64,
+) -> Result<(), StartError> {
+    files.iter_mut().try_for_each(|file| {
+        let superblock =
+            Superblock { set_version, file_bytes_min: bytes_min(file), ..*file.superblock() };
+        file.write_superblock(&superblock).map_err(|error| pool_error(file.path(), &error))
+    })
+}
+
+/// The pools of an interrupted first start. They are matched by name, because the marker in a copy
+/// of the directory has the paths of the original.
+fn unused_pools(dir: &Path, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, StartError> {
+    let list = read_if_present(&dir.join(CREATING_MARKER))?.unwrap_or_default();
+    let is_listed = |path: &PathBuf| {
+        let mut listed = list.split(|byte| *byte == 0).map(OsStr::from_bytes).map(Path::new);
+        listed.any(|listed| listed.file_name() == path.file_name())
+    };
+    Ok(find_in_dirs(dirs)?.into_iter().map(|(_, path)| path).filter(is_listed).collect())
+}
+
+/// Reads a file that need not exist.
+pub(super) fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, StartError> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        bytes => bytes.map(Some).map_err(|error| file_error(path, &error)),
+    }
+}
+
 pub(crate) fn pool_file_name(shard: u16) -> String {
     format!("shard-{shard:02}.pool")
 }
 
 /// The node's directory and its pool directories, without duplicates.
-fn all_dirs(config: &Config) -> Result<Vec<PathBuf>, StartError> {
+pub(crate) fn all_dirs(config: &Config) -> Result<Vec<PathBuf>, StartError> {
     let mut dirs: Vec<PathBuf> = Vec::new();
     for dir in std::iter::once(PathBuf::from(&config.dir))
         .chain(pool_dirs::configured(config).into_iter().map(|directory| directory.dir))
@@ -489,19 +471,25 @@ fn all_dirs(config: &Config) -> Result<Vec<PathBuf>, StartError> {
     Ok(dirs)
 }
 
-/// A node's existing pools, sorted by shard number.
+/// A node's pools, sorted by shard number: those that remain once a start has recovered from an
+/// interrupted creation or resharding.
 ///
 /// # Errors
 /// A directory cannot be read, or two contain a pool for the same shard.
 pub(crate) fn find(config: &Config) -> Result<Vec<(u16, PathBuf)>, StartError> {
-    find_in_dirs(&all_dirs(config)?)
+    let (dir, dirs) = (Path::new(&config.dir), all_dirs(config)?);
+    if let Some(paths) = reshard::finished_pools(dir)? {
+        return Ok((0..).zip(paths).collect());
+    }
+    let unused = unused_pools(dir, &dirs)?;
+    Ok(find_in_dirs(&dirs)?.into_iter().filter(|(_, path)| !unused.contains(path)).collect())
 }
 
 /// The pools in these directories, sorted by shard number.
 ///
 /// # Errors
 /// As [`find`].
-pub(crate) fn find_in_dirs(dirs: &[PathBuf]) -> Result<Vec<(u16, PathBuf)>, StartError> {
+fn find_in_dirs(dirs: &[PathBuf]) -> Result<Vec<(u16, PathBuf)>, StartError> {
     let mut found: Vec<(u16, PathBuf)> = Vec::new();
     for dir in dirs {
         for entry in fs::read_dir(dir).map_err(|error| file_error(dir, &error))? {
@@ -691,25 +679,18 @@ mod tests {
         let (first, second) = (dir.0.join(pool_file_name(0)), dir.0.join(pool_file_name(1)));
         let kept = fs::read(&second).unwrap();
         fs::remove_file(&second).unwrap();
-        drop(directory);
-        let directory = lock_pools(&dir.0);
-        assert!(
-            error_text(directory.open(&[None; 2], PARAMS)).contains("shard-01.pool' is missing")
-        );
+        let inspect = || contents::inspect(&config(&dir.0, PoolMode::File));
+        assert!(error_text(inspect()).contains("shard-01.pool' is missing"));
         fs::copy(&first, &second).unwrap();
-        drop(directory);
-        let directory = lock_pools(&dir.0);
-        assert!(error_text(directory.open(&[None; 2], PARAMS)).contains("is of shard 0 and not 1"));
+        assert!(error_text(inspect()).contains("is of shard 0 and not 1"));
         let other = TempDirectory::new("other");
         lock_pools(&other.0).open(&[None; 2], NewPoolParams { hash_seed: 8, ..PARAMS }).unwrap();
         fs::copy(other.0.join("shard-01.pool"), &second).unwrap();
-        assert!(
-            error_text(directory.open(&[None; 2], PARAMS)).contains("is of seed 0x8 and not 0x7")
-        );
+        assert!(error_text(inspect()).contains("is of seed 0x8 and not 0x7"));
         fs::write(&second, b"not a pool").unwrap();
-        assert!(error_text(directory.open(&[None; 2], PARAMS)).contains("cannot be used"));
+        assert!(error_text(inspect()).contains("cannot be used"));
         fs::write(&second, kept).unwrap();
-        directory.open(&[None; 2], PARAMS).unwrap();
+        inspect().unwrap();
     }
 
     #[test]

@@ -31,7 +31,7 @@ use eagle_shard::{
 };
 
 use super::{
-    pools::{checkpoint_path, file_error, pool_error},
+    pools::{checkpoint_path, file_error, pool_error, read_if_present},
     search_indexes::index_path,
     transactions::UnresolvedTransactions,
 };
@@ -83,8 +83,7 @@ struct TargetPool {
 /// # Errors
 /// A file cannot be renamed or removed.
 pub(super) fn recover_interrupted(dir: &Path, directories: &[PathBuf]) -> Result<(), StartError> {
-    let marker = dir.join(MARKER_FILE);
-    let Ok(text) = fs::read_to_string(&marker) else {
+    let Some(text) = read_marker(dir)? else {
         for directory in directories {
             for path in temp_pools_in(directory)? {
                 fs::remove_file(&path).map_err(|error| file_error(&path, &error))?;
@@ -96,6 +95,32 @@ pub(super) fn recover_interrupted(dir: &Path, directories: &[PathBuf]) -> Result
         "A change of the number of shards was interrupted. The new pools are complete and are used"
     );
     install_new_pools(dir, text.lines().map(PathBuf::from).collect())
+}
+
+/// The current paths of the new pools, if they are complete and not all installed.
+pub(super) fn finished_pools(dir: &Path) -> Result<Option<Vec<PathBuf>>, StartError> {
+    Ok(read_marker(dir)?.map(|text| new_pools(&text).collect()))
+}
+
+fn new_pools(marker: &str) -> impl Iterator<Item = PathBuf> {
+    let paths = marker.lines().filter_map(|line| line.strip_prefix('+')).map(PathBuf::from);
+    paths.map(|path| Some(temp_path(&path)).filter(|temp| temp.exists()).unwrap_or(path))
+}
+
+/// Reads the marker. In a directory that was copied or moved, it has the paths of the original,
+/// which are replaced.
+fn read_marker(dir: &Path) -> Result<Option<String>, StartError> {
+    let Some(bytes) = read_if_present(&dir.join(MARKER_FILE))? else { return Ok(None) };
+    let text = String::from_utf8_lossy(&bytes).into_owned();
+    let parent = |line: &str| Some(line.get(1..)?.rsplit_once('/')?.0.to_owned());
+    let original = text.lines().next().and_then(parent);
+    let is_one_directory = text.lines().all(|line| parent(line) == original);
+    let relocate = |line: &str| {
+        Some(format!("{}{}/{}\n", line.get(..1)?, dir.display(), line.rsplit_once('/')?.1))
+    };
+    let relocated: String = text.lines().filter_map(relocate).collect();
+    let is_here = is_one_directory && new_pools(&relocated).all(|path| path.exists());
+    Ok(Some(if is_here { relocated } else { text }))
 }
 
 impl ReshardJob<'_> {

@@ -8,9 +8,8 @@
 //!   core n ─▶ cut, index ─┘   (index: unnamed file)
 //! ```
 //!
-//! The file is only renamed once it is complete and synced, so a crash leaves the previous
-//! snapshot. `dump.rdb` is always the newest. If more are kept, the older ones are next to it,
-//! named by when they were taken: `dump-20260131T235959Z.rdb`.
+//! The file is only renamed once it is complete and synced (`install`), so a crash leaves the
+//! previous snapshot.
 //!
 //! The values are read from the shards' logs, whose files are called *pools*. Invariant: a shard's
 //! old records are only retained until its part is written, or until the shard needs the space. In
@@ -20,9 +19,7 @@ use std::{
     collections::VecDeque,
     fs::{self, File},
     io::{self, Write},
-    mem::MaybeUninit,
-    os::fd::AsRawFd,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         Arc,
         atomic::Ordering,
@@ -42,11 +39,11 @@ use eagle_shard::{
     },
     search::IndexCatalog,
 };
-use time::OffsetDateTime;
 
 use crate::{
     config::Config,
     core::transaction::snapshot::{SnapshotPart, SnapshotPiece},
+    import::source::snapshot_paths,
     origin::CoreId,
     os::ring_mesh::CoreWaker,
     os::temp_file,
@@ -58,7 +55,10 @@ use crate::{
     shared::{SharedState, replication::replicas::SyncFormats},
 };
 
+mod install;
 mod rewind;
+
+pub(crate) use install::remove_unfinished;
 
 /// How often the thread checks whether a snapshot that it waits for was cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -193,6 +193,7 @@ impl SnapshotWriter {
                         if self.shared.replicas.is_full_sync_snapshot(snapshot_id) {
                             self.send_to_replication(snapshot_id, None);
                         } else {
+                            self.shared.status.set_snapshot_error("not all shards answered");
                             snapshots.end(false, unix_ms());
                         }
                     }
@@ -223,6 +224,7 @@ impl SnapshotWriter {
                     tracing::info!("DB saved on disk: {keys} keys, {bytes} bytes in {took_s:.3} s");
                 }
                 Err(error) => {
+                    self.shared.status.set_snapshot_error(&error.to_string());
                     // Notifies cores that are still producing their parts.
                     self.shared.snapshots.abort(snapshot_id);
                     tracing::warn!(
@@ -352,10 +354,10 @@ impl SnapshotWriter {
         gathered: Vec<CoreParts>,
         config: &Config,
     ) -> io::Result<(u64, u64)> {
-        let (final_path, temp) =
-            (Path::new(&config.snapshot_dir).join(&config.dbfilename), temp_path(config));
+        let [final_path, alias] = snapshot_paths(config);
+        let temp = install::temp_path(&final_path);
         let written = File::create(&temp).and_then(|file| {
-            if let Ok(replaced) = fs::metadata(&final_path) {
+            if let Ok(replaced) = fs::metadata(&final_path).or_else(|_| fs::metadata(alias)) {
                 // A backup job of another user may read it. Some file systems have no permissions.
                 let _ = file.set_permissions(replaced.permissions());
             }
@@ -366,9 +368,7 @@ impl SnapshotWriter {
                 RdbContent { format, has_functions, has_keys, is_slot_subset, is_last: true };
             self.write_file(snapshot_id, &mut cuts, content, config, file, true)
         });
-        let done = written.and_then(|done| {
-            rename_and_rotate(&temp, &final_path, config.snapshot_keep).map(|()| done)
-        });
+        let done = written.and_then(|done| install::install(&temp, config).map(|()| done));
         if done.is_err() {
             // It is useless, and the disk may be full.
             let _ = fs::remove_file(&temp);
@@ -460,14 +460,9 @@ impl SnapshotOutput<'_> {
     /// Fails while some space is still free, because the pools may be on the same disk and need to
     /// grow.
     fn check_free_space(&self) -> io::Result<()> {
-        let mut stats = MaybeUninit::<libc::statvfs>::zeroed();
-        // SAFETY: the descriptor is open, and the memory has the type that the call fills. Zeros
-        // are valid.
-        let (code, stats) = unsafe {
-            (libc::fstatvfs(self.file.as_raw_fd(), stats.as_mut_ptr()), stats.assume_init())
-        };
-        let (free, all) = (stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize);
-        if code == 0 && free < FREE_BYTES_MIN.min(all / FREE_SPACE_DIVISOR) {
+        let Ok(stats) = rustix::fs::fstatvfs(&self.file) else { return Ok(()) };
+        let (free, reserved) = free_and_reserved_bytes(&stats);
+        if free < reserved {
             let message =
                 format!("No space left on device: {} KiB are left for the pools", free >> 10);
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
@@ -501,14 +496,10 @@ impl Write for SnapshotOutput<'_> {
     }
 }
 
-/// The temporary path of a snapshot.
-fn temp_path(config: &Config) -> PathBuf {
-    Path::new(&config.snapshot_dir).join(format!("{}.new", config.dbfilename))
-}
-
-/// Removes an unfinished snapshot, if there is one.
-pub(crate) fn remove_unfinished(config: &Config) {
-    let _ = fs::remove_file(temp_path(config));
+/// The free space of a file system, and how much of it snapshots must leave.
+fn free_and_reserved_bytes(stats: &rustix::fs::StatVfs) -> (u64, u64) {
+    let all = stats.f_blocks * stats.f_frsize;
+    (stats.f_bavail * stats.f_frsize, FREE_BYTES_MIN.min(all / FREE_SPACE_DIVISOR))
 }
 
 /// The key counts of each database, summed over all shards.
@@ -522,84 +513,6 @@ fn db_sizes<'c>(cuts: impl Iterator<Item = &'c SnapshotCut>) -> Vec<(DbId, u64, 
     }
     all.sort_unstable_by_key(|(db, ..)| *db);
     all
-}
-
-/// Renames a complete file into place. The previous one gets a dated name, and the oldest are
-/// deleted.
-fn rename_and_rotate(temp: &Path, final_path: &Path, keep: u32) -> io::Result<()> {
-    let directory = final_path
-        .parent()
-        .filter(|directory| !directory.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    if keep > 1
-        && let Ok(taken) = fs::metadata(final_path).and_then(|before| before.modified())
-    {
-        let older = dated_path(final_path, taken);
-        match fs::hard_link(final_path, &older) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
-    }
-    fs::rename(temp, final_path)?;
-    File::open(directory)?.sync_all()?;
-    let mut older = older_snapshots(directory, final_path)?;
-    let surplus = older.len().saturating_sub(keep as usize - 1);
-    older.drain(..surplus).try_for_each(fs::remove_file)
-}
-
-/// The name of an older snapshot.
-fn dated_path(final_path: &Path, taken: SystemTime) -> PathBuf {
-    let (stem, extension) = parts_of_name(final_path);
-    final_path.with_file_name(format!("{stem}-{}{extension}", time_text(taken)))
-}
-
-fn parts_of_name(final_path: &Path) -> (String, String) {
-    let stem = final_path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-    (
-        stem,
-        final_path
-            .extension()
-            .map_or_else(String::new, |extension| format!(".{}", extension.to_string_lossy())),
-    )
-}
-
-/// All older snapshots, oldest first. Other files are not included.
-fn older_snapshots(directory: &Path, final_path: &Path) -> io::Result<Vec<PathBuf>> {
-    let (stem, extension) = parts_of_name(final_path);
-    let is_older = |name: &str| {
-        let time =
-            name.strip_prefix(&format!("{stem}-")).and_then(|rest| rest.strip_suffix(&extension));
-        // The format of `time_text`: digits, except for two letters.
-        time.is_some_and(|time| {
-            let is_like = |(at, byte): (usize, u8)| match at {
-                8 => byte == b'T',
-                15 => byte == b'Z',
-                _ => byte.is_ascii_digit(),
-            };
-            time.len() == 16 && time.bytes().enumerate().all(is_like)
-        })
-    };
-    let mut found = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        if path.file_name().is_some_and(|name| is_older(&name.to_string_lossy())) {
-            found.push(path);
-        }
-    }
-    found.sort();
-    Ok(found)
-}
-
-/// A time in UTC, as `20260131T235959Z`.
-fn time_text(time: SystemTime) -> String {
-    let time = OffsetDateTime::from(time);
-    let (year, month, day) = (time.year(), u8::from(time.month()), time.day());
-    format!(
-        "{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z",
-        time.hour(),
-        time.minute(),
-        time.second()
-    )
 }
 
 /// Creates the directory for snapshots, and returns where to put their temporary files. A full sync
@@ -631,36 +544,5 @@ pub(crate) fn lower_thread_priority() {
             "A thread beside the cores keeps its priority: {}",
             io::Error::last_os_error()
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_configured_number_of_snapshots_is_retained() {
-        // The newest has the plain name, the oldest ones are deleted, and other files stay.
-        let directory = tempfile::tempdir().unwrap();
-        let (final_path, new) =
-            (directory.path().join("dump.rdb"), directory.path().join("dump.rdb.new"));
-        let others = ["dump-old.rdb", "dump-20260131T235959Z.txt", "other-20260131T235959Z.rdb"];
-        others.iter().for_each(|name| fs::write(directory.path().join(name), "").unwrap());
-        for (snapshot_id, keep) in [(1_u64, 3), (2, 3), (3, 3), (4, 3), (5, 1)] {
-            fs::write(&new, snapshot_id.to_string()).unwrap();
-            rename_and_rotate(&new, &final_path, keep).unwrap();
-            assert_eq!(fs::read_to_string(&final_path).unwrap(), snapshot_id.to_string());
-            let older: Vec<String> = older_snapshots(directory.path(), &final_path)
-                .unwrap()
-                .iter()
-                .map(|path| fs::read_to_string(path).unwrap())
-                .collect();
-            let expected = (snapshot_id.saturating_sub(u64::from(keep) - 1).max(1)..snapshot_id)
-                .map(|snapshot_id| snapshot_id.to_string());
-            assert_eq!(older, if keep == 1 { Vec::new() } else { expected.collect::<Vec<_>>() });
-            let taken = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + snapshot_id);
-            File::open(&final_path).unwrap().set_modified(taken).unwrap();
-        }
-        assert!(others.iter().all(|name| directory.path().join(name).exists()));
     }
 }

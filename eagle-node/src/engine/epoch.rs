@@ -12,6 +12,8 @@ use crate::{config::SyncMode, engine::ShardEngine, origin::TurnTime};
 
 /// The interval between epochs if nothing waits, in microseconds.
 const EPOCH_EVERY_US: u64 = 1_000_000;
+/// The interval between steps of the pools' set version. Each step costs every pool a sync.
+const SET_VERSION_EVERY_US: u64 = 600_000_000;
 
 /// A core's progress in the current epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub(crate) struct EpochState {
     stage: EpochStage,
     /// When core 0 started the last epoch, in monotonic microseconds.
     start_us: u64,
+    /// The interval since the node's start in which the set version was last raised.
+    set_version_interval: u64,
 }
 
 impl ShardEngine {
@@ -76,6 +80,25 @@ impl ShardEngine {
                 self.shard.set_all_shards_durable_epoch(stable_below_epoch);
             }
             self.shared.epochs.mark_ended(id, number);
+        }
+    }
+
+    /// Periodically raises [`eagle_pmem::Superblock::set_version`], so that a start detects pools
+    /// from different volume snapshots of a running server.
+    pub(crate) fn advance_set_version(&mut self, now: TurnTime) {
+        if self.cores == 1 || !self.is_durable || self.is_recovering() || self.gate.has_failed() {
+            return;
+        }
+        let epochs = &self.shared.epochs;
+        epochs.mark_set_version(self.id, self.shard.synced_set_version());
+        let interval =
+            now.mono_us.saturating_sub(self.shared.started_mono_us) / SET_VERSION_EVERY_US;
+        if interval > self.epoch.set_version_interval && !self.draining {
+            self.epoch.set_version_interval = interval;
+            self.shard.raise_set_version(epochs.common_set_version() + 1);
+            if self.gate.commits_need_file_io() {
+                self.storage.request_sync(self.shard.log_position());
+            }
         }
     }
 

@@ -59,10 +59,10 @@ pub(super) fn manifest_files(manifest: &Path) -> Result<Vec<PathBuf>, ImportErro
 }
 
 /// Loads these files in order. Returns the number of commands applied, and the totals of the
-/// snapshots.
+/// snapshots. Without a loader, they are only parsed.
 pub(super) fn load(
     files: &[PathBuf],
-    loader: &mut ShardedLoader,
+    mut loader: Option<&mut ShardedLoader>,
     options: LoadOptions<'_>,
     allows_truncated: bool,
 ) -> Result<(u64, LoadSummary), ImportError> {
@@ -74,12 +74,10 @@ pub(super) fn load(
         file.by_ref().take(6).read_to_end(&mut magic).map_err(failed)?;
         let mut start = 0;
         if magic.starts_with(b"REDIS") || magic == b"VALKEY" {
-            let reopened = File::open(path).map_err(failed)?;
             // Later commands may refer to keys that have since expired.
-            let loaded = rdb::load(
-                &reopened,
+            let loaded = rdb::load_or_verify(
                 path,
-                loader,
+                loader.as_deref_mut(),
                 LoadOptions { base_offset, expires_before: 0, ..options },
             )?;
             start = loaded.bytes;
@@ -95,7 +93,7 @@ pub(super) fn load(
             file,
             path,
             start,
-            loader,
+            loader.as_deref_mut(),
             options,
             base_offset,
             allows_truncated && is_last,
@@ -109,7 +107,7 @@ fn load_commands(
     mut file: File,
     path: &Path,
     start: u64,
-    loader: &mut ShardedLoader,
+    mut loader: Option<&mut ShardedLoader>,
     options: LoadOptions<'_>,
     base_offset: u64,
     allows_truncated: bool,
@@ -117,8 +115,10 @@ fn load_commands(
     let (mut requests, mut chunk, mut read) = (RequestParser::default(), vec![0; 1 << 20], start);
     let (mut commands, mut transaction) = (0, None);
     // All commands go over one connection, which keeps their order.
-    let pipeline = loader.ordered_pipeline();
-    pipeline.replay(&encode(&[b"SELECT", b"0"]))?;
+    let mut replay = |request: &[u8]| {
+        loader.as_mut().map_or(Ok(()), |loader| loader.ordered_pipeline().replay(request))
+    };
+    replay(&encode(&[b"SELECT", b"0"]))?;
     loop {
         let len = file.read(&mut chunk).map_err(|error| ImportError::unreadable(path, error))?;
         if len == 0 {
@@ -140,11 +140,11 @@ fn load_commands(
                 transaction = Some((at, Vec::new()));
             } else if name.eq_ignore_ascii_case(b"exec") {
                 let (_, queued) = transaction.take().unwrap_or_default();
-                queued.iter().try_for_each(|request: &Vec<u8>| pipeline.replay(request))?;
+                queued.iter().try_for_each(|request: &Vec<u8>| replay(request))?;
             } else if let Some((_, queued)) = &mut transaction {
                 queued.push(request.to_vec());
             } else {
-                pipeline.replay(request)?;
+                replay(request)?;
             }
         }
         options.loading.set_imported_bytes(base_offset + read);
@@ -158,6 +158,6 @@ fn load_commands(
         }
         tracing::warn!("{truncation}. All commands before that are loaded (aof-load-truncated)");
     }
-    loader.wait_for_replies()?;
+    loader.map_or(Ok(()), ShardedLoader::wait_for_replies)?;
     Ok(commands)
 }

@@ -33,6 +33,10 @@ pub(crate) enum ImportError {
         path: PathBuf,
         line: String,
     },
+    /// The directory of an AOF has files, but not this manifest.
+    MissingManifest {
+        path: PathBuf,
+    },
     EmptyManifest {
         path: PathBuf,
     },
@@ -79,6 +83,12 @@ impl fmt::Display for ImportError {
             Self::InvalidManifest { path, line } => {
                 write!(f, "'{}' cannot be read: '{line}'", path.display())
             }
+            Self::MissingManifest { path } => write!(
+                f,
+                "'{}' is missing, but its folder has other files: put it back, correct \
+                 'appendfilename', or move the folder away",
+                path.display()
+            ),
             Self::EmptyManifest { path } => {
                 write!(f, "'{}' cannot be read: it names no file", path.display())
             }

@@ -1,5 +1,5 @@
-//! Import at startup: a node without data loads the RDB or AOF files that Redis or Valkey left in
-//! its directory, or the configured snapshot.
+//! Import at startup: a node without data loads the configured snapshot, or an RDB or AOF in its
+//! directory ([`super::source`]).
 //!
 //! ```text
 //!   plan ─▶ eagle.importing ─▶ pools ─▶ FLUSHALL, if this is a retry ─▶ load ─▶ sync ─▶ marker removed
@@ -21,28 +21,21 @@ use std::{
 use super::{
     aof,
     error::ImportError,
+    known_files::KnownFiles,
     rdb::{self, LoadOptions, LoadSummary},
+    source::{ImportSource, PoolUse, loadable_files, unloaded_warnings},
     sync_files::{REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data},
 };
 use crate::{
     client::{LoopbackListeners, sharded_loader::ShardedLoader},
     config::Config,
-    shared::SharedState,
+    shared::{SharedState, loading::LoadingProgress},
 };
 
 const MARKER_FILE: &str = "eagle.importing";
-
-/// The source of an import.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum ImportSource {
-    Snapshot(PathBuf),
-    /// The files of an AOF, and the path that identifies it.
-    Aof(Vec<PathBuf>, PathBuf),
-    /// The RDB of an interrupted rewind, which replaces only some keys.
-    Rewind(PathBuf),
-    /// The source of an interrupted import no longer exists.
-    Missing(PathBuf),
-}
+/// Identifies the pools that the import of a file fills. No finished directory has this file, so
+/// restoring one does not overwrite it.
+pub(crate) const TARGET_FILE: &str = "eagle.importing.pools";
 
 /// A pending import.
 #[derive(Debug)]
@@ -52,12 +45,19 @@ pub(crate) struct ImportPlan {
     is_retry: bool,
     /// The node has pools, so a crash may leave partial data.
     has_persistence: bool,
-    bytes: u64,
+    /// It finishes a replica's full sync or rewind.
+    is_sync: bool,
+    /// The source of the earlier attempt, unless that was a sync.
+    interrupted: Option<PathBuf>,
 }
 
 /// The contents of the marker in a directory, if it exists.
-pub(super) fn read_import_marker(dir: &Path) -> Option<String> {
-    fs::read_to_string(dir.join(MARKER_FILE)).ok()
+fn read_import_marker(dir: &Path) -> Result<Option<String>, ImportError> {
+    let path = dir.join(MARKER_FILE);
+    match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).map_err(|error| ImportError::unreadable(&path, error)),
+    }
 }
 
 /// Durably marks the pools as incomplete until [`remove_import_marker`].
@@ -75,6 +75,7 @@ pub(crate) fn has_import_marker(dir: &Path) -> bool {
 
 /// Removes the marker, once the pools durably hold all data.
 pub(crate) fn remove_import_marker(dir: &Path) -> Result<(), ImportError> {
+    let _ = fs::remove_file(dir.join(TARGET_FILE));
     let removed = match fs::remove_file(dir.join(MARKER_FILE)) {
         // An earlier attempt may have removed it without syncing the directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -94,52 +95,17 @@ pub(crate) fn unix_ms() -> u64 {
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-impl ImportSource {
-    /// Classifies a path: a snapshot, an AOF manifest or a single AOF file.
-    fn from_path(path: PathBuf) -> Result<Self, ImportError> {
-        if !path.exists() {
-            return Ok(Self::Missing(path));
-        }
-        if path.extension().is_some_and(|extension| extension == "manifest") {
-            return Ok(Self::Aof(aof::manifest_files(&path)?, path));
-        }
-        let is_aof = path.extension().is_some_and(|extension| extension == "aof");
-        Ok(if is_aof { Self::Aof(vec![path.clone()], path) } else { Self::Snapshot(path) })
+/// The source that finishes a replica's full sync or rewind, if the marker is of one.
+fn interrupted_sync(dir: &Path, marker: &str, has_data: bool) -> Option<ImportSource> {
+    let (file, names_file) = (dir.join(SNAPSHOT_FILE), Path::new(marker).ends_with(SNAPSHOT_FILE));
+    if marker == REWIND_MARKER && has_data && file.exists() {
+        Some(ImportSource::Rewind(file))
+    } else if names_file && file.exists() {
+        Some(ImportSource::Snapshot(file))
+    } else {
+        (names_file || marker.starts_with(super::FULL_SYNC_MARKER))
+            .then(|| ImportSource::Missing(marker.into()))
     }
-
-    fn path(&self) -> &Path {
-        match self {
-            Self::Snapshot(path)
-            | Self::Aof(_, path)
-            | Self::Rewind(path)
-            | Self::Missing(path) => path,
-        }
-    }
-
-    fn bytes(&self) -> u64 {
-        let len = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
-        match self {
-            Self::Snapshot(path) | Self::Rewind(path) => len(path),
-            Self::Aof(files, _) => files.iter().map(len).sum(),
-            Self::Missing(_) => 0,
-        }
-    }
-}
-
-/// The AOF or the snapshot that Redis or Valkey has left in the directory, if there is one.
-fn find_redis_file(config: &Config) -> Result<Option<PathBuf>, ImportError> {
-    let dir = Path::new(&config.dir);
-    let (name, directory) = (&config.import.aof_name, &config.import.aof_dir);
-    let aof_paths = [dir.join(directory).join(format!("{name}.manifest")), dir.join(name)];
-    let aof_path = aof_paths.into_iter().find(|path| path.is_file());
-    let snapshot = Some(dir.join(&config.dbfilename)).filter(|path| path.is_file());
-    Ok(match (aof_path, snapshot, config.appendonly) {
-        (Some(aof_path), Some(snapshot), None) => {
-            return Err(ImportError::AmbiguousSource { aof: aof_path, snapshot });
-        }
-        (Some(aof_path), _, None | Some(true)) => Some(aof_path),
-        (_, snapshot, _) => snapshot,
-    })
 }
 
 impl ImportPlan {
@@ -153,54 +119,73 @@ impl ImportPlan {
         has_persistence: bool,
     ) -> Result<Option<Self>, ImportError> {
         let dir = Path::new(&config.dir);
-        let plan = |source: ImportSource, is_retry| {
-            let bytes = source.bytes();
-            Some(Self { source, is_retry, has_persistence, bytes })
+        let marker = if has_persistence { read_import_marker(dir)? } else { None };
+        let is_retry = marker.is_some();
+        let plan = |source, is_sync: bool| {
+            let interrupted = marker.as_ref().filter(|_| !is_sync).map(|text| dir.join(text));
+            Self { source, is_retry, is_sync, interrupted, has_persistence }
         };
-        if has_persistence && let Some(text) = read_import_marker(dir) {
-            if text == REWIND_MARKER && has_data && dir.join(SNAPSHOT_FILE).exists() {
-                return Ok(plan(ImportSource::Rewind(dir.join(SNAPSHOT_FILE)), true));
-            }
-            let is_full_sync = text.starts_with(super::FULL_SYNC_MARKER);
-            let path = PathBuf::from(text);
-            return Ok(plan(
-                if is_full_sync {
-                    ImportSource::Missing(path)
-                } else {
-                    ImportSource::from_path(path)?
-                },
-                true,
-            ));
+        if let Some(source) = marker.as_ref().and_then(|text| interrupted_sync(dir, text, has_data))
+        {
+            return Ok(Some(plan(source, true)));
         }
-        let configured_path = &config.import.snapshot;
-        if has_data || !config.replica.primary.is_empty() {
-            if !configured_path.is_empty() {
-                tracing::info!(
-                    "'{configured_path}' is not loaded: the directory has data already, or another server uses \
-                     it"
-                );
-            }
+        if !is_retry && (has_data || !config.replica.primary.is_empty()) {
             return Ok(None);
         }
-        let absolute =
-            |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-        if !configured_path.is_empty() {
-            let path = absolute(Path::new(configured_path));
-            return match ImportSource::from_path(path)? {
-                ImportSource::Missing(path) => Err(ImportError::MissingSnapshot { path }),
-                source => Ok(plan(source, false)),
-            };
+        let source = if !config.import.snapshot.is_empty() {
+            let path = dir.join(&config.import.snapshot);
+            Some(ImportSource::at(path.clone())?.ok_or(ImportError::MissingSnapshot { path })?)
+        } else if let Some(path) = marker.as_ref().map(|text| dir.join(text)) {
+            match ImportSource::at(path.clone())? {
+                // `appendonly` may select another file than at the first attempt.
+                Some(source)
+                    if config.appendonly.is_none()
+                        || !loadable_files(config).contains(&source.files()[0]) =>
+                {
+                    Some(source)
+                }
+                _ => ImportSource::choose(config)?.or(Some(ImportSource::Missing(path))),
+            }
+        } else {
+            ImportSource::choose(config)?
+        };
+        Ok(source.map(|source| plan(source, false)))
+    }
+
+    /// A warning for each file that a start with this plan, or without one, does not load.
+    pub(crate) fn warnings(plan: Option<&Self>, config: &Config, pools: PoolUse) -> Vec<String> {
+        let loaded = plan.filter(|plan| plan.path().is_some()).map(|plan| &plan.source);
+        let mut warnings = unloaded_warnings(config, pools, loaded);
+        let Some(plan) = plan else { return warnings };
+        let path = plan.source.path();
+        if loaded.is_none() {
+            warnings.push(format!(
+                "'{}' was being imported and is gone. The server starts without data",
+                path.display()
+            ));
+        } else if let Some(earlier) = plan.interrupted.as_ref().filter(|it| *it != path) {
+            let (earlier, path) = (earlier.display(), path.display());
+            warnings.push(format!("The import of '{earlier}' is abandoned for '{path}'"));
         }
-        // Without pools, the last snapshot is all that the server has. Like Redis, it loads that if
-        // automatic saving is on.
-        let own_snapshot = Path::new(&config.snapshot_dir).join(&config.dbfilename);
-        let saves = !config.save.is_empty() || config.snapshot_interval_s > 0;
-        if !has_persistence && saves && own_snapshot.is_file() {
-            return Ok(plan(ImportSource::Snapshot(absolute(&own_snapshot)), false));
-        }
-        let chosen = find_redis_file(config)?;
-        let source = chosen.map(|path| ImportSource::from_path(absolute(&path))).transpose()?;
-        Ok(source.and_then(|source| plan(source, false)))
+        warnings
+    }
+
+    /// Whether it finishes a replica's full sync or rewind.
+    pub(crate) fn is_sync(&self) -> bool {
+        self.is_sync
+    }
+
+    /// The file to import. `None` if the import only deletes incomplete data.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        (!self.source.files().is_empty()).then(|| self.source.path())
+    }
+
+    /// Reads the source as [`Self::run`] does, but executes no command.
+    ///
+    /// # Errors
+    /// The import would fail.
+    pub(crate) fn verify(&self, config: &Config) -> Result<(), ImportError> {
+        self.load(config, &LoadingProgress::default(), None).map(drop)
     }
 
     /// Durably records the start of the import. Call this before the pools are created.
@@ -210,13 +195,53 @@ impl ImportPlan {
     pub(crate) fn start(
         &self,
         config: &Config,
-        shared: &crate::shared::loading::LoadingProgress,
+        loading: &LoadingProgress,
     ) -> Result<(), ImportError> {
-        shared.begin_file_import(self.bytes, unix_ms());
-        if self.has_persistence && !self.is_retry {
-            write_import_marker(Path::new(&config.dir), &self.source.path().display().to_string())?;
+        let len = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
+        loading.begin_file_import(self.source.files().iter().map(len).sum(), unix_ms());
+        self.set_known_files(config, &[]);
+        if self.has_persistence && !self.is_sync {
+            // A relative path stays valid in a copy of the directory.
+            let (dir, path) = (Path::new(&config.dir), self.source.path());
+            write_import_marker(dir, &path.strip_prefix(dir).unwrap_or(path).to_string_lossy())?;
         }
         Ok(())
+    }
+
+    /// Records which files the data comes from. The snapshots of earlier data become unknown.
+    fn set_known_files(&self, config: &Config, files: &[PathBuf]) {
+        if (!self.is_sync || self.path().is_none())
+            && let Err(error) = KnownFiles::read(config).replace(files)
+        {
+            tracing::warn!("The record of loaded files cannot be written: {error}");
+        }
+    }
+
+    fn load(
+        &self,
+        config: &Config,
+        loading: &LoadingProgress,
+        loader: Option<&mut ShardedLoader>,
+    ) -> Result<LoadSummary, ImportError> {
+        let options = LoadOptions {
+            skips_unknown: config.import.skips_unknown,
+            ignores_checksums: !config.rdbchecksum,
+            expires_before: unix_ms(),
+            loading,
+            base_offset: 0,
+        };
+        match &self.source {
+            ImportSource::Missing(_) => Ok(LoadSummary::default()),
+            ImportSource::Snapshot(path) | ImportSource::Rewind(path) => {
+                rdb::load_or_verify(path, loader, options)
+            }
+            ImportSource::Aof(files, path) => {
+                let (commands, loaded) =
+                    aof::load(files, loader, options, config.import.allows_truncated)?;
+                tracing::info!("Loaded {commands} commands of the log '{}'", path.display());
+                Ok(loaded)
+            }
+        }
     }
 
     /// Runs the import, and returns once the data is as durable as it can be.
@@ -236,7 +261,6 @@ impl ImportPlan {
             }
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
-        let started_ms = unix_ms();
         let mut loader = ShardedLoader::open(listeners, config.import.skips_unknown)?;
         if self.is_retry {
             tracing::warn!("An import was interrupted. It begins again");
@@ -247,35 +271,9 @@ impl ImportPlan {
             }
         }
         let path = self.source.path().display();
-        let options = LoadOptions {
-            skips_unknown: config.import.skips_unknown,
-            ignores_checksums: !config.rdbchecksum,
-            expires_before: started_ms,
-            loading: &shared.loading,
-            base_offset: 0,
-        };
-        let loaded = match &self.source {
-            ImportSource::Missing(_) => {
-                tracing::warn!(
-                    "'{path}' was being imported and is gone. The server starts without data"
-                );
-                LoadSummary::default()
-            }
-            ImportSource::Snapshot(path) | ImportSource::Rewind(path) => {
-                let file =
-                    File::open(path).map_err(|error| ImportError::unreadable(path, error))?;
-                rdb::load(&file, path, &mut loader, options)?
-            }
-            ImportSource::Aof(files, _) => {
-                let (commands, loaded) =
-                    aof::load(files, &mut loader, options, config.import.allows_truncated)?;
-                tracing::info!("Loaded {commands} commands of the log '{path}'");
-                loaded
-            }
-        };
+        let loaded = self.load(&config, &shared.loading, Some(&mut loader))?;
         if self.has_persistence {
             loader.wait_until_durable()?;
-            remove_import_marker(Path::new(&config.dir))?;
         }
         let mut unknown = loaded.unknown_types;
         loader
@@ -284,6 +282,12 @@ impl ImportPlan {
             .for_each(|(name, count)| *unknown.entry(name).or_insert(0) += count);
         for (name, count) in &unknown {
             tracing::warn!("Left out (skip-unknown): {count} of {name}");
+        }
+        if unknown.is_empty() {
+            self.set_known_files(&config, self.source.files());
+        }
+        if self.has_persistence {
+            remove_import_marker(Path::new(&config.dir))?;
         }
         let (keys, expired) = (loaded.keys, loaded.expired_keys);
         tracing::info!(

@@ -6,8 +6,10 @@
 mod aof;
 pub(crate) mod error;
 pub(crate) mod files;
+pub(crate) mod known_files;
 pub(crate) mod rdb;
 pub(crate) mod rdb_reader;
+pub(crate) mod source;
 pub(crate) mod sync_files;
 
 /// The prefix of the text in the file `eagle.importing` while a full sync is being loaded.

@@ -75,6 +75,51 @@ pub(crate) fn load(
         .map_err(|error| ImportError::Snapshot { path: path.to_path_buf(), error })
 }
 
+/// Loads the snapshot at the start of a file. Without a loader, it only checks that it could.
+pub(super) fn load_or_verify(
+    path: &Path,
+    sharded_loader: Option<&mut ShardedLoader>,
+    options: LoadOptions<'_>,
+) -> Result<LoadSummary, ImportError> {
+    let file = File::open(path).map_err(|error| ImportError::unreadable(path, error))?;
+    match sharded_loader {
+        Some(sharded_loader) => load_items(&file, sharded_loader, options),
+        None => verify_items(&file, options),
+    }
+    .map_err(|error| ImportError::Snapshot { path: path.to_path_buf(), error })
+}
+
+fn verify_items(file: &File, options: LoadOptions<'_>) -> Result<LoadSummary, SnapshotLoadError> {
+    let mut sinks = [LoadSummary::default(), LoadSummary::default()];
+    let bytes = rdb_reader::read(file, options.ignores_checksums, &mut sinks, &|_| ())?;
+    match sinks.into_iter().find(|sink| !sink.unknown_types.is_empty() && !options.skips_unknown) {
+        Some(sink) => Err(SnapshotLoadError::UnknownTypes(sink.unknown_types)),
+        None => Ok(LoadSummary { bytes, ..LoadSummary::default() }),
+    }
+}
+
+/// Only counts the data of unknown types.
+impl RdbItemSink for LoadSummary {
+    type Error = SnapshotLoadError;
+
+    fn consume(
+        &mut self,
+        item: RdbItem,
+        snapshot: &mut RdbParser<FileRange<'_>>,
+    ) -> Result<(), SnapshotLoadError> {
+        match item {
+            RdbItem::Search(found) => found.refused.into_iter().for_each(|name| self.skip(name)),
+            RdbItem::Module(name)
+            | RdbItem::Key(RdbKey { value: KeyContent::Unsupported(name), .. }) => self.skip(name),
+            RdbItem::Key(RdbKey { value: KeyContent::Large, .. }) => {
+                snapshot.emit_commands(&mut |_| Ok::<_, SnapshotLoadError>(()))?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
 fn load_items(
     file: &File,
     sharded_loader: &mut ShardedLoader,

@@ -73,9 +73,11 @@ use crate::{
         rpc::{message::PeerMessage, outbox::MESSAGE_BYTES_MAX},
     },
     datadir::{
+        contents::StartupPlan,
         pools::{NewPoolParams, Pool, PoolSet},
         resume,
         snapshot::{self, SnapshotSender},
+        status::StatusThread,
     },
     discovery::DiscoveryServer,
     engine::durability::commit_gate::CommitMode,
@@ -98,7 +100,7 @@ use crate::{
         replica::{resume_file::ResumeFile, role_file::restore_role},
     },
     runtime::{core_loop::jobs::SubmittedJob, handles::NodeHandles, lending, ring},
-    shared::{SharedState, published::RcuCell, shutdown::ShutdownState},
+    shared::{SharedState, published::RcuCell, shutdown::ShutdownState, status::events::EventKind},
 };
 
 pub use crate::os::{
@@ -149,6 +151,8 @@ pub struct ServerNode {
     cores: usize,
     /// Metrics and health.
     admin: Option<AdminServer>,
+    /// Does the disk I/O for those.
+    status_thread: Option<StatusThread>,
     /// `sentinel-port` and `primary-port`.
     discovery: Option<DiscoveryServer>,
     backup: Option<BackupService>,
@@ -261,7 +265,7 @@ impl ServerNode {
             .map_err(|error| StartError::System { operation: "make an eventfd", error })?;
         let (shutdown, clock) = (Arc::new(ShutdownState::default()), NodeClock::start());
         let now = clock.now();
-        let StartupData { params: pool_params, pools, import_plan, loading } =
+        let StartupData { params: pool_params, pools, plan, loading } =
             start::open_pools(&config, &mut pool_set, &cpus, now)?;
         let host = (&supervisor, io_backend);
         let shared = start::create_shared(config, pool_set.as_ref(), loading, host, now)?;
@@ -270,9 +274,8 @@ impl ServerNode {
         let (loopback, core_listeners) =
             LoopbackListeners::new(cores, Box::new(move || core_waker.wake_all()));
         let loopback = Arc::new(loopback);
-        let cluster =
-            ClusterHandle::start(&shared, &loopback, recorder, clock, (&shutdown, &waker))?;
-        let cluster = cluster.map(Arc::new);
+        let handle = ClusterHandle::start(&shared, &loopback, recorder, clock, (&shutdown, &waker));
+        let cluster = handle?.map(Arc::new);
         let resume = resume::open(pool_set.as_ref(), &pools, &shared);
         let (replicas, snapshots, job_context) =
             start_services(&shared, loopback, cluster, &shutdown, &waker, (saved_backlog, resume))
@@ -297,6 +300,7 @@ impl ServerNode {
             receiver,
             cores: 0,
             admin,
+            status_thread: None,
             discovery: None,
             backup: None,
             pools: pool_set,
@@ -307,7 +311,7 @@ impl ServerNode {
             progress: LoadProgressBar::default(),
         };
         node.start_cores(&cpus, pool_params, meshes, pools, core_listeners)?;
-        node.start_loading(import_plan)?;
+        node.start_loading(plan)?;
         Ok(node)
     }
 
@@ -322,6 +326,9 @@ impl ServerNode {
     ) -> Result<(), StartError> {
         if let Some(admin) = &self.admin {
             admin.attach_node(StatsSource::new(&self.handles, self.waker.clone()));
+            let started = StatusThread::start(self.handles.shared.clone());
+            let failed = |error| StartError::System { operation: "start a thread", error };
+            self.status_thread = Some(started.map_err(failed)?);
         }
         let JobContext { loopback: own_cores, cluster, .. } = &self.job_context;
         self.discovery = DiscoveryServer::start(&self.handles, own_cores, cluster.as_ref())?;
@@ -363,13 +370,17 @@ impl ServerNode {
     }
 
     /// Starts the import, if there is one, and replication from the configured primary.
-    fn start_loading(&mut self, plan: Option<ImportPlan>) -> Result<(), StartError> {
+    fn start_loading(&mut self, plan: StartupPlan) -> Result<(), StartError> {
         host::refresh(&self.handles.shared);
         // Nothing is loaded yet, so this is the program's own memory.
         let program_bytes = self.handles.shared.rss_bytes.load(Ordering::Relaxed)
             + self.cores as u64 * ring::INPUT_TOTAL_BYTES;
         self.handles.shared.program_bytes.store(program_bytes, Ordering::Relaxed);
-        if let Some(plan) = plan {
+        for warning in &plan.warnings {
+            let shared = &self.handles.shared;
+            shared.status.events.record(EventKind::Warning, shared.started_unix_ms, warning);
+        }
+        if let Some(plan) = plan.import {
             self.start_import(plan)?;
         }
         let primary = self.handles.shared.config().1.replica.primary.clone();

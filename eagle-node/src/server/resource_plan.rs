@@ -125,12 +125,13 @@ impl ResourcePlan {
         shards: WantedShards,
         unstarted_threads: usize,
     ) -> Result<Self, StartError> {
+        let status_threads = usize::from(config.admin_port != 0);
         let cluster_threads = if config.cluster.has_control_plane() { CLUSTER_THREADS } else { 0 };
         let demand = NodeDemand {
             choice: config.io_backend,
             shards,
             has_pools: config.pool != PoolMode::None,
-            other_threads: unstarted_threads + SERVICE_THREADS + cluster_threads,
+            other_threads: unstarted_threads + SERVICE_THREADS + cluster_threads + status_threads,
         };
         let available = threads::count_available(demand.ample_threads());
         demand.fit(available, preflight::check_io_uring)

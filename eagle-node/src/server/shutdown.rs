@@ -179,6 +179,9 @@ impl ServerNode {
         }
         self.remove_unfinished_snapshot();
         self.handles.listeners.load().remove_unix_socket();
+        if let Some(thread) = &self.status_thread {
+            thread.record_stop();
+        }
         tracing::warn!("EagleDB has stopped.");
     }
 
@@ -367,23 +370,24 @@ impl ServerNode {
         }
     }
 
-    /// Saves the replication ID and offset, if all data is synced.
+    /// Closes the pools, and saves the replication ID and offset, if all data is synced.
     fn save_replication_state(&self) {
-        let Some(pools) = &self.pools else { return };
-        // `persisted_cores` counts the cores that exited with all data synced. In a cluster, the
-        // recorder keeps a file of how far the pools are written.
-        if self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores
-            && let Some(recorder) =
-                self.job_context.cluster.as_ref().and_then(|of| of.position_recorder.as_ref())
+        let is_synced = self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores;
+        let Some(pools) = self.pools.as_ref().filter(|_| is_synced) else { return };
+        // First, because the other files record when the pools were modified.
+        if let Err(error) = pools.record_clean_shutdown() {
+            tracing::warn!("{error}");
+        }
+        // In a cluster, the recorder keeps a file of how far the pools are written.
+        if let Some(recorder) =
+            self.job_context.cluster.as_ref().and_then(|of| of.position_recorder.as_ref())
         {
             recorder.close();
         }
         let (sender, receiver) = mpsc::channel();
-        if self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores {
-            self.handles.replicas.send(ReplEvent::Shutdown(sender));
-            if let Ok(Some(backlog)) = receiver.recv_timeout(BACKLOG_TIMEOUT) {
-                pools.save_backlog(&backlog);
-            }
+        self.handles.replicas.send(ReplEvent::Shutdown(sender));
+        if let Ok(Some(backlog)) = receiver.recv_timeout(BACKLOG_TIMEOUT) {
+            pools.save_backlog(&backlog);
         }
     }
 

@@ -21,11 +21,18 @@ use crate::{
     config::{self, Config, PoolMode},
     core::jobs::ClusterChange,
     datadir::{
+        contents::{self, StartupPlan},
         functions, index_definitions,
         pools::{NewPoolParams, Pool, PoolSet},
         scrub_file, snapshot,
     },
-    import::{error::ImportError, files::ImportPlan, sync_files::remove_sync_snapshot},
+    import::{
+        error::ImportError,
+        files::{ImportPlan, TARGET_FILE},
+        known_files::KnownFiles,
+        source::PoolUse,
+        sync_files::remove_sync_snapshot,
+    },
     origin::{CoreId, TurnTime},
     os::{
         address_space,
@@ -155,8 +162,8 @@ pub(super) struct StartupData {
     pub(super) params: NewPoolParams,
     /// Indexed by core.
     pub(super) pools: Vec<Option<Pool>>,
-    /// The pending import, if any.
-    pub(super) import_plan: Option<ImportPlan>,
+    /// The pending import, and the warnings about data that is not loaded.
+    pub(super) plan: StartupPlan,
     /// The progress of loading.
     pub(super) loading: LoadingProgress,
 }
@@ -168,6 +175,8 @@ pub(super) fn open_pools(
     cpus: &CpuPlacement,
     now: TurnTime,
 ) -> Result<StartupData, StartError> {
+    let plan = contents::inspect(config)?;
+    plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let cores = config.shards;
     // Per-shard ports can only be announced for contiguous slots.
     let slot_map =
@@ -192,21 +201,30 @@ pub(super) fn open_pools(
             config,
         )?;
     }
-    let has_data = pool_set.as_ref().is_some_and(PoolSet::has_data);
-    let import_plan =
-        ImportPlan::find(config, has_data, pool_set.is_some()).map_err(import_error)?;
+    let dir = Path::new(&config.dir);
+    if pool_set.is_some() && plan.pools != PoolUse::Current {
+        let _ = std::fs::remove_file(dir.join(TARGET_FILE));
+        // The snapshots of earlier pools may be all that is left of their data.
+        KnownFiles::read(config).replace(&[]).map_err(import_error)?;
+    }
     let loading = LoadingProgress::begin(&vec![pool_set.is_some(); usize::from(cores)], now.unix.0);
-    if let Some(import_plan) = &import_plan {
+    if let Some(import_plan) = &plan.import {
         import_plan.start(config, &loading).map_err(import_error)?;
     } else if pool_set.is_some() {
-        remove_sync_snapshot(Path::new(&config.dir));
+        remove_sync_snapshot(dir);
     }
-    let pools = match pool_set {
+    let pools: Vec<Option<Pool>> = match pool_set {
         Some(pool_set) => pool_set.open(&numa_nodes, params)?.into_iter().map(Some).collect(),
         None => (0..cores).map(|_| None).collect(),
     };
+    if let Some(first) = &pools[0] {
+        contents::record_pools(&dir.join(contents::POOLS_FILE), &first.file);
+        if plan.import.as_ref().is_some_and(|import| !import.is_sync()) {
+            contents::record_pools(&dir.join(TARGET_FILE), &first.file);
+        }
+    }
     log_pools(config);
-    Ok(StartupData { params, pools, import_plan, loading })
+    Ok(StartupData { params, pools, plan, loading })
 }
 
 /// Runs the import at startup. If that is a full sync that was interrupted and cannot be loaded,
@@ -222,7 +240,7 @@ pub(super) fn run_import(
         return result;
     }
     let Err(error) = result else { return Ok(()) };
-    tracing::error!("The interrupted full sync cannot be loaded: {error}");
+    tracing::error!("The interrupted full sync cannot be loaded, so this server is empty: {error}");
     ImportPlan::find(&config, true, true)?.map_or(Err(error), |plan| plan.run(loopback, shared))
 }
 

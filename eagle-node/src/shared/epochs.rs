@@ -37,6 +37,8 @@ struct CoreEpoch {
     synced: AtomicU64,
     /// It knows which transactions this epoch has made stable.
     ended: AtomicU64,
+    /// The durable [`eagle_pmem::Superblock::set_version`] of its pool.
+    set_version: AtomicU64,
 }
 
 impl EpochTracker {
@@ -105,6 +107,19 @@ impl EpochTracker {
         let oldest =
             self.cores.iter().map(|progress| progress.oldest.load(Ordering::Acquire)).min();
         is_synced.then(|| oldest.unwrap_or(epoch).min(epoch))
+    }
+
+    /// Records the set version that a core's pool has durably.
+    pub(crate) fn mark_set_version(&self, core: CoreId, set_version: u64) {
+        if let Some(progress) = self.cores.get(core.index()) {
+            progress.set_version.store(set_version, Ordering::Release);
+        }
+    }
+
+    /// The set version that all pools have durably.
+    pub(crate) fn common_set_version(&self) -> u64 {
+        let versions = self.cores.iter().map(|core| core.set_version.load(Ordering::Acquire));
+        versions.min().unwrap_or(0)
     }
 
     /// Requests an epoch as soon as the last one ends, because something waits for it.

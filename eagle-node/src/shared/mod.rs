@@ -22,6 +22,7 @@ pub mod published;
 pub mod replication;
 pub(crate) mod shutdown;
 pub mod snapshots;
+pub(crate) mod status;
 pub mod subscribers;
 pub mod sync_positions;
 
@@ -101,6 +102,8 @@ pub struct SharedState {
     pub primary_link: PrimaryLinkState,
     /// The keys that this node has changed as a primary.
     pub key_journal: KeyJournal,
+    /// Recent events and the state of the disks, for the admin port.
+    pub(crate) status: status::OperatorStatus,
     /// The heartbeats of the cores.
     pub heartbeat: CoreHeartbeats,
     /// Decides with each core's own policy whether a transaction holds cores.
@@ -242,6 +245,7 @@ impl SharedState {
             epochs: EpochTracker::default(),
             sync_positions: SyncPositions::default(),
             primary_link: PrimaryLinkState::default(),
+            status: status::OperatorStatus::default(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),
             change_counts: OnceLock::new(),

@@ -311,14 +311,16 @@ impl SnapshotState {
         let is_interval_over =
             interval_s > 0 && since(self.start_ms().max(started_ms)) >= interval_s * 1000;
         let saved_s = since(self.saved_ms().unwrap_or(started_ms)) / 1000;
+        is_interval_over || self.save_point_s(points).is_some_and(|seconds| saved_s >= seconds)
+    }
+
+    /// The shortest time of the save points whose number of changes is reached.
+    pub(crate) fn save_point_s(&self, points: &str) -> Option<u64> {
         let mut numbers =
             points.split_ascii_whitespace().filter_map(|token| token.parse::<u64>().ok());
         let points = std::iter::from_fn(|| Some((numbers.next()?, numbers.next()?)));
         let changes = self.unsaved_changes();
-        is_interval_over
-            || points
-                .into_iter()
-                .any(|(seconds, count)| saved_s >= seconds && changes >= count.max(1))
+        points.filter(|(_, count)| changes >= (*count).max(1)).map(|(seconds, _)| seconds).min()
     }
 }
 

@@ -1,14 +1,15 @@
-//! `eagle-node check --dir DIR [--json]`: reads a directory's pools (the shards' log files) as a
-//! start would, and reports their state.
+//! `eagle-node check --dir DIR [--json] [--DIRECTIVE VALUE...]`: reads a directory as a start with
+//! those directives would ([`crate::datadir::contents`]), and reports the state of its pools (the
+//! shards' log files), or of the file that would be imported.
 //!
 //! Nothing is written, and no server may use the directory meanwhile. The exit code is the worst
-//! result of all pools:
+//! result:
 //!
-//! | code | a pool |
+//! | code | meaning |
 //! | --- | --- |
-//! | 0 | is sound: a server opens it |
-//! | 1 | is damaged and needs `accept-damage yes`, or its checkpoint is damaged and is ignored |
-//! | 2 | cannot be read or is not a pool, or the directory is unusable |
+//! | 0 | sound: a server loads the data |
+//! | 1 | a pool is damaged and needs `accept-damage yes`, or its checkpoint is damaged and is ignored |
+//! | 2 | a start refuses the directory for another reason, or finds no data in it |
 //!
 //! The whole pool is read, as if there were no checkpoint (the saved copy of its index). An
 //! existing checkpoint is *sound* if all its checksums match, and the pool has the same keys and
@@ -40,43 +41,59 @@ use eagle_shard::{
 use serde::Serialize;
 
 use crate::{
+    cluster::{failover::position_file, verify_state_file},
+    config::{Config, PoolMode, StartupAction},
     datadir::{
-        pools::{boot_id, checkpoint_path, find_in_dirs, lock_shared},
+        contents::{StartupPlan, inspect},
+        pools::{self, boot_id, checkpoint_path, lock_shared},
         search_indexes::index_path,
         transactions::{UnresolvedTransactions, read_only_config},
     },
     os::start_error::StartError,
+    replication::replica::role_file::preview_role,
 };
 
 /// Records read between two progress checks.
 const RECORDS_PER_LOAD_CALL: usize = 1 << 16;
 
-/// Verifies the pools in a directory without changing them: exit code 0 if all are sound, 1 if one
-/// is damaged, 2 if one cannot be read.
+/// Reads a directory as a start would, without changing it: exit code 0 if it is sound, 1 if a pool
+/// is damaged, 2 if a start would refuse it or find no data.
 #[derive(Parser)]
 #[command(name = "eagle-node check")]
 struct CheckArgs {
-    /// The directory of the pools.
+    /// The data directory.
     #[arg(long)]
-    dir: PathBuf,
+    dir: String,
     /// Prints JSON.
     #[arg(long)]
     json: bool,
+    /// Directives of the server that say where its files are, such as --pool-dirs.
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    directives: Vec<String>,
 }
 
 /// A pool's condition. The value is the exit code.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum PoolCondition {
+    #[default]
     Sound = 0,
     Damaged = 1,
     Unreadable = 2,
 }
 
 /// The report for a directory.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct CheckReport {
     condition: PoolCondition,
+    /// Why a start refuses the directory, or finds no data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    /// The file that a start imports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    import: Option<String>,
+    /// The warnings of a start.
+    warnings: Vec<String>,
     pools: Vec<PoolCheckReport>,
 }
 
@@ -164,12 +181,9 @@ struct DamagedBytes {
     what: &'static str,
 }
 
-/// Why a directory or a pool cannot be checked.
+/// Why a pool cannot be checked.
 #[derive(Debug)]
 enum PoolCheckError {
-    /// The directory cannot be locked or listed.
-    Directory(StartError),
-    NoPools(PathBuf),
     Unreadable(io::Error),
     Pool(PoolError),
 }
@@ -177,8 +191,6 @@ enum PoolCheckError {
 impl fmt::Display for PoolCheckError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Directory(error) => error.fmt(f),
-            Self::NoPools(dir) => write!(f, "there are no pools in '{}'", dir.display()),
             Self::Unreadable(error) => write!(f, "cannot be read: {error}"),
             Self::Pool(error) => error.fmt(f),
         }
@@ -201,29 +213,56 @@ pub fn run(arguments: &[String]) -> (String, u8) {
         Ok(arguments) => arguments,
         Err(error) => return (error.to_string(), if error.use_stderr() { 2 } else { 0 }),
     };
-    match check(&arguments.dir) {
-        Ok(findings) => {
-            let text = if arguments.json { to_json(&findings) } else { to_text(&findings) };
-            (text, findings.condition as u8)
-        }
-        Err(message) => (format!("{message}\n"), PoolCondition::Unreadable as u8),
+    let (json, mut directives): (Vec<_>, Vec<_>) =
+        arguments.directives.into_iter().partition(|word| word == "--json");
+    directives.extend(["--dir".to_owned(), arguments.dir]);
+    // The environment describes the server of this machine, not the directory.
+    let mut config = match Config::from_args(&directives, &[]) {
+        Ok(StartupAction::Serve { config, .. } | StartupAction::Topology(config)) => config,
+        Ok(StartupAction::Print(text)) => return (text, 0),
+        Err(error) => return (format!("{error}\n"), PoolCondition::Unreadable as u8),
+    };
+    let mut report = CheckReport::default();
+    if let Err(error) = check(&mut config, &mut report) {
+        (report.condition, report.error) = (PoolCondition::Unreadable, Some(error.to_string()));
     }
+    let text = if arguments.json || !json.is_empty() { to_json(&report) } else { to_text(&report) };
+    (text, report.condition as u8)
 }
 
-fn check(dir: &Path) -> Result<CheckReport, PoolCheckError> {
-    let _lock = lock_shared(dir).map_err(PoolCheckError::Directory)?;
-    let found = find_in_dirs(&[dir.to_path_buf()]).map_err(PoolCheckError::Directory)?;
-    if found.is_empty() {
-        return Err(PoolCheckError::NoPools(dir.to_path_buf()));
-    }
+fn check(config: &mut Config, report: &mut CheckReport) -> Result<(), StartError> {
+    let dirs = pools::all_dirs(config)?;
+    let _locks = dirs.iter().map(|dir| lock_shared(dir)).collect::<Result<Vec<_>, _>>()?;
+    let found = if config.pool == PoolMode::None { Vec::new() } else { pools::find(config)? };
     let paths: Vec<PathBuf> = found.into_iter().map(|(_, path)| path).collect();
     // Multi-shard transactions that may not be durable on all of their shards are resolved as at a
     // start. A pool that cannot be opened is reported below.
     let mut transactions = UnresolvedTransactions::scan(&paths).unwrap_or_default();
-    let pools: Vec<PoolCheckReport> =
-        paths.iter().map(|path| check_pool(path, &mut transactions)).collect();
-    let condition = pools.iter().map(|pool| pool.condition).max().unwrap_or(PoolCondition::Sound);
-    Ok(CheckReport { condition, pools })
+    report.pools = paths.iter().map(|path| check_pool(path, &mut transactions)).collect();
+    report.condition = report.pools.iter().map(|pool| pool.condition).max().unwrap_or_default();
+
+    preview_role(config).map_err(|error| StartError::Pools(error.to_string()))?;
+    let StartupPlan { import, warnings, .. } = inspect(config)?;
+    report.warnings = warnings;
+    let dir = Path::new(&config.dir);
+    // A standalone server ignores the file of that name which a Redis Cluster has left.
+    let is_member =
+        config.cluster.has_control_plane() || dir.join(position_file::FILE_NAME).exists();
+    let state_file = dir.join(&config.cluster.file);
+    if is_member && state_file.exists() {
+        verify_state_file(&state_file).map_err(|error| pools::file_error(&state_file, &error))?;
+    }
+    if let Some(import) = &import {
+        import.verify(config).map_err(|error| StartError::Pools(error.to_string()))?;
+        report.import = import.path().map(|path| path.display().to_string());
+    }
+    if report.import.is_none() && (paths.is_empty() || import.is_some()) {
+        return Err(StartError::Pools(format!(
+            "'{}' has no pools with data, and no file that a start would load",
+            dir.display()
+        )));
+    }
+    Ok(())
 }
 
 fn check_pool(path: &Path, transactions: &mut UnresolvedTransactions) -> PoolCheckReport {
@@ -322,7 +361,8 @@ fn check_checkpoint(
     transactions: &mut UnresolvedTransactions,
 ) -> Result<CheckpointState, PoolCheckError> {
     let checkpoint_file = checkpoint_path(path);
-    if !checkpoint_file.exists() {
+    // A pool that resharding has yet to rename is next to the checkpoint of its predecessor.
+    if !checkpoint_file.exists() || path.extension().is_some_and(|end| end != "pool") {
         return Ok(CheckpointState::None);
     }
     let pool = PoolFile::open_read_only(path)?;
@@ -344,6 +384,8 @@ fn check_checkpoint(
         DataDigest::from_databases(databases.map(|db| (db, shard.digest(db, UnixMs(0)))))
     };
     let is_same = load(&mut from_checkpoint).is_ok()
+        // The checkpoint may list extents that the pool has lost.
+        && from_checkpoint.recovery_report().damage.is_empty()
         && from_checkpoint.usage().keys == full_replay.usage().keys;
     Ok(if is_same && digest(&from_checkpoint) == digest(full_replay) {
         CheckpointState::Sound
@@ -414,6 +456,12 @@ fn to_text(findings: &CheckReport) -> String {
         if let Some(contents) = &pool.contents {
             write_contents(contents, &mut text);
         }
+    }
+    if let Some(path) = &findings.import {
+        let _ = writeln!(text, "{path}: sound, and a start imports it");
+    }
+    for line in findings.warnings.iter().chain(&findings.error) {
+        let _ = writeln!(text, "{line}");
     }
     text
 }

@@ -15,6 +15,8 @@ use clap::{Parser, Subcommand};
 use eagle_shard::rdb::snapshot::{KeyContent, RdbError, RdbErrorKind, RdbItem, RdbParser};
 use serde::Serialize;
 
+use crate::core::metrics::prefixes::{PrefixRow, PrefixTable, PrefixUsage};
+
 /// Inspects a snapshot of Redis, Valkey or EagleDB.
 #[derive(Parser)]
 #[command(name = "eagle-node snapshot")]
@@ -57,6 +59,9 @@ struct SnapshotReport {
     facts: BTreeMap<String, String>,
     /// By database and type.
     databases: BTreeMap<u64, BTreeMap<String, KeysOfType>>,
+    /// By key prefix, with the bytes in the file. Only for `info`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    prefixes: Vec<PrefixRow>,
     libraries: u64,
     /// Data that EagleDB has no type for, by the name of its module or type.
     unknown: BTreeMap<String, u64>,
@@ -97,7 +102,10 @@ pub fn run(arguments: &[String]) -> (String, u8) {
         Err(error) => return (format!("'{path}' cannot be read: {error}\n"), 2),
     };
     let mut report = SnapshotReport::default();
-    let damage = scan(file, &mut report).err();
+    let is_info = matches!(arguments.wanted, SnapshotAction::Info(_));
+    let mut prefixes = PrefixTable::default();
+    let damage = scan(file, &mut report, is_info.then_some(&mut prefixes)).err();
+    report.prefixes = prefixes.into_rows();
     let code = damage.as_ref().map_or(0, exit_code);
     report.damage = damage
         .as_ref()
@@ -113,7 +121,7 @@ pub fn run(arguments: &[String]) -> (String, u8) {
         }
         (None, false) => format!("'{path}' was read to its end. It has no checksum\n"),
     };
-    if matches!(arguments.wanted, SnapshotAction::Info(_)) {
+    if is_info {
         describe(&report, &mut text);
     }
     (text, code)
@@ -126,7 +134,11 @@ fn exit_code(error: &RdbError) -> u8 {
     }
 }
 
-fn scan(file: File, report: &mut SnapshotReport) -> Result<(), RdbError> {
+fn scan(
+    file: File,
+    report: &mut SnapshotReport,
+    mut prefixes: Option<&mut PrefixTable>,
+) -> Result<(), RdbError> {
     let mut snapshot = RdbParser::new(file)?;
     report.version = snapshot.version();
     let mut database = 0;
@@ -158,6 +170,9 @@ fn scan(file: File, report: &mut SnapshotReport) -> Result<(), RdbError> {
                 kind.keys += 1;
                 kind.expiring += u64::from(key.expiry.is_some());
                 kind.bytes += snapshot.offset() - start;
+                if let Some(prefixes) = &mut prefixes {
+                    prefixes.add_key(&key.name, snapshot.offset() - start, key.expiry.is_some());
+                }
             }
             RdbItem::End { has_checksum } => {
                 (report.has_checksum, report.bytes) = (has_checksum, snapshot.offset());
@@ -187,6 +202,14 @@ fn describe(report: &SnapshotReport, text: &mut String) {
             let _ =
                 writeln!(text, "{database:>8}  {name:<7} {keys:>12} {expiring:>12} {bytes:>15}");
         }
+    }
+    let _ = writeln!(text, "\n{:>15} {:>12} {:>12}  prefix", "bytes", "keys", "without TTL");
+    for PrefixRow { prefix, usage } in &report.prefixes {
+        let PrefixUsage { keys, keys_without_ttl, bytes } = usage;
+        let percent = 100.0 * *keys_without_ttl as f64 / *keys as f64;
+        // A key may contain the control sequences of a terminal.
+        let prefix = if prefix.is_empty() { "(other keys)" } else { prefix }.escape_debug();
+        let _ = writeln!(text, "{bytes:>15} {keys:>12} {percent:>10.1} %  {prefix}");
     }
 }
 

@@ -23,6 +23,7 @@ pub(super) fn superblocks(config: &ShardConfig) -> Vec<u8> {
         hash_seed: config.seed,
         boot_id: [1; 16],
         set_version: 0,
+        file_bytes_min: 0,
         stable_epoch: 0,
         colocation_patterns_id: 0,
     };

@@ -42,6 +42,7 @@ fn superblock() -> Superblock {
         hash_seed: 7,
         boot_id: [9; 16],
         set_version: 0,
+        file_bytes_min: 0,
         stable_epoch: 0,
         colocation_patterns_id: 0,
     }

@@ -606,7 +606,7 @@ fn an_unreadable_page_ends_the_process_and_is_logged() {
         "--dir",
         &dir,
     ]);
-    assert!(code == 1 && text.contains("damaged places"), "{code}: {text}");
+    assert!(code == 1 && text.contains("has only 1048576 of its"), "{code}: {text}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 /* The status page: polls the node, and renders the responses. */
 const EVERY_MS = 1000, HISTORY_EVERY = 2, TIMEOUT_MS = 5000, WINDOW = 10, UNRESPONSIVE_MS = 1000;
-const COMMANDS_MAX = 16, DATABASES_MAX = 8, ERRORS_MAX = 6;
+const COMMANDS_MAX = 16, DATABASES_MAX = 8, ERRORS_MAX = 6, FREE_SHARE_MIN = .1;
 const $ = id => document.getElementById(id);
 const samples = [];
 let refreshes = 0, last = 0;
@@ -64,6 +64,8 @@ function show(h) {
   showNow(h, samples[0]);
   showCluster(h.cluster);
   showReplicas(h.replicas);
+  showBackups(h);
+  showEvents(h.events);
   showCores(h.cores);
   showIndexes(h.indexes, h.index_count);
   showCommands(h.commands);
@@ -77,7 +79,8 @@ function showState(h) {
   const badge = h.state === "ready" && degraded.length ? "degraded" : h.state;
   state.textContent = badge.replace("_", " ");
   state.className = "state " + badge;
-  text("reasons", list(...h.reasons, ...degraded));
+  const failed = ["snapshot", "backup"].filter(name => h[name]?.error);
+  text("reasons", list(...h.reasons, ...degraded, ...failed.map(name => `the ${name} has failed`)));
   text("advice", h.advice || "");
   document.title = "EagleDB " + (h.port ? ":" + h.port + " " : "") + state.textContent;
   const facts = [["version", h.version], ["Redis version", h.redis_version], ["pid", h.pid]];
@@ -176,6 +179,28 @@ function showReplicas(replicas) {
   ]));
 }
 
+const marked = (text, isBad) => ({ text, className: isBad ? "bad" : "" });
+
+function showBackups({ snapshot: s, backup: b, disks }) {
+  const ago = (before, seconds) => seconds == null ? "" : before + span(seconds) + " ago";
+  const failure = (name, error) => error ? [[name, marked(error, true)]] : [];
+  table("backups", [], [
+    ["last snapshot", s.age_s == null ? "none" : list(ago("", s.age_s), bytes(s.bytes))],
+    ...failure("snapshot error", s.error),
+    ["backup", marked(list(b.state, ago("up to ", b.age_s), ago("snapshot ", b.snapshot_age_s),
+      b.spool_bytes && bytes(b.spool_bytes) + " to upload"), b.error)],
+    ...failure("backup error", b.error),
+    ...disks.map(({ path, free_bytes: free, total_bytes: all }) => ["free in " + path, marked(
+      list(bytes(free), percent(free, all) + " of " + bytes(all)), free < FREE_SHARE_MIN * all)]),
+  ]);
+}
+
+/* The times have the format that a restore to a point in time takes. */
+function showEvents(events) {
+  table("events", [], events.map(one =>
+    [new Date(one.unix_ms).toISOString(), marked(one.text, one.kind === "warning")]));
+}
+
 function showCores(cores) {
   const p99 = waits => waits.count ? us(waits.p99) : "–";
   const busy = ({ busy_percent: part }) => (
@@ -217,8 +242,17 @@ function showCommands(commands) {
   }));
 }
 
-/* Hot keys, largest keys, slowest commands. */
+/* Memory by prefix, hot keys, largest keys, slowest commands. */
 function showKeys(k) {
+  const all = k.prefixes.reduce((sum, one) => sum + one.bytes, 0);
+  const head = ["prefix", "size", "of all", "keys", "without TTL"];
+  table("prefixes", head, k.prefixes.map(one => [
+    one.prefix || "(other keys)", bytes(one.bytes),
+    { text: percent(one.bytes, all), className: "meter", part: 100 * one.bytes / all },
+    count(one.keys), percent(one.keys_without_ttl, one.keys),
+  ]));
+  const sample = count(k.sampled_keys) + " of " + count(k.all_keys);
+  text("prefixes-sub", k.sampled_keys < k.all_keys ? "Estimated from " + sample + " keys." : "");
   table("hot", ["hot key", "time", "of all"], k.by_time.map(one =>
     [one.key, us(one.us), one.percent + " %"]));
   table("large", ["largest key", "type", "memory"], k.largest.map(one =>

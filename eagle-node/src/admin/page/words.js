@@ -38,6 +38,11 @@ const WORDS = {
   "slots": "Slots that this node owns.",
   "costly": "The server collects these only while this panel is open. A time is the total of all "
     + "commands on a key since then. Large keys are found by an incremental scan.",
+  "prefix": "The start of a key, up to its first or second colon. Each key counts in one row.",
+  "without TTL": "Share of these keys that never expire.",
+  "last snapshot": "The newest file of SAVE, BGSAVE or a schedule, on this server's disk.",
+  "backup": "The backup to backup-url, and the latest time that it can restore.",
+  "events": "Flushes, failovers and restarts of this server, the newest first. Times are in UTC.",
   "pools": "Each core appends its data to a log of records, kept in a pool.",
   "live records": "Records that hold current data.",
   "dead records": "Records that were overwritten, deleted or expired. Compaction frees them.",

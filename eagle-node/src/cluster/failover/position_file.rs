@@ -41,7 +41,7 @@ use crate::{
     topology::NodeId,
 };
 
-const FILE_NAME: &str = "eagle.position";
+pub(crate) const FILE_NAME: &str = "eagle.position";
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Iterations of the thread between two syncs.
 const ROUNDS_PER_SYNC: u64 = 10;

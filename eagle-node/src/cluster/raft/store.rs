@@ -49,6 +49,14 @@ fn open(path: &Path, has_sync_failed: &Arc<AtomicBool>) -> Result<Database, Stor
     })
 }
 
+/// Checks that a node could open this file. That writes to it, so a copy is opened.
+pub(crate) fn verify_state_file(path: &Path) -> std::io::Result<()> {
+    let mut copy = tempfile::NamedTempFile::new()?;
+    std::io::copy(&mut std::fs::File::open(path)?, &mut copy)?;
+    let opened = ClusterStore::open(copy.path());
+    opened.map(drop).map_err(|error| std::io::Error::other(format!("its copy: {error}")))
+}
+
 impl ClusterStore {
     /// Opens the file. Returns the stored state, if there is any.
     pub(crate) fn open(

@@ -407,7 +407,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                are written there too."),
     live("dbfilename", ValueFormat::Text, "dump.rdb", ConfigField::Text(field!(dbfilename)),
         "name of the newest snapshot").protected()
-        .long("The name of the newest snapshot, without a path."),
+        .long("The name of the newest snapshot, in both 'snapshot-dir' and 'dir'."),
     live("rdbcompression", ValueFormat::Flag, "yes", ConfigField::Flag(field!(rdbcompression)),
         "compress long strings in snapshots")
         .long("Compress long strings in snapshots."),
@@ -737,7 +737,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("load-snapshot", ValueFormat::Text, "", ConfigField::Text(field!(import.snapshot)),
         "snapshot to load into an empty folder")
         .long("The snapshot of Redis, Valkey or EagleDB to load if 'dir' has no pools yet. \"\" \
-               loads the files of a Redis in 'dir', if there are any."),
+               loads the snapshot or the append-only files in 'dir', if there are any."),
     fixed("skip-unknown", ValueFormat::Flag, "no",
         ConfigField::Flag(field!(import.skips_unknown)),
         "skip data of modules when loading")

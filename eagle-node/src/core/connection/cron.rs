@@ -157,6 +157,7 @@ impl Core {
         self.poll_hot_keys(now);
         self.engine.balance_evictions();
         self.engine.publish_scrub_progress();
+        self.engine.advance_set_version(now);
         self.publish_write_count();
         self.engine.refresh_replication_stream();
         self.engine.gate.replicas.request_heartbeat();

@@ -134,6 +134,11 @@ impl ReplyQueue {
         }
     }
 
+    /// Whether any reply was an error since [`Self::count_errors`].
+    pub(crate) fn has_uncounted_error(&self) -> bool {
+        !self.errors.is_empty()
+    }
+
     /// Counts the errors among the replies since the last call.
     #[inline]
     pub(crate) fn count_errors(&mut self, stats: &mut CoreStats) {

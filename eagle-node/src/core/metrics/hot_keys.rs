@@ -12,8 +12,10 @@
 //! overreported. A script's calls add their time to their keys; its own time and its bytes count
 //! for its declared keys.
 //!
-//! The status page also shows the largest keys. While it does, each core scans some more keys on
-//! each *tick*, ten times a second.
+//! The status page also shows the largest keys, and memory by key prefix. While it does, each core
+//! scans some more keys on each *tick*, ten times a second.
+
+use std::collections::BTreeMap;
 
 use ahash::AHashMap;
 use eagle_resp::Args;
@@ -27,6 +29,7 @@ use eagle_shard::{
 use smallvec::SmallVec;
 
 use super::{
+    prefixes::PrefixTable,
     slowlog::{CommandLogEntry, CommandLogKind},
     timing::CommandCost,
 };
@@ -232,18 +235,62 @@ pub struct LargeKey {
     pub bytes: u64,
 }
 
-/// Repeatedly scans all keys, and remembers the largest.
+/// The prefixes of the keys that a scan has visited.
 #[derive(Clone, Debug, Default)]
-struct LargestKeyScan {
-    /// The database, and the position in its hash index.
-    cursor: (DbId, Option<DashCursor>),
+pub(crate) struct PrefixSample {
+    pub(crate) table: PrefixTable,
+    pub(crate) visited_keys: usize,
+    /// The number of keys that those stand for.
+    pub(crate) all_keys: usize,
+}
+
+/// Repeatedly scans all keys, remembers the largest, and sums them by prefix.
+#[derive(Clone, Debug, Default)]
+struct KeySizeScan {
+    /// The cursor and the visited keys of each unfinished database, by its progress and number.
+    /// All advance at the same relative pace, so that an unfinished pass is a sample of all.
+    cursors: BTreeMap<(usize, u16), (DashCursor, usize)>,
+    prefixes: PrefixSample,
+    /// Those of the last complete pass.
+    previous_prefixes: Option<PrefixSample>,
     /// The results of the current pass.
     current: Vec<LargeKey>,
     /// The results of the previous pass.
     previous: Vec<LargeKey>,
 }
 
-impl LargestKeyScan {
+impl KeySizeScan {
+    fn advance(&mut self, shard: &Shard, now: TurnTime) {
+        if self.cursors.is_empty() {
+            for db in (0..shard.databases_used()).filter(|db| shard.len(DbId(*db)) > 0) {
+                self.cursors.insert((0, db), (DashCursor::START, 0));
+                self.prefixes.all_keys += shard.len(DbId(db));
+            }
+        }
+        let mut work = 0;
+        while work < KEYS_PER_TICK
+            && let Some(((_, db), (cursor, visited_before))) = self.cursors.pop_first()
+        {
+            let (next, visited) =
+                shard.scan_sizes(DbId(db), cursor, now.unix, |key, kind, bytes, has_ttl| {
+                    Self::record(&mut self.current, DbId(db), (key, kind, bytes as u64));
+                    self.prefixes.table.add_key(key, bytes as u64, has_ttl);
+                });
+            work += visited.max(1);
+            self.prefixes.visited_keys += visited;
+            if next != DashCursor::START {
+                let visited = visited_before + visited;
+                let millionths = visited * 1_000_000 / shard.len(DbId(db)).max(1);
+                self.cursors.insert((millionths, db), (next, visited));
+            }
+        }
+        if self.cursors.is_empty() {
+            self.previous = std::mem::take(&mut self.current);
+            self.prefixes.all_keys = self.prefixes.visited_keys;
+            self.previous_prefixes = Some(std::mem::take(&mut self.prefixes));
+        }
+    }
+
     fn record(found: &mut Vec<LargeKey>, db: DbId, (key, kind, bytes): (&[u8], &'static str, u64)) {
         let is_full = found.len() == STATUS_PAGE_KEYS;
         if is_full && found.last().is_some_and(|last| last.bytes >= bytes) {
@@ -273,7 +320,7 @@ pub struct HotKeys {
     /// For `HOTKEYS`.
     for_command: Option<Box<HotKeyTracker>>,
     /// For the status page.
-    for_status_page: Option<Box<(HotKeyTracker, LargestKeyScan)>>,
+    for_status_page: Option<Box<(HotKeyTracker, KeySizeScan)>>,
 }
 
 impl HotKeys {
@@ -315,7 +362,7 @@ impl HotKeys {
             let (by_time, by_bytes, count) = (true, true, STATUS_PAGE_KEYS);
             let options = HotKeyOptions { by_time, by_bytes, count, ..HotKeyOptions::default() };
             let tracker = HotKeyTracker::new(options, now, [0; 2]);
-            self.for_status_page = is_shown.then(|| Box::new((tracker, LargestKeyScan::default())));
+            self.for_status_page = is_shown.then(|| Box::new((tracker, KeySizeScan::default())));
         }
     }
 
@@ -338,32 +385,8 @@ impl HotKeys {
 
     /// Measures some more keys, while the status page is shown.
     pub(crate) fn scan_key_sizes(&mut self, shard: &Shard, now: TurnTime) {
-        let Some(for_page) = &mut self.for_status_page else {
-            return;
-        };
-        let largest = &mut for_page.1;
-        let (mut measured, mut buckets) = (0, 0);
-        while measured < KEYS_PER_TICK && buckets < KEYS_PER_TICK {
-            let (db, cursor) = largest.cursor;
-            let (next, visited) = shard.scan_sizes(
-                db,
-                cursor.unwrap_or(DashCursor::START),
-                now.unix,
-                |key, kind, bytes, _| {
-                    LargestKeyScan::record(&mut largest.current, db, (key, kind, bytes as u64));
-                },
-            );
-            measured += visited;
-            buckets += 1;
-            largest.cursor = (db, Some(next));
-            if next == DashCursor::START {
-                largest.cursor = (DbId(db.0 + 1), None);
-                if db.0 + 1 >= shard.databases_used() {
-                    largest.cursor = (DbId(0), None);
-                    largest.previous = std::mem::take(&mut largest.current);
-                    return;
-                }
-            }
+        if let Some(for_page) = &mut self.for_status_page {
+            for_page.1.advance(shard, now);
         }
     }
 }
@@ -375,6 +398,7 @@ pub struct KeyStats {
     pub hot: HotKeyReport,
     /// The largest keys, in descending order.
     pub largest: Vec<LargeKey>,
+    pub(crate) prefixes: PrefixSample,
     /// The slowest commands in the slow log, slowest first.
     pub slowest_commands: Vec<CommandLogEntry>,
 }
@@ -390,6 +414,7 @@ impl CoreMetrics {
         Some(Box::new(KeyStats {
             hot: tracker.report(now, [0; 2]),
             largest: largest.keys(),
+            prefixes: largest.previous_prefixes.as_ref().unwrap_or(&largest.prefixes).clone(),
             slowest_commands: slow.into_iter().take(STATUS_PAGE_KEYS).cloned().collect(),
         }))
     }
@@ -424,16 +449,16 @@ mod tests {
     #[test]
     fn the_largest_keys_are_those_of_all_rounds() {
         // A key that this pass has seen again has its new size.
-        let mut largest = LargestKeyScan::default();
+        let mut largest = KeySizeScan::default();
         for size in (0..100).rev().chain(0..100) {
             let key = format!("{size}");
-            LargestKeyScan::record(&mut largest.current, DbId(0), (key.as_bytes(), "string", size));
+            KeySizeScan::record(&mut largest.current, DbId(0), (key.as_bytes(), "string", size));
         }
         assert_eq!(largest.current.len(), STATUS_PAGE_KEYS);
         assert!(largest.current.iter().all(|key| key.bytes >= 95));
         largest.previous = std::mem::take(&mut largest.current);
         largest.previous.dedup();
-        LargestKeyScan::record(&mut largest.current, DbId(0), (b"99", "string", 7));
+        KeySizeScan::record(&mut largest.current, DbId(0), (b"99", "string", 7));
         assert_eq!(largest.keys()[0].bytes, 98);
     }
 }

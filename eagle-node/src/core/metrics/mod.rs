@@ -4,6 +4,7 @@
 pub(crate) mod call_times;
 pub(crate) mod errors;
 pub mod hot_keys;
+pub(crate) mod prefixes;
 pub mod slowlog;
 pub mod stats;
 pub mod timing;

@@ -49,9 +49,9 @@ use crate::{
     config::{Config, PoolMode},
     import::{
         FULL_SYNC_MARKER,
-        files::{remove_import_marker, write_import_marker},
+        files::{remove_import_marker, unix_ms, write_import_marker},
     },
-    shared::SharedState,
+    shared::{SharedState, cluster::failover_group::UNKNOWN_PRIMARY, status::events::EventKind},
     topology::GroupId,
 };
 
@@ -151,6 +151,14 @@ impl RoleSwitcher {
             primary.clone_into(&mut config.replica.primary);
             config.replica.pending_primary.take_if(|next| next == primary);
         });
+        if config.replica.primary != primary {
+            let text = match primary {
+                "" => "Became the primary".to_owned(),
+                UNKNOWN_PRIMARY => "Waits for the election of a primary".to_owned(),
+                _ => format!("Became a replica of {}", primary.replace(' ', ":")),
+            };
+            self.shared.status.events.record(EventKind::Role, unix_ms(), &text);
+        }
         if keeps_link {
             return Ok(());
         }

@@ -32,6 +32,12 @@ struct SavedRole {
     port: u16,
 }
 
+impl SavedRole {
+    fn applies_to(&self, config: &Config) -> bool {
+        !config.cluster.has_control_plane() && self.configured == config.replica.primary
+    }
+}
+
 /// The role file cannot be read or removed.
 #[derive(Debug)]
 pub(crate) struct RoleFileError {
@@ -65,7 +71,7 @@ pub(crate) fn restore_role(config: &mut Config) -> Result<(), RoleFileError> {
     let path = path_in(config);
     let failed = |error| RoleFileError { path: path.clone(), error };
     let Some(saved) = read(config).map_err(failed)? else { return Ok(()) };
-    if config.cluster.has_control_plane() || saved.configured != config.replica.primary {
+    if !saved.applies_to(config) {
         tracing::info!("The configuration has changed, and replaces the role in {FILE_NAME}");
         return remove(&path).map_err(failed);
     }
@@ -77,6 +83,15 @@ pub(crate) fn restore_role(config: &mut Config) -> Result<(), RoleFileError> {
         path.display()
     );
     config.replica.primary = saved.replicaof;
+    Ok(())
+}
+
+/// Like [`restore_role`], but it neither logs nor removes the file.
+pub(crate) fn preview_role(config: &mut Config) -> Result<(), RoleFileError> {
+    let saved = read(config).map_err(|error| RoleFileError { path: path_in(config), error })?;
+    if let Some(saved) = saved.filter(|saved| saved.applies_to(config)) {
+        config.replica.primary = saved.replicaof;
+    }
     Ok(())
 }
 

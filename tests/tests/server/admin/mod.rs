@@ -6,6 +6,7 @@
 //! and pass.
 
 mod page;
+mod status;
 
 use std::{
     collections::BTreeSet,

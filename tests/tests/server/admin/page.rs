@@ -149,6 +149,9 @@ fn everything_fits_into_its_card() {
         let index = &json("/health")["indexes"][0];
         index["documents"] == 1 && index["failed"] != 0 && index["built_percent"] == 100.0
     });
+    conn.call(&["SET", &format!("<b>{}:1", "W".repeat(60)), "v"]);
+    wait_until("the prefix is listed", || json("/keys")["prefixes"].to_string().contains("<b>"));
+    let keys = json("/keys");
     let (health, history) = (json("/health"), json("/history"));
     let (mut large, mut busy) = (health.clone(), history.clone());
     enlarge(&mut large);
@@ -168,6 +171,7 @@ fn everything_fits_into_its_card() {
             let script = |value: &Value| value.to_string().replace("</", "<\\/");
             let frame = FRAME
                 .replace("WIDTH", width)
+                .replace("KEYS", &script(&keys))
                 .replace("HEALTH", &script(health))
                 .replace("HISTORY", &script(history))
                 .replace("PAGE", &script(&get(admin, "/").body.into()));

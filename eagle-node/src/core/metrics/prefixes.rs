@@ -1,0 +1,109 @@
+//! Sums keys and their bytes by key prefix in bounded memory, for the status page and
+//! `eagle-node snapshot info`.
+//!
+//! A key's prefix ends at its second colon, or else at its first. A key without a colon has the
+//! prefix up to its first other separator. So that IDs do not become rows, a prefix of two segments
+//! with less than 1 % of all bytes is merged into its first segment:
+//!
+//! ```text
+//!  shop:cart:17  ─▶ shop:cart:      user:17:name ─▶ user:17: ─▶ user:      job-17 ─▶ job-
+//! ```
+//!
+//! The empty prefix has all other keys. Each key counts in exactly one row.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use serde::Serialize;
+
+const PREFIX_BYTES_MAX: usize = 64;
+const OTHER_SEPARATORS: &[u8] = b"/|.-_";
+/// A table with this many prefixes is reduced to a quarter of them.
+const PREFIXES_MAX: usize = 512;
+/// The number of prefixes in a report.
+const REPORTED_PREFIXES: usize = 20;
+
+/// The totals of some keys.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(crate) struct PrefixUsage {
+    pub(crate) keys: u64,
+    pub(crate) keys_without_ttl: u64,
+    pub(crate) bytes: u64,
+}
+
+/// A row of a report.
+#[derive(Debug, Serialize)]
+pub(crate) struct PrefixRow {
+    pub(crate) prefix: String,
+    #[serde(flatten)]
+    pub(crate) usage: PrefixUsage,
+}
+
+/// Totals by prefix.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PrefixTable(BTreeMap<Box<[u8]>, PrefixUsage>);
+
+impl PrefixTable {
+    pub(crate) fn add_key(&mut self, key: &[u8], bytes: u64, has_ttl: bool) {
+        let usage = PrefixUsage { keys: 1, keys_without_ttl: u64::from(!has_ttl), bytes };
+        self.add(prefix_of(key, 2), usage);
+        if self.0.len() >= PREFIXES_MAX {
+            self.reduce(PREFIXES_MAX / 4);
+        }
+    }
+
+    /// Adds a sample, in which each key stands for `weight` keys.
+    pub(crate) fn add_sample(&mut self, sample: &Self, weight: f64) {
+        for (prefix, usage) in &sample.0 {
+            let [keys, keys_without_ttl, bytes] = [usage.keys, usage.keys_without_ttl, usage.bytes]
+                .map(|count| (count as f64 * weight).round() as u64);
+            self.add(prefix, PrefixUsage { keys, keys_without_ttl, bytes });
+        }
+    }
+
+    /// The largest prefixes in descending order, and then the empty one.
+    pub(crate) fn into_rows(mut self) -> Vec<PrefixRow> {
+        self.reduce(REPORTED_PREFIXES);
+        let row = |(prefix, usage): (Box<[u8]>, _)| PrefixRow {
+            prefix: String::from_utf8_lossy(&prefix).into_owned(),
+            usage,
+        };
+        self.take_sorted().into_iter().map(row).collect()
+    }
+
+    fn add(&mut self, prefix: &[u8], usage: PrefixUsage) {
+        if let Some(sum) = self.0.get_mut(prefix) {
+            sum.keys += usage.keys;
+            sum.keys_without_ttl += usage.keys_without_ttl;
+            sum.bytes += usage.bytes;
+        } else {
+            self.0.insert(prefix.into(), usage);
+        }
+    }
+
+    /// Merges small prefixes into shorter ones, until `len` remain besides the empty one.
+    fn reduce(&mut self, len: usize) {
+        let bytes_min = self.0.values().map(|usage| usage.bytes).sum::<u64>() / 100;
+        for (rank, (prefix, usage)) in self.take_sorted().into_iter().enumerate() {
+            // Half of the rows are left for the first segments.
+            let is_large = usage.bytes >= bytes_min && rank < len / 2;
+            self.add(if is_large { &prefix } else { prefix_of(&prefix, 1) }, usage);
+        }
+        for (rank, (prefix, usage)) in self.take_sorted().into_iter().enumerate() {
+            self.add(if rank < len { &prefix } else { &[] }, usage);
+        }
+    }
+
+    fn take_sorted(&mut self) -> Vec<(Box<[u8]>, PrefixUsage)> {
+        let mut rows: Vec<_> = std::mem::take(&mut self.0).into_iter().collect();
+        rows.sort_by_key(|(prefix, usage)| (prefix.is_empty(), Reverse(usage.bytes)));
+        rows
+    }
+}
+
+/// The prefix of a key with at most this many segments.
+fn prefix_of(key: &[u8], segments: usize) -> &[u8] {
+    let head = &key[..key.len().min(PREFIX_BYTES_MAX)];
+    let colon = memchr::memchr_iter(b':', head).take(segments).last();
+    let end = colon.or_else(|| head.iter().position(|byte| OTHER_SEPARATORS.contains(byte)));
+    end.map_or(&[], |end| &head[..=end])
+}

@@ -1,0 +1,154 @@
+//! Decides what a start does with the contents of a node's directory: open its pools (the shards'
+//! log files), import a file, or refuse. The start and `eagle-node check` both call [`inspect`],
+//! which changes nothing, so they agree.
+//!
+//! Invariant: each file with data that is not loaded yields an error or a warning.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use eagle_pmem::PoolFile;
+
+use super::{
+    functions, index_definitions,
+    pools::{self, pool_error, pool_file_name},
+};
+use crate::{
+    config::{Config, PoolMode, rewrite::replace_file},
+    import::{
+        files::{ImportPlan, TARGET_FILE},
+        source::PoolUse,
+    },
+    os::start_error::StartError,
+};
+
+/// Identifies the pools of the last start or clean shutdown.
+pub(crate) const POOLS_FILE: &str = "eagle.pools";
+
+/// What a start loads, besides the pools.
+#[derive(Debug)]
+pub(crate) struct StartupPlan {
+    pub(crate) import: Option<ImportPlan>,
+    pub(crate) pools: PoolUse,
+    /// One sentence for each problem that does not prevent the start.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Examines the directories of a configuration, which has the node's role at startup.
+///
+/// # Errors
+/// A server must not start there.
+pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
+    let (dir, has_persistence) = (Path::new(&config.dir), config.pool != PoolMode::None);
+    let (pools, mut warnings) = (pools::find(config)?, Vec::new());
+    let files = if has_persistence { open_complete_set(&pools)? } else { Vec::new() };
+    if has_persistence {
+        if let Some(problem) = find_bad_copy(&files) {
+            if !config.accept_damage {
+                return Err(StartError::Pools(format!(
+                    "{problem}: restore all pools from one backup, or use them as they are with \
+                     'accept-damage yes'."
+                )));
+            }
+            warnings.push(problem);
+        }
+        functions::read(dir)?;
+        index_definitions::read(dir)?;
+    } else if let Some((_, path)) = pools.first() {
+        warnings.push(format!(
+            "This directory has pools ({}, ...). With 'pool none' the server does not use them",
+            path.display()
+        ));
+    }
+    let has_data = has_persistence && !pools.is_empty();
+    let import = ImportPlan::find(config, has_data, has_persistence)
+        .map_err(|error| StartError::Import(error.to_string()))?;
+    let imports_file = import.as_ref().is_some_and(|plan| !plan.is_sync());
+    if imports_file && are_replaced(&files, &dir.join(TARGET_FILE)) {
+        return Err(StartError::Pools(format!(
+            "The pools in '{}' are not those of its unfinished import: remove 'eagle.importing' to \
+             use them.",
+            dir.display()
+        )));
+    }
+    let is_emptied = import.as_ref().is_some_and(|plan| plan.path().is_none());
+    let pools = if !has_data || imports_file || is_emptied {
+        PoolUse::None
+    } else if config.accept_damage || are_replaced(&files, &dir.join(POOLS_FILE)) {
+        PoolUse::Restored
+    } else {
+        PoolUse::Current
+    };
+    warnings.extend(ImportPlan::warnings(import.as_ref(), config, pools));
+    Ok(StartupPlan { import, pools, warnings })
+}
+
+/// Records which pools are in use, by their hash seed and set version, which resharding keeps.
+pub(crate) fn record_pools(record: &Path, pool: &PoolFile) {
+    let text = format!("{} {}\n", pool.superblock().hash_seed, pool.superblock().set_version);
+    if fs::read_to_string(record).ok().as_ref() != Some(&text)
+        && let Err(error) = replace_file(record, text.as_bytes())
+    {
+        tracing::warn!("'{}' cannot be written: {error}", record.display());
+    }
+}
+
+/// Whether these pools are other or older ones than a record has.
+fn are_replaced(files: &[PoolFile], record: &Path) -> bool {
+    let text = fs::read_to_string(record).unwrap_or_default();
+    let numbers: Vec<u64> = text.split_whitespace().flat_map(str::parse).collect();
+    let ([hash_seed, set_version], Some(file)) = (&numbers[..], files.first()) else {
+        return false;
+    };
+    // A power loss may undo the last step.
+    file.superblock().hash_seed != *hash_seed || file.superblock().set_version + 1 < *set_version
+}
+
+/// Describes a state of the pools that only a faulty copy can cause, and no crash.
+pub(super) fn find_bad_copy(files: &[PoolFile]) -> Option<String> {
+    if let Some(file) = files.iter().find(|file| file.bytes() < file.superblock().file_bytes_min) {
+        let (path, expected) = (file.path().display(), file.superblock().file_bytes_min);
+        return Some(format!("'{path}' has only {} of its {expected} bytes", file.bytes()));
+    }
+    let version = |file: &&PoolFile| file.superblock().set_version;
+    let (oldest, newest) = (files.iter().min_by_key(version)?, files.iter().max_by_key(version)?);
+    (version(&newest) - version(&oldest) > 1).then(|| {
+        format!("'{}' is an older copy than '{}'", oldest.path().display(), newest.path().display())
+    })
+}
+
+/// Opens pools read-only, if they were created together and each shard has one.
+fn open_complete_set(pools: &[(u16, PathBuf)]) -> Result<Vec<PoolFile>, StartError> {
+    let mut files: Vec<PoolFile> = Vec::new();
+    for (shard, path) in pools {
+        let file = PoolFile::open_read_only(path).map_err(|error| pool_error(path, &error))?;
+        let found = file.superblock();
+        let both = [found, files.first().map_or(found, PoolFile::superblock)];
+        let fields = [
+            ("shard", [found.shard, *shard].map(|shard| shard.to_string())),
+            ("a node with shards", both.map(|pool| pool.shards.to_string())),
+            ("seed", both.map(|pool| format!("{:#x}", pool.hash_seed))),
+            // Resharding keeps the seed, and numbers the new pools from a new base.
+            ("set", both.map(|it| format!("{:#x}", it.pool_id.wrapping_sub(it.shard.into())))),
+        ];
+        if let Some((what, [found, wanted])) = fields.iter().find(|(_, both)| both[0] != both[1]) {
+            return Err(StartError::Pools(format!(
+                "'{}' is of {what} {found} and not {wanted}: it does not belong to the other pools \
+                 of this folder.",
+                path.display()
+            )));
+        }
+        files.push(file);
+    }
+    let shards = files.first().map_or(0, |file| file.superblock().shards);
+    match (0..shards).find(|shard| pools.iter().all(|(number, _)| number != shard)) {
+        Some(shard) => Err(StartError::Pools(format!(
+            "'{}' is missing, of the pools of {shards} shards: put it back, name its folder in \
+             'pool-dirs', or move the others away.",
+            files[0].path().with_file_name(pool_file_name(shard)).display()
+        ))),
+        None => Ok(files),
+    }
+}

@@ -1,0 +1,236 @@
+//! Gives a finished snapshot its names, and keeps or deletes the files that had them.
+//!
+//! ```text
+//!   snapshots/dump.rdb                       the newest snapshot
+//!   dump.rdb                                 the same, where Redis has it: a hard link, or a copy
+//!   snapshots/dump-20260131T235959Z.rdb      older ones, up to `snapshot-keep`
+//!   dump-20260131T235959Z-unloaded-CRC.rdb   in either directory: a file that this node has
+//!                                            neither loaded nor written; never deleted
+//! ```
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use time::OffsetDateTime;
+
+use super::{free_and_reserved_bytes, with_path};
+use crate::{
+    config::Config,
+    import::{
+        known_files::{FileFingerprint, KnownFiles},
+        source::{loadable_files, may_share_dir, snapshot_paths},
+    },
+};
+
+/// Makes a complete and synced file the newest snapshot.
+pub(super) fn install(temp: &Path, config: &Config) -> io::Result<()> {
+    let ([newest, alias], mut known) = (snapshot_paths(config), KnownFiles::read(config));
+    if newest.is_file() && !known.contains(&newest) {
+        preserve(&newest).map_err(|error| with_path(&error, "keep", &newest))?;
+    }
+    let is_alias_known = known.contains(&alias);
+    let mut record = |added: Option<&Path>| {
+        let files = loadable_files(config).into_iter().filter(|file| known.contains(file));
+        let files: Vec<PathBuf> = files.chain(added.map(Path::to_owned)).collect();
+        // A snapshot to another disk must succeed while that of `dir` is full.
+        if let Err(error) = known.replace(&files) {
+            tracing::warn!("The record of written snapshots cannot be updated: {error}");
+        }
+    };
+    // A crash may leave the old or the new file under each name.
+    record(Some(temp));
+    rename_and_rotate(temp, &newest, config.snapshot_keep)?;
+    if is_alias_known || !may_share_dir(config) {
+        update_alias(&newest, &alias, is_alias_known)
+            .map_err(|error| with_path(&error, "replace", &alias))?;
+    }
+    record(None);
+    Ok(())
+}
+
+/// The temporary name of the link or copy in `dir`. An operator's upload may be `dump.rdb.new`.
+fn alias_temp_path(alias: &Path) -> PathBuf {
+    alias.with_file_name(format!("eagle.{}.new", alias.file_name().unwrap_or_default().display()))
+}
+
+/// The path of a snapshot until it is complete.
+pub(super) fn temp_path(final_path: &Path) -> PathBuf {
+    let mut path = final_path.as_os_str().to_owned();
+    path.push(".new");
+    path.into()
+}
+
+/// Removes an unfinished snapshot, if there is one.
+pub(crate) fn remove_unfinished(config: &Config) {
+    let [newest, alias] = snapshot_paths(config);
+    for path in [temp_path(&newest), alias_temp_path(&alias)] {
+        let _ = fs::remove_file(path);
+    }
+}
+
+/// Gives a file a name that no snapshot replaces or deletes.
+fn preserve(path: &Path) -> io::Result<()> {
+    let (stem, extension) = parts_of_name(path);
+    let time = time_text(fs::metadata(path)?.modified()?);
+    let id = FileFingerprint::of(path).map_or_else(|_| fastrand::u32(..), |it| it.tail_checksum);
+    let kept = path.with_file_name(format!("{stem}-{time}-unloaded-{id:08x}{extension}"));
+    // A link leaves the file in place if the snapshot fails. Another user's may not be linked.
+    fs::hard_link(path, &kept).or_else(|_| fs::rename(path, &kept))?;
+    tracing::warn!("'{}' was not loaded, and is kept as '{}'", path.display(), kept.display());
+    File::open(directory_of(path))?.sync_all()
+}
+
+/// Makes `alias` equal to the newest snapshot. If that is impossible, it is removed: a backup job
+/// must fail rather than copy old data.
+fn update_alias(newest: &Path, alias: &Path, is_known: bool) -> io::Result<()> {
+    if fs::canonicalize(alias).ok() == Some(fs::canonicalize(newest)?) {
+        return Ok(());
+    }
+    if alias.is_file() && !is_known {
+        preserve(alias)?;
+    }
+    let temp = alias_temp_path(alias);
+    let _ = fs::remove_file(&temp);
+    let created = fs::hard_link(newest, &temp).or_else(|_| copy(newest, &temp));
+    if let Err(error) = created.and_then(|()| fs::rename(&temp, alias)) {
+        let _ = fs::remove_file(&temp);
+        tracing::warn!(
+            "The snapshot is only in snapshot-dir, not at '{}': {error}",
+            alias.display()
+        );
+        if !alias.exists() {
+            return Ok(());
+        }
+        fs::remove_file(alias)?;
+    }
+    File::open(directory_of(alias))?.sync_all()
+}
+
+/// Durably copies a file with its modification time, if that leaves space for the pools.
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    let metadata = fs::metadata(from)?;
+    let (free, reserved) = free_and_reserved_bytes(&rustix::fs::statvfs(directory_of(to))?);
+    if free < metadata.len() + reserved {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    fs::copy(from, to)?;
+    let file = File::open(to)?;
+    file.set_modified(metadata.modified()?)?;
+    file.sync_all()
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Renames a complete file into place. The previous one gets a dated name, and the oldest are
+/// deleted.
+fn rename_and_rotate(temp: &Path, final_path: &Path, keep: u32) -> io::Result<()> {
+    let directory = directory_of(final_path);
+    if keep > 1
+        && let Ok(taken) = fs::metadata(final_path).and_then(|before| before.modified())
+    {
+        let older = dated_path(final_path, taken);
+        match fs::hard_link(final_path, &older) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+    }
+    fs::rename(temp, final_path)?;
+    File::open(directory)?.sync_all()?;
+    let mut older = older_snapshots(directory, final_path)?;
+    let surplus = older.len().saturating_sub(keep as usize - 1);
+    older.drain(..surplus).try_for_each(fs::remove_file)
+}
+
+/// The name of an older snapshot.
+fn dated_path(final_path: &Path, taken: SystemTime) -> PathBuf {
+    let (stem, extension) = parts_of_name(final_path);
+    final_path.with_file_name(format!("{stem}-{}{extension}", time_text(taken)))
+}
+
+fn parts_of_name(final_path: &Path) -> (String, String) {
+    let stem = final_path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    (
+        stem,
+        final_path
+            .extension()
+            .map_or_else(String::new, |extension| format!(".{}", extension.to_string_lossy())),
+    )
+}
+
+/// All older snapshots, oldest first. Other files are not included.
+fn older_snapshots(directory: &Path, final_path: &Path) -> io::Result<Vec<PathBuf>> {
+    let (stem, extension) = parts_of_name(final_path);
+    let is_older = |name: &str| {
+        let time =
+            name.strip_prefix(&format!("{stem}-")).and_then(|rest| rest.strip_suffix(&extension));
+        // The format of `time_text`: digits, except for two letters.
+        time.is_some_and(|time| {
+            let is_like = |(at, byte): (usize, u8)| match at {
+                8 => byte == b'T',
+                15 => byte == b'Z',
+                _ => byte.is_ascii_digit(),
+            };
+            time.len() == 16 && time.bytes().enumerate().all(is_like)
+        })
+    };
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.file_name().is_some_and(|name| is_older(&name.to_string_lossy())) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// A time in UTC, as `20260131T235959Z`.
+fn time_text(time: SystemTime) -> String {
+    let time = OffsetDateTime::from(time);
+    let (year, month, day) = (time.year(), u8::from(time.month()), time.day());
+    format!(
+        "{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z",
+        time.hour(),
+        time.minute(),
+        time.second()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn the_configured_number_of_snapshots_is_retained() {
+        // The newest has the plain name, the oldest ones are deleted, and other files stay.
+        let directory = tempfile::tempdir().unwrap();
+        let (final_path, new) =
+            (directory.path().join("dump.rdb"), directory.path().join("dump.rdb.new"));
+        let others = ["dump-old.rdb", "dump-20260131T235959Z.txt", "other-20260131T235959Z.rdb"];
+        others.iter().for_each(|name| fs::write(directory.path().join(name), "").unwrap());
+        for (snapshot_id, keep) in [(1_u64, 3), (2, 3), (3, 3), (4, 3), (5, 1)] {
+            fs::write(&new, snapshot_id.to_string()).unwrap();
+            rename_and_rotate(&new, &final_path, keep).unwrap();
+            assert_eq!(fs::read_to_string(&final_path).unwrap(), snapshot_id.to_string());
+            let older: Vec<String> = older_snapshots(directory.path(), &final_path)
+                .unwrap()
+                .iter()
+                .map(|path| fs::read_to_string(path).unwrap())
+                .collect();
+            let expected = (snapshot_id.saturating_sub(u64::from(keep) - 1).max(1)..snapshot_id)
+                .map(|snapshot_id| snapshot_id.to_string());
+            assert_eq!(older, if keep == 1 { Vec::new() } else { expected.collect::<Vec<_>>() });
+            let taken = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + snapshot_id);
+            File::open(&final_path).unwrap().set_modified(taken).unwrap();
+        }
+        assert!(others.iter().all(|name| directory.path().join(name).exists()));
+    }
+}

@@ -1,0 +1,123 @@
+//! The `status` thread, which does the disk I/O for the admin port ([`crate::shared::status`]).
+//! Once a second it reads the free space and the time of the newest snapshot, and saves new events
+//! in `eagle.events`, as JSON. A node without pools has no such file.
+
+use std::{
+    convert::Infallible,
+    fs, io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        mpsc::{self, Receiver, RecvTimeoutError, Sender},
+    },
+    thread,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use crate::{
+    config::{Config, PoolMode, rewrite::replace_file},
+    import::{files::unix_ms, source::snapshot_paths},
+    shared::{
+        SharedState,
+        status::{
+            DiskSpace, DiskStatus,
+            events::{EventKind, RecentEvent},
+        },
+    },
+};
+
+const EVENTS_FILE: &str = "eagle.events";
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a shutdown waits for the last events to be saved.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The handle of the thread, which ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct StatusThread {
+    shared: Arc<SharedState>,
+    stop: Sender<()>,
+    stopped: Receiver<()>,
+}
+
+impl StatusThread {
+    /// Restores the events of earlier processes, records this start, and starts the thread.
+    pub(crate) fn start(shared: Arc<SharedState>) -> io::Result<Self> {
+        let config = shared.config().1;
+        let file =
+            (config.pool != PoolMode::None).then(|| Path::new(&config.dir).join(EVENTS_FILE));
+        let bytes = file.as_ref().and_then(|file| fs::read(file).ok()).unwrap_or_default();
+        let earlier: Vec<RecentEvent> = serde_json::from_slice(&bytes).unwrap_or_default();
+        let events = &shared.status.events;
+        earlier.iter().for_each(|event| events.record(event.kind, event.unix_ms, &event.text));
+        let has_crashed = earlier.last().is_some_and(|event| event.kind != EventKind::Stop);
+        let cause = if has_crashed { " after an unclean stop" } else { "" };
+        let text = format!("Version {} started{cause}", crate::VERSION);
+        events.record(EventKind::Start, shared.started_unix_ms, &text);
+        refresh_disks(&shared);
+        let ((stop, stop_receiver), (stopped_sender, stopped)) = (mpsc::channel(), mpsc::channel());
+        let node = Arc::clone(&shared);
+        thread::Builder::new().name("status".to_owned()).spawn(move || {
+            run(&node, file.as_deref(), &stop_receiver);
+            let _ = stopped_sender.send(());
+        })?;
+        Ok(Self { shared, stop, stopped })
+    }
+
+    /// Records a clean shutdown, and ends the thread.
+    pub(crate) fn record_stop(&self) {
+        self.shared.status.events.record(EventKind::Stop, unix_ms(), "Shut down");
+        let _ = self.stop.send(());
+        let _ = self.stopped.recv_timeout(STOP_TIMEOUT);
+    }
+}
+
+fn run(shared: &SharedState, file: Option<&Path>, stop: &Receiver<()>) {
+    let mut saved = Vec::new();
+    let mut save_events = || {
+        let events = shared.status.events.to_vec();
+        // A failure is retried. The log has the events too.
+        if let Some(file) = file.filter(|_| events != saved)
+            && replace_file(file, &serde_json::to_vec(&events).expect("plain data")).is_ok()
+        {
+            saved = events;
+        }
+    };
+    save_events();
+    while stop.recv_timeout(REFRESH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        save_events();
+        refresh_disks(shared);
+    }
+    save_events();
+}
+
+fn refresh_disks(shared: &SharedState) {
+    let config = shared.config().1;
+    let snapshot = fs::metadata(&snapshot_paths(&config)[0]).ok();
+    let modified = snapshot.as_ref().and_then(|file| file.modified().ok());
+    let since_epoch = modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let status = DiskStatus {
+        snapshot_ms: since_epoch.map(|time| time.as_millis() as u64),
+        snapshot_bytes: snapshot.map(|file| file.len()),
+        disks: disk_space(&config),
+    };
+    if *shared.status.disk.load() != status {
+        let Ok(()) = shared.status.disk.update(|_| Ok::<_, Infallible>(status.clone()));
+    }
+}
+
+/// The writable file systems of `dir`, `pool-dirs` and `snapshot-dir`, each under its first path.
+fn disk_space(config: &Config) -> Vec<DiskSpace> {
+    let (dir, mut devices) = (Path::new(&config.dir), std::collections::BTreeSet::new());
+    let others = config.pool_dirs.iter().chain([&config.snapshot_dir]).map(|name| dir.join(name));
+    let measure = |path: PathBuf| {
+        let stats = rustix::fs::statvfs(&path).ok()?;
+        let is_writable = !stats.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY);
+        (is_writable && devices.insert(fs::metadata(&path).ok()?.dev())).then(|| DiskSpace {
+            path: path.display().to_string(),
+            free_bytes: stats.f_bavail * stats.f_frsize,
+            total_bytes: stats.f_blocks * stats.f_frsize,
+        })
+    };
+    std::iter::once(dir.to_owned()).chain(others).filter_map(measure).collect()
+}

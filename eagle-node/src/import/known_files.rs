@@ -1,0 +1,87 @@
+//! The record of the snapshots and append-only files that a node has loaded or written, in
+//! `DIR/eagle.DBFILENAME.known`. Any other file may hold data that exists nowhere else: a start
+//! warns about it, and no snapshot overwrites it.
+//!
+//! The record has one fingerprint per line. If it is lost, all files are unknown, which is safe.
+
+use std::{
+    fmt,
+    fs::{self, File},
+    io,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::{Access, access};
+
+use crate::config::{Config, rewrite::replace_file};
+
+/// The bytes at the end of a file that identify it. A snapshot has its checksums there.
+const TAIL_BYTES: u64 = 4096;
+
+/// Identifies a file, also in a copy of its directory that preserves modification times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FileFingerprint {
+    bytes: u64,
+    /// In Unix seconds, because archives keep no fractions.
+    modified_s: i64,
+    pub(crate) tail_checksum: u32,
+}
+
+impl FileFingerprint {
+    pub(crate) fn of(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let metadata = file.metadata()?;
+        let bytes = metadata.len();
+        let mut tail = vec![0; bytes.min(TAIL_BYTES) as usize];
+        file.read_exact_at(&mut tail, bytes.saturating_sub(TAIL_BYTES))?;
+        Ok(Self { bytes, modified_s: metadata.mtime(), tail_checksum: crc32fast::hash(&tail) })
+    }
+}
+
+impl fmt::Display for FileFingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {:08x}", self.bytes, self.modified_s, self.tail_checksum)
+    }
+}
+
+/// The fingerprints of the files that a node has loaded or written.
+#[derive(Debug)]
+pub(crate) struct KnownFiles {
+    path: PathBuf,
+    text: String,
+}
+
+impl KnownFiles {
+    pub(crate) fn read(config: &Config) -> Self {
+        let (dir, mut name) =
+            (Path::new(&config.dir), format!("eagle.{}.known", config.dbfilename));
+        if super::source::may_share_dir(config) {
+            name = format!("{name}-{:08x}", crc32fast::hash(config.snapshot_dir.as_bytes()));
+        }
+        let mut path = dir.join(&name);
+        // A server without pools may be able to write only its snapshots.
+        if !path.exists() && access(dir, Access::WRITE_OK).is_err() {
+            path = dir.join(&config.snapshot_dir).join(name);
+        }
+        Self { text: fs::read_to_string(&path).unwrap_or_default(), path }
+    }
+
+    pub(crate) fn contains(&self, file: &Path) -> bool {
+        FileFingerprint::of(file)
+            .is_ok_and(|found| self.text.lines().any(|line| line == found.to_string()))
+    }
+
+    /// Durably makes these files the only known ones.
+    pub(crate) fn replace(&mut self, files: &[PathBuf]) -> io::Result<()> {
+        let found = files.iter().filter_map(|file| FileFingerprint::of(file).ok());
+        let mut lines: Vec<String> = found.map(|found| format!("{found}\n")).collect();
+        lines.dedup();
+        let text = lines.concat();
+        if text != self.text {
+            replace_file(&self.path, text.as_bytes())?;
+            self.text = text;
+        }
+        Ok(())
+    }
+}

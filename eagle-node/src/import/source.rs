@@ -1,0 +1,205 @@
+//! Finds the snapshots and append-only files (AOF) in a node's directory, chooses the one to load,
+//! and names those that are not loaded. The table "What a start loads" in `deploy/manual/backup.md`
+//! states the rules.
+//!
+//! Only a file that does not exist counts as absent. Any other error may hide data.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    slice,
+    time::SystemTime,
+};
+
+use super::{
+    aof,
+    error::ImportError,
+    known_files::{FileFingerprint, KnownFiles},
+};
+use crate::config::{Config, PoolMode};
+
+/// How a start uses existing pools.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PoolUse {
+    /// There are none, or their data is replaced.
+    None,
+    /// They may lack data that the last process had, which its snapshots still have.
+    Restored,
+    /// They are those of the last process.
+    Current,
+}
+
+/// The source of an import.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum ImportSource {
+    Snapshot(PathBuf),
+    /// The files of an AOF, and the path that identifies it.
+    Aof(Vec<PathBuf>, PathBuf),
+    /// The RDB of an interrupted rewind, which replaces only some keys.
+    Rewind(PathBuf),
+    /// The source of an interrupted import no longer exists.
+    Missing(PathBuf),
+}
+
+impl ImportSource {
+    /// Classifies a path, if it exists: a snapshot, an AOF manifest or a single AOF file.
+    pub(super) fn at(path: PathBuf) -> Result<Option<Self>, ImportError> {
+        match fs::symlink_metadata(&path) {
+            Err(error) if is_absent(&error) => return Ok(None),
+            Err(error) => return Err(ImportError::unreadable(&path, error)),
+            Ok(_) => {}
+        }
+        Ok(Some(match path.extension().and_then(|extension| extension.to_str()) {
+            Some("manifest") => Self::Aof(aof::manifest_files(&path)?, path),
+            Some("aof") => Self::Aof(vec![path.clone()], path),
+            _ => Self::Snapshot(path),
+        }))
+    }
+
+    /// Chooses among the files in the node's directory.
+    pub(super) fn choose(config: &Config) -> Result<Option<Self>, ImportError> {
+        let [own, snapshot] = snapshot_paths(config).map(Self::at);
+        let (own, snapshot) = (own?, snapshot?);
+        let aof = if config.appendonly == Some(false) { None } else { find_aof(config)? };
+        let modified = |source: &Option<Self>| source.as_ref().map_or(Ok(None), Self::modified);
+        // The files of a Redis stay in the directory long after their import.
+        let aof = if modified(&own)? >= modified(&aof)? { None } else { aof };
+        let is_newest = aof.is_none() && modified(&own)? >= modified(&snapshot)?;
+        if is_newest || own.is_some() && may_share_dir(config) {
+            return Ok(own);
+        }
+        match (aof, snapshot) {
+            (Some(aof), Some(snapshot)) if config.appendonly.is_none() => {
+                let [aof, snapshot] = [aof, snapshot].map(|source| source.path().to_owned());
+                Err(ImportError::AmbiguousSource { aof, snapshot })
+            }
+            (aof, snapshot) => Ok(aof.or(snapshot)),
+        }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        match self {
+            Self::Snapshot(path)
+            | Self::Aof(_, path)
+            | Self::Rewind(path)
+            | Self::Missing(path) => path,
+        }
+    }
+
+    pub(super) fn files(&self) -> &[PathBuf] {
+        match self {
+            Self::Snapshot(path) | Self::Rewind(path) => slice::from_ref(path),
+            Self::Aof(files, _) => files,
+            Self::Missing(_) => &[],
+        }
+    }
+
+    fn modified(&self) -> Result<Option<SystemTime>, ImportError> {
+        self.files().iter().try_fold(None, |latest, path| {
+            let time = fs::metadata(path).and_then(|metadata| metadata.modified());
+            Ok(latest.max(Some(time.map_err(|error| ImportError::unreadable(path, error))?)))
+        })
+    }
+
+    fn fingerprints(&self) -> Vec<Option<FileFingerprint>> {
+        self.files().iter().map(|file| FileFingerprint::of(file).ok()).collect()
+    }
+}
+
+/// The two names of the newest snapshot: in `snapshot-dir`, and where Redis has it.
+pub(crate) fn snapshot_paths(config: &Config) -> [PathBuf; 2] {
+    let dir = Path::new(&config.dir);
+    [dir.join(&config.snapshot_dir).join(&config.dbfilename), dir.join(&config.dbfilename)]
+}
+
+/// Whether other servers may use the same `dir`: this one does not lock it, and has its own
+/// `snapshot-dir`.
+pub(crate) fn may_share_dir(config: &Config) -> bool {
+    config.pool == PoolMode::None && !["snapshots", "."].contains(&config.snapshot_dir.as_str())
+}
+
+/// The files in the node's directory that a start without pools might load.
+pub(crate) fn loadable_files(config: &Config) -> Vec<PathBuf> {
+    all_sources(config).flatten().flat_map(|source| source.files().to_vec()).collect()
+}
+
+/// A warning for each file whose data the node will lack. It starts from its pools, or else from
+/// `loaded`, or else empty.
+pub(super) fn unloaded_warnings(
+    config: &Config,
+    pools: PoolUse,
+    loaded: Option<&ImportSource>,
+) -> Vec<String> {
+    let known = KnownFiles::read(config);
+    let is_covered = |source: &ImportSource| {
+        pools == PoolUse::Current && source.files().iter().all(|file| known.contains(file))
+            || loaded.is_some_and(|loaded| loaded.fingerprints() == source.fingerprints())
+    };
+    let dir = Path::new(&config.dir);
+    let named = Some(&config.import.snapshot).filter(|name| !name.is_empty());
+    let mut paths: Vec<PathBuf> =
+        named.map(|name| dir.join(name)).filter(|_| loaded.is_none()).into_iter().collect();
+    let mut warnings = Vec::new();
+    for source in all_sources(config) {
+        match source {
+            Ok(source) if is_covered(&source) => {}
+            Ok(source) => paths.push(source.path().to_owned()),
+            Err(error) => warnings.push(format!("{error}. It is not loaded")),
+        }
+    }
+    let reason = match loaded {
+        _ if pools != PoolUse::None => {
+            "the data comes from the pools. To restore this file, start in an empty folder with \
+             --load-snapshot"
+                .to_owned()
+        }
+        Some(loaded) => format!("the data comes from '{}'", loaded.path().display()),
+        None => {
+            // Such as a backup that was put back under its dated name.
+            let dirs = [dir.to_owned(), dir.join(&config.snapshot_dir)];
+            let files = dirs.iter().flat_map(|dir| list_files(dir).unwrap_or_default());
+            paths.extend(files.filter(|path| path.extension().is_some_and(|end| end == "rdb")));
+            "the server starts empty".to_owned()
+        }
+    };
+    paths.sort();
+    paths.dedup();
+    warnings
+        .extend(paths.iter().map(|path| format!("'{}' is not loaded: {reason}", path.display())));
+    warnings
+}
+
+fn all_sources(config: &Config) -> impl Iterator<Item = Result<ImportSource, ImportError>> {
+    let snapshots = snapshot_paths(config).map(ImportSource::at);
+    snapshots.into_iter().chain([find_aof(config)]).filter_map(Result::transpose)
+}
+
+fn find_aof(config: &Config) -> Result<Option<ImportSource>, ImportError> {
+    let (dir, name) = (Path::new(&config.dir), &config.import.aof_name);
+    let aof_dir = dir.join(&config.import.aof_dir);
+    let manifest = aof_dir.join(format!("{name}.manifest"));
+    for path in [manifest.clone(), dir.join(name)] {
+        if let Some(source) = ImportSource::at(path)? {
+            return Ok(Some(source));
+        }
+    }
+    // Redis writes temporary files there before it has a manifest.
+    let is_temporary = |path: &PathBuf| {
+        path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"temp-"))
+    };
+    match list_files(&aof_dir) {
+        Ok(files) if files.iter().all(is_temporary) => Ok(None),
+        Ok(_) => Err(ImportError::MissingManifest { path: manifest }),
+        Err(error) if is_absent(&error) && !aof_dir.is_symlink() => Ok(None),
+        Err(error) => Err(ImportError::unreadable(&aof_dir, error)),
+    }
+}
+
+fn list_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
+    paths.filter(|path| !path.as_ref().is_ok_and(|path| path.is_dir())).collect()
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+}

@@ -1,0 +1,272 @@
+//! Tests the backups that operators make with files: `dump.rdb`, downloads, and copies of the data
+//! folder. None may silently be old, mixed, ignored or overwritten.
+
+mod table;
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _},
+    path::Path,
+    process::Command,
+    sync::Arc,
+    time::Duration,
+};
+
+use eagle_pmem::{PoolFile, SUPERBLOCK_BYTES, Superblock};
+use eagle_resp::RespValue;
+use eagle_tests::{
+    clock::TestClock,
+    cluster::text,
+    ports::free_port,
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
+    wait::{TIMEOUT, wait_until},
+};
+use tempfile::TempDir;
+
+type Folder = Arc<TempDir>;
+
+fn new_folder() -> Folder {
+    Arc::new(TempDir::new().expect("a folder"))
+}
+
+fn try_start(folder: &Folder, options: &[&str]) -> Option<ServerProcess> {
+    let options = [&["--shards", "2"], options].concat();
+    ServerProcess::start_at(&eagledb_path(), folder, free_port(), &[], &options)
+}
+
+fn start(folder: &Folder, options: &[&str]) -> ServerProcess {
+    try_start(folder, options).expect("it starts")
+}
+
+fn stop(mut server: ServerProcess) {
+    server.signal("TERM");
+    assert!(server.wait(TIMEOUT).expect("it ends").success());
+}
+
+fn call(server: &ServerProcess, line: &str) -> String {
+    match RawClient::connect(server.address()).call(&line.split(' ').collect::<Vec<_>>()) {
+        RespValue::Integer(number) => number.to_string(),
+        reply => text(&reply),
+    }
+}
+
+fn check(dir: &Path, options: &[&str]) -> (i32, String) {
+    run_eagledb(&[&["check", "--dir", dir.to_str().expect("text")], options].concat())
+}
+
+fn copy_files(from: &Path, patterns: &str, to: &Path) {
+    let script = format!("cp --archive --sparse=always {patterns} \"$0\"");
+    let status = Command::new("sh").args(["-c", &script]).arg(to).current_dir(from).status();
+    assert!(status.expect("sh runs").success(), "{patterns}");
+}
+
+/// The contents of the files whose names contain this text.
+fn files_in(dir: &Path, name: &str) -> Vec<Vec<u8>> {
+    let files = fs::read_dir(dir).expect("a folder").flatten();
+    let files = files.filter(|file| file.file_name().to_string_lossy().contains(name));
+    files.map(|file| fs::read(file.path()).expect("a file")).collect()
+}
+
+/// Cuts a pool off after its superblocks and its first extent.
+fn truncate(pool: &Path) {
+    let extent_bytes = PoolFile::open(pool).expect("a pool").superblock().extent_bytes;
+    let file = fs::File::options().write(true).open(pool).expect("a pool");
+    file.set_len((2 * SUPERBLOCK_BYTES + extent_bytes) as u64).expect("a shorter file");
+}
+
+fn contains(bytes: &[u8], text: &str) -> bool {
+    bytes.windows(text.len()).any(|window| window == text.as_bytes())
+}
+
+#[test]
+fn the_snapshot_in_dir_is_always_the_newest() {
+    // It replaces the imported file, with `snapshot-dir` in `dir`, equal to it, and on another file
+    // system. A backup that is put there while the server runs is kept.
+    let elsewhere = TempDir::new_in("/dev/shm").expect("a folder");
+    for snapshot_dir in ["snapshots", ".", elsewhere.path().to_str().expect("text")] {
+        let folder = new_folder();
+        let (dir, path) = (folder.path(), folder.path().join("dump.rdb"));
+        fs::write(&path, table::snapshot("imported")).expect("a file");
+        let server = start(&folder, &["--snapshot-dir", snapshot_dir]);
+        for day in ["monday", "friday"] {
+            call(&server, &format!("SET source {day}"));
+            assert_eq!(call(&server, "SAVE"), "OK");
+            for path in [&path, &dir.join(snapshot_dir).join("dump.rdb")] {
+                assert!(contains(&fs::read(path).expect("a snapshot"), day), "{snapshot_dir}");
+            }
+        }
+        fs::write(&path, table::snapshot("backup")).expect("a file");
+        assert_eq!(call(&server, "SAVE"), "OK");
+        assert_eq!(files_in(dir, "-unloaded-"), [table::snapshot("backup")], "{snapshot_dir}");
+        assert!(contains(&fs::read(&path).expect("a snapshot"), "friday"), "{snapshot_dir}");
+    }
+}
+
+#[test]
+fn the_snapshot_of_lost_pools_is_kept_if_it_is_not_loaded() {
+    // The server wrote it itself, but now starts as a replica whose primary is away.
+    let (original, folder) = (new_folder(), new_folder());
+    let server = start(&original, &[]);
+    assert_eq!([call(&server, "SET key precious"), call(&server, "SAVE")], ["OK"; 2]);
+    copy_files(original.path(), "dump.rdb *.known", folder.path());
+    let replica = start(&folder, &["--replicaof", "127.0.0.1", &free_port().to_string()]);
+    assert_eq!(call(&replica, "SAVE"), "OK");
+    assert!(contains(&files_in(folder.path(), "-unloaded-").concat(), "precious"));
+}
+
+#[test]
+fn restored_pools_neither_erase_data_nor_are_erased() {
+    // Older pools are put beside a newer snapshot, and then into the folder of a failed import.
+    let [folder, backup, failed] = [new_folder(), new_folder(), new_folder()];
+    stop(start(&folder, &[]));
+    copy_files(folder.path(), "shard-*", backup.path());
+    let server = start(&folder, &[]);
+    assert_eq!([call(&server, "SET key friday"), call(&server, "SAVE")], ["OK"; 2]);
+    stop(server);
+    copy_files(backup.path(), "shard-*", folder.path());
+    let server = start(&folder, &[]);
+    assert!(server.wait_for_log("dump.rdb' is not loaded"));
+    assert_eq!(call(&server, "SAVE"), "OK");
+    assert!(contains(&files_in(folder.path(), "-unloaded-").concat(), "friday"));
+    stop(server);
+
+    fs::write(failed.path().join("dump.rdb"), "damaged").expect("a file");
+    assert!(try_start(&failed, &[]).is_none());
+    copy_files(folder.path(), "*", failed.path());
+    let (code, report) = check(failed.path(), &[]);
+    assert!(code == 2 && report.contains("not those of its unfinished import"), "{report}");
+    assert!(try_start(&failed, &[]).is_none());
+}
+
+#[test]
+fn servers_without_pools_can_share_a_folder() {
+    // Each has its own `snapshot-dir`, loads its own data, and leaves no extra files.
+    let folder = new_folder();
+    for (name, count) in [("one", "1"), ("two", "1"), ("one", "2"), ("two", "2")] {
+        let server = start(&folder, &["--pool", "none", "--snapshot-dir", name]);
+        assert_eq!([call(&server, "INCR starts"), call(&server, "SAVE")], [count, "OK"]);
+        assert_eq!(files_in(&folder.path().join(name), "").len(), 1);
+    }
+}
+
+#[test]
+fn a_download_has_all_writes_before_its_request() {
+    // An earlier download is stalled, so its snapshot is still at hand.
+    let server = ServerProcess::eagledb(&["--pool", "none", "--rdbcompression", "no"]);
+    call(&server, &format!("SET large {}", "x".repeat(16 << 20)));
+    let request = || {
+        let mut client = RawClient::connect(server.address());
+        client.call(&["REPLCONF", "rdb-only", "1"]);
+        client.send(&[b"SYNC"]);
+        let mut reader = BufReader::new(client.stream().try_clone().expect("a socket"));
+        let mut lines = reader.by_ref().lines().map(|line| line.expect("a line"));
+        let len = lines.find_map(|line| line.strip_prefix('$')?.parse().ok()).expect("a length");
+        reader.take(len)
+    };
+    let _stalled = request();
+    assert_eq!(call(&server, "SET order:last paid"), "OK");
+    let mut file = Vec::new();
+    request().read_to_end(&mut file).expect("a snapshot");
+    assert!(String::from_utf8_lossy(&file).contains("order:last"));
+}
+
+fn open_pool(dir: &Path, shard: u16) -> PoolFile {
+    PoolFile::open(&dir.join(format!("shard-{shard:02}.pool"))).expect("a pool")
+}
+
+#[test]
+fn pools_from_two_copies_of_a_running_server_are_refused() {
+    // The folder that kill -9 leaves is accepted. After `accept-damage`, so is the mixed one.
+    let (clock, earlier) = (TestClock::new(), new_folder());
+    let server = ServerProcess::eagledb_with(&clock.variables(), &["--sync", "no"]);
+    let folder = server.dir_handle();
+    copy_files(folder.path(), "shard-01.pool", earlier.path());
+    wait_until("the pools advance", || {
+        clock.advance_monotonic(Duration::from_secs(60));
+        open_pool(folder.path(), 0).superblock().set_version >= 3
+    });
+    drop(server);
+    assert_eq!(check(folder.path(), &[]).0, 0);
+    copy_files(folder.path(), "shard-00.pool", earlier.path());
+    let (code, report) = check(earlier.path(), &[]);
+    assert!(code == 2 && report.contains("shard-01.pool' is an older copy"), "{report}");
+    assert!(try_start(&earlier, &[]).is_none());
+    assert!(start(&earlier, &["--accept-damage", "yes"]).wait_for_log("is an older copy"));
+    assert_eq!(call(&start(&earlier, &[]), "PING"), "PONG");
+}
+
+#[test]
+fn a_crash_between_the_superblocks_of_two_pools_is_harmless() {
+    // One pool is a step ahead, again and again.
+    let folder = new_folder();
+    stop(start(&folder, &[]));
+    for shard in [0, 0, 1] {
+        let mut pool = open_pool(folder.path(), shard);
+        let set_version = pool.superblock().set_version + 1;
+        pool.write_superblock(&Superblock { set_version, ..*pool.superblock() }).expect("a write");
+        assert_eq!(check(folder.path(), &[]).0, 0);
+        stop(start(&folder, &[]));
+    }
+}
+
+#[test]
+fn a_pool_that_lacks_data_of_its_checkpoint_fails_the_check() {
+    // The pool has no record of its length, and looks sound by itself.
+    let (folder, options) = (new_folder(), ["--shards", "1", "--enable-debug-command", "yes"]);
+    let server = start(&folder, &options);
+    assert_eq!(call(&server, "DEBUG POPULATE 3000 key 1000"), "OK");
+    stop(server);
+    let mut pool = open_pool(folder.path(), 0);
+    pool.write_superblock(&Superblock { file_bytes_min: 0, ..*pool.superblock() })
+        .expect("a write");
+    truncate(pool.path());
+    assert_eq!(check(folder.path(), &[]).0, 1);
+    assert!(try_start(&folder, &options).is_none());
+}
+
+#[test]
+fn a_copy_with_an_interrupted_step_leaves_its_original_alone() {
+    // The markers of a first start and of resharding have the paths of the original's pools.
+    let original = new_folder();
+    let server = start(&original, &[]);
+    assert_eq!(call(&server, "MSET a 1 b 2 c 3"), "OK");
+    stop(server);
+    let pool = |shard: u16| format!("{}/shard-0{shard}.pool", original.path().display());
+
+    let copy = new_folder();
+    copy_files(original.path(), "shard-00.pool", copy.path());
+    fs::write(copy.path().join("eagle.creating"), format!("{}\0{}\0", pool(0), pool(1)))
+        .expect("a marker");
+    assert_eq!(call(&start(&copy, &[]), "DBSIZE"), "0");
+
+    let copy = new_folder();
+    let dir = copy.path();
+    copy_files(original.path(), "*.pool", dir);
+    stop(start(&copy, &["--shards", "1"]));
+    fs::rename(dir.join("shard-00.pool"), dir.join("shard-00.dealt")).expect("a new pool");
+    copy_files(original.path(), "*.pool *.checkpoint", dir);
+    fs::write(dir.join("eagle.dealt"), format!("-{0}\n-{1}\n+{0}\n", pool(0), pool(1)))
+        .expect("a marker");
+    let (code, report) = check(dir, &[]);
+    assert!(code == 0 && report.contains("keys: 3"), "{report}");
+    assert_eq!(call(&start(&copy, &["--shards", "1"]), "DBSIZE"), "3");
+    assert_eq!(call(&start(&original, &[]), "DBSIZE"), "3");
+}
+
+#[test]
+fn check_reads_all_files_that_a_start_needs() {
+    // The pools are in two folders. Each other file is damaged in turn.
+    let (folder, other) = (new_folder(), new_folder());
+    let (dirs, bus_port) = (format!(". {}", other.path().display()), free_port().to_string());
+    let options = ["--pool-dirs", &dirs, "--cluster-enabled", "yes", "--cluster-port", &bus_port];
+    stop(start(&folder, &options));
+    assert_eq!([&options[..2], &[]].map(|options| check(folder.path(), options).0), [0, 2]);
+    for name in ["eagle.search", "eagle.role", "nodes.conf"] {
+        fs::write(folder.path().join(name), "damaged").expect("a file");
+        let (code, report) = check(folder.path(), &options[..2]);
+        assert!(code == 2 && report.contains(name), "{report}");
+        assert!(try_start(&folder, &options).is_none(), "{name}");
+        fs::remove_file(folder.path().join(name)).expect("the file");
+    }
+}
