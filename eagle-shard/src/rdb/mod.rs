@@ -25,10 +25,7 @@ use crate::{
     error::Error,
     keyspace::FoundKey,
     shard::Shard,
-    value::{
-        self, DOCUMENT, EntryRef, ScoreBytes, document::JsonDocument, stream::StreamView,
-        string::StringEncoding,
-    },
+    value::{self, DOCUMENT, document::JsonDocument, stream::StreamView, string::StringEncoding},
 };
 
 mod bloom;
@@ -36,6 +33,7 @@ mod cbor;
 mod document;
 pub mod format;
 mod functions;
+mod items;
 mod module;
 mod packed;
 mod read;
@@ -46,6 +44,7 @@ mod write;
 
 pub use format::AUX_SEARCH;
 pub use functions::{dump_functions, load_functions};
+pub use items::RdbItems;
 pub use search::SearchDefinitions;
 use stream::StreamValue;
 
@@ -148,13 +147,13 @@ pub enum RdbValue {
     /// A string.
     String(Vec<u8>),
     /// A list.
-    List(Vec<Vec<u8>>),
+    List(RdbItems),
     /// A set.
-    Set(Vec<Vec<u8>>),
-    /// A sorted set.
-    SortedSet(Vec<(Vec<u8>, f64)>),
-    /// A hash.
-    Hash(Vec<(Vec<u8>, Vec<u8>)>),
+    Set(RdbItems),
+    /// A sorted set: each member, and its score as it is stored.
+    SortedSet(RdbItems),
+    /// A hash: each field, and its value.
+    Hash(RdbItems),
     /// A hash with expiring fields.
     ExpiringHash(Vec<ExpiringField>),
     /// A stream.
@@ -296,27 +295,19 @@ impl Shard {
                 return self.put_string(db, key, old, bytes, expiry, StringEncoding::Auto);
             }
             RdbValue::List(items) => {
-                let items: Vec<&[u8]> = items.iter().map(Vec::as_slice).collect();
+                let items: Vec<&[u8]> = items.iter().collect();
                 self.replace_list(db, key, old, &items)?;
             }
             RdbValue::Set(members) => {
-                let members = members.iter().map(|member| (&member[..], &[][..]));
+                let members = members.iter().map(|member| (member, &[][..]));
                 self.replace_entries(&value::SET, db, key, old, members)?;
             }
             RdbValue::Hash(fields) => {
-                let fields = fields.iter().map(|(field, value)| (&field[..], &value[..]));
-                self.replace_entries(&value::HASH, db, key, old, fields)?;
+                self.replace_entries(&value::HASH, db, key, old, fields.pairs())?;
             }
             RdbValue::ExpiringHash(fields) => self.replace_expiring_hash(db, key, old, fields)?,
             RdbValue::SortedSet(members) => {
-                let members: Vec<(&[u8], ScoreBytes)> = members
-                    .iter()
-                    .map(|(member, score)| (&member[..], ScoreBytes::encode(*score)))
-                    .collect();
-                let entries = members
-                    .iter()
-                    .map(|(member, score)| -> EntryRef<'_> { (member, score.as_slice()) });
-                self.replace_entries(&value::SORTED_SET, db, key, old, entries)?;
+                self.replace_entries(&value::SORTED_SET, db, key, old, members.pairs())?;
             }
             RdbValue::Bloom(entries) => {
                 let entries = entries.iter().map(|(name, value)| (&name[..], &value[..]));
@@ -411,7 +402,7 @@ mod tests {
         let found = shard.find(db, key, UnixMs(1)).expect("it is there");
         assert_eq!(
             load(&shard.dump(found)),
-            Ok(RdbValue::Hash(vec![(b"field".to_vec(), b"value".to_vec())]))
+            Ok(RdbValue::Hash(RdbItems::from_iter([b"field", b"value"])))
         );
     }
 

@@ -3,6 +3,8 @@
 //!
 //! The byte formats are those that Redis 7.2 loads.
 
+use std::borrow::Cow;
+
 use super::read::RdbReader;
 
 /// The terminator after the last item.
@@ -22,16 +24,22 @@ fn read_integer(reader: &mut RdbReader<'_>, bytes: usize) -> Option<i64> {
 
 /// The items of a listpack.
 pub(super) fn listpack(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut reader, mut items) = (listpack_items(bytes)?, Vec::new());
+    let mut items = Vec::new();
+    visit_listpack(bytes, |item| items.push(item.into_owned())).map(|()| items)
+}
+
+/// Passes them to `emit`. `None` if the listpack is malformed.
+pub(super) fn visit_listpack(bytes: &[u8], mut emit: impl FnMut(Cow<'_, [u8]>)) -> Option<()> {
+    let mut reader = listpack_items(bytes)?;
     while *reader.0.first()? != END {
-        items.push(listpack_item(&mut reader)?);
+        emit(listpack_item(&mut reader)?);
     }
-    (reader.0.len() == 1).then_some(items)
+    (reader.0.len() == 1).then_some(())
 }
 
 /// The first item of a listpack.
 pub(super) fn listpack_first(bytes: &[u8]) -> Option<Vec<u8>> {
-    listpack_item(&mut listpack_items(bytes)?)
+    listpack_item(&mut listpack_items(bytes)?).map(Cow::into_owned)
 }
 
 /// Skips the header of a listpack: its size and its item count, which may be unknown.
@@ -39,10 +47,11 @@ fn listpack_items(bytes: &[u8]) -> Option<RdbReader<'_>> {
     bytes.get(6..).map(RdbReader)
 }
 
-fn listpack_item(reader: &mut RdbReader<'_>) -> Option<Vec<u8>> {
+fn listpack_item<'a>(reader: &mut RdbReader<'a>) -> Option<Cow<'a, [u8]>> {
     let before = reader.0.len();
     let first = reader.byte()?;
-    let string = |reader: &mut RdbReader<'_>, len: usize| reader.take(len).map(<[u8]>::to_vec);
+    let string = |reader: &mut RdbReader<'a>, len: usize| reader.take(len).map(Cow::Borrowed);
+    let text = |number| Cow::Owned(text(number));
     let item = match first {
         0..=127 => text(i64::from(first)),
         128..=191 => string(reader, usize::from(first & 63))?,

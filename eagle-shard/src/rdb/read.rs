@@ -1,9 +1,12 @@
 //! Parses RDB values in all encodings that Redis has had.
 
+use std::borrow::Cow;
+
 use super::{
-    ExpiringField, RdbDialect, RdbValue, format::opcode, kind, module, packed, snapshot, stream,
+    ExpiringField, RdbDialect, RdbItems, RdbValue, format::opcode, kind, module, packed, snapshot,
+    stream,
 };
-use crate::call::UnixMs;
+use crate::{call::UnixMs, value::ScoreBytes};
 
 /// Maximum decompressed length of a string.
 pub(super) const DECOMPRESSED_BYTES_MAX: usize = 512 << 20;
@@ -67,16 +70,22 @@ impl<'a> RdbReader<'a> {
 
     /// A string: plain, an integer, or compressed.
     pub(super) fn string(&mut self) -> Option<Vec<u8>> {
-        let integer = |number: i64| Some(number.to_string().into_bytes());
+        self.borrowed_string().map(Cow::into_owned)
+    }
+
+    /// The same without a copy of a plain one.
+    #[inline]
+    fn borrowed_string(&mut self) -> Option<Cow<'a, [u8]>> {
+        let integer = |number: i64| Some(number.to_string().into_bytes().into());
         match self.read_length()? {
-            RdbLength::Plain(len) => self.take(usize::try_from(len).ok()?).map(<[u8]>::to_vec),
+            RdbLength::Plain(len) => self.take(usize::try_from(len).ok()?).map(Cow::Borrowed),
             RdbLength::Special(0) => integer(i64::from(i8::from_le_bytes(self.chunk()?))),
             RdbLength::Special(1) => integer(i64::from(i16::from_le_bytes(self.chunk()?))),
             RdbLength::Special(2) => integer(i64::from(i32::from_le_bytes(self.chunk()?))),
             RdbLength::Special(3) => {
                 let (packed, len) = (self.count()?, self.number()?);
                 let len = usize::try_from(len).ok().filter(|len| *len <= DECOMPRESSED_BYTES_MAX)?;
-                decompress(self.take(packed)?, len)
+                decompress(self.take(packed)?, len).map(Cow::Owned)
             }
             RdbLength::Special(_) => None,
         }
@@ -110,8 +119,28 @@ impl<'a> RdbReader<'a> {
         Some(())
     }
 
-    fn strings(&mut self) -> Option<Vec<Vec<u8>>> {
-        (0..self.count()?).map(|_| self.string()).collect()
+    /// Reads a count of entries, and so many strings for each.
+    fn strings(&mut self, per_entry: usize) -> Option<RdbItems> {
+        (0..self.count()? * per_entry).map(|_| self.borrowed_string()).collect()
+    }
+
+    /// Reads a string in the compact encoding of this type.
+    fn packed_items(&mut self, kind: u8) -> Option<RdbItems> {
+        let (bytes, mut items) = (self.borrowed_string()?, RdbItems::default());
+        match kind {
+            kind::HASH_ZIPMAP => items.extend(packed::zipmap(&bytes)?),
+            kind::SET_INTSET => items.extend(packed::intset(&bytes)?),
+            kind::LIST_ZIPLIST | kind::SORTED_SET_ZIPLIST | kind::HASH_ZIPLIST => {
+                items.extend(packed::ziplist(&bytes)?)
+            }
+            _ => packed::visit_listpack(&bytes, |item| items.push(&item))?,
+        }
+        Some(items)
+    }
+
+    /// The same for entries of two items.
+    fn packed_pairs(&mut self, kind: u8) -> Option<RdbItems> {
+        self.packed_items(kind).filter(|items| items.len().is_multiple_of(2))
     }
 
     /// Reads a score in the old encoding: a length and a decimal text.
@@ -183,19 +212,9 @@ impl<'a> LzfDecompressor<'a> {
     }
 }
 
-fn pairs(items: Vec<Vec<u8>>) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
-    let mut items = items.into_iter();
-    let mut pairs = Vec::with_capacity(items.len() / 2);
-    while let Some(first) = items.next() {
-        pairs.push((first, items.next()?));
-    }
-    Some(pairs)
-}
-
-fn parse_scores(items: Vec<Vec<u8>>) -> Option<Vec<(Vec<u8>, f64)>> {
-    let score =
-        |text: Vec<u8>| eagle_resp::number::parse_f64(&text).filter(|score| !score.is_nan());
-    pairs(items)?.into_iter().map(|(member, text)| Some((member, score(text)?))).collect()
+/// Adds a member of a sorted set. `None` if its score is not a number.
+fn push_scored(members: &mut RdbItems, member: &[u8], score: f64) -> Option<()> {
+    (!score.is_nan()).then(|| members.extend([member, ScoreBytes::encode(score).as_slice()]))
 }
 
 /// Reads hash fields, each preceded by its expiry relative to `first`; 0 means none.
@@ -245,14 +264,13 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
     }
     let value = match kind {
         kind::STRING => RdbValue::String(reader.string()?),
-        kind::LIST => RdbValue::List(reader.strings()?),
-        kind::SET => RdbValue::Set(reader.strings()?),
-        kind::HASH => {
-            let count = reader.count()?;
-            let field = |_| Some((reader.string()?, reader.string()?));
-            RdbValue::Hash((0..count).map(field).collect::<Option<_>>()?)
-        }
-        kind::SORTED_SET | kind::SORTED_SET_TEXT_SCORES => read_sorted_set(&mut reader, kind)?,
+        kind::LIST => RdbValue::List(reader.strings(1)?),
+        kind::SET => RdbValue::Set(reader.strings(1)?),
+        kind::HASH => RdbValue::Hash(reader.strings(2)?),
+        kind::SORTED_SET
+        | kind::SORTED_SET_TEXT_SCORES
+        | kind::SORTED_SET_ZIPLIST
+        | kind::SORTED_SET_LISTPACK => RdbValue::SortedSet(read_sorted_set(&mut reader, kind)?),
         kind::HASH_EXPIRING_VALKEY if dialect == RdbDialect::Valkey => {
             RdbValue::ExpiringHash(valkey_fields(&mut reader)?)
         }
@@ -273,18 +291,11 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
             reader.take(8)?;
             RdbValue::ExpiringHash(packed_expiring_fields(&mut reader)?)
         }
-        kind::HASH_ZIPMAP => RdbValue::Hash(pairs(packed::zipmap(&reader.string()?)?)?),
-        kind::LIST_ZIPLIST => RdbValue::List(packed::ziplist(&reader.string()?)?),
-        kind::SET_INTSET => RdbValue::Set(packed::intset(&reader.string()?)?),
-        kind::SORTED_SET_ZIPLIST => {
-            RdbValue::SortedSet(parse_scores(packed::ziplist(&reader.string()?)?)?)
+        kind::HASH_ZIPMAP | kind::HASH_ZIPLIST | kind::HASH_LISTPACK => {
+            RdbValue::Hash(reader.packed_pairs(kind)?)
         }
-        kind::HASH_ZIPLIST => RdbValue::Hash(pairs(packed::ziplist(&reader.string()?)?)?),
-        kind::HASH_LISTPACK => RdbValue::Hash(pairs(packed::listpack(&reader.string()?)?)?),
-        kind::SORTED_SET_LISTPACK => {
-            RdbValue::SortedSet(parse_scores(packed::listpack(&reader.string()?)?)?)
-        }
-        kind::SET_LISTPACK => RdbValue::Set(packed::listpack(&reader.string()?)?),
+        kind::LIST_ZIPLIST => RdbValue::List(reader.packed_items(kind)?),
+        kind::SET_INTSET | kind::SET_LISTPACK => RdbValue::Set(reader.packed_items(kind)?),
         kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
             RdbValue::List(read_quicklist(&mut reader, kind)?)
         }
@@ -299,23 +310,33 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
     (!is_empty(&value)).then_some(value)
 }
 
-/// Parses a sorted set that is stored as members with binary or text scores.
-fn read_sorted_set(reader: &mut RdbReader<'_>, kind: u8) -> Option<RdbValue> {
-    let score = |reader: &mut RdbReader<'_>| match kind {
-        kind::SORTED_SET => reader.chunk().map(f64::from_le_bytes).filter(|score| !score.is_nan()),
-        _ => reader.text_score(),
-    };
-    let count = reader.count()?;
-    let member = |_| Some((reader.string()?, score(reader)?));
-    (0..count).map(member).collect::<Option<_>>().map(RdbValue::SortedSet)
+/// Parses a sorted set in any encoding.
+fn read_sorted_set(reader: &mut RdbReader<'_>, kind: u8) -> Option<RdbItems> {
+    let mut members = RdbItems::default();
+    if matches!(kind, kind::SORTED_SET_ZIPLIST | kind::SORTED_SET_LISTPACK) {
+        for (member, text) in reader.packed_pairs(kind)?.pairs() {
+            push_scored(&mut members, member, eagle_resp::number::parse_f64(text)?)?;
+        }
+        return Some(members);
+    }
+    for _ in 0..reader.count()? {
+        let member = reader.borrowed_string()?;
+        let score = match kind {
+            kind::SORTED_SET => f64::from_le_bytes(reader.chunk()?),
+            _ => reader.text_score()?,
+        };
+        push_scored(&mut members, &member, score)?;
+    }
+    Some(members)
 }
 
 /// Whether a value is a collection without any element.
 fn is_empty(value: &RdbValue) -> bool {
     match value {
-        RdbValue::List(items) | RdbValue::Set(items) => items.is_empty(),
-        RdbValue::SortedSet(members) => members.is_empty(),
-        RdbValue::Hash(fields) => fields.is_empty(),
+        RdbValue::List(items)
+        | RdbValue::Set(items)
+        | RdbValue::SortedSet(items)
+        | RdbValue::Hash(items) => items.len() == 0,
         RdbValue::ExpiringHash(fields) => fields.is_empty(),
         RdbValue::String(_) | RdbValue::Stream(_) | RdbValue::Document(_) | RdbValue::Bloom(_) => {
             false
@@ -324,16 +345,16 @@ fn is_empty(value: &RdbValue) -> bool {
 }
 
 /// Reads a quicklist, whose nodes are either packed or a single long item.
-fn read_quicklist(reader: &mut RdbReader<'_>, kind: u8) -> Option<Vec<Vec<u8>>> {
+fn read_quicklist(reader: &mut RdbReader<'_>, kind: u8) -> Option<RdbItems> {
     const PLAIN: u64 = 1;
-    let mut items = Vec::new();
+    let mut items = RdbItems::default();
     for _ in 0..reader.count()? {
         if kind == kind::LIST_QUICKLIST {
             items.extend(packed::ziplist(&reader.string()?)?);
         } else if reader.number()? == PLAIN {
-            items.push(reader.string()?);
+            items.push(&reader.borrowed_string()?);
         } else {
-            items.extend(packed::listpack(&reader.string()?)?);
+            packed::visit_listpack(&reader.borrowed_string()?, |item| items.push(&item))?;
         }
     }
     Some(items)

@@ -500,7 +500,7 @@ mod tests {
             [
                 "Database(0)",
                 "string s Some(10000) Ok(String([55]))",
-                "hash h Some(10000) Ok(Hash([([102], [118])]))",
+                "hash h Some(10000) Ok(Hash(RdbItems { bytes: [102, 118], bounds: [0, 1, 2] }))",
                 "module m None module SeJSON-RL",
                 "ReJSON-RL j None document",
                 "module k None module ReJSON-RL",
