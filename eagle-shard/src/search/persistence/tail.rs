@@ -7,15 +7,21 @@
 
 use std::collections::HashSet;
 
-use eagle_pmem::{CollectionId, ExtentWalk, RecordKind};
+use eagle_pmem::{CollectionId, ExtentWalk, Record, RecordKind};
 
 use crate::{
-    keyspace::offset_of, persistence::tombstones::SHARED_TAG,
-    search::index::shard_indexes::INDEXED_DB, shard::Shard, value::ValueType,
+    keyspace::offset_of,
+    persistence::tombstones::SHARED_TAG,
+    search::index::shard_indexes::INDEXED_DB,
+    shard::Shard,
+    value::{CollectionType, DOCUMENT, EXPIRING_HASH, HASH, order::ElementOrder},
 };
 
 /// The most records that are read. Beyond that, all documents are compared instead.
 const TAIL_RECORDS_MAX: usize = 4 << 20;
+
+/// The types that an index may cover.
+static INDEXED_TYPES: [&CollectionType; 3] = [&HASH, &EXPIRING_HASH, &DOCUMENT];
 
 /// The progress through the tail.
 #[derive(Debug, Default)]
@@ -98,7 +104,7 @@ impl Shard {
                     tail.known_values.extend(record.id().filter(|_| !is_tombstone));
                 }
                 // These are parts of a value or changes to it, matched here by the value's ID.
-                RecordKind::Element | RecordKind::Patch | RecordKind::Chunk | RecordKind::Trim => {
+                RecordKind::Element | RecordKind::Patch if may_be_indexed(record) => {
                     tail.changed_values.insert(record.id()?);
                 }
                 RecordKind::Flush if is_indexed => return None,
@@ -118,7 +124,8 @@ impl Shard {
         }
         let key_index = &self.databases[usize::from(INDEXED_DB.0)].key_index;
         let entries = key_index.iter().map(|(_, entry)| entry);
-        for entry in entries.filter(|entry| entry.tag() != ValueType::String.tag()) {
+        let tags = INDEXED_TYPES.map(|indexed| indexed.value_type.tag());
+        for entry in entries.filter(|entry| tags.contains(&entry.tag())) {
             let head = (!self.log.reads_from_disk()).then(|| self.log.try_read(offset_of(entry)));
             let Some(head) = head.flatten() else {
                 // The keys must come from the disk, for which the scan of a build can wait.
@@ -127,6 +134,51 @@ impl Shard {
             if head.id().is_some_and(|id| changed_values.contains(&id)) {
                 self.search.add_restored_key(head.key());
             }
+        }
+    }
+}
+
+/// Whether a patch, an element or its tombstone may belong to a value of an indexed type.
+fn may_be_indexed(record: Record<'_>) -> bool {
+    match record.kind() {
+        RecordKind::Patch => {
+            INDEXED_TYPES.iter().any(|indexed| indexed.value_type.collection_tag() == record.tag())
+        }
+        RecordKind::Element => record.tag() != ElementOrder::Score.tag(),
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{search::tests::SearchFixture, shard::ShardConfig};
+
+    #[test]
+    fn only_changes_to_indexed_types_need_a_search_for_their_keys() {
+        // Each value gets patches, which do not have its key.
+        for (write, len, is_searched) in [
+            ("APPEND k", 3000, false),
+            ("APPEND k", 70_000, false),
+            ("RPUSH k", 3000, false),
+            ("HSET k f#", 3000, true),
+        ] {
+            let mut fixture = SearchFixture::new(&[]);
+            let config = ShardConfig { is_memory_only: false, ..ShardConfig::default() };
+            fixture.shard = Shard::new(config).expect("a shard");
+            for len in [len, 1, 2, 3] {
+                fixture.run(&format!(
+                    "{} {}",
+                    write.replace('#', &len.to_string()),
+                    "v".repeat(len)
+                ));
+            }
+            let (shard, mut tail) = (&mut fixture.shard, TailScan::default());
+            let found = shard.find_after_reserve(INDEXED_DB, shard.key(b"k"));
+            let walk = shard.log.start_walk(shard.log.extent_of(found.offset()));
+            shard.collect_keys(&mut tail, walk).expect("the log tells all changes");
+            assert!(shard.stats.patches > 0, "{write}");
+            assert_eq!(!tail.changed_values.is_empty(), is_searched, "{write}");
         }
     }
 }
