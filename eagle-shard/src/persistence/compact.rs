@@ -82,6 +82,12 @@ const TOMBSTONE_PERCENT: u64 = 5;
 /// Extents in use below which dead space does not matter: one open, one being emptied, one to move
 /// to.
 const EXTENTS_MIN: u64 = 4;
+/// Dead space that is not worth a write to the disk while clients write, in extents and at most in
+/// bytes. In a small log, most records would be copied just before they die.
+const TOLERATED_EXTENTS: u64 = 8;
+const TOLERATED_BYTES_MAX: u64 = 8 << 20;
+/// It is also at most the capacity divided by this.
+const TOLERATED_CAPACITY_DIVISOR: u64 = 64;
 /// An extent is only compacted when at least this percentage of it is dead. Below that, writes are
 /// rejected rather than copying fifty bytes for each byte reclaimed.
 const DEAD_PERCENT_MIN: u8 = 2;
@@ -167,6 +173,9 @@ pub(crate) struct LogCompactor {
     write_load: WriteLoad,
     /// The compaction of an idle log waits for a sync.
     pub(crate) awaits_idle_sync: bool,
+    /// The number of write commands, and the size of the tombstones, at the last slice.
+    last_writes: u64,
+    last_tombstone_bytes: u64,
     /// Dead space, in extents, when the search for a victim last failed during a snapshot.
     dead_extents_at_last_search: Option<u64>,
 }
@@ -308,7 +317,6 @@ impl Shard {
         let usage = self.log.usage();
         let is_short = self.is_log_space_low() || self.is_memory_short();
         let tiered_percent = self.tiered_dead_percent_max();
-        let mut ignored_bytes = 0;
         let percent = match tiered_percent {
             // The threshold below which writes are rejected.
             _ if self.compactor.is_needed() || self.lacks_replica_margin() => {
@@ -317,22 +325,36 @@ impl Shard {
             Some(percent) => percent,
             None if is_idle && self.affords_quiet_bound() => self.quiet_dead_percent_max(),
             None if is_short || is_idle && self.config.is_memory_only => DEAD_PERCENT_MAX_EAGER,
-            None => {
-                // These cannot be compacted before a sync. Fuller extents would be in their place.
-                ignored_bytes = self.log.bytes_dead_pending().min(usage.bytes_dead);
-                match is_idle && !self.compactor.write_load.is_heavy() {
-                    true => DEAD_PERCENT_MAX_IDLE_ON_DISK,
-                    false => self.busy_dead_percent_max(),
-                }
-            }
+            None => return self.exceeds_relaxed_bound(is_idle),
         };
-        let has_dead = usage.extents as u64 > EXTENTS_MIN
-            && (usage.bytes_dead - ignored_bytes) * 100 > (usage.bytes - ignored_bytes) * percent;
+        let has_dead =
+            usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
         has_dead
             // Otherwise its extent would be loaded twice.
             || tiered_percent.is_some() && self.compactor.is_compacting()
             || self.has_many_tombstones()
             || self.compactor.is_space_low() && self.log.has_underfilled_extents()
+    }
+
+    /// The same while clients write and space is plentiful. Tombstones then count as dead space.
+    /// With a bound of their own, a queue would be copied several times while it is emptied.
+    fn exceeds_relaxed_bound(&self, is_idle: bool) -> bool {
+        let usage = self.log.usage();
+        let percent = match is_idle && !self.compactor.write_load.is_heavy() {
+            true => DEAD_PERCENT_MAX_IDLE_ON_DISK,
+            false => self.busy_dead_percent_max(),
+        };
+        let tombstones = if self.has_many_tombstones() { usage.bytes_tombstones } else { 0 };
+        // These cannot be compacted before a sync. Fuller extents would be in their place.
+        let pending = self.log.bytes_dead_pending().min(usage.bytes_dead);
+        let dead = usage.bytes_dead - pending + tombstones;
+        let tolerated = match self.config.is_memory_only || self.is_quiet() {
+            true => 0,
+            false => TOLERATED_BYTES_MAX.min(TOLERATED_EXTENTS * self.config.extent_size as u64),
+        };
+        let tolerated = tolerated.min(usage.bytes_max / TOLERATED_CAPACITY_DIVISOR);
+        let bound = tolerated.max((usage.bytes - pending) * percent / 100);
+        usage.extents as u64 > EXTENTS_MIN && dead > bound || tombstones > 0 && self.is_quiet()
     }
 
     /// Whether the log is low on capacity. A pool also reserves space for a snapshot, during which
@@ -407,7 +429,12 @@ impl Shard {
 
     fn update_write_load(&mut self) {
         let (now, compactor) = (self.now, &mut self.compactor);
-        if compactor.debt > 0 || compactor.appended_at > now {
+        let (writes, tombstones) = (self.stats.writes, self.log.usage().bytes_tombstones);
+        // Deletes add no debt.
+        let has_deleted =
+            writes != compactor.last_writes && tombstones > compactor.last_tombstone_bytes;
+        (compactor.last_writes, compactor.last_tombstone_bytes) = (writes, tombstones);
+        if compactor.debt > 0 || has_deleted || compactor.appended_at > now {
             compactor.appended_at = now;
         }
         compactor.pause_ms = now.0 - compactor.appended_at.0;

@@ -177,3 +177,29 @@ fn collection_can_be_evicted_between_its_elements() {
     assert!(shard.len(DB) < 1_900, "{} are left", shard.len(DB));
     shard.check().expect("the log's accounts");
 }
+
+#[test]
+fn removals_do_not_copy_the_remaining_keys_again_and_again() {
+    // Keys are removed in a scattered order. A pause then drops those tombstones that are not in
+    // the open extent.
+    const KEYS: u64 = 80_000;
+    let (mut shard, mut now) = (shard(false), UnixMs(1_700_000_000_000));
+    for step in 0..KEYS * 8 / 5 {
+        let name = format!("key:{:024}", if step < KEYS { step } else { step * 7919 % KEYS });
+        let key = shard.key(name.as_bytes());
+        shard.stats.writes += 1;
+        shard.reserve_tombstones(100).expect("room");
+        match shard.find(DB, key, now) {
+            Some(found) => shard.remove(DB, key, found),
+            None => shard.put_string(DB, key, None, b"v", None, StringEncoding::Raw).expect("room"),
+        }
+        if step % 100 == 0 {
+            now.0 += 10;
+            run_until_idle(&mut shard, now);
+        }
+    }
+    assert!(shard.stats.moved_bytes < KEYS * 60, "{} bytes", shard.stats.moved_bytes);
+    [0, QUIET_MS].into_iter().for_each(|pause| run_until_idle(&mut shard, UnixMs(now.0 + pause)));
+    let left = shard.log.usage().bytes_tombstones;
+    assert!(left < shard.config.extent_size as u64, "{left} bytes");
+}
