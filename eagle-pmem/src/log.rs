@@ -569,8 +569,7 @@ impl Log {
     /// This writes nothing. In a recoverable log, a newer record must supersede this one.
     #[inline]
     pub fn mark_dead(&mut self, offset: PoolOffset) {
-        let len = self.read(offset).stored_bytes() as u64;
-        self.mark_dead_with_len(offset, len);
+        self.mark_dead_with_len(offset, self.stored_bytes_at(offset));
     }
 
     #[inline]

@@ -30,8 +30,9 @@ pub(crate) const SUPERBLOCK_MAGIC: u64 = u64::from_le_bytes(*b"EAGLEPOL");
 /// Version 6: a chunk of a long string may have a patch; version 5 rejects it as damaged. Version
 /// 7: records of further types, such as JSON documents; a pool gets this version with the first
 /// one, and version 6 rejects such a record as damaged. Version 8, likewise: values that are split
-/// into a head and a body, several levels of patches, and a flag in packed collections.
-pub const FORMAT_VERSION: u32 = 8;
+/// into a head and a body, several levels of patches, and a flag in packed collections. Version 9:
+/// a pending entry of a stream has one record, and version 8 would not find it by its consumer.
+pub const FORMAT_VERSION: u32 = 9;
 /// The version of pools that need no higher one. An older pool is upgraded to it at its first
 /// startup.
 pub const FORMAT_VERSION_BASE: u32 = 6;

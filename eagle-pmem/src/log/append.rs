@@ -134,6 +134,11 @@ impl Log {
 
     /// Appends the tombstone of a record. It stays live until it is known to be unneeded.
     fn append_tombstone(&mut self, offset: PoolOffset) {
+        if let Some(prefix) = self.cached_prefix(offset).map(|copy| copy.as_bytes().to_vec()) {
+            let prefix = Record::parse_unverified(&prefix).expect("a prefix is a record");
+            self.append_custom_tombstone(&tombstone_of(prefix));
+            return;
+        }
         let layout = RecordLayout::of(&tombstone_of(self.read(offset)), 0, None);
         let location = self.allocate_record(AppendTarget::Appended, layout.len);
         let (record, bytes) = self.record_and_buffer(offset, location.offset, layout.len);

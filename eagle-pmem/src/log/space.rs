@@ -112,7 +112,11 @@ impl Log {
     /// The bytes that [`Log::delete`] of this record appends: 0 if the log is purely in memory, and
     /// so needs no tombstones.
     pub fn delete_bytes(&self, offset: PoolOffset) -> usize {
-        if self.is_recoverable { record_bytes_max(self.read(offset).key().len(), 0) } else { 0 }
+        if self.is_recoverable {
+            record_bytes_max(self.read_prefix(offset).key().len(), 0)
+        } else {
+            0
+        }
     }
 
     /// How many more extents writers can open.

@@ -134,7 +134,7 @@ impl Log {
         self.set_dead_bits(offset);
         let id = self.extent_of(offset);
         if self.extents.get(id).first_death_version == u64::MAX
-            && needs_tombstone(self.read(offset).kind())
+            && needs_tombstone(self.read_prefix(offset).kind())
         {
             self.extents.get_mut(id).first_death_version = self.latest_version();
         }

@@ -408,7 +408,7 @@ pub(super) fn fetch_buckets(
     const BYTES_MAX: u64 = 4 << 20;
     // The other half is for the last bucket, which cannot be divided.
     let bytes_max = BYTES_MAX.min(shard.log.fetch_bytes_max() / 2);
-    shard.log.make_fetch_mandatory(1);
+    shard.log.allow_fetch_excess();
     let has_room = |_| shard.log.fetched_bytes() < bytes_max;
     visit_buckets(cursor, wanted, has_room, |at, visited| {
         ControlFlow::Continue(fetch(at, visited))

@@ -463,7 +463,7 @@ impl Shard {
     ) {
         self.change_counter.record(hashed.hash.raw());
         if !self.changes.wanted_classes.is_empty() {
-            self.changes.push(db, self.log.read(found.offset()).key(), event);
+            self.changes.push(db, self.log.read_prefix(found.offset()).key(), event);
         }
     }
 

@@ -75,6 +75,7 @@ impl Shard {
         self.link_record(to.0, to.1, old, offset, value_type, expiry);
         self.log.delete(found.offset());
         self.log.end_group();
+        self.schedule_moved_hash(to, value_type);
         self.notify_replaced(to, old);
         Ok(())
     }
@@ -134,6 +135,7 @@ impl Shard {
         let old = self.find_even_if_expired(to.0, to.1);
         self.link_record(to.0, to.1, old, offset, value_type, expiry);
         self.log.end_group();
+        self.schedule_moved_hash(to, value_type);
         self.notify_replaced(to, old);
         Ok(())
     }

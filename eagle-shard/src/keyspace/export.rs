@@ -31,7 +31,7 @@ use crate::{
     shard::Shard,
     tiering::PlannedValue,
     value::{
-        EntryRef, StringEncoding, ValueType,
+        EntryRef, STREAM, StringEncoding, ValueType,
         collection::timed::with_expiry_prefix,
         elements::{ElementTable, element_bytes_max},
         fetch::ValueFetcher,
@@ -39,6 +39,7 @@ use crate::{
         order::ElementOrder,
         packed::PackedView,
         patch::PatchedView,
+        stream::CONSUMER_INDEX_VERSION,
     },
 };
 
@@ -303,6 +304,10 @@ impl Shard {
         if old.is_some() && !replace {
             return Ok(false);
         }
+        if exported.value_type() == STREAM.value_type {
+            // It may have pending entries.
+            self.log.require_format_version(CONSUMER_INDEX_VERSION);
+        }
         let expiry = exported.expiry();
         match (exported.value_type(), exported.encoding()) {
             (ValueType::String | ValueType::SplitString | ValueType::LargeString, encoding) => {
@@ -317,6 +322,7 @@ impl Shard {
                 let done = self.put_packed(db, key, old, value_type, &mut editor, expiry);
                 self.packed_editor = editor;
                 done?;
+                self.schedule_moved_hash((db, key), value_type);
                 self.notify_replaced((db, key), old);
             }
             (value_type, encoding) => {
@@ -395,6 +401,7 @@ impl Shard {
     ) {
         let (id, old) = (self.take_import(db, key), self.find_even_if_expired(db, key));
         self.put_collection_head(db, key, old, value_type, id, expiry);
+        self.schedule_moved_hash((db, key), value_type);
         self.notify_replaced((db, key), old);
     }
 

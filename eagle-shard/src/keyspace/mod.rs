@@ -420,7 +420,7 @@ impl Shard {
     pub(crate) fn find_even_if_expired(&self, db: DbId, key: KeyRef<'_>) -> Option<FoundKey> {
         let key_index = &self.databases[usize::from(db.0)].key_index;
         let pos = key_index.find(key.hashed, |entry| {
-            keys_equal(self.log.read(offset_of(entry)).key(), key.bytes)
+            keys_equal(self.log.read_prefix(offset_of(entry)).key(), key.bytes)
         })?;
         Some(FoundKey::new(&self.log, pos, key_index.entry(pos)))
     }
@@ -615,7 +615,7 @@ impl Shard {
             ValueType::String => {}
             ValueType::SplitString => self.drop_levels(record),
             ValueType::LargeString => self.drop_large_string(record),
-            ValueType::Collection(_) => match large_collection_id(self.log.read(record)) {
+            ValueType::Collection(_) => match large_collection_id(self.log.read_prefix(record)) {
                 Some(id) => self.drop_elements(id),
                 None => self.drop_levels(record),
             },
@@ -634,7 +634,7 @@ impl Shard {
 
     #[inline]
     pub(crate) fn has_expired(&self, found: FoundKey, now: UnixMs) -> bool {
-        self.record(found).expiry().is_some_and(|at| at <= now.0)
+        self.log.read_prefix(found.offset()).expiry().is_some_and(|at| at <= now.0)
     }
 
     /// Removes an expired key.

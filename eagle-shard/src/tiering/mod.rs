@@ -22,7 +22,7 @@ mod listing;
 mod values;
 pub(crate) mod walker;
 
-use eagle_pmem::{FetchOutcome, PoolOffset, Record, RecordKind, RecordPins};
+use eagle_pmem::{FetchOutcome, Log, PoolOffset, Record, RecordKind, RecordPins};
 use eagle_resp::{Args, Protocol, Reply};
 
 pub(crate) use self::keyspace::{PendingScans, ReadAhead, TableScan};
@@ -32,7 +32,7 @@ use crate::{
     dash::HashedKey,
     keyspace::{FoundKey, offset_of},
     shard::Shard,
-    spec::{CommandSpec, KeyFlags},
+    spec::{CommandSpec, KeyFlags, ValueReads},
 };
 
 /// The error of a command whose record cannot be read, or is damaged.
@@ -118,15 +118,15 @@ impl Shard {
         self.log.make_fetch_mandatory(REPLAYED_FETCH_FACTOR);
     }
 
-    /// The same if the command removes data without returning it. Data that was accepted can then
-    /// always be removed.
-    pub fn make_removal_mandatory(&self, spec: &CommandSpec) {
-        if let [keys] = spec.keys
-            && keys.access.contains(KeyFlags::DELETE)
-            && !keys.access.contains(KeyFlags::ACCESS)
-        {
-            self.log.make_fetch_mandatory(1);
+    /// Within a plan: lets a command that removes data without returning it exceed the limit.
+    /// Returns whether it is one.
+    fn allow_excess_for_removal(&self, spec: &CommandSpec) -> bool {
+        let is_removal = matches!(spec.keys, [keys]
+            if keys.access.contains(KeyFlags::DELETE) && !keys.access.contains(KeyFlags::ACCESS));
+        if is_removal {
+            self.log.allow_fetch_excess();
         }
+        is_removal
     }
 
     /// Releases the pins of a command that no longer waits.
@@ -143,15 +143,14 @@ impl Shard {
         now: UnixMs,
     ) {
         let request = FetchRequest { spec, args, db, now };
-        self.make_removal_mandatory(spec);
         spec.key_indices(args).for_each(|index| self.fetch_declared(&request, index));
         self.fetch_undeclared(&request);
     }
 
     /// The planner for one key of a command, the argument at `key_index`.
     pub fn fetch_declared(&self, request: &FetchRequest<'_>, key_index: usize) {
-        if let Some(found) = self.fetch_key(request.db, self.key(&request.args[key_index]))
-            && self.record(found).kind() == RecordKind::Head
+        if let Some(found) = self.fetch_key_for(request.spec, request.db, &request.args[key_index])
+            && self.log.read_prefix(found.offset()).kind() == RecordKind::Head
         {
             self.fetch_value(request, key_index, found);
         }
@@ -175,6 +174,15 @@ impl Shard {
         self.fetch_key_by(db, key, |offset| self.log.fetch(offset))
     }
 
+    /// The same for a key of this command. One that only deletes keys needs only prefixes.
+    pub fn fetch_key_for(&self, spec: &CommandSpec, db: DbId, key: &[u8]) -> Option<FoundKey> {
+        let deletes_keys = self.allow_excess_for_removal(spec)
+            && spec.keys[0].access.contains(KeyFlags::RM)
+            && matches!(spec.value_reads, ValueReads::Head);
+        let fetch = if deletes_keys { Log::fetch_prefix } else { Log::fetch };
+        self.fetch_key_by(db, self.key(key), |offset| fetch(&self.log, offset))
+    }
+
     /// The same with another way to get a record that is in memory.
     #[inline]
     pub(crate) fn fetch_key_by<'s>(
@@ -192,6 +200,7 @@ impl Shard {
             record.is_some_and(|record| record.key() == key.bytes)
         })?;
         let found = FoundKey::new(&self.log, pos, key_index.entry(pos));
-        (self.patches.fetch_for(self.record(found), fetch) && is_complete).then_some(found)
+        let record = self.log.read_prefix(found.offset());
+        (self.patches.fetch_for(record, fetch) && is_complete).then_some(found)
     }
 }

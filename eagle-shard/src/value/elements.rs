@@ -29,7 +29,10 @@ use eagle_pmem::{
     layout::record_bytes_max,
 };
 
-use std::{cell::Cell, cmp::Ordering};
+use std::{
+    cell::{Cell, OnceCell},
+    cmp::Ordering,
+};
 
 mod background;
 mod collection_table;
@@ -40,14 +43,14 @@ pub(crate) mod sequence;
 
 pub(crate) use self::{
     collection_table::CollectionTable,
-    fetch::{ChangeFetcher, ElementFetcher},
+    fetch::{ChangeFetcher, ElementFetcher, READ_AHEAD_MIN},
 };
 use super::{
     ValueType,
     document::outline::DocumentOutline,
     node,
     order::ElementOrder,
-    stream::TrimHint,
+    stream::{ConsumerIndex, TrimHint},
     tree::{RankTree, TreeEntry, TreeProbe},
 };
 use crate::{
@@ -84,6 +87,8 @@ pub(crate) struct ElementTable {
     has_new_watermark: bool,
     /// The index of a large JSON document's containers, once a command has needed it.
     outline: Option<Box<DocumentOutline>>,
+    /// The pending entries of a stream by consumer, once a command has needed that.
+    pub(super) consumer_index: OnceCell<Box<ConsumerIndex>>,
     /// What the approximate trimming of a stream has measured.
     pub(super) trim_hint: Cell<TrimHint>,
     /// [`CollectionTable::change`] clears it, and only a pop or a push of loose items sets it.
@@ -107,6 +112,7 @@ impl ElementTable {
             loose_counts: [0; 2],
             has_new_watermark: false,
             outline: None,
+            consumer_index: OnceCell::new(),
             trim_hint: Cell::default(),
             pop_cursor: None,
             random_state: Cell::new(seed),
@@ -128,6 +134,7 @@ impl ElementTable {
             + self.field_index.bytes()
             + self.ordered_index.as_ref().map_or(0, |tree| tree.bytes())
             + self.outline().map_or(0, DocumentOutline::bytes)
+            + self.consumer_index.get().map_or(0, |index| index.counted_bytes())
     }
 
     pub(crate) fn outline(&self) -> Option<&DocumentOutline> {
@@ -149,7 +156,8 @@ impl ElementTable {
     }
 
     fn find(&self, log: &Log, hashed: HashedKey, field: &[u8]) -> Option<EntryPos> {
-        self.field_index.find(hashed, |entry| keys_equal(log.read(offset_of(entry)).key(), field))
+        self.field_index
+            .find(hashed, |entry| keys_equal(log.read_prefix(offset_of(entry)).key(), field))
     }
 
     /// The record of a field.
@@ -229,7 +237,7 @@ impl ElementTable {
     #[inline]
     fn unindex_element(&mut self, log: &Log, offset: PoolOffset) {
         if let Some(tree) = &mut self.ordered_index
-            && let record = log.read(offset)
+            && let record = log.read_prefix(offset)
             && self.order.is_in_ordered_index(record)
         {
             let key = self.order.rank_key(record.key(), record.value());
@@ -547,7 +555,7 @@ impl ElementTable {
 
 /// A comparator of another record's item with this one.
 fn compare<'l>(log: &'l Log, item: &'l [u8]) -> impl Fn(PoolOffset) -> Ordering + 'l {
-    move |other| compare_items(log.read(other).key(), item)
+    move |other| compare_items(log.read_prefix(other).key(), item)
 }
 
 /// Compares bytes. Items that tie in their rank keys mostly share a long prefix, but are too short

@@ -79,6 +79,16 @@ impl<'a> ValueFetcher<'a> {
         record
     }
 
+    /// The same for a record that is only compared or removed ([`Log::fetch_prefix`]).
+    pub(crate) fn prefix(&self, offset: PoolOffset) -> Option<Record<'a>> {
+        if self.mode != FetchMode::Command {
+            return self.record(offset);
+        }
+        let prefix = self.log.fetch_prefix(offset);
+        self.missing.set(self.missing.get() + usize::from(prefix.is_none()));
+        prefix
+    }
+
     /// Runs `fetch`, and returns whether the records that it asked for are in memory.
     pub(crate) fn has_all(&self, fetch: impl FnOnce()) -> bool {
         let before = self.missing.get();

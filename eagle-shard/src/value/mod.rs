@@ -111,7 +111,7 @@ impl ValueType {
     pub(crate) fn from_entry(log: &Log, entry: IndexEntry) -> Self {
         match entry.tag() {
             LARGE_STRING => {
-                Self::from_record(log.read(offset_of(entry))).unwrap_or(Self::LargeString)
+                Self::from_record(log.read_prefix(offset_of(entry))).unwrap_or(Self::LargeString)
             }
             tag => Self::from_number(tag),
         }

@@ -179,7 +179,7 @@ impl<'a> PatchStack<'a> {
         let is_due = |level: &usize| {
             let cost = if *level == 0 { len } else { self.bytes_from(*level) };
             let spent = written.saturating_sub(self.written(*level)) as usize;
-            spent >= 2 * (level_max - level) * cost
+            2 * spent >= 3 * (level_max - level) * cost
                 || *level == self.top.max(1) && (is_replaced || top_bytes <= SMALL_PATCH_BYTES_MAX)
         };
         let level = (0..=self.top).find(is_due).unwrap_or(self.top + 1);
@@ -350,7 +350,7 @@ impl Shard {
 
     /// Marks the body and the patches of a key's record as dead.
     pub(crate) fn drop_levels(&mut self, record: PoolOffset) {
-        if let Some(id) = base_id(self.log.read(record)) {
+        if let Some(id) = base_id(self.log.read_prefix(record)) {
             let levels = self.patches.remove(&self.log, id);
             levels.iter_from(0).for_each(|offset| self.log.mark_dead(offset));
         }

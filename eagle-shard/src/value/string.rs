@@ -21,7 +21,7 @@ use super::{
     large_collection_id,
     packed::PackedView,
     patch::{
-        ranges::{PatchedChunk, apply},
+        ranges::{PatchedChunk, apply, copy_available},
         split::SPLIT_BYTES_MIN,
     },
 };
@@ -150,23 +150,36 @@ impl<'a> StringRef<'a> {
     #[inline]
     #[must_use]
     pub fn bytes_at<const N: usize>(&self, at: usize) -> [u8; N] {
-        let (mut bytes, mut filled) = ([0; N], 0);
-        self.slice(at.min(self.len()), (at + N).min(self.len())).for_each(|piece| {
-            bytes[filled..filled + piece.len()].copy_from_slice(piece);
-            filled += piece.len();
-        });
+        let mut bytes = [0; N];
+        self.copy_to(at, &mut bytes);
         bytes
+    }
+
+    /// Fills a buffer of zeros with the bytes from an offset on, as far as the string goes.
+    #[inline]
+    pub(crate) fn copy_to(&self, at: usize, out: &mut [u8]) {
+        match self {
+            Self::Whole(bytes) => copy_available(bytes, at, out),
+            Self::Chunks(pieces) => {
+                pieces.slice(at.min(pieces.len()), pieces.len().min(at + out.len())).copy_to(out);
+            }
+        }
     }
 
     /// A copy of it.
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
         let mut copy = Vec::with_capacity(self.len());
-        match self {
-            Self::Whole(bytes) => copy.extend_from_slice(bytes),
-            Self::Chunks(pieces) => pieces.write(&mut copy),
-        }
+        self.append_to(&mut copy);
         copy
+    }
+
+    /// Appends it to `out`.
+    pub(crate) fn append_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Whole(bytes) => out.extend_from_slice(bytes),
+            Self::Chunks(pieces) => pieces.write(out),
+        }
     }
 
     /// Visits it piece by piece.

@@ -110,9 +110,9 @@ pub static BLOOM: CollectionType = CollectionType {
     ..HASH
 };
 
-/// The limits for a packed Bloom filter.
+/// The limits for a packed Bloom filter. An item changes about 8 chunks, too many for a patch.
 static BLOOM_LIMITS: PackedLimits =
-    PackedLimits { entries_max: 512, item_bytes_max: 4096, integers_max: 0 };
+    PackedLimits { entries_max: 16, item_bytes_max: 4096, integers_max: 0 };
 
 /// The descriptors, in the order of their type numbers.
 pub(super) static COLLECTION_TYPES: [&CollectionType; 8] =

@@ -216,6 +216,16 @@ fn write_later_formats(shard: &mut Shard, path: &Path) {
         execute_line(shard, 0, line);
         commit(shard, path);
     }
+    // Pending entries of a large stream.
+    for line in [
+        "XGROUP CREATE stream g 0",
+        "XREADGROUP GROUP g a COUNT 4 STREAMS stream >",
+        "XCLAIM stream g b 0 2-1",
+        "XACK stream g 3-1",
+    ] {
+        execute_line(shard, 0, line);
+        commit(shard, path);
+    }
     write_levels(shard, path);
 }
 
@@ -382,12 +392,18 @@ fn pools_of_every_format_version_load_intact() {
     // Versions that no release wrote have no fixture.
     let versions: Vec<u32> =
         (1..=FORMAT_VERSION).filter(|version| fixture(*version).exists()).collect();
-    assert!([1, 2, 3, 5, 6, 7, FORMAT_VERSION].iter().all(|version| versions.contains(version)));
+    assert!([1, 2, 3, 5, 6, 7, 8, FORMAT_VERSION].iter().all(|version| versions.contains(version)));
     for version in versions {
         let path = dir.path().join(format!("v{version}.pool"));
         restore(version, &path);
         let mut shard =
             load(&path, false).unwrap_or_else(|error| panic!("version {version}: {error}"));
+        if version >= 9 {
+            for (consumer, count) in [("a", ":2\r\n"), ("b", ":1\r\n")] {
+                let line = format!("XGROUP DELCONSUMER stream g {consumer}");
+                assert_eq!(execute_line(&mut shard, 0, &line), count);
+            }
+        }
         if version >= 8 {
             check_levels(&mut shard);
         }
@@ -420,6 +436,8 @@ fn a_pool_gets_a_version_with_the_first_record_that_needs_it() {
         (format!("SET a {}; EXPIRE a 9", text(600)), 8),
         (format!("HSET a f {}", text(65)), 8),
         (format!("SETRANGE a 70000 {}; APPEND a b", text(60)), 8),
+        ("XADD s 1 f v; XGROUP CREATE s g 0".to_owned(), 6),
+        ("XADD s 1 f v; XGROUP CREATE s g 0; XREADGROUP GROUP g c STREAMS s >".to_owned(), 9),
     ];
     for (nth, (lines, version)) in cases.into_iter().enumerate() {
         let path = dir.path().join(format!("{nth}.pool"));

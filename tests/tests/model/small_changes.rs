@@ -47,6 +47,7 @@ pub(crate) fn random_change(rng: &mut Rng, types: usize) -> Vec<Vec<u8>> {
         (36..60, 3) => format!("ZPOPMAX {key}"),
         (_, 3) => format!("ZINCRBY {key} {} {nth:030}", number % 50),
         (36..50, _) => format!("PFCOUNT {key}"),
+        (50..60, _) => format!("PFMERGE {key} {other}"),
         _ => format!("PFADD {key} {}", many(5, &|at| format!("{at}{number}"))),
     };
     line.split(' ').map(Into::into).collect()

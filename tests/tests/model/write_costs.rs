@@ -26,17 +26,16 @@ const KEY_BYTES_MAX: u64 = 80;
 const VALUE_BYTES_MAX: u64 = 320;
 
 /// Higher limits, for the cases that begin with these commands.
-const LARGER_CHANGES: [(&str, u64); 6] = [
+const LARGER_CHANGES: [(&str, u64); 5] = [
     // A pop and a push.
-    ("RPOPLPUSH", 2 * VALUE_BYTES_MAX),
-    // They rewrite a node of up to 64 items of a large list.
-    ("LSET", 1600),
-    ("LINSERT", 1600),
+    ("RPOPLPUSH", 420),
+    // The first changes of a large list split its nodes of 64 items.
+    ("LINSERT", 600),
     // They change several items of a stream.
-    ("XGROUP", 700),
-    ("XIDMPRECORD", 1200),
+    ("XGROUP", 480),
+    ("XIDMPRECORD", 1100),
     // Each bit is in a chunk of 128 bytes.
-    ("BF.ADD", 5000),
+    ("BF.ADD", 1700),
 ];
 
 const KEY_CASES: &[&str] = &[
@@ -150,14 +149,14 @@ const GROUPS: &[CaseGroup] = &[
         ("FT.SUGADD k", "a-suggestion-# 1"),
         &["FT.SUGDEL k a-suggestion-%; FT.SUGADD k a-suggestion-% 2"],
     ),
-    (("PFADD k", ""), &["PFADD k #", "PFADD k #; PFCOUNT k"]),
+    (("PFADD k", ""), &["PFADD k #", "PFADD k #; PFCOUNT k", "PFADD source #; PFMERGE k source"]),
     (("BF.RESERVE k 0.01", ""), &["BF.ADD k a#; BF.MADD k b#; BF.INSERT k ITEMS c#"]),
 ];
 
 /// The write commands that create, replace or delete whole values.
 const WHOLE_VALUE_COMMANDS: &str = "bf.loadchunk bf.reserve bitop cl.throttle copy decr decrby del \
     delex delifeq flushall flushdb georadius georadiusbymember geosearchstore getdel getset incr \
-    incrby incrbyfloat increx mset msetex msetnx pfdebug pfmerge psetex restore restore-asking \
+    incrby incrbyfloat increx mset msetex msetnx pfdebug psetex restore restore-asking \
     sdiffstore set setex setnx sinterstore sort sunionstore unlink zdiffstore zinterstore \
     zrangestore zunionstore";
 

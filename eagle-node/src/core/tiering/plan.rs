@@ -64,7 +64,7 @@ fn fetch_keys<'k>(shard: &Shard, db: DbId, keys: impl Iterator<Item = &'k [u8]>)
 }
 
 fn fetch_declared_keys(shard: &Shard, spec: &CommandSpec, args: Args<'_>, db: DbId) {
-    fetch_keys(shard, db, spec.key_indices(args).map(|index| &args[index]));
+    spec.key_indices(args).for_each(|index| _ = shard.fetch_key_for(spec, db, &args[index]));
 }
 
 /// Fetches the records of a request of any kind.
@@ -76,13 +76,14 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
     if request.meta.source.is_replayed() {
         shard.make_fetch_mandatory();
     }
-    shard.make_removal_mandatory(spec);
     match request.kind {
         _ if !shard.has_cold_data() => {}
         _ if request.shipped.is_some() => fetch_declared_keys(shard, spec, args, db),
         RequestKind::NodeCommand => fetch_declared_keys(shard, spec, args, db),
         // All shards then read at once, and a disk error refuses the command before it has begun.
-        RequestKind::Lock(_) | RequestKind::TryLock(_) => fetch_keys(shard, db, args.iter()),
+        RequestKind::Lock(_) | RequestKind::TryLock(_) => {
+            args.iter().for_each(|key| _ = shard.fetch_key_for(spec, db, key));
+        }
         RequestKind::Run
         | RequestKind::RunOnAnyKey
         | RequestKind::RunLocked

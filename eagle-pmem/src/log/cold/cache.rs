@@ -21,7 +21,7 @@ const BLOCK_BYTES: usize = 256 << 10;
 /// A copy above this size gets a block of its own.
 const SHARED_COPY_BYTES_MAX: usize = BLOCK_BYTES / 8;
 /// The size of the offset before each copy.
-const PREFIX_BYTES: usize = size_of::<u64>();
+const OFFSET_BYTES: usize = size_of::<u64>();
 /// The entries are spread over this many tables, so that growing one takes little time.
 const TABLES: usize = 64;
 /// A table that is mostly empty shrinks, down to about this many entries.
@@ -38,8 +38,12 @@ pub(super) enum EntryState {
     Absent,
     /// A read is queued or in flight.
     Reading,
+    /// The same, and only the record's prefix is needed.
+    ReadingPrefix,
     /// The read has succeeded.
     Fetched,
+    /// The same, and only the prefix was kept.
+    FetchedPrefix,
     /// The read has failed, or the record is damaged.
     Failed,
 }
@@ -47,7 +51,8 @@ pub(super) enum EntryState {
 /// What the cache knows of a record.
 #[derive(Clone, Copy)]
 pub(super) struct CacheEntry {
-    /// `None` also for a fetched record whose extent was in memory by then.
+    /// `None` also for a fetched record whose extent was in memory by then. In any state but
+    /// [`EntryState::Fetched`], it is a prefix.
     copy: Option<NonNull<u8>>,
     sequence: u64,
     pins: u32,
@@ -64,6 +69,10 @@ impl CacheEntry {
 
     pub(super) fn is_fetched(&self) -> bool {
         self.state == EntryState::Fetched
+    }
+
+    fn is_reading(&self) -> bool {
+        matches!(self.state, EntryState::Reading | EntryState::ReadingPrefix)
     }
 
     pub(super) fn is_pinned(&self) -> bool {
@@ -155,12 +164,22 @@ impl RecordCache {
         })
     }
 
-    /// Notes that a record is to be read. Returns false if it is already.
-    pub(super) fn start_read(&mut self, offset: PoolOffset, sequence: u64) -> bool {
+    /// Notes that a record is to be read, in one of the two states for that. Returns false if it is
+    /// already.
+    pub(super) fn start_read(
+        &mut self,
+        offset: PoolOffset,
+        sequence: u64,
+        state: EntryState,
+    ) -> bool {
         let entry = self.get_or_insert(offset);
-        let is_new = (entry.state, entry.sequence) != (EntryState::Reading, sequence);
-        let state = EntryState::Reading;
-        *entry = CacheEntry { sequence, pins: entry.pins, state, ..CacheEntry::ABSENT };
+        if entry.sequence != sequence || entry.is_fetched() {
+            *entry = CacheEntry { sequence, pins: entry.pins, ..CacheEntry::ABSENT };
+        }
+        let is_new = !entry.is_reading();
+        if entry.state != EntryState::Reading {
+            (entry.state, entry.uses) = (state, 0);
+        }
         is_new
     }
 
@@ -175,7 +194,7 @@ impl RecordCache {
         let copy = record.map(|record| self.append(offset, record));
         let Some(entry) = self.get_mut(offset) else { return false };
         let is_pinned = entry.is_pinned();
-        if (entry.state, entry.sequence) == (EntryState::Reading, sequence) {
+        if entry.is_reading() && entry.sequence == sequence {
             (entry.state, entry.copy) = (state, copy);
             if state == EntryState::Absent {
                 self.forget(offset);
@@ -212,7 +231,7 @@ impl RecordCache {
 
     /// Appends a copy, and returns its address.
     fn append(&mut self, offset: PoolOffset, record: &[u8]) -> NonNull<u8> {
-        let len = PREFIX_BYTES + record.len();
+        let len = OFFSET_BYTES + record.len();
         let is_shared = len <= SHARED_COPY_BYTES_MAX;
         let has_room = |block: &CacheBlock| block.bytes.capacity() - block.bytes.len() >= len;
         let open = self.open_block.filter(|_| is_shared).and_then(|number| self.position(number));
@@ -238,11 +257,11 @@ impl RecordCache {
         number.checked_sub(self.blocks.front()?.number).map(|position| position as usize)
     }
 
-    /// Evicts blocks up to the number `newest`, until one has held something that was not pinned.
-    /// Returns whether one did.
-    pub(super) fn evict_block(&mut self, newest: u64) -> bool {
-        let newest = newest.min(self.blocks_created);
-        while self.blocks.front().is_some_and(|block| block.number <= newest) {
+    /// Evicts at most `blocks_max` blocks up to the number `newest`, until one has held something
+    /// that was not pinned. Returns whether one did.
+    pub(super) fn evict_block(&mut self, newest: u64, blocks_max: usize) -> bool {
+        let oldest = self.blocks.front().map_or(u64::MAX, |block| block.number);
+        for _ in (oldest..=newest.min(self.blocks_created)).take(blocks_max) {
             if self.evict_oldest(true) {
                 return true;
             }
@@ -255,9 +274,9 @@ impl RecordCache {
         let block = self.blocks.pop_front().expect("there is a block");
         self.block_bytes -= block.bytes.capacity() as u64;
         let (mut rest, mut has_unpinned) = (&block.bytes[..], false);
-        while let Some((prefix, copy)) = rest.split_first_chunk::<PREFIX_BYTES>() {
-            let offset = PoolOffset::from_raw(u64::from_ne_bytes(*prefix));
-            // SAFETY: a whole record follows each prefix.
+        while let Some((raw, copy)) = rest.split_first_chunk::<OFFSET_BYTES>() {
+            let offset = PoolOffset::from_raw(u64::from_ne_bytes(*raw));
+            // SAFETY: a whole record follows each offset.
             let record = unsafe { Record::from_ptr_unchecked(copy.as_ptr(), copy.len()) };
             rest = &copy[record.stored_bytes()..];
             let is_current =
@@ -299,7 +318,7 @@ impl RecordCache {
             self.evict_oldest(false);
         }
         for table in self.tables.iter_mut().filter(|table| !table.is_empty()) {
-            table.retain(|_, entry| entry.is_pinned() || entry.state == EntryState::Reading);
+            table.retain(|_, entry| entry.is_pinned() || entry.is_reading());
         }
         self.entry_count = self.tables.iter().map(|table| table.len() as u64).sum();
         if self.entry_count == 0 {
@@ -322,7 +341,7 @@ mod tests {
         let layout = RecordLayout::of(&parts, 0, None);
         let mut bytes = vec![0; layout.len];
         layout.write(&parts, &mut bytes);
-        assert!(cache.start_read(offset, SEQUENCE));
+        assert!(cache.start_read(offset, SEQUENCE, EntryState::Reading));
         cache.finish_read((offset, SEQUENCE), EntryState::Fetched, Some(&bytes));
         offset
     }
@@ -343,7 +362,7 @@ mod tests {
             cache.get_for_use(offset, SEQUENCE);
         }
         for expected in [[true, true, false], [true, false, false]] {
-            assert!(cache.evict_block(cache.newest_block()));
+            assert!(cache.evict_block(cache.newest_block(), usize::MAX));
             assert_eq!(offsets.map(|offset| has_copy(&cache, offset)), expected);
         }
         cache.clear_unpinned();

@@ -17,6 +17,10 @@ use crate::record::Record;
 
 /// A command that needs at most this many bytes is never deferred.
 const SMALL_FETCH_BYTES: u64 = 128 << 10;
+/// A command that may exceed the limit may do so by as much again, or by this if that is more.
+const EXCESS_BYTES_MIN: u64 = 32 << 20;
+/// The memory of a record beyond the limit, besides its copy: its cache entry, pin and plan.
+const RECORD_OVERHEAD_BYTES: u64 = 128;
 /// The capacity of the scope's lists that is kept for the next command.
 const SCOPE_CAPACITY_MAX: usize = 1024;
 
@@ -27,6 +31,8 @@ pub(super) struct FetchScope {
     /// The sum of those sizes.
     record_bytes: u64,
     missing: Vec<PoolOffset>,
+    /// The missing records of which a prefix is enough.
+    missing_prefixes: Vec<PoolOffset>,
     /// One that could not be read.
     failed: Option<PoolOffset>,
     /// The size of the records that waiting commands have pinned, except small commands.
@@ -35,19 +41,34 @@ pub(super) struct FetchScope {
     /// The current command must run, however large its records are. It may pin this many times
     /// `bytes_max`.
     mandatory_factor: Option<u64>,
+    /// The current command may exceed its limit, and must run.
+    allows_excess: bool,
+}
+
+impl FetchScope {
+    /// Whether the pins exceed the limit.
+    pub(super) fn exceeds_limit(&self) -> bool {
+        self.pinned_bytes > self.bytes_max
+    }
+
+    fn last_missing(&self) -> Option<PoolOffset> {
+        self.missing_prefixes.last().or(self.missing.last()).copied()
+    }
 }
 
 impl Default for FetchScope {
     fn default() -> Self {
-        let (records, missing) = Default::default();
+        let (records, missing, missing_prefixes) = Default::default();
         Self {
             records,
             record_bytes: 0,
             missing,
+            missing_prefixes,
             failed: None,
             pinned_bytes: 0,
             bytes_max: u64::MAX,
             mandatory_factor: None,
+            allows_excess: false,
         }
     }
 }
@@ -103,6 +124,13 @@ impl Log {
         scope.missing.clear();
         scope.missing.shrink_to(SCOPE_CAPACITY_MAX);
         (scope.record_bytes, scope.failed, scope.mandatory_factor) = (0, None, None);
+        (scope.missing_prefixes, scope.allows_excess) = (Vec::new(), false);
+    }
+
+    /// Makes the current command mandatory, and lets it exceed the limit while no other does.
+    /// Beyond the limit, [`Log::fetch_prefix`] keeps only prefixes.
+    pub fn allow_fetch_excess(&self) {
+        self.cold.scope.borrow_mut().allows_excess = true;
     }
 
     /// Rules out [`FetchOutcome::TooLarge`] for the current command. It may pin `factor` times the
@@ -117,15 +145,24 @@ impl Log {
     #[inline]
     pub fn fetch(&self, offset: PoolOffset) -> Option<Record<'_>> {
         if self.needs_fetch(offset) {
-            self.fetch_cold(offset)
+            self.fetch_cold(offset, false)
         } else {
             Some(self.read_in_place(offset))
         }
     }
 
+    /// The same for a record that a removal will only pass to [`Log::read_prefix`],
+    /// [`Log::mark_dead`] or [`Log::delete`].
+    pub fn fetch_prefix(&self, offset: PoolOffset) -> Option<Record<'_>> {
+        let is_excess =
+            |scope: &FetchScope| scope.allows_excess && scope.record_bytes > scope.bytes_max;
+        let is_prefix = self.needs_fetch(offset) && is_excess(&self.cold.scope.borrow());
+        if is_prefix { self.fetch_cold(offset, true) } else { self.fetch(offset) }
+    }
+
     /// Whether the current command has named a record that is not in memory.
     pub fn has_missing_records(&self) -> bool {
-        !self.cold.scope.borrow().missing.is_empty()
+        self.cold.scope.borrow().last_missing().is_some()
     }
 
     /// The size of the cold records that the current command has named, partly estimated.
@@ -133,21 +170,25 @@ impl Log {
         self.cold.scope.borrow().record_bytes
     }
 
-    fn fetch_cold(&self, offset: PoolOffset) -> Option<Record<'_>> {
+    fn fetch_cold(&self, offset: PoolOffset, is_prefix: bool) -> Option<Record<'_>> {
         let entry = self.cold.cache.borrow_mut().get_for_use(offset, self.sequence_at(offset));
         let record = match entry.filter(|entry| entry.is_fetched()) {
             // SAFETY: copies leave the cache only through `&mut self`.
             Some(entry) if self.is_cold(offset) => unsafe { entry.record() },
             Some(_) => Some(self.read_in_place(offset)),
+            None if is_prefix => self.cached_prefix(offset),
             None => None,
         };
         let scope = &mut *self.cold.scope.borrow_mut();
-        let bytes = record
-            .map_or_else(|| self.mean_record_bytes(offset), |record| record.stored_bytes() as u64);
+        let estimate = || if is_prefix { 0 } else { self.mean_record_bytes(offset) };
+        let bytes = record.map_or_else(estimate, |record| record.stored_bytes() as u64)
+            + u64::from(is_prefix) * RECORD_OVERHEAD_BYTES;
         scope.records.push((offset, bytes));
         scope.record_bytes += bytes;
-        if record.is_none() {
-            scope.missing.push(offset);
+        match record {
+            None if is_prefix => scope.missing_prefixes.push(offset),
+            None => scope.missing.push(offset),
+            Some(_) => {}
         }
         if entry.is_some_and(|entry| entry.state == EntryState::Failed) {
             scope.failed = Some(offset);
@@ -165,7 +206,7 @@ impl Log {
 
     fn pin_and_queue(&self, previous_bytes: u64) -> FetchOutcome {
         let scope = &mut *self.cold.scope.borrow_mut();
-        if scope.missing.is_empty() {
+        if scope.last_missing().is_none() {
             return FetchOutcome::Ready;
         }
         if let Some(offset) = scope.failed {
@@ -177,26 +218,32 @@ impl Log {
         let bytes: u64 = scope.records.iter().map(|(_, bytes)| bytes).sum();
         let pinned_by_others = scope.pinned_bytes - previous_bytes;
         let bytes_max = scope.bytes_max.saturating_mul(scope.mandatory_factor.unwrap_or(1));
-        if bytes > SMALL_FETCH_BYTES.max(bytes_max) {
-            if scope.mandatory_factor.is_none() {
+        let excess_max = u64::from(scope.allows_excess) * scope.bytes_max.max(EXCESS_BYTES_MIN);
+        if bytes > SMALL_FETCH_BYTES.max(bytes_max).saturating_add(excess_max) {
+            if scope.mandatory_factor.is_none() && !scope.allows_excess {
                 return FetchOutcome::TooLarge;
             }
             // The reads of the headers then overlap, and the kernel does not read around them.
-            for start in scope.missing.iter().map(|offset| offset.byte_offset()) {
+            let missing = scope.missing.iter().chain(&scope.missing_prefixes);
+            for start in missing.map(|offset| offset.byte_offset()) {
                 self.mapping.read_ahead(start..start + 1);
             }
             return FetchOutcome::Ready;
         }
-        if bytes > SMALL_FETCH_BYTES && pinned_by_others + bytes > bytes_max {
+        // A long fetch would never end if it lost its pins to each shorter one.
+        let counted = if scope.allows_excess { 0 } else { bytes };
+        if bytes > SMALL_FETCH_BYTES && pinned_by_others + counted > bytes_max {
             return FetchOutcome::Deferred;
         }
-        self.queue_missing(&mut scope.missing, ReadPriority::Command);
+        let priority = ReadPriority::Command;
+        self.queue_missing(&mut scope.missing, EntryState::Reading, priority);
+        self.queue_missing(&mut scope.missing_prefixes, EntryState::ReadingPrefix, priority);
         let offsets: Vec<_> = scope.records.iter().map(|(offset, _)| *offset).collect();
         let cache = &mut *self.cold.cache.borrow_mut();
         offsets.iter().for_each(|offset| cache.pin(*offset));
         let bytes = if bytes > SMALL_FETCH_BYTES { bytes } else { 0 };
         scope.pinned_bytes += bytes;
-        let awaited = *scope.missing.last().expect("one is missing");
+        let awaited = scope.last_missing().expect("one is missing");
         FetchOutcome::Waiting(RecordPins { offsets, bytes, awaited })
     }
 
@@ -205,7 +252,7 @@ impl Log {
     pub fn end_lookahead(&self) {
         let scope = &mut *self.cold.scope.borrow_mut();
         if scope.failed.is_none() && scope.record_bytes <= SMALL_FETCH_BYTES {
-            self.queue_missing(&mut scope.missing, ReadPriority::Command);
+            self.queue_missing(&mut scope.missing, EntryState::Reading, ReadPriority::Command);
         }
     }
 
@@ -222,7 +269,7 @@ impl Log {
     pub fn fetch_ahead(&self, offset: PoolOffset) -> Option<Record<'_>> {
         let record = self.try_read(offset);
         if record.is_none() && !self.is_record_unreadable(offset) {
-            self.queue_missing(&mut [offset], ReadPriority::Background);
+            self.queue_missing(&mut [offset], EntryState::Reading, ReadPriority::Background);
         }
         record
     }
@@ -235,13 +282,15 @@ impl Log {
     }
 
     /// Sorts records, and queues reads for those that have none.
-    fn queue_missing(&self, missing: &mut [PoolOffset], priority: ReadPriority) {
+    fn queue_missing(&self, missing: &mut [PoolOffset], state: EntryState, priority: ReadPriority) {
         missing.sort_unstable();
         let (mut cache, mut reads) = (self.cold.cache.borrow_mut(), self.cold.reads.borrow_mut());
         let new = missing.iter().filter_map(|&offset| {
             let sequence = self.sequence_at(offset);
             let range = || self.first_read_range(offset);
-            cache.start_read(offset, sequence).then(|| RecordRead::new(offset, sequence, range()))
+            cache
+                .start_read(offset, sequence, state)
+                .then(|| RecordRead::new(offset, sequence, range()))
         });
         reads.push(new, priority);
     }

@@ -24,6 +24,7 @@
 mod blocking;
 mod cache;
 mod fetch;
+mod prefix;
 mod reads;
 mod remap;
 mod start;
@@ -48,6 +49,10 @@ use std::ops::Range;
 
 /// The size of the cache without tiering, where it only serves until the pool is loaded.
 const UNTIERED_CACHE_BYTES: u64 = 32 << 20;
+
+/// While pins exceed the fetch limit, an eviction gives up after so many blocks that are all
+/// pinned. It copies each of them.
+const PINNED_BLOCKS_MAX: usize = 2;
 
 /// A loaded extent stays for this many calls of [`Log::age_loaded_extents`] after its last use.
 const KEPT_TICKS: u8 = 2;
@@ -243,9 +248,10 @@ impl Log {
             return Some(self.read_in_place(offset));
         }
         let cache = self.cold.cache.borrow();
-        let entry = cache.get(offset, self.sequence_at(offset))?;
+        let entry =
+            cache.get(offset, self.sequence_at(offset)).filter(|entry| entry.is_fetched())?;
         if !self.is_cold(offset) {
-            return entry.is_fetched().then(|| self.read_in_place(offset));
+            return Some(self.read_in_place(offset));
         }
         // SAFETY: copies leave the cache only through `&mut self`.
         unsafe { entry.record() }
@@ -482,7 +488,9 @@ impl Log {
     /// Evicts the oldest cache block whose records are not all pinned, if its number is at most
     /// `newest`.
     fn evict_block(&mut self, newest: u64) -> bool {
-        self.cold.cache.get_mut().evict_block(newest)
+        let is_bounded = self.cold.scope.get_mut().exceeds_limit();
+        let blocks_max = if is_bounded { PINNED_BLOCKS_MAX } else { usize::MAX };
+        self.cold.cache.get_mut().evict_block(newest, blocks_max)
     }
 
     /// Bounds the cache of a log without tiering.

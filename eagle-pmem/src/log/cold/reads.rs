@@ -9,6 +9,7 @@
 
 use super::ExtentResidency;
 use super::cache::EntryState;
+use super::prefix::encode_prefix;
 use crate::extent::ExtentId;
 use crate::layout::PAGE_BYTES;
 use crate::log::Log;
@@ -323,8 +324,14 @@ impl Log {
         });
         let cause = match parsed {
             Ok(Ok(record)) => {
-                let bytes = Some(record.as_bytes());
-                return self.finish_record((offset, read.sequence), EntryState::Fetched, bytes);
+                let entry = self.cold.cache.get_mut().get(offset, read.sequence);
+                let entry = entry.filter(|entry| entry.state == EntryState::ReadingPrefix);
+                let prefix = entry.and_then(|_| encode_prefix(record));
+                let (state, bytes) = match &prefix {
+                    Some(prefix) => (EntryState::FetchedPrefix, &prefix[..]),
+                    None => (EntryState::Fetched, record.as_bytes()),
+                };
+                return self.finish_record((offset, read.sequence), state, Some(bytes));
             }
             Ok(Err(RecordError::Short { wanted, .. }))
                 if (read.range.end + 1..=end).contains(&(start + wanted)) =>

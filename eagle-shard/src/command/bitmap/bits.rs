@@ -57,11 +57,7 @@ pub(super) fn find(string: StringRef<'_>, range: Range<usize>, wanted: bool) -> 
 
 /// The byte at `index`, or 0 past the end.
 pub(super) fn byte_at(string: StringRef<'_>, index: usize) -> u8 {
-    let mut byte = 0;
-    if index < string.len() {
-        string.slice(index, index + 1).for_each(|piece| byte = piece[0]);
-    }
-    byte
+    string.bytes_at::<1>(index)[0]
 }
 
 /// A mask of the bits of a byte from this position on.

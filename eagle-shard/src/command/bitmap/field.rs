@@ -1,12 +1,14 @@
 //! `BITFIELD`: integers of 1 to 64 bits anywhere in a string.
 //!
 //! All operations are parsed first, so an error in the last one changes nothing. They then run on
-//! a [`StringOverlay`], which holds the changed bytes on top of the stored string. All changes are
+//! a [`FieldBuffer`], so that each byte of the stored string is looked up once. All changes are
 //! written at once, however far apart they are.
 
-use std::collections::BTreeMap;
+use std::ops::Range;
 
-use super::{BAD_OFFSET, BITMAP_DEFAULTS, bits};
+use smallvec::SmallVec;
+
+use super::{BAD_OFFSET, BITMAP_DEFAULTS};
 use crate::{
     call::Call,
     command::{
@@ -64,6 +66,9 @@ const BAD_TYPE: Error = Error::Message(
 const BAD_OVERFLOW: Error = Error::Message("ERR Invalid OVERFLOW type specified");
 const ONLY_GET: Error = Error::Message("ERR BITFIELD_RO only supports the GET subcommand");
 
+/// Most commands have few operations.
+type ShortList<T> = SmallVec<[T; 4]>;
+
 fn bitfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let operations = parse(OptionParser::new(call.args, 2), shard.string_len_max())?;
     if operations.iter().all(|operation| operation.change.is_none()) {
@@ -72,27 +77,28 @@ fn bitfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let string = old.map_or(Ok(StringRef::Whole(b"")), |found| shard.string(found))?;
-    let mut overlay = StringOverlay { string, changed: BTreeMap::new() };
+    let mut buffer = FieldBuffer::read(string, operations.iter().map(|operation| operation.field));
     // The string grows to cover every write, even one that fails with an overflow.
-    let changes = operations.iter().filter(|operation| operation.change.is_some());
-    let last = changes.map(|operation| operation.last_byte()).max().unwrap_or(0);
-    overlay.changed.insert(last, overlay.byte(last));
-    let (reply_start, is_longer) = (call.reply.out.len(), last >= string.len());
+    let writes = operations.iter().filter(|operation| operation.change.is_some());
+    let spans = coalesce(writes.map(|operation| operation.field));
+    let is_longer = spans.last().is_some_and(|last| last.end > string.len());
+    let reply_start = call.reply.out.len();
     let mut changes = false;
     call.reply.array(operations.len());
     for operation in &operations {
-        let before = operation.field.value(&overlay);
-        match operation.run(&mut overlay) {
+        let bytes = buffer.get_mut(operation.field.span());
+        let before = operation.field.value(bytes);
+        match operation.run(bytes, before) {
             Some(value) => {
                 changes |= operation.change.is_some()
-                    && (is_longer || operation.field.value(&overlay) != before);
+                    && (is_longer || operation.field.value(bytes) != before);
                 call.reply.integer(value);
             }
             None => call.reply.null(),
         }
     }
-    let ranges = coalesce_ranges(overlay.changed);
-    let ranges: Vec<(usize, &[u8])> = ranges.iter().map(|(at, bytes)| (*at, &bytes[..])).collect();
+    let ranges: ShortList<_> =
+        spans.into_iter().map(|span| (span.start, buffer.get(span))).collect();
     let written = shard.set_ranges(call.db, key, old, &ranges);
     written.map_err(|error| discard_reply(call, reply_start, error))?;
     // `INTERNAL` marks the key as written, without a keyspace notification and without triggering
@@ -118,10 +124,10 @@ fn run_read_only(
     let key = first_key_at(shard, call, 1)?;
     let found = shard.find_for_read(call.db, key, call.now);
     let string = found.map_or(Ok(StringRef::Whole(b"")), |found| shard.string(found))?;
-    let overlay = StringOverlay { string, changed: BTreeMap::new() };
+    let buffer = FieldBuffer::read(string, operations.iter().map(|operation| operation.field));
     call.reply.array(operations.len());
     for operation in operations {
-        call.reply.integer(operation.field.value(&overlay));
+        call.reply.integer(operation.field.value(buffer.get(operation.field.span())));
     }
     Ok(())
 }
@@ -162,8 +168,8 @@ struct FieldOperation {
 fn parse(
     mut options: OptionParser<'_>,
     string_len_max: usize,
-) -> Result<Vec<FieldOperation>, Error> {
-    let mut operations = Vec::new();
+) -> Result<ShortList<FieldOperation>, Error> {
+    let mut operations = ShortList::new();
     let mut overflow = OverflowPolicy::default();
     while let Some(option) = options.next() {
         let rest = options.count();
@@ -232,14 +238,20 @@ impl BitField {
         Ok(Self { is_signed, bits: bits as u32, offset })
     }
 
-    /// The current value of the field.
-    fn value(self, overlay: &StringOverlay<'_>) -> i64 {
-        // The field spans at most nine bytes, less a few leading and trailing bits.
-        let last = (self.offset + self.bits as usize - 1) / 8;
-        let bytes = (self.offset / 8..=last)
-            .fold(0u128, |bytes, index| bytes << 8 | u128::from(overlay.byte(index)));
-        let trailing_bits = (last + 1) * 8 - (self.offset + self.bits as usize);
-        let raw = (bytes >> trailing_bits) as u64;
+    /// The bytes that have its bits: at most nine.
+    fn span(self) -> Range<usize> {
+        self.offset / 8..(self.offset + self.bits as usize).div_ceil(8)
+    }
+
+    /// The bits of its last byte that follow it.
+    fn trailing_bits(self) -> usize {
+        self.span().end * 8 - (self.offset + self.bits as usize)
+    }
+
+    /// Its value in the bytes of its span.
+    fn value(self, bytes: &[u8]) -> i64 {
+        let bytes = bytes.iter().fold(0u128, |bytes, byte| bytes << 8 | u128::from(*byte));
+        let raw = (bytes >> self.trailing_bits()) as u64;
         let unused = u64::BITS - self.bits;
         if self.is_signed {
             (raw << unused) as i64 >> unused
@@ -256,16 +268,12 @@ impl BitField {
     }
 
     /// Writes the lowest bits of `value` to the field.
-    fn put(self, overlay: &mut StringOverlay<'_>, value: i64) {
-        let end = self.offset + self.bits as usize;
-        let (first, last) = (self.offset / 8, (end - 1) / 8);
-        let trailing_bits = (last + 1) * 8 - end;
-        let mask = (u128::MAX >> (u128::BITS - self.bits)) << trailing_bits;
-        let value = (u128::from(value as u64) << trailing_bits) & mask;
-        for index in first..=last {
-            let shift = (last - index) * 8;
-            let (mask, value) = ((mask >> shift) as u8, (value >> shift) as u8);
-            overlay.changed.insert(index, overlay.byte(index) & !mask | value);
+    fn put(self, bytes: &mut [u8], value: i64) {
+        let mut mask = (u128::MAX >> (u128::BITS - self.bits)) << self.trailing_bits();
+        let mut value = (u128::from(value as u64) << self.trailing_bits()) & mask;
+        for byte in bytes.iter_mut().rev() {
+            *byte = *byte & !(mask as u8) | value as u8;
+            (mask, value) = (mask >> 8, value >> 8);
         }
     }
 
@@ -289,13 +297,8 @@ impl BitField {
 }
 
 impl FieldOperation {
-    fn last_byte(&self) -> usize {
-        (self.field.offset + self.field.bits as usize - 1) / 8
-    }
-
     /// Runs the operation and returns its reply, which is the old value for `SET`.
-    fn run(&self, overlay: &mut StringOverlay<'_>) -> Option<i64> {
-        let old = self.field.value(overlay);
+    fn run(&self, bytes: &mut [u8], old: i64) -> Option<i64> {
         let (wanted, is_set) = match self.change {
             None => return Some(old),
             Some(FieldWrite::Set(number)) if self.field.is_too_large(number) => {
@@ -305,40 +308,63 @@ impl FieldOperation {
             Some(FieldWrite::Add(number)) => (i128::from(old) + i128::from(number), false),
         };
         let new = self.field.fit(wanted, self.overflow)?;
-        self.field.put(overlay, new);
+        self.field.put(bytes, new);
         Some(if is_set { old } else { new })
     }
 }
 
-/// A string with an overlay of changed bytes.
-struct StringOverlay<'a> {
-    string: StringRef<'a>,
-    changed: BTreeMap<usize, u8>,
+/// A copy of the bytes of a string that some fields cover.
+#[derive(Default)]
+struct FieldBuffer {
+    /// Where each run of bytes starts, in the string and in `bytes`.
+    starts: ShortList<(usize, usize)>,
+    bytes: SmallVec<[u8; 64]>,
 }
 
-impl StringOverlay<'_> {
-    fn byte(&self, index: usize) -> u8 {
-        self.changed.get(&index).copied().unwrap_or_else(|| bits::byte_at(self.string, index))
-    }
-}
-
-/// Groups consecutive bytes into ranges.
-fn coalesce_ranges(changed: BTreeMap<usize, u8>) -> Vec<(usize, Vec<u8>)> {
-    let mut ranges: Vec<(usize, Vec<u8>)> = Vec::new();
-    for (index, byte) in changed {
-        match ranges.last_mut() {
-            Some((at, bytes)) if *at + bytes.len() == index => bytes.push(byte),
-            _ => ranges.push((index, vec![byte])),
+impl FieldBuffer {
+    fn read(string: StringRef<'_>, fields: impl Iterator<Item = BitField>) -> Self {
+        let mut buffer = Self::default();
+        for span in coalesce(fields) {
+            let at = buffer.bytes.len();
+            buffer.starts.push((span.start, at));
+            buffer.bytes.resize(at + span.len(), 0);
+            string.copy_to(span.start, &mut buffer.bytes[at..]);
         }
+        buffer
     }
-    ranges
+
+    fn get(&self, span: Range<usize>) -> &[u8] {
+        &self.bytes[self.locate(span)]
+    }
+
+    fn get_mut(&mut self, span: Range<usize>) -> &mut [u8] {
+        let range = self.locate(span);
+        &mut self.bytes[range]
+    }
+
+    fn locate(&self, span: Range<usize>) -> Range<usize> {
+        let (start, at) = self.starts[self.starts.partition_point(|run| run.0 <= span.start) - 1];
+        at + span.start - start..at + span.end - start
+    }
+}
+
+/// The bytes that fields cover, as ascending ranges with gaps between them.
+fn coalesce(fields: impl Iterator<Item = BitField>) -> ShortList<Range<usize>> {
+    let mut spans: ShortList<_> = fields.map(BitField::span).collect();
+    spans.sort_unstable_by_key(|span| span.start);
+    spans.dedup_by(|next, kept| {
+        let is_joined = next.start <= kept.end;
+        if is_joined {
+            kept.end = kept.end.max(next.end);
+        }
+        is_joined
+    });
+    spans
 }
 
 fn plan_fields(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     let operations = parse(OptionParser::new(call.args, 2), value.shard.string_len_max())?;
-    operations.iter().try_for_each(|operation| {
-        value.fetch_bytes(operation.field.offset / 8..operation.last_byte() + 1)
-    })
+    operations.iter().try_for_each(|operation| value.fetch_bytes(operation.field.span()))
 }
 
 #[cfg(test)]
@@ -355,12 +381,11 @@ mod tests {
             let is_signed = rng.bool();
             let bits = rng.u32(1..=if is_signed { 64 } else { 63 });
             let field = BitField { is_signed, bits, offset: rng.usize(0..90) };
-            let mut overlay =
-                StringOverlay { string: StringRef::Whole(&bytes), changed: BTreeMap::new() };
+            let mut changed = bytes.clone();
             let value = rng.i64(..);
-            field.put(&mut overlay, value);
+            field.put(&mut changed[field.span()], value);
             assert_eq!(
-                Some(field.value(&overlay)),
+                Some(field.value(&changed[field.span()])),
                 field.fit(i128::from(value as u64), OverflowPolicy::Wrap)
             );
             let bit = |byte: u8, index: usize| byte >> (7 - index % 8) & 1;
@@ -368,7 +393,7 @@ mod tests {
                 .filter(|index| !(field.offset..field.offset + bits as usize).contains(index))
             {
                 assert_eq!(
-                    bit(overlay.byte(index / 8), index),
+                    bit(changed[index / 8], index),
                     bit(bytes[index / 8], index),
                     "{field:?} bit {index}"
                 );

@@ -96,18 +96,23 @@ impl BitOperation {
         let mut sources = sources.to_vec();
         sources[1..].sort_unstable_by_key(|source| std::cmp::Reverse(source.len()));
         for start in (0..len).step_by(BLOCK_BYTES) {
-            result
-                .resize(len.min(start + BLOCK_BYTES), if self == Self::And { u8::MAX } else { 0 });
+            let end = len.min(start + BLOCK_BYTES);
+            // These start from the first source, which saves a pass over the block.
+            let copied = usize::from(matches!(self, Self::And | Self::Or | Self::Xor));
+            for first in &sources[..copied] {
+                first.slice(start.min(first.len()), end.min(first.len())).append_to(&mut result);
+            }
+            result.resize(end, 0);
             // One of the others that have ended supplies the zero padding for all of them.
             sources.truncate(2 + sources[1..].partition_point(|source| source.len() > start));
-            self.combine_block(&sources, start, &mut result[start..]);
+            self.combine_block(&sources[copied..], start, &mut result[start..]);
         }
         result
     }
 
-    /// Computes the result from `start` on, in a block that has the operation's neutral element.
+    /// Computes the result from `start` on, in a block of zeros or with a partial result.
     fn combine_block(self, sources: &[StringRef<'_>], start: usize, block: &mut [u8]) {
-        let (first, others) = sources.split_at(1);
+        let (first, others) = sources.split_at(sources.len().min(1));
         if matches!(self, Self::Diff | Self::Diff1 | Self::AndOr) {
             Self::Or.combine_block(others, start, block);
         }
@@ -202,6 +207,7 @@ mod tests {
             (BitOperation::And, &sources, b"\0\0\0"),
             (BitOperation::Or, &sources, b"\xff\x0f\xaa"),
             (BitOperation::Xor, &sources, b"\xf0\x0f\xaa"),
+            (BitOperation::And, &sources[..1], b"\xff\x0f\xaa"),
             (BitOperation::Not, &sources[..1], b"\0\xf0\x55"),
             (BitOperation::Or, &sources[2..], b""),
             (BitOperation::Diff, &sources, b"\xf0\x0f\xaa"),

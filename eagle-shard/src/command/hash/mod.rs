@@ -427,5 +427,8 @@ fn plan_set(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> 
 }
 
 fn plan_delete(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    if value.shard.wants_field_events() {
+        value.entries(&value::HASH)?.fetch_items(fields(call.args));
+    }
     fetch_fields(value, call, fields(call.args), FieldChange::Remove)
 }

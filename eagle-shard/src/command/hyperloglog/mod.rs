@@ -9,6 +9,8 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
+
 use super::{first_key_at, internal::sources};
 use crate::{
     call::Call,
@@ -107,7 +109,7 @@ fn pfadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             let string = shard.string(found)?;
             if let Some(changes) = sketch::dense_changes(&string, elements.clone()) {
                 if !changes.is_empty() {
-                    let ranges: Vec<_> =
+                    let ranges: SmallVec<[_; 4]> =
                         changes.iter().map(|(at, bytes)| (*at, &bytes[..])).collect();
                     shard.set_ranges(call.db, key, old, &ranges)?;
                     shard.notify(call.db, key, KeyEvent::PFADD);
@@ -171,10 +173,8 @@ fn pfmerge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let merged = MergedSketch::from_strings(sources::strings(shard, call, 1..call.args.len()))?;
     let key = first_key_at(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
-    let (mut sketch, expires_at) = match old {
-        Some(found) => (HllSketch::new(&sketch_bytes(shard.string(found)?)?), shard.expiry(found)),
-        None => (HllSketch::empty(), None),
-    };
+    let before = old.map(|found| sketch_bytes(shard.string(found)?)).transpose()?;
+    let mut sketch = before.as_deref().map_or_else(HllSketch::empty, HllSketch::new);
     if merged.is_dense {
         sketch.set_dense(&merged.registers);
     } else {
@@ -183,7 +183,12 @@ fn pfmerge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
     }
     sketch.invalidate_cache();
-    shard.put_string(call.db, key, old, sketch.bytes(), expires_at, StringEncoding::Raw)?;
+    if let Some(changes) = before.and_then(|before| sketch.changes_since(&before)) {
+        shard.set_ranges(call.db, key, old, &changes)?;
+    } else {
+        let expiry = old.and_then(|found| shard.expiry(found));
+        shard.put_string(call.db, key, old, sketch.bytes(), expiry, StringEncoding::Raw)?;
+    }
     shard.notify(call.db, key, KeyEvent::PFADD);
     call.reply.ok();
     Ok(())

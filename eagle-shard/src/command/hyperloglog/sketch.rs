@@ -25,6 +25,8 @@ pub(super) const HEADER_BYTES: usize = 16;
 const REGISTER_BITS: usize = 6;
 const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 
+const _: () = assert!(DENSE_BYTES.is_multiple_of(8));
+
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 /// Set in the last byte of a stale estimate.
@@ -44,11 +46,11 @@ pub(super) fn header(string: &StringRef<'_>) -> Option<[u8; HEADER_BYTES]> {
 pub(super) fn dense_changes(
     string: &StringRef<'_>,
     updates: impl Iterator<Item = RegisterUpdate>,
-) -> Option<Vec<(usize, [u8; 3])>> {
+) -> Option<SmallVec<[(usize, [u8; 3]); 4]>> {
     let [.., low, middle, high] = header(string).filter(|header| is_dense(header))?;
     let mut updates: SmallVec<[RegisterUpdate; 8]> = updates.collect();
     updates.sort_unstable_by_key(|update| update.register);
-    let mut changes = Vec::new();
+    let mut changes = SmallVec::new();
     // Three bytes hold four registers.
     for group in updates.chunk_by(|one, other| one.register / 4 == other.register / 4) {
         let at = HEADER_BYTES + group[0].register / 4 * 3;
@@ -155,6 +157,27 @@ impl HllSketch {
 
     pub(super) fn bytes(&self) -> &[u8] {
         &self.0
+    }
+
+    /// The estimate, and the other ranges in which it differs from an earlier state. `None` unless
+    /// both are dense and few ranges differ.
+    pub(super) fn changes_since(&self, old: &[u8]) -> Option<Vec<(usize, &[u8])>> {
+        const WORD_BYTES: usize = 8;
+        const CHANGES_MAX: usize = 128;
+        if !is_dense(old) || !is_dense(&self.0) {
+            return None;
+        }
+        let words = self
+            .0
+            .as_chunks::<WORD_BYTES>()
+            .0
+            .iter()
+            .zip(old.as_chunks::<WORD_BYTES>().0)
+            .enumerate();
+        let changed = words.filter(|(nth, (new, old))| new != old || nth * WORD_BYTES == ESTIMATE);
+        let changes: Vec<_> =
+            changed.map(|(nth, (new, _))| (nth * WORD_BYTES, &new[..])).take(CHANGES_MAX).collect();
+        (changes.len() < CHANGES_MAX).then_some(changes)
     }
 
     pub(super) fn invalidate_cache(&mut self) {

@@ -409,6 +409,9 @@ fn xsetid(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// Plans as if the entry were new. For a duplicate, that reads more.
 fn plan_add(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     let ((options, id, fields), mut stream) = (parse_xadd(call, true)?, value.stream()?);
+    if options.trim.is_some() {
+        value.shard.log.allow_fetch_excess();
+    }
     let meta = stream.metadata();
     let name = producers::idempotent_id(options.idmp, fields);
     let sent = options.idmp.map(|(producer, _)| IdempotencyKey { producer, id: &name });

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     call::UnixMs,
     dash::DashCursor,
-    value::{ScoreBytes, decode_score, order::ElementOrder},
+    value::{ScoreBytes, decode_score, order::ElementOrder, tree::TreeEntry},
 };
 
 /// What a command does to the hash fields that it names.
@@ -75,9 +75,14 @@ impl CollectionView<'_> {
     /// missing. In a hash, the ranks are those by expiry.
     pub(crate) fn fetch_removed_ranks(&self, ranks: Range<usize>) {
         let Some(elements) = self.element_fetcher() else { return };
-        if self.is_fetched() && elements.ranks(ranks.clone()) {
+        let fetch = |entry: TreeEntry| _ = elements.fetcher.prefix(entry.offset());
+        if self.is_fetched()
+            && elements.fetcher.fetch_each(elements.entries_of(ranks.clone()), fetch)
+        {
             let log = elements.fetcher.log();
-            self.fetch_removal(elements.entries_of(ranks).map(|at| log.read(at.offset()).key()));
+            self.fetch_removal(
+                elements.entries_of(ranks).map(|at| log.read_prefix(at.offset()).key()),
+            );
         }
     }
 
@@ -114,7 +119,10 @@ impl CollectionView<'_> {
     ) {
         let Some(elements) = self.element_fetcher() else { return };
         if elements.table.order() != ElementOrder::Expiry {
-            return self.fetch_items(fields);
+            return match change {
+                FieldChange::Remove => self.fetch_removal(fields),
+                _ => self.fetch_items(fields),
+            };
         }
         let mut changes = elements.changes();
         let expires = |tag| tag == ElementOrder::Expiry.tag();

@@ -222,14 +222,14 @@ impl<'a> CollectionView<'a> {
             RankBound::Score(score) => (score_key(score), &|_| false),
             RankBound::AfterScore(score) => (score_key(score), &|_| true),
             RankBound::Item(item) => {
-                (first_key(tree.iter_from(0).next()), &move |at| log.read(at).key() < item)
+                (first_key(tree.iter_from(0).next()), &move |at| log.read_prefix(at).key() < item)
             }
             RankBound::AfterItem(item) => {
-                (first_key(tree.iter_from(0).next()), &move |at| log.read(at).key() <= item)
+                (first_key(tree.iter_from(0).next()), &move |at| log.read_prefix(at).key() <= item)
             }
-            RankBound::Position(item) => {
-                (ElementOrder::Position.rank_key(item, &[]), &move |at| log.read(at).key() < item)
-            }
+            RankBound::Position(item) => (ElementOrder::Position.rank_key(item, &[]), &move |at| {
+                log.read_prefix(at).key() < item
+            }),
         };
         let compare = |at| if is_before(at) { Ordering::Less } else { Ordering::Greater };
         tree.rank(TreeProbe { key, compare: &compare })
@@ -241,7 +241,7 @@ impl<'a> CollectionView<'a> {
         let value = self.get(item)?;
         if let CollectionRepr::Large(elements, log) = self.repr() {
             let key = elements.order().rank_key(item, value);
-            let compare = |at: PoolOffset| log.read(at).key().cmp(item);
+            let compare = |at: PoolOffset| log.read_prefix(at).key().cmp(item);
             return Some((
                 elements.ordered_index().rank(TreeProbe { key, compare: &compare }),
                 value,

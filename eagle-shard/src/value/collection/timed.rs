@@ -28,7 +28,7 @@ use crate::{
     rdb::ExpiringField,
     shard::Shard,
     tiering::walker::Availability,
-    value::{EXPIRING_HASH, HASH, large_collection_id},
+    value::{EXPIRING_HASH, HASH, ValueType, large_collection_id},
 };
 
 /// Length of the expiry prefix of a value.
@@ -318,6 +318,18 @@ impl Shard {
             if self.field_expiries.time_of(db, key).is_none() {
                 self.field_expiries.schedule(now, db, key);
             }
+        }
+    }
+
+    /// Schedules a key that has got the value of another, if its fields may expire. Finding out
+    /// when is left to background work, because it may need the disk.
+    pub(crate) fn schedule_moved_hash(
+        &mut self,
+        (db, key): (DbId, KeyRef<'_>),
+        value_type: ValueType,
+    ) {
+        if value_type == EXPIRING_HASH.value_type {
+            self.field_expiries.schedule(self.now, db, key.hashed);
         }
     }
 

@@ -217,10 +217,11 @@ impl CollectionTable {
         }
     }
 
-    /// Frees a collection's ordered index.
+    /// Frees a collection's ordered index, and the index that was derived from it.
     pub(crate) fn drop_ordered_index(&mut self, id: CollectionId) {
         if let Some(elements) = self.by_id.get_mut(&id) {
             elements.ordered_index = None;
+            elements.consumer_index.take();
         }
     }
 

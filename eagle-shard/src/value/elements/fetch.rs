@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// How many more entries an iteration visits at least after its visitor has missed a record.
-const READ_AHEAD_MIN: usize = 8;
+pub(crate) const READ_AHEAD_MIN: usize = 8;
 
 /// The elements of one collection, with a fetcher. Methods that return a `bool` tell whether all
 /// their records are in memory.
@@ -75,11 +75,24 @@ impl<'a> ElementFetcher<'a> {
     /// Fetches what a lookup of a field reads. Returns its record if it exists, and all of that is
     /// in memory.
     pub(crate) fn field(self, field: &[u8]) -> Option<Record<'a>> {
+        self.field_by(field, |offset| self.fetcher.record(offset))
+    }
+
+    /// The same for a field that is only removed.
+    fn field_prefix(self, field: &[u8]) -> Option<Record<'a>> {
+        self.field_by(field, |offset| self.fetcher.prefix(offset))
+    }
+
+    fn field_by(
+        self,
+        field: &[u8],
+        fetch: impl Fn(PoolOffset) -> Option<Record<'a>>,
+    ) -> Option<Record<'a>> {
         let mut found = None;
         // All candidates, because a change of the table may reorder them.
         let has_all = self.fetcher.has_all(|| {
             self.table.field_index.find(self.table.hash_field(field), |entry| {
-                let record = self.fetcher.record(offset_of(entry));
+                let record = fetch(offset_of(entry));
                 found = found.or(record.filter(|record| record.key() == field));
                 false
             });
@@ -103,7 +116,7 @@ impl<'a> ElementFetcher<'a> {
     ) -> Option<T> {
         let is_lost = Cell::new(false);
         let compare = |offset| {
-            let record = if is_lost.get() { None } else { self.fetcher.record(offset) };
+            let record = if is_lost.get() { None } else { self.fetcher.prefix(offset) };
             is_lost.set(record.is_none());
             record.map_or(Ordering::Less, |record| compare(record.key()))
         };
@@ -326,9 +339,9 @@ impl<'a> ChangeFetcher<'a> {
         }
     }
 
-    /// Adds the removal of a field. Returns its record, as [`ElementFetcher::field`] does.
+    /// Adds the removal of a field. Returns at least the prefix of its record, if it is in memory.
     pub(crate) fn remove(&mut self, field: &[u8]) -> Option<Record<'a>> {
-        let record = self.elements.field(field)?;
+        let record = self.elements.field_prefix(field)?;
         self.add_for(TreeOperation::Remove, record);
         Some(record)
     }
@@ -365,8 +378,9 @@ impl<'a> ChangeFetcher<'a> {
 
     /// Adds the removal of an element of a list or stream, or of some of its items.
     pub(crate) fn remove_element(&mut self, entry: TreeEntry) {
-        if let Some(record) = self.elements.fetcher.record(entry.offset()) {
-            self.elements.field_with_bitmap(record.key());
+        if let Some(record) = self.elements.fetcher.prefix(entry.offset()) {
+            self.elements.field_prefix(record.key());
+            self.elements.field_prefix(&node::deletion_bitmap_key(record.key()));
             // The positions of a list have no ties.
             if record.key().len() != node::POSITION_BYTES {
                 self.add_for(TreeOperation::Remove, record);
@@ -378,7 +392,7 @@ impl<'a> ChangeFetcher<'a> {
     pub(crate) fn finish(self) {
         let ElementFetcher { table, fetcher } = self.elements;
         if let Some(tree) = table.try_ordered_index().filter(|_| fetcher.is_complete()) {
-            tree.visit_ties(self.operations, &mut |offset| _ = fetcher.record(offset));
+            tree.visit_ties(self.operations, &mut |offset| _ = fetcher.prefix(offset));
         }
     }
 }

@@ -114,7 +114,12 @@ impl ElementTable {
     /// The node of an entry in the ordered index, if it is one.
     #[inline(always)]
     pub(super) fn node<'l>(&self, log: &'l Log, entry: TreeEntry) -> Option<NodeView<'l>> {
-        let record = log.read(entry.offset());
+        self.node_in(log, entry, log.read(entry.offset()))
+    }
+
+    /// The same, given its record. A prefix is enough to count the items.
+    #[inline(always)]
+    fn node_in<'l>(&self, log: &Log, entry: TreeEntry, record: Record<'l>) -> Option<NodeView<'l>> {
         (record.tag() == NODE_TAG).then(|| {
             let is_intact = NodeView::stored_count(record) == entry.weight();
             NodeView::new(record, if is_intact { 0 } else { self.deleted_bits(log, record) })
@@ -236,7 +241,7 @@ impl ElementTable {
         range: Range<usize>,
         plan: &mut SmallVec<[PlannedRemoval; 2]>,
     ) {
-        let record = log.read(entry.offset());
+        let record = log.read_prefix(entry.offset());
         let mut removal = PlannedRemoval {
             field: ElementKey::from_slice(record.key()),
             deleted: None,
@@ -245,7 +250,7 @@ impl ElementTable {
         };
         let is_same = plan.last().is_some_and(|last| last.field == removal.field);
         let before = if is_same { plan.pop() } else { None };
-        if let Some(node) = self.node(log, entry) {
+        if let Some(node) = self.node_in(log, entry, record) {
             removal.has_deletion_bitmap = node.deleted_bits > 0;
             removal.count += before.as_ref().map_or(0, |before| before.count);
             if removal.count < entry.weight() {
@@ -286,7 +291,7 @@ impl ElementTable {
         // record tells the rank.
         if key == FIRST_ENTRY
             && let Some((rank, last)) = self.last_with_key_zero()
-            && log.read(last.offset()).key() < key
+            && log.read_prefix(last.offset()).key() < key
         {
             return rank;
         }
@@ -431,8 +436,10 @@ impl ElementTable {
         // In stages, so that the cache misses of a batch overlap.
         for batch in offsets.chunks(PREFETCH_DISTANCE) {
             batch.iter().for_each(|offset| log.prefetch(*offset));
-            let hashes: SmallVec<[_; PREFETCH_DISTANCE]> =
-                batch.iter().map(|offset| self.hash_field(log.read(*offset).key())).collect();
+            let hashes: SmallVec<[_; PREFETCH_DISTANCE]> = batch
+                .iter()
+                .map(|offset| self.hash_field(log.read_prefix(*offset).key()))
+                .collect();
             let located: SmallVec<[_; PREFETCH_DISTANCE]> =
                 hashes.iter().map(|hashed| self.field_index.locate(*hashed)).collect();
             located.iter().for_each(|at| self.field_index.prefetch_entries(*at));

@@ -88,6 +88,13 @@ impl<'a> ChunkedSlice<'a> {
         self.chunks().for_each(|(chunk, range)| chunk.write(range.start, range.end, out));
     }
 
+    /// Copies the bytes to the start of a buffer of zeros.
+    pub(crate) fn copy_to(&self, mut out: &mut [u8]) {
+        for (chunk, range) in self.chunks() {
+            chunk.copy_to(range.start, out.split_off_mut(..range.len()).expect("the slice fits"));
+        }
+    }
+
     /// Fetches the records of the bytes of a range that are in the slice.
     pub(crate) fn fetch(&self, fetcher: &ValueFetcher<'_>, range: Range<usize>) {
         // A write beyond the end may change the last chunk.

@@ -22,7 +22,9 @@ pub(crate) struct PatchBuilder {
     lower: [Vec<u8>; LEVELS - 2],
     /// The number of items that it applies to.
     lower_len: usize,
+    /// The size of the base, and its number of items.
     base_bytes: usize,
+    base_len: usize,
     /// Scratch buffers: the patch before the last change, and the items of that change.
     before: Vec<u8>,
     items: Vec<u8>,
@@ -37,6 +39,7 @@ impl PatchBuilder {
         }
         self.lower_len = PatchedView::new(PatchStack { top: lower.len(), ..*stack }).len();
         (self.slot, self.base_bytes) = (slot, stack.base().len());
+        self.base_len = PackedView::new(stack.base()).len();
         self.bytes.clear();
         let Some((first, others)) = replaced.split_first() else {
             self.bytes.resize(HEADER_BYTES, 0);
@@ -64,9 +67,14 @@ impl PatchBuilder {
         self.patches().map(<[u8]>::len).sum()
     }
 
-    /// Whether the patches stay within their size limit with so many more bytes.
+    /// Whether the patches stay within their size limit with so many more bytes. Items that make
+    /// the collection longer waste no memory, and may double it. Their size is an estimate.
     pub(crate) fn has_space_for(&self, bytes: usize) -> bool {
-        self.bytes_len() + bytes <= self.base_bytes / PATCH_SIZE_DIVISOR
+        let added =
+            read_u16(&self.bytes, ITEMS_AT).saturating_sub(self.base_len).min(self.base_len);
+        let excess =
+            (self.bytes_len() + bytes).saturating_sub(self.base_bytes / PATCH_SIZE_DIVISOR);
+        excess * self.base_len <= added * self.base_bytes
     }
 
     /// Whether the patches exceed their size limit.

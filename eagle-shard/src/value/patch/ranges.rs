@@ -12,6 +12,8 @@
 //! sorted and disjoint. They may lie beyond the end of the base, and bytes that no level has are
 //! zeros.
 
+use std::ops::Range;
+
 use smallvec::SmallVec;
 
 use super::{BYTES_PER_CHANGE_MIN, LevelOffsets, PATCH_SIZE_DIVISOR, PatchSlot, PatchStack};
@@ -117,7 +119,20 @@ impl<'a> PatchedChunk<'a> {
         let (base, start) = (self.0.base(), out.len());
         out.extend_from_slice(&base[from.min(base.len())..to.min(base.len())]);
         out.resize(start + to - from, 0);
-        let out = &mut out[start..];
+        self.apply_patches(from, &mut out[start..]);
+    }
+
+    /// Fills a buffer of zeros with the bytes from `from` on.
+    #[inline]
+    pub(crate) fn copy_to(&self, from: usize, out: &mut [u8]) {
+        copy_available(self.0.base(), from, out);
+        self.apply_patches(from, out);
+    }
+
+    /// Applies the patches to a copy of the base's bytes from `from` on.
+    #[inline]
+    fn apply_patches(&self, from: usize, out: &mut [u8]) {
+        let to = from + out.len();
         for patch in self.patches() {
             for (at, bytes) in patch.ranges_from(from).take_while(|(at, _)| *at < to) {
                 let (first, end) = (at.max(from), to.min(at + bytes.len()));
@@ -153,8 +168,16 @@ impl<'a> RangePatch<'a> {
 
     #[inline]
     fn range(self, nth: usize) -> ByteRange<'a> {
-        let start = if nth == 0 { 0 } else { read_u16(&self.table[nth - 1], 2) };
-        (read_u16(&self.table[nth], 0), &self.bytes[start..read_u16(&self.table[nth], 2)])
+        (
+            read_u16(&self.table[nth], 0),
+            &self.bytes[self.bytes_before(nth)..read_u16(&self.table[nth], 2)],
+        )
+    }
+
+    /// The total length of the ranges before this one.
+    #[inline]
+    fn bytes_before(self, nth: usize) -> usize {
+        if nth == 0 { 0 } else { read_u16(&self.table[nth - 1], 2) }
     }
 
     /// The ranges that do not end before this byte of the chunk.
@@ -174,15 +197,23 @@ impl<'a> RangePatch<'a> {
     /// This patch with newer, sorted and disjoint ranges.
     fn merge<'n>(self, newer: impl Iterator<Item = ByteRange<'n>>) -> Vec<u8> {
         let mut writer = RangeWriter::default();
-        let mut older = (0..self.table.len()).map(|nth| self.range(nth)).peekable();
+        let mut next = 0;
         // The empty range at the end copies the remaining older ones.
         for (at, bytes) in newer.chain([(CHUNK_BYTES, &[][..])]) {
-            while let Some(&(start, old)) = older.peek().filter(|(start, _)| *start < at) {
+            let earlier = self.table[next..].iter().take_while(|range| read_u16(*range, 0) < at);
+            let end = next + earlier.count();
+            while next < end {
+                // Only those next to a newer range may be cut or joined.
+                if next + 1 < end && read_u16(&self.table[next], 0) > writer.end {
+                    writer.copy(self, next..end - 1);
+                    next = end - 1;
+                }
+                let (start, old) = self.range(next);
                 writer.push(start, &old[..old.len().min(at - start)]);
                 if start + old.len() > at {
                     break;
                 }
-                older.next();
+                next += 1;
             }
             writer.push(at, bytes);
         }
@@ -206,6 +237,19 @@ struct RangeWriter {
 }
 
 impl RangeWriter {
+    /// Adds ranges of a patch, which lie after the earlier ones.
+    fn copy(&mut self, patch: RangePatch<'_>, ranges: Range<usize>) {
+        let bytes = patch.bytes_before(ranges.start)..patch.bytes_before(ranges.end);
+        let (shift, first) = (self.bytes.len().wrapping_sub(bytes.start), self.table.len());
+        self.end = end_of(patch.range(ranges.end - 1));
+        self.bytes.extend_from_slice(&patch.bytes[bytes]);
+        self.table.extend_from_slice(&patch.table[ranges]);
+        for range in &mut self.table[first..] {
+            let end = read_u16(range, 2).wrapping_add(shift) as u16;
+            range[2..].copy_from_slice(&end.to_le_bytes());
+        }
+    }
+
     /// Adds the part of a range that lies after the earlier ones.
     #[inline]
     fn push(&mut self, at: usize, bytes: &[u8]) {
@@ -220,6 +264,13 @@ impl RangeWriter {
         }
         self.end = start + bytes.len();
     }
+}
+
+/// Copies the bytes from `from` on to the start of `out`, as far as both go.
+#[inline]
+pub(crate) fn copy_available(bytes: &[u8], from: usize, out: &mut [u8]) {
+    let available = &bytes[from.min(bytes.len())..bytes.len().min(from + out.len())];
+    out[..available.len()].copy_from_slice(available);
 }
 
 /// Writes ranges into a chunk.

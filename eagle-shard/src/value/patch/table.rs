@@ -81,7 +81,7 @@ impl PatchTable {
             false
         });
         self.table.find(hashed, |entry| {
-            let record = log.read(offset_of(entry));
+            let record = log.read_prefix(offset_of(entry));
             if record.id() == Some(id) {
                 levels.0[level_of(record)] = entry.offset();
             }

@@ -11,7 +11,10 @@ use eagle_pmem::{CollectionId, Log, layout::record_bytes_max};
 
 use std::ops::{ControlFlow, Range};
 
-use super::{ConsumerGroup, ItemKey, StreamChanges, StreamConsumer, StreamId, StreamView, item};
+use super::{
+    CONSUMER_INDEX_VERSION, ConsumerGroup, ItemKey, StreamChanges, StreamConsumer, StreamId,
+    StreamView, item,
+};
 use crate::{
     call::{DbId, KeyRef},
     error::Error,
@@ -23,7 +26,7 @@ use crate::{
             ElementTable, PREFETCH_DISTANCE, element_bytes_max, sequence::REMOVAL_BYTES_MAX,
         },
         large_collection_id,
-        node::{self, NodeWriter, SequenceEnd},
+        node::{self, NodeRecords, NodeWriter, SequenceEnd},
         packed::{self, PackedEditor, PackedItems, PackedView},
         patch::PatchBuilder,
     },
@@ -37,6 +40,9 @@ const PATCH_CHANGES_MAX: usize = 8;
 
 /// Maximum size of a pending entry's tombstone.
 const PENDING_TOMBSTONE_BYTES_MAX: usize = record_bytes_max(64, 0);
+
+/// Maximum size of the record that tells up to which ID entries are in nodes.
+const WATERMARK_BYTES_MAX: usize = record_bytes_max(1, size_of::<StreamId>());
 
 impl Shard {
     /// The stream under a key, or a new empty one.
@@ -64,6 +70,10 @@ impl Shard {
         changes: &StreamChanges,
     ) -> Result<(), Error> {
         self.stream(old)?;
+        if changes.iter().any(|(key, new)| new.is_some() && item::parse_pending_key(key).is_some())
+        {
+            self.log.require_format_version(CONSUMER_INDEX_VERSION);
+        }
         if let Some(found) = old {
             if let Some(id) = large_collection_id(self.record(found)) {
                 self.record_access(db, found);
@@ -106,7 +116,8 @@ impl Shard {
                 item::consumer_key(group.number, name),
             );
             self.record_access(db, found);
-            return self.remove_stream_items(id, &ranks, &[own]).map(|()| count);
+            let owner = (group.number, Some(consumer.number));
+            return self.remove_stream_items(id, owner, &ranks, &[own]).map(|()| count);
         }
         stream.remove_consumer(group, name, consumer);
         let changes = stream.into_changes();
@@ -135,18 +146,19 @@ impl Shard {
                 named.push(item::consumer_key(group.number, name));
             });
             self.record_access(db, found);
-            return self.remove_stream_items(id, &ranks, &named);
+            return self.remove_stream_items(id, (group.number, None), &ranks, &named);
         }
         stream.remove_group(name, group);
         let changes = stream.into_changes();
         self.change_stream(db, key, Some(found), &changes)
     }
 
-    /// Removes items from a large stream: pending entries by ascending ranks, and others by key.
-    /// Ranks avoid key comparisons, each of which reads a record.
+    /// Removes the items of a group or consumer from a large stream: pending entries by ascending
+    /// ranks, and others by key. Ranks avoid key comparisons, each of which reads a record.
     fn remove_stream_items(
         &mut self,
         id: CollectionId,
+        (group, consumer): (u64, Option<u64>),
         ranks: &[Range<usize>],
         named: &[ItemKey],
     ) -> Result<(), Error> {
@@ -156,6 +168,7 @@ impl Shard {
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
+            elements.remove_from_consumer_index(group, consumer);
             // Last range first, so that earlier ranks stay valid.
             ranks.iter().rev().for_each(|ranks| elements.remove_ranks(log, ranks.clone()));
             for key in named {
@@ -173,7 +186,8 @@ impl Shard {
         found: FoundKey,
         changes: &StreamChanges,
     ) -> usize {
-        let mut bytes = 2 * record_bytes_max(key.bytes.len(), 0) + changes_bytes(changes);
+        let mut bytes =
+            2 * record_bytes_max(key.bytes.len(), 0) + WATERMARK_BYTES_MAX + changes_bytes(changes);
         // The items that a group command writes are never packed into nodes.
         if let Ok(entries) = self.entries(&STREAM, found)
             && !entries.is_multi_record()
@@ -232,28 +246,32 @@ impl Shard {
         changes: &StreamChanges,
     ) -> Result<(), Error> {
         let items = pairs(before.items()).filter(|(key, _)| !changes.contains_key(*key));
-        let bytes = items.clone().map(|(key, value)| element_bytes_max(key, value)).sum::<usize>();
-        let may_have_moved = self
-            .reserve_space(bytes + changes_bytes(changes) + record_bytes_max(key.bytes.len(), 0))?;
+        let changed = changes.iter().filter_map(|(key, value)| Some((&key[..], value.as_deref()?)));
+        let mut all: Vec<_> = items.chain(changed).collect();
+        all.sort_unstable_by_key(|(key, _)| *key);
+        let (others, entries) =
+            all.split_at(all.partition_point(|(key, _)| !node::is_stream_entry_key(key)));
+        let mut nodes = NodeWriter::new(entries.len());
+        entries.iter().for_each(|(key, fields)| nodes.push_entry(key, fields));
+        let nodes = nodes.finish();
+        let bytes = others.iter().map(|(key, value)| element_bytes_max(key, value)).sum::<usize>()
+            + nodes.bytes_max()
+            + WATERMARK_BYTES_MAX
+            + record_bytes_max(key.bytes.len(), 0);
+        let may_have_moved = self.reserve_space(bytes)?;
         let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
         let expiry = old.and_then(|found| self.expiry(found));
         let id = self.new_collection(STREAM.element_order);
         let log = &mut self.log;
-        let changed = changes.iter().filter_map(|(key, value)| Some((&key[..], value.as_deref()?)));
-        let mut all: Vec<_> = items.chain(changed).collect();
-        all.sort_unstable_by_key(|(key, _)| *key);
-        let first = all.partition_point(|(key, _)| !node::is_stream_entry_key(key));
         self.collections.change(id, |elements| {
-            let (metadata_items, entries) = all.split_at(first);
-            for (key, value) in metadata_items {
+            for (key, value) in others {
                 elements.put(log, key, value);
             }
-            for (key, value) in entries {
-                elements.put_tagged(log, key, (SequenceEnd::Last.loose_tag(), value));
+            if let Some((last, _)) = entries.last() {
+                append_nodes(elements, log, &nodes, last);
             }
         });
         self.put_collection_head(db, key, old, STREAM.value_type, id, expiry);
-        self.pack_loose_entries(id);
         Ok(())
     }
 
@@ -296,19 +314,14 @@ impl Shard {
         );
         let Some(last) = last.map(StreamId::to_bytes) else { return };
         let nodes = nodes.finish();
-        let bytes = nodes.bytes_max() + element_bytes_max(&[0], &last);
+        let bytes = nodes.bytes_max() + WATERMARK_BYTES_MAX;
         // Without space they stay loose. Nothing may move within an open group.
         if self.is_in_atomic_group || self.reserve_space(bytes).is_err() {
             return;
         }
         self.log.begin_group(bytes);
         let log = &mut self.log;
-        self.collections.change(id, |elements| {
-            elements.drop_loose(log, SequenceEnd::Last, &last);
-            for (key, record) in nodes.keys().zip(nodes.records()) {
-                elements.put_tagged(log, &key, record);
-            }
-        });
+        self.collections.change(id, |elements| append_nodes(elements, log, &nodes, &last));
         self.log.end_group();
     }
 
@@ -347,7 +360,16 @@ impl Shard {
     }
 }
 
+/// Appends nodes, which replace the loose entries. `last` is the key of their last entry.
+fn append_nodes(elements: &mut ElementTable, log: &mut Log, nodes: &NodeRecords, last: &[u8]) {
+    elements.drop_loose(log, SequenceEnd::Last, last);
+    for (key, record) in nodes.keys().zip(nodes.records()) {
+        elements.put_tagged(log, &key, record);
+    }
+}
+
 fn change(elements: &mut ElementTable, log: &mut Log, changes: &StreamChanges) {
+    elements.update_consumer_index(log, changes);
     let removed = changes.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| &key[..]);
     // Only entries may share a record.
     let (mut ahead, is_entry) = (removed.clone(), |key: &&[u8]| node::is_stream_entry_key(key));

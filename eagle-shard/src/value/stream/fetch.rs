@@ -66,8 +66,6 @@ impl<'a> StreamView<'a> {
     ) {
         let Some(elements) = self.element_fetcher().filter(|_| self.is_fetched()) else { return };
         let mut changes = elements.changes();
-        // A trim must not fail for its size, also as a part of `XADD`.
-        elements.fetcher.log().make_fetch_mandatory(1);
         changes.remove_items(trimmed);
         if let Some(id) = new {
             fetch_put(elements, &mut changes, &item::METADATA_KEY);
@@ -130,9 +128,11 @@ fn fetch_append(
     if !table.is_after_all(fetcher.log(), key) {
         let loose = elements.loose_ranks(SequenceEnd::Last);
         elements.stream_entry(key);
+        elements.ranks(loose.start.saturating_sub(1)..loose.end);
         changes.remove_items(loose.start.saturating_sub(1)..loose.end);
     }
     if is_long || table.loose_count(SequenceEnd::Last) + 1 >= node::ITEMS_MAX {
+        elements.ranks(elements.loose_ranks(SequenceEnd::Last));
         changes.remove_items(elements.loose_ranks(SequenceEnd::Last));
         elements.field_with_bitmap(key);
         elements.watermark(SequenceEnd::Last);

@@ -7,7 +7,7 @@
 //!  │ 0                      │ 1 │ name                    a consumer group
 //!  │ 0                      │ 2 │ group │ name            a consumer
 //!  │ 0                      │ 3 │ group │ ID              a pending entry of a group
-//!  │ 0                      │ 4 │ group │ consumer │ ID   the same, by its consumer
+//!  │ 0                      │ 4 │ group │ consumer │ ID   the same, by its consumer (legacy)
 //!  │ 0                      │ 5 │ producer                a producer, by the digest of its name
 //!  │ 0                      │ 6 │ producer │ entry        an entry that it sent, by idempotency ID digest
 //!  │ 0                      │ 7 │ producer │ ID           the same, by its ID
@@ -17,6 +17,9 @@
 //!
 //! No entry has the ID `0-0`, so all of these sort before the entries. Groups and consumers have
 //! numbers that are never reused, so a pending entry need not repeat their names.
+//!
+//! Only format versions before 9 wrote the legacy items. They are never read, and are removed when
+//! their pending entry changes.
 
 use smallvec::SmallVec;
 

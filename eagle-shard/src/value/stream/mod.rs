@@ -29,6 +29,7 @@ use super::{
 };
 
 mod change;
+mod consumer_index;
 mod delivery_index;
 mod ends;
 mod fetch;
@@ -38,6 +39,7 @@ pub mod producers;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use consumer_index::{CONSUMER_INDEX_VERSION, ConsumerIndex};
 pub(crate) use delivery_index::DeliveryIndex;
 pub use ends::EndChange;
 pub(crate) use ends::TrimHint;
@@ -372,12 +374,6 @@ impl StreamView<'_> {
             .any(|(_, group)| id > group.last_delivered || self.pending(*group, id).is_some())
     }
 
-    /// How many pending entries of a group were released by `XNACK`.
-    #[must_use]
-    pub fn released_count(&self, group: ConsumerGroup) -> usize {
-        self.count(&item::consumer_pending_prefix(group.number, PendingEntry::NO_CONSUMER))
-    }
-
     /// The group of this name.
     #[must_use]
     pub fn group(&self, name: &[u8]) -> Option<ConsumerGroup> {
@@ -451,30 +447,6 @@ impl StreamView<'_> {
         self.for_each_item(&prefix, &prefix, |name, value| emit(name, StreamConsumer::read(value)));
     }
 
-    /// The numbers of the consumers that have pending entries, ascending, each with its count.
-    /// Idle consumers cost nothing.
-    #[must_use]
-    pub fn pending_counts_by_consumer(&self, group: ConsumerGroup) -> Vec<(u64, usize)> {
-        let (all, mut counts) = (item::all_consumers_pending_prefix(group.number), Vec::new());
-        let mut next = 0;
-        loop {
-            let mut owner = None;
-            self.for_each_item(
-                &item::consumer_pending_prefix(group.number, next),
-                &all,
-                |rest, _| {
-                    owner = rest.first_chunk().copied().map(u64::from_be_bytes);
-                    ControlFlow::Break(())
-                },
-            );
-            let Some(owner) = owner.filter(|owner| *owner != PendingEntry::NO_CONSUMER) else {
-                return counts;
-            };
-            counts.push((owner, self.count(&item::consumer_pending_prefix(group.number, owner))));
-            next = owner + 1;
-        }
-    }
-
     /// The consumer of this name.
     #[must_use]
     pub fn consumer(&self, group: ConsumerGroup, name: &[u8]) -> Option<StreamConsumer> {
@@ -514,8 +486,7 @@ impl StreamView<'_> {
             ControlFlow::Continue(())
         });
         for id in &ids {
-            self.changes
-                .insert(item::consumer_pending_key(group.number, consumer.number, *id), None);
+            self.remove_legacy_item(group, consumer.number, *id);
             self.changes.insert(item::pending_key(group.number, *id), None);
         }
         self.changes.insert(item::consumer_key(group.number, name), None);
@@ -531,10 +502,10 @@ impl StreamView<'_> {
         /// A search for the consumer's next entry costs about as much as scanning this many others.
         const SKIPPED_MAX: usize = 32;
         let Some(entries) = &self.entries else { return Vec::new() };
-        let owned = self.ranks(&item::consumer_pending_prefix(group.number, consumer.number));
+        let legacy = self.ranks(&item::consumer_pending_prefix(group.number, consumer.number));
         let all = self.ranks(&item::pending_prefix(group.number));
-        if owned.len() == all.len() {
-            return vec![all, owned];
+        if self.consumer_pending_count(group, consumer) == all.len() {
+            return vec![all, legacy];
         }
         let (mut ranks, mut next) = (Vec::<Range<usize>>::new(), Some(StreamId::ZERO));
         while let Some(own) =
@@ -561,7 +532,7 @@ impl StreamView<'_> {
                 ControlFlow::Continue(())
             });
         }
-        ranks.push(owned);
+        ranks.push(legacy);
         ranks
     }
 
@@ -584,12 +555,6 @@ impl StreamView<'_> {
     #[must_use]
     pub fn pending_count(&self, group: ConsumerGroup) -> usize {
         self.count(&item::pending_prefix(group.number))
-    }
-
-    /// How many pending entries a consumer has.
-    #[must_use]
-    pub fn consumer_pending_count(&self, group: ConsumerGroup, consumer: StreamConsumer) -> usize {
-        self.count(&item::consumer_pending_prefix(group.number, consumer.number))
     }
 
     /// Visits the pending entries of a group from an ID on, until `emit` breaks.
@@ -618,22 +583,6 @@ impl StreamView<'_> {
         last
     }
 
-    /// Visits a consumer's pending IDs from `from` on, until `emit` breaks.
-    pub fn for_each_consumer_pending(
-        &self,
-        group: ConsumerGroup,
-        consumer: StreamConsumer,
-        from: StreamId,
-        mut emit: impl FnMut(StreamId) -> ControlFlow<()>,
-    ) {
-        let begin = item::consumer_pending_key(group.number, consumer.number, from);
-        self.for_each_item(
-            &begin,
-            &item::consumer_pending_prefix(group.number, consumer.number),
-            |id, _| emit(StreamId::from_bytes(id)),
-        );
-    }
-
     /// The pending entry of this ID.
     #[must_use]
     pub fn pending(&self, group: ConsumerGroup, id: StreamId) -> Option<PendingEntry> {
@@ -642,8 +591,10 @@ impl StreamView<'_> {
 
     /// Changes a pending entry, or adds it.
     pub fn set_pending(&mut self, group: ConsumerGroup, id: StreamId, pending: PendingEntry) {
-        let before = self.pending(group, id);
-        self.changes.extend(pending_changes(group, id, before, pending).into_iter().flatten());
+        if let Some(before) = self.pending(group, id) {
+            self.remove_legacy_item(group, before.consumer, id);
+        }
+        self.changes.insert(item::pending_key(group.number, id), Some(pending.value()));
     }
 
     /// The same for entries with ascending IDs.
@@ -652,17 +603,16 @@ impl StreamView<'_> {
             return all.iter().for_each(|(id, pending)| self.set_pending(group, *id, *pending));
         };
         let keys: Vec<_> = all.iter().map(|(id, _)| item::pending_key(group.number, *id)).collect();
-        // Building a map from sorted runs is faster than inserting each change.
-        let (mut runs, mut at) = ([(); 3].map(|()| Vec::with_capacity(all.len())), 0);
+        let mut ids = all.iter().map(|(id, _)| *id);
         entries.get_each(keys.iter().map(ItemKey::as_slice), |stored| {
-            let before = self.changes.get(&keys[at]).map_or(stored, Option::as_deref);
-            let (id, pending) = all[at];
-            let changes = pending_changes(group, id, before.map(PendingEntry::read), pending);
-            runs.iter_mut().zip(changes).for_each(|(run, change)| run.extend(change));
-            at += 1;
+            if let Some((id, before)) = ids.next().zip(stored) {
+                self.remove_legacy_item(group, PendingEntry::read(before).consumer, id);
+            }
             ControlFlow::Continue(())
         });
-        let earlier = std::mem::replace(&mut self.changes, runs.into_iter().flatten().collect());
+        // Building a map from sorted keys is faster than inserting each change.
+        let changes = keys.into_iter().zip(all.iter().map(|(_, pending)| Some(pending.value())));
+        let earlier = std::mem::replace(&mut self.changes, changes.collect());
         for (key, value) in earlier {
             self.changes.entry(key).or_insert(value);
         }
@@ -672,27 +622,15 @@ impl StreamView<'_> {
     pub fn remove_pending(&mut self, group: ConsumerGroup, id: StreamId) -> bool {
         let Some(pending) = self.pending(group, id) else { return false };
         self.changes.insert(item::pending_key(group.number, id), None);
-        self.changes.insert(item::consumer_pending_key(group.number, pending.consumer, id), None);
+        self.remove_legacy_item(group, pending.consumer, id);
         true
     }
-}
 
-/// The key of an item, and its new value or `None` for a removal.
-type ItemChange = (ItemKey, Option<Vec<u8>>);
-
-/// The changes that write a pending entry: its item, and those of its old and its new consumer.
-fn pending_changes(
-    group: ConsumerGroup,
-    id: StreamId,
-    before: Option<PendingEntry>,
-    after: PendingEntry,
-) -> [Option<ItemChange>; 3] {
-    let owned_by =
-        |entry: PendingEntry| item::consumer_pending_key(group.number, entry.consumer, id);
-    let has_new_owner = before.is_none_or(|before| before.consumer != after.consumer);
-    [
-        Some((item::pending_key(group.number, id), Some(after.value()))),
-        before.filter(|_| has_new_owner).map(|before| (owned_by(before), None)),
-        has_new_owner.then(|| (owned_by(after), Some(Vec::new()))),
-    ]
+    /// Removes the item by consumer of a pending entry that an older release has written.
+    fn remove_legacy_item(&mut self, group: ConsumerGroup, consumer: u64, id: StreamId) {
+        let key = item::consumer_pending_key(group.number, consumer, id);
+        if self.get(&key).is_some() {
+            self.changes.insert(key, None);
+        }
+    }
 }

@@ -247,3 +247,60 @@ fn the_oldest_pending_entries_are_those_that_a_full_scan_finds() {
     }
     assert!(pending.len() > 200, "the group is large enough for a window");
 }
+
+#[test]
+fn pending_entries_are_found_by_consumer_and_lose_their_legacy_items() {
+    // A packed and a large stream as format 8 wrote them. Random claims and acknowledgements follow
+    // the first query. With the last consumer, all their items are gone.
+    for count in [12, 5000] {
+        let (mut rng, mut shard) = (fastrand::Rng::with_seed(2), shard(false));
+        let (key, group) = (shard.key(b"stream"), ConsumerGroup::default());
+        let consumers = [0, 1, 2].map(|number| StreamConsumer { number, ..Default::default() });
+        let owned_by = |consumer| PendingEntry { consumer, ..PendingEntry::default() };
+        let id = |ms| StreamId { ms, seq: 1 };
+        let mut model: BTreeMap<_, _> = (0..count).map(|ms| (id(ms), rng.u64(..3))).collect();
+        let mut changes = StreamChanges::from([(item::group_key(b"g"), Some(group.value()))]);
+        for (id, owner) in &model {
+            changes.insert(item::pending_key(0, *id), Some(owned_by(*owner).value()));
+            changes.insert(item::consumer_pending_key(0, *owner, *id), Some(Vec::new()));
+        }
+        for _ in 0..60 {
+            let found = shard.find(DB, key, NOW);
+            shard.change_stream(DB, key, found, &changes).expect("room");
+            let found = shard.find_after_reserve(DB, key);
+            let items = shard.entries(&STREAM, found).expect("a stream").len();
+            let mut stream = shard.stream(Some(found)).expect("a stream");
+            let (consumer, mut ids) = (consumers[rng.usize(..3)], Vec::new());
+            stream.for_each_consumer_pending(group, consumer, StreamId::ZERO, |id| {
+                ids.push(id);
+                ControlFlow::Continue(())
+            });
+            let owned = model.iter().filter(|(_, owner)| **owner == consumer.number);
+            assert!(owned.map(|(id, _)| id).eq(&ids));
+            assert_eq!(stream.consumer_pending_count(group, consumer), ids.len());
+            let legacy = model.iter().map(|(id, owner)| item::consumer_pending_key(0, *owner, *id));
+            assert_eq!(
+                items,
+                1 + model.len() + legacy.filter(|key| stream.get(key).is_some()).count()
+            );
+            let claimed = (rng.u64(..count)..).take(rng.usize(..6));
+            let claimed: Vec<_> = claimed.map(|ms| (id(ms), owned_by(consumer.number))).collect();
+            stream.set_all_pending(group, &claimed);
+            model.extend(claimed.iter().map(|(id, pending)| (*id, pending.consumer)));
+            let acked = id(rng.u64(..count));
+            assert_eq!(stream.remove_pending(group, acked), model.remove(&acked).is_some());
+            changes = stream.into_changes();
+        }
+        for consumer in consumers {
+            let found = shard.find_after_reserve(DB, key);
+            shard.remove_consumer((DB, key), found, group, (b"c", consumer)).expect("room");
+        }
+        let found = shard.find_after_reserve(DB, key);
+        assert_eq!(read_items(&shard, found).len(), 1);
+        assert_eq!(
+            shard.stream(Some(found)).expect("a stream").pending_counts_by_consumer(group),
+            []
+        );
+        shard.check().expect("the log's accounts");
+    }
+}

@@ -5,11 +5,11 @@ use std::fs;
 use eagle_resp::RespValue;
 use eagle_tests::cluster::text;
 
-use super::{TieredServer, write_all};
+use super::{TieredServer, assert_no_stalls, write_all};
 
 #[test]
 fn more_than_fits_in_memory_can_be_removed_at_once() {
-    // A command may fetch 4 MiB from each shard. These need more, and so may stall.
+    // A command may fetch 4 MiB from each shard. These need more.
     let mut server = TieredServer::start("--shards 2 --maxmemory 8mb");
     let value = "v".repeat(20_000);
     let keys: String = (0..800).map(|key| format!(" {key}")).collect();
@@ -27,6 +27,7 @@ fn more_than_fits_in_memory_can_be_removed_at_once() {
         assert!(!matches!(reply, RespValue::Error(_)), "{removal:.30}: {}", text(&reply));
         assert_eq!(server.call(count), RespValue::Integer(1), "{count}");
     }
+    assert_no_stalls(&mut server.conn);
     server.process.signal("KILL");
     server.start_again();
     assert_eq!(server.call("DBSIZE"), RespValue::Integer(4));

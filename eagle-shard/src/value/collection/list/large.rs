@@ -47,6 +47,9 @@ const POSITION_GAP: u64 = 1 << 12;
 const POSITION_GAP_MIN: u64 = 1 << 8;
 /// Minimum number of elements on each side that are rewritten when a gap is used up.
 const NEIGHBOURS_MIN: usize = 4;
+/// A change splits a larger node in two. So nodes become cheap to rewrite only where a list is
+/// changed often, for about 50 bytes of memory each.
+const CHANGED_NODE_BYTES_MAX: usize = 320;
 
 /// A series of elements to rewrite, and the positions of its neighbours.
 struct RewriteRegion {
@@ -55,6 +58,8 @@ struct RewriteRegion {
     after: Option<u64>,
     /// The ranks of its items.
     items: Range<usize>,
+    /// The size of its values.
+    bytes: usize,
     /// The end at which some of them are loose, if any.
     loose_end: Option<SequenceEnd>,
 }
@@ -260,10 +265,7 @@ impl Shard {
                 self.append_items_as_nodes(id, end, &[])?;
                 continue;
             }
-            let mut nodes =
-                NodeWriter::new(region.items.len() + splice.items.len() - splice.range.len());
-            self.splice_into(id, splice, &region, &mut nodes);
-            let nodes = nodes.finish();
+            let nodes = self.spliced_nodes(id, splice, &region);
             match new_positions(&region, nodes.len(), around > 0) {
                 Some(positions) => {
                     return self.replace_with_nodes(id, &region.positions, &positions, &nodes);
@@ -274,13 +276,18 @@ impl Shard {
     }
 
     /// Writes the items of a region, with the splice applied, into nodes.
-    fn splice_into(
+    fn spliced_nodes(
         &self,
         id: CollectionId,
         splice: &ListSplice<'_>,
         region: &RewriteRegion,
-        nodes: &mut NodeWriter,
-    ) {
+    ) -> NodeRecords {
+        let count = region.items.len() + splice.items.len() - splice.range.len();
+        // With tiering, the index is what limits the data.
+        let splits = region.positions.len() == 1
+            && region.bytes > CHANGED_NODE_BYTES_MAX
+            && !self.is_tiered();
+        let mut nodes = NodeWriter::new(if splits { count.div_ceil(2) } else { count });
         let mut rank = region.items.start;
         let _ = self.collections.get(id).for_each_from_rank(&self.log, rank, false, |(_, item)| {
             if rank == splice.range.start {
@@ -295,6 +302,7 @@ impl Shard {
             rank += 1;
             ControlFlow::Continue(())
         });
+        nodes.finish()
     }
 
     /// Replaces elements with nodes.
@@ -380,6 +388,7 @@ fn region(
             .map(|entry| entry.key),
         after: None,
         items: first..first,
+        bytes: 0,
         loose_end: None,
     };
     let mut more = around;
@@ -393,8 +402,9 @@ fn region(
         }
         region.positions.push(entry.key);
         region.items.end += entry.weight();
-        region.loose_end =
-            region.loose_end.or(SequenceEnd::from_loose_tag(log.read(entry.offset()).tag()));
+        let record = log.read(entry.offset());
+        region.bytes += record.value().len();
+        region.loose_end = region.loose_end.or(SequenceEnd::from_loose_tag(record.tag()));
     }
     region
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use eagle_shard::call::DbId;
 
-use super::{Host, with_value, words};
+use super::{Host, config, with_value, words};
 
 impl Host {
     fn run_line(&mut self, line: &str) -> String {
@@ -78,4 +78,83 @@ fn a_scan_returns_fewer_entries_if_they_do_not_fit_in_memory() {
         }
         assert_eq!(found.len(), 600, "{scan}");
     }
+}
+
+#[test]
+fn a_renamed_or_copied_hash_is_scheduled_for_field_expiry() {
+    // It is so at once, without a pass over the keys. The longer value makes the hash large.
+    for (line, hashes) in [("RENAME a b", 1), ("MOVE a 1", 1), ("COPY a b", 2)] {
+        for len in [10, 20_000] {
+            let mut host = Host::empty(1 << 30);
+            host.run(&with_value("HSETEX a PX 500 FIELDS 1 f", len));
+            host.run_line(line);
+            assert_eq!(host.shard.count_expiring_hashes().values().sum::<u64>(), hashes, "{line}");
+            host.turn_until("expiry", |shard| shard.is_empty());
+        }
+    }
+}
+
+#[test]
+fn a_removal_beyond_the_fetch_limit_keeps_only_prefixes() {
+    // A command may fetch 4 MiB, and each of these removes 12 MB. None stalls, a failed read
+    // changes nothing, and the removal survives a crash.
+    let names = (1..600).map(|name| name.to_string()).collect::<Vec<_>>().join(" ");
+    for (write, len, removal, count) in [
+        ("RPUSH k", 20_000, "LTRIM k 7 7", "LLEN k"),
+        ("RPUSH k", 1000, "LTRIM k 9001 9001", "LLEN k"),
+        ("XADD k * f", 20_000, "XTRIM k MAXLEN 1", "XLEN k"),
+        ("XADD k * f", 1000, "XADD k MAXLEN 1 * f v", "XLEN k"),
+        ("HSET k #", 20_000, &format!("HDEL k {names}"), "HLEN k"),
+        ("HSETEX k EX 999 FIELDS 1 #", 20_000, &format!("HDEL k {names}"), "HLEN k"),
+        ("SETEX # 999", 20_000, &format!("DEL {names}"), "EXISTS 0 1 599"),
+        ("RPUSH #,EXPIRE # 999,RPUSH # a", 16_000, &format!("UNLINK {names}"), "EXISTS 0 1 599"),
+    ] {
+        let mut host = Host::empty(1 << 30);
+        for nth in 0..12_000_000 / len {
+            let lines = write.replace('#', &nth.to_string());
+            let mut lines = lines.split(',');
+            host.run(&with_value(lines.next().expect("a command"), len));
+            lines.for_each(|line| _ = host.run_line(line));
+        }
+        host.make_all_cold();
+        host.maxmemory = Some(2 << 20);
+        host.report_budget();
+        let before = host.run_line(count);
+        host.failure_percent = 20;
+        assert_eq!(host.execute(DbId(0), &words(removal)), b"-Failed", "{write}");
+        host.failure_percent = 0;
+        host.complete_all_reads();
+        assert_eq!(host.run_line(count), before, "{write}");
+        host.run_line(removal);
+        let cache_bytes = host.shard.cold_stats().cache_bytes;
+        // The sizes of missing records are estimates, so more than the limit may be read whole.
+        assert!(cache_bytes < 10 << 20, "{write}: {cache_bytes} bytes");
+        assert_eq!(host.run_line(count), ":1\r\n", "{write}");
+        host.check();
+        host.sync();
+        let mut restarted = Host::open(&config(1 << 30), &host.file, None);
+        assert_eq!(restarted.run_line(count), ":1\r\n", "{write} after a crash");
+    }
+}
+
+#[test]
+fn cold_pending_entries_are_indexed_by_consumer_while_they_change() {
+    // Failed reads interrupt the scan, and entries before and after its cursor are claimed.
+    let mut host = Host::empty(1 << 30);
+    (1..=9000).for_each(|id| _ = host.run_line(&format!("XADD s {id} f v")));
+    host.run_line("XGROUP CREATE s g 0");
+    (0..90).for_each(|_| _ = host.run_line("XREADGROUP GROUP g a COUNT 100 STREAMS s >"));
+    host.make_all_cold();
+    let mut interruptions = 0;
+    for round in 1..=40 {
+        host.failure_percent = 40;
+        interruptions += u32::from(host.execute(DbId(0), &words("XPENDING s g")) == b"-Failed");
+        host.failure_percent = 0;
+        host.complete_all_reads();
+        host.run_line(&format!("XCLAIM s g b 0 {round} {}", 7000 - round));
+    }
+    assert!(interruptions > 3, "{interruptions}");
+    assert_eq!(host.run_line("XGROUP DELCONSUMER s g b"), ":80\r\n");
+    assert!(host.run_line("XPENDING s g").ends_with("*1\r\n*2\r\n$1\r\na\r\n$4\r\n8920\r\n"));
+    host.check();
 }

@@ -16,7 +16,7 @@ use crate::{
         collection::list::ListSplice,
         elements::ElementFetcher,
         fetch::ValueFetcher,
-        node::{self, NodeWriter, SequenceEnd},
+        node::{self, SequenceEnd},
         tree::TreeEntry,
     },
 };
@@ -141,10 +141,8 @@ impl Shard {
                     }
                 }
             }
-            let mut nodes =
-                NodeWriter::new(region.items.len() + splice.items.len() - splice.range.len());
-            self.splice_into(id, splice, &region, &mut nodes);
-            if let Some(positions) = new_positions(&region, nodes.finish().len(), around > 0) {
+            let nodes = self.spliced_nodes(id, splice, &region);
+            if let Some(positions) = new_positions(&region, nodes.len(), around > 0) {
                 let all = positions.iter().chain(&region.positions);
                 return all
                     .for_each(|position| elements.field_with_bitmap(&position.to_be_bytes()));
