@@ -154,7 +154,8 @@ pub fn log_banner(config: &Config) {
 
 /// Changes the log level. Has no effect before [`start`], as in a simulation.
 pub fn set_level(new_level: LogLevel) {
-    if let Some(log) = LOG.get() {
+    // Setting it visits every place that logs.
+    if let Some(log) = LOG.get().filter(|log| log.level.clone_current() != Some(level(new_level))) {
         // Fails only if the subscriber is gone, and then nothing is logged at all.
         let _ = log.level.modify(|filter| *filter = level(new_level));
     }

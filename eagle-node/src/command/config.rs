@@ -101,7 +101,13 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
-    log_change(core.config(), call.args);
+    // Tools that manage a server repeat their settings periodically, which would fill the log.
+    let differs = |(name, value): &(&[u8], &[u8])| {
+        table::find(name).is_none_or(|row| row.get(core.config()) != *value)
+    };
+    if pairs.iter().any(differs) {
+        log_change(core.config(), call.args);
+    }
     Ok(StartOutcome::FanOut)
 }
 

@@ -279,7 +279,9 @@ impl Core {
         if batch.len() > if session.is_executing_exec_queue() { SHORT_EXEC_COMMANDS } else { 1 } {
             self.prefetch_batch(session.db, &batch, requests, bytes);
         }
-        if is_ordered && order::assign_roles(self, session, &mut batch) {
+        if is_ordered
+            && (order::assign_roles(self, session, &mut batch) || self.hold.load.serves_node)
+        {
             hold::pipeline::prefetch(self, session, &batch, now);
         }
         batch
@@ -460,7 +462,7 @@ impl Core {
         let context = RequestContext { meta, args, reply_bytes_max, now: meta.effective_time(now) };
         // The core that executes a command measures it.
         let is_local = resolved.owner == self.id
-            || resolved.role == PipelineRole::Mixed
+            || hold::pipeline::applies(self, resolved.role)
             || matches!(row.spec.run, CommandRunner::Node)
             || hold::direct::may_call_other_shards(self, row, args);
         let timer = if is_local { self.metrics.call_times.start_call(row, args) } else { None };

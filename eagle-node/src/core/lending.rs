@@ -18,7 +18,10 @@
 //! are left to the lender's own thread, like timers, sockets and files. `runtime::lending` passes
 //! cores between threads.
 
-use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRoute, TimeClass};
+use eagle_resp::Args;
+use eagle_shard::spec::{
+    CommandFlags, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan, TimeClass,
+};
 
 use crate::{
     core::{
@@ -27,13 +30,34 @@ use crate::{
         event::{CoreActions, CoreEvent},
         rpc::message::PeerMessage,
     },
-    engine::request::{PeerRequest, RequestKind, RequestScope},
+    engine::request::{PeerRequest, RequestKind, RequestMeta, RequestScope},
     origin::{CoreId, TurnTime},
 };
 
 /// The maximum requests, and their bytes, that a borrower serves at once.
 const LIGHT_MESSAGE_REQUESTS_MAX: usize = 4 * BATCH_MAX;
 const LIGHT_MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// Any command on a single value of up to this size is short.
+const SMALL_VALUE_BYTES: usize = 16 << 10;
+
+/// Whether a data command is short regardless of its values.
+#[inline]
+fn is_always_short(spec: &CommandSpec) -> bool {
+    spec.flags.contains(CommandFlags::FAST)
+        || matches!(spec.route, CommandRoute::Split(_))
+        || spec.time_class == TimeClass::Constant
+}
+
+/// Whether another thread may run a data command on this core. That thread's other clients must not
+/// wait for a slow command on a shard that they do not use.
+#[inline]
+pub(super) fn is_short_on(core: &Core, meta: &RequestMeta, args: Args<'_>) -> bool {
+    let is_small =
+        |key| core.engine.shard.is_key_within(meta.db, core.hash_key(key), SMALL_VALUE_BYTES);
+    is_always_short(meta.spec)
+        || meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
+            && meta.spec.first_key(args).and_then(|index| args.get(index)).is_some_and(is_small)
+}
 
 impl PeerMessage {
     /// Whether serving it takes about as long as waking a thread, or longer.
@@ -41,8 +65,8 @@ impl PeerMessage {
         self.requests.len() > BATCH_MAX
     }
 
-    /// Whether it has only short requests, and so few that the borrower's clients may wait for
-    /// them.
+    /// Whether its requests may all be short, and are so few that the borrower's clients may wait
+    /// for them.
     #[must_use]
     pub fn is_light(&self) -> bool {
         self.requests.len() <= LIGHT_MESSAGE_REQUESTS_MAX
@@ -51,11 +75,18 @@ impl PeerMessage {
             && self.order_notices.is_empty()
             && self.slowlog_parts.is_empty()
             && self.events.is_empty()
-            && self.requests.iter().all(PeerRequest::is_short)
+            && self.requests.iter().all(|request| request.is_short() || request.depends_on_value())
     }
 }
 
 impl PeerRequest {
+    /// Whether the size of one value decides how long it takes.
+    fn depends_on_value(&self) -> bool {
+        self.kind == RequestKind::Run
+            && self.shipped.is_none()
+            && self.meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
+    }
+
     /// Whether it is normally served quickly, and by the shard alone.
     fn is_short(&self) -> bool {
         let spec = self.meta.spec;
@@ -65,14 +96,13 @@ impl PeerRequest {
             RequestKind::RunLocked if self.meta.scope != RequestScope::Part => {
                 !spec.keys.is_empty()
             }
-            // The borrower's other clients must not wait for a slow command on another shard.
             RequestKind::Run | RequestKind::TryLockAndRun(_) | RequestKind::RunLocked => {
-                spec.flags.contains(CommandFlags::FAST)
-                    || matches!(spec.route, CommandRoute::Split(_))
-                    || spec.time_class == TimeClass::Constant
+                is_always_short(spec)
             }
             RequestKind::RunOnAnyKey => self.search.as_ref().is_some_and(|part| part.is_short),
-            RequestKind::NodeCommand => spec.group == CommandGroup::Transactions,
+            RequestKind::NodeCommand => {
+                spec.group == CommandGroup::Transactions || spec.time_class == TimeClass::Constant
+            }
             RequestKind::BlockOnKeys
             | RequestKind::StopWaiting
             | RequestKind::Lock(_)
@@ -87,7 +117,16 @@ impl PeerRequest {
 }
 
 impl Core {
-    /// Whether another thread may call [`Self::serve_as_borrower`] now.
+    /// Whether another thread may call [`Self::serve_as_borrower`] with this light message now.
+    #[must_use]
+    pub fn may_be_lent_for(&self, message: &PeerMessage) -> bool {
+        self.may_be_lent()
+            && message.requests.iter().all(|request| {
+                request.is_short() || is_short_on(self, &request.meta, message.args(request))
+            })
+    }
+
+    /// Whether another thread may borrow it now.
     #[must_use]
     pub fn may_be_lent(&self) -> bool {
         // A borrower that unlocks keys serves the requests that wait for them.
@@ -278,15 +317,27 @@ mod tests {
     }
 
     #[test]
+    fn the_size_of_a_value_decides_who_reads_all_of_it() {
+        // The same request is served by a borrower for a short list, but not for a long one.
+        for (items, may_lend) in [(10, true), (SMALL_VALUE_BYTES / 4, false)] {
+            let mut pair = CorePair::new();
+            pair.send(1, &format!("RPUSH KEY{}", " element".repeat(items)));
+            pair.output(1);
+            let (_, message) = pair.send(0, "LRANGE KEY 0 -1").messages.remove(0);
+            assert!(message.is_light() && pair.cores[1].may_be_lent());
+            assert_eq!(pair.cores[1].may_be_lent_for(&message), may_lend);
+        }
+    }
+
+    #[test]
     fn long_work_is_left_to_the_core_itself() {
-        // Commands whose time grows with their value, many commands, and many bytes.
+        // Commands that may read other keys, many commands, and many bytes.
         let many = "GET KEY\r\n".repeat(LIGHT_MESSAGE_REQUESTS_MAX + 1);
         let long = format!("SET KEY {}", "x".repeat(LIGHT_MESSAGE_BYTES_MAX));
         for (lines, is_light) in [
             ("SET KEY v", true),
             ("ZADD KEY 1 a", true),
             ("SORT KEY", false),
-            ("LRANGE KEY 0 -1", false),
             ("keys *", false),
             (&many, false),
             (&long, false),

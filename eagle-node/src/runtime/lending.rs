@@ -257,7 +257,7 @@ impl CoreLender {
             // Messages from one core must arrive in order.
             offer.is_open.load(Ordering::Relaxed)
                 && !loan.mesh.has_message(self.id)
-                && loan.core.may_be_lent()
+                && loan.core.may_be_lent_for(&message)
         });
         let Some(loan) = loan else {
             self.locks.unlock(to);

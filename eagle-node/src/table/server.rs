@@ -3,7 +3,7 @@
 //! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` is a named group, `:type`
 //! gives a type, and `@` the version that added an argument.
 
-use eagle_shard::spec::{AclCategories, CommandFlags, CommandGroup, CommandSpec};
+use eagle_shard::spec::{AclCategories, CommandFlags, CommandGroup, CommandSpec, TimeClass};
 
 pub(crate) const SERVER: CommandSpec =
     CommandSpec { group: CommandGroup::Server, complexity: "O(1)", ..CommandSpec::BLANK };
@@ -12,6 +12,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     CommandSpec {
         name: "info",
         syntax: "[section...]",
+        time_class: TimeClass::Constant,
         arity: -1,
         flags: CommandFlags::LOADING.union(CommandFlags::STALE),
         categories: AclCategories::DANGEROUS,

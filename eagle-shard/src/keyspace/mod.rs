@@ -332,6 +332,16 @@ impl Shard {
         entry_bytes + record.stored_bytes() + dependent_bytes
     }
 
+    /// Whether a key is known to be missing, or to take at most about this much memory. Has no side
+    /// effects, and never reads from the disk.
+    #[must_use]
+    pub fn is_key_within(&self, db: DbId, key: KeyRef<'_>, bytes: usize) -> bool {
+        !self.has_cold_data()
+            && self
+                .find_even_if_expired(db, key)
+                .is_none_or(|found| self.memory_usage(found) <= bytes)
+    }
+
     /// How many keys the database has; expired ones count until they are removed.
     #[must_use]
     pub fn len(&self, db: DbId) -> usize {

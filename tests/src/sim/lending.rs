@@ -43,7 +43,7 @@ impl SimNode {
         message: Box<PeerMessage>,
     ) -> Result<(), Box<PeerMessage>> {
         let is_first = self.links.get(&(from, to)).is_none_or(VecDeque::is_empty);
-        let can_borrow = is_first && message.is_light() && self.cores[to].may_be_lent();
+        let can_borrow = is_first && message.is_light() && self.cores[to].may_be_lent_for(&message);
         if !can_borrow || self.lending.rng.u8(..4) >= self.lending.quarters {
             return Err(message);
         }

@@ -59,11 +59,12 @@ impl SimNode {
     }
 
     /// Lets connections move by the policy, and at random about every `interval` turns unless that
-    /// is 0. A core has few IDs for arrivals.
+    /// is 0. A core has few IDs for arrivals. With an even seed, the cores share one or two CPUs.
     pub fn enable_moves(&mut self, interval: u64) {
         let mut rng = fastrand::Rng::with_seed(self.params.seed ^ 0x3043);
+        let cpus = [1, u16::MAX, 2, u16::MAX][self.params.seed as usize % 4];
         for core in 0..self.cores.len() {
-            moves::enable(&mut self.cores[core], u16::MAX);
+            moves::enable(&mut self.cores[core], cpus);
             (0..rng.usize(1..4)).for_each(|_| self.reserve_id(core));
         }
         (self.moving.rng, self.moving.interval) = (Some(rng), interval);

@@ -1,7 +1,11 @@
 //! Tests moves of connections between cores in the simulator. The tests of linearizability and
 //! atomicity also move connections, with half of their seeds.
 
-use eagle_node::{config::Config, core::event::CoreEvent, origin::ConnId};
+use eagle_node::{
+    config::Config,
+    core::{event::CoreEvent, moves::steering::report_load},
+    origin::ConnId,
+};
 use eagle_resp::RespValue;
 use eagle_tests::{
     raw_client::encode,
@@ -194,7 +198,7 @@ fn connections_go_to_their_shard_or_gather_unless_moves_are_off() {
     // Three clients use all shards at once, one uses one key, and one uses single keys everywhere.
     for is_on in [true, false] {
         let params =
-            SimParams { seed: 1, cores: 3, credit: 8, ring: 4, is_durable: false, delay_max: 1 };
+            SimParams { seed: 1, cores: 4, credit: 8, ring: 4, is_durable: false, delay_max: 1 };
         let mut sim = SimNode::with_config(params, Config::default());
         sim.set_holding(true);
         sim.enable_moves(0);
@@ -218,6 +222,35 @@ fn connections_go_to_their_shard_or_gather_unless_moves_are_off() {
         let (cores, moves) = (clients.map(|at| sim.core_of(at)), sim.move_count());
         assert_eq!((cores, moves), if is_on { ([0, 0, 0, 2, 1], 3) } else { ([0, 1, 2, 0, 1], 0) });
     }
+}
+
+#[test]
+fn one_thread_serves_a_small_node_until_it_is_saturated() {
+    // A client with keys on all shards joins that thread, which sends only long commands.
+    let params =
+        SimParams { seed: 1, cores: 3, credit: 8, ring: 4, is_durable: false, delay_max: 1 };
+    let mut sim = SimNode::with_config(params, Config::default());
+    sim.set_holding(true);
+    sim.enable_moves(0);
+    report_load(&mut sim.cores[0], 0, 100_000);
+    let (client, keys) = (sim.connect(1), (0..100).map(|number| format!("key{number}")));
+    for key in keys.clone() {
+        sim.request(client, &["RPUSH", &key, "item"]);
+    }
+    assert_eq!(sim.core_of(client), 0);
+    let key = keys.clone().find(|key| sim.cores[2].owns_key(key.as_bytes())).expect("a key");
+    let is_sent = |sim: &mut SimNode, line: &str| {
+        let before = sim.cores[2].stats().peer_requests_served;
+        sim.clear_received(client);
+        sim.deliver_to_idle_node(client, format!("{}\r\n", line.replace("KEY", &key)).as_bytes());
+        assert!(sim.run_until(10_000, |sim| received(sim, client).starts_with(':')), "{line}");
+        sim.cores[2].stats().peer_requests_served > before
+    };
+    assert!(!is_sent(&mut sim, "LPOS KEY item"));
+    assert!(!is_sent(&mut sim, &format!("RPUSH KEY{}", " another-item".repeat(2000))));
+    assert!(is_sent(&mut sim, "LPOS KEY item") && !is_sent(&mut sim, "LLEN KEY"));
+    report_load(&mut sim.cores[0], 100_000, 100_000);
+    assert!(is_sent(&mut sim, "LLEN KEY"));
 }
 
 #[test]

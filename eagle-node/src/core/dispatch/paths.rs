@@ -15,8 +15,8 @@
 //! | a shard's writes are waiting for the disk | a writer retries for `WRITE_WAIT_US_MAX`, then locks |
 //! | a key is locked | retries for `CONFLICT_WAIT_US_MAX`, then queues in the lock table |
 //!
-//! A command on one shard is sent there, unless its pipeline is mixed and that core is idle
-//! (`hold::pipeline`).
+//! A command on one shard is sent there, unless that core is idle, and its pipeline is mixed or one
+//! thread is enough for the node (`hold::pipeline`).
 
 use eagle_resp::Args;
 

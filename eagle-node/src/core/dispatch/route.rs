@@ -23,7 +23,7 @@ use crate::{
         tiering::{self, parked},
         transaction::coordinator,
     },
-    engine::request::{PipelineRole, RequestContext, RequestId, RequestKind},
+    engine::request::{RequestContext, RequestId, RequestKind},
     origin::CoreId,
 };
 
@@ -234,9 +234,7 @@ impl Core {
             if !self.has_credit(owner, session) {
                 return DispatchFlow::Wait;
             }
-            if context.meta.role == PipelineRole::Mixed
-                && hold::pipeline::run(self, session, &context, owner)
-            {
+            if hold::pipeline::run(self, session, &context, owner) {
                 return DispatchFlow::Next;
             }
             let request = session.reserve_reply_slot(context.meta.spec);

@@ -27,7 +27,7 @@
 //! | `direct` | a transaction on held cores: its checks, calls and commit |
 //! | `command` | a multi-shard command as such a transaction, or as a part of one |
 //! | `batch` | one commit for consecutive transactions of a pipeline |
-//! | `pipeline` | a pipeline's single-shard commands without messages |
+//! | `pipeline` | single-shard commands without messages |
 //! | `watch` | `WATCH` without messages |
 //!
 //! `home` is the holder's own core. `runtime::lending` passes cores between threads.

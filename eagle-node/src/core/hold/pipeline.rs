@@ -1,8 +1,12 @@
-//! The single-shard commands of a mixed pipeline on idle cores.
+//! Single-shard commands on idle cores, without messages.
 //!
-//! By messages, such a pipeline would wait for a response at each change of shard
-//! ([`crate::core::order`]). On a held core a command is applied at once. It is no transaction: it
-//! runs as it would after a message, and is sent as one if it would have to wait there.
+//! - By messages, a mixed pipeline would wait for a response at each change of shard
+//!   ([`crate::core::order`]).
+//! - While one thread is enough for a node with few CPUs, it runs all short commands of its
+//!   clients. That saves copying them, and a turn on each side.
+//!
+//! On a held core a command is applied at once. It is no transaction: it runs as it would after a
+//! message, and is sent as one if it would have to wait there.
 
 use eagle_shard::spec::CommandRunner;
 use smallvec::SmallVec;
@@ -17,6 +21,7 @@ use crate::{
         BATCH_MAX, Core,
         connection::Session,
         dispatch::{context::DecodedRequest, paths::ExecutionPath},
+        lending,
         tiering::{self, plan},
     },
     engine::{
@@ -27,6 +32,12 @@ use crate::{
     shared::holds::CoreSet,
 };
 
+/// Whether a command with this role tries to hold its core.
+#[inline]
+pub(crate) fn applies(home: &Core, role: PipelineRole) -> bool {
+    role == PipelineRole::Mixed || home.hold.load.serves_node
+}
+
 /// Acquires a core if it is idle. Never waits.
 #[inline]
 fn try_hold(home: &mut Core, id: CoreId, now: TurnTime) -> bool {
@@ -36,7 +47,7 @@ fn try_hold(home: &mut Core, id: CoreId, now: TurnTime) -> bool {
             && home.hold.try_acquire(CoreSet::from_iter([id]), now)
 }
 
-/// Prefetches the keys that a mixed batch has on idle cores, in the stages of `Core::prefetch`.
+/// Prefetches the keys that a batch has on idle cores, in the stages of `Core::prefetch`.
 pub(crate) fn prefetch(
     home: &mut Core,
     session: &Session,
@@ -51,7 +62,7 @@ pub(crate) fn prefetch(
         request.spec().is_some_and(|spec| matches!(spec.run, CommandRunner::Shard(_)))
     };
     for &DecodedRequest { key, owner, role, .. } in batch.iter().filter(is_data) {
-        if let Some(key) = key.filter(|_| role == PipelineRole::Mixed && owner != home.id) {
+        if let Some(key) = key.filter(|_| applies(home, role) && owner != home.id) {
             if !try_hold(home, owner, now) {
                 break;
             }
@@ -64,7 +75,9 @@ pub(crate) fn prefetch(
 
 /// Whether a command can run on the core `to` now, which is then held.
 fn is_ready(home: &mut Core, session: &Session, context: &RequestContext<'_>, to: CoreId) -> bool {
-    !session.replies.has_pending_effects()
+    applies(home, context.meta.role)
+        && !session.options.source.is_replayed()
+        && !session.replies.has_pending_effects()
         && context.args.bytes_len() <= DIRECT_BYTES_MAX
         && ExecutionPath::Hold.is_possible(home, session)
         && try_hold(home, to, context.now)
@@ -73,6 +86,8 @@ fn is_ready(home: &mut Core, session: &Session, context: &RequestContext<'_>, to
         && {
             let core = direct::enter_core(home, to, false, context.now);
             core.engine.locks.is_empty()
+                && (context.meta.role == PipelineRole::Mixed
+                    || lending::is_short_on(core, &context.meta, context.args))
                 && (!tiering::is_active(core)
                     || plan::is_command_ready(&core.engine.shard, context))
         }
@@ -80,6 +95,7 @@ fn is_ready(home: &mut Core, session: &Session, context: &RequestContext<'_>, to
 
 /// Runs a command on another core, for which the session has credit. Returns false if it must be
 /// sent there.
+#[inline]
 pub(crate) fn run(
     home: &mut Core,
     session: &mut Session,

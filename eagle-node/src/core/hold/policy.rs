@@ -63,6 +63,8 @@ pub(crate) struct LoadMonitor {
     /// The core's total time in turns at the start of the window.
     turns_ns: u64,
     is_busy: bool,
+    /// Its thread runs its clients' short commands on idle cores, so nothing runs in parallel.
+    pub(crate) serves_node: bool,
 }
 
 impl LoadMonitor {
@@ -83,15 +85,17 @@ impl LoadMonitor {
         let working_us = turns_ns.saturating_sub(self.turns_ns) / 1000;
         let is_loaded =
             self.commands * BUSY_COMMAND_EVERY_US >= elapsed_us || 2 * working_us >= elapsed_us;
-        let is_busy =
-            is_loaded && self.commands > BUSY_COMMANDS_PER_TRANSACTION * self.transactions;
+        let is_busy = is_loaded
+            && !self.serves_node
+            && self.commands > BUSY_COMMANDS_PER_TRANSACTION * self.transactions;
         if is_busy != self.is_busy {
             shared.set_busy(id, is_busy);
         }
         if self.transactions > 0 {
             shared.record_load(self.transactions, self.waited_us, now.mono_us);
         }
-        *self = Self { since_us: now.mono_us, turns_ns, is_busy, ..Self::default() };
+        (self.commands, self.transactions, self.waited_us) = (0, 0, 0);
+        (self.since_us, self.turns_ns, self.is_busy) = (now.mono_us, turns_ns, is_busy);
     }
 }
 

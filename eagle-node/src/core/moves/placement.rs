@@ -6,17 +6,21 @@
 //! | use one shard | that shard's core | that thread is half busy, and busier than its own |
 //! | use several shards, or are short transactions or mixed pipelines on changing shards | the *gathering* core | that thread is half busy, and the node has enough CPUs to gain from more threads |
 //! | may use any key | the gathering core | |
-//! | use single keys of many shards | it stays | there are more cores than CPUs: then it goes to a *batching* core |
+//! | use single keys of many shards, with few CPUs | the gathering core | that thread is half busy |
+//! | use single keys of many shards otherwise | it stays | there are more cores than CPUs: then it goes to a *batching* core |
 //!
 //! Requests on several shards *hold* the other cores ([`crate::core::hold`]). That is cheapest if
-//! one thread makes all holds, because it keeps the cores from one request to the next.
+//! one thread makes all holds, because it keeps the cores from one request to the next. That
+//! also holds for single keys. But with many CPUs, spreading the connections again would take too
+//! long when the load rises.
 //!
 //! Each CPU has one batching core. Threads that share a CPU gain nothing from having connections
 //! each, whereas one thread with all of them sends fewer and larger messages.
 //!
 //! A saturated thread *sheds* the connections that placement has brought or kept there, to threads
-//! that are less than half as busy. It keeps those whose requests may use any key, because these
-//! run one at a time wherever they are.
+//! that are less than half as busy; those that use single keys of many shards go to any thread that
+//! is not saturated. It keeps those whose requests may use any key, because these run one at a time
+//! wherever they are.
 //!
 //! A connection does not flap: the thresholds for joining and shedding are far apart, and each
 //! move quadruples the time until the next.
@@ -67,8 +71,8 @@ pub trait NodeView {
     /// The number of cores.
     fn cores(&self) -> u16;
 
-    /// Whether each core has a CPU of its own. Otherwise spreading connections gains nothing.
-    fn has_own_cpus(&self) -> bool;
+    /// The number of CPUs.
+    fn cpus(&self) -> u16;
 
     /// How busy a core's thread is, in percent.
     fn load(&self, id: CoreId) -> u8;
@@ -78,7 +82,9 @@ pub trait NodeView {
 
     /// The batching core for this connection, if it has one and is not there.
     fn batching_core(&self) -> Option<CoreId>;
-    /// A random core, if the connection's core may shed another connection now.
+
+    /// A random core with a CPU of its own, if the connection's core may shed another connection
+    /// now.
     fn shed_candidate(&self) -> Option<CoreId>;
 }
 
@@ -170,10 +176,10 @@ impl ConnectionPlacement {
         if now_us < self.paused_until_us {
             return None;
         }
-        let batching_core = node.batching_core().filter(|_| is_significant && majority.is_none());
-        let decision = match batching_core {
-            Some(to) => MoveDecision { to, is_shed: false },
-            None => self.choose(majority, node)?,
+        let decision = match majority {
+            Some(majority) => self.choose(majority, node)?,
+            None if is_significant => self.choose_for_scattered(node)?,
+            None => return None,
         };
         if now_us >= self.paused_until_us + SETTLED_US {
             self.moves = 0;
@@ -183,16 +189,26 @@ impl ConnectionPlacement {
         Some(decision)
     }
 
-    fn choose(&self, majority: Option<RequestReach>, node: &impl NodeView) -> Option<MoveDecision> {
+    /// The move of a connection that uses single keys of many shards.
+    fn choose_for_scattered(&self, node: &impl NodeView) -> Option<MoveDecision> {
+        let (home, has_few_cpus) = (node.home(), node.cores().min(node.cpus()) < SPREAD_CORES_MIN);
+        let gathering_core = has_few_cpus.then(|| node.gathering_core()).flatten();
+        let may_join = |to: &CoreId| *to != home && self.may_join(RequestReach::Several, *to, node);
+        if let Some(to) = gathering_core.filter(may_join).or_else(|| node.batching_core()) {
+            return Some(MoveDecision { to, is_shed: false });
+        }
+        let is_saturated = |id| node.load(id) >= SATURATED_LOAD;
+        let to = node.shed_candidate().filter(|to| is_saturated(home) && !is_saturated(*to))?;
+        (self.moves > 0).then_some(MoveDecision { to, is_shed: true })
+    }
+
+    fn choose(&self, majority: RequestReach, node: &impl NodeView) -> Option<MoveDecision> {
         let (preferred, may_spread) = match majority {
-            Some(RequestReach::Shard(id) | RequestReach::HeldShard(id)) => (Some(id), true),
-            Some(RequestReach::Several) => {
-                (node.gathering_core(), node.cores() >= SPREAD_CORES_MIN)
-            }
-            Some(RequestReach::AnyKey) => (node.gathering_core(), false),
-            None => (None, true),
+            RequestReach::Shard(id) | RequestReach::HeldShard(id) => (Some(id), true),
+            RequestReach::Several => (node.gathering_core(), node.cores() >= SPREAD_CORES_MIN),
+            RequestReach::AnyKey => (node.gathering_core(), false),
         };
-        let (home, may_spread) = (node.home(), may_spread && node.has_own_cpus());
+        let (home, may_spread) = (node.home(), may_spread && node.cpus() >= node.cores());
         match preferred {
             Some(to) if to != home => (!may_spread || self.may_join(majority, to, node))
                 .then_some(MoveDecision { to, is_shed: false }),
@@ -205,7 +221,7 @@ impl ConnectionPlacement {
         }
     }
 
-    fn may_join(&self, majority: Option<RequestReach>, to: CoreId, node: &impl NodeView) -> bool {
+    fn may_join(&self, majority: RequestReach, to: CoreId, node: &impl NodeView) -> bool {
         if self.was_shed {
             return node.load(to) < REJOIN_LOAD;
         }
@@ -214,7 +230,7 @@ impl ConnectionPlacement {
             Ordering::Greater => node.load(node.home()) >= SATURATED_LOAD,
             Ordering::Less | Ordering::Equal => true,
         };
-        node.load(to) < JOIN_LOAD || is_no_busier && majority != Some(RequestReach::Several)
+        node.load(to) < JOIN_LOAD || is_no_busier && majority != RequestReach::Several
     }
 }
 
@@ -235,8 +251,8 @@ mod tests {
             self.0.len() as u16
         }
 
-        fn has_own_cpus(&self) -> bool {
-            self.0.len() <= 4
+        fn cpus(&self) -> u16 {
+            4
         }
 
         fn load(&self, id: CoreId) -> u8 {
@@ -248,7 +264,7 @@ mod tests {
         }
 
         fn batching_core(&self) -> Option<CoreId> {
-            (!self.has_own_cpus()).then_some(CoreId(0))
+            (self.cores() > self.cpus()).then_some(CoreId(0))
         }
 
         fn shed_candidate(&self) -> Option<CoreId> {
@@ -288,12 +304,23 @@ mod tests {
     }
 
     #[test]
-    fn scattered_requests_never_move_a_connection() {
-        // Not with only two shards, a tenth of multi-shard requests, or a saturated thread.
+    fn scattered_requests_gather_only_on_few_cpus_and_below_half_load() {
+        // Two shards with a tenth of multi-shard requests are no majority. A saturated thread keeps
+        // a connection that has never moved.
         let mut rng = fastrand::Rng::with_seed(1);
         let mut next = || if rng.u8(..10) == 0 { Several } else { Shard(CoreId(rng.u16(..2))) };
-        assert_eq!(moves(&[0, 0], &mut next), []);
-        assert_eq!(moves(&[0, 100, 0], &mut next), []);
+        assert_eq!(moves(&[0, 0], &mut next).first(), Some(&(60, 0)));
+        assert_eq!(moves(&[50, 0], &mut next), []);
+        assert_eq!(moves(&[0, 100, 0, 0], &mut next), []);
+    }
+
+    #[test]
+    fn gathered_connections_spread_until_all_threads_are_saturated() {
+        // The other thread is more than half busy with messages, and still takes the connection.
+        let placement = ConnectionPlacement { moves: 1, ..ConnectionPlacement::default() };
+        let target = |loads| placement.choose_for_scattered(&FixedNode(loads)).map(|shed| shed.to);
+        assert_eq!(target(&[90, 100, 70]), Some(CoreId(2)));
+        assert_eq!((target(&[90, 100, 90]), target(&[90, 80, 0])), (None, None));
     }
 
     #[test]

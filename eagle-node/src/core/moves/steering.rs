@@ -30,10 +30,19 @@ pub fn report_load(core: &mut Core, busy_us: u64, elapsed_us: u64) {
     }
     let loads = (0..core.cores).map(|id| u32::from(core.shared.moves.load(CoreId(id))));
     core.hold.node_load = loads.sum();
+    core.hold.load.serves_node = core.config.moves_connections
+        && !hold::policy::spreads_pipelines(core)
+        && gathering_core(core) == core.id
+        && (load < SATURATED_LOAD || core.sessions.moves.cpus == 1);
     // A single connection would only saturate another thread.
     let others = core.sessions.open_count.saturating_sub(1);
     core.sessions.moves.shed_budget =
         if load >= SATURATED_LOAD { others.div_ceil(SHED_DIVISOR) } else { 0 };
+}
+
+/// The gathering core is also a batching core, so that its connections stay when the load rises.
+fn gathering_core(core: &Core) -> CoreId {
+    core.shared.moves.gathering_core(CoreId(core.id.0 % core.sessions.moves.cpus.max(1)))
 }
 
 /// Counts a data command. `owner` is the core that has all its keys, if one has. Returns true if
@@ -115,7 +124,8 @@ fn end_window(core: &mut Core, session: &mut Session, now: TurnTime) -> bool {
         return false;
     }
     let may_hold = ExecutionPath::Hold.is_possible(core, session);
-    let node = CoreView { random: CoreId(core.rng.u16(..core.cores)), core, may_hold };
+    let random = CoreId(core.rng.u16(..core.cores.min(core.sessions.moves.cpus)));
+    let node = CoreView { core, may_hold, random };
     let Some(decision) = session.placement.decide(&node, now.mono_us) else { return false };
     core.sessions.moves.shed_budget -= usize::from(decision.is_shed);
     super::start(core, session, decision.to, now);
@@ -138,8 +148,8 @@ impl NodeView for CoreView<'_> {
         self.core.cores
     }
 
-    fn has_own_cpus(&self) -> bool {
-        self.core.sessions.moves.has_own_cpus
+    fn cpus(&self) -> u16 {
+        self.core.sessions.moves.cpus
     }
 
     fn load(&self, id: CoreId) -> u8 {
@@ -147,7 +157,7 @@ impl NodeView for CoreView<'_> {
     }
 
     fn gathering_core(&self) -> Option<CoreId> {
-        self.may_hold.then(|| self.core.shared.moves.gathering_core(self.core.id))
+        self.may_hold.then(|| gathering_core(self.core))
     }
 
     fn batching_core(&self) -> Option<CoreId> {
