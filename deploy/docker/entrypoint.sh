@@ -275,8 +275,11 @@ take_over_folder() {
 # Sets `user` to the owner of the data folder, unless that is root, and `as_user` to the command
 # that runs a program as that user. The volume then still suits the image that wrote it.
 drop_root() {
-  local folder=$1 owner uid gid group groups capabilities
+  local folder=$1 owner last_owner uid gid group groups capabilities
   owner=$(stat --format %u:%g "$folder" 2>/dev/null) || owner=0:0
+  # The user of the last server may also own certificates, or pools in other folders.
+  last_owner=$(stat --format %u:%g "$folder/eagle.lock" 2>/dev/null) || last_owner=0:0
+  [[ $last_owner == 0:* ]] || owner=$last_owner
   uid=${owner%:*} gid=${owner#*:}
   ((uid != 0)) || uid=$default_user
   ((gid != 0)) || gid=$uid
@@ -322,7 +325,7 @@ fi
 for name in {REDIS,VALKEY}_{ARGS,EXTRA_FLAGS}; do append_flags "$name"; done
 read_settings
 hide_passwords
-[[ ${1-} =~ ^(cluster|doctor|topology)$ ]] || save_health_target
+if [[ ${1-} =~ ^(cluster|doctor|topology)$ ]]; then SKIP_FIX_PERMS=1; else save_health_target; fi
 
 folder=$(realpath --canonicalize-missing -- "${settings[dir]:-.}")
 user=$EUID as_user=()

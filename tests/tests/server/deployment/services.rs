@@ -213,3 +213,17 @@ fn a_container_that_cannot_use_its_volume_names_the_owner() {
         assert!(!has_succeeded && log.contains("/data, which belongs to 999:1000"), "{log}");
     }
 }
+
+#[test]
+#[ignore = "long: needs root and network namespaces"]
+fn a_server_keeps_the_user_of_its_last_start() {
+    // The folder of a new volume belongs to another user.
+    let Some(mut image) = InstalledImage::new() else { return };
+    for user in [[1000, 1000], [0, 0]] {
+        image.user = user;
+        let mut container = image.start(&[], &[]);
+        let status = container.proc_file("status");
+        assert!(status.contains("Uid:\t1000\t"), "{status}");
+        assert!(container.stop().success());
+    }
+}
