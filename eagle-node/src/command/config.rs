@@ -1,6 +1,6 @@
 //! The CONFIG command: reads and changes the configuration at runtime, and resets the statistics.
 
-use std::sync::Arc;
+use std::{cell::Cell, sync::Arc};
 
 use eagle_resp::Args;
 use eagle_shard::{error::Error, shard::ShardStats};
@@ -96,16 +96,19 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     // Other clients may change the configuration concurrently, so the change is applied to the
     // latest version.
     let is_local = call.session.peer.is_local();
-    let changed = core.shared().change_config(|current| current.with_changes(&pairs, is_local));
+    let differs = Cell::new(false);
+    let changed = core.shared().change_config(|current| {
+        current.with_changes(&pairs, is_local).inspect(|next| {
+            let mut rows = pairs.iter().filter_map(|(name, _)| table::find(name));
+            differs.set(rows.any(|row| row.get(current) != row.get(next)));
+        })
+    });
     if let Err(error) = changed {
         call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
     // Tools that manage a server repeat their settings periodically, which would fill the log.
-    let differs = |(name, value): &(&[u8], &[u8])| {
-        table::find(name).is_none_or(|row| row.get(core.config()) != *value)
-    };
-    if pairs.iter().any(differs) {
+    if differs.get() {
         log_change(core.config(), call.args);
     }
     Ok(StartOutcome::FanOut)

@@ -218,7 +218,7 @@ impl Core {
             let args = requests.args(index, bytes);
             let (commands, unsent) = (session.activity.commands, session.unsent_bytes());
             let reply_bytes_before = session.turn.reply_bytes;
-            let pending_before = session.replies.pending_count();
+            let pending_before = session.unfinished_count();
             let request = is_logged.then(|| request_span(session, resolved));
             let flow = self.dispatch(session, *resolved, args, now);
             if let Some(_request) = request
@@ -234,8 +234,7 @@ impl Core {
             if self.metrics.timing.ends_after(resolved.spec(), || args.bytes_len() + reply_bytes) {
                 // If it continues on another core or later, its duration is only known then.
                 let is_finished = session.activity.commands > commands
-                    && (session.replies.pending_count() <= pending_before
-                        || session.is_preparing());
+                    && (session.unfinished_count() <= pending_before || session.is_preparing());
                 let ended_by =
                     if is_finished { SampleEnd::CommandDone } else { SampleEnd::Unfinished };
                 let sample = batch.with_range(from..index + 1, reply_bytes);
@@ -452,7 +451,7 @@ impl Core {
     ) -> DispatchFlow {
         // This thread may have to release the other cores that it holds.
         if (self.hold.is_holding() || self.hold.in_transaction())
-            && !hold::direct::before_command(self, session, row, now)
+            && !hold::direct::before_command(self, session, row, (resolved.owner, args), now)
         {
             return DispatchFlow::Wait;
         }
@@ -466,7 +465,7 @@ impl Core {
             || matches!(row.spec.run, CommandRunner::Node)
             || hold::direct::may_call_other_shards(self, row, args);
         let timer = if is_local { self.metrics.call_times.start_call(row, args) } else { None };
-        let pending_before = session.replies.pending_count();
+        let pending_before = session.unfinished_count();
         let flow = match (self.handler_of(row), row.spec.run) {
             (Some(NodeHandler::Transaction), _) => self.execute_transaction(session, row, now),
             (Some(NodeHandler::Script { source, is_read_only }), _) => {

@@ -19,8 +19,9 @@
 //! cores between threads.
 
 use eagle_resp::Args;
-use eagle_shard::spec::{
-    CommandFlags, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan, TimeClass,
+use eagle_shard::{
+    call::DbId,
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan, TimeClass},
 };
 
 use crate::{
@@ -30,7 +31,7 @@ use crate::{
         event::{CoreActions, CoreEvent},
         rpc::message::PeerMessage,
     },
-    engine::request::{PeerRequest, RequestKind, RequestMeta, RequestScope},
+    engine::request::{PeerRequest, RequestKind, RequestScope},
     origin::{CoreId, TurnTime},
 };
 
@@ -51,12 +52,11 @@ fn is_always_short(spec: &CommandSpec) -> bool {
 /// Whether another thread may run a data command on this core. That thread's other clients must not
 /// wait for a slow command on a shard that they do not use.
 #[inline]
-pub(super) fn is_short_on(core: &Core, meta: &RequestMeta, args: Args<'_>) -> bool {
-    let is_small =
-        |key| core.engine.shard.is_key_within(meta.db, core.hash_key(key), SMALL_VALUE_BYTES);
-    is_always_short(meta.spec)
-        || meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
-            && meta.spec.first_key(args).and_then(|index| args.get(index)).is_some_and(is_small)
+pub(super) fn is_short_on(core: &Core, spec: &CommandSpec, db: DbId, args: Args<'_>) -> bool {
+    let is_small = |key| core.engine.shard.is_key_within(db, core.hash_key(key), SMALL_VALUE_BYTES);
+    is_always_short(spec)
+        || spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
+            && spec.first_key(args).and_then(|index| args.get(index)).is_some_and(is_small)
 }
 
 impl PeerMessage {
@@ -122,7 +122,8 @@ impl Core {
     pub fn may_be_lent_for(&self, message: &PeerMessage) -> bool {
         self.may_be_lent()
             && message.requests.iter().all(|request| {
-                request.is_short() || is_short_on(self, &request.meta, message.args(request))
+                request.is_short()
+                    || is_short_on(self, request.meta.spec, request.meta.db, message.args(request))
             })
     }
 

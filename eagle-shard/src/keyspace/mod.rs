@@ -337,9 +337,11 @@ impl Shard {
     #[must_use]
     pub fn is_key_within(&self, db: DbId, key: KeyRef<'_>, bytes: usize) -> bool {
         !self.has_cold_data()
-            && self
-                .find_even_if_expired(db, key)
-                .is_none_or(|found| self.memory_usage(found) <= bytes)
+            && self.find_even_if_expired(db, key).is_none_or(|found| match found.value_type() {
+                // Its memory usage would visit every chunk.
+                ValueType::LargeString => self.string_len(found).is_ok_and(|len| len <= bytes),
+                _ => self.memory_usage(found) <= bytes,
+            })
     }
 
     /// How many keys the database has; expired ones count until they are removed.

@@ -44,7 +44,8 @@ fn writes_on_a_borrowed_core_survive_a_kill() {
         wait_until("cores are borrowed", || {
             run_round(&mut conn);
             rounds += 1;
-            lent_turns(&mut conn) >= 100
+            // Each `INFO` borrows up to three cores itself.
+            lent_turns(&mut conn) >= 100 + 3 * rounds
         });
         node.signal("KILL");
         node.wait(CLUSTER_TIMEOUT).expect("it ends");
@@ -89,6 +90,25 @@ fn concurrent_direct_transactions_are_atomic_and_survive_a_kill() {
     let node = ServerProcess::start_in(&eagledb_path(), &node.dir_handle(), &arguments);
     let value = common_value(&mut RawClient::connect(node.address()));
     assert_eq!(value, (2 * CLIENTS * ROUNDS).to_string());
+}
+
+#[test]
+fn writes_on_held_cores_reach_the_slow_log() {
+    // Their replies wait for a sync on the core that has run them.
+    let node = ServerProcess::eagledb(&[
+        "--shards",
+        "2",
+        "--sync",
+        "always",
+        "--slowlog-log-slower-than",
+        "0",
+        "--slowlog-max-len",
+        "1000",
+    ]);
+    let mut conn = RawClient::connect(node.address());
+    assert_eq!(text(&conn.call(&["SLOWLOG", "RESET"])), "OK");
+    (0..150).for_each(|key| _ = conn.call(&["SET", &format!("key:{key}"), "value"]));
+    assert_eq!(conn.call(&["SLOWLOG", "LEN"]), RespValue::Integer(151));
 }
 
 #[test]

@@ -26,13 +26,13 @@ impl IdleTracker {
     pub(crate) fn check_idle(&mut self, session: &Session, config: &Config, now: TurnTime) -> bool {
         let idle_s = now.mono_us.saturating_sub(session.activity.active_us) / 1_000_000;
         let waits = session.replies.has_pending() || session.stop_reason != StopReason::None;
+        // A client that redirects invalidations stays: their receiver would not learn of their end.
         let is_idle = config.timeout > 0
             && idle_s > u64::from(config.timeout)
             && !waits
             && !session.is_monitor()
             && !session.is_subscriber()
-// Its invalidations would end, and the connection that gets them would not learn that.
-&& session.tracking.as_ref().is_none_or(|tracking| tracking.redirect.is_none())
+            && session.tracking.as_ref().is_none_or(|tracking| tracking.redirect.is_none())
             && !session.is_replica()
             && !session.options.source.is_replayed();
         if is_idle {

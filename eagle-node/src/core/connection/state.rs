@@ -130,6 +130,8 @@ pub(crate) struct TurnUsage {
     pub commands: usize,
     /// Bytes of requests executed this turn.
     pub request_bytes: usize,
+    /// Commands that have run on held cores this turn, whose replies wait there for durability.
+    pub gated_replies: usize,
     /// Bytes of replies produced this turn.
     pub reply_bytes: usize,
 }

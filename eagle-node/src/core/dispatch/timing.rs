@@ -29,6 +29,14 @@ use crate::{
     table::{CommandRow, FoundCommand},
 };
 
+impl Session {
+    /// A count that grows when a command is dispatched and continues elsewhere or later.
+    #[inline]
+    pub(super) fn unfinished_count(&self) -> isize {
+        self.replies.pending_count() as isize - self.turn.gated_replies as isize
+    }
+}
+
 impl Core {
     /// Ends a sample of the current session, and logs a costly command. `sample` holds the requests
     /// executed since the last clock read.
@@ -251,10 +259,10 @@ impl Core {
         session: &mut Session,
         (row, args): (&'static CommandRow, Args<'_>),
         timer: Option<CallTimer>,
-        (flow, pending_before): (DispatchFlow, usize),
+        (flow, pending_before): (DispatchFlow, isize),
     ) {
         let is_finished = flow == DispatchFlow::Next
-            && session.replies.pending_count() <= pending_before
+            && session.unfinished_count() <= pending_before
             || session.is_preparing();
         if let Some(timer) = timer
             && (!is_finished

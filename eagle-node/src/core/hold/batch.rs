@@ -88,11 +88,12 @@ pub(crate) fn is_open(home: &Core) -> bool {
 /// Whether a command on a single key may join an open batch, instead of ending it.
 #[inline]
 pub(crate) fn takes_plain_command(home: &Core, spec: &CommandSpec) -> bool {
-    is_open(home) && !home.hold.in_transaction()
-&& spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
-&& direct::is_short(spec)
-// A member cannot be offloaded.
-&& spec.group != CommandGroup::Json
+    // A member cannot be offloaded, as commands on JSON are.
+    is_open(home)
+        && !home.hold.in_transaction()
+        && spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
+        && direct::is_short(spec)
+        && spec.group != CommandGroup::Json
 }
 
 /// Commits the batch unless a command may join it, or only queues. Returns as [`commit`] does.

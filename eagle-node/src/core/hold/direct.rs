@@ -442,6 +442,7 @@ pub(crate) fn before_command(
     home: &mut Core,
     session: &mut Session,
     row: &CommandRow,
+    (owner, args): (CoreId, Args<'_>),
     now: TurnTime,
 ) -> bool {
     if !batch::before_command(home, session, row, now) {
@@ -450,7 +451,10 @@ pub(crate) fn before_command(
     if home.hold.in_transaction() && !is_direct_command(home, row) {
         multi::direct::continue_with_locks(home, session);
     }
-    if !home.hold.in_transaction() && !keeps_cores(home, row) {
+    if !home.hold.in_transaction()
+        && !keeps_cores(home, row)
+        && !super::pipeline::is_short(home, row.spec, session.db, (owner, args), now)
+    {
         super::release(home, now);
     }
     true

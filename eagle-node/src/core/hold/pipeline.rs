@@ -8,7 +8,11 @@
 //! On a held core a command is applied at once. It is no transaction: it runs as it would after a
 //! message, and is sent as one if it would have to wait there.
 
-use eagle_shard::spec::CommandRunner;
+use eagle_resp::Args;
+use eagle_shard::{
+    call::DbId,
+    spec::{CommandRunner, CommandSpec},
+};
 use smallvec::SmallVec;
 
 use super::{
@@ -26,7 +30,7 @@ use crate::{
     },
     engine::{
         execute::NoReply,
-        request::{PipelineRole, RequestContext, RequestId},
+        request::{PipelineRole, RequestContext, RequestId, RequestMeta},
     },
     origin::{CoreId, TurnTime},
     shared::holds::CoreSet,
@@ -73,6 +77,20 @@ pub(crate) fn prefetch(
     located.iter().for_each(|&(id, at)| core_at(home, id).engine.shard.prefetch_record(db, at));
 }
 
+/// Whether the size of its value shows that a command on a core that is held, or free, is short.
+pub(super) fn is_short(
+    home: &mut Core,
+    spec: &CommandSpec,
+    db: DbId,
+    (owner, args): (CoreId, Args<'_>),
+    now: TurnTime,
+) -> bool {
+    home.hold.load.serves_node
+        && matches!(spec.run, CommandRunner::Shard(_))
+        && (owner == home.id || try_hold(home, owner, now))
+        && lending::is_short_on(core_at(home, owner), spec, db, args)
+}
+
 /// Whether a command can run on the core `to` now, which is then held.
 fn is_ready(home: &mut Core, session: &Session, context: &RequestContext<'_>, to: CoreId) -> bool {
     applies(home, context.meta.role)
@@ -85,9 +103,14 @@ fn is_ready(home: &mut Core, session: &Session, context: &RequestContext<'_>, to
         && !direct::awaits_unlock(home, to, session.conn)
         && {
             let core = direct::enter_core(home, to, false, context.now);
+            let RequestMeta { spec, db, role, .. } = context.meta;
+            // Without a stage, each commit is a write to the disk, which a message would share.
+            let commits_cheaply =
+                core.engine.shard.stage().is_some() || !core.engine.gate.commits_need_file_io();
             core.engine.locks.is_empty()
-                && (context.meta.role == PipelineRole::Mixed
-                    || lending::is_short_on(core, &context.meta, context.args))
+                && (role == PipelineRole::Mixed
+                    || (commits_cheaply || !spec.writes())
+                        && lending::is_short_on(core, spec, db, context.args))
                 && (!tiering::is_active(core)
                     || plan::is_command_ready(&core.engine.shard, context))
         }
@@ -127,6 +150,8 @@ pub(crate) fn run(
             }
             core.peers.respond_when_durable(from, id, 0, position, (&reply[..], false));
             home.peers.links[to.index()].expect_response(0);
+            session.turn.gated_replies += 1;
+            session.turn.reply_bytes += reply.len();
         }
         Ok(_) => session.replies.write_ready(|out| {
             out.extend_from_slice(&reply);

@@ -31,6 +31,7 @@ pub fn report_load(core: &mut Core, busy_us: u64, elapsed_us: u64) {
     let loads = (0..core.cores).map(|id| u32::from(core.shared.moves.load(CoreId(id))));
     core.hold.node_load = loads.sum();
     core.hold.load.serves_node = core.config.moves_connections
+        && core.config.lends_cores
         && !hold::policy::spreads_pipelines(core)
         && gathering_core(core) == core.id
         && (load < SATURATED_LOAD || core.sessions.moves.cpus == 1);
