@@ -70,7 +70,7 @@ pub(crate) fn restore(
         let staging = tempfile::Builder::new().prefix("unfinished-restore-").tempdir_in(dir)?;
         match write_aof(reader, chain, target, slots.as_ref(), staging.path()) {
             Err(error @ BackupError::Damaged(name, _)) if name == chain.snapshot.name => {
-                skipped.push(error)
+                skipped.push(error);
             }
             result => {
                 let summary = result?;
@@ -151,7 +151,7 @@ fn replay(
                 _ if stop_ms.is_some() => {}
                 RecordKind::Slots => visit(ReplayEvent::Slots(parse_json(name, record)?))?,
                 RecordKind::Definitions => {
-                    visit(ReplayEvent::Definitions(parse_json(name, record)?))?
+                    visit(ReplayEvent::Definitions(parse_json(name, record)?))?;
                 }
                 RecordKind::Commands => scanner.scan(record, |write| {
                     if matches!(target, RestoreTarget::Position(at) if at == write.position) {

@@ -62,6 +62,13 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
             path.display()
         ));
     }
+    if has_persistence && pools.is_empty() && dir.join(POOLS_FILE).exists() {
+        warnings.push(format!(
+            "The data of the last start, which '{}' records, is not loaded, because its pools are \
+             missing: check 'pool-dirs' and their mounts",
+            dir.join(POOLS_FILE).display()
+        ));
+    }
     let has_data = has_persistence && !pools.is_empty();
     let import = ImportPlan::find(config, has_data, has_persistence)
         .map_err(|error| StartError::Import(error.to_string()))?;

@@ -131,7 +131,7 @@ impl<'a> RdbReader<'a> {
             kind::HASH_ZIPMAP => items.extend(packed::zipmap(&bytes)?),
             kind::SET_INTSET => items.extend(packed::intset(&bytes)?),
             kind::LIST_ZIPLIST | kind::SORTED_SET_ZIPLIST | kind::HASH_ZIPLIST => {
-                items.extend(packed::ziplist(&bytes)?)
+                items.extend(packed::ziplist(&bytes)?);
             }
             _ => packed::visit_listpack(&bytes, |item| items.push(&item))?,
         }

@@ -41,12 +41,15 @@ pub(super) fn header(string: &StringRef<'_>) -> Option<[u8; HEADER_BYTES]> {
     is_valid.then_some(header)
 }
 
+/// An offset in a dense sketch, and its new bytes.
+type DenseChange = (usize, [u8; 3]);
+
 /// The bytes that raising registers changes in a string, by ascending offset. `None` unless it is
 /// a dense sketch.
 pub(super) fn dense_changes(
     string: &StringRef<'_>,
     updates: impl Iterator<Item = RegisterUpdate>,
-) -> Option<SmallVec<[(usize, [u8; 3]); 4]>> {
+) -> Option<SmallVec<[DenseChange; 4]>> {
     let [.., low, middle, high] = header(string).filter(|header| is_dense(header))?;
     let mut updates: SmallVec<[RegisterUpdate; 8]> = updates.collect();
     updates.sort_unstable_by_key(|update| update.register);

@@ -43,6 +43,7 @@ fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Folder; 2
     };
     match item {
         "nothing" => {}
+        "eagle.pools without its pools" => copy_files(newer.path(), "eagle.pools", dir),
         "pools" => copy_files(newer.path(), "*.pool", dir),
         "their snapshot" => copy_files(newer.path(), "snapshots dump.rdb *.known", dir),
         "one of them missing" => fs::remove_file(dir.join("shard-01.pool")).expect("a pool"),

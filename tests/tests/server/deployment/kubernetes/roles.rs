@@ -53,11 +53,11 @@ fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
     cluster.await_agreement();
     assert_eq!(cluster.nodes[0].cluster_info("slots_assigned"), "16384");
     let nodes = text(&cluster.connect(0).call(&["CLUSTER", "NODES"]));
-    for primary in 0..3 {
+    for (primary, machine) in MACHINES.iter().enumerate().take(3) {
         let role = format!("slave {}", cluster.id(primary));
         let line = nodes.lines().find(|line| line.contains(&role)).expect("a replica");
         let replica = (3..6).find(|node| line.starts_with(&cluster.id(*node))).expect("a node");
-        assert_ne!(MACHINES[replica], MACHINES[primary], "{nodes}");
+        assert_ne!(MACHINES[replica], *machine, "{nodes}");
     }
     assert!(command.env("FAULT", "*CLUSTER [AR]*").output().expect("it runs").status.success());
 }
