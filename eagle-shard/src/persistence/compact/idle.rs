@@ -21,7 +21,8 @@ impl Shard {
         let usage = self.log.usage();
         let dead = usage.bytes_used - usage.bytes_live;
         let dead_min = self.config.extent_size as u64 / EXTENT_DIVISOR;
-        // Cold data, snapshots and a lack of space have their own rules.
+        // Cold data, snapshots and a lack of space have their own rules. Saved search indexes refer
+        // to the open extents, without which a start after a crash would compare all documents.
         if self.compactor.pause_ms < PAUSE_MS
             || dead < dead_min.max(usage.bytes_used * u64::from(DEAD_PERCENT) / 100)
             || self.log.has_cold_data()
@@ -29,6 +30,7 @@ impl Shard {
             || self.log.has_held_space()
             || self.compactor.is_needed()
             || !self.lazy_free.is_empty()
+            || self.has_index_file()
         {
             return 0;
         }
