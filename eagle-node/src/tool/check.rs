@@ -1,5 +1,5 @@
 //! `eagle-node check --dir DIR [--json] [--DIRECTIVE VALUE...]`: reads a directory as a start with
-//! those directives would ([`crate::datadir::contents`]), and reports the state of its pools (the
+//! those directives would (`datadir::contents`), and reports the state of its pools (the
 //! shards' log files), or of the file that would be imported.
 //!
 //! Nothing is written, and no server may use the directory meanwhile. The exit code is the worst

@@ -100,16 +100,16 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("shards", ValueFormat::Integer(0, 1024), "0", ConfigField::U16(field!(shards)),
         "cores to use, 0 to choose by the machine")
         .long("How many cores the server uses. Each core owns one shard: a part of the keys. 0 \
-               takes one shard for each physical core, but at most one for each 64 MB of memory \
+               takes one shard for each physical core. It takes at most one per 64 MB of memory \
                and 128 MB of disk, and one instead of two. Several shards serve several commands \
                at the same time. A transaction, script or MSET takes more CPU time if its keys are \
                on several shards. The next start with another number moves the keys to their new \
                shards first."),
     fixed("pin-cores", ValueFormat::Choice(&["auto", "yes", "no"]), "auto",
         ConfigField::Choice(field!(pin_cores)), "pin the thread of each shard to a CPU")
-        .long("'auto' pins the thread of each shard to a CPU if server-cpulist is set, or if each \
-               usable physical core gets a shard and no CPU gets two. Otherwise the kernel places \
-               each thread, within the NUMA node of its shard."),
+        .long("'auto' pins the thread of each shard to a CPU if server-cpulist is set. It also \
+               does if each usable physical core gets a shard and no CPU gets two. Otherwise the \
+               kernel places each thread, within the NUMA node of its shard."),
     fixed("server_cpulist", ValueFormat::Text, "", ConfigField::Text(field!(server_cpulist)),
         "CPUs for the shards, \"\" for all").alias("server-cpulist")
         .long("The CPUs for the threads of the shards, such as 0,2,8-15, or 0-7:2 for every second \
