@@ -5,7 +5,7 @@
 #
 #   EAGLE_REDIS8_BIN    Redis 8.8, the oracle for all that is newer than Debian's redis-server; unset without micromamba
 #   EAGLE_VALKEY9_BIN   Valkey 9.1, the oracle for what only Valkey has; unset without micromamba
-#   EAGLE_PYTHON        a Python that has redis-py, applications that use it, and the schemas of Kubernetes
+#   EAGLE_PYTHON        a Python that has redis-py, applications that use it, and Kubernetes schemas
 #   EAGLE_SEAWEEDFS     SeaweedFS, an S3 server for backups; unset without micromamba
 #   EAGLE_NODE_MODULES  a node_modules folder that has ioredis, node-redis and applications that use them
 #   EAGLE_PROMETHEUS    a folder that has Debian's prometheus and promtool, unpacked; unset where there is none
@@ -14,7 +14,8 @@
 #   EAGLE_COMPOSE       docker-compose, which checks compose.yaml; unset without micromamba
 #   EAGLE_HELM          helm, which renders the chart; unset without micromamba
 #   EAGLE_KUBE_APISERVER, EAGLE_KUBECTL, EAGLE_ETCD
-#                       with --long, what the chart and the manifests are applied with; unset without micromamba
+#                       with --long, what the chart and the manifests are applied with; unset
+#                       without micromamba
 #   EAGLE_VM_KERNEL     with --long, the unpacked package of a kernel for the virtual machine; unset where there is none
 #   EAGLE_GOPATH        with --long, Debian's Go libraries; set if its clients for Go and Ruby are installed
 set -euo pipefail
@@ -46,7 +47,8 @@ if ! (cd "$npm/node_modules" && ls -d "${modules[@]%@*}") >/dev/null 2>&1; then
   npm install --silent --no-audit --no-fund --no-save --prefix "$npm" "${modules[@]}" >&2
 fi
 
-# conda_program PACKAGE VERSION [PROGRAM]: the path of a program of conda-forge. Says on standard error why there is none.
+# conda_program PACKAGE VERSION [PROGRAM]: the path of a program of conda-forge. Says on standard
+# error why there is none.
 conda_program() {
   local prefix=$CARGO_TARGET_DIR/oracles/$1-$2
   if [ ! -x "$prefix/bin/${3-$1}" ]; then

@@ -6,8 +6,9 @@
 //!   record    kind: u8 │ Unix milliseconds: u64 │ database: u32 │ length: u32 │ payload
 //! ```
 //!
-//! A block's CRC continues that of the block before it. The last block has only an `End` record
-//! with the object's name. So a segment that is truncated, reordered or misplaced is detected.
+//! The writer seeds each block's CRC with the CRC of the previous block. The last block has only
+//! an `End` record with the object's name. So the reader detects a segment that is truncated,
+//! reordered or misplaced.
 
 use std::{
     fs::File,

@@ -56,7 +56,7 @@ impl DefaultShards {
     fn within(cores: usize, quota: Option<f64>, memory: Option<u64>, disk: Option<u64>) -> Self {
         let limits = [
             (Some(cores as u64), "one for each physical core"),
-            // A throttled thread stalls everyone who waits for its shard.
+            // Above the quota, the kernel suspends threads, and their shards serve no requests.
             (quota.map(|cpus| cpus as u64), "as many as the CPU quota allows"),
             (memory.map(|bytes| bytes / MEMORY_BYTES_PER_SHARD), "as many as suit the memory"),
             (disk.map(|bytes| bytes / DISK_BYTES_PER_SHARD), "as many as suit the disk space"),
