@@ -14,6 +14,9 @@
 #include <unistd.h>
 
 #define NS_PER_SECOND 1000000000
+// A frozen clock advances this much per read, because a command that finds its keys locked retries
+// after some microseconds. A tick is still 400,000 reads away.
+#define FROZEN_STEP_NS 250
 
 // A write to a file is not atomic. So the test fills the unused slot, then increments `version`.
 struct counter {
@@ -24,6 +27,8 @@ struct counter {
 static struct {
     struct counter wall, boot_offset, boot_stopped_at;
 } *shared;
+
+static _Atomic uint64_t frozen_ns;
 
 static int (*libc_clock_gettime)(clockid_t, struct timespec *);
 
@@ -59,6 +64,7 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
         if (result != 0 || clock != CLOCK_BOOTTIME) return result;
         ns = read_ns(&shared->boot_stopped_at);
         if (ns == 0) ns = now->tv_sec * NS_PER_SECOND + now->tv_nsec;
+        else ns += frozen_ns += FROZEN_STEP_NS;
         ns += read_ns(&shared->boot_offset);
     }
     *now = (struct timespec){.tv_sec = ns / NS_PER_SECOND, .tv_nsec = ns % NS_PER_SECOND};

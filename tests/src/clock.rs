@@ -64,8 +64,8 @@ impl TestClock {
         clock
     }
 
-    /// A clock that also stops EagleDB's monotonic time, so no periodic task runs. The server needs
-    /// `spin-us 0`, or its cores spin forever.
+    /// A clock that also slows EagleDB's monotonic time to a small step per read, so that retries
+    /// become due, but no periodic task. The server needs `spin-us 0`, because spinning reads it.
     #[must_use]
     pub fn frozen() -> Self {
         let clock = Self::new();

@@ -26,7 +26,7 @@
 //! | `@eventually`      | repeats the next step until it matches, because it awaits background work         |
 //! | `@only reason`     | runs the next step only in-process: it needs a fixed date, or Redis differs       |
 //! | `@clock real`      | in this file a server's clock runs, because commands wait for a timeout           |
-//! | `@clock frozen`    | in this file a server's monotonic clock is stopped too, for idle times            |
+//! | `@clock frozen`    | in this file a server's monotonic clock nearly stops too, for idle times          |
 //! | `@oracle redis8`   | first in a file: check against Redis 8.8, as Redis 7.0 differs or lacks it        |
 //! | `@oracle valkey`   | first in a file: check against Valkey 9.1, as only Valkey has it                  |
 //! | `@oracle none`     | first in a file: no other server supports it                                      |
@@ -138,7 +138,7 @@ pub enum OracleServer {
 pub enum ClockMode {
     /// The wall clock is stopped, unless the transcript names another mode.
     Stopped,
-    /// The monotonic clock is stopped too.
+    /// The monotonic clock nearly stops too.
     Frozen,
     /// The clock of the machine. No reply may depend on it.
     Real,
