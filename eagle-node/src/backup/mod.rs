@@ -85,7 +85,7 @@ impl BackupService {
         let (_, config) = shared.config();
         let Some(url) = Self::url(&config)? else { return Ok(None) };
         let no_thread = |error| StartError::System { operation: "start a thread", error };
-        let spool = Arc::new(BackupSpool::new(config.dir.as_ref(), url.to_string()));
+        let spool = Arc::new(BackupSpool::new(&config, url.to_string()));
         let uploader = Arc::new(SpoolUploader::new(url, spool.clone(), &config));
         // The long upload of a snapshot must not delay the segments.
         for kind in [ObjectKind::Snapshot, ObjectKind::Segment] {

@@ -25,7 +25,10 @@ use super::{
     name::{ObjectKind, ObjectName, TimelineId},
     segment::SegmentWriter,
 };
-use crate::config::rewrite::replace_file;
+use crate::{
+    config::{Config, rewrite::replace_file},
+    import::source::own_file_suffix,
+};
 
 const OPEN_SUFFIX: &str = ".open";
 /// The spool takes up to this fraction of the disk space that would be free without it.
@@ -49,8 +52,9 @@ struct SpoolIndex {
 }
 
 impl BackupSpool {
-    pub(super) fn new(data_dir: &Path, url: String) -> Self {
-        Self { dir: data_dir.join("backup-spool"), url, index: Mutex::default() }
+    pub(super) fn new(config: &Config, url: String) -> Self {
+        let dir = Path::new(&config.dir).join(format!("backup-spool{}", own_file_suffix(config)));
+        Self { dir, url, index: Mutex::default() }
     }
 
     /// Creates the folder, or adopts the files of the last process. Takes its `resume`.

@@ -135,6 +135,13 @@ impl BackupStore {
         Ok(objects)
     }
 
+    /// Whether the store reports that it has no such object.
+    pub(super) fn lacks(&self, name: ObjectName) -> bool {
+        let found = self.runtime.block_on(self.objects.head(&self.path(&name.to_string())));
+        matches!(found, Err(object_store::Error::NotFound { .. }))
+            && check_folder(&self.url).is_ok()
+    }
+
     /// Reads ranges of objects concurrently.
     pub(super) fn read(
         &self,

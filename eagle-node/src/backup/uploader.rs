@@ -32,6 +32,8 @@ use crate::{
 /// The delay after a failure doubles between these bounds.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// The store is checked for deleted objects once per this many segments.
+const SEGMENTS_PER_CHECK: u64 = 8;
 
 /// The state that the recorder and the upload threads share.
 #[derive(Debug, Default)]
@@ -51,6 +53,8 @@ pub(super) struct UploadState {
     pub(super) stored: BTreeSet<TimelineId>,
     pub(super) until_ms: u64,
     pub(super) snapshot_ms: u64,
+    /// The oldest upload of this process that a restore of the latest state needs.
+    oldest_needed: Option<ObjectName>,
     /// The result of the last attempt, by [`ObjectKind`].
     pub(super) errors: [Option<BackupError>; 2],
     is_connected: bool,
@@ -156,10 +160,22 @@ impl SpoolUploader {
         state.until_ms = name.unix_ms.max(known_ms.unwrap_or(0));
         if kind == ObjectKind::Snapshot {
             (state.snapshot_ms, state.errors[kind as usize]) = (name.unix_ms, None);
+            state.oldest_needed = Some(name);
             drop(state);
             tracing::info!("The backup has the new snapshot {name}");
             if let Err(error) = self.apply_retention(&store, name) {
                 tracing::warn!("Old objects of the backup were not deleted. {error}");
+            }
+        } else {
+            let needed = *state.oldest_needed.get_or_insert(name);
+            drop(state);
+            // Retention may delete it once a newer snapshot is stored.
+            if name.sequence.is_multiple_of(SEGMENTS_PER_CHECK)
+                && store.lacks(needed)
+                && self.state().oldest_needed == Some(needed)
+            {
+                tracing::warn!("{needed} was deleted from the store, so its timeline ends");
+                self.close(needed.timeline, None);
             }
         }
         Ok(())

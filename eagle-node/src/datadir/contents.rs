@@ -5,7 +5,7 @@
 //! Invariant: each file with data that is not loaded yields an error or a warning.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -14,11 +14,13 @@ use eagle_pmem::PoolFile;
 use super::{
     functions, index_definitions,
     pools::{self, pool_error, pool_file_name},
+    snapshot::{dated_snapshots, preserve},
 };
 use crate::{
     config::{Config, PoolMode, rewrite::replace_file},
     import::{
         files::{ImportPlan, TARGET_FILE},
+        known_files::KnownFiles,
         source::PoolUse,
     },
     os::start_error::StartError,
@@ -94,7 +96,42 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
 
 /// Records which pools are in use, by their hash seed and set version, which resharding keeps.
 pub(crate) fn record_pools(record: &Path, pool: &PoolFile) {
-    let text = format!("{} {}\n", pool.superblock().hash_seed, pool.superblock().set_version);
+    write_record(record, pool.superblock().hash_seed, pool.superblock().set_version);
+}
+
+/// Protects what is left of other data before a start changes the directory. `new_seed` is the
+/// hash seed of the pools that it is about to create, if any.
+pub(crate) fn protect_unloaded(
+    config: &Config,
+    plan: &StartupPlan,
+    new_seed: Option<u64>,
+) -> io::Result<()> {
+    let dir = Path::new(&config.dir);
+    if config.pool != PoolMode::None && plan.pools != PoolUse::Current {
+        match (plan.import.as_ref().filter(|import| !import.is_sync()), new_seed) {
+            // This precedes the import's marker, so that a retry never empties other pools.
+            (Some(_), Some(seed)) => write_record(&dir.join(TARGET_FILE), seed, 0),
+            (Some(_), None) => {}
+            (None, _) => drop(fs::remove_file(dir.join(TARGET_FILE))),
+        }
+        // The snapshots of earlier pools may be all that is left of their data.
+        KnownFiles::read(config).replace(&[])?;
+    }
+    let files = match plan.import {
+        // They belong to pools that are missing now, and the import replaces them.
+        Some(_) if new_seed.is_some() && dir.join(POOLS_FILE).exists() => {
+            vec![dir.join(functions::FILE_NAME), dir.join(index_definitions::FILE_NAME)]
+        }
+        None if plan.pools == PoolUse::None && config.replica.primary.is_empty() => {
+            dated_snapshots(config)
+        }
+        _ => Vec::new(),
+    };
+    files.iter().filter(|file| file.is_file()).try_for_each(|file| preserve(file))
+}
+
+fn write_record(record: &Path, hash_seed: u64, set_version: u64) {
+    let text = format!("{hash_seed} {set_version}\n");
     if fs::read_to_string(record).ok().as_ref() != Some(&text)
         && let Err(error) = replace_file(record, text.as_bytes())
     {

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The file's name.
-const FILE_NAME: &str = "eagle.functions";
+pub(super) const FILE_NAME: &str = "eagle.functions";
 
 /// Why the libraries were not changed. The text is the error reply for the client.
 #[derive(Debug)]

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The file's name.
-const FILE_NAME: &str = "eagle.search";
+pub(super) const FILE_NAME: &str = "eagle.search";
 
 /// Why the definitions were not changed. The text is the error reply for the client.
 #[derive(Debug)]

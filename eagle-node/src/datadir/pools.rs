@@ -60,6 +60,8 @@ use crate::{
 
 pub(super) const LOCK_FILE: &str = "eagle.lock";
 const CREATING_MARKER: &str = "eagle.creating";
+/// Begins the marker's first entry, which is the hash seed of the new pools. Their paths follow.
+const SEED_PREFIX: &str = "seed=";
 
 /// A node's pool files, and the locks on their directories.
 #[derive(Debug)]
@@ -206,15 +208,9 @@ impl PoolSet {
                 .and_then(|directory| directory.sync_all())
                 .map_err(|error| file_error(dir, &error))?;
         }
-        let creating = dir.join(CREATING_MARKER);
-        if creating.exists() {
-            tracing::warn!(
-                "A first start was interrupted. The pools in {} are created again",
-                dir.display()
-            );
-            for path in unused_pools(&dir, &dirs)? {
-                fs::remove_file(&path).map_err(|error| file_error(&path, &error))?;
-            }
+        for path in unused_pools(&dir, &dirs)? {
+            tracing::warn!("A first start was interrupted. {} is created again", path.display());
+            fs::remove_file(&path).map_err(|error| file_error(&path, &error))?;
         }
         reshard::recover_interrupted(&dir, &dirs)?;
         let (new_pool_dirs, wants_dax) =
@@ -252,6 +248,11 @@ impl PoolSet {
             Ok(found) => backlog_file::save(&self.dir, &found, saved_backlog),
             Err(error) => tracing::warn!("Replicas need a full sync: {error}"),
         }
+    }
+
+    /// Whether there are no pools yet.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.existing_pools.is_empty()
     }
 
     /// The node's directory.
@@ -344,6 +345,8 @@ impl PoolSet {
         if self.existing_pools.is_empty() {
             return self.create(numa_nodes, params);
         }
+        // It can only be that of other pools.
+        let _ = fs::remove_file(self.dir.join(CREATING_MARKER));
         let files = self.existing_pools.iter().map(|(_, path)| open(path));
         let mut files = files.collect::<Result<Vec<_>, _>>()?;
         // Only `accept-damage` gets this far with such pools. From now on they are one set.
@@ -387,8 +390,9 @@ impl PoolSet {
         }
         let creating = self.dir.join(CREATING_MARKER);
         let sync_dir = || File::open(&self.dir).and_then(|dir| dir.sync_all());
-        let path_list: Vec<u8> =
-            paths.iter().flat_map(|path| [path.as_os_str().as_bytes(), b"\0"].concat()).collect();
+        let mut path_list = format!("{SEED_PREFIX}{}\0", params.hash_seed).into_bytes();
+        path_list
+            .extend(paths.iter().flat_map(|path| [path.as_os_str().as_bytes(), b"\0"].concat()));
         File::create(&creating)
             .and_then(|mut file| file.write_all(&path_list).and_then(|()| file.sync_all()))
             .and_then(|()| sync_dir())
@@ -435,14 +439,21 @@ fn write_superblocks(
 }
 
 /// The pools of an interrupted first start. They are matched by name, because the marker in a copy
-/// of the directory has the paths of the original.
+/// of the directory has the paths of the original, and by seed, because that start may have missed
+/// existing pools.
 fn unused_pools(dir: &Path, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, StartError> {
     let list = read_if_present(&dir.join(CREATING_MARKER))?.unwrap_or_default();
     let is_listed = |path: &PathBuf| {
         let mut listed = list.split(|byte| *byte == 0).map(OsStr::from_bytes).map(Path::new);
         listed.any(|listed| listed.file_name() == path.file_name())
     };
-    Ok(find_in_dirs(dirs)?.into_iter().map(|(_, path)| path).filter(is_listed).collect())
+    let seed = list.split(|byte| *byte == 0).find_map(|it| it.strip_prefix(SEED_PREFIX.as_bytes()));
+    let is_new = |path: &PathBuf| match (seed, PoolFile::open_read_only(path)) {
+        (Some(seed), Ok(file)) => file.superblock().hash_seed.to_string().as_bytes() == seed,
+        _ => true,
+    };
+    let found = find_in_dirs(dirs)?.into_iter().map(|(_, path)| path);
+    Ok(found.filter(is_listed).filter(is_new).collect())
 }
 
 /// Reads a file that need not exist.

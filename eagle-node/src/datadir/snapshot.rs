@@ -58,7 +58,7 @@ use crate::{
 mod install;
 mod rewind;
 
-pub(crate) use install::remove_unfinished;
+pub(crate) use install::{dated_snapshots, preserve, remove_unfinished};
 
 /// How often the thread checks whether a snapshot that it waits for was cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -54,11 +54,8 @@ pub(crate) struct KnownFiles {
 
 impl KnownFiles {
     pub(crate) fn read(config: &Config) -> Self {
-        let (dir, mut name) =
-            (Path::new(&config.dir), format!("eagle.{}.known", config.dbfilename));
-        if super::source::may_share_dir(config) {
-            name = format!("{name}-{:08x}", crc32fast::hash(config.snapshot_dir.as_bytes()));
-        }
+        let (dir, suffix) = (Path::new(&config.dir), super::source::own_file_suffix(config));
+        let name = format!("eagle.{}.known{suffix}", config.dbfilename);
         let mut path = dir.join(&name);
         // A server without pools may be able to write only its snapshots.
         if !path.exists() && access(dir, Access::WRITE_OK).is_err() {

@@ -203,3 +203,12 @@ fn list_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
 fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
+
+/// What a server that may share its `dir` appends to the names of its own files there.
+pub(crate) fn own_file_suffix(config: &Config) -> String {
+    if may_share_dir(config) {
+        format!("-{:08x}", crc32fast::hash(config.snapshot_dir.as_bytes()))
+    } else {
+        String::new()
+    }
+}

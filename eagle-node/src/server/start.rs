@@ -29,8 +29,6 @@ use crate::{
     import::{
         error::ImportError,
         files::{ImportPlan, TARGET_FILE},
-        known_files::KnownFiles,
-        source::PoolUse,
         sync_files::remove_sync_snapshot,
     },
     origin::{CoreId, TurnTime},
@@ -202,11 +200,8 @@ pub(super) fn open_pools(
         )?;
     }
     let dir = Path::new(&config.dir);
-    if pool_set.is_some() && plan.pools != PoolUse::Current {
-        let _ = std::fs::remove_file(dir.join(TARGET_FILE));
-        // The snapshots of earlier pools may be all that is left of their data.
-        KnownFiles::read(config).replace(&[]).map_err(import_error)?;
-    }
+    let new_seed = pool_set.as_ref().filter(|pools| pools.is_empty()).map(|_| hash_seed);
+    contents::protect_unloaded(config, &plan, new_seed).map_err(import_error)?;
     let loading = LoadingProgress::begin(&vec![pool_set.is_some(); usize::from(cores)], now.unix.0);
     if let Some(import_plan) = &plan.import {
         import_plan.start(config, &loading).map_err(import_error)?;

@@ -44,9 +44,11 @@ pub(super) fn install(temp: &Path, config: &Config) -> io::Result<()> {
     // A crash may leave the old or the new file under each name.
     record(Some(temp));
     rename_and_rotate(temp, &newest, config.snapshot_keep)?;
-    if is_alias_known || !may_share_dir(config) {
-        update_alias(&newest, &alias, is_alias_known)
-            .map_err(|error| with_path(&error, "replace", &alias))?;
+    // The snapshot is safe, so a read-only `dir` must not fail it, or prevent a shutdown.
+    if (is_alias_known || !may_share_dir(config))
+        && let Err(error) = update_alias(&newest, &alias, is_alias_known)
+    {
+        tracing::error!("'{}' is out of date, and cannot be replaced: {error}", alias.display());
     }
     record(None);
     Ok(())
@@ -73,7 +75,7 @@ pub(crate) fn remove_unfinished(config: &Config) {
 }
 
 /// Gives a file a name that no snapshot replaces or deletes.
-fn preserve(path: &Path) -> io::Result<()> {
+pub(crate) fn preserve(path: &Path) -> io::Result<()> {
     let (stem, extension) = parts_of_name(path);
     let time = time_text(fs::metadata(path)?.modified()?);
     let id = FileFingerprint::of(path).map_or_else(|_| fastrand::u32(..), |it| it.tail_checksum);
@@ -161,6 +163,12 @@ fn parts_of_name(final_path: &Path) -> (String, String) {
             .extension()
             .map_or_else(String::new, |extension| format!(".{}", extension.to_string_lossy())),
     )
+}
+
+/// The files that rotation would delete in time.
+pub(crate) fn dated_snapshots(config: &Config) -> Vec<PathBuf> {
+    let [newest, _] = snapshot_paths(config);
+    older_snapshots(directory_of(&newest), &newest).unwrap_or_default()
 }
 
 /// All older snapshots, oldest first. Other files are not included.

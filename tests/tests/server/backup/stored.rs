@@ -5,9 +5,11 @@
 
 use std::{fs, path::Path};
 
-use eagle_tests::{cluster::text, raw_client::RawClient};
+use eagle_tests::{cluster::text, raw_client::RawClient, wait::wait_until};
 
-use super::fixture::{TestStore, await_upload, call, copy_dir, new_dir, run, stop, take_snapshot};
+use super::fixture::{
+    TestStore, await_upload, call, copy_dir, new_dir, note_digest, run, stop, take_snapshot,
+};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/backup-v1");
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('one', function() return 'one' end)";
@@ -125,4 +127,20 @@ fn what_cannot_be_restored_is_refused() {
     store.set_reachable(false);
     assert_eq!(store.tool("list", &[]).0, 2);
     assert_eq!(TestStore::new().tool("verify", &[]).0, 1);
+}
+
+#[test]
+fn a_store_that_loses_its_snapshot_gets_another() {
+    // It is deleted while segments are being uploaded.
+    let store = TestStore::new();
+    let server = store.start(&new_dir(), "", "ok");
+    call(server.address(), "SET early 1");
+    store.objects("rdb").iter().try_for_each(fs::remove_file).expect("a snapshot");
+    wait_until("a new snapshot is stored", || {
+        call(server.address(), "INCR count");
+        !store.objects("rdb").is_empty()
+    });
+    let state = note_digest(server.address());
+    await_upload(server.address());
+    store.assert_restores(&state);
 }

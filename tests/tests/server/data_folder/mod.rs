@@ -24,18 +24,16 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
-type Folder = Arc<TempDir>;
-
-fn new_folder() -> Folder {
+fn new_folder() -> Arc<TempDir> {
     Arc::new(TempDir::new().expect("a folder"))
 }
 
-fn try_start(folder: &Folder, options: &[&str]) -> Option<ServerProcess> {
+fn try_start(folder: &Arc<TempDir>, options: &[&str]) -> Option<ServerProcess> {
     let options = [&["--shards", "2"], options].concat();
     ServerProcess::start_at(&eagledb_path(), folder, free_port(), &[], &options)
 }
 
-fn start(folder: &Folder, options: &[&str]) -> ServerProcess {
+fn start(folder: &Arc<TempDir>, options: &[&str]) -> ServerProcess {
     try_start(folder, options).expect("it starts")
 }
 
@@ -269,4 +267,46 @@ fn check_reads_all_files_that_a_start_needs() {
         assert!(try_start(&folder, &options).is_none(), "{name}");
         fs::remove_file(folder.path().join(name)).expect("the file");
     }
+}
+
+#[test]
+fn a_failed_start_without_the_pools_never_costs_their_data() {
+    // That start lacks `pool-dirs`, and cannot create files of a pool's size. Without a snapshot it
+    // leaves the marker of new pools, and with one also that of an import.
+    for has_snapshot in [false, true] {
+        let (folder, pools) = (new_folder(), new_folder());
+        let options = ["--pool-dirs", pools.path().to_str().expect("text")];
+        let server = start(&folder, &options);
+        assert!(!has_snapshot || call(&server, "SAVE") == "OK");
+        assert_eq!(call(&server, "MSET a 1 b 2 c 3"), "OK");
+        stop(server);
+        let script = "ulimit -f 8; exec \"$0\" --bind 127.0.0.1 --admin-port 0 --port $1 --dir .";
+        let mut failing = Command::new("sh");
+        failing.args(["-c", script]).arg(eagledb_path()).arg(free_port().to_string());
+        assert!(!failing.current_dir(folder.path()).output().expect("sh runs").status.success());
+        assert!(folder.path().join("eagle.creating").exists());
+        if has_snapshot {
+            assert!(try_start(&folder, &options).is_none());
+            fs::remove_file(folder.path().join("eagle.importing")).expect("a marker");
+        }
+        assert_eq!(call(&start(&folder, &options), "DBSIZE"), "3");
+    }
+}
+
+#[test]
+fn files_that_a_mistaken_start_would_replace_are_kept() {
+    // A backup under its dated name, and then the functions of pools that are not mounted.
+    let [folder, pools, mount_point] = [new_folder(), new_folder(), new_folder()];
+    let snapshots = folder.path().join("snapshots");
+    fs::create_dir(&snapshots).expect("a folder");
+    fs::write(snapshots.join("dump-20260131T020000Z.rdb"), "backup").expect("a file");
+    let server = start(&folder, &["--pool-dirs", pools.path().to_str().expect("text")]);
+    assert_eq!(call(&server, "SAVE"), "OK");
+    assert_eq!(files_in(&snapshots, "-unloaded-"), [b"backup"]);
+    let library = "#!lua name=lib\nredis.register_function('one', function() return 1 end)";
+    RawClient::connect(server.address()).call(&["FUNCTION", "LOAD", library]);
+    stop(server);
+    let functions = files_in(folder.path(), "eagle.functions");
+    stop(start(&folder, &["--pool-dirs", mount_point.path().to_str().expect("text")]));
+    assert!(files_in(folder.path(), "-unloaded-").contains(&functions[0]));
 }

@@ -5,14 +5,14 @@ use std::{
     fs::{self, File},
     os::unix::fs::symlink,
     path::Path,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use eagle_tests::{ports::free_port, raw_client::encode};
+use tempfile::TempDir;
 
-use super::{
-    Folder, call, check, copy_files, files_in, new_folder, start, stop, truncate, try_start,
-};
+use super::{call, check, copy_files, files_in, new_folder, start, stop, truncate, try_start};
 
 const MANUAL: &str = include_str!("../../../../deploy/manual/backup.md");
 const MANIFEST: &str = "appendonlydir/appendonly.aof.manifest";
@@ -24,7 +24,7 @@ pub(super) fn snapshot(source: &str) -> Vec<u8> {
 }
 
 /// Copies of one server's folder after two consecutive shutdowns.
-fn two_backups() -> [Folder; 2] {
+fn two_backups() -> [Arc<TempDir>; 2] {
     let [older, newer] = [new_folder(), new_folder()];
     stop(start(&older, &[]));
     copy_files(older.path(), "*.pool", newer.path());
@@ -34,7 +34,7 @@ fn two_backups() -> [Folder; 2] {
     [older, newer]
 }
 
-fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Folder; 2]) {
+fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Arc<TempDir>; 2]) {
     let write = |name: &str, bytes: &[u8]| {
         let path = dir.join(name);
         fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
@@ -78,7 +78,7 @@ fn assert_warns(output: &str, dir: &Path, about: &str, row: &str) {
     assert!(warnings.iter().all(names_it), "{row}\n{output}");
 }
 
-fn walk_row(row: &str, backups: &[Folder; 2]) {
+fn walk_row(row: &str, backups: &[Arc<TempDir>; 2]) {
     let row = &row.replace('`', "").replace("HOST PORT", &format!("127.0.0.1 {}", free_port()));
     let cells: Vec<&str> = row.split('|').map(str::trim).collect();
     let ["", contents, options, loaded, warned, ""] = cells[..] else { panic!("{row}") };
