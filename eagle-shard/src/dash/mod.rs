@@ -103,6 +103,8 @@ pub struct Dash {
 
 /// A detached index that serves no more lookups and is freed incrementally.
 pub struct DetachedTable {
+    /// Selects the entries that it yields.
+    filter: fn(IndexEntry) -> bool,
     segments: Vec<Segment>,
     segment_bytes: usize,
     image_writer: Option<Box<ImageWriter>>,
@@ -114,12 +116,14 @@ impl DetachedTable {
         self.save_image_before_free();
         let segment = self.segments.pop()?;
         self.segment_bytes -= segment.bytes();
-        Some((segment.entries().map(|(_, entry)| entry).collect(), segment.bytes()))
+        let entries = segment.entries().map(|(_, entry)| entry);
+        Some((entries.filter(|entry| (self.filter)(*entry)).collect(), segment.bytes()))
     }
 
     /// All entries left.
     pub fn entries(&self) -> impl Iterator<Item = IndexEntry> {
-        self.segments.iter().flat_map(Segment::entries).map(|(_, entry)| entry)
+        let entries = self.segments.iter().flat_map(Segment::entries).map(|(_, entry)| entry);
+        entries.filter(|entry| (self.filter)(*entry))
     }
 
     /// Memory usage in bytes.
@@ -162,9 +166,11 @@ impl Dash {
         std::mem::replace(self, empty)
     }
 
-    /// Detaches the contents, to be freed one segment at a time.
-    pub fn detach(self) -> DetachedTable {
+    /// Detaches the contents, to be freed one segment at a time. They will yield only the entries
+    /// that `filter` accepts.
+    pub fn detach(self, filter: fn(IndexEntry) -> bool) -> DetachedTable {
         DetachedTable {
+            filter,
             segments: self.segments,
             segment_bytes: self.segment_bytes,
             image_writer: self.image_writer,

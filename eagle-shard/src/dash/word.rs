@@ -9,6 +9,7 @@
 //!
 //! - **offset** is the record's log offset, in units that the keyspace chooses.
 //! - **tag** and **access** also belong to the keyspace: the value's type and its LRU or LFU stamp.
+//!   In the table of a set, **access** tells which member of the record is meant.
 //! - **ex** is set if the record has an expiry.
 //! - **hash** belongs to the index: 14 cached bits of the key's hash (see `hash`), so that splits,
 //!   merges and scans can place the entry without reading its record.

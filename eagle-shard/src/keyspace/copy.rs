@@ -227,7 +227,7 @@ impl Shard {
         }
         let mut slice = Vec::with_capacity(2 * SLICE_ELEMENTS);
         let limits = (SLICE_ELEMENTS, SLICE_BYTES);
-        let (_, bytes) = self.collections.get(source).scan_offsets(
+        let (_, bytes) = self.collections.get(source).scan_entries(
             &self.log,
             cursor.cursor(),
             limits,
@@ -240,7 +240,7 @@ impl Shard {
         reserved?;
         // Records may have moved.
         slice.clear();
-        let (next, _) = self.collections.get(source).scan_offsets(
+        let (next, _) = self.collections.get(source).scan_entries(
             &self.log,
             cursor.cursor(),
             limits,
@@ -268,7 +268,7 @@ impl PlannedValue<'_> {
         if let Some(id) = id.filter(|_| cursor != ExportCursor::START) {
             let mut changes = self.shard.collections.get(id).with_fetcher(source.fetcher).changes();
             for record in records {
-                let is_ordered = source.table.order().is_in_ordered_index(record);
+                let is_ordered = source.table.order().is_in_ordered_index(record.record());
                 changes.insert_copy(record.key(), record.value(), is_ordered);
             }
             changes.finish();

@@ -33,7 +33,10 @@ use crate::{
     value::{
         EntryRef, STREAM, StringEncoding, ValueType,
         collection::timed::with_expiry_prefix,
-        elements::{ElementTable, element_bytes_max},
+        elements::{
+            ElementTable, element_bytes_max,
+            shared::{MemberWriter, REWRITE_BYTES_MAX},
+        },
         fetch::ValueFetcher,
         large_collection_id, node,
         order::ElementOrder,
@@ -270,7 +273,7 @@ impl Shard {
                 if value_type.element_order() == ElementOrder::Position {
                     exported.push_tagged(record.tag(), record.value());
                 } else if value_type.element_order() == ElementOrder::Expiry
-                    && !ElementOrder::Expiry.is_in_ordered_index(record)
+                    && !ElementOrder::Expiry.is_in_ordered_index(record.record())
                 {
                     // The field never expires.
                     exported.push(&with_expiry_prefix(record.value(), None));
@@ -349,16 +352,18 @@ impl Shard {
         let elements = exported.elements();
         let bytes: usize =
             elements.clone().map(|(field, value)| element_bytes_max(field, value)).sum();
-        self.reserve_space(bytes + record_bytes_max(key.bytes.len(), 0))?;
+        self.reserve_space(bytes + REWRITE_BYTES_MAX + record_bytes_max(key.bytes.len(), 0))?;
         let id = self.pending_import(db, key, None).expect("the first slice was imported");
         let log = &mut self.log;
         self.collections.change(id, |imported| {
+            let mut writer = MemberWriter::for_type(value_type);
             elements.for_each(|(field, value)| match value.split_first() {
                 Some((tag, value)) if value_type.element_order() == ElementOrder::Position => {
                     imported.put_imported(log, field, (*tag, value));
                 }
-                _ => drop(imported.put(log, field, value)),
+                _ => drop(imported.put_with(writer.as_mut(), log, (field, value))),
             });
+            writer.iter_mut().for_each(|writer| writer.flush(imported, log));
         });
         if ExportedValue::next_slice(&exported.0).is_none() {
             self.finish_import(db, key, value_type, exported.expiry());

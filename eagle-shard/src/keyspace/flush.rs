@@ -199,7 +199,7 @@ impl Shard {
         let old_index = database.key_index.clear();
         database.expiring_keys = 0;
         self.field_expiries.flush(db);
-        self.lazy_free.push(LazyFreeItem::Table(old_index.detach()));
+        self.lazy_free.push(LazyFreeItem::Table(old_index.detach(|_| true)));
         // Tells the `maxmemory` accounting that memory is about to be freed.
         self.record_flush();
     }

@@ -29,7 +29,7 @@ use crate::{
     persistence::compact::ReclaimUrgency,
     shard::Shard,
     spec::{CommandFlags, CommandGroup, CommandSpec, ReplEffect},
-    value::large::large_string_bytes_max,
+    value::{elements::shared::REWRITE_BYTES_MAX, large::large_string_bytes_max},
 };
 
 /// With fewer free extents than this, not counting the headroom, writers must compact.
@@ -78,8 +78,10 @@ impl WriteSize {
     /// The size for a command with these arguments.
     #[must_use]
     pub fn for_command(spec: &CommandSpec, args: Args<'_>) -> Self {
-        let bytes = args.bytes_len() + args.len() * TOMBSTONE_BYTES_MAX;
-        Self::exact(spec, bytes)
+        // The removal of a set's member also writes those that shared its record.
+        let rewrites = spec.group == CommandGroup::Set && !deletes_only_keys(spec);
+        let per_arg = if rewrites { REWRITE_BYTES_MAX } else { TOMBSTONE_BYTES_MAX };
+        Self::exact(spec, args.bytes_len() + args.len() * per_arg)
     }
 
     fn exact(spec: &CommandSpec, bytes: usize) -> Self {
@@ -227,14 +229,34 @@ impl Shard {
     pub(crate) fn reserve_for_each(
         &mut self,
         bytes: usize,
-        mut sizes: impl Iterator<Item = usize>,
+        sizes: impl Iterator<Item = usize>,
     ) -> Result<(bool, Placement), Error> {
+        Ok(match self.placement_for(bytes, sizes) {
+            Placement::Scattered => (self.reserve_scattered(bytes)?, Placement::Scattered),
+            Placement::Contiguous => (self.reserve_space(bytes)?, Placement::Contiguous),
+        })
+    }
+
+    /// The same for a removal, which may use the headroom, and compacts only if it must.
+    pub(crate) fn reserve_for_removal(
+        &mut self,
+        bytes: usize,
+        sizes: impl Iterator<Item = usize>,
+    ) -> Result<(bool, Placement), Error> {
+        self.compactor.add_debt(bytes);
+        let placement = self.placement_for(bytes, sizes);
+        let may_have_moved = !placement.fits_with_headroom(&mut self.log, bytes)
+            && self.compact_for_space(bytes, ReclaimUrgency::ForDelete, placement)?;
+        Ok((may_have_moved, placement))
+    }
+
+    fn placement_for(&self, bytes: usize, mut sizes: impl Iterator<Item = usize>) -> Placement {
         let record_max = self.log.single_extent_record_bytes_max();
         if bytes > record_max && !self.config.is_memory_only && sizes.all(|size| size <= record_max)
         {
-            Ok((self.reserve_scattered(bytes)?, Placement::Scattered))
+            Placement::Scattered
         } else {
-            Ok((self.reserve_space(bytes)?, Placement::Contiguous))
+            Placement::Contiguous
         }
     }
 

@@ -91,6 +91,8 @@ impl<F: Fn() -> I, I: Iterator<Item = LocatedEntry>> FileOrderCursor<F> {
                 sorted.truncate(self.pass_len);
             }
         }
+        // Entries that share a record must be in the same pass.
+        sorted.retain(|(_, entry)| Some(entry.offset()) != end);
         sorted.sort_unstable_by_key(|(_, entry)| entry.offset());
         (self.next, self.next_pass_from) = (0, end);
     }
@@ -181,18 +183,20 @@ mod tests {
 
     #[test]
     fn a_cursor_yields_each_entry_once_in_file_order() {
-        // The sizes are around those at which a pass is full.
+        // The sizes are around those at which a pass is full. Three entries share each record.
         let shard = Shard::new(ShardConfig::default()).unwrap();
         for len in [0, 1, 2 * PASS_ENTRIES_MIN - 1, 2 * PASS_ENTRIES_MIN, 5 * PASS_ENTRIES_MIN + 7]
         {
             let (mut index, hash) = (Dash::new(), |raw: u64| KeyHash::of(1, &raw.to_le_bytes()));
             for raw in 0..len as u64 {
                 let hashed = HashedKey::of_element(hash(raw));
-                index.insert(hashed, IndexEntry::new(raw, 0), |entry| hash(entry.offset()));
+                let rehash = |entry: IndexEntry| hash(entry.offset() * 3 + u64::from(entry.tag()));
+                index.insert(hashed, IndexEntry::new(raw / 3, (raw % 3) as u8), rehash);
             }
             let mut cursor = FileOrderCursor::new(len, KEY_BYTES, || index.iter());
             let found = std::iter::from_fn(|| cursor.next(&shard.log));
-            assert!(found.map(|(_, entry)| entry.offset()).eq(0..len as u64), "{len} entries");
+            let expected = (0..len as u64).map(|raw| raw / 3);
+            assert!(found.map(|(_, entry)| entry.offset()).eq(expected), "{len} entries");
         }
     }
 }

@@ -41,6 +41,7 @@ use crate::{
     shard::{Shard, ShardConfig},
     value::{
         ValueType,
+        elements::shared::field_at,
         large::ChunkId,
         patch::{self, LEVELS, LevelOffsets},
     },
@@ -433,8 +434,8 @@ impl Shard {
                     stamp,
                 };
                 let (before, after) = target.insert(replayed, replay);
-                database.expiring_keys =
-                    database.expiring_keys + usize::from(after) - usize::from(before);
+                database.expiring_keys = database.expiring_keys + usize::from(after.has_expiry())
+                    - usize::from(before.is_some_and(IndexEntry::has_expiry));
             }
             RecordOwner::Collection(id) => {
                 let (log, seed) = (&mut self.log, self.config.seed);
@@ -444,8 +445,8 @@ impl Shard {
                     }
                     elements.replay(log, replayed.offset, |elements, log, hashed| {
                         let (key_index, seed) = elements.table();
-                        let _ = ReplayTarget { key_index, log, seed, stamp: 0 }
-                            .insert(&ReplayedRecord { hashed: Some(hashed), ..*replayed }, replay);
+                        ReplayTarget { key_index, log, seed, stamp: 0 }
+                            .insert(&ReplayedRecord { hashed: Some(hashed), ..*replayed }, replay)
                     });
                 });
             }
@@ -545,6 +546,7 @@ impl Shard {
         let quarantine = if damage.is_empty() {
             Ok(None)
         } else {
+            self.collections.find_duplicate_members(&self.log);
             self.log.write_quarantine(damage, self.now.0 / 1000)
         };
         let quarantine = quarantine.map_err(ReplayError::Quarantine)?;
@@ -648,13 +650,19 @@ struct ReplayTarget<'a> {
 
 impl ReplayTarget<'_> {
     /// Points the key's entry at a record if it is the newest so far. Tombstones stay live until
-    /// the compactor drops them. Returns whether the entry had an expiry before, and whether it has
-    /// one now.
-    fn insert(self, replayed: &ReplayedRecord, replay: &mut LogReplay) -> (bool, bool) {
+    /// the compactor drops them. Returns the entry before and after.
+    fn insert(
+        self,
+        replayed: &ReplayedRecord,
+        replay: &mut LogReplay,
+    ) -> (Option<IndexEntry>, IndexEntry) {
         let Self { key_index, log, seed, stamp } = self;
         let hashed = replayed.hashed.expect("an indexed record has a hash");
         let key = log.read(replayed.offset).key();
-        let is_same = |entry: IndexEntry| log.read(offset_of(entry)).key() == key;
+        // A record is identified by its key, and not by the other members of a set that it holds.
+        let is_element = matches!(replayed.owner, RecordOwner::Collection(_));
+        let start = |entry: IndexEntry| if is_element { entry.access_stamp() } else { 0 };
+        let is_same = |entry| start(entry) == 0 && log.read(offset_of(entry)).key() == key;
         let pos = match replayed.hint {
             Some(at) => key_index.find_at(at, is_same),
             None => key_index.find(hashed, is_same),
@@ -667,9 +675,8 @@ impl ReplayTarget<'_> {
         } else {
             log.mark_recovered_dead(replayed.offset);
         }
-        let had_expiry = old.is_some_and(IndexEntry::has_expiry);
-        if !is_newer {
-            return (had_expiry, had_expiry);
+        if let Some(old) = old.filter(|_| !is_newer) {
+            return (Some(old), old);
         }
         if let Some(old) = old.filter(|old| !is_tombstone(log, *old)) {
             replay.supersede(log, offset_of(old));
@@ -692,13 +699,14 @@ impl ReplayTarget<'_> {
                 key_index.set(pos, entry);
                 pos
             }
-            None => key_index
-                .insert(hashed, entry, |entry| KeyHash::of(seed, log.read(offset_of(entry)).key())),
+            None => key_index.insert(hashed, entry, |entry| {
+                KeyHash::of(seed, field_at(log.read(offset_of(entry)), start(entry)))
+            }),
         };
         if let Some(at) = expiry {
             key_index.record_expiry(pos, at);
         }
-        (had_expiry, entry.has_expiry())
+        (old, entry)
     }
 }
 

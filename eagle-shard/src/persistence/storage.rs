@@ -95,11 +95,9 @@ impl Shard {
     pub fn end_sync(&mut self, ticket: SyncTicket) {
         self.log.end_sync(ticket);
         // Keys that recovery dropped for missing parts get their tombstones now.
-        if self.replay.is_none()
-            && self.log.is_recovered()
-            && !self.incomplete_key_records.is_empty()
-        {
+        if self.replay.is_none() && self.log.is_recovered() {
             self.delete_incomplete_keys();
+            self.collections.remove_duplicate_members(&mut self.log);
         }
     }
 

@@ -30,8 +30,11 @@
 use eagle_pmem::{CollectionId, RecordKind, layout::record_bytes_max};
 
 use super::{
-    CollectionType, EXPIRING_HASH, HASH, PackedLimits,
-    elements::{ElementTable, PREFETCH_DISTANCE, element_bytes_max},
+    CollectionType, EXPIRING_HASH, HASH, PackedLimits, SET,
+    elements::{
+        ElementTable, PREFETCH_DISTANCE, element_bytes_max,
+        shared::{MemberWriter, REWRITE_BYTES_MAX},
+    },
     large_collection_id,
     order::ElementOrder,
     packed::{self, PackedEditor, PackedView},
@@ -293,6 +296,9 @@ impl Shard {
         check_type(type_info, found)?;
         if let Some(id) = large_collection_id(self.record(found)) {
             self.record_access(db, found);
+            if type_info.value_type == SET.value_type {
+                return self.remove_members((db, key), found, id, items);
+            }
             return Ok(self.remove_elements(db, key, found, id, items));
         }
         if let Some(removed) = self.patch_remove(type_info, db, key, found, items.clone())? {
@@ -329,12 +335,12 @@ impl Shard {
         old: Option<FoundKey>,
         item: &[u8],
     ) -> usize {
-        let mut bytes = 2 * record_bytes_max(key.bytes.len(), 0) + 2 * element_bytes_max(item, &[]);
+        let bytes = 2 * record_bytes_max(key.bytes.len(), 0) + 2 * element_bytes_max(item, &[]);
         match old.and_then(|found| self.entries(type_info, found).ok()) {
-            Some(entries) if entries.is_multi_record() => bytes,
+            Some(entries) if entries.is_multi_record() => bytes + REWRITE_BYTES_MAX,
+            // The header fields that an element lacks cover its padding, and an integer's digits.
             Some(entries) => {
-                entries.for_each(|(item, value)| bytes += element_bytes_max(item, value));
-                bytes
+                bytes + entries.len() * record_bytes_max(0, 0) + entries.packed_bytes()
             }
             None => bytes,
         }
@@ -467,10 +473,12 @@ impl Shard {
         let log = &mut self.log;
         let added = self.collections.change(id, |elements| {
             elements.reserve(before.len() + entries.clone().count());
-            before.for_each(|(item, value)| {
-                elements.put(log, item, value);
-            });
-            entries.filter(|(item, value)| elements.put(log, item, value)).count()
+            let mut writer = MemberWriter::for_type(type_info.value_type);
+            before.for_each(|entry| _ = elements.put_with(writer.as_mut(), log, entry));
+            let added =
+                entries.filter(|entry| elements.put_with(writer.as_mut(), log, *entry)).count();
+            writer.iter_mut().for_each(|writer| writer.flush(elements, log));
+            added
         });
         self.put_collection_head(db, key, old, type_info.value_type, id, expiry);
         Ok(added)
@@ -482,29 +490,64 @@ impl Shard {
         id: CollectionId,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
-        let bytes = elements_bytes(entries.clone());
+        let mut writer = MemberWriter::for_type(type_info.value_type);
+        let rewritten = if writer.is_some() { REWRITE_BYTES_MAX } else { 0 };
+        let bytes = elements_bytes(entries.clone()) + rewritten;
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
         let (_, placement) = self.reserve_for_each(bytes, sizes)?;
-        // The records of a group are atomic with respect to a crash.
-        placement.begin_group(&mut self.log, bytes);
+        // The records of a group are atomic with respect to a crash. One member takes a single
+        // record, which the next command of the batch can replace if it is in no group.
+        let is_grouped = writer.is_none() || entries.clone().nth(1).is_some();
+        if is_grouped {
+            placement.begin_group(&mut self.log, bytes);
+        }
         if type_info.element_order == ElementOrder::Expiry {
             self.collections.change(id, ElementTable::enable_expiries);
         }
         let log = &mut self.log;
-        let put =
-            if type_info.items_per_entry == 1 { ElementTable::add } else { ElementTable::put };
         let added = self.collections.change(id, |elements| {
             let (mut ahead, mut added) = (entries.clone().map(|entry| entry.0), 0);
-            for (nth, (item, value)) in entries.enumerate() {
+            for (nth, entry) in entries.enumerate() {
                 if nth % PREFETCH_DISTANCE == 0 {
                     elements.prefetch(log, &mut ahead);
                 }
-                added += usize::from(put(elements, log, item, value));
+                added += usize::from(elements.put_with(writer.as_mut(), log, entry));
             }
+            writer.iter_mut().for_each(|writer| writer.flush(elements, log));
             added
         });
-        self.log.end_group();
+        if is_grouped {
+            self.log.end_group();
+        }
         Ok(added)
+    }
+
+    /// Removes members of a large set. It reserves its own space, because it also writes the
+    /// members that shared their records.
+    fn remove_members<'f>(
+        &mut self,
+        (db, key): (DbId, KeyRef<'_>),
+        found: FoundKey,
+        id: CollectionId,
+        members: impl Iterator<Item = &'f [u8]> + Clone,
+    ) -> Result<usize, Error> {
+        let set = self.collections.get(id);
+        let mut removal = set.prepare_removal(&self.log, members.clone());
+        if removal.count() == set.len() {
+            self.remove(db, key, found);
+        } else if removal.count() > 0 {
+            let sizes = removal.sizes(&self.log);
+            let bytes = sizes.iter().sum();
+            let (may_have_moved, placement) = self.reserve_for_removal(bytes, sizes.into_iter())?;
+            if may_have_moved {
+                removal = self.collections.get(id).prepare_removal(&self.log, members);
+            }
+            let log = &mut self.log;
+            placement.begin_group(log, bytes);
+            self.collections.change(id, |set| set.remove_members(log, &removal));
+            log.end_group();
+        }
+        Ok(removal.count())
     }
 
     /// Removes elements. Space for the tombstones was reserved before the command started.

@@ -19,7 +19,8 @@
 //! after its elements, so a crash leaves all or nothing; a change of several elements is an atomic
 //! group.
 //!
-//! Items of lists have positions, and up to 64 may share a *node* record ([`sequence`]).
+//! Items of lists have positions, and up to 64 may share a *node* record ([`sequence`]). A few
+//! members of a set may share a record too ([`shared`]).
 //!
 //! Invariant: the table holds exactly the collections with a head in the index, and those being
 //! imported (`Shard::pending_imports`).
@@ -40,13 +41,15 @@ mod fetch;
 mod prefetch;
 mod recovery;
 pub(crate) mod sequence;
+pub(crate) mod shared;
 
+use self::shared::{MemberWriter, SHARED_RECORD_TAG, field_at, is_primary};
 pub(crate) use self::{
     collection_table::CollectionTable,
     fetch::{ChangeFetcher, ElementFetcher, READ_AHEAD_MIN},
 };
 use super::{
-    ValueType,
+    EntryRef, ValueType,
     document::outline::DocumentOutline,
     node,
     order::ElementOrder,
@@ -56,10 +59,7 @@ use super::{
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     dash::{Dash, DashCursor, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
-    keyspace::{
-        FoundKey, NewValue, keys_equal, offset_of,
-        prefetch::{PrefetchIter, scan_prefetched},
-    },
+    keyspace::{FoundKey, NewValue, keys_equal, offset_of, prefetch::scan_prefetched},
     shard::Shard,
 };
 
@@ -68,6 +68,46 @@ pub(crate) const PREFETCH_DISTANCE: usize = 16;
 
 /// The number of records sampled to estimate memory usage.
 const MEMORY_SAMPLES: usize = 64;
+
+/// The entry of a replayed record's key, before and after.
+type EntryChange = (Option<IndexEntry>, IndexEntry);
+
+/// What an entry of the table stands for: a record, or one member of a shared record.
+#[derive(Clone, Copy)]
+pub(crate) struct ElementRef<'a> {
+    record: Record<'a>,
+    entry: IndexEntry,
+}
+
+impl<'a> ElementRef<'a> {
+    #[inline]
+    pub(crate) fn read(log: &'a Log, entry: IndexEntry) -> Self {
+        Self { record: log.read(offset_of(entry)), entry }
+    }
+
+    /// The field or member.
+    #[inline]
+    pub(crate) fn key(self) -> &'a [u8] {
+        field_at(self.record, self.entry.access_stamp())
+    }
+
+    /// The value. That of a member is empty.
+    #[inline]
+    pub(crate) fn value(self) -> &'a [u8] {
+        if self.tag() == SHARED_RECORD_TAG { &[] } else { self.record.value() }
+    }
+
+    #[inline]
+    pub(crate) fn tag(self) -> u8 {
+        self.record.tag()
+    }
+
+    /// The whole record.
+    #[inline]
+    pub(crate) fn record(self) -> Record<'a> {
+        self.record
+    }
+}
 
 /// The elements of one large collection.
 pub(crate) struct ElementTable {
@@ -96,6 +136,8 @@ pub(crate) struct ElementTable {
     /// The state of the generator for its random picks. It is not the shard's, so that commands on
     /// other keys do not change the picks of one that waits for the disk.
     random_state: Cell<u64>,
+    /// The record of a set that new members join.
+    open_record: Option<PoolOffset>,
 }
 
 impl ElementTable {
@@ -116,6 +158,7 @@ impl ElementTable {
             trim_hint: Cell::default(),
             pop_cursor: None,
             random_state: Cell::new(seed),
+            open_record: None,
         }
     }
 
@@ -156,8 +199,10 @@ impl ElementTable {
     }
 
     fn find(&self, log: &Log, hashed: HashedKey, field: &[u8]) -> Option<EntryPos> {
-        self.field_index
-            .find(hashed, |entry| keys_equal(log.read_prefix(offset_of(entry)).key(), field))
+        self.field_index.find(hashed, |entry| match is_primary(entry) {
+            true => keys_equal(log.read_prefix(offset_of(entry)).key(), field),
+            false => keys_equal(ElementRef::read(log, entry).key(), field),
+        })
     }
 
     /// The record of a field.
@@ -165,18 +210,6 @@ impl ElementTable {
     pub(crate) fn get<'l>(&self, log: &'l Log, field: &[u8]) -> Option<Record<'l>> {
         let pos = self.find(log, self.hash_field(field), field)?;
         Some(log.read(offset_of(self.field_index.entry(pos))))
-    }
-
-    /// The records of all elements, in arbitrary order.
-    pub(crate) fn records<'s>(&'s self, log: &'s Log) -> impl Iterator<Item = Record<'s>> {
-        self.records_in_read_order(log).map(|(_, record)| record)
-    }
-
-    fn records_with_offsets<'s>(
-        &'s self,
-        log: &'s Log,
-    ) -> impl Iterator<Item = (PoolOffset, Record<'s>)> {
-        PrefetchIter::new(log, self.offsets(), |at| at).map(|at| (at, log.read(at)))
     }
 
     /// The ordered index.
@@ -268,13 +301,17 @@ impl ElementTable {
         &mut self,
         log: &mut Log,
         record: PoolOffset,
-        insert_record: impl FnOnce(&mut Self, &mut Log, HashedKey),
+        insert_record: impl FnOnce(&mut Self, &mut Log, HashedKey) -> EntryChange,
     ) {
         let hashed = self.hash_field(log.read(record).key());
         self.has_new_watermark |=
             log.read(record).tag() == node::WATERMARK_TAG && self.order == ElementOrder::Position;
         if self.ordered_index.is_none() {
-            return insert_record(self, log, hashed);
+            let (old, new) = insert_record(self, log, hashed);
+            if old != Some(new) {
+                self.replay_secondary_entries(log, old.map(offset_of), offset_of(new));
+            }
+            return;
         }
         let before = self.ranked_record(log, hashed, log.read(record).key());
         insert_record(self, log, hashed);
@@ -298,7 +335,8 @@ impl ElementTable {
             return;
         }
         let mut entries: Vec<TreeEntry> = self
-            .records_in_read_order(log)
+            .elements(log)
+            .map(|element| (offset_of(element.entry), element.record))
             .filter(|(_, record)| self.order.is_in_ordered_index(*record))
             .map(|(offset, record)| {
                 let ranked =
@@ -316,49 +354,49 @@ impl ElementTable {
         self.count_loose(log);
     }
 
-    /// The record of a random element, chosen about uniformly.
+    /// A random element, chosen about uniformly.
     ///
     /// # Panics
     /// If there is none.
-    pub(crate) fn random<'l>(&self, log: &'l Log) -> Record<'l> {
+    pub(crate) fn random<'l>(&self, log: &'l Log) -> ElementRef<'l> {
         let mut rng = fastrand::Rng::with_seed(self.random_state.get());
-        let offset = self.random_offset(&mut rng);
+        let entry = self.random_entry(&mut rng);
         self.random_state.set(rng.get_seed());
-        log.read(offset)
+        ElementRef::read(log, entry)
     }
 
-    fn random_offset(&self, rng: &mut fastrand::Rng) -> PoolOffset {
+    fn random_entry(&self, rng: &mut fastrand::Rng) -> IndexEntry {
         let pos = self.field_index.random(rng).expect("a collection has elements");
-        offset_of(self.field_index.entry(pos))
+        self.field_index.entry(pos)
     }
 
-    /// Continues a scan: visits the records of one bucket and returns the next cursor.
+    /// Continues a scan: visits the elements of one bucket and returns the next cursor.
     pub(crate) fn scan<'l>(
         &self,
         log: &'l Log,
         cursor: DashCursor,
-        mut emit: impl FnMut(Record<'l>),
+        mut emit: impl FnMut(ElementRef<'l>),
     ) -> DashCursor {
-        scan_prefetched(log, &self.field_index, cursor, |entry| emit(log.read(offset_of(entry))))
+        scan_prefetched(log, &self.field_index, cursor, |entry| emit(ElementRef::read(log, entry)))
     }
 
-    /// Scans buckets into `slice` until it has at least `elements` records or `bytes` bytes.
+    /// Scans buckets into `slice` until it has at least `elements` entries or `bytes` bytes.
     /// Returns the next cursor, and the maximum log size of a copy of the records.
-    pub(crate) fn scan_offsets(
+    pub(crate) fn scan_entries(
         &self,
         log: &Log,
         mut cursor: DashCursor,
         (elements, bytes): (usize, usize),
-        slice: &mut Vec<PoolOffset>,
+        slice: &mut Vec<IndexEntry>,
     ) -> (DashCursor, usize) {
-        let mut copy_bytes = 0;
+        let mut copy_bytes = shared::REWRITE_BYTES_MAX;
         while slice.len() < elements && copy_bytes < bytes {
             let first = slice.len();
             cursor = self.field_index.scan(cursor, |entry, _| {
                 log.prefetch(offset_of(entry));
-                slice.push(offset_of(entry));
+                slice.push(entry);
             });
-            let records = slice[first..].iter().map(|offset| log.read(*offset));
+            let records = slice[first..].iter().map(|entry| ElementRef::read(log, *entry));
             copy_bytes += records
                 .map(|record| element_bytes_max(record.key(), record.value()))
                 .sum::<usize>();
@@ -374,7 +412,8 @@ impl ElementTable {
         let (mut sampled, mut bytes) = (0, 0);
         let sample = self.field_index.iter().take(MEMORY_SAMPLES);
         for record in sample.filter_map(|(_, entry)| log.try_read(offset_of(entry))) {
-            (sampled, bytes) = (sampled + 1, bytes + record.stored_bytes());
+            sampled += 1;
+            bytes += record.stored_bytes() / shared::starts(record).count();
         }
         self.bytes() + bytes * self.field_index.len() / sampled.max(1)
     }
@@ -435,14 +474,18 @@ impl ElementTable {
         false
     }
 
-    /// Like [`ElementTable::put`], but leaves an existing field unchanged.
-    pub(crate) fn add(&mut self, log: &mut Log, field: &[u8], value: &[u8]) -> bool {
-        let hashed = self.hash_field(field);
-        let is_new = self.find(log, hashed, field).is_none();
-        if is_new {
-            self.append(log, hashed, field, self.order.tag_and_value(value));
+    /// Adds a member with the writer that a set has, or else sets a field.
+    #[inline]
+    pub(crate) fn put_with(
+        &mut self,
+        writer: Option<&mut MemberWriter>,
+        log: &mut Log,
+        (field, value): EntryRef<'_>,
+    ) -> bool {
+        match writer {
+            Some(writer) => writer.add(self, log, field),
+            None => self.put(log, field, value),
         }
-        is_new
     }
 
     fn append(
@@ -468,17 +511,24 @@ impl ElementTable {
 
     /// Adds copies of another collection's elements, except fields that already exist. Space for
     /// them must be reserved.
-    pub(crate) fn add_copies(&mut self, log: &mut Log, sources: &[PoolOffset]) {
+    pub(crate) fn add_copies(&mut self, log: &mut Log, sources: &[IndexEntry]) {
+        let mut writer = MemberWriter::default();
         for batch in sources.chunks(PREFETCH_DISTANCE) {
             for source in batch {
-                self.locate(log.read(*source));
+                self.field_index.locate(self.hash_field(ElementRef::read(log, *source).key()));
             }
             for source in batch {
-                let field = log.read(*source).key();
+                let element = ElementRef::read(log, *source);
+                let field = element.key();
+                if element.tag() == SHARED_RECORD_TAG {
+                    let member = shared::Payload::from_slice(field);
+                    writer.add(self, log, &member);
+                    continue;
+                }
                 let hashed = self.hash_field(field);
                 if self.find(log, hashed, field).is_none() {
                     let offset = log.append_copy(
-                        *source,
+                        offset_of(*source),
                         &RecordEdit { id: Some(self.id), ..RecordEdit::default() },
                     );
                     self.insert(log, hashed, offset);
@@ -487,20 +537,27 @@ impl ElementTable {
                 }
             }
         }
+        writer.flush(self, log);
     }
 
     fn insert(&mut self, log: &Log, hashed: HashedKey, offset: PoolOffset) {
+        self.insert_entry(log, hashed, IndexEntry::new(offset.raw(), 0));
+    }
+
+    fn insert_entry(&mut self, log: &Log, hashed: HashedKey, entry: IndexEntry) {
         let seed = self.seed;
-        let rehash = |entry| Some(KeyHash::of(seed, log.try_read(offset_of(entry))?.key()));
-        self.field_index.insert(hashed, IndexEntry::new(offset.raw(), 0), rehash);
+        self.field_index.insert(hashed, entry, |entry| {
+            let record = log.try_read(offset_of(entry))?;
+            Some(KeyHash::of(seed, ElementRef { record, entry }.key()))
+        });
     }
 
     fn reload(&mut self, log: &Log) {
         let before = self.field_index.clear();
         for (_, entry) in before.iter() {
-            let element = log.read(offset_of(entry));
-            assert_eq!(element.id(), Some(self.id), "an element belongs to its collection");
-            self.insert(log, self.hash_field(element.key()), offset_of(entry));
+            let element = ElementRef::read(log, entry);
+            assert_eq!(element.record.id(), Some(self.id), "an element belongs to its collection");
+            self.insert_entry(log, self.hash_field(element.key()), entry);
         }
         self.ordered_index = None;
         self.build_ordered_index(log);
@@ -540,7 +597,7 @@ impl ElementTable {
     /// Updates an element whose record was relocated.
     pub(crate) fn on_moved(&mut self, log: &Log, pos: EntryPos, offset: PoolOffset) {
         let entry = self.field_index.entry(pos);
-        self.field_index.set(pos, entry.with_offset(offset.raw()));
+        self.relocate_entries(log, pos, offset);
         if let Some(tree) = &mut self.ordered_index
             && let record = log.read(offset)
             && self.order.is_in_ordered_index(record)

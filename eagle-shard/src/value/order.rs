@@ -11,6 +11,7 @@ use eagle_pmem::Record;
 
 use super::{
     collection::timed::{EXPIRY_PREFIX_BYTES, expiry_key},
+    elements::shared::{self, SHARED_RECORD_TAG},
     node,
 };
 
@@ -41,7 +42,7 @@ impl ElementOrder {
     /// The order for an element's tag; `None` if the tag is invalid.
     pub(crate) const fn from_tag(tag: u8) -> Option<Self> {
         match tag {
-            0 => Some(Self::None),
+            0 | SHARED_RECORD_TAG => Some(Self::None),
             1 => Some(Self::Score),
             2 => Some(Self::Position),
             3 => Some(Self::Expiry),
@@ -88,7 +89,7 @@ impl ElementOrder {
     /// Whether a record is a valid element for this order.
     pub(crate) fn is_valid(self, element: Record<'_>) -> bool {
         match self {
-            Self::None => true,
+            Self::None => element.tag() != SHARED_RECORD_TAG || shared::is_valid(element),
             Self::Score => is_score(element.value()),
             Self::Position => node::is_valid(element),
             Self::Expiry => element.value().len() >= EXPIRY_PREFIX_BYTES,

@@ -216,6 +216,11 @@ fn write_later_formats(shard: &mut Shard, path: &Path) {
         execute_line(shard, 0, line);
         commit(shard, path);
     }
+    // Shared records of a set lose their key or another member, and one gets a new member.
+    for line in [&large_set_line(), "SREM set m0 m6", "SADD set new"] {
+        execute_line(shard, 0, line);
+        commit(shard, path);
+    }
     // Pending entries of a large stream.
     for line in [
         "XGROUP CREATE stream g 0",
@@ -227,6 +232,11 @@ fn write_later_formats(shard: &mut Shard, path: &Path) {
         commit(shard, path);
     }
     write_levels(shard, path);
+}
+
+/// A command that creates a large set, whose records are all full.
+fn large_set_line() -> String {
+    (0..132).fold("SADD set".to_owned(), |line, nth| format!("{line} m{nth}"))
 }
 
 /// Writes split values and three levels of patches. A transaction on them is rolled back.
@@ -399,6 +409,9 @@ fn pools_of_every_format_version_load_intact() {
         let mut shard =
             load(&path, false).unwrap_or_else(|error| panic!("version {version}: {error}"));
         if version >= 9 {
+            assert_eq!(execute_line(&mut shard, 0, "SREM set m0 m6 new"), ":1\r\n");
+            let line = large_set_line().replace("SADD", "SREM");
+            assert_eq!(execute_line(&mut shard, 0, &line), ":130\r\n");
             for (consumer, count) in [("a", ":2\r\n"), ("b", ":1\r\n")] {
                 let line = format!("XGROUP DELCONSUMER stream g {consumer}");
                 assert_eq!(execute_line(&mut shard, 0, &line), count);
@@ -432,6 +445,7 @@ fn a_pool_gets_a_version_with_the_first_record_that_needs_it() {
     let cases = [
         (format!("SET a {}; SET b 1; EXPIRE b 9; HSET h f v; SETBIT c 999999 1", text(8000)), 6),
         ("JSON.SET a $ 1".to_owned(), 7),
+        (large_set_line(), 9),
         (format!("SET a {}", text(9000)), 8),
         (format!("SET a {}; EXPIRE a 9", text(600)), 8),
         (format!("HSET a f {}", text(65)), 8),
@@ -549,4 +563,33 @@ fn corrupt_bytes_are_quarantined_before_they_are_dropped() {
     }
     let again = load(&path, false).expect("no damage is left");
     assert_eq!(again.recovery_report().quarantine, None);
+}
+
+#[test]
+fn a_damaged_record_leaves_no_member_twice_in_a_set() {
+    // The record that removed `m1` is lost, which revives the one before it. `m1` has meanwhile
+    // joined another record. One copy is removed, and stays so at the next start.
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("shard-00.pool");
+    let mut shard = empty_pool(&path);
+    for line in [&large_set_line(), "SREM set m1", "SREM set m5", "SADD set m1", "SET a b"] {
+        execute_line(&mut shard, 0, line);
+        (0..3).for_each(|_| commit(&mut shard, &path));
+    }
+    drop(shard);
+    let mut file = fs::read(&path).expect("a pool");
+    let at = file.windows(5).position(|bytes| bytes == b"m0\x02m2").expect("the record");
+    file[at] ^= 4;
+    fs::write(&path, &file).expect("a file");
+    for (accept_damage, replayed) in [(true, ":132\r\n"), (false, ":131\r\n")] {
+        let mut shard = load(&path, accept_damage).expect("a pool");
+        assert_eq!(execute_line(&mut shard, 0, "SCARD set"), replayed);
+        while shard.load_progress().is_some() {
+            commit(&mut shard, &path);
+        }
+        assert_eq!(execute_line(&mut shard, 0, "SCARD set"), ":131\r\n");
+        assert_eq!(execute_line(&mut shard, 0, "SISMEMBER set m1"), ":1\r\n");
+        commit(&mut shard, &path);
+        shard.check().expect("a consistent shard");
+    }
 }

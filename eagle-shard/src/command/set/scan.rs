@@ -109,11 +109,6 @@ fn spop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if popped.len() == set.len() {
         shard.remove(call.db, key, found);
     } else if popped.len() > 0 {
-        // Deletions append log records (tombstones). The space reserved before the command only
-        // covers members named in its arguments. Reserving more may compact the log, so the key is
-        // looked up again.
-        shard.reserve_tombstones(value::tombstones_bytes_max(popped.iter()))?;
-        let found = shard.find_after_reserve(call.db, key);
         shard.remove_entries(&value::SET, call.db, key, found, popped.iter())?;
     }
     if popped.len() > 0 {

@@ -16,6 +16,7 @@ use crate::{
     value::{
         CollectionType, CollectionView, STREAM, StringRef,
         collection::timed::{EXPIRY_PREFIX_BYTES, parse_expiry},
+        elements::ElementRef,
         fetch::ValueFetcher,
         large::{CHUNK_BYTES, ChunkedSlice},
         order::ElementOrder,
@@ -235,7 +236,7 @@ impl Shard {
         let elements = self.collections.get(id);
         let scan = TableScan { table: elements.field_index(), slot: None, with_patches: false };
         self.continue_scan(scan, &mut pending.cursor, |bucket| {
-            for record in bucket.entries.iter().map(|(_, entry)| self.log.read(offset_of(*entry))) {
+            for record in bucket.entries.iter().map(|at| ElementRef::read(&self.log, at.1)) {
                 let (field, stored) = (record.key(), record.value());
                 let (expiry, value) = match record.tag() == ElementOrder::Expiry.tag() {
                     true => (parse_expiry(stored), &stored[EXPIRY_PREFIX_BYTES..]),

@@ -130,7 +130,8 @@ impl Shard {
             let ranked = self.collections.get(id).find_ranked(&self.log, candidate.offset);
             let ranked = ranked.map_err(|_| self.await_disk())?;
             let moved = self.log.relocate(candidate.offset, candidate.version)?;
-            self.collections.change(id, |elements| elements.set_offset(pos, ranked, moved));
+            let log = &self.log;
+            self.collections.change(id, |elements| elements.set_offset(log, pos, ranked, moved));
             return Ok(true);
         }
         let moved = self.log.relocate(candidate.offset, candidate.version)?;

@@ -20,7 +20,9 @@ use crate::{
     keyspace::EXTENDED_TYPES_VERSION,
     persistence::tombstones::{self, SHARED_TAG},
     value::{
-        StringEncoding, ValueType, is_collection_head,
+        StringEncoding, ValueType,
+        elements::shared::{SHARED_RECORD_TAG, SHARED_RECORD_VERSION},
+        is_collection_head,
         large::{self, ChunkId},
         order::ElementOrder,
         packed::PackedView,
@@ -101,6 +103,7 @@ fn format_version(record: Record<'_>, value_type: Option<ValueType>) -> u32 {
     match record.kind() {
         _ if is_split(record) => LEVELS_VERSION,
         RecordKind::Patch if patch::level_of(record) != 1 => LEVELS_VERSION,
+        RecordKind::Element if record.tag() == SHARED_RECORD_TAG => SHARED_RECORD_VERSION,
         RecordKind::Chunk if record.tag() > 1 => LEVELS_VERSION,
         RecordKind::Packed if PackedView::new(record.value()).has_long_items() => LEVELS_VERSION,
         _ if value_type.is_some_and(ValueType::is_extended) => EXTENDED_TYPES_VERSION,

@@ -13,6 +13,7 @@ use crate::{
     dash::{Dash, IndexEntry, KeyHash, SegmentId},
     keyspace::offset_of,
     shard::Shard,
+    value::elements::shared::field_at,
 };
 
 /// The reads that a split awaits at a time.
@@ -34,12 +35,15 @@ fn record_id(log: &Log, offset: PoolOffset) -> RecordId {
     (offset, log.extent(log.extent_of(offset)).sequence())
 }
 
+/// A record, and the start of a set's member in it; 0 for its key.
+type KeyId = (RecordId, u16);
+
 /// A split whose hashes are being collected. The segment may change meanwhile.
 struct SplitJob {
     table: TableId,
     segment: SegmentId,
-    unread: Vec<RecordId>,
-    hashes: AHashMap<RecordId, KeyHash>,
+    unread: Vec<KeyId>,
+    hashes: AHashMap<KeyId, KeyHash>,
 }
 
 /// The state of the postponed splits.
@@ -99,11 +103,11 @@ impl Shard {
         let (mut done, mut pending) = (0, 0);
         while done < budget && pending < PENDING_READS_MAX.min(job.unread.len()) {
             let at = job.unread.len() - 1 - pending;
-            let id @ (offset, _) = job.unread[at];
-            if record_id(&self.log, offset) == id {
+            let id @ (record @ (offset, _), start) = job.unread[at];
+            if record_id(&self.log, offset) == record {
                 match Availability::fetch(&self.log, offset) {
                     Availability::Ready => {
-                        let hash = self.hash_record(job.table, self.log.read(offset));
+                        let hash = self.hash_record(job.table, self.log.read(offset), start);
                         job.hashes.extend(hash.map(|hash| (id, hash)));
                     }
                     Availability::Pending => {
@@ -124,7 +128,9 @@ impl Shard {
     fn try_split(&mut self, job: &mut SplitJob) -> bool {
         let SplitJob { table, segment, unread, hashes } = job;
         self.change_table(*table, |log, index| {
-            let id_of = |entry: IndexEntry| record_id(log, offset_of(entry));
+            let is_element = matches!(table, TableId::Collection(_));
+            let start = |entry: IndexEntry| if is_element { entry.access_stamp() } else { 0 };
+            let id_of = |entry| (record_id(log, offset_of(entry)), start(entry));
             let ids = index.segment_entries(*segment).map(|(_, entry)| id_of(entry));
             unread.extend(ids.filter(|id| !hashes.contains_key(id)));
             // Neighbours share a read. The list is worked on from its end.
@@ -137,11 +143,13 @@ impl Shard {
     }
 
     /// The hash by which a table finds a record; `None` if the table no longer exists.
-    fn hash_record(&self, table: TableId, record: Record<'_>) -> Option<KeyHash> {
+    fn hash_record(&self, table: TableId, record: Record<'_>, start: u16) -> Option<KeyHash> {
         Some(match table {
             TableId::Database(_) => KeyHash::of(self.config.seed, record.key()),
             TableId::Patches => self.patches.hash_of(record),
-            TableId::Collection(id) => self.collections.find(id)?.hash_field(record.key()).hash,
+            TableId::Collection(id) => {
+                self.collections.find(id)?.hash_field(field_at(record, start)).hash
+            }
         })
     }
 

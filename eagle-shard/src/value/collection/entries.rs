@@ -11,7 +11,7 @@
 use std::{borrow::Cow, cmp::Ordering, ops::ControlFlow};
 
 use ahash::AHashSet;
-use eagle_pmem::{Log, Record};
+use eagle_pmem::Log;
 use smallvec::SmallVec;
 
 use super::{
@@ -23,7 +23,7 @@ use crate::{
     dash::DashCursor,
     value::{
         CollectionType,
-        elements::{ElementFetcher, ElementTable, PREFETCH_DISTANCE},
+        elements::{ElementFetcher, ElementRef, ElementTable, PREFETCH_DISTANCE},
         fetch::ValueFetcher,
         integer,
         order::ElementOrder,
@@ -123,7 +123,7 @@ impl<'a> CollectionView<'a> {
     }
 
     /// Whether an element is not an expired field.
-    pub(super) fn is_visible(&self, record: Record<'_>) -> bool {
+    pub(super) fn is_visible(&self, record: ElementRef<'_>) -> bool {
         self.visible_value(record.value(), record.tag() == ElementOrder::Expiry.tag()).is_some()
     }
 
@@ -226,7 +226,7 @@ impl<'a> CollectionView<'a> {
             }
         };
         match self.repr {
-            CollectionRepr::Large(elements, log) => elements.records(log).for_each(|record| {
+            CollectionRepr::Large(elements, log) => elements.elements(log).for_each(|record| {
                 emit((record.key(), record.value()), record.tag() == ElementOrder::Expiry.tag());
             }),
             CollectionRepr::Packed(_) | CollectionRepr::Patched(_) => {
@@ -253,7 +253,7 @@ impl<'a> CollectionView<'a> {
         let now = self.visible_at.unwrap_or_default();
         let is_later = |value: &[u8]| parse_expiry(value).is_some_and(|time| time > now);
         match self.repr {
-            CollectionRepr::Large(elements, log) => elements.records(log).any(|record| {
+            CollectionRepr::Large(elements, log) => elements.elements(log).any(|record| {
                 record.tag() == ElementOrder::Expiry.tag() && is_later(record.value())
             }),
             CollectionRepr::Packed(_) | CollectionRepr::Patched(_) => {
@@ -370,7 +370,8 @@ impl<'a> CollectionView<'a> {
                     None => elements.get(log, item)?,
                     Some(fetcher) => elements.with_fetcher(fetcher).field(item)?,
                 };
-                return Some((record.value(), record.tag() == ElementOrder::Expiry.tag()));
+                let value = if self.items_per_entry > 1 { record.value() } else { &[] };
+                return Some((value, record.tag() == ElementOrder::Expiry.tag()));
             }
         };
         Some((value?, true))
@@ -481,7 +482,7 @@ impl<'a> CollectionView<'a> {
                 // Forwards; list items have no expiry prefix.
                 elements.for_each_from_rank(log, 0, false, |entry| emit(entry, false))
             }
-            CollectionRepr::Large(elements, log) => elements.records(log).try_for_each(|record| {
+            CollectionRepr::Large(elements, log) => elements.elements(log).try_for_each(|record| {
                 emit((record.key(), record.value()), record.tag() == ElementOrder::Expiry.tag())
             }),
         };
@@ -522,17 +523,23 @@ impl<'a> CollectionView<'a> {
 
     /// A random entry in its stored encoding.
     fn random_entry(&self, rng: &mut fastrand::Rng) -> EntryRef<'a> {
-        if let CollectionRepr::Large(elements, log) = self.repr {
-            return self.random_element(elements, log);
-        }
-        let (expired_count, len) = (self.expired_count(), self.len());
-        let entry = self.packed_entries().nth(expired_count + rng.usize(..len));
+        let per_entry = self.items_per_entry;
+        let mut skipped = || (self.expired_count() + rng.usize(..self.len())) * per_entry;
+        let entry = match self.repr {
+            CollectionRepr::Packed(packed) => {
+                entries(packed.items().skip(skipped()), per_entry).next()
+            }
+            CollectionRepr::Patched(patched) => {
+                entries(patched.items().skip(skipped()), per_entry).next()
+            }
+            CollectionRepr::Large(elements, log) => return self.random_element(elements, log),
+        };
         let (item, value) = entry.expect("a collection has entries");
         (item, self.visible_value(value, true).expect("expired ones are the first"))
     }
 
     fn random_element(&self, elements: &'a ElementTable, log: &'a Log) -> EntryRef<'a> {
-        let visible = |record: Record<'a>| {
+        let visible = |record: ElementRef<'a>| {
             let value =
                 self.visible_value(record.value(), record.tag() == ElementOrder::Expiry.tag())?;
             Some((record.key(), value))
@@ -540,7 +547,7 @@ impl<'a> CollectionView<'a> {
         // Most fields may have expired and not been removed by background work yet.
         let picked = (0..RANDOM_PICKS_MAX).find_map(|_| visible(elements.random(log)));
         picked
-            .or_else(|| elements.records(log).find_map(visible))
+            .or_else(|| elements.elements(log).find_map(visible))
             .expect("a collection has entries")
     }
 

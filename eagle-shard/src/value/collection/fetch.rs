@@ -3,8 +3,6 @@
 
 use std::ops::{ControlFlow, Range};
 
-use eagle_pmem::Record;
-
 use super::{
     CollectionView,
     entries::RANDOM_PICKS_MAX,
@@ -13,7 +11,7 @@ use super::{
 use crate::{
     call::UnixMs,
     dash::DashCursor,
-    value::{ScoreBytes, decode_score, order::ElementOrder, tree::TreeEntry},
+    value::{ScoreBytes, decode_score, elements::ElementRef, order::ElementOrder, tree::TreeEntry},
 };
 
 /// What a command does to the hash fields that it names.
@@ -176,7 +174,7 @@ impl CollectionView<'_> {
 
     fn fetch_picks(&self, count: usize, are_distinct: bool, on_pick: impl Fn(&[u8])) {
         let Some(elements) = self.element_fetcher().filter(|_| self.len() > 0) else { return };
-        let is_visible = |record: Record<'_>| {
+        let is_visible = |record: ElementRef<'_>| {
             on_pick(record.key());
             self.is_visible(record)
         };

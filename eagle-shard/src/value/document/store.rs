@@ -205,7 +205,7 @@ impl Shard {
         }
         let (elements, mut bytes) = (self.collections.get(id), 0);
         elements.len() > OFFLOAD_TOKENS
-            || elements.records(&self.log).any(|record| {
+            || elements.elements(&self.log).any(|record| {
                 bytes += record.value().len();
                 bytes > OFFLOAD_BYTES
             })

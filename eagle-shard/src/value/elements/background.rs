@@ -60,11 +60,12 @@ impl ElementTable {
     /// Updates an element whose record was relocated, given its places in both indexes.
     pub(crate) fn set_offset(
         &mut self,
+        log: &Log,
         pos: EntryPos,
         ranked: Option<LeafPos>,
         offset: PoolOffset,
     ) {
-        self.field_index.set(pos, self.field_index.entry(pos).with_offset(offset.raw()));
+        self.relocate_entries(log, pos, offset);
         if let (Some(tree), Some(ranked)) = (&mut self.ordered_index, ranked) {
             tree.set_offset(ranked, offset);
         }

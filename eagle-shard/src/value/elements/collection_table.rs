@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, RecordKind};
 
-use super::ElementTable;
+use super::{ElementRef, ElementTable, shared};
 use crate::{
     dash::Dash,
     keyspace::{flush::LazyFreeItem, offset_of},
@@ -39,6 +39,8 @@ pub(crate) struct CollectionTable {
     checkpoint: Option<CheckpointCut>,
     /// The collections whose tables may have postponed a split.
     postponed_splits: BTreeSet<CollectionId>,
+    /// The members that a replay of a damaged log has left in several records.
+    duplicate_members: Vec<(CollectionId, Vec<u8>)>,
 }
 
 impl CollectionTable {
@@ -183,6 +185,26 @@ impl CollectionTable {
         }
     }
 
+    /// Looks for duplicates in all sets, after the replay of a damaged log.
+    pub(crate) fn find_duplicate_members(&mut self, log: &Log) {
+        for (id, elements) in &self.by_id {
+            let members = elements.duplicate_members(log).into_iter();
+            self.duplicate_members.extend(members.map(|member| (*id, member)));
+        }
+    }
+
+    /// Removes them as far as there is space, now that the log accepts appends.
+    pub(crate) fn remove_duplicate_members(&mut self, log: &mut Log) {
+        while let Some((id, member)) = self
+            .duplicate_members
+            .pop_if(|_| log.reserve_with_headroom(shared::REWRITE_BYTES_MAX).is_ok())
+        {
+            if self.find(id).is_some() {
+                self.change(id, |set| set.remove_duplicate(log, &member));
+            }
+        }
+    }
+
     /// Builds the missing ordered indexes after a replay, and counts the loose records of the
     /// collections for which `needs_count` holds.
     pub(crate) fn build_ordered_indexes(
@@ -282,7 +304,8 @@ impl CollectionTable {
         start_collection_image(self.checkpoint, &mut elements);
         self.elements_bytes -= elements.bytes();
         let tree = elements.ordered_index.take().map(LazyFreeItem::OrderedIndex);
-        tree.into_iter().chain([LazyFreeItem::Table(elements.field_index.detach())])
+        let table = elements.field_index.detach(shared::is_primary);
+        tree.into_iter().chain([LazyFreeItem::Table(table)])
     }
 
     /// Rebuilds each table from the records that it points at.
@@ -305,24 +328,29 @@ impl CollectionTable {
         let mut bytes = 0;
         for (id, elements) in &self.by_id {
             bytes += elements.bytes();
-            let mut ranked = 0;
+            let (mut ranked, mut fields) = (0, 0);
             for (pos, entry) in elements.field_index.iter() {
                 let record = log.read(offset_of(entry));
                 assert_eq!((record.kind(), record.id()), (RecordKind::Element, Some(*id)));
                 let is_unranked =
                     matches!(record.tag(), node::DELETION_BITMAP_TAG | node::WATERMARK_TAG)
-                        || record.tag() == ElementOrder::None.tag();
+                        || ElementOrder::from_tag(record.tag()) == Some(ElementOrder::None);
                 assert!(
                     elements.order.is_in_ordered_index(record) || is_unranked,
                     "a tag of another order"
                 );
                 ranked += usize::from(elements.order.is_in_ordered_index(record));
-                assert_eq!(
-                    elements.find(log, elements.hash_field(record.key()), record.key()),
-                    Some(pos)
-                );
-                offsets.push(offset_of(entry));
+                let field = ElementRef { record, entry }.key();
+                assert_eq!(elements.find(log, elements.hash_field(field), field), Some(pos));
+                if shared::is_primary(entry) {
+                    offsets.push(offset_of(entry));
+                    fields += shared::starts(record).count();
+                } else {
+                    let key = elements.find_offset(elements.locate(record), offset_of(entry));
+                    assert!(key.is_some(), "the record of a secondary entry is live");
+                }
             }
+            assert_eq!(fields, elements.field_index.len(), "each field has one entry");
             if let Some(tree) = &elements.ordered_index {
                 let sort_key = |ranked: TreeEntry| (ranked.key, log.read(ranked.offset()).key());
                 assert!(tree.iter_from(0).map(sort_key).is_sorted(), "elements are in order");

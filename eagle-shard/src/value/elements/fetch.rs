@@ -15,9 +15,9 @@ use std::{
 
 use eagle_pmem::{PoolOffset, Record};
 
-use super::{ElementTable, MEMORY_SAMPLES, sequence::FIRST_ENTRY};
+use super::{ElementRef, ElementTable, MEMORY_SAMPLES, sequence::FIRST_ENTRY};
 use crate::{
-    dash::DashCursor,
+    dash::{DashCursor, IndexEntry},
     keyspace::offset_of,
     value::{
         EntryRef,
@@ -63,7 +63,7 @@ impl ElementTable {
 impl<'a> ElementFetcher<'a> {
     /// Fetches all elements.
     pub(crate) fn all(self) -> bool {
-        self.fetcher.records(self.table.field_index.iter().map(|(_, entry)| offset_of(entry)))
+        self.fetcher.records(self.table.offsets())
     }
 
     /// Fetches the sample from which the memory usage is estimated.
@@ -93,7 +93,8 @@ impl<'a> ElementFetcher<'a> {
         let has_all = self.fetcher.has_all(|| {
             self.table.field_index.find(self.table.hash_field(field), |entry| {
                 let record = fetch(offset_of(entry));
-                found = found.or(record.filter(|record| record.key() == field));
+                found =
+                    found.or(record.filter(|&record| ElementRef { record, entry }.key() == field));
                 false
             });
         });
@@ -263,9 +264,13 @@ impl<'a> ElementFetcher<'a> {
     pub(crate) fn scan(
         self,
         cursor: DashCursor,
-        mut emit: impl FnMut(Option<Record<'a>>),
+        mut emit: impl FnMut(Option<ElementRef<'a>>),
     ) -> DashCursor {
-        self.table.field_index.scan(cursor, |entry, _| emit(self.fetcher.record(offset_of(entry))))
+        self.table.field_index.scan(cursor, |entry, _| emit(self.entry(entry)))
+    }
+
+    fn entry(self, entry: IndexEntry) -> Option<ElementRef<'a>> {
+        Some(ElementRef { record: self.fetcher.record(offset_of(entry))?, entry })
     }
 
     /// Fetches the slice of a copy: whole buckets, until they have this many elements or bytes.
@@ -274,7 +279,7 @@ impl<'a> ElementFetcher<'a> {
         self,
         mut cursor: DashCursor,
         (elements_max, bytes_max): (usize, usize),
-    ) -> Vec<Record<'a>> {
+    ) -> Vec<ElementRef<'a>> {
         let (mut records, mut missing, mut bytes) = (Vec::new(), 0, 0);
         // Missing records have no known size, so each round at most doubles the slice.
         while records.len() + missing < elements_max
@@ -299,14 +304,15 @@ impl<'a> ElementFetcher<'a> {
         self,
         (count, are_distinct): (usize, bool),
         tries_max: usize,
-        is_visible: impl Fn(Record<'a>) -> bool,
+        is_visible: impl Fn(ElementRef<'a>) -> bool,
     ) -> bool {
         let mut rng = fastrand::Rng::with_seed(self.table.random_state.get());
-        let (mut picked, mut seen, mut tries) = (0, HashSet::<PoolOffset>::new(), 0);
+        let (mut picked, mut seen, mut tries) = (0, HashSet::new(), 0);
         while picked < count && tries < tries_max {
-            let offset = self.table.random_offset(&mut rng);
-            if self.fetcher.record(offset).is_none_or(&is_visible) {
-                picked += usize::from(!are_distinct || seen.insert(offset));
+            let entry = self.table.random_entry(&mut rng);
+            if self.entry(entry).is_none_or(&is_visible) {
+                let id = (entry.offset(), entry.access_stamp());
+                picked += usize::from(!are_distinct || seen.insert(id));
                 tries = 0;
             } else {
                 tries += 1;

@@ -6,12 +6,12 @@
 //! ends: single items that are not packed into a *node* record yet. A *deletion bitmap* marks the
 //! deleted items of a node. A *checkpoint* is a saved copy of the index.
 
-use eagle_pmem::{Log, PoolOffset, Record};
+use eagle_pmem::{Log, PoolOffset};
 
-use super::ElementTable;
+use super::{ElementRef, ElementTable, shared::is_primary};
 use crate::{
     dash::DashCursor,
-    keyspace::offset_of,
+    keyspace::{offset_of, prefetch::PrefetchIter},
     persistence::{
         checkpoint::u64s_to_bytes,
         file_order::{ELEMENT_BYTES, collect_candidates, in_read_order, read_ahead_unsorted},
@@ -20,23 +20,23 @@ use crate::{
 };
 
 impl ElementTable {
-    /// The offsets of all elements, in arbitrary order.
+    /// The offsets of all records, in arbitrary order.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = PoolOffset> {
-        self.field_index.iter().map(|(_, entry)| offset_of(entry))
+        let entries = self.field_index.iter().map(|(_, entry)| entry);
+        entries.filter(|entry| is_primary(*entry)).map(offset_of)
     }
 
     /// All elements: in file order if the log reads from the disk.
-    pub(super) fn records_in_read_order<'s>(
-        &'s self,
-        log: &'s Log,
-    ) -> impl Iterator<Item = (PoolOffset, Record<'s>)> {
-        let in_memory = (!log.reads_from_disk()).then(|| self.records_with_offsets(log));
+    pub(crate) fn elements<'s>(&'s self, log: &'s Log) -> impl Iterator<Item = ElementRef<'s>> {
+        let in_memory = (!log.reads_from_disk()).then(|| {
+            PrefetchIter::new(log, self.field_index.iter().map(|(_, entry)| entry), offset_of)
+        });
         let on_disk = log.reads_from_disk().then(|| {
             let sizes = (self.field_index.len(), ELEMENT_BYTES);
-            let entries = in_read_order(log, sizes, || self.field_index.iter());
-            Box::new(entries.map(|(_, entry)| (offset_of(entry), log.read(offset_of(entry)))))
+            Box::new(in_read_order(log, sizes, || self.field_index.iter()).map(|(_, entry)| entry))
         });
-        in_memory.into_iter().flatten().chain(on_disk.into_iter().flatten())
+        let entries = in_memory.into_iter().flatten().chain(on_disk.into_iter().flatten());
+        entries.map(|entry| ElementRef::read(log, entry))
     }
 
     /// Starts reading about `count` elements of a scan, if the log reads from the disk.

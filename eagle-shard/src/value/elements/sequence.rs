@@ -555,7 +555,7 @@ impl ElementTable {
     pub(super) fn are_loose_at_ends(&self, log: &Log) -> bool {
         [SequenceEnd::First, SequenceEnd::Last].into_iter().all(|end| {
             let all = self
-                .records(log)
+                .elements(log)
                 .filter(|record| {
                     self.order == ElementOrder::Position && record.tag() == end.loose_tag()
                 })

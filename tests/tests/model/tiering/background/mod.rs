@@ -3,6 +3,7 @@
 mod limits;
 mod random;
 mod scale;
+mod sets;
 
 use eagle_pmem::{DiskOp, FetchOutcome, MappedCheckpoint};
 use eagle_resp::{OwnedArgs, Protocol, Reply};

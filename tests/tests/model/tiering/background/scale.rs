@@ -7,7 +7,7 @@ use eagle_shard::call::DbId;
 use super::{Host, config, with_value, words};
 
 impl Host {
-    fn run_line(&mut self, line: &str) -> String {
+    pub(super) fn run_line(&mut self, line: &str) -> String {
         String::from_utf8(self.run(&words(line))).expect("text")
     }
 }
