@@ -55,7 +55,8 @@ const BLOCK_LOG: u8 = 1;
 const BLOCK_SHARD: u8 = 2;
 // 3 is `BLOCK_SEGMENT`, which `dash` writes.
 /// By level: for a large string's chunks, and for their patches.
-pub(crate) const BLOCKS_STRING: [u8; LEVELS] = [4, 7, 9, 10];
+pub(crate) const BLOCKS_STRING: [u8; LEVELS] =
+    [4, 7, 9, 10, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47];
 const BLOCK_DEAD_RECORDS: u8 = 5;
 pub(crate) const BLOCK_ORDERED_LEAF: u8 = 6;
 pub(crate) const BLOCK_LOOSE_COUNTS: u8 = 8;

@@ -479,9 +479,9 @@ impl Shard {
 
     fn apply_patch(&mut self, id: CollectionId, replayed: &ReplayedRecord, replay: &mut LogReplay) {
         let level = patch::level_of(self.log.read(replayed.offset));
-        let old = self.patches.levels(&self.log, id);
+        let old = self.patches.all_levels(&self.log, id);
         if let Some(new) = self.apply_level(old, level, replayed, replay) {
-            self.patches.update(&self.log, id, old, new);
+            self.patches.update(&self.log, id, &old, &new);
         }
     }
 

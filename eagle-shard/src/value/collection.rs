@@ -128,10 +128,10 @@ impl Shard {
         if record.kind() == RecordKind::Head {
             return Ok(CollectionView::large(type_info, self.collections.get(id), &self.log));
         }
-        let stack = self.patches.levels(&self.log, id).read(&self.log, record.value());
-        Ok(match stack.is_patched() {
-            true => CollectionView::patched(type_info, PatchedView::new(stack)),
-            false => CollectionView::packed(type_info, PackedView::new(stack.base())),
+        let value = self.patches.value(&self.log, id, record.value());
+        Ok(match value.is_patched() {
+            true => CollectionView::patched(type_info, value),
+            false => CollectionView::packed(type_info, PackedView::new(value.base())),
         })
     }
 
@@ -357,7 +357,7 @@ impl Shard {
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<Option<usize>, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
-        let added = self.load_patch(found, &mut builder).and_then(|base| {
+        let added = self.load_patch(found, &mut builder).as_ref().and_then(|base| {
             let bytes = base.bytes_len() + builder.bytes_len();
             let (limits, is_long) = self.packed_limits_for(type_info, bytes, entries.clone());
             match type_info.items_per_entry {
@@ -396,8 +396,8 @@ impl Shard {
         items: impl Iterator<Item = &'f [u8]>,
     ) -> Result<Option<usize>, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
-        let counts = self.load_patch(found, &mut builder).and_then(|base| {
-            let before = builder.patched(base).len();
+        let counts = self.load_patch(found, &mut builder).as_ref().and_then(|base| {
+            let before = builder.len();
             for item in items {
                 if let Some((number, _)) =
                     builder.patched(base).find(item, type_info.items_per_entry)
@@ -408,7 +408,7 @@ impl Shard {
                     return None;
                 }
             }
-            let left = builder.patched(base).len();
+            let left = builder.len();
             Some(((before - left) / type_info.items_per_entry, left))
         });
         let done = match counts {
@@ -662,14 +662,14 @@ fn longest_item(order: ElementOrder, (item, value): EntryRef<'_>) -> usize {
 /// needed.
 fn patch<'p>(
     builder: &mut PatchBuilder,
-    base: PackedView<'_>,
+    base: &PatchedView<'_>,
     limits: &PackedLimits,
     entries: impl Iterator<Item = EntryRef<'p>> + Clone,
 ) -> Option<usize> {
     if !limits.allows_entries(entries.clone()) {
         return None;
     }
-    let before = builder.patched(base).len();
+    let before = builder.len();
     for (item, value) in entries {
         let patched = builder.patched(base);
         match (patched.find(item, 2), patched.len()) {
@@ -683,7 +683,7 @@ fn patch<'p>(
             return None;
         }
     }
-    let len = builder.patched(base).len();
+    let len = builder.len();
     let is_allowed = limits.allows_size(len, base.bytes_len() + builder.bytes_len(), 2);
     is_allowed.then_some((len - before) / 2)
 }

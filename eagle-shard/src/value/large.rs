@@ -114,7 +114,7 @@ impl ChunkTable {
 #[derive(Debug, Default)]
 struct LargeString {
     /// By level. That of a patch level ends with the last chunk that ever had such a patch.
-    tables: [ChunkTable; LEVELS],
+    tables: Vec<ChunkTable>,
     /// The XOR of all hashes.
     checksum: u64,
     /// The last checkpoint that it was written into.
@@ -125,20 +125,32 @@ impl LargeString {
     /// The records of a chunk.
     #[inline]
     fn levels(&self, index: usize) -> LevelOffsets {
-        let offset = |level: usize| self.tables[level].offsets.get(index).copied().unwrap_or(HOLE);
-        LevelOffsets(std::array::from_fn(offset))
+        let mut levels = LevelOffsets::default();
+        for (offset, table) in levels.0.iter_mut().zip(&self.tables) {
+            *offset = table.offsets.get(index).copied().unwrap_or(HOLE);
+        }
+        levels
+    }
+
+    /// The table of a level, which is added if needed.
+    fn table_mut(&mut self, level: usize) -> &mut ChunkTable {
+        self.tables.resize_with(self.tables.len().max(level + 1), ChunkTable::default);
+        &mut self.tables[level]
     }
 
     fn set(&mut self, (index, level): (usize, usize), raw_offset: u64, hash: u64) {
-        let table = &mut self.tables[level];
+        let table = self.table_mut(level);
         table.extend(index + 1);
         table.offsets[index] = raw_offset;
         self.checksum ^= hash ^ std::mem::replace(&mut table.hashes[index], hash);
     }
 
-    /// The number of slots in its tables.
+    /// The number of slots in its tables. Their headers count as slots of the same size.
     fn slots(&self) -> usize {
-        self.tables.iter().map(|table| table.offsets.len()).sum()
+        self.tables
+            .iter()
+            .map(|table| table.offsets.len() + size_of::<ChunkTable>() / size_of::<[u64; 2]>())
+            .sum()
     }
 
     /// The offsets of its records.
@@ -332,9 +344,9 @@ impl LargeStrings {
         self.save_image_before_change(id);
         let string = self.strings.remove(&id).expect("a head has its string");
         self.slots -= string.slots();
-        let [chunks, patches @ ..] = string.tables;
-        let mut records = chunks.offsets;
-        records.extend(patches.iter().flat_map(|table| &table.offsets).filter(|raw| **raw != HOLE));
+        let mut levels = string.tables.into_iter().map(|table| table.offsets);
+        let mut records = levels.next().unwrap_or_default();
+        records.extend(levels.flatten().filter(|raw| *raw != HOLE));
         records
     }
 
@@ -386,7 +398,7 @@ impl LargeStrings {
     ) {
         self.ensure_string(id, 0);
         self.change(id, |string| {
-            let old = std::mem::replace(&mut string.tables[level], ChunkTable { offsets, hashes });
+            let old = std::mem::replace(string.table_mut(level), ChunkTable { offsets, hashes });
             string.checksum ^= old.checksum() ^ string.tables[level].checksum();
         });
     }
@@ -406,7 +418,7 @@ impl LargeStrings {
     }
 
     fn extend(&mut self, id: CollectionId, count: usize) {
-        self.change(id, |string| string.tables[0].extend(count));
+        self.change(id, |string| string.table_mut(0).extend(count));
     }
 
     /// The record offset of a chunk or patch, if it has one.

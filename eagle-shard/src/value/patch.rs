@@ -2,46 +2,45 @@
 //! base is a string of up to 64 KiB, a chunk of a longer one, or a packed collection.
 //!
 //! ```text
-//!  index entry ─▶ key's record: key, expiry, id      PatchTable: id ─▶ level 3  newest changes
-//!                                                                      level 2
+//!  index entry ─▶ key's record: key, expiry, id      PatchTable: id ─▶ level n  newest changes
+//!                                                                      ...
 //!                                                                      level 1  oldest changes
 //!                                                                      level 0  body
 //!  0         4                                 the value's end
 //!  ├─────────┼──────────────────────────┬┄┄┄┄┄┄┄┄┤
-//!  │ written │ `ranges` or `splices`    │ link 4 │    a patch; the link only above level 1
+//!  │ state   │ ranges, edits or splices │ link 4 │    a patch; the link only above level 1
 //!  └─────────┴──────────────────────────┴┄┄┄┄┄┄┄┄┘
 //! ```
 //!
 //! The base is in the key's record, or in a *body* record of its own ([`split`]). A patch of a
-//! string has byte [`ranges`], and one of a collection has [`splices`] of items.
+//! string has byte [`ranges`] or [`edits`], and one of a collection has [`splices`] of items.
 //!
 //! **Levels.** Each patch applies to the result of the levels below it. A change writes one record.
 //! It goes to a free level, or replaces a level and all above it, and then includes their changes.
 //! So a read needs at most [`LEVELS`] records, and a change is copied a few times before it reaches
-//! the base. [`PatchStack::next_slot`] chooses the level from `written`, the total size of the
-//! patch records since the base.
+//! the base. The [`policy`] chooses the level, from the `state` that it keeps in each patch.
 //!
 //! **Recovery.** A record is dead if its own level or a lower one has a newer record. That holds in
 //! any scan order and needs no tombstones, so compaction moves each record independently. Records
 //! whose id no key has are dead. A key's base gets a new id whenever it is rewritten, and `link`
-//! repeats `written` of the level below. So corruption can bring back a state that existed, or
+//! repeats `state` of the level below. So corruption can bring back a state that existed, or
 //! lose the key, but cannot combine records of different states.
 //!
 //! Patches are not used in a memory-only log, where records are changed in place.
 //!
 //! Invariant: the table holds exactly the bodies and patches of keys in the index or the lazy-free
 //! queue (removed data that is freed in the background).
-//!
-//! From: Mathieu et al., "Bigtable Merge Compaction", 2015, for the choice of the level.
 
 mod builder;
+pub(crate) mod edits;
+mod policy;
 pub(crate) mod ranges;
 mod splices;
 pub(crate) mod split;
 mod table;
 
 use eagle_pmem::{
-    CollectionId, Log, PoolOffset, Record, RecordKind, RecordParts, layout::record_bytes_max,
+    CollectionId, FORMAT_VERSION_BASE, Log, PoolOffset, Record, RecordKind, RecordParts,
 };
 
 use super::{StringEncoding, ValueType, large::CHUNK_BYTES, packed::PackedView};
@@ -53,41 +52,33 @@ use crate::{
 };
 
 pub(crate) use builder::PatchBuilder;
+use policy::PatchSlot;
 pub(crate) use splices::PatchedView;
-pub(crate) use table::PatchTable;
+pub(crate) use table::{PatchTable, PatchedValue};
 
 /// The format version of the log's file that introduced bodies, patches above level 1, and the flag
 /// of packed collections with long items.
 pub(crate) const LEVELS_VERSION: u32 = 8;
+/// The one that introduced patches above level 3, and those with edits.
+const DEEP_LEVELS_VERSION: u32 = 9;
 
 /// The number of levels. The base is level 0.
-pub(crate) const LEVELS: usize = 4;
+pub(crate) const LEVELS: usize = 20;
 
 /// Up to this size, rewriting a value is about as cheap as a patch and its lookup.
 const BASE_BYTES_MIN: usize = 512;
 /// The same with tiering, where each further record may cost a read from the disk.
 const TIERED_BASE_BYTES_MIN: usize = 2 << 10;
 
-/// Patches may add at most the value's size divided by this to its memory.
-const PATCH_SIZE_DIVISOR: usize = 4;
-
 /// Patches may have one range or splice for so many bytes of the value, since each slows reads.
 const BYTES_PER_CHANGE_MIN: usize = 64;
-
-/// A patch up to this size is rewritten with the next change: another record would save nothing.
-const SMALL_PATCH_BYTES_MAX: usize = 48;
-/// The same for a patch that is not committed yet, so that its successor can take its place.
-const REPLACED_PATCH_BYTES_MAX: usize = 512;
 
 /// Higher ids are reserved for large collections and strings. Bases use one id per merge, and
 /// without one they are written whole.
 const BASE_ID_MAX: u64 = 3 << (CollectionId::BITS - 2);
 
-/// The size of `written`, and of a link.
+/// The size of `state`, and of a link.
 const LINK_BYTES: usize = 4;
-
-/// The key of a record in the patch table, by level.
-const LEVEL_KEYS: [&[u8]; LEVELS] = [&[0], &[], &[2], &[3]];
 
 /// The raw offsets of the records of one base, by level; 0 where there is none.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -95,7 +86,7 @@ pub(crate) struct LevelOffsets(pub(crate) [u64; LEVELS]);
 
 impl LevelOffsets {
     #[inline]
-    pub(crate) fn get(self, level: usize) -> Option<PoolOffset> {
+    pub(crate) fn get(&self, level: usize) -> Option<PoolOffset> {
         (self.0[level] != 0).then(|| PoolOffset::from_raw(self.0[level]))
     }
 
@@ -113,7 +104,7 @@ impl LevelOffsets {
 
     /// Reads the records. `base` is used if level 0 has none.
     #[inline]
-    pub(crate) fn read<'a>(self, log: &'a Log, base: &'a [u8]) -> PatchStack<'a> {
+    pub(crate) fn read<'a>(&self, log: &'a Log, base: &'a [u8]) -> PatchStack<'a> {
         let mut stack = PatchStack::new(self.get(0).map_or(base, |body| log.read(body).value()));
         for (level, offset) in (1..LEVELS).map_while(|level| Some((level, self.get(level)?))) {
             stack.push(without_link(level, log.read(offset).value()));
@@ -163,56 +154,30 @@ impl<'a> PatchStack<'a> {
         self.levels[..=self.top][level..].iter().map(|bytes| bytes.len()).sum()
     }
 
-    /// The field `written` of a level.
-    fn written(&self, level: usize) -> u32 {
+    /// The link to a level, which is its field `state`.
+    #[inline]
+    fn link_to(&self, level: usize) -> u32 {
         let field = self.levels[level].first_chunk().filter(|_| level > 0);
         field.map_or(0, |field| u32::from_le_bytes(*field))
     }
+}
 
-    /// Where the next change of a value of `len` bytes goes; `None` if the base is due.
-    ///
-    /// A level is rewritten once the levels above it have cost a multiple of what that costs. The
-    /// multiple grows with their number, so that each level takes a similar share of the writes.
-    fn next_slot(&self, len: usize, level_max: usize, can_replace: bool) -> Option<PatchSlot> {
-        let (top_bytes, mut written) = (self.levels[self.top].len(), self.written(self.top));
-        let is_replaced = can_replace && top_bytes <= REPLACED_PATCH_BYTES_MAX;
-        let is_due = |level: &usize| {
-            let cost = if *level == 0 { len } else { self.bytes_from(*level) };
-            let spent = written.saturating_sub(self.written(*level)) as usize;
-            2 * spent >= 3 * (level_max - level) * cost
-                || *level == self.top.max(1) && (is_replaced || top_bytes <= SMALL_PATCH_BYTES_MAX)
-        };
-        let level = (0..=self.top).find(is_due).unwrap_or(self.top + 1);
-        if can_replace && level == self.top {
-            written = written.saturating_sub(patch_cost(top_bytes));
-        }
-        Some(PatchSlot { level, written, link: self.written(level.checked_sub(1)?) })
+/// The key of a record of this level in the patch table.
+const fn level_key(level: &u8) -> &[u8] {
+    if *level == 1 { &[] } else { std::slice::from_ref(level) }
+}
+
+/// The format version that a record of the patch table or of a large string needs.
+pub(crate) fn format_version(record: Record<'_>) -> u32 {
+    let is_chunk = record.kind() == RecordKind::Chunk;
+    let is_string = !is_chunk && record.tag() == StringEncoding::Raw as u8;
+    match if is_chunk { record.tag().into() } else { level_of(record) } {
+        1.. if is_string && edits::is_edit_patch(record.value()) => DEEP_LEVELS_VERSION,
+        0 if is_chunk => FORMAT_VERSION_BASE,
+        1 => FORMAT_VERSION_BASE,
+        0 | 2 | 3 => LEVELS_VERSION,
+        _ => DEEP_LEVELS_VERSION,
     }
-}
-
-/// The place of a new patch in its stack.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct PatchSlot {
-    level: usize,
-    /// The total size of the earlier patch records.
-    written: u32,
-    link: u32,
-}
-
-impl PatchSlot {
-    /// Completes a patch for this place, as the value of its record.
-    fn finish(self, patch: &mut Vec<u8>) {
-        let written = self.written + patch_cost(patch.len());
-        patch[..LINK_BYTES].copy_from_slice(&written.to_le_bytes());
-        if self.level > 1 {
-            patch.extend_from_slice(&self.link.to_le_bytes());
-        }
-    }
-}
-
-/// What a patch of this length adds to `written`.
-const fn patch_cost(len: usize) -> u32 {
-    record_bytes_max(0, len + LINK_BYTES) as u32
 }
 
 /// The patch in the value of a record of this level.
@@ -237,12 +202,13 @@ pub(crate) fn base_id(record: Record<'_>) -> Option<CollectionId> {
 pub(crate) fn is_valid(record: Record<'_>) -> bool {
     let (level, is_string) = (level_of(record), record.tag() == StringEncoding::Raw as u8);
     let value = without_link(level, record.value());
-    LEVEL_KEYS.contains(&record.key())
+    level < LEVELS
+        && record.key() == level_key(&(level as u8))
         && match (level, ValueType::from_collection_tag(record.tag())) {
             (0, Some(value_type)) => PackedView::is_valid(value, value_type.items_per_entry()),
             (_, Some(_)) => splices::is_valid(value),
             (0, None) => is_string && value.len() <= CHUNK_BYTES,
-            (_, None) => is_string && ranges::is_valid(value),
+            (_, None) => is_string && (ranges::is_valid(value) || edits::is_valid(value)),
         }
 }
 
@@ -271,13 +237,13 @@ impl Shard {
     /// As [`PatchStack::next_slot`], for the stack that was read from `levels`.
     fn next_patch_slot(
         &self,
-        levels: LevelOffsets,
+        levels: &LevelOffsets,
         stack: &PatchStack<'_>,
         len: usize,
     ) -> Option<PatchSlot> {
-        let level_max = if self.is_tiered() { 1 } else { LEVELS - 1 };
+        let depth_max = if self.is_tiered() { 1 } else { LEVELS - 1 };
         let can_replace = levels.get(stack.top).is_some_and(|top| self.log.can_replace(top));
-        stack.next_slot(len, level_max, can_replace)
+        stack.next_slot(len, depth_max, can_replace)
     }
 
     /// The records below the next patch of a key; `None` if it cannot have patches.
@@ -287,17 +253,18 @@ impl Shard {
         Some(self.patches.levels(&self.log, id))
     }
 
-    /// Begins the next patch of a packed collection. Returns the base, or `None` if a change must
-    /// rewrite it.
+    /// Begins the next patch of a packed collection. Returns the levels below it, or `None` if a
+    /// change must rewrite the base.
     pub(crate) fn load_patch(
         &self,
         found: FoundKey,
         builder: &mut PatchBuilder,
-    ) -> Option<PackedView<'_>> {
+    ) -> Option<PatchedView<'_>> {
         let levels = self.levels_to_patch(found)?;
-        let stack = levels.read(&self.log, self.record(found).value());
-        builder.begin(&stack, self.next_patch_slot(levels, &stack, stack.base().len())?);
-        Some(PackedView::new(stack.base()))
+        let view = PatchedView::new(levels.read(&self.log, self.record(found).value()));
+        let len = view.estimated_bytes();
+        let slot = self.next_patch_slot(&levels, &view.0, len)?;
+        Some(builder.begin(&view, slot))
     }
 
     /// Writes the patch of a packed collection. Returns false, with nothing changed, if it must be
@@ -326,26 +293,24 @@ impl Shard {
         (level, patch): (usize, &[u8]),
         reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<(), Error> {
-        let (record, value) = (self.record(found), [patch]);
+        let (record, number, value) = (self.record(found), level as u8, [patch]);
         let parts = RecordParts {
             id: record.id(),
             tag: record.tag(),
-            ..RecordParts::new(RecordKind::Patch, LEVEL_KEYS[level], &value)
+            ..RecordParts::new(RecordKind::Patch, level_key(&number), &value)
         };
         let may_have_moved = reserve(self, parts.bytes())?;
         let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
-        self.patches.append(&mut self.log, level, &parts);
-        self.count_patch(level);
+        let offset = self.patches.append(&mut self.log, level, &parts);
+        self.count_patch(offset);
         self.record_access(db, found);
         Ok(())
     }
 
     /// Accounts for a patch that was written.
-    pub(crate) fn count_patch(&mut self, level: usize) {
+    pub(crate) fn count_patch(&mut self, patch: PoolOffset) {
         self.stats.patches += 1;
-        if level > 1 {
-            self.log.require_format_version(LEVELS_VERSION);
-        }
+        self.log.require_format_version(format_version(self.log.read(patch)));
     }
 
     /// Marks the body and the patches of a key's record as dead.

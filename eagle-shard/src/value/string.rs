@@ -21,6 +21,7 @@ use super::{
     large_collection_id,
     packed::PackedView,
     patch::{
+        edits::StringDiff,
         ranges::{PatchedChunk, apply, copy_available},
         split::SPLIT_BYTES_MIN,
     },
@@ -219,12 +220,17 @@ impl Shard {
     }
 
     fn split_string(&self, found: FoundKey) -> StringRef<'_> {
-        let levels = self.patches.levels_of(&self.log, self.record(found));
-        let stack = levels.read(&self.log, &[]);
+        let id = super::large::id_of(self.record(found));
+        let stack = self.patches.levels(&self.log, id).read(&self.log, &[]);
         if !stack.is_patched() {
             return StringRef::Whole(stack.base());
         }
-        StringRef::Chunks(ChunkedSlice::of_split(&self.log, levels, PatchedChunk(stack).len()))
+        StringRef::Chunks(ChunkedSlice::of_split(
+            &self.log,
+            &self.patches,
+            id,
+            PatchedChunk(stack).len(),
+        ))
     }
 
     /// Length of the string under a key.
@@ -444,6 +450,40 @@ impl Shard {
         Ok(len)
     }
 
+    /// Stores `value`, the last state that `diff` has recorded of the string under a key. It keeps
+    /// its expiry, and gets the encoding `raw`.
+    ///
+    /// # Errors
+    /// Out of memory. Nothing was changed.
+    pub(crate) fn put_edited_string(
+        &mut self,
+        (db, key): (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
+        value: &[u8],
+        diff: &StringDiff,
+    ) -> Result<(), Error> {
+        let expiry = old.and_then(|found| self.expiry(found));
+        let edits = diff.edits().filter(|_| value.len() < ONE_RECORD_BYTES_MAX);
+        let Some((found, edits)) = old.zip(edits) else {
+            return self.put_string(db, key, old, value, expiry, StringEncoding::Raw);
+        };
+        let levels = self.levels_to_patch(found);
+        if let Some((level, patch)) =
+            levels.and_then(|levels| self.build_edit_patch(&levels, edits))
+        {
+            return self.put_patch_record((db, key), found, (level, &patch), Self::reserve_space);
+        }
+        self.put_unchunked(
+            (db, key),
+            old,
+            NewValue::string(&[value], expiry, StringEncoding::Raw),
+            true,
+        )?;
+        self.stats.merged_patches +=
+            u64::from(levels.is_some_and(|levels| levels.get(1).is_some()));
+        Ok(())
+    }
+
     /// Writes into a string of up to one chunk with a patch, or else merges its patches.
     fn patch_string(
         &mut self,
@@ -452,13 +492,13 @@ impl Shard {
         ranges: &[(usize, &[u8])],
     ) -> Result<(), Error> {
         if let Some(levels) = self.levels_to_patch(found)
-            && let Some((level, patch)) = self.build_range_patch(levels, ranges)
+            && let Some((level, patch)) = self.build_range_patch(&levels, ranges)
         {
             return self.put_patch_record(key, found, (level, &patch), Self::reserve_space);
         }
         let chunk = PatchedChunk(self.patch_stack(found));
-        let is_split_wanted =
-            found.value_type() == ValueType::SplitString || chunk.has_space_for(ranges);
+        let is_split_wanted = found.value_type() == ValueType::SplitString
+            || chunk.has_space_for(chunk.len_with(ranges), ranges);
         let (merged, was_patched) = (chunk.merged_with(ranges), chunk.0.is_patched());
         let pieces = [&merged[..]];
         let new = NewValue::string(&pieces, self.expiry(found), StringEncoding::Raw);

@@ -511,6 +511,16 @@ fn corrupt_levels_never_invent_values() {
     });
 }
 
+#[test]
+fn corrupt_deep_stacks_never_invent_values() {
+    // The same where a level may be missing below many others, and for patches with edits.
+    corrupt_patches(220..221, |rng, _| {
+        let argv = crate::small_changes::random_long_change(rng, 4);
+        let key = argv[1].clone();
+        (argv, vec![key])
+    });
+}
+
 fn corrupt_patches(range: std::ops::Range<u64>, command: fn(&mut Rng, usize) -> CommandAndKeys) {
     for seed in seeds(range) {
         let mut rng = Rng::with_seed(seed);

@@ -231,12 +231,37 @@ fn write_later_formats(shard: &mut Shard, path: &Path) {
         execute_line(shard, 0, line);
         commit(shard, path);
     }
+    for line in deep_stack_commands() {
+        execute_line(shard, 0, &line);
+        commit(shard, path);
+    }
     write_levels(shard, path);
 }
 
 /// A command that creates a large set, whose records are all full.
 fn large_set_line() -> String {
     (0..132).fold("SADD set".to_owned(), |line, nth| format!("{line} m{nth}"))
+}
+
+/// Commands that write six levels of patches, and a patch with edits.
+fn deep_stack_commands() -> Vec<String> {
+    let elements: Vec<_> = (0..300).map(|element| element.to_string()).collect();
+    let mut lines =
+        vec!["SETRANGE deep 2000 -".to_owned(), format!("PFADD sparse {}", elements.join(" "))];
+    for nth in 0..7 {
+        lines.extend([format!("APPEND deep {nth:060}"), format!("PFADD sparse new{nth}")]);
+    }
+    lines
+}
+
+/// Compares their keys with those of a shard without patches, and deletes them.
+fn check_deep_stacks(shard: &mut Shard) {
+    let config = ShardConfig { is_memory_only: true, ..ShardConfig::default() };
+    let mut model = Shard::new(config).expect("a shard");
+    deep_stack_commands().iter().for_each(|line| drop(execute_line(&mut model, 0, line)));
+    for key in [&b"deep"[..], b"sparse"] {
+        assert!(execute(shard, 0, &[b"GETDEL", key]) == execute(&mut model, 0, &[b"GET", key]));
+    }
 }
 
 /// Writes split values and three levels of patches. A transaction on them is rolled back.
@@ -412,6 +437,7 @@ fn pools_of_every_format_version_load_intact() {
             assert_eq!(execute_line(&mut shard, 0, "SREM set m0 m6 new"), ":1\r\n");
             let line = large_set_line().replace("SADD", "SREM");
             assert_eq!(execute_line(&mut shard, 0, &line), ":130\r\n");
+            check_deep_stacks(&mut shard);
             for (consumer, count) in [("a", ":2\r\n"), ("b", ":1\r\n")] {
                 let line = format!("XGROUP DELCONSUMER stream g {consumer}");
                 assert_eq!(execute_line(&mut shard, 0, &line), count);
@@ -450,6 +476,8 @@ fn a_pool_gets_a_version_with_the_first_record_that_needs_it() {
         (format!("SET a {}; EXPIRE a 9", text(600)), 8),
         (format!("HSET a f {}", text(65)), 8),
         (format!("SETRANGE a 70000 {}; APPEND a b", text(60)), 8),
+        (format!("SETBIT a 99999 1{}", format!("; APPEND a {}", text(600)).repeat(4)), 9),
+        (format!("{}; PFADD sparse a; PFADD sparse b", deep_stack_commands()[1]), 9),
         ("XADD s 1 f v; XGROUP CREATE s g 0".to_owned(), 6),
         ("XADD s 1 f v; XGROUP CREATE s g 0; XREADGROUP GROUP g c STREAMS s >".to_owned(), 9),
     ];

@@ -52,3 +52,30 @@ pub(crate) fn random_change(rng: &mut Rng, types: usize) -> Vec<Vec<u8>> {
     };
     line.split(' ').map(Into::into).collect()
 }
+
+/// A command on one key of each of the first `types` types. Long items, and few rewrites, let the
+/// stacks reach all levels. The HyperLogLog is sparse, so its patches have edits.
+pub(crate) fn random_long_change(rng: &mut Rng, types: usize) -> Vec<Vec<u8>> {
+    let (number, nth) = (rng.u32(100_000..1_000_000), rng.usize(..100));
+    let text = number.to_string().repeat(rng.usize(15..20));
+    let many =
+        |count, word: &dyn Fn(usize) -> String| (0..count).map(word).collect::<Vec<_>>().join(" ");
+    let kind = rng.usize(..types);
+    let key = ["key:0", "key:1", "hash:0", "hll:0", "list:0"][kind];
+    let line = match (rng.u8(..200), kind) {
+        (0, _) => format!("DEL {key}"),
+        (1..6, _) => format!("PEXPIRE {key} {number}00"),
+        (6..100, 0 | 1) => format!("APPEND {key} {text}"),
+        (_, 0 | 1) => format!("SETRANGE {key} {} {text}", 66_000 * kind + 120 * nth),
+        (6..12, 2) => format!("HSET {key} {}", many(100, &|at| format!("f{at} {text:.60}"))),
+        (12..30, 2) => format!("HDEL {key} f{nth}"),
+        (_, 2) => format!("HSET {key} f{nth} {text:.64}"),
+        (6..16, 3) => format!("PFADD {key} {}", many(250, &|at| at.to_string())),
+        (16..60, 3) => format!("PFCOUNT {key}"),
+        (_, 3) => format!("PFADD {key} {number} {nth}-"),
+        (6..12, _) => format!("RPUSH {key} {}", many(20, &|at| format!("{at}{text}"))),
+        (12..100, _) => format!("LPUSH {key} {text}"),
+        _ => format!("RPOP {key} 2"),
+    };
+    line.split(' ').map(Into::into).collect()
+}

@@ -26,16 +26,13 @@ const KEY_BYTES_MAX: u64 = 80;
 const VALUE_BYTES_MAX: u64 = 320;
 
 /// Higher limits, for the cases that begin with these commands.
-const LARGER_CHANGES: [(&str, u64); 5] = [
-    // A pop and a push.
-    ("RPOPLPUSH", 420),
+const LARGER_CHANGES: [(&str, u64); 3] = [
     // The first changes of a large list split its nodes of 64 items.
-    ("LINSERT", 600),
-    // They change several items of a stream.
-    ("XGROUP", 480),
-    ("XIDMPRECORD", 1100),
+    ("LINSERT", 570),
+    // It changes several items of a stream.
+    ("XIDMPRECORD", 660),
     // Each bit is in a chunk of 128 bytes.
-    ("BF.ADD", 1700),
+    ("BF.ADD", 1620),
 ];
 
 const KEY_CASES: &[&str] = &[
@@ -166,6 +163,12 @@ struct CostFixture {
 }
 
 impl CostFixture {
+    fn new() -> Self {
+        let config = ShardConfig { is_memory_only: false, ..ShardConfig::default() };
+        let shard = Shard::new(config).expect("a shard");
+        Self { shard, lookup: SpecLookup::new(command::all_commands()) }
+    }
+
     /// Runs a command in a commit of its own. Returns the bytes that it logs.
     fn run(&mut self, line: &str) -> u64 {
         let owned: OwnedArgs = line.split_whitespace().map(str::as_bytes).collect();
@@ -215,12 +218,18 @@ impl CostFixture {
     /// The mean bytes that the commands of a case log, from the first change of a value on.
     fn measure(&mut self, case: &str, size: usize) -> u64 {
         self.run("COPY source k REPLACE");
-        let (mut rng, mut bytes, mut count) = (fastrand::Rng::with_seed(1), 0, 0);
-        for round in 0..ROUNDS {
-            let lines = case
-                .replace('#', &number(round))
+        let mut rng = fastrand::Rng::with_seed(1);
+        self.mean_bytes((0..ROUNDS).map(|round| {
+            case.replace('#', &number(round))
                 .replace('%', &number(rng.usize(..size / ELEMENT_BYTES)))
-                .replace('@', &rng.usize(..size).to_string());
+                .replace('@', &rng.usize(..size).to_string())
+        }))
+    }
+
+    /// The mean bytes that the commands of these rounds log.
+    fn mean_bytes(&mut self, rounds: impl Iterator<Item = String>) -> u64 {
+        let (mut bytes, mut count) = (0, 0);
+        for lines in rounds {
             for line in lines.split("; ") {
                 (bytes, count) = (bytes + self.run(line), count + 1);
             }
@@ -243,10 +252,7 @@ fn number(nth: usize) -> String {
 #[test]
 fn a_small_change_logs_little_at_any_size() {
     // The limits include the rewrites that merge patches.
-    let config = ShardConfig { is_memory_only: false, ..ShardConfig::default() };
-    let shard = Shard::new(config).expect("a shard");
-    let mut fixture = CostFixture { shard, lookup: SpecLookup::new(command::all_commands()) };
-    let mut failures = Vec::new();
+    let (mut fixture, mut failures) = (CostFixture::new(), Vec::new());
     for (create, cases) in GROUPS {
         for size in SIZES {
             fixture.create(*create, size);
@@ -262,6 +268,37 @@ fn a_small_change_logs_little_at_any_size() {
         }
     }
     assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn a_long_change_is_logged_about_three_times() {
+    // Redis' AOF has 130 to 150 bytes for an item of 100. A value is built by the first command,
+    // and then changed by the others, each so many times.
+    let cases = [
+        (("APPEND k ~", 100), ("APPEND k ~", 100), 360),
+        (("APPEND k ~", 700), ("APPEND k ~", 1300), 370),
+        (("LPUSH k ~", 1), ("LPUSH k ~", 60), 250),
+        (("LPUSH k ~", 1), ("LPUSH k ~", 400), 300),
+        (("LPUSH k ~~", 30), ("LPUSH k ~~; RPOP k", 200), 380),
+        (("LPUSH k ~~", 78), ("LPUSH k ~~; RPOP k", 200), 450),
+        (("XADD k * f ~", 1), ("XADD k * f ~", 60), 350),
+        (("XADD k * f ~", 30), ("XADD k MAXLEN 30 * f ~", 200), 590),
+        (("HSET k field:% #####", 100), ("HSET k field:% #####", 300), 230),
+        (("PFADD k a#", 300), ("PFADD k b#", 1200), 140),
+        (("PFADD k a#", 600), ("PFADD k b#; PFCOUNT k", 300), 180),
+    ];
+    let (mut fixture, mut failures) = (CostFixture::new(), Vec::new());
+    for (create, change, bytes_max) in cases {
+        fixture.run("FLUSHALL");
+        let [_, bytes] = [create, change].map(|(case, rounds)| {
+            let case = case.replace('~', &"x".repeat(100));
+            let lines = |nth| case.replace('#', &number(nth)).replace('%', &number(nth * 37 % 100));
+            fixture.mean_bytes((0..rounds).map(lines))
+        });
+        eprintln!("{bytes} B: {change:?} after {create:?}");
+        failures.extend((bytes > bytes_max).then_some((create, change, bytes)));
+    }
+    assert!(failures.is_empty(), "{failures:?}");
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
         KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
-    value::{StringEncoding, StringRef},
+    value::{StringEncoding, StringRef, patch::edits::StringDiff},
 };
 
 pub(super) mod debug;
@@ -104,7 +104,7 @@ fn pfadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let elements = call.args.iter().skip(2).map(RegisterUpdate::for_element);
     let sparse_max = shard.config().hll_sparse_bytes_max;
     let old = shard.find(call.db, key, call.now);
-    let (mut sketch, expires_at) = match old {
+    let mut sketch = match old {
         Some(found) => {
             let string = shard.string(found)?;
             if let Some(changes) = sketch::dense_changes(&string, elements.clone()) {
@@ -117,25 +117,41 @@ fn pfadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
                 call.reply.integer(i64::from(!changes.is_empty()));
                 return Ok(());
             }
-            (HllSketch::new(&sketch_bytes(string)?), shard.expiry(found))
+            HllSketch::new(&sketch_bytes(string)?)
         }
-        None => (HllSketch::empty(), None),
+        None => HllSketch::empty(),
     };
-    let mut changes = old.is_none();
-    for update in elements {
-        changes |= sketch.raise(update, sparse_max).ok_or(CORRUPTED)?;
-    }
+    let mut diff = shard.begin_diff(sketch.bytes());
+    let changes = raise_all(&mut sketch, elements, sparse_max, &mut diff)? || old.is_none();
     if changes {
         sketch.invalidate_cache();
+        diff.record(sketch.bytes());
     }
     if changes || old.is_some_and(|found| shard.string_encoding(found) != StringEncoding::Raw) {
-        shard.put_string(call.db, key, old, sketch.bytes(), expires_at, StringEncoding::Raw)?;
+        shard.put_edited_string((call.db, key), old, sketch.bytes(), &diff)?;
     }
     if changes {
         shard.notify(call.db, key, KeyEvent::PFADD);
     }
     call.reply.integer(i64::from(changes));
     Ok(())
+}
+
+/// Raises registers, and records each change. Returns whether there was any.
+fn raise_all(
+    sketch: &mut HllSketch,
+    updates: impl Iterator<Item = RegisterUpdate>,
+    sparse_max: usize,
+    diff: &mut StringDiff,
+) -> Result<bool, Error> {
+    let mut has_changed = false;
+    for update in updates {
+        if sketch.raise(update, sparse_max).ok_or(CORRUPTED)? {
+            has_changed = true;
+            diff.record(sketch.bytes());
+        }
+    }
+    Ok(has_changed)
 }
 
 fn pfcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -175,19 +191,29 @@ fn pfmerge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let old = shard.find(call.db, key, call.now);
     let before = old.map(|found| sketch_bytes(shard.string(found)?)).transpose()?;
     let mut sketch = before.as_deref().map_or_else(HllSketch::empty, HllSketch::new);
+    let mut diff = StringDiff::default();
     if merged.is_dense {
         sketch.set_dense(&merged.registers);
     } else {
-        for update in merged.registers.nonzero() {
-            sketch.raise(update, shard.config().hll_sparse_bytes_max).ok_or(CORRUPTED)?;
-        }
+        diff = shard.begin_diff(sketch.bytes());
+        let sparse_max = shard.config().hll_sparse_bytes_max;
+        // Each update scans the sketch, so those without effect are skipped.
+        let mut own = HllRegisters::default();
+        sketch::merge_into(sketch.bytes(), &mut own).ok_or(CORRUPTED)?;
+        let is_higher = |update: &RegisterUpdate| update.value > own.0[update.register];
+        raise_all(
+            &mut sketch,
+            merged.registers.nonzero().filter(is_higher),
+            sparse_max,
+            &mut diff,
+        )?;
     }
     sketch.invalidate_cache();
+    diff.record(sketch.bytes());
     if let Some(changes) = before.and_then(|before| sketch.changes_since(&before)) {
         shard.set_ranges(call.db, key, old, &changes)?;
     } else {
-        let expiry = old.and_then(|found| shard.expiry(found));
-        shard.put_string(call.db, key, old, sketch.bytes(), expiry, StringEncoding::Raw)?;
+        shard.put_edited_string((call.db, key), old, sketch.bytes(), &diff)?;
     }
     shard.notify(call.db, key, KeyEvent::PFADD);
     call.reply.ok();

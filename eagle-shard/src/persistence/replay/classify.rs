@@ -102,9 +102,8 @@ pub(super) fn classify(
 fn format_version(record: Record<'_>, value_type: Option<ValueType>) -> u32 {
     match record.kind() {
         _ if is_split(record) => LEVELS_VERSION,
-        RecordKind::Patch if patch::level_of(record) != 1 => LEVELS_VERSION,
         RecordKind::Element if record.tag() == SHARED_RECORD_TAG => SHARED_RECORD_VERSION,
-        RecordKind::Chunk if record.tag() > 1 => LEVELS_VERSION,
+        RecordKind::Patch | RecordKind::Chunk => patch::format_version(record),
         RecordKind::Packed if PackedView::new(record.value()).has_long_items() => LEVELS_VERSION,
         _ if value_type.is_some_and(ValueType::is_extended) => EXTENDED_TYPES_VERSION,
         _ => FORMAT_VERSION_BASE,

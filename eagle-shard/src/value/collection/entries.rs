@@ -28,7 +28,7 @@ use crate::{
         integer,
         order::ElementOrder,
         packed::PackedView,
-        patch::PatchedView,
+        patch::PatchedValue,
         tree::TreeProbe,
     },
 };
@@ -59,7 +59,7 @@ pub(super) enum CollectionRepr<'a> {
     /// In one record.
     Packed(PackedView<'a>),
     /// In one record, plus patch records with its recent changes.
-    Patched(PatchedView<'a>),
+    Patched(PatchedValue<'a>),
     /// In one record per entry.
     Large(&'a ElementTable, &'a Log),
 }
@@ -76,7 +76,7 @@ impl<'a> CollectionView<'a> {
     }
 
     #[inline]
-    pub(crate) const fn patched(type_info: &CollectionType, patched: PatchedView<'a>) -> Self {
+    pub(crate) const fn patched(type_info: &CollectionType, patched: PatchedValue<'a>) -> Self {
         Self {
             items_per_entry: type_info.items_per_entry,
             repr: CollectionRepr::Patched(patched),
@@ -164,7 +164,7 @@ impl<'a> CollectionView<'a> {
                 Box::new(entries(packed.items(), self.items_per_entry))
             }
             CollectionRepr::Patched(patched) => {
-                Box::new(entries(patched.items(), self.items_per_entry))
+                Box::new(entries(patched.view().items(), self.items_per_entry))
             }
             CollectionRepr::Large(..) => Box::new(std::iter::empty()),
         }
@@ -174,7 +174,7 @@ impl<'a> CollectionView<'a> {
     pub(super) fn packed_bytes(&self) -> usize {
         match self.repr {
             CollectionRepr::Packed(packed) => packed.bytes_len(),
-            CollectionRepr::Patched(patched) => patched.bytes_len(),
+            CollectionRepr::Patched(patched) => patched.view().bytes_len(),
             CollectionRepr::Large(..) => 0,
         }
     }
@@ -286,7 +286,7 @@ impl<'a> CollectionView<'a> {
         // An entry has one item or two, and a division is slow.
         let all = match self.repr {
             CollectionRepr::Packed(packed) => packed.len() >> (self.items_per_entry - 1),
-            CollectionRepr::Patched(patched) => patched.len() >> (self.items_per_entry - 1),
+            CollectionRepr::Patched(patched) => patched.item_count() >> (self.items_per_entry - 1),
             CollectionRepr::Large(elements, _) => elements.len(),
         };
         if self.visible_at.is_some() { all - self.expired_count() } else { all }
@@ -362,7 +362,7 @@ impl<'a> CollectionView<'a> {
                 })
             }
             CollectionRepr::Patched(patched) => {
-                let (_, after) = patched.find(item, self.items_per_entry)?;
+                let (_, after) = patched.view().find(item, self.items_per_entry)?;
                 if self.items_per_entry > 1 { after } else { Some(&[][..]) }
             }
             CollectionRepr::Large(elements, log) => {
@@ -440,7 +440,7 @@ impl<'a> CollectionView<'a> {
                 Some(integer::sorted(packed.items()))
             }
             CollectionRepr::Patched(patched) if patched.has_integers() => {
-                Some(integer::sorted(patched.items()))
+                Some(integer::sorted(patched.view().items()))
             }
             _ => None,
         }
@@ -476,8 +476,10 @@ impl<'a> CollectionView<'a> {
         let _ = match self.repr {
             CollectionRepr::Packed(packed) => entries(packed.items(), self.items_per_entry)
                 .try_for_each(|entry| emit(entry, true)),
-            CollectionRepr::Patched(patched) => entries(patched.items(), self.items_per_entry)
-                .try_for_each(|entry| emit(entry, true)),
+            CollectionRepr::Patched(patched) => {
+                entries(patched.view().items(), self.items_per_entry)
+                    .try_for_each(|entry| emit(entry, true))
+            }
             CollectionRepr::Large(elements, log) if elements.order() == ElementOrder::Position => {
                 // Forwards; list items have no expiry prefix.
                 elements.for_each_from_rank(log, 0, false, |entry| emit(entry, false))
@@ -530,7 +532,7 @@ impl<'a> CollectionView<'a> {
                 entries(packed.items().skip(skipped()), per_entry).next()
             }
             CollectionRepr::Patched(patched) => {
-                entries(patched.items().skip(skipped()), per_entry).next()
+                entries(patched.view().items().skip(skipped()), per_entry).next()
             }
             CollectionRepr::Large(elements, log) => return self.random_element(elements, log),
         };

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Redis packs up to `list-max-listpack-size`, 8 KiB. Here a slightly longer list takes a third of
-//! the memory if it is packed too, and a change writes at most about 800 bytes.
+//! the memory if it is packed too.
 
 use std::ops::{ControlFlow, Range};
 
@@ -189,14 +189,13 @@ impl Shard {
         let is_patch = self.load_patch(found, &mut builder).is_some_and(|base| {
             let bytes: usize = items.iter().map(|item| item.len() + 5).sum();
             ranges.iter().rev().all(|range| {
-                let len = builder.patched(base).len() + items.len() - range.len();
-                let fits = len <= packed::ITEMS_MAX
-                    && base.bytes_len() + builder.bytes_len() + bytes <= PACKED_BYTES_MAX;
+                let len = builder.len() + items.len() - range.len();
+                let fits = len <= packed::ITEMS_MAX && bytes <= PACKED_BYTES_MAX;
                 if fits {
                     builder.splice(range.start, range.len(), items);
                 }
                 fits
-            })
+            }) && (items.is_empty() || builder.is_within(&base, PACKED_BYTES_MAX))
         });
         let done = match is_patch {
             // It takes less space in the end.

@@ -18,8 +18,8 @@ use crate::value::{
     PackedLimits,
     integer::{self, PackedInt},
     order::ElementOrder,
-    packed::{self, PackedEditor, PackedView},
-    patch::PatchBuilder,
+    packed::{self, PackedEditor},
+    patch::{PatchBuilder, PatchedView},
 };
 
 impl PackedLimits {
@@ -121,7 +121,7 @@ fn convert_to_strings(editor: &mut PackedEditor, limits: &PackedLimits) -> bool 
 /// full rewrite is needed.
 pub(super) fn patch<'m>(
     builder: &mut PatchBuilder,
-    base: PackedView<'_>,
+    base: &PatchedView<'_>,
     limits: &PackedLimits,
     members: impl Iterator<Item = &'m [u8]> + Clone,
 ) -> Option<usize> {
@@ -129,7 +129,7 @@ pub(super) fn patch<'m>(
     if !limits.allows_members(members.clone().count(), has_integers) {
         return None;
     }
-    let before = builder.patched(base).len();
+    let before = builder.len();
     for member in members {
         let patched = builder.patched(base);
         if patched.find(member, 1).is_some() {
@@ -149,5 +149,5 @@ pub(super) fn patch<'m>(
             return None;
         }
     }
-    Some(builder.patched(base).len() - before)
+    Some(builder.len() - before)
 }

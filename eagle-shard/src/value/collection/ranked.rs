@@ -20,8 +20,8 @@ use crate::value::{
     PackedLimits,
     elements::ElementFetcher,
     order::{ElementOrder, decode_score, score_key},
-    packed::{self, PackedEditor, PackedView},
-    patch::PatchBuilder,
+    packed::{self, PackedEditor},
+    patch::{PatchBuilder, PatchedView},
     tree::{TreeEntry, TreeProbe},
 };
 
@@ -115,7 +115,7 @@ pub(super) fn pack<'p>(
 /// full rewrite is needed.
 pub(super) fn patch<'p>(
     builder: &mut PatchBuilder,
-    base: PackedView<'_>,
+    base: &PatchedView<'_>,
     order: ElementOrder,
     limits: &PackedLimits,
     entries: impl Iterator<Item = EntryRef<'p>> + Clone,
@@ -123,7 +123,7 @@ pub(super) fn patch<'p>(
     if entries.clone().count() > limits.entries_max {
         return None;
     }
-    let before = builder.patched(base).len();
+    let before = builder.len();
     for entry in entries.map(|entry| packed_entry(order, base.has_long_items(), entry)) {
         let old = builder.patched(base).find(entry.0, 2).map(|found| found.0);
         if let Some(number) = old {
@@ -144,7 +144,7 @@ pub(super) fn patch<'p>(
             return None;
         }
     }
-    Some((builder.patched(base).len() - before) / 2)
+    Some((builder.len() - before) / 2)
 }
 
 /// A bound of a range in a sorted set or a stream.
@@ -294,7 +294,7 @@ impl<'a> CollectionView<'a> {
                 self.visit_packed(packed.items(), (rank, is_reverse), emit)
             }
             CollectionRepr::Patched(patched) => {
-                self.visit_packed(patched.items(), (rank, is_reverse), emit)
+                self.visit_packed(patched.view().items(), (rank, is_reverse), emit)
             }
         };
     }

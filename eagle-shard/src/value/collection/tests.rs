@@ -510,7 +510,7 @@ fn a_patched_collection_is_a_map() {
         let shard = Shard::new(config).expect("a shard");
         let mut test = CollectionModelTest::new(shard, shape, seed, fields);
         test.long_every = 100;
-        for _ in 0..4 {
+        for _ in 0..if capacity_max < 1 << 20 { 6 } else { 4 } {
             test.grow(20, 12);
             test.run(5_000);
         }

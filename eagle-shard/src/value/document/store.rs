@@ -29,11 +29,8 @@ use crate::{
     offload::{OffloadNeeds, OffloadedWrite},
     shard::Shard,
     value::{
-        CollectionView, DOCUMENT,
-        collection::list::ListSplice,
-        large_collection_id,
-        node::SequenceEnd,
-        packed::{self, PackedView},
+        CollectionView, DOCUMENT, collection::list::ListSplice, large_collection_id,
+        node::SequenceEnd, packed,
     },
 };
 
@@ -416,11 +413,11 @@ impl Shard {
         let reserve: fn(&mut Self, usize) -> Result<bool, Error> =
             if edits.only_removes() { Self::reserve_with_headroom } else { Self::reserve_space };
         let mut builder = std::mem::take(&mut self.patch_builder);
-        let is_patch = self.load_patch(found, &mut builder).is_some_and(|base: PackedView<'_>| {
+        let is_patch = self.load_patch(found, &mut builder).is_some_and(|_| {
             let inserted: usize = edits.iter().map(|(_, inserted)| inserted.len()).sum();
             // Last edit first, so that earlier indices stay valid.
             let mut edits = edits.iter().rev();
-            builder.patched(base).len() + inserted <= packed::ITEMS_MAX
+            builder.len() + inserted <= packed::ITEMS_MAX
                 && edits.all(|(removed, inserted)| {
                     builder.splice(removed.start, removed.len(), &inserted);
                     !builder.is_too_large()

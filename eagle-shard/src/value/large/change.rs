@@ -133,7 +133,7 @@ impl Shard {
             // A shorter string becomes the first chunk.
             if !is_short || change.index > 0 {
                 let levels = id.map(|id| self.large_strings.levels(id, change.index));
-                change.patch = self.build_range_patch(levels.unwrap_or_default(), &change.ranges);
+                change.patch = self.build_range_patch(&levels.unwrap_or_default(), &change.ranges);
             }
         }
         let bytes_max = changes.iter().map(ChunkWrite::bytes_max).sum::<usize>()
@@ -173,7 +173,7 @@ impl Shard {
             hash_chunk(chunk_id, patch),
         );
         old.iter_from(level).for_each(|dead| self.log.mark_dead(dead));
-        self.count_patch(level);
+        self.count_patch(offset);
     }
 
     /// Writes ranges into a chunk. Its patches are merged in.

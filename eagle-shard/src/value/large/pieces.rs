@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use eagle_pmem::Log;
+use eagle_pmem::{CollectionId, Log};
 
 use super::{CHUNK_BYTES, LargeString};
 use crate::value::{
     fetch::ValueFetcher,
-    patch::{LevelOffsets, ranges::PatchedChunk},
+    patch::{LevelOffsets, PatchTable, ranges::PatchedChunk},
 };
 
 /// Copying so many bytes takes about as long as visiting one range of a patch in place.
@@ -35,7 +35,7 @@ pub struct ChunkedSlice<'a> {
 #[derive(Clone, Copy)]
 enum ChunkRecords<'a> {
     /// A split string is one chunk.
-    Split(LevelOffsets),
+    Split(&'a PatchTable, CollectionId),
     Large(&'a LargeString),
 }
 
@@ -44,8 +44,13 @@ impl<'a> ChunkedSlice<'a> {
         Self { log, records: ChunkRecords::Large(string), start: 0, end: len }
     }
 
-    pub(crate) const fn of_split(log: &'a Log, levels: LevelOffsets, len: usize) -> Self {
-        Self { log, records: ChunkRecords::Split(levels), start: 0, end: len }
+    pub(crate) const fn of_split(
+        log: &'a Log,
+        table: &'a PatchTable,
+        id: CollectionId,
+        len: usize,
+    ) -> Self {
+        Self { log, records: ChunkRecords::Split(table, id), start: 0, end: len }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -109,7 +114,7 @@ impl<'a> ChunkedSlice<'a> {
     #[inline]
     fn levels(&self, index: usize) -> LevelOffsets {
         match self.records {
-            ChunkRecords::Split(levels) => levels,
+            ChunkRecords::Split(table, id) => table.levels(self.log, id),
             ChunkRecords::Large(string) => string.levels(index),
         }
     }
@@ -131,7 +136,8 @@ impl<'a> ChunkedSlice<'a> {
 /// Whether assembling a range of a chunk is faster than visiting its runs.
 #[inline]
 fn is_fragmented(chunk: &PatchedChunk<'_>, range: &Range<usize>) -> bool {
-    range.len() >= RANGE_COST_BYTES && chunk.range_count() * RANGE_COST_BYTES > range.len()
+    (range.len() >= RANGE_COST_BYTES || chunk.0.has_edits())
+        && chunk.range_count() * RANGE_COST_BYTES > range.len()
 }
 
 #[inline]

@@ -100,7 +100,7 @@ fn strings_with_small_changes_match_a_vector() {
                 shard.put_string(DB, key, old, value, None, StringEncoding::Auto).unwrap();
             }
             2..60 => {
-                let long = if rng.u8(0..50) == 0 { 12_000 } else { 20 };
+                let long = if rng.u8(0..50) == 0 { 24_000 } else { 20 };
                 let (mut at, mut ranges) = (rng.usize(0..250_000), Vec::new());
                 for _ in 0..rng.usize(1..4) {
                     ranges.push((at, vec![rng.u8(..); rng.usize(1..long)]));

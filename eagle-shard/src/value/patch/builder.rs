@@ -6,75 +6,97 @@
 use std::ops::Range;
 
 use super::{
-    super::packed::{PackedItems, PackedView, read_u16, write_item},
-    BYTES_PER_CHANGE_MIN, LEVELS, PATCH_SIZE_DIVISOR, PatchSlot, PatchStack, PatchedView,
+    super::packed::{PackedItems, read_u16, write_item},
+    BYTES_PER_CHANGE_MIN, PatchSlot, PatchedView,
     splices::{
         HEADER_BYTES, ITEMS_AT, LevelCursor, SPLICE_HEADER_BYTES, SPLICES_AT, SpliceHeader, splices,
     },
 };
+
+/// The size up to which patches may more than double a collection. It limits the memory that is
+/// wasted if the added items are much shorter than estimated.
+const GROWTH_BYTES_MAX: usize = 16 << 10;
 
 /// A patch under construction.
 #[derive(Default)]
 pub(crate) struct PatchBuilder {
     pub(super) bytes: Vec<u8>,
     slot: PatchSlot,
-    /// Copies of the patches below it.
-    lower: [Vec<u8>; LEVELS - 2],
+    /// The size of the patches below it, and their number of splices.
+    lower_bytes: usize,
+    lower_splices: usize,
     /// The number of items that it applies to.
     lower_len: usize,
     /// The size of the base, and its number of items.
     base_bytes: usize,
     base_len: usize,
+    /// The most splices that all patches may have.
+    splices_max: usize,
     /// Scratch buffers: the patch before the last change, and the items of that change.
     before: Vec<u8>,
     items: Vec<u8>,
 }
 
 impl PatchBuilder {
-    /// Begins with the changes of the levels that a patch in this slot replaces.
-    pub(super) fn begin(&mut self, stack: &PatchStack<'_>, slot: PatchSlot) {
-        let (lower, replaced) = stack.patches().split_at(slot.level - 1);
-        for (copy, patch) in self.lower.iter_mut().zip(lower) {
-            (*patch).clone_into(copy);
-        }
-        self.lower_len = PatchedView::new(PatchStack { top: lower.len(), ..*stack }).len();
-        (self.slot, self.base_bytes) = (slot, stack.base().len());
-        self.base_len = PackedView::new(stack.base()).len();
-        self.bytes.clear();
-        let Some((first, others)) = replaced.split_first() else {
-            self.bytes.resize(HEADER_BYTES, 0);
-            return write_u16(&mut self.bytes, ITEMS_AT, self.lower_len);
-        };
-        self.bytes.extend_from_slice(first);
-        others.iter().for_each(|patch| self.apply(splices(patch)));
-    }
-
-    /// All patches, this one last.
-    fn patches(&self) -> impl Iterator<Item = &[u8]> {
-        self.lower[..self.slot.level - 1].iter().chain([&self.bytes]).map(Vec::as_slice)
-    }
-
-    /// The base with all patches applied.
+    /// Begins with the changes of the levels that a patch in this slot replaces. Returns the view
+    /// without those levels.
     #[inline]
-    pub(crate) fn patched<'p>(&'p self, base: PackedView<'p>) -> PatchedView<'p> {
-        let mut stack = PatchStack::new(base.items().bytes());
-        self.patches().for_each(|patch| stack.push(patch));
-        PatchedView::new(stack)
+    pub(super) fn begin<'a>(&mut self, view: &PatchedView<'a>, slot: PatchSlot) -> PatchedView<'a> {
+        let mut view = *view;
+        self.splices_max = view.estimated_bytes() / BYTES_PER_CHANGE_MIN;
+        let top = std::mem::replace(&mut view.0.top, slot.level - 1);
+        (self.slot, self.lower_len, self.lower_bytes) = (slot, view.len(), view.0.bytes_from(1));
+        self.lower_splices = view.0.patches().iter().map(|patch| read_u16(patch, SPLICES_AT)).sum();
+        (self.base_bytes, self.base_len) = (view.0.base().len(), view.base().len());
+        self.bytes.clear();
+        if let Some((first, others)) = view.0.levels[..=top][slot.level..].split_first() {
+            self.bytes.extend_from_slice(first);
+            others.iter().for_each(|patch| self.apply(splices(patch)));
+        } else {
+            self.bytes.resize(HEADER_BYTES, 0);
+            write_u16(&mut self.bytes, ITEMS_AT, self.lower_len);
+        }
+        view
     }
 
-    /// Bytes of all patches.
-    pub(crate) fn bytes_len(&self) -> usize {
-        self.patches().map(<[u8]>::len).sum()
+    /// The levels below this patch, with it applied.
+    #[inline]
+    pub(crate) fn patched<'p>(&'p self, lower: &PatchedView<'p>) -> PatchedView<'p> {
+        let mut view = *lower;
+        view.0.push(&self.bytes);
+        view
+    }
+
+    /// The number of items with this patch applied.
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        read_u16(&self.bytes, ITEMS_AT)
+    }
+
+    /// The size of this patch.
+    pub(crate) const fn bytes_len(&self) -> usize {
+        self.bytes.len()
     }
 
     /// Whether the patches stay within their size limit with so many more bytes. Items that make
-    /// the collection longer waste no memory, and may double it. Their size is an estimate.
+    /// the collection longer waste no memory. Their size is an estimate. Short ones may only double
+    /// it, because a base is faster to search.
     pub(crate) fn has_space_for(&self, bytes: usize) -> bool {
-        let added =
-            read_u16(&self.bytes, ITEMS_AT).saturating_sub(self.base_len).min(self.base_len);
-        let excess =
-            (self.bytes_len() + bytes).saturating_sub(self.base_bytes / PATCH_SIZE_DIVISOR);
-        excess * self.base_len <= added * self.base_bytes
+        let (state, added) = (self.slot.state, self.len().saturating_sub(self.base_len));
+        let bytes = self.lower_bytes + self.bytes.len() + bytes;
+        let (added, overhead_of) = match state.is_deep() && bytes <= GROWTH_BYTES_MAX {
+            true => (added, self.base_len + added),
+            false => (added.min(self.base_len), self.base_len),
+        };
+        bytes * self.base_len
+            <= added * self.base_bytes + state.overhead_bytes_max(overhead_of * self.base_bytes)
+    }
+
+    /// Whether the patched collection is known to have at most so many bytes. Long items are few
+    /// enough to be measured. Otherwise each change close to that limit would rewrite the base.
+    pub(crate) fn is_within(&self, lower: &PatchedView<'_>, bytes_max: usize) -> bool {
+        self.base_bytes + self.lower_bytes + self.bytes.len() <= bytes_max
+            || self.slot.state.is_deep() && self.patched(lower).merged_bytes() <= bytes_max
     }
 
     /// Whether the patches exceed their size limit.
@@ -89,7 +111,10 @@ impl PatchBuilder {
     pub(crate) fn splice(&mut self, at: usize, removed: usize, items: &[&[u8]]) {
         let mut encoded = std::mem::take(&mut self.items);
         encoded.clear();
-        items.iter().for_each(|item| write_item(&mut encoded, item));
+        for item in items {
+            write_item(&mut encoded, item);
+            self.slot.state.add_change(item.len());
+        }
         let splice = SpliceHeader { at, removed, inserted: items.len() };
         self.apply(std::iter::once((splice, PackedItems::from(&encoded, 0))));
         self.items = encoded;
@@ -113,8 +138,8 @@ impl PatchBuilder {
 
     /// The level and the value of the patch's record; `None` if the patches exceed a limit.
     pub(super) fn finish(&mut self) -> Option<(usize, &[u8])> {
-        let splices: usize = self.patches().map(|patch| read_u16(patch, SPLICES_AT)).sum();
-        if self.is_too_large() || splices > self.base_bytes / BYTES_PER_CHANGE_MIN {
+        let splices = self.lower_splices + read_u16(&self.bytes, SPLICES_AT);
+        if self.is_too_large() || splices > self.splices_max {
             return None;
         }
         self.slot.finish(&mut self.bytes);

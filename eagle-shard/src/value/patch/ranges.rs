@@ -3,7 +3,7 @@
 //! ```text
 //!  0         4        6                                           the patch's end
 //!  ├─────────┼────────┼─────────┬─────────┬ ┄ ┬─────────┬─────────┤
-//!  │ written │ ranges │ range 0 │ range 1 │   │ range n │ bytes   │
+//!  │ state   │ ranges │ range 0 │ range 1 │   │ range n │ bytes   │
 //!  └─────────┴────────┴─────────┴─────────┴ ┄ ┴─────────┴─────────┘
 //!  range:    │ at 2 │ end 2 │
 //! ```
@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use super::{BYTES_PER_CHANGE_MIN, LevelOffsets, PATCH_SIZE_DIVISOR, PatchSlot, PatchStack};
+use super::{BYTES_PER_CHANGE_MIN, LevelOffsets, PatchSlot, PatchStack, edits::ByteEdit};
 use crate::{
     shard::Shard,
     value::{
@@ -37,12 +37,16 @@ impl Shard {
     /// `None` if the chunk must be written whole.
     pub(crate) fn build_range_patch(
         &self,
-        levels: LevelOffsets,
+        levels: &LevelOffsets,
         changes: &[ByteRange<'_>],
     ) -> Option<(usize, Vec<u8>)> {
         let chunk = PatchedChunk(levels.read(&self.log, &[]));
+        if chunk.0.has_edits() {
+            let edits = changes.iter().copied().map(ByteEdit::overwrite);
+            return self.build_edit_patch(levels, edits);
+        }
         let len = chunk.len_with(changes);
-        if !self.is_patchable(len) || !chunk.has_space_for(changes) {
+        if !self.is_patchable(len) || !chunk.has_space_for(len, changes) {
             return None;
         }
         let slot = self.next_patch_slot(levels, &chunk.0, len)?;
@@ -64,6 +68,9 @@ impl<'a> PatchedChunk<'a> {
     /// The end of the last byte that any level has.
     #[inline]
     pub(crate) fn len(&self) -> usize {
+        if self.0.has_edits() {
+            return self.0.edited_len();
+        }
         self.patches().map(RangePatch::end).fold(self.0.base().len(), usize::max)
     }
 
@@ -74,27 +81,32 @@ impl<'a> PatchedChunk<'a> {
 
     /// The number of ranges of all patches.
     pub(crate) fn range_count(&self) -> usize {
+        if self.0.has_edits() {
+            return self.0.edit_count();
+        }
         self.patches().map(|patch| patch.table.len()).sum()
     }
 
-    /// Whether the patches stay within their limits with these changes. Appended bytes waste no
-    /// memory, and may take half of the chunk.
-    pub(crate) fn has_space_for(&self, changes: &[ByteRange<'_>]) -> bool {
+    /// Whether the patches stay within their limits with these changes, after which the chunk has
+    /// `len` bytes. Appended bytes waste no memory.
+    pub(crate) fn has_space_for(&self, len: usize, changes: &[ByteRange<'_>]) -> bool {
         let changed: usize = changes.iter().map(|(_, bytes)| RANGE_BYTES + bytes.len()).sum();
-        let (len, bytes) = (self.len_with(changes), self.0.bytes_from(1) + changed);
-        bytes <= len / 2
-            && self.0.base().len() + bytes <= len + len / PATCH_SIZE_DIVISOR
+        let (state, bytes) = (self.0.state(self.0.top), self.0.bytes_from(1) + changed);
+        changed <= len / 2
+            && bytes < CHUNK_BYTES
+            && self.0.base().len() + bytes <= len + state.overhead_bytes_max(len)
             && self.range_count() + changes.len() <= len / BYTES_PER_CHANGE_MIN
     }
 
     /// The finished patch for a slot: the levels that it replaces, and further changes.
-    fn patch_with(&self, slot: PatchSlot, changes: &[ByteRange<'_>]) -> Vec<u8> {
+    fn patch_with(&self, mut slot: PatchSlot, changes: &[ByteRange<'_>]) -> Vec<u8> {
         let mut replaced = self.0.patches()[slot.level - 1..].iter().rev();
         let top = replaced.next().map_or_else(RangePatch::default, |top| RangePatch::new(top));
         let mut patch = top.merge(changes.iter().copied());
         for lower in replaced {
             patch = RangePatch::new(lower).merge(RangePatch::new(&patch).ranges_from(0));
         }
+        changes.iter().for_each(|(_, bytes)| slot.state.add_change(bytes.len()));
         slot.finish(&mut patch);
         patch
     }
@@ -102,6 +114,9 @@ impl<'a> PatchedChunk<'a> {
     /// The longest run of one record, or of zeros, that begins at byte `at`.
     #[inline]
     pub(crate) fn run(&self, at: usize) -> &'a [u8] {
+        if self.0.has_edits() {
+            return self.0.edited_run(at);
+        }
         let mut end = CHUNK_BYTES;
         for (start, bytes) in self.patches().rev().filter_map(|patch| patch.ranges_from(at).next())
         {
@@ -117,6 +132,12 @@ impl<'a> PatchedChunk<'a> {
     /// Appends the bytes in `from..to` to `out`.
     pub(crate) fn write(&self, from: usize, to: usize, out: &mut Vec<u8>) {
         let (base, start) = (self.0.base(), out.len());
+        if self.0.has_edits() {
+            self.0.write_edited(out);
+            out.resize(start + to, 0);
+            out.drain(start..start + from);
+            return;
+        }
         out.extend_from_slice(&base[from.min(base.len())..to.min(base.len())]);
         out.resize(start + to - from, 0);
         self.apply_patches(from, &mut out[start..]);
@@ -125,6 +146,9 @@ impl<'a> PatchedChunk<'a> {
     /// Fills a buffer of zeros with the bytes from `from` on.
     #[inline]
     pub(crate) fn copy_to(&self, from: usize, out: &mut [u8]) {
+        if self.0.has_edits() {
+            return self.0.copy_edited(from, out);
+        }
         copy_available(self.0.base(), from, out);
         self.apply_patches(from, out);
     }
@@ -153,14 +177,14 @@ impl<'a> PatchedChunk<'a> {
 
 /// A valid patch.
 #[derive(Clone, Copy, Default)]
-struct RangePatch<'a> {
+pub(super) struct RangePatch<'a> {
     table: &'a [[u8; RANGE_BYTES]],
     bytes: &'a [u8],
 }
 
 impl<'a> RangePatch<'a> {
     #[inline]
-    fn new(patch: &'a [u8]) -> Self {
+    pub(super) fn new(patch: &'a [u8]) -> Self {
         let table_bytes = read_u16(patch, RANGE_COUNT_AT) * RANGE_BYTES;
         let (table, bytes) = patch[RANGE_TABLE_AT..].split_at(table_bytes);
         Self { table: table.as_chunks().0, bytes }
@@ -182,7 +206,7 @@ impl<'a> RangePatch<'a> {
 
     /// The ranges that do not end before this byte of the chunk.
     #[inline]
-    fn ranges_from(self, byte: usize) -> impl Iterator<Item = ByteRange<'a>> {
+    pub(super) fn ranges_from(self, byte: usize) -> impl Iterator<Item = ByteRange<'a>> {
         let after = self.table.partition_point(|range| read_u16(range, 0) <= byte);
         let first = after - usize::from(after > 0 && end_of(self.range(after - 1)) > byte);
         (first..self.table.len()).map(move |nth| self.range(nth))
@@ -325,7 +349,7 @@ mod tests {
                 _ => (0..rng.usize(1..CHUNK_BYTES)).map(|at| at as u8 | 1).collect(),
             };
             let (mut model, mut patches) = (chunk.clone(), Vec::new());
-            for _ in 0..rng.usize(0..60) {
+            for _ in 0..rng.usize(0..200) {
                 let mut changes = Vec::new();
                 let (mut at, long) = (0, if rng.u8(0..9) == 0 { 9000 } else { 12 });
                 for _ in 0..rng.usize(1..4) {
@@ -345,7 +369,7 @@ mod tests {
                 apply(&changes, &mut model);
                 let before = view(&chunk, &patches);
                 let slot = before.0.next_slot(model.len(), LEVELS - 1, false);
-                let slot = slot.filter(|_| before.has_space_for(&changes));
+                let slot = slot.filter(|_| before.has_space_for(model.len(), &changes));
                 writes[slot.map_or(0, |slot| slot.level)] += 1;
                 if let Some(slot) = slot {
                     let patch =
@@ -358,7 +382,7 @@ mod tests {
                 }
                 let after = view(&chunk, &patches);
                 assert!(after.merged_with(&[]) == model);
-                assert!(after.0.bytes_from(0) <= model.len() * 5 / 4 + RANGE_TABLE_AT);
+                assert!(after.0.bytes_from(0) <= model.len() * 3 / 2 + RANGE_TABLE_AT);
                 for byte in [rng.usize(..model.len()), rng.usize(..model.len().min(40))] {
                     assert!(after.run(byte).iter().zip(&model[byte..]).all(|(a, b)| a == b));
                 }

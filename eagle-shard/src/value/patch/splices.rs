@@ -3,7 +3,7 @@
 //! ```text
 //!  0         4       6         8                                     the patch's end
 //!  ├─────────┼───────┼─────────┼──────────┬──────────┬ ┄ ┬──────────┤
-//!  │ written │ items │ splices │ splice 0 │ splice 1 │   │ splice n │
+//!  │ state   │ items │ splices │ splice 0 │ splice 1 │   │ splice n │
 //!  └─────────┴───────┴─────────┴──────────┴──────────┴ ┄ ┴──────────┘
 //!  splice:   │ at 2  │ removed 2 │ inserted 2 │ the new items, each as in a packed collection
 //! ```
@@ -12,7 +12,9 @@
 //! Splices are sorted, with at least one kept item between them. So one format describes any change
 //! of packed items, for every collection type. `items` is the item count with the patch applied.
 
-use super::{LEVELS, PatchStack};
+use smallvec::SmallVec;
+
+use super::{PatchStack, policy::DEPTH_MIN};
 use crate::value::{
     integer::PackedInt,
     packed::{PackedItems, PackedView, is_same_item, items_end, read_u16},
@@ -30,7 +32,7 @@ type FoundEntry<'a> = (usize, Option<&'a [u8]>);
 
 /// A view of a packed collection with its patches applied.
 #[derive(Clone, Copy)]
-pub(crate) struct PatchedView<'a>(PatchStack<'a>);
+pub(crate) struct PatchedView<'a>(pub(super) PatchStack<'a>);
 
 impl<'a> PatchedView<'a> {
     #[inline]
@@ -55,6 +57,18 @@ impl<'a> PatchedView<'a> {
         self.0.bytes_from(0)
     }
 
+    /// About the size of a new base, if the collection has grown, and otherwise that of its base.
+    pub(super) fn estimated_bytes(&self) -> usize {
+        let bytes = self.0.base().len();
+        (bytes * self.len() / self.base().len().max(1)).clamp(bytes, self.bytes_len())
+    }
+
+    /// As [`PackedView::has_long_items`].
+    #[inline]
+    pub(crate) fn has_long_items(&self) -> bool {
+        self.base().has_long_items()
+    }
+
     /// Whether the items are integers.
     #[inline]
     pub(crate) fn has_integers(&self) -> bool {
@@ -65,10 +79,13 @@ impl<'a> PatchedView<'a> {
     #[inline]
     pub(crate) fn items(&self) -> PatchedItems<'a> {
         let (base, top) = (self.base(), self.0.top);
-        let cursors = std::array::from_fn(|level| match level {
-            1.. if level <= top => LevelCursor::of_patch(self.0.levels[level]),
-            _ => LevelCursor { items: base.items(), end: base.len(), ..LevelCursor::default() },
+        let mut cursors = SmallVec::with_capacity(top + 1);
+        cursors.push(LevelCursor {
+            items: base.items(),
+            end: base.len(),
+            ..LevelCursor::default()
         });
+        cursors.extend(self.0.patches().iter().map(|patch| LevelCursor::of_patch(patch)));
         let (run, len) = (base.items(), self.len());
         PatchedItems { cursors, top, len, run, run_level: 0, run_end: 0, left: 0 }
     }
@@ -114,10 +131,22 @@ impl<'a> PatchedView<'a> {
         }
         out.reserve(self.bytes_len());
         out.extend_from_slice(&self.base().header_with_len(self.len()));
+        self.for_each_run(|run| out.extend_from_slice(run));
+    }
+
+    /// The size that it has without patches. This scans the items.
+    pub(super) fn merged_bytes(&self) -> usize {
+        let mut bytes = self.base().items().at();
+        self.for_each_run(|run| bytes += run.len());
+        bytes
+    }
+
+    /// Visits the encoded items, as many at a time as are adjacent in a record.
+    fn for_each_run(&self, mut emit: impl FnMut(&[u8])) {
         let (mut items, mut index) = (self.items(), 0);
         while index < items.len {
             let (level, len) = items.seek(index);
-            out.extend_from_slice(items.cursors[level].take_encoded(len));
+            emit(items.cursors[level].take_encoded(len));
             index += len;
         }
     }
@@ -293,7 +322,7 @@ impl<'a> LevelCursor<'a> {
 /// record at a time.
 #[derive(Clone)]
 pub(crate) struct PatchedItems<'a> {
-    cursors: [LevelCursor<'a>; LEVELS],
+    cursors: SmallVec<[LevelCursor<'a>; DEPTH_MIN + 1]>,
     top: usize,
     len: usize,
     /// The rest of the current run, its level, the index after it, and its number of items.
@@ -308,8 +337,9 @@ impl<'a> PatchedItems<'a> {
     #[inline]
     fn seek(&mut self, mut index: usize) -> (usize, usize) {
         let (mut level, mut len) = (self.top, self.len - index);
+        let cursors = &mut self.cursors[..];
         loop {
-            let (lower_index, len_max) = self.cursors[level].seek(index);
+            let (lower_index, len_max) = cursors[level].seek(index);
             len = len.min(len_max);
             let Some(lower_index) = lower_index else { return (level, len) };
             (level, index) = (level - 1, lower_index);

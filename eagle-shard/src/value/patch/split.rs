@@ -13,7 +13,7 @@ use eagle_pmem::{
     PoolOffset, Record, RecordEdit, RecordKind, RecordParts, layout::record_bytes_max,
 };
 
-use super::{LEVEL_KEYS, LEVELS_VERSION, LINK_BYTES, LevelOffsets, PatchedView, base_id};
+use super::{LEVELS_VERSION, LINK_BYTES, LevelOffsets, PatchedView, base_id, level_key};
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     error::Error,
@@ -39,7 +39,7 @@ pub(super) fn is_renamed(record: Record<'_>) -> bool {
 
 /// The maximum size of a head and a body.
 const fn split_bytes_max(key: KeyRef<'_>, len: usize) -> usize {
-    record_bytes_max(key.bytes.len(), 0) + record_bytes_max(LEVEL_KEYS[0].len(), len)
+    record_bytes_max(key.bytes.len(), 0) + record_bytes_max(level_key(&0).len(), len)
 }
 
 impl Shard {
@@ -84,14 +84,14 @@ impl Shard {
         };
         let id = self.new_collection_id();
         let head = self.record_parts(db, key, NewValue { id: Some(id), tag, value: &[], ..new });
-        let body = RecordParts::new(RecordKind::Patch, LEVEL_KEYS[0], new.value);
+        let body = RecordParts::new(RecordKind::Patch, level_key(&0), new.value);
         let body = RecordParts { id: Some(id), tag, ..body };
         self.log.begin_group(head.bytes() + body.bytes());
         // The head comes first, so that a compaction that evicts the key has not moved its body.
         let (head, body) = (self.log.append(&head), self.log.append(&body));
         self.log.end_group();
         let none = LevelOffsets::default();
-        self.patches.update(&self.log, id, none, none.with_top(0, body));
+        self.patches.update(&self.log, id, &none, &none.with_top(0, body));
         self.log.require_format_version(LEVELS_VERSION);
         (head, value_type)
     }
@@ -153,7 +153,7 @@ impl Shard {
         let expiry = self.expiry(found);
         if is_split(record) {
             let stack = self.patch_stack(found);
-            let link = stack.written(stack.top).to_le_bytes();
+            let link = stack.link_to(stack.top).to_le_bytes();
             let (kind, tag, id) = (record.kind(), record.tag(), record.id());
             let head = NewValue { value_type, kind, tag, expiry, id, value: &[&link] };
             return (self.log.append(&self.record_parts(db, key, head)), value_type);

@@ -1,16 +1,18 @@
 //! The patch table: maps the id in a key's record to the body and the patches of its value.
 //!
 //! It is a hash index (`Dash`) of entries that point at records, which carry their own id and
-//! level. The records of one id have the same hash, so one lookup finds them all. There is one
-//! table for the whole shard.
+//! level. The records of one *group* of levels have the same hash, so one lookup finds them all.
+//! Most stacks end within the first group. There is one table for the whole shard.
 
 use std::cell::Cell;
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordParts};
 
 use super::{
-    super::packed::{PackedItems, PackedView},
-    LEVELS, LevelOffsets, PatchedView, base_id, level_of, split,
+    super::packed::{PackedItems, PackedView, read_u16},
+    LEVELS, LevelOffsets, PatchedView, base_id, level_of,
+    splices::ITEMS_AT,
+    split,
 };
 use crate::{
     dash::{Dash, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
@@ -22,6 +24,11 @@ use crate::{
     tiering::walker::Availability,
     value::ValueType,
 };
+
+/// The levels of a group. Many more entries with one hash would overflow their bucket.
+const GROUP_LEVELS: usize = 5;
+
+const _: () = assert!(LEVELS.is_multiple_of(GROUP_LEVELS));
 
 /// The number of cached lookups.
 const RECENT_COUNT: usize = 16;
@@ -36,6 +43,45 @@ struct BaseCursor {
     index: usize,
     /// Its offset in the base's value.
     at: usize,
+}
+
+/// A value with an id in the table. Unlike a stack, this is cheap to copy.
+#[derive(Clone, Copy)]
+pub(crate) struct PatchedValue<'a> {
+    table: &'a PatchTable,
+    log: &'a Log,
+    id: CollectionId,
+    base: &'a [u8],
+    /// The newest patch, or nothing.
+    top: &'a [u8],
+}
+
+impl<'a> PatchedValue<'a> {
+    pub(crate) const fn is_patched(&self) -> bool {
+        !self.top.is_empty()
+    }
+
+    pub(crate) const fn base(&self) -> &'a [u8] {
+        self.base
+    }
+
+    /// As [`PatchedView::len`], for a collection that has a patch.
+    #[inline]
+    pub(crate) fn item_count(&self) -> usize {
+        read_u16(self.top, ITEMS_AT)
+    }
+
+    /// As [`PackedView::has_integers`].
+    #[inline]
+    pub(crate) fn has_integers(&self) -> bool {
+        PackedView::new(self.base).has_integers()
+    }
+
+    /// Reads the records of a collection.
+    #[inline]
+    pub(crate) fn view(&self) -> PatchedView<'a> {
+        PatchedView::new(self.table.levels(self.log, self.id).read(self.log, self.base))
+    }
 }
 
 /// The body and the patches of each base, by the base's id.
@@ -69,13 +115,66 @@ impl PatchTable {
         base_id(key).map_or_else(LevelOffsets::default, |id| self.levels(log, id))
     }
 
+    /// The value with an id. `base` is used if it has no body.
+    pub(crate) fn value<'a>(
+        &'a self,
+        log: &'a Log,
+        id: CollectionId,
+        base: &'a [u8],
+    ) -> PatchedValue<'a> {
+        let (levels, read) = (self.levels(log, id), |offset| log.read(offset).value());
+        let top = (1..LEVELS).map_while(|level| levels.get(level)).last().map_or(&[][..], read);
+        PatchedValue { table: self, log, id, base: levels.get(0).map_or(base, read), top }
+    }
+
     /// The records of an id.
     pub(crate) fn levels(&self, log: &Log, id: CollectionId) -> LevelOffsets {
         let recent = &self.recent[id.raw() as usize % RECENT_COUNT];
         if let Some((_, levels)) = recent.get().filter(|(known, _)| *known == id) {
             return levels;
         }
-        let (mut levels, hashed) = (LevelOffsets::default(), hashed(self.seed, id));
+        let mut levels = LevelOffsets::default();
+        for (group, hashed) in (1..).zip(self.groups(id)) {
+            self.find_group(log, id, hashed, &mut levels);
+            if levels.get(group * GROUP_LEVELS - 1).is_none() {
+                break;
+            }
+        }
+        recent.set(Some((id, levels)));
+        levels
+    }
+
+    /// The same with the records above a missing level, which only recovery can encounter.
+    pub(crate) fn all_levels(&self, log: &Log, id: CollectionId) -> LevelOffsets {
+        let mut levels = LevelOffsets::default();
+        self.groups(id).for_each(|hashed| self.find_group(log, id, hashed, &mut levels));
+        levels
+    }
+
+    /// The hash of each group of an id.
+    #[inline]
+    fn groups(&self, id: CollectionId) -> impl Iterator<Item = HashedKey> {
+        (0..LEVELS).step_by(GROUP_LEVELS).map(move |level| hashed(self.seed, id, level))
+    }
+
+    /// Visits the records that looking up an id may read.
+    fn for_each_candidate(&self, id: CollectionId, mut visit: impl FnMut(PoolOffset)) {
+        for hashed in self.groups(id) {
+            self.table.find(hashed, |entry| {
+                visit(offset_of(entry));
+                false
+            });
+        }
+    }
+
+    /// Adds the records of one group to `levels`.
+    fn find_group(
+        &self,
+        log: &Log,
+        id: CollectionId,
+        hashed: HashedKey,
+        levels: &mut LevelOffsets,
+    ) {
         self.table.find(hashed, |entry| {
             log.prefetch(offset_of(entry));
             false
@@ -87,8 +186,6 @@ impl PatchTable {
             }
             false
         });
-        recent.set(Some((id, levels)));
-        levels
     }
 
     /// Passes the records that [`Self::levels_of`] a key's record reads to `fetch`. Returns
@@ -100,10 +197,7 @@ impl PatchTable {
     ) -> bool {
         let Some(id) = base_id(base) else { return true };
         let mut is_complete = true;
-        self.table.find(hashed(self.seed, id), |entry| {
-            is_complete &= fetch(offset_of(entry)).is_some();
-            false
-        });
+        self.for_each_candidate(id, |offset| is_complete &= fetch(offset).is_some());
         is_complete
     }
 
@@ -112,14 +206,15 @@ impl PatchTable {
         &mut self,
         log: &Log,
         id: CollectionId,
-        old: LevelOffsets,
-        new: LevelOffsets,
+        old: &LevelOffsets,
+        new: &LevelOffsets,
     ) {
-        let (seed, key) = (self.seed, hashed(self.seed, id));
-        for (old, new) in old.0.into_iter().zip(new.0).filter(|(old, new)| old != new) {
+        let seed = self.seed;
+        for level in (0..LEVELS).filter(|level| old.0[*level] != new.0[*level]) {
+            let (old, new, key) = (old.0[level], new.0[level], hashed(seed, id, level));
             if old == 0 {
                 let rehash =
-                    |entry| Some(hashed(seed, id_of(log.try_read(offset_of(entry))?)).hash);
+                    |entry| Some(hashed_record(seed, log.try_read(offset_of(entry))?).hash);
                 self.table.insert(key, IndexEntry::new(new, 0), rehash);
                 continue;
             }
@@ -131,29 +226,34 @@ impl PatchTable {
                 self.table.set(pos, IndexEntry::new(new, 0));
             }
         }
-        self.recent[id.raw() as usize % RECENT_COUNT].set(Some((id, new)));
+        self.recent[id.raw() as usize % RECENT_COUNT].set(Some((id, *new)));
     }
 
     /// For background work: fetches all records that looking up an id may read.
     pub(crate) fn fetch_ahead(&self, log: &Log, id: CollectionId) -> Availability {
         let mut availability = Availability::Ready;
-        self.table.find(hashed(self.seed, id), |entry| {
-            availability = availability.max(Availability::fetch(log, offset_of(entry)));
-            false
+        self.for_each_candidate(id, |offset| {
+            availability = availability.max(Availability::fetch(log, offset));
         });
         availability
     }
 
     /// Writes a patch, and discards those of its level and above. Space must be reserved.
-    pub(super) fn append(&mut self, log: &mut Log, level: usize, patch: &RecordParts<'_>) {
+    pub(super) fn append(
+        &mut self,
+        log: &mut Log,
+        level: usize,
+        patch: &RecordParts<'_>,
+    ) -> PoolOffset {
         let id = patch.id.expect("a patch carries the id of its base");
         let old = self.levels(log, id);
         let offset = match old.get(level) {
             Some(before) => log.append_or_replace(before, patch),
             None => log.append(patch),
         };
-        self.update(log, id, old, old.with_top(level, offset));
+        self.update(log, id, &old, &old.with_top(level, offset));
         old.iter_from(level + 1).for_each(|above| log.mark_dead(above));
+        offset
     }
 
     /// The item at an index of the base with this id. Fast if it is near the last one read there.
@@ -175,19 +275,19 @@ impl PatchTable {
 
     /// Removes the records of an id. The caller must mark them as dead.
     pub(crate) fn remove(&mut self, log: &Log, id: CollectionId) -> LevelOffsets {
-        let old = self.levels(log, id);
-        self.update(log, id, old, LevelOffsets::default());
+        let old = self.all_levels(log, id);
+        self.update(log, id, &old, &LevelOffsets::default());
         old
     }
 
     /// Whether an id may have records. This reads no record.
     pub(crate) fn may_contain(&self, id: CollectionId) -> bool {
-        self.table.find(hashed(self.seed, id), |_| true).is_some()
+        self.groups(id).any(|hashed| self.table.find(hashed, |_| true).is_some())
     }
 
     /// Adds the records that looking up an id may read.
     pub(crate) fn collect_candidates(&self, id: CollectionId, offsets: &mut Vec<PoolOffset>) {
-        collect_candidates(&self.table, hashed(self.seed, id), offsets);
+        self.groups(id).for_each(|hashed| collect_candidates(&self.table, hashed, offsets));
     }
 
     /// The offsets of all records.
@@ -207,7 +307,7 @@ impl PatchTable {
 
     /// The hash by which the table finds a patch.
     pub(crate) fn hash_of(&self, patch: Record<'_>) -> KeyHash {
-        hashed(self.seed, id_of(patch)).hash
+        hashed_record(self.seed, patch).hash
     }
 
     /// Starts an *image*: a copy of the table for a *checkpoint*, the file that makes a start fast.
@@ -242,20 +342,20 @@ impl PatchTable {
 
     /// Rebuilds the table from the records that it points at.
     pub(crate) fn reload(&mut self, log: &Log) {
-        self.recent = Default::default();
+        self.recent.iter_mut().for_each(|recent| *recent.get_mut() = None);
         for (_, entry) in self.table.clear().iter() {
             let record = log.read(offset_of(entry));
-            let old = self.levels(log, id_of(record));
+            let old = self.all_levels(log, id_of(record));
             let mut new = old;
             let before = std::mem::replace(&mut new.0[level_of(record)], entry.offset());
             assert_eq!(before, 0, "a level has one record");
-            self.update(log, id_of(record), old, new);
+            self.update(log, id_of(record), &old, &new);
         }
     }
 
     /// Where the table expects a patch record, for prefetching.
     pub(crate) fn locate(&self, patch: Record<'_>) -> LookupHint {
-        self.table.locate(hashed(self.seed, id_of(patch)))
+        self.table.locate(hashed_record(self.seed, patch))
     }
 
     /// Prefetches the index entries for a hint.
@@ -270,17 +370,17 @@ impl PatchTable {
 
     /// Updates a patch whose record was relocated.
     pub(crate) fn on_moved(&mut self, pos: EntryPos, offset: PoolOffset) {
-        self.recent = Default::default();
+        self.recent.iter_mut().for_each(|recent| *recent.get_mut() = None);
         let entry = self.table.entry(pos);
         self.table.set(pos, entry.with_offset(offset.raw()));
     }
 
     /// Whether a key's record and the records with its id are one state of a value.
     pub(crate) fn matches_base(&self, log: &Log, key: Record<'_>) -> bool {
-        let levels = self.levels_of(log, key);
+        let levels = base_id(key).map(|id| self.all_levels(log, id)).unwrap_or_default();
         let stack = levels.read(log, key.value());
         let links_to = |record: Record<'_>, level| {
-            record.value().ends_with(&stack.written(level).to_le_bytes())
+            record.value().ends_with(&stack.link_to(level).to_le_bytes())
         };
         let are_linked = (0..LEVELS).all(|level| {
             levels.get(level).map(|offset| log.read(offset)).is_none_or(|record| {
@@ -292,14 +392,21 @@ impl PatchTable {
         are_linked
             && levels.get(0).is_some() == split::is_split(key)
             && (!split::is_renamed(key) || links_to(key, stack.top))
-            && ValueType::from_collection_tag(key.tag())
-                .is_none_or(|value_type| PatchedView::new(stack).fits(value_type.items_per_entry()))
+            && ValueType::from_collection_tag(key.tag()).map_or_else(
+                || stack.has_consistent_edits(),
+                |value_type| PatchedView::new(stack).fits(value_type.items_per_entry()),
+            )
     }
 }
 
 #[inline]
-fn hashed(seed: u64, id: CollectionId) -> HashedKey {
-    HashedKey::of_element(KeyHash::of(seed, &id.raw().to_le_bytes()))
+fn hashed(seed: u64, id: CollectionId, level: usize) -> HashedKey {
+    let key = id.raw() | ((level / GROUP_LEVELS) as u64) << CollectionId::BITS;
+    HashedKey::of_element(KeyHash::of(seed, &key.to_le_bytes()))
+}
+
+fn hashed_record(seed: u64, patch: Record<'_>) -> HashedKey {
+    hashed(seed, id_of(patch), level_of(patch))
 }
 
 fn id_of(patch: Record<'_>) -> CollectionId {

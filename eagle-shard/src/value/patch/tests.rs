@@ -27,12 +27,16 @@ fn packing(items: &[Vec<u8>]) -> PackedEditor {
     packing
 }
 
+/// A base with these patches.
+fn view<'a>(base: PackedView<'a>, patches: &'a [Vec<u8>]) -> PatchedView<'a> {
+    let mut stack = PatchStack::new(base.items().bytes());
+    patches.iter().for_each(|patch| stack.push(patch));
+    PatchedView::new(stack)
+}
+
 /// Begins the first patch of a base.
 fn begin(builder: &mut PatchBuilder, base: PackedView<'_>) {
-    builder.begin(
-        &PatchStack::new(base.items().bytes()),
-        PatchSlot { level: 1, ..PatchSlot::default() },
-    );
+    builder.begin(&view(base, &[]), PatchSlot { level: 1, ..PatchSlot::default() });
 }
 
 /// Puts the builder's patch on top of `lower`, and begins the next one at a random level.
@@ -43,10 +47,8 @@ fn begin_any_level(
     rng: &mut fastrand::Rng,
 ) {
     lower.push(builder.bytes.clone());
-    let mut stack = PatchStack::new(base.items().bytes());
-    lower.iter().for_each(|patch| stack.push(patch));
-    let level = rng.usize(1..2 * LEVELS).min(stack.top + 1).min(LEVELS - 1);
-    builder.begin(&stack, PatchSlot { level, ..PatchSlot::default() });
+    let level = rng.usize(1..2 * LEVELS).min(lower.len() + 1).min(LEVELS - 1);
+    builder.begin(&view(base, lower), PatchSlot { level, ..PatchSlot::default() });
     lower.truncate(level - 1);
 }
 
@@ -72,7 +74,7 @@ fn a_patched_collection_is_a_list() {
             let items: Vec<Vec<u8>> = (0..rng.usize(0..4)).map(|_| any_item(&mut rng)).collect();
             builder.splice(at, removed, &items.iter().map(Vec::as_slice).collect::<Vec<_>>());
             list.splice(at..at + removed, items);
-            let patched = builder.patched(base);
+            let patched = builder.patched(&view(base, &lower));
             assert_eq!((patched.len(), patched.items().count()), (list.len(), list.len()));
             assert!(patched.items().eq(list.iter().map(Vec::as_slice)));
             assert!(is_valid(&builder.bytes) && (list.is_empty() || patched.fits(1)));
@@ -82,6 +84,7 @@ fn a_patched_collection_is_a_list() {
                 assert_eq!(items.nth(count), expected.nth(count));
                 assert!(items.clone().eq(expected.clone()));
             }
+            drop(items);
             let mut folded = PackedEditor::default();
             folded.begin_patched(&patched);
             assert!(folded.packed().items().eq(list.iter().map(Vec::as_slice)));
@@ -133,7 +136,7 @@ fn fields_of_a_patched_hash_are_found_with_their_values() {
                 let name = name.to_string().into_bytes();
                 let number = (0..list.len()).step_by(2).find(|at| list[*at] == name);
                 let expected = number.map(|number| (number, Some(&list[number + 1][..])));
-                assert_eq!(builder.patched(base).find(&name, 2), expected);
+                assert_eq!(builder.patched(&view(base, &lower)).find(&name, 2), expected);
             }
             begin_any_level(&mut builder, base, &mut lower, &mut rng);
         }
@@ -151,7 +154,11 @@ fn corrupt_patches_are_rejected() {
     builder.splice(4, 2, &[]);
     builder.splice(6, 0, &[b"field", &[7; 300]]);
     let patch = builder.bytes.clone();
-    assert!(is_valid(&patch) && builder.patched(base).fits(2) && !builder.patched(base).fits(3));
+    assert!(
+        is_valid(&patch)
+            && builder.patched(&view(base, &[])).fits(2)
+            && !builder.patched(&view(base, &[])).fits(3)
+    );
     assert!((0..patch.len()).all(|len| !is_valid(&patch[..len])));
     let second = HEADER_BYTES + SPLICE_HEADER_BYTES + 8;
     for (at, byte) in [
@@ -168,7 +175,7 @@ fn corrupt_patches_are_rejected() {
         assert!(!is_valid(&changed), "byte {at} as {byte}");
     }
     let shorter = self::packing(&(0..6).map(|number| vec![b'a' + number]).collect::<Vec<_>>());
-    assert!(!builder.patched(shorter.packed()).fits(2));
+    assert!(!builder.patched(&view(shorter.packed(), &[])).fits(2));
 }
 
 fn shard() -> Shard {
@@ -332,4 +339,71 @@ fn a_change_that_a_full_log_refuses_changes_nothing() {
     }
     assert!(refused > 0 && shard.stats.patches > 0);
     shard.check().expect("the log's accounts");
+}
+
+#[test]
+fn an_edited_string_is_a_vector() {
+    // Insertions and removals alternate with ranges, also beyond the end. All reads agree.
+    let (mut shard, mut rng) = (shard(), fastrand::Rng::with_seed(crate::tests::seed()));
+    let (key, mut model, mut edited) = (shard.key(b"key"), vec![1; 2000], 0);
+    shard.put_string(DB, key, None, &model, None, StringEncoding::Raw).expect("room");
+    for _ in 0..1000 {
+        let (old, bytes) = (shard.find(DB, key, NOW), vec![rng.u8(..4); rng.usize(1..5)]);
+        if rng.u8(..3) == 0 {
+            let at =
+                if rng.u8(..4) == 0 { model.len() - 3 + rng.usize(..9) } else { rng.usize(..40) };
+            model.resize(model.len().max(at + bytes.len()), 0);
+            ranges::apply(&[(at, &bytes)], &mut model);
+            shard.set_range(DB, key, old, at, &bytes).expect("room");
+        } else {
+            let mut diff = shard.begin_diff(&model);
+            for _ in 0..rng.u8(..3) {
+                let at =
+                    [rng.usize(..40), rng.usize(..model.len()), model.len() - 2][rng.usize(..3)];
+                model.splice(at..model.len().min(at + rng.usize(..5)), bytes[1..].to_vec());
+                diff.record(&model);
+            }
+            shard.put_edited_string((DB, key), old, &model, &diff).expect("room");
+        }
+        shard.commit();
+        let found = shard.find(DB, key, NOW).expect("it was set");
+        let (string, mut pieces) = (shard.string(found).expect("a string"), Vec::new());
+        let at = rng.usize(..model.len() - 40);
+        string.slice(at, model.len()).for_each(|piece| pieces.extend_from_slice(piece));
+        assert!(string.to_vec() == model && pieces == model[at..]);
+        assert_eq!(string.slice(at, at + 40).to_vec(), model[at..at + 40]);
+        assert_eq!(string.bytes_at::<40>(0), model[..40]);
+        assert_eq!(string.bytes_at::<40>(at), model[at..at + 40]);
+        let stack = shard.patch_stack(found);
+        if stack.has_edits() {
+            let top = stack.levels[stack.top];
+            assert!(edits::is_valid(top) && !edits::is_valid(&top[..top.len() - 1]));
+            assert!(stack.has_consistent_edits() && !ranges::is_valid(top));
+            edited += 1;
+        }
+    }
+    assert!(edited > 800, "{edited}");
+    shard.check().expect("the log's accounts");
+}
+
+#[test]
+fn only_long_changes_make_a_stack_deep() {
+    // Many stacks of full depth share the table, which can be rebuilt in any order.
+    for (len, depth) in [(20, 3), (48, 10), (100, LEVELS - 1)] {
+        let (mut shard, mut deepest) = (shard(), 0);
+        for name in 0..100_u8 {
+            let name = [name];
+            let key = shard.key(&name);
+            shard.put_string(DB, key, None, &[0; 9000], None, StringEncoding::Raw).expect("room");
+            for _ in 0..name[0] / 2 {
+                let found = shard.find(DB, key, NOW).expect("it was set");
+                deepest = deepest.max(shard.patch_stack(found).top);
+                shard.append_string(DB, key, Some(found), &vec![1; len]).expect("room");
+                shard.commit();
+            }
+        }
+        assert_eq!(deepest, depth);
+        shard.reload();
+        shard.check().expect("the log's accounts");
+    }
 }

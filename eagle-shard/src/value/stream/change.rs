@@ -28,7 +28,7 @@ use crate::{
         large_collection_id,
         node::{self, NodeRecords, NodeWriter, SequenceEnd},
         packed::{self, PackedEditor, PackedItems, PackedView},
-        patch::PatchBuilder,
+        patch::{PatchBuilder, PatchedView},
     },
 };
 
@@ -216,12 +216,12 @@ impl Shard {
     ) -> Result<bool, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
         let bytes_max = self.packed_stream_bytes_max();
-        let growth = self.load_patch(found, &mut builder).and_then(|base| {
-            let before = builder.patched(base).len();
-            let is_patch = base.bytes_len() + builder.bytes_len() + changes_bytes(changes)
-                <= bytes_max
-                && changes.iter().all(|change| patch(&mut builder, base, change));
-            is_patch.then(|| builder.patched(base).len() > before)
+        let growth = self.load_patch(found, &mut builder).as_ref().and_then(|base| {
+            let before = builder.len();
+            let is_patch = changes_bytes(changes) <= bytes_max
+                && changes.iter().all(|change| patch(&mut builder, base, change))
+                && builder.is_within(base, bytes_max);
+            is_patch.then(|| builder.len() > before)
         });
         let done = match growth {
             None => Ok(false),
@@ -446,7 +446,7 @@ fn pack(editor: &mut PackedEditor, changes: &StreamChanges, bytes_max: usize) ->
 /// Applies one change to a patch of `base`. Returns false if a full rewrite is needed.
 fn patch(
     builder: &mut PatchBuilder,
-    base: PackedView<'_>,
+    base: &PatchedView<'_>,
     (key, value): (&super::ItemKey, &Option<Vec<u8>>),
 ) -> bool {
     let (mut items, mut number, mut exists) = (builder.patched(base).items(), 0, false);
@@ -457,10 +457,11 @@ fn patch(
         }
         number += 2;
     }
-    let removal = if exists { 2 } else { 0 };
+    drop(items);
     match value {
-        Some(value) => builder.splice(number, removal, &[key, value]),
-        None if exists => builder.splice(number, removal, &[]),
+        Some(value) if exists => builder.splice(number + 1, 1, &[value]),
+        Some(value) => builder.splice(number, 0, &[key, value]),
+        None if exists => builder.splice(number, 2, &[]),
         None => {}
     }
     !builder.is_too_large()

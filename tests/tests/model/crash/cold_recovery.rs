@@ -57,6 +57,7 @@ fn a_cold_recovery_keeps_all_values_and_no_orphans() {
         CrashWorkload::WideHashes,
         CrashWorkload::Sets,
         CrashWorkload::SmallChanges,
+        CrashWorkload::LongChanges,
     ];
     let searches: u32 = workloads.into_iter().map(|workload| run_cold(workload, 2)).sum();
     assert!(searches > 0 || std::env::var_os("EAGLE_SEED").is_some(), "no head was stale");

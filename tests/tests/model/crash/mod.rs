@@ -57,6 +57,8 @@ enum CrashWorkload {
     WideHashes,
     /// Small changes, expiry times and names of split values with several levels of patches.
     SmallChanges,
+    /// Changes that make deep stacks of patches, and patches with edits.
+    LongChanges,
     /// Mostly changes to sets of up to a thousand members, including multi-key commands.
     Sets,
     /// Mostly changes to sorted sets and lists, including in the middle.
@@ -123,6 +125,7 @@ impl CrashWorkload {
             Self::All
             | Self::WideHashes
             | Self::SmallChanges
+            | Self::LongChanges
             | Self::Sets
             | Self::Ordered
             | Self::Streams
@@ -531,7 +534,7 @@ fn run_crash_test<K: CrashStorage>(
     };
     let are_patched = match workload {
         CrashWorkload::WideHashes => exceeds(40, 4),
-        CrashWorkload::SmallChanges => exceeds(300, 10),
+        CrashWorkload::SmallChanges | CrashWorkload::LongChanges => exceeds(300, 10),
         CrashWorkload::Documents => exceeds(10, 0),
         CrashWorkload::LargeStrings => exceeds(100, 2),
         _ => true,
@@ -596,6 +599,12 @@ fn a_shard_recovers_small_changes() {
     // Heads, bodies and patches of all levels are torn, moved and superseded in any order.
     run_crash_test::<FileStorage>("a file", CrashWorkload::SmallChanges, (3, 24));
     run_crash_test::<PmemStorage>("memory", CrashWorkload::SmallChanges, (2, 12));
+}
+
+#[test]
+fn a_shard_recovers_deep_stacks_of_patches() {
+    // Replay finds the groups of levels in any order.
+    run_crash_test::<FileStorage>("a file", CrashWorkload::LongChanges, (3, 24));
 }
 
 #[test]

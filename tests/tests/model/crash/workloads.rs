@@ -174,6 +174,9 @@ impl<K: CrashStorage> CrashFixture<K> {
         if self.workload == CrashWorkload::SmallChanges && self.rng.u8(0..12) > 0 {
             return (DbId(0), crate::small_changes::random_change(&mut self.rng, 5), self.now);
         }
+        if self.workload == CrashWorkload::LongChanges && self.rng.u8(0..50) > 0 {
+            return (DbId(0), crate::small_changes::random_long_change(&mut self.rng, 5), self.now);
+        }
         if self.workload == CrashWorkload::Sessions && self.rng.u8(0..10) > 0 {
             return self.random_session_command();
         }

@@ -466,8 +466,11 @@ fn split_values_and_their_patches_do_not_stall() {
     // A key's body and all its levels are fetched with it.
     let (mut pair, mut rng) =
         (ColdPair::new(1, EncodingLimits::default()), fastrand::Rng::with_seed(1));
-    for _ in 0..2000 {
-        let argv = crate::small_changes::random_change(&mut rng, 5);
+    for step in 0..2500 {
+        let argv = match step {
+            ..500 => crate::small_changes::random_long_change(&mut rng, 5),
+            _ => crate::small_changes::random_change(&mut rng, 5),
+        };
         pair.run_args(&argv.iter().map(Vec::as_slice).collect()).expect("a command");
     }
     assert!(pair.cold.stats.patches > 500, "{:?}", pair.cold.stats);

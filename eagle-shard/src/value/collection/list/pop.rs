@@ -51,7 +51,7 @@ impl Shard {
         let item = match list.repr() {
             CollectionRepr::Packed(packed) => self.packed_item(id, packed, index),
             CollectionRepr::Patched(patched) => {
-                patched.item(index, |base, index| self.packed_item(id, base, index))
+                patched.view().item(index, |base, index| self.packed_item(id, base, index))
             }
             CollectionRepr::Large(elements, log) => {
                 let (item, planned, cursor) = elements.plan_item_removal(log, index);
