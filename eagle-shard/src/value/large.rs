@@ -322,13 +322,14 @@ impl LargeStrings {
     }
 
     /// Replaces the records of a chunk. Only that of `chunk_id` is new, and has this hash.
-    fn update(&mut self, chunk_id: ChunkId, new: LevelOffsets, hash: u64) {
+    fn update(&mut self, chunk_id: ChunkId, new: &LevelOffsets, hash: u64) {
         let ChunkId { id, index, level } = chunk_id;
         self.change(id, |string| {
-            let old = string.levels(index);
             string.set((index, level), new.0[level], hash);
-            for above in (level + 1..LEVELS).filter(|above| old.0[*above] != new.0[*above]) {
-                string.set((index, above), HOLE, 0);
+            for above in level + 1..string.tables.len() {
+                if string.tables[above].get(index) != new.get(above) {
+                    string.set((index, above), HOLE, 0);
+                }
             }
         });
     }
@@ -358,7 +359,7 @@ impl LargeStrings {
     /// Sets the records of a chunk after replay has found a newer one, which has this content.
     pub(crate) fn replay_record(&mut self, chunk_id: ChunkId, new: LevelOffsets, content: &[u8]) {
         self.ensure_string(chunk_id.id, chunk_id.index + 1);
-        self.update(chunk_id, new, hash_chunk(chunk_id, content));
+        self.update(chunk_id, &new, hash_chunk(chunk_id, content));
     }
 
     /// Replays a head record, which sets the string's length. Returns whether the chunks match its

@@ -103,7 +103,8 @@ impl LevelOffsets {
     }
 
     /// Reads the records. `base` is used if level 0 has none.
-    #[inline]
+    // Otherwise the large result is copied.
+    #[inline(always)]
     pub(crate) fn read<'a>(&self, log: &'a Log, base: &'a [u8]) -> PatchStack<'a> {
         let mut stack = PatchStack::new(self.get(0).map_or(base, |body| log.read(body).value()));
         for (level, offset) in (1..LEVELS).map_while(|level| Some((level, self.get(level)?))) {

@@ -132,8 +132,11 @@ impl Shard {
         for change in &mut changes {
             // A shorter string becomes the first chunk.
             if !is_short || change.index > 0 {
-                let levels = id.map(|id| self.large_strings.levels(id, change.index));
-                change.patch = self.build_range_patch(&levels.unwrap_or_default(), &change.ranges);
+                let levels = match id {
+                    Some(id) => self.large_strings.levels(id, change.index),
+                    None => LevelOffsets::default(),
+                };
+                change.patch = self.build_range_patch(&levels, &change.ranges);
             }
         }
         let bytes_max = changes.iter().map(ChunkWrite::bytes_max).sum::<usize>()
@@ -166,13 +169,12 @@ impl Shard {
         let (number, value) = ((index as u32).to_le_bytes(), [patch]);
         let parts = RecordParts::new(RecordKind::Chunk, &number, &value);
         let offset = self.log.append(&RecordParts { id: Some(id), tag: level as u8, ..parts });
-        let old = self.large_strings.levels(id, index);
-        self.large_strings.update(
-            chunk_id,
-            old.with_top(level, offset),
-            hash_chunk(chunk_id, patch),
-        );
-        old.iter_from(level).for_each(|dead| self.log.mark_dead(dead));
+        let mut levels = self.large_strings.levels(id, index);
+        for raw in levels.0[level..].iter_mut().filter(|raw| **raw != HOLE) {
+            self.log.mark_dead(PoolOffset::from_raw(std::mem::replace(raw, HOLE)));
+        }
+        levels.0[level] = offset.raw();
+        self.large_strings.update(chunk_id, &levels, hash_chunk(chunk_id, patch));
         self.count_patch(offset);
     }
 
@@ -212,7 +214,7 @@ impl Shard {
         let is_recoverable = self.log.is_recoverable();
         let hash =
             if is_recoverable { hash_chunk(chunk_id, self.log.read(offset).value()) } else { 0 };
-        self.large_strings.update(chunk_id, LevelOffsets::default().with_top(0, offset), hash);
+        self.large_strings.update(chunk_id, &LevelOffsets::default().with_top(0, offset), hash);
     }
 
     /// Adds a string of `count` chunks, all holes.
@@ -274,7 +276,7 @@ impl Shard {
                 copies = copies.with_top(chunk_id.level, copy);
                 self.large_strings.update(
                     ChunkId { id, ..chunk_id },
-                    copies,
+                    &copies,
                     self.large_strings.chunk_hash(chunk_id),
                 );
             }

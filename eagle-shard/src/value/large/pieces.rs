@@ -66,7 +66,8 @@ impl<'a> ChunkedSlice<'a> {
     /// runs is assembled first.
     pub(crate) fn for_each(&self, mut emit: impl FnMut(&[u8])) {
         let mut buffer = Vec::new();
-        for (chunk, range) in self.chunks() {
+        for (index, range) in self.ranges() {
+            let chunk = self.chunk(index);
             if is_fragmented(&chunk, &range) {
                 buffer.clear();
                 chunk.write(range.start, range.end, &mut buffer);
@@ -79,24 +80,26 @@ impl<'a> ChunkedSlice<'a> {
 
     /// Iterates over the runs.
     pub(crate) fn iter(self) -> impl Iterator<Item = &'a [u8]> + Clone {
-        self.chunks().flat_map(|(chunk, range)| runs(chunk, range))
+        self.ranges().flat_map(move |(index, range)| runs(self.chunk(index), range))
     }
 
     /// Whether [`Self::write`] is faster than [`Self::iter`].
     pub(crate) fn is_fragmented(&self) -> bool {
-        let ranges: usize = self.chunks().map(|(chunk, _)| chunk.range_count()).sum();
+        let ranges: usize = self.ranges().map(|(index, _)| self.chunk(index).range_count()).sum();
         ranges * RANGE_COST_BYTES > self.len()
     }
 
     /// Appends the bytes to `out`.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
-        self.chunks().for_each(|(chunk, range)| chunk.write(range.start, range.end, out));
+        self.ranges()
+            .for_each(|(index, range)| self.chunk(index).write(range.start, range.end, out));
     }
 
     /// Copies the bytes to the start of a buffer of zeros.
     pub(crate) fn copy_to(&self, mut out: &mut [u8]) {
-        for (chunk, range) in self.chunks() {
-            chunk.copy_to(range.start, out.split_off_mut(..range.len()).expect("the slice fits"));
+        for (index, range) in self.ranges() {
+            let part = out.split_off_mut(..range.len()).expect("the slice fits");
+            self.chunk(index).copy_to(range.start, part);
         }
     }
 
@@ -119,16 +122,21 @@ impl<'a> ChunkedSlice<'a> {
         }
     }
 
-    /// The chunks, each with its bytes that are in the slice.
+    #[inline(always)]
+    fn chunk(&self, index: usize) -> PatchedChunk<'a> {
+        PatchedChunk(self.levels(index).read(self.log, &[]))
+    }
+
+    /// The index of each chunk, with its bytes that are in the slice. A chunk's view is too large to
+    /// pass through an iterator.
     #[inline]
-    fn chunks(self) -> impl Iterator<Item = (PatchedChunk<'a>, Range<usize>)> + Clone {
+    fn ranges(self) -> impl Iterator<Item = (usize, Range<usize>)> + Clone {
         let mut at = self.start;
         std::iter::from_fn(move || {
             let (index, within) = (at / CHUNK_BYTES, at % CHUNK_BYTES);
             let len = (self.end - at).min(CHUNK_BYTES - within);
             at += len;
-            let read = || PatchedChunk(self.levels(index).read(self.log, &[]));
-            (len > 0).then(|| (read(), within..within + len))
+            (len > 0).then_some((index, within..within + len))
         })
     }
 }

@@ -14,8 +14,6 @@
 
 use std::ops::Range;
 
-use smallvec::SmallVec;
-
 use super::{BYTES_PER_CHANGE_MIN, LevelOffsets, PatchSlot, PatchStack, edits::ByteEdit};
 use crate::{
     shard::Shard,
@@ -28,6 +26,8 @@ use crate::{
 const RANGE_COUNT_AT: usize = 4;
 const RANGE_TABLE_AT: usize = 6;
 const RANGE_BYTES: usize = 4;
+/// The capacity that a merge allocates for the newer ranges.
+const SPARE_BYTES: usize = 192;
 
 /// An offset, and the bytes from there.
 pub(crate) type ByteRange<'a> = (usize, &'a [u8]);
@@ -220,7 +220,10 @@ impl<'a> RangePatch<'a> {
 
     /// This patch with newer, sorted and disjoint ranges.
     fn merge<'n>(self, newer: impl Iterator<Item = ByteRange<'n>>) -> Vec<u8> {
-        let mut writer = RangeWriter::default();
+        let spare = self.bytes.len() + SPARE_BYTES;
+        let mut table = Vec::with_capacity(size_of_val(self.table) + spare);
+        table.extend_from_slice(&[0; RANGE_TABLE_AT]);
+        let mut writer = RangeWriter { table, bytes: Vec::with_capacity(spare), end: 0 };
         let mut next = 0;
         // The empty range at the end copies the remaining older ones.
         for (at, bytes) in newer.chain([(CHUNK_BYTES, &[][..])]) {
@@ -241,21 +244,20 @@ impl<'a> RangePatch<'a> {
             }
             writer.push(at, bytes);
         }
-        let count = u16::try_from(writer.table.len()).expect("the ranges are limited");
-        let (table, bytes) = (writer.table.as_flattened(), &writer.bytes[..]);
-        let mut patch = Vec::with_capacity(2 * RANGE_TABLE_AT + table.len() + bytes.len());
-        for part in [&[0; RANGE_COUNT_AT][..], &count.to_le_bytes(), table, bytes] {
-            patch.extend_from_slice(part);
-        }
+        let mut patch = writer.table;
+        let count = u16::try_from((patch.len() - RANGE_TABLE_AT) / RANGE_BYTES);
+        patch[RANGE_COUNT_AT..RANGE_TABLE_AT]
+            .copy_from_slice(&count.expect("the ranges are limited").to_le_bytes());
+        patch.extend_from_slice(&writer.bytes);
         patch
     }
 }
 
 /// Encodes ascending ranges, and joins adjacent ones.
-#[derive(Default)]
 struct RangeWriter {
-    table: SmallVec<[[u8; RANGE_BYTES]; 32]>,
-    bytes: SmallVec<[u8; 512]>,
+    /// The patch up to the end of its table.
+    table: Vec<u8>,
+    bytes: Vec<u8>,
     /// Where the last range ends in the chunk.
     end: usize,
 }
@@ -267,8 +269,8 @@ impl RangeWriter {
         let (shift, first) = (self.bytes.len().wrapping_sub(bytes.start), self.table.len());
         self.end = end_of(patch.range(ranges.end - 1));
         self.bytes.extend_from_slice(&patch.bytes[bytes]);
-        self.table.extend_from_slice(&patch.table[ranges]);
-        for range in &mut self.table[first..] {
+        self.table.extend_from_slice(patch.table[ranges].as_flattened());
+        for range in self.table[first..].as_chunks_mut::<RANGE_BYTES>().0 {
             let end = read_u16(range, 2).wrapping_add(shift) as u16;
             range[2..].copy_from_slice(&end.to_le_bytes());
         }
@@ -282,9 +284,9 @@ impl RangeWriter {
         self.bytes.extend_from_slice(bytes);
         let [at, end] = [start, self.bytes.len()]
             .map(|number| u16::try_from(number).expect("it is within a chunk").to_le_bytes());
-        match self.table.last_mut() {
+        match self.table[RANGE_TABLE_AT..].last_chunk_mut::<RANGE_BYTES>() {
             Some(last) if start == self.end => last[2..].copy_from_slice(&end),
-            _ => self.table.push([at[0], at[1], end[0], end[1]]),
+            _ => self.table.extend_from_slice(&[at[0], at[1], end[0], end[1]]),
         }
         self.end = start + bytes.len();
     }

@@ -122,7 +122,8 @@ impl PatchTable {
         id: CollectionId,
         base: &'a [u8],
     ) -> PatchedValue<'a> {
-        let (levels, read) = (self.levels(log, id), |offset| log.read(offset).value());
+        let levels = self.levels(log, id);
+        let read = |offset| log.read(offset).value();
         let top = (1..LEVELS).map_while(|level| levels.get(level)).last().map_or(&[][..], read);
         PatchedValue { table: self, log, id, base: levels.get(0).map_or(base, read), top }
     }
@@ -130,7 +131,9 @@ impl PatchTable {
     /// The records of an id.
     pub(crate) fn levels(&self, log: &Log, id: CollectionId) -> LevelOffsets {
         let recent = &self.recent[id.raw() as usize % RECENT_COUNT];
-        if let Some((_, levels)) = recent.get().filter(|(known, _)| *known == id) {
+        if let Some((known, levels)) = recent.get()
+            && known == id
+        {
             return levels;
         }
         let mut levels = LevelOffsets::default();
