@@ -35,9 +35,9 @@ pub(super) const SECTIONS: &[InfoSection] = &[
     InfoSection { name: "memory", title: "Memory", is_default: true,
         write: Metrics(StatsDetail::Basic, memory) },
     InfoSection { name: "persistence", title: "Persistence", is_default: true,
-        write: Metrics(StatsDetail::Counters, persistence) },
+        write: Metrics(StatsDetail::Totals, persistence) },
     InfoSection { name: "stats", title: "Stats", is_default: true,
-        write: Metrics(StatsDetail::Counters, stats) },
+        write: Metrics(StatsDetail::Totals, stats) },
     // Asks every core, so that the offset includes the connection's earlier writes.
     InfoSection { name: "replication", title: "Replication", is_default: true,
         write: Metrics(StatsDetail::Basic, replication) },

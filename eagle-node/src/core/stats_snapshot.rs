@@ -32,11 +32,12 @@ impl Core {
 
     /// The same, without what exceeds this level of detail.
     pub(crate) fn stats_snapshot_with(&self, detail: StatsDetail, now: TurnTime) -> StatsSnapshot {
-        let pool_file = self.shard().pool_file().filter(|_| detail >= StatsDetail::Counters);
+        let pool_file = self.shard().pool_file().filter(|_| detail >= StatsDetail::Totals);
         let (storage, syncs_in_flight) = self.engine.storage_stats();
         let largest = self.sessions.largest_buffers();
         StatsSnapshot {
             stats: self.stats().copy(detail),
+            command_totals: self.stats().command_totals(detail),
             rates: self.stats().rates(),
             shard: self.shard().stats,
             usage: self.shard().usage(),
@@ -130,11 +131,11 @@ impl StatsSnapshot {
     #[must_use]
     pub fn merge_reports(reports: Vec<CoreReport>) -> Self {
         let mut parts = reports.into_iter().map(|report| match report.payload {
-            ReportPayload::Stats(snapshot) => *snapshot,
+            ReportPayload::Stats(snapshot) => snapshot,
             other => unreachable!("expected stats, not {other:?}"),
         });
         let mut snapshot = parts.next().expect("at least the home core reports");
         parts.for_each(|part| snapshot.add(&part));
-        snapshot
+        *snapshot
     }
 }

@@ -22,7 +22,7 @@ pub const NS_MAX: u64 = 1 << (FLOOR_BITS as usize + OCTAVES);
 /// The distribution of a command's call durations.
 #[derive(Clone, Debug)]
 pub struct Histogram {
-    counts: Box<[u64; BUCKETS]>,
+    counts: Box<[u64]>,
     sum_ns: u64,
 }
 
@@ -66,6 +66,11 @@ impl LatencyBucket {
 }
 
 impl Histogram {
+    /// Stands in for one that a report leaves out. It cannot record.
+    pub(crate) fn without_buckets() -> Self {
+        Self { counts: Box::new([]), sum_ns: 0 }
+    }
+
     /// Records a duration in nanoseconds, which must belong to `bucket`.
     #[inline]
     pub fn record(&mut self, bucket: LatencyBucket, ns: u64) {

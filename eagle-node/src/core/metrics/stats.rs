@@ -68,9 +68,11 @@ impl CommandStats {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StatsDetail {
     Basic,
-    /// The counters of each command, and the pool's disk space, which takes a system call.
+    /// The sums over all commands, and the pool's disk space, which takes a system call.
+    Totals,
+    /// The counters of each command.
     Counters,
-    /// The histogram of each command.
+    /// The histograms.
     Latencies,
 }
 
@@ -198,9 +200,12 @@ impl CoreStats {
         }
     }
 
-    /// A copy whose tables by command are empty unless this level of detail has them.
+    /// A copy whose tables and histograms are empty unless this level of detail has them.
     pub(crate) fn copy(&self, detail: StatsDetail) -> Self {
         let has = |level| detail >= level;
+        let histogram = |all: &Histogram| {
+            if has(StatsDetail::Latencies) { all.clone() } else { Histogram::without_buckets() }
+        };
         Self {
             commands: if has(StatsDetail::Counters) { self.commands.clone() } else { Vec::new() },
             latencies: if has(StatsDetail::Latencies) {
@@ -208,13 +213,22 @@ impl CoreStats {
             } else {
                 Vec::new()
             },
-            request_waits: self.request_waits.clone(),
-            message_waits: self.message_waits.clone(),
+            request_waits: histogram(&self.request_waits),
+            message_waits: histogram(&self.message_waits),
             lock_fallbacks: self.lock_fallbacks.clone(),
             errors: self.errors.clone(),
             rates: self.rates.clone(),
             ..*self
         }
+    }
+
+    /// The sums over all commands, if this level of detail has them.
+    pub(crate) fn command_totals(&self, detail: StatsDetail) -> CommandStats {
+        let mut totals = CommandStats::default();
+        if detail >= StatsDetail::Totals {
+            self.commands.iter().for_each(|command| totals.add(*command));
+        }
+        totals
     }
 
     /// Counts an executed command.
@@ -367,6 +381,8 @@ impl MemoryStats {
 pub struct StatsSnapshot {
     /// Its statistics.
     pub stats: CoreStats,
+    /// The sums over all commands.
+    pub command_totals: CommandStats,
     /// Its rates: see [`CoreStats::rates`].
     pub rates: [f64; RATE_COUNT],
     /// The statistics of its shard.
@@ -490,6 +506,7 @@ impl StatsSnapshot {
     /// Adds another core's stats.
     pub fn add(&mut self, other: &Self) {
         self.stats.add(&other.stats);
+        self.command_totals.add(other.command_totals);
         add_each(&mut self.rates, &other.rates);
         add_shard(&mut self.shard, &other.shard);
         IndexSummary::add_all(&mut self.indexes, &other.indexes);
@@ -528,11 +545,7 @@ impl StatsSnapshot {
     /// Commands executed.
     #[must_use]
     pub fn commands_processed(&self) -> u64 {
-        self.stats
-            .commands
-            .iter()
-            .map(|command| command.calls.saturating_sub(command.rejected_after_start))
-            .sum()
+        self.command_totals.calls.saturating_sub(self.command_totals.rejected_after_start)
     }
 
     /// The counters of a command.
@@ -549,7 +562,7 @@ impl StatsSnapshot {
     /// Time of all commands in nanoseconds.
     #[must_use]
     pub fn commands_ns(&self) -> u64 {
-        self.stats.commands.iter().map(|command| command.ns).sum()
+        self.command_totals.ns
     }
 
     /// A command's latency histogram, if tracking is on and it was called.
