@@ -17,6 +17,7 @@
 //! A *shard* holds the keys of one *core*, a pinned thread of the server. The *node* is the server
 //! layer above the shards, which routes commands and runs those that need no shard.
 
+mod data_type;
 mod effect;
 mod key_indices;
 mod planner;
@@ -26,8 +27,12 @@ use std::ops::Range;
 
 use eagle_resp::{Args, number};
 
+pub(crate) use self::data_type::RdbCodec;
 pub use self::{
-    effect::{BloomArgs, ReplEffect},
+    data_type::{
+        BuiltinModule, DataType, DirectiveRange, TypeDirective, TypeSamples, ValkeySupport,
+    },
+    effect::ReplEffect,
     planner::{KeyspacePlanner, ValuePlanner, ValueReads},
     traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, TimeClass, VariableFlagsFn},
 };
@@ -471,7 +476,7 @@ bitflags::bitflags! {
         const ASKING = 1 << 18;
     }
 
-    /// ACL categories that the flags do not imply.
+    /// ACL categories that neither the flags nor a [`DataType`] imply.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct AclCategories: u32 {
         /// `@keyspace`
@@ -504,14 +509,10 @@ bitflags::bitflags! {
         const GEO = 1 << 13;
         /// `@admin` where the flag `ADMIN` does not imply it.
         const ADMIN = 1 << 14;
-        /// `@json`
-        const JSON = 1 << 15;
-        /// `@bloom`
-        const BLOOM = 1 << 16;
         /// `@search`
-        const SEARCH = 1 << 17;
+        const SEARCH = 1 << 15;
         /// Not a category: excludes a read-only command from `@read`.
-        const NOT_IN_READ = 1 << 18;
+        const NOT_IN_READ = 1 << 16;
     }
 
     /// What a command does with a key (key specification flags of `COMMAND INFO`).
@@ -595,8 +596,8 @@ pub enum CommandGroup {
     Stream,
     /// JSON documents.
     Json,
-    /// Bloom filters.
-    Bloom,
+    /// Another [`DataType`], with the name of its group.
+    Type(&'static str),
     /// Transactions.
     Transactions,
     /// Pub/Sub.
@@ -614,6 +615,12 @@ pub enum CommandGroup {
 }
 
 impl CommandGroup {
+    /// Whether Redis needs a module for its commands.
+    #[must_use]
+    pub const fn is_module(self) -> bool {
+        matches!(self, Self::Json | Self::Type(_) | Self::Search)
+    }
+
     /// As `COMMAND DOCS` prints it.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -629,7 +636,7 @@ impl CommandGroup {
             Self::Geo => "geo",
             Self::Stream => "stream",
             Self::Json => "json",
-            Self::Bloom => "bf",
+            Self::Type(name) => name,
             Self::Transactions => "transactions",
             Self::PubSub => "pubsub",
             Self::Scripting => "scripting",

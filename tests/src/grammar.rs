@@ -3,7 +3,7 @@
 
 use eagle_shard::{
     command::syntax::{self, ArgKind, ArgSyntax},
-    spec::{CommandGroup, CommandSpec},
+    spec::{CommandGroup, CommandSpec, DataType},
 };
 use fastrand::Rng;
 
@@ -83,22 +83,22 @@ impl CommandGenerator {
         let (spec, arguments) = &self.specs[rng.usize(..self.specs.len())];
         let mut args: Vec<Vec<u8>> =
             spec.name.split('|').map(|word| random_case(rng, word)).collect();
+        let data_type = DataType::of_group(spec.group);
+        let samples = data_type.map_or(&[][..], |data_type| data_type.samples.arguments);
         for argument in arguments {
-            self.push_argument(rng, argument, &mut args);
+            self.push_sampled(rng, argument, samples, &mut args);
         }
         // These groups mostly get their own keys: few strings are valid HyperLogLogs, and the
         // scores of other sorted sets are not geo points.
-        let prefix: Option<&[u8]> = match spec.group {
-            CommandGroup::HyperLogLog => Some(b"hll:"),
-            CommandGroup::Geo => Some(b"geo:"),
-            CommandGroup::Json => Some(b"json:"),
-            CommandGroup::Bloom => Some(b"bloom:"),
-            _ => None,
+        let prefix = match spec.group {
+            CommandGroup::HyperLogLog => Some("hll"),
+            CommandGroup::Geo => Some("geo"),
+            _ => data_type.map(|data_type| data_type.acl_category),
         };
         if let Some(prefix) = prefix {
             for word in args.iter_mut() {
                 if word.starts_with(b"key:") && rng.u8(0..20) > 0 {
-                    word.splice(..4, prefix.iter().copied());
+                    word.splice(..3, prefix.bytes());
                 }
             }
         }
@@ -114,6 +114,17 @@ impl CommandGenerator {
 
     /// Appends a random value for one argument.
     pub fn push_argument(&self, rng: &mut Rng, argument: &ArgSyntax, args: &mut Vec<Vec<u8>>) {
+        self.push_sampled(rng, argument, &[], args);
+    }
+
+    /// The same, but mostly from the values that `samples` has for an argument's name.
+    fn push_sampled(
+        &self,
+        rng: &mut Rng,
+        argument: &ArgSyntax,
+        samples: &[(&str, &[&str])],
+        args: &mut Vec<Vec<u8>>,
+    ) {
         if argument.optional && rng.u8(0..3) > 0 {
             return;
         }
@@ -122,11 +133,16 @@ impl CommandGenerator {
             if let Some(token) = argument.token {
                 args.push(random_case(rng, token));
             }
+            let values = samples.iter().find(|(name, _)| *name == argument.name);
             match argument.kind {
                 ArgKind::PureToken => {}
+                _ if values.is_some() && rng.u8(0..12) > 0 => {
+                    let value = values.and_then(|(_, values)| rng.choice(*values));
+                    args.extend(value.map(|value| value.as_bytes().to_vec()));
+                }
                 ArgKind::OneOf => {
                     let choice = rng.usize(..argument.children.len());
-                    self.push_argument(rng, &argument.children[choice], args);
+                    self.push_sampled(rng, &argument.children[choice], samples, args);
                 }
                 ArgKind::Block if argument.name == "streams" => {
                     // As many IDs as keys.
@@ -142,7 +158,10 @@ impl CommandGenerator {
                     }
                 }
                 ArgKind::Block => {
-                    argument.children.iter().for_each(|part| self.push_argument(rng, part, args));
+                    argument
+                        .children
+                        .iter()
+                        .for_each(|part| self.push_sampled(rng, part, samples, args));
                 }
                 ArgKind::Key => args.push(self.keys[rng.usize(..self.keys.len())].clone()),
                 ArgKind::Integer => args.push(integer(rng, argument.name)),

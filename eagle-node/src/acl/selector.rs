@@ -9,13 +9,14 @@ use eagle_shard::{
     glob,
     search::IndexKeyAccess,
     spec::{ChannelArgs, CommandFlags, CommandSpec, DatabaseAccess, KeyFlags},
+    types::TYPES,
 };
 
 use super::{RuleError, command_rules::CommandRules};
 use crate::table::{self, CommandRow};
 
-/// The categories of commands, in Redis' order.
-pub const CATEGORIES: [&str; 24] = [
+/// The categories of a Redis without modules, in its order.
+const CATEGORIES: [&str; 21] = [
     "keyspace",
     "read",
     "write",
@@ -37,15 +38,18 @@ pub const CATEGORIES: [&str; 24] = [
     "connection",
     "transaction",
     "scripting",
-    "json",
-    "bloom",
-    "search",
 ];
+
+/// The categories of commands.
+pub fn categories() -> impl Iterator<Item = &'static str> {
+    let of_types = TYPES.iter().map(|data_type| data_type.acl_category);
+    CATEGORIES.into_iter().chain(of_types).chain(["search"])
+}
 
 /// Looks up a category by name, ignoring case.
 #[must_use]
 pub fn category(name: &[u8]) -> Option<&'static str> {
-    CATEGORIES.into_iter().find(|category| name.eq_ignore_ascii_case(category.as_bytes()))
+    categories().find(|category| name.eq_ignore_ascii_case(category.as_bytes()))
 }
 
 /// Whether a command belongs to a category.

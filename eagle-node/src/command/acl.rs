@@ -134,8 +134,8 @@ fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn cat(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let Some(name) = call.args.get(2) else {
-        call.reply.array(selector::CATEGORIES.len());
-        selector::CATEGORIES.iter().for_each(|name| call.reply.bulk(name.as_bytes()));
+        call.reply.array(selector::categories().count());
+        selector::categories().for_each(|name| call.reply.bulk(name.as_bytes()));
         return Ok(());
     };
     if call.args.len() > 3 {

@@ -98,8 +98,7 @@ fn list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         (2, ..) => all_rows().collect(),
         (5, Some(filter), Some(by), Some(value)) if is_keyword(filter, "FILTERBY") => match by {
             by if is_keyword(by, "MODULE") => {
-                let group = modules::group_of(value);
-                all_rows().filter(|row| group == Some(row.spec.group)).collect()
+                all_rows().filter(|row| modules::has_group(value, row.spec.group)).collect()
             }
             by if is_keyword(by, "ACLCAT") => {
                 all_rows().filter(|row| is_in_category(row, value)).collect()

@@ -3,12 +3,19 @@
 
 use std::fmt::Write as _;
 
-use eagle_shard::{command::args::is_keyword, error::Error, spec::CommandGroup};
+use eagle_shard::{
+    command::args::is_keyword,
+    error::Error,
+    spec::{BuiltinModule, CommandGroup, DataType},
+};
 
 use super::info::InfoContext;
-use crate::core::{
-    Core,
-    call::{NodeCall, NodeHandler, reply_help as write_help},
+use crate::{
+    config::loadmodule::{SEARCH_MODULE, builtin_modules},
+    core::{
+        Core,
+        call::{NodeCall, NodeHandler, reply_help as write_help},
+    },
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] =
@@ -16,28 +23,15 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] =
 
 const HELP: &[&str] = &["LIST", "    Names the built-in modules and their versions."];
 
-/// A Redis module whose commands are built in.
-struct BuiltinModule {
-    name: &'static str,
-    /// The module version whose replies the built-in commands match.
-    version: u32,
-    group: CommandGroup,
-}
-
-const MODULES: &[BuiltinModule] = &[
-    BuiltinModule { name: "ReJSON", version: 80_200, group: CommandGroup::Json },
-    BuiltinModule { name: "bf", version: 80_200, group: CommandGroup::Bloom },
-    BuiltinModule { name: "search", version: 21_005, group: CommandGroup::Search },
-];
-
-/// The command group of the module with this name.
-pub(super) fn group_of(name: &[u8]) -> Option<CommandGroup> {
-    MODULES.iter().find(|module| is_keyword(name, module.name)).map(|module| module.group)
+/// Whether the commands of a group belong to the module with this name.
+pub(super) fn has_group(name: &[u8], group: CommandGroup) -> bool {
+    let module = DataType::of_group(group).map_or(&SEARCH_MODULE, |data_type| data_type.module);
+    group.is_module() && is_keyword(name, module.name)
 }
 
 /// Writes the `INFO modules` section.
 pub(super) fn write_info(_: &InfoContext<'_, ()>, text: &mut String) {
-    for BuiltinModule { name, version, .. } in MODULES {
+    for BuiltinModule { name, version, .. } in builtin_modules() {
         let _ = write!(
             text,
             "module:name={name},ver={version},api=1,filters=0,usedby=[],using=[],\
@@ -53,8 +47,8 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let reply = &mut call.reply;
-    reply.array(MODULES.len());
-    for BuiltinModule { name, version, .. } in MODULES {
+    reply.array(builtin_modules().len());
+    for BuiltinModule { name, version, .. } in builtin_modules() {
         reply.map(4);
         reply.bulk(b"name");
         reply.bulk(name.as_bytes());

@@ -16,6 +16,7 @@ use eagle_shard::{
         syntax::{self, ArgSyntax},
     },
     spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
+    types::TYPES,
 };
 
 use crate::table::{CommandRow, all_rows, find_named, row, row_count, rows};
@@ -329,7 +330,7 @@ fn command_metadata_matches_redis() {
     let mut matched = HashSet::new();
     let mut mismatches = String::new();
     let is_in_valkey = |row: &&CommandRow| {
-        ![CommandGroup::Json, CommandGroup::Bloom, CommandGroup::Search].contains(&row.spec.group)
+        !row.spec.group.is_module()
             && ![EAGLEDB_ONLY, NOT_IN_VALKEY].concat().contains(&row.spec.name)
     };
     for row in all_rows().filter(is_in_valkey) {
@@ -404,7 +405,7 @@ fn record_facts() {
     std::fs::write(repository_path("tests/fixtures/commands-valkey-8.1.8.txt"), fixture).unwrap();
 }
 
-const GROUPS: [(CommandGroup, &str); 19] = [
+const CLASSIC_GROUPS: [(CommandGroup, &str); 9] = [
     (CommandGroup::String, "strings"),
     (CommandGroup::Bitmap, "bitmaps"),
     (CommandGroup::HyperLogLog, "HyperLogLog"),
@@ -414,8 +415,9 @@ const GROUPS: [(CommandGroup, &str); 19] = [
     (CommandGroup::SortedSet, "sorted sets"),
     (CommandGroup::Geo, "places"),
     (CommandGroup::Stream, "streams"),
-    (CommandGroup::Json, "JSON documents"),
-    (CommandGroup::Bloom, "Bloom filters"),
+];
+
+const OTHER_GROUPS: [(CommandGroup, &str); 8] = [
     (CommandGroup::Search, "searches"),
     (CommandGroup::Generic, "keys"),
     (CommandGroup::Transactions, "transactions"),
@@ -432,7 +434,8 @@ fn compatibility_table() -> String {
         "\nEagleDB knows these commands. It replies as Redis 7.2 does, or as the later version that \
          added a command.\n\n| group | commands |\n| --- | --- |\n",
     );
-    for (group, title) in GROUPS {
+    let of_types = TYPES.iter().map(|data_type| (data_type.group, data_type.title));
+    for (group, title) in CLASSIC_GROUPS.into_iter().chain(of_types).chain(OTHER_GROUPS) {
         let mut rows: Vec<&CommandRow> = rows().filter(|row| row.spec.group == group).collect();
         rows.sort_by_key(|row| row.spec.name);
         let names: Vec<String> = rows.into_iter().map(format_command).collect();

@@ -343,7 +343,7 @@ fn help() -> String {
         }
     }
     text.push_str("\nEagleDB does not have these features yet:\n\n");
-    for row in TABLE {
+    for row in TABLE.iter() {
         if let ConfigField::Unsupported(reason) = row.field {
             text.push_str(&format!("  {:<34} {reason}\n", row.name));
         }
@@ -532,7 +532,7 @@ mod tests {
     fn help_and_version_are_printed() {
         // The help names every directive of the table.
         let Ok(StartupAction::Print(help)) = start(&["--help"]) else { panic!("no help") };
-        for row in TABLE {
+        for row in TABLE.iter() {
             assert!(help.contains(row.name), "{}", row.name);
         }
         let Ok(StartupAction::Print(version)) = start(&["-v"]) else { panic!("no version") };

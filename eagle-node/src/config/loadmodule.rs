@@ -3,63 +3,59 @@
 //!
 //! | module | result |
 //! | --- | --- |
-//! | search, JSON, Bloom filters, redis-cell, Lua | built in; its arguments set directives |
+//! | search, those of the data types, redis-cell, Lua | built in; its arguments set directives |
 //! | time series, the other module that comes with Redis 8 | a warning |
 //! | any other | an error |
 
+use eagle_shard::{spec::BuiltinModule, types::TYPES};
+
 use super::table::{ConfigField, TABLE};
+
+/// The only built-in module without a data type.
+pub(crate) static SEARCH_MODULE: BuiltinModule = BuiltinModule {
+    name: "search",
+    version: 21_005,
+    valkey_name: Some("search"),
+    libraries: &["redisearch", "search", "valkeysearch"],
+    directive_prefixes: &["search-", "search."],
+};
+
+/// The modules that `MODULE LIST` shows.
+pub(crate) fn builtin_modules() -> Vec<&'static BuiltinModule> {
+    let mut modules = Vec::new();
+    for module in TYPES.iter().map(|data_type| data_type.module).chain([&SEARCH_MODULE]) {
+        if !modules.contains(&module) {
+            modules.push(module);
+        }
+    }
+    modules
+}
 
 /// A module that `loadmodule` accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KnownModule {
-    Search,
-    Bloom,
+    Listed(&'static BuiltinModule),
     TimeSeries,
-    /// A built-in module without settings.
+    /// It is built in, but not listed, and has no settings.
     Plain,
 }
-
-/// Library names, without `lib`, punctuation and everything from the first dot.
-const LIBRARIES: [(&str, KnownModule); 14] = [
-    ("redisearch", KnownModule::Search),
-    ("search", KnownModule::Search),
-    ("valkeysearch", KnownModule::Search),
-    ("redisbloom", KnownModule::Bloom),
-    ("rebloom", KnownModule::Bloom),
-    ("valkeybloom", KnownModule::Bloom),
-    ("redistimeseries", KnownModule::TimeSeries),
-    ("rejson", KnownModule::Plain),
-    ("redisjson", KnownModule::Plain),
-    ("json", KnownModule::Plain),
-    ("valkeyjson", KnownModule::Plain),
-    ("rediscell", KnownModule::Plain),
-    ("valkeylua", KnownModule::Plain),
-    ("lua", KnownModule::Plain),
-];
 
 /// The arguments that have no value.
 const SWITCHES: [&str; 4] = ["NOGC", "NO_MEM_POOLS", "SAFEMODE", "CONCURRENT_WRITE_MODE"];
 
-/// The arguments that stand for a directive, apart from the settings of `FT.CONFIG`.
-const ARGUMENTS: [(KnownModule, &str, &str); 7] = [
-    (KnownModule::Search, "EXTLOAD", "search-ext-load"),
-    (KnownModule::Search, "MAXEXPANSIONS", "search-max-prefix-expansions"),
-    (KnownModule::Search, "MAXPREFIXEXPANSIONS", "search-max-prefix-expansions"),
-    (KnownModule::Bloom, "ERROR_RATE", "bf-error-rate"),
-    (KnownModule::Bloom, "INITIAL_SIZE", "bf-initial-size"),
-    (KnownModule::Bloom, "EXPANSION", "bf-expansion-factor"),
-    (KnownModule::Bloom, "CF_MAX_EXPANSIONS", "cf-max-expansions"),
+/// The arguments of search that stand for a directive, apart from the settings of `FT.CONFIG`.
+const SEARCH_ARGUMENTS: [(&str, &str); 3] = [
+    ("EXTLOAD", "search-ext-load"),
+    ("MAXEXPANSIONS", "search-max-prefix-expansions"),
+    ("MAXPREFIXEXPANSIONS", "search-max-prefix-expansions"),
 ];
-
-/// The prefixes of the modules' directives in Redis and in Valkey.
-const DIRECTIVE_PREFIXES: [&str; 8] =
-    ["search-", "search.", "json-", "json.", "bf-", "bf.", "cf-", "ts-"];
 
 /// Whether a name belongs to a module that `loadmodule` accepts. Each release of a module adds
 /// directives, so the table cannot have all of them.
 #[must_use]
 pub fn is_module_directive(name: &str) -> bool {
-    DIRECTIVE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    let prefixes = builtin_modules().into_iter().flat_map(|module| module.directive_prefixes);
+    prefixes.chain(&["ts-"]).any(|prefix| name.starts_with(prefix))
 }
 
 /// The effect of a `loadmodule` line.
@@ -99,7 +95,7 @@ impl ModuleLine {
         let mut line = Self::default();
         let missing = match module {
             KnownModule::TimeSeries => Some("the TS.* commands are"),
-            KnownModule::Bloom if !file.contains("valkey") => {
+            KnownModule::Listed(module) if module.name == "bf" && !file.contains("valkey") => {
                 Some("Bloom filters are built in, but CF.*, CMS.*, TOPK.* and TDIGEST.* are")
             }
             _ => None,
@@ -138,13 +134,24 @@ impl ModuleLine {
 fn find_module(file: &str) -> Option<KnownModule> {
     let stem = file.split('.').next()?.to_ascii_lowercase().replace(['-', '_'], "");
     let stem = stem.strip_prefix("lib").unwrap_or(&stem);
-    LIBRARIES.iter().find(|(name, _)| *name == stem).map(|(_, module)| *module)
+    match stem {
+        "redistimeseries" => Some(KnownModule::TimeSeries),
+        "rediscell" | "valkeylua" | "lua" => Some(KnownModule::Plain),
+        _ => builtin_modules()
+            .into_iter()
+            .find(|module| module.libraries.contains(&stem))
+            .map(KnownModule::Listed),
+    }
 }
 
 fn directive_of_argument(module: KnownModule, name: &str) -> Option<&'static str> {
-    let setting = || search_directive(name).filter(|_| module == KnownModule::Search);
-    let listed = ARGUMENTS.iter().find(|(owner, known, _)| *owner == module && *known == name);
-    listed.map(|(.., directive)| *directive).or_else(setting)
+    if module == KnownModule::Listed(&SEARCH_MODULE) {
+        let listed = SEARCH_ARGUMENTS.iter().find(|(known, _)| *known == name);
+        return listed.map(|(_, directive)| *directive).or_else(|| search_directive(name));
+    }
+    let types = TYPES.iter().filter(|data_type| KnownModule::Listed(data_type.module) == module);
+    let mut directives = types.flat_map(|data_type| data_type.directives);
+    directives.find(|directive| directive.argument == Some(name)).map(|directive| directive.name)
 }
 
 /// The directive for a setting of `FT.CONFIG`, whose name is in upper case.

@@ -42,7 +42,7 @@ pub use args::StartupAction;
 pub use file::ConfigError;
 pub use grammar::NotifyFlags;
 pub use value::{
-    AllowedClients, AnnounceSettings, BackupSettings, BloomSettings, ClusterSettings, EndpointType,
+    AllowedClients, AnnounceSettings, BackupSettings, ClusterSettings, EndpointType,
     EvictionPolicy, ImportSettings, IoBackendChoice, LogLevel, OomScoreAdj, OutputLimit,
     OutputLimits, PipelineOrder, PoolMode, ReplicaSettings, SecretBytes, SupervisorMode, SyncMode,
     TlsSettings,
@@ -197,8 +197,8 @@ pub struct Config {
     pub stream_idmp_duration_s: u64,
     /// Maximum number of idempotent IDs per producer of a new stream.
     pub stream_idmp_ids_max: u64,
-    /// The defaults for new Bloom filters.
-    pub bloom: BloomSettings,
+    /// The directives of the registered data types, by name. Each is a number.
+    pub type_settings: BTreeMap<&'static str, String>,
     /// The `search-*` directives that are set, by their name in `FT.CONFIG`. They override the
     /// values that are stored with the index definitions.
     pub search_settings: BTreeMap<&'static str, String>,
@@ -306,7 +306,7 @@ impl Default for Config {
     /// Every directive at its default.
     fn default() -> Self {
         let mut config = blank_config();
-        for row in TABLE {
+        for row in TABLE.iter() {
             if let Err(error) = row.set(&mut config, row.default.as_bytes()) {
                 panic!("default of {}: {error}", row.name);
             }
@@ -508,10 +508,13 @@ impl Config {
     /// If the error rate was not set through its directive, and is no number.
     #[must_use]
     pub fn value_defaults(&self) -> ValueDefaults {
+        let parse = |text: &str| text.parse().expect("the directive is a number");
         ValueDefaults {
-            bloom_capacity: self.bloom.capacity,
-            bloom_error_rate: self.bloom.error_rate.parse().expect("the directive is a number"),
-            bloom_expansion: self.bloom.expansion,
+            directives: self
+                .type_settings
+                .iter()
+                .map(|(name, text)| (*name, parse(text)))
+                .collect(),
             idmp_duration_s: self.stream_idmp_duration_s,
             idmp_ids_max: self.stream_idmp_ids_max,
         }
@@ -616,7 +619,7 @@ fn blank_config() -> Config {
         stream_node_max_entries: 0,
         stream_idmp_duration_s: 0,
         stream_idmp_ids_max: 0,
-        bloom: BloomSettings::default(),
+        type_settings: BTreeMap::new(),
         search_settings: BTreeMap::new(),
         hll_sparse_max_bytes: 0,
         client_query_buffer_limit: 0,

@@ -61,7 +61,7 @@ pub fn rewrite_text(old: &[u8], config: &Config) -> Vec<u8> {
         }
         added.extend(current_lines);
     };
-    for row in TABLE {
+    for row in TABLE.iter() {
         let positions: Vec<usize> = (0..named.len())
             .filter(|at| named[*at].is_some_and(|found| found.name == row.name))
             .collect();
@@ -127,7 +127,7 @@ fn update_file(config: &Config, include_defaults: bool) -> Result<(), RewriteErr
     let mut old = encoding::decode(&old).map_err(RewriteError::Damaged)?.into_owned();
     if include_defaults {
         // A rewrite fills in the value of every directive that the file names.
-        for row in TABLE {
+        for row in TABLE.iter() {
             old.extend([b"\n", row.name.as_bytes()].concat());
         }
     }

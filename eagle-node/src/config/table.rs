@@ -4,7 +4,7 @@
 //! There are three kinds of rows. `live` and `fixed` directives take effect, the latter only at
 //! startup. `inert` ones are Redis directives that do nothing here: valid values are stored and
 //! echoed, and a startup log message says so. `unsupported` ones name a feature that EagleDB lacks,
-//! so they accept only the value that turns it off. Directives are defined nowhere else.
+//! so they accept only the value that turns it off. Data types add rows of their own.
 
 /// The [`FieldAccessor`] for a field of [`Config`].
 macro_rules! field {
@@ -33,22 +33,10 @@ use super::{
 };
 
 /// All directives: the server's effective ones, those of modules, and the rest.
-pub const TABLE: &[DirectiveSpec] = &concat_tables([EFFECTIVE, BACKUP, MODULES, INERT]);
-
-const ROW_COUNT: usize = EFFECTIVE.len() + BACKUP.len() + MODULES.len() + INERT.len();
-
-const fn concat_tables(tables: [&[DirectiveSpec]; 4]) -> [DirectiveSpec; ROW_COUNT] {
-    let mut all = [EFFECTIVE[0]; ROW_COUNT];
-    let (mut table, mut start, mut index) = (0, 0, 0);
-    while index < ROW_COUNT {
-        if index - start == tables[table].len() {
-            (table, start) = (table + 1, index);
-        }
-        all[index] = tables[table][index - start];
-        index += 1;
-    }
-    all
-}
+pub static TABLE: LazyLock<Vec<DirectiveSpec>> = LazyLock::new(|| {
+    let of_types: Vec<DirectiveSpec> = modules::type_rows().collect();
+    [EFFECTIVE, BACKUP, MODULES, &of_types, INERT].concat()
+});
 
 /// The definition of one directive.
 #[derive(Clone, Copy, Debug)]
@@ -144,6 +132,8 @@ pub enum ConfigField {
     OutputLimits,
     /// The setting of `FT.CONFIG` with this name, in [`Config::search_settings`].
     Search(&'static str),
+    /// [`Config::type_settings`].
+    DataType,
     /// [`Config::inert_values`]: the value has no effect.
     Inert,
     /// Not stored: only the default is accepted. The text says why, and what to do.
@@ -290,6 +280,10 @@ impl DirectiveSpec {
                 let text = String::from_utf8_lossy(&self.format.print(&value)).into_owned();
                 config.search_settings.insert(setting, text);
             }
+            (ConfigField::DataType, value) => {
+                let text = String::from_utf8_lossy(&self.format.print(&value)).into_owned();
+                config.type_settings.insert(self.name, text);
+            }
             (_, DirectiveValue::Choice(index)) if self.has_effect() => {
                 self.store_choice(config, index);
             }
@@ -421,6 +415,7 @@ impl DirectiveSpec {
                 Some(text) => return text.as_bytes().to_vec(),
                 None => self.default(),
             },
+            ConfigField::DataType => return config.type_settings[self.name].as_bytes().to_vec(),
             ConfigField::Unsupported(_) => self.default(),
         };
         self.format.print(&value)
@@ -463,7 +458,7 @@ mod tests {
     fn names_and_aliases_are_unique_and_lower_case() {
         // Lookup returns one row, so a duplicate row would never be found.
         let mut seen = HashSet::new();
-        for row in TABLE {
+        for row in TABLE.iter() {
             for name in std::iter::once(row.name).chain(row.alias) {
                 assert!(seen.insert(name), "{name} twice");
                 assert_eq!(name, name.to_ascii_lowercase());
@@ -475,7 +470,7 @@ mod tests {
     fn effective_directives_have_a_short_and_a_full_text() {
         // The short text fits on a help line, and the full text has short sentences.
         const WORDS_MAX: usize = 25;
-        for row in TABLE {
+        for row in TABLE.iter() {
             let (name, short, full) = (row.name, row.doc, row.long_doc);
             assert_eq!(
                 (short.is_empty(), full.is_empty()),

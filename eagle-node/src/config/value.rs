@@ -75,17 +75,6 @@ pub struct BackupSettings {
     pub retention_s: u64,
 }
 
-/// The parameters of Bloom filters that are created without them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BloomSettings {
-    /// The false positive rate, as a decimal number.
-    pub error_rate: String,
-    /// The capacity of the first sub-filter.
-    pub capacity: u32,
-    /// The factor by which each sub-filter is larger than the last, 0 for a fixed size.
-    pub expansion: u32,
-}
-
 /// The data to import into an empty directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportSettings {

@@ -11,7 +11,7 @@
 use eagle_resp::Reply;
 
 use super::syntax::{self, ArgKind, ArgSyntax};
-use crate::spec::{AclCategories, CommandFlags, CommandSpec, KeyFlags, KeySpec};
+use crate::spec::{AclCategories, CommandFlags, CommandSpec, DataType, KeyFlags, KeySpec};
 
 /// Writes the `COMMAND INFO` entry of one command.
 pub fn write_info(spec: &CommandSpec, reply: &mut Reply<'_>) {
@@ -130,12 +130,11 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
         ("connection", own(AclCategories::CONNECTION)),
         ("transaction", own(AclCategories::TRANSACTION)),
         ("scripting", own(AclCategories::SCRIPTING)),
-        ("json", own(AclCategories::JSON)),
-        ("bloom", own(AclCategories::BLOOM)),
         ("search", own(AclCategories::SEARCH)),
     ];
     let enabled = all.into_iter().filter(|(_, is)| *is);
-    enabled.map(|(name, _)| name).collect()
+    let of_type = DataType::of_group(spec.group).map(|data_type| data_type.acl_category);
+    enabled.map(|(name, _)| name).chain(of_type).collect()
 }
 
 /// The legacy first key, last key and step of `COMMAND INFO`, for clients that do not know key

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 
 use eagle_resp::{Args, RespValue, encode_into, number::parse_u64};
 
-use super::{args::is_keyword, bloom, list::lmove::ListMove, stream};
+use super::{args::is_keyword, list::lmove::ListMove, stream};
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     keyspace::{FoundKey, change::AutoRemoval},
@@ -198,7 +198,10 @@ impl Shard {
                 let argv = std::iter::once(name).chain(args.iter().skip(1));
                 out.add_for_newer_servers(&argv.collect::<Vec<_>>());
             }
-            ReplEffect::Bloom(form) => bloom::propagate(self, executed, form, out),
+            ReplEffect::Rewritten(rewrite) => match rewrite(self, executed.args) {
+                Some(argv) => out.add(&argv.as_args().iter().collect::<Vec<_>>()),
+                None => out.add_verbatim(executed.spec, executed.args),
+            },
             ReplEffect::StreamAdd
             | ReplEffect::StreamTrim
             | ReplEffect::StreamGroupRead

@@ -39,13 +39,13 @@ use crate::{
     keyspace::FoundKey,
     shard::Shard,
     spec::{AclCategories, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
+    types::TYPES,
 };
 
 pub mod access;
 pub mod args;
 pub mod bitmap;
 pub mod blocking;
-pub mod bloom;
 pub mod compare;
 pub mod counter;
 pub mod database;
@@ -91,7 +91,7 @@ pub use scan::{SHARD_RANDOMKEY, SHARD_SCAN};
 pub use search::SHARD_SEARCH;
 
 /// Families in the order of the command reference.
-const FAMILIES: [&[CommandSpec]; 57] = [
+const FAMILIES: [&[CommandSpec]; 52] = [
     string::COMMANDS,
     compare::COMMANDS,
     multi_key::COMMANDS,
@@ -135,11 +135,6 @@ const FAMILIES: [&[CommandSpec]; 57] = [
     stream::delete::COMMANDS,
     stream::producers::COMMANDS,
     stream::info::COMMANDS,
-    json::put::COMMANDS,
-    json::get::COMMANDS,
-    json::array::COMMANDS,
-    json::scalar::COMMANDS,
-    bloom::COMMANDS,
     expiry::COMMANDS,
     key::COMMANDS,
     scan::COMMANDS,
@@ -153,7 +148,7 @@ const FAMILIES: [&[CommandSpec]; 57] = [
 
 /// The specs of all shard commands. A container command is one spec that holds its subcommands.
 pub fn all_commands() -> impl Iterator<Item = &'static CommandSpec> {
-    FAMILIES.into_iter().flatten()
+    FAMILIES.into_iter().flatten().chain(TYPES.iter().flat_map(|data_type| data_type.specs()))
 }
 
 /// `DEL`, for commands that delete keys on several shards.
@@ -202,7 +197,11 @@ const GENERIC_DEFAULTS: CommandSpec = CommandSpec {
 /// The first key, which is the argument at `index`. Reuses its hash if that was computed to route
 /// the command.
 #[inline]
-fn first_key_at<'a>(shard: &Shard, call: &Call<'a>, index: usize) -> Result<KeyRef<'a>, Error> {
+pub(crate) fn first_key_at<'a>(
+    shard: &Shard,
+    call: &Call<'a>,
+    index: usize,
+) -> Result<KeyRef<'a>, Error> {
     let bytes = call.arg(index)?;
     Ok(match call.first_key_hash {
         Some(hashed) => KeyRef { bytes, hashed },

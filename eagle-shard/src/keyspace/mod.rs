@@ -34,6 +34,7 @@ use crate::{
     error::Error,
     memory::access_time::{self, AccessInfo, AccessMetric},
     shard::Shard,
+    spec::DataType,
     value::{ValueType, large_collection_id},
 };
 
@@ -540,8 +541,8 @@ impl Shard {
         expiry: Option<UnixMs>,
     ) {
         let entry = IndexEntry::new(offset.raw(), value_type.tag());
-        if value_type.is_extended() {
-            self.log.require_format_version(EXTENDED_TYPES_VERSION);
+        if let Some(data_type) = DataType::of_value(value_type) {
+            self.log.require_format_version(data_type.format_version);
         }
         if let Some(found) = old {
             self.supersede(found);

@@ -41,7 +41,8 @@ use crate::{
     search::IndexCatalog,
     shard::{Shard, ShardConfig},
     slot::SlotBits,
-    value::{BLOOM, DOCUMENT, EXPIRING_HASH, HASH, LIST, STREAM, ValueType, large_collection_id},
+    spec::DataType,
+    value::{DOCUMENT, EXPIRING_HASH, HASH, LIST, STREAM, ValueType, large_collection_id},
 };
 
 /// Prefetch distance, in records.
@@ -230,18 +231,12 @@ impl FrozenShard {
 
     /// The module types in use.
     #[must_use]
-    pub fn module_types(&self) -> Vec<rdb::ModuleType> {
+    pub fn module_types(&self) -> Vec<&'static DataType> {
         let mut types = Vec::new();
         // All module types have the same tag.
         for found in self.keys_with_tag_of(DOCUMENT.value_type) {
-            let module_type = match found.value_type() {
-                value_type if value_type == DOCUMENT.value_type => rdb::ModuleType::Json,
-                value_type if value_type == BLOOM.value_type => rdb::ModuleType::Bloom,
-                _ => continue,
-            };
-            if !types.contains(&module_type) {
-                types.push(module_type);
-            }
+            let new = DataType::of_value(found.value_type()).filter(|it| !types.contains(it));
+            types.extend(new);
         }
         types
     }

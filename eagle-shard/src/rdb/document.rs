@@ -11,26 +11,21 @@ use super::{
     module::{self, read_double, read_signed, read_string, read_unsigned},
     read::RdbReader,
 };
-use crate::value::{
-    DOCUMENT,
-    document::{JsonDocument, JsonToken, read as text, write},
-};
+use crate::value::document::{JsonDocument, JsonToken, read as text, write};
 
 /// The version that is written: only the JSON text.
-pub(super) const VERSION: u64 = 3;
+pub(crate) const VERSION: u64 = 3;
 /// The last version that is read.
-pub(super) const VERSION_MAX: u64 = 5;
+pub(crate) const VERSION_MAX: u64 = 5;
 
-/// Writes a document, after its type byte and key.
-pub(super) fn write(document: &JsonDocument, out: &mut impl RdbSink) {
-    module::begin(DOCUMENT.name, VERSION, out);
+/// Writes a document, after the module id.
+pub(crate) fn write(document: &JsonDocument, out: &mut dyn RdbSink) {
     module::begin_string(out);
     out.put_string(&write::write(document.root(), &write::JsonLayout::default()));
-    module::end(out);
 }
 
 /// Reads the data after the module id.
-pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<JsonDocument> {
+pub(crate) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<JsonDocument> {
     match version {
         0 => {
             let mut tree = JsonDocument::default();

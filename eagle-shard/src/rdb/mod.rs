@@ -20,23 +20,25 @@
 //! The byte formats are those of Redis 7.2, of 8.2 for expiring fields, of 8.8 for newer streams,
 //! and of Valkey 9.
 
+use stream::StreamValue;
+
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::FoundKey,
     shard::Shard,
+    spec::DataType,
     value::{self, DOCUMENT, document::JsonDocument, stream::StreamView, string::StringEncoding},
 };
 
-mod bloom;
 mod cbor;
-mod document;
+pub(crate) mod document;
 pub mod format;
 mod functions;
 mod items;
-mod module;
+pub(crate) mod module;
 mod packed;
-mod read;
+pub(crate) mod read;
 mod search;
 pub mod snapshot;
 mod stream;
@@ -46,8 +48,6 @@ pub use format::AUX_SEARCH;
 pub use functions::{dump_functions, load_functions};
 pub use items::RdbItems;
 pub use search::SearchDefinitions;
-use stream::StreamValue;
-
 /// The RDB version of written payloads: that of Redis 7.0.
 const VERSION: u16 = 10;
 /// The RDB version for a hash with expiring fields: that of Redis 7.4.
@@ -160,8 +160,8 @@ pub enum RdbValue {
     Stream(Box<StreamValue>),
     /// A JSON document.
     Document(Box<JsonDocument>),
-    /// A Bloom filter as EagleDB stores it: name-value pairs with its header and its bits.
-    Bloom(Vec<(Vec<u8>, Vec<u8>)>),
+    /// A value of another registered type, as the name-value pairs that are stored.
+    Module(&'static DataType, Vec<(Vec<u8>, Vec<u8>)>),
 }
 
 /// Why a payload is rejected.
@@ -211,26 +211,16 @@ pub fn convert_for_valkey(payload: &[u8]) -> Option<Vec<u8>> {
     Some(finish_payload(out))
 }
 
-/// A type that other servers load only if they have its module.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ModuleType {
-    /// A JSON document.
-    Json,
-    /// A Bloom filter.
-    Bloom,
-}
-
 /// The module type of a payload, if it has one. The first ten bytes are enough.
 #[must_use]
-pub fn module_type(payload: &[u8]) -> Option<ModuleType> {
+pub fn module_type(payload: &[u8]) -> Option<&'static DataType> {
     let module = read::RdbReader(payload.strip_prefix(&[kind::MODULE])?).number()?;
-    let is_json = module::type_name(module)? == DOCUMENT.name;
-    Some(if is_json { ModuleType::Json } else { ModuleType::Bloom })
+    module::data_type(module)
 }
 
 /// Whether a payload holds a JSON document.
 pub(crate) fn is_document(payload: &[u8]) -> bool {
-    module_type(payload) == Some(ModuleType::Json)
+    module_type(payload).is_some_and(|data_type| data_type.name() == DOCUMENT.name)
 }
 
 /// Whether Redis 7.0 can read a payload, and therefore any server that may replicate this one.
@@ -309,9 +299,9 @@ impl Shard {
             RdbValue::SortedSet(members) => {
                 self.replace_entries(&value::SORTED_SET, db, key, old, members.pairs())?;
             }
-            RdbValue::Bloom(entries) => {
+            RdbValue::Module(data_type, entries) => {
                 let entries = entries.iter().map(|(name, value)| (&name[..], &value[..]));
-                self.replace_entries(&value::BLOOM, db, key, old, entries)?;
+                self.replace_entries(data_type.collection, db, key, old, entries)?;
             }
             RdbValue::Document(document) => {
                 return self.put_document(db, key, old, document, expiry);

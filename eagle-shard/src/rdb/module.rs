@@ -1,5 +1,4 @@
-//! The RDB encoding of module values, for the module types that EagleDB has: JSON documents and
-//! Bloom filters.
+//! The RDB encoding of module values, for the types of the registry.
 //!
 //! ```text
 //!  type 7 │ module type │ kind │ number or string │ kind │ ... │ 0
@@ -7,8 +6,8 @@
 //!
 //! The byte format is that of Redis 7.2.
 
-use super::{RdbValue, bloom, document, format::RdbSink, format::put_number, read::RdbReader};
-use crate::value::{BLOOM, DOCUMENT};
+use super::{RdbValue, format::RdbSink, format::put_number, read::RdbReader};
+use crate::{keyspace::FoundKey, shard::Shard, spec::DataType, types::TYPES};
 
 /// The opcode before each item that a module wrote.
 const SIGNED: u64 = 1;
@@ -39,22 +38,20 @@ const fn id(name: &str) -> u64 {
 
 /// The `TYPE` name for a module id. `None` if the module is unsupported or its version too new.
 pub(super) fn type_name(module: u64) -> Option<&'static str> {
-    let supported = [(DOCUMENT.name, document::VERSION_MAX), (BLOOM.name, bloom::VERSION)];
-    let version = module & ((1 << VERSION_BITS) - 1);
-    let is_match = |name, last| id(name) == module >> VERSION_BITS && version <= last;
-    supported.into_iter().find(|(name, last)| is_match(name, *last)).map(|(name, _)| name)
+    data_type(module).map(DataType::name)
+}
+
+/// The same for the type itself.
+pub(super) fn data_type(module: u64) -> Option<&'static DataType> {
+    let found = TYPES.iter().find(|data_type| id(data_type.name()) == module >> VERSION_BITS)?;
+    (module & ((1 << VERSION_BITS) - 1) <= found.rdb.version_max).then_some(*found)
 }
 
 /// Reads a module value, after its type byte.
 pub(super) fn read(reader: &mut RdbReader<'_>) -> Option<RdbValue> {
     let module = reader.number()?;
     let version = module & ((1 << VERSION_BITS) - 1);
-    let value = match type_name(module)? {
-        name if name == DOCUMENT.name => {
-            RdbValue::Document(Box::new(document::read(reader, version)?))
-        }
-        _ => RdbValue::Bloom(bloom::read(reader, version)?),
-    };
+    let value = (data_type(module)?.rdb.read)(reader, version)?;
     reader.number().filter(|kind| *kind == END)?;
     Some(value)
 }
@@ -71,55 +68,52 @@ pub(super) fn is_empty_aux(data: &[u8]) -> bool {
 }
 
 /// Reads an unsigned integer.
-pub(super) fn read_unsigned(reader: &mut RdbReader<'_>) -> Option<u64> {
+pub(crate) fn read_unsigned(reader: &mut RdbReader<'_>) -> Option<u64> {
     reader.number().filter(|kind| *kind == UNSIGNED)?;
     reader.number()
 }
 
 /// Reads a signed integer.
-pub(super) fn read_signed(reader: &mut RdbReader<'_>) -> Option<i64> {
+pub(crate) fn read_signed(reader: &mut RdbReader<'_>) -> Option<i64> {
     reader.number().filter(|kind| *kind == SIGNED)?;
     reader.number().map(u64::cast_signed)
 }
 
 /// Reads a double.
-pub(super) fn read_double(reader: &mut RdbReader<'_>) -> Option<f64> {
+pub(crate) fn read_double(reader: &mut RdbReader<'_>) -> Option<f64> {
     reader.number().filter(|kind| *kind == DOUBLE)?;
     reader.chunk().map(f64::from_le_bytes)
 }
 
 /// Reads a string.
-pub(super) fn read_string(reader: &mut RdbReader<'_>) -> Option<Vec<u8>> {
+pub(crate) fn read_string(reader: &mut RdbReader<'_>) -> Option<Vec<u8>> {
     expect_string(reader)?;
     reader.string()
 }
 
 /// Reads the tag before a string.
-pub(super) fn expect_string(reader: &mut RdbReader<'_>) -> Option<()> {
+pub(crate) fn expect_string(reader: &mut RdbReader<'_>) -> Option<()> {
     reader.number().filter(|kind| *kind == STRING).map(drop)
 }
 
-/// Begins a value of the type with this name and version.
-pub(super) fn begin(name: &str, version: u64, out: &mut impl RdbSink) {
-    put_number(out, id(name) << VERSION_BITS | version);
+/// Writes a module value, after its type byte and key.
+pub(super) fn write(data_type: &DataType, shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
+    put_number(out, id(data_type.name()) << VERSION_BITS | data_type.rdb.version);
+    (data_type.rdb.write)(shard, found, out);
+    put_number(out, END);
 }
 
-pub(super) fn put_unsigned(number: u64, out: &mut impl RdbSink) {
+pub(crate) fn put_unsigned(number: u64, out: &mut dyn RdbSink) {
     put_number(out, UNSIGNED);
     put_number(out, number);
 }
 
-pub(super) fn put_double(number: f64, out: &mut impl RdbSink) {
+pub(crate) fn put_double(number: f64, out: &mut dyn RdbSink) {
     put_number(out, DOUBLE);
     out.put(&number.to_le_bytes());
 }
 
 /// Begins a string, whose length and bytes follow.
-pub(super) fn begin_string(out: &mut impl RdbSink) {
+pub(crate) fn begin_string(out: &mut dyn RdbSink) {
     put_number(out, STRING);
-}
-
-/// Ends a value.
-pub(super) fn end(out: &mut impl RdbSink) {
-    put_number(out, END);
 }

@@ -17,7 +17,7 @@ const LZF_WINDOW: usize = 8 << 10;
 
 /// A cursor over the remaining bytes of RDB data.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RdbReader<'a>(pub(super) &'a [u8]);
+pub(crate) struct RdbReader<'a>(pub(super) &'a [u8]);
 
 /// A length, or the special encoding of a string.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +56,7 @@ impl<'a> RdbReader<'a> {
     }
 
     /// A number.
-    pub(super) fn number(&mut self) -> Option<u64> {
+    pub(crate) fn number(&mut self) -> Option<u64> {
         match self.read_length()? {
             RdbLength::Plain(number) => Some(number),
             RdbLength::Special(_) => None,
@@ -69,7 +69,7 @@ impl<'a> RdbReader<'a> {
     }
 
     /// A string: plain, an integer, or compressed.
-    pub(super) fn string(&mut self) -> Option<Vec<u8>> {
+    pub(crate) fn string(&mut self) -> Option<Vec<u8>> {
         self.borrowed_string().map(Cow::into_owned)
     }
 
@@ -92,7 +92,7 @@ impl<'a> RdbReader<'a> {
     }
 
     /// Skips a string without decompressing it. Returns the length that it declares.
-    pub(super) fn skip_string(&mut self) -> Option<usize> {
+    pub(crate) fn skip_string(&mut self) -> Option<usize> {
         let mut rest = *self;
         let (stored, len) = match rest.read_length()? {
             RdbLength::Plain(len) => (usize::try_from(len).ok()?, len),
@@ -105,7 +105,7 @@ impl<'a> RdbReader<'a> {
     }
 
     /// Reads a string. A compressed one is decompressed piece by piece.
-    pub(super) fn string_pieces(&mut self, mut emit: impl FnMut(&[u8])) -> Option<()> {
+    pub(crate) fn string_pieces(&mut self, mut emit: impl FnMut(&[u8])) -> Option<()> {
         let mut rest = *self;
         if !matches!(rest.read_length()?, RdbLength::Special(3)) {
             return self.string().map(|whole| emit(&whole));
@@ -338,9 +338,10 @@ fn is_empty(value: &RdbValue) -> bool {
         | RdbValue::SortedSet(items)
         | RdbValue::Hash(items) => items.len() == 0,
         RdbValue::ExpiringHash(fields) => fields.is_empty(),
-        RdbValue::String(_) | RdbValue::Stream(_) | RdbValue::Document(_) | RdbValue::Bloom(_) => {
-            false
-        }
+        RdbValue::String(_)
+        | RdbValue::Stream(_)
+        | RdbValue::Document(_)
+        | RdbValue::Module(..) => false,
     }
 }
 

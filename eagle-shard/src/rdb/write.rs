@@ -1,15 +1,16 @@
 //! Writes RDB values in the plain encodings, which every server that has the type can read.
 
 use super::{
-    RdbFormat, bloom, document,
+    RdbFormat,
     format::{RdbSink, put_long_string, put_number},
-    kind, stream,
+    kind, module, stream,
 };
 use crate::{
     call::UnixMs,
     keyspace::FoundKey,
     shard::Shard,
-    value::{self, CollectionView, bloom::BloomFilter, decode_score},
+    spec::DataType,
+    value::{self, CollectionView, decode_score},
 };
 
 /// Writes the type byte and value of a key. In an RDB file, the key's name goes between them. Each
@@ -54,13 +55,11 @@ pub(super) fn value(
             out.put(&decode_score(score).to_le_bytes());
             out.control_flow()
         });
-    } else if let Ok(json) = shard.document(found) {
+    } else if let Some(data_type) = DataType::of_value(found.value_type()) {
         write_type_and_key(out, kind::MODULE, key);
-        document::write(&json, out);
-    } else if let Ok(entries) = shard.entries(&value::BLOOM, found) {
-        write_type_and_key(out, kind::MODULE, key);
-        bloom::write(&BloomFilter::open(entries).expect("a filter has a header"), out);
-    } else if let Ok(stream) = shard.stream(Some(found)) {
+        module::write(data_type, shard, found, out);
+    } else {
+        let stream = shard.stream(Some(found)).expect("no other type is left");
         write_type_and_key(out, kind::STREAM_2, key);
         stream::write(&stream, out);
     }

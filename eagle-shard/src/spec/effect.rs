@@ -1,18 +1,11 @@
 //! How a command's changes are propagated to replicas ([`crate::command::effect`]).
 
-/// What follows the key of a command that may create a Bloom filter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BloomArgs {
-    /// Items.
-    Items,
-    /// Options, `ITEMS` and items.
-    OptionsAndItems,
-    /// The error rate, the capacity and options.
-    Parameters,
-}
+use eagle_resp::{Args, OwnedArgs};
+
+use crate::shard::Shard;
 
 /// What is sent to replicas to reproduce a command's changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub enum ReplEffect {
     /// The same command.
     Verbatim,
@@ -43,8 +36,8 @@ pub enum ReplEffect {
     },
     /// The payload that it restored, and when the key expires.
     RestorePayload,
-    /// The same command, with the configured defaults for a new Bloom filter as options.
-    Bloom(BloomArgs),
+    /// The command that this function returns, or else the same one.
+    Rewritten(fn(&Shard, Args<'_>) -> Option<OwnedArgs>),
     /// `XADD` with the ID of the entry.
     StreamAdd,
     /// `XTRIM` to the stream's new length.

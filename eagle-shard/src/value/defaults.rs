@@ -1,16 +1,13 @@
 //! The configurable parameters of values that a command creates without giving them.
 
 use super::stream::ProducerStats;
+use crate::spec::TypeDirective;
 
-/// The defaults for new Bloom filters and streams.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// The defaults for new values.
+#[derive(Clone, Debug, PartialEq)]
 pub struct ValueDefaults {
-    /// The capacity of a Bloom filter (`bf-initial-size`).
-    pub bloom_capacity: u32,
-    /// Its false positive rate (`bf-error-rate`).
-    pub bloom_error_rate: f64,
-    /// Its expansion factor, 0 for a fixed size (`bf-expansion-factor`).
-    pub bloom_expansion: u32,
+    /// The directives of the registered types, by name. A missing one has its default.
+    pub directives: Vec<(&'static str, f64)>,
     /// Seconds that a stream keeps idempotent IDs (`stream-idmp-duration`).
     pub idmp_duration_s: u64,
     /// Maximum idempotent IDs per producer (`stream-idmp-maxsize`).
@@ -20,12 +17,16 @@ pub struct ValueDefaults {
 impl ValueDefaults {
     /// The defaults of a server that configures none.
     pub const STANDARD: Self = Self {
-        bloom_capacity: 100,
-        bloom_error_rate: 0.01,
-        bloom_expansion: 2,
+        directives: Vec::new(),
         idmp_duration_s: ProducerStats::DEFAULT_LIMIT,
         idmp_ids_max: ProducerStats::DEFAULT_LIMIT,
     };
+
+    /// The value of a type's directive.
+    pub(crate) fn get(&self, directive: &TypeDirective) -> f64 {
+        let found = self.directives.iter().find(|(name, _)| *name == directive.name);
+        found.map_or(directive.default, |(_, value)| *value)
+    }
 
     /// The producer settings of a new stream. Standard ones are not stored.
     pub(crate) fn producer_settings(&self) -> ProducerStats {

@@ -6,12 +6,18 @@
 //! key.
 //!
 //! The entry tag has 3 bits, which the original types have used up. Split strings and all
-//! *extended* types share the tag of a chunked string, and their records identify them. A log file
-//! with an extended type needs format version 7.
+//! *extended* types share the tag of a chunked string, and their records identify them. They are the
+//! types of the registry ([`crate::types`]).
 
 use eagle_pmem::{CollectionId, Log, Record, RecordKind};
+use order::ElementOrder;
 
-pub mod bloom;
+use crate::{
+    dash::{IndexEntry, TAG_BITS},
+    keyspace::offset_of,
+    types::TYPES,
+};
+
 pub(crate) mod by_id;
 pub mod collection;
 pub mod defaults;
@@ -31,18 +37,12 @@ pub mod string;
 pub(crate) mod tree;
 pub mod types;
 
-use crate::{
-    dash::{IndexEntry, TAG_BITS},
-    keyspace::offset_of,
-};
-use order::ElementOrder;
-
 pub(crate) use collection::tombstones_bytes_max;
 pub use collection::{CollectionView, EntryRef, ranked::RankBound};
 pub(crate) use order::{ScoreBytes, decode_score};
 pub use string::{StringEncoding, StringRef};
 pub use types::{
-    BLOOM, CollectionType, DOCUMENT, EXPIRING_HASH, EncodingLimits, HASH, LIST, PackedLimits, SET,
+    CollectionType, DOCUMENT, EXPIRING_HASH, EncodingLimits, HASH, LIST, PackedLimits, SET,
     SORTED_SET, STREAM,
 };
 
@@ -74,13 +74,16 @@ const FIRST_EXTENDED: u8 = 1 << TAG_BITS;
 const COLLECTION_FLAG: u8 = 0x10;
 
 impl ValueType {
-    /// Its number.
+    /// Its number. Those with [`COLLECTION_FLAG`] are skipped, so 32 follows 15.
     #[inline]
     pub(crate) const fn number(self) -> u8 {
         match self {
             Self::String => 0,
             Self::SplitString | Self::LargeString => LARGE_STRING,
-            Self::Collection(index) => FIRST_COLLECTION + index,
+            Self::Collection(index) => {
+                let nth = FIRST_COLLECTION + index;
+                nth + nth / COLLECTION_FLAG * COLLECTION_FLAG
+            }
         }
     }
 
@@ -90,14 +93,28 @@ impl ValueType {
         match number {
             0 => Self::String,
             LARGE_STRING => Self::LargeString,
-            _ => Self::Collection(number - FIRST_COLLECTION),
+            _ => {
+                let skipped = number / (2 * COLLECTION_FLAG) * COLLECTION_FLAG;
+                Self::Collection(number - skipped - FIRST_COLLECTION)
+            }
         }
     }
 
     /// Whether this is an extended type, which only the record identifies.
     #[inline]
     pub(crate) const fn is_extended(self) -> bool {
-        self.number() >= FIRST_EXTENDED
+        self.registry_index().is_some()
+    }
+
+    /// The position of an extended type in the registry.
+    #[inline]
+    pub(crate) const fn registry_index(self) -> Option<usize> {
+        match self {
+            Self::Collection(index) => {
+                (index as usize).checked_sub((FIRST_EXTENDED - FIRST_COLLECTION) as usize)
+            }
+            Self::String | Self::SplitString | Self::LargeString => None,
+        }
     }
 
     /// The tag of its entries.
@@ -119,10 +136,8 @@ impl ValueType {
 
     /// The type with this number; `None` if it is invalid.
     pub(crate) fn try_from_number(number: u8) -> Option<Self> {
-        Some(Self::from_number(number)).filter(|value_type| match value_type {
-            Self::Collection(index) => usize::from(*index) < types::COLLECTION_TYPES.len(),
-            Self::String | Self::SplitString | Self::LargeString => true,
-        })
+        let value_type = (number & COLLECTION_FLAG == 0).then(|| Self::from_number(number))?;
+        value_type.registry_index().is_none_or(|index| index < TYPES.len()).then_some(value_type)
     }
 
     /// The type of a record, for replay. Records without a key count as strings. `None` if the tag
@@ -156,7 +171,10 @@ impl ValueType {
     pub(crate) fn collection_type(self) -> Option<&'static CollectionType> {
         match self {
             Self::String | Self::SplitString | Self::LargeString => None,
-            Self::Collection(index) => Some(types::COLLECTION_TYPES[usize::from(index)]),
+            Self::Collection(index) => Some(match self.registry_index() {
+                Some(index) => TYPES[index].collection,
+                None => types::COLLECTION_TYPES[usize::from(index)],
+            }),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Descriptors of the collection types, which hold everything that differs between them.
 //!
 //! All collections are stored the same way: packed in one record while small, and in one record per
-//! entry once large ([`super::collection`]). So a type consists of a descriptor here and its
+//! entry once large ([`super::collection`]). So a type consists of a descriptor and its
 //! commands. TYPE, OBJECT ENCODING, DEBUG DIGEST, replay and all generic key operations read the
 //! descriptor.
 
@@ -100,23 +100,9 @@ pub static DOCUMENT: CollectionType = CollectionType {
     packed_limits: |limits| &limits.list,
 };
 
-/// Bloom filters: a header and chunks of bits ([`super::bloom`]).
-pub static BLOOM: CollectionType = CollectionType {
-    value_type: ValueType::Collection(7),
-    name: "MBbloom--",
-    encodings: ["raw"; 3],
-    redis_type: 5,
-    packed_limits: |_| &BLOOM_LIMITS,
-    ..HASH
-};
-
-/// The limits for a packed Bloom filter. An item changes about 8 chunks, too many for a patch.
-static BLOOM_LIMITS: PackedLimits =
-    PackedLimits { entries_max: 16, item_bytes_max: 4096, integers_max: 0 };
-
-/// The descriptors, in the order of their type numbers.
-pub(super) static COLLECTION_TYPES: [&CollectionType; 8] =
-    [&HASH, &SET, &SORTED_SET, &LIST, &STREAM, &EXPIRING_HASH, &DOCUMENT, &BLOOM];
+/// The descriptors of the classic types, in the order of their numbers. The registry continues it.
+pub(super) static COLLECTION_TYPES: [&CollectionType; 6] =
+    [&HASH, &SET, &SORTED_SET, &LIST, &STREAM, &EXPIRING_HASH];
 
 /// The size limits of the packed encoding, for each type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use eagle_resp::RespValue;
 use eagle_shard::{
     call::DbId,
     command,
-    spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, DataType},
 };
 use eagle_tests::{
     grammar::CommandGenerator,
@@ -162,10 +162,9 @@ fn run_and_replay(seed: u64, config: &Config) -> (usize, u64) {
     let params = params(seed);
     let mut sim = SimNode::with_config(params.clone(), config.clone());
     start_stream(&mut sim);
-    // Documents and Bloom filters are small, so memory would rarely fill up with them.
-    let is_drawn = |row: &&CommandSpec| {
-        config.maxmemory == 0 || ![CommandGroup::Json, CommandGroup::Bloom].contains(&row.group)
-    };
+    // Values of the registered types are small, so memory would rarely fill up with them.
+    let is_drawn =
+        |row: &&CommandSpec| config.maxmemory == 0 || DataType::of_group(row.group).is_none();
     let grammar = CommandGenerator::new(write_specs().filter(is_drawn), 12, sim.now().unix.0);
     let clients: Vec<_> = (0..2 * sim.cores.len())
         .map(|client| sim.connect(client % params.cores as usize))

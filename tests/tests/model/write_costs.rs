@@ -7,7 +7,8 @@ use eagle_shard::{
     call::{Call, DbId, UnixMs},
     command::{self, lookup::SpecLookup, request_check},
     shard::{Shard, ShardConfig},
-    spec::CommandFlags,
+    spec::{CommandFlags, TypeSamples},
+    types::TYPES,
 };
 
 const SIZES: [usize; 3] = [1_000, 10_000, 100_000];
@@ -26,13 +27,11 @@ const KEY_BYTES_MAX: u64 = 80;
 const VALUE_BYTES_MAX: u64 = 320;
 
 /// Higher limits, for the cases that begin with these commands.
-const LARGER_CHANGES: [(&str, u64); 3] = [
+const LARGER_CHANGES: [(&str, u64); 2] = [
     // The first changes of a large list split its nodes of 64 items.
     ("LINSERT", 570),
     // It changes several items of a stream.
     ("XIDMPRECORD", 660),
-    // Each bit is in a chunk of 128 bytes.
-    ("BF.ADD", 1620),
 ];
 
 const KEY_CASES: &[&str] = &[
@@ -132,26 +131,14 @@ const GROUPS: &[CaseGroup] = &[
         ],
     ),
     (
-        ("JSON.SET k $", r#""f#":[1,true,"text",[]]"#),
-        &[
-            "JSON.SET k $.f%[0] #; JSON.MSET k $.f%[0] 1; JSON.MERGE k $.f%[0] 2",
-            "JSON.NUMINCRBY k $.f%[0] 1; JSON.NUMMULTBY k $.f%[0] 2; JSON.NUMPOWBY k $.f%[0] 0",
-            r#"JSON.TOGGLE k $.f%[1]; JSON.STRAPPEND k $.f%[2] "+""#,
-            "JSON.ARRAPPEND k $.f% 1 2; JSON.ARRPOP k $.f%; JSON.ARRTRIM k $.f% 0 3",
-            "JSON.ARRINSERT k $.f%[3] 0 1 2 3; JSON.DEL k $.f%[3][0]; JSON.FORGET k $.f%[3][0]; \
-         JSON.CLEAR k $.f%[3]",
-        ],
-    ),
-    (
         ("FT.SUGADD k", "a-suggestion-# 1"),
         &["FT.SUGDEL k a-suggestion-%; FT.SUGADD k a-suggestion-% 2"],
     ),
     (("PFADD k", ""), &["PFADD k #", "PFADD k #; PFCOUNT k", "PFADD source #; PFMERGE k source"]),
-    (("BF.RESERVE k 0.01", ""), &["BF.ADD k a#; BF.MADD k b#; BF.INSERT k ITEMS c#"]),
 ];
 
 /// The write commands that create, replace or delete whole values.
-const WHOLE_VALUE_COMMANDS: &str = "bf.loadchunk bf.reserve bitop cl.throttle copy decr decrby del \
+const WHOLE_VALUE_COMMANDS: &str = "bitop cl.throttle copy decr decrby del \
     delex delifeq flushall flushdb georadius georadiusbymember geosearchstore getdel getset incr \
     incrby incrbyfloat increx mset msetex msetnx pfdebug psetex restore restore-asking \
     sdiffstore set setex setnx sinterstore sort sunionstore unlink zdiffstore zinterstore \
@@ -194,23 +181,11 @@ impl CostFixture {
         self.shard.log_position().raw() - before.raw()
     }
 
-    /// Creates the key `source`, of about `size` bytes.
-    fn create(&mut self, (start, element): (&str, &str), size: usize) {
-        let elements = (0..size / ELEMENT_BYTES).map(|nth| element.replace('#', &number(nth)));
-        let lines = match start {
-            "JSON.SET k $" => {
-                vec![format!("{start} {{{}}}", elements.collect::<Vec<_>>().join(","))]
-            }
-            "PFADD k" => vec![start.to_owned(), "PFDEBUG TODENSE k".to_owned()],
-            "BF.RESERVE k 0.01" => vec![
-                format!("{start} {size}"),
-                format!("BF.MADD k {}", (0..size / 50).map(number).collect::<Vec<_>>().join(" ")),
-            ],
-            _ => elements.map(|element| format!("{start} {element}")).collect(),
-        };
+    /// Creates the key `source` with commands for the key `k`.
+    fn create(&mut self, lines: &[String]) {
         self.run("FLUSHALL");
         for line in lines {
-            self.run(&line);
+            self.run(line);
         }
         self.run("COPY k source");
     }
@@ -238,6 +213,25 @@ impl CostFixture {
     }
 }
 
+/// The commands that create a value, and its cases with their limits.
+type SizedCases = (Vec<String>, Vec<(&'static str, u64)>);
+
+/// The cases of the classic and the registered types, on values of about `size` bytes.
+fn all_cases(size: usize) -> impl Iterator<Item = SizedCases> {
+    let len = size / ELEMENT_BYTES;
+    let classic = GROUPS.iter().map(move |&((start, element), cases)| {
+        let add = |nth| format!("{start} {}", element.replace('#', &number(nth)));
+        let lines = match start {
+            "PFADD k" => vec![start.to_owned(), "PFDEBUG TODENSE k".to_owned()],
+            _ => (0..len).map(add).collect(),
+        };
+        (lines, cases.iter().map(|case| (*case, bytes_max_of(case))).collect())
+    });
+    let samples = TYPES.iter().map(|data_type| &data_type.samples);
+    classic
+        .chain(samples.map(move |samples| ((samples.create)("k", len), samples.changes.to_vec())))
+}
+
 fn bytes_max_of(case: &str) -> u64 {
     LARGER_CHANGES
         .iter()
@@ -246,22 +240,20 @@ fn bytes_max_of(case: &str) -> u64 {
 }
 
 fn number(nth: usize) -> String {
-    (100_000 + nth).to_string()
+    (TypeSamples::FIRST_ELEMENT + nth).to_string()
 }
 
 #[test]
 fn a_small_change_logs_little_at_any_size() {
     // The limits include the rewrites that merge patches.
     let (mut fixture, mut failures) = (CostFixture::new(), Vec::new());
-    for (create, cases) in GROUPS {
-        for size in SIZES {
-            fixture.create(*create, size);
-            let of_key = KEY_CASES.iter().map(|case| (case, KEY_BYTES_MAX));
-            for (case, bytes_max) in
-                cases.iter().map(|case| (case, bytes_max_of(case))).chain(of_key)
-            {
+    for size in SIZES {
+        for (create, cases) in all_cases(size) {
+            fixture.create(&create);
+            let of_key = KEY_CASES.iter().map(|case| (*case, KEY_BYTES_MAX));
+            for (case, bytes_max) in cases.into_iter().chain(of_key) {
                 let bytes = fixture.measure(case, size);
-                let line = format!("{bytes} B on {size} B of {}: {case}", create.0);
+                let line = format!("{bytes} B on {size} B of {:.20}: {case}", create[0]);
                 eprintln!("{line}");
                 failures.extend((!(1..=bytes_max).contains(&bytes)).then_some(line));
             }
@@ -304,8 +296,10 @@ fn a_long_change_is_logged_about_three_times() {
 #[test]
 fn each_write_command_has_a_cost_case() {
     // A new command needs a case, unless it writes whole values.
-    let cases = GROUPS.iter().flat_map(|group| group.1).chain(KEY_CASES);
+    let cases = all_cases(SIZES[0]).flat_map(|group| group.1).map(|(case, _)| case);
+    let cases = cases.chain(KEY_CASES.iter().copied());
     let names = cases.flat_map(|case| case.split("; ")).filter_map(|line| line.split(' ').next());
+    let names = names.chain(TYPES.iter().flat_map(|it| it.samples.whole_value_commands).copied());
     let names: BTreeSet<_> =
         names.chain(WHOLE_VALUE_COMMANDS.split(' ')).map(str::to_lowercase).collect();
     let writes = command::all_commands()

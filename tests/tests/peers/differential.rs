@@ -224,7 +224,7 @@ const CHANGED_SINCE_7_0: &[&str] = &[
 fn is_unknown_to_oracles(row: &CommandSpec) -> bool {
     row.group == CommandGroup::Hash && row.since >= "7.4"
         || row.name == "cl.throttle"
-        || [CommandGroup::Json, CommandGroup::Bloom, CommandGroup::Search].contains(&row.group)
+        || row.group.is_module()
 }
 
 /// The non-admin shard commands that existed before this version.

@@ -1,7 +1,7 @@
 //! Compares COMMAND GETKEYS and GETKEYSANDFLAGS with a real server, for random invocations of every
 //! command.
 
-use eagle_shard::spec::{CommandGroup, CommandRunner, CommandSpec, KeySpec};
+use eagle_shard::spec::{CommandRunner, CommandSpec, KeySpec};
 use eagle_tests::{
     grammar::{CommandGenerator, is_older},
     process::ServerProcess,
@@ -24,9 +24,7 @@ fn keyed_specs() -> impl Iterator<Item = &'static CommandSpec> {
                 && is_older(row.since, NEXT_VERSION)
         })
         // It has no modules.
-        .filter(|row| {
-            ![CommandGroup::Json, CommandGroup::Bloom, CommandGroup::Search].contains(&row.group)
-        })
+        .filter(|row| !row.group.is_module())
         .filter(|row| row.name != "cl.throttle")
 }
 

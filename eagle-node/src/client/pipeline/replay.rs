@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use eagle_resp::{OwnedArgs, encode};
-use eagle_shard::{command::args::is_keyword, persistence::replica_mark::SET_REPLICA_MARK};
+use eagle_shard::{
+    command::args::is_keyword, persistence::replica_mark::SET_REPLICA_MARK, types::TYPES,
+};
 
 use super::{
     CommandPipeline, PipelineError,
@@ -19,13 +21,7 @@ use crate::{
     table::{self, FoundCommand},
 };
 
-/// Commands that may fail on a replica, with their errors.
-const TOLERATED_ERRORS: [(&str, &str); 1] = [
-    // Redis propagates it although it has failed.
-    ("BF.ADD", "ERR non scaling filter is full"),
-];
-
-/// Further commands that may fail with `skip-unknown`: their key or payload may be of an unknown
+/// Commands that may fail with `skip-unknown`: their key or payload may be of an unknown
 /// type.
 const TOLERATED_IF_SKIPPING: [(&str, &str); 4] = [
     ("RENAME", "ERR no such key"),
@@ -165,17 +161,16 @@ impl CommandPipeline {
         *self.replay.skipped_counts.entry(name).or_insert(0) += 1;
     }
 
-    /// Sends a request that may fail with the error that [`TOLERATED_ERRORS`] or `others` lists for
-    /// its name.
+    /// Sends a request that may fail with the error that a data type or `others` lists for its
+    /// name.
     fn send_tolerating(
         &mut self,
         request: &[u8],
         name: &[u8],
         others: &[(&str, &'static str)],
     ) -> Result<(), PipelineError> {
-        if let Some((_, line)) =
-            TOLERATED_ERRORS.iter().chain(others).find(|(known, _)| is_keyword(name, known))
-        {
+        let of_types = TYPES.iter().flat_map(|data_type| data_type.propagated_errors);
+        if let Some((_, line)) = of_types.chain(others).find(|(known, _)| is_keyword(name, known)) {
             self.replies.lock().tolerated_errors.push_back((self.sent + 1, line));
         }
         self.send(request)

@@ -1,10 +1,12 @@
-//! The directives of the modules that come with Redis 8: search, Bloom and Cuckoo filters, and time
-//! series. Names and bounds follow `redis-full.conf`.
+//! The directives of the modules that come with Redis 8. Those of a registered data type are in
+//! its descriptor. Names and bounds follow `redis-full.conf`.
 //!
 //! A row is `live(name, syntax, default, field, help)` for a directive that takes effect, and
 //! `long` adds its full description. `ConfigField::Search` has its name in `FT.CONFIG`. An `inert`
 //! directive is accepted but has no effect, and an `unsupported` one accepts only its default.
 //! `hidden` keeps it out of `CONFIG GET` patterns.
+
+use eagle_shard::{spec::DirectiveRange, types::TYPES};
 
 use super::{ConfigField, DirectiveSpec, inert, live, unsupported};
 use crate::config::{format::ValueFormat, grammar::CustomSyntax};
@@ -58,20 +60,6 @@ pub(super) const MODULES: &[DirectiveSpec] = &[
         "milliseconds until an idle cursor is deleted")
         .long("After how many milliseconds an idle cursor of FT.AGGREGATE is deleted, at the \
                latest."),
-    live("bf-error-rate", ValueFormat::Custom(CustomSyntax::Probability), "0.01",
-        ConfigField::Text(field!(bloom.error_rate)),
-        "false positive rate of new Bloom filters").alias("bf.bloom-fp-rate")
-        .long("The false positive rate of a Bloom filter that is created without one. A rate above \
-               0.25 counts as 0.25."),
-    live("bf-initial-size", ValueFormat::Integer(1, 1 << 30), "100",
-        ConfigField::U32(field!(bloom.capacity)),
-        "capacity of new Bloom filters").alias("bf.bloom-capacity")
-        .long("The capacity of a Bloom filter that is created without one."),
-    live("bf-expansion-factor", ValueFormat::Integer(0, 32_768), "2",
-        ConfigField::U32(field!(bloom.expansion)),
-        "growth of new Bloom filters when full, 0 for none").alias("bf.bloom-expansion")
-        .long("The expansion factor of a Bloom filter that is created without one. With 0, a full \
-               filter does not grow."),
 
     unsupported("search-ext-load", ValueFormat::Text, "",
         "search extensions cannot be loaded; remove the directive").startup_only(),
@@ -131,3 +119,17 @@ pub(super) const MODULES: &[DirectiveSpec] = &[
     inert("ts-num-threads", ValueFormat::Integer(1, 16), "3").startup_only(),
     inert("ts-retention-policy", ValueFormat::Integer(0, MAX), "0"),
 ];
+
+/// The rows for the directives of the registered data types.
+pub(super) fn type_rows() -> impl Iterator<Item = DirectiveSpec> {
+    TYPES.iter().flat_map(|data_type| data_type.directives).map(|directive| {
+        let format = match directive.range {
+            DirectiveRange::Integer(min, max) => ValueFormat::Integer(min, max),
+            DirectiveRange::Probability => ValueFormat::Custom(CustomSyntax::Probability),
+        };
+        // The table is built once.
+        let default = directive.default.to_string().leak();
+        let row = live(directive.name, format, default, ConfigField::DataType, directive.doc);
+        DirectiveSpec { alias: directive.alias, ..row.long(directive.long_doc) }
+    })
+}

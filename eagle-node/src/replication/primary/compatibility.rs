@@ -1,5 +1,5 @@
 //! Withholds data that would harm a replica. A Redis or Valkey without the right module exits while
-//! loading a JSON document or a Bloom filter, after it has deleted its own data. In the stream it
+//! loading a value such as a JSON document, after it has deleted its own data. In the stream it
 //! drops each transaction with an unknown command, but still acknowledges it.
 //!
 //! ```text
@@ -15,14 +15,15 @@
 use std::{
     fmt,
     sync::{
-        Arc,
+        Arc, LazyLock,
         mpsc::{self, Receiver, TryRecvError},
     },
     thread,
 };
 
+use ahash::AHashMap;
 use eagle_resp::number;
-use eagle_shard::rdb::module_type;
+use eagle_shard::{rdb::module_type, spec::ValkeySupport, types::TYPES};
 
 use super::{
     backlog::Backlog,
@@ -207,14 +208,26 @@ impl CompatibilityCheck {
 }
 
 fn describe(modules: ModuleSet) -> String {
-    let names = [
-        (ModuleSet::JSON, "JSON documents"),
-        (ModuleSet::BLOOM | ModuleSet::REDIS_BLOOM_FORMAT, "Bloom filters of Redis"),
-        (ModuleSet::SEARCH, "search"),
-    ];
-    let named = names.into_iter().filter(|(module, _)| modules.intersects(*module));
-    named.map(|(_, name)| name).collect::<Vec<_>>().join(" and ")
+    let types = TYPES.iter().filter(|data_type| modules.intersects((**data_type).into()));
+    let titles = types.map(|data_type| match data_type.in_valkey {
+        ValkeySupport::Full => data_type.title.to_owned(),
+        _ => format!("{} of Redis", data_type.title),
+    });
+    let search = modules.contains(ModuleSet::SEARCH).then(|| "search".to_owned());
+    titles.chain(search).collect::<Vec<_>>().join(" and ")
 }
+
+/// What a replica needs for each command of a registered type, by name.
+static COMMAND_MODULES: LazyLock<AHashMap<&[u8], ModuleSet>> = LazyLock::new(|| {
+    let specs = TYPES.iter().flat_map(|&of| of.specs().map(move |spec| (of, spec.name)));
+    let needs = specs.map(|(data_type, name)| match data_type.in_valkey {
+        ValkeySupport::CommandsExcept(names) if names.contains(&name) => {
+            (name.as_bytes(), data_type.into())
+        }
+        _ => (name.as_bytes(), ModuleSet::commands_of(data_type)),
+    });
+    needs.collect()
+});
 
 /// The first bytes of an item in the stream.
 #[derive(Clone, Copy, Debug, Default)]
@@ -252,14 +265,9 @@ impl StreamReader<'_> {
                 b"restore" | b"restore-asking" => {
                     required.modules.extend(module_type(argv[3].as_slice()).map(ModuleSet::from));
                 }
-                b"bf.loadchunk" => {
-                    required.modules |= ModuleSet::BLOOM | ModuleSet::REDIS_BLOOM_FORMAT;
-                }
-                [b'b', b'f', b'.', ..] => required.modules |= ModuleSet::BLOOM,
-                [b'j', b's', b'o', b'n', b'.', ..] => required.modules |= ModuleSet::JSON,
                 // On its own it changes no key, and the replica works without the index.
                 [b'f', b't', b'.', ..] if is_in_multi => required.modules |= ModuleSet::SEARCH,
-                _ => {}
+                name => required.modules.extend(COMMAND_MODULES.get(name).copied()),
             }
             if !is_in_multi {
                 return Some(required);

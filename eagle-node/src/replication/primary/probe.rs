@@ -3,7 +3,10 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use eagle_shard::rdb::ModuleType;
+use eagle_shard::{
+    spec::{DataType, ValkeySupport},
+    types::TYPES,
+};
 
 use crate::{
     client::{
@@ -19,24 +22,25 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 bitflags::bitflags! {
     /// Features that other servers provide as modules.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct ModuleSet: u8 {
-        /// JSON commands and values.
-        const JSON = 1;
-        /// Bloom filter commands.
-        const BLOOM = 1 << 1;
-        /// Bloom filters serialized as Redis' module does. Valkey's module has another format.
-        const REDIS_BLOOM_FORMAT = 1 << 2;
+    pub struct ModuleSet: u64 {
         /// Search commands.
-        const SEARCH = 1 << 3;
+        const SEARCH = 1;
+        // Each data type has a bit for its commands, and one for its serialized values.
+        const _ = !0;
     }
 }
 
-impl From<ModuleType> for ModuleSet {
-    fn from(module_type: ModuleType) -> Self {
-        match module_type {
-            ModuleType::Json => Self::JSON,
-            ModuleType::Bloom => Self::BLOOM | Self::REDIS_BLOOM_FORMAT,
-        }
+impl ModuleSet {
+    /// The commands of a type.
+    pub(super) fn commands_of(data_type: &DataType) -> Self {
+        Self::from_bits_retain(0b010 << (2 * data_type.index()))
+    }
+}
+
+impl From<&DataType> for ModuleSet {
+    /// The commands of a type, and its values as Redis serializes them.
+    fn from(data_type: &DataType) -> Self {
+        Self::from_bits_retain(0b110 << (2 * data_type.index()))
     }
 }
 
@@ -121,14 +125,19 @@ fn modules_in(info: &InfoReply) -> ModuleSet {
     let is_valkey = info.value("valkey_version").is_some();
     let names =
         info.values("module").filter_map(|line| line.strip_prefix("name=")?.split(',').next());
-    let modules = names.map(|name| match name {
-        "ReJSON" | "json" => ModuleSet::JSON,
-        "bf" if is_valkey => ModuleSet::BLOOM,
-        "bf" => ModuleSet::BLOOM | ModuleSet::REDIS_BLOOM_FORMAT,
-        "search" => ModuleSet::SEARCH,
-        _ => ModuleSet::empty(),
+    let names: Vec<&str> = names.collect();
+    let of_types = TYPES.iter().map(|&data_type| {
+        let (name, valkey_name) = (data_type.module.name, data_type.module.valkey_name);
+        let has_valkey_module =
+            valkey_name.is_some_and(|other| names.contains(&other) && (is_valkey || other != name));
+        match (has_valkey_module, data_type.in_valkey) {
+            (true, ValkeySupport::Full) => data_type.into(),
+            (true, ValkeySupport::CommandsExcept(_)) => ModuleSet::commands_of(data_type),
+            (false, _) if names.contains(&name) => data_type.into(),
+            _ => ModuleSet::empty(),
+        }
     });
-    modules.collect()
+    of_types.chain(names.contains(&"search").then_some(ModuleSet::SEARCH)).collect()
 }
 
 /// `None` if the server refuses `CONFIG GET`.

@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
+pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.arrappend",
         syntax: "key path value...",

@@ -38,7 +38,7 @@ const READ_DEFAULTS: CommandSpec = CommandSpec {
     ..JSON_DEFAULTS
 };
 
-pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
+pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.get",
         syntax: "key [INDENT indent] [NEWLINE newline] [SPACE space] [path...]",

@@ -21,7 +21,7 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{AclCategories, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
+    spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
     value::{
         DOCUMENT,
         document::{
@@ -40,7 +40,6 @@ pub mod scalar;
 
 /// Spec defaults for JSON commands.
 const JSON_DEFAULTS: CommandSpec = CommandSpec {
-    categories: AclCategories::JSON,
     route: CommandRoute::Keys(MultiKeyPlan::Single),
     group: CommandGroup::Json,
     since: "8.0.0",

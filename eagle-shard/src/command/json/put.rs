@@ -34,7 +34,7 @@ pub(super) const JSON_WRITE_DEFAULTS: CommandSpec = CommandSpec {
     ..JSON_DEFAULTS
 };
 
-pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
+pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.set",
         syntax: "key path value [condition: NX | XX]",

@@ -29,7 +29,7 @@ const NUMBER_DEFAULTS: CommandSpec = CommandSpec {
     ..JSON_WRITE_DEFAULTS
 };
 
-pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
+pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.numincrby",
         summary: "Adds an amount to each number that a path matches.",

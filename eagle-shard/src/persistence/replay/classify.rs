@@ -17,8 +17,8 @@ use eagle_pmem::{
 use super::{RecordOwner, ReplayError, ReplayedRecord};
 use crate::{
     dash::HashedKey,
-    keyspace::EXTENDED_TYPES_VERSION,
     persistence::tombstones::{self, SHARED_TAG},
+    spec::DataType,
     value::{
         StringEncoding, ValueType,
         elements::shared::{SHARED_RECORD_TAG, SHARED_RECORD_VERSION},
@@ -100,14 +100,14 @@ pub(super) fn classify(
 
 /// The format version that a valid record needs.
 fn format_version(record: Record<'_>, value_type: Option<ValueType>) -> u32 {
-    match record.kind() {
+    let of_layout = match record.kind() {
         _ if is_split(record) => LEVELS_VERSION,
         RecordKind::Element if record.tag() == SHARED_RECORD_TAG => SHARED_RECORD_VERSION,
         RecordKind::Patch | RecordKind::Chunk => patch::format_version(record),
         RecordKind::Packed if PackedView::new(record.value()).has_long_items() => LEVELS_VERSION,
-        _ if value_type.is_some_and(ValueType::is_extended) => EXTENDED_TYPES_VERSION,
         _ => FORMAT_VERSION_BASE,
-    }
+    };
+    value_type.and_then(DataType::of_value).map_or(of_layout, |it| it.format_version.max(of_layout))
 }
 
 /// The owner and key hash of a record of this kind; for a tombstone, the kind of the deleted

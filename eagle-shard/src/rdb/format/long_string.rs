@@ -19,11 +19,11 @@ const BUFFERED_BYTES_MAX: usize = 8 << 20;
 const SAVINGS_DIVISOR: usize = 8;
 
 /// Passes all pieces of a string to a function, in order. It may be called several times.
-pub(in crate::rdb) type StringPieces<'a> = &'a dyn Fn(&mut dyn FnMut(&[u8]));
+pub(crate) type StringPieces<'a> = &'a dyn Fn(&mut dyn FnMut(&[u8]));
 
 /// Writes a string of `len` bytes. Strings shorter than a block are not compressed.
-pub(in crate::rdb) fn put_long_string(
-    out: &mut impl RdbSink,
+pub(crate) fn put_long_string(
+    out: &mut (impl RdbSink + ?Sized),
     len: usize,
     pieces: StringPieces<'_>,
     compresses: bool,

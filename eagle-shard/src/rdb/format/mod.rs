@@ -32,7 +32,7 @@ mod long_string;
 mod lzf;
 mod write;
 
-pub(super) use long_string::put_long_string;
+pub(crate) use long_string::put_long_string;
 pub use write::{RdbHeader, RdbSink, RdbWriter, put_number, put_string};
 
 use crc_fast::CrcAlgorithm;

@@ -4,8 +4,12 @@ use std::{collections::BTreeSet, iter};
 
 use eagle_node::{origin::ConnId, table};
 use eagle_resp::RespValue;
-use eagle_shard::spec::{
-    CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan,
+use eagle_shard::{
+    spec::{
+        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, DataType,
+        MultiKeyPlan,
+    },
+    types::TYPES,
 };
 use eagle_tests::{grammar::CommandGenerator, sim::SimNode};
 use fastrand::Rng;
@@ -19,10 +23,15 @@ use super::{
 /// How often a command is drawn again until it finds data.
 const ATTEMPTS_MAX: usize = 60;
 /// The groups that have a type of value.
-const VALUE_GROUPS: [CommandGroup; 10] = {
+const VALUE_GROUPS: [CommandGroup; 8] = {
     use CommandGroup::*;
-    [String, HyperLogLog, Hash, List, Set, SortedSet, Geo, Stream, Json, Bloom]
+    [String, HyperLogLog, Hash, List, Set, SortedSet, Geo, Stream]
 };
+
+/// Those and the registered types.
+fn value_groups() -> Vec<CommandGroup> {
+    VALUE_GROUPS.into_iter().chain(TYPES.iter().map(|data_type| data_type.group)).collect()
+}
 
 /// The commands that use the keyspace.
 pub(super) fn data_specs() -> impl Iterator<Item = &'static CommandSpec> {
@@ -133,11 +142,11 @@ impl CommandSampler {
         let group = match (rng.u8(..8), spec.group) {
             (0 | 1, _) => None,
             (3.., CommandGroup::Bitmap) => Some(CommandGroup::String),
-            (3.., group) if VALUE_GROUPS.contains(&group) => Some(group),
+            (3.., group) if value_groups().contains(&group) => Some(group),
             (3.., _) if spec.name.starts_with("sort") => {
                 rng.choice([CommandGroup::String, CommandGroup::List, CommandGroup::SortedSet])
             }
-            _ => rng.choice(VALUE_GROUPS),
+            _ => rng.choice(value_groups()),
         };
         let mut lines = group.map_or(Vec::new(), |group| create_value(group, &name, rng));
         if group.is_some() && rng.u8(..4) == 0 {
@@ -184,7 +193,9 @@ fn create_value(group: CommandGroup, key: &str, rng: &mut Rng) -> Vec<String> {
         CommandGroup::Geo => format!("GEOADD {key}{}", each(|n| format!(" 1.{n}1 2 {n}"))),
         CommandGroup::Stream => format!("XGROUP CREATE {key} a 0 MKSTREAM"),
         CommandGroup::Json => format!(r#"JSON.SET {key} $ {{"a":[{first},2],"b":"x","c":{len}}}"#),
-        CommandGroup::Bloom => format!("BF.MADD {key}{numbers}"),
+        CommandGroup::Type(_) => {
+            return (DataType::of_group(group).expect("a type").samples.create)(key, len);
+        }
         _ => format!("SET {key} 1{}", numbers.replace(' ', "")),
     }];
     if group == CommandGroup::Stream {

@@ -73,9 +73,11 @@ const SHARD_LAYERS: Layers = Layers {
             "shard",
             "spec",
             "tiering",
+            // They know the registered types only by their descriptors.
+            "types::TYPES",
             "value",
         ],
-        &["command"],
+        &["command", "types"],
     ],
 };
 

@@ -9,7 +9,8 @@ use eagle_shard::{
     call::DbId,
     command::{self, sort::FETCH_SORT_VALUES, stream},
     slot::SlotId,
-    spec::{CommandGroup, CommandRoute, CommandRunner, CommandSpec},
+    spec::{CommandGroup, CommandRoute, CommandRunner, CommandSpec, DataType},
+    types::TYPES,
     value::{EncodingLimits, PackedLimits},
 };
 use eagle_tests::{grammar::CommandGenerator, seeds};
@@ -54,9 +55,12 @@ fn load_values(pair: &mut ColdPair, group: CommandGroup) {
                 load("GEOADD geo:#", len, &|nth| format!("{nth} {} {nth}", nth / 2));
             }
             CommandGroup::HyperLogLog => load("PFADD hll:#", len, &|nth| nth.to_string()),
-            CommandGroup::Bloom => {
-                let head = format!("BF.INSERT bloom:# CAPACITY {} ITEMS", len * len * 10);
-                load(&head, len, &|nth| nth.to_string());
+            CommandGroup::Type(_) => {
+                let data_type = DataType::of_group(group).expect("a type");
+                let key = format!("{}:{key}", data_type.acl_category);
+                (data_type.samples.create)(&key, len * len / 8)
+                    .iter()
+                    .for_each(|line| pair.load(line));
             }
             CommandGroup::Json => {
                 let text = "x".repeat(len * len * 4);
@@ -80,12 +84,14 @@ fn load_values(pair: &mut ColdPair, group: CommandGroup) {
 fn no_command_stalls() {
     // Each row of the command table runs with random arguments, on packed and on large values.
     use CommandGroup::{
-        Bitmap, Bloom, Geo, Hash, HyperLogLog, Json, List, Search, Set, SortedSet, Stream, String,
+        Bitmap, Geo, Hash, HyperLogLog, List, Search, Set, SortedSet, Stream, String,
     };
-    let groups =
-        [String, Bitmap, HyperLogLog, Hash, List, Set, SortedSet, Geo, Stream, Json, Bloom, Search];
+    let mut groups =
+        vec![String, Bitmap, HyperLogLog, Hash, List, Set, SortedSet, Geo, Stream, Search];
+    groups.extend(TYPES.iter().map(|data_type| data_type.group));
     let mut runs: BTreeMap<&str, usize> = shard_specs().map(|spec| (spec.name, 0)).collect();
-    for (seed, group) in seeds(0..2).flat_map(|seed| groups.map(|group| (seed, group))) {
+    for (seed, group) in seeds(0..2).flat_map(|seed| groups.iter().map(move |group| (seed, *group)))
+    {
         let limits = if seed % 2 == 0 { EncodingLimits::default() } else { never_packed() };
         let (mut pair, mut rng) = (ColdPair::new(seed, limits), Rng::with_seed(seed));
         let own = || shard_specs().filter(move |spec| spec.group == group);

@@ -5,17 +5,25 @@
 //! A filter is a *chain* of sub-filters, which grows by one when the last is full.
 
 use super::{
-    format::{RdbSink, put_long_string},
-    module::{self, put_double, put_unsigned, read_double, read_unsigned},
-    read::RdbReader,
+    BLOOM, TYPE,
+    value::{BloomChain, BloomFilter, SubFilter},
 };
-use crate::value::{
-    BLOOM,
-    bloom::{BloomChain, BloomFilter, SubFilter},
+use crate::{
+    keyspace::FoundKey,
+    rdb::{
+        RdbValue,
+        format::{RdbSink, put_long_string},
+        module::{self, put_double, put_unsigned, read_double, read_unsigned},
+        read::RdbReader,
+    },
+    shard::Shard,
+    spec::RdbCodec,
 };
 
+pub(super) const CODEC: RdbCodec = RdbCodec { version: VERSION, version_max: VERSION, write, read };
+
 /// The version that is written.
-pub(super) const VERSION: u64 = 4;
+const VERSION: u64 = 4;
 /// The first version with options, and the first with the expansion rate.
 const OPTIONS_VERSION: u64 = 2;
 const EXPANSION_VERSION: u64 = 4;
@@ -23,10 +31,10 @@ const EXPANSION_VERSION: u64 = 4;
 /// Bytes that are written at once.
 const WRITE_CHUNK_BYTES: usize = 1 << 20;
 
-/// Writes the filters, after their type byte and key.
-pub(super) fn write(filters: &BloomFilter<'_>, out: &mut impl RdbSink) {
+fn write(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
+    let filters = shard.entries(&BLOOM, found).ok().and_then(BloomFilter::open);
+    let filters = filters.expect("a filter has a header");
     let chain = &filters.chain;
-    module::begin(BLOOM.name, VERSION, out);
     for field in [
         chain.item_count,
         chain.sub_filters.len() as u64,
@@ -54,15 +62,9 @@ pub(super) fn write(filters: &BloomFilter<'_>, out: &mut impl RdbSink) {
         put_long_string(out, end, &pieces, compresses);
         put_unsigned(sub_filter.item_count, out);
     }
-    module::end(out);
 }
 
-/// Reads the data after the module id, and returns it as EagleDB stores a filter: as name-value
-/// pairs with its header and its bits.
-pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
-    if version > VERSION {
-        return None;
-    }
+fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
     let (size, count) = (read_unsigned(reader)?, read_unsigned(reader)?);
     let options = if version < OPTIONS_VERSION { 0 } else { read_unsigned(reader)? };
     let growth = if version < EXPANSION_VERSION { 2 } else { read_unsigned(reader)? };
@@ -97,19 +99,16 @@ pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<Vec<(Vec<
             start += piece.len();
         })?;
     }
-    Some(filters.into_changes())
+    Some(RdbValue::Module(&TYPE, filters.into_changes()))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::{
         call::{DbId, UnixMs},
         rdb::load,
-        shard::{Shard, ShardConfig},
-        value::{
-            BLOOM,
-            bloom::{BloomChain, BloomFilter},
-        },
+        shard::ShardConfig,
     };
 
     #[test]

@@ -6,37 +6,36 @@
 //! like a hash, as named *entries* with its header and its bits. `BloomFilter` buffers the entries
 //! that a command changes, and `save` writes them.
 
-use eagle_resp::{Args, Protocol, Reply, number::parse_f64};
+use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_f64};
 
 use super::{
-    args::{integer, is_keyword},
-    effect::{EffectBuffer, ExecutedCommand},
-    first_key_at,
+    BLOOM, DEFAULT_CAPACITY, DEFAULT_ERROR_RATE, DEFAULT_EXPANSION, GROUP,
+    value::{BloomAdd, BloomChain, BloomFilter},
 };
 use crate::{
     call::{Call, KeyRef},
+    command::{
+        args::{integer, is_keyword},
+        first_key_at,
+    },
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
     spec::{
-        AclCategories, BloomArgs, CommandFlags, CommandGroup, CommandRoute, CommandRunner,
-        CommandSpec, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass, ValueReads,
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        ReplEffect, TimeClass, ValueReads,
     },
     tiering::PlannedValue,
-    value::{
-        BLOOM,
-        bloom::{BloomAdd, BloomChain, BloomFilter},
-        defaults::ValueDefaults,
-    },
+    value::defaults::ValueDefaults,
 };
 
 /// Spec defaults for commands that modify a filter.
 const WRITE_DEFAULTS: CommandSpec = CommandSpec {
     arity: -3,
     flags: CommandFlags::WRITE_DENYOOM,
-    categories: AclCategories::BLOOM,
+
     route: CommandRoute::Keys(MultiKeyPlan::Single),
-    group: CommandGroup::Bloom,
+    group: GROUP,
     since: "8.0.0",
     keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
     ..CommandSpec::BLANK
@@ -52,10 +51,12 @@ const READ_DEFAULTS: CommandSpec = CommandSpec {
 const SINGLE_COMPLEXITY: &str = "O(F*K) for F sub-filters with K hash functions";
 const MULTI_COMPLEXITY: &str = "O(N*F*K) for N items, and F sub-filters with K hash functions";
 
-pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
+pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "bf.reserve",
-        repl_effect: ReplEffect::Bloom(BloomArgs::Parameters),
+        repl_effect: ReplEffect::Rewritten(|shard, args| {
+            propagate(shard, args, BloomArgs::Parameters)
+        }),
         syntax: "key error-rate:double capacity:integer [EXPANSION expansion:integer] [NONSCALING]",
         arity: -4,
         complexity: "O(1)",
@@ -67,7 +68,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.add",
-        repl_effect: ReplEffect::Bloom(BloomArgs::Items),
+        repl_effect: ReplEffect::Rewritten(|shard, args| propagate(shard, args, BloomArgs::Items)),
         syntax: "key item",
         arity: 3,
         complexity: SINGLE_COMPLEXITY,
@@ -78,7 +79,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.madd",
-        repl_effect: ReplEffect::Bloom(BloomArgs::Items),
+        repl_effect: ReplEffect::Rewritten(|shard, args| propagate(shard, args, BloomArgs::Items)),
         syntax: "key item...",
         complexity: MULTI_COMPLEXITY,
         summary: "Records several items in a Bloom filter, and reports which were new.",
@@ -88,7 +89,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.insert",
-        repl_effect: ReplEffect::Bloom(BloomArgs::OptionsAndItems),
+        repl_effect: ReplEffect::Rewritten(|shard, args| {
+            propagate(shard, args, BloomArgs::OptionsAndItems)
+        }),
         syntax: "key [CAPACITY capacity:integer] [ERROR error:double] [EXPANSION \
                  expansion:integer] [NOCREATE] [NONSCALING] ITEMS item...",
         arity: -4,
@@ -237,9 +240,9 @@ struct BloomParams {
 impl BloomParams {
     fn new(defaults: &ValueDefaults) -> Self {
         Self {
-            capacity: defaults.bloom_capacity.into(),
-            error: defaults.bloom_error_rate,
-            expansion: defaults.bloom_expansion.into(),
+            capacity: defaults.get(&DEFAULT_CAPACITY) as i64,
+            error: defaults.get(&DEFAULT_ERROR_RATE),
+            expansion: defaults.get(&DEFAULT_EXPANSION) as i64,
             is_non_scaling: false,
         }
     }
@@ -249,7 +252,7 @@ impl BloomParams {
         self.is_non_scaling = args.iter().skip(4).any(|arg| is_keyword(arg, "NONSCALING"));
         if self.is_non_scaling {
             // The factor is stored although unused, and must be the same on a replica.
-            self.expansion = ValueDefaults::STANDARD.bloom_expansion.into();
+            self.expansion = DEFAULT_EXPANSION.default as i64;
         }
         let growth = if self.is_non_scaling { &ZERO_EXPANSION } else { &EXPANSION };
         let named = (4..args.len()).find(|at| is_keyword(&args[*at], growth.keyword));
@@ -296,17 +299,21 @@ impl BloomParams {
     }
 }
 
+/// What follows the key of a command that may create a filter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BloomArgs {
+    Items,
+    OptionsAndItems,
+    /// The error rate, the capacity and options.
+    Parameters,
+}
+
 /// Propagates a command that may create a filter. A replica may have other defaults, so configured
 /// ones are sent as options.
-pub(super) fn propagate(
-    shard: &Shard,
-    executed: &ExecutedCommand<'_>,
-    form: BloomArgs,
-    out: &mut EffectBuffer,
-) {
-    let (args, params) = (executed.args, BloomParams::new(&shard.value_defaults));
+fn propagate(shard: &Shard, args: Args<'_>, form: BloomArgs) -> Option<OwnedArgs> {
+    let params = BloomParams::new(&shard.value_defaults);
     if params == BloomParams::new(&ValueDefaults::STANDARD) {
-        return out.add_verbatim(executed.spec, args);
+        return None;
     }
     let [capacity, error, expansion] =
         [params.capacity.to_string(), params.error.to_string(), params.expansion.to_string()];
@@ -316,7 +323,7 @@ pub(super) fn propagate(
         let has_options = form == BloomArgs::OptionsAndItems;
         let mut options = args.iter().skip(2).take_while(|arg| !is_keyword(arg, "ITEMS"));
         if has_options && options.any(|arg| is_keyword(arg, "NOCREATE")) {
-            return out.add_verbatim(executed.spec, args);
+            return None;
         }
         argv = vec![b"BF.INSERT", &args[1], b"CAPACITY", capacity.as_bytes()];
         argv.extend([b"ERROR", error.as_bytes()].into_iter().chain(expansion));
@@ -326,12 +333,12 @@ pub(super) fn propagate(
     } else {
         let is_given = |name| args.iter().skip(4).any(|arg| is_keyword(arg, name));
         if is_given("EXPANSION") || is_given("NONSCALING") {
-            return out.add_verbatim(executed.spec, args);
+            return None;
         }
         argv = vec![b"BF.RESERVE", &args[1], &args[2], &args[3]];
         argv.extend(expansion);
     }
-    out.add(&argv);
+    Some(argv.into_iter().collect())
 }
 
 /// Opens the filter chain of a key, if the key exists.

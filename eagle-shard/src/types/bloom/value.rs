@@ -10,7 +10,7 @@
 //!  filter: bytes 8 │ bits 8 │ items 8 │ error 8 │ bits per item 8 │ hashes 4 │ capacity 8 │ power 1
 //! ```
 //!
-//! Keys and values are stored like the fields of a hash ([`super::collection`]), so adding an item
+//! Keys and values are stored like the fields of a hash (`value::collection`), so adding an item
 //! writes a few chunks and the header. All-zero chunks are not stored.
 //!
 //! Invariant: the header and bits are identical to RedisBloom's. `BF.SCANDUMP` and RDB files expose
@@ -20,10 +20,10 @@
 
 use std::collections::BTreeMap;
 
-use super::CollectionView;
+use crate::value::CollectionView;
 
 /// Maximum total size of a chain's bit arrays, in bytes.
-pub const BYTES_MAX: u64 = 512 << 20;
+pub(super) const BYTES_MAX: u64 = 512 << 20;
 /// Filters of a chain, at most.
 const FILTERS_MAX: usize = 1000;
 /// Bytes of a chunk.
@@ -51,23 +51,23 @@ const ALL_OPTIONS: u32 = 15;
 
 /// The parameters of one filter in a chain.
 #[derive(Clone, Debug, PartialEq)]
-pub struct SubFilter {
+pub(super) struct SubFilter {
     /// The size of its bit array in bytes.
-    pub bytes: u64,
+    pub(super) bytes: u64,
     /// The same in bits.
-    pub bits: u64,
+    pub(super) bits: u64,
     /// Items that were added to it.
-    pub item_count: u64,
+    pub(super) item_count: u64,
     /// Its false positive rate.
-    pub error_rate: f64,
+    pub(super) error_rate: f64,
     /// Bits for each item.
-    pub bits_per_item: f64,
+    pub(super) bits_per_item: f64,
     /// Bits that an item sets.
-    pub hash_count: u32,
+    pub(super) hash_count: u32,
     /// Its capacity in items.
-    pub capacity: u64,
+    pub(super) capacity: u64,
     /// If not 0, only 2 to this power bits are used.
-    pub bits_log2: u8,
+    pub(super) bits_log2: u8,
 }
 
 impl SubFilter {
@@ -109,20 +109,24 @@ impl SubFilter {
 
 /// The header of a chain: everything except its bits.
 #[derive(Clone, Debug, PartialEq)]
-pub struct BloomChain {
+pub(super) struct BloomChain {
     /// Items that were added.
-    pub item_count: u64,
+    pub(super) item_count: u64,
     options: u32,
     /// The factor by which each filter's capacity exceeds the previous one's.
-    pub expansion: u32,
+    pub(super) expansion: u32,
     /// Its filters, the newest last.
-    pub sub_filters: Vec<SubFilter>,
+    pub(super) sub_filters: Vec<SubFilter>,
 }
 
 impl BloomChain {
     /// An empty chain with this capacity. `None` if it would be too large.
-    #[must_use]
-    pub fn new(capacity: u64, error: f64, expansion: u32, is_non_scaling: bool) -> Option<Self> {
+    pub(super) fn new(
+        capacity: u64,
+        error: f64,
+        expansion: u32,
+        is_non_scaling: bool,
+    ) -> Option<Self> {
         let (options, part) = if is_non_scaling { (NON_SCALING, 1.0) } else { (0, TIGHTENING) };
         let sub_filters = vec![SubFilter::new(capacity, error * part)];
         let chain = Self {
@@ -135,8 +139,7 @@ impl BloomChain {
     }
 
     /// A chain with parameters from another server. `None` if they are invalid.
-    #[must_use]
-    pub fn from_parts(
+    pub(super) fn from_parts(
         item_count: u64,
         options: u32,
         expansion: u32,
@@ -157,26 +160,22 @@ impl BloomChain {
     }
 
     /// Its options, as RedisBloom numbers them.
-    #[must_use]
-    pub const fn options(&self) -> u32 {
+    pub(super) const fn options(&self) -> u32 {
         self.options
     }
 
     /// Whether it does not grow.
-    #[must_use]
-    pub const fn is_non_scaling(&self) -> bool {
+    pub(super) const fn is_non_scaling(&self) -> bool {
         self.options & NON_SCALING != 0
     }
 
     /// Bytes of all bits.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.sub_filters.iter().fold(0, |sum, sub_filter| sum.saturating_add(sub_filter.bytes))
     }
 
     /// Parses a header.
-    #[must_use]
-    pub fn read(header: &[u8]) -> Option<Self> {
+    pub(super) fn read(header: &[u8]) -> Option<Self> {
         let (head, sub_filters) = header.split_at_checked(HEAD_BYTES)?;
         let u32_at = |bytes: &[u8], at: usize| {
             u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"))
@@ -202,8 +201,7 @@ impl BloomChain {
     }
 
     /// Serializes the header.
-    #[must_use]
-    pub fn write(&self) -> Vec<u8> {
+    pub(super) fn write(&self) -> Vec<u8> {
         let mut header = Vec::with_capacity(HEAD_BYTES + SUB_FILTER_BYTES * self.sub_filters.len());
         header.extend_from_slice(&self.item_count.to_le_bytes());
         for field in [self.sub_filters.len() as u32, self.options, self.expansion] {
@@ -265,7 +263,7 @@ impl BloomChain {
 
 /// The result of adding an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BloomAdd {
+pub(super) enum BloomAdd {
     /// It is new.
     New,
     /// It was present, or is a false positive.
@@ -277,9 +275,9 @@ pub enum BloomAdd {
 }
 
 /// A chain with its bits: the stored ones, and those that a command has changed.
-pub struct BloomFilter<'a> {
+pub(super) struct BloomFilter<'a> {
     /// Its header.
-    pub chain: BloomChain,
+    pub(super) chain: BloomChain,
     stored: Option<CollectionView<'a>>,
     changed: BTreeMap<[u8; 6], [u8; CHUNK_BYTES]>,
 }
@@ -293,14 +291,12 @@ fn chunk_key(filter_index: usize, chunk: usize) -> [u8; 6] {
 
 impl<'a> BloomFilter<'a> {
     /// A chain with no bit set.
-    #[must_use]
-    pub const fn new(chain: BloomChain) -> Self {
+    pub(super) const fn new(chain: BloomChain) -> Self {
         Self { chain, stored: None, changed: BTreeMap::new() }
     }
 
     /// Opens a stored chain.
-    #[must_use]
-    pub fn open(entries: CollectionView<'a>) -> Option<Self> {
+    pub(super) fn open(entries: CollectionView<'a>) -> Option<Self> {
         let chain = BloomChain::read(entries.get(HEADER_KEY)?)?;
         Some(Self { chain, stored: Some(entries), changed: BTreeMap::new() })
     }
@@ -331,13 +327,12 @@ impl<'a> BloomFilter<'a> {
     }
 
     /// Whether an item was probably added.
-    #[must_use]
-    pub fn contains(&self, item: &[u8]) -> bool {
+    pub(super) fn contains(&self, item: &[u8]) -> bool {
         self.contains_hashes(self.chain.hashes(item))
     }
 
     /// Adds an item.
-    pub fn add(&mut self, item: &[u8]) -> BloomAdd {
+    pub(super) fn add(&mut self, item: &[u8]) -> BloomAdd {
         let hashes = self.chain.hashes(item);
         if self.contains_hashes(hashes) {
             return BloomAdd::Present;
@@ -359,8 +354,7 @@ impl<'a> BloomFilter<'a> {
     }
 
     /// Reads a range of a filter's bit array.
-    #[must_use]
-    pub fn read(&self, sub_filter: usize, start: usize, len: usize) -> Vec<u8> {
+    pub(super) fn read(&self, sub_filter: usize, start: usize, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
         for (chunk, within, range) in chunk_ranges(start, len) {
             if let Some(chunk) = self.chunk(&chunk_key(sub_filter, chunk)) {
@@ -371,7 +365,7 @@ impl<'a> BloomFilter<'a> {
     }
 
     /// Writes a range of a filter's bit array.
-    pub fn write(&mut self, sub_filter: usize, start: usize, bytes: &[u8]) {
+    pub(super) fn write(&mut self, sub_filter: usize, start: usize, bytes: &[u8]) {
         for (chunk, within, range) in chunk_ranges(start, bytes.len()) {
             let key = chunk_key(sub_filter, chunk);
             let bytes = &bytes[range];
@@ -382,8 +376,7 @@ impl<'a> BloomFilter<'a> {
     }
 
     /// The entries that have changed, with the header.
-    #[must_use]
-    pub fn into_changes(self) -> Vec<(Vec<u8>, Vec<u8>)> {
+    pub(super) fn into_changes(self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let changed = self.changed.into_iter().map(|(key, chunk)| (key.to_vec(), chunk.to_vec()));
         [(HEADER_KEY.to_vec(), self.chain.write())].into_iter().chain(changed).collect()
     }

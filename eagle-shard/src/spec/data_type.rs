@@ -1,0 +1,173 @@
+//! The descriptor of a data type in the registry ([`crate::types`]).
+//!
+//! No field has a default, so a type that lacks a part does not compile.
+
+use super::{CommandGroup, CommandSpec};
+use crate::{
+    keyspace::FoundKey,
+    rdb::{RdbValue, format::RdbSink, read::RdbReader},
+    shard::Shard,
+    types::TYPES,
+    value::{CollectionType, ValueType},
+};
+
+/// Everything that the server needs to know about a data type.
+#[derive(Debug)]
+pub struct DataType {
+    /// The plural name of its values, for messages.
+    pub title: &'static str,
+    /// How its values are stored. The name there is also that of its module type in RDB files.
+    pub(crate) collection: &'static CollectionType,
+    /// The format version that a pool needs from the first such value on.
+    pub(crate) format_version: u32,
+    /// Its rows of the command table.
+    pub commands: &'static [&'static [CommandSpec]],
+    /// The group of these commands, and of no others.
+    pub group: CommandGroup,
+    /// Their ACL category, without `@`.
+    pub acl_category: &'static str,
+    /// The defaults for new values that can be configured.
+    pub directives: &'static [&'static TypeDirective],
+    /// The module that gives Redis this type.
+    pub module: &'static BuiltinModule,
+    /// What a Valkey with its own module can replicate.
+    pub in_valkey: ValkeySupport,
+    /// The commands that Redis propagates although they have failed, each with that error.
+    pub propagated_errors: &'static [(&'static str, &'static str)],
+    pub(crate) rdb: RdbCodec,
+    /// The commands from which the tests build and use values.
+    pub samples: TypeSamples,
+}
+
+impl DataType {
+    /// The type whose commands have this group.
+    #[must_use]
+    pub fn of_group(group: CommandGroup) -> Option<&'static Self> {
+        TYPES.iter().copied().find(|data_type| data_type.group == group)
+    }
+
+    /// The type of a stored value, unless it is one of the classic types of Redis.
+    #[inline]
+    pub(crate) fn of_value(value_type: ValueType) -> Option<&'static Self> {
+        value_type.registry_index().map(|index| TYPES[index])
+    }
+
+    /// Its position in the registry.
+    #[must_use]
+    pub fn index(&self) -> usize {
+        self.collection.value_type.registry_index().expect("a registered type is an extended one")
+    }
+
+    /// As `TYPE` prints it.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.collection.name
+    }
+
+    /// The specs of its commands.
+    pub fn specs(&self) -> impl Iterator<Item = &'static CommandSpec> + use<> {
+        self.commands.iter().copied().flatten()
+    }
+}
+
+impl PartialEq for DataType {
+    fn eq(&self, other: &Self) -> bool {
+        self.group == other.group
+    }
+}
+
+/// A Redis module whose commands are built in.
+#[derive(Debug, PartialEq, Eq)]
+pub struct BuiltinModule {
+    /// Its name in `MODULE LIST`.
+    pub name: &'static str,
+    /// The module version whose replies the built-in commands match.
+    pub version: u32,
+    /// The name of Valkey's module for the same purpose.
+    pub valkey_name: Option<&'static str>,
+    /// Its files for `loadmodule`, without `lib`, punctuation and everything from the first dot.
+    pub libraries: &'static [&'static str],
+    /// The prefixes of its directives, in Redis and in Valkey.
+    pub directive_prefixes: &'static [&'static str],
+}
+
+/// How much of a type Valkey's module has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ValkeySupport {
+    /// Nothing.
+    None,
+    /// The commands except these, but another serialization.
+    CommandsExcept(&'static [&'static str]),
+    /// The commands and the serialization.
+    Full,
+}
+
+/// The serialization of a type, between the module ID and the end marker of a value.
+#[derive(Debug)]
+pub(crate) struct RdbCodec {
+    /// The encoding version that is written.
+    pub(crate) version: u64,
+    /// The last one that is read.
+    pub(crate) version_max: u64,
+    pub(crate) write: fn(&Shard, FoundKey, &mut dyn RdbSink),
+    /// Parses an untrusted value of this version.
+    pub(crate) read: fn(&mut RdbReader<'_>, u64) -> Option<RdbValue>,
+}
+
+/// A directive of a type. It has a number, and can be changed at runtime.
+#[derive(Debug)]
+pub struct TypeDirective {
+    /// Its name in Redis.
+    pub name: &'static str,
+    /// Its name in Valkey.
+    pub alias: Option<&'static str>,
+    /// The argument of `loadmodule` that sets it.
+    pub argument: Option<&'static str>,
+    /// The valid values.
+    pub range: DirectiveRange,
+    /// The value unless it is set.
+    pub default: f64,
+    /// A short description for the help.
+    pub doc: &'static str,
+    /// The full description.
+    pub long_doc: &'static str,
+}
+
+/// The valid values of a [`TypeDirective`].
+#[derive(Clone, Copy, Debug)]
+pub enum DirectiveRange {
+    /// Integers from the first to the second.
+    Integer(i64, i64),
+    /// Above 0 and below 1.
+    Probability,
+}
+
+/// Command lines for the tests that cover every type. Spaces separate their arguments.
+///
+/// In `changes` and `reads`, the argument `k` is the key, and `source` is a copy of its first
+/// value. `#` is a number that grows with each use, and `%` that of a random element.
+#[derive(Debug)]
+pub struct TypeSamples {
+    /// Creates a key from so many elements, of about 25 bytes each. They are numbered from
+    /// [`TypeSamples::FIRST_ELEMENT`] on.
+    pub create: fn(&str, usize) -> Vec<String>,
+    /// Small changes, separated by "; ", and the bytes that each of their commands may log.
+    pub changes: &'static [(&'static str, u64)],
+    /// The names of the other write commands, which create or replace whole values.
+    pub whole_value_commands: &'static [&'static str],
+    /// Reads whose replies depend only on the value.
+    pub reads: &'static [&'static str],
+    /// Useful values for the arguments with these names in the commands' syntax.
+    pub arguments: &'static [(&'static str, &'static [&'static str])],
+}
+
+impl TypeSamples {
+    /// The number of the first element.
+    pub const FIRST_ELEMENT: usize = 100_000;
+
+    /// Joins `count` copies of a template, with the number of an element in place of `#`.
+    pub(crate) fn elements(template: &str, count: usize, separator: &str) -> String {
+        let element = |nth: usize| template.replace('#', &(Self::FIRST_ELEMENT + nth).to_string());
+        (0..count).map(element).collect::<Vec<_>>().join(separator)
+    }
+}
