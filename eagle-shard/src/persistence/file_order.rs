@@ -93,7 +93,8 @@ impl<F: Fn() -> I, I: Iterator<Item = LocatedEntry>> FileOrderCursor<F> {
         }
         // Entries that share a record must be in the same pass.
         sorted.retain(|(_, entry)| Some(entry.offset()) != end);
-        sorted.sort_unstable_by_key(|(_, entry)| entry.offset());
+        // In a set, the stamp is a member's position in its record.
+        sorted.sort_unstable_by_key(|(_, entry)| (entry.offset(), entry.access_stamp()));
         (self.next, self.next_pass_from) = (0, end);
     }
 
