@@ -145,7 +145,7 @@ mod tests {
     use super::*;
     use crate::{
         admin::{AdminView, tests::test_view},
-        core::metrics::stats::CoreStats,
+        core::metrics::stats::{CoreStats, StatsDetail},
         table::find_named,
     };
 
@@ -154,7 +154,9 @@ mod tests {
         view.now.mono_us += 2_000_000;
         view.now.unix.0 += 2_000;
         for (index, core) in view.cores.iter_mut().enumerate() {
-            work(index, &mut core.metrics.as_mut().expect("the core has reported").stats);
+            let metrics = core.metrics.as_mut().expect("the core has reported");
+            work(index, &mut metrics.stats);
+            metrics.command_totals = metrics.stats.command_totals(StatsDetail::Totals);
             core.sampled_at_us = view.now.mono_us;
         }
         view.record_sample();

@@ -127,8 +127,8 @@ impl<'a> ChunkedSlice<'a> {
         PatchedChunk(self.levels(index).read(self.log, &[]))
     }
 
-    /// The index of each chunk, with its bytes that are in the slice. A chunk's view is too large to
-    /// pass through an iterator.
+    /// The index of each chunk, with its bytes that are in the slice. A chunk's view is too large
+    /// to pass through an iterator.
     #[inline]
     fn ranges(self) -> impl Iterator<Item = (usize, Range<usize>)> + Clone {
         let mut at = self.start;
