@@ -6,8 +6,8 @@
 //! key.
 //!
 //! The entry tag has 3 bits, which the original types have used up. Split strings and all
-//! *extended* types share the tag of a chunked string, and their records identify them. They are the
-//! types of the registry ([`crate::types`]).
+//! *extended* types share the tag of a chunked string, and their records identify them. They are
+//! the types of the registry ([`crate::types`]).
 
 use eagle_pmem::{CollectionId, Log, Record, RecordKind};
 use order::ElementOrder;
