@@ -23,7 +23,7 @@ const SETUP: [&str; 5] = [
 ];
 
 /// Sends a request and checks that it gets exactly one reply.
-pub(super) fn execute(shard: &mut ShardTarget, arguments: &[impl AsRef<[u8]>]) -> Vec<u8> {
+pub fn execute(shard: &mut ShardTarget, arguments: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let reply = shard.request(&arguments.iter().map(AsRef::as_ref).collect());
     assert_eq!(value::frame_len(&reply), Ok(Some(reply.len())), "{}", reply.escape_ascii());
     reply

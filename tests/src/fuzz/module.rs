@@ -110,7 +110,8 @@ fn payload(generator: &mut SentenceGenerator<'_>) -> Vec<u8> {
 }
 
 /// CRC-64 with the polynomial of Jones, reflected, as Redis computes it.
-fn crc64(bytes: &[u8]) -> u64 {
+#[must_use]
+pub fn crc64(bytes: &[u8]) -> u64 {
     let shift = |crc: u64, _| (crc >> 1) ^ ((crc & 1) * 0x95ac_9329_ac4b_c9b5);
     bytes.iter().fold(0, |crc, byte| (0..8).fold(crc ^ u64::from(*byte), shift))
 }

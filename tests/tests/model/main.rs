@@ -30,5 +30,6 @@ mod small_changes;
 mod tidy;
 mod tiering;
 mod transactions;
+mod type_payloads;
 mod users;
 mod write_costs;

@@ -58,4 +58,5 @@ mod tiering;
 mod tls;
 mod transactions;
 mod transfers;
+mod types;
 mod vm;

@@ -79,7 +79,7 @@ fn newest_migration(node: SocketAddr) -> BTreeMap<String, String> {
     fields.chunks(2).map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
-fn migration_state(node: SocketAddr) -> String {
+pub(crate) fn migration_state(node: SocketAddr) -> String {
     newest_migration(node).remove("state").unwrap_or_default()
 }
 
@@ -317,7 +317,7 @@ fn await_in_sync(cluster: &TestCluster, primary: usize, replicas: usize) {
 }
 
 /// Sends a command until the reply is `OK`.
-fn retry_until_ok(cluster: &TestCluster, node: usize, args: &[&str]) {
+pub(crate) fn retry_until_ok(cluster: &TestCluster, node: usize, args: &[&str]) {
     wait_until(cluster, &args.join(" "), || text(&cluster.connect(node).call(args)) == "OK");
 }
 

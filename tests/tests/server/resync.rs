@@ -48,7 +48,7 @@ fn wait_until(server: &ServerProcess, what: &str, mut condition: impl FnMut() ->
 
 /// Waits until a replica has applied the stream up to an offset. Checks meanwhile that it shows no
 /// part of a transfer.
-fn await_offset(replica: &ServerProcess, offset: u64) {
+pub(crate) fn await_offset(replica: &ServerProcess, offset: u64) {
     let mut conn = RawClient::connect(replica.address());
     wait_until(replica, "the replica catches up", || {
         // It may be loading, and a cluster node redirects.

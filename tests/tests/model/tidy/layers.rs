@@ -154,21 +154,33 @@ impl<'ast> Visit<'ast> for ImportCollector {
     }
 }
 
+/// The module of a file, whose path is relative to the crate's sources.
+fn module_path(file: &str) -> Vec<String> {
+    let mut path: Vec<String> =
+        file.trim_end_matches(".rs").split('/').map(str::to_owned).collect();
+    path.pop_if(|name| name == "mod");
+    path
+}
+
+/// The paths in its own crate that such a file refers to.
+pub(super) fn imported_paths(file: &str, text: &str) -> BTreeSet<String> {
+    let mut imports = ImportCollector { within: module_path(file), found: BTreeSet::new() };
+    imports.visit_file(&syn::parse_file(text).expect("Rust"));
+    imports.found
+}
+
 /// What a source file imports from layers above its own.
 fn upward_imports(layers: &Layers, path: &str, text: &str) -> Vec<String> {
-    let inside =
-        path.strip_prefix(layers.dir).expect("a file of the crate").trim_end_matches(".rs");
-    let mut within: Vec<String> = inside.split('/').map(str::to_owned).collect();
-    within.pop_if(|name| name == "mod");
+    let file = path.strip_prefix(layers.dir).expect("a file of the crate");
     let height = |module: &str| {
         let mut parents = std::iter::successors(Some(module), |it| Some(it.rsplit_once("::")?.0));
         parents.find_map(|layer| layers.levels.iter().position(|level| level.contains(&layer)))
     };
-    let own = height(&within.join("::")).unwrap_or_else(|| panic!("{path} is in no layer"));
-    let mut imports = ImportCollector { within, found: BTreeSet::new() };
-    imports.visit_file(&syn::parse_file(text).expect("Rust"));
+    let own =
+        height(&module_path(file).join("::")).unwrap_or_else(|| panic!("{path} is in no layer"));
+    let imports = imported_paths(file, text);
     // Constants of the crate itself, such as its version, belong to no layer.
-    let above = imports.found.iter().filter(|whole| height(whole).is_some_and(|found| found > own));
+    let above = imports.iter().filter(|whole| height(whole).is_some_and(|found| found > own));
     above.map(|whole| format!("{path}: {whole}")).collect()
 }
 

@@ -3,11 +3,13 @@
 //!
 //! | module | rules for |
 //! | --- | --- |
+//! | `data_types` | the folders of the registered data types |
 //! | `layers` | imports between the modules of a crate |
 //! | `module_tables` | tables like this one |
 //! | `names` | names of types, and retired words |
 //! | `pages` | Markdown pages |
 
+mod data_types;
 mod layers;
 mod module_tables;
 mod names;

@@ -39,12 +39,12 @@ fn start_primary_and_replica(shards: [&str; 2]) -> (ServerProcess, ServerProcess
     (primary, replica)
 }
 
-fn replicate(replica: &ServerProcess, primary: &ServerProcess) {
+pub(crate) fn replicate(replica: &ServerProcess, primary: &ServerProcess) {
     assert_eq!(call(replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port())), "OK");
 }
 
 /// Waits until each shard of the primary has a point in its journal, and the replica is past them.
-fn await_journal(primary: &ServerProcess, replica: &ServerProcess) {
+pub(crate) fn await_journal(primary: &ServerProcess, replica: &ServerProcess) {
     wait_until(primary, "it keeps a journal", || {
         call(primary, "INFO replication").contains("eagle_rewind_ready:1")
     });
