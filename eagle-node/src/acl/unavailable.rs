@@ -4,17 +4,17 @@
 //! and has no effect. Any other unknown name stays an error: a mistyped rule that denies a command
 //! would otherwise leave it allowed.
 
-const CATEGORIES: &str = "array cms cuckoo tdigest timeseries topk";
+const CATEGORIES: &str = "array timeseries";
 
 /// The prefixes of command families that are missing as a whole.
-const FAMILIES: &str = "_ft. cf. cms. tdigest. timeseries. topk. ts.";
+const FAMILIES: &str = "_ft. timeseries. ts.";
 
 const COMMANDS: &str = "\
     arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget \
     armset arnext arop arring arscan arseek arset \
     vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     cluster|flushslot module|load module|loadex module|unload script|debug sflush trimslots \
-    bf.debug bf.load \
+    bf.debug bf.load cf.debug \
     ft._aliasaddifnx ft._aliasdelifx ft._alterifnx ft._debug ft._dropifx ft._dropindexifx ft.add \
     ft.config|help ft.cursor|gc ft.cursor|profile ft.del ft.drop ft.get ft.mget ft.synadd \
     search.clusterinfo search.clusterrefresh search.clusterset";

@@ -93,15 +93,9 @@ impl ModuleLine {
             )
         })?;
         let mut line = Self::default();
-        let missing = match module {
-            KnownModule::TimeSeries => Some("the TS.* commands are"),
-            KnownModule::Listed(module) if module.name == "bf" && !file.contains("valkey") => {
-                Some("Bloom filters are built in, but CF.*, CMS.*, TOPK.* and TDIGEST.* are")
-            }
-            _ => None,
-        };
-        line.warnings.extend(missing.map(|what| format!("module '{file}': {what} not available")));
-        if module != KnownModule::TimeSeries {
+        if module == KnownModule::TimeSeries {
+            line.warnings.push(format!("module '{file}': the TS.* commands are not available"));
+        } else {
             line.read_arguments(module, file, arguments)?;
         }
         Ok(line)
@@ -196,6 +190,7 @@ mod tests {
             "/usr/lib/valkey/libjson.so",
             "/usr/lib/valkey/libsearch.so",
             "/usr/lib/valkey/libvalkey_bloom.so",
+            "a/redisbloom.so",
             "libredis_cell.so",
         ] {
             let messages = read(&format!("LoadModule {path}")).unwrap().startup_messages;
@@ -203,7 +198,6 @@ mod tests {
         }
         for (line, warning) in [
             ("loadmodule a/redistimeseries.so RETENTION_POLICY 20", "the TS.* commands are not"),
-            ("loadmodule a/redisbloom.so", "CF.*, CMS.*, TOPK.* and TDIGEST.* are not"),
             ("loadmodule redisearch.so NOGC timeout 7", "argument NOGC is accepted but has no"),
             ("ts-retention-policy 20", "'ts-retention-policy' is accepted but has no effect"),
             ("json.max-path-limit 64", "'json.max-path-limit' is accepted but has no effect"),

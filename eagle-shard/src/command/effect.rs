@@ -198,9 +198,9 @@ impl Shard {
                 let argv = std::iter::once(name).chain(args.iter().skip(1));
                 out.add_for_newer_servers(&argv.collect::<Vec<_>>());
             }
-            ReplEffect::Rewritten(rewrite) => match rewrite(self, executed.args) {
-                Some(argv) => out.add(&argv.as_args().iter().collect::<Vec<_>>()),
-                None => out.add_verbatim(executed.spec, executed.args),
+            ReplEffect::Rewritten(rewrite) => match &rewrite(self, executed.args)[..] {
+                [] => out.add_verbatim(executed.spec, executed.args),
+                all => all.iter().for_each(|argv| out.add(&Vec::from_iter(argv.as_args()))),
             },
             ReplEffect::StreamAdd
             | ReplEffect::StreamTrim

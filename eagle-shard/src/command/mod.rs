@@ -223,7 +223,7 @@ fn peek_key(shard: &mut Shard, call: &Call<'_>, key: KeyRef<'_>) -> Option<Found
 /// Discards the reply written since `reply_start`, for a command that fails after it started to
 /// reply.
 #[cold]
-fn discard_reply(call: &mut Call<'_>, reply_start: usize, error: Error) -> Error {
+pub(crate) fn discard_reply(call: &mut Call<'_>, reply_start: usize, error: Error) -> Error {
     call.reply.out.truncate(reply_start);
     error
 }

@@ -36,8 +36,8 @@ pub enum ReplEffect {
     },
     /// The payload that it restored, and when the key expires.
     RestorePayload,
-    /// The command that this function returns, or else the same one.
-    Rewritten(fn(&Shard, Args<'_>) -> Option<OwnedArgs>),
+    /// The commands that this function returns. If there are none, the same command.
+    Rewritten(fn(&Shard, Args<'_>) -> Vec<OwnedArgs>),
     /// `XADD` with the ID of the entry.
     StreamAdd,
     /// `XTRIM` to the stream's new length.

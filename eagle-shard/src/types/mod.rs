@@ -4,12 +4,18 @@
 //! all read [`TYPES`]. `tests/README.md` shows how to add a type.
 
 mod bloom;
+mod count_min;
+mod cuckoo;
 mod json;
+mod sketch;
+mod t_digest;
+mod top_k;
 
 use crate::spec::DataType;
 
 /// The registered types. Pools store a type's position, so new ones go to the end.
-pub static TYPES: &[&DataType] = &[&json::TYPE, &bloom::TYPE];
+pub static TYPES: &[&DataType] =
+    &[&json::TYPE, &bloom::TYPE, &count_min::TYPE, &top_k::TYPE, &cuckoo::TYPE, &t_digest::TYPE];
 
 #[cfg(test)]
 mod tests {

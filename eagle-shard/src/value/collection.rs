@@ -54,6 +54,7 @@ pub mod list;
 mod members;
 pub mod ranked;
 pub(crate) mod timed;
+mod update;
 
 use bulk::{BULK_ITEMS_MIN, IndexedEntries};
 pub use entries::{CollectionView, EntryRef};

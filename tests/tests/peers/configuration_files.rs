@@ -285,6 +285,24 @@ fn a_replica_creates_values_with_the_defaults_of_its_primary() {
             |server: &ServerProcess| RawClient::connect(server.address()).call(&["DUMP", key]);
         assert_eq!(dump(&replica), dump(&primary), "{line}");
     }
+    // For cuckoo filters, the replica may also have its own.
+    let own = "CONFIG SET cf-bucket-size 9 cf-max-iterations 1 cf-max-expansions 1";
+    assert_eq!(call(&replica, own), ["OK"]);
+    write("CONFIG SET cf-initial-size 4 cf-expansion-factor 2 cf-max-expansions 2");
+    for (line, size) in [
+        ("CF.RESERVE h 8", "64"),
+        ("CF.ADD i x", "60"),
+        ("CF.INSERT i ITEMS a b c d", "84"),
+        ("CF.INSERTNX j CAPACITY 16 ITEMS x", "72"),
+    ] {
+        write(line);
+        let key = line.split(' ').nth(1).expect("a key");
+        assert_eq!(call(&primary, &format!("CF.INFO {key}"))[1], size, "{line}");
+        let dump =
+            |server: &ServerProcess| RawClient::connect(server.address()).call(&["DUMP", key]);
+        assert_eq!(dump(&replica), dump(&primary), "{line}");
+    }
+    assert_eq!(call(&primary, "CF.ADD i y"), ["Maximum expansions reached"]);
     write("XGROUP CREATE s g $ MKSTREAM");
     write("XADD s IDMP p a * f v");
     assert_eq!(call(&replica, "XINFO STREAM s"), call(&primary, "XINFO STREAM s"));

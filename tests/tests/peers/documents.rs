@@ -39,6 +39,15 @@ fn the_json_client_of_redis_py_works_unchanged() {
 }
 
 #[test]
+fn redis_py_uses_sketches() {
+    // The script also checks the accuracy of estimates, and that `RESTORE` keeps all state.
+    let Some(mut command) = script("sketches.py") else { return };
+    let node = ServerProcess::eagledb(&["--shards", "2", "--enable-debug-command", "yes"]);
+    let output = command.arg(node.port().to_string()).output().expect("Python");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
 fn documents_survive_a_killed_server() {
     // An application updates documents while the server is killed. Every acknowledged change
     // survives, and the last one is atomic, even across two keys.

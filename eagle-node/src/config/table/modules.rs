@@ -64,11 +64,6 @@ pub(super) const MODULES: &[DirectiveSpec] = &[
     unsupported("search-ext-load", ValueFormat::Text, "",
         "search extensions cannot be loaded; remove the directive").startup_only(),
 
-    inert("cf-bucket-size", ValueFormat::Integer(1, 255), "2"),
-    inert("cf-expansion-factor", ValueFormat::Integer(0, 32_768), "1"),
-    inert("cf-initial-size", ValueFormat::Integer(2, MAX), "1024"),
-    inert("cf-max-expansions", ValueFormat::Integer(1, 65_536), "32"),
-    inert("cf-max-iterations", ValueFormat::Integer(1, 65_535), "20"),
     inert("search-_bg-index-mem-pct-thr", ValueFormat::Integer(0, 100), "100").hidden(),
     inert("search-_bg-index-oom-pause-time", ValueFormat::Integer(0, U32), "0").hidden(),
     inert("search-_free-resource-on-thread", ValueFormat::Flag, "yes").hidden(),

@@ -26,28 +26,10 @@ pub(super) struct RegisterUpdate {
 impl RegisterUpdate {
     pub(super) fn for_element(element: &[u8]) -> Self {
         const SEED: u64 = 0xadc8_3b19;
-        let hash = murmur(element, SEED);
+        let hash = crate::murmur::hash64(element, SEED);
         let run = (hash >> INDEX_BITS | 1 << RUN_BITS).trailing_zeros() + 1;
         Self { register: hash as usize % REGISTERS, value: run as u8 }
     }
-}
-
-fn murmur(bytes: &[u8], seed: u64) -> u64 {
-    const M: u64 = 0xc6a4_a793_5bd1_e995;
-    const R: u32 = 47;
-    let (words, rest) = bytes.as_chunks::<8>();
-    let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(M);
-    for word in words {
-        let word = u64::from_le_bytes(*word).wrapping_mul(M);
-        hash = (hash ^ (word ^ word >> R).wrapping_mul(M)).wrapping_mul(M);
-    }
-    if !rest.is_empty() {
-        let mut last = [0; 8];
-        last[..rest.len()].copy_from_slice(rest);
-        hash = (hash ^ u64::from_le_bytes(last)).wrapping_mul(M);
-    }
-    hash = (hash ^ hash >> R).wrapping_mul(M);
-    hash ^ hash >> R
 }
 
 /// All registers, one byte each.

@@ -28,8 +28,12 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::{ExecOptions, Shard},
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, ValueReads},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, DataType, KeyFlags, KeySpec,
+        MultiKeyPlan, ReplEffect, ValueReads,
+    },
     tiering::PlannedValue,
+    types::TYPES,
     value::{
         self, CollectionType, EntryRef, StringRef,
         packed::{PackedItems, write_item},
@@ -158,6 +162,8 @@ static STORE_EVENTS: [(KeyEvent, &CollectionType); 9] = [
 pub(crate) const STRING_TAG: u8 = b's';
 /// The type tag of a list.
 pub(crate) const LIST_TAG: u8 = b'l';
+/// The type tag of a registered type. Its name and its entries follow, as packed items.
+const ENTRIES_TAG: u8 = b'e';
 
 fn length(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let found = shard.find_visible(call.db, first_key_at(shard, call, 1)?, call.now);
@@ -188,6 +194,18 @@ fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.reply.bulk(&bytes);
         return Ok(());
     }
+    if let Some(DataType { collection: type_info, .. }) =
+        DataType::of_value(found.value_type()).filter(|it| has_sources(it))
+    {
+        let mut bytes = vec![ENTRIES_TAG];
+        write_item(&mut bytes, type_info.name.as_bytes());
+        shard.entries(type_info, found)?.for_each(|(item, value)| {
+            write_item(&mut bytes, item);
+            write_item(&mut bytes, value);
+        });
+        call.reply.bulk(&bytes);
+        return Ok(());
+    }
     match (shard.string(found), shard.entries(&value::SET, found)) {
         (Ok(string), _) => call.reply.bulk_with(string.len() + 1, |out| {
             out.push(STRING_TAG);
@@ -197,6 +215,22 @@ fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         _ => call.reply.bulk(b"?"),
     }
     Ok(())
+}
+
+/// Whether a type has a command that reads values on other shards.
+fn has_sources(data_type: &DataType) -> bool {
+    data_type.specs().any(|spec| spec.route == CommandRoute::Keys(MultiKeyPlan::Fetch))
+}
+
+/// The entries in the `#fetch` reply for a value of a registered type.
+pub(crate) fn fetched_entries<'a>(
+    fetched: &'a [u8],
+    type_info: &'static CollectionType,
+) -> Result<impl Iterator<Item = EntryRef<'a>>, Error> {
+    let mut items =
+        PackedItems::from(fetched.strip_prefix(&[ENTRIES_TAG]).ok_or(Error::WrongType)?, 0);
+    items.next().filter(|name| *name == type_info.name.as_bytes()).ok_or(Error::WrongType)?;
+    Ok(std::iter::from_fn(move || Some((items.next()?, items.next()?))))
 }
 
 /// The inner command of `#combine` with its arguments, and the fetched values.
@@ -332,7 +366,8 @@ pub(crate) fn strings<'s, 'c: 's>(
 
 fn plan_fetch(value: &PlannedValue<'_>, _: &mut Call<'_>) -> Result<(), Error> {
     let types = [&value::SORTED_SET, &value::LIST, &value::SET];
-    match types.into_iter().find_map(|type_info| value.entries(type_info).ok()) {
+    let registered = TYPES.iter().filter(|it| has_sources(it)).map(|it| it.collection);
+    match types.into_iter().chain(registered).find_map(|type_info| value.entries(type_info).ok()) {
         Some(entries) => entries.fetch_all(),
         None => value.fetch_bytes(0..usize::MAX)?,
     }

@@ -21,32 +21,17 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{
-        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect, TimeClass, ValueReads,
-    },
+    spec::{CommandRunner, CommandSpec, ReplEffect, TimeClass, ValueReads},
     tiering::PlannedValue,
+    types::sketch::{
+        self,
+        pages::{self, DUMP_CHUNK_MAX},
+    },
     value::defaults::ValueDefaults,
 };
 
-/// Spec defaults for commands that modify a filter.
-const WRITE_DEFAULTS: CommandSpec = CommandSpec {
-    arity: -3,
-    flags: CommandFlags::WRITE_DENYOOM,
-
-    route: CommandRoute::Keys(MultiKeyPlan::Single),
-    group: GROUP,
-    since: "8.0.0",
-    keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
-    ..CommandSpec::BLANK
-};
-
-/// Spec defaults for commands that read a filter.
-const READ_DEFAULTS: CommandSpec = CommandSpec {
-    flags: CommandFlags::READONLY,
-    keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
-    ..WRITE_DEFAULTS
-};
+const WRITE_DEFAULTS: CommandSpec = CommandSpec { group: GROUP, ..sketch::WRITE_DEFAULTS };
+const READ_DEFAULTS: CommandSpec = CommandSpec { group: GROUP, ..sketch::READ_DEFAULTS };
 
 const SINGLE_COMPLEXITY: &str = "O(F*K) for F sub-filters with K hash functions";
 const MULTI_COMPLEXITY: &str = "O(N*F*K) for N items, and F sub-filters with K hash functions";
@@ -168,8 +153,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
 const ERROR_MAX: f64 = 0.25;
 const CAPACITY_MAX: i64 = 1 << 30;
 const EXPANSION_MAX: i64 = 32_768;
-/// The maximum size of a `BF.SCANDUMP` chunk, in bytes.
-const DUMP_CHUNK_MAX: u64 = 16 << 20;
 
 const NOT_FOUND: Error = Error::Message("ERR not found");
 const TOO_LARGE: Error = Error::Message("ERR Insufficient memory to create filter");
@@ -310,10 +293,10 @@ enum BloomArgs {
 
 /// Propagates a command that may create a filter. A replica may have other defaults, so configured
 /// ones are sent as options.
-fn propagate(shard: &Shard, args: Args<'_>, form: BloomArgs) -> Option<OwnedArgs> {
+fn propagate(shard: &Shard, args: Args<'_>, form: BloomArgs) -> Vec<OwnedArgs> {
     let params = BloomParams::new(&shard.value_defaults);
     if params == BloomParams::new(&ValueDefaults::STANDARD) {
-        return None;
+        return Vec::new();
     }
     let [capacity, error, expansion] =
         [params.capacity.to_string(), params.error.to_string(), params.expansion.to_string()];
@@ -323,7 +306,7 @@ fn propagate(shard: &Shard, args: Args<'_>, form: BloomArgs) -> Option<OwnedArgs
         let has_options = form == BloomArgs::OptionsAndItems;
         let mut options = args.iter().skip(2).take_while(|arg| !is_keyword(arg, "ITEMS"));
         if has_options && options.any(|arg| is_keyword(arg, "NOCREATE")) {
-            return None;
+            return Vec::new();
         }
         argv = vec![b"BF.INSERT", &args[1], b"CAPACITY", capacity.as_bytes()];
         argv.extend([b"ERROR", error.as_bytes()].into_iter().chain(expansion));
@@ -333,12 +316,12 @@ fn propagate(shard: &Shard, args: Args<'_>, form: BloomArgs) -> Option<OwnedArgs
     } else {
         let is_given = |name| args.iter().skip(4).any(|arg| is_keyword(arg, name));
         if is_given("EXPANSION") || is_given("NONSCALING") {
-            return None;
+            return Vec::new();
         }
         argv = vec![b"BF.RESERVE", &args[1], &args[2], &args[3]];
         argv.extend(expansion);
     }
-    Some(argv.into_iter().collect())
+    vec![argv.into_iter().collect()]
 }
 
 /// Opens the filter chain of a key, if the key exists.
@@ -354,7 +337,7 @@ fn save(
     changes: &[(Vec<u8>, Vec<u8>)],
 ) -> Result<(), Error> {
     let entries = changes.iter().map(|(name, value)| (&name[..], &value[..]));
-    shard.put_entries(&BLOOM, call.db, key, found, entries)?;
+    shard.update_entries(&BLOOM, (call.db, key), found, entries)?;
     // Triggers `WATCH` and client-side caching, but no keyspace notification.
     shard.notify(call.db, key, KeyEvent::MODIFIED);
     Ok(())
@@ -538,17 +521,8 @@ fn info(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Maps a dump position to a filter, a byte offset in it, and the bytes remaining there. The first
-/// byte of the first filter has position 1.
 fn locate(chain: &BloomChain, position: u64) -> Option<(usize, u64, u64)> {
-    let mut byte = position.checked_sub(1)?;
-    for (nth, sub_filter) in chain.sub_filters.iter().enumerate() {
-        if byte < sub_filter.bytes {
-            return Some((nth, byte, sub_filter.bytes - byte));
-        }
-        byte -= sub_filter.bytes;
-    }
-    None
+    pages::locate(chain.sub_filters.iter().map(|sub_filter| sub_filter.bytes), position)
 }
 
 fn scandump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -568,7 +542,7 @@ fn scandump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Some((sub_filter, byte, left)) => {
             let len = left.min(DUMP_CHUNK_MAX);
             reply.integer(position + len as i64);
-            reply.bulk(&filters.read(sub_filter, byte as usize, len as usize));
+            reply.bulk(&filters.pages.read(sub_filter, byte as usize, len as usize));
         }
         None => {
             reply.integer(0);
@@ -595,7 +569,7 @@ fn loadchunk(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             if data.len() as u64 > left {
                 return Err(Error::Message("ERR invalid chunk - Too big for current filter"));
             }
-            filters.write(sub_filter, byte as usize, data);
+            filters.pages.write(sub_filter, byte as usize, data);
             filters
         }
         None if position == 1 => BloomFilter::new(BloomChain::read(data).ok_or(BAD_DATA)?),
@@ -607,7 +581,7 @@ fn loadchunk(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Opens the filter chain for a planner, where a chunk that is missing has no bit set.
+/// Opens the filter chain for a planner, where a page that is missing has no bit set.
 fn open_planned<'v>(value: &'v PlannedValue<'_>) -> Result<BloomFilter<'v>, Error> {
     BloomFilter::open(value.entries(&BLOOM)?).ok_or(BAD_DATA)
 }
@@ -635,7 +609,7 @@ fn fetch_dumped(value: &PlannedValue<'_>, position: i64, len: u64) -> Result<(),
     let filters = open_planned(value)?;
     let location = u64::try_from(position).ok().and_then(|at| locate(&filters.chain, at));
     let (sub_filter, byte, left) = location.ok_or(BAD_DATA)?;
-    _ = filters.read(sub_filter, byte as usize, left.min(len) as usize);
+    _ = filters.pages.read(sub_filter, byte as usize, left.min(len) as usize);
     Ok(())
 }
 

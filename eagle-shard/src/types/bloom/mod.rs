@@ -4,13 +4,11 @@ mod commands;
 mod rdb;
 mod value;
 
+use super::sketch;
 use crate::{
     keyspace::EXTENDED_TYPES_VERSION,
-    spec::{
-        BuiltinModule, CommandGroup, DataType, DirectiveRange, TypeDirective, TypeSamples,
-        ValkeySupport,
-    },
-    value::{CollectionType, HASH, PackedLimits, ValueType},
+    spec::{CommandGroup, DataType, DirectiveRange, TypeDirective, TypeSamples, ValkeySupport},
+    value::{CollectionType, PackedLimits},
 };
 
 const GROUP: CommandGroup = CommandGroup::Type("bf");
@@ -23,7 +21,7 @@ pub(super) static TYPE: DataType = DataType {
     group: GROUP,
     acl_category: "bloom",
     directives: &[&DEFAULT_ERROR_RATE, &DEFAULT_CAPACITY, &DEFAULT_EXPANSION],
-    module: &MODULE,
+    module: &sketch::MODULE,
     in_valkey: ValkeySupport::CommandsExcept(&["bf.loadchunk"]),
     propagated_errors: &[("BF.ADD", "ERR non scaling filter is full")],
     rdb: rdb::CODEC,
@@ -32,7 +30,7 @@ pub(super) static TYPE: DataType = DataType {
             let items = TypeSamples::elements("#", len.div_ceil(2), " ");
             vec![format!("BF.RESERVE {key} 0.01 {}", 25 * len), format!("BF.MADD {key} {items}")]
         },
-        // Each bit is in a chunk of 128 bytes.
+        // Each bit is in a page of 128 bytes.
         changes: &[("BF.ADD k a#; BF.MADD k b#; BF.INSERT k ITEMS c#", 1620)],
         whole_value_commands: &["bf.loadchunk", "bf.reserve"],
         reads: &["BF.INFO k", "BF.MEXISTS k 100000 100001 other"],
@@ -40,23 +38,11 @@ pub(super) static TYPE: DataType = DataType {
     },
 };
 
-static MODULE: BuiltinModule = BuiltinModule {
-    name: "bf",
-    version: 80_200,
-    valkey_name: Some("bf"),
-    libraries: &["redisbloom", "rebloom", "valkeybloom"],
-    directive_prefixes: &["bf-", "bf.", "cf-"],
-};
-
-/// A header and chunks of bits.
+/// A header and pages of bits.
 static BLOOM: CollectionType = CollectionType {
-    value_type: ValueType::Collection(7),
-    name: "MBbloom--",
-    encodings: ["raw"; 3],
-    redis_type: 5,
-    // An item changes about 8 chunks, too many for a patch.
+    // An item changes about 8 pages, too many for a patch.
     packed_limits: |_| &PackedLimits { entries_max: 16, item_bytes_max: 4096, integers_max: 0 },
-    ..HASH
+    ..sketch::collection_type(7, "MBbloom--")
 };
 
 static DEFAULT_ERROR_RATE: TypeDirective = TypeDirective {

@@ -12,7 +12,7 @@ use crate::{
     keyspace::FoundKey,
     rdb::{
         RdbValue,
-        format::{RdbSink, put_long_string},
+        format::RdbSink,
         module::{self, put_double, put_unsigned, read_double, read_unsigned},
         read::RdbReader,
     },
@@ -27,9 +27,6 @@ const VERSION: u64 = 4;
 /// The first version with options, and the first with the expansion rate.
 const OPTIONS_VERSION: u64 = 2;
 const EXPANSION_VERSION: u64 = 4;
-
-/// Bytes that are written at once.
-const WRITE_CHUNK_BYTES: usize = 1 << 20;
 
 fn write(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     let filters = shard.entries(&BLOOM, found).ok().and_then(BloomFilter::open);
@@ -50,16 +47,7 @@ fn write(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
         put_double(sub_filter.bits_per_item, out);
         put_unsigned(sub_filter.bits, out);
         put_unsigned(sub_filter.bits_log2.into(), out);
-        module::begin_string(out);
-        let end = sub_filter.bytes as usize;
-        let pieces = |emit: &mut dyn FnMut(&[u8])| {
-            for start in (0..end).step_by(WRITE_CHUNK_BYTES) {
-                emit(&filters.read(nth, start, WRITE_CHUNK_BYTES.min(end - start)));
-            }
-        };
-        // Compress for `DUMP` too: a nearly empty filter takes almost no memory in the shard.
-        let compresses = out.compresses().unwrap_or(true);
-        put_long_string(out, end, &pieces, compresses);
+        filters.pages.write_rdb(nth, sub_filter.bytes as usize, out);
         put_unsigned(sub_filter.item_count, out);
     }
 }
@@ -76,9 +64,9 @@ fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
             0 => ((capacity as f64 * bits_per_item) as u64, 0),
             _ => (read_unsigned(reader)?, read_unsigned(reader)?),
         };
-        module::expect_string(reader)?;
         // The bits are decompressed only after the chain is validated, and never as a whole.
         bits.push(*reader);
+        module::expect_string(reader)?;
         sub_filters.push(SubFilter {
             bytes: reader.skip_string()? as u64,
             bits: count,
@@ -93,11 +81,7 @@ fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
     let (options, growth) = (u32::try_from(options).ok()?, u32::try_from(growth).ok()?);
     let mut filters = BloomFilter::new(BloomChain::from_parts(size, options, growth, sub_filters)?);
     for (nth, mut bits) in bits.into_iter().enumerate() {
-        let mut start = 0;
-        bits.string_pieces(|piece| {
-            filters.write(nth, start, piece);
-            start += piece.len();
-        })?;
+        filters.pages.read_rdb(nth, filters.chain.sub_filters[nth].bytes as usize, &mut bits)?;
     }
     Some(RdbValue::Module(&TYPE, filters.into_changes()))
 }

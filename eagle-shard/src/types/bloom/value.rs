@@ -4,32 +4,30 @@
 //!  key                    value
 //!  ├──────────────────────┼──────────────────────────────────────────────────────────────┤
 //!  │ (empty)              │ items 8 │ filters 4 │ options 4 │ growth 4 │ (filter 53)...   │
-//!  │ filter 2 │ chunk 4   │ 128 bytes of its bits                                        │
+//!  │ filter 2 │ page 4    │ 128 bytes of its bits                                        │
 //!  ├──────────────────────┼──────────────────────────────────────────────────────────────┤
 //!
 //!  filter: bytes 8 │ bits 8 │ items 8 │ error 8 │ bits per item 8 │ hashes 4 │ capacity 8 │ power 1
 //! ```
 //!
-//! Keys and values are stored like the fields of a hash (`value::collection`), so adding an item
-//! writes a few chunks and the header. All-zero chunks are not stored.
+//! The bits of each filter are an array of [`SparsePages`].
 //!
 //! Invariant: the header and bits are identical to RedisBloom's. `BF.SCANDUMP` and RDB files expose
 //! them, so that format fixes the hash functions, their seeds and the sizes of the filters.
 //!
-//! From: Almeida et al., "Scalable Bloom Filters", 2007. The hashes are Austin Appleby's.
+//! From: Almeida et al., "Scalable Bloom Filters", 2007.
 
-use std::collections::BTreeMap;
+use crate::{
+    murmur::{hash32, hash64},
+    types::sketch::{
+        HEADER_KEY, OwnedEntries, SketchView,
+        pages::{BYTES_MAX, SparsePages},
+    },
+    value::CollectionView,
+};
 
-use crate::value::CollectionView;
-
-/// Maximum total size of a chain's bit arrays, in bytes.
-pub(super) const BYTES_MAX: u64 = 512 << 20;
 /// Filters of a chain, at most.
 const FILTERS_MAX: usize = 1000;
-/// Bytes of a chunk.
-const CHUNK_BYTES: usize = 128;
-/// The key of the header.
-const HEADER_KEY: &[u8] = b"";
 /// Bytes of a header without filters, and of each filter in it.
 const HEAD_BYTES: usize = 20;
 const SUB_FILTER_BYTES: usize = 53;
@@ -278,51 +276,37 @@ pub(super) enum BloomAdd {
 pub(super) struct BloomFilter<'a> {
     /// Its header.
     pub(super) chain: BloomChain,
-    stored: Option<CollectionView<'a>>,
-    changed: BTreeMap<[u8; 6], [u8; CHUNK_BYTES]>,
-}
-
-fn chunk_key(filter_index: usize, chunk: usize) -> [u8; 6] {
-    let mut key = [0; 6];
-    key[..2].copy_from_slice(&(filter_index as u16).to_le_bytes());
-    key[2..].copy_from_slice(&(chunk as u32).to_le_bytes());
-    key
+    /// An array for each filter.
+    pub(super) pages: SparsePages<'a>,
 }
 
 impl<'a> BloomFilter<'a> {
     /// A chain with no bit set.
     pub(super) const fn new(chain: BloomChain) -> Self {
-        Self { chain, stored: None, changed: BTreeMap::new() }
+        Self { chain, pages: SparsePages::new(SketchView::Missing) }
     }
 
     /// Opens a stored chain.
     pub(super) fn open(entries: CollectionView<'a>) -> Option<Self> {
         let chain = BloomChain::read(entries.get(HEADER_KEY)?)?;
-        Some(Self { chain, stored: Some(entries), changed: BTreeMap::new() })
+        Some(Self { chain, pages: SparsePages::new(SketchView::Stored(entries)) })
     }
 
-    fn chunk(&self, key: &[u8; 6]) -> Option<&[u8]> {
-        let changed = self.changed.get(key).map(<[u8; CHUNK_BYTES]>::as_slice);
-        changed.or_else(|| self.stored.as_ref()?.get(key))
-    }
-
-    /// The bits of an item in one filter: each as the key of a chunk, a byte in it, and a mask.
+    /// The bits of an item in one filter, each as the index of a byte and a mask.
     fn probes(
         &self,
         filter_index: usize,
         hashes: (u64, u64),
-    ) -> impl Iterator<Item = ([u8; 6], usize, u8)> + use<> {
-        self.chain.sub_filters[filter_index].bit_positions(hashes).map(move |bit| {
-            let byte = (bit / 8) as usize;
-            (chunk_key(filter_index, byte / CHUNK_BYTES), byte % CHUNK_BYTES, 1 << (bit % 8))
-        })
+    ) -> impl Iterator<Item = (usize, u8)> + use<> {
+        let bits = self.chain.sub_filters[filter_index].bit_positions(hashes);
+        bits.map(|bit| ((bit / 8) as usize, 1 << (bit % 8)))
     }
 
     fn contains_hashes(&self, hashes: (u64, u64)) -> bool {
         // Later filters hold more items.
         (0..self.chain.sub_filters.len()).rev().any(|nth| {
             let mut probes = self.probes(nth, hashes);
-            probes.all(|(key, at, mask)| self.chunk(&key).is_some_and(|bits| bits[at] & mask != 0))
+            probes.all(|(at, mask)| self.pages.cell::<1>(nth, at)[0] & mask != 0)
         })
     }
 
@@ -337,99 +321,19 @@ impl<'a> BloomFilter<'a> {
         if self.contains_hashes(hashes) {
             return BloomAdd::Present;
         }
-        let probes = match self.chain.allocate_item() {
-            Ok(filter_index) => self.probes(filter_index, hashes),
+        let nth = match self.chain.allocate_item() {
+            Ok(filter_index) => filter_index,
             Err(refusal) => return refusal,
         };
-        probes.for_each(|(key, at, mask)| self.chunk_mut(key)[at] |= mask);
+        self.probes(nth, hashes)
+            .for_each(|(at, mask)| self.pages.cell_mut::<1>(nth, at)[0] |= mask);
         BloomAdd::New
     }
 
-    /// A chunk to change. The first call copies the stored one.
-    fn chunk_mut(&mut self, key: [u8; 6]) -> &mut [u8; CHUNK_BYTES] {
-        self.changed.entry(key).or_insert_with(|| {
-            let stored = self.stored.as_ref().and_then(|stored| stored.get(&key));
-            stored.map_or([0; CHUNK_BYTES], |chunk| chunk.try_into().expect("a whole chunk"))
-        })
-    }
-
-    /// Reads a range of a filter's bit array.
-    pub(super) fn read(&self, sub_filter: usize, start: usize, len: usize) -> Vec<u8> {
-        let mut bytes = vec![0; len];
-        for (chunk, within, range) in chunk_ranges(start, len) {
-            if let Some(chunk) = self.chunk(&chunk_key(sub_filter, chunk)) {
-                bytes[range].copy_from_slice(&chunk[within]);
-            }
-        }
-        bytes
-    }
-
-    /// Writes a range of a filter's bit array.
-    pub(super) fn write(&mut self, sub_filter: usize, start: usize, bytes: &[u8]) {
-        for (chunk, within, range) in chunk_ranges(start, bytes.len()) {
-            let key = chunk_key(sub_filter, chunk);
-            let bytes = &bytes[range];
-            if bytes.iter().any(|byte| *byte != 0) || self.chunk(&key).is_some() {
-                self.chunk_mut(key)[within].copy_from_slice(bytes);
-            }
-        }
-    }
-
     /// The entries that have changed, with the header.
-    pub(super) fn into_changes(self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let changed = self.changed.into_iter().map(|(key, chunk)| (key.to_vec(), chunk.to_vec()));
-        [(HEADER_KEY.to_vec(), self.chain.write())].into_iter().chain(changed).collect()
+    pub(super) fn into_changes(self) -> OwnedEntries {
+        self.pages.into_changes(self.chain.write())
     }
-}
-
-/// Splits a byte range by chunk: the chunk index, the range in the chunk, and the range in the
-/// buffer.
-fn chunk_ranges(
-    start: usize,
-    len: usize,
-) -> impl Iterator<Item = (usize, std::ops::Range<usize>, std::ops::Range<usize>)> {
-    let end = start + len;
-    (start / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES)).map(move |chunk| {
-        let begin = chunk * CHUNK_BYTES;
-        let (from, to) = (start.max(begin), end.min(begin + CHUNK_BYTES));
-        (chunk, from - begin..to - begin, from - start..to - start)
-    })
-}
-
-/// `MurmurHash64A`.
-fn hash64(bytes: &[u8], seed: u64) -> u64 {
-    const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
-    let (words, rest) = bytes.as_chunks::<8>();
-    let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(FACTOR);
-    for word in words {
-        let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
-        hash = (hash ^ (word ^ word >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
-    }
-    if !rest.is_empty() {
-        let mut word = [0; 8];
-        word[..rest.len()].copy_from_slice(rest);
-        hash = (hash ^ u64::from_le_bytes(word)).wrapping_mul(FACTOR);
-    }
-    hash = (hash ^ hash >> 47).wrapping_mul(FACTOR);
-    hash ^ hash >> 47
-}
-
-/// `MurmurHash2`, which the first version of RedisBloom used.
-fn hash32(bytes: &[u8], seed: u32) -> u32 {
-    const FACTOR: u32 = 0x5bd1_e995;
-    let (words, rest) = bytes.as_chunks::<4>();
-    let mut hash = seed ^ bytes.len() as u32;
-    for word in words {
-        let word = u32::from_le_bytes(*word).wrapping_mul(FACTOR);
-        hash = hash.wrapping_mul(FACTOR) ^ (word ^ word >> 24).wrapping_mul(FACTOR);
-    }
-    if !rest.is_empty() {
-        let mut word = [0; 4];
-        word[..rest.len()].copy_from_slice(rest);
-        hash = (hash ^ u32::from_le_bytes(word)).wrapping_mul(FACTOR);
-    }
-    hash = (hash ^ hash >> 13).wrapping_mul(FACTOR);
-    hash ^ hash >> 15
 }
 
 #[cfg(test)]

@@ -56,6 +56,7 @@ const SHARD_LAYERS: Layers = Layers {
     levels: &[
         &["glob"],
         &["geo"],
+        &["murmur"],
         &["slot"],
         &["dash"],
         // These depend on each other: `Shard` holds their state, they add methods to it, and

@@ -159,6 +159,27 @@ fn run_templates(load: fn(&mut ColdPair, u64), templates: &[&str], count: usize)
 }
 
 #[test]
+fn sketches_do_not_stall() {
+    // Relocations, compactions, heap changes and compressions depend on what was read before.
+    let load = |pair: &mut ColdPair, _| {
+        pair.load("TOPK.RESERVE top 40 50 3 0.9");
+        pair.load("TDIGEST.CREATE digest COMPRESSION 120");
+        pair.load_many("TDIGEST.ADD digest", 650, |nth| nth.to_string());
+        pair.load_many("CF.INSERT full CAPACITY 1000 ITEMS", 1500, |nth| nth.to_string());
+        pair.load_many("CF.INSERT sparse CAPACITY 99999 ITEMS", 20, |nth| nth.to_string());
+    };
+    let templates = [
+        "TOPK.INCRBY top {%200 %9}",
+        "TOPK.QUERY top {%200}",
+        "TDIGEST.ADD digest {%900}",
+        "CF.INSERT full ITEMS {%9999}",
+        "CF.COMPACT full",
+        "CF.DEL sparse %20",
+    ];
+    run_templates(load, &templates, 120);
+}
+
+#[test]
 fn sorted_sets_with_equal_scores_do_not_stall() {
     // Ties in the B+tree are compared by their records, and commands change many at once.
     let load = |pair: &mut ColdPair, seed| {

@@ -1,0 +1,176 @@
+//! Count-min sketch commands (`CMS.*`).
+
+#![allow(clippy::needless_pass_by_value, reason = "all commands have one signature")]
+
+use eagle_resp::number::{parse_f64, parse_i64};
+
+use super::{
+    COLLECTION, GROUP,
+    value::{CountMinSketch, DEPTH_MAX},
+};
+use crate::{
+    call::{Call, is_keyword},
+    error::Error,
+    shard::Shard,
+    spec::{CommandRunner, CommandSpec, TimeClass},
+    types::sketch::{self, SketchChange, SketchView, UpdateResult, integer_in},
+    value::defaults::ValueDefaults,
+};
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec {
+        name: "cms.initbydim",
+        syntax: "key width:integer depth:integer",
+        arity: 4,
+        complexity: "O(1)",
+        time_class: TimeClass::Constant,
+        summary: "Sets up an empty count-min sketch with a given width and depth.",
+        ..sketch::spec!(update init_by_dimensions)
+    },
+    CommandSpec {
+        name: "cms.initbyprob",
+        syntax: "key error:double probability:double",
+        arity: 4,
+        complexity: "O(1)",
+        time_class: TimeClass::Constant,
+        summary: "Sets up an empty count-min sketch that is sized for an error bound.",
+        ..sketch::spec!(update init_by_probability)
+    },
+    CommandSpec {
+        name: "cms.incrby",
+        syntax: "key {items: item increment}...",
+        arity: -4,
+        complexity: "O(N*D) for N items and depth D",
+        summary: "Adds to the counts of items, and reports their new estimates.",
+        ..sketch::spec!(update increment)
+    },
+    CommandSpec {
+        name: "cms.query",
+        syntax: "key item...",
+        complexity: "O(N*D) for N items and depth D",
+        summary: "Estimates the counts of items. An estimate is never too low.",
+        ..sketch::spec!(query query)
+    },
+    CommandSpec {
+        name: "cms.merge",
+        syntax: "destination numkeys source... [WEIGHTS weight:integer...]",
+        complexity: "O(N*C) for N sketches with C counters in use",
+        summary: "Overwrites a count-min sketch with the weighted sum of others.",
+        group: GROUP,
+        run: CommandRunner::Shard(merge),
+        ..sketch::MERGE_DEFAULTS
+    },
+    CommandSpec {
+        name: "cms.info",
+        syntax: "key",
+        arity: 2,
+        complexity: "O(1)",
+        time_class: TimeClass::Constant,
+        summary: "Reports the dimensions and the total count of a count-min sketch.",
+        ..sketch::spec!(query info)
+    },
+];
+
+const UNEQUAL: Error = Error::Message("CMS: width/depth is not equal");
+
+fn init_by_dimensions(
+    view: SketchView<'_>,
+    call: &mut Call<'_>,
+    _: &ValueDefaults,
+) -> UpdateResult {
+    let width = integer_in(call.arg(2)?, 1..=u64::MAX, "CMS: invalid width")?;
+    let depth = integer_in(call.arg(3)?, 1..=DEPTH_MAX, "CMS: invalid depth")?;
+    create(&view, call, width, depth)
+}
+
+fn init_by_probability(
+    view: SketchView<'_>,
+    call: &mut Call<'_>,
+    _: &ValueDefaults,
+) -> UpdateResult {
+    let fraction = |at: usize, error| {
+        parse_f64(&call.args[at]).filter(|it| *it > 0.0 && *it < 1.0).ok_or(Error::Message(error))
+    };
+    let error = fraction(2, "CMS: invalid overestimation value")?;
+    let probability = fraction(3, "CMS: invalid prob value")?;
+    // Each row halves the probability. A logarithm could round differently on a replica.
+    let halves = std::iter::successors(Some(1.0), |bound| Some(bound / 2.0));
+    let depth = halves.take_while(|bound| *bound > probability).count();
+    create(&view, call, (2.0 / error).ceil() as u64, depth as u64)
+}
+
+fn create(view: &SketchView<'_>, call: &mut Call<'_>, width: u64, depth: u64) -> UpdateResult {
+    if view.exists() {
+        return Err(Error::Message("CMS: key already exists"));
+    }
+    let sketch = CountMinSketch::new(width, depth)
+        .ok_or(Error::Message("CMS: Insufficient memory to create the key"))?;
+    call.reply.ok();
+    Ok(SketchChange::Whole(sketch.into_changes()))
+}
+
+fn increment(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+    if !call.args.len().is_multiple_of(2) {
+        return Err(Error::Arity(call.spec.name));
+    }
+    let mut sketch = CountMinSketch::open(view)?;
+    call.reply.array(call.args.len() / 2 - 1);
+    for at in (2..call.args.len()).step_by(2) {
+        let amount =
+            parse_i64(&call.args[at + 1]).ok_or(Error::Message("CMS: Cannot parse number"))?;
+        let amount = amount.try_into().or(Err(Error::Message("CMS: Number cannot be negative")))?;
+        match sketch.increment(&call.args[at], amount) {
+            u32::MAX => call.reply.error_line("CMS: INCRBY overflow"),
+            estimate => call.reply.integer(estimate.into()),
+        }
+    }
+    Ok(SketchChange::Partial(sketch.into_changes()))
+}
+
+fn query(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let sketch = CountMinSketch::open(view)?;
+    call.reply.array(call.args.len() - 2);
+    call.args.iter().skip(2).for_each(|item| call.reply.integer(sketch.estimate(item).into()));
+    Ok(())
+}
+
+fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let weights = parse_weights(call)?;
+    let sources = sketch::merge_sources(shard, call, &COLLECTION, weights.len())?;
+    let sources = sources.into_iter().map(CountMinSketch::open).collect::<Result<Vec<_>, _>>()?;
+    let dimensions = (sources[0].width, sources[0].depth);
+    let is_equal = |sketch: &CountMinSketch<'_>| (sketch.width, sketch.depth) == dimensions;
+    if !sources.iter().all(is_equal) {
+        return Err(UNEQUAL);
+    }
+    let sum = CountMinSketch::sum(&sources, &weights).ok_or(Error::Message("CMS: MERGE overflow"));
+    sketch::run_update(shard, call, &COLLECTION, |view, call, _| {
+        if !is_equal(&CountMinSketch::open(view)?) {
+            return Err(UNEQUAL);
+        }
+        call.reply.ok();
+        Ok(SketchChange::Whole(sum?.into_changes()))
+    })
+}
+
+/// The weight of each source of `CMS.MERGE`.
+fn parse_weights(call: &Call<'_>) -> Result<Vec<i64>, Error> {
+    let count = integer_in(call.arg(2)?, 1..=u64::MAX, "CMS: invalid numkeys")? as usize;
+    let rest = call.args.from(3);
+    if rest.len() == count {
+        return Ok(vec![1; count]);
+    } else if !rest.get(count).is_some_and(|option| is_keyword(option, "WEIGHTS")) {
+        return Err(Error::Message("CMS: wrong number of keys"));
+    } else if rest.len() != 2 * count + 1 {
+        return Err(Error::Message("CMS: wrong number of keys/weights"));
+    }
+    let weights: Option<_> = rest.iter().skip(count + 1).map(parse_i64).collect();
+    weights.ok_or(Error::Message("CMS: invalid weight value"))
+}
+
+fn info(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let CountMinSketch { width, depth, count, .. } = CountMinSketch::open(view)?;
+    call.reply.map(3);
+    sketch::reply_fields(&[("width", width), ("depth", depth), ("count", count)], &mut call.reply);
+    Ok(())
+}

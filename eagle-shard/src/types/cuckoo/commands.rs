@@ -1,0 +1,412 @@
+//! Cuckoo filter commands (`CF.*`).
+//!
+//! A replica may have other `cf-*` directives. So a new filter is propagated as `CF.RESERVE` with
+//! all options, and only the commands of clients are subject to `cf-max-expansions`.
+
+#![allow(clippy::needless_pass_by_value, reason = "all commands have one signature")]
+
+use eagle_resp::{Args, OwnedArgs, number::parse_i64};
+
+use super::{
+    COLLECTION, DEFAULT_BUCKET_SIZE, DEFAULT_CAPACITY, DEFAULT_EXPANSION, DEFAULT_ITERATIONS,
+    GROUP, MAX_EXPANSIONS,
+    value::{BUCKET_SIZE_MAX, CuckooFilter, CuckooHeader, EXPANSION_MAX, ITERATIONS_MAX},
+};
+use crate::{
+    call::{Call, is_keyword},
+    error::Error,
+    shard::Shard,
+    spec::{CommandFlags, CommandRunner, CommandSpec, ReplEffect, TimeClass},
+    types::sketch::{
+        self, HEADER_KEY, SketchChange, SketchQuery, SketchUpdate, SketchView, UpdateResult,
+        integer_in,
+        pages::{DUMP_CHUNK_MAX, locate},
+    },
+    value::defaults::ValueDefaults,
+};
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec {
+        name: "cf.reserve",
+        syntax: "key capacity:integer [BUCKETSIZE bucketsize:integer] [MAXITERATIONS \
+                 maxiterations:integer] [EXPANSION expansion:integer]",
+        complexity: "O(1)",
+        time_class: TimeClass::Constant,
+        summary: "Sets up an empty cuckoo filter for a given capacity.",
+        repl_effect: ReplEffect::Rewritten(|shard, _| Vec::from_iter(reserve_command(shard))),
+        ..sketch::spec!(update reserve)
+    },
+    CommandSpec {
+        name: "cf.add",
+        syntax: "key item",
+        arity: 3,
+        complexity: "O(F+I) for F sub-filters and I iterations",
+        summary: "Records one more occurrence of an item in a cuckoo filter.",
+        repl_effect: ReplEffect::Rewritten(|shard, args| {
+            propagate_insertion(shard, b"CF.ADD", args)
+        }),
+        run: CommandRunner::Shard(|shard, call| run_insertion(shard, call, add::<false>)),
+        ..sketch::spec!(update add::<false>)
+    },
+    CommandSpec {
+        name: "cf.addnx",
+        syntax: "key item",
+        arity: 3,
+        complexity: "O(F+I) for F sub-filters and I iterations",
+        summary: "Records an item in a cuckoo filter, unless it seems to be there.",
+        repl_effect: ReplEffect::Rewritten(|shard, args| {
+            propagate_insertion(shard, b"CF.ADDNX", args)
+        }),
+        run: CommandRunner::Shard(|shard, call| run_insertion(shard, call, add::<true>)),
+        ..sketch::spec!(update add::<true>)
+    },
+    CommandSpec {
+        name: "cf.insert",
+        syntax: "key [CAPACITY capacity:integer] [NOCREATE] ITEMS item...",
+        arity: -4,
+        complexity: "O(N*(F+I)) for N items, F sub-filters and I iterations",
+        summary: "Like CF.ADD for several items, with options for a missing filter.",
+        repl_effect: ReplEffect::Rewritten(|shard, args| {
+            propagate_insertion(shard, b"CF.INSERT", args)
+        }),
+        run: CommandRunner::Shard(|shard, call| run_insertion(shard, call, insert::<false>)),
+        ..sketch::spec!(update insert::<false>)
+    },
+    CommandSpec {
+        name: "cf.insertnx",
+        syntax: "key [CAPACITY capacity:integer] [NOCREATE] ITEMS item...",
+        arity: -4,
+        complexity: "O(N*(F+I)) for N items, F sub-filters and I iterations",
+        summary: "Like CF.ADDNX for several items, with options for a missing filter.",
+        repl_effect: ReplEffect::Rewritten(|shard, args| {
+            propagate_insertion(shard, b"CF.INSERTNX", args)
+        }),
+        run: CommandRunner::Shard(|shard, call| run_insertion(shard, call, insert::<true>)),
+        ..sketch::spec!(update insert::<true>)
+    },
+    CommandSpec {
+        name: "cf.exists",
+        syntax: "key item",
+        arity: 3,
+        complexity: "O(F) for F sub-filters",
+        summary: "Tests a cuckoo filter for an item. False positives are possible.",
+        run: CommandRunner::Shard(|shard, call| run_lookup(shard, call, exists)),
+        ..sketch::spec!(query exists)
+    },
+    CommandSpec {
+        name: "cf.mexists",
+        syntax: "key item...",
+        complexity: "O(N*F) for N items and F sub-filters",
+        summary: "Like CF.EXISTS, with one result for each of several items.",
+        run: CommandRunner::Shard(|shard, call| run_lookup(shard, call, mexists)),
+        ..sketch::spec!(query mexists)
+    },
+    CommandSpec {
+        name: "cf.count",
+        syntax: "key item",
+        arity: 3,
+        complexity: "O(F) for F sub-filters",
+        summary: "Estimates the occurrences of an item in a cuckoo filter.",
+        run: CommandRunner::Shard(|shard, call| run_lookup(shard, call, count)),
+        ..sketch::spec!(query count)
+    },
+    CommandSpec {
+        name: "cf.del",
+        syntax: "key item",
+        arity: 3,
+        complexity: "O(F) for F sub-filters",
+        summary: "Removes one occurrence of an item from a cuckoo filter.",
+        flags: CommandFlags::WRITE,
+        ..sketch::spec!(update delete)
+    },
+    CommandSpec {
+        name: "cf.compact",
+        syntax: "key",
+        arity: 2,
+        complexity: "O(N*F) for N items in F sub-filters",
+        summary: "Moves items to older sub-filters, and drops those that become empty.",
+        ..sketch::spec!(update compact)
+    },
+    CommandSpec {
+        name: "cf.info",
+        syntax: "key",
+        arity: 2,
+        complexity: "O(1)",
+        time_class: TimeClass::Constant,
+        summary: "Reports the size, parameters and item counts of a cuckoo filter.",
+        ..sketch::spec!(query info)
+    },
+    CommandSpec {
+        name: "cf.scandump",
+        syntax: "key iterator:integer",
+        arity: 3,
+        complexity: "O(N) for a chunk of N bytes",
+        summary: "Exports the next chunk of a cuckoo filter, for CF.LOADCHUNK.",
+        ..sketch::spec!(query scandump)
+    },
+    CommandSpec {
+        name: "cf.loadchunk",
+        syntax: "key iterator:integer data",
+        arity: 4,
+        complexity: "O(N) for a chunk of N bytes",
+        summary: "Imports one chunk that CF.SCANDUMP has exported.",
+        ..sketch::spec!(update loadchunk)
+    },
+];
+
+const CAPACITY_MAX: u64 = 1 << 30;
+
+pub(super) const FULL: &str = "Filter is full";
+const NOT_FOUND: Error = Error::Message("ERR not found");
+const EXISTS: Error = Error::Message("ERR item exists");
+const BAD_CAPACITY: &str = "Capacity must be in the range [2 * BUCKETSIZE, 1073741824]";
+const BAD_BUCKET_SIZE: &str = "BUCKETSIZE: value must be in the range [1, 255]";
+const BAD_ITERATIONS: &str = "MAXITERATIONS: value must be in the range [1, 65535]";
+const BAD_EXPANSION: &str = "EXPANSION: value must be in the range [0, 32768]";
+
+/// The `CF.RESERVE` for the filter that the last command has created, if any.
+fn reserve_command(shard: &Shard) -> Option<OwnedArgs> {
+    let change = shard.changes.modified().find(|change| change.event == sketch::CREATED)?;
+    let found = shard.find_even_if_expired(change.db, shard.key(change.key));
+    let header = CuckooFilter::open(SketchView::open(shard, found, &COLLECTION).ok()?)?.header;
+    let CuckooHeader { buckets, bucket_size, iterations, expansion, .. } = header;
+    let options = format!(
+        "{} BUCKETSIZE {bucket_size} MAXITERATIONS {iterations} EXPANSION {expansion}",
+        buckets * bucket_size
+    );
+    Some(
+        [b"CF.RESERVE", change.key]
+            .into_iter()
+            .chain(options.split(' ').map(str::as_bytes))
+            .collect(),
+    )
+}
+
+/// `name` is the command's own: the client may have used another (`rename-command`).
+fn propagate_insertion(shard: &Shard, name: &[u8], args: Args<'_>) -> Vec<OwnedArgs> {
+    let Some(reserve) = reserve_command(shard) else { return Vec::new() };
+    vec![reserve, [name].into_iter().chain(args.from(1)).collect()]
+}
+
+fn run_insertion(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    update: SketchUpdate,
+) -> Result<(), Error> {
+    let is_limited = !shard.exec_options.is_replicated;
+    sketch::run_update(shard, call, &COLLECTION, |view, call, defaults| {
+        let header = view.get(HEADER_KEY).and_then(CuckooHeader::decode).unwrap_or_default();
+        if is_limited && header.filters >= defaults.get(&MAX_EXPANSIONS) as u64 {
+            return Err(Error::Message("Maximum expansions reached"));
+        }
+        update(view, call, defaults)
+    })
+}
+
+/// A key of another type counts as missing.
+fn run_lookup(shard: &mut Shard, call: &mut Call<'_>, query: SketchQuery) -> Result<(), Error> {
+    sketch::run_query(shard, call, &COLLECTION, query).or_else(|_| query(SketchView::Missing, call))
+}
+
+/// An empty filter with the options of `CF.RESERVE`, of which unknown ones are ignored.
+fn create(
+    capacity: Option<i64>,
+    options: Args<'_>,
+    defaults: &ValueDefaults,
+) -> Result<CuckooFilter<'static>, Error> {
+    let option = |name, directive, range, error| match (1..options.len())
+        .step_by(2)
+        .find(|at| is_keyword(&options[at - 1], name))
+    {
+        Some(at) => integer_in(&options[at], range, error),
+        None => Ok(defaults.get(directive) as u64),
+    };
+    let iterations =
+        option("MAXITERATIONS", &DEFAULT_ITERATIONS, 1..=ITERATIONS_MAX, BAD_ITERATIONS)?;
+    let bucket_size =
+        option("BUCKETSIZE", &DEFAULT_BUCKET_SIZE, 1..=BUCKET_SIZE_MAX, BAD_BUCKET_SIZE)?;
+    let expansion = option("EXPANSION", &DEFAULT_EXPANSION, 0..=EXPANSION_MAX, BAD_EXPANSION)?;
+    let default = (defaults.get(&DEFAULT_CAPACITY) as u64).max(2 * bucket_size);
+    let capacity = capacity.map_or(default, i64::cast_unsigned);
+    if !(2 * bucket_size..=CAPACITY_MAX).contains(&capacity) {
+        return Err(Error::Message(BAD_CAPACITY));
+    }
+    let header = CuckooHeader {
+        filters: 1,
+        buckets: (capacity / bucket_size).next_power_of_two(),
+        bucket_size,
+        iterations,
+        expansion: if expansion == 0 { 0 } else { expansion.next_power_of_two() },
+        ..CuckooHeader::default()
+    };
+    CuckooFilter::new(header).ok_or(Error::Message("ERR Insufficient memory to create filter"))
+}
+
+fn parse_capacity(text: &[u8]) -> Result<i64, Error> {
+    parse_i64(text).ok_or(Error::Message("Bad capacity"))
+}
+
+fn reserve(view: SketchView<'_>, call: &mut Call<'_>, defaults: &ValueDefaults) -> UpdateResult {
+    if call.args.len().is_multiple_of(2) {
+        return Err(Error::Arity(call.spec.name));
+    }
+    let filter = create(Some(parse_capacity(call.arg(2)?)?), call.args.from(3), defaults)?;
+    if view.exists() {
+        return Err(EXISTS);
+    }
+    call.reply.ok();
+    Ok(SketchChange::Whole(filter.into_changes()))
+}
+
+fn change_if(has_changed: bool, filter: CuckooFilter<'_>) -> SketchChange {
+    if has_changed { SketchChange::Partial(filter.into_changes()) } else { SketchChange::None }
+}
+
+fn add<const IF_ABSENT: bool>(
+    view: SketchView<'_>,
+    call: &mut Call<'_>,
+    defaults: &ValueDefaults,
+) -> UpdateResult {
+    let mut filter = match CuckooFilter::open(view) {
+        Some(filter) => filter,
+        None => create(None, call.args.first(0), defaults)?,
+    };
+    let is_added = !(IF_ABSENT && filter.contains(call.arg(2)?));
+    if is_added && !filter.insert(call.arg(2)?) {
+        return Err(Error::Message(FULL));
+    }
+    call.reply.boolean(is_added);
+    Ok(change_if(is_added, filter))
+}
+
+fn insert<const IF_ABSENT: bool>(
+    view: SketchView<'_>,
+    call: &mut Call<'_>,
+    defaults: &ValueDefaults,
+) -> UpdateResult {
+    let (args, mut capacity, mut may_create) = (call.args, None, true);
+    let mut rest = args.iter().enumerate().skip(2);
+    let mut next = || rest.next().ok_or(Error::Arity(call.spec.name));
+    let items = loop {
+        match next()?.1 {
+            option if is_keyword(option, "CAPACITY") => capacity = Some(parse_capacity(next()?.1)?),
+            option if is_keyword(option, "NOCREATE") => may_create = false,
+            option if is_keyword(option, "ITEMS") => break args.from(next()?.0),
+            _ => return Err(Error::Message("Unknown argument received")),
+        }
+    };
+    let mut filter = match CuckooFilter::open(view) {
+        Some(filter) => filter,
+        None if may_create => create(capacity, args.first(0), defaults)?,
+        None => return Err(NOT_FOUND),
+    };
+    let mut has_changed = false;
+    call.reply.array(items.len());
+    for item in items {
+        if IF_ABSENT && filter.contains(item) {
+            call.reply.integer(0);
+        } else if filter.insert(item) {
+            has_changed = true;
+            match IF_ABSENT {
+                true => call.reply.integer(1),
+                false => call.reply.boolean(true),
+            }
+        } else {
+            call.reply.integer(-1);
+        }
+    }
+    Ok(change_if(has_changed, filter))
+}
+
+fn exists(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let filter = CuckooFilter::open(view);
+    for item in call.args.from(2) {
+        call.reply.boolean(filter.as_ref().is_some_and(|filter| filter.contains(item)));
+    }
+    Ok(())
+}
+
+fn mexists(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    call.reply.array(call.args.len() - 2);
+    exists(view, call)
+}
+
+fn count(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let count = CuckooFilter::open(view).map_or(0, |filter| filter.matches(&call.args[2]).count());
+    call.reply.integer(count as i64);
+    Ok(())
+}
+
+fn delete(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+    let mut filter = CuckooFilter::open(view).ok_or(Error::Message("Not found"))?;
+    let is_removed = filter.remove(call.arg(2)?);
+    call.reply.boolean(is_removed);
+    Ok(change_if(is_removed, filter))
+}
+
+fn compact(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+    let mut filter =
+        CuckooFilter::open(view).ok_or(Error::Message("Cuckoo filter was not found"))?;
+    filter.compact();
+    call.reply.ok();
+    Ok(SketchChange::Partial(filter.into_changes()))
+}
+
+fn info(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    /// The overhead that the size includes in Redis: for a filter, and for each sub-filter.
+    const FILTER_BYTES: u64 = 40;
+    const SUB_FILTER_BYTES: u64 = 16;
+    let header = CuckooFilter::open(view).ok_or(NOT_FOUND)?.header;
+    let fields = [
+        ("Size", FILTER_BYTES + SUB_FILTER_BYTES * header.filters + header.bytes()),
+        ("Number of buckets", header.buckets),
+        ("Number of filters", header.filters),
+        ("Number of items inserted", header.items),
+        ("Number of items deleted", header.deletes),
+        ("Bucket size", header.bucket_size),
+        ("Expansion rate", header.expansion),
+        ("Max iterations", header.iterations),
+    ];
+    call.reply.map(fields.len());
+    sketch::reply_fields(&fields, &mut call.reply);
+    Ok(())
+}
+
+fn scandump(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let position = integer_in(call.arg(2)?, 0..=u64::MAX, "Invalid position")?;
+    let CuckooFilter { header, pages } = CuckooFilter::open(view).ok_or(NOT_FOUND)?;
+    call.reply.array(2);
+    if position == 0 {
+        call.reply.integer(1);
+        call.reply.bulk(&header.encode());
+    } else if let Some((filter, offset, left)) = locate(header.sizes(), position) {
+        let len = left.min(DUMP_CHUNK_MAX);
+        call.reply.integer((position + len) as i64);
+        call.reply.bulk(&pages.read(filter, offset as usize, len as usize));
+    } else {
+        call.reply.integer(0);
+        call.reply.null();
+    }
+    Ok(())
+}
+
+fn loadchunk(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+    let (end, data) = (integer_in(call.arg(2)?, 1..=u64::MAX, "Invalid position")?, call.arg(3)?);
+    let filter = match (CuckooFilter::open(view), end) {
+        (None, 1) => CuckooHeader::decode(data)
+            .and_then(CuckooFilter::new)
+            .ok_or(Error::Message("Invalid header"))?,
+        (None, _) => return Err(NOT_FOUND),
+        (Some(_), 1) => return Err(EXISTS),
+        (Some(mut filter), _) => {
+            let len = data.len() as u64;
+            let (array, offset, _) = locate(filter.header.sizes(), end.saturating_sub(len))
+                .filter(|(.., left)| (1..=*left).contains(&len))
+                .ok_or(Error::Message("Couldn't load chunk!"))?;
+            filter.pages.write(array, offset as usize, data);
+            filter
+        }
+    };
+    call.reply.ok();
+    Ok(SketchChange::Partial(filter.into_changes()))
+}

@@ -1,0 +1,271 @@
+//! What the probabilistic types (*sketches*) share.
+//!
+//! A sketch is stored like a hash. The entry with the empty key is its *header*. The entries depend
+//! only on the state that its RDB value has, so a replica has the same ones after a full sync.
+//!
+//! A command is a function of a [`SketchView`] that replies, and returns the entries to write. So
+//! the same function is its planner for tiering ([`crate::spec::ValueReads`]).
+
+pub(super) mod pages;
+
+use std::{collections::BTreeMap, ops::RangeInclusive};
+
+use eagle_resp::{Reply, number::parse_u64};
+
+use crate::{
+    call::{Call, KeySource},
+    command::{discard_reply, first_key_at, internal::sources},
+    error::Error,
+    keyspace::{FoundKey, change::KeyEvent},
+    shard::Shard,
+    spec::{
+        BuiltinModule, CommandFlags, CommandRoute, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+    },
+    tiering::PlannedValue,
+    value::{
+        CollectionType, CollectionView, EntryRef, HASH, PackedLimits, ValueType,
+        defaults::ValueDefaults,
+    },
+};
+
+pub(super) static MODULE: BuiltinModule = BuiltinModule {
+    name: "bf",
+    version: 80_200,
+    valkey_name: Some("bf"),
+    libraries: &["redisbloom", "rebloom", "valkeybloom"],
+    directive_prefixes: &["bf-", "bf.", "cf-"],
+};
+
+/// The first pool format with sketches other than Bloom filters.
+pub(super) const SKETCHES_VERSION: u32 = 9;
+pub(super) const HEADER_KEY: &[u8] = b"";
+
+/// Like [`KeyEvent::MODIFIED`], for a new key. Both trigger `WATCH` and client-side caching, but no
+/// keyspace notification.
+pub(super) const CREATED: KeyEvent = KeyEvent { name: "created", ..KeyEvent::MODIFIED };
+
+/// The storage of a sketch with this type number and name.
+pub(super) const fn collection_type(number: u8, name: &'static str) -> CollectionType {
+    CollectionType {
+        value_type: ValueType::Collection(number),
+        name,
+        encodings: ["raw"; 3],
+        redis_type: 5,
+        // About 1 KiB: a patch of several pages costs more than a record for each.
+        packed_limits: |_| &PackedLimits { entries_max: 9, item_bytes_max: 4096, integers_max: 0 },
+        ..HASH
+    }
+}
+
+pub(super) const WRITE_DEFAULTS: CommandSpec = CommandSpec {
+    arity: -3,
+    flags: CommandFlags::WRITE_DENYOOM,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    since: "8.0.0",
+    keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
+    ..CommandSpec::BLANK
+};
+
+pub(super) const READ_DEFAULTS: CommandSpec = CommandSpec {
+    flags: CommandFlags::READONLY,
+    keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
+    ..WRITE_DEFAULTS
+};
+
+/// For `destination numkeys source...`.
+pub(super) const MERGE_DEFAULTS: CommandSpec = CommandSpec {
+    arity: -4,
+    route: CommandRoute::Keys(MultiKeyPlan::Fetch),
+    flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::MOVABLEKEYS),
+    keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE), KeySpec::counted(3, 1, KeyFlags::RO_ACCESS)],
+    ..WRITE_DEFAULTS
+};
+
+/// Spec defaults with the handler and the planner of a [`SketchQuery`] or a [`SketchUpdate`].
+/// `GROUP` and `COLLECTION` are those of the caller.
+macro_rules! spec {
+    (query $function:expr) => {
+        sketch::spec!($function, run_query, plan_query, READ_DEFAULTS)
+    };
+    (update $function:expr) => {
+        sketch::spec!($function, run_update, plan_update, WRITE_DEFAULTS)
+    };
+    ($function:expr, $run:ident, $plan:ident, $defaults:ident) => {
+        CommandSpec {
+            group: GROUP,
+            run: $crate::spec::CommandRunner::Shard(|shard, call| {
+                sketch::$run(shard, call, &COLLECTION, $function)
+            }),
+            value_reads: $crate::spec::ValueReads::Planned(|value, call| {
+                sketch::$plan(value, call, &COLLECTION, $function)
+            }),
+            ..sketch::$defaults
+        }
+    };
+}
+pub(super) use spec;
+
+/// A read command.
+pub(super) type SketchQuery = fn(SketchView<'_>, &mut Call<'_>) -> Result<(), Error>;
+/// A write command. Its reply is discarded if it fails, or if its change cannot be stored.
+pub(super) type SketchUpdate = fn(SketchView<'_>, &mut Call<'_>, &ValueDefaults) -> UpdateResult;
+pub(super) type UpdateResult = Result<SketchChange, Error>;
+
+/// Keys and values. An empty value stands for no entry.
+pub(super) type OwnedEntries = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// What a command writes.
+pub(super) enum SketchChange {
+    None,
+    /// These entries change.
+    Partial(OwnedEntries),
+    /// These entries replace all others.
+    Whole(OwnedEntries),
+}
+
+/// The entries under a key.
+pub(super) enum SketchView<'a> {
+    Missing,
+    Stored(CollectionView<'a>),
+    /// A copy from another shard.
+    Fetched(BTreeMap<&'a [u8], &'a [u8]>),
+}
+
+impl<'a> SketchView<'a> {
+    pub(super) fn open(
+        shard: &'a Shard,
+        found: Option<FoundKey>,
+        collection: &'static CollectionType,
+    ) -> Result<Self, Error> {
+        found.map_or(Ok(Self::Missing), |found| shard.entries(collection, found).map(Self::Stored))
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<&'a [u8]> {
+        match self {
+            Self::Missing => None,
+            Self::Stored(entries) => entries.get(key),
+            Self::Fetched(entries) => entries.get(key).copied(),
+        }
+    }
+
+    /// A header of 64-bit words. `None` if the key does not exist.
+    pub(super) fn header<const WORDS: usize>(&self) -> Option<[u64; WORDS]> {
+        decode_words(self.get(HEADER_KEY)?)
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        !matches!(self, Self::Missing)
+    }
+
+    /// Visits all entries, in no particular order.
+    pub(super) fn for_each(&self, mut emit: impl FnMut(EntryRef<'_>)) {
+        match self {
+            Self::Missing => {}
+            Self::Stored(entries) => entries.for_each(emit),
+            Self::Fetched(entries) => entries.iter().for_each(|(key, value)| emit((key, value))),
+        }
+    }
+}
+
+pub(super) fn run_query(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    collection: &'static CollectionType,
+    query: SketchQuery,
+) -> Result<(), Error> {
+    let found = shard.find_for_read(call.db, first_key_at(shard, call, 1)?, call.now);
+    query(SketchView::open(shard, found, collection)?, call)
+}
+
+pub(super) fn plan_query(
+    value: &PlannedValue<'_>,
+    call: &mut Call<'_>,
+    collection: &'static CollectionType,
+    query: SketchQuery,
+) -> Result<(), Error> {
+    query(SketchView::Stored(value.entries(collection)?), call)
+}
+
+pub(super) fn run_update(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    collection: &'static CollectionType,
+    update: impl FnOnce(SketchView<'_>, &mut Call<'_>, &ValueDefaults) -> UpdateResult,
+) -> Result<(), Error> {
+    let (key, reply_start) = (first_key_at(shard, call, 1)?, call.reply.out.len());
+    let found = shard.find(call.db, key, call.now);
+    let change = update(SketchView::open(shard, found, collection)?, call, &shard.value_defaults);
+    let stored = match change {
+        Ok(SketchChange::None) => return Ok(()),
+        Ok(SketchChange::Partial(entries)) => {
+            shard.update_entries(collection, (call.db, key), found, borrowed(&entries))
+        }
+        Ok(SketchChange::Whole(entries)) => {
+            shard.overwrite_entries(collection, (call.db, key), found, borrowed(&entries))
+        }
+        Err(error) => Err(error),
+    };
+    stored.map_err(|error| discard_reply(call, reply_start, error))?;
+    shard.notify(call.db, key, if found.is_some() { KeyEvent::MODIFIED } else { CREATED });
+    Ok(())
+}
+
+pub(super) fn plan_update(
+    value: &PlannedValue<'_>,
+    call: &mut Call<'_>,
+    collection: &'static CollectionType,
+    update: SketchUpdate,
+) -> Result<(), Error> {
+    let stored = value.entries(collection)?;
+    let change = update(SketchView::Stored(stored), call, &value.shard.value_defaults)?;
+    if let SketchChange::Partial(entries) = change {
+        stored.fetch_items(borrowed(&entries).map(|(key, _)| key));
+    }
+    Ok(())
+}
+
+fn borrowed(entries: &OwnedEntries) -> impl Iterator<Item = EntryRef<'_>> + Clone {
+    entries.iter().map(|(key, value)| (&key[..], &value[..]))
+}
+
+/// The `count` sources of a merge, on whichever shards.
+pub(super) fn merge_sources<'s, 'c: 's>(
+    shard: &'s mut Shard,
+    call: &Call<'c>,
+    collection: &'static CollectionType,
+    count: usize,
+) -> Result<Vec<SketchView<'s>>, Error> {
+    let open = |source| match source {
+        KeySource::Local | KeySource::Missing => Ok(SketchView::Missing),
+        KeySource::Stored(shard, found) => SketchView::open(shard, Some(found), collection),
+        KeySource::Fetched(bytes) => {
+            Ok(SketchView::Fetched(sources::fetched_entries(bytes, collection)?.collect()))
+        }
+    };
+    sources::find_all(shard, call, 3..3 + count).map(open).collect()
+}
+
+pub(super) fn encode_words(words: &[u64]) -> Vec<u8> {
+    words.iter().flat_map(|word| word.to_le_bytes()).collect()
+}
+
+pub(super) fn decode_words<const WORDS: usize>(bytes: &[u8]) -> Option<[u64; WORDS]> {
+    Some(bytes.as_chunks().0.first_chunk::<WORDS>()?.map(u64::from_le_bytes))
+}
+
+/// Parses an integer in a range.
+pub(super) fn integer_in(
+    text: &[u8],
+    range: RangeInclusive<u64>,
+    error: &'static str,
+) -> Result<u64, Error> {
+    parse_u64(text).filter(|number| range.contains(number)).ok_or(Error::Message(error))
+}
+
+/// Writes entries of the map that an `INFO` command replies with.
+pub(super) fn reply_fields(fields: &[(&str, u64)], reply: &mut Reply<'_>) {
+    for (name, number) in fields {
+        reply.simple(name);
+        reply.integer(i64::try_from(*number).unwrap_or(i64::MAX));
+    }
+}

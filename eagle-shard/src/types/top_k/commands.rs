@@ -1,0 +1,193 @@
+//! Top-k commands (`TOPK.*`).
+
+#![allow(clippy::needless_pass_by_value, reason = "all commands have one signature")]
+
+use eagle_resp::{
+    Reply,
+    number::{parse_f64, parse_u64},
+};
+
+use super::{
+    COLLECTION, GROUP,
+    value::{DEPTH_MAX, ITEM_BYTES_MAX, K_MAX, TopKList},
+};
+use crate::{
+    call::{Call, is_keyword},
+    error::Error,
+    spec::{CommandSpec, KeyFlags, KeySpec, TimeClass},
+    types::sketch::{self, SketchChange, SketchView, UpdateResult, integer_in},
+    value::defaults::ValueDefaults,
+};
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    CommandSpec {
+        name: "topk.reserve",
+        syntax: "key topk:integer [params: width:integer depth:integer decay:double]",
+        complexity: "O(1)",
+        time_class: TimeClass::Constant,
+        summary: "Sets up an empty list of the k most frequent items.",
+        ..sketch::spec!(update reserve)
+    },
+    CommandSpec {
+        name: "topk.add",
+        syntax: "key item...",
+        complexity: "O(N*(K+D)) for N items, a list of K, and depth D",
+        summary: "Counts items, and reports those that they push out of a top-k list.",
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
+        ..sketch::spec!(update add)
+    },
+    CommandSpec {
+        name: "topk.incrby",
+        syntax: "key {items: item increment}...",
+        arity: -4,
+        complexity: "O(N*(K+D*I)) for N items, a list of K, depth D and increment I",
+        summary: "Like TOPK.ADD, with a number of occurrences for each item.",
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
+        ..sketch::spec!(update increment)
+    },
+    CommandSpec {
+        name: "topk.query",
+        syntax: "key item...",
+        complexity: "O(N*K) for N items and a list of K",
+        summary: "Tests which of the given items are in a top-k list.",
+        ..sketch::spec!(query query)
+    },
+    CommandSpec {
+        name: "topk.count",
+        syntax: "key item...",
+        complexity: "O(N*D) for N items and depth D",
+        summary: "Estimates how often a top-k list has seen items. An estimate may be too low.",
+        ..sketch::spec!(query count)
+    },
+    CommandSpec {
+        name: "topk.list",
+        syntax: "key [WITHCOUNT]",
+        arity: -2,
+        complexity: "O(K*log(K)) for a list of K",
+        summary: "Lists the most frequent items, in descending order.",
+        ..sketch::spec!(query list)
+    },
+    CommandSpec {
+        name: "topk.info",
+        syntax: "key",
+        arity: 2,
+        complexity: "O(1)",
+        time_class: TimeClass::Constant,
+        summary: "Reports the parameters of a top-k list.",
+        ..sketch::spec!(query info)
+    },
+];
+
+/// The width, depth and decay of a list that is created without them.
+const DEFAULT_PARAMS: (u64, u64, f64) = (8, 7, 0.9);
+const INCREMENT_MAX: u64 = 100_000;
+const BAD_DECAY: Error = Error::Message("TopK: invalid decay value. must be '<= 1' & '> 0'");
+const BAD_INCREMENT: &str =
+    "TopK: increment must be an integer greater or equal to 0 and less than or equal to 100,000";
+
+fn reserve(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+    if ![3, 6].contains(&call.args.len()) {
+        return Err(Error::Arity(call.spec.name));
+    } else if view.exists() {
+        return Err(Error::Message("TopK: key already exists"));
+    }
+    let k = integer_in(call.arg(2)?, 1..=K_MAX, "TopK: invalid k")?;
+    let (width, depth, decay) = match call.args.get(3) {
+        None => DEFAULT_PARAMS,
+        Some(width) => (
+            integer_in(width, 1..=u32::MAX.into(), "TopK: invalid width")?,
+            integer_in(call.arg(4)?, 1..=DEPTH_MAX, "TopK: invalid depth")?,
+            parse_f64(call.arg(5)?).filter(|it| *it > 0.0 && *it <= 1.0).ok_or(BAD_DECAY)?,
+        ),
+    };
+    let list = TopKList::new(k, width, depth, decay)
+        .ok_or(Error::Message("ERR Insufficient memory to create topk data structure"))?;
+    call.reply.ok();
+    Ok(SketchChange::Whole(list.into_changes()))
+}
+
+fn add(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+    let mut list = TopKList::open(view)?;
+    call.reply.array(call.args.len() - 2);
+    for item in call.args.iter().skip(2) {
+        add_item(&mut list, item, 1, &mut call.reply)?;
+    }
+    Ok(SketchChange::Partial(list.into_changes()))
+}
+
+fn increment(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+    if !call.args.len().is_multiple_of(2) {
+        return Err(Error::Arity(call.spec.name));
+    }
+    let mut list = TopKList::open(view)?;
+    // The first invalid increment ends the command, and its error ends the reply.
+    let parse = |text| parse_u64(text).filter(|amount| *amount <= INCREMENT_MAX);
+    let amounts: Vec<_> = call.args.iter().skip(3).step_by(2).map_while(parse).collect();
+    let has_error = amounts.len() < call.args.len() / 2 - 1;
+    call.reply.array(amounts.len() + usize::from(has_error));
+    for (item, amount) in call.args.iter().skip(2).step_by(2).zip(amounts) {
+        add_item(&mut list, item, amount as u32, &mut call.reply)?;
+    }
+    if has_error {
+        call.reply.error_line(BAD_INCREMENT);
+    }
+    Ok(SketchChange::Partial(list.into_changes()))
+}
+
+fn add_item(
+    list: &mut TopKList<'_>,
+    item: &[u8],
+    amount: u32,
+    reply: &mut Reply<'_>,
+) -> Result<(), Error> {
+    if item.len() > ITEM_BYTES_MAX {
+        return Err(Error::Message("TopK: item is too long"));
+    }
+    match list.add(item, amount) {
+        Some(expelled) => reply.bulk(&expelled),
+        None => reply.null(),
+    }
+    Ok(())
+}
+
+fn query(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let list = TopKList::open(view)?;
+    call.reply.array(call.args.len() - 2);
+    call.args.iter().skip(2).for_each(|item| call.reply.boolean(list.find(item).is_some()));
+    Ok(())
+}
+
+fn count(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let list = TopKList::open(view)?;
+    call.reply.array(call.args.len() - 2);
+    call.args.iter().skip(2).for_each(|item| call.reply.integer(list.estimate(item).into()));
+    Ok(())
+}
+
+fn list(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let has_counts = match call.args.len() {
+        2 => false,
+        3 if is_keyword(call.arg(2)?, "WITHCOUNT") => true,
+        3 => return Err(Error::Message("WITHCOUNT keyword expected")),
+        _ => return Err(Error::Arity(call.spec.name)),
+    };
+    let list = TopKList::open(view)?;
+    let items = list.list();
+    call.reply.array(items.len() * (1 + usize::from(has_counts)));
+    for (item, count) in items {
+        call.reply.bulk(item);
+        if has_counts {
+            call.reply.integer(count.into());
+        }
+    }
+    Ok(())
+}
+
+fn info(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let TopKList { k, width, depth, decay, .. } = TopKList::open(view)?;
+    call.reply.map(4);
+    sketch::reply_fields(&[("k", k), ("width", width), ("depth", depth)], &mut call.reply);
+    call.reply.simple("decay");
+    call.reply.double(decay);
+    Ok(())
+}

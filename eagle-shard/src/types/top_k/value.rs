@@ -1,0 +1,283 @@
+//! A top-k list: rows of buckets that estimate counts, and a min-heap of the k most frequent items.
+//!
+//! ```text
+//!  header            k 8 │ width 8 │ depth 8 │ decay 8 │ draws 8
+//!  array 0           (fingerprint 4 │ count 4) for each bucket
+//!  array 1           (fingerprint 4 │ count 4) for each heap slot; a free one has count 0
+//!  key: slot 4       the item in that slot
+//! ```
+//!
+//! An item that finds another fingerprint in its bucket decrements the count with probability
+//! decay^count, and takes the bucket at 0. The random numbers are hashes of a stored counter, so
+//! replicas draw the same.
+//!
+//! From: Gong et al., "HeavyKeeper", 2018. The RDB format fixes the hash functions.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use super::{COLLECTION, TYPE};
+use crate::{
+    error::Error,
+    keyspace::FoundKey,
+    murmur::{hash32, hash64},
+    rdb::{
+        RdbValue,
+        format::RdbSink,
+        module::{self, put_double, put_unsigned, read_double, read_unsigned},
+        read::RdbReader,
+    },
+    shard::Shard,
+    types::sketch::{
+        OwnedEntries, SketchView, encode_words,
+        pages::{BYTES_MAX, SparsePages, rdb_string},
+    },
+};
+
+/// An update may scan the heap.
+pub(super) const K_MAX: u64 = 100_000;
+/// An update may draw a number for each row and each unit of its increment.
+pub(super) const DEPTH_MAX: u64 = 128;
+/// An update may rewrite an item on each level of the heap.
+pub(super) const ITEM_BYTES_MAX: usize = 64 << 10;
+
+const BUCKETS: usize = 0;
+const HEAP: usize = 1;
+const COUNTER_BYTES: usize = 8;
+const FINGERPRINT_SEED: u32 = 1919;
+/// The 32-bit words of a heap slot in RDB: fingerprint, item length, a pointer, count, padding. The
+/// padding of the first slot holds the number of draws.
+const RDB_SLOT_WORDS: usize = 6;
+
+/// A bucket or a heap slot.
+#[derive(Clone, Copy)]
+struct ItemCounter {
+    fingerprint: u32,
+    count: u32,
+}
+
+impl ItemCounter {
+    fn decode(bytes: [u8; COUNTER_BYTES]) -> Self {
+        let word = u64::from_le_bytes(bytes);
+        Self { fingerprint: word as u32, count: (word >> 32) as u32 }
+    }
+
+    fn encode(self) -> [u8; COUNTER_BYTES] {
+        (u64::from(self.count) << 32 | u64::from(self.fingerprint)).to_le_bytes()
+    }
+}
+
+pub(super) struct TopKList<'a> {
+    pub(super) k: u64,
+    pub(super) width: u64,
+    pub(super) depth: u64,
+    pub(super) decay: f64,
+    draws: u32,
+    pages: SparsePages<'a>,
+    changed_items: BTreeMap<usize, Vec<u8>>,
+}
+
+impl<'a> TopKList<'a> {
+    /// An empty list. `None` if a parameter is beyond its limits.
+    pub(super) fn new(k: u64, width: u64, depth: u64, decay: f64) -> Option<Self> {
+        let bytes = width.checked_mul(depth)?.checked_mul(COUNTER_BYTES as u64)?;
+        let is_valid = (1..=K_MAX).contains(&k)
+            && depth <= DEPTH_MAX
+            && (1..=BYTES_MAX).contains(&bytes)
+            && decay > 0.0
+            && decay <= 1.0;
+        is_valid
+            .then(|| Self::with_header([k, width, depth, decay.to_bits(), 0], SketchView::Missing))
+    }
+
+    pub(super) fn open(view: SketchView<'a>) -> Result<Self, Error> {
+        let header = view.header().ok_or(Error::Message("TopK: key does not exist"))?;
+        Ok(Self::with_header(header, view))
+    }
+
+    fn with_header([k, width, depth, decay, draws]: [u64; 5], view: SketchView<'a>) -> Self {
+        let (decay, pages) = (f64::from_bits(decay), SparsePages::new(view));
+        Self { k, width, depth, decay, draws: draws as u32, pages, changed_items: BTreeMap::new() }
+    }
+
+    /// Counts an item. Returns the one that it expels from the heap.
+    pub(super) fn add(&mut self, item: &[u8], amount: u32) -> Option<Vec<u8>> {
+        let (fingerprint, mut count) = (hash32(item, FINGERPRINT_SEED), 0);
+        for row in 0..self.depth {
+            let index = self.bucket_index(item, row);
+            let mut bucket = self.counter(BUCKETS, index);
+            if bucket.count == 0 || bucket.fingerprint == fingerprint {
+                bucket = ItemCounter { fingerprint, count: bucket.count.saturating_add(amount) };
+            } else {
+                bucket = self.collide(bucket, ItemCounter { fingerprint, count: amount });
+            }
+            *self.pages.cell_mut(BUCKETS, index) = bucket.encode();
+            if bucket.fingerprint == fingerprint {
+                count = count.max(bucket.count);
+            }
+        }
+        let smallest = self.counter(HEAP, 0).count;
+        if count < smallest.max(1) {
+            return None;
+        }
+        let slot = self.find(item);
+        let expelled = (slot.is_none() && smallest > 0).then(|| self.item(0).to_vec());
+        let slot = self.sift(slot.unwrap_or(0), count);
+        self.set_slot(slot, ItemCounter { fingerprint, count }, item.to_vec());
+        expelled
+    }
+
+    pub(super) fn estimate(&self, item: &[u8]) -> u32 {
+        let fingerprint = hash32(item, FINGERPRINT_SEED);
+        let buckets =
+            (0..self.depth).map(|row| self.counter(BUCKETS, self.bucket_index(item, row)));
+        let own = buckets.filter(|bucket| bucket.fingerprint == fingerprint);
+        own.map(|bucket| bucket.count).max().unwrap_or(0)
+    }
+
+    /// The heap slot of an item.
+    pub(super) fn find(&self, item: &[u8]) -> Option<usize> {
+        let fingerprint = hash32(item, FINGERPRINT_SEED);
+        let candidates = self.used_slots().filter(|(_, used)| used.fingerprint == fingerprint);
+        candidates.map(|(slot, _)| slot).find(|slot| self.item(*slot) == item)
+    }
+
+    /// The items of the heap with their counts, the most frequent first.
+    pub(super) fn list(&self) -> Vec<(&[u8], u32)> {
+        let mut items: Vec<_> =
+            self.used_slots().map(|(slot, used)| (self.item(slot), used.count)).collect();
+        items.sort_by_key(|(_, count)| Reverse(*count));
+        items
+    }
+
+    pub(super) fn into_changes(self) -> OwnedEntries {
+        let header = [self.k, self.width, self.depth, self.decay.to_bits(), self.draws.into()];
+        let mut entries = self.pages.into_changes(encode_words(&header));
+        entries.extend(
+            self.changed_items.into_iter().map(|(slot, item)| (item_key(slot).to_vec(), item)),
+        );
+        entries
+    }
+
+    /// The state of a bucket after the occurrences of another item.
+    fn collide(&mut self, mut bucket: ItemCounter, other: ItemCounter) -> ItemCounter {
+        let mut probability = power(self.decay, bucket.count);
+        if probability < f64::EPSILON {
+            return bucket;
+        }
+        self.draws = self.draws.wrapping_add(1);
+        for remaining in (1..=other.count).rev() {
+            let random = hash64(&u64::from(remaining).to_le_bytes(), self.draws.into());
+            if random as f64 <= probability * u64::MAX as f64 {
+                bucket.count -= 1;
+                probability /= self.decay;
+            }
+            if bucket.count == 0 {
+                return ItemCounter { count: remaining, ..other };
+            }
+        }
+        bucket
+    }
+
+    /// Moves items into a vacated slot until `count` fits there, and returns that slot.
+    fn sift(&mut self, start: usize, count: u32) -> usize {
+        let mut slot = start;
+        loop {
+            let count_of = |slot: &usize| self.counter(HEAP, *slot).count;
+            let parent = slot.checked_sub(1).map(|before| before / 2);
+            // An imported heap may be out of order, so the direction must not change.
+            let parent = parent.filter(|parent| slot <= start && count_of(parent) > count);
+            let child = (2 * slot + 1..(2 * slot + 3).min(self.k as usize)).min_by_key(count_of);
+            // It passes one equal count, so that the older of two items is expelled first.
+            let child = child.filter(|child| match slot == start {
+                true => count_of(child) <= count,
+                false => slot > start && count_of(child) < count,
+            });
+            let Some(next) = parent.or(child) else { return slot };
+            self.set_slot(slot, self.counter(HEAP, next), self.item(next).to_vec());
+            slot = next;
+        }
+    }
+
+    fn set_slot(&mut self, slot: usize, counter: ItemCounter, item: Vec<u8>) {
+        *self.pages.cell_mut(HEAP, slot) = counter.encode();
+        if self.item(slot) != item {
+            self.changed_items.insert(slot, item);
+        }
+    }
+
+    fn used_slots(&self) -> impl Iterator<Item = (usize, ItemCounter)> {
+        let pages = self.pages.slices(HEAP, 0, self.k as usize * COUNTER_BYTES);
+        let slots = pages.flat_map(|page| page.as_chunks().0).copied().map(ItemCounter::decode);
+        slots.enumerate().filter(|(_, counter)| counter.count > 0)
+    }
+
+    fn item(&self, slot: usize) -> &[u8] {
+        let changed = self.changed_items.get(&slot).map(Vec::as_slice);
+        changed.or_else(|| self.pages.stored.get(&item_key(slot))).unwrap_or_default()
+    }
+
+    fn counter(&self, array: usize, index: usize) -> ItemCounter {
+        ItemCounter::decode(self.pages.cell(array, index))
+    }
+
+    fn bucket_index(&self, item: &[u8], row: u64) -> usize {
+        (row * self.width + u64::from(hash32(item, row as u32)) % self.width) as usize
+    }
+
+    fn bucket_bytes(&self) -> usize {
+        (self.width * self.depth) as usize * COUNTER_BYTES
+    }
+}
+
+fn item_key(slot: usize) -> [u8; 4] {
+    (slot as u32).to_le_bytes()
+}
+
+/// Unlike `powi`, this rounds the same on every platform.
+fn power(base: f64, exponent: u32) -> f64 {
+    let bits = (0..u32::BITS - exponent.leading_zeros()).rev();
+    bits.fold(1.0, |result, bit| {
+        result * result * if exponent >> bit & 1 == 1 { base } else { 1.0 }
+    })
+}
+
+pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
+    let list = SketchView::open(shard, Some(found), &COLLECTION).and_then(TopKList::open);
+    let list = list.expect("a list has a header");
+    for field in [list.k, list.width, list.depth] {
+        put_unsigned(field, out);
+    }
+    put_double(list.decay, out);
+    list.pages.write_rdb(BUCKETS, list.bucket_bytes(), out);
+    let words = (0..list.k as usize).flat_map(|slot| {
+        let ItemCounter { fingerprint, count } = list.counter(HEAP, slot);
+        let padding = if slot == 0 { list.draws } else { 0 };
+        [fingerprint, list.item(slot).len() as u32, 0, 0, count, padding]
+    });
+    module::begin_string(out);
+    out.put_string(&words.flat_map(u32::to_le_bytes).collect::<Vec<_>>());
+    for slot in 0..list.k as usize {
+        module::begin_string(out);
+        out.put_string(&[list.item(slot), b"\0"].concat());
+    }
+}
+
+pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
+    let (k, width) = (read_unsigned(reader)?, read_unsigned(reader)?);
+    let mut list = TopKList::new(k, width, read_unsigned(reader)?, read_double(reader)?)?;
+    list.pages.read_rdb(BUCKETS, list.bucket_bytes(), reader)?;
+    let heap_bytes = k as usize * RDB_SLOT_WORDS * size_of::<u32>();
+    let heap = rdb_string(reader, heap_bytes..heap_bytes + 1)?.string()?;
+    for (slot, words) in heap.as_chunks().0.as_chunks::<RDB_SLOT_WORDS>().0.iter().enumerate() {
+        let [fingerprint, .., count, padding] = words.map(u32::from_le_bytes);
+        let mut item = rdb_string(reader, 1..ITEM_BYTES_MAX + 2)?.string()?;
+        item.pop().filter(|last| *last == 0)?;
+        if slot == 0 {
+            list.draws = padding;
+        }
+        if count > 0 {
+            list.set_slot(slot, ItemCounter { fingerprint, count }, item);
+        }
+    }
+    Some(RdbValue::Module(&TYPE, list.into_changes()))
+}

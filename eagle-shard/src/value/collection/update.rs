@@ -1,0 +1,68 @@
+//! Crash-atomic changes that both set and remove entries, for unordered types whose values are
+//! never empty. They keep the key's expiry.
+
+use std::collections::BTreeMap;
+
+use super::{EntryRef, RewriteBase, elements_bytes};
+use crate::{
+    call::{DbId, KeyRef},
+    error::Error,
+    keyspace::FoundKey,
+    shard::Shard,
+    value::{CollectionType, elements::element_bytes_max, large_collection_id},
+};
+
+impl Shard {
+    /// Like [`Self::put_entries`], but an empty value removes its entry. One entry must remain.
+    pub(crate) fn update_entries<'p>(
+        &mut self,
+        type_info: &'static CollectionType,
+        (db, key): (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
+        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
+    ) -> Result<(), Error> {
+        let Some(found) = old else {
+            return self.overwrite_entries(type_info, (db, key), old, entries);
+        };
+        if entries.clone().all(|(_, value)| !value.is_empty()) {
+            return self.put_entries(type_info, db, key, old, entries).map(drop);
+        }
+        let view = self.entries(type_info, found)?;
+        let Some(id) = large_collection_id(self.record(found)) else {
+            let owned = |(item, value): EntryRef<'_>| (item.to_vec(), value.to_vec());
+            let mut all: BTreeMap<_, _> = view.packed_entries().map(owned).collect();
+            all.extend(entries.map(owned));
+            let all = all.iter().map(|(item, value)| (&item[..], &value[..]));
+            return self.overwrite_entries(type_info, (db, key), old, all);
+        };
+        self.record_access(db, found);
+        let bytes = elements_bytes(entries.clone());
+        let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
+        let (_, placement) = self.reserve_for_each(bytes, sizes)?;
+        let log = &mut self.log;
+        placement.begin_group(log, bytes);
+        self.collections.change(id, |elements| {
+            for entry in entries {
+                match entry {
+                    (item, []) => elements.remove(log, item),
+                    _ => elements.put_with(None, log, entry),
+                };
+            }
+        });
+        log.end_group();
+        Ok(())
+    }
+
+    /// Replaces all entries with those of `entries` that have a value.
+    pub(crate) fn overwrite_entries<'p>(
+        &mut self,
+        type_info: &'static CollectionType,
+        key: (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
+        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
+    ) -> Result<(), Error> {
+        let base = (RewriteBase::Empty, old.and_then(|found| self.expiry(found)));
+        let entries = entries.filter(|(_, value)| !value.is_empty());
+        self.rewrite_with_entries(type_info, key, old, base, entries).map(drop)
+    }
+}
