@@ -29,8 +29,6 @@ REDIS_PY = [
     for folder in ["", "test_asyncio/"]
     for topic in ["search", "json", "bloom"]
 ]
-# EagleDB has no cuckoo filters, count-min sketches, top-k lists or t-digests.
-NOT_OF_BLOOM = "not (test_cf_ or test_cms or test_topk or test_tdigest)"
 # These test other services and models, or a server for MCP.
 NOT_OF_REDISVL = [
     f"--ignore-glob=*/test_{name}*"
@@ -42,7 +40,7 @@ SUITES = {
     "redis-py": (
         "redis",
         6379,
-        [*REDIS_PY, "-m", "not onlycluster", "-k", NOT_OF_BLOOM]
+        [*REDIS_PY, "-m", "not onlycluster"]
         + [f"--redis-url={URL}", f"--redis-mod-url={URL}"],
     ),
     "redisvl": ("redisvl", 6379, ["tests/integration", *NOT_OF_REDISVL]),

@@ -13,7 +13,7 @@ use eagle_node::table;
 use eagle_resp::RespValue;
 use eagle_shard::{
     command::syntax::{ArgKind, ArgSyntax},
-    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec},
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, DataType},
 };
 use eagle_tests::{
     grammar::{self, CommandGenerator},
@@ -168,6 +168,9 @@ impl WriteWorkload {
                     break;
                 }
                 assert!(attempt < 200, "{} always fails: its arguments need values", spec.name);
+                // Some commands of registered types need a key that does not exist yet.
+                let is_registered = DataType::of_group(spec.group).is_some();
+                self.generation += u32::from(is_registered && attempt % 4 == 3);
                 let mut requests = vec![(None, split("SELECT 0"))];
                 for _ in 0..5 {
                     requests.push((None, self.draw(spec.group).1));
@@ -333,6 +336,10 @@ impl WriteWorkload {
         argument: &ArgSyntax,
         before: &ArgList,
     ) -> Option<Vec<u8>> {
+        let samples = DataType::of_group(spec.group).map_or(&[][..], |it| it.samples.arguments);
+        if let Some((_, values)) = samples.iter().find(|(name, _)| *name == argument.name) {
+            return Some(self.pick(values).into_bytes());
+        }
         let has = |token: &str| before.iter().any(|word| word == token.as_bytes());
         let word = match argument.name {
             "serialized-value" if spec.keys.is_empty() => return Some(self.libraries.clone()),
