@@ -48,6 +48,8 @@ def count_min(r):
     check(cms.merge("sum", 4, keys, [0, 1, 2, 3]), True)
     check([cms.query("sum", "all", *keys), cms.info("sum").count], [[6, 0, 5, 10, 15], 36])
     check_restore(r, "sum")
+    too_many = r.pipeline().execute_command("CMS.MERGE", "sum", 2001, *["sum"] * 2001)
+    check(str(too_many.execute(raise_on_error=False)[0]), "too many source keys")
 
 
 def top_k(r, rng):

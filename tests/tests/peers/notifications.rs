@@ -485,8 +485,10 @@ fn every_changed_key_is_reported() {
         })
         .filter(|row| matches!(row.run, CommandRunner::Shard(_)));
     let grammar = CommandGenerator::new(rows, 10, NOW.0);
-    let names: Vec<Vec<u8>> = (0..30)
-        .map(|at| format!("{}:{}", ["key", "hll", "json"][at / 10], at % 10).into_bytes())
+    let of_types = eagle_shard::types::TYPES.iter().map(|data_type| data_type.acl_category);
+    let names: Vec<Vec<u8>> = of_types
+        .chain(["key", "hll"])
+        .flat_map(|prefix| (0..10).map(move |nth| format!("{prefix}:{nth}").into_bytes()))
         .collect();
     let mut changes = ChangeList::default();
     for seed in seeds(0..5) {

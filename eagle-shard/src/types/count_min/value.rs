@@ -26,8 +26,8 @@ use crate::{
     },
 };
 
-/// An update writes a page for each row. This is enough for a probability of 10^-308.
-pub(super) const DEPTH_MAX: u64 = 1024;
+/// An update writes a page for each row. This is enough for a probability of 10^-38.
+pub(super) const DEPTH_MAX: u64 = 128;
 const COUNTER_BYTES: usize = 4;
 /// The number of the only array.
 const COUNTERS: usize = 0;

@@ -39,6 +39,8 @@ pub(super) static MODULE: BuiltinModule = BuiltinModule {
 /// The first pool format with sketches other than Bloom filters.
 pub(super) const SKETCHES_VERSION: u32 = 9;
 pub(super) const HEADER_KEY: &[u8] = b"";
+/// A merge reads each source as a whole, as often as it is named.
+const MERGE_SOURCES_MAX: usize = 2000;
 
 /// Like [`KeyEvent::MODIFIED`], for a new key. Both trigger `WATCH` and client-side caching, but no
 /// keyspace notification.
@@ -235,6 +237,9 @@ pub(super) fn merge_sources<'s, 'c: 's>(
     collection: &'static CollectionType,
     count: usize,
 ) -> Result<Vec<SketchView<'s>>, Error> {
+    if count > MERGE_SOURCES_MAX {
+        return Err(Error::Message("ERR too many source keys"));
+    }
     let open = |source| match source {
         KeySource::Local | KeySource::Missing => Ok(SketchView::Missing),
         KeySource::Stored(shard, found) => SketchView::open(shard, Some(found), collection),

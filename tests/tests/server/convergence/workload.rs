@@ -173,7 +173,9 @@ impl WriteWorkload {
                 self.generation += u32::from(is_registered && attempt % 4 == 3);
                 let mut requests = vec![(None, split("SELECT 0"))];
                 for _ in 0..5 {
-                    requests.push((None, self.draw(spec.group).1));
+                    // With its spec, so that the IDs of new entries are remembered.
+                    let (other, args) = self.draw(spec.group);
+                    requests.push((Some(other), args));
                     requests.push((Some(spec), self.draw_plausible(spec)));
                 }
                 self.send(conn, requests);
