@@ -28,7 +28,8 @@ pub(super) static TYPE: DataType = DataType {
             let items = TypeSamples::elements("# 2", len, " ");
             vec![format!("CMS.INITBYDIM {key} {} 3", 2 * len), format!("CMS.INCRBY {key} {items}")]
         },
-        changes: &[("CMS.INCRBY k % 3", 1100)],
+        // A packed sketch, of up to 8 pages, is rewritten.
+        changes: &[("CMS.INCRBY k % 3", 1200)],
         whole_value_commands: &["cms.initbydim", "cms.initbyprob", "cms.merge"],
         reads: &["CMS.INFO k", "CMS.QUERY k 100000 100001 other"],
         arguments: &[
