@@ -12,7 +12,7 @@ use eagle_tests::{
     type_samples,
 };
 
-/// The numbers of elements: for a value in one record, and for one in many.
+/// The numbers of elements: for a small and a large value.
 const LENGTHS: [usize; 2] = [4, 700];
 /// How often [`SampleSet::change`] applies the changes of a type.
 const ROUNDS: usize = 2;
