@@ -82,6 +82,13 @@ pub(crate) struct OffloadQueue {
     pub(crate) may_start: bool,
 }
 
+impl OffloadQueue {
+    /// Whether a command has started, and may still read its document.
+    pub(crate) const fn has_running(&self) -> bool {
+        self.running > 0
+    }
+}
+
 /// A permit to run an offloaded command.
 #[derive(Debug)]
 struct OffloadPermit {

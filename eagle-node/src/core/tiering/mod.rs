@@ -163,7 +163,8 @@ fn start_disk_ops(core: &mut Core, now: TurnTime, actions: &mut CoreActions) {
     // Some reads turn out to need no disk.
     waits.parked.wake(core.engine.shard.take_fetched());
     core.engine.background_due |= waits.parked.has_woken();
-    let is_idle = waits.is_empty() && !waits.has_retries;
+    // An offloaded command reads in slices, and pins nothing between them.
+    let is_idle = waits.is_empty() && !waits.has_retries && !core.ongoing.offloads.has_running();
     if is_idle && waits.all_cold_from_us.is_some_and(|from_us| from_us <= now.mono_us) {
         make_all_cold(&mut core.engine.shard);
     }

@@ -8,12 +8,17 @@ use eagle_shard::{
     types::TYPES,
 };
 use eagle_tests::{
-    cluster::text, grammar::CommandGenerator, process::ServerProcess, raw_client::RawClient,
+    cluster::text,
+    grammar::CommandGenerator,
+    process::{ServerProcess, disk_stalls},
+    raw_client::RawClient,
     type_samples,
 };
 
 /// The numbers of elements: for a small and a large value.
 const LENGTHS: [usize; 2] = [4, 700];
+/// The same in a long run. No type keeps that many in one record.
+const LONG_LENGTHS: [usize; 2] = [4, 7000];
 /// How often [`SampleSet::change`] applies the changes of a type.
 const ROUNDS: usize = 2;
 /// How often [`SampleSet::run_random_commands`] draws each command that writes.
@@ -87,8 +92,9 @@ impl SampleSet {
     }
 
     pub(super) fn with_source_tag(server: &ServerProcess, source_tag: &str) -> Self {
+        let lengths = if eagle_tests::is_long() { LONG_LENGTHS } else { LENGTHS };
         let values = TYPES.iter().flat_map(|&data_type| {
-            LENGTHS.map(|len| {
+            lengths.map(|len| {
                 let name = format!("{}:{len}", data_type.name());
                 let (key, source) = (tag_of_shard(0) + &name, format!("{source_tag}{name}:source"));
                 SampleValue { data_type, len, key, source }
@@ -114,6 +120,11 @@ impl SampleSet {
                 }
                 let (found, wanted) =
                     (value.call(&mut conn, &line), value.call(&mut reference, &line));
+                assert!(
+                    !self.is_cold || disk_stalls(&mut conn) == 0,
+                    "{}: {line} stalls",
+                    value.key
+                );
                 assert!(
                     found == wanted,
                     "{}: {line:.80}: {:.300} is not {:.300}",
@@ -156,7 +167,9 @@ impl SampleSet {
                     }
                     // A read may report the memory usage, which depends on the value's history.
                     let is_equal = conn.call_raw(&args) == reference.call_raw(&args);
-                    assert!(is_equal || !is_write, "{}", args.join(&b' ').escape_ascii());
+                    let line = args.join(&b' ').escape_ascii().to_string();
+                    assert!(is_equal || !is_write, "{line:.300}");
+                    assert!(!self.is_cold || disk_stalls(&mut conn) == 0, "{line:.300} stalls");
                 }
             }
         }
