@@ -35,7 +35,7 @@ pub(super) static TYPE: DataType = DataType {
         version: document::VERSION,
         version_max: document::VERSION_MAX,
         write: |shard, found, out| {
-            document::write(&shard.document(found).expect("a document"), out)
+            document::write(&shard.document(found).expect("a document"), out);
         },
         read: |reader, version| {
             Some(RdbValue::Document(Box::new(document::read(reader, version)?)))

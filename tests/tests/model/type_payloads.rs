@@ -99,7 +99,8 @@ impl ModuleField {
                     }
                     4 => bytes.iter_mut().skip(at & !3).take(4).for_each(|byte| *byte = 0xff),
                     _ => {
-                        bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << rng.u8(..8))
+                        let bit = 1 << rng.u8(..8);
+                        bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= bit);
                     }
                 }
             }
