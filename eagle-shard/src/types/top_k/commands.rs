@@ -3,7 +3,7 @@
 #![allow(clippy::needless_pass_by_value, reason = "all commands have one signature")]
 
 use eagle_resp::{
-    Reply,
+    Args, OwnedArgs, Reply,
     number::{parse_f64, parse_u64},
 };
 
@@ -14,7 +14,8 @@ use super::{
 use crate::{
     call::{Call, is_keyword},
     error::Error,
-    spec::{CommandSpec, KeyFlags, KeySpec, TimeClass},
+    shard::Shard,
+    spec::{CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     types::sketch::{self, SketchChange, SketchView, UpdateResult, integer_in},
     value::defaults::ValueDefaults,
 };
@@ -38,6 +39,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "topk.incrby",
+        repl_effect: ReplEffect::Rewritten(propagate_increments),
         syntax: "key {items: item increment}...",
         arity: -4,
         complexity: "O(N*(K+D*I)) for N items, a list of K, depth D and increment I",
@@ -121,17 +123,31 @@ fn increment(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> Up
     }
     let mut list = TopKList::open(view)?;
     // The first invalid increment ends the command, and its error ends the reply.
-    let parse = |text| parse_u64(text).filter(|amount| *amount <= INCREMENT_MAX);
-    let amounts: Vec<_> = call.args.iter().skip(3).step_by(2).map_while(parse).collect();
+    let amounts: Vec<_> = valid_increments(call.args).collect();
     let has_error = amounts.len() < call.args.len() / 2 - 1;
     call.reply.array(amounts.len() + usize::from(has_error));
-    for (item, amount) in call.args.iter().skip(2).step_by(2).zip(amounts) {
-        add_item(&mut list, item, amount as u32, &mut call.reply)?;
+    for (item, amount) in call.args.iter().skip(2).step_by(2).zip(&amounts) {
+        add_item(&mut list, item, *amount as u32, &mut call.reply)?;
     }
     if has_error {
         call.reply.error_line(BAD_INCREMENT);
     }
-    Ok(SketchChange::Partial(list.into_changes()))
+    Ok(if amounts.is_empty() {
+        SketchChange::None
+    } else {
+        SketchChange::Partial(list.into_changes())
+    })
+}
+
+fn valid_increments(args: Args<'_>) -> impl Iterator<Item = u64> {
+    let parse = |text| parse_u64(text).filter(|amount| *amount <= INCREMENT_MAX);
+    args.iter().skip(3).step_by(2).map_while(parse)
+}
+
+/// Replicas get only the increments that were applied.
+fn propagate_increments(_: &Shard, args: Args<'_>) -> Vec<OwnedArgs> {
+    let applied = args.iter().skip(1).take(1 + 2 * valid_increments(args).count());
+    vec![std::iter::once(&b"TOPK.INCRBY"[..]).chain(applied).collect()]
 }
 
 fn add_item(
