@@ -257,6 +257,7 @@ impl Core {
         if !matches!(event, CoreEvent::Received { .. } | CoreEvent::Sent { .. }) {
             hold::release(self, now);
         }
+        self.check_end_of_loading(now);
         self.hold.last_time = now.unix;
         self.engine.shard.set_monotonic_time(now.unix, self.shared.steady_time(now));
         match event {
@@ -309,6 +310,7 @@ impl Core {
     /// Ends a turn: executes buffered requests, commits, and sends the replies that are durable.
     pub fn end_turn(&mut self, now: TurnTime, actions: &mut CoreActions) {
         self.hold.last_time = now.unix;
+        self.check_end_of_loading(now);
         if self.is_promotion_pending() {
             hold::release(self, now);
             self.refresh_node_state();
@@ -374,6 +376,15 @@ impl Core {
         actions.jobs.append(&mut self.ongoing.jobs);
         actions.reload_listeners |= std::mem::take(&mut self.reload_listeners);
         actions.shutdown = self.shutdown.take().or(actions.shutdown);
+    }
+
+    /// Once one core has served a request, no other may reply `-LOADING`, not even an idle one.
+    #[inline]
+    fn check_end_of_loading(&mut self, now: TurnTime) {
+        if self.engine.is_node_loading() && !self.shared.loading.is_loading() {
+            hold::release(self, now);
+            self.refresh_node_state();
+        }
     }
 
     /// Refreshes the loading flag and loads a new configuration. So after changing the node's role,

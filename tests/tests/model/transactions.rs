@@ -303,13 +303,7 @@ impl TransactionFixture {
         let mut read = |name: &str, count| {
             let args = mget(name, count);
             let args: Vec<&str> = args.iter().map(String::as_str).collect();
-            loop {
-                // A core learns in its next turn that the others have finished loading.
-                match self.sim.request(at, &args) {
-                    RespValue::Error(line) if line.starts_with(b"LOADING") => {}
-                    reply => return array(reply),
-                }
-            }
+            array(self.sim.request(at, &args))
         };
         let cause = if is_killed { "a kill" } else { "a loss of power" };
         let money: i64 = read("account", ACCOUNTS).iter().map(integer).sum();

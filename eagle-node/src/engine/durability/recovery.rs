@@ -52,7 +52,7 @@ impl ShardEngine {
         self.recovery != RecoveryPhase::Open
     }
 
-    /// Whether any core of the node is still loading. Refreshed at the end of each turn.
+    /// Whether any core of the node is still loading. Set only at the end of a turn.
     #[inline]
     pub(crate) fn is_node_loading(&self) -> bool {
         self.is_node_loading

@@ -97,8 +97,6 @@ fn check_power_loss(
     assert!(
         node.run_until(100_000, |node| node.cores.iter().all(|core| !core.engine.is_recovering()))
     );
-    // A core learns in its next turn that the others have finished loading.
-    node.run_until(100, |_| false);
     let (at, case) =
         (node.connect(0), format!("EAGLE_SEED={}, turn {}", sim.params.seed, sim.turn));
     for (counter, copy) in counters {

@@ -146,11 +146,6 @@ impl HistoryRecorder {
         self.turn_offset = self.now() + 1;
         self.sim.restart(config, is_killed, rng).expect("the pools open");
         self.connect();
-        for client in &self.clients {
-            // A core learns in its next turn that the others have finished loading.
-            while matches!(self.sim.request(*client, &["EXISTS", "key:0"]), RespValue::Error(_)) {}
-            self.sim.clear_received(*client);
-        }
         self.read_all();
     }
 
