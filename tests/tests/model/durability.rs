@@ -419,3 +419,18 @@ fn everything_is_synced_at_shutdown() {
         assert!(tokens.iter().all(|token| is_persisted(&sim, token.as_bytes(), true)), "{mode:?}");
     }
 }
+
+#[test]
+fn all_cores_serve_as_soon_as_the_last_has_loaded() {
+    // The other cores have had no turn since then, like idle ones.
+    let mut sim = sim_node(0, 4, SyncMode::EverySec, 10);
+    sim.restart(&Config::default(), true, &mut fastrand::Rng::with_seed(0)).expect("a restart");
+    let clients = [0, 1, 2, 3].map(|core| sim.connect(core));
+    for at in clients {
+        sim.deliver(at, &encode(&[b"PING"]));
+    }
+    for at in clients {
+        assert!(sim.run_until(2_000, |sim| !sim.connection(at).received.is_empty()));
+        assert_eq!(String::from_utf8_lossy(&sim.connection(at).received), "+PONG\r\n");
+    }
+}
