@@ -14,7 +14,7 @@ const COMMANDS: &str = "\
     armset arnext arop arring arscan arseek arset \
     vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     cluster|flushslot module|load module|loadex module|unload script|debug sflush trimslots \
-    bf.debug bf.load cf.debug \
+    bf.load \
     ft._aliasaddifnx ft._aliasdelifx ft._alterifnx ft._debug ft._dropifx ft._dropindexifx ft.add \
     ft.config|help ft.cursor|gc ft.cursor|profile ft.del ft.drop ft.get ft.mget ft.synadd \
     search.clusterinfo search.clusterrefresh search.clusterset";

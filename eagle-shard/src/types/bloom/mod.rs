@@ -15,7 +15,7 @@ const GROUP: CommandGroup = CommandGroup::Type("bf");
 
 pub(super) static TYPE: DataType = DataType {
     title: "Bloom filters",
-    collection: &BLOOM,
+    collection: &COLLECTION,
     format_version: EXTENDED_TYPES_VERSION,
     commands: &[commands::COMMANDS],
     group: GROUP,
@@ -39,7 +39,7 @@ pub(super) static TYPE: DataType = DataType {
 };
 
 /// A header and pages of bits.
-static BLOOM: CollectionType = CollectionType {
+static COLLECTION: CollectionType = CollectionType {
     // An item changes about 8 pages, too many for a patch.
     packed_limits: |_| &PackedLimits { entries_max: 16, item_bytes_max: 4096, integers_max: 0 },
     ..sketch::collection_type(7, "MBbloom--")

@@ -75,7 +75,7 @@ static DEFAULT_CAPACITY: TypeDirective = TypeDirective {
     name: "cf-initial-size",
     alias: None,
     argument: None,
-    range: DirectiveRange::Integer(2, i64::MAX),
+    range: DirectiveRange::Integer(2, value::CAPACITY_MAX as i64),
     default: 1024.0,
     doc: "capacity of new cuckoo filters",
     long_doc: "The capacity of a cuckoo filter that is created without one.",

@@ -2,6 +2,7 @@
 //! stores or transfers data. The commands come from the type's samples.
 
 mod fixture;
+mod sketch_limits;
 
 use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
