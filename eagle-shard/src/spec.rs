@@ -30,7 +30,8 @@ use eagle_resp::{Args, number};
 pub(crate) use self::data_type::RdbCodec;
 pub use self::{
     data_type::{
-        BuiltinModule, DataType, DirectiveRange, TypeDirective, TypeSamples, ValkeySupport,
+        BuiltinModule, DataType, DirectiveRange, NativeType, RedisSupport, TypeDirective,
+        TypeSamples, ValkeySupport,
     },
     effect::ReplEffect,
     planner::{KeyspacePlanner, ValuePlanner, ValueReads},
@@ -617,8 +618,8 @@ pub enum CommandGroup {
 impl CommandGroup {
     /// Whether Redis needs a module for its commands.
     #[must_use]
-    pub const fn is_module(self) -> bool {
-        matches!(self, Self::Json | Self::Type(_) | Self::Search)
+    pub fn is_module(self) -> bool {
+        self == Self::Search || DataType::of_group(self).is_some_and(|it| it.module().is_some())
     }
 
     /// As `COMMAND DOCS` prints it.

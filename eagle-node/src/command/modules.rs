@@ -25,7 +25,7 @@ const HELP: &[&str] = &["LIST", "    Names the built-in modules and their versio
 
 /// Whether the commands of a group belong to the module with this name.
 pub(super) fn has_group(name: &[u8], group: CommandGroup) -> bool {
-    let module = DataType::of_group(group).map_or(&SEARCH_MODULE, |data_type| data_type.module);
+    let module = DataType::of_group(group).and_then(DataType::module).unwrap_or(&SEARCH_MODULE);
     group.is_module() && is_keyword(name, module.name)
 }
 

@@ -1,7 +1,7 @@
 //! Value syntaxes that are specific to one directive. Each normalizes its input to the spelling
 //! that `CONFIG GET` shows. Error messages follow Redis 7.2.
 
-use eagle_shard::keyspace::change::EventClass;
+use eagle_shard::{keyspace::change::EventClass, types::TYPES};
 
 use super::format::DirectiveError;
 
@@ -42,10 +42,9 @@ pub enum CustomSyntax {
     Version,
 }
 
-/// Event letters in the order in which Redis prints them. `A` stands for the first ten, and for
-/// `a`: the events of Redis' arrays, which never occur here.
+/// Event letters in the order in which Redis prints them. `A` stands for the first eleven.
 const EVENTS: [u8; 21] = *b"g$lshzxetdanocKEmSTIV";
-const ALL_EVENTS: usize = 10;
+const ALL_EVENTS: usize = 11;
 
 /// The keyspace notifications to publish, and their channels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,11 +81,10 @@ impl NotifyFlags {
         ];
         const LETTERS: [u8; 14] = *b"g$lshzxetdnmoc";
         let has = |letter: u8| letters.bytes().any(|one| one == letter);
-        let is_chosen = |index: usize| has(LETTERS[index]) || index < ALL_EVENTS && has(b'A');
-        let classes = (0..CLASSES.len())
-            .filter(|index| is_chosen(*index))
-            .map(|index| CLASSES[index])
-            .collect();
+        let is_chosen = |letter| has(letter) || EVENTS[..ALL_EVENTS].contains(&letter) && has(b'A');
+        let of_types = TYPES.iter().filter_map(|data_type| Some(data_type.native()?.events));
+        let all = LETTERS.into_iter().zip(CLASSES).chain(of_types);
+        let classes = all.filter(|(letter, _)| is_chosen(*letter)).map(|(_, it)| it).collect();
         Self { classes, by_key: has(b'K'), by_event: has(b'E'), field_channels: b"STIV".map(has) }
     }
 
@@ -254,7 +252,7 @@ fn parse_events(text: &str) -> Result<String, DirectiveError> {
         }
     }
     let all = chosen[..ALL_EVENTS].iter().all(|is| *is);
-    let from = if all { ALL_EVENTS + 1 } else { 0 };
+    let from = if all { ALL_EVENTS } else { 0 };
     let letters = EVENTS
         .iter()
         .zip(chosen)

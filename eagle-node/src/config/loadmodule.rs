@@ -23,7 +23,7 @@ pub(crate) static SEARCH_MODULE: BuiltinModule = BuiltinModule {
 /// The modules that `MODULE LIST` shows.
 pub(crate) fn builtin_modules() -> Vec<&'static BuiltinModule> {
     let mut modules = Vec::new();
-    for module in TYPES.iter().map(|data_type| data_type.module).chain([&SEARCH_MODULE]) {
+    for module in TYPES.iter().filter_map(|data_type| data_type.module()).chain([&SEARCH_MODULE]) {
         if !modules.contains(&module) {
             modules.push(module);
         }
@@ -143,7 +143,7 @@ fn directive_of_argument(module: KnownModule, name: &str) -> Option<&'static str
         let listed = SEARCH_ARGUMENTS.iter().find(|(known, _)| *known == name);
         return listed.map(|(_, directive)| *directive).or_else(|| search_directive(name));
     }
-    let types = TYPES.iter().filter(|data_type| KnownModule::Listed(data_type.module) == module);
+    let types = TYPES.iter().filter(|it| it.module().map(KnownModule::Listed) == Some(module));
     let mut directives = types.flat_map(|data_type| data_type.directives);
     directives.find(|directive| directive.argument == Some(name)).map(|directive| directive.name)
 }

@@ -67,6 +67,15 @@ bitflags::bitflags! {
         const SUBKEYS = 1 << 17;
         /// No event has this class. It means that search indexes track the changes.
         const INDEXED = 1 << 18;
+        /// The classes of [`EventClass::of_native_type`].
+        const NATIVE_TYPES = 0xff << 24;
+    }
+}
+
+impl EventClass {
+    /// The class of the `nth` [`crate::spec::NativeType`].
+    pub(crate) const fn of_native_type(nth: u32) -> Self {
+        Self::from_bits_retain(1 << (Self::NATIVE_TYPES.bits().trailing_zeros() + nth))
     }
 }
 

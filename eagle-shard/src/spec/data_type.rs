@@ -4,11 +4,11 @@
 
 use super::{CommandGroup, CommandSpec};
 use crate::{
-    keyspace::FoundKey,
-    rdb::{RdbValue, format::RdbSink, read::RdbReader},
+    keyspace::{FoundKey, change::EventClass, digest::DataDigest},
+    rdb::{RdbValue, format::RdbSink, native::CommandConverter, read::RdbReader},
     shard::Shard,
     types::TYPES,
-    value::{CollectionType, ValueType},
+    value::{CollectionType, EntryRef, ValueType},
 };
 
 /// Everything that the server needs to know about a data type.
@@ -19,7 +19,7 @@ pub struct DataType {
     /// How its values are stored. The name there is also that of its module type in RDB files.
     pub(crate) collection: &'static CollectionType,
     /// The format version that a pool needs from the first such value on.
-    pub(crate) format_version: u32,
+    pub format_version: u32,
     /// Its rows of the command table.
     pub commands: &'static [&'static [CommandSpec]],
     /// The group of these commands, and of no others.
@@ -28,8 +28,8 @@ pub struct DataType {
     pub acl_category: &'static str,
     /// The defaults for new values that can be configured.
     pub directives: &'static [&'static TypeDirective],
-    /// The module that gives Redis this type.
-    pub module: &'static BuiltinModule,
+    /// What gives Redis this type.
+    pub in_redis: RedisSupport,
     /// What a Valkey with its own module can replicate.
     pub in_valkey: ValkeySupport,
     /// The commands that Redis propagates although they have failed, each with that error.
@@ -64,6 +64,21 @@ impl DataType {
         self.collection.name
     }
 
+    /// Its module in Redis, unless it is native.
+    #[must_use]
+    pub const fn module(&self) -> Option<&'static BuiltinModule> {
+        match self.in_redis {
+            RedisSupport::Module(module) | RedisSupport::ModuleCommands(module) => Some(module),
+            RedisSupport::Native(_) => None,
+        }
+    }
+
+    /// Its properties as a native type, if it is one.
+    #[must_use]
+    pub const fn native(&self) -> Option<&'static NativeType> {
+        if let RedisSupport::Native(native) = self.in_redis { Some(native) } else { None }
+    }
+
     /// The specs of its commands.
     pub fn specs(&self) -> impl Iterator<Item = &'static CommandSpec> + use<> {
         self.commands.iter().copied().flatten()
@@ -74,6 +89,31 @@ impl PartialEq for DataType {
     fn eq(&self, other: &Self) -> bool {
         self.group == other.group
     }
+}
+
+/// What gives Redis a type.
+#[derive(Clone, Copy, Debug)]
+pub enum RedisSupport {
+    /// A module.
+    Module(&'static BuiltinModule),
+    /// A module that has the commands, but cannot load the values that EagleDB writes.
+    ModuleCommands(&'static BuiltinModule),
+    /// The server itself.
+    Native(&'static NativeType),
+}
+
+/// The properties of a *native* type: one that Redis has without a module.
+#[derive(Debug)]
+pub struct NativeType {
+    /// The major and minor version of the first Redis that has it.
+    pub since: [u64; 2],
+    /// Its letter in `notify-keyspace-events`, and the class that this selects.
+    pub events: (u8, EventClass),
+    /// The type byte of its RDB values.
+    pub(crate) rdb_type: u8,
+    pub(crate) to_commands: CommandConverter,
+    /// Adds the next entry to the digest of a value. The number is its state, which starts at 0.
+    pub(crate) digest: fn(EntryRef<'_>, &mut u64, &mut DataDigest),
 }
 
 /// A Redis module whose commands are built in.
@@ -102,10 +142,10 @@ pub enum ValkeySupport {
     Full,
 }
 
-/// The serialization of a type, between the module ID and the end marker of a value.
+/// The serialization of a type's values, without the ID and the end marker of a module.
 #[derive(Debug)]
 pub(crate) struct RdbCodec {
-    /// The encoding version that is written.
+    /// The encoding version that is written. For a native type, the RDB version that it needs.
     pub(crate) version: u64,
     /// The last one that is read.
     pub(crate) version_max: u64,

@@ -25,9 +25,9 @@ use std::{fmt, io::Read};
 pub use self::large::STRING_PIECE_BYTES;
 use self::source::RdbSource;
 use super::{
-    RdbDialect, SearchDefinitions, finish_payload,
+    RdbDialect, SearchDefinitions, VALKEY_VERSION, finish_payload,
     format::{AUX_BLOCK, AUX_PRODUCERS, BlockRecord, MAGIC_BYTES, opcode, put_number},
-    kind, module,
+    kind, module, native,
     read::RdbReader,
     stream,
 };
@@ -338,7 +338,7 @@ impl<R: Read> RdbParser<R> {
             skip::module(&mut self.source)?;
             return Ok(KeyContent::Unsupported(format!("module {}", module_name(module))));
         }
-        if kind == kind::ARRAY {
+        if kind == kind::ARRAY && native::data_type(kind).is_none() {
             skip::array(&mut self.source)?;
             return Ok(KeyContent::Unsupported("array".to_owned()));
         }
@@ -370,6 +370,12 @@ impl<R: Read> RdbParser<R> {
 
     /// The `TYPE` name for an RDB value type.
     fn type_name(&self, kind: u8) -> Option<&'static str> {
+        // EagleDB nodes send each other native types in Valkey's format too.
+        if let Some(data_type) = native::data_type(kind)
+            && self.version <= u32::from(VALKEY_VERSION)
+        {
+            return Some(data_type.name());
+        }
         Some(match kind {
             kind::STRING => "string",
             kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {

@@ -9,7 +9,7 @@ use super::{
     super::{
         RdbDialect,
         format::opcode,
-        kind, module,
+        kind, module, native,
         read::{RdbLength, RdbReader},
     },
     RdbError, RdbErrorKind, SMALL_VALUE_BYTES,
@@ -78,7 +78,7 @@ pub(super) fn value_len(bytes: &[u8], kind: u8) -> Option<usize> {
             skip_items(reader, |reader| string(reader).and_then(|()| string(reader)))?;
             stream_end(reader, kind)?;
         }
-        _ => return None,
+        _ => native::converter(kind)?(reader, b"", &mut |_| Some(()))?,
     }
     Some(bytes.len() - reader.0.len())
 }

@@ -7,7 +7,10 @@ mod value;
 use super::sketch;
 use crate::{
     keyspace::EXTENDED_TYPES_VERSION,
-    spec::{CommandGroup, DataType, DirectiveRange, TypeDirective, TypeSamples, ValkeySupport},
+    spec::{
+        CommandGroup, DataType, DirectiveRange, RedisSupport, TypeDirective, TypeSamples,
+        ValkeySupport,
+    },
     value::{CollectionType, PackedLimits},
 };
 
@@ -21,7 +24,7 @@ pub(super) static TYPE: DataType = DataType {
     group: GROUP,
     acl_category: "bloom",
     directives: &[&DEFAULT_ERROR_RATE, &DEFAULT_CAPACITY, &DEFAULT_EXPANSION],
-    module: &sketch::MODULE,
+    in_redis: RedisSupport::Module(&sketch::MODULE),
     in_valkey: ValkeySupport::CommandsExcept(&["bf.loadchunk"]),
     propagated_errors: &[("BF.ADD", "ERR non scaling filter is full")],
     rdb: rdb::CODEC,

@@ -6,7 +6,8 @@ mod value;
 use super::sketch;
 use crate::{
     spec::{
-        CommandGroup, DataType, DirectiveRange, RdbCodec, TypeDirective, TypeSamples, ValkeySupport,
+        CommandGroup, DataType, DirectiveRange, RdbCodec, RedisSupport, TypeDirective, TypeSamples,
+        ValkeySupport,
     },
     value::CollectionType,
 };
@@ -27,7 +28,7 @@ pub(super) static TYPE: DataType = DataType {
         &DEFAULT_ITERATIONS,
         &MAX_EXPANSIONS,
     ],
-    module: &sketch::MODULE,
+    in_redis: RedisSupport::Module(&sketch::MODULE),
     in_valkey: ValkeySupport::None,
     propagated_errors: &[("CF.ADD", commands::FULL), ("CF.ADDNX", commands::FULL)],
     rdb: RdbCodec {

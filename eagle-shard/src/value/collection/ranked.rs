@@ -300,6 +300,42 @@ impl<'a> CollectionView<'a> {
     }
 }
 
+/// For collections that are ordered by position, and have one record for each entry when large.
+impl<'a> CollectionView<'a> {
+    /// The number of entries up to and including a position. It reads no element.
+    #[must_use]
+    pub fn count_up_to(&self, position: u64) -> usize {
+        let Some(elements) = self.elements() else {
+            return self.packed_positions().take_while(|other| *other <= position).count();
+        };
+        elements.ordered_index().rank(TreeProbe { key: position, compare: &|_| Ordering::Less })
+    }
+
+    /// The position of the entry with this rank. It reads no element.
+    #[must_use]
+    pub fn position_at(&self, rank: usize) -> Option<u64> {
+        let Some(elements) = self.elements() else { return self.packed_positions().nth(rank) };
+        elements.ordered_index().iter_from(rank).next().map(|entry| entry.key)
+    }
+
+    /// The value of the entry with this rank.
+    #[must_use]
+    pub fn value_at(&self, rank: usize) -> Option<&'a [u8]> {
+        let CollectionRepr::Large(elements, log) = self.repr() else {
+            return self.packed_entries().nth(rank).map(|(_, value)| value);
+        };
+        let offset = elements.ordered_index().iter_from(rank).next()?.offset();
+        Some(match self.element_fetcher() {
+            Some(elements) => elements.fetcher.record(offset)?.value(),
+            None => log.read(offset).value(),
+        })
+    }
+
+    fn packed_positions(&self) -> impl Iterator<Item = u64> {
+        self.packed_entries().map(|(item, _)| ElementOrder::Position.rank_key(item, &[]))
+    }
+}
+
 fn first_key(first: Option<TreeEntry>) -> u64 {
     first.map_or(0, |entry| entry.key)
 }
