@@ -3,7 +3,7 @@
 
 use eagle_shard::{keyspace::change::EventClass, types::TYPES};
 
-use super::format::DirectiveError;
+use super::format::{DirectiveError, ValueFormat};
 
 /// A directive-specific value syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +36,8 @@ pub enum CustomSyntax {
     Primary,
     /// `bf-error-rate`: a number between 0 and 1, exclusive.
     Probability,
+    /// A power of two from the first number to the second.
+    PowerOfTwo(i64, i64),
     /// `cluster-slot-stats-enabled`: `yes`, `no`, or the kinds of statistics.
     SlotStats,
     /// `redis-version`: three numbers with dots between them.
@@ -126,6 +128,7 @@ impl CustomSyntax {
             Self::OomScores => parse_oom_scores(&words),
             Self::ShutdownOptions => parse_shutdown_options(&words),
             Self::Probability => parse_probability(text),
+            Self::PowerOfTwo(min, max) => parse_power_of_two(text, min, max),
             Self::SlotStats => parse_slot_stats(&words),
             Self::Title => parse_title(text),
             Self::Version => parse_version(text),
@@ -197,6 +200,7 @@ impl CustomSyntax {
             Self::Ipv6 => "IPv6 address",
             Self::Primary => "host port",
             Self::Probability => "probability",
+            Self::PowerOfTwo(..) => "power of two",
             Self::SlotStats => "kinds of statistics",
         }
     }
@@ -220,6 +224,7 @@ impl CustomSyntax {
             Self::Ipv6 => "2001:db8::1",
             Self::Primary => "192.0.2.1 6379",
             Self::Probability => "0.001",
+            Self::PowerOfTwo(..) => "1024",
             Self::SlotStats => "cpu net",
         }
     }
@@ -260,6 +265,12 @@ fn parse_events(text: &str) -> Result<String, DirectiveError> {
         .filter(|(_, is)| *is)
         .map(|(letter, _)| char::from(*letter));
     Ok(all.then_some('A').into_iter().chain(letters).collect())
+}
+
+fn parse_power_of_two(text: &str, min: i64, max: i64) -> Result<String, DirectiveError> {
+    ValueFormat::Integer(min, max).parse(text.as_bytes())?;
+    let number = text.parse::<u64>().ok().filter(|number| number.is_power_of_two());
+    Ok(number.ok_or(DirectiveError::CustomSyntax("argument must be a power of two"))?.to_string())
 }
 
 fn parse_percentiles(words: &[&str]) -> Result<String, DirectiveError> {
@@ -408,6 +419,7 @@ mod tests {
     fn error_messages_match_redis() {
         // Recorded from redis-server 7.0.15 and Valkey 9.1.2.
         for (grammar, text, message) in [
+            (CustomSyntax::PowerOfTwo(2, 8), "6", "argument must be a power of two"),
             (CustomSyntax::Events, "q", "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."),
             (
                 CustomSyntax::Percentiles,

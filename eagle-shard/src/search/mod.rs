@@ -48,6 +48,7 @@ pub use exec::participants::{ReceivedResponse, SearchTargets, ShardAddress};
 pub use exec::shard_request::{ParsedSearch, ShardRequest};
 pub(crate) use index::shard_indexes::{DirtyKeys, LocalIndexes};
 pub use index::summary::IndexSummary;
+pub(crate) use index::varint;
 pub use persistence::{file::verify_index_file, restore::IndexLoader, save::UnsavedIndexes};
 pub use schema::catalog::IndexCatalog;
 pub use schema::key_access::IndexKeyAccess;

@@ -178,6 +178,8 @@ pub struct TypeDirective {
 pub enum DirectiveRange {
     /// Integers from the first to the second.
     Integer(i64, i64),
+    /// The powers of two among these.
+    PowerOfTwo(i64, i64),
     /// Above 0 and below 1.
     Probability,
 }

@@ -120,6 +120,9 @@ pub(super) fn type_rows() -> impl Iterator<Item = DirectiveSpec> {
     TYPES.iter().flat_map(|data_type| data_type.directives).map(|directive| {
         let format = match directive.range {
             DirectiveRange::Integer(min, max) => ValueFormat::Integer(min, max),
+            DirectiveRange::PowerOfTwo(min, max) => {
+                ValueFormat::Custom(CustomSyntax::PowerOfTwo(min, max))
+            }
             DirectiveRange::Probability => ValueFormat::Custom(CustomSyntax::Probability),
         };
         // The table is built once.
