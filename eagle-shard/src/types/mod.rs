@@ -3,6 +3,7 @@
 //! Storage, snapshots, the command table, ACLs, `MODULE LIST`, directives and the check of replicas
 //! all read [`TYPES`]. `tests/README.md` shows how to add a type.
 
+mod array;
 mod bloom;
 mod count_min;
 mod cuckoo;
@@ -14,8 +15,15 @@ mod top_k;
 use crate::spec::DataType;
 
 /// The registered types. Pools store a type's position, so new ones go to the end.
-pub static TYPES: &[&DataType] =
-    &[&json::TYPE, &bloom::TYPE, &count_min::TYPE, &top_k::TYPE, &cuckoo::TYPE, &t_digest::TYPE];
+pub static TYPES: &[&DataType] = &[
+    &json::TYPE,
+    &bloom::TYPE,
+    &count_min::TYPE,
+    &top_k::TYPE,
+    &cuckoo::TYPE,
+    &t_digest::TYPE,
+    &array::TYPE,
+];
 
 #[cfg(test)]
 mod tests {

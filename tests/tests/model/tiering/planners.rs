@@ -180,6 +180,28 @@ fn sketches_do_not_stall() {
 }
 
 #[test]
+fn arrays_do_not_stall() {
+    // Pages are split, removed and get new keys, and the ring is rebuilt when its size changes.
+    let load = |pair: &mut ColdPair, _| {
+        pair.load_many("ARMSET a", 2000, |nth| format!("{} the-value-number-{nth}", 3 * nth));
+        pair.load_many("ARRING ring 400", 500, |nth| format!("the-value-number-{nth}"));
+    };
+    let templates = [
+        "ARMSET a {%6000 a-value-that-is-longer-%9}",
+        "ARSET a %6000 {%9999}",
+        "ARDEL a {%6000}",
+        "ARDELRANGE a 1%999 1%999",
+        "ARSEEK a %7000",
+        "ARINSERT a {%9999}",
+        "ARMGET a {%6000}",
+        "ARGREP a %6000 %6000 MATCH %99 LIMIT 3",
+        "ARRING ring 40%2 {%9999}",
+        "ARLASTITEMS ring %500",
+    ];
+    run_templates(load, &templates, 120);
+}
+
+#[test]
 fn sorted_sets_with_equal_scores_do_not_stall() {
     // Ties in the B+tree are compared by their records, and commands change many at once.
     let load = |pair: &mut ColdPair, seed| {

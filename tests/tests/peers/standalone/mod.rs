@@ -1,5 +1,6 @@
 //! Replication outside a cluster, between EagleDBs and with Redis and Valkey.
 
+mod arrays;
 mod failover;
 mod link;
 mod modules;

@@ -249,15 +249,12 @@ fn a_transaction_is_not_split_for_replicas_that_know_field_ttls() {
 
 #[test]
 fn commands_on_skipped_keys_leave_the_other_keys_as_on_the_primary() {
-    // Vector sets and arrays of Redis 8.8 replace strings, and share a transaction with them.
+    // Vector sets of Redis 8.8 replace strings, and share a transaction with them.
     let Some(binary) = oracles::redis8() else { return };
     let primary = redis(&binary);
     let replica = ServerProcess::eagledb(&["--pool", "none", "--skip-unknown", "yes"]);
     let strings = "MSET renamed 1 copied 1 restored 1 kept 1";
-    pipeline(
-        &primary,
-        &["VADD set VALUES 2 1 0 x", "ARSET array 0 x", strings, "SELECT 1", "SET copied 1"],
-    );
+    pipeline(&primary, &["VADD set VALUES 2 1 0 x", strings, "SELECT 1", "SET copied 1"]);
     replicate(&replica, &primary);
     catch_up(&primary, &replica);
     let mut conn = RawClient::connect(primary.address());
@@ -265,7 +262,7 @@ fn commands_on_skipped_keys_leave_the_other_keys_as_on_the_primary() {
         panic!("a payload")
     };
     conn.command(&[b"RESTORE", b"restored", b"0", &payload, b"REPLACE"]);
-    pipeline(&primary, &["COPY array copied REPLACE", "COPY array copied DB 1 REPLACE"]);
+    pipeline(&primary, &["COPY set copied REPLACE", "COPY set copied DB 1 REPLACE"]);
     pipeline(&primary, &["RENAMENX set other", "RENAME other other", "RENAME other renamed"]);
     pipeline(&primary, &["MULTI", "VADD new VALUES 2 1 0 x", "RENAME kept moved", "EXEC"]);
     catch_up(&primary, &replica);
