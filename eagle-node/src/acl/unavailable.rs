@@ -4,14 +4,12 @@
 //! and has no effect. Any other unknown name stays an error: a mistyped rule that denies a command
 //! would otherwise leave it allowed.
 
-const CATEGORIES: &str = "array timeseries";
+const CATEGORIES: &str = "timeseries";
 
 /// The prefixes of command families that are missing as a whole.
 const FAMILIES: &str = "_ft. timeseries. ts.";
 
 const COMMANDS: &str = "\
-    arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget \
-    armset arnext arop arring arscan arseek arset \
     vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     cluster|flushslot module|load module|loadex module|unload script|debug sflush trimslots \
     bf.load \

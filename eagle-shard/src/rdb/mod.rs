@@ -126,8 +126,6 @@ mod kind {
     pub(super) const STREAM_4: u8 = 26;
     /// Adds the pending entries without a consumer.
     pub(super) const STREAM_5: u8 = 27;
-    /// An array, which EagleDB does not support.
-    pub(super) const ARRAY: u8 = 28;
     /// Expiring fields, as Valkey 9 writes them. Redis uses this number for another encoding.
     pub(super) const HASH_EXPIRING_VALKEY: u8 = 22;
     /// Expiring fields, as the release candidates of Redis 7.4 wrote them.

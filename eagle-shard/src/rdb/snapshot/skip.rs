@@ -206,23 +206,6 @@ pub(super) fn slot_import(reader: &mut RdbReader<'_>) -> Option<()> {
     skip_items(reader, |reader| reader.number().and_then(|_| reader.number()).map(drop))
 }
 
-/// Skips an array: its length, its insert index, and the elements, each after its index and type.
-pub(super) fn array(source: &mut RdbSource<impl Read>) -> Result<(), RdbError> {
-    let count = source.number()?;
-    if source.number()? == 1 {
-        source.number()?;
-    }
-    for _ in 0..count {
-        source.number()?;
-        match source.number()? {
-            0 | 3 => drop(source.string()?),
-            1 | 2 => drop(source.take(8)?),
-            _ => return Err(source.error(RdbErrorKind::Malformed)),
-        }
-    }
-    Ok(())
-}
-
 /// Skips module data in a streamed file: numbers and strings, each after its opcode.
 pub(super) fn module(source: &mut RdbSource<impl Read>) -> Result<(), RdbError> {
     loop {
