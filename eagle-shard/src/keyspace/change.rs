@@ -67,7 +67,7 @@ bitflags::bitflags! {
         const SUBKEYS = 1 << 17;
         /// No event has this class. It means that search indexes track the changes.
         const INDEXED = 1 << 18;
-        /// The classes of [`EventClass::of_native_type`].
+        /// A class for each [`crate::spec::NativeType`].
         const NATIVE_TYPES = 0xff << 24;
     }
 }

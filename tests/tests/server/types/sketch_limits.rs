@@ -47,13 +47,16 @@ fn a_full_cuckoo_filter_refuses_a_command_with_too_many_relocations() {
 }
 
 #[test]
-fn cuckoo_filters_delete_items_in_a_full_pool() {
-    // The first filter has a record for each page, and the second is packed.
+fn cuckoo_filters_and_arrays_delete_items_in_a_full_pool() {
+    // The first of each has a record for each page, and the second is packed.
     let server = start(&["--pool", "file", "--shards", "1", "--pool-size-max", "16mb"]);
     let mut conn = RawClient::connect(server.address());
     let keys = ["10000", "1000"];
     for key in keys {
         call_with_items(&server, &format!("CF.INSERT {key} CAPACITY {key} ITEMS"), 100, "");
+    }
+    for (key, count) in keys.into_iter().zip([10_000, 200]) {
+        call_with_items(&server, &format!("ARINSERT array:{key}"), count, "");
     }
     for len in [100_000, 3000, 10] {
         let set = |nth| text(&conn.call(&["SET", &format!("{len}:{nth}"), &"v".repeat(len)]));
@@ -61,10 +64,9 @@ fn cuckoo_filters_delete_items_in_a_full_pool() {
         assert!(refusal.is_some_and(|reply| reply.starts_with("OOM")));
     }
     for (key, item) in keys.into_iter().flat_map(|key| (0..100).map(move |item| (key, item))) {
-        assert_eq!(
-            conn.call(&["CF.DEL", key, &item.to_string()]),
-            RespValue::Integer(1),
-            "{key} {item}"
-        );
+        for (name, key) in [("CF.DEL", key), ("ARDEL", &format!("array:{key}"))] {
+            let reply = conn.call(&[name, key, &item.to_string()]);
+            assert_eq!(reply, RespValue::Integer(1), "{key} {item}");
+        }
     }
 }
