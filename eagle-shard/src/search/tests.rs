@@ -6,6 +6,7 @@ mod json_values;
 mod options;
 mod scores;
 mod snippets;
+mod vectors;
 
 use std::collections::BTreeMap;
 

@@ -377,7 +377,7 @@ impl SearchTask {
         if self.reports_clause_counts {
             let counter =
                 self.clause_counter.get_or_insert_with(|| Box::new(ClauseCounter::new(compile())));
-            let clause_counts = counter.advance(index, WORK_PER_SLICE);
+            let clause_counts = counter.advance(shard, index, WORK_PER_SLICE);
             if clause_counts.is_some() {
                 (self.reports_clause_counts, self.clause_counter) = (false, None);
             }
@@ -455,7 +455,9 @@ impl SearchTask {
             && bytes < RESPONSE_BYTES_MAX
             && let Some(hit) = scan.top.hits.pop()
         {
-            if needs_documents && shard.is_document_cold(index, hit.document) {
+            if needs_documents && shard.is_document_cold(index, hit.document)
+                || scan.matcher.load_distances((shard, index), hit.document, true).is_err()
+            {
                 scan.top.hits.push(hit);
                 return false;
             }

@@ -20,7 +20,9 @@ use crate::search::schema::IndexDefinition;
 
 /// Only the release that wrote a file reads it, because another may tokenize differently. The first
 /// number must change with the layout of any chunk.
-const VERSION: &str = concat!("eagle search indexes 2, ", env!("CARGO_PKG_VERSION"));
+const VERSION: &str = concat!("eagle search indexes 3, ", env!("CARGO_PKG_VERSION"));
+/// Its chunks are read as they are: they merely have the floats of all vectors.
+const PREVIOUS_VERSION: &str = concat!("eagle search indexes 2, ", env!("CARGO_PKG_VERSION"));
 
 const HEADER_TAG: u32 = u32::MAX;
 const FOOTER_TAG: u32 = u32::MAX - 1;
@@ -133,7 +135,7 @@ impl<R: Read + Seek> FileReader<R> {
         input.read_exact(&mut footer_offset).ok()?;
         let mut reader = Self { input, offset: 0, end, header_checksum: 0, payload: Vec::new() };
         let mut payload = reader.block_at(0, HEADER_TAG)?;
-        if payload.bytes()? != VERSION.as_bytes() {
+        if ![VERSION, PREVIOUS_VERSION].map(str::as_bytes).contains(&payload.bytes()?) {
             return Some((reader, None));
         }
         let header = FileHeader {
