@@ -52,3 +52,7 @@ pub(crate) use index::varint;
 pub use persistence::{file::verify_index_file, restore::IndexLoader, save::UnsavedIndexes};
 pub use schema::catalog::IndexCatalog;
 pub use schema::key_access::IndexKeyAccess;
+pub(crate) use vector::{
+    distance::dot_bytes,
+    element_graph::{ElementGraph, GraphParams, GraphView},
+};

@@ -6,10 +6,14 @@ use super::{CommandGroup, CommandSpec};
 use crate::{
     keyspace::{FoundKey, change::EventClass, digest::DataDigest},
     rdb::{RdbValue, format::RdbSink, native::CommandConverter, read::RdbReader},
+    search::GraphParams,
     shard::Shard,
     types::TYPES,
     value::{CollectionType, EntryRef, ValueType},
 };
+
+/// Reads the parameters of a collection's graph from the value of its element without a name.
+type GraphParamsReader = fn(&[u8]) -> Option<GraphParams>;
 
 /// Everything that the server needs to know about a data type.
 #[derive(Debug)]
@@ -35,6 +39,8 @@ pub struct DataType {
     /// The commands that Redis propagates although they have failed, each with that error.
     pub propagated_errors: &'static [(&'static str, &'static str)],
     pub(crate) rdb: RdbCodec,
+    /// For a type whose elements are vectors in a graph.
+    pub(crate) graph_params: Option<GraphParamsReader>,
     /// The commands from which the tests build and use values.
     pub samples: TypeSamples,
 }

@@ -43,6 +43,7 @@ pub(super) static TYPE: DataType = DataType {
             Some(RdbValue::Document(Box::new(document::read(reader, version)?)))
         },
     },
+    graph_params: None,
     samples: TypeSamples {
         create: |key, len| {
             let members = TypeSamples::elements(r#""f#":[1,true,"text",[]]"#, len, ",");

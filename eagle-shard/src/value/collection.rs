@@ -655,7 +655,7 @@ fn pack_in_bulk<'p>(
 #[inline]
 fn longest_item(order: ElementOrder, (item, value): EntryRef<'_>) -> usize {
     item.len().max(match order {
-        ElementOrder::None | ElementOrder::Position => value.len(),
+        ElementOrder::None | ElementOrder::Position | ElementOrder::Name => value.len(),
         ElementOrder::Expiry => value.len().saturating_sub(timed::EXPIRY_PREFIX_BYTES),
         ElementOrder::Score => 0,
     })

@@ -130,7 +130,7 @@ pub(super) struct VectorGraph {
     /// which fails for a vector that is not nearest to itself, such as the zero vector.
     recent_nodes: Vec<u32>,
     /// The entry point: a node of the highest layer.
-    entry_point: Option<u32>,
+    pub(super) entry_point: Option<u32>,
     /// Nodes that were deleted since the last repair started.
     deleted: Vec<u32>,
     insertion: Option<NodeInsertion>,
@@ -213,6 +213,11 @@ impl VectorGraph {
             self.remove_from_document(node);
             node = next;
         }
+    }
+
+    /// The node that will be added next.
+    pub(super) fn next_node(&self) -> u32 {
+        self.free.last().copied().unwrap_or(self.node_count)
     }
 
     /// Adds a node for a vector of a document. It is linked only once it is marked as pending.
@@ -361,6 +366,12 @@ impl VectorGraph {
         None
     }
 
+    /// Its memory, with that of the free nodes.
+    pub(super) fn bytes(&self) -> usize {
+        let lists = self.doc_nodes.len() + self.free.len() + self.deleted.len();
+        self.nodes.bytes() + self.links.bytes() + lists * size_of::<u32>()
+    }
+
     /// The memory of the nodes in use, if each has a vector of this size.
     pub(super) fn used_bytes(&self, vector_bytes: usize) -> usize {
         (self.node_count as usize - self.free.len()) * (NODE_BYTES + vector_bytes) + self.link_bytes
@@ -476,7 +487,10 @@ impl VectorGraph {
         }
     }
 
-    fn start_repair(&mut self) {
+    pub(super) fn start_repair(&mut self) {
+        if self.deleted.is_empty() {
+            return;
+        }
         let to_free = std::mem::take(&mut self.deleted);
         // The entry point stays until another is found.
         let (kept, to_free) = to_free.into_iter().partition(|node| Some(*node) == self.entry_point);
@@ -526,7 +540,7 @@ impl VectorGraph {
     }
 
     /// Makes a live node that has lost its links pending again, and its duplicates too.
-    fn relink(&mut self, node: u32) {
+    pub(super) fn relink(&mut self, node: u32) {
         self.node_mut(node).has_duplicates = false;
         for duplicate in self.duplicates.remove(&node).unwrap_or_default().nodes {
             self.node_mut(duplicate).representative = NONE;

@@ -1,6 +1,8 @@
-//! Vector search: distances, quantization, the HNSW graph, and the index of a vector field.
+//! Vector search: distances, quantization, the HNSW graph, and its two owners: the index of a vector
+//! field, and the graph of a collection.
 
-pub(crate) mod distance;
+pub(super) mod distance;
+pub(super) mod element_graph;
 mod graph;
 mod hnsw;
 mod quantization;

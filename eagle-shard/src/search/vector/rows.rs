@@ -42,6 +42,10 @@ impl<T: Clone + Default> RowBlocks<T> {
         self.width * size_of::<T>()
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.blocks.len() * ROWS_PER_BLOCK * self.row_bytes()
+    }
+
     /// Frees the last block. Returns whether more remain.
     pub(super) fn free_block(&mut self) -> bool {
         self.blocks.pop();
@@ -134,6 +138,10 @@ impl LinkTable {
     /// The memory of a node with so many layers.
     pub(super) fn node_bytes(&self, layers: usize) -> usize {
         layers.min(1) * self.lowest.row_bytes() + layers.saturating_sub(1) * self.upper.row_bytes()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.lowest.bytes() + self.upper.bytes()
     }
 
     /// Returns whether more remain.

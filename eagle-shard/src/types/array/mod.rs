@@ -50,6 +50,7 @@ pub(super) static TYPE: DataType = DataType {
     in_valkey: ValkeySupport::None,
     propagated_errors: &[],
     rdb: RdbCodec { version: 14, version_max: 14, write: rdb::write, read: rdb::read },
+    graph_params: None,
     samples: TypeSamples {
         create: |key, len| {
             let values = TypeSamples::elements("the-value-number-#", len, " ");

@@ -28,6 +28,7 @@ pub(super) static TYPE: DataType = DataType {
     in_valkey: ValkeySupport::CommandsExcept(&["bf.loadchunk"]),
     propagated_errors: &[("BF.ADD", "ERR non scaling filter is full")],
     rdb: rdb::CODEC,
+    graph_params: None,
     samples: TypeSamples {
         create: |key, len| {
             let items = TypeSamples::elements("#", len.div_ceil(2), " ");

@@ -37,6 +37,7 @@ pub(super) static TYPE: DataType = DataType {
         write: value::write_rdb,
         read: value::read_rdb,
     },
+    graph_params: None,
     samples: TypeSamples {
         create: |key, len| {
             let items = TypeSamples::elements("#", len, " ");

@@ -18,7 +18,7 @@ use super::{
 use crate::keyspace::prefetch::PrefetchIter;
 use crate::value::{
     PackedLimits,
-    elements::ElementFetcher,
+    elements::{ElementFetcher, ElementTable},
     order::{ElementOrder, decode_score, score_key},
     packed::{self, PackedEditor},
     patch::{PatchBuilder, PatchedView},
@@ -178,9 +178,8 @@ impl RankBound<'_> {
         match self {
             Self::Score(_) | Self::AfterScore(_) => true,
             Self::Position(key) => elements.rank_of_key(key),
-            Self::Item(_) | Self::AfterItem(_) => {
-                let first = elements.table.ordered_index().iter_from(0).next();
-                elements.rank(first_key(first), compare).is_some()
+            Self::Item(item) | Self::AfterItem(item) => {
+                elements.rank(item_key(elements.table, item), compare).is_some()
             }
         }
     }
@@ -222,10 +221,10 @@ impl<'a> CollectionView<'a> {
             RankBound::Score(score) => (score_key(score), &|_| false),
             RankBound::AfterScore(score) => (score_key(score), &|_| true),
             RankBound::Item(item) => {
-                (first_key(tree.iter_from(0).next()), &move |at| log.read_prefix(at).key() < item)
+                (item_key(elements, item), &move |at| log.read_prefix(at).key() < item)
             }
             RankBound::AfterItem(item) => {
-                (first_key(tree.iter_from(0).next()), &move |at| log.read_prefix(at).key() <= item)
+                (item_key(elements, item), &move |at| log.read_prefix(at).key() <= item)
             }
             RankBound::Position(item) => (ElementOrder::Position.rank_key(item, &[]), &move |at| {
                 log.read_prefix(at).key() < item
@@ -336,6 +335,10 @@ impl<'a> CollectionView<'a> {
     }
 }
 
-fn first_key(first: Option<TreeEntry>) -> u64 {
-    first.map_or(0, |entry| entry.key)
+/// The rank key of an item, if all scores are equal or there are none.
+fn item_key(elements: &ElementTable, item: &[u8]) -> u64 {
+    match elements.order() {
+        ElementOrder::Name => ElementOrder::Name.rank_key(item, &[]),
+        _ => elements.ordered_index().iter_from(0).next().map_or(0, |entry| entry.key),
+    }
 }
