@@ -10,7 +10,6 @@ const CATEGORIES: &str = "timeseries";
 const FAMILIES: &str = "_ft. timeseries. ts.";
 
 const COMMANDS: &str = "\
-    vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     cluster|flushslot module|load module|loadex module|unload script|debug sflush trimslots \
     bf.load \
     ft._aliasaddifnx ft._aliasdelifx ft._alterifnx ft._debug ft._dropifx ft._dropindexifx ft.add \

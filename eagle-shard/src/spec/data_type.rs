@@ -74,7 +74,7 @@ impl DataType {
     #[must_use]
     pub const fn module(&self) -> Option<&'static BuiltinModule> {
         match self.in_redis {
-            RedisSupport::Module(module) | RedisSupport::ModuleCommands(module) => Some(module),
+            RedisSupport::Module(module) | RedisSupport::ModuleCommands(module, _) => Some(module),
             RedisSupport::Native(_) => None,
         }
     }
@@ -97,13 +97,16 @@ impl PartialEq for DataType {
     }
 }
 
+/// Emits the commands that give a key the entries of an [`RdbValue::Module`]. `None` if none can.
+type ValueExporter = fn(&[u8], &[(Vec<u8>, Vec<u8>)], &mut dyn FnMut(&[&[u8]])) -> Option<()>;
+
 /// What gives Redis a type.
 #[derive(Clone, Copy, Debug)]
 pub enum RedisSupport {
     /// A module.
     Module(&'static BuiltinModule),
     /// A module that has the commands, but cannot load the values that EagleDB writes.
-    ModuleCommands(&'static BuiltinModule),
+    ModuleCommands(&'static BuiltinModule, ValueExporter),
     /// The server itself.
     Native(&'static NativeType),
 }

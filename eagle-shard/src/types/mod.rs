@@ -11,6 +11,7 @@ mod json;
 mod sketch;
 mod t_digest;
 mod top_k;
+mod vector_set;
 
 use crate::spec::DataType;
 
@@ -23,6 +24,7 @@ pub static TYPES: &[&DataType] = &[
     &cuckoo::TYPE,
     &t_digest::TYPE,
     &array::TYPE,
+    &vector_set::TYPE,
 ];
 
 #[cfg(test)]

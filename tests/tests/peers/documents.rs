@@ -86,3 +86,12 @@ fn documents_survive_a_killed_server() {
         }
     }
 }
+
+#[test]
+fn redis_py_uses_vector_sets() {
+    // Each command that it has, with both protocols.
+    let Some(mut command) = script("vector_sets.py") else { return };
+    let node = ServerProcess::eagledb(&["--shards", "2"]);
+    let output = command.arg(node.port().to_string()).output().expect("Python");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}

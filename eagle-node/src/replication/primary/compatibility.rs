@@ -242,7 +242,7 @@ fn describe(modules: ModuleSet) -> String {
         (RedisSupport::Native(native), _) => {
             format!("the {} of Redis {}.{}", data_type.title, native.since[0], native.since[1])
         }
-        (RedisSupport::ModuleCommands(_), _)
+        (RedisSupport::ModuleCommands(..), _)
             if !modules.contains(ModuleSet::commands_of(data_type)) =>
         {
             format!("EagleDB's format of {}", data_type.title)

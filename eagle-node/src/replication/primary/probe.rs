@@ -40,7 +40,7 @@ impl ModuleSet {
     /// What a Redis with this type can replicate.
     fn in_redis(data_type: &DataType) -> Self {
         match data_type.in_redis {
-            RedisSupport::ModuleCommands(_) => Self::commands_of(data_type),
+            RedisSupport::ModuleCommands(..) => Self::commands_of(data_type),
             RedisSupport::Module(_) | RedisSupport::Native(_) => data_type.into(),
         }
     }
@@ -150,7 +150,7 @@ fn modules_in(info: &InfoReply) -> ModuleSet {
     let of_types = TYPES.iter().map(|&data_type| {
         let (is_present, module) = match data_type.in_redis {
             RedisSupport::Native(native) => (!is_valkey && version[..] >= native.since[..], None),
-            RedisSupport::Module(it) | RedisSupport::ModuleCommands(it) => {
+            RedisSupport::Module(it) | RedisSupport::ModuleCommands(it, _) => {
                 (names.contains(&it.name), Some(it))
             }
         };

@@ -72,7 +72,7 @@ pub(super) struct MatchScan {
     knn_code: TargetCode,
     /// It is chosen when exact candidates are first ranked.
     method: Option<RankMethod>,
-    pub(super) total: u64,
+    total: u64,
     pub(super) top: TopHits,
 }
 
@@ -153,6 +153,11 @@ impl MatchScan {
     /// Replaces the matcher, after the terms of the index have changed.
     pub(super) fn set_matcher(&mut self, matcher: QueryMatcher) {
         (self.matcher, self.method) = (matcher, None);
+    }
+
+    /// The number of matches so far. It never falls, so it lacks those that are tested again.
+    pub(super) fn total(&self) -> u64 {
+        self.total - self.cold.len() as u64
     }
 
     /// Whether all candidates are done.

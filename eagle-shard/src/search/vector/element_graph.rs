@@ -3,7 +3,7 @@
 //! A node has only the offset of its element's record, so a vector is in memory once. The
 //! collection reports each record that it writes, moves or removes, and a *scan* finds those that
 //! were there before the graph. A node has a *copy* of its vector in two cases: after its element
-//! was removed, until the links to it are repaired; and with tiering, so that linking needs no disk.
+//! was removed, until the links to it are repaired; and with tiering, so linking needs no disk.
 //!
 //! A saved graph has the *fingerprint* of each node: a hash of its element's name and vector. The
 //! scan pairs them with the records, and removes the nodes that are left. So it may be of any age.
@@ -27,6 +27,8 @@ use crate::{
     value::fetch::ValueFetcher,
 };
 
+/// The CPU's own prefetcher follows a longer vector.
+const PREFETCHED_BYTES_MAX: usize = 1024;
 /// The records that a step of the scan reads together.
 const SCAN_RECORDS: usize = 64;
 /// The cost of a record for the scan.
@@ -230,10 +232,12 @@ impl ElementGraph {
         }
         let mut done = 0;
         while done < work && (self.scan.is_some() || self.unchecked > 0) {
-            match self.scan {
-                Some(cursor) if !self.continue_scan(log, elements, cursor) => return done,
-                Some(_) => done += SCAN_RECORDS * SCAN_WORK,
-                None => done += self.check_loaded_node(),
+            if self.scan.is_none() {
+                done += self.check_loaded_node();
+            } else if self.continue_scan(log, elements) {
+                done += SCAN_RECORDS * SCAN_WORK;
+            } else {
+                return done;
             }
         }
         // Without tiering, cold records are on their way into memory.
@@ -247,8 +251,8 @@ impl ElementGraph {
     }
 
     /// Returns false if records must come from the disk first.
-    fn continue_scan(&mut self, log: &Log, elements: &Dash, cursor: DashCursor) -> bool {
-        let (mut next, mut offsets) = (Some(cursor), Vec::new());
+    fn continue_scan(&mut self, log: &Log, elements: &Dash) -> bool {
+        let (mut next, mut offsets) = (self.scan, Vec::new());
         while let Some(cursor) = next.filter(|_| offsets.len() < SCAN_RECORDS) {
             let after = elements.scan(cursor, |entry, _| offsets.push(offset_of(entry)));
             next = (after != DashCursor::START).then_some(after);
@@ -438,7 +442,7 @@ impl<'a> NodeVectors for RecordReader<'a> {
 
     #[inline]
     fn prefetch(vector: &[u8]) {
-        prefetch_slice(vector);
+        prefetch_slice(&vector[..vector.len().min(PREFETCHED_BYTES_MAX)]);
     }
 
     fn fingerprint(vector: &[u8]) -> u64 {

@@ -33,7 +33,7 @@ const EF_CONSTRUCTION_MAX: usize = 4096;
 /// The number of vectors that are prefetched ahead.
 const PREFETCH_AHEAD: usize = 3;
 /// The maximum number of candidates that repair tries per missing link.
-const CANDIDATES_PER_LINK: usize = 4;
+const CANDIDATES_PER_LINK: usize = 6;
 
 /// A node and its distance, as one number that sorts by distance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -237,13 +237,6 @@ impl NeighborSelection {
         Self { remaining: candidates.into_iter(), chosen: Vec::with_capacity(max), max }
     }
 
-    /// A selection that keeps these existing neighbors.
-    fn with_existing(chosen: Vec<u32>, mut candidates: Vec<NodeDistance>, max: usize) -> Self {
-        candidates.sort_unstable();
-        candidates.truncate(CANDIDATES_PER_LINK * (max - chosen.len()));
-        Self { remaining: candidates.into_iter(), chosen, max }
-    }
-
     /// Tests the next candidate. Returns the number of distances computed, or `None` if the
     /// selection is complete.
     pub(super) fn step(&mut self, vectors: impl NodeVectors) -> Option<usize> {
@@ -389,42 +382,43 @@ pub(super) struct GraphRepair {
     pub(super) seen: NodeSet,
 }
 
-/// Repairs the links of a node. Returns the number of distances computed.
+/// Replaces each link of a node to a deleted one by a link to a neighbor of that, so it keeps its
+/// direction. Returns the number of distances computed.
 pub(super) fn repair_links(
     graph: &mut VectorGraph,
     vectors: impl NodeVectors,
     node: u32,
     seen: &mut NodeSet,
 ) -> usize {
-    let mut compared = 0;
+    let (mut compared, mut candidates) = (0, Vec::new());
     for layer in 0..graph.layer_count(node) {
         let links = graph.links.get(node, layer);
         if links.iter().all(|link| graph.is_live(*link)) {
             continue;
         }
-        let is_live = |link: &u32| graph.is_live(*link);
-        let (kept, mut deleted): (Vec<u32>, Vec<u32>) = links.iter().copied().partition(is_live);
+        let (mut kept, mut deleted): (Vec<u32>, Vec<u32>) =
+            links.iter().partition(|link| graph.is_live(**link));
         links.iter().chain([&node]).for_each(|link| _ = seen.insert(*link));
-        let (mut others, mut at, missing) = (Vec::new(), 0, deleted.len());
+        let (mut tried, mut at) = (Vec::new(), 0);
         // The neighbors of deleted nodes may all be deleted too.
-        while at < deleted.len().min(WAYPOINTS_MAX) && (at < missing || others.is_empty()) {
-            for link in graph.links.get(deleted[at], layer) {
-                if seen.insert(*link) {
-                    let list = if is_live(link) { &mut others } else { &mut deleted };
-                    list.push(*link);
+        while at < deleted.len().min(WAYPOINTS_MAX) && kept.len() < links.len() {
+            // Each node tries those after itself, so that all get new links to them.
+            let (others, start) = (graph.links.get(deleted[at], layer), tried.len());
+            let own = others.iter().position(|other| *other == node);
+            let (last, first) = others.split_at(own.unwrap_or(node as usize % others.len().max(1)));
+            for other in first.iter().chain(last).filter(|other| seen.insert(**other)) {
+                if graph.is_live(*other) { &mut tried } else { &mut deleted }.push(*other);
+                if tried.len() == start + CANDIDATES_PER_LINK {
+                    break;
                 }
             }
+            measure_all((vectors, vectors.get(node)), &tried[start..], &mut candidates);
+            kept.extend(candidates.drain(..).min().map(NodeDistance::node));
             at += 1;
         }
-        compared += others.len();
-        seen.clear(kept.iter().chain(&deleted).chain(&others).copied().chain([node]));
-        let mut candidates = Vec::with_capacity(others.len());
-        measure_all((vectors, vectors.get(node)), &others, &mut candidates);
-        let mut selection = NeighborSelection::with_existing(kept, candidates, links.len());
-        while let Some(count) = selection.step(vectors) {
-            compared += count;
-        }
-        graph.links.set(node, layer, selection.chosen.into_iter());
+        compared += tried.len();
+        seen.clear(links.iter().chain(&deleted).chain(&tried).copied().chain([node]));
+        graph.links.set(node, layer, kept.into_iter());
     }
     compared
 }

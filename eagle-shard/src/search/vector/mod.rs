@@ -1,5 +1,5 @@
-//! Vector search: distances, quantization, the HNSW graph, and its two owners: the index of a vector
-//! field, and the graph of a collection.
+//! Vector search: distances, quantization, the HNSW graph, and its two owners: the index of a
+//! vector field, and the graph of a collection.
 
 pub(super) mod distance;
 pub(super) mod element_graph;

@@ -159,6 +159,33 @@ fn run_templates(load: fn(&mut ColdPair, u64), templates: &[&str], count: usize)
 }
 
 #[test]
+fn vector_sets_do_not_stall() {
+    // Names tie in the B+tree. The set with a graph is only read, because a cold one is not linked.
+    let load = |pair: &mut ColdPair, _| {
+        for (key, len) in [("plain", 400), ("graph", 2000)] {
+            for nth in 0..len {
+                let vector = format!("VALUES 3 {} {} {}", nth % 7, nth % 17, nth % 19);
+                pair.load(&format!(
+                    "VADD {key} {vector} element:{nth} M 4 EF 8 SETATTR {{\"n\":{nth}}}"
+                ));
+            }
+        }
+    };
+    let templates = [
+        "VADD plain VALUES 3 %9 %9 1 element:%600 M 4",
+        "VREM plain element:%400",
+        "VSETATTR plain element:%600 =9",
+        "VRANGE plain (element:%400 [element:%400 %30",
+        "VRANDMEMBER plain %20",
+        "VSIM plain VALUES 3 %9 %9 1 WITHATTRIBS",
+        "VSIM graph ELE element:%2000 EF 10 WITHATTRIBS",
+        "VSIM graph VALUES 3 %9 %9 1 EF 10 FILTER .n>%1500",
+        "VLINKS graph element:%2000 WITHSCORES",
+    ];
+    run_templates(load, &templates, 80);
+}
+
+#[test]
 fn sketches_do_not_stall() {
     // Relocations, compactions, heap changes and compressions depend on what was read before.
     let load = |pair: &mut ColdPair, _| {

@@ -17,7 +17,7 @@ const INDEXES: [&str; 2] = [
     "documents ON JSON PREFIX 1 j: SCHEMA $.t AS t TEXT $.g AS g TAG $.id AS id TAG \
      $.u AS u NUMERIC SORTABLE",
 ];
-/// Each has a total order, by the unique `u` or `id`. `%` stands for the index, and `&` for a vector.
+/// Each has a total order, by the unique `u` or `id`. `%` is the index, and `&` a vector.
 const QUERIES: [&str; 13] = [
     "FT.SEARCH % @u:[0^inf] SORTBY u LIMIT 0 999",
     "FT.SEARCH % @u:[0^inf] SORTBY id DESC LIMIT 5 20 RETURN 2 t g",
