@@ -1,7 +1,8 @@
 //! `eagle-bench vector-sets`: the CPU time, memory and recall of a vector set, beside Redis 8.
 //!
-//! Each server gets the same commands, in pipelines. A phase lasts until the server is idle, so
-//! its background work counts. The ground truth is an exact search of the unquantized vectors.
+//! The servers take turns with the same pipelined commands, so a busy machine slows them alike. A
+//! phase lasts until they are idle, so background work counts. The ground truth is an exact search
+//! of the unquantized vectors.
 
 use std::{fs, path::PathBuf, thread, time::Duration};
 
@@ -16,6 +17,8 @@ use crate::report::{BenchReport, ReportTable};
 use crate::server::{BenchServer, ServerProgram};
 use crate::setup::SetupArgs;
 
+/// The commands of a server's turn.
+const TURN_REQUESTS: usize = 4 * PIPELINED;
 /// One in so many vectors is removed at the end.
 const REMOVAL_STEP: usize = 3;
 /// Within this time, both servers return unused buffers to the system.
@@ -64,9 +67,9 @@ pub(crate) fn run(arguments: &VectorSetArgs) -> Result<()> {
     let all = arguments.read_vectors()?;
     let (vectors, queries) = all.split_at(arguments.vectors);
     let truth = {
-        let server = arguments.setup.start(&programs[0])?;
+        let server = [arguments.setup.start(&programs[0])?];
         measure(&server, additions(vectors, "NOQUANT M 4 EF 4"))?;
-        measure(&server, searches(queries, "TRUTH"))?.1
+        measure(&server, searches(queries, "TRUTH"))?.remove(0).1
     };
     let efforts: Vec<_> =
         arguments.effort.iter().map(|ef| format!("VSIM EF {ef} (recall)")).collect();
@@ -74,8 +77,8 @@ pub(crate) fn run(arguments: &VectorSetArgs) -> Result<()> {
     columns.extend(efforts.iter().map(String::as_str).chain(["VREM"]));
     let mut table = ReportTable::new(&columns);
     for quantization in &arguments.quantization {
-        for program in &programs {
-            table.row(arguments.row(program, quantization, &all, &truth)?);
+        for row in arguments.rows(&programs, quantization, &all, &truth)? {
+            table.row(row);
         }
     }
     report.table("vector sets", &table);
@@ -95,38 +98,49 @@ impl VectorSetArgs {
         Ok(bytes.chunks(each).take(count).map(<[u8]>::to_vec).collect())
     }
 
-    fn row(
+    fn rows(
         &self,
-        program: &ServerProgram,
+        programs: &[ServerProgram],
         quantization: &str,
         all: &[Vec<u8>],
         truth: &[Reply],
-    ) -> Result<Vec<String>> {
-        let (server, (vectors, queries)) = (self.setup.start(program)?, all.split_at(self.vectors));
-        cpu_seconds_when_idle(&server)?;
-        let empty_bytes = server.resident_bytes()?;
-        let (add_us, _) = measure(&server, additions(vectors, quantization))?;
-        let mut cells = vec![quantization.to_owned(), program.name.clone(), format!("{add_us:.0}")];
-        for ef in &self.effort {
-            let (us, found) = measure(&server, searches(queries, &format!("EF {ef} NOTHREAD")))?;
-            let correct = |pair: (&Reply, &Reply)| match pair {
-                (Reply::Array(Some(found)), Reply::Array(Some(exact))) => {
-                    found.iter().filter(|name| exact.contains(name)).count()
-                }
-                _ => 0,
-            };
-            let correct: usize = found.iter().zip(truth).map(correct).sum();
-            cells.push(format!("{us:.0} ({:.3})", correct as f64 / (NEAREST * truth.len()) as f64));
-        }
+    ) -> Result<Vec<Vec<String>>> {
+        let servers: Vec<_> =
+            programs.iter().map(|it| self.setup.start(it)).collect::<Result<_>>()?;
+        let resident =
+            || servers.iter().map(BenchServer::resident_bytes).collect::<Result<Vec<_>>>();
+        let (vectors, queries) = all.split_at(self.vectors);
+        thread::sleep(IDLE_INTERVAL);
+        let empty = resident()?;
+        let added = measure(&servers, additions(vectors, quantization))?;
+        let search = |ef| measure(&servers, searches(queries, &format!("EF {ef} NOTHREAD")));
+        let found: Vec<_> = self.effort.iter().map(search).collect::<Result<_>>()?;
         thread::sleep(MEMORY_DELAY);
-        let bytes = server.resident_bytes()?.saturating_sub(empty_bytes);
-        cells.insert(2, (bytes / self.vectors as u64).to_string());
-        let removals = (0..self.vectors)
-            .step_by(REMOVAL_STEP)
-            .map(|nth| request(&format!("VREM set {nth}"), &[]));
-        cells.push(format!("{:.0}", measure(&server, removals)?.0));
-        Ok(cells)
+        let full = resident()?;
+        let names = (0..self.vectors).step_by(REMOVAL_STEP);
+        let removed = measure(&servers, names.map(|nth| request(&format!("VREM set {nth}"), &[])))?;
+        let row = |at: usize| {
+            let bytes = full[at].saturating_sub(empty[at]) / self.vectors as u64;
+            let mut cells = vec![quantization.into(), servers[at].name.clone(), bytes.to_string()];
+            cells.push(format!("{:.0}", added[at].0));
+            for (us, replies) in found.iter().map(|each| &each[at]) {
+                cells.push(format!("{us:.0} ({:.3})", recall(replies, truth)));
+            }
+            cells.push(format!("{:.0}", removed[at].0));
+            cells
+        };
+        Ok((0..servers.len()).map(row).collect())
     }
+}
+
+fn recall(replies: &[Reply], truth: &[Reply]) -> f64 {
+    let correct = |pair: (&Reply, &Reply)| match pair {
+        (Reply::Array(Some(found)), Reply::Array(Some(exact))) => {
+            found.iter().filter(|name| exact.contains(name)).count()
+        }
+        _ => 0,
+    };
+    replies.iter().zip(truth).map(correct).sum::<usize>() as f64 / (NEAREST * truth.len()) as f64
 }
 
 /// `?` stands for the vector.
@@ -149,22 +163,35 @@ fn searches(queries: &[Vec<u8>], options: &str) -> impl Iterator<Item = Vec<u8>>
         .map(move |query| request(&format!("VSIM set FP32 ? COUNT {NEAREST} {options}"), query))
 }
 
-/// Returns the server's CPU microseconds per request, and the replies.
+/// Returns each server's CPU microseconds per request, and its replies.
 fn measure(
-    server: &BenchServer,
+    servers: &[BenchServer],
     requests: impl Iterator<Item = Vec<u8>>,
-) -> Result<(f64, Vec<Reply>)> {
-    let (mut client, mut replies) = (server.client()?, Vec::new());
-    let before = cpu_seconds_when_idle(server)?;
-    for batch in requests.collect::<Vec<_>>().chunks(PIPELINED) {
-        client.send(&batch.concat())?;
-        for _ in batch {
-            let reply = client.reply()?;
-            ensure!(!matches!(reply, Reply::Error(_)), "{} answered {reply:?}", server.name);
-            replies.push(reply);
+) -> Result<Vec<(f64, Vec<Reply>)>> {
+    let (requests, mut runs) = (requests.collect::<Vec<_>>(), Vec::new());
+    for server in servers {
+        runs.push((server, server.client()?, exact_cpu_seconds(server.pid())?, Vec::new()));
+    }
+    for turn in requests.chunks(TURN_REQUESTS) {
+        for (server, client, _, replies) in &mut runs {
+            for batch in turn.chunks(PIPELINED) {
+                client.send(&batch.concat())?;
+                for _ in batch {
+                    let reply = client.reply()?;
+                    ensure!(
+                        !matches!(reply, Reply::Error(_)),
+                        "{} answered {reply:?}",
+                        server.name
+                    );
+                    replies.push(reply);
+                }
+            }
         }
     }
-    Ok(((cpu_seconds_when_idle(server)? - before) * 1e6 / replies.len() as f64, replies))
+    let results = runs.into_iter().map(|(server, _, before, replies)| {
+        Ok(((cpu_seconds_when_idle(server)? - before) * 1e6 / requests.len() as f64, replies))
+    });
+    results.collect()
 }
 
 fn cpu_seconds_when_idle(server: &BenchServer) -> Result<f64> {
