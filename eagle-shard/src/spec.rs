@@ -37,7 +37,7 @@ pub use self::{
     planner::{KeyspacePlanner, ValuePlanner, ValueReads},
     traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, TimeClass, VariableFlagsFn},
 };
-use crate::{call::Call, error::Error, shard::Shard};
+use crate::{call::Call, error::Error, keyspace::relations::links::LinkedCommand, shard::Shard};
 
 /// The metadata of one command. A spec states only its differences from [`CommandSpec::BLANK`].
 #[derive(Debug)]
@@ -103,6 +103,8 @@ pub struct CommandSpec {
     pub value_reads: ValueReads,
     /// Fetches what it reads under keys that are not in `keys`, or are in another database.
     pub keyspace_planner: Option<KeyspacePlanner>,
+    /// How it uses the keys that the values of its keys name.
+    pub links: Option<&'static LinkedCommand>,
     /// Its handler.
     pub run: CommandRunner,
 }
@@ -198,6 +200,8 @@ pub enum SearchKind {
     NextRows,
     /// Deletion of a cursor (`FT.CURSOR DEL`).
     DeleteCursor,
+    /// Keys with certain labels, for the command with this name.
+    Labels(&'static str),
 }
 
 /// How the replies of several shards are merged. If there is an error, the first one is the reply.
@@ -245,6 +249,8 @@ pub enum MultiKeyPlan {
     /// Like [`Self::Fetch`], with keys that are not in the arguments (`SORT`). The node selects it
     /// based on the arguments.
     FetchDerived,
+    /// Links its keys. The node also selects it for commands that follow links to other shards.
+    Linked,
     /// Reads each stream on its shard (`XREAD`).
     Streams,
 }
@@ -693,6 +699,7 @@ impl CommandSpec {
         cluster_check: None,
         value_reads: ValueReads::All,
         keyspace_planner: None,
+        links: None,
         run: CommandRunner::Node,
     };
 

@@ -1,7 +1,7 @@
 //! Value syntaxes that are specific to one directive. Each normalizes its input to the spelling
 //! that `CONFIG GET` shows. Error messages follow Redis 7.2.
 
-use eagle_shard::{keyspace::change::EventClass, types::TYPES};
+use eagle_shard::{keyspace::change::EventClass, spec::DirectiveRange, types::TYPES};
 
 use super::format::{DirectiveError, ValueFormat};
 
@@ -38,6 +38,8 @@ pub enum CustomSyntax {
     Probability,
     /// A power of two from the first number to the second.
     PowerOfTwo(i64, i64),
+    /// The directive with this name, which its data type checks, and an example.
+    OfType(&'static str, &'static str),
     /// `cluster-slot-stats-enabled`: `yes`, `no`, or the kinds of statistics.
     SlotStats,
     /// `redis-version`: three numbers with dots between them.
@@ -129,6 +131,7 @@ impl CustomSyntax {
             Self::ShutdownOptions => parse_shutdown_options(&words),
             Self::Probability => parse_probability(text),
             Self::PowerOfTwo(min, max) => parse_power_of_two(text, min, max),
+            Self::OfType(name, _) => parse_type_text(name, text),
             Self::SlotStats => parse_slot_stats(&words),
             Self::Title => parse_title(text),
             Self::Version => parse_version(text),
@@ -201,6 +204,7 @@ impl CustomSyntax {
             Self::Primary => "host port",
             Self::Probability => "probability",
             Self::PowerOfTwo(..) => "power of two",
+            Self::OfType(..) => "text",
             Self::SlotStats => "kinds of statistics",
         }
     }
@@ -219,6 +223,7 @@ impl CustomSyntax {
             Self::NodeName => "node-1",
             Self::Zone => "eu-west-1a",
             Self::Version => "8.0.0",
+            Self::OfType(_, example) => example,
             Self::GroupName => "main",
             Self::Ipv4 => "192.0.2.1",
             Self::Ipv6 => "2001:db8::1",
@@ -336,6 +341,15 @@ fn parse_probability(text: &str) -> Result<String, DirectiveError> {
         Ok(number) if number > 0.0 && number < 1.0 => Ok(text.to_owned()),
         _ => Err(DirectiveError::CustomSyntax("argument must be above 0 and below 1")),
     }
+}
+
+fn parse_type_text(name: &str, text: &str) -> Result<String, DirectiveError> {
+    let mut directives = TYPES.iter().flat_map(|data_type| data_type.directives);
+    let error = directives.find_map(|directive| match directive.range {
+        DirectiveRange::Text(_, check) if directive.name == name => check(text),
+        _ => None,
+    });
+    error.map_or_else(|| Ok(text.to_owned()), |error| Err(DirectiveError::CustomSyntax(error)))
 }
 
 fn parse_version(text: &str) -> Result<String, DirectiveError> {

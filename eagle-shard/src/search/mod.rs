@@ -41,10 +41,11 @@ mod vector;
 mod tests;
 
 pub use error::SEARCH_OUT_OF_MEMORY;
-pub(crate) use exec::coordinator::search_single_shard;
 pub use exec::coordinator::{SearchCoordinator, SearchStep};
+pub use exec::label_search::LabelRequest;
 pub use exec::memory::SearchMemory;
 pub use exec::participants::{ReceivedResponse, SearchTargets, ShardAddress};
+pub(crate) use exec::shard_commands::search_single_shard;
 pub use exec::shard_request::{ParsedSearch, ShardRequest};
 pub(crate) use index::shard_indexes::{DirtyKeys, LocalIndexes};
 pub use index::summary::IndexSummary;

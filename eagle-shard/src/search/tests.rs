@@ -487,7 +487,12 @@ impl SearchFixture {
 
     fn run_slowly_in(&mut self, protocol: Protocol, line: &str, ms: u64) -> String {
         let args = words(line);
-        let targets = SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0 };
+        let targets = SearchTargets {
+            shards: vec![ShardAddress::local(0)],
+            cores: 1,
+            own_core: 0,
+            db: crate::call::DbId(0),
+        };
         let is_aggregation = line.starts_with("FT.AGGREGATE");
         let kind = if is_aggregation { SearchKind::Rows } else { SearchKind::Documents };
         let now = UnixMs(self.now);

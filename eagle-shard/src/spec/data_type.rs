@@ -4,7 +4,7 @@
 
 use super::{CommandGroup, CommandSpec};
 use crate::{
-    keyspace::{FoundKey, change::EventClass, digest::DataDigest},
+    keyspace::{FoundKey, change::EventClass, digest::DataDigest, relations::TypeRelations},
     rdb::{RdbValue, format::RdbSink, native::CommandConverter, read::RdbReader},
     search::GraphParams,
     shard::Shard,
@@ -41,6 +41,8 @@ pub struct DataType {
     pub(crate) rdb: RdbCodec,
     /// For a type whose elements are vectors in a graph.
     pub(crate) graph_params: Option<GraphParamsReader>,
+    /// The labels and links of its values, if they have any.
+    pub(crate) relations: Option<&'static TypeRelations>,
     /// The commands from which the tests build and use values.
     pub samples: TypeSamples,
 }
@@ -163,7 +165,7 @@ pub(crate) struct RdbCodec {
     pub(crate) read: fn(&mut RdbReader<'_>, u64) -> Option<RdbValue>,
 }
 
-/// A directive of a type. It has a number, and can be changed at runtime.
+/// A directive of a type. It can be changed at runtime.
 #[derive(Debug)]
 pub struct TypeDirective {
     /// Its name in Redis.
@@ -174,7 +176,7 @@ pub struct TypeDirective {
     pub argument: Option<&'static str>,
     /// The valid values.
     pub range: DirectiveRange,
-    /// The value unless it is set.
+    /// The value of a number unless it is set.
     pub default: f64,
     /// A short description for the help.
     pub doc: &'static str,
@@ -191,6 +193,10 @@ pub enum DirectiveRange {
     PowerOfTwo(i64, i64),
     /// Above 0 and below 1.
     Probability,
+    /// One of these words. The first is the default.
+    Choice(&'static [&'static str]),
+    /// A text with this default and this example, and the function that returns its error.
+    Text([&'static str; 2], fn(&str) -> Option<&'static str>),
 }
 
 /// Command lines for the tests that cover every type. Spaces separate their arguments.

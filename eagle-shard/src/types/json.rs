@@ -44,6 +44,7 @@ pub(super) static TYPE: DataType = DataType {
         },
     },
     graph_params: None,
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let members = TypeSamples::elements(r#""f#":[1,true,"text",[]]"#, len, ",");

@@ -124,9 +124,16 @@ pub(super) fn type_rows() -> impl Iterator<Item = DirectiveSpec> {
                 ValueFormat::Custom(CustomSyntax::PowerOfTwo(min, max))
             }
             DirectiveRange::Probability => ValueFormat::Custom(CustomSyntax::Probability),
+            DirectiveRange::Choice(words) => ValueFormat::Choice(words),
+            DirectiveRange::Text([_, example], _) => {
+                ValueFormat::Custom(CustomSyntax::OfType(directive.name, example))
+            }
         };
         // The table is built once.
-        let default = directive.default.to_string().leak();
+        let default = match directive.range {
+            DirectiveRange::Choice(&[text, ..]) | DirectiveRange::Text([text, _], _) => text,
+            _ => directive.default.to_string().leak(),
+        };
         let row = live(directive.name, format, default, ConfigField::DataType, directive.doc);
         DirectiveSpec { alias: directive.alias, ..row.long(directive.long_doc) }
     })

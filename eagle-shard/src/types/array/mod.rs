@@ -51,6 +51,7 @@ pub(super) static TYPE: DataType = DataType {
     propagated_errors: &[],
     rdb: RdbCodec { version: 14, version_max: 14, write: rdb::write, read: rdb::read },
     graph_params: None,
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let values = TypeSamples::elements("the-value-number-#", len, " ");

@@ -29,6 +29,7 @@ pub(super) static TYPE: DataType = DataType {
     propagated_errors: &[("BF.ADD", "ERR non scaling filter is full")],
     rdb: rdb::CODEC,
     graph_params: None,
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let items = TypeSamples::elements("#", len.div_ceil(2), " ");

@@ -38,6 +38,7 @@ pub(super) static TYPE: DataType = DataType {
         read: value::read_rdb,
     },
     graph_params: None,
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let items = TypeSamples::elements("#", len, " ");

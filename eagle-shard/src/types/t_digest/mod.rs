@@ -25,6 +25,7 @@ pub(super) static TYPE: DataType = DataType {
     propagated_errors: &[],
     rdb: RdbCodec { version: 0, version_max: 0, write: value::write_rdb, read: value::read_rdb },
     graph_params: None,
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let items = TypeSamples::elements("#", len, " ");

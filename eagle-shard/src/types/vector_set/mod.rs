@@ -51,6 +51,7 @@ pub(super) static TYPE: DataType = DataType {
         read: rdb::read,
     },
     graph_params: Some(|header| Some(value::SetHeader::decode(header)?.graph_params())),
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let add = |nth| {
