@@ -74,7 +74,7 @@ mod tests {
         let client = fixture.connect(0);
         let mut send = |request: &str| fixture.call(client, request);
         assert!(send("MODULE LIST").starts_with(
-            "*4\r\n*8\r\n$4\r\nname\r\n$6\r\nReJSON\r\n$3\r\nver\r\n:80200\r\n$4\r\npath\r\n$0\r\n\r\n\
+            "*5\r\n*8\r\n$4\r\nname\r\n$6\r\nReJSON\r\n$3\r\nver\r\n:80200\r\n$4\r\npath\r\n$0\r\n\r\n\
              $4\r\nargs\r\n*0\r\n"
         ));
         assert!(send("INFO modules").contains("module:name=bf,ver=80200,api=1,"));

@@ -10,6 +10,7 @@ mod cuckoo;
 mod json;
 mod sketch;
 mod t_digest;
+mod time_series;
 mod top_k;
 mod vector_set;
 
@@ -25,6 +26,7 @@ pub static TYPES: &[&DataType] = &[
     &t_digest::TYPE,
     &array::TYPE,
     &vector_set::TYPE,
+    &time_series::TYPE,
 ];
 
 #[cfg(test)]

@@ -202,8 +202,11 @@ fn restore(shard: &mut ShardTarget, key: &[u8], payload: &[u8]) -> bool {
 fn assert_round_trip(shard: &mut ShardTarget) {
     let dumped = call(shard, "DUMP k");
     if let RespValue::Bulk(payload) = &dumped {
-        assert!(restore(shard, b"copy", payload), "refused: {}", payload.escape_ascii());
-        assert!(call(shard, "DUMP copy") == dumped, "changed: {}", payload.escape_ascii());
+        // A payload may contain the name of its key.
+        call(shard, "RENAME k original");
+        assert!(restore(shard, b"k", payload), "refused: {}", payload.escape_ascii());
+        assert!(call(shard, "DUMP k") == dumped, "changed: {}", payload.escape_ascii());
+        call(shard, "RENAME original k");
     }
 }
 

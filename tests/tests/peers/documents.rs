@@ -48,6 +48,15 @@ fn redis_py_uses_sketches() {
 }
 
 #[test]
+fn redis_py_uses_time_series() {
+    // The client parses the replies of both protocols.
+    let Some(mut command) = script("time_series.py") else { return };
+    let node = ServerProcess::eagledb(&["--shards", "2"]);
+    let output = command.arg(node.port().to_string()).output().expect("Python");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
 fn redis_py_uses_arrays() {
     // Each command, with both protocols.
     let Some(mut command) = script("arrays.py") else { return };

@@ -359,7 +359,7 @@ fn insight_detects_search_and_json() {
     };
     assert_eq!(
         modules.iter().map(name).collect::<Vec<_>>(),
-        ["ReJSON", "bf", "vectorset", "search"]
+        ["ReJSON", "bf", "vectorset", "timeseries", "search"]
     );
     let RespValue::Array(rows) = send_command(&mut conn, "COMMAND INFO ft.create json.get") else {
         panic!("an array")

@@ -104,15 +104,7 @@ pub(super) const MODULES: &[DirectiveSpec] = &[
     inert("search-vss-max-resize", ValueFormat::Integer(0, U32), "0"),
     inert("search-workers", ValueFormat::Integer(0, MAX), "0"),
     inert("search-workers-priority-bias-threshold", ValueFormat::Integer(0, MAX), "1"),
-    inert("ts-chunk-size-bytes", ValueFormat::Integer(48, 1_048_576), "4096"),
-    inert("ts-compaction-policy", ValueFormat::Text, ""),
-    inert("ts-duplicate-policy",
-        ValueFormat::Choice(&["block", "first", "last", "min", "max", "sum"]), "block"),
-    inert("ts-encoding", ValueFormat::Choice(&["compressed", "uncompressed"]), "compressed"),
-    inert("ts-ignore-max-time-diff", ValueFormat::Integer(0, MAX), "0"),
-    inert("ts-ignore-max-val-diff", ValueFormat::Text, "0"),
     inert("ts-num-threads", ValueFormat::Integer(1, 16), "3").startup_only(),
-    inert("ts-retention-policy", ValueFormat::Integer(0, MAX), "0"),
 ];
 
 /// The rows for the directives of the registered data types.

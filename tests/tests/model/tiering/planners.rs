@@ -207,6 +207,31 @@ fn sketches_do_not_stall() {
 }
 
 #[test]
+fn time_series_do_not_stall() {
+    // Late samples and deletes read the neighboring chunks, and change the destination.
+    let load = |pair: &mut ColdPair, _| {
+        for line in [
+            "TS.CREATE a CHUNK_SIZE 128 DUPLICATE_POLICY sum LABELS l v",
+            "TS.CREATE b RETENTION 4000 LABELS l v",
+            "TS.CREATERULE a b AGGREGATION twa 7",
+        ] {
+            pair.load_many(line, 1, |_| "1".to_owned());
+        }
+        pair.load_many("TS.MADD", 2000, |nth| format!("a {} 0.{nth}", 3 * nth));
+    };
+    let templates = [
+        "TS.MADD {a %9000 0.%999}",
+        "TS.DEL a 1%999 1%999",
+        "TS.DEL a 5%999 +",
+        "TS.RANGE a %6000 + COUNT 9 AGGREGATION twa 50 EMPTY",
+        "TS.REVRANGE b - %9000 LATEST COUNT 200",
+        "TS.INFO b DEBUG",
+        "TS.ALTER a LABELS l v m %9",
+    ];
+    run_templates(load, &templates, 120);
+}
+
+#[test]
 fn arrays_do_not_stall() {
     // Pages are split, removed and get new keys, and the ring is rebuilt when its size changes.
     let load = |pair: &mut ColdPair, _| {

@@ -3,6 +3,7 @@
 
 mod fixture;
 mod sketch_limits;
+mod time_series;
 
 use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
