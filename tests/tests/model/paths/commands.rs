@@ -106,7 +106,9 @@ impl CommandSampler {
         let shard_of = |number: usize| shard.unwrap_or((first + number % 3) % SHARDS);
         let mut keys: Vec<_> =
             (0..4).map(|number| self.draw_key(spec, number, shard_of(number), rng)).collect();
-        link_series(&mut keys);
+        if spec.name != "ts.createrule" {
+            link_series(&mut keys);
+        }
         let mut setup = vec![words("FLUSHALL")];
         setup.extend(keys.iter().flat_map(|key| key.setup.clone()));
         call(&mut self.sim, self.conn, &setup);
