@@ -42,9 +42,7 @@ use crate::{
     shard::{Shard, ShardConfig},
     slot::SlotBits,
     spec::DataType,
-    value::{
-        DOCUMENT, EXPIRING_HASH, HASH, STREAM, ValueType, large_collection_id, order::ElementOrder,
-    },
+    value::{DOCUMENT, EXPIRING_HASH, HASH, LIST, STREAM, ValueType, large_collection_id},
 };
 
 /// Prefetch distance, in records.
@@ -231,14 +229,14 @@ impl FrozenShard {
         })
     }
 
-    /// The registered types of the keys that have not expired.
+    /// The module types in use.
     #[must_use]
-    pub fn registered_types(&self) -> Vec<&'static DataType> {
+    pub fn module_types(&self) -> Vec<&'static DataType> {
         let mut types = Vec::new();
-        // All of them have the same tag.
+        // All module types have the same tag.
         for found in self.keys_with_tag_of(DOCUMENT.value_type) {
             let new = DataType::of_value(found.value_type()).filter(|it| !types.contains(it));
-            types.extend(new.filter(|_| !self.shard.has_expired(found, self.shard.now)));
+            types.extend(new);
         }
         types
     }
@@ -289,7 +287,7 @@ impl FrozenShard {
         self.shard.config.slot_map
     }
 
-    /// Writes a key, if the shard has it. It may have expired. Returns its registered type.
+    /// Writes a key, if the shard has it. It may have expired.
     ///
     /// # Errors
     /// Writing the file failed.
@@ -297,10 +295,9 @@ impl FrozenShard {
         &mut self,
         (db, key): (DbId, &[u8]),
         file: &mut RdbWriter<W>,
-    ) -> io::Result<Option<&'static DataType>> {
+    ) -> io::Result<()> {
         let found = self.shard.find_even_if_expired(db, self.shard.key(key));
-        let Some(found) = found else { return Ok(None) };
-        self.write_key(db, found, file).map(|()| DataType::of_value(found.value_type()))
+        found.map_or(Ok(()), |found| self.write_key(db, found, file))
     }
 
     fn write_database<W: Write>(
@@ -362,7 +359,8 @@ impl FrozenShard {
         file: &mut RdbWriter<W>,
     ) -> io::Result<()> {
         let shard = &mut self.shard;
-        let is_ordered = found.value_type().element_order() == ElementOrder::Position;
+        let is_ordered =
+            [LIST.value_type, STREAM.value_type, DOCUMENT.value_type].contains(&found.value_type());
         let id =
             if is_ordered { large_collection_id(shard.log.read(found.offset())) } else { None };
         if let Some(id) = id {

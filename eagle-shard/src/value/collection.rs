@@ -167,9 +167,7 @@ impl Shard {
                 self.record_access(db, found);
                 return Ok(0);
             }
-            if let Some(added) =
-                self.patch_add(type_info, (db, key), found, entries.clone(), Self::reserve_space)?
-            {
+            if let Some(added) = self.patch_add(type_info, db, key, found, entries.clone())? {
                 return Ok(added);
             }
         }
@@ -354,10 +352,10 @@ impl Shard {
     fn patch_add<'p>(
         &mut self,
         type_info: &'static CollectionType,
-        (db, key): (DbId, KeyRef<'_>),
+        db: DbId,
+        key: KeyRef<'_>,
         found: FoundKey,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
-        reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<Option<usize>, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
         let added = self.load_patch(found, &mut builder).as_ref().and_then(|base| {
@@ -381,7 +379,7 @@ impl Shard {
                 self.record_access(db, found);
                 Ok(true)
             }
-            Some(_) => self.put_patch(db, key, found, &mut builder, reserve),
+            Some(_) => self.put_patch(db, key, found, &mut builder, Self::reserve_space),
             None => Ok(false),
         };
         self.patch_builder = builder;
@@ -655,9 +653,9 @@ fn pack_in_bulk<'p>(
 #[inline]
 fn longest_item(order: ElementOrder, (item, value): EntryRef<'_>) -> usize {
     item.len().max(match order {
-        ElementOrder::None | ElementOrder::Position | ElementOrder::Name => value.len(),
+        ElementOrder::None => value.len(),
         ElementOrder::Expiry => value.len().saturating_sub(timed::EXPIRY_PREFIX_BYTES),
-        ElementOrder::Score => 0,
+        ElementOrder::Score | ElementOrder::Position => 0,
     })
 }
 

@@ -363,13 +363,11 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
         let args = args.as_args();
         let FoundCommand::Command(row) = table::find(args) else { return false };
         let spec = row.spec;
-        self.is_shippable
-            .set(self.is_shippable.get() && runs_in_one_step(spec) && spec.links.is_none());
+        self.is_shippable.set(self.is_shippable.get() && runs_in_one_step(spec));
         if spec.key_indices(args).next().is_none() {
             return uses_no_key(spec) && spec.keys.is_empty();
         }
         spec.key_pattern_option(args).is_none()
-            && spec.route != CommandRoute::Keys(MultiKeyPlan::Linked)
             && spec.keys.iter().all(|range| has_known_positions(range, args, &literals, is_list))
             && spec
                 .key_indices(args)
@@ -436,12 +434,7 @@ fn has_known_positions(
 pub(crate) fn runs_in_one_step(spec: &CommandSpec) -> bool {
     static TIME: LazyLock<&CommandSpec> = LazyLock::new(|| table::spec_by_name("time"));
     match (spec.run, spec.route) {
-        (
-            _,
-            CommandRoute::Keys(
-                MultiKeyPlan::Copy | MultiKeyPlan::RandomFields | MultiKeyPlan::Linked,
-            ),
-        ) => false,
+        (_, CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::RandomFields)) => false,
         (CommandRunner::Shard(_), CommandRoute::Keys(_) | CommandRoute::Split(_)) => {
             !spec.keys.iter().any(KeySpec::is_derived)
         }

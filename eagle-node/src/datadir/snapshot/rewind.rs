@@ -45,9 +45,8 @@ impl SnapshotWriter {
             taken_at: cuts.taken_at,
             memory_bytes: cuts.memory_bytes,
         };
-        let (SnapshotOutput { file, .. }, required_features) =
-            snapshot.write_payload(&changed, &self.shared, output)?;
-        let len = file.metadata()?.len();
+        let file = snapshot.write_payload(&changed, &self.shared, output)?.file;
+        let (len, required_features) = (file.metadata()?.len(), Default::default());
         Ok(Some(WrittenRdb { formats: SyncFormats::REWIND, file, len, required_features }))
     }
 }

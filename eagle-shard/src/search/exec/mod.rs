@@ -2,11 +2,10 @@
 //! replies.
 
 pub(super) mod coordinator;
-pub(crate) mod encoding;
+pub(super) mod encoding;
 mod hybrid;
 mod hybrid_options;
 mod info;
-pub(super) mod label_search;
 mod match_scan;
 pub(super) mod memory;
 pub(super) mod participants;

@@ -8,7 +8,6 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeSet,
     fmt,
     future::{Future, pending, poll_fn},
     mem,
@@ -27,7 +26,7 @@ use eagle_shard::{
 };
 use smallvec::SmallVec;
 
-use super::{commands, linked::LinkLocks};
+use super::commands;
 use crate::{
     core::{
         connection::command_memory::fetches_values,
@@ -49,8 +48,6 @@ pub(super) enum StepsOutcome {
     Block(Option<OwnedArgs>),
     /// The reply exceeds the output limit.
     Truncated,
-    /// It has changed nothing, and starts again with these linked keys locked too.
-    LockMore(BTreeSet<Vec<u8>>),
 }
 
 /// The context of a multi-shard command whose keys are locked on all its shards.
@@ -74,8 +71,6 @@ pub(super) struct StepContext {
     pub colocation: KeyColocation,
     /// A random number.
     pub random: u64,
-    /// Set if it may follow links.
-    pub links: Option<LinkLocks>,
     pub exchange: StepExchange,
 }
 
@@ -130,7 +125,6 @@ impl<'h> CommandSteps<'_, 'h> {
             &data::READ_WITH_FETCHED,
             &data::FETCH_RESULT,
             &data::EXPORT,
-            &data::internal::linked::READ_WITH_LINKS,
             &data::stream::wait::CHECK_READY,
         ];
         meta.is_auxiliary = !spec.writes() && !own.into_iter().any(|own| std::ptr::eq(own, spec));

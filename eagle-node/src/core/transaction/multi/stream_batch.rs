@@ -148,7 +148,6 @@ fn find_keys(core: &mut Core, session: &Session, batch: &mut MultiState) -> Resu
         }
     }
     batch.requests = bytes;
-    batch.cover_links(core);
     Ok(())
 }
 
