@@ -5,6 +5,8 @@
 //! that can no longer read them needs a new format version. `EAGLE_BLESS=1 cargo nextest run -p
 //! eagle-tests pool_file::` writes the fixture of the current version if it is missing.
 
+mod types;
+
 use std::{
     fmt::Write as _,
     fs,
@@ -406,7 +408,11 @@ fn bless(pool: &Path, to: &Path) {
 
 /// Expands the fixture of a version into a pool file.
 fn restore(version: u32, to: &Path) {
-    let pieces = read_quarantine(&fixture(version)).expect("a fixture");
+    expand(&fixture(version), to);
+}
+
+fn expand(fixture: &Path, to: &Path) {
+    let pieces = read_quarantine(fixture).expect("a fixture");
     let mut file = vec![0; 8192 + 128 * EXTENT as usize];
     for piece in pieces {
         let start = usize::try_from(piece.byte).expect("64 bits");
