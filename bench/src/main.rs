@@ -116,6 +116,8 @@ enum BenchCommand {
     Tiering(tiering::TieringArgs),
     /// Vector search: recall, searches per second, and the latency of other clients during indexing
     Search(search::SearchArgs),
+    /// Vector sets: CPU time, memory and recall, compared with Redis 8
+    VectorSets(search::vector_sets::VectorSetArgs),
     /// Full-text search: CPU time per query and the size of the index, compared with tantivy
     Text(search::text::TextArgs),
     /// The cost of replication for writers, compared with Valkey with and without WAIT
@@ -164,6 +166,7 @@ fn main() -> Result<()> {
         BenchCommand::Restart(arguments) => restart::run(&arguments),
         BenchCommand::Tiering(arguments) => tiering::run(&arguments),
         BenchCommand::Search(arguments) => search::run(&arguments),
+        BenchCommand::VectorSets(arguments) => search::vector_sets::run(&arguments),
         BenchCommand::Text(arguments) => search::text::run(&arguments),
         BenchCommand::Replicas(arguments) => replicas::run(&arguments),
         BenchCommand::Failover(arguments) => handover::group::run(&arguments),

@@ -6,6 +6,7 @@
 
 pub(crate) mod text;
 mod text_restart;
+pub(crate) mod vector_sets;
 
 use std::time::{Duration, Instant};
 
@@ -76,6 +77,7 @@ pub(crate) fn run(arguments: &SearchArgs) -> Result<()> {
         arguments.rate
     ));
     let mut bench = VectorBench::start(arguments, &program)?;
+    let empty_bytes = bench.server.resident_bytes()?;
     let mut times =
         ReportTable::new(&["phase", "seconds", "GETs", "GET p50 ms", "p99 ms", "longest ms"]);
     let mut raw = Vec::new();
@@ -99,6 +101,9 @@ pub(crate) fn run(arguments: &SearchArgs) -> Result<()> {
     }
     report.table("writing", &times);
     report.add_json("writing", raw.into());
+    let bytes = bench.server.resident_bytes()?.saturating_sub(empty_bytes)
+        / arguments.vectors.max(1) as u64;
+    report.print_paragraph(&format!("A vector takes {bytes} resident bytes, with its hash."));
     let queries = bench.ground_truth(arguments)?;
     let mut found = ReportTable::new(&["EF_RUNTIME", "recall", "searches a second", "p99 ms"]);
     let rows: Vec<Value> = arguments
@@ -129,12 +134,12 @@ struct VectorGenerator {
 }
 
 impl VectorGenerator {
-    fn new(arguments: &SearchArgs) -> Self {
+    fn new(vectors: usize, dimensions: usize) -> Self {
         let mut generator =
             Self { rng: fastrand::Rng::with_seed(1), basis: Vec::new(), centers: Vec::new() };
         generator.basis =
-            (0..SUBSPACE_DIMENSIONS).map(|_| generator.gaussians(arguments.dimensions)).collect();
-        let clusters = arguments.vectors.div_ceil(CLUSTER_SIZE);
+            (0..SUBSPACE_DIMENSIONS).map(|_| generator.gaussians(dimensions)).collect();
+        let clusters = vectors.div_ceil(CLUSTER_SIZE);
         generator.centers =
             (0..clusters).map(|_| generator.gaussians(SUBSPACE_DIMENSIONS)).collect();
         generator
@@ -193,7 +198,11 @@ impl VectorBench {
             "DISTANCE_METRIC",
             "COSINE",
         ])?;
-        Ok(Self { server, client, generator: VectorGenerator::new(arguments) })
+        Ok(Self {
+            server,
+            client,
+            generator: VectorGenerator::new(arguments.vectors, arguments.dimensions),
+        })
     }
 
     fn call(&mut self, args: &[&[u8]]) -> Result<Reply> {

@@ -102,6 +102,7 @@ impl Shard {
         }
         left = left.saturating_sub(self.continue_index_save(left));
         left = left.saturating_sub(self.build_indexes(left));
+        left = left.saturating_sub(self.build_relation_index(left));
         left = left.saturating_sub(self.insert_pending_vectors(left));
         left = left.saturating_sub(self.free_dropped_indexes(left));
         left = left.saturating_sub(self.age_access_stamps(left));
@@ -118,6 +119,7 @@ impl Shard {
             || self.index_save_has_more()
             || self.has_build_work() && self.replay.is_none()
             || self.has_graph_work()
+            || !self.relations.is_complete() && self.replay.is_none()
             || self.has_dropped_indexes();
         WorkProgress { records: budget.records - left, has_more_work }
     }

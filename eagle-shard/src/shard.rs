@@ -32,7 +32,7 @@ use crate::{
     error::Error,
     keyspace::{
         Database, change::ChangeList, change_counter::ChangeCounter, databases::DatabaseList,
-        export::PendingImport, flush::LazyFreeQueue, offset_of,
+        export::PendingImport, flush::LazyFreeQueue, offset_of, relations::RelationIndex,
     },
     memory::{
         evict::KeyEvictor, expire::ExpirySweeper, free_space::SpaceAccess, limit::MemoryLimit,
@@ -247,6 +247,7 @@ pub struct Shard {
     pub(crate) evictor: KeyEvictor,
     /// Search indexes.
     pub(crate) search: LocalIndexes,
+    pub(crate) relations: RelationIndex,
     /// The record of the last database swap, with a persistent log.
     pub(crate) swap_record: Option<PoolOffset>,
     /// A copy of that record's key, which is needed also while the record is only on the disk.
@@ -343,11 +344,10 @@ impl Shard {
 
     /// Creates a shard with an empty index on a log.
     pub(crate) fn with_log(config: ShardConfig, log: Log) -> Self {
-        let databases = DatabaseList::new(config.databases);
         let rng = fastrand::Rng::with_seed(config.seed ^ u64::from(config.index));
         Self {
             log,
-            databases,
+            databases: DatabaseList::new(config.databases),
             large_strings: LargeStrings::default(),
             collections: CollectionTable::default(),
             patches: PatchTable::new(config.seed),
@@ -367,6 +367,7 @@ impl Shard {
             change_counter: ChangeCounter::new(config.shard_count > 1),
             evictor: KeyEvictor::default(),
             search: LocalIndexes::default(),
+            relations: RelationIndex::default(),
             swap_record: None,
             replica_mark: Vec::new(),
             now: UnixMs(0),
@@ -465,6 +466,7 @@ impl Shard {
         self.set_time(call.now);
         self.stats.commands += 1;
         let begin = call.reply.out.len();
+        self.relations.has_followed_link = false;
         self.exec_options = exec_options;
         self.log.set_checks_reads(true);
         let done = match self.reserve_before_run(call) {
@@ -606,6 +608,7 @@ impl Shard {
             + self.collections.bytes()
             + self.patches.bytes()
             + self.search.bytes()
+            + self.relations.labels.bytes
             + self.field_expiries.bytes()
     }
 
@@ -645,6 +648,7 @@ impl Shard {
     /// Changes the parameters of values that are created without them. Existing values keep theirs.
     pub fn set_value_defaults(&mut self, defaults: ValueDefaults) {
         self.value_defaults = defaults;
+        self.report_unknown_links();
     }
 
     /// Allocates an id for a collection, a large string or a patch base.

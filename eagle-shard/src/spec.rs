@@ -30,13 +30,14 @@ use eagle_resp::{Args, number};
 pub(crate) use self::data_type::RdbCodec;
 pub use self::{
     data_type::{
-        BuiltinModule, DataType, DirectiveRange, TypeDirective, TypeSamples, ValkeySupport,
+        BuiltinModule, DataType, DirectiveRange, NativeType, RedisSupport, TypeDirective,
+        TypeSamples, ValkeySupport,
     },
     effect::ReplEffect,
     planner::{KeyspacePlanner, ValuePlanner, ValueReads},
     traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, TimeClass, VariableFlagsFn},
 };
-use crate::{call::Call, error::Error, shard::Shard};
+use crate::{call::Call, error::Error, keyspace::relations::links::LinkedCommand, shard::Shard};
 
 /// The metadata of one command. A spec states only its differences from [`CommandSpec::BLANK`].
 #[derive(Debug)]
@@ -102,6 +103,8 @@ pub struct CommandSpec {
     pub value_reads: ValueReads,
     /// Fetches what it reads under keys that are not in `keys`, or are in another database.
     pub keyspace_planner: Option<KeyspacePlanner>,
+    /// How it uses the keys that the values of its keys name.
+    pub links: Option<&'static LinkedCommand>,
     /// Its handler.
     pub run: CommandRunner,
 }
@@ -197,6 +200,8 @@ pub enum SearchKind {
     NextRows,
     /// Deletion of a cursor (`FT.CURSOR DEL`).
     DeleteCursor,
+    /// Keys with certain labels, for the command with this name.
+    Labels(&'static str),
 }
 
 /// How the replies of several shards are merged. If there is an error, the first one is the reply.
@@ -244,6 +249,8 @@ pub enum MultiKeyPlan {
     /// Like [`Self::Fetch`], with keys that are not in the arguments (`SORT`). The node selects it
     /// based on the arguments.
     FetchDerived,
+    /// Links its keys. The node also selects it for commands that follow links to other shards.
+    Linked,
     /// Reads each stream on its shard (`XREAD`).
     Streams,
 }
@@ -617,8 +624,8 @@ pub enum CommandGroup {
 impl CommandGroup {
     /// Whether Redis needs a module for its commands.
     #[must_use]
-    pub const fn is_module(self) -> bool {
-        matches!(self, Self::Json | Self::Type(_) | Self::Search)
+    pub fn is_module(self) -> bool {
+        self == Self::Search || DataType::of_group(self).is_some_and(|it| it.module().is_some())
     }
 
     /// As `COMMAND DOCS` prints it.
@@ -692,6 +699,7 @@ impl CommandSpec {
         cluster_check: None,
         value_reads: ValueReads::All,
         keyspace_planner: None,
+        links: None,
         run: CommandRunner::Node,
     };
 

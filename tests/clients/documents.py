@@ -108,7 +108,7 @@ def main():
         pipeline(r)
         filters(redis.Redis(port=int(sys.argv[1]), protocol=protocol, socket_timeout=60))
         check(r.type("user"), "ReJSON-RL")
-        check([module["name"] for module in r.module_list()], ["ReJSON", "bf", "search"])
+        check([module["name"] for module in r.module_list()], ["ReJSON", "bf", "vectorset", "timeseries", "search"])
 
 
 main()

@@ -37,6 +37,11 @@ def cuckoo(r):
     check([cf.delete("cf", item) for item in items[40:]], [1] * 560)
     check([cf.mexists("cf", *items[:40]), cf.info("cf").filterNum], [[1] * 40, 1])
     check_restore(r, "cf")
+    # RedisBloom needs as many sub-filters, so the relocations are the same.
+    for bucket_size, filters in ((1, 18), (2, 17)):
+        cf.create(f"cf{bucket_size}", 64, bucket_size=bucket_size)
+        cf.insert(f"cf{bucket_size}", range(1000))
+        check(cf.info(f"cf{bucket_size}").filterNum, filters)
 
 
 def count_min(r):
@@ -63,6 +68,22 @@ def top_k(r, rng):
     check_restore(r, "top")
     check(top.add("top", *items[:500]), top.add("restored", *items[:500]))
     check_equal(r, "top", "restored")
+
+
+def top_k_decay(r, rng):
+    """A large increment decays a count as much as that many single occurrences, on average."""
+    for decay, count, amount in ((0.9, 10, 1), (0.9, 50, 500), (0.99, 200, 400), (0.999, 900, 500)):
+        pipe, expected = r.pipeline(transaction=False), 0
+        pipe.delete("one").execute_command("TOPK.RESERVE", "one", 1, 1, 1, decay).execute()
+        left, seen = 0, 0
+        for _ in range(100):
+            pipe.execute_command("TOPK.INCRBY", "one", "a", count - left, "b", amount)
+            [left] = pipe.execute_command("TOPK.COUNT", "one", "a").execute()[1]
+            model = count
+            for _ in range(amount):
+                model -= rng.random() < decay**model
+            seen, expected = seen + count - left, expected + count - model
+        check((decay, seen, abs(seen - expected) < 5 * math.sqrt(expected)), (decay, seen, True))
 
 
 def t_digest(r, rng):
@@ -97,3 +118,6 @@ for protocol in (2, 3):
     count_min(r)
     top_k(r, random.Random(protocol))
     t_digest(r, random.Random(protocol))
+top_k_decay(r, random.Random(1))
+fast = set(map(redis.utils.str_if_bytes, r.acl_cat("fast")))
+check([name in fast for name in ("cf.reserve", "bf.card", "cf.add")], [True, True, False])

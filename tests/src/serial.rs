@@ -363,8 +363,12 @@ pub fn find_serial_order(
         let mut hasher = DefaultHasher::new();
         digests.hash(&mut hasher);
         for (db, key, ..) in &digests {
-            let shard = &model.shard;
+            let shard = &mut model.shard;
             shard.expiry_of(DbId(*db), shard.key(key)).map(|at| at.0).hash(&mut hasher);
+            // A native type has the digest of Redis, which may not cover all of its state.
+            let payload = shard.find(DbId(*db), shard.key(key), now).map(|it| shard.dump(it));
+            let native = |payload: &Vec<u8>| eagle_shard::rdb::registered_type(payload)?.native();
+            payload.filter(|payload| native(payload).is_some()).hash(&mut hasher);
         }
         is_stale = !seen.insert((after, hasher.finish()));
         if !is_stale {

@@ -300,6 +300,11 @@ impl AclSelector {
             .any(|existing| existing.access.contains(access) && existing.pattern.matches(key))
     }
 
+    pub(super) fn allows_read(&self, key: &[u8], db: DbId) -> bool {
+        self.databases.as_ref().is_none_or(|allowed| allowed.contains(&db.0.into()))
+            && self.allows_key(key, KeyAccess::READ)
+    }
+
     /// Checks the keys that a request accesses through search indexes: all with their prefixes.
     pub(super) fn check_index_keys(&self, index_access: &IndexKeyAccess) -> Result<(), AclDenial> {
         if index_access.prefixes.is_empty() {
@@ -530,8 +535,8 @@ mod tests {
     #[test]
     fn rules_for_missing_commands_are_kept_and_change_nothing() {
         // A mistyped name is still an error, and so is one that the ACL file could not hold.
-        let all = selector("~* &* +@all -MODULE|load -@array -script|debug -ts.add +vadd");
-        assert_eq!(all.text(), b"~* &* +@all -module|load -@array -script|debug -ts.add +vadd");
+        let all = selector("~* &* +@all -MODULE|load -script|debug -ts.other +vadd");
+        assert_eq!(all.text(), b"~* &* +@all -module|load -script|debug -ts.other +vadd");
         assert!(all.is_unrestricted());
         let none = selector("+@timeseries +module|load +ft.drop");
         assert_eq!(check(&none, "MODULE LIST"), Err(AclDenial::Command));

@@ -138,6 +138,11 @@ impl AclUser {
         Err(worst)
     }
 
+    /// Whether it may read a key that a command has found.
+    pub(crate) fn may_read_key(&self, key: &[u8], db: DbId) -> bool {
+        self.selectors().any(|selector| selector.allows_read(key, db))
+    }
+
     /// Whether it may use a channel, or subscribe to a channel pattern.
     #[must_use]
     pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {

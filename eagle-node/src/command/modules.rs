@@ -25,7 +25,7 @@ const HELP: &[&str] = &["LIST", "    Names the built-in modules and their versio
 
 /// Whether the commands of a group belong to the module with this name.
 pub(super) fn has_group(name: &[u8], group: CommandGroup) -> bool {
-    let module = DataType::of_group(group).map_or(&SEARCH_MODULE, |data_type| data_type.module);
+    let module = DataType::of_group(group).and_then(DataType::module).unwrap_or(&SEARCH_MODULE);
     group.is_module() && is_keyword(name, module.name)
 }
 
@@ -74,7 +74,7 @@ mod tests {
         let client = fixture.connect(0);
         let mut send = |request: &str| fixture.call(client, request);
         assert!(send("MODULE LIST").starts_with(
-            "*3\r\n*8\r\n$4\r\nname\r\n$6\r\nReJSON\r\n$3\r\nver\r\n:80200\r\n$4\r\npath\r\n$0\r\n\r\n\
+            "*5\r\n*8\r\n$4\r\nname\r\n$6\r\nReJSON\r\n$3\r\nver\r\n:80200\r\n$4\r\npath\r\n$0\r\n\r\n\
              $4\r\nargs\r\n*0\r\n"
         ));
         assert!(send("INFO modules").contains("module:name=bf,ver=80200,api=1,"));

@@ -196,6 +196,7 @@ fn add_capability(handshake: &mut ReplicaHandshake, name: &[u8]) {
     handshake.is_eagledb |= is_keyword(name, "eagledb");
     handshake.syncs_on_request |= is_keyword(name, "eagle-fsync");
     handshake.is_redis_8 |= is_keyword(name, "rdb-channel-repl");
+    handshake.announce_type(name);
 }
 
 /// The replica is shutting down and reads no reply.

@@ -331,6 +331,7 @@ fn command_metadata_matches_redis() {
     let mut mismatches = String::new();
     let is_in_valkey = |row: &&CommandRow| {
         !row.spec.group.is_module()
+            && TYPES.iter().all(|data_type| data_type.group != row.spec.group)
             && ![EAGLEDB_ONLY, NOT_IN_VALKEY].concat().contains(&row.spec.name)
     };
     for row in all_rows().filter(is_in_valkey) {

@@ -258,7 +258,12 @@ impl ConfigBuilder {
             return self.apply_module_line(line, &source, depth);
         }
         match table::find(name) {
-            Some(row) => self.set_row(row, values, &source, depth).map_err(make_error),
+            Some(row) => match self.set_row(row, values, &source, depth).map_err(make_error) {
+                Err(error) if matches!(row.format, ValueFormat::Custom(_)) => {
+                    self.tolerate(row.name, error)
+                }
+                result => result,
+            },
             None if loadmodule::is_module_directive(&display_name)
                 && hints::closest_directive(&display_name).is_none() =>
             {
@@ -326,6 +331,15 @@ impl ConfigBuilder {
         Ok(())
     }
 
+    /// Turns the error for a value into a warning, if earlier releases started with it.
+    fn tolerate(&mut self, name: &str, error: ConfigError) -> Result<(), ConfigError> {
+        if !loadmodule::was_ignored(name) {
+            return Err(error);
+        }
+        self.startup_messages.push(format!("{}; it is ignored", error.reason));
+        Ok(())
+    }
+
     fn warn_of_no_effect(&mut self, name: &str) {
         self.startup_messages.push(format!("directive '{name}' is accepted but has no effect"));
     }
@@ -343,7 +357,8 @@ impl ConfigBuilder {
             let has_own_line = self.sources.get(name).is_some_and(is_line)
                 && !self.module_arguments.contains(name);
             if !(has_own_line && is_line(source)) {
-                self.set(name.as_bytes(), &[value], source.clone(), depth)?;
+                self.set(name.as_bytes(), &[value], source.clone(), depth)
+                    .or_else(|error| self.tolerate(name, error))?;
                 self.module_arguments.insert(name);
                 self.config.included_directives.insert(name.into());
             }

@@ -1,9 +1,9 @@
 //! Value syntaxes that are specific to one directive. Each normalizes its input to the spelling
 //! that `CONFIG GET` shows. Error messages follow Redis 7.2.
 
-use eagle_shard::keyspace::change::EventClass;
+use eagle_shard::{keyspace::change::EventClass, spec::DirectiveRange, types::TYPES};
 
-use super::format::DirectiveError;
+use super::format::{DirectiveError, ValueFormat};
 
 /// A directive-specific value syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,16 +36,19 @@ pub enum CustomSyntax {
     Primary,
     /// `bf-error-rate`: a number between 0 and 1, exclusive.
     Probability,
+    /// A power of two from the first number to the second.
+    PowerOfTwo(i64, i64),
+    /// The directive with this name, which its data type checks, and an example.
+    OfType(&'static str, &'static str),
     /// `cluster-slot-stats-enabled`: `yes`, `no`, or the kinds of statistics.
     SlotStats,
     /// `redis-version`: three numbers with dots between them.
     Version,
 }
 
-/// Event letters in the order in which Redis prints them. `A` stands for the first ten, and for
-/// `a`: the events of Redis' arrays, which never occur here.
+/// Event letters in the order in which Redis prints them. `A` stands for the first eleven.
 const EVENTS: [u8; 21] = *b"g$lshzxetdanocKEmSTIV";
-const ALL_EVENTS: usize = 10;
+const ALL_EVENTS: usize = 11;
 
 /// The keyspace notifications to publish, and their channels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,11 +85,10 @@ impl NotifyFlags {
         ];
         const LETTERS: [u8; 14] = *b"g$lshzxetdnmoc";
         let has = |letter: u8| letters.bytes().any(|one| one == letter);
-        let is_chosen = |index: usize| has(LETTERS[index]) || index < ALL_EVENTS && has(b'A');
-        let classes = (0..CLASSES.len())
-            .filter(|index| is_chosen(*index))
-            .map(|index| CLASSES[index])
-            .collect();
+        let is_chosen = |letter| has(letter) || EVENTS[..ALL_EVENTS].contains(&letter) && has(b'A');
+        let of_types = TYPES.iter().filter_map(|data_type| Some(data_type.native()?.events));
+        let all = LETTERS.into_iter().zip(CLASSES).chain(of_types);
+        let classes = all.filter(|(letter, _)| is_chosen(*letter)).map(|(_, it)| it).collect();
         Self { classes, by_key: has(b'K'), by_event: has(b'E'), field_channels: b"STIV".map(has) }
     }
 
@@ -128,6 +130,8 @@ impl CustomSyntax {
             Self::OomScores => parse_oom_scores(&words),
             Self::ShutdownOptions => parse_shutdown_options(&words),
             Self::Probability => parse_probability(text),
+            Self::PowerOfTwo(min, max) => parse_power_of_two(text, min, max),
+            Self::OfType(name, _) => parse_type_text(name, text),
             Self::SlotStats => parse_slot_stats(&words),
             Self::Title => parse_title(text),
             Self::Version => parse_version(text),
@@ -199,6 +203,8 @@ impl CustomSyntax {
             Self::Ipv6 => "IPv6 address",
             Self::Primary => "host port",
             Self::Probability => "probability",
+            Self::PowerOfTwo(..) => "power of two",
+            Self::OfType(..) => "text",
             Self::SlotStats => "kinds of statistics",
         }
     }
@@ -217,11 +223,13 @@ impl CustomSyntax {
             Self::NodeName => "node-1",
             Self::Zone => "eu-west-1a",
             Self::Version => "8.0.0",
+            Self::OfType(_, example) => example,
             Self::GroupName => "main",
             Self::Ipv4 => "192.0.2.1",
             Self::Ipv6 => "2001:db8::1",
             Self::Primary => "192.0.2.1 6379",
             Self::Probability => "0.001",
+            Self::PowerOfTwo(..) => "1024",
             Self::SlotStats => "cpu net",
         }
     }
@@ -254,7 +262,7 @@ fn parse_events(text: &str) -> Result<String, DirectiveError> {
         }
     }
     let all = chosen[..ALL_EVENTS].iter().all(|is| *is);
-    let from = if all { ALL_EVENTS + 1 } else { 0 };
+    let from = if all { ALL_EVENTS } else { 0 };
     let letters = EVENTS
         .iter()
         .zip(chosen)
@@ -262,6 +270,12 @@ fn parse_events(text: &str) -> Result<String, DirectiveError> {
         .filter(|(_, is)| *is)
         .map(|(letter, _)| char::from(*letter));
     Ok(all.then_some('A').into_iter().chain(letters).collect())
+}
+
+fn parse_power_of_two(text: &str, min: i64, max: i64) -> Result<String, DirectiveError> {
+    ValueFormat::Integer(min, max).parse(text.as_bytes())?;
+    let number = text.parse::<u64>().ok().filter(|number| number.is_power_of_two());
+    Ok(number.ok_or(DirectiveError::CustomSyntax("argument must be a power of two"))?.to_string())
 }
 
 fn parse_percentiles(words: &[&str]) -> Result<String, DirectiveError> {
@@ -327,6 +341,15 @@ fn parse_probability(text: &str) -> Result<String, DirectiveError> {
         Ok(number) if number > 0.0 && number < 1.0 => Ok(text.to_owned()),
         _ => Err(DirectiveError::CustomSyntax("argument must be above 0 and below 1")),
     }
+}
+
+fn parse_type_text(name: &str, text: &str) -> Result<String, DirectiveError> {
+    let mut directives = TYPES.iter().flat_map(|data_type| data_type.directives);
+    let error = directives.find_map(|directive| match directive.range {
+        DirectiveRange::Text(_, check) if directive.name == name => check(text),
+        _ => None,
+    });
+    error.map_or_else(|| Ok(text.to_owned()), |error| Err(DirectiveError::CustomSyntax(error)))
 }
 
 fn parse_version(text: &str) -> Result<String, DirectiveError> {
@@ -410,6 +433,7 @@ mod tests {
     fn error_messages_match_redis() {
         // Recorded from redis-server 7.0.15 and Valkey 9.1.2.
         for (grammar, text, message) in [
+            (CustomSyntax::PowerOfTwo(2, 8), "6", "argument must be a power of two"),
             (CustomSyntax::Events, "q", "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."),
             (
                 CustomSyntax::Percentiles,

@@ -4,7 +4,6 @@
 //! | module | result |
 //! | --- | --- |
 //! | search, those of the data types, redis-cell, Lua | built in; its arguments set directives |
-//! | time series, the other module that comes with Redis 8 | a warning |
 //! | any other | an error |
 
 use eagle_shard::{spec::BuiltinModule, types::TYPES};
@@ -23,7 +22,7 @@ pub(crate) static SEARCH_MODULE: BuiltinModule = BuiltinModule {
 /// The modules that `MODULE LIST` shows.
 pub(crate) fn builtin_modules() -> Vec<&'static BuiltinModule> {
     let mut modules = Vec::new();
-    for module in TYPES.iter().map(|data_type| data_type.module).chain([&SEARCH_MODULE]) {
+    for module in TYPES.iter().filter_map(|data_type| data_type.module()).chain([&SEARCH_MODULE]) {
         if !modules.contains(&module) {
             modules.push(module);
         }
@@ -35,7 +34,6 @@ pub(crate) fn builtin_modules() -> Vec<&'static BuiltinModule> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KnownModule {
     Listed(&'static BuiltinModule),
-    TimeSeries,
     /// It is built in, but not listed, and has no settings.
     Plain,
 }
@@ -54,8 +52,14 @@ const SEARCH_ARGUMENTS: [(&str, &str); 3] = [
 /// directives, so the table cannot have all of them.
 #[must_use]
 pub fn is_module_directive(name: &str) -> bool {
-    let prefixes = builtin_modules().into_iter().flat_map(|module| module.directive_prefixes);
-    prefixes.chain(&["ts-"]).any(|prefix| name.starts_with(prefix))
+    let mut prefixes = builtin_modules().into_iter().flat_map(|module| module.directive_prefixes);
+    prefixes.any(|prefix| name.starts_with(prefix))
+}
+
+/// Whether earlier releases ignored a directive and its argument. An invalid value that they
+/// accepted must not prevent a start.
+pub(super) fn was_ignored(directive: &str) -> bool {
+    directive.starts_with("ts-")
 }
 
 /// The effect of a `loadmodule` line.
@@ -88,16 +92,12 @@ impl ModuleLine {
         let file = path.rsplit('/').next().unwrap_or(path);
         let module = find_module(file).ok_or_else(|| {
             format!(
-                "the module '{file}' is not available: search, JSON and Bloom filters are built \
+                "the module '{file}' is not available: those that come with Redis 8 are built \
                  in, and no others can be loaded; remove the directive"
             )
         })?;
         let mut line = Self::default();
-        if module == KnownModule::TimeSeries {
-            line.warnings.push(format!("module '{file}': the TS.* commands are not available"));
-        } else {
-            line.read_arguments(module, file, arguments)?;
-        }
+        line.read_arguments(module, file, arguments)?;
         Ok(line)
     }
 
@@ -115,8 +115,10 @@ impl ModuleLine {
                 (Some(directive), Some(value)) => {
                     self.directives.push((directive, directive_value(directive, value)));
                 }
-                (Some(_), None) => return Err(format!("the argument {name} needs a value")),
-                (None, _) => self.warnings.push(format!(
+                (Some(directive), None) if !was_ignored(directive) => {
+                    return Err(format!("the argument {name} needs a value"));
+                }
+                _ => self.warnings.push(format!(
                     "module '{file}': argument {name} is accepted but has no effect"
                 )),
             }
@@ -129,7 +131,6 @@ fn find_module(file: &str) -> Option<KnownModule> {
     let stem = file.split('.').next()?.to_ascii_lowercase().replace(['-', '_'], "");
     let stem = stem.strip_prefix("lib").unwrap_or(&stem);
     match stem {
-        "redistimeseries" => Some(KnownModule::TimeSeries),
         "rediscell" | "valkeylua" | "lua" => Some(KnownModule::Plain),
         _ => builtin_modules()
             .into_iter()
@@ -143,7 +144,7 @@ fn directive_of_argument(module: KnownModule, name: &str) -> Option<&'static str
         let listed = SEARCH_ARGUMENTS.iter().find(|(known, _)| *known == name);
         return listed.map(|(_, directive)| *directive).or_else(|| search_directive(name));
     }
-    let types = TYPES.iter().filter(|data_type| KnownModule::Listed(data_type.module) == module);
+    let types = TYPES.iter().filter(|it| it.module().map(KnownModule::Listed) == Some(module));
     let mut directives = types.flat_map(|data_type| data_type.directives);
     directives.find(|directive| directive.argument == Some(name)).map(|directive| directive.name)
 }
@@ -197,9 +198,9 @@ mod tests {
             assert!(messages.is_empty(), "{path}: {messages:?}");
         }
         for (line, warning) in [
-            ("loadmodule a/redistimeseries.so RETENTION_POLICY 20", "the TS.* commands are not"),
+            ("loadmodule a/redistimeseries.so RETENTION_POLICY x", "it is ignored"),
             ("loadmodule redisearch.so NOGC timeout 7", "argument NOGC is accepted but has no"),
-            ("ts-retention-policy 20", "'ts-retention-policy' is accepted but has no effect"),
+            ("ts-compaction-policy x", "it is ignored"),
             ("json.max-path-limit 64", "'json.max-path-limit' is accepted but has no effect"),
         ] {
             let messages = read(line).unwrap().startup_messages;

@@ -503,17 +503,18 @@ impl Config {
     }
 
     /// The parameters of values that are created without them.
-    ///
-    /// # Panics
-    /// If the error rate was not set through its directive, and is no number.
     #[must_use]
     pub fn value_defaults(&self) -> ValueDefaults {
-        let parse = |text: &str| text.parse().expect("the directive is a number");
         ValueDefaults {
             directives: self
                 .type_settings
                 .iter()
-                .map(|(name, text)| (*name, parse(text)))
+                .filter_map(|(name, text)| Some((*name, text.parse().ok()?)))
+                .collect(),
+            texts: self
+                .type_settings
+                .iter()
+                .map(|(name, text)| (*name, text.to_string()))
                 .collect(),
             idmp_duration_s: self.stream_idmp_duration_s,
             idmp_ids_max: self.stream_idmp_ids_max,

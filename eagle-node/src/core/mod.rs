@@ -235,6 +235,7 @@ impl Core {
             config: settings,
         };
         core.init_cluster_view();
+        transaction::coordinator::linked::place_shard(&mut core);
         core.update_active_expiry();
         core.update_client_limit();
         core.refresh_libraries();

@@ -8,6 +8,8 @@
 
 use std::sync::Arc;
 
+use eagle_shard::{spec::DataType, types::TYPES};
+
 use crate::{
     origin::ConnId,
     shared::replication::replicas::SyncFormats,
@@ -16,6 +18,11 @@ use crate::{
 
 /// The largest request for a rewind.
 pub const REWIND_BYTES_MAX: usize = 16 << 20;
+
+/// Followed by its name, the capability of a replica that has a registered type.
+pub(crate) const TYPE_CAPABILITY: &str = "eagle-type-";
+/// Every EagleDB has the types up to this pool format. Its releases up to then announce none.
+const UNANNOUNCED_FORMAT_MAX: u32 = 8;
 
 /// The information that a replica has sent in its handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +37,8 @@ pub struct ReplicaHandshake {
     pub user: Vec<u8>,
     /// It is an EagleDB (`capa eagledb`).
     pub is_eagledb: bool,
+    /// The registered types that it has announced, as a bit for each.
+    pub announced_types: u64,
     /// It syncs its pools at once after `REPLCONF GETACK` (`capa eagle-fsync`).
     pub syncs_on_request: bool,
     /// The address that it announces. If empty, the address of its connection applies.
@@ -69,13 +78,30 @@ impl ReplicaHandshake {
         self.rewind_request = (request.len() <= REWIND_BYTES_MAX).then(|| request.into());
     }
 
+    /// Records a capability, if it names a registered type.
+    pub(crate) fn announce_type(&mut self, capability: &[u8]) {
+        let name = capability.strip_prefix(TYPE_CAPABILITY.as_bytes());
+        let index = TYPES.iter().position(|data_type| name == Some(data_type.name().as_bytes()));
+        self.announced_types |= index.map_or(0, |index| 1 << index);
+    }
+
+    /// The registered types that it has, if it is an EagleDB.
+    pub(crate) fn eagledb_types(&self) -> Option<impl Iterator<Item = &'static DataType>> {
+        let types = TYPES.iter().copied().filter(|data_type| {
+            self.announced_types & (1 << data_type.index()) != 0
+                || data_type.format_version <= UNANNOUNCED_FORMAT_MAX
+        });
+        (self.is_eagledb || self.node.is_some()).then_some(types)
+    }
+
     /// Whether it is a server that loads the data and may not support all types. Tools only store
     /// or parse the data.
     #[must_use]
-    pub fn may_lack_modules(&self) -> bool {
+    pub fn may_lack_types(&self) -> bool {
         let is_server = self.supports_psync2 && self.has_sent_port && !self.wants_snapshot_only;
         let takes_all_keys = self.slots.is_empty() && self.functions_only_filter.is_none();
-        is_server && takes_all_keys && !self.is_eagledb && self.node.is_none()
+        let has_all = self.eagledb_types().is_some_and(|types| types.count() == TYPES.len());
+        is_server && takes_all_keys && !has_all
     }
 }
 

@@ -38,6 +38,7 @@ use eagle_shard::{
         format::{RdbHeader, RdbWriter, ShardCut},
     },
     search::IndexCatalog,
+    spec::DataType,
 };
 
 use crate::{
@@ -151,9 +152,14 @@ impl FrozenShards {
         self.shards.iter().any(FrozenShard::has_field_expiries)
     }
 
-    /// The features that a replica needs to load all keys.
-    fn required_features(&self) -> ReplicaFeatures {
-        let modules = self.shards.iter().flat_map(FrozenShard::module_types).map(ModuleSet::from);
+    /// The registered types that have keys.
+    fn registered_types(&self) -> Vec<&'static DataType> {
+        self.shards.iter().flat_map(FrozenShard::registered_types).collect()
+    }
+
+    /// The features that a replica needs to load all keys, which have these types.
+    fn required_features(&self, types: &[&DataType]) -> ReplicaFeatures {
+        let modules = types.iter().copied().map(ModuleSet::from);
         let used = self.db_sizes.iter().filter(|(_, keys, _)| *keys > 0);
         let databases = used.map(|(db, ..)| u64::from(db.0) + 1).max().unwrap_or(0);
         ReplicaFeatures { modules: modules.collect(), databases }
@@ -162,8 +168,9 @@ impl FrozenShards {
 
 /// The contents of an RDB file.
 #[derive(Clone, Copy, Debug)]
-struct RdbContent {
+struct RdbContent<'t> {
     format: RdbFormat,
+    types: &'t [&'static DataType],
     has_functions: bool,
     has_keys: bool,
     /// It only has the keys of some slots.
@@ -252,11 +259,8 @@ impl SnapshotWriter {
             files.extend(self.write_rewind(snapshot_id, &mut cuts, config)?);
         }
         let with_keys = wanted & SyncFormats::WITH_KEYS;
-        let required_features = if with_keys.is_empty() {
-            ReplicaFeatures::default()
-        } else {
-            cuts.required_features()
-        };
+        let types = if with_keys.is_empty() { Vec::new() } else { cuts.registered_types() };
+        let required_features = cuts.required_features(&types);
         // Each file: the kinds of replicas that it serves, and its format. `Plain` has no expiry
         // times of hash fields, so all servers can read it. `SLOTS` is for a slot migration.
         let mut formats: Vec<(SyncFormats, RdbFormat)> = Vec::new();
@@ -280,6 +284,7 @@ impl SnapshotWriter {
             let has_keys = is_slot_subset || serves.intersects(SyncFormats::WITH_KEYS);
             let content = RdbContent {
                 format: *format,
+                types: if has_keys { &types } else { &[] },
                 has_functions: !is_slot_subset && *serves != SyncFormats::NOTHING,
                 has_keys,
                 is_slot_subset,
@@ -364,8 +369,15 @@ impl SnapshotWriter {
             let mut cuts = FrozenShards::open(gathered)?;
             let format = if cuts.has_field_expiry() { RdbFormat::Redis } else { RdbFormat::Plain };
             let (has_functions, has_keys, is_slot_subset) = (true, true, false);
-            let content =
-                RdbContent { format, has_functions, has_keys, is_slot_subset, is_last: true };
+            let types = &cuts.registered_types();
+            let content = RdbContent {
+                format,
+                types,
+                has_functions,
+                has_keys,
+                is_slot_subset,
+                is_last: true,
+            };
             self.write_file(snapshot_id, &mut cuts, content, config, file, true)
         });
         let done = written.and_then(|done| install::install(&temp, config).map(|()| done));
@@ -381,7 +393,7 @@ impl SnapshotWriter {
         &self,
         snapshot_id: u64,
         cuts: &mut FrozenShards,
-        content: RdbContent,
+        content: RdbContent<'_>,
         config: &Config,
         file: File,
         is_durable: bool,
@@ -398,6 +410,7 @@ impl SnapshotWriter {
         let definitions = if has_definitions { cuts.catalog.dump() } else { Vec::new() };
         let header = RdbHeader {
             format: content.format,
+            types: content.types,
             redis_version: crate::REDIS_VERSION,
             eagle_version: crate::VERSION,
             created_at: cuts.taken_at,

@@ -50,7 +50,11 @@ pub(crate) enum NoReply {
 /// The replication batch that a reply waits for if it exposes these keys; 0 for none.
 pub(crate) fn batch_for_read(engine: &ShardEngine, context: &RequestContext<'_>) -> u64 {
     let (hashes, meta) = (context.key_hashes(engine.hash_seed), &context.meta);
-    engine.gate.replicas.batch_for_read(hashes, meta.spec.keys.is_empty(), meta.durability)
+    engine.gate.replicas.batch_for_read(
+        hashes,
+        engine.has_used_other_keys(context),
+        meta.durability,
+    )
 }
 
 impl ShardEngine {
@@ -178,8 +182,15 @@ impl ShardEngine {
         !self.keeps_expired_keys && !may_see_uncommitted
     }
 
+    /// Whether the command that just ran may have used keys that it does not name.
+    #[inline]
+    fn has_used_other_keys(&self, context: &RequestContext<'_>) -> bool {
+        let spec = context.meta.spec;
+        spec.keys.is_empty() || spec.links.is_some() && self.shard.has_followed_link()
+    }
+
     fn mark_keys_dirty(&mut self, context: &RequestContext<'_>) {
-        if context.meta.spec.keys.is_empty() {
+        if self.has_used_other_keys(context) {
             self.gate.mark_all_dirty();
         }
         let (seed, gate) = (self.hash_seed, &mut self.gate);
@@ -224,7 +235,7 @@ impl ShardEngine {
             return None;
         }
         let now = self.shard.log_position();
-        if context.meta.spec.keys.is_empty() {
+        if self.has_used_other_keys(context) {
             self.gate.any_dirty_position(level, now)
         } else {
             context

@@ -35,7 +35,7 @@ use std::{
     },
 };
 
-use eagle_shard::{call::UnixMs, search::IndexCatalog};
+use eagle_shard::{call::UnixMs, keyspace::relations::links::LinkFilter, search::IndexCatalog};
 
 use self::{
     cluster::pool_positions,
@@ -119,6 +119,8 @@ pub struct SharedState {
     pub client_memory: ClientMemory,
     /// The memory of their running commands and cursors.
     pub command_memory: CommandMemory,
+    /// The keys that may have links to others.
+    pub link_filter: Arc<LinkFilter>,
     /// Rate limits on failed logins, by address and user.
     pub login_limiter: LoginLimiter,
     /// Rate-limits the warning about cross-protocol scripting.
@@ -254,6 +256,7 @@ impl SharedState {
             faults: FaultInjector::default(),
             client_memory: ClientMemory::default(),
             command_memory: CommandMemory::default(),
+            link_filter: Arc::default(),
             login_limiter: LoginLimiter::new(seed),
             intrusion_log: IntrusionLogLimiter::default(),
             monitors: SubscriberCounts::default(),

@@ -8,6 +8,7 @@
 //! | 2 | cannot be read, or is not a snapshot |
 
 mod indexes;
+mod split;
 
 use std::{collections::BTreeMap, fmt::Write as _, fs::File, path::PathBuf};
 
@@ -37,6 +38,15 @@ enum SnapshotAction {
     Indexes {
         /// The snapshot.
         file: PathBuf,
+    },
+    /// Takes out the keys that Redis cannot load, such as vector sets, and writes them as commands.
+    Split {
+        /// The snapshot.
+        file: PathBuf,
+        /// The new snapshot with all other data.
+        rest: PathBuf,
+        /// The new file of commands, for redis-cli --pipe.
+        commands: PathBuf,
     },
 }
 
@@ -95,6 +105,7 @@ pub fn run(arguments: &[String]) -> (String, u8) {
     let file_args = match &arguments.wanted {
         SnapshotAction::Verify(file_args) | SnapshotAction::Info(file_args) => file_args,
         SnapshotAction::Indexes { file } => return indexes::run(file),
+        SnapshotAction::Split { file, rest, commands } => return split::run(file, rest, commands),
     };
     let path = file_args.file.display();
     let file = match File::open(&file_args.file) {

@@ -50,14 +50,30 @@ impl LongDouble {
     }
 
     /// The same number, which must not be NaN.
-    pub(crate) fn from_f64(n: f64) -> Self {
+    pub fn from_f64(n: f64) -> Self {
         Self(Double::from_bits(n.to_bits().into()).convert(&mut false).value)
+    }
+
+    /// The same number.
+    pub fn from_i64(n: i64) -> Self {
+        Self(X87DoubleExtended::from_i128(n.into()).value)
+    }
+
+    /// The number without its fraction, or `None` if it is out of range.
+    pub fn to_i64(self) -> Option<i64> {
+        let range = Self::from_i64(i64::MIN)..=Self::from_i64(i64::MAX);
+        self.0.to_i128(128).value.try_into().ok().filter(|_| range.contains(&self))
+    }
+
+    /// The sum, or `None` if it is NaN.
+    pub fn sum(self, other: Self) -> Option<Self> {
+        let sum = (self.0 + other.0).value;
+        (!sum.is_nan()).then_some(Self(sum))
     }
 
     /// The sum, or `None` if it is infinite or NaN.
     pub fn checked_add(self, other: Self) -> Option<Self> {
-        let sum = (self.0 + other.0).value;
-        sum.is_finite().then_some(Self(sum))
+        self.sum(other).filter(|sum| sum.is_finite())
     }
 
     /// The difference, or `None` if it is infinite or NaN.
@@ -91,17 +107,47 @@ impl LongDouble {
             out.extend_from_slice(b"inf");
             return;
         }
-        let bits = self.0.to_bits();
-        let significand = bits as u64;
-        let exponent = ((bits >> 64) as i32 & EXPONENT_MASK).max(1) - EXPONENT_BIAS - 63;
+        let (significand, exponent) = self.parts();
         if exponent > 0 {
-            write_integer(significand, exponent.unsigned_abs(), out);
+            write_product(significand, 2, exponent.unsigned_abs(), out);
         } else {
             write_fraction(significand, exponent.unsigned_abs(), out);
         }
         if &out[start..] == b"-0" {
             out.remove(start);
         }
+    }
+
+    /// The number as C prints it with `%.17Lg`: 17 significant digits, without trailing zeros.
+    pub fn format_17g(self) -> String {
+        const DIGITS: usize = 17;
+        let sign = if self.0.is_negative() { "-" } else { "" };
+        if !self.0.is_finite_non_zero() {
+            return format!("{sign}{}", if self.0.is_zero() { "0" } else { "inf" });
+        }
+        // These digits are exact, because 2^-n = 5^n * 10^-n.
+        let ((significand, shift), mut exact) = (self.parts(), Vec::new());
+        write_product(significand, if shift < 0 { 5 } else { 2 }, shift.unsigned_abs(), &mut exact);
+        let (kept, lost) = exact.split_at(DIGITS);
+        let kept = kept.iter().fold(0, |number, digit| 10 * number + u64::from(digit - b'0'));
+        let is_even_tie = kept % 2 == 0 && lost[1..].iter().all(|digit| *digit == b'0');
+        let rounds_up = lost[0] > b'5' || lost[0] == b'5' && !is_even_tie;
+        let digits = (kept + u64::from(rounds_up)).to_string();
+        let exponent = (digits.len() + lost.len() - 1) as i32 + shift.min(0);
+        let (zeros, point, suffix) = match exponent {
+            -4..0 => (exponent.unsigned_abs() as usize, 1, String::new()),
+            0..17 => (0, exponent.unsigned_abs() as usize + 1, String::new()),
+            _ => (0, 1, format!("e{exponent:+03}")),
+        };
+        let mut text = "0".repeat(zeros) + &digits;
+        text.insert(point, '.');
+        format!("{sign}{}{suffix}", text.trim_end_matches('0').trim_end_matches('.'))
+    }
+
+    /// The significand and the exponent of a finite number.
+    fn parts(self) -> (u64, i32) {
+        let bits = self.0.to_bits();
+        (bits as u64, ((bits >> 64) as i32 & EXPONENT_MASK).max(1) - EXPONENT_BIAS - 63)
     }
 }
 
@@ -131,25 +177,22 @@ fn write_fraction(significand: u64, shift: u32, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends `significand * 2^shift`, a non-zero integer. It divides off nine digits at a time, least
-/// significant first.
-fn write_integer(significand: u64, shift: u32, out: &mut Vec<u8>) {
+/// Appends `significand * base^exponent`, a non-zero integer, for a base up to 5. It multiplies
+/// groups of nine digits, least significant first.
+fn write_product(significand: u64, base: u64, exponent: u32, out: &mut Vec<u8>) {
     const GROUP: u64 = 1_000_000_000;
-    let mut limbs = vec![0u32; shift as usize / 32];
-    let top = u128::from(significand) << (shift % 32);
-    limbs.extend([top as u32, (top >> 32) as u32, (top >> 64) as u32]);
-    let mut groups = Vec::new();
-    while !limbs.is_empty() {
-        let mut rest = 0;
-        for limb in limbs.iter_mut().rev() {
-            let n = rest << 32 | u64::from(*limb);
-            *limb = (n / GROUP) as u32;
-            rest = n % GROUP;
+    /// A factor is less than a group, and so is each carry.
+    const STEP: u32 = 12;
+    let higher = |rest: &u64| Some(rest / GROUP).filter(|rest| *rest > 0);
+    let mut groups: Vec<u64> =
+        std::iter::successors(Some(significand), higher).map(|rest| rest % GROUP).collect();
+    for done in (0..exponent).step_by(STEP as usize) {
+        let (factor, mut carry) = (base.pow(STEP.min(exponent - done)), 0);
+        for group in &mut groups {
+            let product = *group * factor + carry;
+            (*group, carry) = (product % GROUP, product / GROUP);
         }
-        groups.push(rest);
-        while limbs.last() == Some(&0) {
-            limbs.pop();
-        }
+        groups.extend(Some(carry).filter(|carry| *carry > 0));
     }
     let first = groups.pop().expect("an integer has digits");
     out.extend_from_slice(itoa::Buffer::new().format(first).as_bytes());

@@ -108,6 +108,8 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
     let own = |category: AclCategories| spec.categories.contains(category);
     let skips_read_category =
         spec.categories.intersects(AclCategories::SCRIPTING | AclCategories::NOT_IN_READ);
+    let data_type = DataType::of_group(spec.group);
+    let category = data_type.map_or("", |data_type| data_type.acl_category);
     let all = [
         ("keyspace", own(AclCategories::KEYSPACE)),
         ("read", has(CommandFlags::READONLY) && !skips_read_category),
@@ -117,6 +119,7 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
         ("list", own(AclCategories::LIST)),
         ("hash", own(AclCategories::HASH)),
         ("string", own(AclCategories::STRING)),
+        (category, data_type.and_then(DataType::native).is_some()),
         ("bitmap", own(AclCategories::BITMAP)),
         ("hyperloglog", own(AclCategories::HYPERLOGLOG)),
         ("geo", own(AclCategories::GEO)),
@@ -131,10 +134,9 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
         ("transaction", own(AclCategories::TRANSACTION)),
         ("scripting", own(AclCategories::SCRIPTING)),
         ("search", own(AclCategories::SEARCH)),
+        (category, data_type.and_then(DataType::module).is_some()),
     ];
-    let enabled = all.into_iter().filter(|(_, is)| *is);
-    let of_type = DataType::of_group(spec.group).map(|data_type| data_type.acl_category);
-    enabled.map(|(name, _)| name).chain(of_type).collect()
+    all.into_iter().filter(|(_, is)| *is).map(|(name, _)| name).collect()
 }
 
 /// The legacy first key, last key and step of `COMMAND INFO`, for clients that do not know key

@@ -95,7 +95,11 @@ fn dump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Some(found) => {
             // For a large JSON document this fails, and the command is rerun on a worker thread.
             shard.offload_if_expensive(found)?;
+            // As in Redis, the copy has no links. But they survive the `MIGRATE` of a slot.
+            shard.relations.omits_links =
+                !(shard.links_by_slot() && shard.exec_options.is_replicated);
             call.reply.bulk(&shard.dump(found));
+            shard.relations.omits_links = false;
         }
         None => call.reply.null(),
     }

@@ -137,6 +137,24 @@ impl Shard {
         let checked = self.log.set_checks_reads(true);
         self.propagate_command(executed, out);
         self.log.set_checks_reads(checked);
+        if let Some((bytes, count)) = &self.changes.recorded_effect {
+            out.bytes.extend_from_slice(bytes);
+            out.count += count;
+        }
+    }
+
+    /// Adds commands to the end of the current command's effect.
+    pub(crate) fn record_effect(&mut self, effect: EffectBuffer) {
+        if !self.wants_effects() {
+            return;
+        }
+        match &mut self.changes.recorded_effect {
+            Some((bytes, count)) => {
+                bytes.extend(effect.bytes);
+                *count += effect.count;
+            }
+            none => *none = Some((effect.bytes, effect.count)),
+        }
     }
 
     fn propagate_command(&self, executed: &ExecutedCommand<'_>, out: &mut EffectBuffer) {
@@ -145,6 +163,7 @@ impl Shard {
             ReplEffect::Nothing => {}
             // The command failed after a change. On a replica, its error would mean divergence.
             _ if executed.reply.starts_with(b"-") => self.propagate_changed_keys(executed.db, out),
+            ReplEffect::Recorded => {}
             ReplEffect::Nested if is_inner_verbatim(executed) => {}
             _ if is_verbatim(executed.spec, args) => out.add_verbatim(executed.spec, args),
             ReplEffect::Verbatim
@@ -160,10 +179,8 @@ impl Shard {
                 out.add(&argv);
             }
             ReplEffect::SetStrings => {
-                executed
-                    .spec
-                    .key_indices(args)
-                    .for_each(|at| self.propagate_string(executed.db, &args[at], out));
+                let keys = executed.spec.key_indices(args);
+                keys.for_each(|at| self.propagate_string(executed.db, &args[at], out));
             }
             ReplEffect::ExpiryOrDelete => self.propagate_expiry(executed.db, &args[1], out),
             ReplEffect::Popped(name) => {

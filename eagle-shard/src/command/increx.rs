@@ -65,11 +65,14 @@ impl<'a> IncrexOptions<'a> {
         let mut parsed = Self::default();
         while let Some(option) = options.next() {
             let is_repeated = match option {
-                _ if is_keyword(option, "BYINT") => {
-                    parsed.by.replace((options.value()?, false)).is_some()
+                // As in Redis, a bad increment is reported before the errors of later options.
+                _ if is_keyword(option, "BYINT") && parsed.by.is_none() => {
+                    i64::parse_increment(parsed.by.insert((options.value()?, false)).0)?;
+                    false
                 }
-                _ if is_keyword(option, "BYFLOAT") => {
-                    parsed.by.replace((options.value()?, true)).is_some()
+                _ if is_keyword(option, "BYFLOAT") && parsed.by.is_none() => {
+                    LongDouble::parse_increment(parsed.by.insert((options.value()?, true)).0)?;
+                    false
                 }
                 _ if is_keyword(option, "LBOUND") => {
                     parsed.lower.replace(options.value()?).is_some()

@@ -9,12 +9,19 @@ use eagle_resp::Args;
 use super::{
     GENERIC_DEFAULTS,
     args::{self, OptionParser, is_keyword},
+    effect::EffectBuffer,
     first_key_at, for_each_key, peek_key,
 };
 use crate::{
     call::{Call, DbId},
     error::Error,
-    keyspace::change::KeyEvent,
+    keyspace::{
+        change::KeyEvent,
+        relations::{
+            TypeRelations,
+            links::{LinkScope, LinkedCommand},
+        },
+    },
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, DatabaseAccess,
@@ -112,7 +119,9 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Gives a key a new name, replacing any key of that name.",
         value_reads: ValueReads::Head,
-        run: CommandRunner::Shard(rename),
+        keyspace_planner: Some(|shard, call| plan_rename(shard, call, &mut LinkScope::default())),
+        links: Some(&RENAME_LINKS),
+        run: CommandRunner::Shard(|shard, call| rename(shard, call, &mut LinkScope::default())),
         ..GENERIC_DEFAULTS
     },
     CommandSpec {
@@ -129,7 +138,9 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         summary: "Gives a key a new name, unless that name is in use.",
         history: &[("3.2.0", "Renaming a key to its own name is not an error.")],
         value_reads: ValueReads::Head,
-        run: CommandRunner::Shard(renamenx),
+        keyspace_planner: Some(|shard, call| plan_rename(shard, call, &mut LinkScope::default())),
+        links: Some(&RENAME_LINKS),
+        run: CommandRunner::Shard(|shard, call| rename(shard, call, &mut LinkScope::default())),
         ..GENERIC_DEFAULTS
     },
     CommandSpec {
@@ -231,35 +242,55 @@ fn type_of(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn rename(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+static RENAME_LINKS: LinkedCommand =
+    LinkedCommand { applies: |_| true, run: rename, plan: plan_rename };
+
+/// `RENAME` and `RENAMENX`. Between shards the node moves the value, and this repairs its links.
+fn rename(shard: &mut Shard, call: &mut Call<'_>, scope: &mut LinkScope<'_>) -> Result<(), Error> {
     let (db, key) = (call.db, first_key_at(shard, call, 1)?);
     let new = shard.key(call.arg(2)?);
+    if scope.is_dry_run || !scope.includes(key.bytes) {
+        return TypeRelations::all().try_for_each(|it| (it.relink.run)(shard, call, scope));
+    }
+    let replaces = !call.spec.traits.contains(CommandTraits::NO_OVERWRITE);
     let old = shard.find(db, new, call.now);
     let found = shard.find(db, key, call.now).ok_or(Error::NoSuchKey)?;
-    if key.bytes != new.bytes {
-        shard.move_key((db, key), found, (db, new))?;
-        shard.notify(db, key, KeyEvent::RENAME_FROM);
-        shard.notify(db, new, KeyEvent::RENAME_TO);
-        shard.notify_overwrite(db, new, old);
+    if key.bytes != new.bytes && (replaces || old.is_none()) {
+        let relations = TypeRelations::of(found.value_type());
+        if let Some(relations) = relations {
+            scope.is_dry_run = true;
+            (relations.relink.run)(shard, call, scope)?;
+            scope.is_dry_run = false;
+            shard.log.begin_unbounded_group();
+        }
+        let mut result = shard.move_key((db, key), found, (db, new));
+        if result.is_ok() {
+            shard.notify(db, key, KeyEvent::RENAME_FROM);
+            shard.notify(db, new, KeyEvent::RENAME_TO);
+            shard.notify_overwrite(db, new, old);
+        }
+        if let Some(relations) = relations {
+            result = result.and_then(|()| (relations.relink.run)(shard, call, scope));
+            shard.log.end_group();
+        }
+        result?;
+        if scope.local.is_some() {
+            let mut effect = EffectBuffer::default();
+            effect.add_verbatim(call.spec, call.args);
+            shard.record_effect(effect);
+        }
     }
-    call.reply.ok();
+    if replaces {
+        call.reply.ok();
+    } else {
+        call.reply.integer(i64::from(old.is_none()));
+    }
     Ok(())
 }
 
-fn renamenx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (db, key) = (call.db, first_key_at(shard, call, 1)?);
-    let new = shard.key(call.arg(2)?);
-    if shard.find(db, key, call.now).is_none() {
-        return Err(Error::NoSuchKey);
-    }
-    let can_rename = !shard.exists(db, new, call.now);
-    if can_rename && let Some(found) = shard.find(db, key, call.now) {
-        shard.move_key((db, key), found, (db, new))?;
-        shard.notify(db, key, KeyEvent::RENAME_FROM);
-        shard.notify(db, new, KeyEvent::RENAME_TO);
-    }
-    call.reply.integer(i64::from(can_rename));
-    Ok(())
+fn plan_rename(shard: &Shard, call: &mut Call<'_>, scope: &mut LinkScope<'_>) -> Result<(), Error> {
+    scope.is_dry_run |= scope.includes(call.arg(1)?);
+    TypeRelations::all().try_for_each(|it| (it.relink.plan)(shard, call, scope))
 }
 
 /// The options of `COPY`.

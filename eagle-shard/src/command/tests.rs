@@ -76,6 +76,10 @@ fn time_class_agrees_with_complexity() {
         &EXPORT,
         &IMPORT,
         &DELETE_RENAMED,
+        &internal::linked::SUMMARIZE,
+        &internal::linked::WRITE_WITH_LINKS,
+        &internal::linked::READ_WITH_LINKS,
+        &internal::linked::UPDATE_LINKED,
     ];
     let steps =
         [&CHECK_JSON, &SHARD_SEARCH, &SHARD_SCAN, &SHARD_RANDOMKEY, &sort::FETCH_SORT_VALUES];

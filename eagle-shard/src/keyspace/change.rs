@@ -67,6 +67,15 @@ bitflags::bitflags! {
         const SUBKEYS = 1 << 17;
         /// No event has this class. It means that search indexes track the changes.
         const INDEXED = 1 << 18;
+        /// A class for each [`crate::spec::NativeType`].
+        const NATIVE_TYPES = 0xff << 24;
+    }
+}
+
+impl EventClass {
+    /// The class of the `nth` [`crate::spec::NativeType`].
+    pub(crate) const fn of_native_type(nth: u32) -> Self {
+        Self::from_bits_retain(1 << (Self::NATIVE_TYPES.bits().trailing_zeros() + nth))
     }
 }
 
@@ -174,6 +183,8 @@ pub struct ChangeList {
     /// Database, event, and the key's range in `keys`.
     list: Vec<(DbId, KeyEvent, Range<usize>)>,
     keys: Vec<u8>,
+    /// The encoded commands that a handler has recorded for replicas, and their number.
+    pub(crate) recorded_effect: Option<(Vec<u8>, u32)>,
 }
 
 /// Capacity of the key buffer that is retained when it is cleared, in bytes.
@@ -406,6 +417,11 @@ impl Shard {
         }
     }
 
+    /// Whether the changes may be propagated.
+    pub(crate) fn wants_effects(&self) -> bool {
+        self.changes.wanted_classes.contains(EventClass::INTERNAL)
+    }
+
     /// Whether field-level events are enabled.
     pub(crate) fn wants_field_events(&self) -> bool {
         self.changes.wanted_classes.contains(EventClass::SUBKEYS)
@@ -501,6 +517,7 @@ impl Shard {
 
     /// Moves the pending changes into an empty list. Swaps the buffers to reuse the allocation.
     pub fn take_changes(&mut self, into: &mut ChangeList) {
+        self.changes.recorded_effect = None;
         into.wanted_classes = self.changes.wanted_classes;
         std::mem::swap(&mut self.changes, into);
         std::mem::swap(&mut self.changes.dirty_keys, &mut into.dirty_keys);

@@ -16,6 +16,7 @@ use crate::{
     call::{DbId, UnixMs},
     keyspace::FoundKey,
     shard::Shard,
+    spec::DataType,
     value::{
         self, CollectionType, CollectionView, EntryRef, decode_score,
         order::{ElementOrder, format_17g},
@@ -151,15 +152,11 @@ impl Shard {
             && let Ok(entries) = self.entries(type_info, found)
         {
             // The entry of a list in one record is only the item.
-            let is_item =
-                type_info.element_order == ElementOrder::Position && !entries.is_multi_record();
+            let is_item = type_info.items_per_entry == 1 && !entries.is_multi_record();
+            let mut state = 0;
             entries.for_each(|(item, value)| {
-                digest_entry(
-                    type_info,
-                    (item, if is_item { item } else { value }),
-                    false,
-                    &mut digest,
-                );
+                let entry = (item, if is_item { item } else { value });
+                digest_next_entry(type_info, entry, &mut state, &mut digest);
             });
         }
         digest
@@ -175,6 +172,19 @@ fn digest_stream_entry<'f>(
     fields.for_each(|item| digest.mix(item));
 }
 
+/// Adds the next entry of a collection without expiring fields. `state` is that of a native type.
+fn digest_next_entry(
+    type_info: &CollectionType,
+    entry: EntryRef<'_>,
+    state: &mut u64,
+    digest: &mut DataDigest,
+) {
+    match DataType::of_value(type_info.value_type).and_then(DataType::native) {
+        Some(native) => (native.digest)(entry, state, digest),
+        None => digest_entry(type_info, entry, false, digest),
+    }
+}
+
 /// Adds an entry of a collection. That of a list is a position and the item.
 fn digest_entry(
     type_info: &CollectionType,
@@ -185,7 +195,7 @@ fn digest_entry(
     match (type_info.element_order, type_info.items_per_entry) {
         // The order of its items is part of a list or stream.
         (ElementOrder::Position, 1) => return digest.mix(value),
-        (ElementOrder::Position, _) => {
+        _ if type_info.value_type == value::STREAM.value_type => {
             return digest_stream_entry(
                 StreamId::from_bytes(item),
                 PackedItems::from(value, 0),

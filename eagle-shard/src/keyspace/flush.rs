@@ -29,6 +29,7 @@ use crate::{
     error::Error,
     keyspace::offset_of,
     persistence::checkpoint::active_checkpoint_job,
+    search::ElementGraph,
     shard::Shard,
     tiering::walker::dead_records::ColdDeadRecords,
     value::{ValueType, tree::RankTree},
@@ -43,6 +44,9 @@ const LEAVES_PER_RECORD: usize = 2;
 /// Maximum size of a flush record.
 const FLUSH_BYTES: usize = record_bytes_max(0, 0);
 
+/// The budget cost of freeing a block of a graph's nodes.
+const RECORDS_PER_GRAPH_BLOCK: usize = 16;
+
 /// Removed data whose records still count as live.
 pub(crate) enum LazyFreeItem {
     /// The rest of a flushed database's index, or of a collection's table.
@@ -51,6 +55,8 @@ pub(crate) enum LazyFreeItem {
     RecordOffsets(Vec<u64>),
     /// The ordered index of a collection. It holds only memory.
     OrderedIndex(Box<RankTree>),
+    /// The same for its graph.
+    Graph(Box<ElementGraph>),
 }
 
 /// The queue of data that waits to be freed.
@@ -69,6 +75,7 @@ impl LazyFreeItem {
             Self::Table(detached) => detached.bytes(),
             Self::RecordOffsets(chunks) => chunks.capacity() * size_of::<u64>(),
             Self::OrderedIndex(tree) => tree.bytes(),
+            Self::Graph(graph) => graph.bytes(),
         }
     }
 }
@@ -111,7 +118,7 @@ impl LazyFreeQueue {
                 LazyFreeItem::OrderedIndex(tree) => {
                     done += tree.write_image_slice(segments - done, to);
                 }
-                LazyFreeItem::RecordOffsets(_) => {}
+                LazyFreeItem::RecordOffsets(_) | LazyFreeItem::Graph(_) => {}
             }
             if done == segments {
                 break;
@@ -125,7 +132,7 @@ impl LazyFreeQueue {
         self.items.iter().any(|item| match item {
             LazyFreeItem::Table(detached) => detached.is_writing_image(),
             LazyFreeItem::OrderedIndex(tree) => tree.is_writing_image(),
-            LazyFreeItem::RecordOffsets(_) => false,
+            LazyFreeItem::RecordOffsets(_) | LazyFreeItem::Graph(_) => false,
         })
     }
 
@@ -135,7 +142,7 @@ impl LazyFreeQueue {
             match item {
                 LazyFreeItem::Table(detached) => detached.abort_image(),
                 LazyFreeItem::OrderedIndex(tree) => tree.abort_image(),
-                LazyFreeItem::RecordOffsets(_) => {}
+                LazyFreeItem::RecordOffsets(_) | LazyFreeItem::Graph(_) => {}
             }
         }
     }
@@ -146,7 +153,7 @@ impl LazyFreeQueue {
             let (table, chunks) = match item {
                 LazyFreeItem::Table(detached) => (Some(detached), None),
                 LazyFreeItem::RecordOffsets(chunks) => (None, Some(chunks)),
-                LazyFreeItem::OrderedIndex(_) => (None, None),
+                LazyFreeItem::OrderedIndex(_) | LazyFreeItem::Graph(_) => (None, None),
             };
             let entries =
                 table.into_iter().flat_map(DetachedTable::entries).map(IndexEntry::offset);
@@ -199,6 +206,7 @@ impl Shard {
         let old_index = database.key_index.clear();
         database.expiring_keys = 0;
         self.field_expiries.flush(db);
+        self.relations.labels.flush(self.databases.stored_db(db.0.into()));
         self.lazy_free.push(LazyFreeItem::Table(old_index.detach(|_| true)));
         // Tells the `maxmemory` accounting that memory is about to be freed.
         self.record_flush();
@@ -284,6 +292,14 @@ impl Shard {
                     if rest == 0 {
                         self.lazy_free.pop();
                     }
+                }
+                Some(LazyFreeItem::Graph(graph)) => {
+                    let (before, has_more) = (graph.bytes(), graph.free_block());
+                    self.lazy_free.bytes -= before - graph.bytes();
+                    if !has_more {
+                        self.lazy_free.pop();
+                    }
+                    done += RECORDS_PER_GRAPH_BLOCK;
                 }
                 Some(LazyFreeItem::OrderedIndex(tree)) => {
                     let before = tree.bytes();

@@ -22,6 +22,7 @@ pub(crate) mod digest;
 pub(crate) mod export;
 pub(crate) mod flush;
 pub(crate) mod prefetch;
+pub mod relations;
 mod scan;
 mod slot_keys;
 
@@ -541,14 +542,30 @@ impl Shard {
         expiry: Option<UnixMs>,
     ) {
         let entry = IndexEntry::new(offset.raw(), value_type.tag());
-        if let Some(data_type) = DataType::of_value(value_type) {
-            self.log.require_format_version(data_type.format_version);
-        }
         if let Some(found) = old {
+            self.unindex_relations(found);
             self.supersede(found);
             self.update_entry(db, found, entry, expiry);
-            return;
+        } else {
+            self.insert_entry(db, key, entry, expiry);
         }
+        if let Some(data_type) = DataType::of_value(value_type) {
+            self.log.require_format_version(data_type.format_version);
+            if data_type.relations.is_some() {
+                self.index_relations(db, key);
+            }
+        }
+    }
+
+    /// Adds the entry of a new key.
+    #[inline]
+    fn insert_entry(
+        &mut self,
+        db: DbId,
+        key: KeyRef<'_>,
+        entry: IndexEntry,
+        expiry: Option<UnixMs>,
+    ) {
         let entry = entry
             .with_access_stamp(self.evictor.metric().initial_stamp(self.idle_clock))
             .with_expiry(expiry.is_some());
@@ -597,6 +614,7 @@ impl Shard {
 
     /// Removes the key's entry from the index.
     pub(crate) fn remove_from_index(&mut self, db: DbId, hashed: HashedKey, found: FoundKey) {
+        self.unindex_relations(found);
         if Self::is_expiring_hash(found) {
             self.field_expiries.remove(db, hashed);
         }

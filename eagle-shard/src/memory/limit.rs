@@ -195,6 +195,11 @@ impl Shard {
             .map_or(i64::MAX, |budget| self.adjust_free_bytes(budget.free_bytes))
     }
 
+    /// The node's memory limit in bytes, if all data must fit in it.
+    pub(crate) fn data_bytes_max(&self) -> Option<u64> {
+        self.memory_limit.budget.map(|budget| budget.limit)
+    }
+
     /// Adjusts a reported number of free bytes for the log's changes since the report.
     #[inline]
     fn adjust_free_bytes(&self, bytes: i64) -> i64 {

@@ -557,6 +557,7 @@ impl Shard {
         self.collection_id_max = self.collection_id_max.max(id_max);
         self.recovery_report = RecoveryReport { quarantine, ..report };
         self.read_tail_for_indexes(true);
+        self.start_relation_scan();
         Ok(())
     }
 

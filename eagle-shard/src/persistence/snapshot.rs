@@ -42,7 +42,9 @@ use crate::{
     shard::{Shard, ShardConfig},
     slot::SlotBits,
     spec::DataType,
-    value::{DOCUMENT, EXPIRING_HASH, HASH, LIST, STREAM, ValueType, large_collection_id},
+    value::{
+        DOCUMENT, EXPIRING_HASH, HASH, STREAM, ValueType, large_collection_id, order::ElementOrder,
+    },
 };
 
 /// Prefetch distance, in records.
@@ -229,14 +231,14 @@ impl FrozenShard {
         })
     }
 
-    /// The module types in use.
+    /// The registered types of the keys that have not expired.
     #[must_use]
-    pub fn module_types(&self) -> Vec<&'static DataType> {
+    pub fn registered_types(&self) -> Vec<&'static DataType> {
         let mut types = Vec::new();
-        // All module types have the same tag.
+        // All of them have the same tag.
         for found in self.keys_with_tag_of(DOCUMENT.value_type) {
             let new = DataType::of_value(found.value_type()).filter(|it| !types.contains(it));
-            types.extend(new);
+            types.extend(new.filter(|_| !self.shard.has_expired(found, self.shard.now)));
         }
         types
     }
@@ -287,7 +289,7 @@ impl FrozenShard {
         self.shard.config.slot_map
     }
 
-    /// Writes a key, if the shard has it. It may have expired.
+    /// Writes a key, if the shard has it. It may have expired. Returns its registered type.
     ///
     /// # Errors
     /// Writing the file failed.
@@ -295,9 +297,10 @@ impl FrozenShard {
         &mut self,
         (db, key): (DbId, &[u8]),
         file: &mut RdbWriter<W>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<&'static DataType>> {
         let found = self.shard.find_even_if_expired(db, self.shard.key(key));
-        found.map_or(Ok(()), |found| self.write_key(db, found, file))
+        let Some(found) = found else { return Ok(None) };
+        self.write_key(db, found, file).map(|()| DataType::of_value(found.value_type()))
     }
 
     fn write_database<W: Write>(
@@ -359,8 +362,7 @@ impl FrozenShard {
         file: &mut RdbWriter<W>,
     ) -> io::Result<()> {
         let shard = &mut self.shard;
-        let is_ordered =
-            [LIST.value_type, STREAM.value_type, DOCUMENT.value_type].contains(&found.value_type());
+        let is_ordered = found.value_type().element_order() == ElementOrder::Position;
         let id =
             if is_ordered { large_collection_id(shard.log.read(found.offset())) } else { None };
         if let Some(id) = id {

@@ -11,7 +11,7 @@ pub struct RdbItems {
 }
 
 impl RdbItems {
-    pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
         self.bounds.windows(2).map(|bounds| &self.bytes[bounds[0]..bounds[1]])
     }
 
@@ -25,7 +25,7 @@ impl RdbItems {
         self.bounds.len() - 1
     }
 
-    pub(super) fn push(&mut self, item: &[u8]) {
+    pub(crate) fn push(&mut self, item: &[u8]) {
         self.bytes.extend_from_slice(item);
         self.bounds.push(self.bytes.len());
     }

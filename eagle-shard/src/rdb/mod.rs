@@ -8,7 +8,7 @@
 //!   (`packed`), and the unchanged encodings of each one's next version;
 //! - `write` produces the plain encodings that Redis 7.0 and later read; a hash with expiring
 //!   fields depends on the [`RdbFormat`];
-//! - `stream` does both for streams, and `module` for module types;
+//! - `stream` does both for streams, and `module` and `native` for the registered types;
 //! - `functions` does both for function libraries;
 //! - `search` reads the index definitions of Redis Search;
 //! - [`format`](mod@format) writes whole RDB files;
@@ -37,6 +37,7 @@ pub mod format;
 mod functions;
 mod items;
 pub(crate) mod module;
+pub(crate) mod native;
 mod packed;
 pub(crate) mod read;
 mod search;
@@ -125,8 +126,6 @@ mod kind {
     pub(super) const STREAM_4: u8 = 26;
     /// Adds the pending entries without a consumer.
     pub(super) const STREAM_5: u8 = 27;
-    /// An array, which EagleDB does not support.
-    pub(super) const ARRAY: u8 = 28;
     /// Expiring fields, as Valkey 9 writes them. Redis uses this number for another encoding.
     pub(super) const HASH_EXPIRING_VALKEY: u8 = 22;
     /// Expiring fields, as the release candidates of Redis 7.4 wrote them.
@@ -190,7 +189,7 @@ fn finish_payload(mut out: Vec<u8>) -> Vec<u8> {
     let version = match out[0] {
         kind::HASH_METADATA => FIELD_EXPIRY_VERSION,
         kind::HASH_EXPIRING_VALKEY => VALKEY_VERSION,
-        _ => VERSION,
+        kind => native::data_type(kind).and_then(native::version).unwrap_or(VERSION),
     };
     out.extend_from_slice(&version.to_le_bytes());
     let checksum = payload_checksum(&out);
@@ -211,16 +210,18 @@ pub fn convert_for_valkey(payload: &[u8]) -> Option<Vec<u8>> {
     Some(finish_payload(out))
 }
 
-/// The module type of a payload, if it has one. The first ten bytes are enough.
+/// The registered type of a payload, if it has one. The first ten bytes are enough.
 #[must_use]
-pub fn module_type(payload: &[u8]) -> Option<&'static DataType> {
-    let module = read::RdbReader(payload.strip_prefix(&[kind::MODULE])?).number()?;
-    module::data_type(module)
+pub fn registered_type(payload: &[u8]) -> Option<&'static DataType> {
+    match payload.split_first()? {
+        (&kind::MODULE, rest) => module::data_type(read::RdbReader(rest).number()?),
+        (&kind, _) => native::data_type(kind),
+    }
 }
 
 /// Whether a payload holds a JSON document.
 pub(crate) fn is_document(payload: &[u8]) -> bool {
-    module_type(payload).is_some_and(|data_type| data_type.name() == DOCUMENT.name)
+    registered_type(payload).is_some_and(|data_type| data_type.name() == DOCUMENT.name)
 }
 
 /// Whether Redis 7.0 can read a payload, and therefore any server that may replicate this one.

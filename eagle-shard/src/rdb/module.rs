@@ -43,7 +43,8 @@ pub(super) fn type_name(module: u64) -> Option<&'static str> {
 
 /// The same for the type itself.
 pub(super) fn data_type(module: u64) -> Option<&'static DataType> {
-    let found = TYPES.iter().find(|data_type| id(data_type.name()) == module >> VERSION_BITS)?;
+    let mut types = TYPES.iter().filter(|data_type| data_type.module().is_some());
+    let found = types.find(|data_type| id(data_type.name()) == module >> VERSION_BITS)?;
     (module & ((1 << VERSION_BITS) - 1) <= found.rdb.version_max).then_some(*found)
 }
 

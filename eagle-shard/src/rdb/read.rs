@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use super::{
-    ExpiringField, RdbDialect, RdbItems, RdbValue, format::opcode, kind, module, packed, snapshot,
-    stream,
+    ExpiringField, RdbDialect, RdbItems, RdbValue, format::opcode, kind, module, native, packed,
+    snapshot, stream,
 };
 use crate::{call::UnixMs, value::ScoreBytes};
 
@@ -305,7 +305,10 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
             RdbValue::Stream(Box::new(stream))
         }
         kind::MODULE => module::read(&mut reader)?,
-        _ => return None,
+        _ => {
+            let codec = &native::data_type(kind).filter(|_| dialect == RdbDialect::Redis)?.rdb;
+            (codec.read)(&mut reader, codec.version)?
+        }
     };
     (!is_empty(&value)).then_some(value)
 }

@@ -56,6 +56,10 @@ pub(super) fn value(
             out.control_flow()
         });
     } else if let Some(data_type) = DataType::of_value(found.value_type()) {
+        if let Some(native) = data_type.native() {
+            write_type_and_key(out, native.rdb_type, key);
+            return (data_type.rdb.write)(shard, found, out);
+        }
         write_type_and_key(out, kind::MODULE, key);
         module::write(data_type, shard, found, out);
     } else {

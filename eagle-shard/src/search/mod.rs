@@ -41,13 +41,19 @@ mod vector;
 mod tests;
 
 pub use error::SEARCH_OUT_OF_MEMORY;
-pub(crate) use exec::coordinator::search_single_shard;
 pub use exec::coordinator::{SearchCoordinator, SearchStep};
+pub use exec::label_search::LabelRequest;
 pub use exec::memory::SearchMemory;
 pub use exec::participants::{ReceivedResponse, SearchTargets, ShardAddress};
+pub(crate) use exec::shard_commands::search_single_shard;
 pub use exec::shard_request::{ParsedSearch, ShardRequest};
 pub(crate) use index::shard_indexes::{DirtyKeys, LocalIndexes};
 pub use index::summary::IndexSummary;
+pub(crate) use index::varint;
 pub use persistence::{file::verify_index_file, restore::IndexLoader, save::UnsavedIndexes};
 pub use schema::catalog::IndexCatalog;
 pub use schema::key_access::IndexKeyAccess;
+pub(crate) use vector::{
+    distance::dot_bytes,
+    element_graph::{ElementGraph, GraphParams, GraphView},
+};

@@ -6,6 +6,7 @@ mod json_values;
 mod options;
 mod scores;
 mod snippets;
+mod vectors;
 
 use std::collections::BTreeMap;
 
@@ -203,7 +204,7 @@ fn nostem_fields_keep_phonetics_and_synonyms() {
 
 #[test]
 fn info_reports_vector_memory() {
-    // Two vectors of 8 bytes each in nodes of 80 bytes, and a document without one.
+    // Two vectors of 8 bytes each in nodes of 44 bytes, and a document without one.
     let mut fixture = SearchFixture::new(&[
         "ft.create i SCHEMA t TEXT v VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2",
         "HSET a t sea",
@@ -213,7 +214,7 @@ fn info_reports_vector_memory() {
     let reply = fixture.run("FT.INFO i");
     let size = reply.split("vector_index_sz_mb ").nth(1).and_then(|rest| rest.split(' ').nth(1));
     let size = size.and_then(|size| size.parse::<f64>().ok());
-    assert_eq!(size.map(|size| (size * 1024.0 * 1024.0).round()), Some(176.0), "{reply}");
+    assert_eq!(size.map(|size| (size * 1024.0 * 1024.0).round()), Some(104.0), "{reply}");
 }
 
 #[test]
@@ -486,7 +487,12 @@ impl SearchFixture {
 
     fn run_slowly_in(&mut self, protocol: Protocol, line: &str, ms: u64) -> String {
         let args = words(line);
-        let targets = SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0 };
+        let targets = SearchTargets {
+            shards: vec![ShardAddress::local(0)],
+            cores: 1,
+            own_core: 0,
+            db: crate::call::DbId(0),
+        };
         let is_aggregation = line.starts_with("FT.AGGREGATE");
         let kind = if is_aggregation { SearchKind::Rows } else { SearchKind::Documents };
         let now = UnixMs(self.now);

@@ -4,12 +4,16 @@
 
 use super::{CommandGroup, CommandSpec};
 use crate::{
-    keyspace::FoundKey,
-    rdb::{RdbValue, format::RdbSink, read::RdbReader},
+    keyspace::{FoundKey, change::EventClass, digest::DataDigest, relations::TypeRelations},
+    rdb::{RdbValue, format::RdbSink, native::CommandConverter, read::RdbReader},
+    search::GraphParams,
     shard::Shard,
     types::TYPES,
-    value::{CollectionType, ValueType},
+    value::{CollectionType, EntryRef, ValueType},
 };
+
+/// Reads the parameters of a collection's graph from the value of its element without a name.
+type GraphParamsReader = fn(&[u8]) -> Option<GraphParams>;
 
 /// Everything that the server needs to know about a data type.
 #[derive(Debug)]
@@ -19,7 +23,7 @@ pub struct DataType {
     /// How its values are stored. The name there is also that of its module type in RDB files.
     pub(crate) collection: &'static CollectionType,
     /// The format version that a pool needs from the first such value on.
-    pub(crate) format_version: u32,
+    pub format_version: u32,
     /// Its rows of the command table.
     pub commands: &'static [&'static [CommandSpec]],
     /// The group of these commands, and of no others.
@@ -28,13 +32,17 @@ pub struct DataType {
     pub acl_category: &'static str,
     /// The defaults for new values that can be configured.
     pub directives: &'static [&'static TypeDirective],
-    /// The module that gives Redis this type.
-    pub module: &'static BuiltinModule,
+    /// What gives Redis this type.
+    pub in_redis: RedisSupport,
     /// What a Valkey with its own module can replicate.
     pub in_valkey: ValkeySupport,
     /// The commands that Redis propagates although they have failed, each with that error.
     pub propagated_errors: &'static [(&'static str, &'static str)],
     pub(crate) rdb: RdbCodec,
+    /// For a type whose elements are vectors in a graph.
+    pub(crate) graph_params: Option<GraphParamsReader>,
+    /// The labels and links of its values, if they have any.
+    pub(crate) relations: Option<&'static TypeRelations>,
     /// The commands from which the tests build and use values.
     pub samples: TypeSamples,
 }
@@ -64,6 +72,21 @@ impl DataType {
         self.collection.name
     }
 
+    /// Its module in Redis, unless it is native.
+    #[must_use]
+    pub const fn module(&self) -> Option<&'static BuiltinModule> {
+        match self.in_redis {
+            RedisSupport::Module(module) | RedisSupport::ModuleCommands(module, _) => Some(module),
+            RedisSupport::Native(_) => None,
+        }
+    }
+
+    /// Its properties as a native type, if it is one.
+    #[must_use]
+    pub const fn native(&self) -> Option<&'static NativeType> {
+        if let RedisSupport::Native(native) = self.in_redis { Some(native) } else { None }
+    }
+
     /// The specs of its commands.
     pub fn specs(&self) -> impl Iterator<Item = &'static CommandSpec> + use<> {
         self.commands.iter().copied().flatten()
@@ -74,6 +97,34 @@ impl PartialEq for DataType {
     fn eq(&self, other: &Self) -> bool {
         self.group == other.group
     }
+}
+
+/// Emits the commands that give a key the entries of an [`RdbValue::Module`]. `None` if none can.
+type ValueExporter = fn(&[u8], &[(Vec<u8>, Vec<u8>)], &mut dyn FnMut(&[&[u8]])) -> Option<()>;
+
+/// What gives Redis a type.
+#[derive(Clone, Copy, Debug)]
+pub enum RedisSupport {
+    /// A module.
+    Module(&'static BuiltinModule),
+    /// A module that has the commands, but cannot load the values that EagleDB writes.
+    ModuleCommands(&'static BuiltinModule, ValueExporter),
+    /// The server itself.
+    Native(&'static NativeType),
+}
+
+/// The properties of a *native* type: one that Redis has without a module.
+#[derive(Debug)]
+pub struct NativeType {
+    /// The major and minor version of the first Redis that has it.
+    pub since: [u64; 2],
+    /// Its letter in `notify-keyspace-events`, and the class that this selects.
+    pub events: (u8, EventClass),
+    /// The type byte of its RDB values.
+    pub(crate) rdb_type: u8,
+    pub(crate) to_commands: CommandConverter,
+    /// Adds the next entry to the digest of a value. The number is its state, which starts at 0.
+    pub(crate) digest: fn(EntryRef<'_>, &mut u64, &mut DataDigest),
 }
 
 /// A Redis module whose commands are built in.
@@ -102,10 +153,10 @@ pub enum ValkeySupport {
     Full,
 }
 
-/// The serialization of a type, between the module ID and the end marker of a value.
+/// The serialization of a type's values, without the ID and the end marker of a module.
 #[derive(Debug)]
 pub(crate) struct RdbCodec {
-    /// The encoding version that is written.
+    /// The encoding version that is written. For a native type, the RDB version that it needs.
     pub(crate) version: u64,
     /// The last one that is read.
     pub(crate) version_max: u64,
@@ -114,7 +165,7 @@ pub(crate) struct RdbCodec {
     pub(crate) read: fn(&mut RdbReader<'_>, u64) -> Option<RdbValue>,
 }
 
-/// A directive of a type. It has a number, and can be changed at runtime.
+/// A directive of a type. It can be changed at runtime.
 #[derive(Debug)]
 pub struct TypeDirective {
     /// Its name in Redis.
@@ -125,7 +176,7 @@ pub struct TypeDirective {
     pub argument: Option<&'static str>,
     /// The valid values.
     pub range: DirectiveRange,
-    /// The value unless it is set.
+    /// The value of a number unless it is set.
     pub default: f64,
     /// A short description for the help.
     pub doc: &'static str,
@@ -138,8 +189,14 @@ pub struct TypeDirective {
 pub enum DirectiveRange {
     /// Integers from the first to the second.
     Integer(i64, i64),
+    /// The powers of two among these.
+    PowerOfTwo(i64, i64),
     /// Above 0 and below 1.
     Probability,
+    /// One of these words. The first is the default.
+    Choice(&'static [&'static str]),
+    /// A text with this default and this example, and the function that returns its error.
+    Text([&'static str; 2], fn(&str) -> Option<&'static str>),
 }
 
 /// Command lines for the tests that cover every type. Spaces separate their arguments.

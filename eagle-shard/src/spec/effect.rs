@@ -38,6 +38,8 @@ pub enum ReplEffect {
     RestorePayload,
     /// The commands that this function returns. If there are none, the same command.
     Rewritten(fn(&Shard, Args<'_>) -> Vec<OwnedArgs>),
+    /// Only the commands that its handler has recorded.
+    Recorded,
     /// `XADD` with the ID of the entry.
     StreamAdd,
     /// `XTRIM` to the stream's new length.

@@ -85,6 +85,7 @@ impl Shard {
     /// Enables or disables tiering. It has no effect unless the pool is a file.
     pub fn set_tiering(&mut self, is_tiered: bool) {
         self.log.set_tiering(is_tiered);
+        self.collections.graphs.wake_all();
     }
 
     /// Runs `plan`, which calls the `fetch` methods, and tells whether its records are in memory.

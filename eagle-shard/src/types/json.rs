@@ -5,7 +5,9 @@ use crate::{
     command::json,
     keyspace::EXTENDED_TYPES_VERSION,
     rdb::{RdbValue, document},
-    spec::{BuiltinModule, CommandGroup, DataType, RdbCodec, TypeSamples, ValkeySupport},
+    spec::{
+        BuiltinModule, CommandGroup, DataType, RdbCodec, RedisSupport, TypeSamples, ValkeySupport,
+    },
     value::DOCUMENT,
 };
 
@@ -22,13 +24,13 @@ pub(super) static TYPE: DataType = DataType {
     group: CommandGroup::Json,
     acl_category: "json",
     directives: &[],
-    module: &BuiltinModule {
+    in_redis: RedisSupport::Module(&BuiltinModule {
         name: "ReJSON",
         version: 80_200,
         valkey_name: Some("json"),
         libraries: &["rejson", "redisjson", "json", "valkeyjson"],
         directive_prefixes: &["json-", "json."],
-    },
+    }),
     in_valkey: ValkeySupport::Full,
     propagated_errors: &[],
     rdb: RdbCodec {
@@ -41,6 +43,8 @@ pub(super) static TYPE: DataType = DataType {
             Some(RdbValue::Document(Box::new(document::read(reader, version)?)))
         },
     },
+    graph_params: None,
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let members = TypeSamples::elements(r#""f#":[1,true,"text",[]]"#, len, ",");

@@ -1,21 +1,33 @@
-//! The registry of the data types that Redis has as modules. Each is a folder with a [`DataType`].
+//! The registry of the data types beyond those of Redis 7. Each is a folder with a [`DataType`].
 //!
 //! Storage, snapshots, the command table, ACLs, `MODULE LIST`, directives and the check of replicas
 //! all read [`TYPES`]. `tests/README.md` shows how to add a type.
 
+mod array;
 mod bloom;
 mod count_min;
 mod cuckoo;
 mod json;
 mod sketch;
 mod t_digest;
+mod time_series;
 mod top_k;
+mod vector_set;
 
 use crate::spec::DataType;
 
 /// The registered types. Pools store a type's position, so new ones go to the end.
-pub static TYPES: &[&DataType] =
-    &[&json::TYPE, &bloom::TYPE, &count_min::TYPE, &top_k::TYPE, &cuckoo::TYPE, &t_digest::TYPE];
+pub static TYPES: &[&DataType] = &[
+    &json::TYPE,
+    &bloom::TYPE,
+    &count_min::TYPE,
+    &top_k::TYPE,
+    &cuckoo::TYPE,
+    &t_digest::TYPE,
+    &array::TYPE,
+    &vector_set::TYPE,
+    &time_series::TYPE,
+];
 
 #[cfg(test)]
 mod tests {

@@ -167,7 +167,9 @@ impl Shard {
                 self.record_access(db, found);
                 return Ok(0);
             }
-            if let Some(added) = self.patch_add(type_info, db, key, found, entries.clone())? {
+            if let Some(added) =
+                self.patch_add(type_info, (db, key), found, entries.clone(), Self::reserve_space)?
+            {
                 return Ok(added);
             }
         }
@@ -352,10 +354,10 @@ impl Shard {
     fn patch_add<'p>(
         &mut self,
         type_info: &'static CollectionType,
-        db: DbId,
-        key: KeyRef<'_>,
+        (db, key): (DbId, KeyRef<'_>),
         found: FoundKey,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
+        reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<Option<usize>, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
         let added = self.load_patch(found, &mut builder).as_ref().and_then(|base| {
@@ -379,7 +381,7 @@ impl Shard {
                 self.record_access(db, found);
                 Ok(true)
             }
-            Some(_) => self.put_patch(db, key, found, &mut builder, Self::reserve_space),
+            Some(_) => self.put_patch(db, key, found, &mut builder, reserve),
             None => Ok(false),
         };
         self.patch_builder = builder;
@@ -653,9 +655,9 @@ fn pack_in_bulk<'p>(
 #[inline]
 fn longest_item(order: ElementOrder, (item, value): EntryRef<'_>) -> usize {
     item.len().max(match order {
-        ElementOrder::None => value.len(),
+        ElementOrder::None | ElementOrder::Position | ElementOrder::Name => value.len(),
         ElementOrder::Expiry => value.len().saturating_sub(timed::EXPIRY_PREFIX_BYTES),
-        ElementOrder::Score | ElementOrder::Position => 0,
+        ElementOrder::Score => 0,
     })
 }
 

@@ -8,6 +8,8 @@ use crate::spec::TypeDirective;
 pub struct ValueDefaults {
     /// The directives of the registered types, by name. A missing one has its default.
     pub directives: Vec<(&'static str, f64)>,
+    /// The same as they were given, including those that are no numbers.
+    pub texts: Vec<(&'static str, String)>,
     /// Seconds that a stream keeps idempotent IDs (`stream-idmp-duration`).
     pub idmp_duration_s: u64,
     /// Maximum idempotent IDs per producer (`stream-idmp-maxsize`).
@@ -18,6 +20,7 @@ impl ValueDefaults {
     /// The defaults of a server that configures none.
     pub const STANDARD: Self = Self {
         directives: Vec::new(),
+        texts: Vec::new(),
         idmp_duration_s: ProducerStats::DEFAULT_LIMIT,
         idmp_ids_max: ProducerStats::DEFAULT_LIMIT,
     };
@@ -26,6 +29,11 @@ impl ValueDefaults {
     pub(crate) fn get(&self, directive: &TypeDirective) -> f64 {
         let found = self.directives.iter().find(|(name, _)| *name == directive.name);
         found.map_or(directive.default, |(_, value)| *value)
+    }
+
+    /// The text of a type's directive, if it is set.
+    pub(crate) fn text(&self, directive: &TypeDirective) -> Option<&str> {
+        self.texts.iter().find(|(name, _)| *name == directive.name).map(|(_, text)| &text[..])
     }
 
     /// The producer settings of a new stream. Standard ones are not stored.

@@ -38,6 +38,7 @@ use std::{
 mod background;
 mod collection_table;
 mod fetch;
+mod graphs;
 mod prefetch;
 mod recovery;
 pub(crate) mod sequence;
@@ -60,6 +61,7 @@ use crate::{
     call::{DbId, KeyRef, UnixMs},
     dash::{Dash, DashCursor, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
     keyspace::{FoundKey, NewValue, keys_equal, offset_of, prefetch::scan_prefetched},
+    search::ElementGraph,
     shard::Shard,
 };
 
@@ -127,6 +129,8 @@ pub(crate) struct ElementTable {
     has_new_watermark: bool,
     /// The index of a large JSON document's containers, once a command has needed it.
     outline: Option<Box<DocumentOutline>>,
+    /// The graph of the elements' vectors. It must hear of each change of their records.
+    pub(super) graph: Option<Box<ElementGraph>>,
     /// The pending entries of a stream by consumer, once a command has needed that.
     pub(super) consumer_index: OnceCell<Box<ConsumerIndex>>,
     /// What the approximate trimming of a stream has measured.
@@ -135,7 +139,7 @@ pub(crate) struct ElementTable {
     pub(super) pop_cursor: Option<sequence::PopCursor>,
     /// The state of the generator for its random picks. It is not the shard's, so that commands on
     /// other keys do not change the picks of one that waits for the disk.
-    random_state: Cell<u64>,
+    pub(super) random_state: Cell<u64>,
     /// The record of a set that new members join.
     open_record: Option<PoolOffset>,
 }
@@ -154,6 +158,7 @@ impl ElementTable {
             loose_counts: [0; 2],
             has_new_watermark: false,
             outline: None,
+            graph: None,
             consumer_index: OnceCell::new(),
             trim_hint: Cell::default(),
             pop_cursor: None,
@@ -177,6 +182,7 @@ impl ElementTable {
             + self.field_index.bytes()
             + self.ordered_index.as_ref().map_or(0, |tree| tree.bytes())
             + self.outline().map_or(0, DocumentOutline::bytes)
+            + self.graph.as_deref().map_or(0, ElementGraph::bytes)
             + self.consumer_index.get().map_or(0, |index| index.counted_bytes())
     }
 
@@ -208,8 +214,13 @@ impl ElementTable {
     /// The record of a field.
     #[inline]
     pub(crate) fn get<'l>(&self, log: &'l Log, field: &[u8]) -> Option<Record<'l>> {
+        Some(log.read(self.offset(log, field)?))
+    }
+
+    #[inline]
+    pub(super) fn offset(&self, log: &Log, field: &[u8]) -> Option<PoolOffset> {
         let pos = self.find(log, self.hash_field(field), field)?;
-        Some(log.read(offset_of(self.field_index.entry(pos))))
+        Some(offset_of(self.field_index.entry(pos)))
     }
 
     /// The ordered index.
@@ -248,7 +259,7 @@ impl ElementTable {
         }
     }
 
-    /// Adds an element's record to the ordered index.
+    /// Adds an element's record to the ordered index, and to the graph.
     #[inline]
     fn index_element(&mut self, log: &Log, offset: PoolOffset) {
         if self.ordered_index.is_some()
@@ -263,6 +274,7 @@ impl ElementTable {
             // A planner has fetched what a search from the root compares.
             let path = if log.has_cold_data() { tree.find(probe) } else { tree.find_gap(probe) };
             tree.insert(path, entry);
+            self.graph.iter_mut().for_each(|graph| graph.add(offset, record));
         }
     }
 
@@ -461,6 +473,9 @@ impl ElementTable {
             }
             return false;
         }
+        if let Some(graph) = &mut self.graph {
+            graph.before_change(log, offset_of(entry), value[0]);
+        }
         self.unindex_element(log, offset_of(entry));
         let offset = if log.overwrite(offset_of(entry), &parts) {
             offset_of(entry)
@@ -468,6 +483,7 @@ impl ElementTable {
             let offset = log.append(&parts);
             log.mark_dead(offset_of(entry));
             self.field_index.set(pos, entry.with_offset(offset.raw()));
+            self.graph.iter_mut().for_each(|graph| graph.on_moved(offset_of(entry), offset));
             offset
         };
         self.index_element(log, offset);
@@ -567,7 +583,9 @@ impl ElementTable {
     fn detach(&mut self, log: &Log, field: &[u8]) -> Option<PoolOffset> {
         let hashed = self.hash_field(field);
         let pos = self.find(log, hashed, field)?;
-        self.unindex_element(log, offset_of(self.field_index.entry(pos)));
+        let offset = offset_of(self.field_index.entry(pos));
+        self.graph.iter_mut().for_each(|graph| graph.before_change(log, offset, &[]));
+        self.unindex_element(log, offset);
         Some(offset_of(self.field_index.remove(pos, hashed)))
     }
 

@@ -26,6 +26,8 @@ pub(crate) enum ElementOrder {
     Position,
     /// By the expiry time with which the value starts, in a hash with expiring fields.
     Expiry,
+    /// By the item.
+    Name,
 }
 
 impl ElementOrder {
@@ -36,6 +38,7 @@ impl ElementOrder {
             Self::Score => 1,
             Self::Position => 2,
             Self::Expiry => 3,
+            Self::Name => 10,
         }
     }
 
@@ -46,6 +49,7 @@ impl ElementOrder {
             1 => Some(Self::Score),
             2 => Some(Self::Position),
             3 => Some(Self::Expiry),
+            10 => Some(Self::Name),
             _ if node::is_tag(tag) => Some(Self::Position),
             _ => None,
         }
@@ -58,7 +62,7 @@ impl ElementOrder {
         match self {
             Self::None => false,
             Self::Position => element.tag() == self.tag() || node::has_position(element.tag()),
-            Self::Score | Self::Expiry => element.tag() == self.tag(),
+            Self::Score | Self::Expiry | Self::Name => element.tag() == self.tag(),
         }
     }
 
@@ -83,6 +87,7 @@ impl ElementOrder {
                 item.first_chunk().map_or(0, |position| u64::from_be_bytes(*position))
             }
             Self::Expiry => expiry_key(value),
+            Self::Name => u64::from_be_bytes(std::array::from_fn(|at| *item.get(at).unwrap_or(&0))),
         }
     }
 
@@ -93,6 +98,7 @@ impl ElementOrder {
             Self::Score => is_score(element.value()),
             Self::Position => node::is_valid(element),
             Self::Expiry => element.value().len() >= EXPIRY_PREFIX_BYTES,
+            Self::Name => true,
         }
     }
 }

@@ -248,8 +248,10 @@ impl FrozenSnapshot {
         let libraries = shared.libraries.load().clone();
         let functions: Vec<&[u8]> = libraries.iter().map(|library| &library.source[..]).collect();
         let has_times = self.shards.iter().any(FrozenShard::has_field_expiries);
+        let types: Vec<_> = self.shards.iter().flat_map(FrozenShard::registered_types).collect();
         let facts = RdbHeader {
             format: if has_times { RdbFormat::Redis } else { RdbFormat::Plain },
+            types: &types,
             redis_version: eagle_node::REDIS_VERSION,
             eagle_version: eagle_node::VERSION,
             created_at: self.taken_at,

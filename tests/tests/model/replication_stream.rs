@@ -77,6 +77,23 @@ fn requests(grammar: &CommandGenerator, rng: &mut fastrand::Rng) -> Vec<Vec<Vec<
     }
 }
 
+type RequestGenerator = fn(&CommandGenerator, &mut fastrand::Rng) -> Vec<Vec<Vec<u8>>>;
+
+/// The same for a few time series and their rules.
+fn series_requests(_: &CommandGenerator, rng: &mut fastrand::Rng) -> Vec<Vec<Vec<u8>>> {
+    let ([a, b], [time, other]) = ([0; 2].map(|_| rng.u8(..7)), [0; 2].map(|_| rng.u8(..)));
+    let lines = match rng.u8(..16) {
+        0..4 => format!("TS.CREATE {b};TS.CREATERULE {a} {b} AGGREGATION sum 20"),
+        4 => format!("RENAME {a} {b}"),
+        5 => format!("TS.DELETERULE {a} {b};TS.DEL {a} {time} +"),
+        6..9 => format!("TS.MADD {a} {time} 1 {b} {} 2 {a} {other} 3", time / 20 * 20),
+        9 => format!("MULTI;TS.ADD {a} {time} 4;RENAMENX {a} {b};EXEC"),
+        10 => format!("EVAL redis.call('TS.ADD',KEYS[1],{time},5) 1 {a}"),
+        _ => format!("TS.ADD {a} {time} 6;TS.ADD {a} {other} 7"),
+    };
+    lines.split(';').map(|line| line.split(' ').map(Vec::from).collect()).collect()
+}
+
 /// Cuts all shards, as for a full sync.
 pub(crate) fn start_stream(sim: &mut SimNode) {
     let shared = sim.cores[0].shared().clone();
@@ -158,7 +175,7 @@ fn has_error(value: &RespValue) -> bool {
 
 /// Runs writes on all cores, then applies the stream to another node. Returns the number of keys
 /// and of evictions.
-fn run_and_replay(seed: u64, config: &Config) -> (usize, u64) {
+fn run_and_replay(seed: u64, config: &Config, requests: RequestGenerator) -> (usize, u64) {
     let params = params(seed);
     let mut sim = SimNode::with_config(params.clone(), config.clone());
     start_stream(&mut sim);
@@ -215,8 +232,14 @@ fn applying_the_stream_reproduces_the_data() {
     // Many clients concurrently run cross-shard commands, transactions and scripts, with random
     // delays between cores.
     let keys: Vec<usize> =
-        seeds(0..30).map(|seed| run_and_replay(seed, &Config::default()).0).collect();
+        seeds(0..30).map(|seed| run_and_replay(seed, &Config::default(), requests).0).collect();
     assert!(keys.iter().sum::<usize>() > 5 * keys.len(), "{keys:?} keys were compared");
+}
+
+#[test]
+fn a_replica_applies_compaction_rules_in_the_same_order() {
+    // Clients write to sources and destinations while others link and rename them.
+    seeds(0..10).for_each(|seed| _ = run_and_replay(seed, &Config::default(), series_requests));
 }
 
 #[test]
@@ -227,6 +250,7 @@ fn evictions_are_propagated_to_replicas() {
         maxmemory_policy: EvictionPolicy::AllKeysRandom,
         ..Config::default()
     };
-    let evicted: Vec<u64> = seeds(0..20).map(|seed| run_and_replay(seed, &config).1).collect();
+    let evicted: Vec<u64> =
+        seeds(0..20).map(|seed| run_and_replay(seed, &config, requests).1).collect();
     assert!(evicted.iter().sum::<u64>() > evicted.len() as u64, "{evicted:?} keys were evicted");
 }

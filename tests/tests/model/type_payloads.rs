@@ -131,8 +131,43 @@ fn read_number(input: &mut &[u8]) -> u64 {
     take(input, len.into()).iter().fold(high.into(), |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// Changes one or two fields of a payload, and gives it a valid checksum.
-fn mutate_payload(rng: &mut Rng, mut payload: &[u8]) -> Vec<u8> {
+/// Mutates a payload, and gives it a valid checksum.
+fn mutate_payload(rng: &mut Rng, data_type: &DataType, payload: &[u8]) -> Vec<u8> {
+    let (value, footer) = payload.split_last_chunk::<10>().expect("a version and a checksum");
+    let mutate = if data_type.native().is_some() { mutate_bytes } else { mutate_fields };
+    let mut out = mutate(rng, value);
+    out.extend(&footer[..2]);
+    out.extend(crc64(&out).to_le_bytes());
+    out
+}
+
+/// The fields of a native type have no opcodes, so this guesses where one or two begin.
+fn mutate_bytes(rng: &mut Rng, value: &[u8]) -> Vec<u8> {
+    let mut out = value.to_vec();
+    for _ in 0..rng.u8(1..=2) {
+        let end = if rng.bool() { out.len() } else { out.len().min(2 * HEADER_FIELDS) };
+        let (at, mut new) = (rng.usize(1..end), Vec::new());
+        let replaced = match rng.u8(..4) {
+            0 => {
+                new.extend(rng.choice(EXTREME_DOUBLES).expect("some").to_le_bytes());
+                8
+            }
+            1 => {
+                new.push(if rng.bool() { LZF } else { rng.u8(..) });
+                1
+            }
+            _ => {
+                put_number(&mut new, other_number(rng, out[at].into()).wrapping_sub(rng.u64(..2)));
+                if out[at] == 0x80 { 5 } else { 1 }
+            }
+        };
+        out.splice(at..out.len().min(at + replaced), new);
+    }
+    out
+}
+
+/// Changes one or two fields of a module value.
+fn mutate_fields(rng: &mut Rng, mut payload: &[u8]) -> Vec<u8> {
     let mut out = take(&mut payload, 1).to_vec();
     put_number(&mut out, read_number(&mut payload));
     let mut fields: Vec<_> = std::iter::from_fn(|| ModuleField::read(&mut payload)).collect();
@@ -151,9 +186,6 @@ fn mutate_payload(rng: &mut Rng, mut payload: &[u8]) -> Vec<u8> {
     }
     fields.iter().for_each(|field| field.write(&mut out));
     out.push(END);
-    // The RDB version.
-    out.extend(take(&mut payload, 2));
-    out.extend(crc64(&out).to_le_bytes());
     out
 }
 
@@ -170,8 +202,11 @@ fn restore(shard: &mut ShardTarget, key: &[u8], payload: &[u8]) -> bool {
 fn assert_round_trip(shard: &mut ShardTarget) {
     let dumped = call(shard, "DUMP k");
     if let RespValue::Bulk(payload) = &dumped {
-        assert!(restore(shard, b"copy", payload), "refused: {}", payload.escape_ascii());
-        assert!(call(shard, "DUMP copy") == dumped, "changed: {}", payload.escape_ascii());
+        // A payload may contain the name of its key.
+        call(shard, "RENAME k original");
+        assert!(restore(shard, b"k", payload), "refused: {}", payload.escape_ascii());
+        assert!(call(shard, "DUMP k") == dumped, "changed: {}", payload.escape_ascii());
+        call(shard, "RENAME original k");
     }
 }
 
@@ -188,7 +223,7 @@ fn fuzz(data_type: &DataType, seed: u64) -> usize {
     let keys = ["k", "copy"].map(str::to_owned);
     let mut accepted = 0;
     for round in 0..PAYLOADS_PER_SEED {
-        if !restore(&mut shard, b"k", &mutate_payload(&mut rng, &payload)) {
+        if !restore(&mut shard, b"k", &mutate_payload(&mut rng, data_type, &payload)) {
             continue;
         }
         accepted += 1;

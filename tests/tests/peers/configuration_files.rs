@@ -61,7 +61,7 @@ fn the_shipped_file_of_redis_starts_with_its_modules() {
     }
     let node = ServerProcess::eagledb(&[&write(dir.path(), "full.conf", &full), "--shards", "1"]);
     assert_eq!(call(&node, "JSON.SET a $ 1"), ["OK"]);
-    assert!(node.wait_for_log("module 'redistimeseries.so'"), "{}", node.log());
+    assert_eq!(call(&node, "TS.CREATE b"), ["OK"]);
     let redis = ServerProcess::redis8().expect("installed");
     let text = fs::read_to_string(shipped).expect("readable");
     let mut examples = 0;

@@ -114,6 +114,7 @@ const DIFFERENCES: &[(&[&str], CompareRule, &str)] = &[
         CompareRule::SameType,
         "values are written plainly, and Redis packs some; see the test of payloads",
     ),
+    (&["arinfo"], CompareRule::Length, "Redis describes its memory layout"),
     (&["randomkey"], CompareRule::Ignore, "random, and Redis may find only expired keys"),
     (&["object|freq"], CompareRule::SameType, "how often a key was used is estimated by chance"),
     (

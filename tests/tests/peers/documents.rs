@@ -48,6 +48,24 @@ fn redis_py_uses_sketches() {
 }
 
 #[test]
+fn redis_py_uses_time_series() {
+    // The client parses the replies of both protocols.
+    let Some(mut command) = script("time_series.py") else { return };
+    let node = ServerProcess::eagledb(&["--shards", "2"]);
+    let output = command.arg(node.port().to_string()).output().expect("Python");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn redis_py_uses_arrays() {
+    // Each command, with both protocols.
+    let Some(mut command) = script("arrays.py") else { return };
+    let node = ServerProcess::eagledb(&["--shards", "2"]);
+    let output = command.arg(node.port().to_string()).output().expect("Python");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
 fn documents_survive_a_killed_server() {
     // An application updates documents while the server is killed. Every acknowledged change
     // survives, and the last one is atomic, even across two keys.
@@ -76,4 +94,13 @@ fn documents_survive_a_killed_server() {
             assert!(client.wait().expect("a child").success(), "{shards} shards, round {round}");
         }
     }
+}
+
+#[test]
+fn redis_py_uses_vector_sets() {
+    // Each command that it has, with both protocols.
+    let Some(mut command) = script("vector_sets.py") else { return };
+    let node = ServerProcess::eagledb(&["--shards", "2"]);
+    let output = command.arg(node.port().to_string()).output().expect("Python");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -357,7 +357,10 @@ fn insight_detects_search_and_json() {
         RespValue::Array(facts) => bulk(&facts[1]),
         other => panic!("an array, not {other:?}"),
     };
-    assert_eq!(modules.iter().map(name).collect::<Vec<_>>(), ["ReJSON", "bf", "search"]);
+    assert_eq!(
+        modules.iter().map(name).collect::<Vec<_>>(),
+        ["ReJSON", "bf", "vectorset", "timeseries", "search"]
+    );
     let RespValue::Array(rows) = send_command(&mut conn, "COMMAND INFO ft.create json.get") else {
         panic!("an array")
     };

@@ -203,7 +203,7 @@ fn an_index_that_cannot_be_created_stops_the_import_or_is_skipped() {
     let (code, output) = run_eagledb(&["snapshot", "info", &format!("{dir}/dump.rdb")]);
     assert!(code == 0 && output.contains("1 of search index bad"), "{output}");
     wait_for(&start_with(&dump, &["--skip-unknown", "yes"]), "FT.SEARCH good sea", "b:1");
-    let (node, _primary) = follow(dump, &[], &[]);
+    let (node, _primary) = follow::<&str>(dump, &[], &[]);
     wait_for(&node, "INFO replication", "search index bad");
     let newer = snapshot(&[module_data("ft_index0", 99, &format!("1 {good}"))]);
     let (code, output) = index_lines(&newer);
@@ -211,14 +211,14 @@ fn an_index_that_cannot_be_created_stops_the_import_or_is_skipped() {
 }
 
 /// Starts a replica of a stand-in for Redis, which sends this snapshot and these commands.
-fn follow(
+pub(crate) fn follow<L: AsRef<[u8]>>(
     dump: Vec<u8>,
-    lines: &[&str],
+    lines: &[L],
     options: &[&str],
 ) -> (ServerProcess, thread::JoinHandle<std::net::TcpStream>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("an address").port().to_string();
-    let command = |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    let command = |line: &L| encode(&Vec::from_iter(line.as_ref().split(|byte| *byte == b' ')));
     let stream: Vec<u8> = lines.iter().flat_map(command).collect();
     let primary = thread::spawn(move || {
         let mut link = listener.accept().expect("a replica").0;

@@ -104,15 +104,7 @@ pub(super) const MODULES: &[DirectiveSpec] = &[
     inert("search-vss-max-resize", ValueFormat::Integer(0, U32), "0"),
     inert("search-workers", ValueFormat::Integer(0, MAX), "0"),
     inert("search-workers-priority-bias-threshold", ValueFormat::Integer(0, MAX), "1"),
-    inert("ts-chunk-size-bytes", ValueFormat::Integer(48, 1_048_576), "4096"),
-    inert("ts-compaction-policy", ValueFormat::Text, ""),
-    inert("ts-duplicate-policy",
-        ValueFormat::Choice(&["block", "first", "last", "min", "max", "sum"]), "block"),
-    inert("ts-encoding", ValueFormat::Choice(&["compressed", "uncompressed"]), "compressed"),
-    inert("ts-ignore-max-time-diff", ValueFormat::Integer(0, MAX), "0"),
-    inert("ts-ignore-max-val-diff", ValueFormat::Text, "0"),
     inert("ts-num-threads", ValueFormat::Integer(1, 16), "3").startup_only(),
-    inert("ts-retention-policy", ValueFormat::Integer(0, MAX), "0"),
 ];
 
 /// The rows for the directives of the registered data types.
@@ -120,10 +112,20 @@ pub(super) fn type_rows() -> impl Iterator<Item = DirectiveSpec> {
     TYPES.iter().flat_map(|data_type| data_type.directives).map(|directive| {
         let format = match directive.range {
             DirectiveRange::Integer(min, max) => ValueFormat::Integer(min, max),
+            DirectiveRange::PowerOfTwo(min, max) => {
+                ValueFormat::Custom(CustomSyntax::PowerOfTwo(min, max))
+            }
             DirectiveRange::Probability => ValueFormat::Custom(CustomSyntax::Probability),
+            DirectiveRange::Choice(words) => ValueFormat::Choice(words),
+            DirectiveRange::Text([_, example], _) => {
+                ValueFormat::Custom(CustomSyntax::OfType(directive.name, example))
+            }
         };
         // The table is built once.
-        let default = directive.default.to_string().leak();
+        let default = match directive.range {
+            DirectiveRange::Choice(&[text, ..]) | DirectiveRange::Text([text, _], _) => text,
+            _ => directive.default.to_string().leak(),
+        };
         let row = live(directive.name, format, default, ConfigField::DataType, directive.doc);
         DirectiveSpec { alias: directive.alias, ..row.long(directive.long_doc) }
     })

@@ -21,7 +21,7 @@ use crate::{
         moves::steering,
         order,
         tiering::{self, parked},
-        transaction::coordinator,
+        transaction::coordinator::{self, linked},
     },
     engine::request::{RequestContext, RequestId, RequestKind},
     origin::CoreId,
@@ -109,6 +109,12 @@ impl Core {
             CommandRoute::Keys(_) | CommandRoute::Split(_) => self.has_single_owner(context, owner),
             _ => false,
         };
+        let linked_plan = linked::plan(self, session, &context, has_single_owner);
+        if linked_plan.is_some() && self.ongoing.sharded_batch.is_some() {
+            // The batch is sent first.
+            return DispatchFlow::Wait;
+        }
+        let has_single_owner = has_single_owner && linked_plan.is_none();
         let shard = (has_single_owner && !waits && is_one_step(&context)).then_some(owner);
         // The commands of a sharded batch are one transaction.
         if order::applies(self, session)
@@ -120,7 +126,7 @@ impl Core {
         }
         // The steps of a command cannot be refused, so it is admitted before its path is chosen.
         let spec = context.meta.spec;
-        if spec.route != CommandRoute::Keys(MultiKeyPlan::Single)
+        if (spec.route != CommandRoute::Keys(MultiKeyPlan::Single) || linked_plan.is_some())
             && let Err(line) = self.engine.admit_whole(&context)
         {
             if session.replies.has_pending() && self.ongoing.sharded_batch.is_none() {
@@ -131,11 +137,13 @@ impl Core {
             return session.reply_error(line);
         }
         let log_start = self.engine.shard.log_position();
-        let may_be_direct =
-            spec.route.is_multi_key() || hold::batch::takes_plain_command(self, spec);
+        let may_be_direct = spec.route.is_multi_key()
+            || linked_plan.is_some()
+            || hold::batch::takes_plain_command(self, spec);
         let direct = || coordinator::direct::run(self, session, &context, has_single_owner);
-        let flow = may_be_direct.then(direct).flatten().unwrap_or_else(|| {
-            self.start_by_messages(session, context, (owner, has_single_owner), waits)
+        let flow = may_be_direct.then(direct).flatten().unwrap_or_else(|| match linked_plan {
+            Some(plan) => self.start_multi_step(session, context, plan),
+            None => self.start_by_messages(session, context, (owner, has_single_owner), waits),
         });
         if flow != DispatchFlow::Wait {
             order::on_started(self, session, &context, shard, log_start);
@@ -230,17 +238,21 @@ impl Core {
         {
             return DispatchFlow::Next;
         }
+        // It waits for all locks of the shard, since any may be that of a linked key.
+        let is_linked = linked::may_follow(self, &context) && !context.meta.scope.is_locked();
         if owner != self.id {
             if !self.has_credit(owner, session) {
                 return DispatchFlow::Wait;
             }
-            if hold::pipeline::run(self, session, &context, owner) {
+            if !is_linked && hold::pipeline::run(self, session, &context, owner) {
                 return DispatchFlow::Next;
             }
             let request = session.reserve_reply_slot(context.meta.spec);
             let request_id = RequestId::Reply { conn: session.conn, request };
             let kind = if context.meta.scope.is_locked() {
                 RequestKind::RunLocked
+            } else if is_linked {
+                RequestKind::RunOnAnyKey
             } else {
                 RequestKind::Run
             };
@@ -254,7 +266,11 @@ impl Core {
         }
         if !self.engine.locks.is_empty() && !session.keys_are_locked() {
             let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));
-            let kind = RequestKind::for_command(&context);
+            let kind = if is_linked {
+                RequestKind::RunOnAnyKey
+            } else {
+                RequestKind::for_command(&context)
+            };
             if self.engine.locks.must_wait(kind, context.meta.spec.writes(), client, keys) {
                 if self.is_blocked_by_busy_script(kind, &context) {
                     return session.reply_error(self.busy_script_message());

@@ -68,6 +68,9 @@ const NODE_TIMEOUT_MS: u64 = 5_000;
 /// thread is to run them ([`crate::core::lending`]). Waking their threads would take as long.
 const SHORT_PARTS_NS_MAX: u64 = 200_000;
 
+const UNREADABLE_MATCH: &str = "NOPERM TSDB: current user doesn't have read permission to one or \
+    more keys that match the specified filter";
+
 /// Requests, each for one shard or node.
 type SearchRound = Vec<(ShardAddress, ShardRequest)>;
 
@@ -108,7 +111,8 @@ impl SearchFanOut {
     ) -> Result<(Box<Self>, SearchRound), Vec<u8>> {
         let ((shards, other_primaries), now) = (core.search_targets(), context.now);
         let includes_own = shards.iter().any(|shard| shard.is_local());
-        let targets = SearchTargets { shards, cores: core.cores, own_core: core.id.0 };
+        let targets =
+            SearchTargets { shards, cores: core.cores, own_core: core.id.0, db: context.meta.db };
         let protocol = context.meta.protocol;
         let (mut coordinator, step) = SearchCoordinator::start(
             &core.engine.shard,
@@ -165,6 +169,15 @@ impl SearchFanOut {
 
     /// Ends an attempt with its reply, unless it had a conflict and is repeated.
     fn end_attempt(self, core: &mut Core, index: u32, reply: Vec<u8>, now: TurnTime) {
+        let FanOut { conn, meta, .. } = core.ongoing.fan_outs[index as usize];
+        let session = core.sessions.get(conn);
+        if let (Some(session), Some(coordinator)) = (session, &self.coordinator)
+            && session.access.is_restricted
+            && !coordinator.exposed_keys().iter().all(|key| session.user.may_read_key(key, meta.db))
+        {
+            return core.end_search(index, self, encode_error(UNREADABLE_MATCH), now);
+        }
+
         let (Some(check), Some(coordinator)) = (&self.check, &self.coordinator) else {
             return core.end_search(index, self, reply, now);
         };

@@ -29,6 +29,7 @@ mod blocking;
 mod commands;
 pub(crate) mod direct;
 mod driver;
+pub(crate) mod linked;
 pub(crate) mod multi_step;
 mod reservation;
 

@@ -363,11 +363,13 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
         let args = args.as_args();
         let FoundCommand::Command(row) = table::find(args) else { return false };
         let spec = row.spec;
-        self.is_shippable.set(self.is_shippable.get() && runs_in_one_step(spec));
+        self.is_shippable
+            .set(self.is_shippable.get() && runs_in_one_step(spec) && spec.links.is_none());
         if spec.key_indices(args).next().is_none() {
             return uses_no_key(spec) && spec.keys.is_empty();
         }
         spec.key_pattern_option(args).is_none()
+            && spec.route != CommandRoute::Keys(MultiKeyPlan::Linked)
             && spec.keys.iter().all(|range| has_known_positions(range, args, &literals, is_list))
             && spec
                 .key_indices(args)
@@ -434,7 +436,12 @@ fn has_known_positions(
 pub(crate) fn runs_in_one_step(spec: &CommandSpec) -> bool {
     static TIME: LazyLock<&CommandSpec> = LazyLock::new(|| table::spec_by_name("time"));
     match (spec.run, spec.route) {
-        (_, CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::RandomFields)) => false,
+        (
+            _,
+            CommandRoute::Keys(
+                MultiKeyPlan::Copy | MultiKeyPlan::RandomFields | MultiKeyPlan::Linked,
+            ),
+        ) => false,
         (CommandRunner::Shard(_), CommandRoute::Keys(_) | CommandRoute::Split(_)) => {
             !spec.keys.iter().any(KeySpec::is_derived)
         }

@@ -30,6 +30,7 @@ use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
     call::UnixMs,
     command::DEL,
+    keyspace::relations::links::LinkReach,
     memory::free_space::WriteSize,
     slot::SlotId,
     spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
@@ -99,6 +100,8 @@ pub(crate) struct MultiState {
     script_write_estimate: WriteSize,
     /// Whether a request may touch any key.
     locks_all: bool,
+    /// A request may follow the links of its keys, if they have any.
+    follows_links: bool,
     /// A request needs the client's session or several steps, so it cannot be shipped.
     needs_client_core: bool,
     /// A request cannot finish by direct calls on held cores alone.
@@ -183,7 +186,9 @@ impl MultiState {
         let is_script = spec.group == CommandGroup::Scripting;
         self.locks_all |= uses_any_key
             || is_script && !self.is_single_command
+            || spec.route == CommandRoute::Keys(MultiKeyPlan::Linked) && !self.is_single_command
             || spec.key_pattern_option(args).is_some();
+        self.follows_links |= spec.follows_links(args);
         self.needs_client_core |= !runs_in_one_step(spec);
         self.may_need_locks |= !runs_in_one_step(spec)
             || matches!(spec.route, CommandRoute::Keys(MultiKeyPlan::Move) | CommandRoute::Local);
@@ -202,6 +207,15 @@ impl MultiState {
         self.write_command =
             self.write_command.or(may_write.then_some(if is_script { DEL } else { spec }));
         self.needs_memory |= spec.flags.contains(CommandFlags::DENYOOM);
+    }
+
+    /// Makes it lock all keys if one of its own may have links.
+    fn cover_links(&mut self, core: &Core) {
+        if self.follows_links
+            && core.engine.shard.link_reach(self.keys.as_args().iter()) != LinkReach::None
+        {
+            (self.locks_all, self.needs_client_core, self.may_need_locks) = (true, true, true);
+        }
     }
 
     /// Starts running the requests.
@@ -288,6 +302,7 @@ impl Core {
         row: &'static CommandRow,
         now: TurnTime,
     ) -> DispatchFlow {
+        session.transaction.iter_mut().for_each(|transaction| transaction.cover_links(self));
         let target = shipped::choose_target(self, session, now);
         if target.is_some_and(|target| shipping::must_wait(self, session, target, now)) {
             return DispatchFlow::Wait;

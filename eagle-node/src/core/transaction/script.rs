@@ -26,6 +26,7 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::{DbId, UnixMs},
     command::args::integer,
+    keyspace::relations::links::LinkReach,
     memory::{free_space::WriteSize, reservation::MemoryReservation},
     slot::SlotId,
 };
@@ -336,7 +337,11 @@ impl Core {
 
     /// The keys that a script may use, given that it declares `key_count` keys.
     fn script_key_scope(&self, job: &ScriptJob, args: Args<'_>, key_count: usize) -> KeyScope {
-        if !self.config.script_undeclared_keys || self.ongoing.scripts.uses_only_declared_keys(job)
+        let reach = self.engine.shard.link_reach(args.from(3).iter().take(key_count));
+        if reach != LinkReach::None && !self.ongoing.scripts.is_shippable(job) {
+            KeyScope::All
+        } else if !self.config.script_undeclared_keys
+            || self.ongoing.scripts.uses_only_declared_keys(job)
         {
             KeyScope::Declared
         } else if self.config.script_keys_share_tag && self.cores > 1 {

@@ -45,8 +45,9 @@ impl SnapshotWriter {
             taken_at: cuts.taken_at,
             memory_bytes: cuts.memory_bytes,
         };
-        let file = snapshot.write_payload(&changed, &self.shared, output)?.file;
-        let (len, required_features) = (file.metadata()?.len(), Default::default());
+        let (SnapshotOutput { file, .. }, required_features) =
+            snapshot.write_payload(&changed, &self.shared, output)?;
+        let len = file.metadata()?.len();
         Ok(Some(WrittenRdb { formats: SyncFormats::REWIND, file, len, required_features }))
     }
 }

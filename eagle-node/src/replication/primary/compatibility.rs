@@ -7,10 +7,10 @@
 //!                                                     └─▶ probe the replica, once ─▶ sent or rejected
 //! ```
 //!
-//! To *probe* is to connect to the replica as a client, and ask for its modules and number of
-//! databases. The check reads the backlog ahead of what the link sends, so it also covers partial
-//! resyncs and streams that this node relays from its own primary, and costs nothing without such a
-//! replica.
+//! To *probe* is to connect to the replica as a client, and ask for its version, modules and number
+//! of databases. An older EagleDB needs no probe, because its handshake tells its types. The check
+//! reads the backlog ahead of what the link sends, so it also covers partial resyncs and streams
+//! that this node relays from its own primary, and costs nothing without such a replica.
 
 use std::{
     fmt,
@@ -23,7 +23,11 @@ use std::{
 
 use ahash::AHashMap;
 use eagle_resp::number;
-use eagle_shard::{rdb::module_type, spec::ValkeySupport, types::TYPES};
+use eagle_shard::{
+    rdb::registered_type,
+    spec::{RedisSupport, ValkeySupport},
+    types::TYPES,
+};
 
 use super::{
     backlog::Backlog,
@@ -51,6 +55,8 @@ pub(super) enum CompatibilityVerdict {
 #[derive(Debug)]
 pub(super) enum IncompatibleReplica {
     MissingModules(ModuleSet),
+    /// It is an EagleDB without these types.
+    OlderRelease(ModuleSet),
     TooFewDatabases {
         needed: u64,
     },
@@ -68,15 +74,19 @@ impl fmt::Display for IncompatibleReplica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::MissingModules(modules) => {
-                write!(f, "The replica lacks the module for {}", describe(*modules))
+                write!(f, "The replica lacks {}", describe(*modules))
+            }
+            Self::OlderRelease(modules) => {
+                let titles: Vec<_> = modules.types().map(|data_type| data_type.title).collect();
+                write!(f, "The replica's EagleDB has no {}. Upgrade it", titles.join(" and no "))
             }
             Self::TooFewDatabases { needed } => {
                 write!(f, "The replica needs 'databases {needed}' or more")
             }
             Self::ProbeFailed { needed, error } => write!(
                 f,
-                "The replica needs the module for {}, and could not be asked for it ({error}). \
-                 If it has the module, set 'replicas-have-modules yes' on the primary",
+                "The replica needs {}, and could not be asked for it ({error}). \
+                 If it has that, set 'replicas-have-modules yes' on the primary",
                 describe(*needed)
             ),
             Self::FieldExpiry => f.write_str(FIELD_EXPIRY_ERROR),
@@ -94,7 +104,7 @@ enum ProbeState {
     Done(Result<ReplicaFeatures, Arc<ProbeError>>),
 }
 
-/// The compatibility check for a replica that may lack modules.
+/// The compatibility check for a replica that may lack types.
 #[derive(Debug)]
 pub(super) struct CompatibilityCheck {
     shared: Arc<SharedState>,
@@ -103,6 +113,9 @@ pub(super) struct CompatibilityCheck {
     address: String,
     /// The user as which it is logged in.
     user: Vec<u8>,
+    /// What it has, if it is an EagleDB.
+    announced: Option<ModuleSet>,
+    is_redis_8: bool,
     probe: ProbeState,
     /// The offset up to which the stream is compatible.
     checked_offset: u64,
@@ -116,12 +129,16 @@ impl CompatibilityCheck {
         tls_connect: TlsConnectFn,
     ) -> Option<Self> {
         let announced = &sync_request.handshake;
-        announced.may_lack_modules().then(|| Self {
+        announced.may_lack_types().then(|| Self {
             shared: shared.clone(),
             tls_connect,
             // Not the announced address: a replica must not direct this server elsewhere.
             address: format!("{} {}", announced.peer_ip, announced.port),
             user: announced.user.clone(),
+            announced: announced
+                .eagledb_types()
+                .map(|types| types.map(ModuleSet::from).chain([ModuleSet::SEARCH]).collect()),
+            is_redis_8: announced.is_redis_8,
             probe: ProbeState::NotStarted,
             checked_offset: 0,
         })
@@ -129,8 +146,21 @@ impl CompatibilityCheck {
 
     /// Checks whether the replica has the features that some data needs.
     pub(super) fn check_features(&mut self, mut required: ReplicaFeatures) -> CompatibilityVerdict {
+        if let Some(announced) = self.announced {
+            // It checks its databases itself, before it deletes any data.
+            let missing = required.modules - announced;
+            return match missing.is_empty() {
+                true => CompatibilityVerdict::Compatible,
+                false => {
+                    CompatibilityVerdict::Incompatible(IncompatibleReplica::OlderRelease(missing))
+                }
+            };
+        }
+        let mut assumed = ModuleSet::empty();
         if !required.modules.is_empty() && self.shared.config().1.replica.assumes_modules {
-            required.modules = ModuleSet::empty();
+            // Native types depend on the version, so they are assumed only if the probe fails.
+            required.modules -= ModuleSet::possible(false);
+            assumed = ModuleSet::possible(self.is_redis_8);
         }
         if required.modules.is_empty() && required.databases <= DEFAULT_DATABASES {
             return CompatibilityVerdict::Compatible;
@@ -146,7 +176,7 @@ impl CompatibilityCheck {
             ProbeState::Done(Ok(features)) if features.databases < required.databases => {
                 IncompatibleReplica::TooFewDatabases { needed: required.databases }
             }
-            ProbeState::Done(Err(error)) if !required.modules.is_empty() => {
+            ProbeState::Done(Err(error)) if !assumed.contains(required.modules) => {
                 IncompatibleReplica::ProbeFailed { needed: required.modules, error: error.clone() }
             }
             ProbeState::Done(_) => return CompatibilityVerdict::Compatible,
@@ -208,12 +238,19 @@ impl CompatibilityCheck {
 }
 
 fn describe(modules: ModuleSet) -> String {
-    let types = TYPES.iter().filter(|data_type| modules.intersects((**data_type).into()));
-    let titles = types.map(|data_type| match data_type.in_valkey {
-        ValkeySupport::Full => data_type.title.to_owned(),
-        _ => format!("{} of Redis", data_type.title),
+    let titles = modules.types().map(|data_type| match (data_type.in_redis, data_type.in_valkey) {
+        (RedisSupport::Native(native), _) => {
+            format!("the {} of Redis {}.{}", data_type.title, native.since[0], native.since[1])
+        }
+        (RedisSupport::ModuleCommands(..), _)
+            if !modules.contains(ModuleSet::commands_of(data_type)) =>
+        {
+            format!("EagleDB's format of {}", data_type.title)
+        }
+        (_, ValkeySupport::Full) => format!("the module for {}", data_type.title),
+        _ => format!("the module for {} of Redis", data_type.title),
     });
-    let search = modules.contains(ModuleSet::SEARCH).then(|| "search".to_owned());
+    let search = modules.contains(ModuleSet::SEARCH).then(|| "the module for search".to_owned());
     titles.chain(search).collect::<Vec<_>>().join(" and ")
 }
 
@@ -263,7 +300,9 @@ impl StreamReader<'_> {
                     required.databases = required.databases.max(db.saturating_add(1));
                 }
                 b"restore" | b"restore-asking" => {
-                    required.modules.extend(module_type(argv[3].as_slice()).map(ModuleSet::from));
+                    required
+                        .modules
+                        .extend(registered_type(argv[3].as_slice()).map(ModuleSet::from));
                 }
                 // On its own it changes no key, and the replica works without the index.
                 [b'f', b't', b'.', ..] if is_in_multi => required.modules |= ModuleSet::SEARCH,

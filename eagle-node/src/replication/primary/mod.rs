@@ -441,11 +441,6 @@ impl ReplicationSource {
         if !self.admit_group_member(&mut link) {
             return;
         }
-        if link.is_replica() && !link.can_resync() {
-            // A download reads no stream, so an earlier snapshot would lack acknowledged writes.
-            let last = shared.snapshots.in_progress().unwrap_or(self.full_sync.snapshot_id);
-            link.snapshot_id_min = last + 1;
-        }
         link.compatibility = self.tls_connect.and_then(|tls_connect| {
             CompatibilityCheck::for_replica(&link.sync_request, &shared, tls_connect)
         });
@@ -468,12 +463,17 @@ impl ReplicationSource {
         if !is_quiet {
             tracing::info!("Replica {name} has connected");
         }
-        // It would be disconnected at the same command again.
+        // It would be disconnected at the same command again, also after an earlier snapshot.
         let is_stuck = was_rejected && link.compatibility.is_some();
-        let is_kept = |offset: u64| {
-            self.backlog.contains(offset)
-                || link.resumes_after_restart() && self.backlog.can_resume_at(offset)
-        };
+        // A download reads no stream, so an earlier snapshot would lack acknowledged writes.
+        if is_stuck || link.is_replica() && !link.can_resync() {
+            let last = shared.snapshots.in_progress().unwrap_or(self.full_sync.snapshot_id);
+            link.snapshot_id_min = last + 1;
+        }
+        // The compatibility check reads only the part of the backlog that is in memory.
+        let may_read_spill = link.resumes_after_restart() && link.compatibility.is_none();
+        let is_kept =
+            |at: u64| self.backlog.contains(at) || may_read_spill && self.backlog.can_resume_at(at);
         if let Some(offset) = offset.filter(|at| self.is_active && !is_stuck && is_kept(*at)) {
             tracing::info!("Replica {name} resumes from the backlog");
             stats.partial_resyncs.fetch_add(1, Ordering::Relaxed);

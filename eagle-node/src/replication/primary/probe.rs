@@ -4,7 +4,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use eagle_shard::{
-    spec::{DataType, ValkeySupport},
+    spec::{DataType, RedisSupport, ValkeySupport},
     types::TYPES,
 };
 
@@ -20,7 +20,7 @@ use crate::{
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 bitflags::bitflags! {
-    /// Features that other servers provide as modules.
+    /// Features that other servers provide as modules, or only in later versions.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct ModuleSet: u64 {
         /// Search commands.
@@ -31,6 +31,25 @@ bitflags::bitflags! {
 }
 
 impl ModuleSet {
+    /// The most that a server with all modules may have. Only a Redis 8 may have native types.
+    pub(super) fn possible(is_redis_8: bool) -> Self {
+        let types = TYPES.iter().copied().filter(|it| is_redis_8 || it.native().is_none());
+        types.map(Self::in_redis).chain([Self::SEARCH]).collect()
+    }
+
+    /// What a Redis with this type can replicate.
+    fn in_redis(data_type: &DataType) -> Self {
+        match data_type.in_redis {
+            RedisSupport::ModuleCommands(..) => Self::commands_of(data_type),
+            RedisSupport::Module(_) | RedisSupport::Native(_) => data_type.into(),
+        }
+    }
+
+    /// The types of which it has the commands or the values.
+    pub(super) fn types(self) -> impl Iterator<Item = &'static DataType> {
+        TYPES.iter().copied().filter(move |data_type| self.intersects((*data_type).into()))
+    }
+
     /// The commands of a type.
     pub(super) fn commands_of(data_type: &DataType) -> Self {
         Self::from_bits_retain(0b010 << (2 * data_type.index()))
@@ -38,7 +57,7 @@ impl ModuleSet {
 }
 
 impl From<&DataType> for ModuleSet {
-    /// The commands of a type, and its values as Redis serializes them.
+    /// The commands of a type, and its values as EagleDB serializes them.
     fn from(data_type: &DataType) -> Self {
         Self::from_bits_retain(0b110 << (2 * data_type.index()))
     }
@@ -126,14 +145,22 @@ fn modules_in(info: &InfoReply) -> ModuleSet {
     let names =
         info.values("module").filter_map(|line| line.strip_prefix("name=")?.split(',').next());
     let names: Vec<&str> = names.collect();
+    let version = info.value("redis_version").unwrap_or_default().split('.');
+    let version: Vec<u64> = version.map_while(|number| number.parse().ok()).collect();
     let of_types = TYPES.iter().map(|&data_type| {
-        let (name, valkey_name) = (data_type.module.name, data_type.module.valkey_name);
-        let has_valkey_module =
-            valkey_name.is_some_and(|other| names.contains(&other) && (is_valkey || other != name));
+        let (is_present, module) = match data_type.in_redis {
+            RedisSupport::Native(native) => (!is_valkey && version[..] >= native.since[..], None),
+            RedisSupport::Module(it) | RedisSupport::ModuleCommands(it, _) => {
+                (names.contains(&it.name), Some(it))
+            }
+        };
+        let has_valkey_module = module
+            .and_then(|it| it.valkey_name.filter(|other| is_valkey || *other != it.name))
+            .is_some_and(|name| names.contains(&name));
         match (has_valkey_module, data_type.in_valkey) {
             (true, ValkeySupport::Full) => data_type.into(),
             (true, ValkeySupport::CommandsExcept(_)) => ModuleSet::commands_of(data_type),
-            (false, _) if names.contains(&name) => data_type.into(),
+            (false, _) if is_present => ModuleSet::in_redis(data_type),
             _ => ModuleSet::empty(),
         }
     });

@@ -1,9 +1,12 @@
 //! The requests with which a replica introduces itself to its primary, before `PSYNC`.
 
+use eagle_shard::types::TYPES;
+
 use super::{error::LinkError, link_machine::PrimaryHandshake};
 use crate::{
     client::connection::{ConnectionError, ServerConnection},
     config::{Config, PoolMode},
+    core::replication::TYPE_CAPABILITY,
     replication::rewind::RewindRequest,
     shared::SharedState,
 };
@@ -35,15 +38,12 @@ pub(super) fn introduce(
             tracing::warn!("{primary} replied '{reply}' to replica-announce-ip");
         }
     }
-    connection.call_for_line(&[
-        b"REPLCONF",
-        b"capa",
-        b"eof",
-        b"capa",
-        b"psync2",
-        b"capa",
-        b"eagledb",
-    ])?;
+    let types: Vec<_> = TYPES.iter().map(|it| format!("{TYPE_CAPABILITY}{}", it.name())).collect();
+    let mut request: Vec<&[u8]> = vec![b"REPLCONF"];
+    for name in ["eof", "psync2", "eagledb"].into_iter().chain(types.iter().map(String::as_str)) {
+        request.extend([b"capa", name.as_bytes()]);
+    }
+    connection.call_for_line(&request)?;
     if config.cluster.has_control_plane() && config.pool != PoolMode::None {
         connection.call_for_line(&[b"REPLCONF", b"capa", b"eagle-fsync"])?;
     }

@@ -18,7 +18,10 @@ use eagle_shard::{
 };
 
 use super::changed_keys::ChangedKeys;
-use crate::shared::{SharedState, colocation::KeyColocation, replication::key_list::encode_keys};
+use crate::{
+    replication::primary::probe::{ModuleSet, ReplicaFeatures},
+    shared::{SharedState, colocation::KeyColocation, replication::key_list::encode_keys},
+};
 
 /// The snapshot from which a rewind takes its values.
 pub struct RewindSnapshot<'s> {
@@ -33,7 +36,7 @@ pub struct RewindSnapshot<'s> {
 }
 
 impl RewindSnapshot<'_> {
-    /// Writes the payload for these keys.
+    /// Writes the payload for these keys. Also returns the features that are needed to load it.
     ///
     /// # Errors
     /// Writing has failed.
@@ -42,7 +45,7 @@ impl RewindSnapshot<'_> {
         changed: &ChangedKeys,
         shared: &SharedState,
         mut output: W,
-    ) -> io::Result<W> {
+    ) -> io::Result<(W, ReplicaFeatures)> {
         let (keys, config) = (changed.sorted(), shared.config().1);
         let list = encode_keys(keys.iter().copied());
         output.write_all(&(list.len() as u64).to_le_bytes())?;
@@ -51,6 +54,7 @@ impl RewindSnapshot<'_> {
         let functions: Vec<&[u8]> = libraries.iter().map(|library| &library.source[..]).collect();
         let header = RdbHeader {
             format: RdbFormat::Valkey,
+            types: &[],
             redis_version: crate::REDIS_VERSION,
             eagle_version: crate::VERSION,
             created_at: self.taken_at,
@@ -64,10 +68,12 @@ impl RewindSnapshot<'_> {
         let mut rdb = RdbWriter::begin(output, &header);
         let (slot_map, cores) = (self.shards[0].slot_map(), self.shards.len() as u16);
         let colocation = KeyColocation::new(&config.colocated_patterns, slot_map, cores);
+        let mut required = ReplicaFeatures::default();
         for (db, key) in keys {
             let shard = colocation.shard_of(key, SlotId::of(key));
-            self.shards[shard.index()].write_named((db, key), &mut rdb)?;
+            let data_type = self.shards[shard.index()].write_named((db, key), &mut rdb)?;
+            required.modules.extend(data_type.map(ModuleSet::from));
         }
-        rdb.finish(self.positions)
+        Ok((rdb.finish(self.positions)?, required))
     }
 }

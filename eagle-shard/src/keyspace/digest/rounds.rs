@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use eagle_pmem::{CollectionId, RecordKind};
 use sha1::{Digest as _, Sha1};
 
-use super::{DataDigest, digest_entry};
+use super::{DataDigest, digest_entry, digest_next_entry};
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     dash::DashCursor,
@@ -50,6 +50,8 @@ struct ValueDigest {
     /// Where it continues: in a table of elements, or at a byte or an item's rank.
     cursor: Option<DashCursor>,
     index: usize,
+    /// What a native type carries from one entry to the next.
+    state: u64,
     /// The bytes of a string so far.
     hasher: Sha1,
     is_complete: bool,
@@ -152,6 +154,7 @@ impl Shard {
             digest: start.with_type_of(found),
             cursor: Some(DashCursor::START),
             index: 0,
+            state: 0,
             hasher: Sha1::new(),
             is_complete: false,
         });
@@ -190,7 +193,7 @@ impl Shard {
         true
     }
 
-    /// For a list, stream or JSON document.
+    /// For a collection that is ordered by position.
     fn digest_sequence(
         &self,
         found: FoundKey,
@@ -209,7 +212,7 @@ impl Shard {
             pending.index = entries.len() - len;
         }
         entries.with_fetcher(&peeker).for_each_from_rank(pending.index, false, |entry| {
-            digest_entry(type_info, entry, false, &mut pending.digest);
+            digest_next_entry(type_info, entry, &mut pending.state, &mut pending.digest);
             pending.index += 1;
             ControlFlow::Continue(())
         });

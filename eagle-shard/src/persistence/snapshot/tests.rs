@@ -168,6 +168,7 @@ fn compare(in_place: bool, seed: u64) {
             .expect("the index is whole");
         let header = RdbHeader {
             format: RdbFormat::Plain,
+            types: &[],
             redis_version: "7.2.4",
             eagle_version: "test",
             created_at: cut.taken_at,

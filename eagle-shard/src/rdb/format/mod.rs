@@ -37,21 +37,23 @@ pub use write::{RdbHeader, RdbSink, RdbWriter, put_number, put_string};
 
 use crc_fast::CrcAlgorithm;
 
-use super::RdbFormat;
+use super::{FIELD_EXPIRY_VERSION, RdbFormat, VALKEY_VERSION, VERSION, native};
+use crate::spec::DataType;
 
 /// Length of the magic string and version.
 pub const MAGIC_BYTES: usize = 9;
 
 impl RdbFormat {
-    /// The magic string and version. A server that does not know them rejects the whole file with a
-    /// clear error.
-    #[must_use]
-    pub const fn magic(self) -> &'static [u8; MAGIC_BYTES] {
-        match self {
-            Self::Plain => b"REDIS0010",
-            Self::Redis => b"REDIS0012",
-            Self::Valkey => b"VALKEY080",
-        }
+    /// The magic string and the oldest version that has these types. A server that does not know
+    /// them rejects the whole file with a clear error.
+    fn magic(self, types: &[&DataType]) -> String {
+        let version = match self {
+            Self::Plain => VERSION,
+            Self::Redis => FIELD_EXPIRY_VERSION,
+            Self::Valkey => return format!("VALKEY{VALKEY_VERSION:03}"),
+        };
+        let needed = types.iter().copied().filter_map(native::version);
+        format!("REDIS{:04}", needed.fold(version, u16::max))
     }
 }
 

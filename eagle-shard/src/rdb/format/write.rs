@@ -15,7 +15,10 @@ use super::{
     AUX_BLOCK, AUX_BLOCKS, AUX_CUTS, AUX_END, AUX_SEARCH, BLOCK_BYTES, BlockRecord, CHECKSUM,
     RdbFormat, ShardCut, lzf::LzfCompressor, opcode,
 };
-use crate::call::{DbId, UnixMs};
+use crate::{
+    call::{DbId, UnixMs},
+    spec::DataType,
+};
 
 /// Size of the write buffer.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -82,6 +85,8 @@ pub fn put_string(out: &mut (impl RdbSink + ?Sized), bytes: &[u8]) {
 pub struct RdbHeader<'a> {
     /// The format: [`RdbFormat::Plain`], unless there are hashes with expiring fields.
     pub format: RdbFormat,
+    /// The registered types of its keys, which may need a later version of Redis' format.
+    pub types: &'a [&'static DataType],
     /// The Redis version that the server reports.
     pub redis_version: &'a str,
     /// The version of EagleDB.
@@ -153,7 +158,7 @@ impl<W: Write> RdbWriter<W> {
             has_checksum: header.has_checksum,
             format: header.format,
         };
-        file.put(header.format.magic());
+        file.put(header.format.magic(header.types).as_bytes());
         file.put_aux(b"redis-ver", header.redis_version.as_bytes());
         file.put_aux(b"redis-bits", b"64");
         file.put_aux(b"ctime", (header.created_at.0 / 1000).to_string().as_bytes());
@@ -361,6 +366,7 @@ mod tests {
 
     const HEADER: RdbHeader<'_> = RdbHeader {
         format: RdbFormat::Plain,
+        types: &[],
         redis_version: "7.2.4",
         eagle_version: "0.1.0",
         created_at: UnixMs(1_700_000_000_000),

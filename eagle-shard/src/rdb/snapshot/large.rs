@@ -4,7 +4,9 @@ use std::io::Read;
 
 use super::{
     super::{
-        RdbDialect, kind, packed,
+        RdbDialect, kind,
+        native::{self, CommandConverter, RdbInput},
+        packed,
         read::RdbReader,
         stream::{self, StreamValue},
     },
@@ -95,6 +97,9 @@ impl<R: Read> RdbParser<R> {
     pub fn emit_commands<E: From<RdbError>>(&mut self, emit: CommandSink<'_, E>) -> Result<(), E> {
         let (key, kind) = self.pending_large_value.take().expect("a large value comes next");
         let source = &mut self.source;
+        if let Some(convert) = native::converter(kind) {
+            return emit_native(source, &key, convert, emit);
+        }
         let name = match kind {
             kind::STRING => return emit_string(source, &key, emit),
             kind if kind::is_stream(kind) => {
@@ -133,10 +138,9 @@ impl<R: Read> RdbParser<R> {
             kind::SORTED_SET | kind::SORTED_SET_TEXT_SCORES => {
                 for _ in 0..source.number()? {
                     let member = source.string()?;
-                    let score = if kind == kind::SORTED_SET {
-                        f64::from_le_bytes(source.chunk()?).to_string().into_bytes()
-                    } else {
-                        text_score(source)?.ok_or_else(malformed)?
+                    let score = match kind {
+                        kind::SORTED_SET => f64::from_le_bytes(source.chunk()?).to_string().into(),
+                        _ => text_score(source)?.ok_or_else(malformed)?,
                     };
                     batcher.push([score, member])?;
                 }
@@ -160,6 +164,40 @@ impl<R: Read> RdbParser<R> {
         }
         batcher.send()
     }
+}
+
+/// A file as the input of a native type, with the error that has ended it.
+struct FileInput<'s, R> {
+    source: &'s mut RdbSource<R>,
+    error: Option<RdbError>,
+}
+
+impl<R: Read> RdbInput for FileInput<'_, R> {
+    fn read_number(&mut self) -> Option<u64> {
+        self.source.number().map_err(|error| self.error = Some(error)).ok()
+    }
+
+    fn read_string(&mut self) -> Option<Vec<u8>> {
+        self.source.string().map_err(|error| self.error = Some(error)).ok()
+    }
+
+    fn read_word(&mut self) -> Option<u64> {
+        self.source.chunk().map(u64::from_le_bytes).map_err(|error| self.error = Some(error)).ok()
+    }
+}
+
+fn emit_native<E: From<RdbError>>(
+    source: &mut RdbSource<impl Read>,
+    key: &[u8],
+    convert: CommandConverter,
+    emit: CommandSink<'_, E>,
+) -> Result<(), E> {
+    let (mut input, mut emitted) = (FileInput { source, error: None }, Ok(()));
+    let converted =
+        convert(&mut input, key, &mut |argv| emit(argv).map_err(|error| emitted = Err(error)).ok());
+    emitted?;
+    let malformed = input.source.error(RdbErrorKind::Malformed);
+    converted.ok_or_else(|| input.error.unwrap_or(malformed).into())
 }
 
 /// Emits a string as `SET`, followed by `APPEND` commands.

@@ -25,9 +25,9 @@ use std::{fmt, io::Read};
 pub use self::large::STRING_PIECE_BYTES;
 use self::source::RdbSource;
 use super::{
-    RdbDialect, SearchDefinitions, finish_payload,
+    RdbDialect, SearchDefinitions, VALKEY_VERSION, finish_payload,
     format::{AUX_BLOCK, AUX_PRODUCERS, BlockRecord, MAGIC_BYTES, opcode, put_number},
-    kind, module,
+    kind, module, native,
     read::RdbReader,
     stream,
 };
@@ -140,7 +140,7 @@ pub enum KeyContent {
     Payload(Vec<u8>),
     /// By [`RdbParser::emit_commands`], which must be called before [`RdbParser::next`].
     Large,
-    /// Skipped, because EagleDB does not support the type: `array`, or `module MBbloomCF`.
+    /// Skipped, because EagleDB does not support the type, such as `module graphdata`.
     Unsupported(String),
     /// An empty collection. Redis has written some, and skips them when it loads.
     Empty,
@@ -338,10 +338,6 @@ impl<R: Read> RdbParser<R> {
             skip::module(&mut self.source)?;
             return Ok(KeyContent::Unsupported(format!("module {}", module_name(module))));
         }
-        if kind == kind::ARRAY {
-            skip::array(&mut self.source)?;
-            return Ok(KeyContent::Unsupported("array".to_owned()));
-        }
         let ahead = self.source.peek(SMALL_VALUE_BYTES)?;
         let ahead = &ahead[..ahead.len().min(SMALL_VALUE_BYTES)];
         if let Some(len) = skip::empty_len(ahead, kind) {
@@ -370,6 +366,12 @@ impl<R: Read> RdbParser<R> {
 
     /// The `TYPE` name for an RDB value type.
     fn type_name(&self, kind: u8) -> Option<&'static str> {
+        // EagleDB nodes send each other native types in Valkey's format too.
+        if let Some(data_type) = native::data_type(kind)
+            && self.version <= u32::from(VALKEY_VERSION)
+        {
+            return Some(data_type.name());
+        }
         Some(match kind {
             kind::STRING => "string",
             kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
@@ -386,7 +388,6 @@ impl<R: Read> RdbParser<R> {
             // Valkey has no other types above this.
             kind if kind > kind::STREAM_3 && self.dialect == RdbDialect::Valkey => return None,
             kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX => "hash",
-            kind::ARRAY => "array",
             kind if kind::is_stream(kind) => "stream",
             _ => return None,
         })
@@ -514,7 +515,7 @@ mod tests {
     #[test]
     fn loads_everything_that_redis_loads() {
         // Empty collections, which Redis skips; module metadata of keys; an expiry of -1; idle
-        // times and LFU counts; and an array, which EagleDB does not support.
+        // times and LFU counts; and an array.
         let mut bytes = b"REDIS0014\xfe\x00".to_vec();
         bytes.extend_from_slice(b"\x10\x01a\x07\x07\0\0\0\0\0\xff\x01\x01b\x00");
         bytes.extend_from_slice(b"\x0e\x01c\x01\x0b\x0b\0\0\0\x0a\0\0\0\0\0\xff");
@@ -533,7 +534,6 @@ mod tests {
                 _ => {}
             }
         }
-        let array = KeyContent::Unsupported("array".to_owned());
         assert_eq!(
             keys[..3],
             [
@@ -547,7 +547,7 @@ mod tests {
             (None, Some(AccessInfo::IdleSeconds(256)), KeyContent::Payload(_))
         ));
         assert!(matches!(keys[4], (None, Some(AccessInfo::LfuCount(7)), KeyContent::Payload(_))));
-        assert_eq!(keys[5..], [(None, None, array)]);
+        assert!(matches!(keys[5..], [(None, None, KeyContent::Payload(_))]));
     }
 
     #[test]

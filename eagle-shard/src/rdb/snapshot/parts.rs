@@ -151,6 +151,7 @@ mod tests {
     fn sample() -> Vec<u8> {
         let header = RdbHeader {
             format: crate::rdb::RdbFormat::Plain,
+            types: &[],
             redis_version: "7.2.4",
             eagle_version: "1",
             created_at: UnixMs(1),

@@ -9,7 +9,7 @@ use super::{
     super::{
         RdbDialect,
         format::opcode,
-        kind, module,
+        kind, module, native,
         read::{RdbLength, RdbReader},
     },
     RdbError, RdbErrorKind, SMALL_VALUE_BYTES,
@@ -78,7 +78,7 @@ pub(super) fn value_len(bytes: &[u8], kind: u8) -> Option<usize> {
             skip_items(reader, |reader| string(reader).and_then(|()| string(reader)))?;
             stream_end(reader, kind)?;
         }
-        _ => return None,
+        _ => native::converter(kind)?(reader, b"", &mut |_| Some(()))?,
     }
     Some(bytes.len() - reader.0.len())
 }
@@ -204,23 +204,6 @@ pub(super) fn module_data(reader: &mut RdbReader<'_>) -> Option<()> {
 pub(super) fn slot_import(reader: &mut RdbReader<'_>) -> Option<()> {
     string(reader)?;
     skip_items(reader, |reader| reader.number().and_then(|_| reader.number()).map(drop))
-}
-
-/// Skips an array: its length, its insert index, and the elements, each after its index and type.
-pub(super) fn array(source: &mut RdbSource<impl Read>) -> Result<(), RdbError> {
-    let count = source.number()?;
-    if source.number()? == 1 {
-        source.number()?;
-    }
-    for _ in 0..count {
-        source.number()?;
-        match source.number()? {
-            0 | 3 => drop(source.string()?),
-            1 | 2 => drop(source.take(8)?),
-            _ => return Err(source.error(RdbErrorKind::Malformed)),
-        }
-    }
-    Ok(())
 }
 
 /// Skips module data in a streamed file: numbers and strings, each after its opcode.

@@ -85,7 +85,7 @@ impl ShardSet {
         let ResolvedCommand::Known(spec) = resolve_command(&self.commands, args) else { panic!() };
         let CommandRoute::Search(kind) = spec.route else { panic!("{line}") };
         let shards = (0..cores).map(ShardAddress::local).collect();
-        let targets = SearchTargets { shards, cores, own_core: 0 };
+        let targets = SearchTargets { shards, cores, own_core: 0, db: crate::call::DbId(0) };
         let (mut coordinator, mut step) =
             SearchCoordinator::start(&self.shards[0], kind, args, protocol, targets, now);
         loop {

@@ -32,6 +32,9 @@ impl Shard {
     /// The planner for a request of a search: fetches the documents that its last slice has set
     /// aside.
     pub fn fetch_for_search(&self, request: &ShardRequest) {
+        if let ShardRequest::Labels(request) = request {
+            return drop(request.run(self, &ValueFetcher::for_command(&self.log), true));
+        }
         let search = &self.search;
         let Some(task) = search.tasks.iter().find(|task| Some(task.id) == request.continued_task())
         else {

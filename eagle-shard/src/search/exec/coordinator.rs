@@ -12,7 +12,7 @@
 //! `ON_TIMEOUT`. The default timeout does not run while an index is being built.
 //!
 //! The coordinator does no I/O: its owner delivers the requests and responses ([`SearchStep`]). For
-//! a single shard, [`search_single_shard`] does that.
+//! a single shard, `search_single_shard` does that.
 //!
 //! A *core* is a thread that owns one shard. A *round* is one set of requests with their responses.
 //! A *task* is a shard's part of a search, and each response has one *slice*, the result of a
@@ -26,6 +26,7 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
 use super::{
     encoding::WireReader,
     hybrid::HybridSearch,
+    label_search::LabelSearch,
     participants::{ReceivedResponse, SearchTargets, ShardAddress},
     profile::{ClauseCounts, write_profile},
     replies::{ReplyMeta, write_cursor, write_rows, write_search_results},
@@ -35,8 +36,7 @@ use super::{
     spellcheck::SpellCheck,
 };
 use crate::{
-    call::{Call, UnixMs, is_keyword},
-    error::Error,
+    call::{UnixMs, is_keyword},
     memory::reservation::MemoryCounter,
     search::{
         aggregate::{
@@ -52,7 +52,7 @@ use crate::{
         },
     },
     shard::Shard,
-    spec::{CommandRoute, SearchKind},
+    spec::SearchKind,
 };
 
 /// After this many rounds of requests to the shards, a search yields to other clients between
@@ -107,6 +107,7 @@ enum CommandState {
     /// The index and field names of `FT.TAGVALS`, and the tags so far.
     Tags([Vec<u8>; 2], Vec<Vec<u8>>),
     Spelling(Box<SpellCheck>),
+    Labels(Box<LabelSearch>),
     CursorRead(u64),
     CursorDelete,
 }
@@ -126,6 +127,23 @@ struct SearchState {
     /// The number of matches, by shard.
     totals: Vec<(ShardAddress, u64)>,
     pipeline: AggregatePipeline,
+}
+
+/// The name and the arguments of the command within `FT.PROFILE`.
+fn profiled_command(args: Args<'_>) -> Result<(&'static [u8], OwnedArgs), SearchError> {
+    let arg = |at: usize| args.get(at).ok_or(ArgumentError::Syntax);
+    let is_aggregation = is_keyword(arg(2)?, "AGGREGATE");
+    if !is_aggregation && !is_keyword(arg(2)?, "SEARCH") {
+        return Err(ArgumentError::MissingKeyword { keyword: "SEARCH or AGGREGATE" }.into());
+    }
+    let name = if is_aggregation { &b"ft.aggregate"[..] } else { b"ft.search" };
+    let first = if is_keyword(arg(3)?, "LIMITED") { 5 } else { 4 };
+    if !is_keyword(arg(first - 1)?, "QUERY") {
+        return Err(OptionError::MissingProfileQuery.into());
+    }
+    let head = [arg(1)?, arg(first)?].into_iter().chain(PROFILE_MARKER);
+    let parts: OwnedArgs = head.chain(args.iter().skip(first + 1)).collect();
+    Ok((name, parts))
 }
 
 fn tag_memory(tag: &impl AsRef<[u8]>) -> usize {
@@ -180,19 +198,7 @@ impl SearchCoordinator {
                 self.next_hybrid_query(shard).unwrap_or_else(|| Ok(Vec::new()))
             }
             SearchKind::Profile => {
-                let is_aggregation = is_keyword(arg(2)?, "AGGREGATE");
-                if !is_aggregation && !is_keyword(arg(2)?, "SEARCH") {
-                    return Err(
-                        ArgumentError::MissingKeyword { keyword: "SEARCH or AGGREGATE" }.into()
-                    );
-                }
-                let name = if is_aggregation { &b"ft.aggregate"[..] } else { b"ft.search" };
-                let first = if is_keyword(arg(3)?, "LIMITED") { 5 } else { 4 };
-                if !is_keyword(arg(first - 1)?, "QUERY") {
-                    return Err(OptionError::MissingProfileQuery.into());
-                }
-                let head = [arg(1)?, arg(first)?].into_iter().chain(PROFILE_MARKER);
-                let parts: OwnedArgs = head.chain(args.iter().skip(first + 1)).collect();
+                let (name, parts) = profiled_command(args)?;
                 self.start_search(shard, name, parts.as_args())
             }
             SearchKind::Info => {
@@ -211,6 +217,12 @@ impl SearchCoordinator {
                 let request = spelling.shard_request(b"");
                 self.state = CommandState::Spelling(Box::new(spelling));
                 Ok(self.broadcast(&request))
+            }
+            SearchKind::Labels(name) => {
+                let mut search = Box::new(LabelSearch::new(name, args, &self.targets)?);
+                let requests = search.next_round(self.targets.cores);
+                self.state = CommandState::Labels(search);
+                Ok(requests)
             }
             SearchKind::NextRows | SearchKind::DeleteCursor => {
                 let id = parse_u64(arg(3)?).ok_or(OptionError::InvalidCursorId)?;
@@ -313,8 +325,14 @@ impl SearchCoordinator {
     /// Whether its reply depends on the documents of all shards, and is wrong without some.
     #[must_use]
     pub fn reads_documents(&self) -> bool {
-        use CommandState::{Search, Spelling, Tags};
-        matches!(self.state, Search(_) | Tags(..) | Spelling(_))
+        use CommandState::{Labels, Search, Spelling, Tags};
+        matches!(self.state, Search(_) | Tags(..) | Spelling(_) | Labels(_))
+    }
+
+    /// The keys that it has found by labels, if the client needs read access to them.
+    pub fn exposed_keys(&self) -> Vec<&[u8]> {
+        let CommandState::Labels(search) = &self.state else { return Vec::new() };
+        search.exposed_keys().collect()
     }
 
     /// The `TIMEOUT` of the request, if it has one other than 0.
@@ -337,6 +355,7 @@ impl SearchCoordinator {
                 CommandState::Search(search) => {
                     search.results_bytes + search.pipeline.memory_bytes()
                 }
+                CommandState::Labels(search) => search.memory_bytes,
                 _ => 0,
             }
     }
@@ -410,6 +429,7 @@ impl SearchCoordinator {
         let mut is_building = false;
         for ReceivedResponse { request: at, shard: from, response } in responses.iter().copied() {
             match ShardResponse::read(response) {
+                ShardResponse::Error(error) if requests[at].1.is_unknown_to_peer(&error) => {}
                 ShardResponse::Error(error) => return self.reply_error(error),
                 ShardResponse::Retry => {
                     is_building = true;
@@ -443,6 +463,7 @@ impl SearchCoordinator {
                             next.push((from, spelling.shard_request(rest)));
                         }
                     }
+                    CommandState::Labels(search) => search.merge_response(from, &mut wire),
                     CommandState::CursorRead(cursor) => {
                         let cursor = *cursor;
                         return self.reply(|reply| write_cursor_rows(cursor, wire, reply));
@@ -486,6 +507,12 @@ impl SearchCoordinator {
             && let Some(requests) = search.resume_requests()
         {
             return self.send_round(requests);
+        }
+        if let CommandState::Labels(search) = &mut self.state {
+            next = search.next_round(self.targets.cores);
+        }
+        if !next.is_empty() {
+            return self.send_round(next);
         }
         self.finish(shard, now)
     }
@@ -569,6 +596,11 @@ impl SearchCoordinator {
             }
             CommandState::Spelling(spelling) => {
                 self.reply(|reply| spelling.write(shard.catalog(), reply))
+            }
+            CommandState::Labels(search) => {
+                let reply = self.reply(|reply| search.write(reply));
+                self.state = CommandState::Labels(search);
+                reply
             }
             CommandState::CursorRead(_) | CommandState::CursorDelete => {
                 self.reply(|reply| reply.ok())
@@ -751,35 +783,4 @@ fn write_cursor_rows(cursor: u64, mut wire: WireReader<'_>, reply: &mut Reply<'_
     let rows = wire.list(ResultRow::read).unwrap_or_default();
     let (total, timed_out) = (rows.len() as u64, wire.byte() == Some(1));
     write_cursor(&rows, ReplyMeta { total, timed_out, ..ReplyMeta::default() }, cursor, reply);
-}
-
-/// Runs a whole search on a single shard, which is the client's.
-pub(crate) fn search_single_shard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let CommandRoute::Search(kind) = call.spec.route else { unreachable!("it is a search") };
-    let protocol = call.reply.protocol;
-    let targets = SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0 };
-    let (mut coordinator, mut step) =
-        SearchCoordinator::start(shard, kind, call.args, protocol, targets, call.now);
-    loop {
-        match step {
-            SearchStep::Reply(reply) => {
-                call.reply.out.extend_from_slice(&reply);
-                return Ok(());
-            }
-            SearchStep::Send(requests) => {
-                let responses: Vec<Vec<u8>> = requests
-                    .into_iter()
-                    .map(|(_, request)| shard.fetch_and_handle_search_request(&request))
-                    .collect();
-                let response = |(index, response)| ReceivedResponse {
-                    request: index,
-                    shard: ShardAddress::local(0),
-                    response,
-                };
-                let responses: Vec<ReceivedResponse<'_>> =
-                    responses.iter().map(Vec::as_slice).enumerate().map(response).collect();
-                step = coordinator.handle_responses(shard, &responses, call.now);
-            }
-        }
-    }
 }

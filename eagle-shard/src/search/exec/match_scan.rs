@@ -27,11 +27,11 @@ use crate::{
             doc_set::{DocSet, DocSetBuilder, set_bits},
         },
         query::{
-            matcher::{CandidateSet, QueryMatcher, ScorePlan, distance},
+            matcher::{CandidateSet, QueryMatcher, ScorePlan, exact_distance},
             request::SearchRequest,
             term_expansion::TermExpansion,
         },
-        vector::vector_index::{HnswOutcome, HnswSearch, HnswTarget},
+        vector::vector_index::{HnswOutcome, HnswSearch, HnswTarget, TargetCode},
     },
     shard::Shard,
 };
@@ -69,9 +69,10 @@ pub(super) struct MatchScan {
     change_count: u64,
     /// The HNSW search that narrows the candidates before they are tested.
     graph_search: Option<HnswSearch>,
+    knn_code: TargetCode,
     /// It is chosen when exact candidates are first ranked.
     method: Option<RankMethod>,
-    pub(super) total: u64,
+    total: u64,
     pub(super) top: TopHits,
 }
 
@@ -132,7 +133,7 @@ impl MatchScan {
         let graph_search = request.graph_target().and_then(|(attribute, target)| {
             index.fields[attribute].vectors()?.start_search(&target, &documents.to_roaring())
         });
-        candidates.is_exact &= graph_search.is_none();
+        candidates.is_exact &= graph_search.is_none() && !matcher.reads_documents();
         Self {
             matcher,
             candidates,
@@ -142,6 +143,7 @@ impl MatchScan {
             first_change_count: index.doc_change_count(),
             change_count,
             graph_search,
+            knn_code: TargetCode::new(),
             method: None,
             total: 0,
             top: TopHits::new(request.result_limit(), request.order_on_shards()),
@@ -151,6 +153,11 @@ impl MatchScan {
     /// Replaces the matcher, after the terms of the index have changed.
     pub(super) fn set_matcher(&mut self, matcher: QueryMatcher) {
         (self.matcher, self.method) = (matcher, None);
+    }
+
+    /// The number of matches so far. It never falls, so it lacks those that are tested again.
+    pub(super) fn total(&self) -> u64 {
+        self.total - self.cold.len() as u64
     }
 
     /// Whether all candidates are done.
@@ -165,9 +172,11 @@ impl MatchScan {
     /// Takes the matches that waited for the disk, without those that no longer match.
     fn take_cold(&mut self, context: ScanContext<'_>, work: &mut usize) -> Vec<u32> {
         let mut cold = std::mem::take(&mut self.cold);
-        cold.retain(|doc_id| {
-            !self.may_be_stale(context.index) || self.test(*doc_id, context, work)
-        });
+        if self.may_be_stale(context.index) || self.matcher.reads_documents() {
+            let counted = cold.len();
+            cold.retain(|doc_id| self.test(*doc_id, context, work));
+            self.total -= (counted - cold.len()) as u64;
+        }
         cold
     }
 
@@ -233,7 +242,7 @@ impl MatchScan {
         work += self.advance_graph_search(context);
         let mut batch = self.take_cold(context, &mut work);
         if !batch.is_empty() {
-            work += collect(&batch, &mut self.cold);
+            work += self.collect_batch(&batch, context, collect);
         }
         while work < WORK_PER_SLICE && self.graph_search.is_none() && self.has_candidates() {
             batch.clear();
@@ -255,9 +264,27 @@ impl MatchScan {
             if !batch.is_empty() {
                 batch.sort_unstable();
                 self.total += batch.len() as u64;
-                work += batch.len() + collect(&batch, &mut self.cold);
+                work += batch.len() + self.collect_batch(&batch, context, collect);
             }
         }
+    }
+
+    /// Hands over a batch, up to the first document that a vector range could not test yet.
+    fn collect_batch(
+        &mut self,
+        batch: &[u32],
+        ScanContext { shard, index, .. }: ScanContext<'_>,
+        collect: MatchCollector<'_>,
+    ) -> usize {
+        if !self.matcher.reads_documents() {
+            return collect(batch, &mut self.cold);
+        }
+        let is_tested =
+            |doc_id: &&u32| self.cold.is_empty() && !shard.is_document_cold(index, **doc_id);
+        let (tested, rest) = batch.split_at(batch.iter().take_while(is_tested).count());
+        let work = if tested.is_empty() { 0 } else { collect(tested, &mut self.cold) };
+        self.cold.extend(rest);
+        work
     }
 
     /// Ends the scan after a timeout.
@@ -307,13 +334,15 @@ impl MatchScan {
         word
     }
 
-    /// Whether a document exists, matches, and is in a slot that this shard owns.
+    /// Whether a document exists, matches, and is in a slot that this shard owns. If a vector range
+    /// needs it from the disk, it matches until it is tested again.
     fn test(&self, doc_id: u32, context: ScanContext<'_>, work: &mut usize) -> bool {
         let ScanContext { shard, index, .. } = context;
         *work += self.matcher.cost(index, doc_id);
         let is_foreign = |key| shard.is_foreign_key(key);
         index.docs.live.contains(doc_id)
-            && self.matcher.matches(index, doc_id)
+            && (self.matcher.load_distances((shard, index), doc_id, false).is_err()
+                || self.matcher.matches(index, doc_id))
             && !(shard.foreign_slots.is_some() && index.key(doc_id).is_some_and(is_foreign))
     }
 
@@ -411,8 +440,11 @@ impl MatchScan {
 
     /// Offers a match to the best hits. Returns the work done.
     fn rank(&mut self, document: u32, context: ScanContext<'_>) -> usize {
-        let ScanContext { request, index, .. } = context;
-        if self.top.limit() == 0 {
+        let ScanContext { request, shard, index } = context;
+        if self.matcher.load_distances((shard, index), document, true).is_err() {
+            self.cold.push(document);
+            return 0;
+        } else if self.top.limit() == 0 {
             return 0;
         }
         let (indexed_at_ms, mut work) = (index.docs.indexed_at_ms(document), 0);
@@ -422,10 +454,14 @@ impl MatchScan {
             work += self.matcher.score_cost(index, document);
         }
         if let Some(knn) = &request.query.knn {
-            let distance = distance(index, knn.attribute, &knn.vector, document);
-            let Some(distance) = distance else { return work };
-            rank.distance = distance;
             work += knn.vector.bytes() / 16;
+            let (target, limit) = ((&knn.vector, &self.knn_code), self.top.distance_max());
+            let distance = exact_distance((shard, index), knn.attribute, document, target, limit);
+            let Ok(Some(distance)) = distance else {
+                self.cold.extend(distance.is_err().then_some(document));
+                return work;
+            };
+            rank.distance = distance;
         }
         if let Some((name, _)) = &request.sort_by {
             let Some(key) = self.sort_key(name, document, rank.distance, context, &mut work) else {

@@ -2,10 +2,11 @@
 //! replies.
 
 pub(super) mod coordinator;
-pub(super) mod encoding;
+pub(crate) mod encoding;
 mod hybrid;
 mod hybrid_options;
 mod info;
+pub(super) mod label_search;
 mod match_scan;
 pub(super) mod memory;
 pub(super) mod participants;

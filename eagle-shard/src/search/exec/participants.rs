@@ -3,6 +3,8 @@
 //! The *coordinator* runs a search for a client, and merges the shards' responses. A *core* is a
 //! thread that owns one shard. A *round* is one set of requests with their responses.
 
+use crate::call::DbId;
+
 /// The address of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardAddress {
@@ -44,6 +46,8 @@ pub struct SearchTargets {
     pub cores: u16,
     /// The client's core.
     pub own_core: u16,
+    /// The client's database. Search indexes ignore it.
+    pub db: DbId,
 }
 
 impl SearchTargets {

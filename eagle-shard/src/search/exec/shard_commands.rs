@@ -7,12 +7,17 @@
 
 use eagle_resp::{OwnedArgs, Protocol};
 
-use super::shard_request::ShardRequest;
+use super::{
+    coordinator::{SearchCoordinator, SearchStep},
+    participants::{ReceivedResponse, SearchTargets, ShardAddress},
+    shard_request::ShardRequest,
+};
 use crate::{
     call::Call,
     error::Error,
     search::{error::UNKNOWN_INDEX, query::request::SearchRequest},
     shard::Shard,
+    spec::CommandRoute,
 };
 
 /// `#search`
@@ -104,4 +109,36 @@ pub(crate) fn synonyms(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Err
         groups.iter().for_each(|group| call.reply.bulk(&group.name));
     }
     Ok(())
+}
+
+/// Runs a whole search on a single shard, which is the client's.
+pub(crate) fn search_single_shard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let CommandRoute::Search(kind) = call.spec.route else { unreachable!("it is a search") };
+    let protocol = call.reply.protocol;
+    let targets =
+        SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0, db: call.db };
+    let (mut coordinator, mut step) =
+        SearchCoordinator::start(shard, kind, call.args, protocol, targets, call.now);
+    loop {
+        match step {
+            SearchStep::Reply(reply) => {
+                call.reply.out.extend_from_slice(&reply);
+                return Ok(());
+            }
+            SearchStep::Send(requests) => {
+                let responses: Vec<Vec<u8>> = requests
+                    .into_iter()
+                    .map(|(_, request)| shard.fetch_and_handle_search_request(&request))
+                    .collect();
+                let response = |(index, response)| ReceivedResponse {
+                    request: index,
+                    shard: ShardAddress::local(0),
+                    response,
+                };
+                let responses: Vec<ReceivedResponse<'_>> =
+                    responses.iter().map(Vec::as_slice).enumerate().map(response).collect();
+                step = coordinator.handle_responses(shard, &responses, call.now);
+            }
+        }
+    }
 }

@@ -12,6 +12,7 @@
 //! | `facts index` | `IndexStats` | statistics for `FT.INFO` |
 //! | `tags index field [from]` | `Tags` | a batch of tags, and the start of the next batch |
 //! | `similar index distance from term ...` | `SimilarTerms` | likewise, a batch of similar terms |
+//! | `labels from command ...` | `Labels` | the results for a slice of keys |
 //! | `rows index cursor [count]` | `ReadCursor` | the next rows, and whether there are more |
 //! | `forget index cursor` | `DeleteCursor` | nothing |
 //!
@@ -26,7 +27,8 @@ use std::sync::Arc;
 
 use eagle_resp::{Args, OwnedArgs, number::parse_u64};
 
-use super::{encoding::WireReader, shard_response::encode_error};
+use super::{encoding::WireReader, label_search::LabelRequest, shard_response::encode_error};
+use crate::call::DbId;
 use crate::search::{
     error::SearchError,
     query::{
@@ -123,6 +125,8 @@ pub enum ShardRequest {
         /// The terms of the query.
         terms: Arc<OwnedArgs>,
     },
+    /// Reads a slice of the keys with certain labels.
+    Labels(Arc<LabelRequest>),
     /// Takes the next rows of a cursor.
     ReadCursor {
         /// The name of the cursor's index.
@@ -160,6 +164,7 @@ impl ShardRequest {
             Self::NextSlice(task) => fixed(&[b"more", &digits(*task)]),
             Self::FinishEarly(task) => fixed(&[b"last", &digits(*task)]),
             Self::Cancel(task) => fixed(&[b"cancel", &digits(*task)]),
+            Self::Labels(it) => command(&[b"labels", &it.from], it.command.as_args()),
             Self::IndexStats(index) => fixed(&[b"facts", index]),
             Self::Tags { index, field, from } if from.is_empty() => fixed(&[b"tags", index, field]),
             Self::Tags { index, field, from } => fixed(&[b"tags", index, field, from]),
@@ -208,6 +213,10 @@ impl ShardRequest {
                 from: text(4),
                 terms: Arc::new(rest(5)),
             },
+            b"labels" => match LabelRequest::parse(rest(3), DbId(0), text(2)) {
+                Ok(request) => Self::Labels(Arc::new(request)),
+                Err(error) => return Err(encode_error(&error)),
+            },
             b"rows" => Self::ReadCursor { index: text(2), cursor: id(3), count: parse_u64(arg(4)) },
             _ => Self::DeleteCursor { index: text(2), cursor: id(3) },
         })
@@ -221,6 +230,11 @@ impl ShardRequest {
             Arc::make_mut(search).send_input_rows();
         }
         self
+    }
+
+    /// Whether the error is from a release without labels, which takes the request for `forget`.
+    pub(super) fn is_unknown_to_peer(&self, error: &SearchError) -> bool {
+        matches!(self, Self::Labels(_)) && error.to_string() == "ERR Cursor does not exist"
     }
 
     /// The ID of the task that it continues.

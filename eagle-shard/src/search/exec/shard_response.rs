@@ -221,6 +221,7 @@ impl Shard {
                 drop(self.take_search_task(*task));
                 Ok(WireWriter::with_tag(b'='))
             }
+            ShardRequest::Labels(request) => request.respond(self),
             ShardRequest::IndexStats(index) => self.index_stats(index),
             ShardRequest::Tags { index, field, from } => self.tag_batch(index, field, from),
             ShardRequest::SimilarTerms { index, distance_max, from, terms } => {

@@ -332,7 +332,7 @@ impl SearchTask {
         };
         scan.stream(ScanContext { request: &self.request, shard, index }, work, batch_max, collect);
         let continuation_id = if scan.is_complete() { 0 } else { self.id };
-        let slice = ResultSlice { continuation_id, total: scan.total, ..ResultSlice::default() };
+        let slice = ResultSlice { continuation_id, total: scan.total(), ..ResultSlice::default() };
         self.scan = (continuation_id > 0).then_some(scan);
         slice
     }
@@ -377,7 +377,7 @@ impl SearchTask {
         if self.reports_clause_counts {
             let counter =
                 self.clause_counter.get_or_insert_with(|| Box::new(ClauseCounter::new(compile())));
-            let clause_counts = counter.advance(index, WORK_PER_SLICE);
+            let clause_counts = counter.advance(shard, index, WORK_PER_SLICE);
             if clause_counts.is_some() {
                 (self.reports_clause_counts, self.clause_counter) = (false, None);
             }
@@ -406,7 +406,7 @@ impl SearchTask {
             scan.top.finish(index);
             self.is_sorted = true;
         }
-        let mut slice = ResultSlice { total: scan.total, ..ResultSlice::default() };
+        let mut slice = ResultSlice { total: scan.total(), ..ResultSlice::default() };
         if scan.is_complete() || self.request.is_streaming() {
             self.awaits_hits = !self.read_fields(shard, index, scan, &mut slice);
         }
@@ -455,7 +455,8 @@ impl SearchTask {
             && bytes < RESPONSE_BYTES_MAX
             && let Some(hit) = scan.top.hits.pop()
         {
-            if needs_documents && shard.is_document_cold(index, hit.document) {
+            let loaded = scan.matcher.load_distances((shard, index), hit.document, true);
+            if loaded.is_err() || needs_documents && shard.is_document_cold(index, hit.document) {
                 scan.top.hits.push(hit);
                 return false;
             }
@@ -485,10 +486,8 @@ impl SearchTask {
                 explanation = scan.matcher.explain_score(index, document);
                 work += explanation.memory_bytes();
             }
-            bytes += key.len()
-                + fields.content_bytes()
-                + payload.memory_bytes()
-                + rank.sort_key.memory_bytes();
+            bytes += key.len() + fields.content_bytes();
+            bytes += payload.memory_bytes() + rank.sort_key.memory_bytes();
             slice.results.push(FoundDocument {
                 key: key.to_vec(),
                 rank,

@@ -82,6 +82,11 @@ impl TopHits {
         self.limit
     }
 
+    /// In a search by distance, a document beyond this one is not among the best.
+    pub(super) fn distance_max(&self) -> f64 {
+        self.worst.as_ref().map_or(f64::INFINITY, |worst| worst.rank.distance)
+    }
+
     /// Keeps a hit if it may be among the best. Returns the work done.
     pub(super) fn offer(&mut self, hit: SearchHit, index: &DocumentIndex) -> usize {
         let is_worse = |worst: &SearchHit| hit.compare(worst, self.order, index).is_gt();

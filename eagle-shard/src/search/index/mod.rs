@@ -47,7 +47,7 @@ pub(super) mod summary;
 mod term_dictionary;
 pub(super) mod term_vector;
 pub(super) mod text_indexing;
-mod varint;
+pub(crate) mod varint;
 
 use std::{borrow::Cow, collections::VecDeque, sync::Arc};
 

@@ -30,6 +30,7 @@ use crate::{
         exec::{memory::SearchMemory, shard_search::SearchTask},
         persistence::{
             file::fingerprint,
+            graphs::SavedGraphs,
             restore::{IndexRestore, LoaderHandle, SavedFile},
             save::IndexSave,
         },
@@ -165,6 +166,7 @@ pub(crate) struct LocalIndexes {
     pub(crate) saved_file: Option<SavedFile>,
     /// The thread that loads that file.
     pub(crate) loader: Option<LoaderHandle>,
+    pub(crate) saved_graphs: SavedGraphs,
     pub(crate) save: Option<Box<IndexSave>>,
     /// A file with indexes was loaded or written.
     pub(crate) has_file: bool,
@@ -548,6 +550,7 @@ impl Shard {
     /// Whether any HNSW graph has pending work.
     pub(crate) fn has_graph_work(&self) -> bool {
         (0..self.search.indexes.len()).any(|at| self.can_maintain_graph(at))
+            || self.collections.graphs.has_work()
     }
 
     /// Whether the index at a position has graph work. Its links must not change during a save.
@@ -565,7 +568,7 @@ impl Shard {
                 done += self.search.indexes[at].index.insert_pending_vectors(wanted - done);
             }
         }
-        done / WORK_PER_RECORD
+        (done + self.maintain_element_graphs(wanted)) / WORK_PER_RECORD
     }
 
     /// Restarts the idle time of temporary indexes at the next [`Shard::find_idle_index`]. A

@@ -2,7 +2,7 @@
 
 /// Appends a number.
 #[inline]
-pub(super) fn write(out: &mut impl Extend<u8>, mut number: u64) {
+pub(crate) fn write(out: &mut impl Extend<u8>, mut number: u64) {
     while number >= 0x80 {
         out.extend([number as u8 | 0x80]);
         number >>= 7;
@@ -12,7 +12,7 @@ pub(super) fn write(out: &mut impl Extend<u8>, mut number: u64) {
 
 /// Takes a number from the front of `bytes`. It is 0 if there are none.
 #[inline]
-pub(super) fn read(bytes: &mut &[u8]) -> u64 {
+pub(crate) fn read(bytes: &mut &[u8]) -> u64 {
     let (mut number, mut shift) = (0, 0_u32);
     while let [byte, rest @ ..] = *bytes {
         *bytes = rest;

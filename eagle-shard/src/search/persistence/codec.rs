@@ -55,7 +55,7 @@ macro_rules! scalars {
     )*};
 }
 
-scalars!(u8, i8, u16, u32, u64, f32, f64);
+scalars!(u8, u16, u32, u64, f32, f64);
 
 /// The payload of a chunk that is being written.
 #[derive(Debug, Default)]

@@ -20,10 +20,14 @@ use crate::search::schema::IndexDefinition;
 
 /// Only the release that wrote a file reads it, because another may tokenize differently. The first
 /// number must change with the layout of any chunk.
-const VERSION: &str = concat!("eagle search indexes 2, ", env!("CARGO_PKG_VERSION"));
+const VERSION: &str = concat!("eagle search indexes 3, ", env!("CARGO_PKG_VERSION"));
+/// Its chunks are read as they are: they merely have the floats of all vectors.
+const PREVIOUS_VERSION: &str = concat!("eagle search indexes 2, ", env!("CARGO_PKG_VERSION"));
 
 const HEADER_TAG: u32 = u32::MAX;
 const FOOTER_TAG: u32 = u32::MAX - 1;
+/// The tag of the chunks of all collections' graphs.
+pub(super) const GRAPH_TAG: u32 = u32::MAX - 2;
 const BLOCK_HEADER_BYTES: u64 = 16;
 const READ_BUFFER_BYTES: usize = 128 << 10;
 
@@ -36,6 +40,7 @@ pub(super) struct FileHeader {
     pub(super) mark: LogMark,
     /// The [`fingerprint`] of each index.
     pub(super) fingerprints: Vec<u64>,
+    pub(super) has_graphs: bool,
 }
 
 /// What is known once an index is written.
@@ -86,6 +91,7 @@ impl FileWriter {
         out.put(header.pool_id);
         out.slice(&header.mark.0);
         out.slice(&header.fingerprints);
+        out.put(u8::from(header.has_graphs));
         writer.header_checksum = writer.add_block(HEADER_TAG, &out);
         writer
     }
@@ -133,13 +139,14 @@ impl<R: Read + Seek> FileReader<R> {
         input.read_exact(&mut footer_offset).ok()?;
         let mut reader = Self { input, offset: 0, end, header_checksum: 0, payload: Vec::new() };
         let mut payload = reader.block_at(0, HEADER_TAG)?;
-        if payload.bytes()? != VERSION.as_bytes() {
+        if ![VERSION, PREVIOUS_VERSION].map(str::as_bytes).contains(&payload.bytes()?) {
             return Some((reader, None));
         }
         let header = FileHeader {
             pool_id: payload.get()?,
             mark: LogMark(payload.slice()?.collect::<Vec<u64>>().try_into().ok()?),
             fingerprints: payload.slice()?.collect(),
+            has_graphs: payload.get::<u8>() == Some(1),
         };
         reader.header_checksum = checksum(&reader.payload, HEADER_TAG, 0, 0);
         let first_chunk = reader.offset;
@@ -174,15 +181,15 @@ impl<R: Read + Seek> FileReader<R> {
         is_valid.then(|| (tag, ChunkDecoder::new(&self.payload)))
     }
 
-    /// Passes each chunk to `load`, with the position of its index, as long as that returns `Some`.
+    /// Passes each chunk to `load`, with its tag, as long as that returns `Some`.
     pub(super) fn read_chunks(
         &mut self,
-        mut load: impl FnMut(usize, ChunkDecoder<'_>) -> Option<()>,
+        mut load: impl FnMut(u32, ChunkDecoder<'_>) -> Option<()>,
     ) -> Option<()> {
         loop {
             match self.next_block()? {
                 (FOOTER_TAG, _) => return (self.offset == self.end).then_some(()),
-                (index, chunk) => load(index as usize, chunk)?,
+                (tag, chunk) => load(tag, chunk)?,
             }
         }
     }

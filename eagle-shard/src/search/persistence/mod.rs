@@ -12,6 +12,7 @@
 //! | `file` | the file's layout and checksums |
 //! | `save` | writing the indexes, and how much of them is unsaved |
 //! | `restore` | loading them, and bringing them up to date |
+//! | `graphs` | the graphs of collections, which share the file |
 //! | `tail` | finding the keys that were written after the save |
 //!
 //! Invariant: the file is only a cache. Whether it is missing, damaged, outdated or of another
@@ -22,6 +23,7 @@
 
 pub(super) mod codec;
 pub(super) mod file;
+pub(super) mod graphs;
 pub(super) mod restore;
 pub(super) mod save;
 mod tail;

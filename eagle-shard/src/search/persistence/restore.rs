@@ -26,7 +26,8 @@ use eagle_pmem::LogMark;
 
 use super::{
     codec::ChunkedPersistence,
-    file::{FileReader, IndexFooter, fingerprint},
+    file::{FileReader, GRAPH_TAG, IndexFooter, fingerprint},
+    graphs::GraphLoader,
     tail::TailScan,
 };
 use crate::{
@@ -106,6 +107,8 @@ pub struct IndexLoader<R> {
     /// For each index in the file, its definition if that is still current.
     definitions: Receiver<Vec<Option<Arc<IndexDefinition>>>>,
     loaded: Sender<DocumentIndex>,
+    /// Dropping it tells the shard that no more graphs follow.
+    graphs: Option<GraphLoader>,
 }
 
 impl<R: Read + Seek> IndexLoader<R> {
@@ -113,12 +116,17 @@ impl<R: Read + Seek> IndexLoader<R> {
     /// `None` if it is damaged.
     #[must_use]
     pub fn run(mut self) -> Option<u64> {
-        let Ok(definitions) = self.definitions.recv() else { return Some(0) };
         let new = |definition: Option<_>| definition.map(DocumentIndex::new);
-        let mut loading: Vec<Option<DocumentIndex>> = definitions.into_iter().map(new).collect();
-        self.reader.read_chunks(|at, mut chunk| match loading.get_mut(at)? {
-            Some(index) => index.load_chunk(&mut chunk, &self.footers[at].changed),
-            None => Some(()),
+        let mut loading: Vec<Option<DocumentIndex>> = Vec::new();
+        self.reader.read_chunks(|tag, mut chunk| {
+            if tag == GRAPH_TAG {
+                return self.graphs.as_mut()?.load_chunk(&mut chunk);
+            }
+            if self.graphs.take().is_some() {
+                loading.extend(self.definitions.recv().into_iter().flatten().map(new));
+            }
+            let Some(Some(index)) = loading.get_mut(tag as usize) else { return Some(()) };
+            index.load_chunk(&mut chunk, &self.footers[tag as usize].changed)
         })?;
         let mut documents = 0;
         for (index, footer) in loading.into_iter().zip(&self.footers) {
@@ -192,8 +200,12 @@ impl Shard {
             loader: LoaderHandle { mark: Some(header.mark), tail: None, loaded },
         });
         self.attach_saved_indexes();
-        let is_of_use = self.search.saved_file.is_some() || self.search.loader.is_some();
-        is_of_use.then_some(IndexLoader { reader, footers, definitions, loaded: sender })
+        let (search, (graphs, receiver)) = (&mut self.search, mpsc::channel());
+        search.saved_graphs.receiver = header.has_graphs.then_some(receiver);
+        search.has_file |= header.has_graphs;
+        let graphs = Some(GraphLoader { sender: graphs, current: None });
+        let is_of_use = header.has_graphs || search.saved_file.is_some() || search.loader.is_some();
+        is_of_use.then_some(IndexLoader { reader, footers, definitions, loaded: sender, graphs })
     }
 
     /// Lets the loader start, unless this is a cluster node that has no definitions yet.

@@ -9,11 +9,12 @@
 //! that indexes existing keys. The file's header has a *mark*, the point in the log at which the
 //! save began, and a *fingerprint* (hash) of each definition.
 
-use eagle_pmem::LogPosition;
+use eagle_pmem::{CollectionId, LogPosition};
 
 use super::{
     codec::{ChunkEncoder, ChunkedPersistence},
     file::{FileHeader, FileWriter, IndexFooter, fingerprint},
+    graphs::GraphSave,
 };
 use crate::{
     search::index::{DocumentIndex, shard_indexes::LocalIndex},
@@ -37,6 +38,7 @@ pub(crate) struct IndexSave {
     /// It counts as a running search with this ID, so that no term ID is reused.
     pub(crate) search_id: u64,
     writer: FileWriter,
+    pub(super) graphs: GraphSave,
     /// For the indexes that are written, and the one that is being written.
     footers: Vec<IndexFooter>,
     cursor: <DocumentIndex as ChunkedPersistence>::Cursor,
@@ -113,7 +115,27 @@ impl Shard {
                 all.work_us += cost * index.len().min(*unsaved_docs);
             }
         }
-        (!self.search.indexes.is_empty()).then_some(all)
+        for graph in self.element_graphs() {
+            let (len, unsaved) = (graph.len() as u64, graph.added.saturating_sub(graph.saved));
+            all.documents += len;
+            all.bytes += graph.bytes() as u64;
+            all.indexed_keys += graph.added;
+            all.work_us += if unsaved >= len / 100 { VECTOR_US * len.min(unsaved) } else { 0 };
+        }
+        all.is_building |= self.search.saved_graphs.is_loading();
+        (all.is_building || self.has_indexes()).then_some(all)
+    }
+
+    fn has_indexes(&self) -> bool {
+        !self.search.indexes.is_empty() || !self.collections.graphs.all.is_empty()
+    }
+
+    fn set_saved_nodes(&mut self, id: CollectionId, saved: u64) {
+        if self.collections.graph(id).is_some() {
+            self.collections.change_graph(id, |graph, _| {
+                graph.iter_mut().for_each(|graph| graph.saved = saved)
+            });
+        }
     }
 
     /// Whether a file with search indexes was loaded or written.
@@ -126,6 +148,7 @@ impl Shard {
     pub fn forget_index_file(&mut self) {
         self.search.has_file = false;
         self.search.indexes.iter_mut().for_each(LocalIndex::mark_unsaved);
+        self.collections.graphs.all.clone().into_iter().for_each(|id| self.set_saved_nodes(id, 0));
     }
 
     /// Starts a save, which background work continues. Returns false if there is no index, or if an
@@ -133,29 +156,34 @@ impl Shard {
     /// parts, or the indexing of a document that is on the disk.
     pub fn start_index_save(&mut self) -> bool {
         self.index_dirty_keys();
+        self.receive_saved_graphs();
+        let has_indexes = self.has_indexes();
         let (search, pool_id) = (&mut self.search, self.config.pool_id);
         let is_ready = self.replay.is_none()
             && self.pending_imports.is_empty()
             && search.loader.is_none()
+            && !search.saved_graphs.is_loading()
             && !search.cold.has_keys();
-        let (true, Some(first), Some(mark)) = (is_ready, search.indexes.first(), self.log.mark())
-        else {
+        let (true, Some(mark)) = (is_ready && has_indexes, self.log.mark()) else {
             return false;
         };
         let definitions = search.indexes.iter().map(|local| &local.index.definition);
         let fingerprints = definitions.map(|definition| fingerprint(definition)).collect();
         search.last_id += 1;
-        let mut save = Box::new(IndexSave {
+        let mut graphs = GraphSave::default();
+        graphs.remaining.extend(&self.collections.graphs.all);
+        let has_graphs = !graphs.remaining.is_empty();
+        let save = Box::new(IndexSave {
             search_id: search.last_id,
-            writer: FileWriter::new(&FileHeader { pool_id, mark, fingerprints }),
+            writer: FileWriter::new(&FileHeader { pool_id, mark, fingerprints, has_graphs }),
+            graphs,
             footers: Vec::new(),
             cursor: Default::default(),
             chunk: ChunkEncoder::default(),
-            changes_left: 0,
+            changes_left: u64::MAX,
             unsaved_docs: search.indexes.iter().map(|local| local.unsaved_docs).collect(),
             end_position: None,
         });
-        save.start_index(first);
         search.save = Some(save);
         true
     }
@@ -175,18 +203,24 @@ impl Shard {
             let search = &mut self.search;
             search.save.take_if(|save| save.changes_left == 0);
             let Some(save) = &mut search.save else { break };
-            let at = save.footers.len() - 1;
-            save.chunk.clear();
-            let has_more = search.indexes[at].index.save_chunk(&mut save.cursor, &mut save.chunk);
-            save.writer.add_block(at as u32, &save.chunk);
             done += RECORDS_PER_CHUNK;
-            if has_more {
+            if !save.graphs.remaining.is_empty() {
+                save.graphs.write_chunk(&self.collections, &mut save.writer);
                 continue;
             }
-            // These will have to be linked after a restart.
-            let pending = search.indexes[at].index.pending_vector_count();
-            save.unsaved_docs[at] = save.unsaved_docs[at].saturating_sub(pending);
-            if let Some(next) = search.indexes.get(at + 1) {
+            if let Some(at) = save.footers.len().checked_sub(1) {
+                let index = &search.indexes[at].index;
+                save.chunk.clear();
+                let has_more = index.save_chunk(&mut save.cursor, &mut save.chunk);
+                save.writer.add_block(at as u32, &save.chunk);
+                if has_more {
+                    continue;
+                }
+                // These will have to be linked after a restart.
+                let pending = index.pending_vector_count();
+                save.unsaved_docs[at] = save.unsaved_docs[at].saturating_sub(pending);
+            }
+            if let Some(next) = search.indexes.get(save.footers.len()) {
                 save.start_index(next);
             } else {
                 save.writer.finish(&save.footers);
@@ -216,5 +250,6 @@ impl Shard {
         for (local, saved) in self.search.indexes.iter_mut().zip(save.unsaved_docs) {
             local.unsaved_docs -= saved.min(local.unsaved_docs);
         }
+        save.graphs.written.into_iter().for_each(|(id, saved)| self.set_saved_nodes(id, saved));
     }
 }

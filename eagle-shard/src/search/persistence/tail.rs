@@ -144,7 +144,9 @@ fn may_be_indexed(record: Record<'_>) -> bool {
         RecordKind::Patch => {
             INDEXED_TYPES.iter().any(|indexed| indexed.value_type.collection_tag() == record.tag())
         }
-        RecordKind::Element => record.tag() != ElementOrder::Score.tag(),
+        RecordKind::Element => {
+            ![ElementOrder::Score.tag(), ElementOrder::Name.tag()].contains(&record.tag())
+        }
         _ => true,
     }
 }

@@ -33,6 +33,7 @@ mod pruning;
 mod score_explanation;
 mod scoring;
 mod union;
+mod vector_distance;
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
@@ -43,9 +44,11 @@ pub(crate) use self::{
     clause_counter::ClauseCounter,
     pruning::{ScoreCollector, ScorePlan, SharedScoreFloor},
     scoring::ScorerKind,
+    vector_distance::{ColdDocument, exact_distance},
 };
 use self::{
     compiler::QueryCompiler, proximity::ProximityTest, scoring::DocScorer, union::UnionNode,
+    vector_distance::RangeClause,
 };
 use super::{
     ast::FieldScope,
@@ -54,17 +57,15 @@ use super::{
 };
 use crate::{
     geo::shape::distance_m,
-    search::{
-        index::{
-            DocumentIndex,
-            doc_set::DocSet,
-            geometry::{GeoShape, ShapeRelation},
-            posting_block::ALL_FIELDS,
-            term_vector::{TermOccurrences, TermVector},
-            text_indexing::SHARED_FIELD_BIT,
-        },
-        vector::distance::FloatVector,
+    search::index::{
+        DocumentIndex,
+        doc_set::DocSet,
+        geometry::{GeoShape, ShapeRelation},
+        posting_block::ALL_FIELDS,
+        term_vector::{TermOccurrences, TermVector},
+        text_indexing::SHARED_FIELD_BIT,
     },
+    shard::Shard,
 };
 
 /// If a query expands to more terms than this, all terms of a pattern get the same IDF. This bounds
@@ -114,6 +115,8 @@ struct MatchNode {
     /// The cost of testing a document, in work units (comparisons of numbers), without its shapes.
     cost: usize,
     has_shapes: bool,
+    /// It has a vector range whose distances come from the documents.
+    reads_documents: bool,
 }
 
 /// A compiled clause. A leading `usize` is the position of a field in the schema.
@@ -130,7 +133,7 @@ enum MatchKind {
     GeoRadius(usize, [f64; 2], f64),
     Shape(usize, ShapeRelation, Arc<GeoShape>),
     Missing(usize),
-    VectorRange(usize, f64, FloatVector, Option<Vec<u8>>),
+    VectorRange(usize, Box<RangeClause>),
     And(Vec<MatchNode>, Option<ProximityTest>),
     Or(UnionNode),
     Not(Box<MatchNode>),
@@ -314,6 +317,27 @@ impl QueryMatcher {
         }
     }
 
+    /// Whether [`Self::load_distances`] has anything to do.
+    pub(crate) fn reads_documents(&self) -> bool {
+        self.root.reads_documents
+    }
+
+    /// Reads what the vector ranges need of a document, before it is matched or scored. The
+    /// distances that the query yields need `is_result`.
+    #[inline]
+    pub(crate) fn load_distances(
+        &self,
+        source: (&Shard, &DocumentIndex),
+        doc_id: u32,
+        is_result: bool,
+    ) -> Result<(), ColdDocument> {
+        if self.reads_documents() {
+            self.root.load_distances(source, doc_id, is_result)
+        } else {
+            Ok(())
+        }
+    }
+
     /// Whether a live document matches.
     pub(crate) fn matches(&self, index: &DocumentIndex, doc_id: u32) -> bool {
         self.root.matches(index, doc_id)
@@ -414,8 +438,8 @@ impl MatchNode {
                 own.is_some_and(|own| relation.holds(own, shape))
             }
             MatchKind::Missing(at) => !index.fields[*at].docs_with_field.contains(doc_id),
-            MatchKind::VectorRange(at, radius, vector, _) => {
-                distance(index, *at, vector, doc_id).is_some_and(|distance| distance <= *radius)
+            MatchKind::VectorRange(at, range) => {
+                range.distance(index, *at, doc_id).is_some_and(|distance| distance <= range.radius)
             }
             MatchKind::And(nodes, proximity) => {
                 nodes.iter().all(|node| node.matches(index, doc_id))
@@ -430,20 +454,10 @@ impl MatchNode {
 
     fn distance(&self, index: &DocumentIndex, name: &[u8], doc_id: u32) -> Option<f64> {
         match &self.kind {
-            MatchKind::VectorRange(at, _, vector, Some(known)) if known == name => {
-                distance(index, *at, vector, doc_id)
+            MatchKind::VectorRange(at, range) if range.name.as_deref() == Some(name) => {
+                range.distance(index, *at, doc_id)
             }
             kind => kind.children().iter().find_map(|node| node.distance(index, name, doc_id)),
         }
     }
-}
-
-/// The least distance between a document's vectors and another.
-pub(crate) fn distance(
-    index: &DocumentIndex,
-    at: usize,
-    vector: &FloatVector,
-    doc_id: u32,
-) -> Option<f64> {
-    index.fields[at].vectors()?.distance(doc_id, vector)
 }

@@ -130,15 +130,6 @@ impl FloatVector {
         singles.iter().copied().map(f64::from).chain(doubles.iter().copied())
     }
 
-    /// The square of the Euclidean distance, whatever the metric of the field.
-    pub(super) fn squared_distance(&self, other: &Self) -> f64 {
-        match (self, other) {
-            (Self::Single(one), Self::Single(other)) => f64::from(square_single(one, other)),
-            (Self::Double(one), Self::Double(other)) => square_double(one, other),
-            _ => unreachable!("all vectors of a field are of one type"),
-        }
-    }
-
     /// A hash of the components.
     pub(super) fn fingerprint(&self) -> u64 {
         let add = |sum: u64, number: f64| sum.rotate_left(7).wrapping_add(number.to_bits());
@@ -209,6 +200,48 @@ macro_rules! kernels {
 
 kernels!(f32, f32s, sum_single, dot_single, square_single, unit_single);
 kernels!(f64, f64s, sum_double, dot_double, square_double, unit_double);
+
+/// The dot product of signed bytes, none of which is -128.
+#[inline]
+pub(crate) fn dot_bytes(one: &[u8], other: &[u8]) -> i32 {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(avx2) = Level::new().as_avx2() {
+        return dot_bytes_avx2(avx2, one, other);
+    }
+    dot_bytes_portable(one, other)
+}
+
+#[inline(always)]
+fn dot_bytes_portable(one: &[u8], other: &[u8]) -> i32 {
+    let widen = |byte: &u8| i32::from(byte.cast_signed());
+    one.iter().zip(other).map(|(one, other)| widen(one) * widen(other)).sum()
+}
+
+#[cfg(target_arch = "x86_64")]
+fearless_simd::kernel!(
+    /// Multiplies 32 pairs at once, where the compiler would widen them first. The instruction
+    /// takes one factor as unsigned, so its sign moves to the other.
+    #[inline]
+    fn dot_bytes_avx2(avx2: Avx2, one: &[u8], other: &[u8]) -> i32 {
+        use std::arch::x86_64::{
+            __m256i, _mm256_abs_epi8, _mm256_add_epi32, _mm256_madd_epi16, _mm256_maddubs_epi16,
+            _mm256_set1_epi16, _mm256_setzero_si256, _mm256_sign_epi8,
+        };
+
+        use fearless_simd::{i32x8, u8x32};
+
+        let ((ones, rest), (others, other_rest)) = (one.as_chunks::<32>(), other.as_chunks::<32>());
+        let mut sums = _mm256_setzero_si256();
+        for (one, other) in ones.iter().zip(others) {
+            let one: __m256i = u8x32::from_slice(avx2, one).into();
+            let other: __m256i = u8x32::from_slice(avx2, other).into();
+            let pairs = _mm256_maddubs_epi16(_mm256_abs_epi8(one), _mm256_sign_epi8(other, one));
+            sums = _mm256_add_epi32(sums, _mm256_madd_epi16(pairs, _mm256_set1_epi16(1)));
+        }
+        let sums: i32x8<_> = sums.simd_into(avx2);
+        sums.as_slice().iter().sum::<i32>() + dot_bytes_portable(rest, other_rest)
+    }
+);
 
 /// Rounds to the nearest 16-bit float.
 fn f32_to_f16(number: f32) -> u16 {
@@ -335,6 +368,19 @@ mod tests {
             let read = |components: &[f32]| form.decode(&bytes(components)).expect("37 numbers");
             let distance = form.distance(&read(&one), &read(&other));
             assert!((distance - expected).abs() < 1e-4, "{metric:?}: {distance}, {expected}");
+        }
+    }
+
+    #[test]
+    fn byte_kernels_agree() {
+        // With random bytes, and with the extremes, whose sums must not saturate.
+        let mut rng = fastrand::Rng::with_seed(1);
+        for len in 0..200 {
+            let random: Vec<u8> = (0..len).map(|_| rng.i8(-127..).cast_unsigned()).collect();
+            let vectors = [random, vec![0x7f; len], vec![0x81; len]];
+            for (one, other) in (0..9).map(|at| (&vectors[at / 3], &vectors[at % 3])) {
+                assert_eq!(dot_bytes(one, other), dot_bytes_portable(one, other));
+            }
         }
     }
 

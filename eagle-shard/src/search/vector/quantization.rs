@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!  number ≈ origin + scale × byte    product ≈ scale × other scale × sum of byte × other byte
+//!  code:  scale 4 │ squared norm 4 │ a byte for each dimension
 //! ```
 //!
 //! Vectors may share a large offset, which would leave no bits for their differences. So codes are
@@ -11,76 +12,59 @@
 
 use std::iter;
 
-use eagle_pmem::prefetch_slice;
-use fearless_simd::{Level, dispatch};
-
-use super::distance::{DistanceMetric, FloatVector};
+use super::{
+    distance::{DistanceMetric, FloatVector, dot_bytes},
+    rows::RowBlocks,
+};
 use crate::search::persistence::codec::{ChunkDecoder, ChunkEncoder};
 
-/// Codes per block. A list that grows by blocks is never copied.
-const CODES_PER_BLOCK: usize = 1024;
 /// The code of the largest component of a vector.
 const CODE_MAX: f32 = 127.0;
-
-/// A quantized vector.
-#[derive(Clone, Debug, Default)]
-pub(super) struct QuantizedVector {
-    numbers: Vec<i8>,
-    metadata: CodeScale,
-}
-
-/// The scale and norm that accompany the bytes of a code.
-#[derive(Clone, Copy, Debug, Default)]
-struct CodeScale {
-    scale: f32,
-    /// The squared norm. For the cosine metric, 1 is added for a zero vector, which cannot be
-    /// normalized.
-    squared_norm: f32,
-}
+const HEADER_BYTES: usize = 8;
+/// A bound for the relative error of a sum of floats.
+const ROUNDING_ERROR: f32 = 2e-3;
 
 /// The codes of all graph nodes, by node ID.
 #[derive(Debug)]
 pub(super) struct QuantizedVectors {
-    dimensions: usize,
     metric: DistanceMetric,
     /// Empty until there is a finite vector. Always empty for inner products, which depend on the
     /// offset.
     origin: Vec<f32>,
-    blocks: Vec<(Vec<i8>, Vec<CodeScale>)>,
+    pub(super) rows: RowBlocks<u8>,
 }
 
-/// A borrowed code.
-type CodeView<'c> = (&'c [i8], CodeScale);
-
-impl QuantizedVector {
-    fn view(&self) -> CodeView<'_> {
-        (&self.numbers, self.metadata)
-    }
-}
-
-/// The dot product, which is auto-vectorized where it is inlined.
-#[inline(always)]
-fn dot_product(one: &[i8], other: &[i8]) -> i32 {
-    one.iter().zip(other).map(|(one, other)| i32::from(*one) * i32::from(*other)).sum()
+/// The scale and the squared norm of a code. For the cosine metric, 1 is added to that of a zero
+/// vector, which cannot be normalized.
+#[inline]
+fn header(code: &[u8]) -> [f32; 2] {
+    let words = code[..HEADER_BYTES].as_chunks().0;
+    [f32::from_le_bytes(words[0]), f32::from_le_bytes(words[1])]
 }
 
 impl QuantizedVectors {
     pub(super) fn new(dimensions: usize, metric: DistanceMetric) -> Self {
-        Self { dimensions, metric, origin: Vec::new(), blocks: Vec::new() }
+        Self { metric, origin: Vec::new(), rows: RowBlocks::new(HEADER_BYTES + dimensions) }
     }
 
-    /// Quantizes a vector that is being added. The first finite one becomes the origin.
-    pub(super) fn quantize_new(&mut self, vector: &FloatVector) -> QuantizedVector {
-        if self.origin.is_empty() && self.metric != DistanceMetric::InnerProduct {
+    /// Whether the origin is final.
+    pub(super) fn has_origin(&self) -> bool {
+        !self.origin.is_empty() || self.metric == DistanceMetric::InnerProduct
+    }
+
+    /// Stores the code of a node. The first finite vector becomes the origin.
+    pub(super) fn set(&mut self, node: u32, vector: &FloatVector) {
+        if !self.has_origin() {
             let numbers: Vec<f32> = vector.components().map(|number| number as f32).collect();
             if numbers.iter().all(|number| number.is_finite()) {
                 self.origin = numbers;
             }
         }
-        self.quantize(vector)
+        let code = self.quantize(vector);
+        self.rows.row_mut(node).copy_from_slice(&code);
     }
 
-    pub(super) fn quantize(&self, vector: &FloatVector) -> QuantizedVector {
+    pub(super) fn quantize(&self, vector: &FloatVector) -> Vec<u8> {
         let origin = self.origin.iter().copied().chain(iter::repeat(0.0));
         let numbers = vector.components().zip(origin);
         let numbers: Vec<f32> =
@@ -98,26 +82,10 @@ impl QuantizedVectors {
         } else {
             1.0
         };
-        let numbers = numbers.iter().map(|number| (number / scale).round() as i8).collect();
-        QuantizedVector { numbers, metadata: CodeScale { scale, squared_norm } }
-    }
-
-    /// The approximate memory of one code.
-    pub(super) fn bytes_per_code(&self) -> usize {
-        self.dimensions + size_of::<CodeScale>()
-    }
-
-    /// Stores the code of a node.
-    pub(super) fn set(&mut self, node: u32, code: &QuantizedVector) {
-        let (block, at) = (node as usize / CODES_PER_BLOCK, node as usize % CODES_PER_BLOCK);
-        while self.blocks.len() <= block {
-            let numbers = vec![0; CODES_PER_BLOCK * self.dimensions];
-            self.blocks.push((numbers, vec![CodeScale::default(); CODES_PER_BLOCK]));
-        }
-        let (numbers, metadata) = &mut self.blocks[block];
-        let range = at * self.dimensions..(at + 1) * self.dimensions;
-        numbers[range].copy_from_slice(&code.numbers);
-        metadata[at] = code.metadata;
+        let byte = |number: &f32| ((number / scale).round() as i8).max(-i8::MAX).cast_unsigned();
+        let mut code = [scale, squared_norm].map(f32::to_le_bytes).concat();
+        code.extend(numbers.iter().map(byte));
+        code
     }
 
     pub(super) fn save_origin(&self, out: &mut ChunkEncoder) {
@@ -130,48 +98,48 @@ impl QuantizedVectors {
     }
 
     pub(super) fn save_code(&self, node: u32, out: &mut ChunkEncoder) {
-        let (numbers, metadata) = self.view(node);
-        out.slice(numbers);
-        out.put(metadata.scale);
-        out.put(metadata.squared_norm);
+        let code = self.get(node);
+        out.bytes(&code[HEADER_BYTES..]);
+        header(code).into_iter().for_each(|number| out.put(number));
     }
 
     pub(super) fn load_code(&mut self, node: u32, input: &mut ChunkDecoder<'_>) -> Option<()> {
-        let numbers: Vec<i8> = input.slice()?.collect();
-        let metadata = CodeScale { scale: input.get()?, squared_norm: input.get()? };
-        let is_valid = numbers.len() == self.dimensions;
-        is_valid.then(|| self.set(node, &QuantizedVector { numbers, metadata }))
+        let (header, numbers) = self.rows.row_mut(node).split_at_mut(HEADER_BYTES);
+        numbers.copy_from_slice(input.bytes().filter(|saved| saved.len() == numbers.len())?);
+        header.copy_from_slice(&input.get::<u64>()?.to_le_bytes());
+        Some(())
     }
 
-    fn view(&self, node: u32) -> CodeView<'_> {
-        let (numbers, metadata) = &self.blocks[node as usize / CODES_PER_BLOCK];
-        let at = node as usize % CODES_PER_BLOCK;
-        (&numbers[at * self.dimensions..(at + 1) * self.dimensions], metadata[at])
+    #[inline]
+    pub(super) fn get(&self, node: u32) -> &[u8] {
+        self.rows.row(node)
     }
 
-    /// Prefetches a code that will be compared soon.
-    pub(super) fn prefetch(&self, node: u32) {
-        prefetch_slice(self.view(node).0);
+    /// A lower bound for the exact distance between the vectors of two codes.
+    pub(super) fn distance_min(&self, one: &[u8], other: &[u8]) -> f32 {
+        // Each component is off by at most half of the scale. Cauchy-Schwarz bounds the product.
+        let error_per_scale = ((one.len() - HEADER_BYTES) as f32).sqrt() / 2.0;
+        let [(error, norm), (other_error, other_norm)] = [one, other]
+            .map(header)
+            .map(|[scale, squared_norm]| (scale * error_per_scale, squared_norm.abs().sqrt()));
+        let product_error = norm * other_error
+            + (other_norm + other_error) * error
+            + ROUNDING_ERROR * (norm * norm + other_norm * other_norm);
+        let bound = self.distance(one, other)
+            - match self.metric {
+                DistanceMetric::L2 => 2.0 * product_error + f32::MIN_POSITIVE,
+                _ => product_error + ROUNDING_ERROR,
+            };
+        if bound.is_finite() { bound } else { f32::NEG_INFINITY }
     }
 
-    /// The approximate distance between two nodes.
-    pub(super) fn node_distance(&self, one: u32, other: u32) -> f32 {
-        self.distance(self.view(one), self.view(other))
-    }
-
-    /// The approximate distance from a vector to a node.
-    pub(super) fn distance_to(&self, code: &QuantizedVector, node: u32) -> f32 {
-        self.distance(code.view(), self.view(node))
-    }
-
-    fn distance(
-        &self,
-        (one, metadata): CodeView<'_>,
-        (other, other_metadata): CodeView<'_>,
-    ) -> f32 {
-        let dot = dispatch!(Level::new(), _simd => dot_product(one, other));
-        let product = dot as f32 * metadata.scale * other_metadata.scale;
-        let squared = metadata.squared_norm + other_metadata.squared_norm - 2.0 * product;
+    /// The approximate distance between the vectors of two codes.
+    #[inline]
+    pub(super) fn distance(&self, one: &[u8], other: &[u8]) -> f32 {
+        let ([scale, squared_norm], [other_scale, other_norm]) = (header(one), header(other));
+        let dot = dot_bytes(&one[HEADER_BYTES..], &other[HEADER_BYTES..]);
+        let product = dot as f32 * scale * other_scale;
+        let squared = squared_norm + other_norm - 2.0 * product;
         let distance = match self.metric {
             DistanceMetric::L2 => squared,
             // The vectors are normalized.
@@ -185,17 +153,22 @@ impl QuantizedVectors {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::search::vector::rows::ROWS_PER_BLOCK;
+
+    impl QuantizedVectors {
+        fn node_distance(&self, one: u32, other: u32) -> f32 {
+            self.distance(self.get(one), self.get(other))
+        }
+    }
 
     /// Stores codes across a block boundary, and compares all pairs with the exact distances.
     fn check(metric: DistanceMetric, vectors: &[Vec<f32>]) {
         let (first, mut codes) =
-            (CODES_PER_BLOCK as u32 - 2, QuantizedVectors::new(vectors[0].len(), metric));
+            (ROWS_PER_BLOCK as u32 - 2, QuantizedVectors::new(vectors[0].len(), metric));
         // The first node previously held another vector.
-        let replaced = codes.quantize_new(&FloatVector::Single(vectors[1].clone().into()));
-        codes.set(first, &replaced);
+        codes.set(first, &FloatVector::Single(vectors[1].clone().into()));
         for (node, numbers) in (first..).zip(vectors) {
-            let code = codes.quantize_new(&FloatVector::Single(numbers.clone().into()));
-            codes.set(node, &code);
+            codes.set(node, &FloatVector::Single(numbers.clone().into()));
         }
         let origin = match metric {
             DistanceMetric::InnerProduct => vec![0.0; vectors[0].len()],
@@ -215,6 +188,7 @@ mod tests {
                     (0.02 * size * size + 1e-5, codes.node_distance(node, other_node));
                 let pair = (node - first, other_node - first);
                 assert!((approx - exact).abs() <= slack, "{metric:?} {pair:?}: {approx}, {exact}");
+                assert!(codes.distance_min(codes.get(node), codes.get(other_node)) <= exact);
             }
         }
     }
@@ -259,8 +233,7 @@ mod tests {
         for metric in [DistanceMetric::L2, DistanceMetric::InnerProduct, DistanceMetric::Cosine] {
             let mut codes = QuantizedVectors::new(2, metric);
             for (node, numbers) in [[f32::NAN, 1.0], [0.6, 0.8], [0.8, 0.6]].iter().enumerate() {
-                let code = codes.quantize_new(&FloatVector::Single((*numbers).into()));
-                codes.set(node as u32, &code);
+                codes.set(node as u32, &FloatVector::Single((*numbers).into()));
             }
             assert_eq!([codes.node_distance(0, 1), codes.node_distance(2, 0)], [f32::INFINITY; 2]);
             assert!(codes.node_distance(1, 2) < 0.1, "{metric:?}");

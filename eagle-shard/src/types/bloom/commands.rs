@@ -2,36 +2,26 @@
 //!
 //! Replies and errors match those of Redis 8, and so does the format of `BF.SCANDUMP`.
 //!
-//! A filter is a *chain* of sub-filters, which grows by one when the last is full. It is stored
-//! like a hash, as named *entries* with its header and its bits. `BloomFilter` buffers the entries
-//! that a command changes, and `save` writes them.
+//! A filter is a *chain* of sub-filters, which grows by one when the last is full.
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_f64};
 
 use super::{
-    BLOOM, DEFAULT_CAPACITY, DEFAULT_ERROR_RATE, DEFAULT_EXPANSION, GROUP,
-    value::{BloomAdd, BloomChain, BloomFilter},
+    COLLECTION, DEFAULT_CAPACITY, DEFAULT_ERROR_RATE, DEFAULT_EXPANSION, GROUP,
+    value::{BloomAdd, BloomChain, BloomFilter, SubFilter},
 };
 use crate::{
-    call::{Call, KeyRef},
-    command::{
-        args::{integer, is_keyword},
-        first_key_at,
-    },
+    call::Call,
+    command::args::{integer, is_keyword},
     error::Error,
-    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{CommandRunner, CommandSpec, ReplEffect, TimeClass, ValueReads},
-    tiering::PlannedValue,
+    spec::{CommandSpec, ReplEffect},
     types::sketch::{
-        self,
+        self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult,
         pages::{self, DUMP_CHUNK_MAX},
     },
     value::defaults::ValueDefaults,
 };
-
-const WRITE_DEFAULTS: CommandSpec = CommandSpec { group: GROUP, ..sketch::WRITE_DEFAULTS };
-const READ_DEFAULTS: CommandSpec = CommandSpec { group: GROUP, ..sketch::READ_DEFAULTS };
 
 const SINGLE_COMPLEXITY: &str = "O(F*K) for F sub-filters with K hash functions";
 const MULTI_COMPLEXITY: &str = "O(N*F*K) for N items, and F sub-filters with K hash functions";
@@ -44,12 +34,8 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         }),
         syntax: "key error-rate:double capacity:integer [EXPANSION expansion:integer] [NONSCALING]",
         arity: -4,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Sets up an empty Bloom filter for a given error rate and capacity.",
-        value_reads: ValueReads::Planned(|value, _| open_planned(value).map(drop)),
-        run: CommandRunner::Shard(reserve),
-        ..WRITE_DEFAULTS
+        ..sketch::spec!(fast update reserve)
     },
     CommandSpec {
         name: "bf.add",
@@ -58,9 +44,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: 3,
         complexity: SINGLE_COMPLEXITY,
         summary: "Records an item in a Bloom filter, and reports whether it was new.",
-        value_reads: ValueReads::Planned(|value, call| plan_add(value, call, 2)),
-        run: CommandRunner::Shard(add),
-        ..WRITE_DEFAULTS
+        ..sketch::spec!(update add)
     },
     CommandSpec {
         name: "bf.madd",
@@ -68,9 +52,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         syntax: "key item...",
         complexity: MULTI_COMPLEXITY,
         summary: "Records several items in a Bloom filter, and reports which were new.",
-        value_reads: ValueReads::Planned(|value, call| plan_add(value, call, 2)),
-        run: CommandRunner::Shard(madd),
-        ..WRITE_DEFAULTS
+        ..sketch::spec!(update madd)
     },
     CommandSpec {
         name: "bf.insert",
@@ -82,9 +64,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: -4,
         complexity: MULTI_COMPLEXITY,
         summary: "Like BF.MADD, with options for whether and how a missing filter is created.",
-        value_reads: ValueReads::Planned(plan_insert),
-        run: CommandRunner::Shard(insert),
-        ..WRITE_DEFAULTS
+        ..sketch::spec!(update insert)
     },
     CommandSpec {
         name: "bf.exists",
@@ -92,40 +72,36 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: 3,
         complexity: SINGLE_COMPLEXITY,
         summary: "Tests a Bloom filter for an item. False positives are possible.",
-        value_reads: ValueReads::Planned(plan_exists),
-        run: CommandRunner::Shard(exists),
-        ..READ_DEFAULTS
+        ..sketch::spec!(query exists)
     },
     CommandSpec {
         name: "bf.mexists",
         syntax: "key item...",
         complexity: MULTI_COMPLEXITY,
         summary: "Like BF.EXISTS, with one result for each of several items.",
-        value_reads: ValueReads::Planned(plan_exists),
-        run: CommandRunner::Shard(mexists),
-        ..READ_DEFAULTS
+        ..sketch::spec!(query mexists)
     },
     CommandSpec {
         name: "bf.info",
         syntax: "key [single-value: CAPACITY | SIZE | FILTERS | ITEMS | EXPANSION]",
         arity: -2,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Reports the capacity, size, item count and growth of a Bloom filter.",
-        value_reads: ValueReads::Planned(|value, _| open_planned(value).map(drop)),
-        run: CommandRunner::Shard(info),
-        ..READ_DEFAULTS
+        ..sketch::spec!(fast query info)
     },
     CommandSpec {
         name: "bf.card",
         syntax: "key",
         arity: 2,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Counts the items that a Bloom filter has accepted as new.",
-        value_reads: ValueReads::Planned(|value, _| open_planned(value).map(drop)),
-        run: CommandRunner::Shard(card),
-        ..READ_DEFAULTS
+        ..sketch::spec!(fast query card)
+    },
+    CommandSpec {
+        name: "bf.debug",
+        syntax: "key",
+        arity: 2,
+        complexity: "O(F) for F sub-filters",
+        summary: "Describes each sub-filter of a Bloom filter in one line.",
+        ..sketch::spec!(query debug)
     },
     CommandSpec {
         name: "bf.scandump",
@@ -133,9 +109,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: 3,
         complexity: "O(N) for a chunk of N bytes",
         summary: "Exports the next chunk of a Bloom filter, for BF.LOADCHUNK.",
-        value_reads: ValueReads::Planned(plan_scandump),
-        run: CommandRunner::Shard(scandump),
-        ..READ_DEFAULTS
+        ..sketch::spec!(query scandump)
     },
     CommandSpec {
         name: "bf.loadchunk",
@@ -143,9 +117,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: 4,
         complexity: "O(N) for a chunk of N bytes",
         summary: "Imports one chunk that BF.SCANDUMP has exported.",
-        value_reads: ValueReads::Planned(plan_loadchunk),
-        run: CommandRunner::Shard(loadchunk),
-        ..WRITE_DEFAULTS
+        ..sketch::spec!(update loadchunk)
     },
 ];
 
@@ -325,161 +297,128 @@ fn propagate(shard: &Shard, args: Args<'_>, form: BloomArgs) -> Vec<OwnedArgs> {
 }
 
 /// Opens the filter chain of a key, if the key exists.
-fn open(shard: &Shard, found: Option<FoundKey>) -> Result<Option<BloomFilter<'_>>, Error> {
-    let Some(found) = found else { return Ok(None) };
-    BloomFilter::open(shard.entries(&BLOOM, found)?).map(Some).ok_or(BAD_DATA)
+fn open(view: SketchLookup<'_>) -> Result<Option<BloomFilter<'_>>, Error> {
+    match view? {
+        SketchView::Missing => Ok(None),
+        view => BloomFilter::open(view).map(Some).ok_or(BAD_DATA),
+    }
 }
 
-fn save(
-    shard: &mut Shard,
-    (call, key): (&Call<'_>, KeyRef<'_>),
-    found: Option<FoundKey>,
-    changes: &[(Vec<u8>, Vec<u8>)],
-) -> Result<(), Error> {
-    let entries = changes.iter().map(|(name, value)| (&name[..], &value[..]));
-    shard.update_entries(&BLOOM, (call.db, key), found, entries)?;
-    // Triggers `WATCH` and client-side caching, but no keyspace notification.
-    shard.notify(call.db, key, KeyEvent::MODIFIED);
-    Ok(())
-}
-
-fn reserve(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+fn reserve(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
     if call.args.len() > 7 {
         return Err(Error::Arity("bf.reserve"));
     }
-    let params = BloomParams::new(&shard.value_defaults).parse_reserve(call.args)?;
-    let key = first_key_at(shard, call, 1)?;
-    let found = shard.find(call.db, key, call.now);
-    if open(shard, found)?.is_some() {
+    let params = BloomParams::new(context.defaults).parse_reserve(call.args)?;
+    if view?.exists() {
         return Err(Error::Message("ERR item exists"));
     }
-    save(shard, (call, key), None, &params.build()?.into_changes())?;
     call.reply.ok();
-    Ok(())
+    Ok(SketchChange::Whole(params.build()?.into_changes()))
 }
 
-/// Adds the arguments from `first` on. `params` is `None` if the filter must already exist.
+/// Adds items. `params` is `None` if the filter must already exist.
 fn add_all(
-    shard: &mut Shard,
-    call: &Call<'_>,
-    first: usize,
-    params: Option<&BloomParams>,
-) -> Result<Vec<BloomAdd>, Error> {
-    let key = first_key_at(shard, call, 1)?;
-    let found = shard.find(call.db, key, call.now);
-    let mut filters = match (open(shard, found)?, params) {
-        (Some(filters), _) => filters,
-        (None, Some(params)) => params.build()?,
-        (None, None) => return Err(NOT_FOUND),
+    view: SketchLookup<'_>,
+    items: Args<'_>,
+    params: Option<BloomParams>,
+    context: &UpdateContext<'_>,
+) -> Result<(Vec<BloomAdd>, SketchChange), Error> {
+    let mut filters = match open(view)? {
+        Some(filters) => filters,
+        None => params.ok_or(NOT_FOUND)?.build()?,
     };
     let mut results = Vec::new();
-    for item in call.args.iter().skip(first) {
-        let added = filters.add(item);
-        results.push(added);
-        // The remaining items get no reply.
-        if added == BloomAdd::Full {
-            break;
-        }
+    // A full filter does not end the loop, so that a planner fetches the pages of all items.
+    for item in items {
+        results.push(filters.add(item));
+        context.check_size(&filters.pages)?;
     }
-    if found.is_none() || results.contains(&BloomAdd::New) {
-        let changes = filters.into_changes();
-        save(shard, (call, key), found, &changes)?;
-    }
-    Ok(results)
+    let change = match results.contains(&BloomAdd::New) {
+        true => SketchChange::Partial(filters.into_changes()),
+        false => SketchChange::None,
+    };
+    Ok((results, change))
 }
 
 /// Whether an item is new, or why it was not added.
-fn add_result(added: BloomAdd) -> Result<bool, Error> {
+fn add_result(added: BloomAdd) -> Result<bool, &'static str> {
     match added {
         BloomAdd::New => Ok(true),
         BloomAdd::Present => Ok(false),
-        BloomAdd::Full => Err(Error::Message("ERR non scaling filter is full")),
-        BloomAdd::TooLarge => Err(Error::Message("ERR problem inserting into filter")),
+        BloomAdd::Full => Err("ERR non scaling filter is full"),
+        BloomAdd::TooLarge => Err("ERR problem inserting into filter"),
     }
 }
 
-fn reply_bool(yes: bool, reply: &mut Reply<'_>) {
-    match reply.protocol {
-        Protocol::Resp2 => reply.integer(yes.into()),
-        Protocol::Resp3 => reply.boolean(yes),
-    }
+fn add(view: SketchLookup<'_>, call: &mut Call<'_>, context: &UpdateContext<'_>) -> UpdateResult {
+    let params = BloomParams::new(context.defaults);
+    let (results, change) = add_all(view, call.args.from(2), Some(params), context)?;
+    call.reply.boolean(add_result(results[0]).map_err(Error::Message)?);
+    Ok(change)
 }
 
-fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let params = BloomParams::new(&shard.value_defaults);
-    let added = add_all(shard, call, 2, Some(&params))?;
-    reply_bool(add_result(added[0])?, &mut call.reply);
-    Ok(())
-}
-
+/// The reply ends with the first item that finds the filter full.
 fn reply_add_results(results: &[BloomAdd], reply: &mut Reply<'_>) {
+    let full = results.iter().position(|added| *added == BloomAdd::Full);
+    let results = full.map_or(results, |full| &results[..=full]);
     reply.array(results.len());
     for added in results {
         match add_result(*added) {
-            Ok(is_new) => reply_bool(is_new, reply),
-            Err(error) => {
-                let mut line = String::new();
-                error.write(&mut line);
-                reply.error_line(&line);
-            }
+            Ok(is_new) => reply.boolean(is_new),
+            Err(line) => reply.error_line(line),
         }
     }
 }
 
-fn madd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let params = BloomParams::new(&shard.value_defaults);
-    let results = add_all(shard, call, 2, Some(&params))?;
+fn madd(view: SketchLookup<'_>, call: &mut Call<'_>, context: &UpdateContext<'_>) -> UpdateResult {
+    let params = BloomParams::new(context.defaults);
+    let (results, change) = add_all(view, call.args.from(2), Some(params), context)?;
     reply_add_results(&results, &mut call.reply);
-    Ok(())
+    Ok(change)
 }
 
-fn insert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (params, first) = BloomParams::new(&shard.value_defaults).parse_insert(call.args)?;
-    let results = add_all(shard, call, first, params.as_ref())?;
+fn insert(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
+    let (params, first) = BloomParams::new(context.defaults).parse_insert(call.args)?;
+    let (results, change) = add_all(view, call.args.from(first), params, context)?;
     reply_add_results(&results, &mut call.reply);
-    Ok(())
+    Ok(change)
 }
 
-/// Opens the filter chain for a read. Fails for a key of another type.
-fn open_for_read<'s>(
-    shard: &'s mut Shard,
-    call: &Call<'_>,
-) -> Result<Option<BloomFilter<'s>>, Error> {
-    let key = first_key_at(shard, call, 1)?;
-    let found = shard.find_for_read(call.db, key, call.now);
-    open(shard, found)
-}
-
-fn exists(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let item = call.arg(2)?;
-    let filters = open_for_read(shard, call).ok().flatten();
-    reply_bool(filters.is_some_and(|filters| filters.contains(item)), &mut call.reply);
-    Ok(())
-}
-
-fn mexists(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let filters = open_for_read(shard, call).ok().flatten();
-    call.reply.array(call.args.len() - 2);
-    for item in call.args.iter().skip(2) {
-        reply_bool(filters.as_ref().is_some_and(|filters| filters.contains(item)), &mut call.reply);
+fn exists(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let filters = open(view).ok().flatten();
+    for item in call.args.from(2) {
+        call.reply.boolean(filters.as_ref().is_some_and(|filters| filters.contains(item)));
     }
     Ok(())
 }
 
-fn card(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let size = open_for_read(shard, call)?.map_or(0, |filters| filters.chain.item_count);
+fn mexists(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    call.reply.array(call.args.len() - 2);
+    exists(view, call)
+}
+
+fn card(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let size = open(view)?.map_or(0, |filters| filters.chain.item_count);
     call.reply.integer(size as i64);
     Ok(())
 }
 
-fn info(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+fn info(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     /// The overhead that `SIZE` includes in Redis: for a chain, and for each of its filters.
     const CHAIN_BYTES: u64 = 32;
     const SUB_FILTER_BYTES: u64 = 64;
     if call.args.len() > 3 {
         return Err(Error::Arity("bf.info"));
     }
-    let chain = open_for_read(shard, call)?.ok_or(NOT_FOUND)?.chain;
+    let chain = open(view)?.ok_or(NOT_FOUND)?.chain;
     let sub_filter_count = chain.sub_filters.len() as u64;
     let capacity = chain
         .sub_filters
@@ -521,12 +460,37 @@ fn info(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
+fn debug(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let chain = open(view)?.ok_or(NOT_FOUND)?.chain;
+    call.reply.array(1 + chain.sub_filters.len());
+    call.reply.bulk(format!("size:{}", chain.item_count).as_bytes());
+    for sub_filter in &chain.sub_filters {
+        let SubFilter { bytes, bits, hash_count, capacity, item_count, .. } = sub_filter;
+        let (width, ratio) = (chain.hash_bits(), format_rate(sub_filter.error_rate));
+        let line = format!(
+            "bytes:{bytes} bits:{bits} hashes:{hash_count} hashwidth:{width} capacity:{capacity} \
+             size:{item_count} ratio:{ratio}"
+        );
+        call.reply.bulk(line.as_bytes());
+    }
+    Ok(())
+}
+
+/// Formats a number between 0 and 1 like `%g` in C.
+fn format_rate(rate: f64) -> String {
+    let rounded: f64 = format!("{rate:.5e}").parse().expect("a number");
+    match format!("{rounded:e}").split_once("e-") {
+        Some((digits, exponent)) if rounded < 1e-4 => format!("{digits}e-{exponent:0>2}"),
+        _ => rounded.to_string(),
+    }
+}
+
 fn locate(chain: &BloomChain, position: u64) -> Option<(usize, u64, u64)> {
     pages::locate(chain.sub_filters.iter().map(|sub_filter| sub_filter.bytes), position)
 }
 
-fn scandump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let filters = open_for_read(shard, call)?.ok_or(NOT_FOUND)?;
+fn scandump(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let filters = open(view)?.ok_or(NOT_FOUND)?;
     let position = integer(call.arg(2)?);
     let position = position.map_err(|_| Error::Message("Second argument must be numeric"))?;
     let reply = &mut call.reply;
@@ -552,13 +516,11 @@ fn scandump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn loadchunk(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+fn loadchunk(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
     let position = integer(call.arg(2)?);
     let position = position.map_err(|_| Error::Message("ERR Second argument must be numeric"))?;
     let data = call.arg(3)?;
-    let key = first_key_at(shard, call, 1)?;
-    let found = shard.find(call.db, key, call.now);
-    let filters = match open(shard, found)? {
+    let filters = match open(view)? {
         Some(mut filters) => {
             // The position is that of the end of the data.
             let start = u64::try_from(position).ok();
@@ -575,49 +537,6 @@ fn loadchunk(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         None if position == 1 => BloomFilter::new(BloomChain::read(data).ok_or(BAD_DATA)?),
         None => return Err(NOT_FOUND),
     };
-    let changes = filters.into_changes();
-    save(shard, (call, key), found, &changes)?;
     call.reply.ok();
-    Ok(())
-}
-
-/// Opens the filter chain for a planner, where a page that is missing has no bit set.
-fn open_planned<'v>(value: &'v PlannedValue<'_>) -> Result<BloomFilter<'v>, Error> {
-    BloomFilter::open(value.entries(&BLOOM)?).ok_or(BAD_DATA)
-}
-
-/// The planner of [`add_all`].
-fn plan_add(value: &PlannedValue<'_>, call: &Call<'_>, first: usize) -> Result<(), Error> {
-    let mut filters = open_planned(value)?;
-    call.args.iter().skip(first).for_each(|item| _ = filters.add(item));
-    Ok(())
-}
-
-fn plan_insert(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let options = call.args.iter().skip(2).take_while(|arg| !is_keyword(arg, "ITEMS"));
-    plan_add(value, call, 2 + options.count() + 1)
-}
-
-fn plan_exists(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let filters = open_planned(value)?;
-    call.args.iter().skip(2).for_each(|item| _ = filters.contains(item));
-    Ok(())
-}
-
-/// Fetches up to `len` bytes of one filter from a dump position on.
-fn fetch_dumped(value: &PlannedValue<'_>, position: i64, len: u64) -> Result<(), Error> {
-    let filters = open_planned(value)?;
-    let location = u64::try_from(position).ok().and_then(|at| locate(&filters.chain, at));
-    let (sub_filter, byte, left) = location.ok_or(BAD_DATA)?;
-    _ = filters.pages.read(sub_filter, byte as usize, left.min(len) as usize);
-    Ok(())
-}
-
-fn plan_scandump(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    fetch_dumped(value, integer(call.arg(2)?).unwrap_or(0), DUMP_CHUNK_MAX)
-}
-
-fn plan_loadchunk(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let len = call.arg(3)?.len();
-    fetch_dumped(value, integer(call.arg(2)?)?.saturating_sub(len as i64), len as u64)
+    Ok(SketchChange::Partial(filters.into_changes()))
 }

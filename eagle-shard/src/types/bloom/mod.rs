@@ -7,7 +7,10 @@ mod value;
 use super::sketch;
 use crate::{
     keyspace::EXTENDED_TYPES_VERSION,
-    spec::{CommandGroup, DataType, DirectiveRange, TypeDirective, TypeSamples, ValkeySupport},
+    spec::{
+        CommandGroup, DataType, DirectiveRange, RedisSupport, TypeDirective, TypeSamples,
+        ValkeySupport,
+    },
     value::{CollectionType, PackedLimits},
 };
 
@@ -15,16 +18,18 @@ const GROUP: CommandGroup = CommandGroup::Type("bf");
 
 pub(super) static TYPE: DataType = DataType {
     title: "Bloom filters",
-    collection: &BLOOM,
+    collection: &COLLECTION,
     format_version: EXTENDED_TYPES_VERSION,
     commands: &[commands::COMMANDS],
     group: GROUP,
     acl_category: "bloom",
     directives: &[&DEFAULT_ERROR_RATE, &DEFAULT_CAPACITY, &DEFAULT_EXPANSION],
-    module: &sketch::MODULE,
+    in_redis: RedisSupport::Module(&sketch::MODULE),
     in_valkey: ValkeySupport::CommandsExcept(&["bf.loadchunk"]),
     propagated_errors: &[("BF.ADD", "ERR non scaling filter is full")],
     rdb: rdb::CODEC,
+    graph_params: None,
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let items = TypeSamples::elements("#", len.div_ceil(2), " ");
@@ -39,7 +44,7 @@ pub(super) static TYPE: DataType = DataType {
 };
 
 /// A header and pages of bits.
-static BLOOM: CollectionType = CollectionType {
+static COLLECTION: CollectionType = CollectionType {
     // An item changes about 8 pages, too many for a patch.
     packed_limits: |_| &PackedLimits { entries_max: 16, item_bytes_max: 4096, integers_max: 0 },
     ..sketch::collection_type(7, "MBbloom--")

@@ -5,7 +5,7 @@
 //! A filter is a *chain* of sub-filters, which grows by one when the last is full.
 
 use super::{
-    BLOOM, TYPE,
+    COLLECTION, TYPE,
     value::{BloomChain, BloomFilter, SubFilter},
 };
 use crate::{
@@ -18,6 +18,7 @@ use crate::{
     },
     shard::Shard,
     spec::RdbCodec,
+    types::sketch::SketchView,
 };
 
 pub(super) const CODEC: RdbCodec = RdbCodec { version: VERSION, version_max: VERSION, write, read };
@@ -29,7 +30,8 @@ const OPTIONS_VERSION: u64 = 2;
 const EXPANSION_VERSION: u64 = 4;
 
 fn write(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
-    let filters = shard.entries(&BLOOM, found).ok().and_then(BloomFilter::open);
+    let filters =
+        SketchView::open(shard, Some(found), &COLLECTION).ok().and_then(BloomFilter::open);
     let filters = filters.expect("a filter has a header");
     let chain = &filters.chain;
     for field in [
@@ -109,7 +111,7 @@ mod tests {
             let entries = filters.into_changes();
             let entries = entries.iter().map(|(name, value)| (&name[..], &value[..]));
             let old = shard.find(db, from, UnixMs(1));
-            shard.replace_entries(&BLOOM, db, from, old, entries).expect("room");
+            shard.replace_entries(&COLLECTION, db, from, old, entries).expect("room");
             let found = shard.find(db, from, UnixMs(1)).expect("it is there");
             let payload = shard.dump(found);
             let value = load(&payload).expect("a payload");

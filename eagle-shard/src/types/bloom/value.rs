@@ -23,7 +23,6 @@ use crate::{
         HEADER_KEY, OwnedEntries, SketchView,
         pages::{BYTES_MAX, SparsePages},
     },
-    value::CollectionView,
 };
 
 /// Filters of a chain, at most.
@@ -167,6 +166,10 @@ impl BloomChain {
         self.options & NON_SCALING != 0
     }
 
+    pub(super) const fn hash_bits(&self) -> u32 {
+        if self.options & WIDE_HASHES == 0 { 32 } else { 64 }
+    }
+
     /// Bytes of all bits.
     pub(super) fn bytes(&self) -> u64 {
         self.sub_filters.iter().fold(0, |sum, sub_filter| sum.saturating_add(sub_filter.bytes))
@@ -287,9 +290,9 @@ impl<'a> BloomFilter<'a> {
     }
 
     /// Opens a stored chain.
-    pub(super) fn open(entries: CollectionView<'a>) -> Option<Self> {
-        let chain = BloomChain::read(entries.get(HEADER_KEY)?)?;
-        Some(Self { chain, pages: SparsePages::new(SketchView::Stored(entries)) })
+    pub(super) fn open(view: SketchView<'a>) -> Option<Self> {
+        let chain = BloomChain::read(view.get(HEADER_KEY)?)?;
+        Some(Self { chain, pages: SparsePages::new(view) })
     }
 
     /// The bits of an item in one filter, each as the index of a byte and a mask.

@@ -1,20 +1,17 @@
 //! Count-min sketch commands (`CMS.*`).
 
-#![allow(clippy::needless_pass_by_value, reason = "all commands have one signature")]
-
 use eagle_resp::number::{parse_f64, parse_i64};
 
-use super::{
-    COLLECTION, GROUP,
-    value::{CountMinSketch, DEPTH_MAX},
-};
+use super::{COLLECTION, GROUP, value::CountMinSketch};
 use crate::{
     call::{Call, is_keyword},
+    command::first_key_at,
     error::Error,
     shard::Shard,
-    spec::{CommandRunner, CommandSpec, TimeClass},
-    types::sketch::{self, SketchChange, SketchView, UpdateResult, integer_in},
-    value::defaults::ValueDefaults,
+    spec::{CommandRunner, CommandSpec},
+    types::sketch::{
+        self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult, integer_in,
+    },
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
@@ -22,19 +19,15 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         name: "cms.initbydim",
         syntax: "key width:integer depth:integer",
         arity: 4,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Sets up an empty count-min sketch with a given width and depth.",
-        ..sketch::spec!(update init_by_dimensions)
+        ..sketch::spec!(fast update init_by_dimensions)
     },
     CommandSpec {
         name: "cms.initbyprob",
         syntax: "key error:double probability:double",
         arity: 4,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Sets up an empty count-min sketch that is sized for an error bound.",
-        ..sketch::spec!(update init_by_probability)
+        ..sketch::spec!(fast update init_by_probability)
     },
     CommandSpec {
         name: "cms.incrby",
@@ -64,44 +57,45 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         name: "cms.info",
         syntax: "key",
         arity: 2,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Reports the dimensions and the total count of a count-min sketch.",
-        ..sketch::spec!(query info)
+        ..sketch::spec!(fast query info)
     },
 ];
 
-const UNEQUAL: Error = Error::Message("CMS: width/depth is not equal");
+const EXISTS: &str = "CMS: key already exists";
 
 fn init_by_dimensions(
-    view: SketchView<'_>,
+    view: SketchLookup<'_>,
     call: &mut Call<'_>,
-    _: &ValueDefaults,
+    _: &UpdateContext<'_>,
 ) -> UpdateResult {
+    sketch::require_missing(view, EXISTS)?;
     let width = integer_in(call.arg(2)?, 1..=u64::MAX, "CMS: invalid width")?;
-    let depth = integer_in(call.arg(3)?, 1..=DEPTH_MAX, "CMS: invalid depth")?;
-    create(&view, call, width, depth)
+    let depth = integer_in(call.arg(3)?, 1..=u64::MAX, "CMS: invalid depth")?;
+    create(call, width, depth)
 }
 
 fn init_by_probability(
-    view: SketchView<'_>,
+    view: SketchLookup<'_>,
     call: &mut Call<'_>,
-    _: &ValueDefaults,
+    _: &UpdateContext<'_>,
 ) -> UpdateResult {
+    sketch::require_missing(view, EXISTS)?;
     let fraction = |at: usize, error| {
         parse_f64(&call.args[at]).filter(|it| *it > 0.0 && *it < 1.0).ok_or(Error::Message(error))
     };
     let error = fraction(2, "CMS: invalid overestimation value")?;
-    let probability = fraction(3, "CMS: invalid prob value")?;
+    // Redis has single precision here.
+    let probability = fraction(3, "CMS: invalid prob value")? as f32;
     // Each row halves the probability. A logarithm could round differently on a replica.
-    let halves = std::iter::successors(Some(1.0), |bound| Some(bound / 2.0));
+    let halves = std::iter::successors(Some(1.0_f32), |bound| Some(bound / 2.0));
     let depth = halves.take_while(|bound| *bound > probability).count();
-    create(&view, call, (2.0 / error).ceil() as u64, depth as u64)
+    create(call, (2.0 / error).ceil() as u64, depth as u64)
 }
 
-fn create(view: &SketchView<'_>, call: &mut Call<'_>, width: u64, depth: u64) -> UpdateResult {
-    if view.exists() {
-        return Err(Error::Message("CMS: key already exists"));
+fn create(call: &mut Call<'_>, width: u64, depth: u64) -> UpdateResult {
+    if !(1..1 << 63).contains(&width.saturating_mul(depth)) {
+        return Err(Error::Message("CMS: invalid init arguments"));
     }
     let sketch = CountMinSketch::new(width, depth)
         .ok_or(Error::Message("CMS: Insufficient memory to create the key"))?;
@@ -109,11 +103,15 @@ fn create(view: &SketchView<'_>, call: &mut Call<'_>, width: u64, depth: u64) ->
     Ok(SketchChange::Whole(sketch.into_changes()))
 }
 
-fn increment(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+fn increment(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
     if !call.args.len().is_multiple_of(2) {
         return Err(Error::Arity(call.spec.name));
     }
-    let mut sketch = CountMinSketch::open(view)?;
+    let mut sketch = CountMinSketch::open(view?)?;
     call.reply.array(call.args.len() / 2 - 1);
     for at in (2..call.args.len()).step_by(2) {
         let amount =
@@ -123,53 +121,56 @@ fn increment(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> Up
             u32::MAX => call.reply.error_line("CMS: INCRBY overflow"),
             estimate => call.reply.integer(estimate.into()),
         }
+        context.check_size(&sketch.pages)?;
     }
     Ok(SketchChange::Partial(sketch.into_changes()))
 }
 
-fn query(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let sketch = CountMinSketch::open(view)?;
+fn query(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let sketch = CountMinSketch::open(view?)?;
     call.reply.array(call.args.len() - 2);
     call.args.iter().skip(2).for_each(|item| call.reply.integer(sketch.estimate(item).into()));
     Ok(())
 }
 
 fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let found = shard.find(call.db, first_key_at(shard, call, 1)?, call.now);
+    let CountMinSketch { width, depth, .. } =
+        CountMinSketch::open(SketchView::open(shard, found, &COLLECTION)?)?;
     let weights = parse_weights(call)?;
     let sources = sketch::merge_sources(shard, call, &COLLECTION, weights.len())?;
     let sources = sources.into_iter().map(CountMinSketch::open).collect::<Result<Vec<_>, _>>()?;
-    let dimensions = (sources[0].width, sources[0].depth);
-    let is_equal = |sketch: &CountMinSketch<'_>| (sketch.width, sketch.depth) == dimensions;
-    if !sources.iter().all(is_equal) {
-        return Err(UNEQUAL);
+    if sources.iter().any(|source| (source.width, source.depth) != (width, depth)) {
+        return Err(Error::Message("CMS: width/depth is not equal"));
     }
-    let sum = CountMinSketch::sum(&sources, &weights).ok_or(Error::Message("CMS: MERGE overflow"));
-    sketch::run_update(shard, call, &COLLECTION, |view, call, _| {
-        if !is_equal(&CountMinSketch::open(view)?) {
-            return Err(UNEQUAL);
-        }
+    let sum =
+        CountMinSketch::sum(&sources, &weights).ok_or(Error::Message("CMS: MERGE overflow"))?;
+    sketch::run_update(shard, call, &COLLECTION, |_, call, _| {
         call.reply.ok();
-        Ok(SketchChange::Whole(sum?.into_changes()))
+        Ok(SketchChange::Whole(sum.into_changes()))
     })
 }
 
 /// The weight of each source of `CMS.MERGE`.
 fn parse_weights(call: &Call<'_>) -> Result<Vec<i64>, Error> {
-    let count = integer_in(call.arg(2)?, 1..=u64::MAX, "CMS: invalid numkeys")? as usize;
-    let rest = call.args.from(3);
+    let count = match parse_i64(call.arg(2)?).ok_or(Error::Message("CMS: invalid numkeys"))? {
+        ..=0 => return Err(Error::Message("CMS: Number of keys must be positive")),
+        count => count as usize,
+    };
+    let (rest, is_option) = (call.args.from(3), |arg: &[u8]| is_keyword(arg, "WEIGHTS"));
     if rest.len() == count {
         return Ok(vec![1; count]);
-    } else if !rest.get(count).is_some_and(|option| is_keyword(option, "WEIGHTS")) {
+    } else if !rest.iter().any(is_option) {
         return Err(Error::Message("CMS: wrong number of keys"));
-    } else if rest.len() != 2 * count + 1 {
+    } else if rest.len() != 2 * count + 1 || !is_option(&rest[count]) {
         return Err(Error::Message("CMS: wrong number of keys/weights"));
     }
     let weights: Option<_> = rest.iter().skip(count + 1).map(parse_i64).collect();
     weights.ok_or(Error::Message("CMS: invalid weight value"))
 }
 
-fn info(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let CountMinSketch { width, depth, count, .. } = CountMinSketch::open(view)?;
+fn info(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let CountMinSketch { width, depth, count, .. } = CountMinSketch::open(view?)?;
     call.reply.map(3);
     sketch::reply_fields(&[("width", width), ("depth", depth), ("count", count)], &mut call.reply);
     Ok(())

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// An update writes a page for each row. This is enough for a probability of 10^-38.
-pub(super) const DEPTH_MAX: u64 = 128;
+const DEPTH_MAX: u64 = 128;
 const COUNTER_BYTES: usize = 4;
 /// The number of the only array.
 const COUNTERS: usize = 0;
@@ -37,7 +37,7 @@ pub(super) struct CountMinSketch<'a> {
     pub(super) depth: u64,
     /// The sum of all increments.
     pub(super) count: u64,
-    pages: SparsePages<'a>,
+    pub(super) pages: SparsePages<'a>,
 }
 
 impl<'a> CountMinSketch<'a> {

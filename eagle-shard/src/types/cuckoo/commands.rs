@@ -3,23 +3,22 @@
 //! A replica may have other `cf-*` directives. So a new filter is propagated as `CF.RESERVE` with
 //! all options, and only the commands of clients are subject to `cf-max-expansions`.
 
-#![allow(clippy::needless_pass_by_value, reason = "all commands have one signature")]
-
-use eagle_resp::{Args, OwnedArgs, number::parse_i64};
+use eagle_resp::{Args, OwnedArgs, Protocol, number::parse_i64};
 
 use super::{
     COLLECTION, DEFAULT_BUCKET_SIZE, DEFAULT_CAPACITY, DEFAULT_EXPANSION, DEFAULT_ITERATIONS,
     GROUP, MAX_EXPANSIONS,
-    value::{BUCKET_SIZE_MAX, CuckooFilter, CuckooHeader, EXPANSION_MAX, ITERATIONS_MAX},
+    value::{
+        BUCKET_SIZE_MAX, CAPACITY_MAX, CuckooFilter, CuckooHeader, EXPANSION_MAX, ITERATIONS_MAX,
+    },
 };
 use crate::{
     call::{Call, is_keyword},
     error::Error,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, ReplEffect, TimeClass},
+    spec::{CommandFlags, CommandSpec, ReplEffect, TimeClass},
     types::sketch::{
-        self, HEADER_KEY, SketchChange, SketchQuery, SketchUpdate, SketchView, UpdateResult,
-        integer_in,
+        self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult, integer_in,
         pages::{DUMP_CHUNK_MAX, locate},
     },
     value::defaults::ValueDefaults,
@@ -30,11 +29,9 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         name: "cf.reserve",
         syntax: "key capacity:integer [BUCKETSIZE bucketsize:integer] [MAXITERATIONS \
                  maxiterations:integer] [EXPANSION expansion:integer]",
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Sets up an empty cuckoo filter for a given capacity.",
         repl_effect: ReplEffect::Rewritten(|shard, _| Vec::from_iter(reserve_command(shard))),
-        ..sketch::spec!(update reserve)
+        ..sketch::spec!(fast update reserve)
     },
     CommandSpec {
         name: "cf.add",
@@ -45,7 +42,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         repl_effect: ReplEffect::Rewritten(|shard, args| {
             propagate_insertion(shard, b"CF.ADD", args)
         }),
-        run: CommandRunner::Shard(|shard, call| run_insertion(shard, call, add::<false>)),
         ..sketch::spec!(update add::<false>)
     },
     CommandSpec {
@@ -57,7 +53,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         repl_effect: ReplEffect::Rewritten(|shard, args| {
             propagate_insertion(shard, b"CF.ADDNX", args)
         }),
-        run: CommandRunner::Shard(|shard, call| run_insertion(shard, call, add::<true>)),
         ..sketch::spec!(update add::<true>)
     },
     CommandSpec {
@@ -69,7 +64,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         repl_effect: ReplEffect::Rewritten(|shard, args| {
             propagate_insertion(shard, b"CF.INSERT", args)
         }),
-        run: CommandRunner::Shard(|shard, call| run_insertion(shard, call, insert::<false>)),
         ..sketch::spec!(update insert::<false>)
     },
     CommandSpec {
@@ -81,7 +75,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         repl_effect: ReplEffect::Rewritten(|shard, args| {
             propagate_insertion(shard, b"CF.INSERTNX", args)
         }),
-        run: CommandRunner::Shard(|shard, call| run_insertion(shard, call, insert::<true>)),
         ..sketch::spec!(update insert::<true>)
     },
     CommandSpec {
@@ -90,7 +83,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: 3,
         complexity: "O(F) for F sub-filters",
         summary: "Tests a cuckoo filter for an item. False positives are possible.",
-        run: CommandRunner::Shard(|shard, call| run_lookup(shard, call, exists)),
         ..sketch::spec!(query exists)
     },
     CommandSpec {
@@ -98,7 +90,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         syntax: "key item...",
         complexity: "O(N*F) for N items and F sub-filters",
         summary: "Like CF.EXISTS, with one result for each of several items.",
-        run: CommandRunner::Shard(|shard, call| run_lookup(shard, call, mexists)),
         ..sketch::spec!(query mexists)
     },
     CommandSpec {
@@ -107,7 +98,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: 3,
         complexity: "O(F) for F sub-filters",
         summary: "Estimates the occurrences of an item in a cuckoo filter.",
-        run: CommandRunner::Shard(|shard, call| run_lookup(shard, call, count)),
         ..sketch::spec!(query count)
     },
     CommandSpec {
@@ -131,10 +121,17 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         name: "cf.info",
         syntax: "key",
         arity: 2,
+        summary: "Reports the size, parameters and item counts of a cuckoo filter.",
+        ..sketch::spec!(fast query info)
+    },
+    CommandSpec {
+        name: "cf.debug",
+        syntax: "key",
+        arity: 2,
         complexity: "O(1)",
         time_class: TimeClass::Constant,
-        summary: "Reports the size, parameters and item counts of a cuckoo filter.",
-        ..sketch::spec!(query info)
+        summary: "Describes a cuckoo filter in one line.",
+        ..sketch::spec!(query debug)
     },
     CommandSpec {
         name: "cf.scandump",
@@ -154,15 +151,28 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
 ];
 
-const CAPACITY_MAX: u64 = 1 << 30;
+/// The [`CuckooFilter::steps`] that a client's command may take: a base, and more for each item.
+/// With the paper's 500 iterations and the default `cf-max-expansions`, no item exceeds its share.
+const STEPS_BASE: u64 = 1 << 20;
+const STEPS_PER_ITEM: u64 = 600;
 
 pub(super) const FULL: &str = "Filter is full";
 const NOT_FOUND: Error = Error::Message("ERR not found");
 const EXISTS: Error = Error::Message("ERR item exists");
 const BAD_CAPACITY: &str = "Capacity must be in the range [2 * BUCKETSIZE, 1073741824]";
-const BAD_BUCKET_SIZE: &str = "BUCKETSIZE: value must be in the range [1, 255]";
-const BAD_ITERATIONS: &str = "MAXITERATIONS: value must be in the range [1, 65535]";
-const BAD_EXPANSION: &str = "EXPANSION: value must be in the range [0, 32768]";
+const BAD_INSERT_CAPACITY: &str = "Capacity must be in the range [cf-bucket-size * 2, 1073741824]";
+const UNKNOWN_OPTION: Error = Error::Message("Unknown argument received");
+
+/// Each option of `CF.RESERVE`, with its errors for a malformed value and for one out of range.
+const BUCKET_SIZE: [&str; 3] =
+    ["BUCKETSIZE", "Couldn't parse BUCKETSIZE", "BUCKETSIZE: value must be in the range [1, 255]"];
+const ITERATIONS: [&str; 3] = [
+    "MAXITERATIONS",
+    "Couldn't parse MAXITERATIONS",
+    "MAXITERATIONS: value must be in the range [1, 65535]",
+];
+const EXPANSION: [&str; 3] =
+    ["EXPANSION", "Couldn't parse EXPANSION", "EXPANSION: value must be in the range [0, 32768]"];
 
 /// The `CF.RESERVE` for the filter that the last command has created, if any.
 fn reserve_command(shard: &Shard) -> Option<OwnedArgs> {
@@ -188,44 +198,40 @@ fn propagate_insertion(shard: &Shard, name: &[u8], args: Args<'_>) -> Vec<OwnedA
     vec![reserve, [name].into_iter().chain(args.from(1)).collect()]
 }
 
-fn run_insertion(
-    shard: &mut Shard,
-    call: &mut Call<'_>,
-    update: SketchUpdate,
-) -> Result<(), Error> {
-    let is_limited = !shard.exec_options.is_replicated;
-    sketch::run_update(shard, call, &COLLECTION, |view, call, defaults| {
-        let header = view.get(HEADER_KEY).and_then(CuckooHeader::decode).unwrap_or_default();
-        if is_limited && header.filters >= defaults.get(&MAX_EXPANSIONS) as u64 {
-            return Err(Error::Message("Maximum expansions reached"));
+/// Opens the filter of an insertion, if there is one.
+fn open_for_insert<'a>(
+    view: SketchView<'a>,
+    context: &UpdateContext<'_>,
+) -> Result<Option<CuckooFilter<'a>>, Error> {
+    let filters_max = context.defaults.get(&MAX_EXPANSIONS) as u64;
+    match CuckooFilter::open(view) {
+        Some(filter) if !context.is_replicated && filter.header.filters >= filters_max => {
+            Err(Error::Message("Maximum expansions reached"))
         }
-        update(view, call, defaults)
-    })
+        filter => Ok(filter),
+    }
 }
 
 /// A key of another type counts as missing.
-fn run_lookup(shard: &mut Shard, call: &mut Call<'_>, query: SketchQuery) -> Result<(), Error> {
-    sketch::run_query(shard, call, &COLLECTION, query).or_else(|_| query(SketchView::Missing, call))
+fn open_if_filter(view: SketchLookup<'_>) -> Option<CuckooFilter<'_>> {
+    view.ok().and_then(CuckooFilter::open)
 }
 
-/// An empty filter with the options of `CF.RESERVE`, of which unknown ones are ignored.
+/// An empty filter with the options of `CF.RESERVE`.
 fn create(
     capacity: Option<i64>,
     options: Args<'_>,
     defaults: &ValueDefaults,
 ) -> Result<CuckooFilter<'static>, Error> {
-    let option = |name, directive, range, error| match (1..options.len())
-        .step_by(2)
-        .find(|at| is_keyword(&options[at - 1], name))
-    {
-        Some(at) => integer_in(&options[at], range, error),
-        None => Ok(defaults.get(directive) as u64),
+    let option = |[name, malformed, out_of_range]: [&'static str; 3], directive, range| {
+        let found = (1..options.len()).step_by(2).find(|at| is_keyword(&options[at - 1], name));
+        let Some(at) = found else { return Ok(defaults.get(directive) as u64) };
+        parse_i64(&options[at]).ok_or(Error::Message(malformed))?;
+        integer_in(&options[at], range, out_of_range)
     };
-    let iterations =
-        option("MAXITERATIONS", &DEFAULT_ITERATIONS, 1..=ITERATIONS_MAX, BAD_ITERATIONS)?;
-    let bucket_size =
-        option("BUCKETSIZE", &DEFAULT_BUCKET_SIZE, 1..=BUCKET_SIZE_MAX, BAD_BUCKET_SIZE)?;
-    let expansion = option("EXPANSION", &DEFAULT_EXPANSION, 0..=EXPANSION_MAX, BAD_EXPANSION)?;
+    let iterations = option(ITERATIONS, &DEFAULT_ITERATIONS, 1..=ITERATIONS_MAX)?;
+    let bucket_size = option(BUCKET_SIZE, &DEFAULT_BUCKET_SIZE, 1..=BUCKET_SIZE_MAX)?;
+    let expansion = option(EXPANSION, &DEFAULT_EXPANSION, 0..=EXPANSION_MAX)?;
     let default = (defaults.get(&DEFAULT_CAPACITY) as u64).max(2 * bucket_size);
     let capacity = capacity.map_or(default, i64::cast_unsigned);
     if !(2 * bucket_size..=CAPACITY_MAX).contains(&capacity) {
@@ -246,12 +252,21 @@ fn parse_capacity(text: &[u8]) -> Result<i64, Error> {
     parse_i64(text).ok_or(Error::Message("Bad capacity"))
 }
 
-fn reserve(view: SketchView<'_>, call: &mut Call<'_>, defaults: &ValueDefaults) -> UpdateResult {
+fn reserve(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
     if call.args.len().is_multiple_of(2) {
         return Err(Error::Arity(call.spec.name));
     }
-    let filter = create(Some(parse_capacity(call.arg(2)?)?), call.args.from(3), defaults)?;
-    if view.exists() {
+    let filter = create(Some(parse_capacity(call.arg(2)?)?), call.args.from(3), context.defaults)?;
+    let is_known =
+        |arg| [BUCKET_SIZE, ITERATIONS, EXPANSION].iter().any(|option| is_keyword(arg, option[0]));
+    // Redis ignores other options, and propagates them.
+    if !context.is_replicated && !call.args.iter().skip(3).step_by(2).all(is_known) {
+        return Err(UNKNOWN_OPTION);
+    } else if view?.exists() {
         return Err(EXISTS);
     }
     call.reply.ok();
@@ -263,13 +278,13 @@ fn change_if(has_changed: bool, filter: CuckooFilter<'_>) -> SketchChange {
 }
 
 fn add<const IF_ABSENT: bool>(
-    view: SketchView<'_>,
+    view: SketchLookup<'_>,
     call: &mut Call<'_>,
-    defaults: &ValueDefaults,
+    context: &UpdateContext<'_>,
 ) -> UpdateResult {
-    let mut filter = match CuckooFilter::open(view) {
+    let mut filter = match open_for_insert(view?, context)? {
         Some(filter) => filter,
-        None => create(None, call.args.first(0), defaults)?,
+        None => create(None, call.args.first(0), context.defaults)?,
     };
     let is_added = !(IF_ABSENT && filter.contains(call.arg(2)?));
     if is_added && !filter.insert(call.arg(2)?) {
@@ -280,9 +295,9 @@ fn add<const IF_ABSENT: bool>(
 }
 
 fn insert<const IF_ABSENT: bool>(
-    view: SketchView<'_>,
+    view: SketchLookup<'_>,
     call: &mut Call<'_>,
-    defaults: &ValueDefaults,
+    context: &UpdateContext<'_>,
 ) -> UpdateResult {
     let (args, mut capacity, mut may_create) = (call.args, None, true);
     let mut rest = args.iter().enumerate().skip(2);
@@ -292,71 +307,76 @@ fn insert<const IF_ABSENT: bool>(
             option if is_keyword(option, "CAPACITY") => capacity = Some(parse_capacity(next()?.1)?),
             option if is_keyword(option, "NOCREATE") => may_create = false,
             option if is_keyword(option, "ITEMS") => break args.from(next()?.0),
-            _ => return Err(Error::Message("Unknown argument received")),
+            _ => return Err(UNKNOWN_OPTION),
         }
     };
-    let mut filter = match CuckooFilter::open(view) {
+    let valid = 2 * context.defaults.get(&DEFAULT_BUCKET_SIZE) as i64..=CAPACITY_MAX as i64;
+    if !context.is_replicated && capacity.is_some_and(|capacity| !valid.contains(&capacity)) {
+        return Err(Error::Message(BAD_INSERT_CAPACITY));
+    }
+    let mut filter = match open_for_insert(view?, context)? {
         Some(filter) => filter,
-        None if may_create => create(capacity, args.first(0), defaults)?,
+        None if may_create => create(capacity, args.first(0), context.defaults)?,
         None => return Err(NOT_FOUND),
     };
     let mut has_changed = false;
     call.reply.array(items.len());
-    for item in items {
-        if IF_ABSENT && filter.contains(item) {
-            call.reply.integer(0);
-        } else if filter.insert(item) {
-            has_changed = true;
-            match IF_ABSENT {
-                true => call.reply.integer(1),
-                false => call.reply.boolean(true),
-            }
-        } else {
-            call.reply.integer(-1);
+    for (nth, item) in (0..).zip(items) {
+        // Reporting the other items as rejected would make replicas depend on this limit.
+        if !context.is_replicated && filter.steps > STEPS_BASE + nth * STEPS_PER_ITEM {
+            return Err(Error::Message("ERR the filter is too full for so many items at once"));
         }
+        let is_present = IF_ABSENT && filter.contains(item);
+        let is_added = !is_present && filter.insert(item);
+        has_changed |= is_added;
+        if !IF_ABSENT && call.reply.protocol == Protocol::Resp3 {
+            call.reply.boolean(is_added);
+        } else {
+            call.reply.integer(if is_present || is_added { is_added.into() } else { -1 });
+        }
+        context.check_size(&filter.pages)?;
     }
     Ok(change_if(has_changed, filter))
 }
 
-fn exists(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let filter = CuckooFilter::open(view);
+fn exists(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let filter = open_if_filter(view);
     for item in call.args.from(2) {
         call.reply.boolean(filter.as_ref().is_some_and(|filter| filter.contains(item)));
     }
     Ok(())
 }
 
-fn mexists(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+fn mexists(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     call.reply.array(call.args.len() - 2);
     exists(view, call)
 }
 
-fn count(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let count = CuckooFilter::open(view).map_or(0, |filter| filter.matches(&call.args[2]).count());
+fn count(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let count = open_if_filter(view).map_or(0, |filter| filter.matches(&call.args[2]).count());
     call.reply.integer(count as i64);
     Ok(())
 }
 
-fn delete(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
-    let mut filter = CuckooFilter::open(view).ok_or(Error::Message("Not found"))?;
+fn delete(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+    let mut filter = open_if_filter(view).ok_or(Error::Message("Not found"))?;
     let is_removed = filter.remove(call.arg(2)?);
     call.reply.boolean(is_removed);
     Ok(change_if(is_removed, filter))
 }
 
-fn compact(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
-    let mut filter =
-        CuckooFilter::open(view).ok_or(Error::Message("Cuckoo filter was not found"))?;
+fn compact(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+    let mut filter = open_if_filter(view).ok_or(Error::Message("Cuckoo filter was not found"))?;
     filter.compact();
     call.reply.ok();
     Ok(SketchChange::Partial(filter.into_changes()))
 }
 
-fn info(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+fn info(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     /// The overhead that the size includes in Redis: for a filter, and for each sub-filter.
     const FILTER_BYTES: u64 = 40;
     const SUB_FILTER_BYTES: u64 = 16;
-    let header = CuckooFilter::open(view).ok_or(NOT_FOUND)?.header;
+    let header = CuckooFilter::open(view?).ok_or(NOT_FOUND)?.header;
     let fields = [
         ("Size", FILTER_BYTES + SUB_FILTER_BYTES * header.filters + header.bytes()),
         ("Number of buckets", header.buckets),
@@ -372,10 +392,23 @@ fn info(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn scandump(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+fn debug(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let CuckooHeader { items, buckets, deletes, filters, bucket_size, iterations, expansion } =
+        CuckooFilter::open(view?).ok_or(NOT_FOUND)?.header;
+    let line = format!(
+        "bktsize:{bucket_size} buckets:{buckets} items:{items} deletes:{deletes} filters:{filters} \
+         max_iterations:{iterations} expansion:{expansion}"
+    );
+    call.reply.bulk(line.as_bytes());
+    Ok(())
+}
+
+fn scandump(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     let position = integer_in(call.arg(2)?, 0..=u64::MAX, "Invalid position")?;
-    let CuckooFilter { header, pages } = CuckooFilter::open(view).ok_or(NOT_FOUND)?;
+    let CuckooFilter { header, pages, .. } = CuckooFilter::open(view?).ok_or(NOT_FOUND)?;
     call.reply.array(2);
+    // As in Redis, a filter without items has no chunks.
+    let position = if header.items == 0 { u64::MAX } else { position };
     if position == 0 {
         call.reply.integer(1);
         call.reply.bulk(&header.encode());
@@ -390,12 +423,13 @@ fn scandump(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn loadchunk(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+fn loadchunk(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
     let (end, data) = (integer_in(call.arg(2)?, 1..=u64::MAX, "Invalid position")?, call.arg(3)?);
-    let filter = match (CuckooFilter::open(view), end) {
-        (None, 1) => CuckooHeader::decode(data)
-            .and_then(CuckooFilter::new)
-            .ok_or(Error::Message("Invalid header"))?,
+    let filter = match (CuckooFilter::open(view?), end) {
+        (None, 1) => {
+            let header = CuckooHeader::decode(data).ok_or(Error::Message("Invalid header"))?;
+            CuckooFilter::new(header).ok_or(Error::Message("Couldn't create filter!"))?
+        }
         (None, _) => return Err(NOT_FOUND),
         (Some(_), 1) => return Err(EXISTS),
         (Some(mut filter), _) => {

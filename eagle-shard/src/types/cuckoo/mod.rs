@@ -6,7 +6,8 @@ mod value;
 use super::sketch;
 use crate::{
     spec::{
-        CommandGroup, DataType, DirectiveRange, RdbCodec, TypeDirective, TypeSamples, ValkeySupport,
+        CommandGroup, DataType, DirectiveRange, RdbCodec, RedisSupport, TypeDirective, TypeSamples,
+        ValkeySupport,
     },
     value::CollectionType,
 };
@@ -27,7 +28,7 @@ pub(super) static TYPE: DataType = DataType {
         &DEFAULT_ITERATIONS,
         &MAX_EXPANSIONS,
     ],
-    module: &sketch::MODULE,
+    in_redis: RedisSupport::Module(&sketch::MODULE),
     in_valkey: ValkeySupport::None,
     propagated_errors: &[("CF.ADD", commands::FULL), ("CF.ADDNX", commands::FULL)],
     rdb: RdbCodec {
@@ -36,6 +37,8 @@ pub(super) static TYPE: DataType = DataType {
         write: value::write_rdb,
         read: value::read_rdb,
     },
+    graph_params: None,
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let items = TypeSamples::elements("#", len, " ");
@@ -75,7 +78,7 @@ static DEFAULT_CAPACITY: TypeDirective = TypeDirective {
     name: "cf-initial-size",
     alias: None,
     argument: None,
-    range: DirectiveRange::Integer(2, i64::MAX),
+    range: DirectiveRange::Integer(2, value::CAPACITY_MAX as i64),
     default: 1024.0,
     doc: "capacity of new cuckoo filters",
     long_doc: "The capacity of a cuckoo filter that is created without one.",

@@ -31,6 +31,7 @@ use crate::{
 };
 
 pub(super) const RDB_VERSION: u64 = 4;
+pub(super) const CAPACITY_MAX: u64 = 1 << 30;
 pub(super) const BUCKET_SIZE_MAX: u64 = 255;
 pub(super) const ITERATIONS_MAX: u64 = 65_535;
 pub(super) const EXPANSION_MAX: u64 = 32_768;
@@ -122,17 +123,23 @@ impl CuckooProbe {
 pub(super) struct CuckooFilter<'a> {
     pub(super) header: CuckooHeader,
     pub(super) pages: SparsePages<'a>,
+    /// The full sub-filters that insertions have searched, plus the fingerprints that they moved.
+    pub(super) steps: u64,
 }
 
 impl<'a> CuckooFilter<'a> {
     /// A filter whose slots are free. `None` if the header is invalid or beyond the limits.
     pub(super) fn new(header: CuckooHeader) -> Option<Self> {
-        header.is_valid().then(|| Self { header, pages: SparsePages::new(SketchView::Missing) })
+        header.is_valid().then(|| Self {
+            header,
+            pages: SparsePages::new(SketchView::Missing),
+            steps: 0,
+        })
     }
 
     pub(super) fn open(view: SketchView<'a>) -> Option<Self> {
         let header = CuckooHeader::decode(view.get(HEADER_KEY)?)?;
-        Some(Self { header, pages: SparsePages::new(view) })
+        Some(Self { header, pages: SparsePages::new(view), steps: 0 })
     }
 
     pub(super) fn contains(&self, item: &[u8]) -> bool {
@@ -220,7 +227,9 @@ impl<'a> CuckooFilter<'a> {
     /// Inserts a fingerprint by moving others to their other buckets. A failure changes nothing.
     fn relocate(&mut self, mut probe: CuckooProbe, filter: usize) -> bool {
         let mut undo = Vec::new();
+        self.steps += self.header.filters;
         for step in 0..self.header.iterations {
+            self.steps += 1;
             let slot =
                 self.first_slot(filter, probe.hash) + (step % self.header.bucket_size) as usize;
             probe.fingerprint = self.swap(filter, slot, probe.fingerprint);
@@ -264,7 +273,7 @@ impl<'a> CuckooFilter<'a> {
 
 pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     let view = SketchView::open(shard, Some(found), &COLLECTION).ok();
-    let CuckooFilter { header, pages } =
+    let CuckooFilter { header, pages, .. } =
         view.and_then(CuckooFilter::open).expect("it has a header");
     let CuckooHeader { items, buckets, deletes, filters, bucket_size, iterations, expansion } =
         header;

@@ -3,7 +3,7 @@
 //! A sketch is stored like a hash. The entry with the empty key is its *header*. The entries depend
 //! only on the state that its RDB value has, so a replica has the same ones after a full sync.
 //!
-//! A command is a function of a [`SketchView`] that replies, and returns the entries to write. So
+//! A command is a function of a [`SketchLookup`] that replies, and returns the entries to write. So
 //! the same function is its planner for tiering ([`crate::spec::ValueReads`]).
 
 pub(super) mod pages;
@@ -12,6 +12,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use eagle_resp::{Reply, number::parse_u64};
 
+use self::pages::SparsePages;
 use crate::{
     call::{Call, KeySource},
     command::{discard_reply, first_key_at, internal::sources},
@@ -20,6 +21,7 @@ use crate::{
     shard::Shard,
     spec::{
         BuiltinModule, CommandFlags, CommandRoute, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        TimeClass,
     },
     tiering::PlannedValue,
     value::{
@@ -41,6 +43,8 @@ pub(super) const SKETCHES_VERSION: u32 = 9;
 pub(super) const HEADER_KEY: &[u8] = b"";
 /// A merge reads each source as a whole, as often as it is named.
 const MERGE_SOURCES_MAX: usize = 2000;
+/// A change up to this size is subject only to the usual check of `maxmemory`, before the command.
+const OVERSIZED_BYTES_MIN: u64 = 1 << 20;
 
 /// Like [`KeyEvent::MODIFIED`], for a new key. Both trigger `WATCH` and client-side caching, but no
 /// keyspace notification.
@@ -83,9 +87,18 @@ pub(super) const MERGE_DEFAULTS: CommandSpec = CommandSpec {
     ..WRITE_DEFAULTS
 };
 
+/// Marks a command that uses only the header.
+pub(super) const fn fast(spec: &CommandSpec) -> CommandSpec {
+    let flags = spec.flags.union(CommandFlags::FAST);
+    CommandSpec { flags, complexity: "O(1)", time_class: TimeClass::Constant, ..*spec }
+}
+
 /// Spec defaults with the handler and the planner of a [`SketchQuery`] or a [`SketchUpdate`].
 /// `GROUP` and `COLLECTION` are those of the caller.
 macro_rules! spec {
+    (fast $kind:tt $function:expr) => {
+        sketch::fast(&sketch::spec!($kind $function))
+    };
     (query $function:expr) => {
         sketch::spec!($function, run_query, plan_query, READ_DEFAULTS)
     };
@@ -107,14 +120,39 @@ macro_rules! spec {
 }
 pub(super) use spec;
 
+/// The error is that of a key of another type. Commands differ in whether and when they report it.
+pub(super) type SketchLookup<'a> = Result<SketchView<'a>, Error>;
 /// A read command.
-pub(super) type SketchQuery = fn(SketchView<'_>, &mut Call<'_>) -> Result<(), Error>;
+pub(super) type SketchQuery = fn(SketchLookup<'_>, &mut Call<'_>) -> Result<(), Error>;
 /// A write command. Its reply is discarded if it fails, or if its change cannot be stored.
-pub(super) type SketchUpdate = fn(SketchView<'_>, &mut Call<'_>, &ValueDefaults) -> UpdateResult;
+pub(super) type SketchUpdate =
+    fn(SketchLookup<'_>, &mut Call<'_>, &UpdateContext<'_>) -> UpdateResult;
 pub(super) type UpdateResult = Result<SketchChange, Error>;
 
 /// Keys and values. An empty value stands for no entry.
 pub(super) type OwnedEntries = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// The settings of the server that a write depends on.
+pub(super) struct UpdateContext<'a> {
+    pub(super) defaults: &'a ValueDefaults,
+    /// Another server has accepted the command, so the limits for clients do not apply.
+    pub(super) is_replicated: bool,
+    change_bytes_max: u64,
+}
+
+impl<'a> UpdateContext<'a> {
+    fn new(shard: &'a Shard, is_replicated: bool) -> Self {
+        let limit = shard.data_bytes_max().filter(|_| !is_replicated);
+        let change_bytes_max = limit.unwrap_or(u64::MAX).max(OVERSIZED_BYTES_MIN);
+        Self { defaults: &shard.value_defaults, is_replicated, change_bytes_max }
+    }
+
+    /// Refuses a change that is larger than `maxmemory`. A short item can add many pages, so the
+    /// size of the request does not bound it.
+    pub(super) fn check_size(&self, pages: &SparsePages<'_>) -> Result<(), Error> {
+        (pages.changed_bytes() <= self.change_bytes_max).then_some(()).ok_or(Error::OutOfMemory)
+    }
+}
 
 /// What a command writes.
 pub(super) enum SketchChange {
@@ -176,7 +214,7 @@ pub(super) fn run_query(
     query: SketchQuery,
 ) -> Result<(), Error> {
     let found = shard.find_for_read(call.db, first_key_at(shard, call, 1)?, call.now);
-    query(SketchView::open(shard, found, collection)?, call)
+    query(SketchView::open(shard, found, collection), call)
 }
 
 pub(super) fn plan_query(
@@ -185,27 +223,32 @@ pub(super) fn plan_query(
     collection: &'static CollectionType,
     query: SketchQuery,
 ) -> Result<(), Error> {
-    query(SketchView::Stored(value.entries(collection)?), call)
+    query(value.entries(collection).map(SketchView::Stored), call)
 }
 
 pub(super) fn run_update(
     shard: &mut Shard,
     call: &mut Call<'_>,
     collection: &'static CollectionType,
-    update: impl FnOnce(SketchView<'_>, &mut Call<'_>, &ValueDefaults) -> UpdateResult,
+    update: impl FnOnce(SketchLookup<'_>, &mut Call<'_>, &UpdateContext<'_>) -> UpdateResult,
 ) -> Result<(), Error> {
     let (key, reply_start) = (first_key_at(shard, call, 1)?, call.reply.out.len());
     let found = shard.find(call.db, key, call.now);
-    let change = update(SketchView::open(shard, found, collection)?, call, &shard.value_defaults);
-    let stored = match change {
-        Ok(SketchChange::None) => return Ok(()),
-        Ok(SketchChange::Partial(entries)) => {
+    let context = UpdateContext::new(shard, shard.exec_options.is_replicated);
+    let change = update(SketchView::open(shard, found, collection), call, &context);
+    let is_delete = !call.spec.flags.contains(CommandFlags::DENYOOM);
+    let stored = match (change, found) {
+        (Ok(SketchChange::None), _) => return Ok(()),
+        (Ok(SketchChange::Partial(entries)), Some(found)) if is_delete => {
+            shard.shrink_entries(collection, (call.db, key), found, borrowed(&entries))
+        }
+        (Ok(SketchChange::Partial(entries)), _) => {
             shard.update_entries(collection, (call.db, key), found, borrowed(&entries))
         }
-        Ok(SketchChange::Whole(entries)) => {
+        (Ok(SketchChange::Whole(entries)), _) => {
             shard.overwrite_entries(collection, (call.db, key), found, borrowed(&entries))
         }
-        Err(error) => Err(error),
+        (Err(error), _) => Err(error),
     };
     stored.map_err(|error| discard_reply(call, reply_start, error))?;
     shard.notify(call.db, key, if found.is_some() { KeyEvent::MODIFIED } else { CREATED });
@@ -219,7 +262,9 @@ pub(super) fn plan_update(
     update: SketchUpdate,
 ) -> Result<(), Error> {
     let stored = value.entries(collection)?;
-    let change = update(SketchView::Stored(stored), call, &value.shard.value_defaults)?;
+    // The options of the shard are still those of the previous command.
+    let context = UpdateContext::new(value.shard, value.shard.is_replica);
+    let change = update(Ok(SketchView::Stored(stored)), call, &context)?;
     if let SketchChange::Partial(entries) = change {
         stored.fetch_items(borrowed(&entries).map(|(key, _)| key));
     }
@@ -256,6 +301,11 @@ pub(super) fn encode_words(words: &[u64]) -> Vec<u8> {
 
 pub(super) fn decode_words<const WORDS: usize>(bytes: &[u8]) -> Option<[u64; WORDS]> {
     Some(bytes.as_chunks().0.first_chunk::<WORDS>()?.map(u64::from_le_bytes))
+}
+
+/// Fails if the key exists, with whichever type.
+pub(super) fn require_missing(view: SketchLookup<'_>, error: &'static str) -> Result<(), Error> {
+    view.is_ok_and(|view| !view.exists()).then_some(()).ok_or(Error::Message(error))
 }
 
 /// Parses an integer in a range.

@@ -23,6 +23,8 @@ use crate::rdb::{
 /// Maximum total size of a sketch's arrays, as for a string.
 pub(in crate::types) const BYTES_MAX: u64 = 512 << 20;
 pub(in crate::types) const PAGE_BYTES: usize = 128;
+/// The least memory that a stored page takes, with its record header and index entry.
+const STORED_PAGE_BYTES: u64 = 160;
 /// Maximum size of a `SCANDUMP` chunk.
 pub(in crate::types) const DUMP_CHUNK_MAX: u64 = 16 << 20;
 /// Bytes that are serialized at once.
@@ -103,6 +105,11 @@ impl<'a> SparsePages<'a> {
             }
             bytes = rest;
         }
+    }
+
+    /// The memory that the changed pages take when they are stored.
+    pub(super) fn changed_bytes(&self) -> u64 {
+        self.changed.len() as u64 * STORED_PAGE_BYTES
     }
 
     /// The header, and the entries of the pages that differ from the stored ones.

@@ -1,7 +1,5 @@
 //! t-digest commands (`TDIGEST.*`).
 
-#![allow(clippy::needless_pass_by_value, reason = "all commands have one signature")]
-
 use eagle_resp::number::{parse_f64, parse_i64};
 
 use super::{
@@ -14,9 +12,8 @@ use crate::{
     command::{args::OptionParser, first_key_at},
     error::Error,
     shard::Shard,
-    spec::{CommandRunner, CommandSpec, TimeClass},
-    types::sketch::{self, SketchChange, SketchView, UpdateResult},
-    value::defaults::ValueDefaults,
+    spec::{CommandRunner, CommandSpec},
+    types::sketch::{self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult},
 };
 
 const ESTIMATE_COMPLEXITY: &str = "O((N+C)*log(C)) for N arguments and compression C";
@@ -26,19 +23,15 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         name: "tdigest.create",
         syntax: "key [COMPRESSION compression:integer]",
         arity: -2,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Sets up an empty t-digest.",
-        ..sketch::spec!(update create)
+        ..sketch::spec!(fast update create)
     },
     CommandSpec {
         name: "tdigest.reset",
         syntax: "key",
         arity: 2,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Discards the observations of a t-digest, and keeps its compression.",
-        ..sketch::spec!(update reset)
+        ..sketch::spec!(fast update reset)
     },
     CommandSpec {
         name: "tdigest.add",
@@ -60,19 +53,15 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         name: "tdigest.min",
         syntax: "key",
         arity: 2,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Reports the smallest observation of a t-digest.",
-        ..sketch::spec!(query extreme::<false>)
+        ..sketch::spec!(fast query extreme::<false>)
     },
     CommandSpec {
         name: "tdigest.max",
         syntax: "key",
         arity: 2,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Reports the largest observation of a t-digest.",
-        ..sketch::spec!(query extreme::<true>)
+        ..sketch::spec!(fast query extreme::<true>)
     },
     CommandSpec {
         name: "tdigest.quantile",
@@ -128,10 +117,8 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         name: "tdigest.info",
         syntax: "key",
         arity: 2,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Reports the compression, size and number of observations of a t-digest.",
-        ..sketch::spec!(query info)
+        ..sketch::spec!(fast query info)
     },
 ];
 
@@ -159,30 +146,34 @@ fn parse_all<T>(
     call.args.iter().skip(2).map(|text| parse(text).ok_or(Error::Message(error))).collect()
 }
 
-fn create(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
-    let compression = match call.args.len() {
-        2 => DEFAULT_COMPRESSION,
-        4 if is_keyword(call.arg(2)?, "COMPRESSION") => parse_compression(call.arg(3)?)?,
-        4 => return Err(WRONG_KEYWORD),
-        _ => return Err(Error::Arity(call.spec.name)),
+fn create(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+    if ![2, 4].contains(&call.args.len()) {
+        return Err(Error::Arity(call.spec.name));
+    }
+    require(!view?.exists(), "ERR T-Digest: key already exists")?;
+    let compression = match call.args.get(2) {
+        None => DEFAULT_COMPRESSION,
+        Some(option) if is_keyword(option, "COMPRESSION") => parse_compression(call.arg(3)?)?,
+        Some(_) => return Err(WRONG_KEYWORD),
     };
-    require(!view.exists(), "ERR T-Digest: key already exists")?;
     call.reply.ok();
     Ok(SketchChange::Whole(TDigest::new(compression).into_entries()))
 }
 
-fn reset(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
-    let empty = TDigest::new(DigestHeader::open(&view)?.compression);
+fn reset(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+    let empty = TDigest::new(DigestHeader::open(&view?)?.compression);
     call.reply.ok();
     Ok(SketchChange::Whole(empty.into_entries()))
 }
 
-fn add(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+fn add(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+    let view = view?;
+    let header = DigestHeader::open(&view)?;
     let values = parse_all(call, parse_f64, "ERR T-Digest: error parsing val parameter")?;
     let are_finite = values.iter().all(|value| value.is_finite());
     require(are_finite, "ERR T-Digest: val parameter needs to be a finite number")?;
     call.reply.ok();
-    TDigest::add(&view, &values)
+    TDigest::add(&view, header, &values)
 }
 
 fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -223,8 +214,8 @@ fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     })
 }
 
-fn extreme<const IS_MAX: bool>(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let header = DigestHeader::open(&view)?;
+fn extreme<const IS_MAX: bool>(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let header = DigestHeader::open(&view?)?;
     let value = if IS_MAX { header.max } else { header.min };
     call.reply.double(if header.weight > 0 { value } else { f64::NAN });
     Ok(())
@@ -232,37 +223,43 @@ fn extreme<const IS_MAX: bool>(view: SketchView<'_>, call: &mut Call<'_>) -> Res
 
 /// Replies with an estimate for each input. Those of an empty digest are NaN.
 fn reply_estimates<T>(
-    view: &SketchView<'_>,
+    curve: Option<&RankCurve>,
     call: &mut Call<'_>,
     inputs: Vec<T>,
     estimate: impl Fn(&RankCurve, T) -> f64,
-) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(view)?);
+) {
     call.reply.array(inputs.len());
     for input in inputs {
-        call.reply.double(curve.as_ref().map_or(f64::NAN, |curve| estimate(curve, input)));
+        call.reply.double(curve.map_or(f64::NAN, |curve| estimate(curve, input)));
     }
-    Ok(())
 }
 
 fn are_quantiles(numbers: &[f64]) -> bool {
     numbers.iter().all(|number| (0.0..=1.0).contains(number))
 }
 
-fn quantile(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+fn quantile(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let curve = RankCurve::new(TDigest::load(&view?)?);
     let quantiles = parse_all(call, parse_f64, "ERR T-Digest: error parsing quantile")?;
     require(are_quantiles(&quantiles), "ERR T-Digest: quantile should be in [0,1]")?;
-    reply_estimates(&view, call, quantiles, |curve, share| curve.value_at(share * curve.total))
+    reply_estimates(curve.as_ref(), call, quantiles, |curve, share| {
+        curve.value_at(share * curve.total)
+    });
+    Ok(())
 }
 
-fn cdf(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+fn cdf(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let curve = RankCurve::new(TDigest::load(&view?)?);
     let values = parse_all(call, parse_f64, "ERR T-Digest: error parsing cdf")?;
-    reply_estimates(&view, call, values, |curve, value| curve.rank_of(value) / curve.total)
+    reply_estimates(curve.as_ref(), call, values, |curve, value| {
+        curve.rank_of(value) / curve.total
+    });
+    Ok(())
 }
 
-fn rank<const IS_REVERSE: bool>(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+fn rank<const IS_REVERSE: bool>(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let curve = RankCurve::new(TDigest::load(&view?)?);
     let values = parse_all(call, parse_f64, "ERR T-Digest: error parsing value")?;
-    let curve = RankCurve::new(TDigest::load(&view)?);
     // A half rounds down, so an observation does not count itself.
     let round = |rank: f64| (rank - 0.5).ceil() as i64;
     call.reply.array(values.len());
@@ -278,10 +275,14 @@ fn rank<const IS_REVERSE: bool>(view: SketchView<'_>, call: &mut Call<'_>) -> Re
     Ok(())
 }
 
-fn by_rank<const IS_REVERSE: bool>(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+fn by_rank<const IS_REVERSE: bool>(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+) -> Result<(), Error> {
+    let curve = RankCurve::new(TDigest::load(&view?)?);
     let ranks = parse_all(call, parse_i64, "ERR T-Digest: error parsing rank")?;
     require(ranks.iter().all(|rank| *rank >= 0), "ERR T-Digest: rank needs to be non negative")?;
-    reply_estimates(&view, call, ranks, |curve, rank| {
+    reply_estimates(curve.as_ref(), call, ranks, |curve, rank| {
         let middle = rank as f64 + 0.5;
         match (middle < curve.total, IS_REVERSE) {
             (true, false) => curve.value_at(middle),
@@ -289,10 +290,12 @@ fn by_rank<const IS_REVERSE: bool>(view: SketchView<'_>, call: &mut Call<'_>) ->
             (false, false) => f64::INFINITY,
             (false, true) => f64::NEG_INFINITY,
         }
-    })
+    });
+    Ok(())
 }
 
-fn trimmed_mean(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+fn trimmed_mean(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let curve = RankCurve::new(TDigest::load(&view?)?);
     let parse = |at: usize, error| parse_f64(&call.args[at]).ok_or(Error::Message(error));
     let low = parse(2, "ERR T-Digest: error parsing low_cut_percentile")?;
     let high = parse(3, "ERR T-Digest: error parsing high_cut_percentile")?;
@@ -304,20 +307,23 @@ fn trimmed_mean(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> 
         low < high,
         "ERR T-Digest: low_cut_percentile should be lower than high_cut_percentile",
     )?;
-    let curve = RankCurve::new(TDigest::load(&view)?);
     call.reply.double(curve.map_or(f64::NAN, |curve| curve.trimmed_mean(low, high)));
     Ok(())
 }
 
-fn info(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let header = DigestHeader::open(&view)?;
+fn info(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let header = DigestHeader::open(&view?)?;
+    // There is no separate buffer, so all centroids count as merged once any were compressed.
+    let is_merged = header.compressions > 0 || header.weight > header.centroids;
+    let split = |total| if is_merged { [total, 0] } else { [0, total] };
+    let (nodes, weights) = (split(header.centroids), split(header.weight));
     let fields = [
         ("Compression", header.compression),
         ("Capacity", header.capacity()),
-        ("Merged nodes", header.centroids),
-        ("Unmerged nodes", 0),
-        ("Merged weight", header.weight),
-        ("Unmerged weight", 0),
+        ("Merged nodes", nodes[0]),
+        ("Unmerged nodes", nodes[1]),
+        ("Merged weight", weights[0]),
+        ("Unmerged weight", weights[1]),
         ("Observations", header.weight),
         ("Total compressions", header.compressions),
         // As Redis reports it: the size of a full digest.

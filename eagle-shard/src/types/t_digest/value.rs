@@ -110,8 +110,7 @@ impl TDigest {
     }
 
     /// Adds finite values to a stored digest. Reads its centroids only to compress them.
-    pub(super) fn add(view: &SketchView<'_>, values: &[f64]) -> UpdateResult {
-        let header = DigestHeader::open(view)?;
+    pub(super) fn add(view: &SketchView<'_>, header: DigestHeader, values: &[f64]) -> UpdateResult {
         let fits = header.centroids + (values.len() as u64) < header.capacity();
         let mut digest =
             if fits { Self { header, centroids: Vec::new() } } else { Self::load(view)? };

@@ -1,7 +1,5 @@
 //! Top-k commands (`TOPK.*`).
 
-#![allow(clippy::needless_pass_by_value, reason = "all commands have one signature")]
-
 use eagle_resp::{
     Args, OwnedArgs, Reply,
     number::{parse_f64, parse_u64},
@@ -9,25 +7,22 @@ use eagle_resp::{
 
 use super::{
     COLLECTION, GROUP,
-    value::{DEPTH_MAX, ITEM_BYTES_MAX, K_MAX, TopKList},
+    value::{ITEM_BYTES_MAX, K_MAX, TopKList},
 };
 use crate::{
     call::{Call, is_keyword},
     error::Error,
     shard::Shard,
-    spec::{CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
-    types::sketch::{self, SketchChange, SketchView, UpdateResult, integer_in},
-    value::defaults::ValueDefaults,
+    spec::{CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    types::sketch::{self, SketchChange, SketchLookup, UpdateContext, UpdateResult, integer_in},
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "topk.reserve",
         syntax: "key topk:integer [params: width:integer depth:integer decay:double]",
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Sets up an empty list of the k most frequent items.",
-        ..sketch::spec!(update reserve)
+        ..sketch::spec!(fast update reserve)
     },
     CommandSpec {
         name: "topk.add",
@@ -42,7 +37,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         repl_effect: ReplEffect::Rewritten(propagate_increments),
         syntax: "key {items: item increment}...",
         arity: -4,
-        complexity: "O(N*(K+D*I)) for N items, a list of K, depth D and increment I",
+        complexity: "O(N*(K+D*log(I))) for N items, a list of K, depth D and increment I",
         summary: "Like TOPK.ADD, with a number of occurrences for each item.",
         keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         ..sketch::spec!(update increment)
@@ -73,10 +68,8 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         name: "topk.info",
         syntax: "key",
         arity: 2,
-        complexity: "O(1)",
-        time_class: TimeClass::Constant,
         summary: "Reports the parameters of a top-k list.",
-        ..sketch::spec!(query info)
+        ..sketch::spec!(fast query info)
     },
 ];
 
@@ -84,21 +77,23 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
 const DEFAULT_PARAMS: (u64, u64, f64) = (8, 7, 0.9);
 const INCREMENT_MAX: u64 = 100_000;
 const BAD_DECAY: Error = Error::Message("TopK: invalid decay value. must be '<= 1' & '> 0'");
-const BAD_INCREMENT: &str =
-    "TopK: increment must be an integer greater or equal to 0 and less than or equal to 100,000";
+/// Redis has these spaces too.
+const BAD_INCREMENT: &str = concat!(
+    "TopK: increment must be an integer greater or equal to 0",
+    "                            and smaller or equal to 100,000"
+);
 
-fn reserve(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+fn reserve(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
     if ![3, 6].contains(&call.args.len()) {
         return Err(Error::Arity(call.spec.name));
-    } else if view.exists() {
-        return Err(Error::Message("TopK: key already exists"));
     }
+    sketch::require_missing(view, "TopK: key already exists")?;
     let k = integer_in(call.arg(2)?, 1..=K_MAX, "TopK: invalid k")?;
     let (width, depth, decay) = match call.args.get(3) {
         None => DEFAULT_PARAMS,
         Some(width) => (
             integer_in(width, 1..=u32::MAX.into(), "TopK: invalid width")?,
-            integer_in(call.arg(4)?, 1..=DEPTH_MAX, "TopK: invalid depth")?,
+            integer_in(call.arg(4)?, 1..=u32::MAX.into(), "TopK: invalid depth")?,
             parse_f64(call.arg(5)?).filter(|it| *it > 0.0 && *it <= 1.0).ok_or(BAD_DECAY)?,
         ),
     };
@@ -108,26 +103,32 @@ fn reserve(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> Upda
     Ok(SketchChange::Whole(list.into_changes()))
 }
 
-fn add(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
-    let mut list = TopKList::open(view)?;
+fn add(view: SketchLookup<'_>, call: &mut Call<'_>, context: &UpdateContext<'_>) -> UpdateResult {
+    let mut list = TopKList::open(view?)?;
     call.reply.array(call.args.len() - 2);
     for item in call.args.iter().skip(2) {
         add_item(&mut list, item, 1, &mut call.reply)?;
+        context.check_size(&list.pages)?;
     }
     Ok(SketchChange::Partial(list.into_changes()))
 }
 
-fn increment(view: SketchView<'_>, call: &mut Call<'_>, _: &ValueDefaults) -> UpdateResult {
+fn increment(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
     if !call.args.len().is_multiple_of(2) {
         return Err(Error::Arity(call.spec.name));
     }
-    let mut list = TopKList::open(view)?;
+    let mut list = TopKList::open(view?)?;
     // The first invalid increment ends the command, and its error ends the reply.
     let amounts: Vec<_> = valid_increments(call.args).collect();
     let has_error = amounts.len() < call.args.len() / 2 - 1;
     call.reply.array(amounts.len() + usize::from(has_error));
     for (item, amount) in call.args.iter().skip(2).step_by(2).zip(&amounts) {
         add_item(&mut list, item, *amount as u32, &mut call.reply)?;
+        context.check_size(&list.pages)?;
     }
     if has_error {
         call.reply.error_line(BAD_INCREMENT);
@@ -166,28 +167,28 @@ fn add_item(
     Ok(())
 }
 
-fn query(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let list = TopKList::open(view)?;
+fn query(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let list = TopKList::open(view?)?;
     call.reply.array(call.args.len() - 2);
     call.args.iter().skip(2).for_each(|item| call.reply.boolean(list.find(item).is_some()));
     Ok(())
 }
 
-fn count(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let list = TopKList::open(view)?;
+fn count(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let list = TopKList::open(view?)?;
     call.reply.array(call.args.len() - 2);
     call.args.iter().skip(2).for_each(|item| call.reply.integer(list.estimate(item).into()));
     Ok(())
 }
 
-fn list(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+fn list(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     let has_counts = match call.args.len() {
         2 => false,
         3 if is_keyword(call.arg(2)?, "WITHCOUNT") => true,
         3 => return Err(Error::Message("WITHCOUNT keyword expected")),
         _ => return Err(Error::Arity(call.spec.name)),
     };
-    let list = TopKList::open(view)?;
+    let list = TopKList::open(view?)?;
     let items = list.list();
     call.reply.array(items.len() * (1 + usize::from(has_counts)));
     for (item, count) in items {
@@ -199,8 +200,8 @@ fn list(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn info(view: SketchView<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let TopKList { k, width, depth, decay, .. } = TopKList::open(view)?;
+fn info(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let TopKList { k, width, depth, decay, .. } = TopKList::open(view?)?;
     call.reply.map(4);
     sketch::reply_fields(&[("k", k), ("width", width), ("depth", depth)], &mut call.reply);
     call.reply.simple("decay");

@@ -5,7 +5,7 @@ mod value;
 
 use super::sketch;
 use crate::{
-    spec::{CommandGroup, DataType, RdbCodec, TypeSamples, ValkeySupport},
+    spec::{CommandGroup, DataType, RdbCodec, RedisSupport, TypeSamples, ValkeySupport},
     value::CollectionType,
 };
 
@@ -19,10 +19,12 @@ pub(super) static TYPE: DataType = DataType {
     group: GROUP,
     acl_category: "topk",
     directives: &[],
-    module: &sketch::MODULE,
+    in_redis: RedisSupport::Module(&sketch::MODULE),
     in_valkey: ValkeySupport::None,
     propagated_errors: &[],
     rdb: RdbCodec { version: 0, version_max: 0, write: value::write_rdb, read: value::read_rdb },
+    graph_params: None,
+    relations: None,
     samples: TypeSamples {
         create: |key, len| {
             let items = TypeSamples::elements("#", len, " ");

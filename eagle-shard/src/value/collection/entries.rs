@@ -11,7 +11,7 @@
 use std::{borrow::Cow, cmp::Ordering, ops::ControlFlow};
 
 use ahash::AHashSet;
-use eagle_pmem::Log;
+use eagle_pmem::{Log, PoolOffset};
 use smallvec::SmallVec;
 
 use super::{
@@ -21,6 +21,7 @@ use super::{
 use crate::{
     call::UnixMs,
     dash::DashCursor,
+    search::GraphView,
     value::{
         CollectionType,
         elements::{ElementFetcher, ElementRef, ElementTable, PREFETCH_DISTANCE},
@@ -205,6 +206,18 @@ impl<'a> CollectionView<'a> {
             CollectionRepr::Large(elements, _) => Some(elements),
             _ => None,
         }
+    }
+
+    /// The graph of its vectors, if it has one with all of them.
+    pub(crate) fn graph(&self) -> Option<GraphView<'a>> {
+        let CollectionRepr::Large(elements, log) = self.repr else { return None };
+        elements.graph.as_ref()?.view(log, self.fetcher)
+    }
+
+    /// The record of an item of a large collection, which [`Self::get`] has found.
+    pub(crate) fn element_offset(&self, item: &[u8]) -> Option<PoolOffset> {
+        let CollectionRepr::Large(elements, log) = self.repr else { return None };
+        elements.offset(log, item)
     }
 
     /// Whether it has one record per entry.
@@ -512,6 +525,17 @@ impl<'a> CollectionView<'a> {
     pub(crate) fn is_bucket_in_memory(&self, cursor: DashCursor) -> bool {
         let CollectionRepr::Large(elements, log) = self.repr else { return true };
         crate::value::fetch::is_bucket_in_memory(log, elements.field_index(), cursor)
+    }
+
+    /// A generator for the picks of a command in a large collection. Its planner gets the same.
+    pub(crate) fn fork_rng(&self) -> Option<fastrand::Rng> {
+        let state = &self.elements()?.random_state;
+        let mut rng = fastrand::Rng::with_seed(state.get());
+        let fork = rng.fork();
+        if self.fetcher.is_none() {
+            state.set(rng.get_seed());
+        }
+        Some(fork)
     }
 
     /// Passes a random entry, chosen about uniformly, to `emit`.

@@ -18,7 +18,7 @@ use super::{
 use crate::keyspace::prefetch::PrefetchIter;
 use crate::value::{
     PackedLimits,
-    elements::ElementFetcher,
+    elements::{ElementFetcher, ElementTable},
     order::{ElementOrder, decode_score, score_key},
     packed::{self, PackedEditor},
     patch::{PatchBuilder, PatchedView},
@@ -178,9 +178,8 @@ impl RankBound<'_> {
         match self {
             Self::Score(_) | Self::AfterScore(_) => true,
             Self::Position(key) => elements.rank_of_key(key),
-            Self::Item(_) | Self::AfterItem(_) => {
-                let first = elements.table.ordered_index().iter_from(0).next();
-                elements.rank(first_key(first), compare).is_some()
+            Self::Item(item) | Self::AfterItem(item) => {
+                elements.rank(item_key(elements.table, item), compare).is_some()
             }
         }
     }
@@ -222,10 +221,10 @@ impl<'a> CollectionView<'a> {
             RankBound::Score(score) => (score_key(score), &|_| false),
             RankBound::AfterScore(score) => (score_key(score), &|_| true),
             RankBound::Item(item) => {
-                (first_key(tree.iter_from(0).next()), &move |at| log.read_prefix(at).key() < item)
+                (item_key(elements, item), &move |at| log.read_prefix(at).key() < item)
             }
             RankBound::AfterItem(item) => {
-                (first_key(tree.iter_from(0).next()), &move |at| log.read_prefix(at).key() <= item)
+                (item_key(elements, item), &move |at| log.read_prefix(at).key() <= item)
             }
             RankBound::Position(item) => (ElementOrder::Position.rank_key(item, &[]), &move |at| {
                 log.read_prefix(at).key() < item
@@ -300,6 +299,46 @@ impl<'a> CollectionView<'a> {
     }
 }
 
-fn first_key(first: Option<TreeEntry>) -> u64 {
-    first.map_or(0, |entry| entry.key)
+/// For collections that are ordered by position, and have one record for each entry when large.
+impl<'a> CollectionView<'a> {
+    /// The number of entries up to and including a position. It reads no element.
+    #[must_use]
+    pub fn count_up_to(&self, position: u64) -> usize {
+        let Some(elements) = self.elements() else {
+            return self.packed_positions().take_while(|other| *other <= position).count();
+        };
+        elements.ordered_index().rank(TreeProbe { key: position, compare: &|_| Ordering::Less })
+    }
+
+    /// The position of the entry with this rank. It reads no element.
+    #[must_use]
+    pub fn position_at(&self, rank: usize) -> Option<u64> {
+        let Some(elements) = self.elements() else { return self.packed_positions().nth(rank) };
+        elements.ordered_index().iter_from(rank).next().map(|entry| entry.key)
+    }
+
+    /// The value of the entry with this rank.
+    #[must_use]
+    pub fn value_at(&self, rank: usize) -> Option<&'a [u8]> {
+        let CollectionRepr::Large(elements, log) = self.repr() else {
+            return self.packed_entries().nth(rank).map(|(_, value)| value);
+        };
+        let offset = elements.ordered_index().iter_from(rank).next()?.offset();
+        Some(match self.element_fetcher() {
+            Some(elements) => elements.fetcher.record(offset)?.value(),
+            None => log.read(offset).value(),
+        })
+    }
+
+    fn packed_positions(&self) -> impl Iterator<Item = u64> {
+        self.packed_entries().map(|(item, _)| ElementOrder::Position.rank_key(item, &[]))
+    }
+}
+
+/// The rank key of an item, if all scores are equal or there are none.
+fn item_key(elements: &ElementTable, item: &[u8]) -> u64 {
+    match elements.order() {
+        ElementOrder::Name => ElementOrder::Name.rank_key(item, &[]),
+        _ => elements.ordered_index().iter_from(0).next().map_or(0, |entry| entry.key),
+    }
 }

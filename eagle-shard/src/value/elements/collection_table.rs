@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, RecordKind};
 
-use super::{ElementRef, ElementTable, shared};
+use super::{ElementRef, ElementTable, graphs::GraphSchedule, shared};
 use crate::{
     dash::Dash,
     keyspace::{flush::LazyFreeItem, offset_of},
@@ -17,6 +17,7 @@ use crate::{
         checkpoint::{BLOCK_LOOSE_COUNTS, CheckpointCut, FIRST_COLLECTION_TABLE_ID},
         file_order::{KEY_BYTES, read_ahead_unsorted},
     },
+    search::ElementGraph,
     value::{
         by_id::IdMap,
         document::outline::DocumentOutline,
@@ -41,6 +42,7 @@ pub(crate) struct CollectionTable {
     postponed_splits: BTreeSet<CollectionId>,
     /// The members that a replay of a damaged log has left in several records.
     duplicate_members: Vec<(CollectionId, Vec<u8>)>,
+    pub(crate) graphs: GraphSchedule,
 }
 
 impl CollectionTable {
@@ -127,6 +129,25 @@ impl CollectionTable {
         if elements.field_index.has_postponed_splits() {
             self.postponed_splits.insert(id);
         }
+        self.graphs.on_change(elements);
+        result
+    }
+
+    /// The graph of a collection, if both exist.
+    pub(crate) fn graph(&self, id: CollectionId) -> Option<&ElementGraph> {
+        self.find(id)?.graph.as_deref()
+    }
+
+    /// Applies `change` to the graph of an existing collection. It is not part of a checkpoint.
+    pub(crate) fn change_graph<T>(
+        &mut self,
+        id: CollectionId,
+        change: impl FnOnce(&mut Option<Box<ElementGraph>>, &Dash) -> T,
+    ) -> T {
+        let elements = self.by_id.get_mut(&id).expect("every head record has its collection");
+        let before = elements.bytes();
+        let result = change(&mut elements.graph, &elements.field_index);
+        self.elements_bytes = self.elements_bytes + elements.bytes() - before;
         result
     }
 
@@ -305,7 +326,9 @@ impl CollectionTable {
         self.elements_bytes -= elements.bytes();
         let tree = elements.ordered_index.take().map(LazyFreeItem::OrderedIndex);
         let table = elements.field_index.detach(shared::is_primary);
-        tree.into_iter().chain([LazyFreeItem::Table(table)])
+        self.graphs.remove(id);
+        let graph = elements.graph.take().map(LazyFreeItem::Graph);
+        graph.into_iter().chain(tree).chain([LazyFreeItem::Table(table)])
     }
 
     /// Rebuilds each table from the records that it points at.

@@ -330,6 +330,7 @@ impl ElementTable {
     /// Updates the entry at `pos`, and the others of its record, which was relocated to `offset`.
     pub(super) fn relocate_entries(&mut self, log: &Log, pos: EntryPos, offset: PoolOffset) {
         let (old, record) = (offset_of(self.field_index.entry(pos)), log.read(offset));
+        self.graph.iter_mut().for_each(|graph| graph.on_moved(old, offset));
         if self.open_record == Some(old) {
             self.open_record = Some(offset);
         }

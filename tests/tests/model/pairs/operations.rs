@@ -4,11 +4,13 @@
 use eagle_resp::{OwnedArgs, RespValue};
 use eagle_shard::{
     command,
-    spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec},
+    spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec, DataType},
+    types::TYPES,
 };
 use eagle_tests::{
     grammar::CommandGenerator,
     serial::{self, RecordedCommand},
+    type_samples,
 };
 use fastrand::Rng;
 
@@ -18,15 +20,14 @@ use super::features::{FeatureSet, NodeFeature};
 const KEYS: usize = 5;
 /// Arguments are truncated to this length unless long values are under test.
 const ARG_LEN_MAX: usize = 100;
-/// Command groups whose keys have a single type.
-const GROUPS: [CommandGroup; 7] = [
+/// Command groups whose keys have a single type, besides those of the registry.
+const GROUPS: [CommandGroup; 6] = [
     CommandGroup::List,
     CommandGroup::SortedSet,
     CommandGroup::Stream,
     CommandGroup::String,
     CommandGroup::Hash,
     CommandGroup::Set,
-    CommandGroup::Json,
 ];
 
 /// Commands that only specific features generate.
@@ -134,6 +135,8 @@ pub(super) struct OpGenerator {
     features: FeatureSet,
     data: CommandGenerator,
     blocking: CommandGenerator,
+    /// The registered type whose samples it also sends, because few random commands create one.
+    data_type: Option<&'static DataType>,
     /// Whether to generate only commands that the serializability checker can model.
     pub(super) is_serial: bool,
 }
@@ -141,7 +144,8 @@ pub(super) struct OpGenerator {
 impl OpGenerator {
     /// Creates a generator for these features.
     pub(super) fn new(features: FeatureSet, is_serial: bool, now_ms: u64, rng: &mut Rng) -> Self {
-        let groups = if features.has(NodeFeature::Waits) { &GROUPS[..3] } else { &GROUPS };
+        let all: Vec<_> = GROUPS.into_iter().chain(TYPES.iter().map(|it| it.group)).collect();
+        let groups = if features.has(NodeFeature::Waits) { &all[..3] } else { &all };
         let only = groups[rng.usize(..groups.len())];
         let is_selected = |row: &&CommandSpec| {
             features.has(NodeFeature::Types)
@@ -152,7 +156,7 @@ impl OpGenerator {
         let rows = || rows().filter(is_selected);
         let data = CommandGenerator::new(rows().filter(|row| !waits(row)), KEYS, now_ms);
         let blocking = CommandGenerator::new(rows().filter(waits), KEYS, now_ms).with_blocking();
-        Self { features, data, blocking, is_serial }
+        Self { features, data, blocking, data_type: DataType::of_group(only), is_serial }
     }
 
     /// The next operation of a client.
@@ -217,7 +221,6 @@ impl OpGenerator {
 
     fn random_command(&self, rng: &mut Rng) -> RecordedCommand {
         let number = rng.u8(..100);
-        let key = |rng: &mut Rng| format!("key:{}", rng.usize(..KEYS));
         match number {
             0..6 if self.features.has(NodeFeature::Flushes) => {
                 command([&["flushall"][..], &["flushdb"], &["swapdb", "0", "1"]][rng.usize(..3)])
@@ -233,7 +236,7 @@ impl OpGenerator {
             ),
             18..22 if self.features.has(NodeFeature::Expires) => {
                 let ms = rng.u32(1..400).to_string();
-                command(&["pexpire", &key(rng), &ms])
+                command(&["pexpire", &random_key(rng), &ms])
             }
             22..26 if self.features.has(NodeFeature::Types) => {
                 let keys: Vec<String> =
@@ -254,17 +257,45 @@ impl OpGenerator {
                 ][rng.usize(..3)],
             ),
             26..50 if self.features.has(NodeFeature::Waits) => self.generate(rng, &self.blocking),
-            _ => self.generate(rng, &self.data),
+            _ => match self.data_type.filter(|_| number >= 70) {
+                Some(data_type) => sample_command(rng, data_type),
+                None => self.generate(rng, &self.data),
+            },
         }
     }
 
     fn generate(&self, rng: &mut Rng, grammar: &CommandGenerator) -> RecordedCommand {
         let (spec, mut argv) = grammar.command(rng);
+        if DataType::of_group(spec.group).is_some() {
+            // The generator gives each type its own keys, which no generic command would use.
+            let args: OwnedArgs = argv.iter().map(Vec::as_slice).collect();
+            spec.key_indices(args.as_args()).for_each(|at| argv[at] = random_key(rng).into_bytes());
+        }
         if !self.features.has(NodeFeature::LongStrings) {
             argv.iter_mut().for_each(|word| word.truncate(ARG_LEN_MAX));
         }
         RecordedCommand { spec, args: argv }
     }
+}
+
+fn random_key(rng: &mut Rng) -> String {
+    format!("key:{}", rng.usize(..KEYS))
+}
+
+/// One of the commands that create or change a sample of a type.
+fn sample_command(rng: &mut Rng, data_type: &DataType) -> RecordedCommand {
+    let lines = match rng.bool() {
+        true => (data_type.samples.create)("k", rng.choice([3, 80]).expect("a length")),
+        false => type_samples::changes(&data_type.samples, 3, rng.usize(..100)),
+    };
+    let line = rng.choice(lines).expect("a command");
+    let word = |(at, word): (usize, &str)| match word {
+        _ if at == 0 => word.to_lowercase(),
+        "k" | "source" => random_key(rng),
+        _ => word.to_owned(),
+    };
+    let argv: Vec<String> = line.split_whitespace().enumerate().map(word).collect();
+    command(&argv.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 /// The commands that shards execute and that read or write keys.

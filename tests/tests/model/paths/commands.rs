@@ -106,6 +106,9 @@ impl CommandSampler {
         let shard_of = |number: usize| shard.unwrap_or((first + number % 3) % SHARDS);
         let mut keys: Vec<_> =
             (0..4).map(|number| self.draw_key(spec, number, shard_of(number), rng)).collect();
+        if spec.name != "ts.createrule" {
+            link_series(&mut keys);
+        }
         let mut setup = vec![words("FLUSHALL")];
         setup.extend(keys.iter().flat_map(|key| key.setup.clone()));
         call(&mut self.sim, self.conn, &setup);
@@ -133,6 +136,8 @@ impl CommandSampler {
         // A pattern, or a command without keys, may use any of them.
         if !spec.keys.is_empty() && !spec.name.starts_with("sort") {
             keys.retain(|key| key.is_in(&args));
+            let is_kept = |line: &ArgList| line[0] != b"TS.CREATERULE" || args.contains(&line[1]);
+            keys.iter_mut().for_each(|key| key.setup.retain(is_kept));
         }
         DrawnCommand { spec, args, keys }
     }
@@ -153,6 +158,15 @@ impl CommandSampler {
             lines.push(format!("EXPIRE {name} {}", rng.u32(1000..2000)));
         }
         DrawnKey { name, shard, group, setup: lines.iter().map(|line| words(line)).collect() }
+    }
+}
+
+/// Gives the first time series a rule for each other one.
+fn link_series(keys: &mut [DrawnKey]) {
+    let mut all = keys.iter_mut().filter(|key| key.group == Some(CommandGroup::Type("timeseries")));
+    let source = all.next().map_or("", |key| &key.name);
+    for key in all {
+        key.setup.push(words(&format!("TS.CREATERULE {source} {} AGGREGATION sum 9", key.name)));
     }
 }
 

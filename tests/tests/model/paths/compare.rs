@@ -27,8 +27,8 @@ const COUNTERS: [&str; 9] = [
     "total_error_replies",
 ];
 /// The commands that return random elements. Only their number is compared.
-const RANDOM_ELEMENTS: [&str; 5] =
-    ["hrandfield", "randomkey", "spop", "srandmember", "zrandmember"];
+const RANDOM_ELEMENTS: [&str; 6] =
+    ["hrandfield", "randomkey", "spop", "srandmember", "vrandmember", "zrandmember"];
 /// The commands of whose replies only the errors are compared. A cursor visits one shard at a time,
 /// idle times follow the turns of a simulation, and a key's memory depends on its shard's history.
 const UNSPECIFIED_REPLIES: [&str; 3] = ["memory|usage", "object|idletime", "scan"];

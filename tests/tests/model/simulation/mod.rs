@@ -6,6 +6,7 @@ mod full_sync;
 mod memory;
 mod offload;
 mod scan;
+mod time_series;
 
 use eagle_node::engine::durability::StorageOpKind;
 use eagle_resp::RespValue;

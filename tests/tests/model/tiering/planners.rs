@@ -159,6 +159,33 @@ fn run_templates(load: fn(&mut ColdPair, u64), templates: &[&str], count: usize)
 }
 
 #[test]
+fn vector_sets_do_not_stall() {
+    // Names tie in the B+tree. The set with a graph is only read, because a cold one is not linked.
+    let load = |pair: &mut ColdPair, _| {
+        for (key, len) in [("plain", 400), ("graph", 2000)] {
+            for nth in 0..len {
+                let vector = format!("VALUES 3 {} {} {}", nth % 7, nth % 17, nth % 19);
+                pair.load(&format!(
+                    "VADD {key} {vector} element:{nth} M 4 EF 8 SETATTR {{\"n\":{nth}}}"
+                ));
+            }
+        }
+    };
+    let templates = [
+        "VADD plain VALUES 3 %9 %9 1 element:%600 M 4",
+        "VREM plain element:%400",
+        "VSETATTR plain element:%600 =9",
+        "VRANGE plain (element:%400 [element:%400 %30",
+        "VRANDMEMBER plain %20",
+        "VSIM plain VALUES 3 %9 %9 1 WITHATTRIBS",
+        "VSIM graph ELE element:%2000 EF 10 WITHATTRIBS",
+        "VSIM graph VALUES 3 %9 %9 1 EF 10 FILTER .n>%1500",
+        "VLINKS graph element:%2000 WITHSCORES",
+    ];
+    run_templates(load, &templates, 80);
+}
+
+#[test]
 fn sketches_do_not_stall() {
     // Relocations, compactions, heap changes and compressions depend on what was read before.
     let load = |pair: &mut ColdPair, _| {
@@ -175,6 +202,53 @@ fn sketches_do_not_stall() {
         "CF.INSERT full ITEMS {%9999}",
         "CF.COMPACT full",
         "CF.DEL sparse %20",
+    ];
+    run_templates(load, &templates, 120);
+}
+
+#[test]
+fn time_series_do_not_stall() {
+    // Late samples and deletes read the neighboring chunks, and change the destination.
+    let load = |pair: &mut ColdPair, _| {
+        for line in [
+            "TS.CREATE a CHUNK_SIZE 128 DUPLICATE_POLICY sum LABELS l v",
+            "TS.CREATE b RETENTION 4000 LABELS l v",
+            "TS.CREATERULE a b AGGREGATION twa 7",
+        ] {
+            pair.load_many(line, 1, |_| "1".to_owned());
+        }
+        pair.load_many("TS.MADD", 2000, |nth| format!("a {} 0.{nth}", 3 * nth));
+    };
+    let templates = [
+        "TS.MADD {a %9000 0.%999}",
+        "TS.DEL a 1%999 1%999",
+        "TS.DEL a 5%999 +",
+        "TS.RANGE a %6000 + COUNT 9 AGGREGATION twa 50 EMPTY",
+        "TS.REVRANGE b - %9000 LATEST COUNT 200",
+        "TS.INFO b DEBUG",
+        "TS.ALTER a LABELS l v m %9",
+    ];
+    run_templates(load, &templates, 120);
+}
+
+#[test]
+fn arrays_do_not_stall() {
+    // Pages are split, removed and get new keys, and the ring is rebuilt when its size changes.
+    let load = |pair: &mut ColdPair, _| {
+        pair.load_many("ARMSET a", 2000, |nth| format!("{} the-value-number-{nth}", 3 * nth));
+        pair.load_many("ARRING ring 400", 500, |nth| format!("the-value-number-{nth}"));
+    };
+    let templates = [
+        "ARMSET a {%6000 a-value-that-is-longer-%9}",
+        "ARSET a %6000 {%9999}",
+        "ARDEL a {%6000}",
+        "ARDELRANGE a 1%999 1%999",
+        "ARSEEK a %7000",
+        "ARINSERT a {%9999}",
+        "ARMGET a {%6000}",
+        "ARGREP a %6000 %6000 MATCH %99 LIMIT 3",
+        "ARRING ring 40%2 {%9999}",
+        "ARLASTITEMS ring %500",
     ];
     run_templates(load, &templates, 120);
 }

@@ -1,10 +1,12 @@
 //! Replication outside a cluster, between EagleDBs and with Redis and Valkey.
 
+mod arrays;
 mod failover;
 mod link;
 mod modules;
 mod roles;
 mod scripts;
+mod vector_sets;
 
 use std::{
     net::TcpListener,

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Read};
 
 use eagle_resp::RespValue;
+use eagle_shard::types::TYPES;
 use eagle_tests::{process::ServerProcess, raw_client::RawClient};
 
 use super::{
@@ -72,9 +73,14 @@ fn a_replica_is_disconnected_before_a_command_that_it_lacks() {
 
 /// Sends the handshake of a Redis that listens on this port. Returns the reply to `PSYNC`.
 fn handshake(conn: &mut RawClient, port: u16) -> String {
+    handshake_at(conn, port, ["?", "-1"])
+}
+
+/// The same with a replication ID and an offset.
+fn handshake_at(conn: &mut RawClient, port: u16, [id, offset]: [&str; 2]) -> String {
     send_command(conn, &format!("REPLCONF listening-port {port}"));
     send_command(conn, "REPLCONF capa eof capa psync2");
-    conn.send(&[b"PSYNC", b"?", b"-1"]);
+    conn.send(&[b"PSYNC", id.as_bytes(), offset.as_bytes()]);
     let mut line = String::new();
     while line.trim().is_empty() {
         let read = BufReader::with_capacity(1, conn.stream()).read_line(&mut line);
@@ -125,4 +131,38 @@ fn a_replica_that_cannot_be_asked_needs_the_operator() {
     assert_eq!(show(&set), "OK");
     assert!(handshake(&mut connect(&primary), locked.port()).starts_with("+FULLRESYNC"));
     await_field(&primary, "sync_full", "1");
+}
+
+#[test]
+fn an_older_eagledb_gets_only_the_types_that_it_announces() {
+    // For each type that some release lacks: the stream ends before its first command, and neither
+    // a partial resync nor a full sync delivers it, whatever the operator says about modules.
+    let primary = eagledb(&["--replicas-have-modules", "yes"]);
+    request(&primary, "JSON.SET document $ 1");
+    for (port, lacking) in (1..).zip(TYPES.iter().filter(|it| it.format_version > 8)) {
+        let older = || {
+            let mut link = connect(&primary);
+            send_command(&mut link, "REPLCONF capa eagledb");
+            for other in TYPES.iter().filter(|it| it.format_version > 8 && *it != lacking) {
+                send_command(&mut link, &format!("REPLCONF capa eagle-type-{}", other.name()));
+            }
+            link
+        };
+        let mut link = older();
+        let reply = handshake(&mut link, port);
+        let ["+FULLRESYNC", id, offset] = reply.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("{}: {reply}", lacking.title)
+        };
+        request(&primary, &format!("SET before-{port} 1"));
+        for line in (lacking.samples.create)(&format!("withheld-{port}"), 3) {
+            request(&primary, &line);
+        }
+        let mut received = Vec::new();
+        link.stream().read_to_end(&mut received).expect("the primary closes the link");
+        let has = |key: &str| String::from_utf8_lossy(&received).contains(&format!("{key}-{port}"));
+        assert!(has("before") && !has("withheld"), "{}", received.escape_ascii());
+        let next = (offset.parse::<u64>().expect("an offset") + 1).to_string();
+        let reply = handshake_at(&mut older(), port, [id, &next]);
+        assert!(reply.contains(&format!("has no {}", lacking.title)), "{reply}");
+    }
 }

@@ -10,15 +10,14 @@ use std::{
 use eagle_tests::{
     clock::TestClock,
     cluster::CLUSTER_TIMEOUT,
-    oracles,
+    fuzz::crc64,
     process::{ServerProcess, eagledb_path},
     raw_client::{RawClient, encode},
 };
 use tempfile::TempDir;
 
 use super::{
-    catch_up, compare, counter, eagledb, info, redis, replicate, send_command, state, wait_until,
-    with_lag,
+    catch_up, compare, counter, eagledb, info, replicate, send_command, state, wait_until, with_lag,
 };
 
 fn encode_lines(lines: &[&str]) -> Vec<u8> {
@@ -249,29 +248,24 @@ fn a_transaction_is_not_split_for_replicas_that_know_field_ttls() {
 
 #[test]
 fn commands_on_skipped_keys_leave_the_other_keys_as_on_the_primary() {
-    // Vector sets and arrays of Redis 8.8 replace strings, and share a transaction with them.
-    let Some(binary) = oracles::redis8() else { return };
-    let primary = redis(&binary);
-    let replica = ServerProcess::eagledb(&["--pool", "none", "--skip-unknown", "yes"]);
-    let strings = "MSET renamed 1 copied 1 restored 1 kept 1";
-    pipeline(
-        &primary,
-        &["VADD set VALUES 2 1 0 x", "ARSET array 0 x", strings, "SELECT 1", "SET copied 1"],
-    );
-    replicate(&replica, &primary);
-    catch_up(&primary, &replica);
-    let mut conn = RawClient::connect(primary.address());
-    let eagle_resp::RespValue::Bulk(payload) = conn.call(&["DUMP", "set"]) else {
-        panic!("a payload")
-    };
-    conn.command(&[b"RESTORE", b"restored", b"0", &payload, b"REPLACE"]);
-    pipeline(&primary, &["COPY array copied REPLACE", "COPY array copied DB 1 REPLACE"]);
-    pipeline(&primary, &["RENAMENX set other", "RENAME other other", "RENAME other renamed"]);
-    pipeline(&primary, &["MULTI", "VADD new VALUES 2 1 0 x", "RENAME kept moved", "EXEC"]);
-    catch_up(&primary, &replica);
+    // The values of an unknown module replace strings, and share a transaction with them. The
+    // stand-in for Redis serves only one full sync.
+    let value = b"\x81\x49\xe2\x52\x38\xdf\x91\x2c\x03\x02\x05\x00";
+    let dump = [&b"REDIS0011\xfe\x00\x07\x07skipped"[..], value, b"\xff", &[0; 8]].concat();
+    let payload = [&b"\x07"[..], value, b"\x0b\x00"].concat();
+    let checksum = crc64(&payload).to_le_bytes();
+    let restore = [&b"RESTORE restored 0 "[..], &payload, &checksum, b" REPLACE"].concat();
+    let before = "SELECT 1; SET copied 1; SELECT 0; MSET renamed 1 copied 1 restored 1 kept 1";
+    let after = "COPY skipped copied REPLACE; COPY skipped copied DB 1 REPLACE; \
+                 RENAMENX skipped other; RENAME other other; RENAME other renamed; \
+                 MULTI; UNKNOWN.ADD new x; RENAME kept moved; EXEC";
+    let [before, after] = [before, after].map(|lines| lines.split("; ").map(str::as_bytes));
+    let lines = [before.collect(), vec![&restore[..]], after.collect()].concat();
+    let (replica, _primary) =
+        crate::search_import::follow(dump, &lines, &["--skip-unknown", "yes"]);
     wait_until(&replica, "only one string is left", || {
         send_command(&replica, "KEYS *") == "[moved]"
     });
     assert_eq!(pipeline(&replica, &["SELECT 1", "DBSIZE"]), "0");
-    assert_eq!(counter(&primary, "sync_full"), 1, "{}", replica.log());
+    assert_eq!(info(&replica, "master_link_status"), "up", "{}", replica.log());
 }

@@ -9,6 +9,7 @@
 //! | `migration` | slots that move to another node |
 //! | `search` | queries and indexing |
 //! | `transactions` | scripts and transactions over several shards |
+//! | `vector_sets` | the graph of a vector set |
 
 mod capacity;
 mod damage;
@@ -16,6 +17,7 @@ mod large_values;
 mod migration;
 mod search;
 mod transactions;
+mod vector_sets;
 
 use eagle_resp::RespValue;
 use eagle_tests::{

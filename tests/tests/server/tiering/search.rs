@@ -12,12 +12,13 @@ use super::{TieredServer, assert_no_stalls, call, call_all, write_all};
 const KEYS: u32 = 300;
 const INDEXES: [&str; 2] = [
     "hashes PREFIX 1 h: FILTER @x!='y' SCHEMA t TEXT g TAG id TAG u NUMERIC n NUMERIC \
-     v VECTOR FLAT 6 TYPE UINT8 DIM 2 DISTANCE_METRIC L2",
+     v VECTOR FLAT 6 TYPE UINT8 DIM 2 DISTANCE_METRIC L2 \
+     w VECTOR HNSW 6 TYPE UINT8 DIM 64 DISTANCE_METRIC L2",
     "documents ON JSON PREFIX 1 j: SCHEMA $.t AS t TEXT $.g AS g TAG $.id AS id TAG \
      $.u AS u NUMERIC SORTABLE",
 ];
-/// Each has a total order, by the unique `u` or `id`. `%` stands for the index.
-const QUERIES: [&str; 10] = [
+/// Each has a total order, by the unique `u` or `id`. `%` is the index, and `&` a vector.
+const QUERIES: [&str; 13] = [
     "FT.SEARCH % @u:[0^inf] SORTBY u LIMIT 0 999",
     "FT.SEARCH % @u:[0^inf] SORTBY id DESC LIMIT 5 20 RETURN 2 t g",
     "FT.SEARCH % w3^@u:[0^inf] SORTBY u RETURN 1 t LIMIT 0 99",
@@ -27,6 +28,9 @@ const QUERIES: [&str; 10] = [
     "FT.AGGREGATE % @u:[0^inf] LOAD 1 @t SORTBY 2 @u DESC MAX 5",
     "FT.AGGREGATE % @u:[0^inf] LOAD 1 @g GROUPBY 1 @g REDUCE COUNT 0 AS c SORTBY 2 @g ASC",
     "FT.AGGREGATE % w1^@u:[0^inf] ADDSCORES LOAD 1 @id GROUPBY 1 @id SORTBY 2 @id ASC MAX 999",
+    "FT.AGGREGATE hashes *=>[KNN^5^@w^$w^AS^d] PARAMS 2 w & GROUPBY 0 REDUCE SUM 1 @d",
+    "FT.SEARCH hashes @w:[VECTOR_RANGE^1300^$w] PARAMS 2 w & SORTBY u NOCONTENT",
+    "FT.AGGREGATE hashes @w:[VECTOR_RANGE^1300^$w] PARAMS 2 w & GROUPBY 0 REDUCE COUNT 0",
     "FT.SEARCH % * LIMIT 0 0",
 ];
 
@@ -75,6 +79,7 @@ impl ServerPair {
             1..30 => 5000,
             _ => 1,
         });
+        let w = format!("{u:04}").repeat(16);
         let unique = format!(r#""id":"i{u}","u":{u}"#);
         match self.rng.u8(..16) {
             0 => format!("DEL h:{key} j:{other}"),
@@ -91,7 +96,7 @@ impl ServerPair {
             8..11 => format!(
                 r#"JSON.SET j:{key} $ {{"t":"w{a}^w{b}","g":"a{a}",{unique},"x":"{long}"}}"#
             ),
-            _ => format!("HSET h:{key} t w{a}^w{b} g a{a} id i{u} u {u} v {b:02} x {long}"),
+            _ => format!("HSET h:{key} t w{a}^w{b} g a{a} id i{u} u {u} v {b:02} w {w} x {long}"),
         }
     }
 
@@ -111,7 +116,8 @@ impl ServerPair {
         for (query, index) in
             QUERIES.iter().flat_map(|query| ["hashes", "documents"].map(|index| (query, index)))
         {
-            let line = format!("{} DIALECT 2 TIMEOUT 0", query.replace('%', index));
+            let query = query.replace('%', index).replace('&', &"0599".repeat(16));
+            let line = format!("{query} DIALECT 2 TIMEOUT 0");
             let [found, expected] = [&mut self.cold.conn, &mut self.warm]
                 .map(|conn| with_sorted_fields(call(conn, &line)));
             assert_ne!(expected, RespValue::Array(vec![RespValue::Integer(0)]), "{line}");

@@ -2,6 +2,8 @@
 //! stores or transfers data. The commands come from the type's samples.
 
 mod fixture;
+mod sketch_limits;
+mod time_series;
 
 use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;

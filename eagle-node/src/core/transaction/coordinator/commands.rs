@@ -5,7 +5,7 @@
 //!
 //! The specs in `data` whose names begin with `#` are internal commands.
 
-use std::{mem, sync::LazyLock};
+use std::{collections::BTreeSet, mem, sync::LazyLock};
 
 use ahash::AHashSet;
 use eagle_resp::{Args, OwnedArgs, Reply};
@@ -30,6 +30,7 @@ use smallvec::SmallVec;
 use super::{
     all_shards,
     driver::{CommandSteps, StepContext, StepsOutcome},
+    linked,
 };
 use crate::{
     core::{
@@ -54,7 +55,7 @@ pub(super) fn needs_locks(held: &mut DirectCommand<'_>, spec: &CommandSpec) -> b
         CommandRoute::Keys(MultiKeyPlan::Move) if held.publishes(EventClass::GENERIC) => true,
         CommandRoute::Keys(MultiKeyPlan::Move | MultiKeyPlan::Copy) => held.has_large_value(),
         CommandRoute::Keys(MultiKeyPlan::Fetch) => held.has_cold_data && held.has_large_value(),
-        _ => false,
+        _ => held.has_cold_data && spec.links.is_some(),
     }
 }
 
@@ -63,6 +64,9 @@ pub(super) async fn run_locked(
     steps: &mut CommandSteps<'_, '_>,
     locked: &StepContext,
 ) -> StepsOutcome {
+    if let Some(links) = &locked.links {
+        return Box::pin(linked::run(steps, links.keys.clone())).await;
+    }
     match locked.plan {
         None => all_shards::run(steps, locked).await,
         Some(MultiKeyPlan::RandomFields) => random_fields(steps, locked).await,
@@ -78,6 +82,9 @@ pub(super) async fn run_locked(
 /// Runs a command on held cores, or one that takes the same steps with locks.
 pub(super) async fn run(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     let spec = steps.context.meta.spec;
+    if spec.links.is_some() && linked::applies_while_held(steps) {
+        return Box::pin(linked::run(steps, BTreeSet::new())).await;
+    }
     let is_whole = spec.traits.contains(CommandTraits::READS_SOURCES)
         || spec.route == CommandRoute::Keys(MultiKeyPlan::Fetch)
         || steps.held().is_some_and(|held| held.footprint.cores().len() == 1);
@@ -131,7 +138,7 @@ async fn random_fields(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -
     }
 }
 
-fn flag(is_on: bool) -> &'static [u8] {
+pub(super) fn flag(is_on: bool) -> &'static [u8] {
     if is_on { b"1" } else { b"0" }
 }
 
@@ -158,7 +165,7 @@ async fn copy_within_shard(steps: &mut CommandSteps<'_, '_>, locked: &StepContex
 }
 
 /// `RENAME`, `RENAMENX` and `COPY`. The value is transferred in slices.
-async fn rename(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
+pub(super) async fn rename(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     let (RequestContext { meta, args, .. }, (db, replace)) =
         (steps.context, copy_target(steps.context));
     let is_copy = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Copy);

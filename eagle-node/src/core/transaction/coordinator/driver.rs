@@ -8,6 +8,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     fmt,
     future::{Future, pending, poll_fn},
     mem,
@@ -26,7 +27,7 @@ use eagle_shard::{
 };
 use smallvec::SmallVec;
 
-use super::commands;
+use super::{commands, linked::LinkLocks};
 use crate::{
     core::{
         connection::command_memory::fetches_values,
@@ -48,6 +49,8 @@ pub(super) enum StepsOutcome {
     Block(Option<OwnedArgs>),
     /// The reply exceeds the output limit.
     Truncated,
+    /// It has changed nothing, and starts again with these linked keys locked too.
+    LockMore(BTreeSet<Vec<u8>>),
 }
 
 /// The context of a multi-shard command whose keys are locked on all its shards.
@@ -71,6 +74,8 @@ pub(super) struct StepContext {
     pub colocation: KeyColocation,
     /// A random number.
     pub random: u64,
+    /// Set if it may follow links.
+    pub links: Option<LinkLocks>,
     pub exchange: StepExchange,
 }
 
@@ -125,6 +130,7 @@ impl<'h> CommandSteps<'_, 'h> {
             &data::READ_WITH_FETCHED,
             &data::FETCH_RESULT,
             &data::EXPORT,
+            &data::internal::linked::READ_WITH_LINKS,
             &data::stream::wait::CHECK_READY,
         ];
         meta.is_auxiliary = !spec.writes() && !own.into_iter().any(|own| std::ptr::eq(own, spec));

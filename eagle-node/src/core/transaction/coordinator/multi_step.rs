@@ -28,6 +28,7 @@ use eagle_shard::{
 use super::{
     TransactionStage, TransactionState, TransactionWork,
     driver::{RunningCommand, StepContext, StepExchange, StepRequest, StepsOutcome},
+    linked::{self, LinkLocks},
 };
 use crate::{
     core::{
@@ -73,6 +74,7 @@ pub(crate) struct MultiStepCommand {
     pub(super) fetch_overdraft: Option<MemoryReservation>,
     /// It is a flush, after which the definitions of the search indexes are persisted.
     pub(super) stores_index_definitions: bool,
+    pub(super) links: LinkLocks,
     /// Its reply, once it has run.
     pub(super) reply: Vec<u8>,
 }
@@ -131,7 +133,8 @@ impl Core {
         if self.hold.in_transaction() {
             multi::direct::continue_with_locks(self, session);
         }
-        let (multi_step, locks) = self.plan_multi_step(&context, plan);
+        let (mut multi_step, locks) = self.plan_multi_step(&context, plan);
+        multi_step.links.has_all = linked::has_all_keys(session);
         self.submit_multi_step(session, &context, multi_step, locks)
     }
 
@@ -239,6 +242,9 @@ impl Core {
         let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
         let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
         let keys = self.locate_keys(&context).collect();
+        // A key may have got a link while the command waited for its locks.
+        let is_linked =
+            multi_step.plan == Some(MultiKeyPlan::Linked) || linked::may_follow(self, &context);
         multi_step.running = Some(RunningCommand::new(StepContext {
             plan: multi_step.plan,
             meta,
@@ -251,6 +257,7 @@ impl Core {
             cores: self.cores,
             colocation: self.colocation.clone(),
             random: self.rng.u64(..),
+            links: is_linked.then(|| multi_step.links.clone()),
             exchange: StepExchange::default(),
         }));
         self.poll_multi_step(index, state, now);
@@ -298,6 +305,7 @@ impl Core {
         match end {
             StepsOutcome::Reply(_) if should_retry => self.retry_with_more_space(index, state, now),
             StepsOutcome::Reply(reply) => self.commit_multi_step(index, state, reply, now),
+            StepsOutcome::LockMore(keys) => linked::lock_more(self, index, state, keys, now),
             StepsOutcome::Truncated => {
                 fan_out.failure = Some(FanOutFailure::ReplyTooLong);
                 self.commit_multi_step(index, state, Vec::new(), now);
@@ -424,7 +432,7 @@ fn blocking_deadline_us(context: &RequestContext<'_>) -> u64 {
 /// write on only one shard, or their writes are invisible until the last step.
 fn is_two_phase(spec: &CommandSpec, plan: Option<MultiKeyPlan>) -> bool {
     match plan {
-        None | Some(MultiKeyPlan::Streams) => spec.writes(),
+        None | Some(MultiKeyPlan::Streams | MultiKeyPlan::Linked) => spec.writes(),
         Some(plan) => {
             matches!(
                 plan,

@@ -47,6 +47,7 @@ impl Core {
             | MultiKeyPlan::MoveItem
             | MultiKeyPlan::BlockingMove => Some(2),
             MultiKeyPlan::Fetch => spec.destination(args),
+            _ if spec.links.is_some() => return by_key(),
             _ => None,
         };
         destination.map(|index| (owner(index), WriteSize::estimate(args))).into_iter().collect()

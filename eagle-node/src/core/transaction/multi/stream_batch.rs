@@ -148,6 +148,7 @@ fn find_keys(core: &mut Core, session: &Session, batch: &mut MultiState) -> Resu
         }
     }
     batch.requests = bytes;
+    batch.cover_links(core);
     Ok(())
 }
 

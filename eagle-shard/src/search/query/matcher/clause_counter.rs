@@ -4,7 +4,10 @@
 //! superset of its matches. Work is counted in *work units* (comparisons of numbers).
 
 use super::{MatchNode, QueryMatcher};
-use crate::search::index::{DocumentIndex, doc_set::DocSet};
+use crate::{
+    search::index::{DocumentIndex, doc_set::DocSet},
+    shard::Shard,
+};
 
 /// After this many steps the remaining clauses stay uncounted, so that a profile seldom makes its
 /// search time out.
@@ -44,7 +47,12 @@ impl ClauseCounter {
     }
 
     /// Continues for about `budget` work units. Returns the counts once it has ended.
-    pub(crate) fn advance(&mut self, index: &DocumentIndex, budget: usize) -> Option<Vec<u64>> {
+    pub(crate) fn advance(
+        &mut self,
+        shard: &Shard,
+        index: &DocumentIndex,
+        budget: usize,
+    ) -> Option<Vec<u64>> {
         let mut nodes = Vec::new();
         list_in_preorder(&self.matcher.root, &mut nodes);
         let mut work = 0;
@@ -68,7 +76,10 @@ impl ClauseCounter {
                 self.scan = None;
                 continue;
             };
-            let is_match = index.docs.live.contains(doc_id) && node.matches(index, doc_id);
+            // A profile does not wait for the disk, so a cold document near a vector range counts.
+            let is_match = index.docs.live.contains(doc_id)
+                && (node.load_distances((shard, index), doc_id, false).is_err()
+                    || node.matches(index, doc_id));
             (scan.next, scan.matches) = (doc_id + 1, scan.matches + u64::from(is_match));
             work += node.cost + node.shape_cost(index, doc_id);
         }

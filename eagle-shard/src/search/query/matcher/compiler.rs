@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::{
-    MatchKind, MatchNode, ScopeMask, ScorerKind, TagSet, TermKey, TermSet, TermStats,
+    MatchKind, MatchNode, RangeClause, ScopeMask, ScorerKind, TagSet, TermKey, TermSet, TermStats,
     WEIGHTED_TERMS_MAX, name_and_doc_freq, proximity::ProximityTest, union::UnionNode,
 };
 use crate::search::{
@@ -91,7 +91,9 @@ impl QueryCompiler<'_> {
             }
             ClauseKind::Missing { attribute } => MatchKind::Missing(*attribute),
             ClauseKind::VectorRange { attribute, radius, vector, name } => {
-                MatchKind::VectorRange(*attribute, *radius, vector.clone(), name.clone())
+                let (radius, vector, name) = (*radius, vector.clone(), name.clone());
+                let range = RangeClause { radius, vector, name, ..RangeClause::default() };
+                MatchKind::VectorRange(*attribute, Box::new(range))
             }
             ClauseKind::And(clauses, proximity) => {
                 let mut nodes = nodes(clauses);
@@ -106,7 +108,8 @@ impl QueryCompiler<'_> {
             ClauseKind::Optional(clause) => MatchKind::Optional(Box::new(self.compile(clause))),
         };
         let (cost, has_shapes) = (cost(&kind), kind.has_shapes());
-        MatchNode { estimate: self.estimate(&kind), cost, has_shapes, kind, weight: clause.weight }
+        let (estimate, reads_documents) = (self.estimate(&kind), kind.reads_documents(self.index));
+        MatchNode { estimate, cost, has_shapes, reads_documents, kind, weight: clause.weight }
     }
 
     /// An upper bound for the number of matches.
@@ -238,7 +241,7 @@ fn cost(kind: &MatchKind) -> usize {
         // Beyond this many, the document's own terms are looked up.
         MatchKind::Terms(terms) => 10 * terms.terms.len().clamp(1, 32),
         MatchKind::Phrase(parts) => 32 * parts.len(),
-        MatchKind::VectorRange(_, _, vector, _) => 40 + vector.bytes() / 16,
+        MatchKind::VectorRange(_, range) => 40 + range.vector.bytes() / 16,
         MatchKind::GeoRadius(..) => 16,
         MatchKind::And(nodes, None) => sum(nodes),
         MatchKind::And(nodes, Some(_)) => 4 * sum(nodes),

@@ -35,7 +35,7 @@ pub(crate) fn serve(sim: &mut SimNode, replicas: &mut ReplicationSource, now: In
             taken_at: frozen.taken_at,
             memory_bytes: 0,
         };
-        let payload = snapshot.write_payload(&changed, &shared, Vec::new());
+        let payload = snapshot.write_payload(&changed, &shared, Vec::new()).map(|(bytes, _)| bytes);
         let file = snapshot_file(&payload.expect("writing to a vector cannot fail"));
         files.push(WrittenRdb { formats: SyncFormats::REWIND, ..file });
     }

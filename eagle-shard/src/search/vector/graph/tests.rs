@@ -5,7 +5,10 @@ use std::cell::Cell;
 use super::*;
 use crate::search::{
     persistence::codec::{ChunkDecoder, ChunkEncoder, ChunkedPersistence},
-    vector::distance::{DistanceMetric, VectorType},
+    vector::{
+        distance::{DistanceMetric, FloatVector, VectorParams, VectorType},
+        vector_index::{HnswTarget, VectorIndex},
+    },
 };
 
 fn params(dimensions: usize, metric: DistanceMetric) -> VectorParams {
@@ -55,8 +58,7 @@ fn recall(
         let distance = |doc_id: &u32| vectors.distance(*doc_id, target).expect("a vector");
         let nearest = |documents: Vec<u32>| {
             let mut documents = documents;
-            let rank =
-                |doc_id: &u32| NodeDistance { distance: distance(doc_id) as f32, node: *doc_id };
+            let rank = |doc_id: &u32| NodeDistance::new(distance(doc_id) as f32, *doc_id);
             documents.sort_by_cached_key(rank);
             documents.truncate(10);
             documents
@@ -83,7 +85,7 @@ fn the_graph_finds_nearly_all_of_the_nearest() {
     assert_eq!(recall(&vectors, &wanted, &targets), (1.0, 0));
     settle(&mut vectors);
     let linked = vectors.bytes();
-    assert!(vectors.pending_docs.is_empty() && linked > 1800 * 16 * 4);
+    assert!(vectors.graph.pending_docs.is_empty() && linked > 1800 * 16 * 4);
     let check = |vectors: &VectorIndex, wanted: &RoaringBitmap, what: &str| {
         let (recall, graph_searches) = recall(vectors, wanted, &targets);
         assert!(
@@ -103,7 +105,7 @@ fn the_graph_finds_nearly_all_of_the_nearest() {
     }
     settle(&mut vectors);
     check(&vectors, &wanted, "repaired");
-    assert!(vectors.generation > 0 && vectors.bytes() < linked);
+    assert!(vectors.graph.generation > 0 && vectors.bytes() < linked);
     wanted.iter().for_each(|doc_id| vectors.set(doc_id, None));
     settle(&mut vectors);
     assert!(vectors.bytes() < linked / 4, "{} bytes", vectors.bytes());
@@ -166,7 +168,7 @@ fn duplicates_hide_no_other_vector() {
             vectors.set(doc_id, decode(&params, &vector));
         }
         settle(&mut vectors);
-        let linked = (0..1400).filter(|node| vectors.layer_count(*node) > 0).count();
+        let linked = (0..1400).filter(|node| vectors.graph.layer_count(*node) > 0).count();
         assert!((700..710).contains(&linked), "{metric:?}: {linked}");
         let mut targets: Vec<f64> =
             (0..10).flat_map(|_| random_vector(&params, &mut rng)).collect();
@@ -184,7 +186,7 @@ fn duplicates_hide_no_other_vector() {
         (0..40).for_each(|doc_id| vectors.set(doc_id, None));
         check(&vectors, &wanted);
         (40..1400).for_each(|doc_id| vectors.set(doc_id, None));
-        assert!(vectors.duplicates.is_empty() && vectors.vector_count == 0);
+        assert!(vectors.graph.duplicates.is_empty() && vectors.graph.vector_count == 0);
     }
 }
 
@@ -251,9 +253,13 @@ fn a_graph_that_is_saved_while_documents_change_needs_no_relinking() {
             (0..1100).map(|doc_id| of.distance(doc_id, &targets[0])).collect()
         };
         assert_eq!(distances(&loaded), distances(&vectors));
-        assert_eq!((loaded.bytes(), loaded.doc_count), (vectors.bytes(), vectors.doc_count));
+        assert_eq!(
+            (loaded.bytes(), loaded.graph.doc_count),
+            (vectors.bytes(), vectors.graph.doc_count)
+        );
         settle(&mut loaded);
-        let wanted = (0..1100).filter(|doc_id| loaded.nodes_of(*doc_id).count() > 0).collect();
+        let wanted =
+            (0..1100).filter(|doc_id| loaded.graph.nodes_of(*doc_id).count() > 0).collect();
         assert!(recall(&loaded, &wanted, &targets).0 > 0.95);
     }
 }

@@ -1,0 +1,292 @@
+//! Commands that follow links to keys which they do not name
+//! ([`eagle_shard::keyspace::relations::links`]).
+//!
+//! ```text
+//!  run it ─┬─ it needs no other key ─▶ reply
+//!     ▲    ├─ it has changes for other shards ─▶ send them ─▶ reply
+//!     │    └─ it wants keys, and has changed nothing ─▶ lock them too ─▶ get their summaries ─┐
+//!     └───────────────────────────────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! A command with several parts has dry runs until it has all keys. An `EXEC` or a script cannot
+//! add locks, so it locks all keys if one of its own may have links.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use eagle_resp::{Args, OwnedArgs};
+use eagle_shard::{
+    command::internal::linked::{READ_WITH_LINKS, SUMMARIZE, UPDATE_LINKED, WRITE_WITH_LINKS},
+    keyspace::relations::links::{KeyPlacement, LINKS_CHANGED, LinkReach},
+    memory::free_space::WriteSize,
+    spec::{CommandRoute, MultiKeyPlan},
+};
+
+use super::{
+    TransactionStage, TransactionState, commands,
+    driver::{CommandSteps, StepTransport, StepsOutcome},
+};
+use crate::{
+    core::{
+        Core,
+        connection::Session,
+        hold::direct,
+        locks::LockedKeys,
+        rpc::merge::{encode_error, merge_parts, reply_bulk, reply_elements},
+        transaction::{key_analysis::KeyScope, split::KeySplit},
+    },
+    engine::request::RequestContext,
+    origin::{CoreId, TurnTime},
+};
+
+/// The keys that a command has locked besides its own.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LinkLocks {
+    pub(super) keys: BTreeSet<Vec<u8>>,
+    /// Its transaction has locked all keys.
+    pub(super) has_all: bool,
+}
+
+/// The core and the summary of each linked key.
+type KeySummaries = BTreeMap<Vec<u8>, (CoreId, Vec<u8>)>;
+
+/// The elements of a reply to `#linked`.
+const REPLY: usize = 0;
+const WANTED: usize = 1;
+const UPDATES: usize = 2;
+
+/// Tells a core's shard where linked keys are.
+pub(crate) fn place_shard(core: &mut Core) {
+    let (colocation, id) = (core.colocation.clone(), core.id);
+    core.engine.shard.set_placement(KeyPlacement {
+        filter: core.shared.link_filter.clone(),
+        is_local: Box::new(move |key| colocation.shard_of_key(key) == id),
+        is_by_slot: core.config.cluster.is_enabled,
+    });
+}
+
+/// Where the links that a command may follow can lead.
+#[inline]
+fn reach(core: &Core, RequestContext { meta, args, .. }: &RequestContext<'_>) -> LinkReach {
+    match meta.spec.follows_links(*args) {
+        true => core.engine.shard.link_reach(meta.spec.key_indices(*args).map(|at| &args[at])),
+        false => LinkReach::None,
+    }
+}
+
+/// Whether a command may use keys that it does not name.
+#[inline]
+pub(crate) fn may_follow(core: &Core, context: &RequestContext<'_>) -> bool {
+    reach(core, context) != LinkReach::None
+}
+
+/// The plan of a command that needs the steps of this module.
+#[inline]
+pub(crate) fn plan(
+    core: &Core,
+    session: &Session,
+    context: &RequestContext<'_>,
+    has_single_owner: bool,
+) -> Option<MultiKeyPlan> {
+    match (reach(core, context), has_single_owner) {
+        (LinkReach::None, _) | (LinkReach::Local, true) => None,
+        (_, true) if session.keys_are_locked() && !has_all_keys(session) => None,
+        (_, false) if context.meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Move) => {
+            Some(MultiKeyPlan::Move)
+        }
+        _ => Some(MultiKeyPlan::Linked),
+    }
+}
+
+/// Whether a command on held cores needs them.
+pub(super) fn applies_while_held(steps: &mut CommandSteps<'_, '_>) -> bool {
+    let context = steps.context;
+    context.meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Linked)
+        || steps.held().is_some_and(|held| may_follow(held.home, context))
+}
+
+/// Unlocks the keys of a command, and locks them again together with `keys`.
+pub(super) fn lock_more(
+    core: &mut Core,
+    index: u32,
+    mut state: Box<TransactionState>,
+    keys: BTreeSet<Vec<u8>>,
+    now: TurnTime,
+) {
+    core.release_locks(&state.locks, core.ongoing.fan_outs[index as usize].conn);
+    core.ongoing.fan_outs[index as usize].release_responses();
+    let fan_out = &core.ongoing.fan_outs[index as usize];
+    let (spec, args) = (fan_out.meta.spec, fan_out.args.as_args());
+    let all = spec.key_indices(args).map(|at| &args[at]).chain(keys.iter().map(Vec::as_slice));
+    let old = std::mem::replace(&mut state.locks, LockedKeys::new(spec, core.group_by_shard(all)));
+    (state.locks.meta, state.locks.write_estimates) = (old.meta, old.write_estimates);
+    if !state.locks.write_estimates.is_empty() {
+        let owners = keys.iter().map(|key| core.colocation.shard_of_key(key));
+        state
+            .locks
+            .write_estimates
+            .extend(owners.map(|to| (to, WriteSize::estimate(args.first(2)))));
+    }
+    (state.stage, state.work.multi_step().links.keys) = (TransactionStage::Locking, keys);
+    core.ongoing.fan_outs.store_transaction(index, state);
+    core.advance_transaction(index, now);
+}
+
+/// Whether a session runs a transaction or script that may use all keys.
+pub(super) fn has_all_keys(session: &Session) -> bool {
+    match (&session.script, &session.transaction) {
+        (Some(script), _) => script.allowed_keys.is_none(),
+        (None, Some(multi)) => session.is_in_transaction() && multi.key_scope() == KeyScope::All,
+        (None, None) => false,
+    }
+}
+
+/// Runs a command, which has also locked the `wanted` keys.
+pub(super) async fn run(
+    steps: &mut CommandSteps<'_, '_>,
+    mut wanted: BTreeSet<Vec<u8>>,
+) -> StepsOutcome {
+    let (&RequestContext { meta, args, .. }, keys) = (steps.context, steps.keys);
+    let mut split = KeySplit::default();
+    let parts: Vec<(CoreId, Args<'_>)> = if let CommandRoute::Split(_) = meta.spec.route {
+        split.fill((meta.spec, args), keys, meta.spec);
+        let part = |to: &CoreId| (*to, args.with_ranges(&split.parts[to.index()].ranges));
+        split.cores.iter().map(part).collect()
+    } else {
+        vec![(keys[0].0, args)]
+    };
+    let moves = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Move) && keys[0].0 != keys[1].0;
+    let (is_dry_run, mut summaries) = (moves || parts.len() > 1, KeySummaries::new());
+    let mut responses = loop {
+        summarize(steps, wanted, &mut summaries).await;
+        parts.iter().for_each(|part| send(steps, *part, &summaries, is_dry_run));
+        let responses = take_responses(steps).await;
+        wanted = responses.iter().flat_map(|it| strings(it, WANTED)).map(<[u8]>::to_vec).collect();
+        if wanted.is_empty() {
+            break responses;
+        } else if !may_use(steps, &wanted) {
+            wanted.extend(summaries.into_keys());
+            return match meta.scope.is_locked() {
+                true => StepsOutcome::Reply(encode_error(LINKS_CHANGED)),
+                false => StepsOutcome::LockMore(wanted),
+            };
+        }
+    };
+    if moves {
+        let outcome = commands::rename(steps).await;
+        if let StepsOutcome::Reply(reply) = &outcome
+            && matches!(&reply[..], b"+OK\r\n" | b":1\r\n")
+        {
+            send(steps, (keys[1].0, args), &summaries, false);
+            let responses = take_responses(steps).await;
+            update(steps, &responses, &summaries).await;
+        }
+        return outcome;
+    } else if is_dry_run {
+        responses.clear();
+        // A replica applies the updates of one part before the next part.
+        for round in parts.chunks(if summaries.is_empty() { parts.len() } else { 1 }) {
+            round.iter().for_each(|part| send(steps, *part, &summaries, false));
+            responses.extend(take_responses(steps).await);
+            update(steps, &responses[responses.len() - round.len()..], &summaries).await;
+        }
+    } else {
+        update(steps, &responses, &summaries).await;
+    }
+    let mut replies: Vec<Vec<u8>> = responses.iter().map(|it| reply_of(it)).collect();
+    let mut reply = Vec::new();
+    match meta.spec.route {
+        CommandRoute::Split(merge) => {
+            merge_parts(merge, &split.key_parts, &replies, meta.protocol, &mut reply);
+        }
+        _ => reply = replies.swap_remove(0),
+    }
+    StepsOutcome::Reply(reply)
+}
+
+/// Whether a command may use these keys now. If not, one that holds cores starts again with locks.
+fn may_use(steps: &mut CommandSteps<'_, '_>, wanted: &BTreeSet<Vec<u8>>) -> bool {
+    let RequestContext { meta, args, .. } = steps.context;
+    let own: BTreeSet<&[u8]> = meta.spec.key_indices(*args).map(|at| &args[at]).collect();
+    let are_own = wanted.iter().all(|key| own.contains(&key[..]));
+    match &mut steps.transport {
+        StepTransport::Messages(locked) => {
+            are_own || locked.links.as_ref().is_some_and(|it| it.has_all)
+        }
+        StepTransport::Calls(held) => {
+            let is_held = are_own || direct::current(held.home).scope == KeyScope::All;
+            // A call cannot wait for the disk.
+            held.needs_locks = !is_held || held.has_cold_data || held.home.config.tiering;
+            !held.needs_locks
+        }
+    }
+}
+
+async fn summarize(
+    steps: &mut CommandSteps<'_, '_>,
+    keys: BTreeSet<Vec<u8>>,
+    summaries: &mut KeySummaries,
+) {
+    let colocation = match &steps.transport {
+        StepTransport::Calls(held) => &held.home.colocation,
+        StepTransport::Messages(locked) => &locked.colocation,
+    };
+    let keys: Vec<_> = keys.into_iter().map(|key| (colocation.shard_of_key(&key), key)).collect();
+    for (to, key) in &keys {
+        let step = OwnedArgs::from_iter([SUMMARIZE.name.as_bytes(), key]);
+        steps.send_to(*to, &SUMMARIZE, step.as_args(), &[]);
+    }
+    for ((core, key), summary) in keys.into_iter().zip(steps.responses().await) {
+        summaries.insert(key, (core, reply_bulk(summary).unwrap_or_default().to_vec()));
+    }
+}
+
+/// Sends a part of the command as `#linked`.
+fn send(
+    steps: &mut CommandSteps<'_, '_>,
+    (to, part): (CoreId, Args<'_>),
+    summaries: &KeySummaries,
+    is_dry_run: bool,
+) {
+    let (spec, args) = (steps.context.meta.spec, steps.context.args);
+    let own = spec.key_indices(args).zip(steps.keys).map(|(at, (core, _))| (&args[at], *core));
+    let all = own.chain(summaries.iter().map(|(key, (core, _))| (&key[..], *core)));
+    let local: Vec<&[u8]> = all.filter(|(_, core)| *core == to).map(|(key, _)| key).collect();
+    let wrapper = if spec.writes() && !is_dry_run { &WRITE_WITH_LINKS } else { &READ_WITH_LINKS };
+    let (mut step, mut digits) = (std::mem::take(&mut steps.buffers.step), itoa::Buffer::new());
+    step.clear();
+    step.extend([wrapper.name, digits.format(local.len())].map(str::as_bytes));
+    step.extend(local.into_iter().chain([commands::flag(is_dry_run)]));
+    // The client may have used another name (`rename-command`).
+    step.extend([digits.format(part.len()), spec.name].map(str::as_bytes));
+    step.extend(part.from(1));
+    for (key, (_, summary)) in summaries.iter().filter(|(_, (core, _))| *core != to) {
+        step.extend([&key[..], summary]);
+    }
+    steps.send_to(to, wrapper, step.as_args(), &[]);
+    steps.buffers.step = step;
+}
+
+/// Applies the changes that parts have for other shards.
+async fn update(steps: &mut CommandSteps<'_, '_>, responses: &[Vec<u8>], summaries: &KeySummaries) {
+    let mut updates = responses.iter().flat_map(|response| strings(response, UPDATES));
+    while let (Some(key), Some(change)) = (updates.next(), updates.next()) {
+        let step = OwnedArgs::from_iter([UPDATE_LINKED.name.as_bytes(), key, change]);
+        steps.send_to(summaries[key].0, &UPDATE_LINKED, step.as_args(), &[]);
+    }
+    steps.responses().await;
+}
+
+async fn take_responses(steps: &mut CommandSteps<'_, '_>) -> Vec<Vec<u8>> {
+    steps.responses().await.iter_mut().map(std::mem::take).collect()
+}
+
+/// The strings in the `nth` element of a response.
+fn strings(response: &[u8], nth: usize) -> impl Iterator<Item = &[u8]> {
+    reply_elements(response).nth(nth).into_iter().flat_map(reply_elements).filter_map(reply_bulk)
+}
+
+/// The reply of a part. It has none if it wants keys after all, because of an earlier part.
+fn reply_of(response: &[u8]) -> Vec<u8> {
+    let reply = reply_elements(response).nth(REPLY).and_then(reply_bulk);
+    reply.filter(|it| !it.is_empty()).map_or_else(|| encode_error(LINKS_CHANGED), <[u8]>::to_vec)
+}

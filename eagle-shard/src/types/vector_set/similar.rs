@@ -1,0 +1,238 @@
+//! `VSIM` and `VLINKS`. The graph of a large set proposes candidates; otherwise all elements are.
+
+use eagle_resp::{Protocol, Reply, number::parse_f64};
+use roaring::RoaringBitmap;
+
+use super::{
+    commands::{OpenedSet, find_for_read, open, reply_attributes},
+    filter::AttributeFilter,
+    value::{EFFORTS, VectorSet, element_key, element_name},
+    vector::{BAD_VECTOR, parse_vector},
+};
+use crate::{
+    call::{Call, is_keyword},
+    error::Error,
+    shard::Shard,
+    types::sketch::integer_in,
+    value::{EntryRef, large_collection_id},
+};
+
+/// The default `FILTER-EF` for each result.
+const FILTER_EFFORT_PER_RESULT: usize = 100;
+
+/// The options of `VSIM`.
+struct SimilarityQuery<'a> {
+    count: usize,
+    ef: usize,
+    epsilon: f64,
+    filter: Option<AttributeFilter<'a>>,
+    filter_ef: Option<usize>,
+    is_exact: bool,
+    with_scores: bool,
+    with_attributes: bool,
+}
+
+/// The distance of an element, from 0 to 1, and its name.
+type SimilarElement = (f64, Vec<u8>);
+
+pub(super) fn run_search(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let found = find_for_read(shard, call)?;
+    let work = search(open(shard, found), call)?;
+    // Slow searches would starve the background work that ends them, so each does as much of it.
+    if work > 0
+        && let Some(id) = found.and_then(|found| large_collection_id(shard.record(found)))
+    {
+        shard.maintain_element_graph(id, work);
+    }
+    Ok(())
+}
+
+/// Returns the work that it has spent on elements that the graph lacks.
+pub(super) fn search(set: OpenedSet<'_>, call: &mut Call<'_>) -> Result<usize, Error> {
+    let Some(set @ VectorSet { header, entries }) = set? else {
+        call.reply.array(0);
+        return Ok(0);
+    };
+    let (mut components, at) = if is_keyword(call.arg(2)?, "ELE") {
+        let (vector, _) =
+            set.get(call.arg(3)?).ok_or(Error::Message("ERR element not found in set"))?;
+        (header.quantization.decode(vector, header.dimensions), 4)
+    } else {
+        parse_vector(call.args, 2).ok_or(BAD_VECTOR)?
+    };
+    // A square projection applies too, or an element's own vector would not find it.
+    let is_input = components.len() == header.input_dimensions && !is_keyword(call.arg(2)?, "ELE");
+    if is_input || components.len() != header.dimensions {
+        let projected = set.project(&components).map_err(|line| call.reply.error_line(&line));
+        let Ok(projected) = projected else { return Ok(0) };
+        components = projected;
+    }
+    let Some(query) = SimilarityQuery::parse(call, at)? else { return Ok(0) };
+    let target = header.quantization.encode(components);
+    query.reply(set, &query.rank(set, &target, query.candidates(set, &target)), &mut call.reply);
+    let unlinked = entries.graph().map_or(set.len(), |graph| graph.pending_count());
+    Ok(unlinked * header.graph_params().distance_work())
+}
+
+pub(super) fn links(set: OpenedSet<'_>, call: &mut Call<'_>) -> Result<(), Error> {
+    let with_scores = match call.args.len() {
+        3 => false,
+        4 if is_keyword(call.arg(3)?, "WITHSCORES") => true,
+        _ => return Err(Error::Arity(call.spec.name)),
+    };
+    let name = call.arg(2)?;
+    let Some((set, (vector, _))) = set?.and_then(|set| Some((set, set.get(name)?))) else {
+        call.reply.null();
+        return Ok(());
+    };
+    let mut query = SimilarityQuery { with_scores, count: usize::MAX, ..SimilarityQuery::DEFAULT };
+    let linked = set.entries.graph().zip(set.entries.element_offset(&element_key(name)));
+    let mut layers: Vec<_> =
+        linked.into_iter().flat_map(|(graph, offset)| graph.links(offset)).map(Some).collect();
+    if layers.is_empty() {
+        query.count = set.header.degree + 1;
+        layers.push(query.candidates(set, vector.0));
+    }
+    call.reply.array(layers.len());
+    for nodes in layers {
+        let mut neighbors = query.rank(set, vector.0, nodes);
+        neighbors.retain(|(_, other)| other != name);
+        query.reply(set, &neighbors, &mut call.reply);
+    }
+    Ok(())
+}
+
+impl<'a> SimilarityQuery<'a> {
+    const DEFAULT: Self = Self {
+        count: 10,
+        ef: 100,
+        epsilon: f64::INFINITY,
+        filter: None,
+        filter_ef: None,
+        is_exact: false,
+        with_scores: false,
+        with_attributes: false,
+    };
+
+    /// Parses the arguments from an index on. `None` after it has replied with an error.
+    fn parse(call: &mut Call<'a>, at: usize) -> Result<Option<Self>, Error> {
+        const BAD_SYNTAX: Error = Error::Message("ERR syntax error in VSIM command");
+        let positive =
+            |text, error| integer_in(text, 1..=i64::MAX as u64, error).map(|it| it as usize);
+        let (mut query, args) = (Self::DEFAULT, call.args);
+        let mut options = args.iter().skip(at);
+        while let Some(option) = options.next() {
+            let mut value = || options.next().ok_or(BAD_SYNTAX);
+            match &option.to_ascii_uppercase()[..] {
+                b"WITHSCORES" => query.with_scores = true,
+                b"WITHATTRIBS" => query.with_attributes = true,
+                b"TRUTH" => query.is_exact = true,
+                b"NOTHREAD" => {}
+                b"COUNT" => query.count = positive(value()?, "ERR invalid COUNT")?,
+                b"EF" => query.ef = integer_in(value()?, EFFORTS, "ERR invalid EF")? as usize,
+                b"FILTER-EF" => {
+                    query.filter_ef = Some(positive(value()?, "ERR invalid FILTER-EF")?)
+                }
+                b"EPSILON" => {
+                    let epsilon = parse_f64(value()?).filter(|epsilon| *epsilon > 0.0);
+                    query.epsilon = epsilon.ok_or(Error::Message("ERR invalid EPSILON"))?;
+                }
+                b"FILTER" => match AttributeFilter::parse(value()?) {
+                    Ok(filter) => query.filter = Some(filter),
+                    Err(line) => {
+                        call.reply.error_bytes(&line);
+                        return Ok(None);
+                    }
+                },
+                _ => return Err(BAD_SYNTAX),
+            }
+        }
+        Ok(Some(query))
+    }
+
+    /// The graph's nodes that may be results. `None` stands for all elements.
+    fn candidates(&self, set: VectorSet<'_>, target: &[u8]) -> Option<RoaringBitmap> {
+        let graph = set.entries.graph().filter(|_| !self.is_exact)?;
+        let ef = self.ef.max(self.count);
+        let Some(filter) = &self.filter else {
+            return graph.search(target, (ef, usize::MAX), |_| true);
+        };
+        let steps = self.filter_ef.unwrap_or(self.count.saturating_mul(FILTER_EFFORT_PER_RESULT));
+        // A planner accepts what it lacks, or it would fetch far more than the search needs.
+        let accepts = |node| {
+            graph
+                .record(node)
+                .is_none_or(|record| filter.matches(set.header.split(record.value()).1))
+        };
+        graph.search(target, (ef, steps.max(ef)), accepts)
+    }
+
+    /// The nearest of the candidates that pass the filter. Names break ties.
+    fn rank(
+        &self,
+        set: VectorSet<'_>,
+        target: &[u8],
+        nodes: Option<RoaringBitmap>,
+    ) -> Vec<SimilarElement> {
+        let VectorSet { header, entries } = set;
+        let unit = |distance| header.quantization.unit_distance(distance, header.dimensions);
+        let sort = |found: &mut Vec<SimilarElement>| {
+            found.sort_by(|one, other| one.0.total_cmp(&other.0).then_with(|| one.1.cmp(&other.1)));
+            found.truncate(self.count);
+        };
+        let (mut found, mut bound) = (Vec::new(), self.epsilon);
+        let mut offer = |distance, (key, value): EntryRef<'_>, bound: &mut f64| {
+            if self.filter.as_ref().is_none_or(|filter| filter.matches(header.split(value).1)) {
+                found.extend(element_name(key).map(|name| (distance, name.to_vec())));
+                if found.len() / 2 >= self.count {
+                    sort(&mut found);
+                    *bound = found[self.count - 1].0;
+                }
+            }
+        };
+        if let Some(graph) = entries.graph() {
+            graph.compare(target, nodes, |distance, node| {
+                if unit(distance) <= bound
+                    && let Some(record) = graph.record(node)
+                {
+                    offer(unit(distance), (record.key(), record.value()), &mut bound);
+                }
+            });
+        } else {
+            let measure = |value: &[u8]| {
+                unit(header.quantization.distance()(target, header.split(value).0.0))
+            };
+            entries.for_each(|(key, value)| {
+                if let Some(distance) = element_name(key).map(|_| measure(value))
+                    && distance <= bound
+                {
+                    offer(distance, (key, value), &mut bound);
+                }
+            });
+        }
+        sort(&mut found);
+        found
+    }
+
+    fn reply(&self, set: VectorSet<'_>, found: &[SimilarElement], reply: &mut Reply<'_>) {
+        let details = usize::from(self.with_scores) + usize::from(self.with_attributes);
+        let is_map = details > 0 && reply.protocol == Protocol::Resp3;
+        if is_map {
+            reply.map(found.len());
+        } else {
+            reply.array(found.len() * (1 + details));
+        }
+        for (distance, name) in found {
+            reply.bulk(name);
+            if is_map && details > 1 {
+                reply.array(details);
+            }
+            if self.with_scores {
+                reply.double(1.0 - distance);
+            }
+            if self.with_attributes {
+                reply_attributes(Some(set), name, reply);
+            }
+        }
+    }
+}

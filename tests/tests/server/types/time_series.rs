@@ -1,0 +1,160 @@
+//! The rules and labels of time series, which the samples of the type do not keep between commands.
+
+use eagle_resp::RespValue;
+use eagle_shard::slot::SlotId;
+use eagle_tests::{
+    cluster::{TestCluster, text},
+    process::ServerProcess,
+    raw_client::RawClient,
+    wait::{wait_for, wait_until},
+};
+
+use super::{
+    crash,
+    fixture::{DEBUG, start},
+    info, run,
+};
+use crate::{
+    migration::{migration_state, retry_until_ok},
+    resync::{
+        await_offset,
+        rewind::{await_journal, can_keep_journal, replicate},
+    },
+};
+
+const POLICY: &str =
+    "CONFIG SET ts-compaction-policy sum:10m:0;twa:10m:1d;std.s:10m:0:5m;min:20m:0";
+
+fn flatten(value: &RespValue) -> String {
+    match value {
+        RespValue::Array(all) => Vec::from_iter(all.iter().map(flatten)).join(" ").trim().into(),
+        RespValue::Integer(number) => number.to_string(),
+        other => text(other),
+    }
+}
+
+/// The last reply to these commands.
+fn call(server: &ServerProcess, lines: &str) -> String {
+    let mut conn = RawClient::connect(server.address());
+    let replies = lines.split("; ").map(|it| conn.call_when_ready(&Vec::from_iter(it.split(' '))));
+    replies.fold(String::new(), |_, reply| flatten(&reply))
+}
+
+/// Closes the bucket before the `nth`, which the previous call has begun.
+#[track_caller]
+fn add_and_check(server: &ServerProcess, key: &str, nth: u8) {
+    call(server, &format!("TS.ADD {key} {}9 2 LABELS a b; TS.ADD {key} {nth}0 5", nth - 1));
+    let sum = if nth == 2 { 2 } else { 7 };
+    assert_eq!(
+        call(server, "TS.MGET FILTER aggregation=SUM"),
+        format!("{key}_SUM_10  {}0 {sum}", nth - 1)
+    );
+}
+
+#[track_caller]
+fn assert_converges(replica: &ServerProcess, primary: &ServerProcess) {
+    await_offset(replica, info(primary, "master_repl_offset"));
+    for line in ["TS.MRANGE - + LATEST WITHLABELS FILTER a=b", "DEBUG DIGEST"] {
+        assert_eq!(call(replica, line), call(primary, line));
+    }
+}
+
+#[test]
+fn rules_survive_replication_a_rewind_and_restarts() {
+    // Only the first primary has the policy. Its lost write changes keys that it does not name.
+    let [primary, early, late] = ["4", "2", "3"].map(|shards| start(&["--shards", shards]));
+    replicate(&early, &primary);
+    await_offset(&early, 0);
+    run(&primary, POLICY);
+    add_and_check(&primary, "k", 2);
+    replicate(&late, &primary);
+    assert_converges(&late, &primary);
+    run(&primary, "RENAME k_MIN_20 renamed");
+    add_and_check(&primary, "k", 3);
+    [&early, &late].iter().for_each(|replica| assert_converges(replica, &primary));
+    assert_eq!(info(&primary, "sync_full"), 2);
+    drop(early);
+    let rewinds = can_keep_journal().then(|| await_journal(&primary, &late)).is_some();
+    run(&late, "REPLICAOF NO ONE");
+    call(&primary, "TS.ADD k 900 1; TS.ADD k 990 1");
+    replicate(&primary, &late);
+    add_and_check(&late, "k", 4);
+    assert_converges(&primary, &late);
+    assert_eq!(info(&late, "eagle_sync_rewinds"), u64::from(rewinds));
+    run(&late, "SAVE");
+    let file = late.dir().join("snapshots/dump.rdb");
+    let loaded = start(&["--load-snapshot", file.to_str().expect("text")]);
+    add_and_check(&loaded, "k", 5);
+    add_and_check(&crash(loaded, &[]), "k", 6);
+}
+
+#[test]
+fn a_cluster_migrates_rules_and_queries_all_nodes() {
+    // The slot moves atomically, and then back key by key.
+    let cluster = TestCluster::start(2, &DEBUG);
+    retry_until_ok(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    cluster.meet(1, 0);
+    cluster.await_agreement();
+    let [first, second] = [0, 1].map(|node| &cluster.nodes[node].process);
+    let (ids, slot) = ([0, 1].map(|node| cluster.id(node)), SlotId::of(b"k"));
+    run(first, POLICY);
+    // Its destinations would be in other slots.
+    call(first, "TS.ADD plain 40 1 LABELS a b");
+    add_and_check(first, "{k}", 2);
+    let [from, to] = [slot.get(), slot.get() + 1].map(|slot| slot.to_string());
+    retry_until_ok(
+        &cluster,
+        0,
+        &["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &from, &to, "NODE", &ids[1]],
+    );
+    wait_until("the slot moves", || migration_state(first.address()) == "success");
+    wait_until("the source deletes its keys", || cluster.key_counts()[0] == 1);
+    cluster.await_agreement();
+    (3..5).for_each(|nth| add_and_check(second, "{k}", nth));
+    for node in [first, second] {
+        assert_eq!(call(node, "TS.MRANGE 40 + FILTER a=b GROUPBY a REDUCE sum"), "a=b  40 6");
+    }
+    assert_eq!(wait_for(|| cluster.move_slot(&ids, slot, 1).ok_or_else(String::new)), (1, 0));
+    cluster.await_agreement();
+    add_and_check(first, "{k}", 5);
+}
+
+#[test]
+fn queries_by_labels_follow_permissions_and_databases() {
+    // There are more series than a shard reads at once. A write to a destination triggers WATCH.
+    let server = start(&[]);
+    let lines = (0..1200).map(|nth| format!("TS.ADD k{nth} 1 1 LABELS a b nth {nth}"));
+    RawClient::connect(server.address()).run_pipeline(lines);
+    run(&server, "ACL SETUSER reader on nopass %R~k1 +@timeseries +multi +exec +eval");
+    for (lines, expected) in [
+        ("TS.MRANGE - + FILTER a=b GROUPBY a REDUCE count", "a=b  1 1200"),
+        ("AUTH reader x; TS.MGET FILTER nth=1", "k1  1 1"),
+        ("AUTH reader x; TS.MGET FILTER nth=(1,2)", "NOPERM"),
+        ("AUTH reader x; MULTI; TS.MRANGE - + FILTER nth=2; EXEC", "NOPERM"),
+        ("AUTH reader x; EVAL return(redis.pcall(unpack(ARGV))) 0 TS.MGET FILTER nth=2", "NOPERM"),
+        (
+            "TS.CREATERULE k1 k2 AGGREGATION max 1; WATCH k2; TS.MADD k1 2 2 k1 3 3; MULTI; EXEC",
+            "Null",
+        ),
+        ("SET k1 x; DEL k2; MOVE k3 1; COPY k4 k5 REPLACE; TS.QUERYINDEX nth=(1,2,3,4)", "k4 k5"),
+        ("SWAPDB 0 1; TS.QUERYINDEX a=b", "k3"),
+        ("FLUSHDB; TS.CREATE k3; TS.CREATE z LABELS a b; TS.QUERYINDEX a=b", "z"),
+    ] {
+        let reply = call(&server, lines);
+        assert!(reply.starts_with(expected), "{lines}: {reply}");
+    }
+}
+
+#[test]
+fn regular_samples_take_little_memory() {
+    // A gauge, sampled each second. Retention frees the memory of older samples.
+    let server = start(&[]);
+    call(&server, "TS.CREATE all; TS.CREATE recent RETENTION 100000");
+    let sample = |nth: u32| format!("{nth}000 {}", 500 + nth * 7 % 23);
+    let lines = (1..10_000).map(sample).map(|it| format!("TS.MADD all {it} recent {it}"));
+    RawClient::connect(server.address()).run_pipeline(lines);
+    for (key, bytes_max) in [("all", 30_000), ("recent", 4000)] {
+        let bytes: u32 = call(&server, &format!("MEMORY USAGE {key}")).parse().expect("a number");
+        assert!(bytes < bytes_max, "{key}: {bytes}");
+    }
+}
