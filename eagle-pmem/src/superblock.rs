@@ -34,8 +34,8 @@ pub(crate) const SUPERBLOCK_MAGIC: u64 = u64::from_le_bytes(*b"EAGLEPOL");
 /// a pending entry of a stream has one record, and version 8 would not find it by its consumer.
 /// Members of a large set also share records, which version 8 rejects as damaged.
 /// It also rejects patches above level 3, those that insert into a string, and sketches other than
-/// Bloom filters.
-pub const FORMAT_VERSION: u32 = 9;
+/// Bloom filters. Version 10: arrays, vector sets and time series, which version 9 rejects.
+pub const FORMAT_VERSION: u32 = 10;
 /// The version of pools that need no higher one. An older pool is upgraded to it at its first
 /// startup.
 pub const FORMAT_VERSION_BASE: u32 = 6;

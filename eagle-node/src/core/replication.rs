@@ -21,8 +21,9 @@ pub const REWIND_BYTES_MAX: usize = 16 << 20;
 
 /// Followed by its name, the capability of a replica that has a registered type.
 pub(crate) const TYPE_CAPABILITY: &str = "eagle-type-";
-/// Every EagleDB has the types up to this pool format. Its releases up to then announce none.
-const UNANNOUNCED_FORMAT_MAX: u32 = 8;
+/// The releases up to this pool format announce no types, so they cannot be told apart. A replica
+/// is assumed to have the types up to it: otherwise its last release could not stay in sync.
+const UNANNOUNCED_FORMAT_MAX: u32 = 9;
 
 /// The information that a replica has sent in its handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -421,19 +421,25 @@ fn expand(fixture: &Path, to: &Path) {
     fs::write(to, file).expect("a file");
 }
 
+/// The last format that changed existing records. Later ones add types, which [`types`] tests.
+const LAYOUT_VERSION: u32 = 9;
+
 #[test]
 fn pools_of_every_format_version_load_intact() {
     // Each fixture was written by the release that had that format.
     let dir = tempfile::tempdir().expect("a directory");
-    if std::env::var_os("EAGLE_BLESS").is_some() && !fixture(FORMAT_VERSION).exists() {
+    if std::env::var_os("EAGLE_BLESS").is_some() && !fixture(LAYOUT_VERSION).exists() {
         let path = dir.path().join("new.pool");
         build_pool(&path);
-        bless(&path, &fixture(FORMAT_VERSION));
+        bless(&path, &fixture(LAYOUT_VERSION));
     }
     // Versions that no release wrote have no fixture.
     let versions: Vec<u32> =
         (1..=FORMAT_VERSION).filter(|version| fixture(*version).exists()).collect();
-    assert!([1, 2, 3, 5, 6, 7, 8, FORMAT_VERSION].iter().all(|version| versions.contains(version)));
+    assert!([1, 2, 3, 5, 6, 7, 8, LAYOUT_VERSION].iter().all(|version| versions.contains(version)));
+    for version in LAYOUT_VERSION + 1..=FORMAT_VERSION {
+        assert!(eagle_shard::types::TYPES.iter().any(|it| it.format_version == version));
+    }
     for version in versions {
         let path = dir.path().join(format!("v{version}.pool"));
         restore(version, &path);
@@ -463,7 +469,7 @@ fn a_new_pool_matches_its_fixture_byte_for_byte() {
     let dir = tempfile::tempdir().expect("a directory");
     let [made, stored] = ["made.pool", "kept.pool"].map(|name| dir.path().join(name));
     build_pool(&made);
-    restore(FORMAT_VERSION, &stored);
+    restore(LAYOUT_VERSION, &stored);
     let (made, stored) = (fs::read(&made).expect("a pool"), fs::read(&stored).expect("a pool"));
     let differs = made.iter().zip(&stored).position(|(made, stored)| made != stored);
     assert_eq!(differs, None, "the first differing byte");
@@ -478,6 +484,10 @@ fn a_pool_gets_a_version_with_the_first_record_that_needs_it() {
         (format!("SET a {}; SET b 1; EXPIRE b 9; HSET h f v; SETBIT c 999999 1", text(8000)), 6),
         ("JSON.SET a $ 1".to_owned(), 7),
         (large_set_line(), 9),
+        ("CF.ADD a v".to_owned(), 9),
+        ("ARSET a 0 v".to_owned(), 10),
+        ("VADD a VALUES 2 1 0 v".to_owned(), 10),
+        ("TS.ADD a 1 1".to_owned(), 10),
         (format!("SET a {}", text(9000)), 8),
         (format!("SET a {}; EXPIRE a 9", text(600)), 8),
         (format!("HSET a f {}", text(65)), 8),

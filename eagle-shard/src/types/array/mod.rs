@@ -35,7 +35,7 @@ const EVENTS: EventClass = EventClass::of_native_type(0);
 pub(super) static TYPE: DataType = DataType {
     title: "arrays",
     collection: &COLLECTION,
-    format_version: 9,
+    format_version: 10,
     commands: &[commands::COMMANDS],
     group: GROUP,
     acl_category: "array",

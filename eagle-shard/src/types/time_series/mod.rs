@@ -57,7 +57,7 @@ const TIME_MAX: u64 = i64::MAX as u64;
 pub(super) static TYPE: DataType = DataType {
     title: "time series",
     collection: &COLLECTION,
-    format_version: 9,
+    format_version: 10,
     commands: &[specs::COMMANDS],
     group: GROUP,
     acl_category: "timeseries",

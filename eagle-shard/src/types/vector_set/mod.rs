@@ -36,7 +36,7 @@ const GROUP: CommandGroup = CommandGroup::Type("vectorset");
 pub(super) static TYPE: DataType = DataType {
     title: "vector sets",
     collection: &COLLECTION,
-    format_version: 9,
+    format_version: 10,
     commands: &[commands::COMMANDS],
     group: GROUP,
     acl_category: "vectorset",

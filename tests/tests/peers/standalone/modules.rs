@@ -139,11 +139,11 @@ fn an_older_eagledb_gets_only_the_types_that_it_announces() {
     // a partial resync nor a full sync delivers it, whatever the operator says about modules.
     let primary = eagledb(&["--replicas-have-modules", "yes"]);
     request(&primary, "JSON.SET document $ 1");
-    for (port, lacking) in (1..).zip(TYPES.iter().filter(|it| it.format_version > 8)) {
+    for (port, lacking) in (1..).zip(TYPES.iter().filter(|it| it.format_version > 9)) {
         let older = || {
             let mut link = connect(&primary);
             send_command(&mut link, "REPLCONF capa eagledb");
-            for other in TYPES.iter().filter(|it| it.format_version > 8 && *it != lacking) {
+            for other in TYPES.iter().filter(|it| it.format_version > 9 && *it != lacking) {
                 send_command(&mut link, &format!("REPLCONF capa eagle-type-{}", other.name()));
             }
             link
