@@ -132,6 +132,11 @@ impl SimNode {
     /// Delivers a client's bytes in one piece, in a turn in which the other cores are idle. So they
     /// can all be held, if this simulation holds any.
     pub fn deliver_to_idle_node(&mut self, at: (usize, ConnId), bytes: &[u8]) {
+        self.deliver_and_stall(at, bytes, 0);
+    }
+
+    /// The same, but the thread stalls for so many turns before it posts its own core's messages.
+    pub fn deliver_and_stall(&mut self, at: (usize, ConnId), bytes: &[u8], turns: u64) {
         let (core, quarters) = (self.core_of(at), self.holding.0.borrow().quarters);
         self.holding.0.borrow_mut().quarters = if quarters > 0 { 4 } else { 0 };
         self.begin_holding(core);
@@ -139,6 +144,9 @@ impl SimNode {
         let now = self.now();
         self.cores[core].end_turn(now, &mut self.actions);
         self.end_holding();
+        let actions = mem::take(&mut self.actions);
+        self.run_until(turns, |_| false);
+        self.actions = actions;
         self.execute_actions(core);
         self.holding.0.borrow_mut().quarters = quarters;
     }

@@ -86,9 +86,20 @@ impl PeerEvents {
 
     /// Moves the invalidations to `other`. Their order among other events does not matter.
     pub(crate) fn move_invalidations_to(&mut self, other: &mut Self) {
+        self.move_to(other, |it| {
+            matches!(it, PeerEvent::Invalidate(..) | PeerEvent::BcastChange(_))
+        });
+    }
+
+    /// Moves the keyspace events to `other`. Their receiver sorts them, so any core may send them.
+    pub(crate) fn move_keyspace_events_to(&mut self, other: &mut Self) {
+        self.move_to(other, |event| matches!(event, PeerEvent::Keyspace(..)));
+    }
+
+    fn move_to(&mut self, other: &mut Self, filter: impl Fn(&PeerEvent) -> bool) {
         let Self { list, bytes, pin, .. } = self;
         list.retain(|(event, db, key)| {
-            let is_moved = matches!(event, PeerEvent::Invalidate(..) | PeerEvent::BcastChange(_));
+            let is_moved = filter(event);
             if is_moved {
                 other.add(*event, *db, &bytes[key.clone()]);
                 other.pin = other.pin.take().or_else(|| pin.clone());

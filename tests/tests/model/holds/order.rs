@@ -106,3 +106,27 @@ fn messages_and_keyspace_events_arrive_in_one_order() {
         }
     }
 }
+
+#[test]
+fn keyspace_events_keep_their_order_if_the_holder_stalls() {
+    // The released cores run before the holder has posted its messages.
+    let mut sim = SimNode::new(SimParams { ring: 64, delay_max: 0, ..params(1) });
+    sim.set_holding(true);
+    let (at, [own, second, third]) = (sim.connect(0), keys_by_core(&sim, "key"));
+    sim.request(at, &["RPUSH", &second, "item"]);
+    sim.request(at, &["CONFIG", "SET", "notify-keyspace-events", "El"]);
+    let readers = [1, 2].map(|core| sim.connect(core));
+    for reader in readers {
+        sim.request(reader, &["PSUBSCRIBE", "*"]);
+    }
+    let mut expected = Vec::new();
+    for [from, to] in [[&second, &own], [&own, &third], [&third, &second]] {
+        sim.run_until(200, |_| false);
+        sim.deliver_and_stall(at, &encode(&[b"RPOPLPUSH", from.as_bytes(), to.as_bytes()]), 100);
+        expected.extend([to, from]);
+    }
+    sim.run_until(200, |_| false);
+    for all in readers.map(|reader| received(&sim, reader)) {
+        assert_eq!(Vec::from_iter(all.lines().filter(|line| line.starts_with("key"))), expected);
+    }
+}
