@@ -552,3 +552,27 @@ fn corrupt_patches(range: std::ops::Range<u64>, command: fn(&mut Rng, usize) -> 
         assert!(outcomes.reported > 10);
     }
 }
+
+#[test]
+fn an_array_that_has_lost_pages_is_still_serialized() {
+    // Its header counts the lost elements too. That count would make a whole snapshot unreadable.
+    const LEN: usize = 2000;
+    let words = |line: &str| line.split(' ').map(Vec::from).collect::<Vec<_>>();
+    let mut intact = PersistedShard::open(Vec::new(), false).expect("an empty pool");
+    intact.finish_recovery();
+    for index in 0..LEN {
+        intact.execute(DbId(0), &words(&format!("ARSET key {index} value-{index:x<200}")));
+        intact.commit();
+    }
+    let mut file = intact.file;
+    let at = file.windows(10).position(|bytes| bytes == b"value-1000").expect("a page");
+    file[at..at + 4096].fill(0xaa);
+    let mut damaged = PersistedShard::open(file, true).expect("the damage is accepted");
+    damaged.finish_recovery();
+    assert_eq!(damaged.execute(DbId(0), &words("ARGET key 1001")), b"$-1\r\n");
+    let restore = [words("RESTORE copy 0"), damaged.bulks(DbId(0), &[b"DUMP", b"key"])].concat();
+    assert_eq!(damaged.execute(DbId(0), &restore), b"+OK\r\n");
+    let [copy, key] = ["copy", "key"]
+        .map(|key| damaged.execute(DbId(0), &words(&format!("ARSCAN {key} 0 {LEN}"))));
+    assert!(copy == key);
+}

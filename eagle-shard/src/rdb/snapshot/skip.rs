@@ -144,7 +144,7 @@ pub(super) fn empty_len(bytes: &[u8], kind: u8) -> Option<usize> {
             reader.number().filter(|container| *container == PACKED)?;
             skip_empty(reader, EMPTY_LISTPACK_BYTES)
         })?,
-        _ => return None,
+        _ => drop(native::data_type(kind).and(reader.number()).filter(|count| *count == 0)?),
     }
     Some(bytes.len() - reader.0.len())
 }

@@ -41,8 +41,18 @@ const DIGESTED_GAP_MAX: u64 = 64;
 
 pub(super) fn write(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     let array = ArrayView(shard.entries(&COLLECTION, found).ok());
-    let ArrayHeader { count, insert_index } = array.header().expect("an array has a header");
+    // A start with `accept-damage` may have lost records, and a wrong count would make the rest of
+    // a snapshot unreadable.
+    let mut count = 0;
+    array.scan([0, INDEX_MAX], |_| {
+        count += 1;
+        out.control_flow()
+    });
     put_number(out, count);
+    if count == 0 {
+        return;
+    }
+    let insert_index = array.header().unwrap_or_default().insert_index;
     put_number(out, u64::from(insert_index > 0));
     if insert_index > 0 {
         put_number(out, insert_index - 1);
