@@ -369,7 +369,8 @@ impl SnapshotWriter {
             let mut cuts = FrozenShards::open(gathered)?;
             let format = if cuts.has_field_expiry() { RdbFormat::Redis } else { RdbFormat::Plain };
             let (has_functions, has_keys, is_slot_subset) = (true, true, false);
-            let types = &cuts.registered_types();
+            let shards = cuts.shards.iter().filter(|shard| shard.may_have_native_types());
+            let types = &shards.flat_map(FrozenShard::registered_types).collect::<Vec<_>>();
             let content = RdbContent {
                 format,
                 types,

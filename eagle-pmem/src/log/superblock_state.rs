@@ -109,6 +109,12 @@ impl Log {
         }
     }
 
+    /// A format version that suffices for all records. `None` for a log without a superblock.
+    #[must_use]
+    pub fn required_format_version(&self) -> Option<u32> {
+        self.superblock_state.as_ref().map(|state| state.version_wanted)
+    }
+
     #[cold]
     fn raise_version(&mut self, version: u32) {
         if let Some(state) = &mut self.superblock_state {

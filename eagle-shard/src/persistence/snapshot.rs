@@ -42,6 +42,7 @@ use crate::{
     shard::{Shard, ShardConfig},
     slot::SlotBits,
     spec::DataType,
+    types::TYPES,
     value::{
         DOCUMENT, EXPIRING_HASH, HASH, STREAM, ValueType, large_collection_id, order::ElementOrder,
     },
@@ -61,6 +62,7 @@ pub struct SnapshotCut {
     pub number: u64,
     config: ShardConfig,
     log: Log,
+    format_version: Option<u32>,
     /// The ID of the shard's log, and its position at the cut.
     pub log_position: ShardCut,
     /// The time of the cut, on the clock of the shard's commands.
@@ -117,6 +119,7 @@ impl Shard {
             number,
             config,
             log,
+            format_version: self.log.required_format_version(),
             log_position,
             taken_at,
             db_sizes,
@@ -194,6 +197,8 @@ pub struct FrozenShard {
     shard: Shard,
     /// The file from which its index is served.
     index: MappedCheckpoint,
+    /// That of its pool, if it has one.
+    format_version: Option<u32>,
 }
 
 impl std::fmt::Debug for FrozenShard {
@@ -209,7 +214,7 @@ impl FrozenShard {
         let mut shard = Shard::with_log(cut.config, cut.log);
         shard.now = cut.taken_at;
         shard.restore_snapshot_index(index)?;
-        Some(Self { shard, index: index.clone() })
+        Some(Self { shard, index: index.clone(), format_version: cut.format_version })
     }
 
     /// Also writes keys and fields that appear expired. A full sync needs them, because the
@@ -231,7 +236,15 @@ impl FrozenShard {
         })
     }
 
-    /// The registered types of the keys that have not expired.
+    /// Whether its pool's format allows a type that raises the version of an RDB file.
+    #[must_use]
+    pub fn may_have_native_types(&self) -> bool {
+        let mut native = TYPES.iter().filter(|data_type| data_type.native().is_some());
+        self.format_version.is_none_or(|version| native.any(|it| it.format_version <= version))
+    }
+
+    /// The registered types of the keys that have not expired. It reads a record of each such key,
+    /// which with tiering is a pass over the disk.
     #[must_use]
     pub fn registered_types(&self) -> Vec<&'static DataType> {
         let mut types = Vec::new();
