@@ -30,8 +30,8 @@ use eagle_resp::{Args, number};
 pub(crate) use self::data_type::RdbCodec;
 pub use self::{
     data_type::{
-        BuiltinModule, DataType, DirectiveRange, NativeType, RedisSupport, TypeDirective,
-        TypeSamples, ValkeySupport,
+        BuiltinModule, DataType, DirectiveRange, NativeType, OwnFormat, RedisSupport,
+        TypeDirective, TypeSamples, ValkeySupport,
     },
     effect::ReplEffect,
     planner::{KeyspacePlanner, ValuePlanner, ValueReads},

@@ -6,7 +6,13 @@
 //!
 //! The byte format is that of Redis 7.2.
 
-use super::{RdbValue, format::RdbSink, format::put_number, read::RdbReader};
+use super::{
+    RdbValue, finish_payload,
+    format::{RdbSink, put_number},
+    kind,
+    native::RdbInput,
+    read::RdbReader,
+};
 use crate::{keyspace::FoundKey, shard::Shard, spec::DataType, types::TYPES};
 
 /// The opcode before each item that a module wrote.
@@ -14,7 +20,7 @@ const SIGNED: u64 = 1;
 const UNSIGNED: u64 = 2;
 const DOUBLE: u64 = 4;
 const STRING: u64 = 5;
-const END: u64 = 0;
+pub(super) const END: u64 = 0;
 
 /// The low bits of a module id hold its encoding version.
 pub(super) const VERSION_BITS: u32 = 10;
@@ -45,14 +51,18 @@ pub(super) fn type_name(module: u64) -> Option<&'static str> {
 pub(super) fn data_type(module: u64) -> Option<&'static DataType> {
     let mut types = TYPES.iter().filter(|data_type| data_type.module().is_some());
     let found = types.find(|data_type| id(data_type.name()) == module >> VERSION_BITS)?;
-    (module & ((1 << VERSION_BITS) - 1) <= found.rdb.version_max).then_some(*found)
+    (version(module) <= found.rdb.version_max).then_some(*found)
+}
+
+/// The encoding version in a module id.
+pub(super) const fn version(module: u64) -> u64 {
+    module & ((1 << VERSION_BITS) - 1)
 }
 
 /// Reads a module value, after its type byte.
 pub(super) fn read(reader: &mut RdbReader<'_>) -> Option<RdbValue> {
     let module = reader.number()?;
-    let version = module & ((1 << VERSION_BITS) - 1);
-    let value = (data_type(module)?.rdb.read)(reader, version)?;
+    let value = (data_type(module)?.rdb.read)(reader, version(module))?;
     reader.number().filter(|kind| *kind == END)?;
     Some(value)
 }
@@ -69,9 +79,9 @@ pub(super) fn is_empty_aux(data: &[u8]) -> bool {
 }
 
 /// Reads an unsigned integer.
-pub(crate) fn read_unsigned(reader: &mut RdbReader<'_>) -> Option<u64> {
-    reader.number().filter(|kind| *kind == UNSIGNED)?;
-    reader.number()
+pub(crate) fn read_unsigned(input: &mut (impl RdbInput + ?Sized)) -> Option<u64> {
+    input.read_number().filter(|kind| *kind == UNSIGNED)?;
+    input.read_number()
 }
 
 /// Reads a signed integer.
@@ -92,6 +102,13 @@ pub(crate) fn read_string(reader: &mut RdbReader<'_>) -> Option<Vec<u8>> {
     reader.string()
 }
 
+/// The same from any input. A longer string is refused before it is read.
+pub(crate) fn read_string_up_to(input: &mut dyn RdbInput, len_max: usize) -> Option<Vec<u8>> {
+    input.read_number().filter(|kind| *kind == STRING)?;
+    input.peek_string_len().filter(|len| *len <= len_max as u64)?;
+    input.read_string()
+}
+
 /// Reads the tag before a string.
 pub(crate) fn expect_string(reader: &mut RdbReader<'_>) -> Option<()> {
     reader.number().filter(|kind| *kind == STRING).map(drop)
@@ -99,8 +116,23 @@ pub(crate) fn expect_string(reader: &mut RdbReader<'_>) -> Option<()> {
 
 /// Writes a module value, after its type byte and key.
 pub(super) fn write(data_type: &DataType, shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
+    write_fields(data_type, out, |out| (data_type.rdb.write)(shard, found, out));
+}
+
+/// The `DUMP` payload of a value with the fields that `fields` writes.
+pub(crate) fn payload(data_type: &DataType, fields: impl FnOnce(&mut dyn RdbSink)) -> Vec<u8> {
+    let mut out = vec![kind::MODULE];
+    write_fields(data_type, &mut out, fields);
+    finish_payload(out)
+}
+
+fn write_fields(
+    data_type: &DataType,
+    out: &mut dyn RdbSink,
+    fields: impl FnOnce(&mut dyn RdbSink),
+) {
     put_number(out, id(data_type.name()) << VERSION_BITS | data_type.rdb.version);
-    (data_type.rdb.write)(shard, found, out);
+    fields(out);
     put_number(out, END);
 }
 

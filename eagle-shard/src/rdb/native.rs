@@ -17,6 +17,9 @@ pub(crate) trait RdbInput {
 
     fn read_string(&mut self) -> Option<Vec<u8>>;
 
+    /// The length that the next string declares.
+    fn peek_string_len(&mut self) -> Option<u64>;
+
     /// Eight bytes, little-endian.
     fn read_word(&mut self) -> Option<u64>;
 }
@@ -28,6 +31,10 @@ impl RdbInput for RdbReader<'_> {
 
     fn read_string(&mut self) -> Option<Vec<u8>> {
         self.string()
+    }
+
+    fn peek_string_len(&mut self) -> Option<u64> {
+        self.declared_len()
     }
 
     fn read_word(&mut self) -> Option<u64> {

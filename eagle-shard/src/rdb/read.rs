@@ -91,6 +91,16 @@ impl<'a> RdbReader<'a> {
         }
     }
 
+    /// The length that the next string declares. Its bytes need not follow.
+    pub(super) fn declared_len(mut self) -> Option<u64> {
+        let mut rest = self;
+        match rest.read_length()? {
+            RdbLength::Plain(len) => Some(len),
+            RdbLength::Special(3) => rest.number().and_then(|_packed| rest.number()),
+            RdbLength::Special(_) => self.string().map(|digits| digits.len() as u64),
+        }
+    }
+
     /// Skips a string without decompressing it. Returns the length that it declares.
     pub(crate) fn skip_string(&mut self) -> Option<usize> {
         let mut rest = *self;

@@ -87,6 +87,12 @@ impl DataType {
         if let RedisSupport::Native(native) = self.in_redis { Some(native) } else { None }
     }
 
+    /// Its conversions, if Redis cannot load its values.
+    #[must_use]
+    pub const fn own_format(&self) -> Option<&'static OwnFormat> {
+        if let RedisSupport::ModuleCommands(_, own) = self.in_redis { Some(own) } else { None }
+    }
+
     /// The specs of its commands.
     pub fn specs(&self) -> impl Iterator<Item = &'static CommandSpec> + use<> {
         self.commands.iter().copied().flatten()
@@ -108,9 +114,21 @@ pub enum RedisSupport {
     /// A module.
     Module(&'static BuiltinModule),
     /// A module that has the commands, but cannot load the values that EagleDB writes.
-    ModuleCommands(&'static BuiltinModule, ValueExporter),
+    ModuleCommands(&'static BuiltinModule, &'static OwnFormat),
     /// The server itself.
     Native(&'static NativeType),
+}
+
+/// The conversions of a type whose values only EagleDB loads. No other replica gets them anyway, so
+/// a large one is loaded in *chunks*, by an internal command of the type.
+#[derive(Debug)]
+pub struct OwnFormat {
+    /// Converts a value, or a chunk, for Redis.
+    pub export: ValueExporter,
+    /// Whether the version and the first fields of a value are within the type's limits.
+    pub(crate) is_supported: fn(&mut RdbReader<'_>, u64) -> bool,
+    /// Emits `command key chunk`. A chunk is the `DUMP` payload of some of the elements.
+    pub(crate) to_commands: CommandConverter,
 }
 
 /// The properties of a *native* type: one that Redis has without a module.

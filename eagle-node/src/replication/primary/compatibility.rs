@@ -256,8 +256,10 @@ fn describe(modules: ModuleSet) -> String {
 
 /// What a replica needs for each command of a registered type, by name.
 static COMMAND_MODULES: LazyLock<AHashMap<&[u8], ModuleSet>> = LazyLock::new(|| {
-    let specs = TYPES.iter().flat_map(|&of| of.specs().map(move |spec| (of, spec.name)));
-    let needs = specs.map(|(data_type, name)| match data_type.in_valkey {
+    let specs = TYPES.iter().flat_map(|&of| of.specs().map(move |spec| (of, spec.name, spec)));
+    let needs = specs.map(|(data_type, name, spec)| match data_type.in_valkey {
+        // It carries a chunk of a serialized value.
+        _ if spec.is_internal => (name.as_bytes(), data_type.into()),
         ValkeySupport::CommandsExcept(names) if names.contains(&name) => {
             (name.as_bytes(), data_type.into())
         }

@@ -3,7 +3,7 @@
 
 use std::{
     error::Error,
-    fs::File,
+    fs::{self, File},
     io::{self, BufReader, BufWriter, Read, Write},
     path::Path,
 };
@@ -15,7 +15,7 @@ use eagle_shard::{
         format::{AUX_BLOCK, AUX_BLOCKS},
         snapshot::{KeyContent, RdbError, RdbItem, RdbKey, RdbParser},
     },
-    spec::RedisSupport,
+    types::TYPES,
 };
 
 /// The end of an RDB file that has no checksum.
@@ -23,20 +23,28 @@ const END: &[u8] = b"\xff\0\0\0\0\0\0\0\0";
 
 /// Returns the output and the exit code.
 pub(super) fn run(file: &Path, rest: &Path, commands: &Path) -> (String, u8) {
-    match split(file, rest, commands) {
+    let mut created = Vec::new();
+    match split(file, [rest, commands], &mut created) {
         Ok(keys) => (format!("'{}' creates {keys} keys\n", commands.display()), 0),
         Err(error) => {
+            // Redis would accept the first part of the commands.
+            created.into_iter().for_each(|path| drop(fs::remove_file(path)));
             let code = error.downcast_ref().map_or(2, super::exit_code);
             (format!("'{}' was not split: {error}\n", file.display()), code)
         }
     }
 }
 
-fn split(file: &Path, rest: &Path, commands: &Path) -> Result<u64, Box<dyn Error>> {
+fn split<'p>(
+    file: &Path,
+    [rest, commands]: [&'p Path; 2],
+    created: &mut Vec<&'p Path>,
+) -> Result<u64, Box<dyn Error>> {
     let (mut snapshot, mut input) =
         (RdbParser::new(File::open(file)?)?, BufReader::new(File::open(file)?));
-    let create = |path: &Path| {
+    let mut create = |path: &'p Path| {
         File::create_new(path)
+            .inspect(|_| created.push(path))
             .map(BufWriter::new)
             .map_err(|error| format!("'{}': {error}", path.display()))
     };
@@ -51,12 +59,8 @@ fn split(file: &Path, rest: &Path, commands: &Path) -> Result<u64, Box<dyn Error
                 commands.write_all(&encode(&[b"SELECT", number.to_string().as_bytes()]))?;
                 true
             }
-            RdbItem::Key(key) if key.value == KeyContent::Large => {
-                snapshot.emit_commands(&mut |_| Ok::<_, RdbError>(()))?;
-                true
-            }
             RdbItem::Key(key) => {
-                let is_exported = export(&key, &mut commands)?;
+                let is_exported = export(&key, &mut snapshot, &mut commands)?;
                 keys += u64::from(is_exported);
                 !is_exported
             }
@@ -73,24 +77,36 @@ fn split(file: &Path, rest: &Path, commands: &Path) -> Result<u64, Box<dyn Error
 }
 
 /// Writes the commands for a key if it needs them, and returns whether it does.
-fn export(key: &RdbKey, out: &mut impl Write) -> Result<bool, Box<dyn Error>> {
-    let KeyContent::Payload(payload) = &key.value else { return Ok(false) };
-    let support = rdb::registered_type(payload).map(|data_type| data_type.in_redis);
-    let Some(RedisSupport::ModuleCommands(_, export)) = support else { return Ok(false) };
-    let mut written = Ok(true);
-    let mut emit = |args: &[&[u8]]| {
-        if let Err(error) = out.write_all(&encode(args)) {
-            written = Err(error.into());
+fn export(
+    key: &RdbKey,
+    snapshot: &mut RdbParser<File>,
+    out: &mut impl Write,
+) -> Result<bool, Box<dyn Error>> {
+    let data_type = TYPES.iter().find(|data_type| data_type.name() == key.kind);
+    let Some(format) = data_type.and_then(|data_type| data_type.own_format()) else {
+        if key.value == KeyContent::Large {
+            snapshot.emit_commands(&mut |_| Ok::<_, RdbError>(()))?;
         }
+        return Ok(false);
     };
-    emit(&[b"DEL", &key.name]);
-    let exported = match rdb::load(payload) {
-        Ok(RdbValue::Module(_, entries)) => export(&key.name, &entries, &mut emit),
-        _ => None,
+    let failure = || format!("no commands can create '{}'", key.name.escape_ascii());
+    out.write_all(&encode(&[b"DEL", &key.name]))?;
+    let mut export_chunk = |payload: &[u8]| -> Result<(), Box<dyn Error>> {
+        let Ok(RdbValue::Module(_, entries)) = rdb::load(payload) else {
+            return Err(failure().into());
+        };
+        let mut commands = Vec::new();
+        (format.export)(&key.name, &entries, &mut |args| commands.extend(encode(args)))
+            .ok_or_else(failure)?;
+        Ok(out.write_all(&commands)?)
     };
-    exported.ok_or_else(|| format!("no commands can create '{}'", key.name.escape_ascii()))?;
-    if let Some(time) = key.expiry {
-        emit(&[b"PEXPIREAT", &key.name, time.0.to_string().as_bytes()]);
+    match &key.value {
+        KeyContent::Payload(payload) => export_chunk(payload)?,
+        KeyContent::Large => snapshot.emit_commands(&mut |argv| export_chunk(argv[2]))?,
+        KeyContent::Unsupported(_) | KeyContent::Empty => return Err(failure().into()),
     }
-    written
+    if let Some(time) = key.expiry {
+        out.write_all(&encode(&[b"PEXPIREAT", &key.name, time.0.to_string().as_bytes()]))?;
+    }
+    Ok(true)
 }

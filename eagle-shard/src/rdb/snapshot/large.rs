@@ -4,16 +4,19 @@ use std::io::Read;
 
 use super::{
     super::{
-        RdbDialect, kind,
-        native::{self, CommandConverter, RdbInput},
+        RdbDialect, kind, module,
+        native::{self, ArgvSink, CommandConverter, RdbInput},
         packed,
         read::RdbReader,
         stream::{self, StreamValue},
     },
-    RdbError, RdbErrorKind, RdbParser, skip,
+    RdbError, RdbErrorKind, RdbParser, SMALL_VALUE_BYTES, skip,
     source::RdbSource,
 };
-use crate::value::stream::{IdText, StreamId};
+use crate::{
+    spec::DataType,
+    value::stream::{IdText, StreamId},
+};
 
 /// Approximate limits on the arguments and bytes of one command.
 const COMMAND_ARGS_MAX: usize = 512;
@@ -97,8 +100,8 @@ impl<R: Read> RdbParser<R> {
     pub fn emit_commands<E: From<RdbError>>(&mut self, emit: CommandSink<'_, E>) -> Result<(), E> {
         let (key, kind) = self.pending_large_value.take().expect("a large value comes next");
         let source = &mut self.source;
-        if let Some(convert) = native::converter(kind) {
-            return emit_native(source, &key, convert, emit);
+        if let Some(convert) = converter(kind) {
+            return emit_converted(source, &key, convert, emit);
         }
         let name = match kind {
             kind::STRING => return emit_string(source, &key, emit),
@@ -166,7 +169,7 @@ impl<R: Read> RdbParser<R> {
     }
 }
 
-/// A file as the input of a native type, with the error that has ended it.
+/// A file as the input of a registered type, with the error that has ended it.
 struct FileInput<'s, R> {
     source: &'s mut RdbSource<R>,
     error: Option<RdbError>,
@@ -181,12 +184,39 @@ impl<R: Read> RdbInput for FileInput<'_, R> {
         self.source.string().map_err(|error| self.error = Some(error)).ok()
     }
 
+    fn peek_string_len(&mut self) -> Option<u64> {
+        self.source.declared_len().map_err(|error| self.error = Some(error)).ok()
+    }
+
     fn read_word(&mut self) -> Option<u64> {
         self.source.chunk().map(u64::from_le_bytes).map_err(|error| self.error = Some(error)).ok()
     }
 }
 
-fn emit_native<E: From<RdbError>>(
+/// Whether these bytes begin a large module value that its type loads in chunks.
+pub(super) fn is_chunked(ahead: &[u8]) -> bool {
+    let ahead = &ahead[..ahead.len().min(SMALL_VALUE_BYTES)];
+    let mut reader = RdbReader(ahead);
+    let Some(id) = reader.number() else { return false };
+    module::data_type(id).and_then(DataType::own_format).is_some_and(|format| {
+        (format.is_supported)(&mut reader, module::version(id))
+            && skip::value_len(ahead, kind::MODULE).is_none()
+    })
+}
+
+/// The converter for a large value of a registered type.
+fn converter(kind: u8) -> Option<CommandConverter> {
+    if kind == kind::MODULE { Some(convert_module) } else { native::converter(kind) }
+}
+
+/// Converts a value for which [`is_chunked`] holds.
+fn convert_module(input: &mut dyn RdbInput, key: &[u8], emit: ArgvSink<'_>) -> Option<()> {
+    let format = module::data_type(input.read_number()?)?.own_format()?;
+    (format.to_commands)(input, key, emit)?;
+    input.read_number().filter(|kind| *kind == module::END).map(drop)
+}
+
+fn emit_converted<E: From<RdbError>>(
     source: &mut RdbSource<impl Read>,
     key: &[u8],
     convert: CommandConverter,

@@ -322,7 +322,7 @@ impl<R: Read> RdbParser<R> {
     }
 
     fn value(&mut self, kind: u8, name: &[u8]) -> Result<KeyContent, RdbError> {
-        if kind == kind::MODULE {
+        if kind == kind::MODULE && !large::is_chunked(self.source.peek(SMALL_VALUE_BYTES)?) {
             let module = self.source.number()?;
             if module::type_name(module).is_some() {
                 let mut payload = vec![kind];
@@ -397,7 +397,7 @@ impl<R: Read> RdbParser<R> {
 /// Reads the auxiliary data of a module. `None` if it is empty.
 fn module_aux(source: &mut RdbSource<impl Read>) -> Result<Option<RdbItem>, RdbError> {
     let id = source.number()?;
-    let (name, version) = (module_name(id), id & ((1 << module::VERSION_BITS) - 1));
+    let (name, version) = (module_name(id), module::version(id));
     // Skip the `when` opcode and its value.
     source.number()?;
     source.number()?;

@@ -213,6 +213,18 @@ impl<R: Read> RdbSource<R> {
         }
     }
 
+    /// The length that the next string declares.
+    pub(super) fn declared_len(&mut self) -> Result<u64, RdbError> {
+        /// The encoding of a compressed string, and its two lengths.
+        const HEADER_BYTES_MAX: usize = 19;
+        let ahead = self.peek(HEADER_BYTES_MAX)?;
+        match RdbReader(ahead).declared_len() {
+            Some(len) => Ok(len),
+            None if ahead.len() < HEADER_BYTES_MAX => Err(self.eof_error()),
+            None => Err(self.error(RdbErrorKind::Malformed)),
+        }
+    }
+
     /// A string: plain, an integer, or compressed.
     pub(super) fn string(&mut self) -> Result<Vec<u8>, RdbError> {
         let begin = self.offset();

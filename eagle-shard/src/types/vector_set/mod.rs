@@ -9,11 +9,13 @@
 //! | `similar` | `VSIM` and `VLINKS` |
 //! | `filter`, `attributes` | the expressions of `FILTER`, and the JSON fields that they read |
 //! | `rdb` | the RDB value, and the commands that create it in Redis |
+//! | `chunks` | `VLOADCHUNK`, by which a large set is loaded |
 //!
 //! Links are not part of the value. Each server builds its own graph for a large set
 //! ([`crate::search::ElementGraph`]), and a small one is searched exactly.
 
 mod attributes;
+mod chunks;
 mod commands;
 mod filter;
 mod rdb;
@@ -37,11 +39,11 @@ pub(super) static TYPE: DataType = DataType {
     title: "vector sets",
     collection: &COLLECTION,
     format_version: 10,
-    commands: &[commands::COMMANDS],
+    commands: &[commands::COMMANDS, chunks::COMMANDS],
     group: GROUP,
     acl_category: "vectorset",
     directives: &[],
-    in_redis: RedisSupport::ModuleCommands(&MODULE, rdb::export),
+    in_redis: RedisSupport::ModuleCommands(&MODULE, &rdb::FORMAT),
     in_valkey: ValkeySupport::None,
     propagated_errors: &[],
     rdb: RdbCodec {
@@ -64,7 +66,7 @@ pub(super) static TYPE: DataType = DataType {
             ("VADD k VALUES 2 # 7 new; VSETATTR k new {\"n\":#}; VREM k new", 300),
             ("VADD k VALUES 2 -3 # % SETATTR {\"n\":#}", 300),
         ],
-        whole_value_commands: &[],
+        whole_value_commands: &["vloadchunk"],
         reads: &[
             "VCARD k",
             "VRANGE k (100000 + 20",

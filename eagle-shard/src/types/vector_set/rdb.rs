@@ -10,24 +10,23 @@
 //! writes none, under a version that Redis refuses. Only that has EF, and an empty string for the
 //! standard matrix.
 
-use std::ops::ControlFlow;
-
 use super::{
     TYPE,
     commands::open,
     value::{HEADER_KEY, MATRIX_KEY, SetHeader, element_key, element_name},
-    vector::{PREFIX_BYTES, Quantization, floats, standard_matrix, unproject},
+    vector::{PREFIX_BYTES, Quantization, StoredVector, floats, standard_matrix, unproject},
 };
 use crate::{
     keyspace::FoundKey,
     rdb::{
         RdbValue,
         format::RdbSink,
-        module::{begin_string, put_unsigned, read_string, read_unsigned},
+        module::{self, begin_string, put_unsigned, read_string_up_to, read_unsigned},
+        native::{ArgvSink, RdbInput},
         read::RdbReader,
     },
     shard::Shard,
-    types::sketch::pages::rdb_string,
+    spec::OwnFormat,
     value::{EntryRef, large_collection_id},
 };
 
@@ -35,100 +34,170 @@ use crate::{
 pub(super) const VERSION: u64 = 1023;
 const HAS_PROJECTION: u64 = 1;
 const HAS_ATTRIBUTES: u64 = 2;
+/// A chunk ends at either limit, so that a core stores it in under a millisecond.
+const CHUNK_BYTES_MAX: usize = 64 << 10;
+const CHUNK_ELEMENTS_MAX: u64 = 256;
+
+pub(super) static FORMAT: OwnFormat = OwnFormat {
+    export,
+    is_supported: |reader, version| is_known(version) && SetPreamble::read(reader).is_some(),
+    to_commands,
+};
+
+/// The numbers with which a value begins.
+struct SetPreamble {
+    header: SetHeader,
+    count: u64,
+    has_attributes: bool,
+}
 
 pub(super) fn write(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     // A damaged set is written empty, and does not load.
-    let Ok(Some(set)) = open(shard, Some(found)) else { return };
-    let put_string = |bytes: &[u8], out: &mut dyn RdbSink| {
-        begin_string(out);
-        out.put_string(bytes);
+    let set = open(shard, Some(found)).ok().flatten();
+    let Some(set) = set.filter(|set| set.header.has_matrix == set.matrix().is_some()) else {
+        return;
     };
-    let SetHeader { quantization, dimensions, input_dimensions, degree, ef, .. } = set.header;
-    let options = quantization as u64 | (degree as u64) << 8 | (ef as u64) << 32;
-    let flags = HAS_ATTRIBUTES | if input_dimensions > 0 { HAS_PROJECTION } else { 0 };
-    for number in [dimensions as u64, set.len() as u64, options, flags] {
-        put_unsigned(number, out);
-    }
-    if input_dimensions > 0 {
-        put_unsigned(input_dimensions as u64, out);
-        put_string(set.matrix().unwrap_or_default(), out);
-    }
-    let mut put_element = |(key, value): EntryRef<'_>| {
-        let Some(name) = element_name(key) else { return };
-        let (vector, attributes) = set.header.split(value);
-        for string in [name, attributes, vector.components()] {
-            put_string(string, out);
+    write_header(&set.header, set.len() as u64, set.matrix().unwrap_or_default(), out);
+    let put_entry = |(key, value): EntryRef<'_>| {
+        if let Some(name) = element_name(key) {
+            write_element(name, set.header.split(value), out);
         }
-        put_unsigned(1, out);
-        put_unsigned(vector.prefix(), out);
+        out.control_flow()
     };
     // Equal sets have equal payloads. A snapshot has no ordered index, and reads in file order.
     let table = large_collection_id(shard.record(found)).map(|id| shard.collections.get(id));
     if table.is_some_and(|table| table.try_ordered_index().is_none()) {
-        return set.entries.for_each(put_element);
+        return set.entries.try_for_each(put_entry);
     }
-    set.entries.for_each_from_rank(0, false, |entry| {
-        put_element(entry);
-        ControlFlow::Continue(())
-    });
+    set.entries.for_each_from_rank(0, false, put_entry);
 }
 
+fn write_header(header: &SetHeader, count: u64, matrix: &[u8], out: &mut dyn RdbSink) {
+    let SetHeader { quantization, dimensions, input_dimensions, degree, ef, .. } = *header;
+    let options = quantization as u64 | (degree as u64) << 8 | (ef as u64) << 32;
+    let flags = HAS_ATTRIBUTES | if input_dimensions > 0 { HAS_PROJECTION } else { 0 };
+    for number in [dimensions as u64, count, options, flags] {
+        put_unsigned(number, out);
+    }
+    if input_dimensions > 0 {
+        put_unsigned(input_dimensions as u64, out);
+        begin_string(out);
+        out.put_string(matrix);
+    }
+}
+
+fn write_element(
+    name: &[u8],
+    (vector, attributes): (StoredVector<'_>, &[u8]),
+    out: &mut dyn RdbSink,
+) {
+    for string in [name, attributes, vector.components()] {
+        begin_string(out);
+        out.put_string(string);
+    }
+    put_unsigned(1, out);
+    put_unsigned(vector.prefix(), out);
+}
+
+/// The entries are in the order of their keys, so the header is the first.
 pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
-    let mut number = || read_unsigned(reader);
-    let (dimensions, count, options, flags) = (number()?, number()?, number()?, number()?);
-    let or_default = |number: u64, default| if number == 0 { default } else { number as usize };
-    let mut header = SetHeader {
-        quantization: Quantization::from_number(options as u8)?,
-        dimensions: dimensions as usize,
-        input_dimensions: if flags & HAS_PROJECTION == 0 { 0 } else { number()? as usize },
-        degree: or_default(options >> 8 & 0xffff, SetHeader::DEFAULT.degree),
-        ef: or_default(options >> 32, SetHeader::DEFAULT.ef),
-        ..SetHeader::DEFAULT
-    };
-    if ![0, VERSION].contains(&version) || count == 0 || !header.is_valid() {
-        return None;
-    }
-    let mut entries = Vec::new();
-    if flags & HAS_PROJECTION != 0 {
-        let matrix = read_matrix(reader, &header)?;
-        header.has_matrix = !matrix.is_empty();
-        entries.extend(header.has_matrix.then(|| (MATRIX_KEY.to_vec(), matrix)));
-    }
-    let len = header.quantization.vector_bytes(header.dimensions) - PREFIX_BYTES;
-    for _ in 0..count {
-        let key = element_key(&read_string(reader)?);
-        let attributes =
-            if flags & HAS_ATTRIBUTES == 0 { Vec::new() } else { read_string(reader)? };
-        let mut components = rdb_string(reader, len..len + 1)?.string()?;
-        if header.quantization == Quantization::Int8 {
-            // The distance cannot take -128.
-            components.iter_mut().for_each(|byte| *byte += u8::from(*byte == 0x80));
-        }
-        let prefix = (0..read_unsigned(reader)?)
-            .try_fold(None, |_, _| read_unsigned(reader).map(Some))??;
-        header.attribute_count += usize::from(!attributes.is_empty());
-        entries.push((key, [&prefix.to_le_bytes()[..], &components, &attributes].concat()));
+    let preamble = SetPreamble::read(reader).filter(|_| is_known(version))?;
+    let matrix = read_matrix(reader, &preamble.header)?;
+    let mut header = SetHeader { has_matrix: !matrix.is_empty(), ..preamble.header };
+    let mut entries = Vec::from_iter(header.has_matrix.then(|| (MATRIX_KEY.to_vec(), matrix)));
+    for _ in 0..preamble.count {
+        let (name, value) = preamble.read_element(reader)?;
+        header.attribute_count += usize::from(!header.split(&value).1.is_empty());
+        entries.push((element_key(&name), value));
     }
     entries.push((HEADER_KEY.to_vec(), header.encode()));
     entries.sort_unstable_by(|one, other| one.0.cmp(&other.0));
     entries.is_sorted_by(|one, other| one.0 < other.0).then_some(RdbValue::Module(&TYPE, entries))
 }
 
-/// It is empty for the standard matrix. Early versions of Redis 8 drew a random one.
-fn read_matrix(reader: &mut RdbReader<'_>, header: &SetHeader) -> Option<Vec<u8>> {
+fn to_commands(input: &mut dyn RdbInput, key: &[u8], emit: ArgvSink<'_>) -> Option<()> {
+    let preamble = SetPreamble::read(input)?;
+    let matrix = read_matrix(input, &preamble.header)?;
+    let (mut elements, mut count) = (Vec::new(), 0);
+    for left in (0..preamble.count).rev() {
+        let (name, value) = preamble.read_element(input)?;
+        write_element(&name, preamble.header.split(&value), &mut elements);
+        count += 1;
+        let is_full = count >= CHUNK_ELEMENTS_MAX || elements.len() >= CHUNK_BYTES_MAX;
+        // Each chunk repeats a matrix that is not the standard one. That may only double the total.
+        if left == 0 || is_full && elements.len() >= matrix.len() {
+            let chunk = module::payload(&TYPE, |out| {
+                write_header(&preamble.header, count, &matrix, out);
+                out.put(&elements);
+            });
+            emit(&[b"VLOADCHUNK", key, &chunk])?;
+            elements.clear();
+            count = 0;
+        }
+    }
+    Some(())
+}
+
+fn is_known(version: u64) -> bool {
+    [0, VERSION].contains(&version)
+}
+
+impl SetPreamble {
+    fn read(input: &mut dyn RdbInput) -> Option<Self> {
+        let mut number = || read_unsigned(input);
+        let (dimensions, count, options, flags) = (number()?, number()?, number()?, number()?);
+        let or_default = |number: u64, default| if number == 0 { default } else { number as usize };
+        let header = SetHeader {
+            quantization: Quantization::from_number(options as u8)?,
+            dimensions: dimensions as usize,
+            input_dimensions: match flags & HAS_PROJECTION {
+                0 => 0,
+                _ => number().filter(|inputs| *inputs > 0)? as usize,
+            },
+            degree: or_default(options >> 8 & 0xffff, SetHeader::DEFAULT.degree),
+            ef: or_default(options >> 32, SetHeader::DEFAULT.ef),
+            ..SetHeader::DEFAULT
+        };
+        let has_attributes = flags & HAS_ATTRIBUTES != 0;
+        (count > 0 && header.is_valid()).then_some(Self { header, count, has_attributes })
+    }
+
+    /// The name of the next element, and its value as it is stored.
+    fn read_element(&self, input: &mut dyn RdbInput) -> Option<(Vec<u8>, Vec<u8>)> {
+        let SetHeader { quantization, dimensions, .. } = self.header;
+        let name = read_string_up_to(input, usize::MAX)?;
+        let attributes =
+            if self.has_attributes { read_string_up_to(input, usize::MAX)? } else { Vec::new() };
+        let len = quantization.vector_bytes(dimensions) - PREFIX_BYTES;
+        let mut components = read_string_up_to(input, len).filter(|bytes| bytes.len() == len)?;
+        if quantization == Quantization::Int8 {
+            // The distance cannot take -128.
+            components.iter_mut().for_each(|byte| *byte += u8::from(*byte == 0x80));
+        }
+        let prefix =
+            (0..read_unsigned(input)?).try_fold(None, |_, _| read_unsigned(input).map(Some))??;
+        Some((name, [&prefix.to_le_bytes()[..], &components, &attributes].concat()))
+    }
+}
+
+/// It is empty for none, and for the standard one. Early versions of Redis 8 drew a random one.
+fn read_matrix(input: &mut dyn RdbInput, header: &SetHeader) -> Option<Vec<u8>> {
     let (inputs, outputs) = (header.input_dimensions, header.dimensions);
+    if inputs == 0 {
+        return Some(Vec::new());
+    }
     let bytes = inputs * outputs * size_of::<f32>();
-    let matrix = rdb_string(reader, 0..bytes + 1)?.string()?;
+    let matrix = read_string_up_to(input, bytes)?;
     let is_standard = matrix.is_empty() || floats(&matrix).eq(standard_matrix(inputs, outputs));
     if is_standard && inputs >= outputs {
         return Some(Vec::new());
     }
-    (inputs > 0 && matrix.len() == bytes).then_some(matrix)
+    (matrix.len() == bytes).then_some(matrix)
 }
 
 /// Emits a `VADD` for each element among the entries that [`read`] returns. `None` if no command
 /// can create the set's matrix.
-pub(super) fn export(
+fn export(
     key: &[u8],
     entries: &[(Vec<u8>, Vec<u8>)],
     emit: &mut dyn FnMut(&[&[u8]]),

@@ -578,6 +578,22 @@ fn split_values_and_their_patches_do_not_stall() {
 }
 
 #[test]
+fn chunks_of_a_vector_set_do_not_stall() {
+    // Some of their elements replace others, and the count of attributes follows that.
+    let mut pair = ColdPair::new(1, EncodingLimits::default());
+    for step in [7, 3, 5] {
+        pair.load("DEL chunk");
+        for (nth, key) in (0..600).step_by(step).flat_map(|nth| [(nth, "chunk"), (nth, "added")]) {
+            pair.load(&format!("VADD {key} VALUES 2 {nth} {step} element:{nth} SETATTR {step}"));
+        }
+        let RespValue::Bulk(chunk) = pair.run("DUMP chunk") else { panic!("a payload") };
+        pair.run_args(&[&b"VLOADCHUNK"[..], b"loaded", &chunk].into_iter().collect());
+        assert_eq!(pair.run("VINFO loaded"), pair.run("VINFO added"));
+        assert!(pair.run("DUMP loaded") == pair.run("DUMP added"));
+    }
+}
+
+#[test]
 fn digests_are_computed_in_rounds() {
     // A round reads about a megabyte, so each large value takes several.
     let mut pair = ColdPair::new(3, EncodingLimits::default());

@@ -6,6 +6,7 @@ mod link;
 mod modules;
 mod roles;
 mod scripts;
+mod vector_chunks;
 mod vector_sets;
 
 use std::{
