@@ -57,7 +57,7 @@ struct CommandBatch {
 pub(crate) fn run(arguments: &WorkloadsArgs) -> Result<()> {
     let (setup, programs) = (&arguments.setup, programs(arguments)?);
     setup.pin_generator()?;
-    let mut results = Vec::new();
+    let (mut results, mut without_peers) = (Vec::new(), Vec::new());
     for mut data in table::parse(table::TEXT)? {
         data.workloads.retain(|workload| {
             let name = format!("{}: {}", data.family, workload.name);
@@ -66,17 +66,37 @@ pub(crate) fn run(arguments: &WorkloadsArgs) -> Result<()> {
         if data.workloads.is_empty() {
             continue;
         }
-        let servers = start(setup, &programs, &data)?;
+        let programs = if data.has_peers { &programs } else { &programs[..arguments.shards.len()] };
+        let servers = start(setup, programs, &data)?;
         for workload in data.workloads {
             eprintln!("{}: {}", data.family, workload.name);
-            let costs = measure(&programs, &servers, &workload, arguments.rounds.into())?;
-            results.push(WorkloadResult::new(data.family, workload, costs, arguments.shards.len()));
+            let costs = measure(programs, &servers, &workload, arguments.rounds.into())?;
+            if data.has_peers {
+                results.push(WorkloadResult::new(
+                    data.family,
+                    workload,
+                    costs,
+                    arguments.shards.len(),
+                ));
+            } else {
+                without_peers.push((workload, costs));
+            }
         }
     }
-    ensure!(!results.is_empty(), "no row matches {}", arguments.rows.join(" or "));
+    ensure!(
+        results.len() + without_peers.len() > 0,
+        "no row matches {}",
+        arguments.rows.join(" or ")
+    );
     let mut report = BenchReport::new("Results", setup.json.as_deref());
     let names: Vec<&str> = programs.iter().map(|program| program.name.as_str()).collect();
-    results::print(&mut report, names.split_at(arguments.shards.len()), &results);
+    let (eagledbs, others) = names.split_at(arguments.shards.len());
+    if !results.is_empty() {
+        results::print(&mut report, (eagledbs, others), &results);
+    }
+    if !without_peers.is_empty() {
+        results::print_without_peers(&mut report, eagledbs, &without_peers);
+    }
     report.finish()
 }
 

@@ -81,6 +81,25 @@ pub(super) fn print(
     report.table("rows", &table);
 }
 
+/// Prints the absolute costs of the rows that no peer can run.
+pub(super) fn print_without_peers(
+    report: &mut BenchReport,
+    eagledbs: &[&str],
+    rows: &[(Workload, Vec<RequestCost>)],
+) {
+    report.print_paragraph("CPU time in microseconds of the workloads without peers:");
+    let mut table = ReportTable::new(
+        &[&["request", "connections x pipeline"], eagledbs, &["bytes written"]].concat(),
+    );
+    for (Workload { name, connections, pipeline, .. }, costs) in rows {
+        let mut cells = vec![(*name).to_owned(), format!("{connections} x {pipeline}")];
+        cells.extend(costs.iter().map(|cost| format!("{:.2}", cost.cpu_us)));
+        cells.push(format!("{:.0}", costs[0].written_bytes));
+        table.row(cells);
+    }
+    report.table("without peers", &table);
+}
+
 fn families(results: &[WorkloadResult]) -> impl Iterator<Item = (&str, &[WorkloadResult])> {
     results.chunk_by(|a, b| a.family == b.family).map(|rows| (rows[0].family, rows))
 }

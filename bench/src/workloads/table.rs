@@ -9,6 +9,7 @@ pub(super) const TEXT: &str = include_str!("table.txt");
 /// Data for new servers, and the workloads that run on it in order.
 pub(super) struct DataSet {
     pub(super) family: &'static str,
+    pub(super) has_peers: bool,
     /// The requests that write the data, each with how often it is sent.
     pub(super) loads: Vec<(usize, RequestTemplate)>,
     pub(super) workloads: Vec<Workload>,
@@ -50,13 +51,15 @@ pub(super) fn parse(text: &'static str) -> Result<Vec<DataSet>> {
 fn parse_data_set(block: &'static str) -> Result<DataSet> {
     let mut rows = block.split("\nrow ");
     let mut loads = rows.next().unwrap_or_default().split("\nload ");
-    let family = loads.next().unwrap_or_default();
+    let header = loads.next().unwrap_or_default();
+    let family = header.trim_end_matches("\nwithout peers");
     let parse_load = |line: &str| {
         let (count, request) = line.split_once(' ').context("a load has a count and a request")?;
         Ok((count.parse()?, RequestTemplate::parse(request)?))
     };
     Ok(DataSet {
         family,
+        has_peers: family == header,
         loads: loads.map(parse_load).collect::<Result<_>>()?,
         workloads: rows.map(parse_row).collect::<Result<_>>()?,
     })
