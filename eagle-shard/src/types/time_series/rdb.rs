@@ -4,7 +4,10 @@
 use super::{
     COLLECTION, TIME_MAX, TYPE,
     aggregate::{
-        AggregatorKind::{self, Avg, First, Max, Min, Spread, StdP, StdS, Twa, VarP, VarS},
+        AggregatorKind::{
+            self, Avg, Count, CountAll, CountNan, First, Max, Min, Spread, StdP, StdS, Twa, VarP,
+            VarS,
+        },
         BucketGrid, BucketState,
     },
     chunk::{ChunkEncoder, TimeSample, decode},
@@ -25,9 +28,8 @@ use crate::{
     value::packed::{PackedItems, write_item},
 };
 
-/// The encoding versions that added duplicate policies, aligned rules and `IGNORE`.
+/// The encoding versions that added duplicate policies and `IGNORE`.
 const POLICY_VERSION: u64 = 3;
-const RULES_VERSION: u64 = 6;
 pub(super) const IGNORE_VERSION: u64 = 8;
 const UNCOMPRESSED: u64 = 1;
 const COMPRESSED: u64 = 2;
@@ -67,6 +69,9 @@ pub(super) fn write(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     series.rules.iter().for_each(|rule| write_rule(rule, out));
     put_unsigned(series.chunk_count() as u64, out);
     for start in series.chunks(0..=TIME_MAX, false) {
+        if out.control_flow().is_break() {
+            return;
+        }
         write_chunk(&series.read_chunk(start), is_compressed, out);
     }
     if series.last().is_none() {
@@ -164,7 +169,7 @@ pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue>
     let neutral = SeriesOptions { retention: 0, chunk_bytes, is_compressed: true, ..options };
     let mut series = TimeSeries::new(neutral, labels);
     for left in (0..read_unsigned(reader)?).rev() {
-        series.rules.push(read_rule(reader).filter(|_| version >= RULES_VERSION)?);
+        series.rules.push(read_rule(reader)?);
         // Some versions have a flag here. The last rule is followed by the chunks' numbers.
         let chunk_numbers = if options.is_compressed { 11 } else { 4 };
         if count_numbers(reader) > if left == 0 { chunk_numbers } else { 0 } {
@@ -182,9 +187,10 @@ pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue>
 
 fn read_rule(reader: &mut RdbReader<'_>) -> Option<CompactionRule> {
     let destination = read_string(reader)?;
-    let [duration @ 1..=TIME_MAX, alignment, kind, start] = read_numbers(reader)? else {
-        return None;
-    };
+    let duration = read_unsigned(reader).filter(|it| (1..=TIME_MAX).contains(it))?;
+    // Early versions have no alignment.
+    let alignment = if count_numbers(reader) > 2 { read_unsigned(reader)? } else { 0 };
+    let [kind, start] = read_numbers(reader)?;
     let (kind, grid) = (AggregatorKind::from_number(kind)?, BucketGrid { duration, alignment });
     let mut has_samples = count_numbers(reader) == 0 || read_unsigned(reader)? != 0;
     let (a, mut times) = (read_double(reader)?, [0; 2]);
@@ -198,6 +204,13 @@ fn read_rule(reader: &mut RdbReader<'_>) -> Option<CompactionRule> {
             (value, 0)
         }
         _ => (0.0, 0),
+    };
+    // After `TS.DEL`, Redis may save an open bucket without samples.
+    has_samples &= match kind {
+        Count | CountNan | CountAll => a > 0.0,
+        Avg => b > 0.0,
+        StdP | StdS | VarP | VarS => c > 0,
+        _ => true,
     };
     let state = (has_samples && start <= TIME_MAX)
         .then_some(BucketState { values: [a, b, c as f64], times });
@@ -221,11 +234,15 @@ fn read_chunk(
         Some(())
     };
     if is_compressed {
-        let [_, count, _, value, start, ..] = read_numbers::<10>(reader)?;
-        let data = [&value.to_le_bytes()[..], &read_string(reader)?].concat();
-        return append(count, &mut decode(start, &data));
+        let [size, count, _, value, start, end, ..] = read_numbers::<10>(reader)?;
+        let data = read_string(reader)
+            .filter(|data| data.len() as u64 == size && size.is_multiple_of(8))?;
+        append(count, &mut decode(start, &[&value.to_le_bytes()[..], &data].concat()))?;
+        // With too large a count, the padding would decode as samples.
+        return (count == 0 || series.last()?.time == end).then_some(());
     }
-    let ([_, count, _], data) = (read_numbers(reader)?, read_string(reader)?);
+    let [_, count, size] = read_numbers(reader)?;
+    let data = read_string(reader).filter(|data| data.len() as u64 == size)?;
     let mut wire = WireReader(&data);
     let next = || Some(TimeSample { time: wire.number()?, value: wire.double()? });
     append(count, &mut std::iter::from_fn(next))
