@@ -109,7 +109,9 @@ impl AggregatorKind {
             Min | Max | Spread => {
                 [if value > a { value } else { a }, if value < b { value } else { b }, c]
             }
-            Avg if c != 0.0 => [a * (b / (b + 1.0)) + value / (b + 1.0), b + 1.0, c],
+            Avg if c != 0.0 && a.is_finite() => {
+                [a + (value / (b + 1.0) - a / (b + 1.0)), b + 1.0, c]
+            }
             Avg if (a + value).is_infinite() => [a / (b + 1.0) + value / (b + 1.0), b + 1.0, 1.0],
             Avg => [a + value, b + 1.0, c],
             StdP | StdS | VarP | VarS => [a + value, b + value * value, c + 1.0],

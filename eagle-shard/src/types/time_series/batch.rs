@@ -187,6 +187,11 @@ impl<'a, 's> SeriesBatch<'a, 's> {
         self.changes.events.push((at, KeyEvent { name, class: class | EventClass::CHANGE }));
     }
 
+    /// Sends a keyspace event for a key that has not changed.
+    pub(super) fn notify(&mut self, at: usize, name: &'static str) {
+        self.changes.events.push((at, KeyEvent { name, class: EventClass::MODULE }));
+    }
+
     /// Adds a command for replicas: its name, a key, and other arguments.
     pub(super) fn propagate<'p>(
         &mut self,
@@ -288,6 +293,7 @@ impl BatchChanges {
             shard.find(db, key.key(), shard.now);
         }
         if self.writes.is_empty() {
+            self.send_events(shard, db);
             return Ok(());
         }
         let new_keys = self.keys.iter().filter(|key| key.is_changed && key.id.is_none());
@@ -323,8 +329,12 @@ impl BatchChanges {
         if is_group {
             shard.log.end_group();
         }
-        self.events.iter().for_each(|(at, event)| shard.notify(db, self.keys[*at].key(), *event));
+        self.send_events(shard, db);
         shard.record_effect(std::mem::take(&mut self.effect));
         Ok(())
+    }
+
+    fn send_events(&self, shard: &mut Shard, db: DbId) {
+        self.events.iter().for_each(|(at, event)| shard.notify(db, self.keys[*at].key(), *event));
     }
 }

@@ -48,7 +48,10 @@ struct SeriesQuery {
 }
 
 pub(super) fn parse(args: Args<'_>) -> Result<Box<dyn LabelQuery>, Error> {
-    let (mut query, rest) = (SeriesQuery::default(), args.from(1));
+    let (mut query, all) = (SeriesQuery::default(), args.from(1));
+    // The label of `GROUPBY` is no option, whatever its name.
+    let grouping = after(all, "GROUPBY").filter(|_| args[0].ends_with(b"range"));
+    let rest = all.first(all.len() - grouping.map_or(0, |it| it.len()));
     let list = |option| {
         let is_item = |arg: &&[u8]| !KEYWORDS.split(' ').any(|word| is_keyword(arg, word));
         after(rest, option).map(|list| list.first(list.iter().take_while(is_item).count()))
@@ -59,9 +62,9 @@ pub(super) fn parse(args: Args<'_>) -> Result<Box<dyn LabelQuery>, Error> {
         }
         b"ts.mget" => list("FILTER").ok_or(Error::Arity("ts.mget"))?,
         name => {
-            let range = RangeQuery::parse(rest, name == b"ts.mrevrange")?;
-            query.grouping =
-                after(rest, "GROUPBY").map(|it| parse_grouping(it, &range)).transpose()?;
+            let command = if name == b"ts.mrange" { "ts.mrange" } else { "ts.mrevrange" };
+            let range = RangeQuery::parse(rest, command)?;
+            query.grouping = grouping.map(|it| parse_grouping(it, &range)).transpose()?;
             query.range = Some(range);
             list("FILTER").ok_or(tsdb!("missing FILTER argument"))?
         }
@@ -83,8 +86,10 @@ pub(super) fn parse(args: Args<'_>) -> Result<Box<dyn LabelQuery>, Error> {
 
 /// Parses `label REDUCE reducer`.
 fn parse_grouping(args: Args<'_>, range: &RangeQuery) -> Result<(Vec<u8>, AggregatorKind), Error> {
-    if args.len() < 3 || !is_keyword(&args[1], "REDUCE") {
-        return Err(Error::Arity(if range.is_reverse { "ts.mrevrange" } else { "ts.mrange" }));
+    if args.iter().skip(1).any(|arg| is_keyword(arg, "FILTER")) {
+        return Err(tsdb!("GROUPBY should always come after filter"));
+    } else if args.len() != 3 || !is_keyword(&args[1], "REDUCE") {
+        return Err(Error::Arity(range.command));
     } else if range.aggregators.len() > 1 {
         return Err(tsdb!("GROUPBY is not allowed when multiple aggregators are specified"));
     }
@@ -108,7 +113,9 @@ fn parse_matcher(text: &[u8]) -> Option<LabelMatcher> {
     let values = match &values[1..] {
         [] => None,
         [b'(', list @ ..] => {
-            Some(list.strip_suffix(b")")?.split(|byte| *byte == b',').map(<[u8]>::to_vec).collect())
+            let items = list.strip_suffix(b")")?.split(|byte| *byte == b',');
+            let items = items.map(|item| (!item.is_empty() || list == b")").then(|| item.to_vec()));
+            Some(items.collect::<Option<_>>()?)
         }
         value => Some([value.to_vec()].into()),
     };

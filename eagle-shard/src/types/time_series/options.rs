@@ -39,7 +39,7 @@ const CHUNK_SIZE: TypeDirective = TypeDirective {
     range: DirectiveRange::Integer(CHUNK_BYTES.0 as i64, CHUNK_BYTES.1 as i64),
     default: 4096.0,
     doc: "CHUNK_SIZE of new time series",
-    long_doc: "The CHUNK_SIZE of a new time series. Stored chunks have at most about 512 bytes.",
+    long_doc: "The CHUNK_SIZE of a new time series. It is rounded up to a multiple of 8.",
     ..RETENTION
 };
 pub(super) const COMPACTION: TypeDirective = TypeDirective {
@@ -66,8 +66,8 @@ const ENCODING: TypeDirective = TypeDirective {
     name: "ts-encoding",
     argument: Some("ENCODING"),
     range: DirectiveRange::Choice(&ENCODINGS),
-    doc: "ENCODING of new time series",
-    long_doc: "The encoding of a new time series in RDB files. In memory it is always compressed.",
+    doc: "ENCODING for ts-compaction-policy",
+    long_doc: "The encoding in RDB files of a time series that ts-compaction-policy creates.",
     ..RETENTION
 };
 const IGNORED_TIME: TypeDirective = TypeDirective {

@@ -26,7 +26,11 @@ const EMPTY_VALUES_MAX: usize = 1 << 20;
 pub(super) struct RangeQuery {
     from: u64,
     to: u64,
+    /// The name of its command.
+    pub(super) command: &'static str,
     pub(super) is_reverse: bool,
+    /// It only visits the samples, as a planner does, and keeps no rows.
+    pub(super) is_dry_run: bool,
     /// It includes the open bucket of the series' source.
     is_latest: bool,
     /// Sorted.
@@ -36,7 +40,7 @@ pub(super) struct RangeQuery {
     pub(super) aggregators: Vec<AggregatorKind>,
     grid: BucketGrid,
     /// The time of a row, in half buckets from the start of its bucket.
-    half_buckets: Option<u64>,
+    half_buckets: u64,
     reports_empty: bool,
 }
 
@@ -63,9 +67,10 @@ pub(super) fn parse_aggregation(args: Args<'_>) -> Result<(Vec<AggregatorKind>, 
 
 impl RangeQuery {
     /// Parses `from to [option...]`. As in Redis, unknown words are ignored.
-    pub(super) fn parse(args: Args<'_>, is_reverse: bool) -> Result<Self, Error> {
-        let (from, to) = parse_bounds(args)?;
-        let mut query = Self { from, to, is_reverse, count: usize::MAX, ..Self::default() };
+    pub(super) fn parse(args: Args<'_>, command: &'static str) -> Result<Self, Error> {
+        let ((from, to), is_reverse) = (parse_bounds(args)?, command.ends_with("revrange"));
+        let mut query =
+            Self { from, to, command, is_reverse, count: usize::MAX, ..Self::default() };
         let (mut at, mut alignment) = (2, None);
         while let Some(option) = args.get(at).map(<[u8]>::to_ascii_uppercase) {
             if option == b"ALIGN" {
@@ -75,12 +80,6 @@ impl RangeQuery {
         }
         let is_raw = query.aggregators.is_empty();
         query.grid.alignment = match alignment.as_deref() {
-            _ if is_raw && query.reports_empty => {
-                Err(tsdb!("EMPTY flag should be the 3rd or 5th flag after AGGREGATION flag"))
-            }
-            _ if is_raw && query.half_buckets.is_some() => Err(tsdb!(
-                "BUCKETTIMESTAMP flag should be the 3rd or 4th flag after AGGREGATION flag"
-            )),
             None => Ok(0),
             _ if is_raw => Err(tsdb!("ALIGN parameter can only be used with AGGREGATION")),
             Some(b"-" | b"start") if args[0] == *b"-" => {
@@ -100,8 +99,12 @@ impl RangeQuery {
     fn parse_option(&mut self, option: &[u8], rest: Args<'_>) -> Result<usize, Error> {
         match option {
             b"LATEST" => self.is_latest = true,
+            b"EMPTY" if self.aggregators.is_empty() => {
+                return Err(tsdb!(
+                    "EMPTY flag should be the 3rd or 5th flag after AGGREGATION flag"
+                ));
+            }
             b"EMPTY" => self.reports_empty = true,
-            b"GROUPBY" => return Ok(3),
             b"AGGREGATION" => {
                 (self.aggregators, self.grid.duration) = parse_aggregation(rest)?;
                 return Ok(2);
@@ -111,10 +114,16 @@ impl RangeQuery {
                 Some(_) => return Err(tsdb!("Invalid COUNT value")),
                 None => return Err(tsdb!("Couldn't parse COUNT")),
             },
-            b"BUCKETTIMESTAMP" => match &rest.get(0).unwrap_or_default().to_ascii_lowercase()[..] {
-                b"-" | b"start" | b"low" => self.half_buckets = Some(0),
-                b"~" | b"mid" => self.half_buckets = Some(1),
-                b"+" | b"end" | b"high" => self.half_buckets = Some(2),
+            b"BUCKETTIMESTAMP" if self.aggregators.is_empty() => {
+                return Err(tsdb!(
+                    "BUCKETTIMESTAMP flag should be the 3rd or 4th flag after AGGREGATION flag"
+                ));
+            }
+            b"BUCKETTIMESTAMP" if rest.is_empty() => return Err(Error::Arity(self.command)),
+            b"BUCKETTIMESTAMP" => match &rest[0].to_ascii_lowercase()[..] {
+                b"-" | b"start" => self.half_buckets = 0,
+                b"~" | b"mid" => self.half_buckets = 1,
+                b"+" | b"end" => self.half_buckets = 2,
                 _ => return Err(tsdb!("unknown BUCKETTIMESTAMP parameter")),
             },
             b"FILTER_BY_VALUE" => {
@@ -149,7 +158,9 @@ impl RangeQuery {
         let (mut from, mut to, mut rows) = (self.from, self.to, WireWriter::default());
         if self.aggregators.is_empty() {
             let samples = input.samples(from..=to, self.is_reverse).take(count);
-            samples.for_each(|sample| _ = rows.number(sample.time).double(sample.value));
+            for sample in samples.filter(|_| !self.is_dry_run) {
+                rows.number(sample.time).double(sample.value);
+            }
             return Ok(rows.0);
         }
         if self.reports_empty {
@@ -212,7 +223,7 @@ impl FilteredSeries<'_> {
     }
 
     /// The first `count` rows of a range.
-    fn aggregate(&self, from: u64, to: u64, count: usize) -> Result<Vec<u8>, Error> {
+    fn aggregate(&self, from: u64, to: u64, mut count: usize) -> Result<Vec<u8>, Error> {
         let RangeQuery { grid, ref aggregators, reports_empty, half_buckets, .. } = *self.query;
         let is_weighted = aggregators.contains(&AggregatorKind::Twa);
         let numbers =
@@ -223,7 +234,7 @@ impl FilteredSeries<'_> {
         let mut ahead = numbers(from..=TIME_MAX, false).peekable();
         let (mut rows, mut states) = (WireWriter::default(), vec![None; aggregators.len()]);
         let (mut next, mut empty_values) = (from, 0);
-        while rows.0.len() / self.query.row_bytes() < count
+        while count > 0
             && next <= to
             && let Some(time) =
                 if reports_empty { Some(next) } else { samples.peek().map(|it| it.time) }
@@ -249,10 +260,14 @@ impl FilteredSeries<'_> {
             while is_weighted && ahead.next_if(|sample| sample.time < next).is_some() {}
             let after = if is_weighted { ahead.peek().copied() } else { None };
             let end = (bucket.end.min(self.query.to), after);
-            rows.number(TIME_MAX.min(bucket.start + grid.duration * half_buckets.unwrap_or(0) / 2));
+            rows.number(TIME_MAX.min(bucket.start + grid.duration * half_buckets / 2));
             for (kind, state) in aggregators.iter().zip(&mut states) {
                 let value = kind.result(state.take(), end);
                 rows.double(value.unwrap_or_else(|| kind.empty_result(start, end)));
+            }
+            count -= 1;
+            if self.query.is_dry_run {
+                rows.0.clear();
             }
         }
         Ok(rows.0)

@@ -103,7 +103,9 @@ pub(super) fn range<const IS_REVERSE: bool>(
     reply: &mut Reply<'_>,
 ) -> Result<(), Error> {
     batch.get(FIRST)?;
-    let query = RangeQuery::parse(args.from(2), IS_REVERSE)?;
+    let mut query =
+        RangeQuery::parse(args.from(2), if IS_REVERSE { "ts.revrange" } else { "ts.range" })?;
+    query.is_dry_run = !batch.is_final();
     // A row takes at least half as many bytes in the reply.
     let bytes_max = if batch.is_final() { reply.remaining().saturating_mul(2) } else { usize::MAX };
     let rows = query.run(batch, bytes_max)?;
@@ -140,7 +142,7 @@ pub(super) fn info(
 ) -> Result<(), Error> {
     batch.get(FIRST)?;
     let (rules, has_source) = (batch.valid_rules(FIRST), batch.source_rule(FIRST).is_some());
-    let (series, memory) = (&batch[FIRST], batch[FIRST].memory_bytes());
+    let (series, memory) = (&batch[FIRST], args[1].len() + batch[FIRST].memory_bytes());
     let ((count, first), labels, options) =
         (retained_samples(series), series.get(LABELS), series.options);
     let chunks = after(args.from(2), "DEBUG").map(|_| {

@@ -253,11 +253,13 @@ impl<'a> TimeSeries<'a> {
         1 + self.view.map_or(0, |view| view.count_up_to(TIME_MAX))
     }
 
-    /// An estimate from its first chunk.
+    /// An estimate from its middle chunk, because `TS.DEL` often shortens the first.
     pub(super) fn memory_bytes(&self) -> usize {
-        let first = self.summarize_chunk(self.chunk_from(0).unwrap_or_default());
-        let samples = self.total as usize * first.bytes / first.count.max(1);
-        let others: usize = [LABELS, SETTINGS, HEAD].map(|at| self.get(at).len()).iter().sum();
+        let closed = self.chunk_count() - 1;
+        let middle = self.view.filter(|_| closed > 0).and_then(|view| view.position_at(closed / 2));
+        let samples = closed * middle.map_or(0, |start| self.get(start).len());
+        let others: usize =
+            [LABELS, SETTINGS, BODY, HEAD].map(|at| self.get(at).len()).iter().sum();
         samples
             + others
             + TABLE_BYTES

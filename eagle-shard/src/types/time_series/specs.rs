@@ -54,9 +54,12 @@ macro_rules! spec {
 /// A syntax with the options of a series, or with those of a range.
 macro_rules! syntax {
     (series $head:literal) => {
+        syntax!(settings concat!($head, " [ENCODING encoding]"))
+    };
+    (settings $head:expr) => {
         concat!(
             $head,
-            " [RETENTION retention:integer] [ENCODING encoding] [CHUNK_SIZE size:integer] \
+            " [RETENTION retention:integer] [CHUNK_SIZE size:integer] \
              [DUPLICATE_POLICY policy] [ignore: IGNORE milliseconds:integer difference:double] \
              [labels: LABELS {pairs: label text}...]"
         )
@@ -90,7 +93,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.alter",
-        syntax: syntax!(series "key"),
+        syntax: syntax!(settings "key"),
         arity: -2,
         complexity: "O(1)",
         time_class: TimeClass::Constant,

@@ -30,7 +30,9 @@ pub(super) fn create(
 
 fn create_series(batch: &mut SeriesBatch<'_, '_>, options: Args<'_>) -> Result<(), Error> {
     let labels = parse_labels(options)?.unwrap_or_default();
-    let options = SeriesOptions::configured(&batch.reader.shard.value_defaults).parse(options)?;
+    let defaults = SeriesOptions::configured(&batch.reader.shard.value_defaults);
+    // `ts-encoding` only applies to the destinations of `ts-compaction-policy`.
+    let options = SeriesOptions { is_compressed: true, ..defaults }.parse(options)?;
     if !batch.is_missing(FIRST) {
         return Err(tsdb!("key already exists"));
     }
@@ -180,6 +182,8 @@ pub(super) fn add_many(
         match sample.and_then(|sample| add_sample(batch, at, (sample, &args[2]), None)) {
             Ok(time) => reply.integer(time),
             Err(error) => {
+                // Redis also announces a sample that it refuses.
+                batch.notify(at, "ts.add");
                 let mut line = String::new();
                 error.write(&mut line);
                 reply.error_line(&line);

@@ -157,4 +157,34 @@ fn regular_samples_take_little_memory() {
         let bytes: u32 = call(&server, &format!("MEMORY USAGE {key}")).parse().expect("a number");
         assert!(bytes < bytes_max, "{key}: {bytes}");
     }
+    // The estimate of `TS.INFO` holds if the first chunk has a single sample.
+    let first_end: u32 = info_field(&server, "all", "endTimestamp").parse().expect("a time");
+    call(&server, &format!("TS.DEL all 0 {}", first_end - 1));
+    let bytes: u32 = info_field(&server, "all", "memoryUsage").parse().expect("a number");
+    assert!((10_000..30_000).contains(&bytes), "{bytes}");
+}
+
+/// The first field with this name in `TS.INFO DEBUG`.
+fn info_field(server: &ServerProcess, key: &str, name: &str) -> String {
+    let reply = call(server, &format!("TS.INFO {key} DEBUG"));
+    reply.split(' ').skip_while(|word| *word != name).nth(1).expect("the field").into()
+}
+
+#[test]
+fn the_default_encoding_only_applies_to_destinations() {
+    // Unlike the other directives, which apply to every new series.
+    let server = start(&[]);
+    call(&server, &format!("{POLICY} ts-encoding uncompressed; TS.ADD k 1 1"));
+    let types = ["k", "k_SUM_10"].map(|key| info_field(&server, key, "chunkType"));
+    assert_eq!(types, ["compressed", "uncompressed"]);
+}
+
+#[test]
+fn a_refused_sample_of_several_has_an_event() {
+    // The command changes nothing, and still sends it.
+    let server = start(&["--notify-keyspace-events", "Kd"]);
+    let mut subscriber = RawClient::connect(server.address());
+    subscriber.call(&["SUBSCRIBE", "__keyspace@0__:k"]);
+    call(&server, "TS.MADD k 1 1; TS.CREATE k");
+    assert_eq!(flatten(&subscriber.reply().expect("an event")), "message __keyspace@0__:k ts.add");
 }
