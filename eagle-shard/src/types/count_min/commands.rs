@@ -63,6 +63,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
 ];
 
 const EXISTS: &str = "CMS: key already exists";
+const BAD_DIMENSIONS: Error = Error::Message("CMS: invalid init arguments");
 
 fn init_by_dimensions(
     view: SketchLookup<'_>,
@@ -78,24 +79,27 @@ fn init_by_dimensions(
 fn init_by_probability(
     view: SketchLookup<'_>,
     call: &mut Call<'_>,
-    _: &UpdateContext<'_>,
+    context: &UpdateContext<'_>,
 ) -> UpdateResult {
     sketch::require_missing(view, EXISTS)?;
     let fraction = |at: usize, error| {
         parse_f64(&call.args[at]).filter(|it| *it > 0.0 && *it < 1.0).ok_or(Error::Message(error))
     };
     let error = fraction(2, "CMS: invalid overestimation value")?;
-    // Redis has single precision here.
-    let probability = fraction(3, "CMS: invalid prob value")? as f32;
+    let probability = fraction(3, "CMS: invalid prob value")?;
+    // Redis refuses what is 1 in single precision. An older EagleDB accepts and propagates it.
+    if !context.is_replicated && probability as f32 >= 1.0 {
+        return Err(BAD_DIMENSIONS);
+    }
     // Each row halves the probability. A logarithm could round differently on a replica.
-    let halves = std::iter::successors(Some(1.0_f32), |bound| Some(bound / 2.0));
+    let halves = std::iter::successors(Some(1.0), |bound| Some(bound / 2.0));
     let depth = halves.take_while(|bound| *bound > probability).count();
     create(call, (2.0 / error).ceil() as u64, depth as u64)
 }
 
 fn create(call: &mut Call<'_>, width: u64, depth: u64) -> UpdateResult {
     if !(1..1 << 63).contains(&width.saturating_mul(depth)) {
-        return Err(Error::Message("CMS: invalid init arguments"));
+        return Err(BAD_DIMENSIONS);
     }
     let sketch = CountMinSketch::new(width, depth)
         .ok_or(Error::Message("CMS: Insufficient memory to create the key"))?;

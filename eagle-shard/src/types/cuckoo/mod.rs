@@ -78,7 +78,8 @@ static DEFAULT_CAPACITY: TypeDirective = TypeDirective {
     name: "cf-initial-size",
     alias: None,
     argument: None,
-    range: DirectiveRange::Integer(2, value::CAPACITY_MAX as i64),
+    // Older releases start with any size. One above the limit fails when a filter is created.
+    range: DirectiveRange::Integer(2, i64::MAX),
     default: 1024.0,
     doc: "capacity of new cuckoo filters",
     long_doc: "The capacity of a cuckoo filter that is created without one.",

@@ -313,17 +313,14 @@ fn trimmed_mean(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error
 
 fn info(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     let header = DigestHeader::open(&view?)?;
-    // There is no separate buffer, so all centroids count as merged once any were compressed.
-    let is_merged = header.compressions > 0 || header.weight > header.centroids;
-    let split = |total| if is_merged { [total, 0] } else { [0, total] };
-    let (nodes, weights) = (split(header.centroids), split(header.weight));
+    // There is no separate buffer, so all centroids count as merged.
     let fields = [
         ("Compression", header.compression),
         ("Capacity", header.capacity()),
-        ("Merged nodes", nodes[0]),
-        ("Unmerged nodes", nodes[1]),
-        ("Merged weight", weights[0]),
-        ("Unmerged weight", weights[1]),
+        ("Merged nodes", header.centroids),
+        ("Unmerged nodes", 0),
+        ("Merged weight", header.weight),
+        ("Unmerged weight", 0),
         ("Observations", header.weight),
         ("Total compressions", header.compressions),
         // As Redis reports it: the size of a full digest.

@@ -37,7 +37,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         repl_effect: ReplEffect::Rewritten(propagate_increments),
         syntax: "key {items: item increment}...",
         arity: -4,
-        complexity: "O(N*(K+D*log(I))) for N items, a list of K, depth D and increment I",
+        complexity: "O(N*(K+D*I)) for N items, a list of K, depth D and increment I",
         summary: "Like TOPK.ADD, with a number of occurrences for each item.",
         keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         ..sketch::spec!(update increment)
@@ -76,6 +76,10 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
 /// The width, depth and decay of a list that is created without them.
 const DEFAULT_PARAMS: (u64, u64, f64) = (8, 7, 0.9);
 const INCREMENT_MAX: u64 = 100_000;
+/// The [`TopKList::steps`] that a client's command may take: a base, and more for each item. The
+/// base is enough for 95 of the largest increments that collide in all rows of a default list.
+const STEPS_BASE: u64 = 1 << 26;
+const STEPS_PER_ITEM: u64 = 4096;
 const BAD_DECAY: Error = Error::Message("TopK: invalid decay value. must be '<= 1' & '> 0'");
 /// Redis has these spaces too.
 const BAD_INCREMENT: &str = concat!(
@@ -126,7 +130,10 @@ fn increment(
     let amounts: Vec<_> = valid_increments(call.args).collect();
     let has_error = amounts.len() < call.args.len() / 2 - 1;
     call.reply.array(amounts.len() + usize::from(has_error));
-    for (item, amount) in call.args.iter().skip(2).step_by(2).zip(&amounts) {
+    for (nth, (item, amount)) in (0..).zip(call.args.iter().skip(2).step_by(2).zip(&amounts)) {
+        if !context.is_replicated && list.steps > STEPS_BASE + nth * STEPS_PER_ITEM {
+            return Err(Error::Message("TopK: too many large increments at once"));
+        }
         add_item(&mut list, item, *amount as u32, &mut call.reply)?;
         context.check_size(&list.pages)?;
     }

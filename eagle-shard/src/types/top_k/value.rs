@@ -9,7 +9,7 @@
 //!
 //! An item that finds another fingerprint in its bucket decrements the count with probability
 //! decay^count, and takes the bucket at 0. The random numbers are hashes of a stored counter, so
-//! replicas draw the same.
+//! replicas draw the same. Other releases replay the same commands, so the draws must not change.
 //!
 //! From: Gong et al., "HeavyKeeper", 2018. The RDB format fixes the hash functions.
 
@@ -39,10 +39,6 @@ pub(super) const K_MAX: u64 = 100_000;
 const DEPTH_MAX: u64 = 128;
 /// An update may rewrite an item on each level of the heap.
 pub(super) const ITEM_BYTES_MAX: usize = 64 << 10;
-
-/// The decrements of one collision that are random. Further ones take the expected number of
-/// occurrences, so that the time does not grow with the increment.
-const RANDOM_DECREMENTS_MAX: u8 = 16;
 
 const BUCKETS: usize = 0;
 const HEAP: usize = 1;
@@ -76,6 +72,8 @@ pub(super) struct TopKList<'a> {
     pub(super) depth: u64,
     pub(super) decay: f64,
     draws: u32,
+    /// The random numbers that this command has drawn.
+    pub(super) steps: u64,
     pub(super) pages: SparsePages<'a>,
     changed_items: BTreeMap<usize, Vec<u8>>,
 }
@@ -100,7 +98,8 @@ impl<'a> TopKList<'a> {
 
     fn with_header([k, width, depth, decay, draws]: [u64; 5], view: SketchView<'a>) -> Self {
         let (decay, pages) = (f64::from_bits(decay), SparsePages::new(view));
-        Self { k, width, depth, decay, draws: draws as u32, pages, changed_items: BTreeMap::new() }
+        let draws = draws as u32;
+        Self { k, width, depth, decay, draws, steps: 0, pages, changed_items: BTreeMap::new() }
     }
 
     /// Counts an item. Returns the one that it expels from the heap.
@@ -169,25 +168,16 @@ impl<'a> TopKList<'a> {
             return bucket;
         }
         self.draws = self.draws.wrapping_add(1);
-        let (decay, mut remaining) = (self.decay, other.count);
-        for nth in 0..=RANDOM_DECREMENTS_MAX {
-            let (decrements, occurrences) = if nth < RANDOM_DECREMENTS_MAX {
-                // The occurrences without effect have a geometric distribution.
-                let random = hash64(&u64::from(nth).to_le_bytes(), self.draws.into()) as f64
-                    / u64::MAX as f64;
-                (1, last_where(remaining, |misses| power(1.0 - probability, misses) > random) + 1)
-            } else {
-                let cost = |count| expected_occurrences(probability, decay, count);
-                let decrements = last_where(bucket.count, |count| cost(count) <= remaining);
-                (decrements, cost(decrements))
-            };
-            let Some(rest) = remaining.checked_sub(occurrences) else { break };
-            bucket.count -= decrements;
-            if bucket.count == 0 {
-                // The occurrence that empties the bucket counts too.
-                return ItemCounter { count: rest + 1, ..other };
+        for remaining in (1..=other.count).rev() {
+            self.steps += 1;
+            let random = hash64(&u64::from(remaining).to_le_bytes(), self.draws.into());
+            if random as f64 <= probability * u64::MAX as f64 {
+                bucket.count -= 1;
+                probability /= self.decay;
             }
-            (remaining, probability) = (rest, probability / decay);
+            if bucket.count == 0 {
+                return ItemCounter { count: remaining, ..other };
+            }
         }
         bucket
     }
@@ -245,23 +235,6 @@ impl<'a> TopKList<'a> {
 
 fn item_key(slot: usize) -> [u8; 4] {
     (slot as u32).to_le_bytes()
-}
-
-/// The mean number of occurrences for so many decrements, if the first has this probability.
-fn expected_occurrences(probability: f64, decay: f64, decrements: u32) -> u32 {
-    // A geometric series. With a decay of 1 it is NaN, which converts to 0.
-    let mean = (1.0 - power(decay, decrements)) / (1.0 - decay) / probability;
-    (mean.round() as u32).max(decrements)
-}
-
-/// Binary search for the largest number up to `high` that satisfies a predicate, or 0.
-fn last_where(mut high: u32, predicate: impl Fn(u32) -> bool) -> u32 {
-    let mut low = 0;
-    while low < high {
-        let middle = high - (high - low) / 2;
-        (low, high) = if predicate(middle) { (middle, high) } else { (low, middle - 1) };
-    }
-    low
 }
 
 /// Unlike `powi`, this rounds the same on every platform.

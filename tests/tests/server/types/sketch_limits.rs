@@ -70,3 +70,15 @@ fn cuckoo_filters_and_arrays_delete_items_in_a_full_pool() {
         }
     }
 }
+
+#[test]
+fn a_top_k_list_refuses_a_command_with_too_many_draws() {
+    // Each item collides in all rows, with a count that hardly ever decays: 12 billion draws.
+    let server = start(&[]);
+    run(&server, "TOPK.RESERVE k 1 1 128 0.9");
+    assert_eq!(call(server.address(), "TOPK.INCRBY k first 300"), "Array([Null])");
+    let digest = call(server.address(), "DEBUG DIGEST");
+    let reply = call_with_items(&server, "TOPK.INCRBY k", 1000, " 100000");
+    assert_eq!(reply, "TopK: too many large increments at once");
+    assert_eq!(call(server.address(), "DEBUG DIGEST"), digest);
+}
