@@ -219,9 +219,10 @@ impl CompatibilityCheck {
         len: usize,
     ) -> Result<usize, IncompatibleReplica> {
         self.checked_offset = self.checked_offset.max(offset);
+        let mut reader = StreamReader::new(stream, self.checked_offset);
         while self.checked_offset < offset + len as u64 {
-            let mut reader = StreamReader { stream, offset: self.checked_offset };
             let verdict = match reader.read_transaction() {
+                _ if reader.awaits_spill => CompatibilityVerdict::Pending,
                 Some(required) => self.check_features(required),
                 None => CompatibilityVerdict::Incompatible(IncompatibleReplica::InvalidOffset),
             };
@@ -285,9 +286,18 @@ impl ArgPrefix {
 struct StreamReader<'s> {
     stream: &'s Backlog,
     offset: u64,
+    /// The bytes that were last read from the spill, and their offset.
+    spilled: Vec<u8>,
+    spilled_offset: u64,
+    /// It has needed bytes that are still queued for the disk.
+    awaits_spill: bool,
 }
 
-impl StreamReader<'_> {
+impl<'s> StreamReader<'s> {
+    fn new(stream: &'s Backlog, offset: u64) -> Self {
+        Self { stream, offset, spilled: Vec::new(), spilled_offset: 0, awaits_spill: false }
+    }
+
     /// Reads a transaction or a single command, and returns the features that it needs.
     fn read_transaction(&mut self) -> Option<ReplicaFeatures> {
         let (mut required, mut is_in_multi) = (ReplicaFeatures::default(), false);
@@ -340,15 +350,31 @@ impl StreamReader<'_> {
     }
 
     /// The next bytes. They may span two blocks of the backlog.
-    fn peek(&self) -> ArgPrefix {
+    fn peek(&mut self) -> ArgPrefix {
         let mut prefix = ArgPrefix::default();
         while prefix.len < PREFIX_BYTES
-            && let chunk @ [_, ..] = self.stream.bytes_from(self.offset + prefix.len as u64)
+            && let chunk @ [_, ..] = self.bytes_from(self.offset + prefix.len as u64)
         {
             let len = chunk.len().min(PREFIX_BYTES - prefix.len);
             prefix.bytes[prefix.len..prefix.len + len].copy_from_slice(&chunk[..len]);
             prefix.len += len;
         }
         prefix
+    }
+
+    /// Contiguous bytes from an offset, in memory or in the spill. None if they cannot be read.
+    fn bytes_from(&mut self, offset: u64) -> &[u8] {
+        if offset >= self.stream.start() {
+            return self.stream.bytes_from(offset);
+        }
+        let buffered = self.spilled_offset..self.spilled_offset + self.spilled.len() as u64;
+        if !buffered.contains(&offset) {
+            self.spilled_offset = offset;
+            match self.stream.read_spilled(offset, &mut self.spilled) {
+                Ok(()) => self.awaits_spill |= self.spilled.is_empty(),
+                Err(_) => self.spilled.clear(),
+            }
+        }
+        &self.spilled[(offset - self.spilled_offset) as usize..]
     }
 }

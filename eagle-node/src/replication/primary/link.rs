@@ -309,17 +309,9 @@ impl ReplicaLink {
                         self.offset = backlog.end();
                         return Ok(());
                     }
-                    let len = self.compatibility.as_mut().map_or(Ok(bytes.len()), |check| {
-                        check.sendable_len(backlog, self.offset, bytes.len())
-                    });
-                    let sent = match len {
-                        Ok(0) => return Ok(()),
-                        Ok(len) => send(&self.socket, &bytes[..len])?,
-                        Err(reason) => {
-                            self.state = ReplicaState::Rejected;
-                            self.rejection = reason.to_string();
-                            continue;
-                        }
+                    let sent = match self.sendable_len(backlog, bytes.len())? {
+                        0 => return Ok(()),
+                        len => send(&self.socket, &bytes[..len])?,
                     };
                     self.offset += sent as u64;
                     sent
@@ -340,10 +332,21 @@ impl ReplicaLink {
     /// Sends a part of the stream that is on disk, and returns its length.
     fn send_spilled(&mut self, backlog: &Backlog, buffer: &mut Vec<u8>) -> io::Result<usize> {
         backlog.read_spilled(self.offset, buffer)?;
-        let sent = if buffer.is_empty() { 0 } else { send(&self.socket, buffer)? };
+        let len = self.sendable_len(backlog, buffer.len())?;
+        let sent = if len == 0 { 0 } else { send(&self.socket, &buffer[..len])? };
         self.offset += sent as u64;
         self.reads_spill = self.offset < backlog.start();
         Ok(sent)
+    }
+
+    /// How many of the next `len` bytes of the stream may be sent now. Rejects a replica that could
+    /// not apply the next command.
+    fn sendable_len(&mut self, backlog: &Backlog, len: usize) -> io::Result<usize> {
+        let Some(check) = &mut self.compatibility else { return Ok(len) };
+        check.sendable_len(backlog, self.offset, len).map_err(|reason| {
+            self.state = ReplicaState::Rejected;
+            io::Error::other(reason)
+        })
     }
 
     /// Whether this many unsent bytes exceed the output buffer limit.

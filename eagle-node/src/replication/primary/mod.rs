@@ -470,10 +470,10 @@ impl ReplicationSource {
             let last = shared.snapshots.in_progress().unwrap_or(self.full_sync.snapshot_id);
             link.snapshot_id_min = last + 1;
         }
-        // The compatibility check reads only the part of the backlog that is in memory.
-        let may_read_spill = link.resumes_after_restart() && link.compatibility.is_none();
-        let is_kept =
-            |at: u64| self.backlog.contains(at) || may_read_spill && self.backlog.can_resume_at(at);
+        let is_kept = |offset: u64| {
+            self.backlog.contains(offset)
+                || link.resumes_after_restart() && self.backlog.can_resume_at(offset)
+        };
         if let Some(offset) = offset.filter(|at| self.is_active && !is_stuck && is_kept(*at)) {
             tracing::info!("Replica {name} resumes from the backlog");
             stats.partial_resyncs.fetch_add(1, Ordering::Relaxed);

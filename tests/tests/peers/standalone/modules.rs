@@ -1,6 +1,9 @@
 //! A replica gets no data for which it lacks a module or a database.
 
-use std::io::{BufRead, BufReader, Read};
+use std::{
+    io::{BufRead, BufReader, Read},
+    net::Shutdown,
+};
 
 use eagle_resp::RespValue;
 use eagle_shard::types::TYPES;
@@ -165,4 +168,43 @@ fn an_older_eagledb_gets_only_the_types_that_it_announces() {
         let reply = handshake_at(&mut older(), port, [id, &next]);
         assert!(reply.contains(&format!("has no {}", lacking.title)), "{reply}");
     }
+}
+
+#[test]
+fn an_older_eagledb_resumes_from_the_backlog_on_disk() {
+    // That part of the stream is checked too, so it ends before the array.
+    let primary = eagledb(&[]);
+    let older = || {
+        let mut link = connect(&primary);
+        send_command(&mut link, "REPLCONF capa eagledb");
+        link
+    };
+    let mut link = older();
+    let reply = handshake(&mut link, 1);
+    let ["+FULLRESYNC", id, offset] = reply.split(' ').collect::<Vec<_>>()[..] else {
+        panic!("{reply}")
+    };
+    wait_until("the replica has acknowledged", || {
+        link.send(&[b"REPLCONF", b"ACK", offset.as_bytes()]);
+        field(&primary, "slave0").contains(&format!("online,offset={offset},"))
+    });
+    link.send(&[b"REPLCONF", b"ACK", offset.as_bytes()]);
+    link.stream().shutdown(Shutdown::Write).expect("it is connected");
+    await_field(&primary, "connected_slaves", "0");
+
+    let (mut conn, value) = (connect(&primary), "v".repeat(20_000));
+    for nth in 0..200 {
+        conn.call(&["SET", &format!("key-{nth}"), &value]);
+        if nth == 50 {
+            send_command(&mut conn, "ARSET withheld 0 x");
+        }
+    }
+    wait_until("the array's command has left memory", || {
+        field(&primary, "repl_backlog_first_byte_offset").parse().is_ok_and(|at: u64| at > 2 << 20)
+    });
+    let next = (offset.parse::<u64>().expect("an offset") + 1).to_string();
+    let (mut link, mut received) = (older(), String::new());
+    assert_eq!(handshake_at(&mut link, 1, [id, &next]), format!("+CONTINUE {id}"));
+    link.stream().read_to_string(&mut received).expect("the primary closes the link");
+    assert_eq!((received.matches(&value).count(), received.contains("withheld")), (51, false));
 }
