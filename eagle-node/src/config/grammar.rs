@@ -261,7 +261,8 @@ fn parse_events(text: &str) -> Result<String, DirectiveError> {
             }
         }
     }
-    let all = chosen[..ALL_EVENTS].iter().all(|is| *is);
+    // Redis 7.2 has no `a`, so a list of all its classes also stands for `A`.
+    let all = chosen[..ALL_EVENTS - 1].iter().all(|is| *is);
     let from = if all { ALL_EVENTS } else { 0 };
     let letters = EVENTS
         .iter()
