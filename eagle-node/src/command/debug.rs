@@ -67,6 +67,8 @@ const HELP: &[&str] = &[
     "    Logs the message.",
     "MOVE-CLIENT <id> <core>",
     "    Moves a client to another core, if that becomes possible within a second.",
+    "LOADAOF",
+    "    Like RELOAD, because the log takes the place of the AOF.",
     "OBJECT <key>",
     "    Describes how a value is stored.",
     "PAUSE-CRON <0|1>",
@@ -129,6 +131,7 @@ impl<'a> DebugTask<'a> {
             2 if is_keyword(name, "DIGEST") => Some(Self::Digest),
             2.. if is_keyword(name, "DIGEST-VALUE") => Some(Self::ValueDigests),
             2.. if is_keyword(name, "RELOAD") => Some(Self::Reload),
+            2 if is_keyword(name, "LOADAOF") => Some(Self::Reload),
             3 if is_keyword(name, "COLD") => Some(Self::Cold(match &args[2] {
                 mode if is_keyword(mode, "NOW") => DebugColdMode::Now,
                 mode if is_keyword(mode, "ALL") => DebugColdMode::All,
@@ -589,6 +592,7 @@ mod tests {
                 "-ERR argument must be a memory value bigger than 1 and smaller than 4gb",
             ),
             ("DEBUG RELOAD", "+OK"),
+            ("DEBUG LOADAOF", "+OK"),
             (
                 "DEBUG RELOAD FOO",
                 "-ERR DEBUG RELOAD only supports the MERGE, NOFLUSH and NOSAVE options.",
