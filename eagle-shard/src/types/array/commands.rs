@@ -319,8 +319,10 @@ pub(super) fn parse_position(text: &[u8]) -> Result<u64, Error> {
     if let Some(integer) = parse_i64(text) {
         return integer.try_into().or(Err(INVALID_INDEX));
     }
-    let text = text.split(|byte| *byte == 0).next().unwrap_or_default().trim_ascii_start();
-    let number: Option<i128> = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+    let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
+    let is_space = |letter| matches!(letter, ' ' | '\t'..='\r');
+    let text = str::from_utf8(text).unwrap_or_default().trim_start_matches(is_space);
+    let number: Option<i128> = text.parse().ok();
     let number = number.filter(|number| u64::try_from(number.unsigned_abs()).is_ok());
     number.map(|number| number.cast_unsigned() as u64).ok_or(INVALID_INDEX)
 }
