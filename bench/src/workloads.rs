@@ -66,6 +66,8 @@ pub(crate) fn run(arguments: &WorkloadsArgs) -> Result<()> {
         if data.workloads.is_empty() {
             continue;
         }
+        let has_peer = programs.len() > arguments.shards.len();
+        ensure!(has_peer || !data.has_peers, "this benchmark needs a peer");
         let programs = if data.has_peers { &programs } else { &programs[..arguments.shards.len()] };
         let servers = start(setup, programs, &data)?;
         for workload in data.workloads {
@@ -105,12 +107,13 @@ fn programs(arguments: &WorkloadsArgs) -> Result<Vec<ServerProgram>> {
     let setup = &arguments.setup;
     let default_peers = [PeerServer::Redis8, PeerServer::Valkey];
     let peers = setup.programs_with_default_peers(&default_peers)?.split_off(1);
-    let mut with_aof = peers.first().context("this benchmark needs a peer")?.clone();
+    let eagledbs = setup.eagledb_with_pools(&arguments.shards)?;
+    let Some(mut with_aof) = peers.first().cloned() else { return Ok(eagledbs) };
     with_aof.name += " with AOF";
     // A child process would rewrite it, whose costs are not counted.
     let options = ["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"];
     with_aof.arguments.extend(options.map(String::from));
-    Ok([setup.eagledb_with_pools(&arguments.shards)?, peers, vec![with_aof]].concat())
+    Ok([eagledbs, peers, vec![with_aof]].concat())
 }
 
 /// Starts the servers, and loads a data set into each.
