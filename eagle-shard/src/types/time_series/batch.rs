@@ -111,8 +111,19 @@ impl<'a, 's> SeriesBatch<'a, 's> {
         self.number_of(name).unwrap_or_else(|| self.load(self.reader.shard.key(name), None))
     }
 
-    /// Opens a key that another one links to. It may be on any shard.
+    /// Opens a linked key on which the command's result depends.
     pub(super) fn follow(&mut self, origin: usize, name: &[u8]) -> usize {
+        let (next, at) = (self.series.len(), self.open_linked(origin, name));
+        if at == next && self.is_missing(at) {
+            // Replicas learn only after a transaction that one of its keys expired or was evicted,
+            // unless a command names that key.
+            self.propagate("DEL", at, []);
+        }
+        at
+    }
+
+    /// Opens a key that another one links to. It may be on any shard.
+    pub(super) fn open_linked(&mut self, origin: usize, name: &[u8]) -> usize {
         self.changes.has_followed_link = true;
         self.number_of(name).unwrap_or_else(|| {
             let summary = self.reader.follow(&self.changes.keys[origin].name, name);

@@ -277,7 +277,7 @@ pub(super) fn relink(
 ) -> Result<(), Error> {
     let at = if batch.reader.scope.is_dry_run { FIRST } else { batch.open(&args[2]) };
     for name in batch.get(at).map(TimeSeries::links).unwrap_or_default() {
-        let other = batch.follow(at, &name);
+        let other = batch.open_linked(at, &name);
         if batch.get(other).is_ok_and(|other| other.links().iter().any(|link| *link == args[1])) {
             batch.update(other, new_update(RENAMED).text(&args[1]).text(&args[2]));
         }
