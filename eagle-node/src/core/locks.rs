@@ -145,6 +145,16 @@ impl LockedKeys {
         (self.is_refused_as_busy, self.script_space) = (false, ScriptSpace::Available);
     }
 
+    /// Like [`Self::restart`], for all keys of all shards. The names remain for the slot check.
+    pub(crate) fn restart_with_all_keys(&mut self, cores: u16) {
+        let all = Self::all_keys(self.meta.spec, cores).shards;
+        for (core, keys) in std::mem::replace(&mut self.shards, all) {
+            self.shards[core.index()].1 = keys;
+        }
+        self.range = LockRange::Shard;
+        self.restart();
+    }
+
     /// Like [`Self::restart`], when some shards have already locked their keys.
     pub(crate) fn restart_partial(&mut self) {
         self.restart();

@@ -133,13 +133,18 @@ impl LockTable {
         self.is_all_exclusive || self.locked.get(&key) == Some(&EXCLUSIVE)
     }
 
+    /// Whether the lock of some single key excludes a writer, or a reader.
+    #[inline]
+    pub(crate) fn blocks_some_key(&self, writes: bool) -> bool {
+        if writes { !self.locked.is_empty() } else { self.exclusive_count > 0 }
+    }
+
     /// Whether a request must wait regardless of its keys.
     fn blocks_all_keys(&self, kind: RequestKind, writes: bool, ticket: Option<u64>) -> bool {
         let is_locked = self.is_all_exclusive || writes && self.all_keys_readers > 0;
         let first = self.all_keys_waiters.first().filter(|_| kind.takes_locks());
         let is_queued = first.is_some_and(|first| ticket.is_none_or(|ticket| *first < ticket));
-        let is_taken = kind.needs_all_keys()
-            && if writes { !self.locked.is_empty() } else { self.exclusive_count > 0 };
+        let is_taken = kind.needs_all_keys() && self.blocks_some_key(writes);
         let earlier = self.not_overtaken.first().filter(|_| kind.locks_all());
         let follows = earlier.is_some_and(|first| ticket.is_none_or(|own| *first < own));
         is_locked || is_queued || is_taken || follows

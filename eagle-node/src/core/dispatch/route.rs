@@ -110,10 +110,6 @@ impl Core {
             _ => false,
         };
         let linked_plan = linked::plan(self, session, &context, has_single_owner);
-        if linked_plan.is_some() && self.ongoing.sharded_batch.is_some() {
-            // The batch is sent first.
-            return DispatchFlow::Wait;
-        }
         let has_single_owner = has_single_owner && linked_plan.is_none();
         let shard = (has_single_owner && !waits && is_one_step(&context)).then_some(owner);
         // The commands of a sharded batch are one transaction.
@@ -190,6 +186,9 @@ impl Core {
                 let is_single = self.ongoing.sharded_batch.is_none() && has_single_owner;
                 if is_single || !context.meta.spec.keys_are_complete(context.args) {
                     self.run_on_one_shard(session, context, owner)
+                } else if context.meta.spec.links.is_some() && !session.keys_are_locked() {
+                    // A key may get a link before it is locked, and a batch cannot add locks.
+                    self.start_multi_step(session, context, MultiKeyPlan::Linked)
                 } else {
                     self.begin_split_command(session, context, merge)
                 }
@@ -238,21 +237,17 @@ impl Core {
         {
             return DispatchFlow::Next;
         }
-        // It waits for all locks of the shard, since any may be that of a linked key.
-        let is_linked = linked::may_follow(self, &context) && !context.meta.scope.is_locked();
         if owner != self.id {
             if !self.has_credit(owner, session) {
                 return DispatchFlow::Wait;
             }
-            if !is_linked && hold::pipeline::run(self, session, &context, owner) {
+            if hold::pipeline::run(self, session, &context, owner) {
                 return DispatchFlow::Next;
             }
             let request = session.reserve_reply_slot(context.meta.spec);
             let request_id = RequestId::Reply { conn: session.conn, request };
             let kind = if context.meta.scope.is_locked() {
                 RequestKind::RunLocked
-            } else if is_linked {
-                RequestKind::RunOnAnyKey
             } else {
                 RequestKind::Run
             };
@@ -266,7 +261,7 @@ impl Core {
         }
         if !self.engine.locks.is_empty() && !session.keys_are_locked() {
             let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));
-            let kind = if is_linked {
+            let kind = if linked::may_reach_locked_key(self, &context) {
                 RequestKind::RunOnAnyKey
             } else {
                 RequestKind::for_command(&context)

@@ -142,6 +142,11 @@ impl<'a> DirectCommand<'a> {
         keys.map(|(at, &(owner, hashed))| (at, owner, KeyRef { bytes: &args[at], hashed }))
     }
 
+    /// Whether a script or an `EXEC` runs it.
+    pub(crate) fn is_nested(&self) -> bool {
+        self.mode == CommandTransaction::Enclosing
+    }
+
     /// Whether one of its keys has a value of many records.
     pub(crate) fn has_large_value(&mut self) -> bool {
         let db = self.context.meta.db;

@@ -28,7 +28,7 @@ use crate::{
             report::{CoreReport, ReportPayload},
         },
         tiering::{self, parked},
-        transaction::{commit::id_from_args, shipping::proxy},
+        transaction::{commit::id_from_args, coordinator::linked, shipping::proxy},
     },
     engine::{
         durability::{commit_gate::DurablePosition, sync_round},
@@ -293,10 +293,7 @@ impl Core {
             | RequestKind::RunOnAnyKey
             | RequestKind::RunBlocking => {
                 if self.must_request_wait(from, request, &context) {
-                    if self.is_blocked_by_busy_script(request.kind, &context) {
-                        return self.respond_busy(from, request, args);
-                    }
-                    self.engine.wait_for_locks(from, request, &context);
+                    self.queue_for_locks(from, request, &context);
                 } else {
                     self.serve_now(from, request, &context);
                 }
@@ -310,6 +307,19 @@ impl Core {
             }
             RequestKind::RunLocked => self.serve_now(from, request, &context),
         }
+    }
+
+    /// Queues a request in the lock table, unless it would wait for a busy script.
+    fn queue_for_locks(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        context: &RequestContext<'_>,
+    ) {
+        if self.is_blocked_by_busy_script(request.kind, context) {
+            return self.respond_busy(from, request, context.args);
+        }
+        self.engine.wait_for_locks(from, request, context);
     }
 
     /// Serves what has waited for keys that were just unlocked.
@@ -421,6 +431,10 @@ impl Core {
     ) {
         if let Some(line) = self.ongoing.disk_waits.take_failure() {
             return parked::respond_with_failure(self, from, request, context, line);
+        }
+        if request.kind == RequestKind::Run && linked::may_reach_locked_key(self, context) {
+            let request = PeerRequest { kind: RequestKind::RunOnAnyKey, ..request.clone() };
+            return self.queue_for_locks(from, &request, context);
         }
         if let Some(shipped) = &request.shipped {
             return proxy::serve(self, from, request, shipped, context);

@@ -121,10 +121,12 @@ impl Core {
         let mut state = self.ongoing.fan_outs.take_transaction(index);
         match (state.stage, &state.work) {
             (TransactionStage::Locking, _) => {
-                if state.is_nested || self.acquire_locks(index, &mut state.locks) {
-                    self.begin_work(index, state, now);
-                } else {
+                if !state.is_nested && !self.acquire_locks(index, &mut state.locks) {
                     self.ongoing.fan_outs.store_transaction(index, state);
+                } else if linked::needs_new_locks(self, index, &mut state) {
+                    linked::lock_all(self, index, state, now);
+                } else {
+                    self.begin_work(index, state, now);
                 }
             }
             (TransactionStage::Running, TransactionWork::MultiStep(_)) => {

@@ -115,9 +115,13 @@ fn uses_no_key(spec: &CommandSpec) -> bool {
 pub(crate) enum KeyUsage {
     /// They may use any key.
     AnyKey,
-    /// They only use the declared keys.
+    /// They only name the declared keys, but link some, so that later calls follow those links.
+    CreatesLinks,
+    /// They only use the declared keys, unless those have links.
     Declared,
     /// Besides, each [runs in one step](runs_in_one_step), so the script can be shipped.
+    ShippableWithoutLinks,
+    /// Besides, none follows links.
     Shippable,
 }
 
@@ -203,14 +207,14 @@ struct KeyAnalyzer<'o, 't> {
     key_params: &'o [usize],
     /// Every name that is assigned, and whether its values are always keys.
     variables: AHashMap<&'t str, bool>,
-    /// Whether all calls so far run in one step.
-    is_shippable: Cell<bool>,
+    /// That of the calls so far, if they only name declared keys.
+    usage: Cell<KeyUsage>,
 }
 
 impl<'o, 't> KeyAnalyzer<'o, 't> {
     fn new(outline: &'o LuaOutline<'t>, keys: &'t str, key_params: &'o [usize]) -> Self {
-        let (variables, is_shippable) = (AHashMap::new(), Cell::new(true));
-        let mut analyzer = Self { outline, keys, key_params, variables, is_shippable };
+        let (variables, usage) = (AHashMap::new(), Cell::new(KeyUsage::Shippable));
+        let mut analyzer = Self { outline, keys, key_params, variables, usage };
         for at in 0..outline.tokens().len() {
             if let (Some(name), Some(assigned)) = (outline.name(at), outline.binding(at)) {
                 let is_key = analyzer.is_assigned_key(assigned);
@@ -224,11 +228,7 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
     }
 
     fn key_usage(&self) -> KeyUsage {
-        match self.uses_only_declared_keys() {
-            false => KeyUsage::AnyKey,
-            true if self.is_shippable.get() => KeyUsage::Shippable,
-            true => KeyUsage::Declared,
-        }
+        if self.uses_only_declared_keys() { self.usage.get() } else { KeyUsage::AnyKey }
     }
 
     fn uses_only_declared_keys(&self) -> bool {
@@ -363,13 +363,16 @@ impl<'o, 't> KeyAnalyzer<'o, 't> {
         let args = args.as_args();
         let FoundCommand::Command(row) = table::find(args) else { return false };
         let spec = row.spec;
-        self.is_shippable
-            .set(self.is_shippable.get() && runs_in_one_step(spec) && spec.links.is_none());
+        self.usage.set(self.usage.get().min(match spec.links {
+            _ if spec.changes_links() => KeyUsage::CreatesLinks,
+            _ if !runs_in_one_step(spec) => KeyUsage::Declared,
+            Some(_) => KeyUsage::ShippableWithoutLinks,
+            None => KeyUsage::Shippable,
+        }));
         if spec.key_indices(args).next().is_none() {
             return uses_no_key(spec) && spec.keys.is_empty();
         }
         spec.key_pattern_option(args).is_none()
-            && spec.route != CommandRoute::Keys(MultiKeyPlan::Linked)
             && spec.keys.iter().all(|range| has_known_positions(range, args, &literals, is_list))
             && spec
                 .key_indices(args)

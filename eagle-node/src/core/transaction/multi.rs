@@ -30,10 +30,13 @@ use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
     call::UnixMs,
     command::DEL,
-    keyspace::relations::links::LinkReach,
     memory::free_space::WriteSize,
+    shard::Shard,
     slot::SlotId,
-    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
+    spec::{
+        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan,
+        ReplEffect,
+    },
 };
 
 use crate::{
@@ -48,7 +51,7 @@ use crate::{
         moves::steering,
         order,
         transaction::{
-            coordinator::{TransactionState, TransactionWork},
+            coordinator::{TransactionState, TransactionWork, linked},
             fan_out::{FanOut, FanOutKind},
             key_analysis::{KeyScope, runs_in_one_step},
             script_cache::ScriptSource,
@@ -102,6 +105,10 @@ pub(crate) struct MultiState {
     locks_all: bool,
     /// A request may follow the links of its keys, if they have any.
     follows_links: bool,
+    /// A request restores a value, which may have links.
+    has_payload: bool,
+    /// A request has announced a link between shards, so it locks its keys twice.
+    has_announced_link: bool,
     /// A request needs the client's session or several steps, so it cannot be shipped.
     needs_client_core: bool,
     /// A request cannot finish by direct calls on held cores alone.
@@ -186,9 +193,11 @@ impl MultiState {
         let is_script = spec.group == CommandGroup::Scripting;
         self.locks_all |= uses_any_key
             || is_script && !self.is_single_command
-            || spec.route == CommandRoute::Keys(MultiKeyPlan::Linked) && !self.is_single_command
+            || spec.changes_links() && !self.is_single_command
+            || self.has_payload && spec.links.is_some() && spec.group != CommandGroup::Generic
             || spec.key_pattern_option(args).is_some();
         self.follows_links |= spec.follows_links(args);
+        self.has_payload |= matches!(spec.repl_effect, ReplEffect::RestorePayload);
         self.needs_client_core |= !runs_in_one_step(spec);
         self.may_need_locks |= !runs_in_one_step(spec)
             || matches!(spec.route, CommandRoute::Keys(MultiKeyPlan::Move) | CommandRoute::Local);
@@ -210,12 +219,19 @@ impl MultiState {
     }
 
     /// Makes it lock all keys if one of its own may have links.
-    fn cover_links(&mut self, core: &Core) {
+    fn cover_links(&mut self, shard: &Shard) {
         if self.follows_links
-            && core.engine.shard.link_reach(self.keys.as_args().iter()) != LinkReach::None
+            && (self.locks_all || shard.may_have_links(self.keys.as_args().iter()))
         {
             (self.locks_all, self.needs_client_core, self.may_need_locks) = (true, true, true);
         }
+    }
+
+    /// Whether it must exchange the locks that it has just got for locks on all keys.
+    pub(super) fn needs_new_locks(&mut self, shard: &Shard) -> bool {
+        let had_all = self.locks_all;
+        self.cover_links(shard);
+        std::mem::take(&mut self.has_announced_link) || self.locks_all != had_all
     }
 
     /// Starts running the requests.
@@ -270,6 +286,7 @@ impl Core {
         if let Some(transaction) = &mut session.transaction {
             let writes = transaction.write_command;
             transaction.push(spec, args);
+            transaction.has_announced_link |= linked::announce(self, spec, args);
             transaction.write_command =
                 if never_writes { writes } else { transaction.write_command };
             transaction.replicating_command =
@@ -302,7 +319,7 @@ impl Core {
         row: &'static CommandRow,
         now: TurnTime,
     ) -> DispatchFlow {
-        session.transaction.iter_mut().for_each(|transaction| transaction.cover_links(self));
+        session.transaction.iter_mut().for_each(|multi| multi.cover_links(&self.engine.shard));
         let target = shipped::choose_target(self, session, now);
         if target.is_some_and(|target| shipping::must_wait(self, session, target, now)) {
             return DispatchFlow::Wait;
@@ -363,7 +380,10 @@ impl Core {
         (scope, writes): (KeyScope, bool),
         now: TurnTime,
     ) -> DispatchFlow {
-        let transaction = MultiState::for_single_command(row.spec, args, (scope, writes));
+        let mut transaction = MultiState::for_single_command(row.spec, args, (scope, writes));
+        // The scope of a script covers the links that its keys have now.
+        transaction.follows_links = row.spec.group == CommandGroup::Scripting
+            && !self.engine.shard.may_have_links(transaction.keys.as_args().iter());
         if let Some(spec) = transaction.write_command
             && self.waits_for_pause(session, spec)
         {

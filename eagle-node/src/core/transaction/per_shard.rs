@@ -66,7 +66,9 @@ struct ShardPart {
 impl ShardedBatch {
     /// Whether another command can join this batch.
     pub(crate) fn accepts(&self, spec: &CommandSpec) -> bool {
-        let is_per_shard = |spec: &CommandSpec| matches!(spec.route, CommandRoute::Split(_));
+        let is_per_shard = |spec: &CommandSpec| {
+            matches!(spec.route, CommandRoute::Split(_)) && spec.links.is_none()
+        };
         // They are refused together, and a delete must not be refused for lack of memory.
         let class = |spec: &CommandSpec| spec.flags & CommandFlags::WRITE_DENYOOM;
         is_per_shard(self.spec) && is_per_shard(spec) && class(spec) == class(self.spec)

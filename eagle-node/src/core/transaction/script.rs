@@ -26,7 +26,6 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::{DbId, UnixMs},
     command::args::integer,
-    keyspace::relations::links::LinkReach,
     memory::{free_space::WriteSize, reservation::MemoryReservation},
     slot::SlotId,
 };
@@ -304,6 +303,7 @@ impl Core {
         }
         let size = (args.bytes_len(), true);
         if may_ship
+            && scope == KeyScope::Declared
             && self.ongoing.scripts.is_shippable(&command.script.job)
             && let Some(target) = shipping::choose_target(self, session, command.keys(), size, now)
             && let Some(library_pin) = match source {
@@ -337,8 +337,8 @@ impl Core {
 
     /// The keys that a script may use, given that it declares `key_count` keys.
     fn script_key_scope(&self, job: &ScriptJob, args: Args<'_>, key_count: usize) -> KeyScope {
-        let reach = self.engine.shard.link_reach(args.from(3).iter().take(key_count));
-        if reach != LinkReach::None && !self.ongoing.scripts.is_shippable(job) {
+        let has_links = self.engine.shard.may_have_links(args.from(3).iter().take(key_count));
+        if self.ongoing.scripts.follows_links(job, has_links) {
             KeyScope::All
         } else if !self.config.script_undeclared_keys
             || self.ongoing.scripts.uses_only_declared_keys(job)

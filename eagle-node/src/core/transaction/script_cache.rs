@@ -282,9 +282,17 @@ impl ScriptCache {
         self.key_usage(job) >= Some(KeyUsage::Declared)
     }
 
-    /// Whether it can run on another core than its client's.
+    /// Whether it can run on another core than its client's, if it only needs its declared keys.
     pub(crate) fn is_shippable(&self, job: &ScriptJob) -> bool {
-        self.key_usage(job) == Some(KeyUsage::Shippable)
+        self.key_usage(job) >= Some(KeyUsage::ShippableWithoutLinks)
+    }
+
+    /// Whether it may follow links, given whether its declared keys have some.
+    pub(crate) fn follows_links(&self, job: &ScriptJob, has_links: bool) -> bool {
+        match self.key_usage(job) {
+            Some(KeyUsage::Shippable) => false,
+            usage => has_links || usage == Some(KeyUsage::CreatesLinks),
+        }
     }
 
     fn key_usage(&self, job: &ScriptJob) -> Option<KeyUsage> {

@@ -3,8 +3,8 @@
 //! A linked key may be on another shard. A pipelined command cannot be sent back to its client's
 //! core for that without losing its place in the order. So that core asks the node's
 //! [`LinkFilter`] first, and runs a command that may follow such a link in steps
-//! ([`crate::command::internal::linked`]). One that was sent just before another client created
-//! the link changes nothing, and fails with [`LINKS_CHANGED`].
+//! ([`crate::command::internal::linked`]). One that was sent before the filter had the link, and
+//! arrives after its creation, changes nothing and fails with [`LINKS_CHANGED`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,7 @@ use crate::{
     keyspace::FoundKey,
     shard::Shard,
     slot::SlotId,
-    spec::CommandSpec,
+    spec::{CommandRoute, CommandSpec, MultiKeyPlan},
     value::{ValueType, fetch::ValueFetcher},
 };
 
@@ -52,6 +52,13 @@ impl CommandSpec {
     pub fn follows_links(&self, args: Args<'_>) -> bool {
         self.links.is_some_and(|links| (links.applies)(args))
     }
+
+    /// Whether the command adds or removes a link between its keys.
+    #[inline]
+    #[must_use]
+    pub fn changes_links(&self) -> bool {
+        self.route == CommandRoute::Keys(MultiKeyPlan::Linked)
+    }
 }
 
 /// Where the links of a key may lead.
@@ -74,6 +81,13 @@ pub struct LinkFilter {
 }
 
 impl LinkFilter {
+    /// Records that a key has a link of this reach, or is about to get one.
+    pub fn insert(&self, key: KeyRef<'_>, reach: LinkReach) {
+        let (at, mask) = Self::locate(key.hashed.hash, reach);
+        let zeros = || (0..FILTER_WORDS).map(|_| AtomicU64::new(0)).collect();
+        self.words.get_or_init(zeros)[at].fetch_or(mask, SeqCst);
+    }
+
     /// The word and the three bits of a key with links of this reach.
     fn locate(hash: KeyHash, reach: LinkReach) -> (usize, u64) {
         let bits = hash.raw() >> if reach == LinkReach::Local { 20 } else { 40 };
@@ -98,9 +112,7 @@ pub struct KeyPlacement {
 impl KeyPlacement {
     pub(super) fn add_link(&self, key: KeyRef<'_>, linked: &[u8]) {
         let reach = if (self.is_local)(linked) { LinkReach::Local } else { LinkReach::Remote };
-        let (at, mask) = LinkFilter::locate(key.hashed.hash, reach);
-        let zeros = || (0..FILTER_WORDS).map(|_| AtomicU64::new(0)).collect();
-        self.filter.words.get_or_init(zeros)[at].fetch_or(mask, SeqCst);
+        self.filter.insert(key, reach);
     }
 }
 
@@ -127,6 +139,11 @@ impl Shard {
             })
         });
         reaches.max().unwrap_or(LinkReach::None)
+    }
+
+    /// Whether one of these keys may have a link.
+    pub fn may_have_links<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> bool {
+        self.link_reach(keys) != LinkReach::None
     }
 
     /// Whether the last command used a key that it does not name.

@@ -3,6 +3,7 @@
 mod cache;
 mod flush;
 mod full_sync;
+mod links;
 mod memory;
 mod offload;
 mod scan;

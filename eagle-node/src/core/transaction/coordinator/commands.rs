@@ -55,6 +55,7 @@ pub(super) fn needs_locks(held: &mut DirectCommand<'_>, spec: &CommandSpec) -> b
         CommandRoute::Keys(MultiKeyPlan::Move) if held.publishes(EventClass::GENERIC) => true,
         CommandRoute::Keys(MultiKeyPlan::Move | MultiKeyPlan::Copy) => held.has_large_value(),
         CommandRoute::Keys(MultiKeyPlan::Fetch) => held.has_cold_data && held.has_large_value(),
+        CommandRoute::Keys(MultiKeyPlan::Linked) if !held.is_nested() => true,
         _ => held.has_cold_data && spec.links.is_some(),
     }
 }

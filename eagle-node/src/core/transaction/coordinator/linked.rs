@@ -9,7 +9,12 @@
 //! ```
 //!
 //! A command with several parts has dry runs until it has all keys. An `EXEC` or a script cannot
-//! add locks, so it locks all keys if one of its own may have links.
+//! add locks, so it locks all keys if one of its own may have links, also if it finds that out
+//! only with its first locks. A command whose links stay on its shard is a single request, which
+//! waits until no key of that shard is locked.
+//!
+//! A new link between shards is *announced* in the link filter first. Its creator then locks all
+//! keys twice, so that the requests that were sent without knowing of it run in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,11 +23,11 @@ use eagle_shard::{
     command::internal::linked::{READ_WITH_LINKS, SUMMARIZE, UPDATE_LINKED, WRITE_WITH_LINKS},
     keyspace::relations::links::{KeyPlacement, LINKS_CHANGED, LinkReach},
     memory::free_space::WriteSize,
-    spec::{CommandRoute, MultiKeyPlan},
+    spec::{CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
 };
 
 use super::{
-    TransactionStage, TransactionState, commands,
+    TransactionStage, TransactionState, TransactionWork, commands,
     driver::{CommandSteps, StepTransport, StepsOutcome},
 };
 use crate::{
@@ -44,6 +49,8 @@ pub(super) struct LinkLocks {
     pub(super) keys: BTreeSet<Vec<u8>>,
     /// Its transaction has locked all keys.
     pub(super) has_all: bool,
+    /// It has announced a link, and has yet to lock for the second time.
+    pub(super) is_announced: bool,
 }
 
 /// The core and the summary of each linked key.
@@ -75,8 +82,58 @@ fn reach(core: &Core, RequestContext { meta, args, .. }: &RequestContext<'_>) ->
 
 /// Whether a command may use keys that it does not name.
 #[inline]
-pub(crate) fn may_follow(core: &Core, context: &RequestContext<'_>) -> bool {
+pub(super) fn may_follow(core: &Core, context: &RequestContext<'_>) -> bool {
     reach(core, context) != LinkReach::None
+}
+
+/// Whether a command or a shipped transaction that holds no locks may follow a link to a key that
+/// is locked on this core's shard.
+#[inline]
+pub(crate) fn may_reach_locked_key(core: &Core, context: &RequestContext<'_>) -> bool {
+    let (engine, spec, args) = (&core.engine, context.meta.spec, context.args);
+    !engine.locks.is_empty()
+        && (spec.follows_links(args) || !matches!(spec.run, CommandRunner::Shard(_)))
+        && engine.locks.blocks_some_key(spec.writes())
+        && engine.shard.may_have_links(spec.key_indices(args).map(|at| &args[at]))
+}
+
+/// Announces the link that a command may create between shards. Returns whether there is one.
+pub(crate) fn announce(core: &Core, spec: &CommandSpec, args: Args<'_>) -> bool {
+    let keys = || spec.key_indices(args).map(|at| &args[at]);
+    let spans_shards = spec.changes_links() && core.group_by_shard(keys()).len() > 1;
+    if spans_shards {
+        keys()
+            .for_each(|key| core.shared.link_filter.insert(core.hash_key(key), LinkReach::Remote));
+    }
+    spans_shards
+}
+
+/// Whether a transaction that has just got its locks must continue with [`lock_all`].
+pub(super) fn needs_new_locks(core: &mut Core, index: u32, state: &mut TransactionState) -> bool {
+    let fan_out = &core.ongoing.fan_outs[index as usize];
+    match &mut state.work {
+        _ if state.locks.error_reply.is_some() || fan_out.failure.is_some() => false,
+        TransactionWork::MultiStep(command) => std::mem::take(&mut command.links.is_announced),
+        TransactionWork::SessionRequests => {
+            let session = core.sessions.all.get_mut(fan_out.conn);
+            let multi = session.and_then(|session| session.transaction.as_mut());
+            multi.is_some_and(|multi| multi.needs_new_locks(&core.engine.shard))
+        }
+        TransactionWork::ShardParts(_) => false,
+    }
+}
+
+/// Unlocks the keys of a transaction that has not begun its work, and locks all keys.
+pub(super) fn lock_all(
+    core: &mut Core,
+    index: u32,
+    mut state: Box<TransactionState>,
+    now: TurnTime,
+) {
+    core.release_locks(&state.locks, core.ongoing.fan_outs[index as usize].conn);
+    state.locks.restart_with_all_keys(core.cores);
+    core.ongoing.fan_outs.store_transaction(index, state);
+    core.advance_transaction(index, now);
 }
 
 /// The plan of a command that needs the steps of this module.
@@ -100,7 +157,7 @@ pub(crate) fn plan(
 /// Whether a command on held cores needs them.
 pub(super) fn applies_while_held(steps: &mut CommandSteps<'_, '_>) -> bool {
     let context = steps.context;
-    context.meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Linked)
+    context.meta.spec.changes_links()
         || steps.held().is_some_and(|held| may_follow(held.home, context))
 }
 

@@ -133,8 +133,12 @@ impl Core {
         if self.hold.in_transaction() {
             multi::direct::continue_with_locks(self, session);
         }
-        let (mut multi_step, locks) = self.plan_multi_step(&context, plan);
+        let (mut multi_step, mut locks) = self.plan_multi_step(&context, plan);
         multi_step.links.has_all = linked::has_all_keys(session);
+        if !session.keys_are_locked() && linked::announce(self, context.meta.spec, context.args) {
+            (multi_step.links.has_all, multi_step.links.is_announced) = (true, true);
+            locks.restart_with_all_keys(self.cores);
+        }
         self.submit_multi_step(session, &context, multi_step, locks)
     }
 
@@ -243,8 +247,9 @@ impl Core {
         let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
         let keys = self.locate_keys(&context).collect();
         // A key may have got a link while the command waited for its locks.
-        let is_linked =
-            multi_step.plan == Some(MultiKeyPlan::Linked) || linked::may_follow(self, &context);
+        let is_linked = linked::may_follow(self, &context)
+            || multi_step.plan == Some(MultiKeyPlan::Linked)
+                && !matches!(meta.spec.route, CommandRoute::Split(_));
         multi_step.running = Some(RunningCommand::new(StepContext {
             plan: multi_step.plan,
             meta,

@@ -41,6 +41,7 @@ pub(super) fn start_exec(
         && transaction.requests.len() + session.watched_keys.bytes() <= DIRECT_BYTES_MAX;
     let is_direct = is_small
         && !transaction.changes_libraries
+        && !transaction.has_announced_link
         && match transaction.is_stream_batch {
             true => ExecutionPath::HoldForStream.is_possible(home, session),
             false => may_run_directly(home, session),

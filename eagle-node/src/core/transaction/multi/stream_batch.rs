@@ -148,7 +148,7 @@ fn find_keys(core: &mut Core, session: &Session, batch: &mut MultiState) -> Resu
         }
     }
     batch.requests = bytes;
-    batch.cover_links(core);
+    batch.cover_links(&core.engine.shard);
     Ok(())
 }
 
