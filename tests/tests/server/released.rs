@@ -8,6 +8,7 @@
 //!   [type, expiry in Unix milliseconds or -1, value]}}` with bytes in Base64 ([`value_of`]);
 //! - `*.replies.json`: searches and function calls on that data, each with its reply;
 //! - `cluster.tar.xz`: the directories of three nodes, named after their ports;
+//! - `vector-index.chunks`: a saved HNSW graph, for a unit test of the vector index;
 //! - `interface.json`: commands, directives, metrics, fields of INFO and routes.
 
 use std::{
@@ -292,10 +293,12 @@ fn data_of_released_versions_loads_completely() {
                 .output();
             let expected = json(&unpacked.expect("xz runs").stdout);
             let dir = unpack(&file);
+            let has_index_file = dir.path().join("shard-00.search").exists();
             for _ in 0..2 {
                 let mut server = ServerProcess::start_in(&eagledb_path(), &dir, &[]);
                 assert!(assert_holds(&server, &expected) > 1000, "{name}");
                 assert_replies(&server, &format!("{name}.replies.json"));
+                assert!(!has_index_file || server.wait_for_log("loaded its search indexes"));
                 let mut conn = RawClient::connect(server.address());
                 assert_eq!(
                     conn.call(&["SET", "of this version", "1"]),

@@ -38,6 +38,8 @@ const NODE_BYTES: usize = size_of::<VectorNode>() + size_of::<u32>();
 /// A vector is a duplicate if its squared distance from another is at most this fraction of the
 /// squared radius of its neighborhood.
 const DUPLICATE_DISTANCE_RATIO: f32 = 1e-4;
+/// The same for codes, whose rounding alone may exceed that.
+const DUPLICATE_CODE_RATIO: f32 = 1e-3;
 /// The number of slots in the cache of recently linked nodes.
 const RECENT_NODES: usize = 256;
 /// The fixed cost of a distance computation, in work units (comparisons of numbers).
@@ -64,6 +66,11 @@ pub(super) trait NodeVectors: Copy {
 
     /// The cost of a distance, in work units.
     fn distance_work(self) -> usize;
+
+    /// Whether they are *codes*, which only approximate the owner's vectors.
+    fn are_codes(self) -> bool {
+        false
+    }
 
     #[inline]
     fn measure(self, from: Self::Vector, node: u32) -> NodeDistance {
@@ -343,7 +350,9 @@ impl VectorGraph {
         // For each metric, this is proportional to the squared Euclidean distance.
         let squared = |other: &NodeDistance| 2.0 * other.distance() - own - to_itself(other.node());
         let radius = squared(neighbors.last()?);
-        let is_duplicate = squared(closest) <= DUPLICATE_DISTANCE_RATIO * radius;
+        let ratio =
+            if vectors.are_codes() { DUPLICATE_CODE_RATIO } else { DUPLICATE_DISTANCE_RATIO };
+        let is_duplicate = squared(closest) <= ratio * radius;
         (is_duplicate && radius.is_finite() && !self.pending.contains(closest.node()))
             .then_some(closest.node())
     }

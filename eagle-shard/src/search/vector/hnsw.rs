@@ -88,7 +88,7 @@ impl NodeSet {
 /// Appends the distances from `target` to some nodes. Nothing here branches on a distance, so the
 /// cache misses of several vectors overlap.
 #[inline]
-fn measure_all<V: NodeVectors>(
+pub(super) fn measure_all<V: NodeVectors>(
     (vectors, target): (V, V::Vector),
     nodes: &[u32],
     out: &mut Vec<NodeDistance>,
@@ -384,6 +384,8 @@ pub(super) struct GraphRepair {
 
 /// Replaces each link of a node to a deleted one by a link to a neighbor of that, so it keeps its
 /// direction. Returns the number of distances computed.
+///
+/// The deleted nodes may have had the only links to it, so its new neighbors link back.
 pub(super) fn repair_links(
     graph: &mut VectorGraph,
     vectors: impl NodeVectors,
@@ -399,7 +401,7 @@ pub(super) fn repair_links(
         let (mut kept, mut deleted): (Vec<u32>, Vec<u32>) =
             links.iter().partition(|link| graph.is_live(**link));
         links.iter().chain([&node]).for_each(|link| _ = seen.insert(*link));
-        let (mut tried, mut at) = (Vec::new(), 0);
+        let (mut tried, mut at, first_new) = (Vec::new(), 0, kept.len());
         // The neighbors of deleted nodes may all be deleted too.
         while at < deleted.len().min(WAYPOINTS_MAX) && kept.len() < links.len() {
             // Each node tries those after itself, so that all get new links to them.
@@ -418,6 +420,12 @@ pub(super) fn repair_links(
         }
         compared += tried.len();
         seen.clear(links.iter().chain(&deleted).chain(&tried).copied().chain([node]));
+        for other in &kept[first_new..] {
+            if graph.is_live(node) && graph.links.get(*other, layer).len() < graph.links_max(layer)
+            {
+                graph.links.add(*other, layer, node);
+            }
+        }
         graph.links.set(node, layer, kept.into_iter());
     }
     compared

@@ -42,6 +42,18 @@ fn header(code: &[u8]) -> [f32; 2] {
     [f32::from_le_bytes(words[0]), f32::from_le_bytes(words[1])]
 }
 
+/// Replaces the exact norm in a code by that of its rounded components. Then distances are those
+/// between the rounded vectors. Otherwise their error would grow with the distance from the origin,
+/// and hide the differences within a cluster.
+fn round_norm(code: &mut [u8], metric: DistanceMetric) {
+    let ([scale, exact], bytes) = (header(code), &code[HEADER_BYTES..]);
+    let rounded = dot_bytes(bytes, bytes) as f32 * scale * scale;
+    let is_zero_vector = metric == DistanceMetric::Cosine && exact - rounded > 0.5;
+    if exact.is_finite() {
+        code[4..HEADER_BYTES].copy_from_slice(&(rounded + f32::from(is_zero_vector)).to_le_bytes());
+    }
+}
+
 impl QuantizedVectors {
     pub(super) fn new(dimensions: usize, metric: DistanceMetric) -> Self {
         Self { metric, origin: Vec::new(), rows: RowBlocks::new(HEADER_BYTES + dimensions) }
@@ -85,6 +97,7 @@ impl QuantizedVectors {
         let byte = |number: &f32| ((number / scale).round() as i8).max(-i8::MAX).cast_unsigned();
         let mut code = [scale, squared_norm].map(f32::to_le_bytes).concat();
         code.extend(numbers.iter().map(byte));
+        round_norm(&mut code, self.metric);
         code
     }
 
@@ -107,6 +120,8 @@ impl QuantizedVectors {
         let (header, numbers) = self.rows.row_mut(node).split_at_mut(HEADER_BYTES);
         numbers.copy_from_slice(input.bytes().filter(|saved| saved.len() == numbers.len())?);
         header.copy_from_slice(&input.get::<u64>()?.to_le_bytes());
+        // Files of version 2 have exact norms.
+        round_norm(self.rows.row_mut(node), self.metric);
         Some(())
     }
 
@@ -117,19 +132,22 @@ impl QuantizedVectors {
 
     /// A lower bound for the exact distance between the vectors of two codes.
     pub(super) fn distance_min(&self, one: &[u8], other: &[u8]) -> f32 {
-        // Each component is off by at most half of the scale. Cauchy-Schwarz bounds the product.
+        // Each component is off by at most half of the scale.
         let error_per_scale = ((one.len() - HEADER_BYTES) as f32).sqrt() / 2.0;
         let [(error, norm), (other_error, other_norm)] = [one, other]
             .map(header)
-            .map(|[scale, squared_norm]| (scale * error_per_scale, squared_norm.abs().sqrt()));
-        let product_error = norm * other_error
-            + (other_norm + other_error) * error
-            + ROUNDING_ERROR * (norm * norm + other_norm * other_norm);
-        let bound = self.distance(one, other)
-            - match self.metric {
-                DistanceMetric::L2 => 2.0 * product_error + f32::MIN_POSITIVE,
-                _ => product_error + ROUNDING_ERROR,
-            };
+            .map(|[scale, squared_norm]| (scale * error_per_scale, squared_norm.sqrt()));
+        let rounding = ROUNDING_ERROR * (norm * norm + other_norm * other_norm);
+        let distance = self.distance(one, other) - rounding;
+        // The triangle inequality bounds a length, and Cauchy-Schwarz a product.
+        let squared_min = |squared: f32| (squared.sqrt() - error - other_error).max(0.0).powi(2);
+        let bound = match self.metric {
+            DistanceMetric::L2 => squared_min(distance) - f32::MIN_POSITIVE,
+            DistanceMetric::Cosine => squared_min(2.0 * distance) / 2.0 - ROUNDING_ERROR,
+            DistanceMetric::InnerProduct => {
+                distance - norm * other_error - (other_norm + other_error) * error - ROUNDING_ERROR
+            }
+        };
         if bound.is_finite() { bound } else { f32::NEG_INFINITY }
     }
 

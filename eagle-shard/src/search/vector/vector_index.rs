@@ -274,6 +274,10 @@ impl<'v> NodeVectors for &'v FieldVectors {
         }
     }
 
+    fn are_codes(self) -> bool {
+        self.codes.is_some()
+    }
+
     fn distance_work(self) -> usize {
         let bytes = if self.codes.is_some() { 2 } else { self.params.element_type.bytes().max(4) };
         DISTANCE_WORK + self.params.dimensions * bytes / 16

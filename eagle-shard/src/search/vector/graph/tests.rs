@@ -7,7 +7,7 @@ use crate::search::{
     persistence::codec::{ChunkDecoder, ChunkEncoder, ChunkedPersistence},
     vector::{
         distance::{DistanceMetric, FloatVector, VectorParams, VectorType},
-        vector_index::{HnswTarget, VectorIndex},
+        vector_index::{HnswTarget, TargetCode, VectorIndex},
     },
 };
 
@@ -261,5 +261,83 @@ fn a_graph_that_is_saved_while_documents_change_needs_no_relinking() {
         let wanted =
             (0..1100).filter(|doc_id| loaded.graph.nodes_of(*doc_id).count() > 0).collect();
         assert!(recall(&loaded, &wanted, &targets).0 > 0.95);
+    }
+}
+
+/// An index of codes. Each vector is one of so many centers plus noise of the given size.
+fn clusters(
+    centers: u32,
+    count: u32,
+    noise: impl Fn(u32) -> f64,
+) -> (VectorIndex, Vec<FloatVector>) {
+    let (params, mut rng) = (params(64, DistanceMetric::L2), fastrand::Rng::with_seed(99));
+    let (mut vectors, mut all) = (VectorIndex::new(&params), Vec::new());
+    for doc_id in 0..count {
+        let seed = (doc_id % centers).into();
+        let mut vector = random_vector(&params, &mut fastrand::Rng::with_seed(seed));
+        vector.iter_mut().for_each(|number| *number += noise(doc_id) * (rng.f64() - 0.5));
+        all.extend(decode(&params, &vector));
+        vectors.set(doc_id, all.last().cloned());
+    }
+    settle(&mut vectors);
+    (vectors, all)
+}
+
+#[test]
+fn codes_distinguish_the_vectors_of_a_tight_cluster() {
+    // All but one of the clusters are far from the origin of the codes.
+    let (vectors, all) = clusters(5, 1200, |_| 0.06);
+    let (recall, _) = recall(&vectors, &(0..1200).collect(), &all[..30]);
+    assert!(recall > 0.9, "{recall}");
+}
+
+#[test]
+fn codes_that_differ_only_by_rounding_are_duplicates() {
+    // Half of the vectors are almost equal.
+    let (vectors, _) = clusters(1, 1200, |doc_id| if doc_id % 2 == 1 { 0.007 } else { 1.0 });
+    let linked = (0..1200).filter(|node| vectors.graph.layer_count(*node) > 0).count();
+    assert!((600..610).contains(&linked), "{linked}");
+}
+
+#[test]
+fn vectors_stay_reachable_when_most_others_are_deleted() {
+    // Few links lead to those with much noise.
+    let (mut vectors, _) = clusters(20, 2000, |doc_id| 0.5 + f64::from(doc_id % 7) / 6.0);
+    (0..1600).for_each(|doc_id| vectors.set(doc_id, None));
+    settle(&mut vectors);
+    let reached: RoaringBitmap =
+        (1600..2000).flat_map(|node| vectors.graph.links.get(node, 0)).collect();
+    assert!(reached.len() > 360, "{}", reached.len());
+}
+
+#[test]
+fn a_graph_of_file_version_2_loads_with_its_links_and_codes() {
+    // That release linked 1,100 of these vectors, and deleted all but 40. The first one is zero.
+    let file = include_bytes!(
+        "../../../../../tests/fixtures/released/format-7-ab0f507/vector-index.chunks"
+    );
+    for is_json in [false, true] {
+        let params = VectorParams { is_multi_value: is_json, ..params(64, DistanceMetric::Cosine) };
+        let vector = |doc_id: u32| {
+            let numbers = (0..64).map(|at| f64::from(doc_id * (at + doc_id) * (at + 1) % 1009));
+            decode(&params, &Vec::from_iter(numbers)).remove(0)
+        };
+        let (mut loaded, mut chunks) = (VectorIndex::new(&params), ChunkDecoder::new(file));
+        while let Some(chunk) = chunks.bytes() {
+            loaded
+                .load_chunk(&mut ChunkDecoder::new(chunk), &RoaringBitmap::new())
+                .expect("a chunk");
+        }
+        loaded.finish_load(&RoaringBitmap::new()).expect("a graph");
+        let links: usize = (0..40).map(|node| loaded.graph.links.get(node, 0).len()).sum();
+        assert_eq!((loaded.graph.doc_count, loaded.pending_count(), links), (40, 0, 181));
+        let target = (&vector(7), &TargetCode::new());
+        for doc_id in 0..40 {
+            let exact = params.distance(target.0, &vector(doc_id));
+            let stored = loaded.distance(doc_id, target.0);
+            assert_eq!(stored.is_some_and(|stored| (stored - exact).abs() < 1e-5), is_json);
+            assert!(loaded.may_be_within(doc_id, target, exact), "{doc_id}");
+            assert!(doc_id == 0 || !loaded.may_be_within(doc_id, target, exact - 0.05), "{doc_id}");
+        }
     }
 }
