@@ -31,7 +31,7 @@ use crate::{
             request::SearchRequest,
             term_expansion::TermExpansion,
         },
-        vector::vector_index::{HnswOutcome, HnswSearch, HnswTarget, TargetCode},
+        vector::vector_index::{HnswOutcome, HnswSearch, HnswTarget, TargetCode, VectorIndex},
     },
     shard::Shard,
 };
@@ -340,9 +340,12 @@ impl MatchScan {
         let ScanContext { shard, index, .. } = context;
         *work += self.matcher.cost(index, doc_id);
         let is_foreign = |key| shard.is_foreign_key(key);
-        index.docs.live.contains(doc_id)
-            && (self.matcher.load_distances((shard, index), doc_id, false).is_err()
-                || self.matcher.matches(index, doc_id))
+        if !index.docs.live.contains(doc_id) {
+            return false;
+        }
+        let reads = self.matcher.load_distances((shard, index), doc_id, false).ok();
+        *work += reads.unwrap_or(1) * DOC_READ_WORK;
+        (reads.is_none() || self.matcher.matches(index, doc_id))
             && !(shard.foreign_slots.is_some() && index.key(doc_id).is_some_and(is_foreign))
     }
 
@@ -441,13 +444,15 @@ impl MatchScan {
     /// Offers a match to the best hits. Returns the work done.
     fn rank(&mut self, document: u32, context: ScanContext<'_>) -> usize {
         let ScanContext { request, shard, index } = context;
-        if self.matcher.load_distances((shard, index), document, true).is_err() {
+        let Ok(reads) = self.matcher.load_distances((shard, index), document, true) else {
             self.cold.push(document);
             return 0;
-        } else if self.top.limit() == 0 {
-            return 0;
+        };
+        let mut work = reads * DOC_READ_WORK;
+        if self.top.limit() == 0 {
+            return work;
         }
-        let (indexed_at_ms, mut work) = (index.docs.indexed_at_ms(document), 0);
+        let indexed_at_ms = index.docs.indexed_at_ms(document);
         let mut rank = HitRank { indexed_at_ms, ..HitRank::default() };
         if request.with_scores || request.order() == RankOrder::Score && !request.is_streaming() {
             rank.score = self.matcher.score(index, document);
@@ -457,6 +462,10 @@ impl MatchScan {
             work += knn.vector.bytes() / 16;
             let (target, limit) = ((&knn.vector, &self.knn_code), self.top.distance_max());
             let distance = exact_distance((shard, index), knn.attribute, document, target, limit);
+            let vectors = index.fields[knn.attribute].vectors();
+            if !matches!(distance, Ok(None)) && vectors.is_some_and(VectorIndex::reads_documents) {
+                work += DOC_READ_WORK;
+            }
             let Ok(Some(distance)) = distance else {
                 self.cold.extend(distance.is_err().then_some(document));
                 return work;

@@ -323,18 +323,18 @@ impl QueryMatcher {
     }
 
     /// Reads what the vector ranges need of a document, before it is matched or scored. The
-    /// distances that the query yields need `is_result`.
+    /// distances that the query yields need `is_result`. Returns how often it has read it.
     #[inline]
     pub(crate) fn load_distances(
         &self,
         source: (&Shard, &DocumentIndex),
         doc_id: u32,
         is_result: bool,
-    ) -> Result<(), ColdDocument> {
+    ) -> Result<usize, ColdDocument> {
         if self.reads_documents() {
             self.root.load_distances(source, doc_id, is_result)
         } else {
-            Ok(())
+            Ok(0)
         }
     }
 

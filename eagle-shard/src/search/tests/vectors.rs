@@ -28,6 +28,7 @@ fn an_index_of_codes_replies_like_one_of_floats() {
             format!("FT.SEARCH % @n:[0^70]^~{range} WITHSCORES"),
             format!("FT.SEARCH % @n:[0^70]|({range}=>{{$YIELD_DISTANCE_AS:d}}) SORTBY d DESC"),
             format!("FT.AGGREGATE % {range} GROUPBY 0 REDUCE SUM 1 @n"),
+            format!("FT.AGGREGATE % {range}=>{{$YIELD_DISTANCE_AS:d}} GROUPBY 0 REDUCE MAX 1 @d"),
         ] {
             let line = format!("{query} PARAMS 2 v {} DIALECT 2", vector(7));
             let [flat, hnsw] = ["FLAT", "HNSW"].map(|name| fixture.run(&line.replace('%', name)));

@@ -27,6 +27,8 @@ pub(super) struct RangeClause {
     pub(super) code: TargetCode,
     /// The document that was loaded last, and its distance.
     pub(super) loaded: Cell<(u32, Option<f64>)>,
+    /// The document change count of the index at that time.
+    pub(super) loaded_at: Cell<u64>,
 }
 
 impl RangeClause {
@@ -58,18 +60,24 @@ impl MatchNode {
         source: (&Shard, &DocumentIndex),
         doc_id: u32,
         is_result: bool,
-    ) -> Result<(), ColdDocument> {
+    ) -> Result<usize, ColdDocument> {
         match &self.kind {
-            _ if !self.reads_documents => Ok(()),
+            _ if !self.reads_documents => Ok(0),
             MatchKind::VectorRange(at, range) => {
+                let ((loaded, distance), now) = (range.loaded.get(), source.1.doc_change_count());
+                if loaded == doc_id && distance.is_some() && range.loaded_at.get() == now {
+                    return Ok(0);
+                }
                 let limit = if is_result { f64::INFINITY } else { range.radius };
                 let target = (&range.vector, &range.code);
-                range.loaded.set((doc_id, exact_distance(source, *at, doc_id, target, limit)?));
-                Ok(())
+                let distance = exact_distance(source, *at, doc_id, target, limit)?;
+                range.loaded.set((doc_id, distance));
+                range.loaded_at.set(now);
+                Ok(distance.is_some().into())
             }
             kind => {
-                let mut children = kind.children().iter();
-                children.try_for_each(|node| node.load_distances(source, doc_id, is_result))
+                let children = kind.children().iter();
+                children.map(|node| node.load_distances(source, doc_id, is_result)).sum()
             }
         }
     }
