@@ -10,6 +10,8 @@
 //!
 //! Each node is its own document for the [`VectorGraph`]. Work is counted in its *work units*.
 
+use std::{collections::BTreeMap, iter};
+
 use eagle_pmem::{Log, PoolOffset, Record, prefetch_slice};
 use hashbrown::HashTable;
 use roaring::RoaringBitmap;
@@ -17,7 +19,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
     graph::{DISTANCE_WORK, GRAPH_VECTORS_MIN, HnswOutcome, NodeVectors, VectorGraph},
-    rows::RowBlocks,
+    hnsw::{NodeDistance, measure_all},
+    rows::{ROWS_PER_BLOCK, RowBlocks},
 };
 use crate::{
     dash::{Dash, DashCursor},
@@ -29,6 +32,10 @@ use crate::{
 
 /// The CPU's own prefetcher follows a longer vector.
 const PREFETCHED_BYTES_MAX: usize = 1024;
+/// The nodes that are compared and sorted together.
+const BATCH_NODES: usize = 256;
+/// The memory of an entry in a B-tree of offsets. They ascend, which leaves its nodes half full.
+const OFFSET_ENTRY_BYTES: usize = 28;
 /// The records that a step of the scan reads together.
 const SCAN_RECORDS: usize = 64;
 /// The cost of a record for the scan.
@@ -53,8 +60,8 @@ pub(crate) struct GraphParams {
 pub(crate) struct ElementGraph {
     nodes: GraphImage,
     vectors: NodeRecords,
-    /// The nodes that have a record, by its offset.
-    by_offset: HashTable<u32>,
+    /// The nodes that have a record, by its offset. A hash table would stall the core as it grows.
+    by_offset: BTreeMap<PoolOffset, u32>,
     scan: Option<DashCursor>,
     /// Each element has a node.
     is_complete: bool,
@@ -100,10 +107,6 @@ pub(crate) struct GraphView<'a> {
     reader: RecordReader<'a>,
 }
 
-fn hash_offset(raw: u64) -> u64 {
-    xxh3_64(&raw.to_le_bytes())
-}
-
 impl ElementGraph {
     /// Whether a collection of this size needs a graph.
     pub(crate) fn is_needed(elements: usize) -> bool {
@@ -116,7 +119,7 @@ impl ElementGraph {
         let (offsets, copies) = (RowBlocks::new(1), RowBlocks::new(1));
         Self {
             vectors: NodeRecords { params, offsets, copies, copied_bytes: 0 },
-            by_offset: HashTable::with_capacity(nodes.unpaired.len()),
+            by_offset: BTreeMap::new(),
             scan: Some(DashCursor::START),
             is_complete: false,
             unchecked: nodes.graph.node_count,
@@ -163,7 +166,7 @@ impl ElementGraph {
     pub(crate) fn bytes(&self) -> usize {
         let NodeRecords { offsets, copies, copied_bytes, .. } = &self.vectors;
         let GraphImage { graph, fingerprints, unpaired } = &self.nodes;
-        let tables = self.by_offset.allocation_size() + unpaired.allocation_size();
+        let tables = self.len() * OFFSET_ENTRY_BYTES + unpaired.allocation_size();
         graph.bytes()
             + fingerprints.bytes()
             + offsets.bytes()
@@ -174,6 +177,7 @@ impl ElementGraph {
 
     /// Frees a part of a dropped graph. Returns whether more remains.
     pub(crate) fn free_block(&mut self) -> bool {
+        (0..ROWS_PER_BLOCK).for_each(|_| _ = self.by_offset.pop_last());
         self.nodes.graph.free_block()
             | self.nodes.fingerprints.free_block()
             | self.vectors.offsets.free_block()
@@ -313,20 +317,16 @@ impl ElementGraph {
     }
 
     fn node_at(&self, offset: PoolOffset) -> Option<u32> {
-        let is_match = |node: &u32| self.vectors.offset(*node) == offset.raw();
-        self.by_offset.find(hash_offset(offset.raw()), is_match).copied()
+        self.by_offset.get(&offset).copied()
     }
 
     fn attach(&mut self, node: u32, offset: PoolOffset) {
         self.vectors.offsets.row_mut(node)[0] = offset.raw();
-        let hash = |node: &u32| hash_offset(self.vectors.offset(*node));
-        self.by_offset.insert_unique(hash(&node), node, hash);
+        self.by_offset.insert(offset, node);
     }
 
     fn detach(&mut self, offset: PoolOffset) -> Option<u32> {
-        let is_match = |node: &u32| self.vectors.offset(*node) == offset.raw();
-        let (node, _) =
-            self.by_offset.find_entry(hash_offset(offset.raw()), is_match).ok()?.remove();
+        let node = self.by_offset.remove(&offset)?;
         self.vectors.offsets.row_mut(node)[0] = 0;
         Some(node)
     }
@@ -485,20 +485,33 @@ impl<'a> GraphView<'a> {
         }
     }
 
-    /// Visits the elements among `nodes`, or all, each with its distance from `target`.
+    /// Visits the elements among `nodes`, or all, whose distance from `target` is wanted. The
+    /// nearest of each batch come first, so that a caller soon wants fewer.
     pub(crate) fn compare(
         self,
         target: &'a [u8],
         nodes: Option<RoaringBitmap>,
+        is_wanted: impl Fn(f32) -> bool,
         mut visit: impl FnMut(f32, u32),
     ) {
         let all = 0..if nodes.is_some() { 0 } else { self.graph.nodes.graph.node_count };
         let nodes = nodes.into_iter().flatten().chain(all);
-        let nodes = nodes.filter(|node| self.graph.vectors.offset(*node) > 0);
-        let compare = |node| visit(self.reader.measure(target, node).distance(), node);
+        let mut nodes = nodes.filter(|node| self.graph.vectors.offset(*node) > 0);
+        let is_wanted = |near: &NodeDistance| is_wanted(near.distance());
+        let mut batch = Vec::with_capacity(BATCH_NODES);
+        let batches = iter::from_fn(|| {
+            batch.clear();
+            batch.extend(nodes.by_ref().take(BATCH_NODES));
+            let mut measured = Vec::with_capacity(batch.len());
+            measure_all((self.reader, target), &batch, &mut measured);
+            measured.retain(is_wanted);
+            measured.sort_unstable();
+            (!batch.is_empty()).then(|| measured.into_iter().take_while(is_wanted))
+        });
+        let visit = |near: NodeDistance| visit(near.distance(), near.node());
         match self.reader.fetcher {
-            Some(fetcher) => _ = fetcher.fetch_each(nodes, compare),
-            None => nodes.for_each(compare),
+            Some(fetcher) => _ = fetcher.fetch_each(batches.flatten(), visit),
+            None => batches.flatten().for_each(visit),
         }
     }
 

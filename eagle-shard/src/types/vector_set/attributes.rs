@@ -14,6 +14,8 @@ pub(super) enum FilterValue<'a> {
     Number(f64),
     Text(Cow<'a, [u8]>),
     List(Vec<FilterValue<'a>>),
+    /// A valid list in attributes. Its parsed items could take 16 times their size.
+    UnparsedList(ValueScanner<'a>),
 }
 
 impl FilterValue<'_> {
@@ -22,7 +24,7 @@ impl FilterValue<'_> {
         match self {
             Self::Number(number) => *number,
             Self::Text(text) => parse_f64(text.trim_ascii_start()).unwrap_or(0.0),
-            Self::Null | Self::List(_) => 0.0,
+            Self::Null | Self::List(_) | Self::UnparsedList(_) => 0.0,
         }
     }
 
@@ -31,7 +33,7 @@ impl FilterValue<'_> {
             Self::Null => false,
             Self::Number(number) => *number != 0.0,
             Self::Text(text) => !text.is_empty(),
-            Self::List(_) => true,
+            Self::List(_) | Self::UnparsedList(_) => true,
         }
     }
 
@@ -48,6 +50,11 @@ impl FilterValue<'_> {
     pub(super) fn is_in(&self, other: &FilterValue<'_>) -> bool {
         match (self, other) {
             (_, FilterValue::List(items)) => items.iter().any(|item| self.equals(item)),
+            (_, &FilterValue::UnparsedList(mut list)) => {
+                let mut is_found = false;
+                list.items(|item| is_found |= self.equals(&item));
+                is_found
+            }
             (Self::Text(part), FilterValue::Text(text)) => {
                 memchr::memmem::find(text, part).is_some()
             }
@@ -57,7 +64,7 @@ impl FilterValue<'_> {
 }
 
 /// The unread rest of attributes or of an expression. Each method skips spaces first.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct ValueScanner<'a>(pub(super) &'a [u8]);
 
 impl<'a> ValueScanner<'a> {
@@ -80,22 +87,32 @@ impl<'a> ValueScanner<'a> {
             self.peek().filter(|quote| *quote == b'"')?;
             let is_wanted = self.quoted()? == name;
             self.take(":")?;
-            if is_wanted {
-                return self.value();
+            if is_wanted && self.peek()? == b'[' {
+                let list = FilterValue::UnparsedList(self);
+                return self.items(drop).map(|()| list);
+            } else if is_wanted {
+                return self.scalar();
             }
             self.skip_value()?;
             self.take(",")?;
         }
     }
 
-    /// A scalar or a list. No operator looks into a list within a list, so that is left empty.
+    /// A scalar or a list in an expression.
     pub(super) fn value(&mut self) -> Option<FilterValue<'a>> {
-        if self.take("[").is_none() {
+        if self.peek()? != b'[' {
             return self.scalar();
         }
         let mut items = Vec::new();
+        self.items(|item| items.push(item))?;
+        Some(FilterValue::List(items))
+    }
+
+    /// Visits the items of a list. No operator looks into a list within it, so that is left empty.
+    fn items(&mut self, mut visit: impl FnMut(FilterValue<'a>)) -> Option<()> {
+        self.take("[")?;
         while self.take("]").is_none() {
-            items.push(match self.peek()? {
+            visit(match self.peek()? {
                 b'[' => self.skip_value().map(|()| FilterValue::List(Vec::new()))?,
                 _ => self.scalar()?,
             });
@@ -103,7 +120,7 @@ impl<'a> ValueScanner<'a> {
                 self.take(",")?;
             }
         }
-        Some(FilterValue::List(items))
+        Some(())
     }
 
     fn scalar(&mut self) -> Option<FilterValue<'a>> {

@@ -1,5 +1,7 @@
 //! `VSIM` and `VLINKS`. The graph of a large set proposes candidates; otherwise all elements are.
 
+use std::cell::Cell;
+
 use eagle_resp::{Protocol, Reply, number::parse_f64};
 use roaring::RoaringBitmap;
 
@@ -14,7 +16,7 @@ use crate::{
     error::Error,
     shard::Shard,
     types::sketch::integer_in,
-    value::{EntryRef, large_collection_id},
+    value::large_collection_id,
 };
 
 /// The default `FILTER-EF` for each result.
@@ -67,9 +69,13 @@ pub(super) fn search(set: OpenedSet<'_>, call: &mut Call<'_>) -> Result<usize, E
         let Ok(projected) = projected else { return Ok(0) };
         components = projected;
     }
-    let Some(query) = SimilarityQuery::parse(call, at)? else { return Ok(0) };
+    let Some(mut query) = SimilarityQuery::parse(call, at)? else { return Ok(0) };
     let target = header.quantization.encode(components);
-    query.reply(set, &query.rank(set, &target, query.candidates(set, &target)), &mut call.reply);
+    let nodes = query.candidates(set, &target);
+    if nodes.is_none() {
+        query.limit_filter(set, &target);
+    }
+    query.reply(set, &query.rank(set, &target, nodes), &mut call.reply);
     let unlinked = entries.graph().map_or(set.len(), |graph| graph.pending_count());
     Ok(unlinked * header.graph_params().distance_work())
 }
@@ -167,6 +173,16 @@ impl<'a> SimilarityQuery<'a> {
         graph.search(target, (ef, steps.max(ef)), accepts)
     }
 
+    /// Applies `FILTER-EF` to a search without the graph: the filter is tried on as many of the
+    /// nearest elements as a search of the graph would reach.
+    fn limit_filter(&mut self, set: VectorSet<'_>, target: &[u8]) {
+        let count = self.filter_ef.unwrap_or(usize::MAX).saturating_mul(set.header.degree);
+        if self.filter.is_some() && !self.is_exact && count < set.len() {
+            let nearest = Self { count, ..Self::DEFAULT }.rank(set, target, None);
+            self.epsilon = nearest.last().map_or(0.0, |last| last.0.min(self.epsilon));
+        }
+    }
+
     /// The nearest of the candidates that pass the filter. Names break ties.
     fn rank(
         &self,
@@ -180,33 +196,33 @@ impl<'a> SimilarityQuery<'a> {
             found.sort_by(|one, other| one.0.total_cmp(&other.0).then_with(|| one.1.cmp(&other.1)));
             found.truncate(self.count);
         };
-        let (mut found, mut bound) = (Vec::new(), self.epsilon);
-        let mut offer = |distance, (key, value): EntryRef<'_>, bound: &mut f64| {
-            if self.filter.as_ref().is_none_or(|filter| filter.matches(header.split(value).1)) {
-                found.extend(element_name(key).map(|name| (distance, name.to_vec())));
-                if found.len() / 2 >= self.count {
+        let (mut found, bound) = (Vec::new(), Cell::new(self.epsilon));
+        let is_wanted = |distance| unit(distance) <= bound.get();
+        let mut offer = |distance, name: &[u8], attributes: &[u8]| {
+            if self.filter.as_ref().is_none_or(|filter| filter.matches(attributes)) {
+                found.push((unit(distance), name.to_vec()));
+                if found.len() == self.count || found.len() / 2 >= self.count {
                     sort(&mut found);
-                    *bound = found[self.count - 1].0;
+                    bound.set(found[self.count - 1].0);
                 }
             }
         };
         if let Some(graph) = entries.graph() {
-            graph.compare(target, nodes, |distance, node| {
-                if unit(distance) <= bound
-                    && let Some(record) = graph.record(node)
-                {
-                    offer(unit(distance), (record.key(), record.value()), &mut bound);
+            graph.compare(target, nodes, is_wanted, |distance, node| match graph.record(node) {
+                Some(record) => {
+                    let name = element_name(record.key()).unwrap_or_default();
+                    offer(distance, name, header.split(record.value()).1);
                 }
+                // A planner counts what it lacks, or it would fetch all candidates.
+                None => offer(distance, b"", b""),
             });
         } else {
-            let measure = |value: &[u8]| {
-                unit(header.quantization.distance()(target, header.split(value).0.0))
-            };
             entries.for_each(|(key, value)| {
-                if let Some(distance) = element_name(key).map(|_| measure(value))
-                    && distance <= bound
-                {
-                    offer(distance, (key, value), &mut bound);
+                let Some(name) = element_name(key) else { return };
+                let (vector, attributes) = header.split(value);
+                let distance = header.quantization.distance()(target, vector.0);
+                if is_wanted(distance) {
+                    offer(distance, name, attributes);
                 }
             });
         }

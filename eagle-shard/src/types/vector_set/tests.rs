@@ -4,7 +4,7 @@ use eagle_resp::{OwnedArgs, Protocol, Reply};
 use fastrand::Rng;
 
 use super::{
-    commands::COMMANDS,
+    commands::{COMMANDS, open},
     filter::AttributeFilter,
     vector::{project, standard_matrix, unproject},
 };
@@ -63,6 +63,32 @@ fn a_graph_survives_compaction_and_gives_its_memory_back() {
     (9..2200).for_each(|name| drop(run(&mut shard, &format!("vrem s {name}"))));
     settle(&mut shard);
     assert!(shard.collections.graph(id).is_none() && shard.collections.bytes() < bytes / 4);
+}
+
+#[test]
+fn the_effort_of_one_vadd_does_not_apply_to_later_ones() {
+    // The graph is built long after the first element was added.
+    let [low, default] = [" EF 1", ""].map(|first| {
+        let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
+        run(&mut shard, &format!("vadd s VALUES 1 1 a{first}"));
+        run(&mut shard, "vadd s VALUES 1 1 b");
+        let found = shard.find(DbId(0), shard.key(b"s"), UnixMs(1));
+        open(&shard, found).ok().flatten().map(|set| set.header.graph_params().ef_construction)
+    });
+    assert_eq!([low, default], [Some(200); 2]);
+}
+
+#[test]
+fn filter_ef_limits_a_search_without_a_graph() {
+    // Only the farthest element passes the filter.
+    let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
+    for n in 0..20 {
+        run(&mut shard, &format!("vadd s VALUES 2 9 {n} {n} M 4 SETATTR {{\"n\":{n}}}"));
+    }
+    for (options, count) in [("4", "*0"), ("5", "*1"), ("4 TRUTH", "*1")] {
+        let found = run(&mut shard, &format!("vsim s ELE 0 FILTER .n==19 FILTER-EF {options}"));
+        assert!(found.starts_with(count), "{options}: {found}");
+    }
 }
 
 #[test]

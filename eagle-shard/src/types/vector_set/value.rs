@@ -25,7 +25,7 @@ pub(super) struct SetHeader {
     pub(super) dimensions: usize,
     /// The dimensions before the projection; 0 without one.
     pub(super) input_dimensions: usize,
-    /// `M`, and the latest `EF` of a `VADD`.
+    /// `M`, and the `EF` of the latest `VADD`.
     pub(super) degree: usize,
     pub(super) ef: usize,
     /// The number of elements that have attributes.

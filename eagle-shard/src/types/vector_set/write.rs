@@ -38,7 +38,6 @@ struct AddRequest<'a> {
     header: SetHeader,
     components: Vec<f32>,
     name: &'a [u8],
-    ef: Option<usize>,
     attributes: Option<&'a [u8]>,
 }
 
@@ -109,9 +108,9 @@ pub(super) fn plan(
 
 pub(super) fn add(set: OpenedSet<'_>, call: &mut Call<'_>) -> UpdateResult {
     let (request, set) = (AddRequest::parse(call)?, set?);
-    let AddRequest { name, ef, attributes, .. } = request;
+    let AddRequest { name, attributes, .. } = request;
     let mut header = set.map_or(request.header, |set| set.header);
-    header.ef = ef.unwrap_or(header.ef);
+    header.ef = request.header.ef;
     let vector = match request.into_components(set) {
         Ok(components) => header.quantization.encode(components),
         Err(line) => {
@@ -162,7 +161,7 @@ impl<'a> AddRequest<'a> {
             header.input_dimensions = components.len();
         }
         let name = call.args.get(at).ok_or(Error::Arity(call.spec.name))?;
-        let (mut ef, mut attributes, mut options) = (None, None, call.args.iter().skip(at + 1));
+        let (mut attributes, mut options) = (None, call.args.iter().skip(at + 1));
         while let Some(option) = options.next() {
             let is = |keyword| is_keyword(option, keyword);
             if let Some(kind) = Quantization::ALL.into_iter().find(|kind| is(kind.option())) {
@@ -170,7 +169,7 @@ impl<'a> AddRequest<'a> {
             } else if !is("CAS") {
                 match options.next() {
                     Some(text) if is("EF") => {
-                        ef = Some(integer_in(text, EFFORTS, "ERR invalid EF")? as usize)
+                        header.ef = integer_in(text, EFFORTS, "ERR invalid EF")? as usize
                     }
                     Some(text) if is("M") => {
                         header.degree = integer_in(text, DEGREES, "ERR invalid M")? as usize
@@ -180,7 +179,7 @@ impl<'a> AddRequest<'a> {
                 }
             }
         }
-        Ok(Self { header, components, name, ef, attributes })
+        Ok(Self { header, components, name, attributes })
     }
 
     /// The components after any projection, if the request fits the set. The error is a reply.
