@@ -99,12 +99,14 @@ pub(crate) struct MultiState {
     keys: OwnedArgs,
     /// The estimated write for each key, by its index in `keys`.
     write_estimates: Vec<(usize, WriteSize)>,
-    /// The estimated writes of its scripts.
-    script_write_estimate: WriteSize,
+    /// The estimated writes that may go to any shard: those of scripts, and to linked keys.
+    any_shard_write_estimate: WriteSize,
     /// Whether a request may touch any key.
     locks_all: bool,
     /// A request may follow the links of its keys, if they have any.
     follows_links: bool,
+    /// Such a request may also add data to the linked keys.
+    grows_linked_keys: bool,
     /// A request restores a value, which may have links.
     has_payload: bool,
     /// A request has announced a link between shards, so it locks its keys twice.
@@ -197,6 +199,8 @@ impl MultiState {
             || self.has_payload && spec.links.is_some() && spec.group != CommandGroup::Generic
             || spec.key_pattern_option(args).is_some();
         self.follows_links |= spec.follows_links(args);
+        self.grows_linked_keys |=
+            spec.follows_links(args) && spec.flags.contains(CommandFlags::DENYOOM);
         self.has_payload |= matches!(spec.repl_effect, ReplEffect::RestorePayload);
         self.needs_client_core |= !runs_in_one_step(spec);
         self.may_need_locks |= !runs_in_one_step(spec)
@@ -206,7 +210,8 @@ impl MultiState {
         let may_write = spec.writes() || is_script && !spec.flags.contains(CommandFlags::READONLY);
         if may_write && is_script {
             let has_script = !spec.keys.is_empty();
-            self.script_write_estimate.add(WriteSize { has_script, ..WriteSize::estimate(args) });
+            self.any_shard_write_estimate
+                .add(WriteSize { has_script, ..WriteSize::estimate(args) });
         } else if may_write {
             self.write_estimates.extend((first..).zip(WriteSize::by_key(spec, args)));
         }
@@ -224,6 +229,10 @@ impl MultiState {
             && (self.locks_all || shard.may_have_links(self.keys.as_args().iter()))
         {
             (self.locks_all, self.needs_client_core, self.may_need_locks) = (true, true, true);
+            if self.grows_linked_keys {
+                let size = WriteSize { bytes: 1, grows_data: true, ..WriteSize::default() };
+                self.any_shard_write_estimate.add(size);
+            }
         }
     }
 
@@ -352,7 +361,8 @@ impl Core {
             let line = "EXECABORT Transaction discarded because of previous errors.";
             return session.reply_error(line);
         }
-        let may_allocate = transaction.needs_memory || transaction.script_write_estimate.bytes > 0;
+        let may_allocate =
+            transaction.needs_memory || transaction.any_shard_write_estimate.bytes > 0;
         let admitted =
             if may_allocate { self.engine.admit_write(0, session.options.source) } else { Ok(()) };
         transaction.memory_error = admitted.err();
@@ -402,7 +412,7 @@ impl Core {
         (transaction.stage, transaction.consumed) =
             (ExecStage::Finishing, transaction.requests.len());
         let mut locks = self.transaction_locks(&transaction, transaction.keys.as_args().iter());
-        locks.script_space = self.engine.shard.script_space(transaction.script_write_estimate);
+        locks.script_space = self.engine.shard.script_space(transaction.any_shard_write_estimate);
         if locks.shards.is_empty() {
             // The unlock releases the reserved space.
             locks.shards.push((self.id, OwnedArgs::default()));
@@ -462,8 +472,8 @@ impl Core {
             1 => (self.id, size),
             _ => (self.colocation.shard_of_key(&transaction.keys.as_args()[key]), size),
         });
-        let by_scripts = Some(transaction.script_write_estimate).filter(|size| size.bytes > 0);
-        let all = by_keys.chain(shards.filter_map(move |core| Some(core).zip(by_scripts)));
+        let on_each = Some(transaction.any_shard_write_estimate).filter(|size| size.bytes > 0);
+        let all = by_keys.chain(shards.filter_map(move |core| Some(core).zip(on_each)));
         is_needed.then_some(all).into_iter().flatten()
     }
 

@@ -178,10 +178,9 @@ pub(super) fn lock_more(
     (state.locks.meta, state.locks.write_estimates) = (old.meta, old.write_estimates);
     if !state.locks.write_estimates.is_empty() {
         let owners = keys.iter().map(|key| core.colocation.shard_of_key(key));
-        state
-            .locks
-            .write_estimates
-            .extend(owners.map(|to| (to, WriteSize::estimate(args.first(2)))));
+        // A full shard must refuse now: its update follows the change of the command's own key.
+        let size = WriteSize::for_command(spec, args.first(2));
+        state.locks.write_estimates.extend(owners.map(|to| (to, size)));
     }
     (state.stage, state.work.multi_step().links.keys) = (TransactionStage::Locking, keys);
     core.ongoing.fan_outs.store_transaction(index, state);
