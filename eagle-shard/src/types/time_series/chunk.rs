@@ -9,6 +9,9 @@
 //! | the same value | `0` |
 //! | its XOR, within the last window | `10`, the window |
 //! | its XOR, in a new window | `11`, leading zeros (5), width - 1 (6), the window |
+//!
+//! Neighboring decimal fractions, such as 20.1 and 20.2, differ in nearly all bits. So a closed
+//! chunk in a pool may hold its values times a power of ten ([`ChunkEncoder::scale_decimals`]).
 
 use smallvec::SmallVec;
 
@@ -16,6 +19,8 @@ const STEP_WIDTHS: [u32; 7] = [0, 5, 8, 11, 15, 32, 64];
 const WINDOW_HEADER_BITS: u32 = 11;
 /// The leading and trailing zeros of the window before the first change.
 const NO_WINDOW: (u32, u32) = (32, 32);
+/// The most decimal places for which a chunk is scaled.
+const DECIMALS_MAX: u8 = 9;
 
 /// A value, and its time in milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -66,6 +71,23 @@ impl ChunkEncoder {
         self.put(xor >> self.window.1, width(self.window));
     }
 
+    /// A smaller encoding for [`decode_scaled`], and its decimal places, if all values survive
+    /// that bit for bit. The chunk must have all its bytes.
+    pub(super) fn scale_decimals(&self) -> Option<(u8, Self)> {
+        let samples = Vec::from_iter(decode(self.start, &self.bytes).take(self.count));
+        let fits = |decimals: &u8| {
+            let factor = power_of_ten(*decimals);
+            let mut values = samples.iter().map(|sample| sample.value);
+            values.all(|it| unscale(scale(it, factor), factor).to_bits() == it.to_bits())
+        };
+        let decimals = (0..=DECIMALS_MAX).find(fits).filter(|decimals| *decimals > 0)?;
+        let (mut scaled, factor) = (Self::default(), power_of_ten(decimals));
+        for TimeSample { time, value } in samples {
+            scaled.push(TimeSample { time, value: scale(value, factor) });
+        }
+        (scaled.bits < self.bits).then_some((decimals, scaled))
+    }
+
     fn put(&mut self, value: u64, width: u32) {
         let used = self.bits % 8;
         let partial = if used > 0 { self.bytes.pop().unwrap_or(0) } else { 0 };
@@ -106,10 +128,64 @@ pub(super) fn decode(start: u64, bytes: &[u8]) -> impl Iterator<Item = TimeSampl
     })
 }
 
+/// Like [`decode`], for values that were scaled by so many decimal places.
+pub(super) fn decode_scaled(
+    start: u64,
+    bytes: &[u8],
+    decimals: u8,
+) -> impl Iterator<Item = TimeSample> {
+    let factor = power_of_ten(decimals);
+    decode(start, bytes).map(move |it| TimeSample { value: unscale(it.value, factor), ..it })
+}
+
+/// Unlike `powi`, it is exact on each platform.
+fn power_of_ten(exponent: u8) -> f64 {
+    10_u32.saturating_pow(exponent.into()).into()
+}
+
+/// A NaN is left alone, because the bits of a computed one depend on the platform.
+fn scale(value: f64, factor: f64) -> f64 {
+    if value.is_nan() { value } else { (value * factor).round() }
+}
+
+fn unscale(value: f64, factor: f64) -> f64 {
+    if value.is_nan() { value } else { value / factor }
+}
+
 fn width((leading, trailing): (u32, u32)) -> u32 {
     64 - leading - trailing
 }
 
 fn sign_extend(bits: u64, width: u32) -> u64 {
     bits.cast_signed().checked_shl(64 - width).map_or(0, |it| it >> (64 - width)).cast_unsigned()
+}
+
+#[cfg(test)]
+mod tests {
+    use fastrand::Rng;
+
+    use super::*;
+
+    #[test]
+    fn scaled_values_keep_all_their_bits() {
+        // Decimal fractions of each length, sometimes with a value that needs care.
+        let special = [-0.0, f64::NAN, f64::INFINITY, f64::MAX, 5e-324, 0.1 + 0.2, 1e17];
+        let mut rng = Rng::with_seed(1);
+        for _ in 0..2000 {
+            let (places, has_special) = (rng.u8(1..12), rng.bool());
+            let number = |_| format!("{}e-{places}", rng.i16(..)).parse().expect("a number");
+            let mut values: Vec<f64> = (0..40).map(number).collect();
+            if has_special {
+                values[rng.usize(..40)] = rng.choice(special).expect("a value");
+            }
+            let mut chunk = ChunkEncoder::default();
+            (7..).zip(&values).for_each(|(time, &value)| chunk.push(TimeSample { time, value }));
+            let scaled = chunk.scale_decimals();
+            assert!(has_special || scaled.is_some() == (places <= DECIMALS_MAX), "{values:?}");
+            let (decimals, chunk) = scaled.unwrap_or((0, chunk));
+            let read = decode_scaled(7, &chunk.bytes, decimals).take(values.len());
+            let expected = (7..).zip(values.iter().map(|value| value.to_bits()));
+            assert!(read.map(|it| (it.time, it.value.to_bits())).eq(expected), "{values:?}");
+        }
+    }
 }

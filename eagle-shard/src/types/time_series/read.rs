@@ -188,7 +188,7 @@ pub(super) fn info(
         reply.simple("Chunks");
         chunks.resize(chunks.len().max(1), (0, ChunkSummary::default()));
         reply.array(chunks.len());
-        for (start, ChunkSummary { count, last_time, bytes }) in chunks {
+        for (start, ChunkSummary { count, last_time, bytes, .. }) in chunks {
             reply.map(5);
             write_numbers(&[("startTimestamp", start), ("endTimestamp", last_time)], reply);
             write_numbers(&[("samples", count as u64), ("size", bytes as u64)], reply);

@@ -4,7 +4,7 @@
 //!
 //! | position | value |
 //! | --- | --- |
-//! | the time of its first sample | a closed chunk: count (2), last time (8), samples |
+//! | the time of its first sample | a closed chunk: count (2), decimals (1), last time (8), data |
 //! | `LABELS` | packed names and values, if there are any |
 //! | `SETTINGS` | the options, the source and the rules |
 //! | `BODY` | the whole blocks of the *open* chunk, which has the latest samples |
@@ -22,7 +22,7 @@ use std::{
 use super::{
     TIME_MAX,
     aggregate::{AggregatorKind, BucketGrid, BucketState},
-    chunk::{ChunkEncoder, TimeSample, decode},
+    chunk::{ChunkEncoder, TimeSample, decode_scaled},
     options::{DuplicatePolicy, SeriesOptions},
     rules::CompactionRule,
 };
@@ -39,7 +39,7 @@ pub(super) const HEAD: u64 = LABELS + 3;
 const BLOCK_BYTES: usize = 64;
 /// A chunk is full at this size, even if `CHUNK_SIZE` is larger: a late sample rewrites it.
 pub(super) const CHUNK_BYTES_MAX: usize = 512;
-const CHUNK_HEADER_BYTES: usize = 10;
+const CHUNK_HEADER_BYTES: usize = 11;
 /// The approximate memory of a series and of each element, besides their values.
 const TABLE_BYTES: usize = 800;
 const ELEMENT_OVERHEAD_BYTES: usize = 80;
@@ -76,6 +76,8 @@ pub(super) struct ChunkSummary {
     pub(super) count: usize,
     pub(super) last_time: u64,
     pub(super) bytes: usize,
+    /// The decimal places by which its values are scaled.
+    decimals: u8,
 }
 
 impl<'a> TimeSeries<'a> {
@@ -269,24 +271,28 @@ impl<'a> TimeSeries<'a> {
     pub(super) fn summarize_chunk(&self, start: u64) -> ChunkSummary {
         let ChunkEncoder { count, last, bits, .. } = self.open;
         if Some(start) == self.open_start() {
-            return ChunkSummary { count, last_time: last.time, bytes: bits.div_ceil(8) };
+            let bytes = bits.div_ceil(8);
+            return ChunkSummary { count, last_time: last.time, bytes, decimals: 0 };
         }
         let parts = self.get(start).split_first_chunk::<CHUNK_HEADER_BYTES>();
-        parts.map_or_else(ChunkSummary::default, |(&[low, high, ref time @ ..], rest)| {
+        parts.map_or_else(ChunkSummary::default, |(&[low, high, decimals, ref time @ ..], rest)| {
             let count = u16::from_le_bytes([low, high]).into();
-            ChunkSummary { count, last_time: u64::from_le_bytes(*time), bytes: rest.len() }
+            let last_time = u64::from_le_bytes(*time);
+            ChunkSummary { count, last_time, bytes: rest.len(), decimals }
         })
     }
 
     pub(super) fn read_chunk(&self, start: u64) -> Vec<TimeSample> {
-        let ChunkSummary { count, bytes, .. } = self.summarize_chunk(start);
+        let ChunkSummary { count, bytes, decimals, .. } = self.summarize_chunk(start);
         self.decoded_samples.update(|decoded| decoded + count);
         let encoded = match Some(start) == self.open_start() {
             true => &[self.get(BODY), &self.open.bytes].concat(),
             false => self.get(start).get(CHUNK_HEADER_BYTES..).unwrap_or_default(),
         };
         let mut samples = Vec::with_capacity(count);
-        samples.extend(decode(start, encoded).take(if encoded.len() == bytes { count } else { 0 }));
+        if encoded.len() == bytes {
+            samples.extend(decode_scaled(start, encoded, decimals).take(count));
+        }
         samples
     }
 
@@ -342,7 +348,9 @@ impl<'a> TimeSeries<'a> {
     fn store_closed(&mut self, chunk: &ChunkEncoder) {
         if chunk.count > 0 {
             let (count, last) = ((chunk.count as u16).to_le_bytes(), chunk.last.time.to_le_bytes());
-            self.set(chunk.start, [&count[..], &last, &chunk.bytes].concat());
+            let scaled = chunk.scale_decimals();
+            let (decimals, stored) = scaled.as_ref().map_or((0, chunk), |it| (it.0, &it.1));
+            self.set(chunk.start, [&count[..], &[decimals], &last, &stored.bytes].concat());
         }
     }
 

@@ -11,7 +11,7 @@ use eagle_tests::{
 
 use super::{
     crash,
-    fixture::{DEBUG, start},
+    fixture::{DEBUG, start, tag_of_shard},
     info, run,
 };
 use crate::{
@@ -149,14 +149,16 @@ fn queries_by_labels_follow_permissions_and_databases() {
 fn regular_samples_take_little_memory() {
     // A gauge, sampled each second. Retention frees the memory of older samples.
     let server = start(&[]);
-    call(&server, "TS.CREATE all; TS.CREATE recent RETENTION 100000");
+    call(&server, "TS.CREATE all; TS.CREATE tenths; TS.CREATE recent RETENTION 100000");
     let sample = |nth: u32| format!("{nth}000 {}", 500 + nth * 7 % 23);
-    let lines = (1..10_000).map(sample).map(|it| format!("TS.MADD all {it} recent {it}"));
+    let lines =
+        (1..10_000).map(sample).map(|it| format!("TS.MADD all {it} tenths {it}e-1 recent {it}"));
     RawClient::connect(server.address()).run_pipeline(lines);
-    for (key, bytes_max) in [("all", 30_000), ("recent", 4000)] {
+    for (key, bytes_max) in [("all", 30_000), ("tenths", 40_000), ("recent", 4000)] {
         let bytes: u32 = call(&server, &format!("MEMORY USAGE {key}")).parse().expect("a number");
         assert!(bytes < bytes_max, "{key}: {bytes}");
     }
+    assert_eq!(call(&server, "TS.RANGE tenths 1000 2000"), "1000 50.7 2000 51.4");
     // The estimate of `TS.INFO` holds if the first chunk has a single sample.
     let first_end: u32 = info_field(&server, "all", "endTimestamp").parse().expect("a time");
     call(&server, &format!("TS.DEL all 0 {}", first_end - 1));
@@ -187,4 +189,32 @@ fn a_refused_sample_of_several_has_an_event() {
     subscriber.call(&["SUBSCRIBE", "__keyspace@0__:k"]);
     call(&server, "TS.MADD k 1 1; TS.CREATE k");
     assert_eq!(flatten(&subscriber.reply().expect("an event")), "message __keyspace@0__:k ts.add");
+}
+
+#[test]
+fn a_sample_is_refused_while_the_pool_of_its_destination_is_full() {
+    // Otherwise buckets use up the space that is kept for deletes.
+    let server = start(&["--pool", "file", "--shards", "2", "--pool-size-max", "32mb"]);
+    let [key, to] = [0, 1].map(tag_of_shard);
+    let rule = format!("TS.CREATERULE {key} {to} AGGREGATION sum 1");
+    call(&server, &format!("TS.CREATE {key}; TS.CREATE {to}; {rule}; TS.ADD {key} 0 1"));
+    let (mut conn, mut time, mut filler) = (RawClient::connect(server.address()), 0, 0);
+    let script = "EVAL return(redis.call('TS.ADD',KEYS[1],#,1)) 1 @";
+    for lines in ["TS.ADD @ # 1", "MULTI; TS.ADD @ # 1; EXEC", script] {
+        // Compaction may free some space at any time.
+        wait_until(lines, || {
+            for value in [100_000, 1000, 1].map(|len| "v".repeat(len)) {
+                while text(&conn.call(&["SET", &format!("{to}{filler}"), &value])) == "OK" {
+                    filler += 1;
+                }
+            }
+            time += 1;
+            let reply = call(&server, &lines.replace('@', &key).replace('#', &time.to_string()));
+            assert!(!reply.contains("Try again"), "not even a marker fits: {reply}");
+            reply.contains("OOM")
+        });
+    }
+    let [samples, buckets] =
+        [key, to].map(|it| call(&server, &format!("TS.RANGE {it} - + LATEST")));
+    assert_eq!(samples, buckets);
 }
