@@ -24,15 +24,18 @@ use eagle_shard::{
     spec::{CommandFlags, CommandSpec},
 };
 
+use crate::type_samples::uses_clock;
+
 /// Commands whose reply order depends on the shard's hash table.
 const UNORDERED: [&str; 8] =
     ["keys", "smembers", "sinter", "sunion", "sdiff", "hgetall", "hkeys", "hvals"];
 /// Read-only commands whose replies depend on randomness, time or memory layout.
-const NONDETERMINISTIC_READS: [&str; 30] = [
+const NONDETERMINISTIC_READS: [&str; 31] = [
     "randomkey",
     "srandmember",
     "hrandfield",
     "zrandmember",
+    "vrandmember",
     "scan",
     "hscan",
     "sscan",
@@ -116,7 +119,10 @@ pub enum SearchResult {
 pub fn is_predictable(command: &RecordedCommand) -> bool {
     let waits_for_last = command.args.iter().any(|word| word == b"$");
     let name = command.spec.name;
-    !NONDETERMINISTIC_WRITES.contains(&name) && !name.starts_with(NOT_IN_DIGEST) && !waits_for_last
+    !NONDETERMINISTIC_WRITES.contains(&name)
+        && !name.starts_with(NOT_IN_DIGEST)
+        && !waits_for_last
+        && !uses_clock(command.spec, &command.args)
 }
 
 /// A shard that executes operations serially.

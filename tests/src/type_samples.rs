@@ -1,6 +1,6 @@
 //! Turns the samples of a registered type into command lines.
 
-use eagle_shard::spec::TypeSamples;
+use eagle_shard::spec::{CommandSpec, TypeSamples};
 use fastrand::Rng;
 
 use crate::grammar::CommandGenerator;
@@ -28,6 +28,14 @@ pub fn random_command(
         *arg = if nth == 0 { key } else { source }.clone().into_bytes();
     }
     args
+}
+
+/// Whether a command may store the current time, which differs between two servers.
+#[must_use]
+pub fn uses_clock(spec: &CommandSpec, args: &[impl AsRef<[u8]>]) -> bool {
+    let has = |word: &[u8]| args.iter().any(|arg| arg.as_ref().eq_ignore_ascii_case(word));
+    spec.syntax.contains("timestamp") && has(b"*")
+        || spec.syntax.contains("[TIMESTAMP") && !has(b"TIMESTAMP")
 }
 
 fn expand(cases: impl Iterator<Item = &'static str>, len: usize, round: usize) -> Vec<String> {

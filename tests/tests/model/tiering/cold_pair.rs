@@ -26,6 +26,8 @@ pub(super) struct ColdPair {
     pub(super) now: UnixMs,
     /// The number of records that were read for the last command.
     pub(super) reads: usize,
+    /// Commands whose results may differ. They must not stall either.
+    pub(super) uncompared: &'static [&'static str],
 }
 
 /// Runs a command, and returns its reply and what replicas get.
@@ -62,7 +64,7 @@ impl ColdPair {
             shard
         });
         let lookup = SpecLookup::new(command::all_commands());
-        Self { warm, cold, lookup, now: UnixMs(1_700_000_000_000), reads: 0 }
+        Self { warm, cold, lookup, now: UnixMs(1_700_000_000_000), reads: 0, uncompared: &[] }
     }
 
     fn spec_of(&self, args: &OwnedArgs) -> Option<&'static CommandSpec> {
@@ -122,7 +124,11 @@ impl ColdPair {
             )
         };
         assert_eq!(self.cold.cold_stats().stalls, 0, "a record was not fetched, {}", text());
-        assert!(warm == cold, "the results differ, {}", text());
+        assert!(
+            warm == cold || self.uncompared.contains(&spec.name),
+            "the results differ, {}",
+            text()
+        );
         RespValue::parse(&cold[0]).expect("a reply").expect("it is complete").0
     }
 

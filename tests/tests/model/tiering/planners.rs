@@ -94,6 +94,8 @@ fn no_command_stalls() {
     {
         let limits = if seed % 2 == 0 { EncodingLimits::default() } else { never_packed() };
         let (mut pair, mut rng) = (ColdPair::new(seed, limits), Rng::with_seed(seed));
+        // These show the graph, into which the cold shard links new vectors later.
+        pair.uncompared = &["vinfo", "vlinks", "vsim"];
         let own = || shard_specs().filter(move |spec| spec.group == group);
         let generic = shard_specs().filter(|spec| !groups.contains(&spec.group));
         let generators = [

@@ -4,7 +4,7 @@ use eagle_pmem::SlotMap;
 use eagle_resp::RespValue;
 use eagle_shard::{
     slot::SlotId,
-    spec::{CommandFlags, CommandSpec, DataType},
+    spec::{CommandFlags, DataType},
     types::TYPES,
 };
 use eagle_tests::{
@@ -37,13 +37,6 @@ pub(super) fn tag_of_shard(shard: u16) -> String {
         [SlotMap::Modulo, SlotMap::Blocks].iter().all(|map| map.shard_of(slot, 2) == shard)
     };
     (0..u16::MAX).map(|tag| format!("{{{tag}}}")).find(is_on_shard).expect("a shard has slots")
-}
-
-/// Whether a command may store the current time, which differs between two servers.
-fn uses_clock(spec: &CommandSpec, args: &[&[u8]]) -> bool {
-    let has = |word: &[u8]| args.iter().any(|arg| arg.eq_ignore_ascii_case(word));
-    spec.syntax.contains("timestamp") && has(b"*")
-        || spec.syntax.contains("[TIMESTAMP") && !has(b"TIMESTAMP")
 }
 
 /// One value, with the names that stand for `k` and `source` in its command lines.
@@ -169,7 +162,7 @@ impl SampleSet {
                 for _ in 0..if is_write { RANDOM_WRITES } else { 1 } {
                     let args = type_samples::random_command(&generator, &mut rng, &copies);
                     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-                    if uses_clock(spec, &args) {
+                    if type_samples::uses_clock(spec, &args) {
                         continue;
                     }
                     if self.is_cold {
