@@ -301,7 +301,7 @@ impl AclSelector {
     }
 
     pub(super) fn allows_read(&self, key: &[u8], db: DbId) -> bool {
-        self.databases.as_ref().is_none_or(|allowed| allowed.contains(&db.0.into()))
+        self.databases.as_ref().is_none_or(|allowed| allowed.contains(&db.0))
             && self.allows_key(key, KeyAccess::READ)
     }
 

@@ -1,7 +1,7 @@
 //! Relations between keys: *labels*, by which a query finds keys, and *links*, by which a command
 //! uses keys that it does not name.
 //!
-//! Both are stored in the values ([`TypeRelations`]). A shard derives its label index and its part
+//! Both are stored in the values (`TypeRelations`). A shard derives its label index and its part
 //! of the node's link filter from them whenever a key gets a value, and by a scan after a start.
 //! A key whose records are on the disk waits in a queue.
 

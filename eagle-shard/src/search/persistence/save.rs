@@ -133,7 +133,7 @@ impl Shard {
     fn set_saved_nodes(&mut self, id: CollectionId, saved: u64) {
         if self.collections.graph(id).is_some() {
             self.collections.change_graph(id, |graph, _| {
-                graph.iter_mut().for_each(|graph| graph.saved = saved)
+                graph.iter_mut().for_each(|graph| graph.saved = saved);
             });
         }
     }

@@ -121,7 +121,7 @@ fn insert(
     batch[at].upsert(sample, |old| policy.merge(old, sample.value))?;
     match last {
         Some(last) if sample.time <= last.time => {
-            batch.compact_range(at, &(sample.time..=sample.time))
+            batch.compact_range(at, &(sample.time..=sample.time));
         }
         _ => batch.compact_latest(at, sample),
     }

@@ -137,7 +137,7 @@ impl<'a> SimilarityQuery<'a> {
                 b"COUNT" => query.count = positive(value()?, "ERR invalid COUNT")?,
                 b"EF" => query.ef = integer_in(value()?, EFFORTS, "ERR invalid EF")? as usize,
                 b"FILTER-EF" => {
-                    query.filter_ef = Some(positive(value()?, "ERR invalid FILTER-EF")?)
+                    query.filter_ef = Some(positive(value()?, "ERR invalid FILTER-EF")?);
                 }
                 b"EPSILON" => {
                     let epsilon = parse_f64(value()?).filter(|epsilon| *epsilon > 0.0);

@@ -169,10 +169,10 @@ impl<'a> AddRequest<'a> {
             } else if !is("CAS") {
                 match options.next() {
                     Some(text) if is("EF") => {
-                        header.ef = integer_in(text, EFFORTS, "ERR invalid EF")? as usize
+                        header.ef = integer_in(text, EFFORTS, "ERR invalid EF")? as usize;
                     }
                     Some(text) if is("M") => {
-                        header.degree = integer_in(text, DEGREES, "ERR invalid M")? as usize
+                        header.degree = integer_in(text, DEGREES, "ERR invalid M")? as usize;
                     }
                     Some(text) if is("SETATTR") => attributes = Some(text),
                     _ => return Err(Error::Message("ERR invalid option after element")),

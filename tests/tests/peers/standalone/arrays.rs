@@ -80,7 +80,6 @@ fn start_both() -> Option<[ServerProcess; 2]> {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "a failed test shows its seed")]
 fn large_arrays_reply_and_dump_as_in_redis() {
     // Pages are split and removed, and rings are resized. The payloads are equal byte for byte.
     let Some(servers) = start_both() else { return };

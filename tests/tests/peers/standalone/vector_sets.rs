@@ -142,7 +142,6 @@ fn start_both() -> Option<[ServerProcess; 2]> {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "a failed test shows its seed")]
 fn random_vector_set_commands_reply_as_in_redis() {
     // With both protocols. Some commands have a wrong argument, or are for another set.
     let Some(servers) = start_both() else { return };
