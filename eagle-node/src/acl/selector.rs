@@ -300,9 +300,8 @@ impl AclSelector {
             .any(|existing| existing.access.contains(access) && existing.pattern.matches(key))
     }
 
-    pub(super) fn allows_read(&self, key: &[u8], db: DbId) -> bool {
-        self.databases.as_ref().is_none_or(|allowed| allowed.contains(&db.0))
-            && self.allows_key(key, KeyAccess::READ)
+    pub(super) fn allows_read(&self, key: &[u8]) -> bool {
+        self.all_keys || self.allows_key(key, KeyAccess::READ)
     }
 
     /// Checks the keys that a request accesses through search indexes: all with their prefixes.

@@ -138,9 +138,17 @@ impl AclUser {
         Err(worst)
     }
 
-    /// Whether it may read a key that a command has found.
-    pub(crate) fn may_read_key(&self, key: &[u8], db: DbId) -> bool {
-        self.selectors().any(|selector| selector.allows_read(key, db))
+    /// Whether it may read the keys that a request has found, by selectors that allow it.
+    pub(crate) fn may_read_matches(
+        &self,
+        row: &CommandRow,
+        args: Args<'_>,
+        db: DbId,
+        keys: &[&[u8]],
+    ) -> bool {
+        keys.iter().all(|key| {
+            self.selectors().any(|it| it.allows_read(key) && it.check(row, args, db).is_ok())
+        })
     }
 
     /// Whether it may use a channel, or subscribe to a channel pattern.

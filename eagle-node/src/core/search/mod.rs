@@ -58,6 +58,7 @@ use crate::{
         PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SearchPart,
     },
     origin::{CoreId, NO_CLIENT, TurnTime},
+    table,
     topology::NodeId,
 };
 
@@ -169,11 +170,12 @@ impl SearchFanOut {
 
     /// Ends an attempt with its reply, unless it had a conflict and is repeated.
     fn end_attempt(self, core: &mut Core, index: u32, reply: Vec<u8>, now: TurnTime) {
-        let FanOut { conn, meta, .. } = core.ongoing.fan_outs[index as usize];
+        let FanOut { conn, meta, ref args, .. } = core.ongoing.fan_outs[index as usize];
         let session = core.sessions.get(conn);
         if let (Some(session), Some(coordinator)) = (session, &self.coordinator)
             && session.access.is_restricted
-            && !coordinator.exposed_keys().iter().all(|key| session.user.may_read_key(key, meta.db))
+            && let keys @ [_, ..] = &coordinator.exposed_keys()[..]
+            && !session.user.may_read_matches(table::row(meta.spec), args.as_args(), meta.db, keys)
         {
             return core.end_search(index, self, encode_error(UNREADABLE_MATCH), now);
         }

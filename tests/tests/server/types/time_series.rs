@@ -126,8 +126,16 @@ fn queries_by_labels_follow_permissions_and_databases() {
     let lines = (0..1200).map(|nth| format!("TS.ADD k{nth} 1 1 LABELS a b nth {nth}"));
     RawClient::connect(server.address()).run_pipeline(lines);
     run(&server, "ACL SETUSER reader on nopass %R~k1 +@timeseries +multi +exec +eval");
+    run(&server, "ACL SETUSER most on nopass ~* +@all -@dangerous");
+    run(&server, "ACL SETUSER split on nopass ~k1 +@all (~* +exists) (~k3 +ts.mget)");
+    run(&server, "ACL SETUSER elsewhere on nopass ~* +@all db=1");
     for (lines, expected) in [
         ("TS.MRANGE - + FILTER a=b GROUPBY a REDUCE count", "a=b  1 1200"),
+        ("AUTH most x; TS.MGET FILTER nth=2", "k2  1 1"),
+        ("AUTH split x; TS.MGET FILTER nth=(1,3)", "k1  1 1 k3  1 1"),
+        ("AUTH split x; TS.MGET FILTER nth=2", "NOPERM"),
+        ("AUTH elsewhere x; TS.MGET FILTER nth=2", "NOPERM"),
+        ("AUTH elsewhere x; TS.QUERYINDEX nth=2", "NOPERM"),
         ("AUTH reader x; TS.MGET FILTER nth=1", "k1  1 1"),
         ("AUTH reader x; TS.MGET FILTER nth=(1,2)", "NOPERM"),
         ("AUTH reader x; MULTI; TS.MRANGE - + FILTER nth=2; EXEC", "NOPERM"),
