@@ -279,8 +279,11 @@ impl MatchScan {
         if !self.matcher.reads_documents() {
             return collect(batch, &mut self.cold);
         }
-        let is_tested =
-            |doc_id: &&u32| self.cold.is_empty() && !shard.is_document_cold(index, **doc_id);
+        let has_distances = |doc_id| {
+            !shard.is_document_cold(index, doc_id)
+                || self.matcher.load_distances((shard, index), doc_id, true).is_ok()
+        };
+        let is_tested = |doc_id: &&u32| self.cold.is_empty() && has_distances(**doc_id);
         let (tested, rest) = batch.split_at(batch.iter().take_while(is_tested).count());
         let work = if tested.is_empty() { 0 } else { collect(tested, &mut self.cold) };
         self.cold.extend(rest);

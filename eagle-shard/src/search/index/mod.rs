@@ -135,6 +135,11 @@ impl DocumentIndex {
         }
     }
 
+    /// See [`VectorIndex::set_tiering`].
+    pub(super) fn set_tiering(&mut self, is_tiered: bool) {
+        self.vector_indexes_mut().for_each(|vectors| vectors.set_tiering(is_tiered));
+    }
+
     /// Adopts a definition with additional attributes.
     pub(super) fn update_definition(&mut self, definition: Arc<IndexDefinition>) {
         let added = definition.attributes.iter().skip(self.fields.len());

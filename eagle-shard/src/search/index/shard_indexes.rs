@@ -312,6 +312,7 @@ impl LocalIndexes {
                     let fields = |path: &[u8], attribute: Option<&FieldSchema>| {
                         source.indexed_value(path, attribute)
                     };
+                    index.set_tiering(shard.is_tiered());
                     index.index_document(key, shard.now, expires_at, &fields);
                 }
                 _ => index.remove(key),

@@ -94,7 +94,7 @@ pub(crate) struct LoaderHandle {
 pub(crate) struct SavedFile {
     /// The fingerprint of each index, and whether it must be compared with all keys.
     indexes: Vec<(u64, bool)>,
-    definitions: Sender<Vec<Option<Arc<IndexDefinition>>>>,
+    definitions: Sender<Vec<Option<DocumentIndex>>>,
     loader: LoaderHandle,
 }
 
@@ -104,8 +104,8 @@ pub(crate) struct SavedFile {
 pub struct IndexLoader<R> {
     reader: FileReader<R>,
     footers: Vec<IndexFooter>,
-    /// For each index in the file, its definition if that is still current.
-    definitions: Receiver<Vec<Option<Arc<IndexDefinition>>>>,
+    /// For each index in the file, an empty one with its definition if that is still current.
+    definitions: Receiver<Vec<Option<DocumentIndex>>>,
     loaded: Sender<DocumentIndex>,
     /// Dropping it tells the shard that no more graphs follow.
     graphs: Option<GraphLoader>,
@@ -116,14 +116,13 @@ impl<R: Read + Seek> IndexLoader<R> {
     /// `None` if it is damaged.
     #[must_use]
     pub fn run(mut self) -> Option<u64> {
-        let new = |definition: Option<_>| definition.map(DocumentIndex::new);
         let mut loading: Vec<Option<DocumentIndex>> = Vec::new();
         self.reader.read_chunks(|tag, mut chunk| {
             if tag == GRAPH_TAG {
                 return self.graphs.as_mut()?.load_chunk(&mut chunk);
             }
             if self.graphs.take().is_some() {
-                loading.extend(self.definitions.recv().into_iter().flatten().map(new));
+                loading.extend(self.definitions.recv().into_iter().flatten());
             }
             let Some(Some(index)) = loading.get_mut(tag as usize) else { return Some(()) };
             index.load_chunk(&mut chunk, &self.footers[tag as usize].changed)
@@ -214,13 +213,14 @@ impl Shard {
         // Only cluster nodes keep their definitions on a flush.
         let waits = search.keeps_definitions_on_flush && search.indexes.is_empty();
         let Some(file) = search.saved_file.take_if(|_| !waits) else { return };
-        let mut definitions = vec![None; file.indexes.len()];
+        let mut definitions = Vec::from_iter(file.indexes.iter().map(|_| None));
         for local in search.indexes.iter_mut().filter(|local| local.build.is_some()) {
             let own = fingerprint(&local.index.definition);
             let Some(at) = file.indexes.iter().position(|(saved, _)| *saved == own) else {
                 continue;
             };
-            definitions[at] = Some(Arc::clone(&local.index.definition));
+            let empty = DocumentIndex::new(Arc::clone(&local.index.definition));
+            definitions[at].insert(empty).set_tiering(self.log.is_tiered());
             let restore = local.restore.insert(Box::default());
             if file.indexes[at].1 {
                 restore.compare_all();

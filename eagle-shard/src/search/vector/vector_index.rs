@@ -5,6 +5,7 @@
 //! | `FLAT`, or few dimensions | floats | the index |
 //! | `HNSW` on JSON | codes and floats | the index, because parsing a document is slow |
 //! | `HNSW` on hashes | codes | the hash |
+//! | the same with tiering | also the floats that it is given then | those, to save a disk read |
 //!
 //! A *code* is a vector at one byte per dimension. A *doc ID* is a document's number in its index.
 //! Work is counted in *work units* (comparisons of numbers).
@@ -44,7 +45,10 @@ pub(crate) struct VectorIndex {
 struct FieldVectors {
     params: VectorParams,
     codes: Option<QuantizedVectors>,
-    floats: Option<RowBlocks<FloatVector>>,
+    /// Those of a node may be empty if it has a code.
+    floats: RowBlocks<FloatVector>,
+    float_bytes: usize,
+    is_tiered: bool,
 }
 
 /// A vector as the graph compares it.
@@ -90,21 +94,31 @@ impl VectorIndex {
     pub(crate) fn new(params: &VectorParams) -> Self {
         let is_quantized = params.has_graph() && params.dimensions >= QUANTIZE_DIMENSIONS_MIN;
         let codes = is_quantized.then(|| QuantizedVectors::new(params.dimensions, params.metric));
-        let floats = (!is_quantized || params.is_multi_value).then(|| RowBlocks::new(1));
         let [links, ef_construction, _] = params.hnsw.map(|number| number as usize);
         Self {
             graph: VectorGraph::new(links, ef_construction),
-            vectors: FieldVectors { params: params.clone(), codes, floats },
+            vectors: FieldVectors {
+                params: params.clone(),
+                codes,
+                floats: RowBlocks::new(1),
+                float_bytes: 0,
+                is_tiered: false,
+            },
         }
     }
 
-    /// Whether exact distances need the documents.
+    /// It applies to the vectors that are set or loaded later.
+    pub(crate) fn set_tiering(&mut self, is_tiered: bool) {
+        self.vectors.is_tiered = is_tiered;
+    }
+
+    /// Whether exact distances may need the documents.
     pub(crate) fn reads_documents(&self) -> bool {
-        self.vectors.floats.is_none()
+        !self.vectors.has_all_floats()
     }
 
     /// The exact distance from the nearest vector of a document. `None` if it has none, or if the
-    /// index [reads documents](Self::reads_documents).
+    /// index has only its code.
     pub(crate) fn distance(&self, doc_id: u32, target: &FloatVector) -> Option<f64> {
         let distance =
             |node| Some(self.vectors.params.distance(target, self.vectors.floats(node)?));
@@ -157,11 +171,10 @@ impl VectorIndex {
 
     /// The approximate memory of the nodes in use.
     pub(crate) fn bytes(&self) -> usize {
-        let FieldVectors { params, codes, floats } = &self.vectors;
-        let components = params.dimensions * params.element_type.bytes().max(4);
-        let vector = floats.as_ref().map_or(0, |floats| floats.row_bytes() + components)
+        let FieldVectors { codes, floats, float_bytes, .. } = &self.vectors;
+        let vector = usize::from(*float_bytes > 0) * floats.row_bytes()
             + codes.as_ref().map_or(0, |codes| codes.rows.row_bytes());
-        self.graph.used_bytes(vector)
+        self.graph.used_bytes(vector) + float_bytes
     }
 
     /// The number of vectors that are not in the graph yet.
@@ -175,7 +188,7 @@ impl VectorIndex {
         (0..count.div_ceil(ROWS_PER_BLOCK)).all(|_| {
             self.graph.free_block()
                 | codes.as_mut().is_some_and(|codes| codes.rows.free_block())
-                | floats.as_mut().is_some_and(RowBlocks::free_block)
+                | floats.free_block()
         })
     }
 
@@ -225,13 +238,21 @@ impl VectorIndex {
 }
 
 impl FieldVectors {
+    fn has_all_floats(&self) -> bool {
+        self.codes.is_none() || self.params.is_multi_value
+    }
+
     fn floats(&self, node: u32) -> Option<&FloatVector> {
-        self.floats.as_ref()?.row(node).first()
+        self.floats.row(node).first().filter(|floats| floats.bytes() > 0)
     }
 
     fn set_floats(&mut self, node: u32, vector: FloatVector) {
-        if let Some(floats) = &mut self.floats {
-            floats.row_mut(node)[0] = vector;
+        let is_kept = self.has_all_floats() || self.is_tiered;
+        if is_kept || self.floats(node).is_some() {
+            let vector = if is_kept { vector } else { FloatVector::default() };
+            self.float_bytes += vector.bytes();
+            self.float_bytes -=
+                std::mem::replace(&mut self.floats.row_mut(node)[0], vector).bytes();
         }
     }
 }
@@ -243,7 +264,7 @@ impl<'v> NodeVectors for &'v FieldVectors {
     fn get(self, node: u32) -> FieldVector<'v> {
         match &self.codes {
             Some(codes) => FieldVector::Code(codes.get(node)),
-            None => FieldVector::Floats(self.floats(node).expect("it has codes or floats")),
+            None => FieldVector::Floats(&self.floats.row(node)[0]),
         }
     }
 

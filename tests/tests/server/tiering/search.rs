@@ -160,6 +160,11 @@ fn compare_with_a_warm_server(seed: u64, shards: usize) {
     pair.write(KEYS / 2);
     pair.expire();
     pair.check("writes and expiry");
+    // The distances of these vectors need their documents.
+    pair.cold.expect_ok("CONFIG SET tiering no");
+    pair.write(KEYS);
+    pair.check("writes without tiering");
+    pair.cold.expect_ok("CONFIG SET tiering yes");
     // The first start loads the saved indexes, and the second also finds the writes since.
     for signal in ["TERM", "KILL"] {
         pair.cold.restart(signal);
@@ -198,4 +203,39 @@ fn a_search_that_times_out_still_loads_its_cold_results() {
     });
     assert!(has_full_page);
     assert_no_stalls(&mut server.conn);
+}
+
+#[test]
+fn vector_queries_read_no_cold_documents() {
+    // The codes of the vectors would not be enough, so a saved index has their floats too.
+    let mut server = TieredServer::start("--shards 1");
+    server.expect_ok("FT.CREATE docs SCHEMA v VECTOR HNSW 6 TYPE UINT8 DIM 64 DISTANCE_METRIC L2");
+    write_all(
+        &mut server.conn,
+        (0..300).map(|key| format!("HSET {key} v {key:064} x {key:09000}")),
+    );
+    for _ in 0..2 {
+        server.call("FT.SEARCH docs * LIMIT 0 0");
+        server.call("WAITAOF 1 0 0");
+        server.expect_ok("DEBUG COLD ALL");
+        let before = server.info("eagle_disk_reads");
+        for (query, count) in [
+            ("SEARCH docs *=>[KNN^200^@v^$v] NOCONTENT", "200"),
+            ("SEARCH docs @v:[VECTOR_RANGE^999^$v] LIMIT 0 0", "300"),
+            ("AGGREGATE docs @v:[VECTOR_RANGE^999^$v] GROUPBY 0 REDUCE COUNT 0", "300"),
+        ] {
+            let RespValue::Array(reply) =
+                server.call(&format!("FT.{query} PARAMS 2 v {:064} DIALECT 2", 1))
+            else {
+                panic!("{query}")
+            };
+            let found =
+                if let Some(RespValue::Array(row)) = reply.get(1) { &row[1] } else { &reply[0] };
+            assert!(text(found).contains(count), "{query}: {reply:?}");
+        }
+        // Background work may read a few records.
+        let reads = server.info("eagle_disk_reads") - before;
+        assert!(reads < 50, "{reads}");
+        server.restart("TERM");
+    }
 }

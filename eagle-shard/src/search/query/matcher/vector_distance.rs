@@ -97,6 +97,8 @@ pub(crate) fn exact_distance(
         return Ok(vectors.distance(doc_id, target.0));
     } else if !vectors.may_be_within(doc_id, target, limit) {
         return Ok(None);
+    } else if let Some(distance) = vectors.distance(doc_id, target.0) {
+        return Ok(Some(distance));
     } else if shard.is_document_cold(index, doc_id) {
         return Err(ColdDocument);
     }
