@@ -59,7 +59,7 @@ pub fn is_module_directive(name: &str) -> bool {
 /// Whether earlier releases ignored a directive and its argument. An invalid value that they
 /// accepted must not prevent a start.
 pub(super) fn was_ignored(directive: &str) -> bool {
-    directive.starts_with("ts-")
+    directive.starts_with("ts-") || directive == "array-slice-size"
 }
 
 /// The effect of a `loadmodule` line.
@@ -200,6 +200,7 @@ mod tests {
         for (line, warning) in [
             ("loadmodule a/redistimeseries.so RETENTION_POLICY x", "it is ignored"),
             ("loadmodule redisearch.so NOGC timeout 7", "argument NOGC is accepted but has no"),
+            ("array-slice-size 1000", "it is ignored"),
             ("ts-compaction-policy x", "it is ignored"),
             ("json.max-path-limit 64", "'json.max-path-limit' is accepted but has no effect"),
         ] {
