@@ -45,6 +45,8 @@ const TABLE_BYTES: usize = 800;
 const ELEMENT_OVERHEAD_BYTES: usize = 80;
 /// The expired chunks that are dropped for each new one.
 const DROPPED_CHUNKS_MAX: usize = 64;
+/// If there are more, as after a shorter `RETENTION`, that is repeated after so many samples.
+const BACKLOG_CHECK_SAMPLES: usize = 16;
 /// The start of the open bucket of a rule that has none.
 pub(super) const NO_BUCKET: u64 = u64::MAX;
 
@@ -330,11 +332,32 @@ impl<'a> TimeSeries<'a> {
         self.open.push(sample);
         self.total += 1;
         self.store_blocks();
-        if let (true, from @ 1..) = (is_full, self.retained_from()) {
+        let expired = 0..=self.retained_from();
+        let has_backlog = || {
+            self.open.count.is_multiple_of(BACKLOG_CHECK_SAMPLES)
+                && self.chunks(expired.clone(), false).nth(DROPPED_CHUNKS_MAX).is_some()
+        };
+        if *expired.end() > 0 && (is_full || has_backlog()) {
+            let from = self.needed_from();
             let starts = self.chunks(0..=from, false).take(DROPPED_CHUNKS_MAX);
-            let expired = starts.filter(|start| self.summarize_chunk(*start).last_time < from);
-            Vec::from_iter(expired).into_iter().for_each(|start| self.rewrite_chunk(start, &[]));
+            let unused = starts.filter(|start| self.summarize_chunk(*start).last_time < from);
+            Vec::from_iter(unused).into_iter().for_each(|start| self.rewrite_chunk(start, &[]));
         }
+    }
+
+    /// The earliest sample that a rule may need to correct a bucket for a late sample. Buckets
+    /// longer than the retention do not count, or that would no longer bound the memory.
+    fn needed_from(&self) -> u64 {
+        let from = self.retained_from();
+        let before = |time: u64| {
+            self.samples(0..=time.saturating_sub(1), true).next().map_or(time, |it| it.time)
+        };
+        let rules = self.rules.iter().filter(|rule| rule.grid.duration <= self.options.retention);
+        let starts = rules.map(|rule| match rule.kind {
+            AggregatorKind::Twa => before(rule.grid.bucket(before(from)).start),
+            _ => rule.grid.bucket(from).start,
+        });
+        starts.min().unwrap_or(from)
     }
 
     /// Closes the open chunk. A sample must follow.

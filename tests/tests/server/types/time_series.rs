@@ -226,3 +226,35 @@ fn a_sample_is_refused_while_the_pool_of_its_destination_is_full() {
         [key, to].map(|it| call(&server, &format!("TS.RANGE {it} - + LATEST")));
     assert_eq!(samples, buckets);
 }
+
+#[test]
+fn a_late_sample_corrects_a_bucket_that_has_partly_expired() {
+    // The reference has no retention. A time-weighted average also changes in the bucket before.
+    let server = start(&[]);
+    for (kind, last) in [("count", 2900), ("twa", 2900), ("twa", 3000)] {
+        let buckets = [0, 1000].map(|retention| {
+            call(
+                &server,
+                &format!("FLUSHALL; TS.CREATE {{k}} RETENTION {retention} CHUNK_SIZE 48"),
+            );
+            call(&server, &format!("TS.CREATE k; TS.CREATERULE {{k}} k AGGREGATION {kind} 1000"));
+            let times = (1..last).step_by(3).chain([last - 1000]);
+            let lines = times.map(|time| format!("TS.ADD {{k}} {time} {time}.1 ON_DUPLICATE sum"));
+            RawClient::connect(server.address()).run_pipeline(lines);
+            call(&server, "TS.RANGE k - + LATEST")
+        });
+        assert_eq!(buckets[0], buckets[1], "{kind} until {last}");
+    }
+}
+
+#[test]
+fn a_shorter_retention_soon_frees_the_memory() {
+    // The new samples are equal, so they fill few chunks.
+    let server = start(&[]);
+    let old = (1..4000).map(|time| format!("TS.ADD k {time} 0.{time} CHUNK_SIZE 48"));
+    let new = (4000..4300).map(|time| format!("TS.ADD k {time} 1"));
+    let change = "TS.ALTER k RETENTION 10 CHUNK_SIZE 512".to_owned();
+    RawClient::connect(server.address()).run_pipeline(old.chain([change]).chain(new));
+    let chunks: u32 = info_field(&server, "k", "chunkCount").parse().expect("a number");
+    assert!(chunks < 70, "{chunks}");
+}
