@@ -133,20 +133,41 @@ impl Shard {
     /// Returns false if it has to wait for the disk.
     fn try_index_relations(&mut self, db: DbId, key: KeyRef<'_>) -> bool {
         let fetcher = ValueFetcher::for_background(&self.log);
-        let found = self.fetch_key_by(db, key, |offset| fetcher.record(offset));
-        let read = found.and_then(|found| {
-            let (relations, view) = self.related_value(self.record(found))?;
-            let view = view.with_fetcher(&fetcher);
-            (relations.labels)(view).map(Box::from).zip((relations.links)(view))
-        });
-        let Some((labels, links)) = read else {
+        let Some((labels, links)) = self.read_relations(db, key, &fetcher) else {
             return fetcher.is_complete() || fetcher.has_failed();
         };
-        self.relations.labels.insert(self.databases.stored_db(db.0.into()), key.bytes, labels);
+        self.relations.labels.insert(
+            self.databases.stored_db(db.0.into()),
+            key.bytes,
+            labels.into(),
+        );
         if let Some(placement) = &self.relations.placement {
             links.iter().for_each(|linked| placement.add_link(key, linked));
         }
         true
+    }
+
+    /// The labels and the links of a key.
+    fn read_relations(
+        &self,
+        db: DbId,
+        key: KeyRef<'_>,
+        fetcher: &ValueFetcher<'_>,
+    ) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
+        let found = self.fetch_key_by(db, key, |offset| fetcher.record(offset))?;
+        let (relations, view) = self.related_value(self.record(found))?;
+        let view = view.with_fetcher(fetcher);
+        (relations.labels)(view).map(<[u8]>::to_vec).zip((relations.links)(view))
+    }
+
+    /// The planner of a query that waits for the index. A key needs several rounds of reads, and a
+    /// busy cache may drop those of background work before the last one.
+    pub(crate) fn fetch_queued_relations(&self, fetcher: &ValueFetcher<'_>) {
+        for (stored_db, key) in self.relations.queue.iter().take(FETCHED_KEYS_MAX) {
+            if let Some(db) = self.database_index(*stored_db) {
+                self.read_relations(DbId(db as u16), self.key(key), fetcher);
+            }
+        }
     }
 
     /// The value with this head record, if its type has relations.

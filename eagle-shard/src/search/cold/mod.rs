@@ -33,7 +33,11 @@ impl Shard {
     /// aside.
     pub fn fetch_for_search(&self, request: &ShardRequest) {
         if let ShardRequest::Labels(request) = request {
-            return drop(request.run(self, &ValueFetcher::for_command(&self.log), true));
+            let fetcher = ValueFetcher::for_command(&self.log);
+            return match self.relations.is_complete() {
+                true => drop(request.run(self, &fetcher, true)),
+                false => self.fetch_queued_relations(&fetcher),
+            };
         }
         let search = &self.search;
         let Some(task) = search.tasks.iter().find(|task| Some(task.id) == request.continued_task())

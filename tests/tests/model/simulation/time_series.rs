@@ -245,7 +245,8 @@ fn elements(value: &RespValue) -> &[RespValue] {
 #[test]
 fn time_series_match_the_model() {
     // Keys move between shards by RENAME, and a durable node is killed now and then.
-    for seed in first_seeds(8, 0..200) {
+    // With seed 53, the cache drops the reads for the label index before they are used.
+    for seed in first_seeds(8, 0..200).chain([53]) {
         let (params, mut rng) = (SimParams::random(seed), Rng::with_seed(seed));
         let mut sim = SimNode::new(params.clone());
         match seed % 4 {
