@@ -125,7 +125,9 @@ impl ShardEngine {
         if is_far_over && usage.can_free && !memory.is_shrinking && self.cores > 1 {
             budget.start_shrink_round(self.cores, limit.saturating_add_signed(-headroom), limit);
         }
-        let (round, bytes) = (budget.shrink_round(), usage.bytes - usage.pending_free_bytes);
+        let round = budget.shrink_round();
+        // Pending bytes are an estimate, which may exceed the usage of a nearly empty shard.
+        let bytes = usage.bytes.saturating_sub(usage.pending_free_bytes);
         if round.number != memory.shrink_round {
             (memory.shrink_round, memory.is_shrinking) = (round.number, true);
             memory.shrink_target_bytes = round.target_for(bytes);
