@@ -21,7 +21,7 @@ use eagle_shard::{
         request_check::{self, ResolvedCommand},
     },
     shard::{Shard, ShardConfig},
-    spec::{CommandFlags, CommandSpec},
+    spec::{CommandFlags, CommandRoute, CommandSpec, SearchKind},
 };
 
 use crate::type_samples::uses_clock;
@@ -180,7 +180,9 @@ impl SerialModel {
                 observed.as_mut().map(|observed| observed.next().expect("a reply for each"));
             // It timed out.
             let waits = is_alone && command.spec.flags.contains(CommandFlags::BLOCKING);
-            if waits && observed == Some(&RespValue::Null)
+            // A query by labels is only atomic in a transaction or script.
+            if is_alone && matches!(command.spec.route, CommandRoute::Search(SearchKind::Labels(_)))
+                || waits && observed == Some(&RespValue::Null)
                 || matches!(observed, Some(RespValue::Error(line)) if is_rejection(line))
             {
                 return Ok(());

@@ -235,7 +235,12 @@ fn fuzz(data_type: &DataType, seed: u64) -> usize {
             call(&mut shard, &line);
         }
         for _ in 0..8 {
-            execute(&mut shard, &type_samples::random_command(&generator, &mut rng, &keys));
+            let mut args = type_samples::random_command(&generator, &mut rng, &keys);
+            // Even an intact series may reply with a million empty buckets.
+            if let Some(at) = args.iter().position(|arg| arg.eq_ignore_ascii_case(b"EMPTY")) {
+                args.splice(at..=at, ["EMPTY", "COUNT", "1000"].map(Vec::from));
+            }
+            execute(&mut shard, &args);
         }
         assert_round_trip(&mut shard);
     }

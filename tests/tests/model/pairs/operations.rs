@@ -20,6 +20,8 @@ use super::features::{FeatureSet, NodeFeature};
 const KEYS: usize = 5;
 /// Arguments are truncated to this length unless long values are under test.
 const ARG_LEN_MAX: usize = 100;
+/// Lua cannot compile a call with 250 arguments.
+const SCRIPT_ARGS_MAX: usize = 240;
 /// Command groups whose keys have a single type, besides those of the registry.
 const GROUPS: [CommandGroup; 6] = [
     CommandGroup::List,
@@ -209,7 +211,9 @@ impl OpGenerator {
             let is_allowed = match form {
                 OperationForm::Single => true,
                 OperationForm::Transaction => !flags.contains(CommandFlags::NO_MULTI),
-                OperationForm::Script => !flags.contains(CommandFlags::NOSCRIPT),
+                OperationForm::Script => {
+                    !flags.contains(CommandFlags::NOSCRIPT) && found.args.len() <= SCRIPT_ARGS_MAX
+                }
             };
             // A command that is rejected when queued aborts the whole transaction.
             let is_valid = form == OperationForm::Single || spec.accepts_argc(found.args.len());
