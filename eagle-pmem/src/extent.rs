@@ -193,9 +193,10 @@ pub(crate) struct ExtentTable {
     next_sequence: u64,
     /// The number of extents for which address space is reserved.
     addressable_extents: usize,
-    /// The number of extents that a backing store may have for ordinary writes. Those beyond are
-    /// headroom for deletes and compaction.
-    ordinary_extents_max: usize,
+    /// A backing store keeps this many free extents allocated.
+    allocated_free_min: usize,
+    /// It keeps more of them only while it has fewer allocated extents than this in all.
+    allocated_max: usize,
     /// The growth state of the backing store, if there is one.
     backing_store: Option<BackingStoreSpace>,
     pool_id: u64,
@@ -248,7 +249,8 @@ impl ExtentTable {
             in_use: 0,
             next_sequence: 1,
             addressable_extents,
-            ordinary_extents_max: addressable_extents,
+            allocated_free_min: RESERVE_EXTENTS + 1,
+            allocated_max: usize::MAX,
             backing_store: None,
             pool_id,
             extent_shift: extent_bytes.trailing_zeros(),
@@ -418,11 +420,6 @@ impl ExtentTable {
         }
     }
 
-    /// The number of extents for which address space is reserved.
-    pub(crate) const fn addressable_extents(&self) -> usize {
-        self.addressable_extents
-    }
-
     /// The header of an extent that is open or sealed.
     pub(crate) fn header(&self, id: ExtentId) -> ExtentHeader {
         let extent = self.get(id);
@@ -514,15 +511,18 @@ impl ExtentTable {
     /// Starts the next growth or hole fill, and returns its byte ranges. `None` if one is in
     /// progress or enough free extents have disk space.
     pub(crate) fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
-        let (allocated_count, ahead) = (self.free_nonresident.len(), self.growth_step());
         let growth = self.backing_store.as_ref()?;
         if growth.growing.is_some() {
             return None;
         }
-        let is_full = growth.is_full;
-        if !is_full && allocated_count >= ahead.max(RESERVE_EXTENTS + 1) {
+        let missing = self.allocated_free_min.saturating_sub(self.allocated_free_count());
+        let allowed = self.allocated_max.saturating_sub(self.table.len() - self.hole_count());
+        let step = self.growth_step();
+        if !growth.is_full && missing == 0 && (allowed == 0 || self.free_nonresident.len() >= step)
+        {
             return None;
         }
+        let ahead = allowed.max(missing).clamp(1, step);
         let is_for_reserve = !growth.expects_growth_to_succeed() && self.lacks_delete_reserve();
         let range = self.next_to_fill(if is_for_reserve { 1 } else { ahead });
         let growth = self.backing_store.as_mut()?;
@@ -549,20 +549,11 @@ impl ExtentTable {
         Some(self.start_offset(ExtentId(range.start))..self.start_offset(ExtentId(range.end)))
     }
 
-    /// The byte range of `count` more extents by which persistent memory could grow, unless it is
-    /// known to be full.
-    pub(crate) fn urgent_growth(
-        &self,
-        count: usize,
-        is_ordinary_write: bool,
-    ) -> Option<Range<u64>> {
-        let can_grow =
-            self.backing_store.as_ref().is_some_and(|growth| growth.is_dax && !growth.is_full);
-        let (len, limit) = (
-            self.table.len(),
-            if is_ordinary_write { self.ordinary_extents_max } else { self.addressable_extents },
-        );
-        (can_grow && len + count <= limit).then(|| {
+    /// The byte range of `count` more extents by which the backing store could grow.
+    pub(crate) fn urgent_growth(&self, count: usize) -> Option<Range<u64>> {
+        let (store, len) = (self.backing_store.as_ref()?, self.table.len());
+        let can_grow = store.is_dax || !store.needs_allocated_space;
+        (can_grow && len + count <= self.addressable_extents).then(|| {
             self.start_offset(ExtentId(len as u32))
                 ..self.start_offset(ExtentId((len + count) as u32))
         })
@@ -594,11 +585,6 @@ impl ExtentTable {
         !is_single && self.allocated_free_count() < RESERVE_EXTENTS
     }
 
-    /// Whether a growth is in progress.
-    pub(crate) fn is_growing(&self) -> bool {
-        self.backing_store.as_ref().is_some_and(|growth| growth.growing.is_some())
-    }
-
     /// Whether fewer allocated extents are free than the reserve for deletes and compaction.
     pub(crate) fn lacks_delete_reserve(&self) -> bool {
         self.backing_store.is_some() && self.allocated_free_count() < RESERVE_EXTENTS
@@ -606,13 +592,7 @@ impl ExtentTable {
 
     /// Whether the backing store is low on space, and is about to grow by the reserve for deletes.
     pub(crate) fn awaits_delete_reserve(&self) -> bool {
-        let is_fillable = self.hole_count() > 0 || self.table.len() < self.ordinary_extents_max;
-        let is_low_on_space = |growth: &BackingStoreSpace| {
-            !growth.is_full
-                && !growth.expects_growth_to_succeed()
-                && (is_fillable || growth.growing.is_some())
-        };
-        self.lacks_delete_reserve() && self.backing_store.as_ref().is_some_and(is_low_on_space)
+        self.lacks_delete_reserve() && self.is_backing_store_low() && self.may_grow()
     }
 
     /// Sets whether the backing store is low on space.

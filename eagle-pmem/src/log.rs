@@ -57,6 +57,7 @@ pub use recover::{
 };
 pub use scrub::{ScrubCursor, ScrubResult};
 pub(crate) use sequence_mark::SequenceMark;
+pub use space::RecordSizes;
 pub use state::{LogState, StaleExtents};
 pub use tail::{LogMark, LogTail, RecoveredTail};
 pub use transaction::mark_bytes_max;
@@ -86,17 +87,12 @@ use transaction::UnstableTransactions;
 
 /// Extents that only deletes and compaction may use: one to move records to, and one for
 /// tombstones.
-pub(crate) const RESERVE_EXTENTS: usize = 2;
+pub const RESERVE_EXTENTS: usize = 2;
 
-/// A backing store may exceed its size limit by this fraction (1/n), for deletes and compaction.
+/// A backing store may exceed its capacity by this fraction (1/n), for deletes and compaction.
 /// Both free more space than they use, and without this headroom a full pool could not be emptied
 /// in one go.
-const HEADROOM_DIVISOR: usize = 4;
-
-/// The headroom for a capacity, both in extents. A replica's limit is raised by as much.
-const fn headroom_extents(capacity: usize) -> usize {
-    capacity / HEADROOM_DIVISOR + RESERVE_EXTENTS
-}
+pub(crate) const HEADROOM_DIVISOR: usize = 4;
 
 /// The settings of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -172,15 +168,14 @@ impl LogConfig {
         if backing_bytes > bytes_max {
             return Err(PoolError::Capacity { bytes: backing_bytes, bytes_min: 0, bytes_max });
         }
-        Ok(limit.min(capacity + headroom_extents(capacity)).max(existing + RESERVE_EXTENTS))
+        Ok(limit
+            .min(capacity + capacity / HEADROOM_DIVISOR + RESERVE_EXTENTS)
+            .max(existing + RESERVE_EXTENTS))
     }
 
-    /// The address space for so many extents, or for a replica if that needs more.
-    fn mapped_bytes(&self, addressable: usize) -> usize {
-        let capacity = (self.capacity_bytes / self.extent_bytes as u64) as usize;
-        let for_replica = capacity + 2 * headroom_extents(capacity);
-        let for_replica = self.addressable_extents().map_or(0, |limit| limit.min(for_replica));
-        SUPERBLOCKS_BYTES + addressable.max(for_replica) * self.extent_bytes
+    /// The address space for so many extents.
+    const fn mapped_bytes(&self, addressable: usize) -> usize {
+        SUPERBLOCKS_BYTES + addressable * self.extent_bytes
     }
 }
 
@@ -204,7 +199,7 @@ pub struct LogUsage {
     pub bytes_dead: u64,
     /// Bytes of live tombstones.
     pub bytes_tombstones: u64,
-    /// The limit on `bytes`.
+    /// The configured capacity.
     pub bytes_max: u64,
 }
 
@@ -343,6 +338,8 @@ pub struct Log {
     bytes_used: u64,
     bytes_live: u64,
     bytes_tombstones: u64,
+    /// The unused bytes of the extents that earlier processes left less than half full.
+    bytes_underfilled: u64,
     /// The version of the next extent's first record.
     next_version: u64,
     recovered_tail: RecoveredTail,
@@ -351,11 +348,9 @@ pub struct Log {
     /// The expected size of the shard's index, for the header of the next extent.
     index_size_hint: u64,
     position: LogPosition,
-    /// The maximum number of extents in use: for ordinary writes, which leave [`RESERVE_EXTENTS`],
-    /// and with the headroom for deletes and compaction.
+    /// The maximum number of extents in use. With a backing store it includes the headroom.
     extents_max: usize,
-    extents_max_with_headroom: usize,
-    /// The configured capacity in extents. [`Log::set_replica`] raises the limit above it.
+    /// The configured capacity in extents.
     capacity_extents: usize,
     /// Bytes that are reserved for the log's internal records.
     held_bytes: u64,
@@ -425,13 +420,13 @@ impl Log {
             bytes_used: 0,
             bytes_live: 0,
             bytes_tombstones: 0,
+            bytes_underfilled: 0,
             next_version: 1,
             recovered_tail: RecoveredTail::default(),
             last_appended: (0, 0),
             index_size_hint: 0,
             position: LogPosition::default(),
             extents_max,
-            extents_max_with_headroom: extents_max,
             capacity_extents: extents_max,
             held_bytes: 0,
             open_group: None,
@@ -484,7 +479,7 @@ impl Log {
             bytes_live: self.bytes_live,
             bytes_dead: self.bytes_used - self.bytes_live,
             bytes_tombstones: self.bytes_tombstones,
-            bytes_max: self.extents_max as u64 * self.extents.extent_bytes(),
+            bytes_max: self.capacity_extents as u64 * self.extents.extent_bytes(),
         }
     }
 
@@ -631,6 +626,7 @@ impl Log {
             self.make_cold(id);
         }
         self.bytes_used -= extent.used_bytes;
+        self.bytes_underfilled -= self.bytes_unused(&extent);
         let freed = self.extents.free(id);
         self.dead_bitmaps.clear_extents(freed.clone());
         self.forget_residency(freed.clone(), &extent);

@@ -173,7 +173,7 @@ impl LogFixture {
             return;
         };
         let bytes = self.log.delete_bytes(old.offset);
-        while self.log.reserve_with_headroom(bytes).is_err() {
+        while self.log.reserve_for_removal(bytes).is_err() {
             assert!(self.compact(usize::MAX), "{:?}", self.log.usage());
         }
         let old = self.model.remove(&key).expect("it is there");

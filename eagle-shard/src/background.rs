@@ -111,6 +111,7 @@ impl Shard {
         let is_behind = self.scrub_slice(now);
         let has_more = self.release_free_memory(left);
         self.update_flush_state(has_more);
+        self.update_free_space();
         let has_more_work = left == 0
             || cold_work > 0
             || has_more

@@ -26,7 +26,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use eagle_pmem::{CollectionId, layout::record_bytes_max};
+use eagle_pmem::{CollectionId, RecordSizes, layout::record_bytes_max};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use crate::{
@@ -563,17 +563,13 @@ impl Shard {
     }
 
     /// Writes one slice of a large document that a command has produced. Returns whether more
-    /// remains. For `can_wait_for_space`, see [`ExecOptions`].
+    /// remains.
     ///
     /// # Errors
     /// Out of memory. The call can be retried if memory may be freed later. Otherwise
     /// [`Self::abort_offload`] must follow.
-    pub fn write_offload_slice(
-        &mut self,
-        result: &mut OffloadedResult,
-        can_wait_for_space: bool,
-    ) -> Result<bool, Error> {
-        if self.write_document_slice(result, can_wait_for_space)? {
+    pub fn write_offload_slice(&mut self, result: &mut OffloadedResult) -> Result<bool, Error> {
+        if self.write_document_slice(result)? {
             return Ok(true);
         }
         // The result is applied next, so its records must be in memory now.
@@ -584,11 +580,7 @@ impl Shard {
         if fetcher.has_failed() { Err(READ_FAILED) } else { Ok(!fetcher.is_complete()) }
     }
 
-    fn write_document_slice(
-        &mut self,
-        result: &mut OffloadedResult,
-        can_wait_for_space: bool,
-    ) -> Result<bool, Error> {
+    fn write_document_slice(&mut self, result: &mut OffloadedResult) -> Result<bool, Error> {
         let OffloadedResult {
             command,
             buffered_write: OffloadedWrite::Document { document, next, .. },
@@ -601,7 +593,8 @@ impl Shard {
             return Ok(false);
         }
         let (db, key) = (command.db, self.key(command.key_name()));
-        self.exec_options = ExecOptions { can_wait_for_space, ..command.options };
+        self.exec_options = command.options;
+        self.begin_write_command(command.spec);
         let id = match self.pending_import(db, key, None) {
             Some(id) if *next > 0 => id,
             _ => {
@@ -636,6 +629,7 @@ impl Shard {
     ) {
         self.set_time(call.now);
         self.exec_options = options;
+        self.begin_write_command(call.spec);
         let key = self.key(result.command.key_name());
         match self.apply_offloaded_write(call.db, key, mem::take(&mut result.buffered_write)) {
             Ok(garbage) => {
@@ -665,7 +659,10 @@ impl Shard {
             OffloadedWrite::Nothing | OffloadedWrite::NeedsWholeDocument => {}
             OffloadedWrite::Deleted => {
                 // Reserving log space may compact the log, so the key is looked up again.
-                self.reserve_tombstones(record_bytes_max(key.bytes.len(), 0))?;
+                self.reserve_tombstones(RecordSizes::contiguous(record_bytes_max(
+                    key.bytes.len(),
+                    0,
+                )))?;
                 let found = self.find_after_reserve(db, key);
                 self.remove(db, key, found);
             }

@@ -35,7 +35,7 @@ use crate::{
         export::PendingImport, flush::LazyFreeQueue, offset_of, relations::RelationIndex,
     },
     memory::{
-        evict::KeyEvictor, expire::ExpirySweeper, free_space::SpaceAccess, limit::MemoryLimit,
+        evict::KeyEvictor, expire::ExpirySweeper, free_space::SpaceAccount, limit::MemoryLimit,
     },
     offload::{OffloadContext, OffloadNeeds},
     persistence::{
@@ -195,9 +195,6 @@ pub struct ExecOptions {
     pub is_replicated: bool,
     /// Whether the limits for clients do not apply, because another server has accepted it.
     pub ignores_limits: bool,
-    /// Whether the command can be retried if the pool is full ([`Shard::should_retry_for_space`]).
-    /// It then leaves the log's reserve of free space to commands that cannot wait.
-    pub can_wait_for_space: bool,
     /// Whether a slow command may run on another thread ([`crate::offload`]).
     pub may_offload: bool,
 }
@@ -210,7 +207,6 @@ impl Default for ExecOptions {
             is_replicated: false,
             ignores_limits: false,
             counts_lookups: true,
-            can_wait_for_space: false,
             may_offload: false,
         }
     }
@@ -298,8 +294,7 @@ pub struct Shard {
     pub(crate) exec_options: ExecOptions,
     /// Whether an atomic group of changes is in progress.
     pub(crate) is_in_atomic_group: bool,
-    /// Which space the next command may use.
-    pub space_access: SpaceAccess,
+    pub(crate) space: SpaceAccount,
     /// The data that the last command needs, if it is to be offloaded.
     pub(crate) offload_request: Option<OffloadNeeds>,
     /// The input and output of an offloaded command.
@@ -379,7 +374,7 @@ impl Shard {
             error_line: String::new(),
             exec_options: ExecOptions::default(),
             is_in_atomic_group: false,
-            space_access: SpaceAccess::Ordinary,
+            space: SpaceAccount::default(),
             offload_request: None,
             offload_context: None,
             document_bytes_processed: AtomicU64::new(0),
@@ -475,6 +470,9 @@ impl Shard {
         };
         self.log.set_checks_reads(false);
         self.exec_options = exec_options;
+        if call.spec.writes() {
+            self.publish_large_change();
+        }
         if let Err(error) = done {
             assert_eq!(
                 call.reply.out.len(),
@@ -538,7 +536,9 @@ impl Shard {
     /// Closes the log records since the last commit as one batch. Returns the data to make durable,
     /// and the position that its replies must wait for.
     pub fn commit(&mut self) -> LogCommit<'_> {
-        self.update_free_space();
+        if self.space.is_low {
+            self.update_free_space();
+        }
         self.databases.sample_sizes();
         self.store_size_hint();
         self.log.commit()
@@ -548,7 +548,9 @@ impl Shard {
     /// [`Shard::begin_write`]). With `use_stage`, the batch is copied to the *stage* if it fits: a
     /// memory-mapped file in which it survives a process crash until it is written.
     pub fn commit_without_write(&mut self, use_stage: bool) -> DeferredCommit {
-        self.update_free_space();
+        if self.space.is_low {
+            self.update_free_space();
+        }
         self.databases.sample_sizes();
         self.store_size_hint();
         self.log.commit_without_write(use_stage)
@@ -582,7 +584,7 @@ impl Shard {
             log_free_bytes: log.extents_free_resident as u64 * self.config.extent_size as u64,
             log_live_bytes: log.bytes_live,
             log_dead_bytes: log.bytes_dead,
-            log_bytes_max: log.bytes_max,
+            log_bytes_max: self.log_bytes_max(),
         }
     }
 
@@ -612,13 +614,9 @@ impl Shard {
             + self.field_expiries.bytes()
     }
 
-    /// Sets whether the shard copies another server's data. Its log may then exceed the capacity
-    /// ([`eagle_pmem::Log::set_replica`]).
+    /// Sets whether the shard copies another server's data, which raises its limits on space.
     pub fn set_replica(&mut self, is_replica: bool) {
-        if std::mem::replace(&mut self.is_replica, is_replica) != is_replica {
-            self.log.set_replica(is_replica);
-            self.update_free_space();
-        }
+        self.is_replica = is_replica;
     }
 
     /// The length up to which the current command may grow a string, in bytes.

@@ -10,6 +10,8 @@
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
+use eagle_pmem::RecordSizes;
+
 use crate::{
     ExportCursor, WorkBudget,
     call::{DbId, KeyRef, UnixMs},
@@ -79,7 +81,7 @@ impl KeyspaceModelTest {
         for _ in 0..steps {
             self.shard.now = self.now;
             // As before a command, which does not start without space for its tombstones.
-            if self.shard.reserve_tombstones(5 * 400).is_err() {
+            if self.shard.reserve_tombstones(RecordSizes::contiguous(5 * 400)).is_err() {
                 self.rejected += 1;
                 self.background();
                 continue;
@@ -453,7 +455,7 @@ fn deleting_for_ever_takes_bounded_memory() {
             let name = old.to_string();
             let key = shard.key(name.as_bytes());
             if let Some(found) = shard.find(DbId(0), key, now) {
-                shard.reserve_tombstones(100).expect("room");
+                shard.reserve_tombstones(RecordSizes::contiguous(100)).expect("room");
                 shard.remove(DbId(0), key, found);
             }
         }

@@ -109,6 +109,8 @@ pub struct Config {
     pub pool_dirs: Vec<String>,
     /// Maximum total size of all pools in bytes, 0 for no limit.
     pub pool_size_max: u64,
+    /// The size in bytes to which one pool can grow, if the address space limits it. No directive.
+    pub shard_bytes_max: Option<u64>,
     /// Bytes appended to a pool between checkpoints (saved copies of its index), 0 to checkpoint
     /// only at shutdown.
     pub checkpoint_bytes: u64,
@@ -578,6 +580,7 @@ fn blank_config() -> Config {
         declines_persistence: false,
         pool_dirs: Vec::new(),
         pool_size_max: 0,
+        shard_bytes_max: None,
         checkpoint_bytes: 0,
         accept_damage: false,
         tiering: false,

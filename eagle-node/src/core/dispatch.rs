@@ -29,7 +29,7 @@ use eagle_shard::{
     command::{SHARD_SEARCH, request_check},
     dash::HashedKey,
     error::Error,
-    memory::free_space::WriteSize,
+    memory::write_size::WriteSize,
     persistence::replica_mark::SET_REPLICA_MARK,
     spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRunner},
 };

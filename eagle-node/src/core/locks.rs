@@ -17,11 +17,7 @@
 //! cores. Each request to a shard is a numbered *part* of it.
 
 use eagle_resp::{Args, OwnedArgs};
-use eagle_shard::{
-    error::POOL_FULL,
-    memory::free_space::{ScriptSpace, WriteSize},
-    spec::CommandSpec,
-};
+use eagle_shard::{error::POOL_FULL, memory::write_size::WriteSize, spec::CommandSpec};
 
 use crate::{
     core::{
@@ -79,8 +75,8 @@ pub(crate) struct LockedKeys {
     pub(crate) is_refused_as_busy: bool,
     /// The estimated writes on each shard, which reserves space for them.
     pub(crate) write_estimates: Vec<(CoreId, WriteSize)>,
-    /// What the fullest of the shards allows a script.
-    pub(crate) script_space: ScriptSpace,
+    /// The error of the shard with the least disk space, for the first write of a script.
+    pub(crate) space_error: Option<&'static str>,
     /// The function libraries change under these locks.
     pub(crate) library_change: Option<LibraryGuard>,
     /// They must not change until the keys are locked.
@@ -100,7 +96,7 @@ impl LockedKeys {
             is_redirect: false,
             is_refused_as_busy: false,
             write_estimates: Vec::new(),
-            script_space: ScriptSpace::Available,
+            space_error: None,
             library_change: None,
             library_pin: None,
         }
@@ -142,7 +138,7 @@ impl LockedKeys {
     /// Restarts acquisition after the keys were unlocked.
     pub(crate) fn restart(&mut self) {
         (self.stage, self.error_reply, self.is_redirect) = (LockStage::Initial, None, false);
-        (self.is_refused_as_busy, self.script_space) = (false, ScriptSpace::Available);
+        (self.is_refused_as_busy, self.space_error) = (false, None);
     }
 
     /// Like [`Self::restart`], for all keys of all shards. The names remain for the slot check.
@@ -173,9 +169,9 @@ impl LockedKeys {
                 None => {}
                 Some(b'-') => {
                     if response[1..].starts_with(NO_SPACE_FOR_SCRIPTS.as_bytes()) {
-                        self.script_space = ScriptSpace::Exceeded;
+                        self.space_error = Some(NO_SPACE_FOR_SCRIPTS);
                     } else if response[1..].starts_with(POOL_FULL.as_bytes()) {
-                        self.script_space = self.script_space.max(ScriptSpace::Full);
+                        self.space_error = self.space_error.or(Some(POOL_FULL));
                     }
                     self.error_reply = Some(response.clone());
                 }

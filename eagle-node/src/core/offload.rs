@@ -365,8 +365,7 @@ impl Core {
                 }
             }
             OffloadStage::Writing(mut result, _) => {
-                let may_wait = self.engine.write_stall.may_wait();
-                match self.engine.shard.write_offload_slice(&mut result, may_wait) {
+                match self.engine.shard.write_offload_slice(&mut result) {
                     // `true`: more slices follow.
                     Ok(true) => OffloadStage::Writing(result, WakeOn::NextTurn),
                     Ok(false) => return self.finish_offload(index, request, result, now),

@@ -242,7 +242,7 @@ impl ReshardJob<'_> {
 
 fn out_of_space(path: &Path) -> StartError {
     StartError::Pools(format!(
-        "'{}' has no room for all the keys that it is to get: raise pool-size-max or free space.",
+        "'{}' has no room for all the keys that it is to get: free disk space.",
         path.display()
     ))
 }

@@ -13,6 +13,8 @@
 //! - A request that waited for locks or space is admitted when it is dequeued.
 //! - As in Redis, `maxmemory` neither delays nor refuses a transaction that has started. The next
 //!   writers compensate for the excess.
+//! - `pool-size-max` is checked wherever `maxmemory` is. Disk space is checked for all writes
+//!   ([`eagle_shard::memory::free_space`]).
 //! - `maxmemory` refuses no replayed command (`RequestSource::Replayed`).
 //! - A write is only refused if the shortage cannot resolve itself. Locked keys, a client pause, a
 //!   pending fsync, a transaction that a crash could still roll back, a snapshot and evictable keys
@@ -20,13 +22,17 @@
 
 use eagle_shard::{
     error::{OUT_OF_MEMORY, POOL_FULL},
-    memory::free_space::{ScriptSpace, WriteSize},
+    memory::{
+        free_space::SpaceVerdict,
+        write_size::{SpaceClass, WriteSize},
+    },
     spec::CommandFlags,
 };
 
 use crate::{
     engine::{
         ShardEngine,
+        replication::StreamEvent,
         request::{RequestContext, RequestMeta, RequestScope, RequestSource},
     },
     origin::{ClientId, TurnTime},
@@ -40,7 +46,7 @@ const NO_SPACE_FOR_MARKERS: &str =
     "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon.";
 /// The error for a write while there are fewer good replicas than `min-replicas-to-write`.
 pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
-/// The reply to the first write of a script at [`ScriptSpace::Exceeded`].
+/// The reply to any first write of a script while a shard only admits removals.
 pub(crate) const NO_SPACE_FOR_SCRIPTS: &str = "OOM command not allowed when the disk or \
                                                'pool-size-max' is full. Deletes work outside \
                                                scripts.";
@@ -66,14 +72,22 @@ impl ShardEngine {
         {
             return Admission::Refused(reason);
         }
-        if !spec.flags.contains(CommandFlags::DENYOOM) {
+        if spec.flags.contains(CommandFlags::DENYOOM) {
+            match self.admit_write(context.args.bytes_len(), source) {
+                _ if !scope.may_wait() => {}
+                Err(error) => return Admission::Refused(error),
+                Ok(()) if self.waits_for_memory(context.now) => return Admission::Waits,
+                Ok(()) => {}
+            }
+        }
+        if !(self.shard.is_space_low() && spec.writes() && scope.may_wait()) {
             return Admission::Runs;
         }
-        match self.admit_write(context.args.bytes_len(), source) {
-            _ if !scope.may_wait() => Admission::Runs,
-            Err(error) => Admission::Refused(error),
-            Ok(()) if self.waits_for_memory(context.now) => Admission::Waits,
-            Ok(()) => Admission::Runs,
+        // Its size only matters once a reservation fails, because it may store nothing.
+        match self.admit_to_pool(WriteSize::short(SpaceClass::of(spec)), context.now) {
+            SpaceVerdict::Runs => Admission::Runs,
+            SpaceVerdict::Waits => Admission::Waits,
+            SpaceVerdict::Refused => Admission::Refused(POOL_FULL),
         }
     }
 
@@ -81,13 +95,16 @@ impl ShardEngine {
     /// that the node may still use.
     ///
     /// # Errors
-    /// The node exceeds `maxmemory`, and no shard can free anything, now or later.
+    /// The node exceeds `maxmemory` or `pool-size-max`, and no shard can free anything.
     #[inline]
     pub(crate) fn admit_write(
         &mut self,
         bytes: usize,
         source: RequestSource,
     ) -> Result<(), &'static str> {
+        if self.shard.exceeds_pool_limit(bytes) {
+            return Err(POOL_FULL);
+        }
         let is_unlimited = self.config.memory_limit() == 0 && !self.shard.must_evict_for_pool();
         if is_unlimited { Ok(()) } else { self.admit_within_limit(bytes, source) }
     }
@@ -150,7 +167,9 @@ impl ShardEngine {
 
     /// Whether lock requests must include the size of their transaction's writes.
     pub(crate) fn needs_write_estimates(&self) -> bool {
-        !self.shard.config().is_memory_only || self.config.memory_limit() > 0
+        !self.shard.config().is_memory_only
+            || self.config.memory_limit() > 0
+            || self.config.pool_size_max > 0
     }
 
     /// Admits this shard's part of a transaction just before its keys are locked. Returns whether
@@ -161,22 +180,55 @@ impl ShardEngine {
         source: RequestSource,
         now: TurnTime,
     ) -> bool {
-        let mut is_refused = false;
-        if write_size.grows_data {
+        let mut refusal = None;
+        if write_size.class == SpaceClass::Grows || write_size.is_estimate {
             // A script that locks all shards may write its arguments to any of them.
             let shards = if write_size.is_estimate { usize::from(self.cores) } else { 1 };
-            is_refused = self.admit_write(write_size.bytes / shards, source).is_err();
+            refusal = self.admit_write(write_size.bytes / shards, source).err();
             // `WATCH` and replicas must learn of evictions before the keys are locked.
             if self.shard.has_changes() {
                 self.collect_changes(None, None);
             }
-            if !is_refused && self.waits_for_memory(now) {
+            if refusal.is_none() && self.waits_for_memory(now) {
                 return true;
             }
         }
-        self.write_stall.is_transaction_refused = is_refused && !write_size.is_estimate;
-        !self.write_stall.is_transaction_refused
-            && self.waits_for_transaction_space(write_size, now)
+        self.write_stall.transaction_refusal = refusal.filter(|_| !write_size.is_estimate);
+        self.write_stall.transaction_refusal.is_none()
+            && self.admit_to_pool(write_size, now) == SpaceVerdict::Waits
+    }
+
+    /// Handles a transaction that has begun and outgrown the disk. There is no undo, so the shard
+    /// stops committing as after a disk error, and the next start drops the transaction.
+    ///
+    /// That is not worth it in a cache, which may lose any key, or for a replica, which syncs
+    /// again. Persistent memory cannot withhold a commit. There only the command fails.
+    #[cold]
+    pub(crate) fn abort_if_out_of_space(&mut self, client: ClientId, context: &RequestContext<'_>) {
+        if self.shard.take_shortage().is_none()
+            || !context.meta.spec.writes()
+            || !self.write_stall.must_finish(client)
+            || self.shard.evicts_all_keys()
+            || context.meta.source.is_replayed()
+            || !self.gate.commits_need_file_io()
+        {
+            return;
+        }
+        tracing::error!(
+            "A transaction or script has written more than the disk of core {} can hold. Writes \
+             get MISCONF. Restart the server, which drops all of that transaction.",
+            self.id.0
+        );
+        self.gate.fail();
+        self.write_stall.aborted = Some(client);
+        if self.replication.is_on() {
+            self.replication.add(StreamEvent::TransactionAborted(client));
+        }
+    }
+
+    /// Whether the commit of a client's open group needs this shard: it has written, or failed to.
+    pub(crate) fn has_written_for(&self, client: ClientId) -> bool {
+        self.shard.group_has_records() || self.write_stall.aborted == Some(client)
     }
 
     /// The error line for clients if storage cannot be written now.
@@ -187,8 +239,11 @@ impl ShardEngine {
                               its log.";
         const NO_SPACE: &str = "MISCONF The disk is full. Writes, and reads of data that was not \
                                 saved, are refused until there is space.";
+        const ABORTED: &str = "MISCONF A transaction did not fit on the disk. Writes, and reads of \
+                               data that was not saved, are refused until the server is restarted.";
         match (self.gate.has_failed(), self.storage.is_disk_full) {
             (false, false) => None,
+            (true, _) if self.write_stall.aborted.is_some() => Some(ABORTED),
             (true, _) => Some(FAILED),
             (false, true) => Some(NO_SPACE),
         }
@@ -203,19 +258,28 @@ impl ShardEngine {
         estimate: Option<(ClientId, WriteSize)>,
     ) -> Option<&'static str> {
         let write_size = estimate.map_or_else(WriteSize::default, |(_, write_size)| write_size);
-        let script_error = match self.shard.script_space(write_size) {
-            ScriptSpace::Available => None,
-            ScriptSpace::Full => Some(POOL_FULL),
-            ScriptSpace::Exceeded => Some(NO_SPACE_FOR_SCRIPTS),
-        };
-        let reserved = self.shard.reserve_transaction(write_size);
-        if let Some((client, _)) = estimate {
-            self.write_stall.reserve(client, reserved.unwrap_or_default());
+        let refusal = self.write_stall.transaction_refusal.filter(|_| write_size.bytes > 0);
+        let refusal = refusal.or_else(|| self.space_error(write_size));
+        let mut promised = 0;
+        if let Some((client, _)) = estimate
+            && write_size != WriteSize::default()
+            && refusal.is_none()
+        {
+            self.write_stall.admitted.entry(client).or_default().add(write_size);
+            promised = write_size.bytes;
         }
-        let full = if write_size.grows_data { POOL_FULL } else { NO_SPACE_FOR_MARKERS };
-        let lacks_memory = write_size.bytes > 0 && self.write_stall.is_transaction_refused;
-        let shortage = lacks_memory.then_some(OUT_OF_MEMORY).or(reserved.is_none().then_some(full));
-        self.storage_error().or(script_error).or(shortage)
+        let has_markers = self.shard.reserve_transaction(promised);
+        self.storage_error().or(refusal).or((!has_markers).then_some(NO_SPACE_FOR_MARKERS))
+    }
+
+    /// The error if a transaction that does not wait any longer lacks disk space.
+    pub(crate) fn space_error(&mut self, write: WriteSize) -> Option<&'static str> {
+        if self.shard.has_space_for(write) {
+            return None;
+        }
+        let stops_scripts =
+            write.is_estimate && !self.shard.has_space_for(WriteSize::short(SpaceClass::MayGrow));
+        Some(if stops_scripts { NO_SPACE_FOR_SCRIPTS } else { POOL_FULL })
     }
 
     /// Whether this server is a primary with fewer good replicas than `min-replicas-to-write`.
@@ -251,17 +315,16 @@ impl ShardEngine {
         )
     }
 
-    /// Decides on the first write of a script, whose shards had this `space` when it began.
+    /// Decides on the first write of a script, whose shards had this error when it began.
     pub(crate) fn admit_script_write(
         &self,
         (bytes, grows_data): (usize, bool),
-        space: ScriptSpace,
+        space_error: Option<&'static str>,
         source: RequestSource,
     ) -> Result<(), &'static str> {
-        match space {
+        match space_error {
             _ if grows_data && self.exceeds_cache(bytes, source) => Err(OUT_OF_MEMORY),
-            ScriptSpace::Full if grows_data => Err(POOL_FULL),
-            ScriptSpace::Exceeded => Err(NO_SPACE_FOR_SCRIPTS),
+            Some(line) if grows_data || line == NO_SPACE_FOR_SCRIPTS => Err(line),
             _ => Ok(()),
         }
     }

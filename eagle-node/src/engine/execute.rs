@@ -11,7 +11,6 @@ use eagle_shard::{
     call::Call,
     command::list::lmove::blocks_for_one_item,
     keyspace::change::EventClass,
-    memory::free_space::SpaceAccess,
     shard::{ExecOptions, Shard},
     spec::{CommandSpec, CommandTraits},
 };
@@ -88,11 +87,10 @@ impl ShardEngine {
         if let Some(client) = lock_holder
             && context.meta.spec.writes()
         {
-            self.shard.space_access =
-                self.write_stall.claim_space(&mut self.shard, client, context);
+            self.shard.set_must_finish(self.write_stall.must_finish(client));
         }
         let block_ms = run(&mut self.shard, &mut call, options);
-        self.shard.space_access = SpaceAccess::Ordinary;
+        self.shard.set_must_finish(false);
         self.end_command(transaction);
         if self.shard.has_changes() {
             let reply =
@@ -112,10 +110,12 @@ impl ShardEngine {
         }
         let mut no_reply = call.reply.is_truncated().then_some(NoReply::Truncated);
         if out.get(reply_start) == Some(&b'-') {
-            let is_full = options.can_wait_for_space && out[reply_start..].starts_with(b"-OOM");
+            let is_oom = out[reply_start..].starts_with(b"-OOM");
             if self.shard.wants_offload() {
                 no_reply = Some(NoReply::NeedsOffload);
-            } else if is_full && self.waits_for_space(context.now) {
+            } else if let Some(client) = lock_holder.filter(|_| is_oom) {
+                self.abort_if_out_of_space(client, context);
+            } else if context.meta.scope.may_wait() && is_oom && self.waits_for_space(context.now) {
                 no_reply = Some(NoReply::Stalled);
             }
         }
@@ -142,9 +142,6 @@ impl ShardEngine {
             is_replicated: !source.is_client(),
             ignores_limits: source.is_replayed(),
             counts_lookups: !is_auxiliary,
-            can_wait_for_space: scope.may_wait()
-                && self.write_stall.may_wait()
-                && !self.shard.has_incoming_string(),
             may_offload: scope.may_wait(),
         }
     }

@@ -64,12 +64,13 @@ impl ShardEngine {
     pub(crate) fn update_memory_budget(&mut self) {
         let is_tiered = self.shard.is_tiered();
         let maxmemory = if is_tiered { self.config.maxmemory } else { self.config.memory_limit() };
-        if maxmemory == 0 {
-            return self.shard.set_memory_budget(None);
-        }
         // Without locks, no key needs protection from eviction.
         if self.locks.is_empty() {
             self.shard.unprotect_keys();
+        }
+        self.shard.publish_pool_usage();
+        if maxmemory == 0 {
+            return self.shard.set_memory_budget(None);
         }
         let reads =
             if is_tiered { tiering_reserve::read_bytes(maxmemory, self.cores.into()) } else { 0 };

@@ -6,7 +6,7 @@ use eagle_resp::{Args, Protocol};
 use eagle_shard::{
     call::{DbId, UnixMs},
     dash::{HashedKey, KeyHash},
-    memory::free_space::WriteSize,
+    memory::write_size::WriteSize,
     search::ShardRequest,
     spec::CommandSpec,
 };

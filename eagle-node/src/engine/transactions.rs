@@ -140,11 +140,8 @@ impl ShardEngine {
 
     /// Releases the space that an exclusive lock had reserved.
     pub(crate) fn release_reservation(&mut self, client: ClientId) {
-        self.shard.release_marker_space();
-        if self.write_stall.has_reservations() {
-            let unused = self.write_stall.release_reserved(client, usize::MAX);
-            self.shard.release_reserved_bytes(unused);
-        }
+        let admitted = self.write_stall.admitted.remove(&client);
+        self.shard.release_transaction(admitted.map_or(0, |write| write.bytes));
     }
 
     /// Writes a transaction's prepare record, and returns the position after it.
@@ -264,7 +261,7 @@ impl ShardEngine {
         if self.shard.config().is_memory_only {
             return;
         }
-        let has_written = self.shard.group_has_records();
+        let has_written = self.has_written_for((self.id, conn));
         let is_alone = self
             .transactions
             .coordinated

@@ -7,38 +7,30 @@
 //!
 //! | they wait for | until | at most |
 //! | --- | --- | --- |
-//! | the space of evicted or overwritten values | it is synced | 10 s, in a cache or a replica 60 s; then they are refused |
+//! | disk space | the pool has grown, or dead space is compacted and synced | 60 s, in case the disk or a transaction hangs |
 //! | space that a snapshot pins | the snapshot ends | 5 s, or 1 s if the data fills half of the pool; then the snapshot fails |
-//! | memory | other shards have evicted, or dead records can be compacted | 1 s; then they proceed anyway |
+//! | memory, or `pool-size-max` | other shards have evicted, or dead records can be compacted | 1 s; then they proceed anyway |
 //! | with tiering: memory, or compaction | data has moved to the disk, or compaction has caught up | 1 s; the same |
-//!
-//! Deletes also wait if a full disk has no space for them yet. After startup, the first syncs free
-//! it.
 //!
 //! Writers wait as if a reader had locked all keys ([`crate::engine::locks`]), so each
 //! client's requests stay in order.
 
 use ahash::AHashMap;
 use eagle_shard::{
-    memory::free_space::{SpaceAccess, WriteSize},
+    memory::{
+        free_space::SpaceVerdict,
+        write_size::{SpaceClass, WriteSize},
+    },
     shard::Shard,
 };
 
 use crate::{
-    engine::{
-        ShardEngine,
-        request::{ReplyUse, RequestContext, RequestMeta, RequestScope},
-    },
+    engine::ShardEngine,
     origin::{ClientId, TurnTime},
 };
 
-/// Maximum stall for pool space, in microseconds. Writers are then refused.
-const SPACE_WAIT_US_MAX: u64 = 10_000_000;
-/// The maximum for a cache (a shard that can evict keys) or a replica, where space is certain to be
-/// freed unless the disk or a transaction hangs.
-const CACHE_WAIT_US_MAX: u64 = 60_000_000;
-/// The maximum while a delete is among the stalled writes.
-const DELETE_WAIT_US_MAX: u64 = 3_000_000;
+/// Maximum stall for pool space, in microseconds. Writers then run if they fit.
+const SPACE_WAIT_US_MAX: u64 = 60_000_000;
 /// Maximum stall for memory. Writers then exceed the limit.
 const MEMORY_WAIT_US_MAX: u64 = 1_000_000;
 /// Maximum stall for a snapshot: the first if the pool is large enough for one, the second if not.
@@ -52,53 +44,25 @@ const POLL_US: u64 = 2_000;
 pub(crate) struct WriteStall {
     /// When the stall started, in monotonic microseconds.
     since_us: Option<u64>,
-    /// The last stall freed no space, and no writer has had to wait since.
-    was_futile: bool,
+    /// What held for the waiting write when a stall ended in this event loop turn. `Waits` means
+    /// that it has timed out.
+    last_verdict: Option<SpaceVerdict>,
     /// The stall for memory has timed out, so writers proceed in this event loop turn.
     has_timed_out: bool,
     /// The time of the next poll during a stall.
     poll_us: u64,
-    /// This shard's most recently admitted part of a transaction was refused because of
-    /// `maxmemory`.
-    pub(crate) is_transaction_refused: bool,
-    /// Bytes reserved for the writes of each client's transaction.
-    reserved: AHashMap<ClientId, usize>,
+    /// The error if a limit of the node has refused this shard's latest part of a transaction.
+    pub(super) transaction_refusal: Option<&'static str>,
+    /// The client whose transaction has run out of disk space, and so stopped the shard's writes.
+    pub(crate) aborted: Option<ClientId>,
+    /// What each client's transaction has announced.
+    pub(super) admitted: AHashMap<ClientId, WriteSize>,
 }
 
 impl WriteStall {
-    /// Whether a command that finds no space may wait for it.
-    #[inline]
-    pub(crate) const fn may_wait(&self) -> bool {
-        !self.was_futile
-    }
-
     /// When the core must next check the stall, in monotonic microseconds.
     pub(crate) fn next_poll_us(&self) -> Option<u64> {
         self.since_us.map(|_| self.poll_us)
-    }
-
-    /// Reserves space for the writes of a client's transaction.
-    pub(crate) fn reserve(&mut self, client: ClientId, bytes: usize) {
-        if bytes > 0 {
-            *self.reserved.entry(client).or_default() += bytes;
-        }
-    }
-
-    /// Whether any transaction has reserved space.
-    #[inline]
-    pub(crate) fn has_reservations(&self) -> bool {
-        !self.reserved.is_empty()
-    }
-
-    /// Releases up to `bytes` of a client's reservation, and returns the amount.
-    pub(crate) fn release_reserved(&mut self, client: ClientId, bytes: usize) -> usize {
-        let Some(reserved) = self.reserved.get_mut(&client) else { return 0 };
-        let taken = bytes.min(*reserved);
-        *reserved -= taken;
-        if *reserved == 0 {
-            self.reserved.remove(&client);
-        }
-        taken
     }
 
     /// How many of the all-keys locks belong to the stall. They do not prevent eviction.
@@ -106,44 +70,38 @@ impl WriteStall {
         u32::from(self.since_us.is_some())
     }
 
-    /// Releases the space that was reserved for a transaction's command, and returns which space
-    /// it may use.
-    pub(crate) fn claim_space(
-        &mut self,
-        shard: &mut Shard,
-        client: ClientId,
-        context: &RequestContext<'_>,
-    ) -> SpaceAccess {
-        let RequestMeta { spec, scope, reply_use, .. } = context.meta;
-        if self.has_reservations() {
-            let bytes = WriteSize::by_key(spec, context.args).map(|size| size.bytes).sum();
-            let reserved = self.release_reserved(client, bytes);
-            shard.release_reserved_bytes(reserved);
-            if reserved > 0 {
-                return SpaceAccess::Reserved;
-            }
-        }
-        let has_begun = scope == RequestScope::Transaction || reply_use == ReplyUse::WritingScript;
-        if has_begun { SpaceAccess::Transaction } else { SpaceAccess::Ordinary }
+    /// Whether a write under a client's locks must not fail.
+    pub(crate) fn must_finish(&self, client: ClientId) -> bool {
+        self.admitted.get(&client).is_none_or(|write| !write.may_fail)
     }
 }
 
 impl ShardEngine {
-    /// Whether the command that was just refused should wait instead. If so, stalls all writers.
+    /// Whether the command that has just failed lacked space, and should wait for it. If so, stalls
+    /// all writers.
     pub(crate) fn waits_for_space(&mut self, now: TurnTime) -> bool {
-        let waits = self.shard.should_retry_for_space();
-        self.stall_writers_if(waits, now)
+        // A failed attempt leaves dead records, for which it must not wait again and again.
+        let was_refused = self.write_stall.last_verdict == Some(SpaceVerdict::Refused);
+        self.shard.take_shortage().is_some_and(|write| {
+            (write.class == SpaceClass::Removes || !was_refused)
+                && self.admit_to_pool(write, now) == SpaceVerdict::Waits
+        })
     }
 
-    /// Whether this shard's part of a transaction must wait for space before its keys are locked.
-    /// If so, stalls all writers.
-    pub(crate) fn waits_for_transaction_space(
-        &mut self,
-        write_size: WriteSize,
-        now: TurnTime,
-    ) -> bool {
-        let waits = self.write_stall.may_wait() && self.shard.should_wait_for_space(write_size);
-        self.stall_writers_if(waits, now)
+    /// Decides whether the pool has space for a write. If it has to wait, stalls all writers.
+    pub(crate) fn admit_to_pool(&mut self, write: WriteSize, now: TurnTime) -> SpaceVerdict {
+        if self.write_stall.last_verdict == Some(SpaceVerdict::Waits)
+            || self.shard.has_incoming_string()
+        {
+            return if self.shard.has_space_for(write) {
+                SpaceVerdict::Runs
+            } else {
+                SpaceVerdict::Refused
+            };
+        }
+        let verdict = self.shard.admit_to_pool(write);
+        self.stall_writers_if(verdict == SpaceVerdict::Waits, now);
+        verdict
     }
 
     /// Whether a write must wait for other shards to evict. If so, stalls all writers.
@@ -167,7 +125,7 @@ impl ShardEngine {
         waits
     }
 
-    /// Starts a stall when space is nearly exhausted. Ends it when there is space again, or none
+    /// Starts a stall when compaction is far behind. Ends it when there is space again, or none
     /// can be freed, and returns true then. `is_quiescent`: the client pause is acknowledged.
     pub(crate) fn update_write_stall(
         &mut self,
@@ -177,20 +135,17 @@ impl ShardEngine {
     ) -> bool {
         // No space is freed during shutdown, or while the log cannot be written.
         let is_stuck = self.draining || self.storage_error().is_some();
-        self.write_stall.has_timed_out = false;
+        (self.write_stall.has_timed_out, self.write_stall.last_verdict) = (false, None);
         let Some(since_us) = self.write_stall.since_us else {
-            let is_out_of_space = !is_stuck && self.shard.is_out_of_space();
-            let waits = is_out_of_space && self.write_stall.may_wait()
-                || !is_stuck && self.shard.has_compaction_backlog();
-            self.stall_writers_if(waits, now);
-            self.write_stall.was_futile &= is_out_of_space;
+            self.stall_writers_if(!is_stuck && self.shard.has_compaction_backlog(), now);
             return false;
         };
         let waited_us = now.mono_us.saturating_sub(since_us);
         self.refresh_headroom();
-        let lacks_space = self.write_stall.may_wait() && self.shard.awaits_space();
+        let verdict = self.shard.awaited_verdict();
         let lacks_memory = self.shard.awaits_memory() || self.shard.has_compaction_backlog();
-        let waits = lacks_space && may_wait_longer_for_space(&self.shard, waited_us)
+        let waits = verdict == SpaceVerdict::Waits
+            && may_wait_longer_for_space(&self.shard, waited_us)
             || lacks_memory && waited_us < MEMORY_WAIT_US_MAX;
         if waits && !is_stuck {
             // A pause is acknowledged only after the writes that wait here.
@@ -199,7 +154,7 @@ impl ShardEngine {
             return false;
         }
         let space = &mut self.write_stall;
-        space.was_futile |= lacks_space || is_stuck;
+        space.last_verdict = Some(verdict);
         (space.since_us, space.has_timed_out) = (None, lacks_memory);
         self.shard.eviction_enabled = !is_paused;
         self.shard.set_writers_waiting(false);
@@ -220,15 +175,9 @@ impl ShardEngine {
 /// Whether writers should continue to wait for pool space after `waited_us`. A snapshot that
 /// pins the space is aborted earlier.
 fn may_wait_longer_for_space(shard: &Shard, waited_us: u64) -> bool {
-    let is_deleting = shard.is_delete_waiting();
-    let spares_snapshot = !is_deleting && shard.has_space_for_snapshot();
+    let spares_snapshot = shard.has_space_for_snapshot();
     if waited_us >= if spares_snapshot { SNAPSHOT_WAIT_US_LONG } else { SNAPSHOT_WAIT_US_SHORT } {
         shard.abort_snapshot_for_space();
     }
-    let max_us = match is_deleting {
-        _ if shard.expects_space() => CACHE_WAIT_US_MAX,
-        true => DELETE_WAIT_US_MAX,
-        false => SPACE_WAIT_US_MAX,
-    };
-    waited_us < max_us
+    waited_us < SPACE_WAIT_US_MAX
 }

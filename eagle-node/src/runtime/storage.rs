@@ -107,6 +107,8 @@ pub(super) struct PoolIo {
     direct: Option<DirectIoWriter>,
     /// A second handle to the same file.
     growth_file: File,
+    /// The end of the last growth. Writes that outran it have left gaps without disk space.
+    allocated_to: u64,
     /// The file of the stage, which the core keeps open.
     pub(super) stage_file: Option<RawFd>,
     is_growing_stage: bool,
@@ -224,6 +226,7 @@ impl PoolIo {
             file,
             direct,
             wants_zeros: true,
+            allocated_to: growth_file.metadata().map_or(u64::MAX, |metadata| metadata.len()),
             tracks_unwritten_space: eagle_pmem::tracks_unwritten_space(&growth_file),
             growth_file,
             stage_file: None,
@@ -321,7 +324,13 @@ impl PoolIo {
         if fault.is_some() {
             ring.nop(GROW_TAG);
         } else {
-            ring.allocate(GROW_TAG, self.growth_file.as_raw_fd(), &allocation_range(&ranges[0]));
+            let Range { start, end } = allocation_range(&ranges[0]);
+            ring.allocate(
+                GROW_TAG,
+                self.growth_file.as_raw_fd(),
+                &(start.min(self.allocated_to)..end),
+            );
+            self.allocated_to = self.allocated_to.max(end);
         }
         let zeros = vec![0; ZERO_CHUNK_BYTES].into_boxed_slice();
         self.growth = Some(PendingGrowth {

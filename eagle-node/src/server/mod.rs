@@ -500,10 +500,6 @@ fn core_config(
 ) -> CoreConfig {
     // An existing pool's header (its superblock) overrides the parameters for new pools.
     let superblock = pool.map(|pool| pool.file.superblock());
-    let capacity_max = match config.pool_size_max {
-        0 => SHARD_BYTES_MAX,
-        bytes => SHARD_BYTES_MAX.min(bytes / u64::from(config.shards)),
-    };
     let shard = ShardConfig {
         index: id.0,
         shard_count: config.shards,
@@ -512,7 +508,7 @@ fn core_config(
         databases: config.databases,
         extent_size: superblock
             .map_or(pool_params.extent_bytes, |superblock| superblock.extent_bytes),
-        capacity_max,
+        capacity_max: config.shard_bytes_max.unwrap_or(SHARD_BYTES_MAX),
         is_memory_only: pool.is_none(),
         string_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
         huge_pages: !config.disable_thp,

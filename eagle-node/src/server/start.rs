@@ -144,6 +144,9 @@ fn fit_pools_into_address_space(config: &mut Config) {
         );
         config.set_auto_value("pool-size-max", bytes);
     }
+    // Otherwise each pool reserves the maximum, because `CONFIG SET` can raise the limit.
+    config.shard_bytes_max = address_space::pool_size_limit(0, config.shards)
+        .map(|bytes| (bytes / u64::from(config.shards)).min(config.pool_size_max));
 }
 
 /// Starts listening for clients.
@@ -185,6 +188,11 @@ pub(super) fn open_pools(
     let size_for = if config.tiering { tiered_extent_bytes } else { extent_bytes };
     let extent_bytes =
         size_for(config.maxmemory, cores).min(pool_extent_bytes_max(config.pool_size_max, cores));
+    let needed_bytes =
+        (eagle_pmem::RESERVE_EXTENTS + 1) as u64 * extent_bytes as u64 * u64::from(cores);
+    if (1..needed_bytes).contains(&config.pool_size_max) {
+        return Err(StartError::PoolSize { needed_bytes });
+    }
     // The pools store a digest of the `together` patterns. If it or the number of shards changes,
     // the keys are redistributed.
     let colocation_digest =

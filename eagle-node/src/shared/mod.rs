@@ -93,6 +93,8 @@ pub struct SharedState {
     pub program_bytes: AtomicU64,
     /// The cores' memory usage against `maxmemory`.
     pub budget: NodeMemoryBudget,
+    /// Their data against `pool-size-max`.
+    pub pool_usage: Arc<eagle_shard::memory::pool_limit::NodePoolUsage>,
     /// The cores' progress in loading their pools (the shards' log files).
     pub loading: LoadingProgress,
     /// How far their pools are written and synced.
@@ -245,6 +247,7 @@ impl SharedState {
             replication_id: SharedReplicationId::new(seed.rotate_left(32)),
             program_bytes: AtomicU64::new(0),
             budget: NodeMemoryBudget::default(),
+            pool_usage: Arc::default(),
             loading: LoadingProgress::default(),
             pool_positions: pool_positions::PoolPositions::default(),
             key_journal: KeyJournal::default(),

@@ -47,9 +47,8 @@ impl ExtentTable {
         Some(first)
     }
 
-    /// Removes `count` adjacent free extents from the free sets. This scans the whole table, so it
-    /// is used only for runs.
-    pub(super) fn take_adjacent_free(&mut self, count: u32) -> Option<u32> {
+    /// Finds `count` adjacent free extents. This scans the whole table, so it is only for runs.
+    pub(super) fn find_adjacent_free(&self, count: u32) -> Option<std::ops::Range<u32>> {
         let held = self.held_for_run.clone();
         let mut len = 0;
         let end = (0..self.table.len() as u32).find(|index| {
@@ -59,7 +58,12 @@ impl ExtentTable {
             len = if free { len + 1 } else { 0 };
             len == count
         })?;
-        let adjacent = end + 1 - count..end + 1;
+        Some(end + 1 - count..end + 1)
+    }
+
+    /// Removes them from the free sets.
+    pub(super) fn take_adjacent_free(&mut self, count: u32) -> Option<u32> {
+        let adjacent = self.find_adjacent_free(count)?;
         if self.free_resident.front().is_some_and(|first| adjacent.contains(first)) {
             self.partly_released_bytes = 0;
         }

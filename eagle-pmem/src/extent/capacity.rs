@@ -1,22 +1,10 @@
-//! Capacity accounting: how many extents can still be opened by ordinary writes ("writers"), and by
-//! deletes and compaction, which get extra headroom because they free space.
+//! Capacity accounting: how many extents are occupied, and how many can still be opened.
 //!
 //! An *extent* is the log's unit of allocation. A free extent is a *hole* if its disk space was
 //! returned to the file system, and *pending free* while it waits for a sync before reuse.
-//!
-//! ```text
-//!  table: in use or free │ growable, for writers │ growable, for deletes and compaction
-//!  0                                    ordinary_extents_max             addressable_extents
-//! ```
-//!
-//! If the backing store (the pool's file or persistent memory) cannot grow, writers instead leave
-//! some of its free extents unused.
 
 use super::{BackingStoreSpace, ExtentTable};
-use crate::log::RESERVE_EXTENTS;
-
-/// A small pool is low on space when it has fewer free extents than this.
-const LOW_SPACE_EXTENTS: usize = 6;
+use crate::log::{HEADROOM_DIVISOR, RESERVE_EXTENTS};
 
 impl BackingStoreSpace {
     /// Whether the backing store is assumed to have space that it has not allocated yet.
@@ -26,21 +14,18 @@ impl BackingStoreSpace {
 }
 
 impl ExtentTable {
-    /// Sets the number of extents to which a backing store may grow for writers.
-    pub(crate) fn set_ordinary_extents_max(&mut self, limit: usize) {
-        self.ordinary_extents_max = limit.min(self.addressable_extents);
-    }
-
-    /// Lets the table grow to at least `limit` extents, which must be mapped.
-    pub(crate) fn raise_addressable_extents(&mut self, limit: usize) {
-        self.addressable_extents = self.addressable_extents.max(limit);
+    /// See [`crate::Log::set_allocation_bounds`].
+    pub(crate) fn set_allocation_bounds(&mut self, free_min: usize, total_max: usize) {
+        self.allocated_free_min = free_min.max(RESERVE_EXTENTS + 1);
+        self.allocated_max = total_max;
     }
 
     /// The number of extents that are in use, or were and are not reusable yet.
     pub(crate) fn occupied_count(&self) -> usize {
         let growing = self.backing_store.as_ref().and_then(|store| store.growing.as_ref());
         let growing = growing.map_or(0, ExactSizeIterator::len);
-        self.table.len().saturating_sub(self.allocated_free_count() + self.hole_count() + growing)
+        let free = self.allocated_free_count() + self.held_for_run.len() + self.hole_count();
+        self.table.len().saturating_sub(free + growing)
     }
 
     /// Whether the backing store may be unable to grow.
@@ -56,12 +41,10 @@ impl ExtentTable {
     /// Whether to open `count` extents in assumed space, because the allocated free extents barely
     /// cover the reserve for deletes and compaction. The only extent of a new file is not saved.
     pub(super) fn should_save_allocated(&self, count: usize) -> bool {
-        let (len, holes) = (self.table.len(), self.openable_holes());
-        let is_growable = len + count <= self.ordinary_extents_max
-            || holes > 0 && len <= self.ordinary_extents_max;
-        self.growable_count() >= count
-            && is_growable
-            && (len, self.in_use) != (1, 0)
+        // The last part of the address space is such a reserve itself.
+        let headroom = self.addressable_extents / (HEADROOM_DIVISOR + 1) + RESERVE_EXTENTS;
+        self.growable_count() >= count + headroom
+            && (self.table.len(), self.in_use) != (1, 0)
             && self.backing_store.is_some()
             && self.allocated_free_count() < RESERVE_EXTENTS + count
     }
@@ -71,42 +54,30 @@ impl ExtentTable {
         self.allocated_free_count() + self.openable_holes() + self.growable_count()
     }
 
-    /// The number of extents that writers may open. If a backing store cannot grow for them,
-    /// `reserve` are withheld.
-    pub(crate) fn openable_by_writers(&self, reserve: usize) -> usize {
-        let Some(growth) = &self.backing_store else {
-            return self.openable_count();
-        };
-        let beyond = self.addressable_extents - self.ordinary_extents_max.max(self.table.len());
-        let is_at_end =
-            !growth.expects_growth_to_succeed() || self.table.len() >= self.ordinary_extents_max;
-        self.openable_count()
-            .saturating_sub(beyond.min(self.growable_count()))
-            .saturating_sub(if is_at_end { reserve } else { 0 })
+    /// The same, with the held run, and with those that persistent memory allocates on demand.
+    pub(crate) fn available_count(&self) -> usize {
+        self.openable_count() + self.held_for_run.len() + self.on_demand_count()
     }
 
-    /// The number of extents that compaction may open. Half of those beyond the writers' limit are
-    /// left for tombstones, because the space that compaction frees is usable only after a sync.
-    pub(crate) fn openable_by_compaction(&self) -> usize {
-        self.openable_count()
-            - self.growable_count().min((self.addressable_extents - self.ordinary_extents_max) / 2)
+    fn on_demand_count(&self) -> usize {
+        let grows = self.backing_store.as_ref().is_some_and(|store| store.is_dax && !store.is_full);
+        if grows { self.addressable_extents - self.table.len() } else { 0 }
     }
 
-    /// Whether less than a sixteenth of the pool can be opened, not counting pending-free extents.
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        let growable_count = match &self.backing_store {
-            Some(growth) if !growth.expects_growth_to_succeed() => 0,
-            Some(_) => self.ordinary_extents_max.saturating_sub(self.table.len()),
-            None => self.growable_count(),
-        };
-        self.allocated_free_count() + self.openable_holes() + growable_count
-            < self.in_use / 16 + LOW_SPACE_EXTENTS
+    /// Whether `count` adjacent extents can be opened.
+    pub(crate) fn has_run(&self, count: u32) -> bool {
+        self.held_for_run.len().max(self.growable_count() + self.on_demand_count())
+            >= count as usize
+            || self.find_adjacent_free(count).is_some()
     }
 
-    /// The number of extents that are not in use, or can be added for writers.
-    pub(crate) fn free_or_pending_count(&self) -> usize {
-        self.table.len() - self.in_use
-            + self.growable_count().min(self.ordinary_extents_max.saturating_sub(self.table.len()))
+    /// Whether a growth that has not failed yet would let more extents be opened.
+    pub(crate) fn may_grow(&self) -> bool {
+        let unallocated = self.addressable_extents - self.table.len() + self.hole_count();
+        let assumed = self.openable_holes() + self.growable_count() + self.on_demand_count();
+        self.backing_store.as_ref().is_some_and(|store| {
+            !store.is_full && (store.growing.is_some() || unallocated > assumed)
+        })
     }
 
     /// The number of extents that can be added at the end.

@@ -12,7 +12,7 @@
 //! ready extents than one growth step ([`ExtentTable::growth_step`]), more space is allocated;
 //! holes are filled before the file is extended. When there are more than three steps, all but two
 //! steps are punched, from the end. This hysteresis keeps smaller swings in usage away from the
-//! file system.
+//! file system. The log's owner bounds both ([`crate::Log::set_allocation_bounds`]).
 //!
 //! Invariants: only ready extents are punched, and their headers are durably invalid. The header's
 //! page is not punched, because it records that the extent was used. A hole that is opened without
@@ -106,18 +106,21 @@ impl ExtentTable {
     /// if a punch is in progress or there is no surplus.
     pub(crate) fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {
         let (ready_count, step) = (self.free_nonresident.len(), self.growth_step());
+        let spare = self.allocated_free_count().saturating_sub(self.allocated_free_min);
+        let excess = (self.table.len() - self.hole_count()).saturating_sub(self.allocated_max);
         let growth = self.backing_store.as_mut()?;
         let holes = &mut growth.holes;
-        let is_idle = growth.growing.is_none() && !growth.is_full && holes.punching.is_none();
+        let is_idle = growth.growing.is_none() && holes.punching.is_none();
         if growth.is_dax || holes.is_unsupported || !is_idle {
             return None;
         }
-        if ready_count <= if holes.has_more_to_punch { 2 * step } else { 3 * step } {
-            holes.has_more_to_punch = false;
+        let surplus = ready_count.saturating_sub(2 * step).min(spare.saturating_sub(step));
+        holes.has_more_to_punch = surplus > if holes.has_more_to_punch { 0 } else { step };
+        let surplus = if holes.has_more_to_punch { surplus } else { 0 };
+        let count_max = surplus.max(excess.min(spare)).min(PUNCH_BATCH_MAX);
+        if count_max == 0 {
             return None;
         }
-        holes.has_more_to_punch = true;
-        let count_max = (ready_count - 2 * step).min(PUNCH_BATCH_MAX);
         let last = *self.free_nonresident.last()?;
         let adjacent = (0..=last).rev().zip(self.free_nonresident.iter().rev()).take(count_max);
         let count = adjacent.take_while(|(expected, index)| expected == *index).count() as u32;
@@ -147,7 +150,7 @@ impl ExtentTable {
         let holes = self.take_holes_to_fill(count);
         self.backing_store.as_mut()?.fills_holes = holes.is_some();
         let len = self.table.len();
-        let end = (len + count).min(self.ordinary_extents_max.max(len));
+        let end = (len + count).min(self.addressable_extents);
         holes.or_else(|| {
             self.table.resize(end, Extent { state: ExtentState::PendingFree, ..Extent::FREE });
             (end > len).then_some(len as u32..end as u32)
@@ -348,7 +351,6 @@ mod tests {
             extents.on_growth_failed();
             let kept = extents.openable_count();
             assert!(kept >= RESERVE_EXTENTS, "{kept} in runs of {run}");
-            assert_eq!(extents.openable_by_writers(RESERVE_EXTENTS), kept - RESERVE_EXTENTS);
         }
     }
 
@@ -368,14 +370,11 @@ mod tests {
             assert_eq!(single[0].end - single[0].start, 1 << 20);
             extents.finish_growth();
         }
-        assert_eq!(
-            (extents.openable_count(), extents.openable_by_writers(RESERVE_EXTENTS)),
-            (2, 0)
-        );
+        assert_eq!(extents.openable_count(), RESERVE_EXTENTS);
         let whole = extents.next_growth().unwrap();
         assert_eq!(whole[0].end - whole[0].start, 4 << 20);
         extents.finish_growth();
-        assert!(extents.openable_by_writers(RESERVE_EXTENTS) >= 4);
+        assert!(extents.openable_count() >= RESERVE_EXTENTS + 4);
     }
 
     #[test]

@@ -17,7 +17,7 @@
 //! *sample*, every nth extent, and the next sample only if they find nothing.
 
 use super::tombstone::TombstoneFloors;
-use super::{AppendTarget, Log};
+use super::{AppendTarget, Log, RecordSizes};
 use crate::error::LogFull;
 use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::layout::{RECORD_ALIGN, record_header};
@@ -99,36 +99,37 @@ impl Log {
     /// [`Log::stop_defragmenting`], single extents are not opened in the place of that run.
     pub fn defragment(&mut self, bytes: usize) -> Option<DefragmentStep> {
         // As many as `reserve` holds.
-        let count = self.extents_needed_for(bytes as u64) as u32;
+        let count = self.extents_needed_for(RecordSizes::contiguous(bytes)) as u32;
         if count < 2 || self.open_group.is_some() {
             return None;
         }
         let id = self.extents.extent_in_gap(count)?;
+        self.seal_for_compaction(id);
+        if !self.is_movable(id) {
+            return None;
+        }
+        if !self.is_compactable(id) {
+            return Some(DefragmentStep::Wait);
+        }
+        self.extents.count_gap_compaction();
+        Some(DefragmentStep::Compact(id))
+    }
+
+    /// Seals an extent if it is open, and makes the sync due after which it can be compacted.
+    pub(super) fn seal_for_compaction(&mut self, id: ExtentId) {
         for target in [AppendTarget::Appended, AppendTarget::Compacted] {
             let cursor = &self.append_cursors[target as usize];
             if !cursor.is_closed() && cursor.extent == id {
                 self.seal_extent(target);
             }
         }
-        let extent = *self.extents.get(id);
-        if self.is_extent_unreadable(id) {
-            return None;
+        let sequence = self.extents.get(id).sequence;
+        let is_unsynced =
+            self.durability.as_ref().is_some_and(|sync| !sync.synced.covers(sequence));
+        if is_unsynced && self.synced_position() >= self.position {
+            // A seal does not advance the position, so no commit and no sync would follow.
+            self.position.advance(RECORD_ALIGN as u64);
         }
-        if !self.is_sealed_and_durable(&extent) {
-            let is_unsynced =
-                self.durability.as_ref().is_some_and(|sync| !sync.synced.covers(extent.sequence));
-            if is_unsynced && self.synced_position() >= self.position {
-                // A seal does not advance the position, so no commit and no sync would follow.
-                self.position.advance(RECORD_ALIGN as u64);
-            }
-            return Some(DefragmentStep::Wait);
-        }
-        if extent.run_len > 1 && self.reserve_to_move(extent.used_bytes as usize).is_err() {
-            // A walk that cannot finish would block all other compaction.
-            return None;
-        }
-        self.extents.count_gap_compaction();
-        Some(DefragmentStep::Compact(id))
     }
 
     /// Whether extents are being emptied for a run.
@@ -174,10 +175,10 @@ impl Log {
         let is_candidate = |id: ExtentId, extent: &Extent| {
             let unused = self.bytes_unused(extent);
             let dead = floors.bytes_dead(id, extent) + unused;
-            self.can_walk(id)
-                && !(skips_pinned && self.pins.is_pinned(extent.sequence))
+            !(skips_pinned && self.pins.is_pinned(extent.sequence))
                 && dead > 0
                 && dead * 100 >= (extent.used_bytes + unused) * u64::from(dead_percent_min)
+                && self.can_walk(id)
         };
         (0..self.sample_count()).find_map(|_| {
             let sample = self.next_sample(&self.sampler.victim_round);
@@ -186,9 +187,13 @@ impl Log {
         })
     }
 
-    /// Whether an extent may be compacted, and is not known to be unreadable.
+    /// Whether an extent may be compacted, and that can finish.
     pub fn can_walk(&self, id: ExtentId) -> bool {
-        self.is_compactable(id) && !self.is_extent_unreadable(id)
+        self.is_compactable(id) && self.is_movable(id)
+    }
+
+    pub(super) fn is_movable(&self, id: ExtentId) -> bool {
+        !self.is_extent_unreadable(id) && self.has_run_to_move(self.extents.get(id))
     }
 
     /// The number of samples that cover all extents.
@@ -214,13 +219,14 @@ impl Log {
     }
 
     /// The bytes that a previous process left unused in an extent, if it is underfilled.
-    fn bytes_unused(&self, extent: &Extent) -> u64 {
+    pub(super) fn bytes_unused(&self, extent: &Extent) -> u64 {
         if extent.is_underfilled { self.extents.payload_bytes() - extent.used_bytes } else { 0 }
     }
 
     /// Whether any extent that a previous process left half empty can be compacted.
     pub fn has_underfilled_extents(&self) -> bool {
-        self.extents.iter().any(|(id, extent)| extent.is_underfilled && self.can_walk(id))
+        self.bytes_underfilled > 0
+            && self.extents.iter().any(|(id, extent)| extent.is_underfilled && self.can_walk(id))
     }
 
     /// Starts a walk over the records of an extent.
@@ -274,7 +280,8 @@ impl Log {
         /// More than a few markers need.
         const MARKER_ROOM_BYTES: usize = 1024;
         if self.open_group.is_some()
-            || self.reserve_scattered(self.extents.extent_bytes() as usize).is_err()
+            || self.is_nearly_full()
+            || self.reserve(self.single_extent_record_bytes_max()).is_err()
             || !self.seal_open_extents(dead_percent_min, dead_bytes_min)
         {
             return;
@@ -521,7 +528,7 @@ mod tests {
     fn moving_works_in_a_full_log() {
         // Even when no more can be reserved, compaction has space to work in, and frees more.
         let (mut log, live) = log(false, 2);
-        log.set_limit(log.usage().bytes);
+        log.extents_max = log.usage().extents + crate::RESERVE_EXTENTS;
         assert!(log.reserve(EXTENT).is_err());
         let victim = log.pick_victim(CompactionPolicy::CostBenefit, 20).unwrap();
         let moved: Vec<_> =

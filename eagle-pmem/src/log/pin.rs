@@ -204,8 +204,7 @@ impl Log {
             self.pins.released_count += 1;
         }
         let pins = &self.pins;
-        if !pins.defers_recall && !pins.freed_but_pinned.is_empty() && self.extents.is_nearly_full()
-        {
+        if !pins.defers_recall && !pins.freed_but_pinned.is_empty() && self.is_nearly_full() {
             self.recall_guards();
         }
     }
@@ -232,9 +231,7 @@ impl Log {
     /// Whether compaction skips pinned extents. It does not when space is low: the first extent
     /// that it frees then triggers the recall, before writes are rejected.
     pub fn compaction_skips_pinned(&self) -> bool {
-        self.pins.has_guards()
-            && (self.has_guard_with_deferred_recall()
-                || !self.extents.is_nearly_full() && !self.is_nearly_full(0))
+        self.pins.has_guards() && (self.has_guard_with_deferred_recall() || !self.is_nearly_full())
     }
 
     /// The size of the freed extents that are still pinned.
@@ -353,13 +350,13 @@ mod tests {
         let offsets: Vec<PoolOffset> = (0..1000).map(|number| put(&mut log, number)).collect();
         let _guard = log.pin_records();
         offsets.iter().step_by(2).for_each(|offset| log.mark_dead(*offset));
-        while !log.is_nearly_full(0) {
+        while !log.is_nearly_full() {
             log.commit();
             assert_eq!(log.pick_victim(CompactionPolicy::CostBenefit, 20), None);
             put(&mut log, 0);
         }
         assert!(log.pick_victim(CompactionPolicy::CostBenefit, 20).is_some());
-        assert!(log.extents_left() > 0, "writers still have space");
+        assert!(log.extents_left() > crate::RESERVE_EXTENTS, "writers still have space");
     }
 
     #[test]

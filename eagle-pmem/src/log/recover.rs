@@ -315,10 +315,7 @@ impl Log {
         );
         extents.set_growth_min(config.growth_bytes_min);
         let mut log = Self::from_parts(config, mapping, extents);
-        log.extents.set_ordinary_extents_max(
-            (config.capacity_bytes / config.extent_bytes as u64) as usize,
-        );
-        log.extents_max_with_headroom = addressable;
+        log.extents_max = addressable;
         log.durability = Some(Box::default());
         log.domain = domain;
         log.backing_bytes_allocated = bytes;

@@ -1,107 +1,94 @@
-//! Space reservation in the log, and the limits that apply to it. Ordinary writes ("writers") leave
-//! a few extents of *headroom*, which only deletes and compaction may use.
+//! Space reservation in the log, and the counters from which its owner admits writes. The log
+//! itself only keeps what compaction needs. Each reservation says how much more must stay free.
 //!
 //! An *extent* is the log's unit of allocation. New records go to the *open* extent. The *pool* is
 //! the file or memory that holds the log, and the *backing store* is its file or persistent memory,
 //! if any.
 
-use super::{AppendTarget, Log, RESERVE_EXTENTS, headroom_extents};
+use super::{AppendTarget, Log, RESERVE_EXTENTS};
 use crate::error::LogFull;
-use crate::layout::{SUPERBLOCKS_BYTES, record_bytes_max};
+use crate::extent::Extent;
+use crate::layout::record_bytes_max;
 use crate::offset::PoolOffset;
 
+/// The size of some records, by [`crate::RecordParts::bytes`] or more.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RecordSizes {
+    /// Their total.
+    pub bytes: usize,
+    /// The longest record or bounded group. If it exceeds an extent, they need adjacent extents.
+    pub longest: usize,
+}
+
+impl RecordSizes {
+    /// One record, or one group that declares its size.
+    pub const fn contiguous(bytes: usize) -> Self {
+        Self { bytes, longest: bytes }
+    }
+
+    /// These and another record.
+    #[must_use]
+    #[inline]
+    pub fn with(self, bytes: usize) -> Self {
+        Self { bytes: self.bytes + bytes, longest: self.longest.max(bytes) }
+    }
+}
+
+impl FromIterator<usize> for RecordSizes {
+    fn from_iter<I: IntoIterator<Item = usize>>(sizes: I) -> Self {
+        sizes.into_iter().fold(Self::default(), Self::with)
+    }
+}
+
 impl Log {
-    /// Changes the limit on the size of the extents in use. It is at least three extents and at
-    /// most the reserved address space. If more is in use, nothing can be reserved until compaction
-    /// and deletes have caught up.
-    pub fn set_limit(&mut self, bytes: u64) {
-        let extents = (bytes / self.extents.extent_bytes()) as usize;
-        let addressable = self.extents.addressable_extents();
-        self.extents_max = extents.clamp(RESERVE_EXTENTS + 1, addressable);
-        self.extents_max_with_headroom =
-            self.extents_max.max(self.extents.in_use() + RESERVE_EXTENTS).min(addressable);
-    }
-
-    /// Raises the limit by a quarter of the capacity, or lowers it again. A replica must hold all
-    /// that a full primary of the same capacity has, although its dead records differ.
-    pub fn set_replica(&mut self, is_replica: bool) {
-        let (capacity, headroom) = (self.capacity_extents, headroom_extents(self.capacity_extents));
-        let mapped =
-            (self.mapping.len() - SUPERBLOCKS_BYTES) / self.extents.extent_bytes() as usize;
-        let raised = (capacity + headroom).min(mapped - RESERVE_EXTENTS).max(capacity);
-        self.extents_max = if is_replica { raised } else { capacity };
-        let mut with_headroom = self.extents_max;
-        if self.durability.is_some() {
-            with_headroom = mapped.min(self.extents_max + headroom);
-            self.extents.raise_addressable_extents(with_headroom);
-            self.extents.set_ordinary_extents_max(self.extents_max);
-        }
-        // It never falls, because compaction must be able to return below a lowered limit.
-        self.extents_max_with_headroom = self.extents_max_with_headroom.max(with_headroom);
-    }
-
-    /// Whether more than half of what [`Log::set_replica`] has added is in use or not yet reusable.
-    pub fn is_replica_margin_used(&self) -> bool {
-        self.extents_max > self.capacity_extents
-            && self.extents.occupied_count() > self.capacity_extents.midpoint(self.extents_max)
-    }
-
     /// Whether the file system is full or nearly so.
     pub fn is_disk_low(&self) -> bool {
         self.extents.is_backing_store_low()
     }
 
-    /// Ensures that records totaling `bytes` (at least their [`crate::RecordParts::bytes`]) can be
-    /// appended before the next call of this or of `reserve_with_headroom`. Earlier reservations do
-    /// not accumulate.
+    /// Ensures that these records can be appended before the next reservation, and that `kept`
+    /// extents stay free, or what compaction needs if that is more.
     ///
     /// # Errors
     /// If there is no space. Nothing was changed.
-    #[inline]
+    pub fn reserve_records(&mut self, sizes: RecordSizes, kept: usize) -> Result<(), LogFull> {
+        if self.fits_open_extent(sizes.bytes) {
+            return Ok(());
+        }
+        // A process may die while it moves the records of underfilled extents into the last free
+        // one. An empty log has nothing to compact, and must not block deletes that span shards.
+        let for_compaction = self.extents.in_use().min(1 + usize::from(self.bytes_underfilled > 0));
+        let needs_run = sizes.longest > self.single_extent_record_bytes_max();
+        let run = if needs_run { self.extents_needed_for(sizes) } else { 0 };
+        let all = RecordSizes { bytes: sizes.bytes + self.held_bytes as usize, ..sizes };
+        self.ensure_openable(run, self.extents_needed_for(all) + kept.max(for_compaction))
+    }
+
+    /// The same for contiguous records, which leave an extent for deletes too.
+    ///
+    /// # Errors
+    /// If there is no space. Nothing was changed.
     pub fn reserve(&mut self, bytes: usize) -> Result<(), LogFull> {
-        if bytes as u64 + self.held_bytes <= self.open_extent_bytes_left() {
-            Ok(())
-        } else {
-            self.reserve_extents(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
-        }
+        self.reserve_records(RecordSizes::contiguous(bytes), RESERVE_EXTENTS)
     }
 
-    /// Like [`Log::reserve`], for records that need not be contiguous and each fit in an extent.
+    /// The same for the contiguous records of a removal.
     ///
     /// # Errors
     /// If there is no space. Nothing was changed.
-    pub fn reserve_scattered(&mut self, bytes: usize) -> Result<(), LogFull> {
-        self.reserve_scattered_within(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
-    }
-
-    /// The same, with access to the headroom like [`Log::reserve_with_headroom`].
-    ///
-    /// # Errors
-    /// If there is no space even then.
-    pub fn reserve_scattered_with_headroom(&mut self, bytes: usize) -> Result<(), LogFull> {
-        self.reserve_scattered_within(bytes, self.extents_max_with_headroom - 1, 1)
-    }
-
-    /// Like [`Log::reserve`], for writes that eventually free space. They may use an extent of the
-    /// headroom.
-    ///
-    /// # Errors
-    /// If there is no space even then.
     #[inline]
-    pub fn reserve_with_headroom(&mut self, bytes: usize) -> Result<(), LogFull> {
-        if bytes as u64 + self.held_bytes <= self.open_extent_bytes_left() {
-            Ok(())
-        } else {
-            self.reserve_extents(bytes, self.extents_max_with_headroom - 1, 1)
+    pub fn reserve_for_removal(&mut self, bytes: usize) -> Result<(), LogFull> {
+        if self.fits_open_extent(bytes) {
+            return Ok(());
         }
+        self.reserve_records(RecordSizes::contiguous(bytes), 0)
     }
 
     /// Holds space for later records that must not fail. Nothing else uses it until
-    /// [`Log::release_held_space`]. Returns false if there is no space, not even in the headroom.
+    /// [`Log::release_held_space`]. Returns false if there is no space.
     pub fn hold_space(&mut self, bytes: usize) -> bool {
         self.held_bytes += bytes as u64;
-        self.fits_open_extent(0)
-            || self.reserve_scattered_within(0, self.extents_max_with_headroom, 0).is_ok()
+        self.fits_open_extent(0) || self.ensure_openable(0, self.held_extents()).is_ok()
     }
 
     /// Releases held space, whose records were appended or are no longer needed.
@@ -119,31 +106,48 @@ impl Log {
         }
     }
 
-    /// How many more extents writers can open.
-    #[inline]
+    /// How many more extents can be opened. While the disk has ample space, that includes those
+    /// that the backing store has yet to allocate.
     pub fn extents_left(&self) -> usize {
-        let within_limit = self.extents_max.saturating_sub(self.extents.in_use() + RESERVE_EXTENTS);
-        within_limit.min(self.extents.openable_by_writers(RESERVE_EXTENTS))
+        self.extents.available_count().min(self.extents_max.saturating_sub(self.extents.in_use()))
     }
 
-    /// Whether less than a sixteenth of the pool can be opened, now or once freed extents are
-    /// reusable, or too little for records totaling `bytes`.
-    pub fn is_nearly_full(&self, bytes: usize) -> bool {
-        self.lacks_extents(self.free_extents_wanted(bytes))
+    /// How many extents are in use, or were and are not reusable yet.
+    pub fn extents_occupied(&self) -> usize {
+        self.extents.occupied_count()
     }
 
-    /// Like [`Log::is_nearly_full`], for writers that need `wanted` extents.
+    /// The size that the log would have after a complete compaction: its live records except
+    /// tombstones, and the ends of extents in which the next record did not fit.
     #[inline]
-    pub fn lacks_extents(&self, wanted: usize) -> bool {
-        let within_limit = self.extents_max.saturating_sub(self.extents.in_use());
-        let left = within_limit.min(self.extents.free_or_pending_count());
-        let usual = (self.extents.in_use() + left) / 16 + 2 * RESERVE_EXTENTS;
-        left < usual.max(wanted + RESERVE_EXTENTS)
+    pub fn data_bytes(&self) -> u64 {
+        let open: u64 = self.append_cursors.iter().map(super::AppendCursor::remaining).sum();
+        (self.extents.in_use() as u64 * self.extents.extent_bytes())
+            .saturating_sub(open + self.reclaimable_bytes())
     }
 
-    /// How many more extents can be opened, including the headroom.
-    pub fn extents_left_with_headroom(&self) -> usize {
-        self.extents.openable_count()
+    /// What that compaction would free.
+    #[inline]
+    pub fn reclaimable_bytes(&self) -> u64 {
+        self.bytes_used.saturating_sub(self.bytes_live)
+            + self.bytes_tombstones
+            + self.bytes_underfilled
+    }
+
+    /// Makes the backing store keep `free_min` free extents allocated. Apart from those, it
+    /// allocates ahead of demand only up to `total_max` extents, and returns any beyond.
+    pub fn set_allocation_bounds(&mut self, free_min: usize, total_max: usize) {
+        self.extents.set_allocation_bounds(free_min, total_max);
+    }
+
+    /// Whether it has a backing store, so that freed extents are reusable only after syncs.
+    pub fn has_backing_store(&self) -> bool {
+        self.durability.is_some()
+    }
+
+    /// Whether less than about a sixteenth of the pool can be opened.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.extents_left() < self.extents.in_use() / 16 + 3 * RESERVE_EXTENTS
     }
 
     /// Whether space is held for records that are not appended yet.
@@ -151,38 +155,32 @@ impl Log {
         self.held_bytes > 0
     }
 
-    /// The number of extents that should be free for records totaling `bytes`. A record that is
-    /// larger than an extent needs adjacent ones, which takes more free ones to find.
-    #[inline]
-    pub fn free_extents_wanted(&self, bytes: usize) -> usize {
-        match self.extents_needed_for(bytes as u64) {
-            1 => 1,
-            count => (3 * count).min(self.extents_max / 2),
-        }
-    }
-
-    /// Whether records totaling `bytes` would fit if half of the pool were free.
-    pub fn can_ever_fit(&self, bytes: usize) -> bool {
-        self.extents_needed_for(bytes as u64) <= self.extents_max / 2
-    }
-
     /// Whether any freed extent can be reused only after the backing store is synced.
     pub fn has_pending_free(&self) -> bool {
         self.durability.as_ref().is_some_and(|sync| !sync.freed_extents.is_empty())
     }
 
-    /// Whether the backing store is growing.
-    pub fn is_growing(&self) -> bool {
-        self.extents.is_growing()
+    /// Whether the backing store can still grow, as far as is known.
+    pub fn may_grow(&self) -> bool {
+        self.extents.may_grow()
     }
 
-    /// The maximum number of extents that records totaling `bytes` need, besides the open one.
-    pub fn extents_needed_for(&self, bytes: u64) -> usize {
-        // Records that fit in one extent need at most one more. Otherwise, any two consecutive
-        // extents together hold at least one extent's worth, because the record that sealed the
-        // first is in the second.
-        let payload = self.extents.payload_bytes();
-        if bytes <= payload { 1 } else { (2 * bytes).div_ceil(payload) as usize + 1 }
+    /// The maximum number of extents that these records need, besides the open one.
+    pub fn extents_needed_for(&self, RecordSizes { bytes, longest }: RecordSizes) -> usize {
+        let payload = self.single_extent_record_bytes_max();
+        if bytes <= payload {
+            1
+        } else if longest <= payload / 2 {
+            bytes.div_ceil(payload - longest)
+        } else {
+            // Any two consecutive extents together hold at least one extent's worth, because the
+            // record that sealed the first is in the second.
+            (2 * bytes).div_ceil(payload) + 1
+        }
+    }
+
+    fn held_extents(&self) -> usize {
+        self.extents_needed_for(RecordSizes::contiguous(self.held_bytes as usize))
     }
 
     /// Whether records totaling `bytes` fit in the open extent. They can then be appended
@@ -197,98 +195,47 @@ impl Log {
         self.append_cursors[AppendTarget::Appended as usize].remaining()
     }
 
-    fn reserve_scattered_within(
-        &mut self,
-        bytes: usize,
-        extents_max: usize,
-        reserve: usize,
-    ) -> Result<(), LogFull> {
-        let bytes = bytes as u64 + self.held_bytes;
-        if bytes <= self.open_extent_bytes_left() {
-            return Ok(());
-        }
-        self.ensure_openable(0, self.extents_needed_for(bytes), extents_max, reserve)
-    }
-
-    #[cold]
-    fn reserve_extents(
-        &mut self,
-        bytes: usize,
-        extents_max: usize,
-        reserve: usize,
-    ) -> Result<(), LogFull> {
-        let bytes = bytes as u64;
-        self.ensure_openable(
-            bytes,
-            self.extents_needed_for(bytes + self.held_bytes),
-            extents_max,
-            reserve,
-        )
-    }
-
-    /// Ensures that a record of `len` bytes can be moved, using the whole headroom if needed.
-    #[inline]
+    /// Ensures that a record of `len` bytes can be moved, if necessary into the last free extent.
     pub(super) fn reserve_to_move(&mut self, len: usize) -> Result<(), LogFull> {
         if len as u64 <= self.append_cursors[AppendTarget::Compacted as usize].remaining() {
             return Ok(());
         }
         // Held space may need the next extent, and deletes leave one more than they take.
-        let held_extents =
-            if self.fits_open_extent(0) { 0 } else { self.extents_needed_for(self.held_bytes) + 1 };
+        let held_extents = if self.fits_open_extent(0) { 0 } else { self.held_extents() + 1 };
         let count = self.extents.run_len_for(len as u64) as usize;
-        self.ensure_openable(len as u64, count + held_extents, self.extents_max_with_headroom, 0)
+        self.verify_assumed_space(count);
+        self.ensure_openable(if count > 1 { count } else { 0 }, count + held_extents)
     }
 
-    /// How many extents deletes may open, when they need `count` and leave `reserve` for
+    /// Whether there are adjacent extents for so many contiguous bytes, if they need them.
+    pub fn has_run_for(&self, bytes: usize) -> bool {
+        let count = self.extents_needed_for(RecordSizes::contiguous(bytes));
+        count == 1 || self.extents.has_run(count as u32)
+    }
+
+    /// The same for the live records of an extent. A walk that cannot finish would block all other
     /// compaction.
-    ///
-    /// They leave one more until the extents that earlier processes left less than half full are
-    /// compacted. A process may die while it moves their records into the last extent. The next
-    /// process could then move nothing, and would reject all deletes.
-    fn openable_by_deletes(&self, count: usize, reserve: usize) -> usize {
-        // An empty log has nothing to compact, and must not block deletes that span shards.
-        let reserve = reserve.min(self.extents.in_use());
-        let openable = self.extents.openable_count().saturating_sub(reserve);
-        let is_last = openable == count;
-        openable
-            - usize::from(is_last && self.extents.iter().any(|(_, extent)| extent.is_underfilled))
+    pub(super) fn has_run_to_move(&self, extent: &Extent) -> bool {
+        extent.live_bytes <= self.extents.payload_bytes()
+            || self.extents.has_run(self.extents.run_len_for(extent.live_bytes) + 1)
     }
 
-    /// Ensures that `count` extents can be opened with at most `extents_max` in use, and that they
-    /// are adjacent if `bytes` may be a single record. If the backing store cannot grow, `reserve`
-    /// extents are left free.
-    fn ensure_openable(
-        &mut self,
-        bytes: u64,
-        count: usize,
-        extents_max: usize,
-        reserve: usize,
-    ) -> Result<(), LogFull> {
-        self.check_deferred_growth();
-        let free = extents_max.saturating_sub(self.extents.in_use());
-        // Space that is held for others need not be adjacent to it.
-        let run = if bytes > self.extents.payload_bytes() {
-            count.min(self.extents_needed_for(bytes))
-        } else {
-            0
-        };
+    /// Ensures that `count` extents can be opened, of which `run` are adjacent.
+    fn ensure_openable(&mut self, run: usize, count: usize) -> Result<(), LogFull> {
         loop {
-            // Sets aside `run` adjacent extents.
-            let is_held = self.extents.hold_run(run as u32);
-            let openable = match reserve {
-                0 => self.extents.openable_by_compaction(),
-                1..RESERVE_EXTENTS => self.openable_by_deletes(count, reserve),
-                _ => self.extents.openable_by_writers(reserve),
-            };
-            if is_held && count <= free.min(openable) {
+            // Releases the run of the previous reservation, so that its extents count.
+            self.extents.hold_run(0);
+            let (left, openable) = (self.extents_left(), self.extents.openable_count());
+            if count <= left.min(openable) && self.extents.hold_run(run as u32) {
                 return Ok(());
             }
-            let missing = if is_held { count.saturating_sub(openable) } else { run };
-            if count > free || !self.grow_now(missing, reserve == RESERVE_EXTENTS) {
-                break;
+            let missing = count.saturating_sub(openable).max(run);
+            if count > left || !self.domain.is_dax() || !self.grow_now(missing) {
+                let [bytes_wanted, bytes_free] =
+                    [count, left].map(|extents| extents as u64 * self.extents.payload_bytes());
+                return Err(LogFull { bytes_wanted, bytes_free });
             }
         }
-        Err(LogFull { bytes_wanted: bytes, bytes_free: free as u64 * self.extents.payload_bytes() })
     }
 }
 
@@ -341,7 +288,7 @@ mod tests {
             }
             assert!(rounds >= 2, "{rounds} rounds of records of {len} bytes");
             assert!(log.usage().extents <= 38);
-            log.reserve_with_headroom(1000).unwrap();
+            log.reserve_for_removal(1000).unwrap();
             fill(&mut log, 900, 1000);
             log.commit();
             log.check(|_| true).unwrap();
@@ -356,7 +303,7 @@ mod tests {
             fill(&mut log, 900, 1000);
         }
         assert_eq!(log.usage().extents, 6);
-        while log.reserve_with_headroom(1000).is_ok() {
+        while log.reserve_for_removal(1000).is_ok() {
             fill(&mut log, 900, 1000);
         }
         assert_eq!(log.usage().extents, 7);
@@ -367,16 +314,14 @@ mod tests {
     fn deletes_leave_two_extents_while_some_are_underfilled() {
         // Once the underfilled extent is compacted, they may take one of the two.
         let mut log = log(8);
-        log.set_limit(u64::MAX);
         while log.reserve(1000).is_ok() {
             fill(&mut log, 900, 1000);
         }
-        let (first, _) = log.extents.iter().next().expect("only two are free");
-        log.extents.get_mut(first).is_underfilled = true;
-        assert!(log.reserve_with_headroom(1000).is_err());
+        log.bytes_underfilled = 1;
+        assert!(log.reserve_for_removal(1000).is_err());
         log.reserve_to_move(1000).unwrap();
-        log.extents.get_mut(first).is_underfilled = false;
-        log.reserve_with_headroom(1000).unwrap();
+        log.bytes_underfilled = 0;
+        log.reserve_for_removal(1000).unwrap();
     }
 
     #[test]
@@ -393,7 +338,7 @@ mod tests {
             // Each extent keeps half of its records, so that none is freed.
             let mut to_move = records.iter().step_by(2);
             for moves in [moves_first, !moves_first] {
-                while !moves && log.reserve_with_headroom(500).is_ok() {
+                while !moves && log.reserve_for_removal(500).is_ok() {
                     fill(&mut log, 400, 500);
                 }
                 while moves && log.relocate(*to_move.next().expect("a record"), 0).is_ok() {}
@@ -401,19 +346,6 @@ mod tests {
             log.release_held_space(HELD);
             fill(&mut log, 100, HELD);
         }
-    }
-
-    #[test]
-    fn the_limit_is_changed_while_running() {
-        // With a limit below the current usage, nothing more can be reserved until it is raised
-        // again.
-        let mut log = log(40);
-        log.reserve(10 * EXTENT).unwrap();
-        fill(&mut log, 900, 10 * EXTENT);
-        log.set_limit(5 * EXTENT as u64);
-        assert!(log.reserve(EXTENT).is_err());
-        log.set_limit(u64::MAX);
-        log.reserve(EXTENT).unwrap();
     }
 
     #[test]

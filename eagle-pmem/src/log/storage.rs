@@ -199,20 +199,27 @@ impl Log {
     /// of all pools. Call it periodically.
     #[inline]
     pub fn poll_deferred_growth(&mut self) {
-        self.end_deferral_below(AMPLE_FREE_BYTES);
-    }
-
-    /// Before the first record of a new file: if the disk has filled up since the last poll,
-    /// writers get no extent until that reserve is allocated.
-    pub(super) fn check_deferred_growth(&mut self) {
-        self.end_deferral_below(GROWTH_BYTES_MAX);
-    }
-
-    fn end_deferral_below(&mut self, free_bytes: u64) {
-        let lacks_space = |file: &PoolFile| file.lacks_space(free_bytes);
-        if self.defers_growth() && self.file.as_ref().is_some_and(lacks_space) {
+        if self.defers_growth() && self.disk_lacks(AMPLE_FREE_BYTES) {
             self.extents.set_low_on_space(true);
         }
+    }
+
+    /// Asks the file system before `count` extents are opened in space that is only assumed. A
+    /// write that finds the disk full would stop deletes too.
+    pub fn verify_assumed_space(&mut self, count: usize) {
+        let uncommitted = self.position.raw().saturating_sub(self.committed_position.raw());
+        let bytes = count as u64 * self.extents.extent_bytes() + uncommitted;
+        // Several extents may have to be adjacent.
+        if (count > 1 || self.extents.allocated_free_count() <= super::RESERVE_EXTENTS)
+            && !self.is_disk_low()
+            && self.disk_lacks(GROWTH_BYTES_MAX + bytes)
+        {
+            self.extents.set_low_on_space(true);
+        }
+    }
+
+    fn disk_lacks(&self, bytes: u64) -> bool {
+        self.file.as_ref().is_some_and(|file| file.lacks_space(bytes))
     }
 
     /// The byte ranges to return to the file system, because more is free than will be needed soon.
@@ -269,18 +276,21 @@ impl Log {
     /// Checks whether the file system has so little free space that it may fill up before a growth
     /// fails.
     pub(super) fn check_free_space(&mut self) {
-        let is_low = self.file.as_ref().is_some_and(|file| file.lacks_space(GROWTH_BYTES_MAX));
-        self.extents.set_low_on_space(is_low);
+        self.extents.set_low_on_space(self.disk_lacks(GROWTH_BYTES_MAX));
     }
 
-    /// Grows persistent memory by `count` extents synchronously. This blocks on the file system,
-    /// and happens only when appends outpace the background growth. The alternative would be to
-    /// reject writes although there is space.
-    pub(super) fn grow_now(&mut self, count: usize, is_ordinary_write: bool) -> bool {
-        let Some(range) = self.extents.urgent_growth(count, is_ordinary_write) else {
+    /// Grows the backing store by `count` extents synchronously. This blocks on the file system. It
+    /// happens only when appends outpace the background growth of persistent memory, or when a
+    /// transaction that has begun would otherwise fail although the disk has space.
+    pub fn grow_now(&mut self, count: usize) -> bool {
+        let Some(range) = self.extents.urgent_growth(count) else {
             return false;
         };
-        let is_extended = self.file.as_ref().is_none_or(|file| file.extend(range.clone()).is_ok());
+        let is_extended = !self.disk_lacks(range.end - range.start + self.extents.extent_bytes())
+            && self
+                .file
+                .as_ref()
+                .map_or(self.domain.is_dax(), |file| file.extend(range.clone()).is_ok());
         let has_grown = is_extended && self.map_growth(range).is_ok();
         if has_grown {
             self.extents.finish_urgent_growth(count);

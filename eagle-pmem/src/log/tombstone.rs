@@ -41,13 +41,26 @@ impl Log {
             .min(self.first_death_of_freed())
     }
 
-    /// The sealed extent with the earliest first death. It must be compacted before more tombstones
-    /// can be dropped.
+    /// The extent with the earliest first death, if it can be walked. It must be compacted before
+    /// more tombstones can be dropped.
     pub fn extent_blocking_tombstones(&self) -> Option<ExtentId> {
-        let earliest = |(_, extent): &(ExtentId, &Extent)| extent.first_death_version;
-        let (id, extent) = self.extents.iter().min_by_key(earliest)?;
-        let has_dead = extent.first_death_version != u64::MAX;
-        (has_dead && self.can_walk(id)).then_some(id)
+        self.extent_of_first_death().filter(|id| self.can_walk(*id))
+    }
+
+    /// Seals that extent, which could otherwise stay open for ever in a full pool. Returns whether
+    /// there is one, and it can be walked now or after a sync.
+    pub fn unblock_tombstones(&mut self) -> bool {
+        let Some(id) = self.extent_of_first_death() else { return false };
+        if self.open_group.is_none() {
+            self.seal_for_compaction(id);
+        }
+        self.is_movable(id)
+    }
+
+    fn extent_of_first_death(&self) -> Option<ExtentId> {
+        let (id, extent) =
+            self.extents.iter().min_by_key(|(_, extent)| extent.first_death_version)?;
+        (extent.first_death_version != u64::MAX).then_some(id)
     }
 
     /// Drops a tombstone that a walk found to be obsolete.

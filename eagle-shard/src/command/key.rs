@@ -188,7 +188,7 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let is_group = call.args.len() > 2;
     if is_group {
         // The log records of the deletions (tombstones) survive a crash together or not at all.
-        shard.begin_tombstone_group(call);
+        shard.log.begin_unbounded_group();
     }
     // The 1 is the distance between keys among the arguments.
     let result = for_each_key(shard, db, call.args, call.first_key_hash, 1, |shard, _, key| {
@@ -200,7 +200,7 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Ok(())
     });
     if is_group {
-        shard.end_tombstone_group();
+        shard.log.end_group();
     }
     result?;
     call.reply.integer(count);

@@ -12,7 +12,7 @@
 //! Until the last slice the copy is a *pending import*: it has no head record, and so is invisible
 //! to clients.
 
-use eagle_pmem::{CollectionId, RecordEdit, RecordKind, layout::record_bytes_max};
+use eagle_pmem::{CollectionId, RecordEdit, RecordKind, RecordSizes, layout::record_bytes_max};
 
 use super::change::KeyEvent;
 use crate::{
@@ -109,10 +109,10 @@ impl Shard {
             ValueType::LargeString => large_string_bytes_max(to.1.bytes.len(), 1),
             _ => bytes,
         };
-        let (may_have_moved, placement) = self.reserve_for_each(bytes, std::iter::once(longest))?;
+        let may_have_moved = self.reserve_records(RecordSizes { bytes, longest })?;
         let found = if may_have_moved { self.find_after_reserve(from.0, from.1) } else { found };
         let expiry = self.expiry(found);
-        placement.begin_group(&mut self.log, bytes);
+        self.log.begin_unbounded_group();
         let (offset, value_type) = match found.value_type() {
             ValueType::LargeString => {
                 let id = self.copy_chunks(found.offset());

@@ -19,7 +19,9 @@
 //! each, which is kept alive. The swap record also carries a replica's position
 //! ([`crate::persistence::replica_mark`]).
 
-use eagle_pmem::{CheckpointBlocks, PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
+use eagle_pmem::{
+    CheckpointBlocks, PoolOffset, RecordKind, RecordParts, RecordSizes, layout::record_bytes_max,
+};
 use smallvec::SmallVec;
 
 use super::change::KeyEvent;
@@ -174,7 +176,7 @@ impl Shard {
             self.notify_database(db, KeyEvent::FLUSHED);
             return Ok(());
         }
-        self.reserve_tombstones(FLUSH_BYTES)?;
+        self.reserve_tombstones(RecordSizes::contiguous(FLUSH_BYTES))?;
         self.flush_db_reserved(db);
         self.notify_database(db, KeyEvent::FLUSHED);
         self.clear_log_if_empty();
@@ -190,7 +192,7 @@ impl Shard {
         let databases = (0..used).map(DbId).filter(|db| self.len(*db) > 0);
         let databases: SmallVec<[DbId; 16]> = databases.collect();
         let bytes = databases.len() * FLUSH_BYTES;
-        self.reserve_tombstones(bytes)?;
+        self.reserve_tombstones(RecordSizes::contiguous(bytes))?;
         self.log.begin_group(bytes);
         databases.into_iter().for_each(|db| self.flush_db_reserved(db));
         self.log.end_group();

@@ -404,11 +404,8 @@ impl Shard {
             true => self.merged_bytes_max(found, key),
             false => eagle_pmem::layout::record_bytes_max(record.key().len(), record.value().len()),
         };
-        let found = if self.reserve_with_headroom(bytes)? {
-            self.find_after_reserve(db, key)
-        } else {
-            found
-        };
+        let found =
+            if self.reserve_space(bytes)? { self.find_after_reserve(db, key) } else { found };
         if is_merged {
             let (offset, value_type) = self.append_merged(found, (db, key), expiry);
             self.link_record(db, key, Some(found), offset, value_type, expiry);
@@ -457,34 +454,6 @@ impl Shard {
         old: Option<FoundKey>,
         new: NewValue<'_>,
     ) -> Result<(), Error> {
-        self.put_with(db, key, old, new, Self::reserve_space)
-    }
-
-    /// Like [`Shard::put`], for a value that is no larger than the old one. It may use the
-    /// *headroom*: log space that is kept back for deletes.
-    ///
-    /// # Errors
-    /// Out of memory, even with that headroom. Nothing was changed.
-    pub(crate) fn put_with_headroom(
-        &mut self,
-        db: DbId,
-        key: KeyRef<'_>,
-        old: Option<FoundKey>,
-        new: NewValue<'_>,
-    ) -> Result<(), Error> {
-        self.put_with(db, key, old, new, Self::reserve_with_headroom)
-    }
-
-    /// `reserve` reserves log space, and returns whether compaction may have moved records.
-    #[inline]
-    fn put_with(
-        &mut self,
-        db: DbId,
-        key: KeyRef<'_>,
-        old: Option<FoundKey>,
-        new: NewValue<'_>,
-        reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
-    ) -> Result<(), Error> {
         let parts = self.record_parts(db, key, new);
         if let Some(found) = old
             && self.is_single_record(found)
@@ -493,7 +462,7 @@ impl Shard {
             self.update_entry(db, found, found.entry.with_tag(new.value_type.tag()), new.expiry);
             return Ok(());
         }
-        let may_have_moved = reserve(self, parts.bytes())?;
+        let may_have_moved = self.reserve_space(parts.bytes())?;
         let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
         if new.kind == RecordKind::Packed
             && let Some(found) = old
@@ -627,7 +596,7 @@ impl Shard {
     /// Deletes a record that has no replacement.
     pub(crate) fn delete_record(&mut self, found: FoundKey) {
         self.drop_dependent_records(found.value_type(), found.offset());
-        let reserved = self.log.reserve_with_headroom(self.log.delete_bytes(found.offset()));
+        let reserved = self.log.reserve_for_removal(self.log.delete_bytes(found.offset()));
         reserved.expect("tombstone space was reserved before the command began");
         self.log.delete(found.offset());
     }

@@ -217,7 +217,8 @@ impl Shard {
     }
 
     /// Whether the policy can evict any key (`allkeys-*`).
-    pub(crate) fn evicts_all_keys(&self) -> bool {
+    #[must_use]
+    pub fn evicts_all_keys(&self) -> bool {
         self.evictor.config.active_policy().is_some_and(|policy| !policy.volatile)
     }
 

@@ -70,7 +70,7 @@ const HEADROOM_DIVISOR: u64 = 64;
 const HEADROOM_BYTES_MAX: u64 = 16 << 20;
 
 /// A shard has a surplus if it uses this percentage of an equal share of the limit.
-const SURPLUS_PERCENT: u64 = 75;
+pub(super) const SURPLUS_PERCENT: u64 = 75;
 
 /// Dead records that cannot be compacted yet may exceed the limit by [`LAG_EXCESS_DIVISOR`], or by
 /// this many bytes if that is more. Then writers wait.
@@ -241,14 +241,15 @@ impl Shard {
         if self.has_memory() { Ok(()) } else { self.free_memory_for_write(bytes) }
     }
 
-    /// Whether keys must be evicted because the pool is nearly full, regardless of the memory
-    /// limit.
+    /// Whether keys must be evicted because the disk or `pool-size-max` is nearly full.
     #[inline]
     #[must_use]
     pub fn must_evict_for_pool(&self) -> bool {
-        self.compactor.is_nearly_full()
+        (self.space.limit.wants_eviction()
+            || self.space.wants_eviction
+                && !self.has_much_pending_dead_space()
+                && !self.is_compaction_paused())
             && self.can_evict_now()
-            && !self.has_much_pending_dead_space()
     }
 
     /// What eviction can free on this shard, given the node's `limit` in bytes.
@@ -297,12 +298,16 @@ impl Shard {
         self.memory_limit.budget.is_some_and(is_short)
             && (self.defers_eviction() || !self.can_evict_now() || !self.can_evict_eventually())
             || self.needs_others_to_move_data()
+            || self.awaits_pool_limit()
     }
 
-    /// Whether writers should wait, because the limit is exceeded and other shards are evicting.
+    /// Whether writers should wait, because a limit is exceeded and other shards are evicting.
     #[inline]
     #[must_use]
     pub fn awaits_memory(&self) -> bool {
+        if self.awaits_pool_limit() {
+            return true;
+        }
         if self.log.is_tiered() {
             return self.awaits_tiering();
         }
@@ -349,7 +354,7 @@ impl Shard {
             .budget
             .is_some_and(|budget| self.free_memory_bytes() < budget.headroom())
             && !self.has_shrunk_enough();
-        self.must_evict_for_pool() && !self.is_compaction_paused()
+        self.must_evict_for_pool()
             || is_short
                 && (!self.lazy_free.is_empty()
                     || self.may_evict() && self.can_evict_now()
@@ -400,7 +405,7 @@ impl Shard {
     pub(crate) fn needs_sync_for_space(&self) -> bool {
         let is_significant =
             |budget: MemoryBudget| self.log.bytes_reclaim_pending() as i64 > budget.headroom();
-        self.compactor.is_space_low() && self.log.bytes_reclaim_pending() > 0
+        self.space.is_low && self.log.bytes_reclaim_pending() > 0
             || self.memory_limit.budget.is_some_and(is_significant)
             || self.needs_sync_for_tiering()
             || self.has_much_pending_dead_space() && self.is_log_space_low()
@@ -411,7 +416,7 @@ impl Shard {
         let unstable = self.log.bytes_dead_unstable();
         let is_significant = |budget: MemoryBudget| unstable as i64 > budget.headroom();
         unstable > 0
-            && (self.compactor.has_writers_awaiting_space
+            && (self.has_writers_awaiting_space()
                 || self.is_memory_short() && self.memory_limit.budget.is_some_and(is_significant)
                 || self.has_much_pending_dead_space() && self.is_log_space_low())
             || self.awaits_durable_extents() && self.log.has_unstable_transactions()
@@ -461,7 +466,7 @@ impl Shard {
         // Much may have been freed since the last commit.
         self.update_free_space();
         let mut done = 0;
-        while done < records && self.must_evict_for_pool() && !self.is_compaction_paused() {
+        while done < records && self.must_evict_for_pool() {
             let Some(work) = self.free_pool_space_step() else { break };
             done += work;
             self.update_free_space();
@@ -471,7 +476,10 @@ impl Shard {
 
     /// One step of freeing pool space. `None` if nothing can be done now.
     fn free_pool_space_step(&mut self) -> Option<usize> {
-        if !self.lazy_free.is_empty() || self.has_much_dead_space() {
+        // Compaction does not reduce what `pool-size-max` counts.
+        if !self.lazy_free.is_empty()
+            || !self.space.limit.wants_eviction() && self.has_much_dead_space()
+        {
             let freed = self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::ForWrite);
             if freed
                 .or_else(|| self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::MemoryLimit))

@@ -1,9 +1,12 @@
 //! Memory management of a shard: `maxmemory`, free space in the log, eviction and expiry.
 
 pub(crate) mod access_time;
+mod appends;
 pub(crate) mod evict;
 pub(crate) mod expire;
 pub mod free_space;
 pub(crate) mod limit;
+pub mod pool_limit;
 pub mod reservation;
 mod tiered;
+pub mod write_size;

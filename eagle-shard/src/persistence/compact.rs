@@ -25,7 +25,7 @@
 //!  and nothing appended lately  quiet_dead_percent_max        cost-benefit by age
 //!  and for seconds (`idle`)     a fifth, with open extents    greedy
 //!  a snapshot is written        the busy limit, per extent    one that the snapshot does not pin
-//!  a few extents                none (`free_space`: paid by bytes)  greedy
+//!  a few extents                DEAD_PERCENT_MIN              greedy
 //! ```
 //!
 //! Extents that are only on disk have other thresholds ([`crate::tiering::walker`]).
@@ -45,7 +45,7 @@ use self::{relocate::MoveBlocked, write_load::WriteLoad};
 use crate::{
     call::UnixMs,
     dash::{HashedKey, LookupHint},
-    memory::{evict::EvictThreshold, free_space::Placement, limit::DEAD_PERCENT_TOLERATED},
+    memory::{evict::EvictThreshold, limit::DEAD_PERCENT_TOLERATED},
     shard::Shard,
 };
 use smallvec::SmallVec;
@@ -147,23 +147,8 @@ pub(crate) struct LogCompactor {
     evict_threshold: Option<EvictThreshold>,
     /// The most recently sampled threshold.
     last_evict_threshold: Option<EvictThreshold>,
-    is_space_low: bool,
-    /// The *pool* (the log's file) is so full that keys should be evicted, if the policy allows it.
-    is_nearly_full: bool,
-    /// A write was rejected, and no space has been freed since.
-    is_full: bool,
-    /// Bytes needed by the last rejected writer that can wait; 0 if there is none.
-    pub(crate) needed_bytes: usize,
-    /// Whether those bytes must be contiguous.
-    pub(crate) needed_placement: Placement,
-    /// Whether they were needed for deletes.
-    pub(crate) needed_for_deletes: bool,
-    /// A transaction has needed the headroom since the pool last had space for a script.
-    pub(crate) has_exceeded_pool: bool,
     /// The value of `debt` at the start of the last write command.
     debt_before: u64,
-    /// Writers are waiting for free space.
-    pub(crate) has_writers_awaiting_space: bool,
     /// Bytes appended for which no compaction has been done yet.
     debt: u64,
     /// When a slice last saw an append.
@@ -220,35 +205,6 @@ struct BatchResult {
 }
 
 impl LogCompactor {
-    /// Whether free space is so low that writers must reclaim what they append.
-    #[inline]
-    pub(crate) fn is_space_low(&self) -> bool {
-        self.is_space_low
-    }
-
-    pub(crate) fn set_space_low(&mut self, is_space_low: bool) {
-        self.is_space_low = is_space_low;
-        self.is_full &= is_space_low;
-    }
-
-    /// Whether keys should be evicted to free pool space, if the policy allows it.
-    #[inline]
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        self.is_nearly_full
-    }
-
-    pub(crate) fn set_nearly_full(&mut self, is_nearly_full: bool) {
-        self.is_nearly_full = is_nearly_full;
-    }
-
-    pub(crate) fn is_full(&self) -> bool {
-        self.is_full
-    }
-
-    pub(crate) fn set_full(&mut self, is_full: bool) {
-        self.is_full = is_full;
-    }
-
     /// Notes that `bytes` will be appended.
     #[inline]
     pub(crate) fn add_debt(&mut self, bytes: usize) {
@@ -264,11 +220,6 @@ impl LogCompactor {
     /// Bytes that the current command has requested so far.
     pub(crate) fn bytes_of_write(&self) -> usize {
         self.debt.saturating_sub(self.debt_before) as usize
-    }
-
-    /// Whether writers are out of space, or nearly so.
-    pub(crate) fn is_needed(&self) -> bool {
-        self.is_space_low || self.needed_bytes > 0
     }
 
     /// Bytes that the walk has processed. They become free when it ends.
@@ -319,9 +270,7 @@ impl Shard {
         let tiered_percent = self.tiered_dead_percent_max();
         let percent = match tiered_percent {
             // The threshold below which writes are rejected.
-            _ if self.compactor.is_needed() || self.lacks_replica_margin() => {
-                DEAD_PERCENT_MIN.into()
-            }
+            _ if self.space.needs_compaction() => DEAD_PERCENT_MIN.into(),
             Some(percent) => percent,
             None if is_idle && self.affords_quiet_bound() => self.quiet_dead_percent_max(),
             None if is_short || is_idle && self.config.is_memory_only => DEAD_PERCENT_MAX_EAGER,
@@ -330,10 +279,11 @@ impl Shard {
         let has_dead =
             usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
         has_dead
-            // Otherwise its extent would be loaded twice.
+|| self.space.awaited.is_some()
+// Otherwise its extent would be loaded twice.
             || tiered_percent.is_some() && self.compactor.is_compacting()
             || self.has_many_tombstones()
-            || self.compactor.is_space_low() && self.log.has_underfilled_extents()
+            || self.space.is_low && self.log.has_underfilled_extents()
     }
 
     /// The same while clients write and space is plentiful. Tombstones then count as dead space.
@@ -352,7 +302,7 @@ impl Shard {
             true => 0,
             false => TOLERATED_BYTES_MAX.min(TOLERATED_EXTENTS * self.config.extent_size as u64),
         };
-        let tolerated = tolerated.min(usage.bytes_max / TOLERATED_CAPACITY_DIVISOR);
+        let tolerated = tolerated.min(self.log_bytes_max() / TOLERATED_CAPACITY_DIVISOR);
         let bound = tolerated.max((usage.bytes - pending) * percent / 100);
         usage.extents as u64 > EXTENTS_MIN && dead > bound || tombstones > 0 && self.is_quiet()
     }
@@ -362,8 +312,9 @@ impl Shard {
     pub(crate) fn is_log_space_low(&self) -> bool {
         let usage = self.log.usage();
         let for_snapshot = if self.config.is_memory_only { 0 } else { usage.bytes_live };
-        let left = usage.bytes_max.saturating_sub(usage.bytes + self.log.bytes_pinned());
-        left.saturating_sub(for_snapshot) * 100 < usage.bytes_max * LOW_SPACE_PERCENT
+        let bytes_max = self.log_bytes_max();
+        let left = bytes_max.saturating_sub(usage.bytes + self.log.bytes_pinned());
+        left.saturating_sub(for_snapshot) * 100 < bytes_max * LOW_SPACE_PERCENT
     }
 
     /// Whether tombstones exceed their share. Extents are then compacted to remove the records that
@@ -372,6 +323,22 @@ impl Shard {
         let usage = self.log.usage();
         usage.extents as u64 > EXTENTS_MIN
             && usage.bytes_tombstones * 100 > usage.bytes_used * TOMBSTONE_PERCENT
+    }
+
+    /// Whether urgent compaction has an extent to free, now or after a sync.
+    pub(crate) fn expects_victim(&mut self) -> bool {
+        let extent = self.config.extent_size as u64;
+        if let Some(victim) =
+            self.compactor.extent().filter(|victim| self.log.is_compactable(*victim))
+        {
+            return self.log.can_walk(victim);
+        }
+        // Tombstones in the two open extents cannot be dropped.
+        self.log.bytes_dead_pending_sealed() * 100 >= extent * u64::from(DEAD_PERCENT_MIN)
+            || self.log.pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT_MIN).is_some()
+            || self.has_many_tombstones()
+                && self.log.usage().bytes_tombstones > 2 * extent
+                && self.log.unblock_tombstones()
     }
 
     /// Does a slice of compaction while dead space is above its bound: `records` records, or more
@@ -551,7 +518,10 @@ impl Shard {
         while done < records {
             let moved = self.stats.moved_bytes;
             let Some(batch) = self.compact_batch(&mut walk) else {
-                self.compactor.walk = Some(walk);
+                // An oversized record that has no adjacent extents must not hold up other victims.
+                let is_stuck =
+                    self.compactor.last_processed.is_none() && !self.log.can_walk(walk.extent());
+                self.compactor.walk = (!is_stuck).then_some(walk);
                 return if done > 0 { Some(reclaimed) } else { None };
             };
             reclaimed += batch.dead;
@@ -600,7 +570,7 @@ impl Shard {
             ReclaimUrgency::MemoryLimit => self.victim_at_memory_limit(),
             ReclaimUrgency::Background if !self.may_start_background_walk() => return None,
             ReclaimUrgency::Background
-                if self.log.compaction_skips_pinned() && !self.compactor.is_needed() =>
+                if self.log.compaction_skips_pinned() && !self.space.needs_compaction() =>
             {
                 Some(self.victim_during_snapshot()?)
             }
@@ -611,7 +581,7 @@ impl Shard {
                     DEAD_PERCENT_MAX_EAGER
                 };
                 let victim = self.log.pick_victim(CompactionPolicy::CostBenefit, percent as u8 / 2);
-                let is_needed = self.compactor.is_needed();
+                let is_needed = self.space.needs_compaction();
                 victim.or_else(|| {
                     self.log
                         .pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT_MIN)

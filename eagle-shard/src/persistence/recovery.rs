@@ -22,10 +22,7 @@ use eagle_pmem::{
     RecoveryVerdict, ShardSet, TransactionId, TransactionMark, TransactionStep, mark_bytes_max,
 };
 
-use crate::{
-    memory::free_space::WriteSize,
-    shard::{Shard, hash_key},
-};
+use crate::shard::{Shard, hash_key};
 
 /// The markers found for a transaction: which shards wrote, and the index of each one's last piece.
 #[derive(Default)]
@@ -180,31 +177,16 @@ impl Shard {
         self.log.append_transaction_commit(transaction);
     }
 
-    /// Reserves space for a transaction's markers until [`Shard::release_marker_space`], and for
-    /// its announced writes until [`Shard::release_reserved_bytes`]. `part` is the size of this
-    /// shard's writes. Returns the bytes reserved for them. `None` if there is no space; the
-    /// transaction must then write nothing.
-    pub fn reserve_transaction(&mut self, part: WriteSize) -> Option<usize> {
-        if self.config.is_memory_only {
-            return Some(0);
-        }
-        let markers = self.markers_bytes();
-        let fits = self.reserve_for_part(part, markers);
-        let reserved = if fits && self.holds_space_for(part) { part.bytes } else { 0 };
-        if self.log.hold_space(markers + reserved) {
-            return fits.then_some(reserved);
-        }
-        self.log.release_held_space(reserved);
-        None
+    /// Holds space for a transaction's markers, and counts its announced `bytes` against later
+    /// admissions. Returns false if there is no space; the transaction must then write nothing.
+    pub fn reserve_transaction(&mut self, bytes: usize) -> bool {
+        self.space.promised_bytes += bytes;
+        self.config.is_memory_only || self.log.hold_space(self.markers_bytes())
     }
 
-    /// Releases this many bytes of a transaction's reservation, which are written now or never.
-    pub fn release_reserved_bytes(&mut self, bytes: usize) {
-        self.log.release_held_space(bytes);
-    }
-
-    /// Releases the reservation for markers, once the last marker and any `Commit` are written.
-    pub fn release_marker_space(&mut self) {
+    /// Undoes that, once the last marker and any `Commit` are written, or if it has failed.
+    pub fn release_transaction(&mut self, bytes: usize) {
+        self.space.promised_bytes -= bytes;
         if !self.config.is_memory_only {
             self.log.release_held_space(self.markers_bytes());
         }
@@ -249,9 +231,7 @@ impl Shard {
     #[must_use]
     pub fn space_needs_stable_transactions(&self) -> bool {
         self.log.waits_for_transactions()
-            && (self.compactor.is_space_low()
-                || self.compactor.is_nearly_full()
-                || self.has_writers_awaiting_space())
+            && (self.space.is_low || self.has_writers_awaiting_space())
             || self.log.is_defragmenting() && self.log.has_unstable_transactions()
             || self.awaits_stable_transactions()
     }

@@ -5,15 +5,15 @@
 //! checkpoints and recovery keep the newest of those records, and releases that do not know the
 //! mark ignore its key. The value stays as it is, and is empty if no databases were ever swapped.
 
-use eagle_pmem::{RecordKind, RecordParts};
+use eagle_pmem::{RecordKind, RecordParts, RecordSizes};
 
 use crate::{
     call::Call,
     error::Error,
     shard::Shard,
     spec::{
-        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect,
+        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, CommandTraits,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect,
     },
 };
 
@@ -25,6 +25,7 @@ pub static SET_REPLICA_MARK: CommandSpec = CommandSpec {
     syntax: "key mark",
     arity: 3,
     flags: CommandFlags::WRITE,
+    traits: CommandTraits::ONLY_REMOVES,
     keys: &[KeySpec::one(1, KeyFlags::OW_UPDATE)],
     keyspace_planner: Some(plan_swap_record),
     run: CommandRunner::Shard(set_mark),
@@ -66,8 +67,7 @@ impl Shard {
         }
         let value: &[&[u8]] = &[value];
         let parts = RecordParts::new(RecordKind::Swap, mark, value);
-        // May use the log space that is kept back for deletes.
-        self.reserve_with_headroom(parts.bytes())?;
+        self.reserve_tombstones(RecordSizes::contiguous(parts.bytes()))?;
         let offset = self.log.append(&parts);
         mark.clone_into(&mut self.replica_mark);
         if let Some(before) = self.swap_record.replace(offset) {

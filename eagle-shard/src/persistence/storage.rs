@@ -164,7 +164,9 @@ impl Shard {
     /// Reports that the growth failed. Until one succeeds, writes that need more space are
     /// rejected. Returns whether the next attempt is smaller, and may succeed immediately.
     pub fn on_growth_failed(&mut self) -> bool {
-        self.log.on_growth_failed()
+        let is_next_smaller = self.log.on_growth_failed();
+        self.update_free_space();
+        is_next_smaller
     }
 
     /// Whether the pool has less free space than its reserve for deletes.

@@ -92,7 +92,7 @@ impl Shard {
         ));
         if fills_extent {
             self.flush_tombstones();
-            if self.log.reserve_with_headroom(shared_tombstone_bytes(SIGNATURE_BYTES)).is_err() {
+            if self.log.reserve_for_removal(shared_tombstone_bytes(SIGNATURE_BYTES)).is_err() {
                 return false;
             }
         }

@@ -30,6 +30,8 @@ bitflags::bitflags! {
         const READS_SOURCES = 1 << 8;
         /// It changes users, which also applies to the rest of its own transaction.
         const CHANGES_USERS = 1 << 9;
+        /// It frees space, although its keys lack the flag `DELETE` (`XACK`).
+        const ONLY_REMOVES = 1 << 10;
     }
 }
 

@@ -2,8 +2,8 @@
 //! otherwise have a record each.
 //!
 //! An *entry* is a member, or a field or member with its value; it takes one or two packed *items*.
-//! *Headroom* is log space that is kept back for writes that do not grow the data. Reserving log
-//! space may run compaction, which moves records, so a key is looked up again afterwards.
+//! Reserving log space may run compaction, which moves records, so a key is looked up again
+//! afterwards.
 //!
 //! A collection is *packed* (`packed`: for a hash field, value, field, value, in insertion order;
 //! for a set its members, see `members`) until it has more entries, or a longer item, than its
@@ -27,7 +27,7 @@
 //!
 //! The conversion thresholds match those of Redis 7.2.
 
-use eagle_pmem::{CollectionId, RecordKind, layout::record_bytes_max};
+use eagle_pmem::{CollectionId, RecordKind, RecordSizes, layout::record_bytes_max};
 
 use super::{
     CollectionType, EXPIRING_HASH, HASH, PackedLimits, SET,
@@ -167,9 +167,7 @@ impl Shard {
                 self.record_access(db, found);
                 return Ok(0);
             }
-            if let Some(added) =
-                self.patch_add(type_info, (db, key), found, entries.clone(), Self::reserve_space)?
-            {
+            if let Some(added) = self.patch_add(type_info, (db, key), found, entries.clone())? {
                 return Ok(added);
             }
         }
@@ -357,7 +355,6 @@ impl Shard {
         (db, key): (DbId, KeyRef<'_>),
         found: FoundKey,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
-        reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<Option<usize>, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
         let added = self.load_patch(found, &mut builder).as_ref().and_then(|base| {
@@ -381,7 +378,7 @@ impl Shard {
                 self.record_access(db, found);
                 Ok(true)
             }
-            Some(_) => self.put_patch(db, key, found, &mut builder, reserve),
+            Some(_) => self.put_patch(db, key, found, &mut builder),
             None => Ok(false),
         };
         self.patch_builder = builder;
@@ -421,8 +418,7 @@ impl Shard {
                 self.remove(db, key, found);
                 Ok(true)
             }
-            // It takes less space in the end.
-            Some(_) => self.put_patch(db, key, found, &mut builder, Self::reserve_with_headroom),
+            Some(_) => self.put_patch(db, key, found, &mut builder),
         };
         self.patch_builder = builder;
         Ok(if done? { counts.map(|counts| counts.0) } else { None })
@@ -468,9 +464,8 @@ impl Shard {
         let before = CollectionView::packed(type_info, packed);
         let mut others = record_bytes_max(key.bytes.len(), 0);
         before.for_each(|(item, value)| others += element_bytes_max(item, value));
-        let bytes = others + elements_bytes(entries.clone());
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
-        let (may_have_moved, _) = self.reserve_for_each(bytes, sizes.chain([others]))?;
+        let may_have_moved = self.reserve_records(sizes.chain([others]).collect())?;
         let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
         let id = self.new_collection(type_info.element_order);
         let log = &mut self.log;
@@ -495,14 +490,17 @@ impl Shard {
     ) -> Result<usize, Error> {
         let mut writer = MemberWriter::for_type(type_info.value_type);
         let rewritten = if writer.is_some() { REWRITE_BYTES_MAX } else { 0 };
-        let bytes = elements_bytes(entries.clone()) + rewritten;
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
-        let (_, placement) = self.reserve_for_each(bytes, sizes)?;
+        let RecordSizes { bytes, longest } = sizes.collect();
+        self.reserve_records(RecordSizes {
+            bytes: bytes + rewritten,
+            longest: longest + rewritten,
+        })?;
         // The records of a group are atomic with respect to a crash. One member takes a single
         // record, which the next command of the batch can replace if it is in no group.
         let is_grouped = writer.is_none() || entries.clone().nth(1).is_some();
         if is_grouped {
-            placement.begin_group(&mut self.log, bytes);
+            self.log.begin_unbounded_group();
         }
         if type_info.element_order == ElementOrder::Expiry {
             self.collections.change(id, ElementTable::enable_expiries);
@@ -540,13 +538,12 @@ impl Shard {
             self.remove(db, key, found);
         } else if removal.count() > 0 {
             let sizes = removal.sizes(&self.log);
-            let bytes = sizes.iter().sum();
-            let (may_have_moved, placement) = self.reserve_for_removal(bytes, sizes.into_iter())?;
+            let may_have_moved = self.reserve_records(sizes.into_iter().collect())?;
             if may_have_moved {
                 removal = self.collections.get(id).prepare_removal(&self.log, members);
             }
             let log = &mut self.log;
-            placement.begin_group(log, bytes);
+            log.begin_unbounded_group();
             self.collections.change(id, |set| set.remove_members(log, &removal));
             log.end_group();
         }
@@ -562,8 +559,7 @@ impl Shard {
         id: CollectionId,
         items: impl Iterator<Item = &'f [u8]> + Clone,
     ) -> usize {
-        let tombstones = tombstones_bytes_max(items.clone());
-        self.log.begin_group(tombstones + record_bytes_max(key.bytes.len(), 0));
+        self.log.begin_unbounded_group();
         let log = &mut self.log;
         let (removed, left) = self.collections.change(id, |elements| {
             let (mut ahead, mut removed) = (items.clone(), 0);
@@ -707,10 +703,6 @@ fn patch<'p>(
 /// Maximum size of the tombstones for these items.
 pub(crate) fn tombstones_bytes_max<'f>(items: impl Iterator<Item = &'f [u8]>) -> usize {
     items.map(|item| record_bytes_max(item.len(), 0)).sum()
-}
-
-fn elements_bytes<'p>(entries: impl Iterator<Item = EntryRef<'p>>) -> usize {
-    entries.map(|(item, value)| element_bytes_max(item, value)).sum()
 }
 
 #[cfg(test)]

@@ -108,8 +108,8 @@ impl Shard {
         if self.allows_partial_chunks() {
             return self.fill_chunk(string, fill).map(ChunkProgress::Written);
         }
-        if self.can_evict_later() && self.is_pool_low() {
-            // The log is nearly full. The whole command can wait for evictions. A chunk cannot.
+        if self.is_pool_low() {
+            // The log is nearly full. The whole command can wait for space. A chunk cannot.
             return Err(self.out_of_space_error());
         }
         self.reserve_space(record_bytes_max(size_of::<u32>(), len))?;

@@ -37,7 +37,6 @@ pub mod string;
 pub(crate) mod tree;
 pub mod types;
 
-pub(crate) use collection::tombstones_bytes_max;
 pub use collection::{CollectionView, EntryRef, ranked::RankBound};
 pub(crate) use order::{ScoreBytes, decode_score};
 pub use string::{StringEncoding, StringRef};

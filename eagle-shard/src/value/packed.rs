@@ -555,8 +555,7 @@ impl PackedEditor {
 }
 
 impl Shard {
-    /// Stores a packed collection with `expiry` under a key, replacing `old`. If it is no larger
-    /// than before, it may use the *headroom*: log space that is kept back for deletes.
+    /// Stores a packed collection with `expiry` under a key, replacing `old`.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -605,12 +604,11 @@ impl Shard {
             id,
             value,
         };
-        match (splits, len <= old_len) {
-            (true, true) => self.put_split((db, key), old, new, Self::reserve_with_headroom),
-            (true, false) => self.put_split((db, key), old, new, Self::reserve_space),
-            (false, true) => self.put_with_headroom(db, key, old, new),
-            (false, false) => self.put(db, key, old, new),
-        }?;
+        if splits {
+            self.put_split((db, key), old, new)?;
+        } else {
+            self.put(db, key, old, new)?;
+        }
         if editor.packed().has_long_items() {
             self.log.require_format_version(LEVELS_VERSION);
         }

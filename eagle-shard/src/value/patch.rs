@@ -269,8 +269,7 @@ impl Shard {
     }
 
     /// Writes the patch of a packed collection. Returns false, with nothing changed, if it must be
-    /// merged by a full rewrite. `reserve` reserves log space, and returns whether compaction may
-    /// have moved records.
+    /// merged by a full rewrite.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -280,10 +279,9 @@ impl Shard {
         key: KeyRef<'_>,
         found: FoundKey,
         builder: &mut PatchBuilder,
-        reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<bool, Error> {
         let Some(patch) = builder.finish() else { return Ok(false) };
-        self.put_patch_record((db, key), found, patch, reserve).map(|()| true)
+        self.put_patch_record((db, key), found, patch).map(|()| true)
     }
 
     /// Writes a finished patch of a key at its level.
@@ -292,7 +290,6 @@ impl Shard {
         (db, key): (DbId, KeyRef<'_>),
         found: FoundKey,
         (level, patch): (usize, &[u8]),
-        reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let (record, number, value) = (self.record(found), level as u8, [patch]);
         let parts = RecordParts {
@@ -300,7 +297,7 @@ impl Shard {
             tag: record.tag(),
             ..RecordParts::new(RecordKind::Patch, level_key(&number), &value)
         };
-        let may_have_moved = reserve(self, parts.bytes())?;
+        let may_have_moved = self.reserve_space(parts.bytes())?;
         let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
         let offset = self.patches.append(&mut self.log, level, &parts);
         self.count_patch(offset);

@@ -315,7 +315,7 @@ impl Shard {
     ) -> Result<(), Error> {
         let len = new.value.iter().map(|piece| piece.len()).sum();
         if self.should_split(key, len, is_split_wanted) {
-            return self.put_split((db, key), old, new, Self::reserve_space);
+            return self.put_split((db, key), old, new);
         }
         self.put(db, key, old, new)
     }
@@ -471,7 +471,7 @@ impl Shard {
         if let Some((level, patch)) =
             levels.and_then(|levels| self.build_edit_patch(&levels, edits))
         {
-            return self.put_patch_record((db, key), found, (level, &patch), Self::reserve_space);
+            return self.put_patch_record((db, key), found, (level, &patch));
         }
         self.put_unchunked(
             (db, key),
@@ -494,7 +494,7 @@ impl Shard {
         if let Some(levels) = self.levels_to_patch(found)
             && let Some((level, patch)) = self.build_range_patch(&levels, ranges)
         {
-            return self.put_patch_record(key, found, (level, &patch), Self::reserve_space);
+            return self.put_patch_record(key, found, (level, &patch));
         }
         let chunk = PatchedChunk(self.patch_stack(found));
         let is_split_wanted = found.value_type() == ValueType::SplitString

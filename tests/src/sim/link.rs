@@ -129,6 +129,7 @@ impl SimReplication {
                     StreamEvent::TransactionEnd(transaction) if self.full_sync.is_some() => {
                         self.merge.end_transaction(*transaction, &mut self.stream);
                     }
+                    StreamEvent::TransactionAborted(owner) => self.merge.abort_transaction(*owner),
                     StreamEvent::SnapshotCut(number) if self.full_sync.is_none() => {
                         self.full_sync = Some((*number, self.stream.end()));
                     }

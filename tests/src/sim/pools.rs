@@ -56,17 +56,14 @@ pub(super) fn stage_owner(shard: &Shard) -> StageOwner {
 
 /// The shard configuration of a simulated core.
 pub(super) fn shard_config(params: &SimParams, config: &Config, index: u16) -> ShardConfig {
-    let (extent_size, capacity_max) = match config.pool_size_max {
-        0 => (1 << 16, 1 << 30),
-        // As in a server, an extent holds a chunk of a long string.
-        bytes => (1 << 18, bytes / u64::from(params.cores)),
-    };
+    // With a limit, an extent holds a chunk of a long string, as in a server.
+    let extent_size = if config.pool_size_max == 0 { 1 << 16 } else { 1 << 18 };
     ShardConfig {
         huge_pages: true,
         index,
         shard_count: params.cores,
         extent_size,
-        capacity_max,
+        capacity_max: 1 << 30,
         is_memory_only: !params.is_durable,
         string_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
         ..ShardConfig::default()

@@ -522,13 +522,20 @@ fn deletes_work_after_each_start_on_a_full_disk() {
 #[test]
 fn a_command_over_several_shards_is_refused_whole() {
     // One of two shards is full. MSET sets nothing on the other, and DEL deletes on both.
-    let (node, mut conn) = node(&["--shards", "2", "--pool-size-max", "16mb"]);
+    let (node, mut conn) = node(&["--shards", "2"]);
+    assert_eq!(conn.call(&["SET", "{a}first", "1"]), ok());
+    wait_until("its pool grows", || {
+        info(&mut conn, "eagle_pool_allocated_bytes")
+            .parse::<u64>()
+            .is_ok_and(|bytes| bytes > 4 << 20)
+    });
+    assert_eq!(conn.call(&["DEBUG", "STORAGE", "ENOSPC-GROWTH", "1"]), ok());
     let value = "v".repeat(100_000);
     let is_full =
         |reply: &RespValue| matches!(reply, RespValue::Error(line) if line.starts_with(b"OOM"));
     let count = (0..10_000)
         .find(|number| is_full(&conn.call(&["SET", &format!("{{a}}{number}"), &value])))
-        .expect("a pool with a limit fills up");
+        .expect("a pool that cannot grow fills up");
     let other = ["{b}", "{c}", "{d}", "{e}", "{f}", "{g}"]
         .into_iter()
         .find(|tag| conn.call(&["SET", &format!("{tag}before"), &value]) == ok())

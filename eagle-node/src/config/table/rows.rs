@@ -143,12 +143,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("The folders for new pools. Each shard takes a folder whose device is on the NUMA \
                node of its core. If there is none, shards take the folders in turn. \"\" puts \
                pools into 'dir'."),
-    fixed("pool-size-max", ValueFormat::Memory(0, MAX), "0",
+    live("pool-size-max", ValueFormat::Memory(0, MAX), "0",
         ConfigField::U64(field!(pool_size_max)),
         "bytes that all pools together may take, 0 for no limit")
-        .long("The size that all pools together may have. Beyond it, writes are refused and \
-               deletes still work. They may use a quarter more, so leave that much space on the \
-               disk. 0 is no limit."),
+        .long("The size that the data of all pools together may have. Beyond it, writes are \
+               refused as at 'maxmemory'. The files may take a quarter more, so leave that much \
+               space on the disk. 0 is no limit."),
     live("tiering", ValueFormat::Flag, "no", ConfigField::Flag(field!(tiering)),
         "keep more data than fits in maxmemory")
         .long("With 'yes', data that does not fit in 'maxmemory' stays on the disk, and is read \

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use eagle_resp::{OwnedArgs, number::parse_u64};
 use eagle_shard::{
     command::{list::lmove, stream::wait},
+    memory::write_size::WriteSize,
     spec::{CommandRoute, MultiKeyPlan},
 };
 
@@ -299,7 +300,9 @@ impl Core {
         }
         let writes = context.meta.spec.writes();
         self.engine.locks.lock(writes, &hashes);
-        let error = if writes { self.engine.reserve_for_transaction(None) } else { None };
+        let client = (waiter.client_core, waiter.request.conn);
+        let size = Some((client, WriteSize { may_fail: true, ..WriteSize::default() }));
+        let error = if writes { self.engine.reserve_for_transaction(size) } else { None };
         let lock_response = error.map(encode_error).unwrap_or_default();
         let mut payload = vec![&lock_response[..]];
         if waiter.request.kind == RequestKind::RunBlocking {

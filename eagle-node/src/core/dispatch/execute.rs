@@ -3,7 +3,7 @@
 use eagle_resp::{Reply, ReplySink};
 use eagle_shard::{
     call::Call,
-    memory::free_space::WriteSize,
+    memory::write_size::WriteSize,
     shard::{ExecOptions, Shard},
 };
 

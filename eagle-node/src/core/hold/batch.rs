@@ -21,7 +21,6 @@
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
     dash::HashedKey,
-    memory::free_space::WriteSize,
     spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
 };
 
@@ -154,8 +153,8 @@ pub(crate) fn join<'k>(
     let mut transaction = DirectTransaction::new(home, session, (scope, writes), cores);
     if writes {
         for id in cores.difference(home.hold.batch.reserved).iter() {
-            let reserved = core_at(home, id).engine.shard.reserve_transaction(WriteSize::default());
-            debug_assert!(reserved.is_some(), "it has ample space");
+            let reserved = core_at(home, id).engine.shard.reserve_transaction(0);
+            debug_assert!(reserved, "it has ample space");
         }
         let batch = &mut home.hold.batch;
         batch.reserved = batch.reserved.union(cores);

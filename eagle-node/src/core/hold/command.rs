@@ -5,9 +5,8 @@ use eagle_resp::OwnedArgs;
 use eagle_shard::{
     call::KeyRef,
     dash::HashedKey,
-    error::POOL_FULL,
     keyspace::{FoundKey, change::EventClass},
-    memory::free_space::WriteSize,
+    memory::write_size::WriteSize,
     shard::Shard,
 };
 use smallvec::SmallVec;
@@ -260,9 +259,6 @@ impl<'a> DirectCommand<'a> {
         if let Some(left) = self.reply_bytes_left.as_mut().filter(|_| is_part_of_reply) {
             *left = left.saturating_sub(out.len());
         }
-        self.needs_locks = !self.has_written
-            && self.mode != CommandTransaction::Enclosing
-            && out.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()));
         self.has_written |= step.meta.spec.writes();
     }
 

@@ -31,7 +31,7 @@ use eagle_shard::{
     call::{DbId, KeySource},
     dash::HashedKey,
     keyspace::FoundKey,
-    memory::free_space::WriteSize,
+    memory::write_size::WriteSize,
     spec::{
         ChannelArgs, CommandFlags, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan, TimeClass,
     },
@@ -636,8 +636,9 @@ pub(super) fn reply_bytes_max(home: &Core, context: &RequestContext<'_>) -> usiz
 
 /// The shards that a transaction must wait for.
 fn writers(home: &mut Core) -> CoreSet {
-    let DirectTransaction { called, unwritten, .. } = *current(home);
-    let writers = called.iter().filter(|id| core_at(home, *id).engine.shard.group_has_records());
+    let DirectTransaction { conn, called, unwritten, .. } = *current(home);
+    let client = (home.id, conn);
+    let writers = called.iter().filter(|id| core_at(home, *id).engine.has_written_for(client));
     unwritten.union(writers.collect())
 }
 

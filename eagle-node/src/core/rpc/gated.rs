@@ -207,7 +207,8 @@ impl Core {
     pub(crate) fn advance_sync_rounds(&mut self) {
         let had_failed = self.engine.gate.has_failed();
         sync_round::end_turn(&mut self.engine);
-        if self.engine.gate.has_failed() && !had_failed {
+        if self.engine.gate.has_failed() && !had_failed || self.engine.write_stall.aborted.is_some()
+        {
             self.drop_undurable_replies();
         }
         while let Some((to, position)) = self.engine.rounds.messages.pop() {

@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use ahash::AHashMap;
 use eagle_pmem::{PoolOffset, RecordPins};
 use eagle_resp::{Args, OwnedArgs};
-use eagle_shard::memory::free_space::WriteSize;
+use eagle_shard::memory::write_size::WriteSize;
 use smallvec::SmallVec;
 
 use super::plan::{self, RequestReadiness};

@@ -30,7 +30,7 @@ use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
     call::UnixMs,
     command::DEL,
-    memory::free_space::WriteSize,
+    memory::write_size::{SpaceClass, WriteSize},
     shard::Shard,
     slot::SlotId,
     spec::{
@@ -208,10 +208,10 @@ impl MultiState {
         let first = self.keys.as_args().len();
         keys.for_each(|index| self.keys.push(&args[index]));
         let may_write = spec.writes() || is_script && !spec.flags.contains(CommandFlags::READONLY);
-        if may_write && is_script {
-            let has_script = !spec.keys.is_empty();
-            self.any_shard_write_estimate
-                .add(WriteSize { has_script, ..WriteSize::estimate(args) });
+        if may_write && spec.keys.is_empty() {
+            self.any_shard_write_estimate.add(WriteSize::short(SpaceClass::Removes));
+        } else if may_write && is_script {
+            self.any_shard_write_estimate.add(WriteSize::for_script(args));
         } else if may_write {
             self.write_estimates.extend((first..).zip(WriteSize::by_key(spec, args)));
         }
@@ -230,8 +230,7 @@ impl MultiState {
         {
             (self.locks_all, self.needs_client_core, self.may_need_locks) = (true, true, true);
             if self.grows_linked_keys {
-                let size = WriteSize { bytes: 1, grows_data: true, ..WriteSize::default() };
-                self.any_shard_write_estimate.add(size);
+                self.any_shard_write_estimate.add(WriteSize::short(SpaceClass::Grows));
             }
         }
     }
@@ -361,8 +360,8 @@ impl Core {
             let line = "EXECABORT Transaction discarded because of previous errors.";
             return session.reply_error(line);
         }
-        let may_allocate =
-            transaction.needs_memory || transaction.any_shard_write_estimate.bytes > 0;
+        let may_allocate = transaction.needs_memory
+            || transaction.any_shard_write_estimate.class == SpaceClass::Grows;
         let admitted =
             if may_allocate { self.engine.admit_write(0, session.options.source) } else { Ok(()) };
         transaction.memory_error = admitted.err();
@@ -412,7 +411,7 @@ impl Core {
         (transaction.stage, transaction.consumed) =
             (ExecStage::Finishing, transaction.requests.len());
         let mut locks = self.transaction_locks(&transaction, transaction.keys.as_args().iter());
-        locks.script_space = self.engine.shard.script_space(transaction.any_shard_write_estimate);
+        locks.space_error = self.engine.space_error(transaction.any_shard_write_estimate);
         if locks.shards.is_empty() {
             // The unlock releases the reserved space.
             locks.shards.push((self.id, OwnedArgs::default()));

@@ -21,7 +21,7 @@
 
 use eagle_resp::{ArgRange, OwnedArgs};
 use eagle_shard::{
-    memory::free_space::WriteSize,
+    memory::write_size::WriteSize,
     spec::{CommandFlags, CommandRoute, CommandSpec, ReplyMerge},
 };
 

@@ -26,7 +26,7 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::{DbId, UnixMs},
     command::args::integer,
-    memory::{free_space::WriteSize, reservation::MemoryReservation},
+    memory::{reservation::MemoryReservation, write_size::WriteSize},
     slot::SlotId,
 };
 
@@ -125,6 +125,7 @@ pub struct ScriptRun {
     pub(super) is_read_only: bool,
     /// It declares flags, so `maxmemory` was checked before it started.
     is_admitted: bool,
+    allows_oom: bool,
     pub(crate) has_written: bool,
     /// The slot of its keys, if it may use no other.
     slot: Option<SlotId>,
@@ -451,6 +452,7 @@ impl Core {
             db: session.db,
             is_read_only: !writes,
             is_admitted: declared_flags.is_some(),
+            allows_oom: declared_flags.is_some_and(ScriptFlags::allows_oom),
             has_written: false,
             slot: script_args.get(0).filter(|_| key_count > 0).map(SlotId::of),
             allows_cross_slot: declared_flags.is_none_or(ScriptFlags::allows_cross_slot),

@@ -79,6 +79,8 @@ pub enum StreamEvent {
     },
     /// A transaction has ended.
     TransactionEnd(ClientId),
+    /// A transaction cannot commit. Its commands are dropped at its end.
+    TransactionAborted(ClientId),
     /// The shard has made the cut (fixed the point in time) for the snapshot with this number.
     SnapshotCut(u64),
     /// A replica has acknowledged an offset.

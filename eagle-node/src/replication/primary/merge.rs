@@ -102,6 +102,7 @@ pub struct StreamMerger {
     announced_db: Option<DbId>,
     selected_db: DbId,
     transactions: HashMap<TransactionOwner, Vec<DatabaseCommands>>,
+    aborted: HashSet<TransactionOwner>,
     /// Bytes buffered for unfinished transactions.
     buffered_bytes: u64,
     /// The offset of the last *legacy* replica (one that may not know `HPEXPIREAT`), while it may
@@ -116,6 +117,11 @@ impl StreamMerger {
     #[must_use]
     pub fn buffered_bytes(&self) -> u64 {
         self.buffered_bytes
+    }
+
+    /// Makes the end of a transaction drop its commands.
+    pub fn abort_transaction(&mut self, transaction: TransactionOwner) {
+        self.aborted.insert(transaction);
     }
 
     /// The database that the stream has selected.
@@ -170,6 +176,9 @@ impl StreamMerger {
     pub fn end_transaction(&mut self, transaction: TransactionOwner, backlog: &mut Backlog) {
         let mut parts = self.transactions.remove(&transaction).unwrap_or_default();
         self.buffered_bytes -= parts.iter().map(|part| part.bytes.len() as u64).sum::<u64>();
+        if self.aborted.remove(&transaction) {
+            return;
+        }
         let mut has_field_expiry = false;
         if !self.legacy_replica_offset.is_some_and(|offset| backlog.contains(offset)) {
             for part in parts.iter_mut().filter(|part| part.count == 0) {

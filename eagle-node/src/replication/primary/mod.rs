@@ -318,8 +318,7 @@ impl ReplicationSource {
         for (event, end) in &batch.events {
             // A cut starts the stream, and commands may follow it in the same batch.
             let propagates = self.is_active && !self.is_relayed;
-            let bytes = &batch.bytes[start..*end];
-            start = *end;
+            let bytes = &batch.bytes[std::mem::replace(&mut start, *end)..*end];
             let offset = self.backlog.end();
             match event {
                 StreamEvent::Commands { db, count, transaction } if propagates => {
@@ -332,6 +331,7 @@ impl ReplicationSource {
                     self.merger.end_transaction(*transaction, &mut self.backlog);
                 }
                 StreamEvent::Commands { .. } | StreamEvent::TransactionEnd(_) => continue,
+                StreamEvent::TransactionAborted(owner) => self.merger.abort_transaction(*owner),
                 StreamEvent::SnapshotCut(number) => {
                     self.feed_commands(unfed);
                     self.on_snapshot_cut(*number);

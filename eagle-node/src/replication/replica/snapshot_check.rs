@@ -13,15 +13,13 @@ use eagle_shard::{
     shard::{Shard, ShardConfig},
 };
 
-use super::{error::LinkError, link::link_options, role::LinkContext};
+use super::{error::LinkError, role::LinkContext};
 use crate::{
     client::connection::ServerConnection,
     config::{Config, PoolMode},
     import::rdb_reader::{self, FileRange, RdbItemSink},
     script::library::LibrarySet,
-    shared::{
-        colocation::KeyColocation, loading::reader_count, replication::primary_link::SyncKind,
-    },
+    shared::{loading::reader_count, replication::primary_link::SyncKind},
     table,
 };
 
@@ -36,7 +34,7 @@ const SCRATCH_CAPACITY_BYTES: u64 = 64 << 20;
 /// The bytes of records that a snapshot may have.
 #[derive(Clone, Copy, Debug)]
 struct AvailableSpace {
-    per_shard: u64,
+    in_pools: u64,
     on_disk: u64,
 }
 
@@ -54,17 +52,19 @@ impl AvailableSpace {
         }
         let number = |name| info.number(name).ok_or_else(|| io::Error::other(format!("no {name}")));
         let kept = if kind == SyncKind::Rewind { number("log_live_bytes")? } else { 0 };
-        // Both leave room for dead records. A replica's pools may exceed their limit by a quarter.
+        // Both leave room for errors of the estimate. A replica may exceed its limit by half.
         let in_pools = match config.pool_size_max {
             0 => u64::MAX,
-            bytes => bytes.saturating_add(bytes / 8),
+            bytes => bytes.saturating_add(bytes / 4),
         };
         let on_disk = match (config.pool, eagle_pmem::free_bytes(file)) {
             (PoolMode::None, _) | (_, Err(_)) => u64::MAX,
             (_, Ok(free)) => free.saturating_add(number("eagle_pool_allocated_bytes")?) / 8 * 7,
         };
-        let per_shard = in_pools.saturating_sub(kept) / context.listeners.cores() as u64;
-        Ok(Some(Self { per_shard, on_disk: on_disk.saturating_sub(kept) }))
+        Ok(Some(Self {
+            in_pools: in_pools.saturating_sub(kept),
+            on_disk: on_disk.saturating_sub(kept),
+        }))
     }
 }
 
@@ -77,25 +77,19 @@ pub(super) fn check_snapshot(
     let (config, shards) = (context.shared.config().1, context.listeners.cores());
     let rdb_bytes = file.metadata()?.len();
     let space = AvailableSpace::find(context, &config, (file, kind))?
-        .filter(|space| space.per_shard.min(space.on_disk) / EXPANSION_MAX < rdb_bytes);
-    let colocation = link_options(context, &config).colocation;
+        .filter(|space| space.in_pools.min(space.on_disk) / EXPANSION_MAX < rdb_bytes);
     let new_verifier = |seed| RdbVerifier {
         config: &config,
-        colocation: &colocation,
         bytes_per_sample: space.map(|_| rdb_bytes / (SAMPLES_PER_SHARD * shards as u64) + 1),
         rng: fastrand::Rng::with_seed(seed),
         scratch: None,
-        bytes_by_shard: vec![0; shards],
+        stored_bytes: 0,
     };
     let mut verifiers: Vec<_> = (0..reader_count(shards) as u64).map(new_verifier).collect();
     rdb_reader::read(file, !config.rdbchecksum, &mut verifiers, &|_| ())?;
     let Some(space) = space else { return Ok(()) };
-    let sum = |shard: usize| verifiers.iter().map(|part| part.bytes_by_shard[shard]).sum::<u64>();
-    let (largest, total) = ((0..shards).map(sum).max().unwrap_or(0), (0..shards).map(sum).sum());
-    for (needed, available, limit) in [
-        (largest, space.per_shard, "a shard's share of 'pool-size-max'"),
-        (total, space.on_disk, "the disk"),
-    ] {
+    let needed = verifiers.iter().map(|part| part.stored_bytes).sum();
+    for (available, limit) in [(space.in_pools, "'pool-size-max'"), (space.on_disk, "the disk")] {
         if needed > available {
             return Err(LinkError::NoSpace { needed, available, limit });
         }
@@ -106,23 +100,21 @@ pub(super) fn check_snapshot(
 /// Checks the items that one thread reads.
 struct RdbVerifier<'a> {
     config: &'a Config,
-    colocation: &'a KeyColocation,
     /// `None` if the keys are certain to fit.
     bytes_per_sample: Option<u64>,
     rng: fastrand::Rng,
     scratch: Option<Shard>,
-    bytes_by_shard: Vec<u64>,
+    stored_bytes: u64,
 }
 
 impl RdbVerifier<'_> {
     /// Adds what a command stores, with a probability in proportion to its size.
-    fn sample(&mut self, key: &[u8], argv: &[&[u8]]) {
+    fn sample(&mut self, argv: &[&[u8]]) {
         let bytes: u64 = argv.iter().map(|arg| arg.len() as u64).sum();
         if let Some(stride) = self.bytes_per_sample.filter(|stride| self.rng.u64(..*stride) < bytes)
         {
             let stored = self.measure(argv).unwrap_or(bytes);
-            self.bytes_by_shard[self.colocation.shard_of_key(key).index()] +=
-                stored.saturating_mul(stride.max(bytes)) / bytes;
+            self.stored_bytes += stored.saturating_mul(stride.max(bytes)) / bytes;
         }
     }
 
@@ -190,13 +182,13 @@ impl RdbItemSink for RdbVerifier<'_> {
                 // A large value is parsed as a series of commands.
                 KeyContent::Large => {
                     return snapshot.emit_commands(&mut |argv| {
-                        self.sample(&key.name, argv);
+                        self.sample(argv);
                         Ok(())
                     });
                 }
                 KeyContent::Payload(payload) => {
                     let ttl = if key.expiry.is_some() { b"1" } else { b"0" };
-                    self.sample(&key.name, &[b"RESTORE", &key.name, ttl, &payload]);
+                    self.sample(&[b"RESTORE", &key.name, ttl, &payload]);
                     return Ok(());
                 }
                 KeyContent::Unsupported(type_name) => type_name,

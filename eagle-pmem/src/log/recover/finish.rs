@@ -68,6 +68,9 @@ impl Log {
             let extent = self.extents.get_mut(id);
             debug_assert_eq!(extent.state, ExtentState::Sealed);
             extent.is_underfilled = extent.run_len == 1 && extent.used_bytes * 2 < payload;
+            if extent.is_underfilled {
+                self.bytes_underfilled += payload - extent.used_bytes;
+            }
             if extent.live_bytes == 0 && !scan.unsealed_extents.contains(&id) {
                 self.free_extent(id);
             }

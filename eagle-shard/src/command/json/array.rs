@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
+    spec::{CommandFlags, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec, TimeClass},
     value::document::{
         JsonDocument, JsonRef,
         path::NeededChildren,
@@ -71,6 +71,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         syntax: "key path start stop:integer",
         arity: 5,
         flags: CommandFlags::WRITE,
+        traits: CommandTraits::ONLY_REMOVES,
         complexity: VALUE_COMPLEXITY,
         summary: "Keeps a range of each matching array, and drops the other elements.",
         run: CommandRunner::Shard(arrtrim),

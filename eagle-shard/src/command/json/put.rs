@@ -7,6 +7,8 @@
 
 use std::collections::HashMap;
 
+use eagle_pmem::RecordSizes;
+
 use super::{
     JSON_DEFAULTS, NO_KEY, TOO_MANY_MATCHES, VALUE_COMPLEXITY, check_type, find_matches,
     open_for_write, parse_path, parse_value, parse_value_with, path_at,
@@ -19,8 +21,8 @@ use crate::{
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
     spec::{
-        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect,
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
+        MultiKeyPlan, ReplEffect,
     },
     value::document::{DocumentError, JsonDocument, JsonEdits, JsonRef, JsonToken, path::JsonPath},
 };
@@ -84,6 +86,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.clear",
         flags: CommandFlags::WRITE,
+        traits: CommandTraits::ONLY_REMOVES,
         summary: "Empties the matching arrays and objects, and zeroes the matching numbers.",
         run: CommandRunner::Shard(clear),
         ..JSON_WRITE_DEFAULTS
@@ -291,7 +294,8 @@ fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (parsed, bytes) = parse_triplets(shard, call)?;
     // Reserves log space, which need not be contiguous. Recovery applies a group of log records
     // together or not at all. `end_group(None)` adds no marker of a multi-shard transaction.
-    shard.reserve_scattered(bytes)?;
+    let longest = shard.log.single_extent_record_bytes_max();
+    shard.reserve_records(RecordSizes { bytes, longest })?;
     shard.begin_group();
     let mut result = Ok(());
     for (key, path, value) in &parsed {

@@ -10,6 +10,8 @@ use std::ops::{ControlFlow, Range};
 use eagle_resp::{Protocol, number::parse_i64};
 
 use super::SORTED_SET_DEFAULTS;
+use eagle_pmem::{RecordSizes, layout::record_bytes_max};
+
 use crate::{
     call::{Call, KeyRef},
     command::{
@@ -106,7 +108,9 @@ fn remove_by_rank(
         // Deletions append log records (tombstones). The space reserved before the command only
         // covers members named in its arguments. Reserving more may compact the log, so the key is
         // looked up again.
-        shard.reserve_tombstones(value::tombstones_bytes_max(members.clone()))?;
+        shard.reserve_tombstones(
+            members.clone().map(|member| record_bytes_max(member.len(), 0)).collect(),
+        )?;
         let found = shard.find_after_reserve(call.db, key);
         shard.remove_entries(&value::SORTED_SET, call.db, key, found, members)?;
     }
@@ -144,15 +148,15 @@ pub(super) fn discard_ranks(
         shard.remove(call.db, key, found);
         return Ok(());
     }
-    let (is_large, mut bytes) = (set.is_multi_record(), 0);
+    let (is_large, mut sizes) = (set.is_multi_record(), RecordSizes::default());
     visit(set, ranks.len(), &mut |member| {
-        bytes += value::tombstones_bytes_max(std::iter::once(member));
+        sizes = sizes.with(record_bytes_max(member.len(), 0));
     });
-    shard.reserve_tombstones(bytes)?;
+    shard.reserve_tombstones(sizes)?;
     if !is_large {
         return remove(shard, ranks.len());
     }
-    shard.log.begin_group(bytes);
+    shard.log.begin_unbounded_group();
     let mut starts = ranks.clone().step_by(BATCH_MEMBERS);
     let removed = starts.try_for_each(|start| remove(shard, BATCH_MEMBERS.min(ranks.end - start)));
     shard.log.end_group();

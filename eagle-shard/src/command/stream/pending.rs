@@ -18,7 +18,10 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass, ValueReads},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec, TimeClass,
+        ValueReads,
+    },
     tiering::PlannedValue,
     value::stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamId, StreamView},
 };
@@ -29,6 +32,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
         syntax: "key group id...",
         arity: -4,
         flags: CommandFlags::WRITE_FAST,
+        traits: CommandTraits::ONLY_REMOVES,
         keys: &[KeySpec::one(1, KeyFlags::RW_UPDATE)],
         since: "5.0.0",
         complexity: "O(1) per ID",

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use eagle_pmem::RecordSizes;
+
 use super::*;
 use crate::{
     EvictPolicy, EvictionConfig, EvictionOrder, WorkBudget,
@@ -69,7 +71,7 @@ impl LimitedShard {
 
     fn delete(&mut self, name: &[u8]) -> bool {
         let key = self.shard.key(name);
-        let reserved = self.shard.reserve_tombstones(200);
+        let reserved = self.shard.reserve_tombstones(RecordSizes::contiguous(200));
         let found = self.shard.find(DB, key, self.now);
         if let (Some(found), Ok(())) = (found, reserved) {
             self.shard.remove(DB, key, found);

@@ -28,7 +28,7 @@ impl Shard {
             || self.log.has_cold_data()
             || self.log.compaction_skips_pinned()
             || self.log.has_held_space()
-            || self.compactor.is_needed()
+            || self.space.needs_compaction()
             || !self.lazy_free.is_empty()
             || self.has_index_file()
         {

@@ -1,5 +1,7 @@
 //! Tests of compaction: how much dead space an idle core leaves, and how much one slice copies.
 
+use eagle_pmem::RecordSizes;
+
 use super::*;
 use crate::{
     WorkBudget,
@@ -188,7 +190,7 @@ fn removals_do_not_copy_the_remaining_keys_again_and_again() {
         let name = format!("key:{:024}", if step < KEYS { step } else { step * 7919 % KEYS });
         let key = shard.key(name.as_bytes());
         shard.stats.writes += 1;
-        shard.reserve_tombstones(100).expect("room");
+        shard.reserve_tombstones(RecordSizes::contiguous(100)).expect("room");
         match shard.find(DB, key, now) {
             Some(found) => shard.remove(DB, key, found),
             None => shard.put_string(DB, key, None, b"v", None, StringEncoding::Raw).expect("room"),

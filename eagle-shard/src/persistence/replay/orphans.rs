@@ -229,7 +229,7 @@ impl Shard {
     pub(crate) fn delete_incomplete_keys(&mut self) {
         for head in std::mem::take(&mut self.incomplete_key_records) {
             // May use the log space that is kept back for deletes.
-            match self.log.reserve_with_headroom(self.log.delete_bytes(head)) {
+            match self.log.reserve_for_removal(self.log.delete_bytes(head)) {
                 Ok(()) => self.log.delete(head),
                 // Without space for a tombstone, an older value may come back at the next recovery,
                 // as it can after any corruption.

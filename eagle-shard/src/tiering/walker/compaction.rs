@@ -45,8 +45,8 @@ impl Shard {
     /// the data that would always be so, and compaction would copy four times as much.
     fn is_pool_filling(&self) -> bool {
         let usage = self.log.usage();
-        let left = usage.bytes_max.saturating_sub(usage.bytes + self.log.bytes_pinned());
-        left * 100 < usage.bytes_max * LOW_SPACE_PERCENT
+        let left = self.log_bytes_max().saturating_sub(usage.bytes + self.log.bytes_pinned());
+        left * 100 < self.log_bytes_max() * LOW_SPACE_PERCENT
     }
 
     fn has_dead_percent(&self, percent: u64) -> bool {
@@ -58,7 +58,7 @@ impl Shard {
     pub(crate) fn is_compaction_throttled(&self) -> bool {
         let are_writers_ahead = !self.is_quiet()
             && (self.has_dead_percent(UNTHROTTLED_DEAD_PERCENT) || self.is_pool_filling());
-        !self.compactor.is_needed() && !self.compactor.is_nearly_full() && !are_writers_ahead
+        !self.space.needs_compaction() && !are_writers_ahead
     }
 
     /// Whether a background walk may start now.

@@ -282,9 +282,6 @@ fn run_update(shard: &mut Shard, call: &mut Call<'_>, update: ArrayUpdate) -> Re
             None => shard.overwrite_entries(&COLLECTION, (db, key), found, entries)?,
             Some(found) if is_empty => shard.remove(db, key, found),
             Some(found) if entries.len() == 0 => _ = shard.record_access(db, found),
-            Some(found) if !call.spec.flags.contains(CommandFlags::DENYOOM) => {
-                shard.shrink_entries(&COLLECTION, (db, key), found, entries)?;
-            }
             Some(_) => shard.update_entries(&COLLECTION, (db, key), found, entries)?,
         }
         let class = EVENTS | EventClass::CHANGE;

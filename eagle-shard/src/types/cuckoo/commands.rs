@@ -16,7 +16,7 @@ use crate::{
     call::{Call, is_keyword},
     error::Error,
     shard::Shard,
-    spec::{CommandFlags, CommandSpec, ReplEffect, TimeClass},
+    spec::{CommandFlags, CommandSpec, CommandTraits, ReplEffect, TimeClass},
     types::sketch::{
         self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult, integer_in,
         pages::{DUMP_CHUNK_MAX, locate},
@@ -107,6 +107,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(F) for F sub-filters",
         summary: "Removes one occurrence of an item from a cuckoo filter.",
         flags: CommandFlags::WRITE,
+        traits: CommandTraits::ONLY_REMOVES,
         ..sketch::spec!(update delete)
     },
     CommandSpec {

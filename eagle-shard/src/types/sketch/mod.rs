@@ -236,19 +236,15 @@ pub(super) fn run_update(
     let found = shard.find(call.db, key, call.now);
     let context = UpdateContext::new(shard, shard.exec_options.is_replicated);
     let change = update(SketchView::open(shard, found, collection), call, &context);
-    let is_delete = !call.spec.flags.contains(CommandFlags::DENYOOM);
-    let stored = match (change, found) {
-        (Ok(SketchChange::None), _) => return Ok(()),
-        (Ok(SketchChange::Partial(entries)), Some(found)) if is_delete => {
-            shard.shrink_entries(collection, (call.db, key), found, borrowed(&entries))
-        }
-        (Ok(SketchChange::Partial(entries)), _) => {
+    let stored = match change {
+        Ok(SketchChange::None) => return Ok(()),
+        Ok(SketchChange::Partial(entries)) => {
             shard.update_entries(collection, (call.db, key), found, borrowed(&entries))
         }
-        (Ok(SketchChange::Whole(entries)), _) => {
+        Ok(SketchChange::Whole(entries)) => {
             shard.overwrite_entries(collection, (call.db, key), found, borrowed(&entries))
         }
-        (Err(error), _) => Err(error),
+        Err(error) => Err(error),
     };
     stored.map_err(|error| discard_reply(call, reply_start, error))?;
     shard.notify(call.db, key, if found.is_some() { KeyEvent::MODIFIED } else { CREATED });

@@ -6,7 +6,7 @@ use std::{
     ops::{Index, IndexMut},
 };
 
-use eagle_pmem::CollectionId;
+use eagle_pmem::{CollectionId, RecordSizes};
 use eagle_resp::{Args, Reply};
 use smallvec::SmallVec;
 
@@ -26,7 +26,6 @@ use crate::{
     },
     search::exec::encoding::WireReader,
     shard::Shard,
-    spec::CommandFlags,
     value::{
         CollectionView, elements::element_bytes_max, fetch::ValueFetcher, large_collection_id,
         order::ElementOrder,
@@ -283,7 +282,7 @@ pub(super) fn run(
     } else if !call.spec.writes() {
         shard.find_for_read(db, first_key_at(shard, call, 1)?, call.now);
     } else if result.is_ok() {
-        result = changes.store(shard, db, call.spec.flags.contains(CommandFlags::DENYOOM));
+        result = changes.store(shard, db);
     }
     result.inspect_err(|_| call.reply.out.truncate(begin))
 }
@@ -294,13 +293,13 @@ fn head_bytes_max(key: &BatchKey) -> usize {
 }
 
 impl BatchChanges {
-    fn store(&mut self, shard: &mut Shard, db: DbId, grows: bool) -> Result<(), Error> {
+    fn store(&mut self, shard: &mut Shard, db: DbId) -> Result<(), Error> {
         for found in self.keys.iter().filter_map(|key| key.found) {
             shard.record_access(db, found);
         }
         // A replica must not see the keys that were missing because they have expired.
         for key in self.keys.iter().filter(|key| key.found.is_none() && !key.is_remote) {
-            shard.reserve_tombstones(head_bytes_max(key))?;
+            shard.reserve_tombstones(RecordSizes::contiguous(head_bytes_max(key)))?;
             shard.find(db, key.key(), shard.now);
         }
         if self.writes.is_empty() {
@@ -310,14 +309,10 @@ impl BatchChanges {
         let new_keys = self.keys.iter().filter(|key| key.is_changed && key.id.is_none());
         let sizes = self.writes.iter().map(|(_, (at, value))| element_bytes_max(at, value));
         let sizes = sizes.chain(new_keys.map(head_bytes_max));
-        let bytes = sizes.clone().sum();
-        let (_, placement) = match grows {
-            true => shard.reserve_for_each(bytes, sizes)?,
-            false => shard.reserve_for_removal(bytes, sizes)?,
-        };
+        shard.reserve_records(sizes.collect())?;
         let is_group = self.writes.len() > 1;
         if is_group {
-            placement.begin_group(&mut shard.log, bytes);
+            shard.log.begin_unbounded_group();
         }
         for writes in self.writes.chunk_by(|a, b| a.0 == b.0) {
             let key = &self.keys[writes[0].0];

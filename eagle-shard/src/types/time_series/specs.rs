@@ -5,8 +5,8 @@ use crate::{
     keyspace::relations::links::LinkScope,
     search::search_single_shard,
     spec::{
-        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect, ReplyMerge, SearchKind, TimeClass, ValueReads,
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
+        MultiKeyPlan, ReplEffect, ReplyMerge, SearchKind, TimeClass, ValueReads,
     },
 };
 
@@ -140,6 +140,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         syntax: "key from to",
         arity: 4,
         flags: CommandFlags::WRITE,
+        traits: CommandTraits::ONLY_REMOVES,
         complexity: "O(N) for N samples in the range",
         summary: "Removes the samples in a range of time.",
         ..spec!(WRITE, write::delete, |_| true)
@@ -157,6 +158,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         syntax: "source destination",
         arity: 3,
         flags: CommandFlags::WRITE,
+        traits: CommandTraits::ONLY_REMOVES,
         complexity: "O(R) for R rules",
         summary: "Removes a compaction rule, and keeps its destination.",
         ..spec!(RULE, rules::delete_rule, |_| true)

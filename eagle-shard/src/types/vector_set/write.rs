@@ -77,8 +77,7 @@ pub(super) fn run(shard: &mut Shard, call: &mut Call<'_>, update: SetUpdate) -> 
             shard.remove(db, key, found);
             Ok(())
         }
-        Some(found) => shard.shrink_entries(&COLLECTION, (db, key), found, change.entries()),
-        None => shard.update_entries(&COLLECTION, (db, key), found, change.entries()),
+        _ => shard.update_entries(&COLLECTION, (db, key), found, change.entries()),
     };
     stored.map_err(|error| discard_reply(call, reply_start, error))?;
     shard.notify(db, key, if found.is_some() { KeyEvent::MODIFIED } else { CREATED });

@@ -1,8 +1,7 @@
 //! The list type: a sequence of items.
 //!
 //! A *node* is one record with many items, an *element* is any record of a large list besides the
-//! one with its key, and `base` is the packed record that a patch changes. *Headroom* is log space
-//! that is kept back for writes that do not grow the data.
+//! one with its key, and `base` is the packed record that a patch changes.
 //!
 //! Every change is a splice: a range of items is replaced by other items.
 //!
@@ -198,11 +197,7 @@ impl Shard {
             }) && (items.is_empty() || builder.is_within(&base, PACKED_BYTES_MAX))
         });
         let done = match is_patch {
-            // It takes less space in the end.
-            true if items.is_empty() => {
-                self.put_patch(db, key, found, &mut builder, Self::reserve_with_headroom)
-            }
-            true => self.put_patch(db, key, found, &mut builder, Self::reserve_space),
+            true => self.put_patch(db, key, found, &mut builder),
             false => Ok(false),
         };
         self.patch_builder = builder;

@@ -9,6 +9,8 @@
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
+use eagle_pmem::RecordSizes;
+
 use super::*;
 use crate::{
     CopyProgress, ExportCursor, ExportedValue, WorkBudget,
@@ -128,7 +130,7 @@ impl CollectionModelTest {
         for step in 0..steps {
             self.shard.now = self.now;
             // As before a command, which does not start without space for its tombstones.
-            if self.shard.reserve_tombstones(80 * 100).is_err() {
+            if self.shard.reserve_tombstones(RecordSizes::contiguous(80 * 100)).is_err() {
                 self.rejected += 1;
                 self.background();
                 continue;

@@ -140,12 +140,14 @@ impl Shard {
         let tombstones =
             tombstones_bytes_max(fields.clone()) + record_bytes_max(key.bytes.len(), 0);
         if expired.is_empty()
-            || (!self.config.is_memory_only && self.log.reserve_with_headroom(tombstones).is_err())
+            || (!self.config.is_memory_only && self.log.reserve_for_removal(tombstones).is_err())
         {
             return 0;
         }
+        self.space.is_expiring = true;
         let removed =
             self.remove_entries(&EXPIRING_HASH, db, key, found, fields.clone()).unwrap_or(0);
+        self.space.is_expiring = false;
         if removed > 0 {
             self.notify_fields_expired(db, key, fields);
         }

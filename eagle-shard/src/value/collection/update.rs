@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{EntryRef, RewriteBase, elements_bytes};
+use super::{EntryRef, RewriteBase};
 use crate::{
     call::{DbId, KeyRef},
     error::Error,
@@ -27,33 +27,6 @@ impl Shard {
         if entries.clone().all(|(_, value)| !value.is_empty()) {
             return self.put_entries(type_info, db, key, old, entries).map(drop);
         }
-        self.set_and_remove(type_info, (db, key), found, entries, false)
-    }
-
-    /// Like [`Self::update_entries`] for a delete, which may use the headroom of a full pool.
-    /// `found` must have this type.
-    pub(crate) fn shrink_entries<'p>(
-        &mut self,
-        type_info: &'static CollectionType,
-        key: (DbId, KeyRef<'_>),
-        found: FoundKey,
-        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
-    ) -> Result<(), Error> {
-        let reserve = Self::reserve_with_headroom;
-        let is_patched = large_collection_id(self.record(found)).is_none()
-            && entries.clone().all(|(_, value)| !value.is_empty())
-            && self.patch_add(type_info, key, found, entries.clone(), reserve)?.is_some();
-        if is_patched { Ok(()) } else { self.set_and_remove(type_info, key, found, entries, true) }
-    }
-
-    fn set_and_remove<'p>(
-        &mut self,
-        type_info: &'static CollectionType,
-        (db, key): (DbId, KeyRef<'_>),
-        found: FoundKey,
-        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
-        is_delete: bool,
-    ) -> Result<(), Error> {
         let view = self.entries(type_info, found)?;
         let Some(id) = large_collection_id(self.record(found)) else {
             let owned = |(item, value): EntryRef<'_>| (item.to_vec(), value.to_vec());
@@ -63,14 +36,10 @@ impl Shard {
             return self.overwrite_entries(type_info, (db, key), Some(found), all);
         };
         self.record_access(db, found);
-        let bytes = elements_bytes(entries.clone());
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
-        let (_, placement) = match is_delete {
-            true => self.reserve_for_removal(bytes, sizes)?,
-            false => self.reserve_for_each(bytes, sizes)?,
-        };
+        self.reserve_records(sizes.collect())?;
         let log = &mut self.log;
-        placement.begin_group(log, bytes);
+        log.begin_unbounded_group();
         self.collections.change(id, |elements| {
             for entry in entries {
                 match entry {

@@ -82,11 +82,6 @@ impl JsonEdits {
         self.list.len()
     }
 
-    /// Whether the edits only remove tokens.
-    pub(super) fn only_removes(&self) -> bool {
-        self.ends.is_empty()
-    }
-
     /// Normalizes the edits, and returns the changed document.
     ///
     /// # Errors

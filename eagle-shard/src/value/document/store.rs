@@ -409,9 +409,6 @@ impl Shard {
         if edits.len() > PATCH_EDITS_MAX {
             return Ok(false);
         }
-        // An edit that only shrinks may use the log space that is kept back for deletes.
-        let reserve: fn(&mut Self, usize) -> Result<bool, Error> =
-            if edits.only_removes() { Self::reserve_with_headroom } else { Self::reserve_space };
         let mut builder = std::mem::take(&mut self.patch_builder);
         let is_patch = self.load_patch(found, &mut builder).is_some_and(|_| {
             let inserted: usize = edits.iter().map(|(_, inserted)| inserted.len()).sum();
@@ -423,11 +420,7 @@ impl Shard {
                     !builder.is_too_large()
                 })
         });
-        let done = if is_patch {
-            self.put_patch(db, key, found, &mut builder, reserve)
-        } else {
-            Ok(false)
-        };
+        let done = if is_patch { self.put_patch(db, key, found, &mut builder) } else { Ok(false) };
         self.patch_builder = builder;
         done
     }

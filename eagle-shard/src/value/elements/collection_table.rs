@@ -36,6 +36,8 @@ pub(crate) struct CollectionTable {
     by_id: IdMap<Box<ElementTable>>,
     /// Memory of their tables in bytes.
     elements_bytes: usize,
+    /// The entries of those tables.
+    element_count: usize,
     /// The checkpoint in progress.
     checkpoint: Option<CheckpointCut>,
     /// The collections whose tables may have postponed a split.
@@ -88,6 +90,11 @@ impl CollectionTable {
         self.by_id.len()
     }
 
+    /// The number of entries in all tables. O(1).
+    pub(crate) fn element_count(&self) -> usize {
+        self.element_count
+    }
+
     /// Memory of all tables in bytes. O(1).
     pub(crate) fn bytes(&self) -> usize {
         self.elements_bytes
@@ -124,7 +131,9 @@ impl CollectionTable {
         start_collection_image(self.checkpoint, elements);
         elements.pop_cursor = None;
         let before = elements.bytes();
+        self.element_count -= elements.field_index.len();
         let result = change(elements);
+        self.element_count += elements.field_index.len();
         self.elements_bytes = self.elements_bytes + elements.bytes() - before;
         if elements.field_index.has_postponed_splits() {
             self.postponed_splits.insert(id);
@@ -201,7 +210,9 @@ impl CollectionTable {
             let mut candidates: Vec<PoolOffset> =
                 elements.offsets().filter(|offset| may_be_loose(log, id, *offset)).collect();
             candidates.sort_unstable();
+            self.element_count -= elements.field_index.len();
             elements.drop_packed_loose_records(log, &candidates);
+            self.element_count += elements.field_index.len();
             self.elements_bytes = self.elements_bytes + elements.bytes() - before;
         }
     }
@@ -218,7 +229,7 @@ impl CollectionTable {
     pub(crate) fn remove_duplicate_members(&mut self, log: &mut Log) {
         while let Some((id, member)) = self
             .duplicate_members
-            .pop_if(|_| log.reserve_with_headroom(shared::REWRITE_BYTES_MAX).is_ok())
+            .pop_if(|_| log.reserve_for_removal(shared::REWRITE_BYTES_MAX).is_ok())
         {
             if self.find(id).is_some() {
                 self.change(id, |set| set.remove_duplicate(log, &member));
@@ -324,6 +335,7 @@ impl CollectionTable {
         let mut elements = self.by_id.remove(&id).expect("every head record has its collection");
         start_collection_image(self.checkpoint, &mut elements);
         self.elements_bytes -= elements.bytes();
+        self.element_count -= elements.field_index.len();
         let tree = elements.ordered_index.take().map(LazyFreeItem::OrderedIndex);
         let table = elements.field_index.detach(shared::is_primary);
         self.graphs.remove(id);
@@ -392,6 +404,8 @@ impl CollectionTable {
             }
         }
         assert_eq!(bytes, self.elements_bytes, "memory of collections is counted");
+        let count: usize = self.by_id.values().map(|elements| elements.field_index.len()).sum();
+        assert_eq!(count, self.element_count, "elements of collections are counted");
         offsets
     }
 }

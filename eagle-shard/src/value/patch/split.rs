@@ -52,8 +52,7 @@ impl Shard {
             && split_bytes_max(key, len) <= self.log.single_extent_record_bytes_max()
     }
 
-    /// Like [`Shard::put`], for a value that [`Shard::should_split`]. `reserve` reserves log space,
-    /// and returns whether compaction may have moved records.
+    /// Like [`Shard::put`], for a value that [`Shard::should_split`].
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -62,10 +61,9 @@ impl Shard {
         (db, key): (DbId, KeyRef<'_>),
         old: Option<FoundKey>,
         new: NewValue<'_>,
-        reserve: fn(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let bytes = split_bytes_max(key, new.value.iter().map(|piece| piece.len()).sum());
-        let may_have_moved = reserve(self, bytes)?;
+        let may_have_moved = self.reserve_space(bytes)?;
         let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
         let (offset, value_type) = self.append_split((db, key), new);
         self.link_record(db, key, old, offset, value_type, new.expiry);

@@ -4,10 +4,10 @@
 //!
 //! A stream's *items* are its entries, groups, consumers, pending entries and metadata, sorted by
 //! key; an item's *rank* is its index in that order. A large stream has a *head* record with its
-//! key, and its other records are *elements*. *Headroom* is log space that is kept back for writes
-//! that do not grow the data. `begin_group` starts a crash-atomic group of records.
+//! key, and its other records are *elements*. `begin_group` starts a crash-atomic group of
+//! records.
 
-use eagle_pmem::{CollectionId, Log, layout::record_bytes_max};
+use eagle_pmem::{CollectionId, Log, RecordSizes, layout::record_bytes_max};
 
 use std::ops::{ControlFlow, Range};
 
@@ -162,10 +162,12 @@ impl Shard {
         ranks: &[Range<usize>],
         named: &[ItemKey],
     ) -> Result<(), Error> {
-        let bytes = ranks.iter().map(Range::len).sum::<usize>() * PENDING_TOMBSTONE_BYTES_MAX
-            + named.iter().map(|key| element_bytes_max(key, &[])).sum::<usize>();
-        self.reserve_with_headroom(bytes)?;
-        self.log.begin_group(bytes);
+        let longest = PENDING_TOMBSTONE_BYTES_MAX;
+        let pending =
+            RecordSizes { bytes: ranks.iter().map(Range::len).sum::<usize>() * longest, longest };
+        let named_sizes = named.iter().map(|key| element_bytes_max(key, &[]));
+        self.reserve_records(named_sizes.fold(pending, RecordSizes::with))?;
+        self.log.begin_unbounded_group();
         let log = &mut self.log;
         self.collections.change(id, |elements| {
             elements.remove_from_consumer_index(group, consumer);
@@ -186,8 +188,9 @@ impl Shard {
         found: FoundKey,
         changes: &StreamChanges,
     ) -> usize {
-        let mut bytes =
-            2 * record_bytes_max(key.bytes.len(), 0) + WATERMARK_BYTES_MAX + changes_bytes(changes);
+        let mut bytes = 2 * record_bytes_max(key.bytes.len(), 0)
+            + WATERMARK_BYTES_MAX
+            + change_sizes(changes).bytes;
         // The items that a group command writes are never packed into nodes.
         if let Ok(entries) = self.entries(&STREAM, found)
             && !entries.is_multi_record()
@@ -216,21 +219,12 @@ impl Shard {
     ) -> Result<bool, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
         let bytes_max = self.packed_stream_bytes_max();
-        let growth = self.load_patch(found, &mut builder).as_ref().and_then(|base| {
-            let before = builder.len();
-            let is_patch = changes_bytes(changes) <= bytes_max
+        let is_patch = self.load_patch(found, &mut builder).as_ref().is_some_and(|base| {
+            change_sizes(changes).bytes <= bytes_max
                 && changes.iter().all(|change| patch(&mut builder, base, change))
-                && builder.is_within(base, bytes_max);
-            is_patch.then(|| builder.len() > before)
+                && builder.is_within(base, bytes_max)
         });
-        let done = match growth {
-            None => Ok(false),
-            Some(true) => self.put_patch(db, key, found, &mut builder, Self::reserve_space),
-            // It takes no more space in the end.
-            Some(false) => {
-                self.put_patch(db, key, found, &mut builder, Self::reserve_with_headroom)
-            }
-        };
+        let done = if is_patch { self.put_patch(db, key, found, &mut builder) } else { Ok(false) };
         self.patch_builder = builder;
         done
     }
@@ -278,16 +272,8 @@ impl Shard {
     fn change_elements(&mut self, id: CollectionId, changes: &StreamChanges) -> Result<(), Error> {
         self.delivery_index.get_mut().update(id, changes);
         self.prepare_inserts(id, changes)?;
-        let elements = self.collections.get(id);
-        let bytes = changes_bytes(changes);
-        let is_new = |key: &[u8]| elements.get(&self.log, key).is_none();
-        if changes.iter().any(|(key, value)| value.is_some() && is_new(key)) {
-            self.reserve_space(bytes)?;
-        } else {
-            // It takes no more space in the end.
-            self.reserve_with_headroom(bytes)?;
-        }
-        self.log.begin_group(bytes);
+        self.reserve_records(change_sizes(changes))?;
+        self.log.begin_unbounded_group();
         let log = &mut self.log;
         self.collections.change(id, |elements| change(elements, log, changes));
         self.log.end_group();
@@ -402,12 +388,12 @@ fn change(elements: &mut ElementTable, log: &mut Log, changes: &StreamChanges) {
 }
 
 /// The most that changes append if each is an element or a removal from one.
-fn changes_bytes(changes: &StreamChanges) -> usize {
+fn change_sizes(changes: &StreamChanges) -> RecordSizes {
     let bytes = |(key, value): (&ItemKey, &Option<Vec<u8>>)| match value {
         Some(value) => element_bytes_max(key, value),
         None => element_bytes_max(key, &[]).max(REMOVAL_BYTES_MAX),
     };
-    changes.iter().map(bytes).sum()
+    changes.iter().map(bytes).collect()
 }
 
 fn pairs<'a>(mut items: PackedItems<'a>) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone {
@@ -419,7 +405,7 @@ fn pairs<'a>(mut items: PackedItems<'a>) -> impl Iterator<Item = (&'a [u8], &'a 
 fn pack(editor: &mut PackedEditor, changes: &StreamChanges, bytes_max: usize) -> bool {
     // Some changes replace items, so the sum may be larger than the stream.
     if editor.packed().len() + 2 * changes.len() > packed::ITEMS_MAX
-        || editor.packed().bytes_len() + changes_bytes(changes) > 2 * PACKED_BYTES_MAX
+        || editor.packed().bytes_len() + change_sizes(changes).bytes > 2 * PACKED_BYTES_MAX
     {
         return false;
     }

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use eagle_pmem::CollectionId;
+use eagle_pmem::{CollectionId, RecordSizes};
 
 use super::{StreamId, StreamMeta, StreamView, item};
 use crate::{
@@ -107,17 +107,16 @@ impl Shard {
         self.record_access(db, found);
         let ranges = if trimmed.is_empty() { &[] } else { std::slice::from_ref(&trimmed) };
         let plan = self.collections.get(stream).plan_removal(&self.log, ranges);
-        let mut bytes = plan.len() * REMOVAL_BYTES_MAX;
+        let mut sizes =
+            RecordSizes { bytes: plan.len() * REMOVAL_BYTES_MAX, longest: REMOVAL_BYTES_MAX };
         let new = new.map(|(meta, fields)| (meta.last_id, meta.value(), fields));
         if let Some((id, meta, fields)) = &new {
             self.delivery_index.get_mut().on_entry_added(stream, *id);
             let key = id.to_bytes();
-            bytes += element_bytes_max(&key, meta) + element_bytes_max(&key, fields);
-            self.reserve_space(bytes)?;
-        } else {
-            self.reserve_with_headroom(bytes)?;
+            sizes = sizes.with(element_bytes_max(&key, meta)).with(element_bytes_max(&key, fields));
         }
-        self.log.begin_group(bytes);
+        self.reserve_records(sizes)?;
+        self.log.begin_unbounded_group();
         let log = &mut self.log;
         let loose_count = self.collections.change(stream, |elements| {
             plan.iter().for_each(|removal| elements.apply_removal(log, removal));

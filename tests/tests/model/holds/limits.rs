@@ -4,11 +4,11 @@ use eagle_node::config::EvictionPolicy;
 
 use super::*;
 
-/// The size of each shard's pool.
+/// The size of all pools together.
 const POOL_BYTES: usize = 8 << 20;
 
 fn small_pools() -> impl Iterator<Item = (ExecutionPath, SimNode)> {
-    nodes_by_path(params(1), Config { pool_size_max: 3 * POOL_BYTES as u64, ..Config::default() })
+    nodes_by_path(params(1), Config { pool_size_max: POOL_BYTES as u64, ..Config::default() })
 }
 
 fn is_oom(reply: &RespValue) -> bool {
@@ -32,8 +32,10 @@ fn a_script_waits_for_the_space_of_overwritten_values() {
 
 #[test]
 fn a_full_pool_refuses_a_script_as_a_whole() {
-    // Its first write grows the data or deletes, on the full shard or on another.
-    for (first, counter_core) in [("RPUSH', KEYS[1], 1", 2), ("LPOP', KEYS[1]", 1)] {
+    // Its first write grows the data, or deletes and so admits it as at `maxmemory`.
+    for (first, counter_core, expected) in
+        [("RPUSH', KEYS[1], 1", 2, 50..100), ("LPOP', KEYS[1]", 1, 150..151)]
+    {
         let second = "redis.call('SET', KEYS[2], string.rep(ARGV[1], 90))";
         let (script, piece) = (format!("redis.call('{first}) {second}"), "x".repeat(1000));
         for (path, mut sim) in small_pools() {
@@ -47,7 +49,7 @@ fn a_full_pool_refuses_a_script_as_a_whole() {
                 !is_oom(&pipeline(sim, clients[number % 2], &[&eval]))
             };
             let done = (0..keys.len()).filter(|number| run(&mut sim, *number)).count();
-            assert!((50..100).contains(&done), "{path:?}: {done} scripts have run");
+            assert!(expected.contains(&done), "{path:?}: {done} scripts have run");
             let RespValue::Integer(len) = sim.request(at, &["LLEN", list]) else {
                 panic!("no length")
             };
@@ -61,14 +63,19 @@ fn a_full_pool_refuses_a_script_as_a_whole() {
 }
 
 #[test]
-fn a_script_that_never_stops_writing_leaves_space_for_deletes() {
-    // It exceeds the pool's size by at least a twentieth before it fails.
-    let script = "local v = string.rep('x', 8000) while 1 do redis.call('RPUSH', KEYS[1], v) end";
+fn a_script_that_has_begun_exceeds_the_limit() {
+    // It writes half as much again. The next one is refused.
+    let script = "for _ = 1, 1600 do redis.call('RPUSH', KEYS[1], string.rep('x', 8000)) end";
     for (path, mut sim) in small_pools() {
         let (at, [_, key, _]) = (sim.connect(0), keys_by_core(&sim, "k"));
-        assert!(is_oom(&sim.request(at, &["EVAL", script, "1", &key])), "{path:?}");
-        let bytes = sim.cores[1].shard().usage().log_live_bytes as usize;
-        assert!(bytes > POOL_BYTES + POOL_BYTES / 20, "{path:?}: {bytes}");
+        for is_refused in [false, true] {
+            assert_eq!(
+                is_oom(&sim.request(at, &["EVAL", script, "1", &key])),
+                is_refused,
+                "{path:?}"
+            );
+            assert_eq!(sim.request(at, &["LLEN", &key]), RespValue::Integer(1600));
+        }
         assert_eq!(sim.request(at, &["DEL", &key]), RespValue::Integer(1));
     }
 }

@@ -67,7 +67,7 @@ impl DrawnConfig {
         let mut shards = [1, 2, 2, 3];
         rng.shuffle(&mut shards);
         if limits.contains("pool-size-max") {
-            // Each shard has its share of that limit, so only an equal replica surely has room.
+            // The size of the extents depends on the shards, and their unused ends count.
             shards = [shards[0]; NODES_MAX];
         }
         Self {

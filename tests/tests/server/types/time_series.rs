@@ -202,10 +202,11 @@ fn a_refused_sample_of_several_has_an_event() {
 #[test]
 fn a_sample_is_refused_while_the_pool_of_its_destination_is_full() {
     // Otherwise buckets use up the space that is kept for deletes.
-    let server = start(&["--pool", "file", "--shards", "2", "--pool-size-max", "32mb"]);
+    let server = start(&["--pool", "file", "--shards", "2"]);
     let [key, to] = [0, 1].map(tag_of_shard);
     let rule = format!("TS.CREATERULE {key} {to} AGGREGATION sum 1");
     call(&server, &format!("TS.CREATE {key}; TS.CREATE {to}; {rule}; TS.ADD {key} 0 1"));
+    call(&server, "DEBUG STORAGE ENOSPC-GROWTH 1");
     let (mut conn, mut time, mut filler) = (RawClient::connect(server.address()), 0, 0);
     let script = "EVAL return(redis.call('TS.ADD',KEYS[1],#,1)) 1 @";
     for lines in ["TS.ADD @ # 1", "MULTI; TS.ADD @ # 1; EXEC", script] {

@@ -22,7 +22,7 @@ use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     command::internal::linked::{READ_WITH_LINKS, SUMMARIZE, UPDATE_LINKED, WRITE_WITH_LINKS},
     keyspace::relations::links::{KeyPlacement, LINKS_CHANGED, LinkReach},
-    memory::free_space::WriteSize,
+    memory::write_size::WriteSize,
     spec::{CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
 };
 

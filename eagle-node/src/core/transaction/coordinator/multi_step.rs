@@ -63,8 +63,6 @@ pub(crate) struct MultiStepCommand {
     pub(super) was_blocked: bool,
     /// Set while one of its shards may serve the blocked client without locks.
     pub(super) claim: Option<Arc<WaiterClaim>>,
-    /// How often it was restarted because its result did not fit in the destination shard's log.
-    pub(super) retries: usize,
     /// The snapshot that it takes (SAVE).
     pub(super) snapshot: Option<PendingSnapshot>,
     pub(super) running: Option<RunningCommand>,
@@ -304,11 +302,9 @@ impl Core {
                 }
             }
         };
-        let should_retry = state.may_retry_with_more_space(&self.config, &end);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         fan_out.args = running.into_args();
         match end {
-            StepsOutcome::Reply(_) if should_retry => self.retry_with_more_space(index, state, now),
             StepsOutcome::Reply(reply) => self.commit_multi_step(index, state, reply, now),
             StepsOutcome::LockMore(keys) => linked::lock_more(self, index, state, keys, now),
             StepsOutcome::Truncated => {

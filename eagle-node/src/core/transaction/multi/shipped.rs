@@ -2,7 +2,7 @@
 //! sends it, and how the core of its keys runs it. `home` is the core that does either.
 
 use eagle_resp::OwnedArgs;
-use eagle_shard::memory::free_space::WriteSize;
+use eagle_shard::memory::write_size::WriteSize;
 
 use super::MultiState;
 use crate::{

@@ -18,7 +18,7 @@
 use eagle_resp::{Args, ArgsBatch, Decoder, OwnedArgs, number};
 use eagle_shard::{
     command::{DEL, request_check},
-    memory::free_space::WriteSize,
+    memory::write_size::{SpaceClass, WriteSize},
     persistence::replica_mark::SET_REPLICA_MARK,
 };
 
@@ -87,8 +87,7 @@ pub(crate) fn start(
     });
     if requests.len() <= UNESTIMATED_BYTES_MAX && should_hold_all_cores(core, session, count) {
         let mut footprint = TransactionFootprint::new(core, KeyScope::All, true);
-        footprint.write_size_on_each =
-            WriteSize { bytes: 1, grows_data: true, ..WriteSize::default() };
+        footprint.write_size_on_each = WriteSize::short(SpaceClass::Grows);
         match hold::direct::begin(core, session, &footprint, now) {
             HoldOutcome::Direct => {
                 (batch.locks_all, batch.write_command) = (true, Some(DEL));

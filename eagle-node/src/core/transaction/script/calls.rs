@@ -2,7 +2,7 @@
 
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
-    memory::free_space::{ScriptSpace, WriteSize},
+    memory::write_size::WriteSize,
     search::IndexCatalog,
     slot::SlotId,
     spec::{ChannelArgs, CommandFlags, CommandSpec},
@@ -112,15 +112,15 @@ impl Core {
         args: Args<'_>,
     ) -> Result<(), &'static str> {
         let Some(script) = session.script.as_ref() else { return Ok(()) };
-        let grows_data = spec.flags.contains(CommandFlags::DENYOOM);
+        let grows_data = spec.flags.contains(CommandFlags::DENYOOM) && !script.allows_oom;
         if grows_data && !script.is_admitted {
             self.admit_script(session)?;
         }
         let space = match session.locks() {
-            Some(locks) => locks.script_space,
+            Some(locks) => locks.space_error,
             // It would have locked its keys if one of its shards were full.
-            None if self.hold.in_transaction() => ScriptSpace::Available,
-            None => self.engine.shard.script_space(WriteSize::for_script(script.command.as_args())),
+            None if self.hold.in_transaction() => None,
+            None => self.engine.space_error(WriteSize::for_script(script.command.as_args())),
         };
         self.engine.admit_script_write(
             (args.bytes_len(), grows_data),

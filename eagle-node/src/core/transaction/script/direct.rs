@@ -4,7 +4,7 @@
 //! instead of locking keys by messages. `home` is the client's core, and the *footprint* is what
 //! the script would lock and write. A script that cannot finish at once takes those locks.
 
-use eagle_shard::memory::free_space::WriteSize;
+use eagle_shard::memory::write_size::WriteSize;
 
 use crate::{
     core::{

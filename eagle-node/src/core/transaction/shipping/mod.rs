@@ -21,7 +21,7 @@ use std::sync::{Arc, LazyLock};
 use eagle_resp::Args;
 use eagle_shard::{
     dash::HashedKey,
-    memory::free_space::WriteSize,
+    memory::write_size::WriteSize,
     spec::{CommandFlags, CommandSpec},
 };
 

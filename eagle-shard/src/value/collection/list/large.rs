@@ -20,7 +20,7 @@ mod fetch;
 
 use std::ops::{ControlFlow, Range};
 
-use eagle_pmem::{CollectionId, layout::record_bytes_max};
+use eagle_pmem::{CollectionId, RecordSizes, layout::record_bytes_max};
 
 use super::ListSplice;
 use crate::{
@@ -125,9 +125,8 @@ impl Shard {
     ) -> Result<(), Error> {
         let plan = self.collections.get(id).plan_removal(&self.log, ranges);
         let bytes = plan.len() * REMOVAL_BYTES_MAX;
-        // May use the log space that is kept back for deletes.
-        self.reserve_with_headroom(bytes)?;
-        self.log.begin_group(bytes);
+        self.reserve_records(RecordSizes { bytes, longest: REMOVAL_BYTES_MAX })?;
+        self.log.begin_unbounded_group();
         let log = &mut self.log;
         self.collections.change(id, |elements| {
             plan.iter().for_each(|removal| elements.apply_removal(log, removal));

@@ -96,7 +96,7 @@ impl Shard {
             return self.splice_list_of_len(db, key, list, range, &[]).map(drop);
         };
         self.record_access(db, found);
-        self.reserve_with_headroom(REMOVAL_BYTES_MAX)?;
+        self.reserve_space(REMOVAL_BYTES_MAX)?;
         let (log, needs_group) = (&mut self.log, !removal.is_single_record());
         if needs_group {
             log.begin_group(REMOVAL_BYTES_MAX);

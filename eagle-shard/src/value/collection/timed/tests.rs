@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use eagle_pmem::RecordSizes;
+
 use super::*;
 use crate::{
     WorkBudget,
@@ -55,7 +57,7 @@ fn run_random_operations(is_memory_only: bool, seed: u64) {
         let (name, model) = (format!("hash:{at}"), &mut models[at]);
         now.0 += rng.u64(0..20);
         shard.now = now;
-        shard.reserve_tombstones(80 * 100).expect("room");
+        shard.reserve_tombstones(RecordSizes::contiguous(80 * 100)).expect("room");
         model.retain(|_, (_, time)| time.is_none_or(|time| time > now));
         if rng.u32(0..20) == 0 {
             assert_eq!(

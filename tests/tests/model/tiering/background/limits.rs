@@ -79,7 +79,8 @@ fn a_full_pool_evicts_cold_keys_by_the_policy() {
     use EvictionOrder::{Lfu, Lru, Random, Ttl};
     for (volatile, order) in [(false, Lru), (false, Lfu), (false, Random), (true, Ttl), (true, Lru)]
     {
-        let mut host = Host::empty(8 * MB);
+        let mut host = Host::empty(1 << 30);
+        host.shard.set_pool_limit(8 * MB, &std::sync::Arc::default());
         host.maxmemory = Some(2 * MB);
         host.set_policy(volatile, order);
         (0..50).for_each(|key| host.load(&format!("SETEX kept:{key} 9000000"), 4000, 4));

@@ -11,6 +11,10 @@ use eagle_shard::{
     EvictAbility, MemoryBudget, WorkBudget,
     call::{Call, DbId, UnixMs},
     command::{self, lookup::SpecLookup, request_check},
+    memory::{
+        free_space::SpaceVerdict,
+        write_size::{SpaceClass, WriteSize},
+    },
     shard::{Shard, ShardConfig},
     spec::CommandFlags,
 };
@@ -233,9 +237,12 @@ impl Host {
     /// Lets writers wait as a core does.
     fn wait_for_admission(&mut self) {
         let must_wait = |shard: &Shard| shard.awaits_memory() || shard.has_compaction_backlog();
-        if must_wait(&self.shard) || self.shard.is_out_of_space() {
+        let verdict = self.shard.admit_to_pool(WriteSize::short(SpaceClass::Grows));
+        if must_wait(&self.shard) || verdict == SpaceVerdict::Waits {
             self.shard.set_writers_waiting(true);
-            self.turn_until("admission", |shard| !must_wait(shard) && !shard.awaits_space());
+            self.turn_until("admission", |shard| {
+                !must_wait(shard) && shard.awaited_verdict() != SpaceVerdict::Waits
+            });
             self.shard.set_writers_waiting(false);
         }
     }
