@@ -63,6 +63,8 @@ use self::{
 };
 use crate::{raw_client::encode, sim_file::SimFile};
 
+/// The error of a full disk.
+const ENOSPC: i32 = 28;
 /// When a simulation starts.
 const STARTED_UNIX_MS: u64 = 1_700_000_000_000;
 /// The size of half a stage. It is small, so that the stage often fills up.
@@ -196,6 +198,8 @@ pub struct SimNode {
     pub stalled: Vec<bool>,
     /// Per core: syncs never complete.
     pub syncs_stalled: Vec<bool>,
+    /// The bytes by which all pools together can still grow.
+    pub disk_free_bytes: u64,
     /// The number of syncs started, per core.
     pub syncs: Vec<usize>,
     /// The fatal error that stopped the node.
@@ -316,6 +320,7 @@ impl SimNode {
             reads: vec![None; count],
             stalled: vec![false; count],
             syncs_stalled: vec![false; count],
+            disk_free_bytes: u64::MAX,
             syncs: vec![0; count],
             fatal_error: None,
             propagated: Vec::new(),
@@ -531,7 +536,9 @@ impl SimNode {
             let params = SimParams { seed: rng.u64(..), ..self.params.clone() };
             let (move_interval, was_cold) = (self.moving.interval(), self.cold.is_on());
             let kept = self.rewind_files.after_crash(is_killed);
+            let disk_free_bytes = self.disk_free_bytes;
             *self = Self::recover(params, config.clone(), images, kept);
+            self.disk_free_bytes = disk_free_bytes;
             if was_cold {
                 self.enable_cold_records();
             }
@@ -656,6 +663,15 @@ impl SimNode {
                 StorageOp::Sync => self.files[core].end_sync(),
                 StorageOp::GrowStage(_) => unreachable!("a simulated stage has its full size"),
                 StorageOp::Grow(ranges) | StorageOp::Punch(ranges) => {
+                    let bytes = ranges.iter().map(|range| range.end - range.start).sum();
+                    if io_kind == StorageOpKind::Punch {
+                        self.disk_free_bytes = self.disk_free_bytes.saturating_add(bytes);
+                    } else if bytes <= self.disk_free_bytes {
+                        self.disk_free_bytes -= bytes;
+                    } else {
+                        self.report_io(core, io_kind, Err(ENOSPC));
+                        continue;
+                    }
                     for range in ranges {
                         self.files[core].zero(&range);
                     }

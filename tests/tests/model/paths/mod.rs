@@ -13,6 +13,7 @@ mod case;
 mod commands;
 mod compare;
 mod node;
+mod space;
 
 use std::{
     collections::BTreeMap,

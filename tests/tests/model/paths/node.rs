@@ -33,7 +33,7 @@ pub(super) fn sim_params(seed: u64, shards: usize, is_durable: bool) -> SimParam
     SimParams { seed, cores: shards as u16, credit: 32, ring: 16, is_durable, delay_max: 2 }
 }
 
-fn encode_all(requests: &[ArgList]) -> Vec<u8> {
+pub(super) fn encode_all(requests: &[ArgList]) -> Vec<u8> {
     let one = |args: &ArgList| encode(&args.iter().map(Vec::as_slice).collect::<Vec<_>>());
     requests.iter().map(one).collect::<Vec<_>>().concat()
 }

@@ -4,6 +4,7 @@ mod backup;
 mod failover;
 mod fixture;
 mod forming;
+mod full;
 mod mixed;
 mod power_loss;
 mod sharing;
