@@ -124,7 +124,7 @@ impl Pool {
             }
         }
         if !shard.was_restored_from_checkpoint() {
-            if path.exists() {
+            if path.exists() && !accept_damage {
                 tracing::warn!(
                     "{} is damaged, or does not fit the pool. It is removed, and this start reads \
                      the whole pool",

@@ -303,8 +303,9 @@ fn contents(
     let (superblock, pool_bytes) = (*pool.superblock(), pool.bytes());
     let staged_bytes = stage::staged_bytes(&pool, boot_id())?;
     let config = ShardConfig { databases: u16::MAX, ..read_only_config(&pool) };
-    // Without a checkpoint, and accepting damage.
-    let mut shard = Shard::with_pool(&config, pool, None, true)?;
+    // Accepting damage makes it read every record.
+    let checkpoint = MappedCheckpoint::open(&checkpoint_path(path), superblock.pool_id)?;
+    let mut shard = Shard::with_pool(&config, pool, checkpoint.as_ref(), true)?;
     transactions.resolve(superblock.shard, &mut shard);
     let error = load(&mut shard).err();
     let checkpoint = check_checkpoint(path, &shard, transactions)?;
@@ -374,7 +375,7 @@ fn check_checkpoint(
         databases: checkpoint_database_count(&checkpoint).unwrap_or(u16::MAX),
         ..read_only_config(&pool)
     };
-    let mut from_checkpoint = Shard::with_pool(&config, pool, Some(&checkpoint), true)?;
+    let mut from_checkpoint = Shard::with_pool(&config, pool, Some(&checkpoint), false)?;
     if !from_checkpoint.was_restored_from_checkpoint() {
         return Ok(CheckpointState::Damaged);
     }

@@ -373,14 +373,15 @@ impl Log {
         for (_, header) in found {
             scan.report.extent_kinds[header.kind as usize] += 1;
         }
-        if let Some(state) = state {
+        let trusted = state.filter(|state| !state.replays_all);
+        if let Some(state) = trusted {
             self.apply_checkpoint(state, &headers, &mut scan);
         }
         scan.freed_run_bodies.clone_from(&headers.freed_run_bodies);
         scan.bytes_total = headers.valid.len() as u64 * self.extents.extent_bytes();
         scan.is_unchanged_since_checkpoint =
-            state.is_some_and(|state| self.extents.next_sequence() <= state.next_sequence);
-        let tail = self.survey_tail(headers, &mut scan);
+            trusted.is_some_and(|state| self.extents.next_sequence() <= state.next_sequence);
+        let tail = self.survey_tail(headers, state, &mut scan);
         scan.tail_survey = Some(Box::new(tail));
         (self, scan)
     }

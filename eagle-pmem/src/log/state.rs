@@ -27,6 +27,8 @@ pub struct LogState {
     pub(super) next_version: u64,
     /// In order of their indexes.
     pub(super) extents: Vec<(u32, CheckpointedExtent)>,
+    /// See [`LogState::for_full_replay`]. It is not stored.
+    pub(super) replays_all: bool,
 }
 
 /// The accounting of an extent when a checkpoint was taken.
@@ -72,6 +74,13 @@ impl CheckpointedExtent {
 }
 
 impl LogState {
+    /// The state for a recovery that reads all records. It only tells which of them were durable,
+    /// so that damage to the newest is not taken for an unfinished write.
+    #[must_use]
+    pub fn for_full_replay(self) -> Self {
+        Self { replays_all: true, ..self }
+    }
+
     /// Serializes the state for a checkpoint.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + EXTENT_ENTRY_BYTES * self.extents.len());
@@ -130,7 +139,7 @@ impl LogState {
             };
             extents.push((packed as u32, checkpointed));
         }
-        Some(Self { next_sequence, next_version, extents })
+        Some(Self { next_sequence, next_version, extents, replays_all: false })
     }
 }
 
@@ -158,6 +167,7 @@ impl Log {
             next_sequence: self.extents.next_sequence(),
             next_version,
             extents: extents.collect(),
+            replays_all: false,
         }
     }
 

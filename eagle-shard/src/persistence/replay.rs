@@ -25,8 +25,8 @@ mod read_ahead;
 use std::{collections::HashMap, io};
 
 use eagle_pmem::{
-    CollectionId, Log, LogConfig, MappedCheckpoint, PoolError, PoolFile, PoolOffset, RecordKind,
-    RecoveryReport, RecoveryScan, SimulatedPmem,
+    CollectionId, Log, LogConfig, LogState, MappedCheckpoint, PoolError, PoolFile, PoolOffset,
+    RecordKind, RecoveryReport, RecoveryScan, SimulatedPmem,
 };
 
 use super::{
@@ -208,9 +208,7 @@ impl Shard {
             is_memory_only: false,
             ..config.clone()
         };
-        let (state, loaded) = checkpoint
-            .and_then(|checkpoint| CheckpointIndex::read(checkpoint, config.seed, config.databases))
-            .unzip();
+        let (state, loaded) = read_checkpoint(checkpoint, &config, accept_damage);
         let (log, scan) = Log::from_file(pool, log_config(&config), state.as_ref())?;
         Ok(Self::start_recovery(config, log, scan, loaded, accept_damage))
     }
@@ -226,9 +224,7 @@ impl Shard {
         accept_damage: bool,
     ) -> Result<Self, PoolError> {
         let config = ShardConfig { is_memory_only: false, ..config.clone() };
-        let (state, loaded) = checkpoint
-            .and_then(|checkpoint| CheckpointIndex::read(checkpoint, config.seed, config.databases))
-            .unzip();
+        let (state, loaded) = read_checkpoint(checkpoint, &config, accept_damage);
         let (log, scan) = Log::from_image(image, log_config(&config), state.as_ref())?;
         Ok(Self::start_recovery(config, log, scan, loaded, accept_damage))
     }
@@ -245,9 +241,7 @@ impl Shard {
         accept_damage: bool,
     ) -> Result<Self, PoolError> {
         let config = ShardConfig { is_memory_only: false, ..config.clone() };
-        let (state, loaded) = checkpoint
-            .and_then(|checkpoint| CheckpointIndex::read(checkpoint, config.seed, config.databases))
-            .unzip();
+        let (state, loaded) = read_checkpoint(checkpoint, &config, accept_damage);
         let (log, scan) = Log::from_simulated(image, log_config(&config), state.as_ref(), pmem)?;
         Ok(Self::start_recovery(config, log, scan, loaded, accept_damage))
     }
@@ -737,6 +731,18 @@ fn keep_newer_record(
 fn remove_if(key_index: &mut Dash, hashed: HashedKey, is_match: impl FnMut(IndexEntry) -> bool) {
     if let Some(pos) = key_index.find(hashed, is_match) {
         key_index.remove(pos, hashed);
+    }
+}
+
+/// What a recovery uses of a checkpoint. To remove all damage, it has to read every record.
+fn read_checkpoint(
+    checkpoint: Option<&MappedCheckpoint>,
+    config: &ShardConfig,
+    accept_damage: bool,
+) -> (Option<LogState>, Option<CheckpointIndex>) {
+    match checkpoint.and_then(|it| CheckpointIndex::read(it, config.seed, config.databases)) {
+        Some((state, _)) if accept_damage => (Some(state.for_full_replay()), None),
+        read => read.unzip(),
     }
 }
 

@@ -23,6 +23,7 @@ use crate::extent::ExtentId;
 use crate::layout::{ExtentHeader, ExtentKind};
 use crate::log::DamageKind;
 use crate::log::DamagedRange;
+use crate::log::LogState;
 use crate::offset::PoolOffset;
 use crate::sync::SyncPoint;
 use crate::transaction::TransactionMark;
@@ -51,6 +52,8 @@ pub(super) struct TailSurvey {
     ordered_extents: Vec<(ExtentId, ExtentHeader)>,
     surveys: HashMap<ExtentId, ExtentSurvey>,
     sync_marker: Option<SyncPoint>,
+    /// By sequence, the record bytes that a checkpoint shows to be durable; `None` for all.
+    checkpointed_bytes: HashMap<u64, Option<u64>>,
     /// Where the log ends according to this shard alone; `None` if it was closed.
     end: Option<LogEnd>,
     /// The transaction marks before that end.
@@ -69,7 +72,7 @@ struct FoundMark {
 /// The result of surveying one extent.
 #[derive(Debug, Default)]
 struct ExtentSurvey {
-    /// The size of the valid records from its start.
+    /// The size of the records from its start, up to the first invalid one that was not durable.
     bytes: u64,
     is_sealed: bool,
     /// The last sync marker.
@@ -112,7 +115,10 @@ impl TailSurvey {
         if self.is_fully_durable(header) {
             return None;
         }
-        self.sync_marker.map_or(Some(0), |synced| synced.durable_bytes_of(header.sequence))
+        let marked =
+            self.sync_marker.map_or(Some(0), |synced| synced.durable_bytes_of(header.sequence))?;
+        let checkpointed = self.checkpointed_bytes.get(&header.sequence).unwrap_or(&Some(0));
+        checkpointed.map(|bytes| bytes.max(marked))
     }
 
     /// Whether nothing was durable from a position up to the extent at index `to`.
@@ -156,6 +162,7 @@ impl Log {
     pub(super) fn survey_tail(
         &self,
         headers: ExtentHeaders,
+        state: Option<&LogState>,
         scan: &mut RecoveryScan,
     ) -> TailSurvey {
         let mut ordered_extents = headers.valid.clone();
@@ -163,8 +170,19 @@ impl Log {
             (is_compacted(header), header.version_base, header.sequence)
         });
         let (surveys, marks) = (HashMap::new(), Vec::new());
-        let mut tail =
-            TailSurvey { headers, ordered_extents, surveys, sync_marker: None, end: None, marks };
+        let checkpointed = state.iter().flat_map(|state| &state.extents);
+        let checkpointed_bytes = checkpointed
+            .map(|(_, extent)| (extent.sequence, (!extent.is_sealed).then_some(extent.used_bytes)))
+            .collect();
+        let mut tail = TailSurvey {
+            headers,
+            checkpointed_bytes,
+            ordered_extents,
+            surveys,
+            sync_marker: None,
+            end: None,
+            marks,
+        };
         let needs_survey = |(_, (id, header)): &(usize, (ExtentId, ExtentHeader))| {
             !tail.is_fully_durable(header)
                 && !scan.is_fully_checkpointed(*id)
@@ -172,17 +190,15 @@ impl Log {
         };
         let unsynced: Vec<_> =
             tail.ordered_extents.iter().copied().enumerate().filter(needs_survey).collect();
-        let (mut group, mut next_at) = (None, 0);
-        for (nth, &(at, (id, header))) in unsynced.iter().enumerate() {
-            self.read_extents_ahead((&unsynced, nth), |(_, (id, _))| *id);
-            // A group continues only from one appended extent into the next.
-            if at != next_at || is_compacted(&header) {
-                group = None;
-            }
-            next_at = at + 1;
-            let survey = self.survey_extent((at, id), &mut group, &mut tail.marks, scan);
-            tail.sync_marker = survey.sync_marker.or(tail.sync_marker);
-            tail.surveys.insert(id, survey);
+        self.survey_extents(&unsynced, false, &mut tail, scan);
+        let has_ended_at_damage = |(_, (id, header)): &(usize, (ExtentId, ExtentHeader))| {
+            let survey = &tail.surveys[id];
+            !survey.is_sealed && tail.durable_bytes(header).is_some_and(|all| all > survey.bytes)
+        };
+        // Only the first pass has told what was durable.
+        if unsynced.iter().any(has_ended_at_damage) {
+            tail.marks.clear();
+            self.survey_extents(&unsynced, true, &mut tail, scan);
         }
         let end = self.find_end(&tail, scan);
         // Transactions of lower epochs are durable on all shards, and need no decision.
@@ -195,11 +211,35 @@ impl Log {
         tail
     }
 
-    /// Reads the valid prefix of an extent in the unsynced tail. `group` is the start of the
-    /// currently open group.
+    fn survey_extents(
+        &self,
+        unsynced: &[(usize, (ExtentId, ExtentHeader))],
+        skips_damage: bool,
+        tail: &mut TailSurvey,
+        scan: &mut RecoveryScan,
+    ) {
+        let (mut group, mut next_at, mut sync_marker) = (None, 0, None);
+        for (nth, &(at, (id, header))) in unsynced.iter().enumerate() {
+            self.read_extents_ahead((unsynced, nth), |(_, (id, _))| *id);
+            // A group continues only from one appended extent into the next.
+            if at != next_at || is_compacted(&header) {
+                group = None;
+            }
+            next_at = at + 1;
+            let durable = tail.durable_bytes(&header).filter(|_| skips_damage).unwrap_or(0);
+            let survey = self.survey_extent((at, id), durable, &mut group, &mut tail.marks, scan);
+            sync_marker = survey.sync_marker.or(sync_marker);
+            tail.surveys.insert(id, survey);
+        }
+        tail.sync_marker = sync_marker;
+    }
+
+    /// Reads an extent in the unsynced tail, up to the first invalid record after `durable_bytes`.
+    /// `group` is the start of the currently open group.
     fn survey_extent(
         &self,
         (at, id): (usize, ExtentId),
+        durable_bytes: u64,
         group: &mut Option<TailPosition>,
         marks: &mut Vec<FoundMark>,
         scan: &mut RecoveryScan,
@@ -208,8 +248,7 @@ impl Log {
             .checkpointed
             .get(&id)
             .map_or((0, 0), |checkpointed| (checkpointed.used_bytes, checkpointed.record_count));
-        // No bytes are required to be valid, and there is no read limit.
-        let mut reader = ExtentReader::new(self, id, Some(0), None)
+        let mut reader = ExtentReader::new(self, id, Some(durable_bytes), None)
             .skip_checkpointed(checkpointed.0, checkpointed.1);
         let mut survey = ExtentSurvey { bytes: checkpointed.0, ..ExtentSurvey::default() };
         loop {
@@ -229,7 +268,7 @@ impl Log {
                     }
                     survey.sync_marker = parse_sync_marker(record).or(survey.sync_marker);
                 }
-                ReadStep::Gap { .. } => unreachable!("nothing is durable for a survey"),
+                ReadStep::Gap { .. } => (survey.bytes, *group) = (reader.used_bytes(), None),
                 ReadStep::ExtentEnd(end) => {
                     survey.is_sealed = end == ExtentEnd::Sealed;
                     survey.open_group = *group;
@@ -348,7 +387,13 @@ impl Log {
                 scan.dropped_extents.push(*id);
             } else {
                 let read_limit = if is_damaged { durable_bytes } else { Some(valid_bytes) };
-                scan.planned.push(PlannedRead { id: *id, durable_bytes, read_limit, checkpointed });
+                // Anything invalid before the end of the log is damage.
+                scan.planned.push(PlannedRead {
+                    id: *id,
+                    durable_bytes: read_limit,
+                    read_limit,
+                    checkpointed,
+                });
                 scan.unsealed_extents.push(*id);
             }
         }
