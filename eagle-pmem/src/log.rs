@@ -43,6 +43,7 @@ mod superblock_state;
 mod tail;
 mod tombstone;
 mod transaction;
+mod verify;
 
 pub use append::RecordEdit;
 pub use check::LogCheckError;
@@ -83,6 +84,7 @@ use pin::PinState;
 use std::ops::Range;
 use superblock_state::SuperblockState;
 use transaction::UnstableTransactions;
+use verify::VerifyState;
 
 /// Extents that only deletes and compaction may use: one to move records to, and one for
 /// tombstones.
@@ -332,9 +334,10 @@ impl OpenGroup {
 pub struct Log {
     mapping: PoolMapping,
     /// Records below this offset are read in place without further checks: the mapping's length, or
-    /// 0 while some extents are not in memory.
+    /// 0 while some extents are not in memory, or not verified.
     in_place_limit: usize,
     cold: ColdState,
+    verification: Box<VerifyState>,
     extents: ExtentTable,
     append_cursors: [AppendCursor; 2],
     hasher: RecordHasher,
@@ -416,6 +419,7 @@ impl Log {
         Self {
             in_place_limit: mapping.len(),
             cold: ColdState::default(),
+            verification: Box::default(),
             mapping,
             extents,
             append_cursors: [AppendCursor::CLOSED; 2],
@@ -520,11 +524,11 @@ impl Log {
         self.extents.id_of(offset.byte_offset())
     }
 
-    /// Reads the record at an offset that the log returned, which must still be live. Neither its
-    /// checksum nor its kind is checked. Any other offset yields arbitrary bytes of the pool.
+    /// Reads the record at an offset that the log returned, which must still be live. Any other
+    /// offset yields arbitrary bytes of the pool.
     ///
     /// # Panics
-    /// If the offset is beyond the pool.
+    /// If the offset is beyond the pool, or the record is damaged, which a fetch would have told.
     #[inline(always)]
     pub fn read(&self, offset: PoolOffset) -> Record<'_> {
         if (offset.byte_offset() as usize) < self.in_place_limit {
@@ -633,6 +637,7 @@ impl Log {
         let freed = self.extents.free(id);
         self.dead_bitmaps.clear_extents(freed.clone());
         self.forget_residency(freed.clone(), &extent);
+        self.forget_verification(id);
         if self.pins.is_pinned(extent.sequence) {
             self.extents.defer_reuse(freed.clone());
             self.pins.hold_freed(freed, extent);

@@ -221,6 +221,16 @@ impl<'a> Record<'a> {
         Ok(Self { bytes: &bytes[..len as usize], key_at: key_at as u32, key_len, value_len })
     }
 
+    /// The key that the first bytes of a damaged record declare.
+    pub(crate) fn claimed_key(bytes: &[u8]) -> Option<&[u8]> {
+        let flags = *bytes.get(header::FLAGS)?;
+        let rest = bytes.get(header::key_at(flags)..)?;
+        match flags & header::LONG_LENGTHS {
+            0 => rest.get(..bytes[header::KEY_LEN].into()),
+            _ => rest.get(..read_le(bytes, header::long_lengths_at(flags), 4) as usize),
+        }
+    }
+
     /// Checks that the checksum is valid for the bytes and their offset.
     pub(crate) fn verify(
         &self,

@@ -76,6 +76,7 @@ impl Shard {
         self.move_data_to_disk();
         self.log.load_cold_extents();
         self.log.poll_deferred_growth();
+        let is_verifying = self.verify_and_repair(budget.records);
         let mut left = budget.records;
         if !self.lazy_free.is_empty() {
             left = left.saturating_sub(self.sweep_lazy_free(left));
@@ -115,6 +116,7 @@ impl Shard {
             || cold_work > 0
             || has_more
             || is_behind
+            || is_verifying
             || self.checkpoint_has_more()
             || self.index_save_has_more()
             || self.has_build_work() && self.replay.is_none()

@@ -41,6 +41,7 @@ use crate::{
     persistence::{
         checkpoint::CheckpointJob,
         compact::LogCompactor,
+        damage::DamageState,
         recovery::ProtectedKeys,
         replay::{LogReplay, OrphanSearch, log_config},
         scrub::LogScrubber,
@@ -270,8 +271,6 @@ pub struct Shard {
     /// The recovery in progress, and the report of the last one.
     pub(crate) replay: Option<Box<LogReplay>>,
     pub(crate) recovery_report: RecoveryReport,
-    /// The number of keys dropped because parts of them were corrupt.
-    pub(crate) keys_lost: u64,
     /// Whether it was recovered from a checkpoint.
     pub(crate) was_restored_from_checkpoint: bool,
     /// The checkpoint in progress.
@@ -288,6 +287,7 @@ pub struct Shard {
     /// The search for values without a key that the recovery has left to background work.
     pub(crate) orphan_search: Option<Box<OrphanSearch>>,
     pub(crate) scrubber: LogScrubber,
+    pub(crate) damage: DamageState,
     pub(crate) walker: ColdWalker,
     /// Keys whose values a crash may roll back.
     pub(crate) eviction_exempt_keys: ProtectedKeys,
@@ -396,7 +396,6 @@ impl Shard {
             stats: ShardStats::default(),
             replay: None,
             recovery_report: RecoveryReport::default(),
-            keys_lost: 0,
             was_restored_from_checkpoint: false,
             checkpoint_job: None,
             snapshot_job: None,
@@ -407,6 +406,7 @@ impl Shard {
             incomplete_key_records: Vec::new(),
             orphan_search: None,
             scrubber: LogScrubber::default(),
+            damage: DamageState::default(),
             walker: ColdWalker::default(),
             eviction_exempt_keys: ProtectedKeys::default(),
             foreign_slots: None,
@@ -469,9 +469,12 @@ impl Shard {
         self.relations.has_followed_link = false;
         self.exec_options = exec_options;
         self.log.set_checks_reads(true);
-        let done = match self.reserve_before_run(call) {
-            Ok(()) => run(self, call),
-            Err(error) => Err(error),
+        let done = if self.log.has_cold_data() {
+            self.run_verified(call, |shard, call| {
+                shard.reserve_before_run(call).and_then(|()| run(shard, call))
+            })
+        } else {
+            self.reserve_before_run(call).and_then(|()| run(self, call))
         };
         self.log.set_checks_reads(false);
         self.exec_options = exec_options;
@@ -494,7 +497,7 @@ impl Shard {
 
     /// Reserves space for the command's appends before it changes anything. A read is never
     /// rejected: without space for a tombstone it hides expired keys but does not remove them.
-    #[inline]
+    #[inline(always)]
     fn reserve_before_run(&mut self, call: &Call<'_>) -> Result<(), Error> {
         if call.spec.writes() {
             self.stats.writes += 1;

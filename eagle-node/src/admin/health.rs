@@ -139,7 +139,10 @@ fn data_json(view: &AdminView, total: &StatsSnapshot) -> Value {
     };
     let errors: Map<String, Value> =
         total.errors().map(|(code, count)| (code.to_owned(), count.into())).collect();
+    let damaged = total.damaged_keys.iter();
+    let damaged = damaged.map(|key| json!({ "db": key.db.0, "key": key.quoted_name() }));
     let mut json = json!({
+        "damaged_keys": damaged.collect::<Vec<_>>(),
         "throughput": {
             "commands_per_s": commands.round(),
             "in_bytes_per_s": bytes_in.round(),

@@ -365,6 +365,9 @@ fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
             tiering::debug_cold(core, mode);
             ReportPayload::Done
         }
+        DebugTask::Reload if !core.shard().verify_all() => {
+            ReportPayload::KeyDescriptions(vec![(0, eagle_shard::tiering::READ_FAILED.to_owned())])
+        }
         DebugTask::Reload => {
             core.shard_mut().reload();
             ReportPayload::Done
@@ -468,7 +471,7 @@ fn merge(
             Some((_, text)) => reply.simple(text),
             None => reply.error_line("ERR no such key"),
         },
-        DebugTask::Populate(_) => {
+        DebugTask::Populate(_) | DebugTask::Reload => {
             let error = reports.into_iter().find_map(|report| match report.payload {
                 ReportPayload::KeyDescriptions(mut descriptions) => descriptions.pop(),
                 _ => None,
@@ -485,7 +488,6 @@ fn merge(
             }
         }
         DebugTask::Cold(_)
-        | DebugTask::Reload
         | DebugTask::RewriteFile
         | DebugTask::ActiveExpire(_)
         | DebugTask::PauseCron(_) => reply.ok(),

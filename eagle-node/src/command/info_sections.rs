@@ -363,6 +363,17 @@ fn pool_lines(node: &InfoContext<'_>, text: &mut String) {
     write_stat(text, metrics, &stats::SCRUB_FILE_PASSES);
     write_stat(text, metrics, &stats::SCRUB_FILE_BYTES);
     write_stat(text, metrics, &stats::SCRUB_DAMAGED);
+    write_stat(text, metrics, &stats::UNVERIFIED_BYTES);
+    write_stat(text, metrics, &stats::DAMAGED_EXTENTS);
+    write_stat(text, metrics, &stats::DAMAGED_KEYS);
+    for (nth, key) in metrics.damaged_keys.iter().enumerate() {
+        let name = key.quoted_name().unwrap_or_else(|| "?".to_owned());
+        write_field(
+            text,
+            &format!("eagle_damaged_key{nth}"),
+            format!("db={},key={name}", key.db.0),
+        );
+    }
     cold_data(node, text);
 }
 

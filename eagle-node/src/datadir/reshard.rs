@@ -213,7 +213,8 @@ impl ReshardJob<'_> {
             .map_err(|error| pool_error(path, &error))?;
         let (mut keys, mut uncommitted_bytes) = (0, 0);
         for db in (0..self.config.databases).map(DbId) {
-            shard.try_for_each_key(db, |key, found| {
+            let damage_error = |key| pool_error(path, &key);
+            shard.try_for_each_key(db, damage_error, |key, found| {
                 let to = self.colocation.shard_of(key, shard.key(key).hashed.slot).index();
                 // A large value is copied in several slices. `true` replaces an existing key.
                 let mut next = Some(ExportCursor::START);

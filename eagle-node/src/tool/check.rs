@@ -385,8 +385,7 @@ fn check_checkpoint(
         DataDigest::from_databases(databases.map(|db| (db, shard.digest(db, UnixMs(0)))))
     };
     let is_same = load(&mut from_checkpoint).is_ok()
-        // The checkpoint may list extents that the pool has lost.
-        && from_checkpoint.recovery_report().damage.is_empty()
+        && from_checkpoint.verify_all()
         && from_checkpoint.usage().keys == full_replay.usage().keys;
     Ok(if is_same && digest(&from_checkpoint) == digest(full_replay) {
         CheckpointState::Sound

@@ -111,7 +111,7 @@ impl Log {
             }
         }
         let extent = *self.extents.get(id);
-        if self.is_extent_unreadable(id) {
+        if self.is_extent_immovable(id) {
             return None;
         }
         if !self.is_sealed_and_durable(&extent) {
@@ -188,7 +188,7 @@ impl Log {
 
     /// Whether an extent may be compacted, and is not known to be unreadable.
     pub fn can_walk(&self, id: ExtentId) -> bool {
-        self.is_compactable(id) && !self.is_extent_unreadable(id)
+        self.is_compactable(id) && !self.is_extent_immovable(id)
     }
 
     /// The number of samples that cover all extents.
@@ -233,8 +233,12 @@ impl Log {
         }
     }
 
-    /// The next record of a walk. `None` after the last one, or if the extent was freed.
+    /// The next record of a walk. `None` after the last one, or if the extent was freed. It skips
+    /// the damage that [`Log::verify_extent`] has found.
     pub fn walk_next(&self, walk: &mut ExtentWalk) -> Option<WalkedRecord<'_>> {
+        if self.has_damage() {
+            self.skip_gap(walk);
+        }
         let extent = self.extents.get(walk.extent);
         if extent.sequence != walk.sequence
             || walk.next_offset >= self.extents.records_end(walk.extent)

@@ -138,7 +138,10 @@ impl Log {
     /// and size.
     pub fn skip_dead(&self, walk: &mut ExtentWalk, records_max: usize) -> (usize, usize) {
         let (mut records, start) = (0, walk.next_offset);
-        if self.extents.get(walk.extent).sequence != walk.sequence {
+        // A gap counts its records itself, dead or not.
+        if self.extents.get(walk.extent).sequence != walk.sequence
+            || self.is_extent_damaged(walk.extent)
+        {
             return (0, 0);
         }
         let end = self.extents.records_end(walk.extent);

@@ -39,7 +39,7 @@ impl Log {
     }
 
     /// Prevents the replacement of the last record, because the caller records where the log ends.
-    pub(super) fn keep_last_record(&self) {
+    pub fn keep_last_record(&self) {
         self.replaceable.set(None);
     }
 

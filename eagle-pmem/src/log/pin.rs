@@ -152,6 +152,7 @@ impl Log {
         view.pins.pinned_below = u64::MAX;
         view.position = self.position;
         self.prepare_view(&mut view);
+        self.share_verification(&mut view);
         view.view_guard = Some(self.pin_records());
         view
     }

@@ -427,12 +427,14 @@ impl Log {
         (scan.checkpointed, scan.stale_extents) = self.checkpointed_extents(state);
         scan.checkpoint_next_sequence = state.next_sequence;
         scan.checkpoint_next_version = state.next_version;
+        self.verification.is_replaying = true;
         scan.checkpointed_ends = vec![0; self.extents.len()];
         for (id, checkpointed) in &scan.checkpointed {
             let run = id.index()..id.index() + self.extents.get(*id).run_len as usize;
             let end = self.extents.records_start(*id) + checkpointed.used_bytes;
             scan.checkpointed_ends[run].fill(end);
             checkpointed.apply(self.extents.get_mut(*id));
+            self.set_unverified(*id, true);
             self.bytes_used += checkpointed.used_bytes;
             self.bytes_live += checkpointed.live_bytes;
             self.bytes_tombstones += checkpointed.tombstone_bytes;

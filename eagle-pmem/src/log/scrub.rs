@@ -82,10 +82,11 @@ impl Log {
             let offset = PoolOffset::from_byte_offset(cursor.next_offset);
             if let Err(error) = self.verify(offset) {
                 result.damage = Some((offset, extent.sequence, error));
+                self.suspect_damage(offset);
                 *cursor = ScrubCursor { extent: cursor.extent + 1, ..ScrubCursor::default() };
                 break;
             }
-            let record = self.read(offset);
+            let record = self.read_in_place(offset);
             let len = record.stored_bytes().max(RECORD_ALIGN) as u64;
             // A record is immutable while a snapshot reads it.
             if record.is_crc_deferred() && !self.is_immutable(offset) {
@@ -97,20 +98,6 @@ impl Log {
             result.bytes += len;
         }
         result
-    }
-
-    /// Verifies all records of an extent that is in memory.
-    ///
-    /// # Errors
-    /// The first invalid record.
-    pub fn verify_extent(&self, id: ExtentId) -> Result<(), (PoolOffset, RecordError)> {
-        let mut at = self.extents.records_start(id);
-        while at < self.extents.records_end(id) {
-            let offset = PoolOffset::from_byte_offset(at);
-            self.verify(offset).map_err(|error| (offset, error))?;
-            at += self.read(offset).stored_bytes().max(RECORD_ALIGN) as u64;
-        }
-        Ok(())
     }
 }
 

@@ -16,8 +16,8 @@ use crate::{
     rdb::{self, PayloadError},
     shard::Shard,
     spec::{
-        AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        ReplEffect, TimeClass,
+        AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, CommandTraits,
+        KeyFlags, KeySpec, ReplEffect, TimeClass,
     },
 };
 
@@ -38,6 +38,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "restore",
+        traits: CommandTraits::REPLACES_ON_REQUEST,
         repl_effect: ReplEffect::RestorePayload,
         syntax: RESTORE_SYNTAX,
         arity: -4,

@@ -32,6 +32,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "del",
+        traits: CommandTraits::REPLACES_KEYS,
         syntax: "key...",
         arity: -2,
         flags: CommandFlags::WRITE,
@@ -47,6 +48,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "unlink",
+        traits: CommandTraits::REPLACES_KEYS,
         syntax: "key...",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
@@ -195,6 +197,8 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         if let Some(found) = shard.find(db, key, now) {
             shard.remove(db, key, found);
             shard.notify(db, key, KeyEvent::DEL);
+            count += 1;
+        } else if shard.log.has_damage() && shard.delete_damaged_key(db, key)? {
             count += 1;
         }
         Ok(())

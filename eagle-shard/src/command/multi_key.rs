@@ -45,6 +45,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "mset",
+        traits: CommandTraits::REPLACES_KEYS,
         syntax: "{data: key value}...",
         arity: -3,
         flags: CommandFlags::WRITE_DENYOOM,

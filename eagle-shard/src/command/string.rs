@@ -67,7 +67,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             ("7.0.0", "`GET` also works with `NX`."),
             ("8.4.0", "The write can depend on the old value or on its digest."),
         ],
-        traits: CommandTraits::STORES_LAST_ARG,
+        traits: CommandTraits::STORES_LAST_ARG.union(CommandTraits::REPLACES_BY_DEFAULT),
         value_reads: ValueReads::Planned(plan_set),
         run: CommandRunner::Shard(set),
         ..STRING_DEFAULTS
@@ -119,7 +119,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             since: "2.6.12",
             replaced_by: "`SET key value EX seconds`",
         }),
-        traits: CommandTraits::STORES_LAST_ARG,
+        traits: CommandTraits::STORES_LAST_ARG.union(CommandTraits::REPLACES_KEYS),
         run: CommandRunner::Shard(setex),
         ..STRING_DEFAULTS
     },
@@ -138,7 +138,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             since: "2.6.12",
             replaced_by: "`SET key value PX milliseconds`",
         }),
-        traits: CommandTraits::STORES_LAST_ARG,
+        traits: CommandTraits::STORES_LAST_ARG.union(CommandTraits::REPLACES_KEYS),
         run: CommandRunner::Shard(psetex),
         ..STRING_DEFAULTS
     },

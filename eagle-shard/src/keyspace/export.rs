@@ -27,7 +27,10 @@ use crate::{
     dash::DashCursor,
     error::Error,
     keyspace::{FoundKey, offset_of},
-    persistence::file_order::{FileOrderCursor, VALUE_BYTES},
+    persistence::{
+        damage::DamagedKey,
+        file_order::{FileOrderCursor, VALUE_BYTES},
+    },
     shard::Shard,
     tiering::PlannedValue,
     value::{
@@ -208,22 +211,25 @@ impl Shard {
     /// Calls `each` for every key of a database, expired ones included, until it fails.
     ///
     /// # Errors
-    /// The first error of `each`.
+    /// The first error of `each`, or the first damaged key.
     pub fn try_for_each_key<E>(
         &self,
         db: DbId,
+        damage_error: impl Fn(DamagedKey) -> E,
         mut each: impl FnMut(&[u8], FoundKey) -> Result<(), E>,
     ) -> Result<(), E> {
         let key_index = &self.databases[usize::from(db.0)].key_index;
+        let mut visit = |(pos, entry)| {
+            self.verify_key((db, key_index), entry).map_err(&damage_error)?;
+            each(self.log.read(offset_of(entry)).key(), FoundKey::new(&self.log, pos, entry))
+        };
         if !self.log.reads_from_disk() {
-            return key_index.iter().try_for_each(|(pos, entry)| {
-                each(self.log.read(offset_of(entry)).key(), FoundKey::new(&self.log, pos, entry))
-            });
+            return key_index.iter().try_for_each(visit);
         }
         let mut cursor = FileOrderCursor::new(key_index.len(), VALUE_BYTES, || key_index.iter());
         let mut batch = Vec::new();
         while cursor.next_keys(self, &mut batch) {
-            batch.iter().try_for_each(|found| each(self.record(*found).key(), *found))?;
+            batch.iter().copied().try_for_each(&mut visit)?;
         }
         Ok(())
     }

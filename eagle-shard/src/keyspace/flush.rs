@@ -206,6 +206,7 @@ impl Shard {
         let old_index = database.key_index.clear();
         database.expiring_keys = 0;
         self.field_expiries.flush(db);
+        self.damage.flush(self.databases.stored_db(db.0.into()));
         self.relations.labels.flush(self.databases.stored_db(db.0.into()));
         self.lazy_free.push(LazyFreeItem::Table(old_index.detach(|_| true)));
         // Tells the `maxmemory` accounting that memory is about to be freed.

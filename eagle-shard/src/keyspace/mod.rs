@@ -184,10 +184,11 @@ impl Shard {
         self.find(db, key, now).is_some()
     }
 
-    /// Whether the key is in the index, expired or not. Has no side effects.
+    /// Whether the key is in the index, even if expired or damaged. Has no side effects.
     #[must_use]
     pub fn contains_key(&self, db: DbId, key: KeyRef<'_>) -> bool {
         self.find_even_if_expired(db, key).is_some()
+            || self.log.has_damage() && self.damaged_record_of(db, key).is_some()
     }
 
     /// Whether the key is visible to clients now. Unlike [`Shard::exists`], this has no side
@@ -434,7 +435,8 @@ impl Shard {
     pub(crate) fn find_even_if_expired(&self, db: DbId, key: KeyRef<'_>) -> Option<FoundKey> {
         let key_index = &self.databases[usize::from(db.0)].key_index;
         let pos = key_index.find(key.hashed, |entry| {
-            keys_equal(self.log.read_prefix(offset_of(entry)).key(), key.bytes)
+            let record = self.log.read_candidate(offset_of(entry));
+            record.is_some_and(|record| keys_equal(record.key(), key.bytes))
         })?;
         Some(FoundKey::new(&self.log, pos, key_index.entry(pos)))
     }
@@ -642,6 +644,9 @@ impl Shard {
     /// Frees a value's dependent records: chunks, elements, body or patches.
     #[inline]
     pub(crate) fn drop_dependent_records(&mut self, value_type: ValueType, record: PoolOffset) {
+        if value_type != ValueType::String && self.log.has_damage() {
+            self.unlist_value(record);
+        }
         match value_type {
             ValueType::String => {}
             ValueType::SplitString => self.drop_levels(record),

@@ -25,6 +25,9 @@ use crate::{
 /// Interval between the starts of two rounds, in milliseconds.
 pub const EXPIRY_ROUND_MS: u64 = 40;
 
+/// When a damaged key, whose expiry is unknown, is read again, in milliseconds.
+const DAMAGED_RETRY_MS: u64 = 60_000;
+
 /// Prefetch distance, in records.
 const PREFETCH_DISTANCE: usize = 16;
 
@@ -101,7 +104,9 @@ impl Shard {
             if self.log.is_cold(offset) {
                 return Some(self.walker.expiries.bound_for(&self.log, offset, keys, now));
             }
-            let record = self.log.read(offset);
+            let Some(record) = self.log.try_read(offset) else {
+                return Some(now.0 + DAMAGED_RETRY_MS);
+            };
             let expiry = record.expiry().expect("its index word has the expiry flag");
             // A key stays if a crash may still roll back its last write, or if its slot is
             // *foreign*: owned by another shard.

@@ -557,6 +557,9 @@ impl Shard {
             reclaimed += batch.dead;
             done += batch.records + (self.stats.moved_bytes - moved) as usize / BYTES_PER_RECORD;
             if batch.is_last {
+                if !self.free_if_damaged(&walk) {
+                    break;
+                }
                 self.end_walk(walk);
                 return Some(reclaimed);
             }
@@ -633,7 +636,6 @@ impl Shard {
 
     pub(crate) fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
         self.compactor.last_processed = None;
-        self.require_verification(extent);
         self.compactor.tombstone_floor = self.log.tombstone_floor(extent);
         *self.compactor.walk.insert(self.log.start_walk(extent))
     }

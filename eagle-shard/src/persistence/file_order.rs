@@ -100,7 +100,7 @@ impl<F: Fn() -> I, I: Iterator<Item = LocatedEntry>> FileOrderCursor<F> {
 
     /// Replaces `batch` by the next keys, and reads their dependent records ahead. Returns false
     /// after the last key.
-    pub(crate) fn next_keys(&mut self, shard: &Shard, batch: &mut Vec<FoundKey>) -> bool {
+    pub(crate) fn next_keys(&mut self, shard: &Shard, batch: &mut Vec<LocatedEntry>) -> bool {
         let (mut small, mut bodies, mut chunks) = (Vec::new(), Vec::new(), Vec::new());
         batch.clear();
         while batch.len() < BATCH_KEYS
@@ -108,9 +108,9 @@ impl<F: Fn() -> I, I: Iterator<Item = LocatedEntry>> FileOrderCursor<F> {
                 < BATCH_RECORDS_MAX
             && let Some((pos, entry)) = self.next(&shard.log)
         {
-            let found = FoundKey::new(&shard.log, pos, entry);
-            batch.push(found);
-            if found.value_type() != ValueType::String {
+            batch.push((pos, entry));
+            if entry.tag() != ValueType::String.tag() && shard.log.is_intact(offset_of(entry)) {
+                let found = FoundKey::new(&shard.log, pos, entry);
                 let records = if is_split(shard.record(found)) { &mut bodies } else { &mut small };
                 shard.collect_dependent_records(found, records, &mut chunks);
             }

@@ -1,8 +1,9 @@
 //! Persistence of a shard: writing its log, checkpoints, recovery after a restart, compaction,
-//! scrubbing and snapshots.
+//! scrubbing, damage and snapshots.
 
 pub(crate) mod checkpoint;
 pub(crate) mod compact;
+pub(crate) mod damage;
 pub(crate) mod file_order;
 pub mod recovery;
 mod reload;

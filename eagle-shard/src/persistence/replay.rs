@@ -18,6 +18,7 @@
 
 mod changes;
 mod classify;
+mod damaged;
 mod orphan_search;
 mod orphans;
 mod read_ahead;
@@ -81,6 +82,8 @@ pub(crate) struct LogReplay {
     shared_tombstones: Vec<(PoolOffset, u64)>,
     /// What has changed since the checkpoint; `None` without one.
     changes: Option<ValueChanges>,
+    /// The values whose changes needed a damaged record, with that record.
+    damaged_values: HashMap<CollectionId, PoolOffset>,
     /// Whether the head record of a collection or a string was found.
     has_heads: bool,
     /// The highest format version that a record needs.
@@ -272,6 +275,7 @@ impl Shard {
             tombstones,
             shared_tombstones,
             changes,
+            damaged_values: HashMap::new(),
             has_heads: false,
             format_version: 0,
             accept_damage,
@@ -358,7 +362,7 @@ impl Shard {
                 self.read_replaced_records_ahead(&batch);
             }
             for part in batch.chunks_mut(BATCH_RECORDS) {
-                self.apply_batch(part, &mut replay);
+                self.apply_batch(part, &mut replay)?;
             }
             if batch.len() < batch_len {
                 return self.end_replay(*replay);
@@ -390,7 +394,11 @@ impl Shard {
         Ok(())
     }
 
-    fn apply_batch(&mut self, batch: &mut [ReplayedRecord], replay: &mut LogReplay) {
+    fn apply_batch(
+        &mut self,
+        batch: &mut [ReplayedRecord],
+        replay: &mut LogReplay,
+    ) -> Result<(), ReplayError> {
         for replayed in batch.iter_mut() {
             if let (RecordOwner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
                 replayed.hint = Some(self.databases[db].key_index.locate(hashed));
@@ -411,7 +419,11 @@ impl Shard {
         for replayed in &*batch {
             self.note_change(replayed, replay);
             self.apply_record(replayed, replay);
+            if let Some(damaged) = self.log.take_damaged_read() {
+                self.supersede_damaged(damaged, replayed, replay)?;
+            }
         }
+        Ok(())
     }
 
     fn apply_record(&mut self, replayed: &ReplayedRecord, replay: &mut LogReplay) {
@@ -511,9 +523,9 @@ impl Shard {
         self.apply_flushes(&mut replay);
         self.apply_shared_tombstones(&std::mem::take(&mut replay.shared_tombstones), &mut replay);
         self.remove_tombstones(&replay.tombstones);
-        // From the disk, only the values that have changed since the checkpoint are read.
-        let is_selective = self.log.reads_from_disk() && replay.scan.report().damage.is_empty();
-        let changes = replay.changes.take().filter(|_| is_selective);
+        self.drop_deleted_damaged_values(&replay)?;
+        // Only the values that have changed since the checkpoint are read, and so verified.
+        let changes = replay.changes.take();
         // List items and stream entries that were later packed into a shared record have no
         // tombstones.
         self.collections.drop_packed_loose_records(&mut self.log, |log, id, offset| {
@@ -521,6 +533,7 @@ impl Shard {
                 || changes.as_ref().is_none_or(|changes| changes.may_be_loose(id, offset))
         });
         self.apply_swap(&replay)?;
+        self.check_damaged_reads(&replay)?;
         // Without such values there is no need to scan all keys.
         let has_large =
             replay.has_heads || self.collections.len() > 0 || !self.large_strings.is_empty();
@@ -536,6 +549,7 @@ impl Shard {
         self.collections.build_ordered_indexes(&self.log, |id| {
             changes.as_ref().is_none_or(|changes| changes.needs_loose_count(id))
         });
+        self.check_damaged_reads(&replay)?;
         let damage = &replay.scan.report().damage;
         let quarantine = if damage.is_empty() {
             Ok(None)
@@ -567,7 +581,9 @@ impl Shard {
                 continue;
             }
             let (key_index, scan) = (&database.key_index, &mut replay.scan);
-            let is_dead = |entry: &IndexEntry| log.is_newer(scan, version, offset_of(*entry));
+            let is_dead = |entry: &IndexEntry| {
+                log.is_intact(offset_of(*entry)) && log.is_newer(scan, version, offset_of(*entry))
+            };
             let entries = in_read_order(log, (key_index.len(), KEY_BYTES), || key_index.iter());
             let dead: Vec<IndexEntry> = entries.map(|(_, entry)| entry).filter(is_dead).collect();
             for (at, &entry) in dead.iter().enumerate() {
@@ -580,6 +596,9 @@ impl Shard {
                 if !is_tombstone(log, entry) {
                     replay.supersede(log, offset_of(entry));
                 }
+            }
+            if self.log.has_damage() {
+                self.flush_damaged(db);
             }
         }
     }

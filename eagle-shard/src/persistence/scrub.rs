@@ -159,7 +159,6 @@ impl Shard {
     fn scrub_cold_extent(&mut self, id: ExtentId, sequence: u64) -> bool {
         let extent = *self.log.extent(id);
         if extent.sequence() == sequence {
-            self.require_verification(id);
             if self.load_extent(id) == Availability::Pending {
                 return false;
             }

@@ -15,6 +15,8 @@
 //! segment, and each segment before it changes. A shard built on both has the keys of the cut, so
 //! the normal command code reads its values and no second reader of the formats is needed.
 //!
+//! Each record is verified before it is read. A damaged key fails the snapshot.
+//!
 //! If part of the log is only on disk, the keys are read in file order ([`super::file_order`]).
 //!
 //! This works with and without persistence. Without it, values are not modified in place until the
@@ -30,7 +32,7 @@ use eagle_pmem::{CheckpointBlocks, Log, MappedCheckpoint, RecallSignal};
 use crate::{
     call::{DbId, UnixMs},
     dash::Dash,
-    keyspace::FoundKey,
+    keyspace::{FoundKey, offset_of},
     persistence::file_order::{
         FileOrderCursor, KEY_BYTES, LocatedEntry, VALUE_BYTES, in_read_order,
     },
@@ -232,6 +234,7 @@ impl FrozenShard {
         self.keys_with_tag_of(EXPIRING_HASH.value_type).any(|found| {
             Shard::is_expiring_hash(found)
                 && !(found.entry.has_expiry() && shard.has_expired(found, shard.now))
+                && shard.find_part(shard.record(found), |at| !shard.log.is_intact(at)).is_none()
                 && shard.entries(&HASH, found).is_ok_and(|hash| hash.has_expiries())
         })
     }
@@ -256,7 +259,8 @@ impl FrozenShard {
         types
     }
 
-    /// The keys whose index entries have the tag of this type.
+    /// The keys whose index entries have the tag of this type, except those whose record is
+    /// damaged. Writing them will fail.
     fn keys_with_tag_of(&self, value_type: ValueType) -> impl Iterator<Item = FoundKey> {
         let (log, tag) = (&self.shard.log, value_type.tag());
         let entries = self.shard.databases.iter().flat_map(move |database| {
@@ -265,7 +269,8 @@ impl FrozenShard {
                 move || entries_of(key_index, &self.index).filter(move |(_, at)| at.tag() == tag);
             in_read_order(log, (key_index.len(), KEY_BYTES), tagged)
         });
-        entries.map(|(pos, entry)| FoundKey::new(log, pos, entry))
+        let intact = entries.filter(|(_, entry)| log.is_intact(offset_of(*entry)));
+        intact.map(|(pos, entry)| FoundKey::new(log, pos, entry))
     }
 
     /// Excludes the keys of these slots from the output.
@@ -276,7 +281,7 @@ impl FrozenShard {
     /// Writes all keys that had not expired at the cut. Calls `on_key` for each key visited.
     ///
     /// # Errors
-    /// Writing the file failed.
+    /// Writing the file failed, or a key is damaged.
     pub fn write<W: Write>(
         &mut self,
         file: &mut RdbWriter<W>,
@@ -305,13 +310,21 @@ impl FrozenShard {
     /// Writes a key, if the shard has it. It may have expired. Returns its registered type.
     ///
     /// # Errors
-    /// Writing the file failed.
+    /// Writing the file failed, or a key is damaged.
     pub fn write_named<W: Write>(
         &mut self,
         (db, key): (DbId, &[u8]),
         file: &mut RdbWriter<W>,
     ) -> io::Result<Option<&'static DataType>> {
-        let found = self.shard.find_even_if_expired(db, self.shard.key(key));
+        let (key, key_index) =
+            (self.shard.key(key), &self.shard.databases[usize::from(db.0)].key_index);
+        let mut verified = Ok(());
+        key_index.find(key.hashed, |entry| {
+            verified = self.shard.verify_key((db, key_index), entry);
+            verified.is_err()
+        });
+        verified.map_err(io::Error::other)?;
+        let found = self.shard.find_even_if_expired(db, key);
         let Some(found) = found else { return Ok(None) };
         self.write_key(db, found, file).map(|()| DataType::of_value(found.value_type()))
     }
@@ -328,7 +341,7 @@ impl FrozenShard {
             let entries = || entries_of(key_index, &index);
             let mut cursor = FileOrderCursor::new(key_index.len(), VALUE_BYTES, entries);
             while cursor.next_keys(&self.shard, &mut sorted) {
-                self.write_keys(db, &sorted, file, on_key)?;
+                self.write_keys((db, key_index), &sorted, file, on_key)?;
                 index.unmap_pages();
             }
             return Ok(());
@@ -336,34 +349,39 @@ impl FrozenShard {
         let mut entries = key_index.iter();
         loop {
             sorted.clear();
-            let found = |(pos, entry)| FoundKey::new(&self.shard.log, pos, entry);
-            sorted.extend(entries.by_ref().take(SORT_BATCH_KEYS).map(found));
+            sorted.extend(entries.by_ref().take(SORT_BATCH_KEYS));
             if sorted.is_empty() {
                 return Ok(());
             }
-            sorted.sort_unstable_by_key(|found| found.offset().raw());
-            self.write_keys(db, &sorted, file, on_key)?;
+            sorted.sort_unstable_by_key(|(_, entry)| entry.offset());
+            self.write_keys((db, key_index), &sorted, file, on_key)?;
         }
     }
 
     fn write_keys<W: Write>(
         &mut self,
-        db: DbId,
-        keys: &[FoundKey],
+        (db, key_index): (DbId, &Dash),
+        keys: &[LocatedEntry],
         file: &mut RdbWriter<W>,
         on_key: &mut impl FnMut(),
     ) -> io::Result<()> {
-        for (nth, found) in keys.iter().enumerate() {
-            if let Some(ahead) = keys.get(nth + PREFETCH_DISTANCE) {
-                self.shard.log.prefetch(ahead.offset());
-            }
-            let has_expired =
-                found.entry.has_expiry() && self.shard.has_expired(*found, self.shard.now);
-            if !has_expired && !self.shard.is_foreign_key(self.shard.log.read(found.offset()).key())
-            {
-                self.write_key(db, *found, file)?;
+        for (nth, &(pos, entry)) in keys.iter().enumerate() {
+            let shard = &self.shard;
+            if let Some((_, ahead)) = keys.get(nth + PREFETCH_DISTANCE) {
+                shard.log.prefetch(offset_of(*ahead));
             }
             on_key();
+            match shard.verify_key((db, key_index), entry) {
+                Err(key) if key.name.as_ref().is_some_and(|name| shard.is_foreign_key(name)) => {
+                    continue;
+                }
+                verified => verified.map_err(io::Error::other)?,
+            }
+            let found = FoundKey::new(&shard.log, pos, entry);
+            let has_expired = entry.has_expiry() && shard.has_expired(found, shard.now);
+            if !has_expired && !shard.is_foreign_key(shard.record(found).key()) {
+                self.write_key(db, found, file)?;
+            }
         }
         Ok(())
     }

@@ -30,6 +30,13 @@ bitflags::bitflags! {
         const READS_SOURCES = 1 << 8;
         /// It changes users, which also applies to the rest of its own transaction.
         const CHANGES_USERS = 1 << 9;
+        /// Deletes or overwrites its keys whatever they hold, even if that is damaged (`DEL`). Key
+        /// flags do not tell: they are the same if a write depends on a key's existence or expiry.
+        const REPLACES_KEYS = 1 << 13;
+        /// The same if it has no option other than an expiry (`SET`).
+        const REPLACES_BY_DEFAULT = 1 << 14;
+        /// The same with the option `REPLACE` (`RESTORE`).
+        const REPLACES_ON_REQUEST = 1 << 15;
     }
 }
 

@@ -31,8 +31,9 @@ use crate::{
     call::{Call, DbId, KeyRef, UnixMs},
     dash::HashedKey,
     keyspace::{FoundKey, offset_of},
+    persistence::damage::replaces_keys,
     shard::Shard,
-    spec::{CommandSpec, KeyFlags, ValueReads},
+    spec::{CommandSpec, CommandTraits, KeyFlags, ValueReads},
 };
 
 /// The error of a command whose record cannot be read, or is damaged.
@@ -150,12 +151,19 @@ impl Shard {
 
     /// The planner for one key of a command, the argument at `key_index`.
     pub fn fetch_declared(&self, request: &FetchRequest<'_>, key_index: usize) {
-        if let Some(found) = self.fetch_key_for(request.spec, request.db, &request.args[key_index])
+        let (FetchRequest { spec, args, db, .. }, key) = (*request, &request.args[key_index]);
+        let replaces = self.log.has_unverified_data() && replaces_keys(spec, args);
+        if let Some(found) = self.fetch_own_key(spec, (db, key), replaces)
             && self.log.read_prefix(found.offset()).kind() == RecordKind::Head
         {
             self.fetch_value(request, key_index, found);
         }
-        self.fetch_for_reindexing(request, &request.args[key_index]);
+        if !replaces {
+            self.fetch_for_reindexing(request, key);
+        }
+        if self.log.has_failed_fetch() {
+            self.list_if_damaged(db, self.key(key));
+        }
     }
 
     /// Whether looking up a key needs no disk. It has no side effects.
@@ -177,11 +185,23 @@ impl Shard {
 
     /// The same for a key of this command. One that only deletes keys needs only prefixes.
     pub fn fetch_key_for(&self, spec: &CommandSpec, db: DbId, key: &[u8]) -> Option<FoundKey> {
+        self.fetch_own_key(spec, (db, key), spec.traits.contains(CommandTraits::REPLACES_KEYS))
+    }
+
+    /// A command that `replaces` the key does without its damaged records.
+    fn fetch_own_key(
+        &self,
+        spec: &CommandSpec,
+        (db, key): (DbId, &[u8]),
+        replaces: bool,
+    ) -> Option<FoundKey> {
         let deletes_keys = self.allow_excess_for_removal(spec)
             && spec.keys[0].access.contains(KeyFlags::RM)
             && matches!(spec.value_reads, ValueReads::Head);
         let fetch = if deletes_keys { Log::fetch_prefix } else { Log::fetch };
-        self.fetch_key_by(db, self.key(key), |offset| fetch(&self.log, offset))
+        self.fetch_key_by(db, self.key(key), |offset| {
+            if replaces && self.is_record_lost(offset) { None } else { fetch(&self.log, offset) }
+        })
     }
 
     /// The same with another way to get a record that is in memory.

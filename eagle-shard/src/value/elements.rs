@@ -293,7 +293,11 @@ impl ElementTable {
                 (compare(log, record.key()), |other| (other != offset).cmp(&false));
             let compare: &dyn Fn(_) -> _ = if is_first { &by_offset } else { &by_item };
             let path = tree.find_entry(TreeProbe { key, compare }, offset);
-            debug_assert!(path.is_some(), "the element is in the ordered index");
+            // A replay may have compared it with a damaged record.
+            debug_assert!(
+                path.is_some() || log.has_damage(),
+                "the element is in the ordered index"
+            );
             path.into_iter().for_each(|path| tree.remove(path));
             self.adjust_loose_count(record.tag(), -1);
         }

@@ -72,7 +72,7 @@ impl<'a> ValueFetcher<'a> {
         };
         if record.is_none() {
             self.missing.set(self.missing.get() + 1);
-            if self.mode == FetchMode::Background && self.log.is_record_unreadable(offset) {
+            if self.mode == FetchMode::Background && self.log.is_damaged(offset) {
                 self.has_failed.set(true);
             }
         }

@@ -125,6 +125,14 @@ impl SimNode {
                     Err(EIO)
                 }
                 DiskOp::Read(range) => Ok(self.files[core].durable(range)),
+                // The shard's memory does not map the file here, so a load would undo the damage.
+                DiskOp::Load(range)
+                    if self.has_bit_flips
+                        && self.files[core].durable(range)
+                            != self.cores[core].shard().pool_bytes(range.clone()) =>
+                {
+                    Err(EIO)
+                }
                 DiskOp::Load(_) | DiskOp::DropCache(_) => Ok(&[][..]),
             };
             let event = CoreEvent::DiskOpDone { number: read.number, result };

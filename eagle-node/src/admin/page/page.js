@@ -75,7 +75,10 @@ function show(h) {
 
 function showState(h) {
   const state = $("state"), box = $("facts");
-  const degraded = h.degraded || [];
+  const degraded = [...h.degraded || []];
+  for (const { db, key } of (h.damaged_keys ?? []).slice(0, 5)) {
+    degraded.push(`${key ?? "a key"} in database ${db} is damaged`);
+  }
   const badge = h.state === "ready" && degraded.length ? "degraded" : h.state;
   state.textContent = badge.replace("_", " ");
   state.className = "state " + badge;

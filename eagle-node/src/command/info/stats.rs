@@ -257,6 +257,10 @@ stat_table! {
         .health(&["pool.scrub_damaged"])
         .shard_counter("eagle_scrub_damaged_total",
             "Damaged records, and regions of the pool file that differ from memory.");
+    UNVERIFIED_BYTES = stat(|s| s.unverified_bytes).info("eagle_unverified_bytes");
+    DAMAGED_EXTENTS = stat(|s| s.damaged_extents).info("eagle_damaged_extents");
+    DAMAGED_KEYS = stat(|s| s.damaged_keys.len() as u64).info("eagle_damaged_keys")
+        .shard_gauge("eagle_damaged_keys", "Keys that are known to be damaged, up to 100.");
 
     // Data that is not in memory.
     COLD_BYTES = stat(|s| s.cold.cold_bytes).info("eagle_cold_bytes")

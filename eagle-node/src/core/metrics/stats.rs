@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use ahash::AHashSet;
 use eagle_shard::{
-    ScrubStats,
+    DamagedKey, ScrubStats,
     search::IndexSummary,
     shard::{ShardStats, ShardUsage},
 };
@@ -447,6 +447,12 @@ pub struct StatsSnapshot {
     pub recovery: RecoveryStats,
     /// The counters of the scrubber, which rereads the log to find corruption.
     pub scrub: ScrubStats,
+    /// The size of the records that have not been verified since they came from the disk.
+    pub unverified_bytes: u64,
+    /// The extents that are known to be damaged.
+    pub damaged_extents: u64,
+    /// The first keys of each shard that are known to be damaged.
+    pub damaged_keys: Vec<DamagedKey>,
     /// The counters of the records that are not in memory.
     pub cold: eagle_pmem::ColdStats,
     /// The requests that wait for such records.
@@ -518,7 +524,8 @@ impl StatsSnapshot {
         }
         add_fields!(self, other; slowlog_len clients blocked_clients subscribers watched_keys
             clients_memory requests_in_flight syncs_in_flight pool_bytes snapshot_pinned_bytes
-            pool_allocated_bytes cold disk_waiting disk_read_us);
+            pool_allocated_bytes cold disk_waiting disk_read_us unverified_bytes damaged_extents);
+        self.damaged_keys.extend_from_slice(&other.damaged_keys);
         self.last_slowlog_entry = self.last_slowlog_entry.max(other.last_slowlog_entry);
         for (spike, addend) in self.latency_events.iter_mut().zip(other.latency_events) {
             *spike = [*spike, addend].into_iter().flatten().max_by_key(|sample| sample.unix_s);

@@ -200,7 +200,11 @@ pub(crate) fn park_local(
         (session.conn, core.ongoing.disk_waits.parked.contains((core.id, session.conn)));
     // A shipped `EXEC` cannot wait. It only gets here if another shard had no cold data.
     let can_wait = !is_proxy(conn) || session.script.is_some();
-    if !can_wait || !has_queue && plan::is_command_ready(&core.engine.shard, context) {
+    if !can_wait {
+        core.engine.shard.expect_blocking_reads();
+        return None;
+    }
+    if !has_queue && plan::is_command_ready(&core.engine.shard, context) {
         return None;
     }
     if !core.has_credit(core.id, session) {

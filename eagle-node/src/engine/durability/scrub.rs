@@ -81,9 +81,17 @@ impl ShardEngine {
         for (byte, description) in self.shard.take_scrub_damage() {
             tracing::error!(
                 "Core {} has found damage at byte {byte:#x} of its pool: {description}. Check memory and \
-                 disk. Then stop the server and run 'eagle-node check'.",
+                 disk",
                 self.id.0
             );
+        }
+        if self.shard.has_damaged_keys() {
+            for key in self.shard.take_new_damaged_keys() {
+                tracing::error!(
+                    "In shard {}, {key}. DEL or an overwrite ends the error",
+                    self.id.0
+                );
+            }
         }
     }
 }

@@ -151,10 +151,10 @@ impl Log {
     }
 
     /// [`Log::read`] for a reader that unmaps what it has read.
-    pub(super) fn read_blocking(&self, offset: PoolOffset) -> Record<'_> {
-        let record = self.read_in_place(offset);
+    pub(super) fn read_blocking(&self, offset: PoolOffset) -> Option<Record<'_>> {
+        let record = self.read_verified(offset)?;
         self.track_read(offset.byte_offset()..offset.byte_offset() + record.stored_bytes() as u64);
-        record
+        Some(record)
     }
 
     /// Notes that a range was read, and unmaps the earlier ones if there are too many.

@@ -43,6 +43,10 @@ pub(super) struct FetchScope {
     mandatory_factor: Option<u64>,
     /// The current command may exceed its limit, and must run.
     allows_excess: bool,
+    /// Cold records are read through the mapping ([`Log::verify_plan`]).
+    is_blocking: bool,
+    /// See [`Log::expect_blocking_reads`].
+    expects_blocking_reads: bool,
 }
 
 impl FetchScope {
@@ -69,6 +73,8 @@ impl Default for FetchScope {
             bytes_max: u64::MAX,
             mandatory_factor: None,
             allows_excess: false,
+            is_blocking: false,
+            expects_blocking_reads: false,
         }
     }
 }
@@ -147,15 +153,52 @@ impl Log {
         if self.needs_fetch(offset) {
             self.fetch_cold(offset, false)
         } else {
-            Some(self.read_in_place(offset))
+            self.fetch_in_place(offset)
         }
+    }
+
+    #[inline]
+    fn fetch_in_place(&self, offset: PoolOffset) -> Option<Record<'_>> {
+        let record = self.read_verified(offset);
+        if record.is_none() {
+            let scope = &mut *self.cold.scope.borrow_mut();
+            scope.missing.push(offset);
+            scope.failed = Some(offset);
+        }
+        record
+    }
+
+    /// Whether the current command has named a record that cannot be read.
+    pub fn has_failed_fetch(&self) -> bool {
+        self.cold.scope.borrow().failed.is_some()
+    }
+
+    /// Announces a command that will run although its records are not in memory.
+    pub fn expect_blocking_reads(&self) {
+        self.cold.scope.borrow_mut().expects_blocking_reads = true;
+    }
+
+    /// Whether that has happened since the last call.
+    pub fn take_blocking_reads(&mut self) -> bool {
+        std::mem::take(&mut self.cold.scope.get_mut().expects_blocking_reads)
+    }
+
+    /// Whether the records that `plan` fetches are intact. It waits for those that are not in
+    /// memory, as the command is about to.
+    pub fn verify_plan(&self, plan: impl FnOnce()) -> bool {
+        self.begin_fetch();
+        self.cold.scope.borrow_mut().is_blocking = true;
+        plan();
+        self.cold.scope.borrow_mut().is_blocking = false;
+        !self.has_failed_fetch()
     }
 
     /// The same for a record that a removal will only pass to [`Log::read_prefix`],
     /// [`Log::mark_dead`] or [`Log::delete`].
     pub fn fetch_prefix(&self, offset: PoolOffset) -> Option<Record<'_>> {
-        let is_excess =
-            |scope: &FetchScope| scope.allows_excess && scope.record_bytes > scope.bytes_max;
+        let is_excess = |scope: &FetchScope| {
+            scope.is_blocking || scope.allows_excess && scope.record_bytes > scope.bytes_max
+        };
         let is_prefix = self.needs_fetch(offset) && is_excess(&self.cold.scope.borrow());
         if is_prefix { self.fetch_cold(offset, true) } else { self.fetch(offset) }
     }
@@ -171,11 +214,17 @@ impl Log {
     }
 
     fn fetch_cold(&self, offset: PoolOffset, is_prefix: bool) -> Option<Record<'_>> {
+        if self.cold.scope.borrow().is_blocking {
+            let prefix = self.cached_prefix(offset).filter(|_| is_prefix);
+            return prefix
+                .or_else(|| self.cached_copy(offset))
+                .or_else(|| self.fetch_in_place(offset));
+        }
         let entry = self.cold.cache.borrow_mut().get_for_use(offset, self.sequence_at(offset));
         let record = match entry.filter(|entry| entry.is_fetched()) {
             // SAFETY: copies leave the cache only through `&mut self`.
             Some(entry) if self.is_cold(offset) => unsafe { entry.record() },
-            Some(_) => Some(self.read_in_place(offset)),
+            Some(_) => Some(self.fetch_in_place(offset)?),
             None if is_prefix => self.cached_prefix(offset),
             None => None,
         };
@@ -228,6 +277,7 @@ impl Log {
             for start in missing.map(|offset| offset.byte_offset()) {
                 self.mapping.read_ahead(start..start + 1);
             }
+            scope.expects_blocking_reads = true;
             return FetchOutcome::Ready;
         }
         // A long fetch would never end if it lost its pins to each shorter one.
@@ -268,17 +318,10 @@ impl Log {
     /// queued, unless one has failed.
     pub fn fetch_ahead(&self, offset: PoolOffset) -> Option<Record<'_>> {
         let record = self.try_read(offset);
-        if record.is_none() && !self.is_record_unreadable(offset) {
+        if record.is_none() && !self.is_damaged(offset) {
             self.queue_missing(&mut [offset], EntryState::Reading, ReadPriority::Background);
         }
         record
-    }
-
-    /// Whether the last read of a cold record has failed.
-    pub fn is_record_unreadable(&self, offset: PoolOffset) -> bool {
-        let cache = self.cold.cache.borrow();
-        let entry = cache.get(offset, self.sequence_at(offset));
-        entry.is_some_and(|entry| entry.state == EntryState::Failed)
     }
 
     /// Sorts records, and queues reads for those that have none.

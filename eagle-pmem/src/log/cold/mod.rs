@@ -154,6 +154,11 @@ impl ColdState {
         self.residency_of(index) != ExtentResidency::InMemory
     }
 
+    /// Drops the copies that are not pinned.
+    pub(super) fn clear_cache(&mut self) {
+        self.cache.get_mut().clear_unpinned();
+    }
+
     fn count_stall(&self) {
         self.stalls.set(self.stalls.get() + 1);
     }
@@ -171,10 +176,15 @@ impl ColdState {
 }
 
 impl Log {
-    /// Whether a read may have to be fetched first.
+    /// Whether a read may have to be fetched first, because some records are cold or unverified.
     #[inline(always)]
     pub fn has_cold_data(&self) -> bool {
         self.in_place_limit == 0
+    }
+
+    /// Whether a fetch may have to wait for the disk.
+    pub fn has_cold_extents(&self) -> bool {
+        self.cold.cold_extents > 0 || self.cold.all_cold_before.is_some()
     }
 
     /// Whether a record's extent is cold. The record itself may be cached.
@@ -237,7 +247,7 @@ impl Log {
         bytes - self.cold.stats.cold_bytes + self.cold.cache.borrow().bytes()
     }
 
-    /// The record, if reading it needs no disk.
+    /// The record, if reading it needs no disk and it is not damaged.
     #[inline]
     pub fn try_read(&self, offset: PoolOffset) -> Option<Record<'_>> {
         if self.has_cold_data() { self.read_if_in_memory(offset) } else { Some(self.read(offset)) }
@@ -245,28 +255,36 @@ impl Log {
 
     fn read_if_in_memory(&self, offset: PoolOffset) -> Option<Record<'_>> {
         if !self.needs_fetch(offset) {
-            return Some(self.read_in_place(offset));
+            return self.read_verified(offset);
         }
         let cache = self.cold.cache.borrow();
         let entry =
             cache.get(offset, self.sequence_at(offset)).filter(|entry| entry.is_fetched())?;
         if !self.is_cold(offset) {
-            return Some(self.read_in_place(offset));
+            return self.read_verified(offset);
         }
         // SAFETY: copies leave the cache only through `&mut self`.
         unsafe { entry.record() }
     }
 
-    /// [`Log::read`] while some extents are cold.
+    /// [`Log::read`] while some extents are cold or unverified.
     #[inline(never)]
     pub(super) fn read_with_cold_data(&self, offset: PoolOffset) -> Record<'_> {
+        self.read_unless_damaged(offset).unwrap_or_else(|| self.read_damaged(offset))
+    }
+
+    #[inline]
+    fn read_unless_damaged(&self, offset: PoolOffset) -> Option<Record<'_>> {
         if self.reads_from_disk() {
             return self.read_blocking(offset);
         }
-        self.read_if_in_memory(offset).unwrap_or_else(|| {
+        self.read_if_in_memory(offset).or_else(|| {
+            if self.is_damaged(offset) {
+                return None;
+            }
             self.cold.count_stall();
             assert!(!aborts_on_stall(), "a cold record at {offset:?} was not fetched");
-            self.read_in_place(offset)
+            self.read_verified(offset)
         })
     }
 
@@ -321,9 +339,9 @@ impl Log {
         self.cold.checks_reads.replace(checks)
     }
 
-    fn update_in_place_limit(&mut self) {
-        let has_cold_data = self.cold.cold_extents > 0 || self.cold.all_cold_before.is_some();
-        let checks_reads = has_cold_data || self.unmaps_read_pages();
+    pub(super) fn update_in_place_limit(&mut self) {
+        let has_cold_data = self.has_cold_extents();
+        let checks_reads = has_cold_data || self.has_unverified_data() || self.unmaps_read_pages();
         self.in_place_limit = if checks_reads { 0 } else { self.mapping.len() };
         self.cold.was_ever_cold |= has_cold_data;
         if !has_cold_data {
@@ -364,16 +382,10 @@ impl Log {
         self.cold.set_residency(indexes, ExtentResidency::Cold);
         self.cold.kept.retain(|(kept, _)| *kept != id);
         self.cold.cold_extents += 1;
+        self.set_unverified(id, false);
         self.cold.stats.cold_bytes += self.extents.get(id).used_bytes;
         self.update_in_place_limit();
         true
-    }
-
-    /// Makes a damaged extent cold, and never loads it again. Its records can still be fetched.
-    pub fn mark_unreadable(&mut self, id: ExtentId) {
-        if self.is_extent_cold(id) || self.make_cold(id) {
-            self.cold.set_residency(self.indexes_of(id), ExtentResidency::Unreadable);
-        }
     }
 
     /// Whether an extent is in memory. If so, it stays for a while; if not, loading it starts.
@@ -414,6 +426,7 @@ impl Log {
             return self.cold.set_residency(self.indexes_of(id), ExtentResidency::Unreadable);
         }
         self.cold.stats.extent_loads += 1;
+        self.set_unverified(id, true);
         self.end_cold(self.indexes_of(id), self.extents.get(id).used_bytes);
         if self.may_evict() {
             self.cold.keep(id);

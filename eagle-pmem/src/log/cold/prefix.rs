@@ -4,8 +4,8 @@
 //! fetch limit the record is read and verified as usual, but the cache keeps only its *prefix*: a
 //! copy whose value is truncated. Its checksum field holds the size of the whole record.
 //!
-//! Invariant: only [`Log::read_prefix`] and [`Log::fetch_prefix`] return a prefix. For any other
-//! reader the record is not in memory.
+//! Invariant: only the reads of this module and [`Log::fetch_prefix`] return a prefix. For any
+//! other reader the record is not in memory.
 
 use crate::layout::{RECORD_ALIGN, record_header};
 use crate::log::Log;
@@ -43,6 +43,25 @@ impl Log {
     #[inline(never)]
     fn read_prefix_with_cold_data(&self, offset: PoolOffset) -> Record<'_> {
         self.cached_prefix(offset).unwrap_or_else(|| self.read_with_cold_data(offset))
+    }
+
+    /// [`Log::read_prefix`] for a lookup, which passes a damaged record so that it can be replaced.
+    /// While reads are checked ([`Log::set_checks_reads`]) it may not: the key would seem missing.
+    #[inline(always)]
+    pub fn read_candidate(&self, offset: PoolOffset) -> Option<Record<'_>> {
+        if (offset.byte_offset() as usize) < self.in_place_limit {
+            Some(self.read_below(offset, self.in_place_limit))
+        } else {
+            self.read_candidate_with_cold_data(offset)
+        }
+    }
+
+    #[inline(never)]
+    fn read_candidate_with_cold_data(&self, offset: PoolOffset) -> Option<Record<'_>> {
+        if self.cold.checks_reads.get() || self.verification.is_replaying {
+            return Some(self.read_prefix_with_cold_data(offset));
+        }
+        self.cached_prefix(offset).or_else(|| self.read_unless_damaged(offset))
     }
 
     /// The size of a record, of which at least the prefix is in memory.

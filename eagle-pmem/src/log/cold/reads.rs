@@ -324,6 +324,7 @@ impl Log {
         });
         let cause = match parsed {
             Ok(Ok(record)) => {
+                self.record_verdict(offset, true);
                 let entry = self.cold.cache.get_mut().get(offset, read.sequence);
                 let entry = entry.filter(|entry| entry.state == EntryState::ReadingPrefix);
                 let prefix = entry.and_then(|_| encode_prefix(record));
@@ -343,6 +344,7 @@ impl Log {
             Err(code) => Err(code),
         };
         self.record_failure(start, cause);
+        self.record_verdict(offset, false);
         self.finish_record((offset, read.sequence), EntryState::Failed, None);
     }
 

@@ -29,6 +29,7 @@ impl Log {
             "the scan must be complete"
         );
         let was_unmapping = self.end_scan_reads();
+        self.verification.is_replaying = false;
         self.next_version = self.next_version.max(scan.version_max + 1);
         self.recovered_tail.version = scan.version_max;
         // Extents whose headers were never written may have left records, which must not verify

@@ -99,7 +99,7 @@ impl LabelIndex {
         }
     }
 
-    pub(super) fn remove(&mut self, stored_db: u16, key: &[u8]) {
+    pub(crate) fn remove(&mut self, stored_db: u16, key: &[u8]) {
         if let Some(database) = self.databases.get_mut(&stored_db)
             && let Some((key, labels)) = database.by_key.remove_entry(key)
         {

@@ -123,7 +123,7 @@ impl ValueChanges {
 impl LogReplay {
     /// Marks a record as dead that was live so far.
     pub(crate) fn supersede(&mut self, log: &mut Log, offset: PoolOffset) {
-        if let Some(changes) = self.changes.as_mut().filter(|_| log.reads_from_disk())
+        if let Some(changes) = &mut self.changes
             && log.is_checkpointed(&self.scan, offset)
         {
             changes.headless_ids.extend(head_id(log, offset));
@@ -136,7 +136,7 @@ impl Shard {
     /// Notes a record that is about to be applied.
     #[inline]
     pub(super) fn note_change(&self, replayed: &ReplayedRecord, replay: &mut LogReplay) {
-        let Some(changes) = replay.changes.as_mut().filter(|_| self.log.reads_from_disk()) else {
+        let Some(changes) = &mut replay.changes else {
             return;
         };
         match replayed.owner {

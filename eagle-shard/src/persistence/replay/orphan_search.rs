@@ -1,4 +1,4 @@
-//! The background search for orphans that a start from the disk has not found.
+//! The background search for orphans that a start has not found, or that damage has left.
 //!
 //! A large collection has a *head* record with its key and id, and a *patch* has a *base* record
 //! with its id. Without that they are *orphans*: no command reaches them, but they take space. A
@@ -10,12 +10,12 @@
 //! with the end of the log. A head only ever moves to the end. So each head that is live then was
 //! also live when the search passed it, and an id that it has not seen has no head.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use eagle_pmem::{CollectionId, ExtentId, ExtentState, ExtentWalk, PoolOffset, RecordKind};
 
 use super::changes::head_id;
-use crate::{shard::Shard, tiering::walker::Availability};
+use crate::{keyspace::flush::LazyFreeItem, shard::Shard, tiering::walker::Availability};
 
 /// A set of ids, as the words of a sparse bitmap.
 #[derive(Default)]
@@ -61,6 +61,8 @@ pub(crate) struct OrphanSearch {
     owned_ids: IdSet,
     /// The ids for which a patch was seen.
     patched_ids: IdSet,
+    /// The damaged patches that may belong to a live base.
+    owned_damage: BTreeSet<PoolOffset>,
     phase: SearchPhase,
 }
 
@@ -69,13 +71,13 @@ enum SearchPhase {
     #[default]
     Walking,
     DroppingPatches,
-    /// An extent cannot be read. The checkpoints tell the next start to search again.
+    /// A head cannot be read. The checkpoints tell the next start to search again.
     Failed,
 }
 
 impl OrphanSearch {
     /// A search among the ids up to `id_max`.
-    pub(super) fn new(id_max: u64) -> Self {
+    pub(crate) fn new(id_max: u64) -> Self {
         Self { id_max, ..Self::default() }
     }
 }
@@ -102,6 +104,8 @@ impl Shard {
     }
 
     fn walk_for_heads(&mut self, search: &mut OrphanSearch, records: usize) -> usize {
+        // A walk may pause after the last record, whose length must then stay.
+        self.log.keep_last_record();
         let (mut done, mut has_listed) = (0, false);
         while done < records {
             let Some(mut walk) = search.walks.pop() else {
@@ -177,18 +181,43 @@ impl Shard {
             search.patched_ids.insert(id);
         } else if head_id(&self.log, offset).is_some() && self.key_entry_at(offset).is_some() {
             search.owned_ids.insert(id);
+            if self.log.has_damage() {
+                self.list_if_part_is_damaged(record, true);
+                let mut patches = Vec::new();
+                self.patches.collect_candidates(id, &mut patches);
+                search
+                    .owned_damage
+                    .extend(patches.into_iter().filter(|at| self.log.is_damaged(*at)));
+            }
         }
     }
 
-    /// Drops the collections without a head, once all live heads have been seen.
+    /// Drops the values without a head, once all live heads have been seen.
     fn end_walking(&mut self, search: &mut OrphanSearch) {
         // The heads of a flushed database are not in the index, and still own their values.
         if !self.lazy_free.is_empty() || !self.lazy_free.cold.is_empty() {
             return;
         }
+        // A value that is being received gets its head last.
+        let is_receiving =
+            !self.pending_imports.is_empty() || self.large_strings.has_partly_received();
+        if is_receiving || !self.is_damage_surveyed() {
+            return;
+        }
+        if self.damage.has_damaged_heads {
+            *search = OrphanSearch { phase: SearchPhase::Failed, ..Default::default() };
+            return;
+        }
         let keeps = |id: CollectionId| id.raw() > search.id_max || search.owned_ids.contains(id);
         for dead in self.collections.retain(keeps) {
             self.lazy_free.push(dead);
+        }
+        for chunks in self.large_strings.retain(keeps) {
+            self.lazy_free.push(LazyFreeItem::RecordOffsets(chunks));
+        }
+        if self.log.has_damage() {
+            let is_orphan = |at| self.log.is_damaged(at) && !search.owned_damage.contains(&at);
+            self.lazy_free.push(LazyFreeItem::RecordOffsets(self.patches.remove_unread(is_orphan)));
         }
         search.phase = SearchPhase::DroppingPatches;
     }
@@ -205,7 +234,7 @@ impl Shard {
                 if candidates.is_empty() {
                     let levels = self.patches.remove(&self.log, id);
                     levels.iter_from(0).for_each(|offset| self.log.mark_dead(offset));
-                } else if !candidates.iter().any(|offset| self.log.is_record_unreadable(*offset)) {
+                } else if !candidates.iter().any(|offset| self.log.is_damaged(*offset)) {
                     break;
                 }
             }

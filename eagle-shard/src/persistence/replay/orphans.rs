@@ -8,7 +8,7 @@
 //! are removed from the index immediately, and get a tombstone as soon as the log accepts appends,
 //! so that no older value comes back.
 //!
-//! Finding all of them takes the key records of all collections. A start that reads from the disk
+//! Finding all of them takes the key records of all collections. A start with a checkpoint
 //! examines only the values that have changed since the checkpoint ([`super::changes`]), and leaves
 //! the rest to background work ([`super::orphan_search`]).
 
@@ -58,7 +58,10 @@ impl Shard {
         let checks_all_strings = changes.is_none_or(ValueChanges::may_have_lost_string_records)
             && !self.large_strings.is_empty();
         let mut heads = self.find_heads(replay, changes, checks_all_strings);
+        // A damaged head may own any string.
+        let checks_all_strings = self.log.take_damaged_read().is_none() && checks_all_strings;
         self.take_incomplete_heads(&mut heads, changes);
+        self.check_damaged_reads(replay)?;
         if let Some((_, entry)) = heads.incomplete.first()
             && !replay.accept_damage
         {
@@ -77,6 +80,8 @@ impl Shard {
         let mut ids = changes.map_or_else(|| self.patch_ids(), ValueChanges::affected_base_ids);
         ids.retain(|id| is_orphan(&heads.bases, *id));
         self.drop_patches(&ids);
+        // A damaged patch stays in its table, until the search for orphans drops it.
+        self.log.take_damaged_read();
         for dead in self.collections.retain(|id| !is_orphan(&heads.collections, id)) {
             self.lazy_free.push(dead);
         }
@@ -221,7 +226,7 @@ impl Shard {
         });
         self.databases[db].expiring_keys -= usize::from(entry.has_expiry());
         self.incomplete_key_records.push(offset_of(entry));
-        self.keys_lost += 1;
+        self.damage.keys_lost += 1;
     }
 
     /// Writes the tombstones of keys that were dropped as incomplete, now that the log accepts
@@ -241,7 +246,7 @@ impl Shard {
     /// Keys that the last recovery dropped because parts of them were lost.
     #[must_use]
     pub fn keys_lost(&self) -> u64 {
-        self.keys_lost
+        self.damage.keys_lost
     }
 
     /// Their head records, while these still count as live.

@@ -609,7 +609,7 @@ impl Shard {
     /// caller needs all at once, and cannot wait.
     #[must_use]
     pub fn indexed_keys(&mut self, name: &[u8], count: usize) -> (Vec<Box<[u8]>>, bool) {
-        self.search.cold.may_stall = count == usize::MAX;
+        self.search.cold.may_stall = count == usize::MAX && self.log.has_cold_extents();
         let keys = self.next_indexed_keys(name, count);
         self.search.cold.may_stall = false;
         keys

@@ -85,7 +85,9 @@ impl Shard {
 
     fn collect_keys(&mut self, tail: &mut TailScan, mut walk: ExtentWalk) -> Option<()> {
         let (search, database) = (&mut self.search, &self.databases[usize::from(INDEXED_DB.0)]);
-        while let Some(found) = self.log.walk_next(&mut walk) {
+        loop {
+            self.log.is_walk_intact(&walk).then_some(())?;
+            let Some(found) = self.log.walk_next(&mut walk) else { break };
             let (record, is_tombstone) =
                 (found.record, found.record.kind() == RecordKind::Tombstone);
             tail.records = Some(tail.records + 1).filter(|records| *records <= TAIL_RECORDS_MAX)?;

@@ -245,7 +245,7 @@ impl ElementGraph {
             }
         }
         // Without tiering, cold records are on their way into memory.
-        if done < work && (self.keeps_copies || !log.has_cold_data()) {
+        if done < work && (self.keeps_copies || !log.has_cold_extents()) {
             let reader = RecordReader { records: &self.vectors, log, fetcher: None };
             self.nodes.graph.ef_construction = self.vectors.params.ef_construction;
             done += self.nodes.graph.maintain(reader, work - done);

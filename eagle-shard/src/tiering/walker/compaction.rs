@@ -83,7 +83,9 @@ impl Shard {
         if self.log.extent(id).sequence() != walk.sequence() {
             return ControlFlow::Continue(());
         }
-        match self.load_extent(id) {
+        let availability = self.load_extent(id);
+        match if self.log.is_extent_immovable(id) { Availability::Unreadable } else { availability }
+        {
             Availability::Ready if !self.lazy_free.cold.has_extent(id) => ControlFlow::Continue(()),
             Availability::Ready => {
                 let live = self.log.usage().bytes_live;
@@ -98,8 +100,7 @@ impl Shard {
             }
             Availability::Unreadable => {
                 self.compactor.abandon_walk();
-                // If the log could not exclude it, another attempt would pick it again.
-                ControlFlow::Break(self.log.is_extent_unreadable(id).then_some(0))
+                ControlFlow::Break(Some(0))
             }
         }
     }

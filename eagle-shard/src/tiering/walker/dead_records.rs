@@ -74,8 +74,8 @@ pub(crate) struct ColdDeadRecords {
     cursor: Option<ExtentId>,
     /// The extents that were loaded for their lists.
     loaded: SmallVec<[ExtentId; LOADS_MAX]>,
-    /// Records that cannot be read. They count as live until the next start.
-    unreadable: Vec<PoolOffset>,
+    /// Records that cannot be read. They count as live until their extent is compacted.
+    pub(crate) unreadable: Vec<PoolOffset>,
     count: usize,
     owner_count: usize,
     estimated_bytes: u64,
@@ -105,7 +105,7 @@ impl ColdDeadRecords {
         self.count == 0
     }
 
-    pub(super) fn has_extent(&self, id: ExtentId) -> bool {
+    pub(crate) fn has_extent(&self, id: ExtentId) -> bool {
         self.by_extent.contains_key(&id)
     }
 
@@ -244,8 +244,10 @@ impl Shard {
             Availability::Ready => {}
             Availability::Pending => return false,
             Availability::Unreadable => {
-                // Compaction could never empty its extent.
-                self.log.mark_unreadable(self.log.extent_of(offset));
+                self.log.note_damaged_death(offset);
+                if is_owner {
+                    self.request_orphan_search();
+                }
                 self.lazy_free.cold.unreadable.push(offset);
                 return true;
             }
@@ -256,7 +258,7 @@ impl Shard {
                 Availability::Ready => self.drop_dependent_records(value_type, offset),
                 Availability::Pending => return false,
                 // The patch stays in its table, where nothing looks it up.
-                Availability::Unreadable => {}
+                Availability::Unreadable => self.request_orphan_search(),
             }
         }
         self.log.mark_dead(offset);

@@ -259,7 +259,6 @@ impl Shard {
         }
         let id = self.walker.expiries.pop_due(&self.log, now)?;
         self.charge_load(id);
-        self.require_verification(id);
         let (position, was_cold) = (self.log.start_walk(id), self.log.is_extent_cold(id));
         Some(ExpiryWalk { position, expiries: Vec::new(), was_cold })
     }

@@ -49,7 +49,7 @@ impl Availability {
         if log.try_read(offset).is_some() {
             return Self::Ready;
         }
-        if log.is_record_unreadable(offset) {
+        if log.is_damaged(offset) {
             return Self::Unreadable;
         }
         if log.can_fetch_ahead() {
@@ -80,8 +80,7 @@ pub(crate) struct ColdWalker {
     /// The bytes that may be loaded now. A load may overdraw it.
     credit: i64,
     credited_at: UnixMs,
-    /// The extents, with their sequences, that must be verified before they are walked.
-    unverified: Vec<(ExtentId, u64)>,
+
     /// Whether the last attempt to free space or memory ended because it waits for a read.
     pub(crate) awaits_disk: bool,
     pub(crate) expiries: ExtentExpiries,
@@ -151,38 +150,18 @@ impl Shard {
         }
     }
 
-    /// Has an extent verified by the next [`Shard::load_extent`], because its bytes may come from
-    /// the disk.
-    pub(crate) fn require_verification(&mut self, id: ExtentId) {
-        let (log, unverified) = (&self.log, &mut self.walker.unverified);
-        unverified
-            .retain(|(other, sequence)| *other != id && log.extent(*other).sequence() == *sequence);
-        if log.has_cold_data() {
-            unverified.push((id, log.extent(id).sequence()));
-        }
-    }
-
     /// The availability of an extent for one slice of a walk. Starts loading it if it is cold.
     ///
-    /// A loaded extent is verified as a whole before its first record is used. If it is damaged, it
-    /// becomes cold for good, and commands verify each record that they read from it.
+    /// A loaded extent is verified as a whole before its first record is used. A walk skips its
+    /// damaged records.
     pub(crate) fn load_extent(&mut self, id: ExtentId) -> Availability {
         if self.log.is_extent_unreadable(id) {
             return Availability::Unreadable;
         }
         if !self.log.fetch_extent(id) {
-            self.require_verification(id);
             return Availability::Pending;
         }
-        let loaded = (id, self.log.extent(id).sequence());
-        if let Some(at) = self.walker.unverified.iter().position(|other| *other == loaded) {
-            self.walker.unverified.swap_remove(at);
-            if let Err((offset, error)) = self.log.verify_extent(id) {
-                self.scrubber.record_damage(offset.byte_offset(), loaded.1, || error.to_string());
-                self.log.mark_unreadable(id);
-                return Availability::Unreadable;
-            }
-        }
+        self.log.verify_extent(id);
         Availability::Ready
     }
 

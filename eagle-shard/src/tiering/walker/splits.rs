@@ -55,6 +55,11 @@ pub(super) struct PostponedSplits {
 }
 
 impl Shard {
+    /// Tries the splits again that needed a damaged record.
+    pub(crate) fn retry_failed_splits(&mut self) {
+        self.walker.splits.failed.clear();
+    }
+
     /// Works on postponed splits, with a budget of about `budget` records. Returns the budget used.
     pub(super) fn continue_postponed_splits(&mut self, budget: usize) -> usize {
         let mut done = 0;

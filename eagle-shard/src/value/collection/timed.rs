@@ -314,7 +314,8 @@ impl Shard {
                 self.walker.expiries.note(&self.log, offset);
                 continue;
             }
-            let key = self.key(self.log.read(offset).key()).hashed;
+            let Some(record) = self.log.try_read(offset) else { continue };
+            let key = self.key(record.key()).hashed;
             if self.field_expiries.time_of(db, key).is_none() {
                 self.field_expiries.schedule(now, db, key);
             }

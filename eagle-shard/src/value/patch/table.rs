@@ -138,7 +138,7 @@ impl PatchTable {
         }
         let mut levels = LevelOffsets::default();
         for (group, hashed) in (1..).zip(self.groups(id)) {
-            self.find_group(log, id, hashed, &mut levels);
+            self.find_group(log, (id, hashed), |at| Some(log.read_prefix(at)), &mut levels);
             if levels.get(group * GROUP_LEVELS - 1).is_none() {
                 break;
             }
@@ -150,7 +150,9 @@ impl PatchTable {
     /// The same with the records above a missing level, which only recovery can encounter.
     pub(crate) fn all_levels(&self, log: &Log, id: CollectionId) -> LevelOffsets {
         let mut levels = LevelOffsets::default();
-        self.groups(id).for_each(|hashed| self.find_group(log, id, hashed, &mut levels));
+        // A removal leaves a damaged patch to the search for orphans.
+        let read = |offset| log.read_candidate(offset);
+        self.groups(id).for_each(|hashed| self.find_group(log, (id, hashed), read, &mut levels));
         levels
     }
 
@@ -171,11 +173,11 @@ impl PatchTable {
     }
 
     /// Adds the records of one group to `levels`.
-    fn find_group(
+    fn find_group<'l>(
         &self,
         log: &Log,
-        id: CollectionId,
-        hashed: HashedKey,
+        (id, hashed): (CollectionId, HashedKey),
+        read: impl Fn(PoolOffset) -> Option<Record<'l>>,
         levels: &mut LevelOffsets,
     ) {
         self.table.find(hashed, |entry| {
@@ -183,8 +185,9 @@ impl PatchTable {
             false
         });
         self.table.find(hashed, |entry| {
-            let record = log.read_prefix(offset_of(entry));
-            if record.id() == Some(id) {
+            if let Some(record) = read(offset_of(entry))
+                && record.id() == Some(id)
+            {
                 levels.0[level_of(record)] = entry.offset();
             }
             false
@@ -281,6 +284,18 @@ impl PatchTable {
         let old = self.all_levels(log, id);
         self.update(log, id, &old, &LevelOffsets::default());
         old
+    }
+
+    /// Removes the selected records without reading them, and returns their offsets.
+    pub(crate) fn remove_unread(&mut self, selects: impl Fn(PoolOffset) -> bool) -> Vec<u64> {
+        self.recent = Default::default();
+        // Only the counts of cluster slots depend on the hash, and this table has none.
+        let (any_hash, mut removed) = (HashedKey::of_element(KeyHash::from_raw(0)), Vec::new());
+        loop {
+            let found = self.table.iter().find(|(_, entry)| selects(offset_of(*entry)));
+            let Some((pos, _)) = found else { return removed };
+            removed.push(self.table.remove(pos, any_hash).offset());
+        }
     }
 
     /// Whether an id may have records. This reads no record.

@@ -154,7 +154,8 @@ fn a_failed_read_fails_its_command_and_nothing_else() {
 
 #[test]
 fn a_damaged_record_refuses_a_write_to_several_shards_whole() {
-    // One key's record is damaged on the disk. MSET, DEL and EXEC with that key change no other.
+    // One key's record is damaged on the disk. MSETNX and EXEC with that key change no other. DEL
+    // does not need the record.
     for seed in seeds(0..6) {
         let mut sim = cold_node(seed, 3);
         let client = sim.connect(0);
@@ -170,9 +171,9 @@ fn a_damaged_record_refuses_a_write_to_several_shards_whole() {
         sim.flip_bit(core, at as u64, 1);
 
         let pairs = keys.iter().flat_map(|key| [*key, "new"]);
-        let mset: Vec<&str> = ["MSET"].into_iter().chain(pairs).collect();
+        let mset: Vec<&str> = ["MSETNX"].into_iter().chain(pairs).collect();
         assert!(is_io_error(&sim.request(client, &mset)), "EAGLE_SEED={seed}");
-        assert!(is_io_error(&sim.request(client, &[&["DEL"], &keys[..]].concat())));
+
         assert!(is_io_error(&sim.request(client, &["GET", damaged])));
         sim.request(client, &["MULTI"]);
         keys.iter().for_each(|key| drop(sim.request(client, &["SET", key, "new"])));
@@ -181,6 +182,7 @@ fn a_damaged_record_refuses_a_write_to_several_shards_whole() {
         for key in keys.iter().filter(|key| *key != damaged) {
             assert_eq!(sim.request(client, &["GET", key]), bulk(&value(key)), "EAGLE_SEED={seed}");
         }
+        assert_eq!(sim.request(client, &[&["DEL"], &keys[..]].concat()), RespValue::Integer(6));
     }
 }
 

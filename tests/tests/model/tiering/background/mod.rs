@@ -1,5 +1,6 @@
 //! Background work on a shard whose data is partly on the disk. None of it may stall.
 
+mod damage;
 mod limits;
 mod random;
 mod scale;

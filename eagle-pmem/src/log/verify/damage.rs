@@ -1,0 +1,265 @@
+//! The damage that a log has found, and how its extents get rid of it.
+//!
+//! An *extent* is the log's unit of allocation. A *gap* is a range of it without a valid record.
+//! Nothing in a gap is trusted, not even a length. So a damaged record that is removed still counts
+//! as live, and its extent is freed as a whole:
+//!
+//! ```text
+//!  found ── scan ─▶ gaps known ── no reference into them ─▶ released ── compaction ─▶ freed
+//! ```
+//!
+//! None of this is stored. The next start finds the same damage again.
+
+use super::ExtentScan;
+use crate::extent::ExtentId;
+use crate::layout::record_header;
+use crate::log::{ExtentWalk, Log};
+use crate::offset::PoolOffset;
+use crate::record::{Record, RecordError};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+/// The bytes of a damaged record in which its key is sought.
+const KEY_SEARCH_BYTES: u64 = 512;
+
+/// The damaged extents of a log.
+#[derive(Default)]
+pub(super) struct DamageTable {
+    extents: RefCell<BTreeMap<ExtentId, DamagedExtent>>,
+    generation: Cell<u64>,
+    unreported: Vec<(PoolOffset, u64, RecordError)>,
+}
+
+#[derive(Default)]
+struct DamagedExtent {
+    /// The records that have failed since the last scan.
+    records: BTreeSet<PoolOffset>,
+    /// Sorted by offset.
+    gaps: Vec<RecordGap>,
+    /// The number of records in all gaps.
+    missing_records: u64,
+    has_lost_tombstones: bool,
+    phase: DamagePhase,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum DamagePhase {
+    #[default]
+    Found,
+    Scanned,
+    Released,
+}
+
+/// Invalid bytes where records are expected.
+#[derive(PartialEq, Eq)]
+pub(super) struct RecordGap {
+    pub(super) range: Range<u64>,
+    error: RecordError,
+    /// A copy, because the extent may leave memory.
+    first_bytes: Vec<u8>,
+}
+
+impl DamagedExtent {
+    fn gap_at(&self, byte: u64) -> Option<usize> {
+        let at = self.gaps.partition_point(|gap| gap.range.end <= byte);
+        self.gaps.get(at)?.range.contains(&byte).then_some(at)
+    }
+}
+
+impl Log {
+    /// Whether an extent is known to be damaged.
+    #[inline]
+    pub fn has_damage(&self) -> bool {
+        !self.verification.damage.extents.borrow().is_empty()
+    }
+
+    /// A number that changes with the known damage, and when a damaged record is removed.
+    pub fn damage_generation(&self) -> u64 {
+        self.verification.damage.generation.get()
+    }
+
+    /// Changes the [`Log::damage_generation`].
+    pub fn advance_damage_generation(&self) {
+        self.verification.damage.generation.set(self.damage_generation() + 1);
+    }
+
+    fn damage_of<T>(&self, id: ExtentId, read: impl FnOnce(&DamagedExtent) -> T) -> Option<T> {
+        self.verification.damage.extents.borrow().get(&id).map(read)
+    }
+
+    /// The extents that are known to be damaged.
+    pub fn damaged_extents(&self) -> Vec<ExtentId> {
+        self.verification.damage.extents.borrow().keys().copied().collect()
+    }
+
+    /// Whether this is one of them.
+    #[inline]
+    pub fn is_extent_damaged(&self, id: ExtentId) -> bool {
+        self.damage_of(id, |_| ()).is_some()
+    }
+
+    /// Whether an extent has damage whose gaps are not known.
+    pub fn has_unscanned_damage(&self, id: ExtentId) -> bool {
+        self.damage_of(id, |damage| damage.phase) == Some(DamagePhase::Found)
+    }
+
+    /// Whether compaction could not empty an extent, because it cannot read a live record.
+    pub fn is_extent_immovable(&self, id: ExtentId) -> bool {
+        let phase = self.damage_of(id, |damage| damage.phase);
+        self.is_extent_unreadable(id) || phase.is_some_and(|it| it != DamagePhase::Released)
+    }
+
+    /// Whether a record is known to be damaged or unreadable. This reads nothing.
+    #[inline]
+    pub fn is_damaged(&self, offset: PoolOffset) -> bool {
+        let contains = |damage: &DamagedExtent| {
+            damage.records.contains(&offset) || damage.gap_at(offset.byte_offset()).is_some()
+        };
+        self.has_damage() && self.damage_of(self.extent_of(offset), contains) == Some(true)
+    }
+
+    /// Notes the result of verifying one record. A disk may deliver it after an earlier failure.
+    pub(in crate::log) fn record_verdict(&self, offset: PoolOffset, is_intact: bool) {
+        if self.is_damaged(offset) != is_intact {
+            return;
+        }
+        let mut extents = self.verification.damage.extents.borrow_mut();
+        let damage = extents.entry(self.extent_of(offset)).or_default();
+        if is_intact {
+            damage.records.remove(&offset);
+            damage.gaps.retain(|gap| !gap.range.contains(&offset.byte_offset()));
+        } else {
+            damage.records.insert(offset);
+        }
+        damage.phase = DamagePhase::Found;
+        self.advance_damage_generation();
+    }
+
+    pub(super) fn new_gap(&self, range: Range<u64>, end: u64, error: RecordError) -> RecordGap {
+        let first_bytes = self.mapping.bytes(range.start..end.min(range.start + KEY_SEARCH_BYTES));
+        RecordGap { range, error, first_bytes: first_bytes.to_vec() }
+    }
+
+    /// Notes the result of a complete scan.
+    pub(super) fn record_scan(&mut self, scan: ExtentScan) {
+        let is_same =
+            |known: &DamagedExtent| known.phase != DamagePhase::Found && known.gaps == scan.gaps;
+        if self.damage_of(scan.id, is_same).unwrap_or(scan.gaps.is_empty()) {
+            return;
+        }
+        let (extent, table) = (self.extents.get(scan.id), &mut self.verification.damage);
+        let report = |gap: &RecordGap| {
+            (PoolOffset::from_byte_offset(gap.range.start), extent.sequence, gap.error)
+        };
+        table.unreported.extend(scan.gaps.iter().map(report));
+        let damage = DamagedExtent {
+            records: BTreeSet::new(),
+            gaps: scan.gaps,
+            missing_records: extent.record_count.saturating_sub(scan.records),
+            has_lost_tombstones: scan.tombstone_bytes < extent.tombstone_bytes,
+            phase: DamagePhase::Scanned,
+        };
+        table.extents.get_mut().insert(scan.id, damage);
+        // A copy would let a record die in the usual way while it counts as damaged.
+        self.cold.clear_cache();
+        self.advance_damage_generation();
+    }
+
+    /// Takes the gaps that scans have found: the start, the extent's sequence, and the defect.
+    pub fn take_found_gaps(&mut self) -> Vec<(PoolOffset, u64, RecordError)> {
+        std::mem::take(&mut self.verification.damage.unreported)
+    }
+
+    /// The key of a damaged record, if at most one bit of its header and key is wrong. `is_key`
+    /// must confirm it from another source.
+    pub fn recover_key(
+        &self,
+        offset: PoolOffset,
+        is_key: impl Fn(&[u8]) -> bool,
+    ) -> Option<Vec<u8>> {
+        let start = offset.byte_offset();
+        let mut bytes =
+            match self.verification.view_extents.get(self.extents.index_of(start) as usize) {
+                Some((_, end)) => {
+                    self.mapping.bytes(start..(start + KEY_SEARCH_BYTES).min(*end)).to_vec()
+                }
+                None => self.damage_of(self.extent_of(offset), |damage| {
+                    let gap = &damage.gaps[damage.gap_at(start)?];
+                    Some(gap.first_bytes.get((start - gap.range.start) as usize..)?.to_vec())
+                })??,
+            };
+        // The first bits are those of the checksum, so the key is tried as it is first.
+        const { assert!(record_header::CRC == 0) };
+        (0..8 * bytes.len()).find_map(|bit| {
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            let key = Record::claimed_key(&bytes).filter(|key| is_key(key)).map(<[u8]>::to_vec);
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            key
+        })
+    }
+
+    /// Notes that a damaged record was removed, so that its tombstone outlives it.
+    pub fn note_damaged_death(&mut self, offset: PoolOffset) {
+        let (id, version) = (self.extent_of(offset), self.latest_version());
+        let extent = self.extents.get_mut(id);
+        // During a recovery the log has no version yet.
+        extent.first_death_version =
+            extent.first_death_version.min(version.max(extent.version_base));
+        self.advance_damage_generation();
+    }
+
+    /// Lets compaction take a scanned extent, into whose gaps nothing refers. If a tombstone is
+    /// lost, that has to wait until no record can depend on it: a replay would bring back a deleted
+    /// key, and find no damage. Returns the extent to compact next for this.
+    pub fn release_damaged_extent(&mut self, id: ExtentId) -> Option<ExtentId> {
+        let version = self.extents.get(id).tombstone_version_max;
+        if self.damage_of(id, |damage| damage.has_lost_tombstones)?
+            && version >= self.tombstone_floor(id)
+        {
+            let older = self.extents.iter().filter(|(_, it)| it.first_death_version <= version);
+            return older.map(|(other, _)| other).find(|other| self.can_walk(*other));
+        }
+        let damage = self.verification.damage.extents.get_mut().get_mut(&id)?;
+        if damage.phase == DamagePhase::Scanned {
+            damage.phase = DamagePhase::Released;
+        }
+        self.can_walk(id).then_some(id)
+    }
+
+    /// Advances a walk past a gap. As in a recovery, the first gap counts as all missing records.
+    /// Later versions keep their order, and are never too low.
+    #[cold]
+    pub(in crate::log) fn skip_gap(&self, walk: &mut ExtentWalk) {
+        self.damage_of(walk.extent, |damage| {
+            if let Some(at) = damage.gap_at(walk.next_offset) {
+                walk.next_offset = damage.gaps[at].range.end;
+                walk.ordinal += if at == 0 { damage.missing_records } else { 0 };
+            }
+        });
+    }
+
+    /// Whether a walk over an extent that was not scanned can go on, and has skipped nothing.
+    pub fn is_walk_intact(&self, walk: &ExtentWalk) -> bool {
+        !self.is_extent_damaged(walk.extent)
+            && (walk.next_offset >= self.extents.records_end(walk.extent)
+                || self.is_intact(PoolOffset::from_byte_offset(walk.next_offset)))
+    }
+
+    /// Frees a released extent whose valid records have all been moved.
+    pub fn free_damaged_extent(&mut self, id: ExtentId) {
+        let extent = self.extents.get_mut(id);
+        self.bytes_live -= std::mem::take(&mut extent.live_bytes);
+        self.bytes_tombstones -= std::mem::take(&mut extent.tombstone_bytes);
+        self.free_extent(id);
+    }
+
+    /// Forgets an extent that was freed.
+    pub(in crate::log) fn forget_verification(&mut self, id: ExtentId) {
+        self.set_unverified(id, false);
+        if self.verification.damage.extents.get_mut().remove(&id).is_some() {
+            self.advance_damage_generation();
+            self.update_in_place_limit();
+        }
+    }
+}
