@@ -23,6 +23,8 @@ pub enum ServiceFault {
     Loading = 1,
     /// A pool has reached `pool-size-max`.
     PoolLimit,
+    /// A key is damaged. The others are served, so a primary hands over by itself.
+    Damaged,
     /// The node cannot reach its cluster's leader, or gets no lease (the time-limited right to
     /// serve as a primary) from it.
     NoLeader,
@@ -37,9 +39,10 @@ pub enum ServiceFault {
 }
 
 impl ServiceFault {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Loading,
         Self::PoolLimit,
+        Self::Damaged,
         Self::NoLeader,
         Self::DiskFull,
         Self::DiskHung,
@@ -51,7 +54,7 @@ impl ServiceFault {
     /// would reach a configured limit too.
     #[must_use]
     pub fn requires_failover(self) -> bool {
-        self > Self::PoolLimit
+        self > Self::Damaged
     }
 }
 
@@ -60,6 +63,7 @@ impl fmt::Display for ServiceFault {
         out.write_str(match self {
             Self::Loading => "it loads its pools",
             Self::PoolLimit => "a pool has reached pool-size-max",
+            Self::Damaged => "a key is damaged",
             Self::NoLeader => "the leader of the cluster does not answer",
             Self::DiskFull => "its disk is full",
             Self::DiskHung => "its disk does not answer",

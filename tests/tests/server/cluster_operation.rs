@@ -35,7 +35,7 @@ fn expect_ok(cluster: &TestCluster, node: usize, args: &[&str]) {
 }
 
 /// The first node gets all slots, and the others replicate it.
-fn replicate(cluster: &TestCluster) {
+pub(crate) fn replicate(cluster: &TestCluster) {
     expect_ok(cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     for node in 1..cluster.nodes.len() {
         cluster.meet(node, 0);

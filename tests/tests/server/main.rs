@@ -18,6 +18,7 @@ mod cluster_restore;
 mod cold_start;
 mod command_stats;
 mod convergence;
+mod damage;
 mod data_folder;
 mod deployment;
 mod discovery;

@@ -24,7 +24,7 @@ use crate::{
     core::jobs::ClusterChange,
     os::ring_mesh::CoreWaker,
     shared::{SharedState, replication::failover::FailoverRequest, shutdown::ShutdownState},
-    topology::TopologyEntry,
+    topology::{NodeId, TopologyEntry},
 };
 
 /// How often the machine sees the state of the cores and of replication.
@@ -116,6 +116,19 @@ impl HandoverDriver {
         let default = HandoverRequest::to(find_target(&view, request.target.as_ref())?);
         let drain_timeout_ms = request.timeout.map_or(default.drain_timeout_ms, as_ms);
         self.run(HandoverRequest { drain_timeout_ms, is_forced: request.is_forced, ..default })
+    }
+
+    /// Starts a handover to a replica, because this node has a damaged key.
+    pub(super) fn start_for_damage(&self, target: NodeId) {
+        tracing::warn!("This primary has a damaged key, and hands over to {target}");
+        let driver = self.clone();
+        let work = move || {
+            if let Err(reason) = driver.run(HandoverRequest::to(Some(target))) {
+                tracing::warn!("No replica takes over: {reason}");
+            }
+        };
+        // Without a thread, the next attempt follows as after any failure.
+        let _ = thread::Builder::new().name("handover".to_owned()).spawn(work);
     }
 
     /// Starts a handover before a shutdown. The receiver gets whether a replica has taken over.

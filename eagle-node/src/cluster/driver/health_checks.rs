@@ -5,9 +5,10 @@
 //! a *lease*, a time-limited grant from the Raft leader. The *voters* are the nodes that vote in
 //! Raft.
 
+use super::{TICK, handover::HandoverDriver};
 use crate::{
     cluster::{ControlPlane, HealthMonitor, ServiceHealth},
-    shared::{SharedState, heartbeat::ServiceFault},
+    shared::{SharedState, cluster::healing::HealingSchedule, heartbeat::ServiceFault},
     topology::VoterConcentration,
 };
 
@@ -21,6 +22,8 @@ const CONCENTRATION_TICKS_MIN: u64 = 50;
 #[derive(Debug, Default)]
 pub(super) struct HealthChecks {
     monitor: HealthMonitor,
+    healing: HealingSchedule,
+    ticks: u64,
     /// When the current lease was requested, in monotonic microseconds, and the ticks since it
     /// changed.
     lease: (u64, u64),
@@ -68,6 +71,17 @@ impl HealthChecks {
             _ => {}
         }
         self.log_concentration(view.topology.voter_concentration(&view.raft.voters));
+    }
+
+    /// Hands over if this node is a serving primary with a damaged key. Call it on each tick.
+    pub(super) fn hand_over_if_damaged(&mut self, shared: &SharedState, driver: &HandoverDriver) {
+        self.ticks += 1;
+        if shared.config().1.replica.primary.is_empty()
+            && let Some(target) =
+                self.healing.poll(shared, true, self.ticks * TICK.as_millis() as u64)
+        {
+            driver.start_for_damage(target);
+        }
     }
 
     fn log_concentration(&mut self, found: Option<VoterConcentration>) {

@@ -491,6 +491,7 @@ impl ClusterThread {
         let timeout =
             self.shared.config().1.failover_timeout_ms().div_ceil(TICK.as_millis() as u64);
         self.checks.tick(&self.shared, &self.control_plane, timeout);
+        self.checks.hand_over_if_damaged(&self.shared, &self.handover);
         self.control_plane.report_own_status(self.own_status(), timeout);
         // The request is sent on the next tick, so not before now.
         self.lease.record_request_time(

@@ -301,6 +301,7 @@ impl Core {
     #[must_use]
     pub fn service_fault(&self, now: TurnTime) -> Option<ServiceFault> {
         let is_hung = self.ongoing.pause.is_for(PausePurpose::Sleep);
-        is_hung.then_some(ServiceFault::CoreHung).or_else(|| self.engine.storage_fault(now))
+        let damage = self.engine.shard.has_damaged_keys().then_some(ServiceFault::Damaged);
+        is_hung.then_some(ServiceFault::CoreHung).max(self.engine.storage_fault(now)).max(damage)
     }
 }

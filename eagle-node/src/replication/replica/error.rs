@@ -16,6 +16,8 @@ pub(crate) enum LinkError {
     Connection(ConnectionError),
     /// A client closed the link with `CLIENT KILL`.
     Killed,
+    /// A key here is damaged, and a full sync is to replace it.
+    Damaged,
     Protocol(ProtocolError),
     FailoverRejected {
         reply: String,
@@ -62,6 +64,7 @@ impl fmt::Display for LinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Connection(error) => error.fmt(f),
+            Self::Damaged => f.write_str("a key here is damaged, and needs a full sync"),
             Self::Killed => f.write_str("a client killed the connection"),
             Self::Protocol(error) => error.fmt(f),
             Self::FailoverRejected { reply } => write!(f, "it says '{reply}' to PSYNC FAILOVER"),

@@ -43,6 +43,7 @@ use crate::{
     import::files::unix_ms,
     os::{entropy::entropy, poll::poll_sockets},
     shared::{
+        cluster::healing::HealingSchedule,
         colocation::KeyColocation,
         replication::primary_link::{PrimaryConnection, SyncKind},
     },
@@ -77,6 +78,9 @@ pub(super) struct PrimaryLink {
     pub(super) has_requested_rewind: bool,
     /// A rewind did not fit beside the data here. A full sync may, because it replaces all of it.
     pub(super) declines_rewind: bool,
+    healing: HealingSchedule,
+    /// The next connection asks for a full sync. The position stays, in case that fails.
+    wants_full_sync: bool,
     /// What the last snapshot was for.
     loaded_kind: SyncKind,
     /// Why the last connection has ended, and the last such reason that was logged.
@@ -125,6 +129,8 @@ pub(super) fn run_link(
             promotion,
             has_requested_rewind: false,
             declines_rewind: false,
+            healing: HealingSchedule::default(),
+            wants_full_sync: false,
             loaded_kind: SyncKind::Full,
             down_reason: String::new(),
             logged_reason: String::new(),
@@ -217,6 +223,10 @@ impl PrimaryLink {
             if !self.is_stopped() && !self.context.shared.primary_link.has_connection() {
                 return Err(LinkError::Killed);
             }
+            if self.healing.poll(&self.context.shared, false, self.now_ms()).is_some() {
+                self.wants_full_sync = true;
+                return Err(LinkError::Damaged);
+            }
         }
         self.wait_for_event()
     }
@@ -228,6 +238,10 @@ impl PrimaryLink {
             count += 1;
             match action {
                 LinkAction::Connect => self.connect(config)?,
+                LinkAction::RequestSync(..) if self.wants_full_sync => {
+                    self.wants_full_sync = false;
+                    self.request_sync("?", -1)?;
+                }
                 LinkAction::RequestSync(id, first) => self.request_sync(&id, first)?,
                 LinkAction::LoadFullSync(offset) => self.load_full_sync(offset)?,
                 LinkAction::ReportUp { position, was_full_sync } => {
@@ -330,6 +344,7 @@ impl PrimaryLink {
         let has_position = self.machine.has_position();
         let may_rewind = shared.key_journal.has_points()
             && !self.declines_rewind
+            && !self.wants_full_sync
             && self.context.follows_stream_exactly(config);
         // A member learns of an election before the winner's stream has branched.
         let needs_branch = !has_position && shared.cluster.view().is_some();
@@ -451,6 +466,7 @@ impl PrimaryLink {
         was_full_sync: bool,
         config: &Config,
     ) -> Result<(), LinkError> {
+        self.healing.postpone(self.now_ms());
         if self.fsync_tracker.is_none() && config.pool != PoolMode::None {
             self.fsync_tracker = Some(FsyncTracker::open(&self.context.listeners)?);
         }

@@ -6,6 +6,7 @@
 //! the Raft leader. An election is identified by its config *epoch*.
 
 pub mod failover_group;
+pub(crate) mod healing;
 pub mod migration;
 pub mod pool_positions;
 pub mod traffic;

@@ -1,0 +1,165 @@
+//! A bit flips in the pool of a stopped server: what clients, replicas and operators see.
+
+use std::{fs, os::unix::fs::FileExt, path::Path};
+
+use eagle_tests::{
+    cluster::{TestCluster, text},
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
+    wait::wait_until,
+};
+
+use crate::{backup::fixture::call, cluster_operation::replicate, faults::network::PATIENCE};
+
+/// Flips a bit of this text, wherever a pool has it.
+pub(crate) fn flip_bit(dir: &Path, needle: &str) {
+    let mut count = 0;
+    let paths = (0..).map(|shard| dir.join(format!("shard-0{shard}.pool")));
+    for path in paths.take_while(|path| path.exists()) {
+        let bytes = fs::read(&path).expect("a pool");
+        let file = fs::File::options().write(true).open(&path).expect("a pool");
+        for at in memchr::memmem::find_iter(&bytes, needle) {
+            file.write_all_at(&[bytes[at] ^ 4], at as u64).expect("it is written");
+            count += 1;
+        }
+        file.sync_data().expect("it is synced");
+    }
+    assert!(count > 0, "no pool has {needle}");
+}
+
+fn stop(server: &mut ServerProcess) {
+    server.signal("TERM");
+    assert!(server.wait(PATIENCE).is_some_and(|status| status.success()), "{}", server.log());
+}
+
+fn restart(server: &ServerProcess, options: &[&str]) -> ServerProcess {
+    let server = ServerProcess::start_in(&eagledb_path(), &server.dir_handle(), options);
+    RawClient::connect(server.address()).call_when_ready(&["DBSIZE"]);
+    server
+}
+
+fn await_info(server: &ServerProcess, expected: &str) {
+    wait_until(expected, || call(server.address(), "INFO").contains(expected));
+}
+
+fn check_status(server: &ServerProcess) -> i32 {
+    run_eagledb(&["check", "--dir", server.dir().to_str().expect("text")]).0
+}
+
+/// A stopped server with 100 intact keys, a string with a damaged value, and a hash with a damaged
+/// name. They are in its last sync.
+fn damaged_server() -> ServerProcess {
+    let mut server = ServerProcess::eagledb(&["--pool", "file", "--shards", "3"]);
+    let mut conn = RawClient::connect(server.address());
+    conn.run_pipeline(["SET account balance=1000", "HSET customer name ada"]);
+    conn.run_pipeline((0..100).map(|key| format!("SET key:{key} {key}")));
+    assert_eq!(text(&conn.call(&["SAVE"])), "OK");
+    stop(&mut server);
+    ["balance=1000", "customer"].iter().for_each(|needle| flip_bit(server.dir(), needle));
+    server
+}
+
+#[test]
+fn a_damaged_key_is_named_and_reaches_no_client_snapshot_or_replica() {
+    // All three work again once the keys are replaced.
+    for tiering in ["no", "yes"] {
+        let mut server =
+            restart(&damaged_server(), &["--tiering", tiering, "--enable-debug-command", "yes"]);
+        let (address, path) = (server.address(), server.dir().join("snapshots/dump.rdb"));
+        let snapshot = fs::read(&path).expect("it was saved");
+        assert_ne!(call(address, "SAVE"), "OK");
+        assert_eq!(fs::read(&path).expect("it stays"), snapshot);
+        for line in [
+            "GET account",
+            "HGETALL customer",
+            "EXISTS customer",
+            "SET account 1 NX",
+            "SET account 1 KEEPTTL",
+            "MGET key:1 key:2 key:3 account",
+            "MSETNX a 1 b 2 c 3 account 4",
+            "RENAME account key:1",
+            "KEYS *",
+            "EVAL return(redis.call('GET',KEYS[1])) 1 account",
+            "DEBUG DIGEST",
+            "DEBUG RELOAD",
+        ] {
+            let reply = call(address, line);
+            assert!(reply.contains("IOERR"), "{line}: {reply}");
+        }
+        assert!(call(address, "SET account 1 EX never").starts_with("ERR"));
+        for key in ["account", "customer"] {
+            await_info(&server, &format!(":db=0,key=\"{key}\""));
+            assert!(server.wait_for_log(&format!("the key \"{key}\" in database 0 is damaged")));
+        }
+
+        let replica = ServerProcess::eagledb(&["--shards", "2"]);
+        call(replica.address(), "SET account earlier");
+        call(replica.address(), &format!("REPLICAOF 127.0.0.1 {}", server.port()));
+        assert!(server.wait_for_log("The snapshot for replicas failed: the key"));
+        assert_eq!(call(replica.address(), "GET account"), "earlier");
+
+        assert_eq!(call(address, "MSET a 1 b 2 c 3 account new"), "OK");
+        assert_eq!(
+            RawClient::connect(address).call_raw(&[b"DEL", b"a", b"b", b"c", b"customer"]),
+            b":4\r\n"
+        );
+        assert!(call(address, "INFO").contains("eagle_damaged_keys:0"));
+        await_info(&replica, "master_link_status:up");
+        await_info(&replica, "db0:keys=101,");
+        assert_eq!(call(replica.address(), "GET account"), "new");
+        await_info(&server, "eagle_damaged_extents:0");
+        stop(&mut server);
+        assert_eq!(check_status(&server), 0);
+    }
+}
+
+#[test]
+fn accept_damage_removes_only_the_damaged_records() {
+    // Resharding refuses to copy them.
+    let stopped = damaged_server();
+    assert_eq!(check_status(&stopped), 1);
+    let (dir, port) = (stopped.dir().to_str().expect("text"), stopped.port().to_string());
+    let (status, output) = run_eagledb(&[
+        "--dir",
+        dir,
+        "--shards",
+        "2",
+        "--bind",
+        "127.0.0.1",
+        "--port",
+        &port,
+        "--admin-port",
+        "0",
+    ]);
+    assert!(status == 1 && output.contains("is damaged at byte"), "{status}: {output}");
+    let mut server = restart(&stopped, &["--accept-damage", "yes"]);
+    let info = call(server.address(), "INFO");
+    assert!(info.contains("db0:keys=100,"), "{info}");
+    stop(&mut server);
+    assert_eq!(check_status(&server), 0);
+}
+
+#[test]
+fn a_damaged_primary_of_a_cluster_hands_over_and_syncs_again() {
+    // A command finds the damage, in a record that tiering has moved to the disk.
+    let options =
+        ["--shards", "2", "--pool", "file", "--tiering", "yes", "--enable-debug-command", "yes"];
+    let cluster = TestCluster::start(3, &options);
+    replicate(&cluster);
+    let damaged = &cluster.nodes[cluster.await_primary(2)].process;
+    let mut conn = RawClient::connect(damaged.address());
+    conn.run_pipeline(["SET account balance=1000"]);
+    conn.run_pipeline((0..300).map(|key| format!("SET {{account}}{key} {}", "v".repeat(8000))));
+    wait_until("the key is cold", || {
+        conn.run_pipeline(["WAITAOF 1 0 0", "DEBUG COLD NOW"]);
+        !text(&conn.call(&["INFO"])).contains("eagle_cold_bytes:0")
+    });
+    flip_bit(damaged.dir(), "balance=1000");
+    assert_ne!(text(&conn.call(&["GET", "account"])), "falance=1000");
+    assert!(damaged.wait_for_log("has a damaged key, and hands over"), "{}", damaged.log());
+    await_info(damaged, "role:slave");
+    wait_until("the key is healed", || {
+        conn.call(&["READONLY"]);
+        text(&conn.call(&["GET", "account"])) == "balance=1000"
+    });
+}

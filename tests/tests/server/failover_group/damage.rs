@@ -1,0 +1,67 @@
+//! A group heals a damaged key from a sound copy, and never discards a better one.
+
+use super::fixture::{LONG_TIMEOUT, TestGroup};
+use crate::damage::flip_bit;
+
+/// A group whose nodes map their values from their files, where the scrub finds any change.
+fn restarted_group() -> TestGroup {
+    let options = [&LONG_TIMEOUT[..], &["--scrub-period", "0"]].concat();
+    let mut group = TestGroup::formed(&options);
+    assert_eq!(group.on_primary("MSET 0 balance=0 1 balance=1 2 balance=2").1, "OK");
+    for node in [1, 2, 0] {
+        group.stop(node, "TERM");
+        group.start(node);
+        group.wait_for_replicas(2);
+    }
+    group
+}
+
+fn damage(group: &TestGroup, node: usize) {
+    flip_bit(group.dirs[node].path(), &format!("balance={node}"));
+}
+
+fn await_healing(group: &TestGroup, node: usize) {
+    group.wait_for("a full sync", || group.log(node).contains("needs a full sync").then_some(()));
+    for field in ["eagle_damaged_extents:0", "eagle_damaged_keys:0"] {
+        group.wait_for_reply(node, "INFO persistence", field);
+    }
+    group.wait_for_reply(node, &format!("GET {node}"), &format!("balance={node}"));
+}
+
+#[test]
+fn a_damaged_primary_hands_over_to_the_sound_replica() {
+    // The other replica was damaged while it was stopped. Both sync again.
+    let mut group = restarted_group();
+    let primary = group.wait_for_replicas(2);
+    let replica = (primary + 1) % 3;
+    group.stop(replica, "TERM");
+    damage(&group, replica);
+    damage(&group, primary);
+    group.start(replica);
+    group.wait_for_reply(primary, "ROLE", "slave");
+    await_healing(&group, primary);
+    group.wait_for_reply(replica, &format!("GET {replica}"), &format!("balance={replica}"));
+    assert_eq!(group.wait_for_replicas(2), (primary + 2) % 3);
+}
+
+#[test]
+fn nodes_that_are_all_damaged_keep_their_copies() {
+    // Each has lost another key, and may take the others for sound at first. Once the primary's
+    // key is written again, the replicas heal.
+    let group = restarted_group();
+    (0..3).for_each(|node| group.signal(node, "STOP"));
+    (0..3).for_each(|node| damage(&group, node));
+    (0..3).for_each(|node| group.signal(node, "CONT"));
+    (0..3).for_each(|node| group.wait_for_reply(node, "INFO", "eagle_damaged_keys:1"));
+    assert_eq!(group.on_primary("SET later 1").1, "OK");
+    for (node, key) in (0..9).map(|nth| (nth / 3, nth % 3)) {
+        let expected = if node == key { "IOERR".to_owned() } else { format!("balance={key}") };
+        group.wait_for_reply(node, &format!("GET {key}"), &expected);
+    }
+    let primary = group.wait_for("the repair", || {
+        let primary = group.wait_for_replicas(2);
+        (group.call(primary, &format!("SET {primary} balance={primary}")) == "OK")
+            .then_some(primary)
+    });
+    (0..3).filter(|node| *node != primary).for_each(|node| await_healing(&group, node));
+}
