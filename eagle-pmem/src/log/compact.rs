@@ -193,7 +193,7 @@ impl Log {
     }
 
     pub(super) fn is_movable(&self, id: ExtentId) -> bool {
-        !self.is_extent_unreadable(id) && self.has_run_to_move(self.extents.get(id))
+        !self.is_extent_immovable(id) && self.has_run_to_move(self.extents.get(id))
     }
 
     /// The number of samples that cover all extents.
@@ -239,8 +239,12 @@ impl Log {
         }
     }
 
-    /// The next record of a walk. `None` after the last one, or if the extent was freed.
+    /// The next record of a walk. `None` after the last one, or if the extent was freed. It skips
+    /// the damage that [`Log::verify_extent`] has found.
     pub fn walk_next(&self, walk: &mut ExtentWalk) -> Option<WalkedRecord<'_>> {
+        if self.has_damage() {
+            self.skip_gap(walk);
+        }
         let extent = self.extents.get(walk.extent);
         if extent.sequence != walk.sequence
             || walk.next_offset >= self.extents.records_end(walk.extent)

@@ -370,14 +370,15 @@ impl Log {
         for (_, header) in found {
             scan.report.extent_kinds[header.kind as usize] += 1;
         }
-        if let Some(state) = state {
+        let trusted = state.filter(|state| !state.replays_all);
+        if let Some(state) = trusted {
             self.apply_checkpoint(state, &headers, &mut scan);
         }
         scan.freed_run_bodies.clone_from(&headers.freed_run_bodies);
         scan.bytes_total = headers.valid.len() as u64 * self.extents.extent_bytes();
         scan.is_unchanged_since_checkpoint =
-            state.is_some_and(|state| self.extents.next_sequence() <= state.next_sequence);
-        let tail = self.survey_tail(headers, &mut scan);
+            trusted.is_some_and(|state| self.extents.next_sequence() <= state.next_sequence);
+        let tail = self.survey_tail(headers, state, &mut scan);
         scan.tail_survey = Some(Box::new(tail));
         (self, scan)
     }
@@ -423,12 +424,14 @@ impl Log {
         (scan.checkpointed, scan.stale_extents) = self.checkpointed_extents(state);
         scan.checkpoint_next_sequence = state.next_sequence;
         scan.checkpoint_next_version = state.next_version;
+        self.verification.is_replaying = true;
         scan.checkpointed_ends = vec![0; self.extents.len()];
         for (id, checkpointed) in &scan.checkpointed {
             let run = id.index()..id.index() + self.extents.get(*id).run_len as usize;
             let end = self.extents.records_start(*id) + checkpointed.used_bytes;
             scan.checkpointed_ends[run].fill(end);
             checkpointed.apply(self.extents.get_mut(*id));
+            self.set_unverified(*id, true);
             self.bytes_used += checkpointed.used_bytes;
             self.bytes_live += checkpointed.live_bytes;
             self.bytes_tombstones += checkpointed.tombstone_bytes;

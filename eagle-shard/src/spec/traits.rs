@@ -32,6 +32,13 @@ bitflags::bitflags! {
         const CHANGES_USERS = 1 << 9;
         /// It frees space, although its keys lack the flag `DELETE` (`XACK`).
         const ONLY_REMOVES = 1 << 10;
+        /// Deletes or overwrites its keys whatever they hold, even if that is damaged (`DEL`). Key
+        /// flags do not tell: they are the same if a write depends on a key's existence or expiry.
+        const REPLACES_KEYS = 1 << 11;
+        /// The same if it has no option other than an expiry (`SET`).
+        const REPLACES_BY_DEFAULT = 1 << 12;
+        /// The same with the option `REPLACE` (`RESTORE`).
+        const REPLACES_ON_REQUEST = 1 << 13;
     }
 }
 
