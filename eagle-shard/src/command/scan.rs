@@ -18,6 +18,7 @@ use crate::{
     dash::{CURSOR_BITS, DashCursor},
     error::Error,
     glob::{self, MatchCase},
+    keyspace::scan::UNKNOWN_TYPE,
     shard::Shard,
     slot::SlotId,
     spec::{
@@ -323,7 +324,8 @@ impl<'a> ScanFilter<'a> {
     }
 
     fn matches_key(&self, key: &[u8], kind: &'static str) -> bool {
-        let type_matches = self.kind.is_none_or(|wanted| is_keyword(wanted, kind));
+        let type_matches =
+            self.kind.is_none_or(|wanted| kind == UNKNOWN_TYPE || is_keyword(wanted, kind));
         type_matches && self.matches_name(key)
     }
 

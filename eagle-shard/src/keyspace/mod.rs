@@ -23,7 +23,7 @@ pub(crate) mod export;
 pub(crate) mod flush;
 pub(crate) mod prefetch;
 pub mod relations;
-mod scan;
+pub(crate) mod scan;
 mod slot_keys;
 
 use eagle_pmem::{CollectionId, Log, PoolOffset, Record, RecordEdit, RecordKind, RecordParts};

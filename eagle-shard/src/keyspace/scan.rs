@@ -2,6 +2,7 @@
 //!
 //! Expired keys are skipped, and left for active expiry to remove. Keys in [foreign
 //! slots](Shard::set_foreign_slots), which another shard owns, are skipped too.
+//! A scan lists a damaged key if its name can be recovered, so that the others can be copied.
 
 use std::ops::ControlFlow;
 
@@ -30,6 +31,9 @@ const TTL_KEYS_MAX: usize = 32;
 /// How often [`Shard::random_key`] retries when it picks an expired key.
 const RANDOM_TRIES: usize = 100;
 
+/// The type that a scan gives for a damaged key.
+pub(crate) const UNKNOWN_TYPE: &str = "";
+
 impl Shard {
     /// Continues a scan: passes the keys of one bucket, with their types, to `emit`, and returns
     /// the next cursor.
@@ -41,7 +45,11 @@ impl Shard {
         mut emit: impl FnMut(&[u8], &'static str),
     ) -> DashCursor {
         let key_index = &self.databases[usize::from(db.0)].key_index;
-        let emit = |entry| self.emit_unexpired(entry, now, &mut emit);
+        let emit = |entry| match self.name_if_damaged(key_index, entry) {
+            Some(name) if self.is_foreign_key(&name) => {}
+            Some(name) => emit(&name, UNKNOWN_TYPE),
+            None => self.emit_unexpired(entry, now, &mut emit),
+        };
         scan_prefetched(&self.log, key_index, cursor, emit)
     }
 
@@ -58,7 +66,10 @@ impl Shard {
         let is_visited = |record: Record<'_>| {
             self.is_listed(record, now) && slot.is_none_or(|slot| SlotId::of(record.key()) == slot)
         };
-        let fetch = |entry, _| emit(self.log.fetch(offset_of(entry)).map(is_visited));
+        let fetch = |entry, _| match self.name_if_damaged(key_index, entry) {
+            Some(name) if slot.is_none() => emit(Some(!self.is_foreign_key(&name))),
+            _ => emit(self.log.fetch(offset_of(entry)).map(is_visited)),
+        };
         match slot {
             Some(slot) => {
                 let cursor = Some(cursor).filter(|cursor| *cursor != DashCursor::START);

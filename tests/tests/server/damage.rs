@@ -91,6 +91,12 @@ fn a_damaged_key_is_named_and_reaches_no_client_snapshot_or_replica() {
             await_info(&server, &format!(":db=0,key=\"{key}\""));
             assert!(server.wait_for_log(&format!("the key \"{key}\" in database 0 is damaged")));
         }
+        let scan = "local at, names = 0, {} repeat local page = redis.call('SCAN', at) at = page[1] \
+                    for _, name in ipairs(page[2]) do names[#names + 1] = name end until at == '0' \
+                    table.sort(names) return #names .. ' ' .. names[1] .. ' ' .. names[2]";
+        wait_until("a scan lists all keys", || {
+            text(&RawClient::connect(address).call(&["EVAL", scan, "0"])) == "102 account customer"
+        });
 
         let replica = ServerProcess::eagledb(&["--shards", "2"]);
         call(replica.address(), "SET account earlier");

@@ -121,9 +121,7 @@ impl Shard {
             tag: RecordKind::String as u8,
             ..RecordParts::new(RecordKind::Tombstone, key.bytes, &[])
         };
-        self.log
-            .reserve_for_removal(tombstone.bytes())
-            .map_err(|_| Error::Message(READ_FAILED))?;
+        self.log.reserve_for_removal(tombstone.bytes()).map_err(|_| Error::Message(READ_FAILED))?;
         self.log.append_custom_tombstone(&tombstone);
         self.drop_damaged_key(db, key, record);
         self.notify(db, key, KeyEvent::DEL);

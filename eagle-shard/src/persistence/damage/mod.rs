@@ -192,6 +192,14 @@ impl Shard {
         }
     }
 
+    /// The name of a key whose own record is damaged, if it can be recovered.
+    #[inline]
+    pub(crate) fn name_if_damaged(&self, key_index: &Dash, entry: IndexEntry) -> Option<Vec<u8>> {
+        let record = offset_of(entry);
+        (self.log.has_damage() && self.is_record_lost(record))
+            .then(|| self.recover_name(key_index, record))?
+    }
+
     fn recover_name(&self, key_index: &Dash, record: PoolOffset) -> Option<Vec<u8>> {
         self.log.recover_key(record, |name| {
             key_index.find(self.key(name).hashed, |entry| offset_of(entry) == record).is_some()
