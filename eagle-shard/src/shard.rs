@@ -35,7 +35,11 @@ use crate::{
         export::PendingImport, flush::LazyFreeQueue, offset_of, relations::RelationIndex,
     },
     memory::{
-        evict::KeyEvictor, expire::ExpirySweeper, free_space::SpaceAccount, limit::MemoryLimit,
+        evict::{KeyEvictor, rating::RatingState},
+        expire::ExpirySweeper,
+        free_space::SpaceAccount,
+        limit::MemoryLimit,
+        transit::TransitState,
     },
     offload::{OffloadContext, OffloadNeeds},
     persistence::{
@@ -242,6 +246,8 @@ pub struct Shard {
     /// Which keys have changed lately.
     pub change_counter: ChangeCounter,
     pub(crate) evictor: KeyEvictor,
+    pub(crate) rating: RatingState,
+    pub(crate) transit: TransitState,
     /// Search indexes.
     pub(crate) search: LocalIndexes,
     pub(crate) relations: RelationIndex,
@@ -361,6 +367,8 @@ impl Shard {
             changes: ChangeList::default(),
             change_counter: ChangeCounter::new(config.shard_count > 1),
             evictor: KeyEvictor::default(),
+            rating: RatingState::default(),
+            transit: TransitState::default(),
             search: LocalIndexes::default(),
             relations: RelationIndex::default(),
             swap_record: None,

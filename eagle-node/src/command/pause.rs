@@ -6,7 +6,7 @@ use eagle_shard::{command::args::is_keyword, error::Error};
 
 use crate::core::{
     Core,
-    blocked::pause_state::{PauseMode, PausePurpose},
+    blocked::pause_state::PauseMode,
     call::{
         CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
         reply_subcommand_arity_error,
@@ -42,18 +42,18 @@ fn pause_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome,
         reply_subcommand_arity_error(call, "CLIENT");
         return Ok(StartOutcome::Replied);
     }
-    parse(call.args)?;
+    let (mode, ms) = parse(call.args)?;
     // The pause would have to wait for the script to finish.
     if core.has_busy_scripts() {
-        Err(Error::Message(core.busy_script_message()))
-    } else {
-        Ok(StartOutcome::FanOut)
+        return Err(Error::Message(core.busy_script_message()));
     }
+    let now_us = call.now.mono_us;
+    core.shared().client_pause.extend(mode == PauseMode::All, now_us + ms * 1000, now_us);
+    Ok(StartOutcome::FanOut)
 }
 
 fn pause_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let (scope, ms) = parse(call.args).expect("validated before the fan-out");
-    core.pause(PausePurpose::Client, scope, ms, call.now);
+    core.refresh_client_pause(call.now);
     // The core reports once its writes in progress have finished, or reports `ScriptBusy`.
     CoreReport { core: core.id(), payload: ReportPayload::WhenQuiescent }
 }
@@ -73,12 +73,13 @@ fn pause_merge(
     }
 }
 
-fn unpause_begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn unpause_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    core.shared().client_pause.clear();
     Ok(StartOutcome::FanOut)
 }
 
 fn unpause_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    core.unpause(PausePurpose::Client, call.now);
+    core.refresh_client_pause(call.now);
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 

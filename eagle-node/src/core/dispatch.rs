@@ -573,6 +573,7 @@ impl Core {
             no_touch: session.options.no_touch,
             is_auxiliary: false,
             is_retryable_fetch: false,
+            locks_again: false,
             tracks_reads: session.tracks_reads(row.spec),
             source: session.options.source,
             scope: session.scope(),

@@ -22,7 +22,6 @@ use eagle_shard::{error::POOL_FULL, memory::write_size::WriteSize, spec::Command
 use crate::{
     core::{
         Core,
-        blocked::table::WakeOn,
         cluster::slot_migration::has_frozen_slots,
         connection::Session,
         rpc::message::{BUSY_PREFIX, REDIRECT_PREFIX, WOULD_BLOCK},
@@ -211,7 +210,12 @@ impl Core {
 
     /// Processes the responses to the last lock requests, and requests the missing locks. Returns
     /// true once all keys are locked, or cannot be.
-    pub(crate) fn acquire_locks(&mut self, index: u32, locks: &mut LockedKeys) -> bool {
+    pub(crate) fn acquire_locks(
+        &mut self,
+        index: u32,
+        locks: &mut LockedKeys,
+        now: TurnTime,
+    ) -> bool {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let (conn, mut responses) = (fan_out.conn, std::mem::take(&mut fan_out.responses));
         (locks.meta.db, locks.meta.source) = (fan_out.meta.db, fan_out.meta.source);
@@ -224,7 +228,7 @@ impl Core {
             LockStage::Initial
                 if locks.library_change.is_some() && self.shared.library_guards.has_pins() =>
             {
-                self.ongoing.parked.add_command(WakeOn::NextTick, index);
+                self.retry_command_soon(index, now);
                 return false;
             }
             // A single shard cannot deadlock, so skip the try-lock.
@@ -243,7 +247,9 @@ impl Core {
                 return missing.is_empty();
             }
             LockStage::TriedAll if responses.iter().any(|response| response == WOULD_BLOCK) => {
+                locks.meta.locks_again = true;
                 self.release_acquired_locks(locks, &responses, conn);
+                locks.meta.locks_again = false;
                 locks.restart();
                 locks.stage = LockStage::AwaitsSlot;
             }
@@ -252,7 +258,7 @@ impl Core {
         if locks.stage == LockStage::AwaitsSlot {
             // The migration's barrier may have passed while this command held no lock.
             if locks.meta.first_key.is_some_and(|key| self.is_slot_frozen(key.slot)) {
-                self.ongoing.parked.add_command(WakeOn::NextTick, index);
+                self.retry_command_soon(index, now);
                 return false;
             }
             locks.restart_in_order();

@@ -347,6 +347,7 @@ impl Core {
         // An epoch is a round in which the cores agree on which transactions are synced everywhere.
         self.engine.advance_epoch(now);
         self.drain_local_messages(now);
+        self.ongoing.has_run_since_commit = false;
         self.advance_sync_rounds();
         self.engine.commit(now, &mut actions.storage);
         let changes = self.engine.shard.change_counter.count();
@@ -441,7 +442,8 @@ impl Core {
 
     /// Whether it has work besides messages for other cores.
     fn has_local_work(&self) -> bool {
-        !self.sessions.backlog.is_empty()
+        self.ongoing.has_run_since_commit
+            || !self.sessions.backlog.is_empty()
             || !self.peers.unserved_messages.is_empty()
             || !self.ongoing.finished_fan_outs.is_empty()
             || self.has_sliced_command()
@@ -479,6 +481,7 @@ impl Core {
         let timers = [
             ongoing.blocked_clients.next_deadline_us(),
             ongoing.delayed_replies.next_deadline_us(),
+            ongoing.pause.next_deadline_us(),
             self.engine.write_stall.next_poll_us(),
             self.hold.retry_us,
             self.idle.deadline_us(self.engine.shard.log_position()),

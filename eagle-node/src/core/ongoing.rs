@@ -44,6 +44,9 @@ pub(crate) struct OngoingWork {
     /// Finished commands, whose replies are passed to their sessions at the end of the event loop
     /// turn.
     pub finished_fan_outs: Vec<FinishedFanOut>,
+    /// Such replies, or the core's messages to itself, were handled after the turn's commit. What
+    /// they have resumed may have written, or wait for a write, so another turn must follow.
+    pub has_run_since_commit: bool,
     /// The requests that wait for records from the disk.
     pub disk_waits: DiskWaits,
     /// Commands of the current batch that will lock their keys together.

@@ -9,11 +9,10 @@
 //! replies do not: they have a separate limit ([`crate::core::connection::client_eviction`]), so no
 //! client can cause the eviction of other clients' keys.
 //!
-//! Each core only evicts keys of its own shard. To move memory to the shards that need it, cores
-//! compare their eviction counts ten times a second. A core that has evicted less than its share,
-//! in proportion to its memory, evicts some more. If the limit was lowered, all cores shrink
-//! together instead ([`crate::shared::budget`]). After a FLUSHALL no core evicts newer keys,
-//! although the flushed memory takes some time to be freed.
+//! Each core only evicts keys of its own shard, and only while it has the node's best victims.
+//! Otherwise it wakes the other cores. If the limit was lowered, they shrink in rounds
+//! ([`crate::shared::budget`]). After a FLUSHALL no core evicts newer keys, although the flushed
+//! memory takes some time to be freed.
 //!
 //! With tiering, a core moves data to the disk instead of evicting it, at the end of each turn. A
 //! replica does that even if it ignores `maxmemory` otherwise.
@@ -35,9 +34,8 @@ pub(crate) struct MemoryAccounting {
     sessions_bytes: u64,
     /// The usage that this core last published to the node's budget.
     published: CoreUsage,
-    /// The eviction counts of this core and of all cores, at the last comparison.
+    /// The shard's count of evictions at the end of the last turn.
     evicted: u64,
-    evicted_by_all: u64,
     /// Whether the shard's headroom was refreshed in this turn.
     is_headroom_fresh: bool,
     /// The last shrink round (all cores evicting together after the limit was far exceeded) that
@@ -49,15 +47,10 @@ pub(crate) struct MemoryAccounting {
     is_shrinking: bool,
     /// A writer in this turn needs other shards to evict.
     needs_remote_eviction: bool,
-    /// A writer has needed that since the last comparison of evictions.
-    needed_remote_eviction: bool,
 }
 
 /// All cores shrink together when the excess is more than the limit divided by this.
 const EXCESS_DIVISOR: u64 = 128;
-/// One comparison of evictions takes at most a shard's keys divided by this. The other cores'
-/// counts are a tick old, and may come from a time when the node had far more keys.
-const OWED_KEYS_DIVISOR: usize = 16;
 
 impl ShardEngine {
     /// Publishes this core's usage to the budget, and gives the shard the node's headroom.
@@ -77,6 +70,7 @@ impl ShardEngine {
         let limit = self.shared.data_memory_limit(maxmemory) - reads;
         // These only displace data that can move to the disk. The index's limit stays the same.
         let transfers = if is_tiered { tiering_reserve::transfer_bytes(self, limit) } else { 0 };
+        self.shard.rate_victims();
         let reclaimable = self.shard.evict_ability(limit);
         let overhead = if is_tiered { self.shard.tiering_overhead_bytes() } else { 0 };
         let usage = CoreUsage {
@@ -134,8 +128,6 @@ impl ShardEngine {
             memory.shrink_target_bytes = round.target_for(bytes);
         }
         if memory.is_shrinking {
-            // These evictions must not make other cores evict more.
-            memory.evicted = self.shard.stats.evicted;
             let is_done = headroom >= 0 || bytes <= memory.shrink_target_bytes;
             if is_done || !usage.can_free || self.shard.defers_eviction() {
                 memory.is_shrinking = false;
@@ -161,6 +153,11 @@ impl ShardEngine {
             }
             self.request_remote_eviction();
         }
+        let evicted = self.shard.stats.evicted;
+        if std::mem::replace(&mut self.memory.evicted, evicted) != evicted {
+            // The best victims may now be those of a sleeping core.
+            self.request_remote_eviction();
+        }
         self.memory.is_headroom_fresh = false;
         self.shared
             .budget
@@ -173,29 +170,7 @@ impl ShardEngine {
 
     /// Records whether other shards have to evict for this shard's writers.
     pub(crate) fn request_remote_eviction(&mut self) {
-        if self.shard.needs_other_shards() {
-            let memory = &mut self.memory;
-            (memory.needs_remote_eviction, memory.needed_remote_eviction) = (true, true);
-        }
-    }
-
-    /// Makes this core evict its share of all evictions, in proportion to its memory.
-    pub(crate) fn balance_evictions(&mut self) {
-        let own = self.shard.stats.evicted;
-        let evicted = own.saturating_sub(self.memory.evicted);
-        self.memory.evicted = own;
-        let budget = &self.shared.budget;
-        let all = budget.add_evicted(evicted);
-        let recent = all - std::mem::replace(&mut self.memory.evicted_by_all, all);
-        let fair_share = u128::from(recent) * u128::from(self.memory.published.bytes)
-            / u128::from(budget.used_bytes().max(1));
-        // A shard that is growing towards its share owes nothing for the evictions that it caused.
-        let is_growing = std::mem::take(&mut self.memory.needed_remote_eviction);
-        let mut owed = if is_growing { 0 } else { (fair_share as u64).saturating_sub(evicted) };
-        if owed > 0 {
-            owed = owed.min(self.shard.usage().keys.div_ceil(OWED_KEYS_DIVISOR) as u64);
-        }
-        self.shard.schedule_evictions(owed);
+        self.memory.needs_remote_eviction |= self.shard.needs_other_shards();
     }
 
     /// Rereads the budget once per turn before memory is needed: other cores may have allocated or

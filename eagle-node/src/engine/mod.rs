@@ -176,6 +176,7 @@ impl ShardEngine {
         (self.config, self.sync_mode) = (Arc::clone(config), config.sync());
         let shard = &mut self.shard;
         shard.set_eviction(config.eviction());
+        shard.set_node_victims(&self.shared.victims);
         shard.set_scrub_rate(u64::from(config.scrub_mb_per_second) << 20);
         shard.set_scrub_period(u64::from(config.scrub_period_s) * 1000);
         shard.set_replica(!config.replica.primary.is_empty());

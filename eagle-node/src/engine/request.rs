@@ -122,6 +122,8 @@ pub struct RequestMeta {
     /// It is a step that fetches values, and is resent if its response is truncated for lack of
     /// memory.
     pub is_retryable_fetch: bool,
+    /// For an unlock: the command has not run, and will lock these keys again.
+    pub locks_again: bool,
     /// The client caches the keys that the command reads (`CLIENT TRACKING`).
     pub tracks_reads: bool,
     /// On whose behalf it runs.
@@ -173,6 +175,7 @@ impl RequestMeta {
             transaction_time: UnixMs(0),
             is_auxiliary: false,
             is_retryable_fetch: false,
+            locks_again: false,
             tracks_reads: false,
             durability: DurabilityLevel::Written,
             slot_check: SlotCheck::Unchecked,
@@ -297,6 +300,8 @@ pub enum RequestKind {
     /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]). No
     /// response.
     StopWaiting,
+    /// The connection, which a ready key may have woken, cannot lock its keys. No response.
+    EndWakeup,
     /// The connection no longer watches any keys. No response.
     Unwatch,
     /// Check the memory budget, and evict if memory is short. No response.
@@ -394,6 +399,7 @@ impl RequestKind {
                 | Self::BeginTransaction
                 | Self::Abort
                 | Self::StopWaiting
+                | Self::EndWakeup
                 | Self::ReclaimMemory
                 | Self::ResumeMoved
                 | Self::CacheScript

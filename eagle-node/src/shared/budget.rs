@@ -13,11 +13,11 @@ use eagle_shard::EvictAbility;
 
 /// The minimum interval between two requests to all cores to evict, in microseconds.
 const RECLAIM_EVERY_US: u64 = 2_000;
-/// The eviction levels that cores can report, from most to least. A core can evict now and has
-/// enough memory in use to do so for other cores (`Surplus`), can evict now (`Now`), or has keys
+/// The eviction levels that cores can report, from most to least. A core can evict now and should
+/// do so for other cores (`Preferred`), can evict now (`Now`), or has keys
 /// that it cannot evict yet (`Later`).
 const EVICT_LEVELS: [EvictAbility; 3] =
-    [EvictAbility::Surplus, EvictAbility::Now, EvictAbility::Later];
+    [EvictAbility::Preferred, EvictAbility::Now, EvictAbility::Later];
 
 /// The denominator of [`ShrinkRound::retained`].
 const FRACTION_ONE: u64 = 1 << 32;
@@ -39,8 +39,6 @@ pub struct NodeMemoryBudget {
     reclaimed_us: AtomicU64,
     /// The number of cores that are freeing the data of `FLUSHDB` or `FLUSHALL` in the background.
     cores_freeing_flushed: AtomicU32,
-    /// Keys evicted.
-    evicted: AtomicU64,
     /// When the limit was exceeded, in monotonic microseconds; 0 if it is not.
     exceeded_since_us: AtomicU64,
     /// The total time above the limit before that, in microseconds.
@@ -142,15 +140,6 @@ impl NodeMemoryBudget {
         let (last_us, order) = (self.reclaimed_us.load(Ordering::Relaxed), Ordering::Relaxed);
         now_us >= last_us + RECLAIM_EVERY_US
             && self.reclaimed_us.compare_exchange(last_us, now_us, order, order).is_ok()
-    }
-
-    /// Adds a core's evicted keys, and returns the total.
-    pub fn add_evicted(&self, keys: u64) -> u64 {
-        if keys == 0 {
-            self.evicted.load(Ordering::Relaxed)
-        } else {
-            self.evicted.fetch_add(keys, Ordering::Relaxed) + keys
-        }
     }
 
     /// Records whether usage exceeds `limit` (0 for none).

@@ -5,6 +5,7 @@
 
 pub mod budget;
 pub mod client_memory;
+pub mod client_pause;
 pub(crate) mod client_permits;
 pub mod cluster;
 pub mod colocation;
@@ -91,8 +92,12 @@ pub struct SharedState {
     /// The fixed memory of the process, in bytes: program, io_uring rings and input buffers. Set by
     /// the runtime.
     pub program_bytes: AtomicU64,
+    /// The pause that clients have asked for.
+    pub client_pause: client_pause::ClientPause,
     /// The cores' memory usage against `maxmemory`.
     pub budget: NodeMemoryBudget,
+    /// The keys that each of them would evict next.
+    pub victims: Arc<eagle_shard::NodeVictims>,
     /// Their data against `pool-size-max`.
     pub pool_usage: Arc<eagle_shard::memory::pool_limit::NodePoolUsage>,
     /// The cores' progress in loading their pools (the shards' log files).
@@ -248,6 +253,8 @@ impl SharedState {
             program_bytes: AtomicU64::new(0),
             budget: NodeMemoryBudget::default(),
             pool_usage: Arc::default(),
+            victims: Arc::default(),
+            client_pause: client_pause::ClientPause::default(),
             loading: LoadingProgress::default(),
             pool_positions: pool_positions::PoolPositions::default(),
             key_journal: KeyJournal::default(),

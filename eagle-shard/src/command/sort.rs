@@ -21,7 +21,6 @@ use super::{
     args::{self, OptionParser, is_keyword},
     entries::OwnedItem,
     internal::sources,
-    set, sorted_set,
 };
 use crate::{
     call::{Call, KeySource},
@@ -34,7 +33,11 @@ use crate::{
         MultiKeyPlan, ReplEffect, ValueReads,
     },
     tiering::PlannedValue,
-    value::{self, CollectionType, CollectionView, order::score_key, packed::PackedItems},
+    value::{
+        self, CollectionType, CollectionView,
+        order::score_key,
+        packed::{PackedItems, write_item},
+    },
 };
 
 const DERIVED: KeySpec = KeySpec::after_option("", 2, KeyFlags::RO_ACCESS)
@@ -85,6 +88,19 @@ const SORT_DEFAULTS: CommandSpec = CommandSpec {
     keyspace_planner: Some(plan_patterns),
     run: CommandRunner::Shard(sort),
     ..GENERIC_DEFAULTS
+};
+
+/// `#elements key option...`
+///
+/// Replies with the elements that a `SORT` with these arguments needs: a byte for their order, the
+/// length of the whole value in 8 bytes, and length-prefixed items. Otherwise like `#fetch`.
+pub static FETCH_SORT_ELEMENTS: CommandSpec = CommandSpec {
+    name: "#elements",
+    syntax: "key [option]...",
+    arity: -2,
+    value_reads: ValueReads::Planned(plan_elements),
+    run: CommandRunner::Shard(fetch_elements),
+    ..sources::FETCH_VALUE
 };
 
 /// `#values key field...`
@@ -282,30 +298,53 @@ enum SourceOrder {
     Unordered,
 }
 
-/// The elements that a command needs of a fetched value.
-fn fetched_elements(value: &[u8], query: &mut SortOptions<'_>) -> Result<Vec<OwnedItem>, Error> {
-    // It is a type tag, an 8-byte count, and length-prefixed items. In a sorted set, members and
-    // scores alternate.
-    let Some((tag, items)) = value.split_first() else { return Ok(Vec::new()) };
-    let (order, step) = match *tag {
-        sources::LIST_TAG => (SourceOrder::Ordered, 1),
-        set::source::TYPE_TAG => (SourceOrder::Unordered, 1),
-        sorted_set::source::TYPE_TAG => (SourceOrder::Ordered, 2),
-        _ => return Err(Error::WrongType),
+fn fetch_elements(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let found = shard.find_for_read(call.db, shard.key(call.arg(1)?), call.now);
+    // The command itself reports invalid options, and the wrong type.
+    let (Some(found), Ok(mut query)) = (found, SortOptions::parse(call.args, true)) else {
+        call.reply.null();
+        return Ok(());
     };
-    let all = PackedItems::from(items, 8).step_by(step);
-    let ranks = query.adapt_to_source(order, all.clone().count());
-    Ok(all.skip(ranks.start).take(ranks.len()).map(OwnedItem::from_slice).collect())
+    let (open, mut bytes) = (|type_info| shard.entries(type_info, found), vec![b'?']);
+    if let Ok((source, order)) = open_source(open) {
+        bytes[0] = order as u8;
+        bytes.extend_from_slice(&(source.len() as u64).to_le_bytes());
+        stored_elements(open, &mut query)?.iter().for_each(|item| write_item(&mut bytes, item));
+    }
+    call.reply.bulk(&bytes);
+    Ok(())
 }
 
-/// The same of a stored value, which `open` views as a type.
+/// The elements in a reply to `#elements`.
+fn fetched_elements(value: &[u8], query: &mut SortOptions<'_>) -> Result<Vec<OwnedItem>, Error> {
+    let Some((order, rest)) = value.split_first() else { return Ok(Vec::new()) };
+    let (len, items) = rest.split_first_chunk().ok_or(Error::WrongType)?;
+    let is_ordered = *order == SourceOrder::Ordered as u8;
+    let order = if is_ordered { SourceOrder::Ordered } else { SourceOrder::Unordered };
+    query.adapt_to_source(order, u64::from_le_bytes(*len) as usize);
+    Ok(PackedItems::from(items, 0).map(OwnedItem::from_slice).collect())
+}
+
+/// Views a stored value as the first type that can be sorted, and that `open` accepts.
+fn open_source<'s>(
+    open: impl Fn(&'static CollectionType) -> Result<CollectionView<'s>, Error>,
+) -> Result<(CollectionView<'s>, SourceOrder), Error> {
+    match open(&value::SET) {
+        Ok(set) => Ok((set, SourceOrder::Unordered)),
+        Err(_) => {
+            Ok((open(&value::LIST).or_else(|_| open(&value::SORTED_SET))?, SourceOrder::Ordered))
+        }
+    }
+}
+
+/// The elements that a command needs of such a value.
 fn stored_elements<'s>(
     open: impl Fn(&'static CollectionType) -> Result<CollectionView<'s>, Error>,
     query: &mut SortOptions<'_>,
 ) -> Result<Vec<OwnedItem>, Error> {
-    let (list, set) = (open(&value::LIST).ok(), open(&value::SET).ok());
-    let source = list.or(set).map_or_else(|| open(&value::SORTED_SET), Ok)?;
-    let order = if set.is_some() { SourceOrder::Unordered } else { SourceOrder::Ordered };
+    let (source, order) = open_source(&open)?;
+    let (list, set) =
+        (open(&value::LIST).ok(), (order == SourceOrder::Unordered).then_some(source));
     let ranks = query.adapt_to_source(order, source.len());
     let mut elements = Vec::with_capacity(ranks.len());
     let mut rank = if set.is_some() { 0 } else { ranks.start };
@@ -493,7 +532,7 @@ fn store_result(
 }
 
 fn plan_elements(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let mut query = SortOptions::parse(call.args, call.spec.writes())?;
+    let mut query = SortOptions::parse(call.args, true)?;
     if query.is_unsorted && query.limit.is_some() {
         stored_elements(|type_info| value.entries(type_info), &mut query)?;
     } else {

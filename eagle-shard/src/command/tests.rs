@@ -67,6 +67,7 @@ fn time_class_agrees_with_complexity() {
         &WRITE_WITH_FETCHED,
         &READ_WITH_FETCHED,
         &FETCH_VALUE,
+        &sort::FETCH_SORT_ELEMENTS,
         &FETCH_RESULT,
         &STORE_RESULT,
         &SOURCE_LENGTH,

@@ -26,6 +26,7 @@
 //! evictable, or while no extent is synced.
 
 mod cold;
+pub(crate) mod rating;
 
 use std::cmp::Reverse;
 
@@ -85,6 +86,12 @@ pub struct EvictPolicy {
     pub volatile: bool,
     /// The order of eviction.
     pub order: EvictionOrder,
+}
+
+impl EvictPolicy {
+    fn evictable_keys(self, database: &Database) -> usize {
+        if self.volatile { database.expiring_keys } else { database.key_index.len() }
+    }
 }
 
 /// Which keys are evicted first.
@@ -434,16 +441,16 @@ impl Shard {
         (db, pos, entry)
     }
 
+    fn evictable_key_count(&self, policy: EvictPolicy) -> usize {
+        self.databases.iter().map(|database| policy.evictable_keys(database)).sum()
+    }
+
     /// A random database, weighted by its number of evictable keys. There must be one.
     fn random_database(&mut self, policy: EvictPolicy) -> u16 {
-        let count = |shard: &Self, db: usize| {
-            let database = &shard.databases[db];
-            if policy.volatile { database.expiring_keys } else { database.key_index.len() }
-        };
-        let all: usize = (0..self.databases.len()).map(|db| count(self, db)).sum();
+        let all = self.evictable_key_count(policy);
         let mut nth = self.rng.usize(..all);
         let chosen = (0..self.databases.len()).find(|db| {
-            let keys = count(self, *db);
+            let keys = policy.evictable_keys(&self.databases[*db]);
             let is_here = nth < keys;
             nth = nth.saturating_sub(keys);
             is_here

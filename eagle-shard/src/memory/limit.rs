@@ -30,16 +30,16 @@
 //! only for a few hundred microseconds at a time. It is rejected only if no shard can free memory,
 //! now or later ([`EvictAbility`]): locks, pauses and syncs merely delay evictions.
 //!
-//! A shard with less than its share of the memory leaves eviction to shards that have more. Its
+//! A shard leaves eviction to those that have better victims (`evict::rating`). Its
 //! writers wait if those cannot keep up ([`Shard::awaits_memory`]).
 //!
 //! With a disk, dead records can be reclaimed only after a sync, and after the transactions before
 //! them are *stable* (durable on all shards). Until then they count as free (otherwise keys would
 //! be evicted needlessly), and both steps are expedited once they exceed the headroom.
 //!
-//! If the node is far above a limit that was lowered, all shards shrink by the same fraction
-//! ([`MemoryBudget::shard_allowance`]). If each freed the whole excess, most keys would be evicted;
-//! if only the first did, its hot keys would be evicted before the cold keys of others.
+//! If the node is far above a limit that was lowered, shards shrink in rounds, each by at most the
+//! same fraction ([`MemoryBudget::shard_allowance`]). If each freed the whole excess, most keys
+//! would be evicted.
 //!
 //! Memory is freed by compacting dead records. While few are dead, keys are evicted if the policy
 //! allows it, and the next compaction reclaims them. So no key is evicted while
@@ -63,14 +63,11 @@ const DEAD_RETRY_DIVISOR: u64 = 256;
 /// The limit may be exceeded by the limit divided by this while memory is being freed.
 const EXCESS_DIVISOR: u64 = 128;
 /// The same while another shard or the lazy-free sweep frees memory, which may lag. Only beyond it
-/// are keys evicted that were written after a flush, or whose shard has less than its share.
+/// are keys evicted that were written after a flush, or while better victims are locked.
 const LAG_EXCESS_DIVISOR: u64 = 8;
 /// The headroom kept free ahead of writers: a divisor of the limit, and a maximum in bytes.
 const HEADROOM_DIVISOR: u64 = 64;
 const HEADROOM_BYTES_MAX: u64 = 16 << 20;
-
-/// A shard has a surplus if it uses this percentage of an equal share of the limit.
-pub(super) const SURPLUS_PERCENT: u64 = 75;
 
 /// Dead records that cannot be compacted yet may exceed the limit by [`LAG_EXCESS_DIVISOR`], or by
 /// this many bytes if that is more. Then writers wait.
@@ -111,8 +108,6 @@ pub(crate) struct MemoryLimit {
     unreclaimable_dead_bytes: u64,
     /// Bytes that writers have used and not yet freed.
     debt: u64,
-    /// Keys that this shard must evict as its share of the node's evictions.
-    evictions_due: u64,
     /// A flushed database is being swept, or its memory returned to the OS. Deleted large values do
     /// not count, since there may always be some.
     is_sweeping_flushed: bool,
@@ -130,8 +125,9 @@ pub enum EvictAbility {
     Later,
     /// It can evict keys now.
     Now,
-    /// It can, and has so much of the memory that it should do so for smaller shards.
-    Surplus,
+    /// It can, and should do so for the others: it has the best victims or, with tiering, much of
+    /// the memory.
+    Preferred,
 }
 
 /// The node's free memory, as reported to a shard.
@@ -183,7 +179,7 @@ impl Shard {
     /// [`Shard::memory_pending_free`] as other shards count it. With tiering it counts as used.
     #[must_use]
     pub fn bytes_counted_as_free(&self) -> u64 {
-        if self.log.is_tiered() { 0 } else { self.memory_pending_free() }
+        if self.log.is_tiered() { 0 } else { self.memory_pending_free() + self.transit.bytes }
     }
 
     /// The node's free bytes as far as this shard knows; negative above the limit.
@@ -204,7 +200,7 @@ impl Shard {
     #[inline]
     fn adjust_free_bytes(&self, bytes: i64) -> i64 {
         let grown = self.log_bytes() as i64 - self.memory_limit.log_bytes as i64;
-        bytes - grown + self.log.bytes_reclaim_pending() as i64
+        bytes - grown + (self.log.bytes_reclaim_pending() + self.transit.bytes) as i64
     }
 
     /// Whether this shard has shrunk enough, so that the others must free the rest.
@@ -265,27 +261,22 @@ impl Shard {
             if is_freeing { EvictAbility::Later } else { EvictAbility::Nothing }
         } else if !self.can_evict_now() {
             EvictAbility::Later
-        } else if self.has_surplus(limit) {
-            EvictAbility::Surplus
+        } else if self.has_best_victims() {
+            EvictAbility::Preferred
         } else {
             EvictAbility::Now
         }
     }
 
-    fn has_surplus(&self, limit: u64) -> bool {
-        let share = limit / u64::from(self.config.shard_count);
-        self.memory_bytes().saturating_sub(self.bytes_counted_as_free())
-            >= share / 100 * SURPLUS_PERCENT
-    }
-
-    /// Whether the shard keeps its keys, because another shard has more than its share.
+    /// Whether the shard keeps its keys, because another has better victims.
     #[must_use]
     pub fn defers_eviction(&self) -> bool {
-        let defers = |budget: MemoryBudget| {
-            budget.others_can_evict == EvictAbility::Surplus && !self.has_surplus(budget.limit)
-        };
-        self.memory_limit.budget.is_some_and(defers)
-            && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
+        !self.has_best_victims()
+            && (self.is_best_shard_evicting() || self.exceeds_by_less_than(LAG_EXCESS_DIVISOR))
+    }
+
+    fn is_best_shard_evicting(&self) -> bool {
+        self.memory_limit.budget.is_some_and(|it| it.others_can_evict == EvictAbility::Preferred)
     }
 
     /// Whether memory is short, and other shards have to evict for this one.
@@ -313,6 +304,8 @@ impl Shard {
         }
         !self.exceeds_by_less_than(EXCESS_DIVISOR)
             && self.needs_other_shards()
+            // The waiting transaction itself may have locked the best victims.
+&& (self.is_best_shard_evicting() || !self.exceeds_by_less_than(LAG_EXCESS_DIVISOR))
             && !self.has_shrunk_enough()
             && !self.awaits_sweep()
     }
@@ -360,11 +353,6 @@ impl Shard {
                     || self.may_evict() && self.can_evict_now()
                     || self.has_much_dead_space()
                     || self.free_memory_bytes() < 0 && self.has_dead_space_grown())
-    }
-
-    /// Schedules this many evictions, to match those that other shards did for the node.
-    pub fn schedule_evictions(&mut self, keys: u64) {
-        self.memory_limit.evictions_due = keys;
     }
 
     /// Records that a database was flushed and its memory will be freed.
@@ -433,17 +421,12 @@ impl Shard {
     /// used.
     pub(crate) fn free_memory_ahead(&mut self, records: usize) -> usize {
         let mut done = if self.must_evict_for_pool() { self.free_pool_space(records) } else { 0 };
+        if self.transit.bytes > 0 {
+            done += self.end_transits(records);
+        }
         let Some(budget) = self.memory_limit.budget else {
             return done + self.evict_for_index(records.saturating_sub(done));
         };
-        if !self.is_memory_short() || self.awaits_sweep() {
-            self.memory_limit.evictions_due = 0;
-        }
-        while done < records && self.memory_limit.evictions_due > 0 && self.evict_one() {
-            self.memory_limit.evictions_due -= 1;
-            done += EVICTION_WORK;
-        }
-        self.flush_tombstones();
         if self.free_memory_bytes() < budget.headroom() {
             // Free a little extra, so that it lasts for more than a slice or two.
             while done < records
@@ -574,6 +557,7 @@ impl Shard {
 
     /// Evicts keys if that is allowed. Returns the same as [`Shard::free_memory_step`].
     fn evict_if_allowed(&mut self) -> Option<(u64, usize)> {
+        self.rate_victims();
         if self.may_evict() { self.evict_step() } else { None }
     }
 
@@ -585,6 +569,9 @@ impl Shard {
             }
         }
         let is_evicted = self.evict_one();
+        if !is_evicted && self.can_evict_now() && !self.walker.awaits_disk {
+            self.withdraw_rating();
+        }
         self.flush_tombstones();
         is_evicted.then_some((0, EVICTION_WORK))
     }
@@ -598,14 +585,14 @@ impl Shard {
     }
 
     /// Whether there is enough dead space that no eviction is needed.
-    fn has_much_dead_space(&self) -> bool {
+    pub(super) fn has_much_dead_space(&self) -> bool {
         self.has_dead_space_grown()
             && self.dead_bytes() * 100 > self.stored_bytes() * DEAD_PERCENT_TOLERATED
     }
 
     /// The same, for dead records that can be compacted after the next sync, or once transactions
     /// are stable.
-    fn has_much_pending_dead_space(&self) -> bool {
+    pub(super) fn has_much_pending_dead_space(&self) -> bool {
         let threshold = (self.stored_bytes() * DEAD_PERCENT_TOLERATED / 100)
             .max(self.config.extent_size as u64);
         self.log.bytes_dead_pending() > threshold

@@ -9,7 +9,7 @@ use std::sync::{
     atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
 };
 
-use super::limit::{EvictAbility, SURPLUS_PERCENT};
+use super::limit::EvictAbility;
 use crate::shard::Shard;
 
 /// A cache evicts ahead of its writers while less than the limit divided by this is left.
@@ -55,12 +55,13 @@ impl PoolLimit {
         counts.iter().any(|count| count.load(Relaxed) > 0)
     }
 
-    /// Whether this shard should evict. Those with the most data do it for the others.
+    /// Whether this shard should evict. Those with the best victims do it for the others.
     #[inline]
     pub(crate) fn wants_eviction(&self) -> bool {
         self.is_near()
-            && (self.ability == EvictAbility::Surplus
-                || !self.has_shard_with(EvictAbility::Surplus))
+            && (self.ability == EvictAbility::Preferred
+                || self.node_bytes() >= self.bytes_max
+                    && !self.has_shard_with(EvictAbility::Preferred))
     }
 }
 
@@ -89,18 +90,19 @@ impl Shard {
             return;
         }
         let bytes = self.log.data_bytes().saturating_sub(self.lazy_free.cold.estimated_bytes());
-        let equal_share = self.space.limit.bytes_max / u64::from(self.config.shard_count);
+        let bytes = bytes.saturating_sub(self.live_transit_bytes());
+        self.rate_victims();
         let ability = if !self.lazy_free.is_empty() {
             // Deleted data that still counts must cause neither evictions nor refusals.
-            EvictAbility::Surplus
+            EvictAbility::Preferred
         } else if !self.can_evict_eventually() {
             EvictAbility::Nothing
         } else if !self.can_evict_now() {
             EvictAbility::Later
-        } else if bytes < equal_share / 100 * SURPLUS_PERCENT {
+        } else if !self.has_best_victims() {
             EvictAbility::Now
         } else {
-            EvictAbility::Surplus
+            EvictAbility::Preferred
         };
         let limit = &mut self.space.limit;
         if bytes != limit.data_bytes {

@@ -140,7 +140,7 @@ impl Shard {
         } else if self.memory_limit.tiered.is_blocked {
             if self.awaits_durable_extents() { EvictAbility::Later } else { EvictAbility::Nothing }
         } else if self.memory_bytes() >= self.share_of(limit) / 100 * SURPLUS_PERCENT {
-            EvictAbility::Surplus
+            EvictAbility::Preferred
         } else {
             EvictAbility::Now
         }
@@ -149,7 +149,7 @@ impl Shard {
     /// Whether memory is short, and this shard has to free some.
     fn must_move_data(&self, budget: MemoryBudget) -> bool {
         let defers = || {
-            budget.others_can_evict == EvictAbility::Surplus
+            budget.others_can_evict == EvictAbility::Preferred
                 && self.memory_bytes() < self.share_of(budget.limit) / 100 * SURPLUS_PERCENT
                 && !self.is_far_over(budget)
         };

@@ -112,6 +112,8 @@ struct KeyQueue {
     change_waiters: usize,
     /// The key is in the ready queue or the locked list.
     is_ready: bool,
+    /// A client that was woken for it has yet to run.
+    has_woken_client: bool,
 }
 
 /// The clients that are blocked on keys of a shard.
@@ -133,6 +135,8 @@ pub(crate) struct BlockedClients {
     ready: VecDeque<DbKey>,
     /// Ready keys that are deferred because they are locked.
     ready_but_locked: Vec<DbKey>,
+    /// The key for which each client was woken, until its command has run on all its shards.
+    woken_for: AHashMap<(CoreId, ConnId), DbKey>,
     /// The shard is one of the [`DelayedShards`].
     pub(crate) is_delayed: bool,
     /// The configuration version that last changed the ACL. Clients that blocked earlier have their
@@ -362,6 +366,32 @@ impl BlockedClients {
     /// Requeues all deferred keys after an unlock.
     pub(crate) fn requeue_deferred(&mut self) {
         self.ready.extend(self.ready_but_locked.drain(..));
+    }
+
+    /// Keeps a key from waking further clients until this one has run. It may have to unlock the key
+    /// meanwhile, to lock its shards in order. Those that were woken then would find the same locks
+    /// taken, and so wake all others.
+    pub(crate) fn begin_wakeup(&mut self, client: (CoreId, ConnId), name: &DbKey) {
+        self.end_wakeup(client);
+        if let Some(key_queue) = self.key_queue(name) {
+            key_queue.has_woken_client = true;
+            self.woken_for.insert(client, name.clone());
+        }
+    }
+
+    /// Ends that, and returns whether the client was woken here.
+    pub(crate) fn end_wakeup(&mut self, client: (CoreId, ConnId)) -> bool {
+        let name = if self.woken_for.is_empty() { None } else { self.woken_for.remove(&client) };
+        if let Some(key_queue) = name.as_ref().and_then(|name| self.key_queue(name)) {
+            key_queue.has_woken_client = false;
+        }
+        name.is_some()
+    }
+
+    /// Whether a client that was woken for a key has yet to run.
+    pub(crate) fn has_woken_client(&mut self, name: &DbKey) -> bool {
+        !self.woken_for.is_empty()
+            && self.key_queue(name).is_some_and(|queue| queue.has_woken_client)
     }
 
     fn key_queue(&mut self, (db, key): &DbKey) -> Option<&mut KeyQueue> {

@@ -12,11 +12,10 @@
 //! commands of clients that have disconnected. No command is suspended halfway, so reads continue.
 //! Expired keys are hidden but not removed.
 //!
-//! A pause ends at its timeout, which the core checks in each *turn* of its event loop (about ten
-//! times a second when idle), by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except those
-//! of clients that have disconnected ([`crate::core::blocked::unblock`]). At shutdown, clients
-//! stopped by `CLIENT PAUSE` are closed without a reply. A core is `draining` while the node shuts
-//! down.
+//! A pause ends at its timeout, by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except
+//! those of clients that have disconnected ([`crate::core::blocked::unblock`]). At shutdown,
+//! clients stopped by `CLIENT PAUSE` are closed without a reply. A core is `draining` while the
+//! node shuts down.
 //!
 //! As in Redis 7.2, a second pause with the same purpose can extend or widen the first, but never
 //! shorten or narrow it. `ALL` stops everything, including `CLIENT UNPAUSE`.
@@ -53,7 +52,24 @@ impl Core {
         let until_us = now.mono_us.saturating_add(ms.saturating_mul(1000));
         let wider = |&(_, before, until): &_| (mode.max(before), until_us.max(until));
         let before = self.ongoing.pause.pauses.iter().find(|pause| pause.0 == purpose);
-        self.ongoing.pause.set(purpose, Some(before.map_or((mode, until_us), wider)));
+        self.set_pause(purpose, before.map_or((mode, until_us), wider));
+    }
+
+    /// Applies the node's `CLIENT PAUSE` as it is now.
+    pub(crate) fn refresh_client_pause(&mut self, now: TurnTime) {
+        let Some((covers_all, until_us)) = self.shared.client_pause.get(now.mono_us) else {
+            return self.unpause(PausePurpose::Client, now);
+        };
+        let mode = if covers_all { PauseMode::All } else { PauseMode::Writes };
+        let is_narrower = Some(mode) < self.ongoing.pause.mode();
+        self.set_pause(PausePurpose::Client, (mode, until_us));
+        if is_narrower {
+            self.resume_paused_clients();
+        }
+    }
+
+    fn set_pause(&mut self, purpose: PausePurpose, pause: (PauseMode, u64)) {
+        self.ongoing.pause.set(purpose, Some(pause));
         self.update_active_expiry();
         self.engine.shard.eviction_enabled = false;
     }
@@ -106,6 +122,7 @@ impl Core {
     /// Ends a client pause on all cores, after it has failed on one of them. It runs
     /// `CLIENT UNPAUSE` as a *fan-out* (a command that awaits other cores) without a client.
     pub(crate) fn abort_pause(&mut self) {
+        self.shared.client_pause.clear();
         let index = self.ongoing.fan_outs.add_internal("client|unpause", &[], FanOutKind::Reports);
         self.request_reports(index);
     }

@@ -57,6 +57,11 @@ impl PauseState {
         self.mode
     }
 
+    /// When the first pause times out, in monotonic microseconds.
+    pub(crate) fn next_deadline_us(&self) -> Option<u64> {
+        self.pauses.iter().map(|(.., until_us)| *until_us).min().filter(|us| *us < u64::MAX)
+    }
+
     /// Whether commands are paused for this purpose.
     pub(super) fn is_for(&self, purpose: PausePurpose) -> bool {
         self.pauses.iter().any(|pause| pause.0 == purpose)

@@ -148,7 +148,10 @@ impl Core {
     fn serve_key(&mut self, name: &DbKey, now: TurnTime) -> bool {
         let (hashed, mut last) = (self.hash_key(&name.1).hashed, None);
         // The target of a migration would not get a pop that follows its barrier.
-        while !self.engine.locks.is_locked(hashed.hash.raw()) && !self.is_slot_frozen(hashed.slot) {
+        while !self.engine.locks.is_locked(hashed.hash.raw())
+            && !self.is_slot_frozen(hashed.slot)
+            && !self.ongoing.blocked_clients.has_woken_client(name)
+        {
             let (waits, key) = (&mut self.ongoing.disk_waits, (name.0, &name.1[..]));
             match waits.fetch_for_blocked(&self.engine.shard, key, &[], now.unix) {
                 Some(None) => {}
@@ -176,7 +179,7 @@ impl Core {
         &mut self,
         waiter_id: u64,
         waiter: &BlockedClient,
-        (db, key): &DbKey,
+        name @ (db, key): &DbKey,
         now: TurnTime,
     ) -> bool {
         let (meta, args) = (waiter.request.meta, waiter.args.as_args());
@@ -188,7 +191,7 @@ impl Core {
             // The client's core runs the command, which then fails.
             Some(Some(_)) if waiter.request.kind != RequestKind::RunBlocking => {
                 let context = meta.with_args(args, now);
-                return self.lock_keys_for_waiter(waiter_id, waiter, &context);
+                return self.lock_keys_for_waiter(waiter_id, waiter, name, &context);
             }
             Some(Some(line)) => {
                 self.reply_to_waiter(waiter_id, encode_error(line), None);
@@ -226,7 +229,7 @@ impl Core {
         {
             self.run_for_waiter(waiter_id, waiter, context)
         } else {
-            self.lock_keys_for_waiter(waiter_id, waiter, &context)
+            self.lock_keys_for_waiter(waiter_id, waiter, name, &context)
         }
     }
 
@@ -282,6 +285,7 @@ impl Core {
         &mut self,
         waiter_id: u64,
         waiter: &BlockedClient,
+        name: &DbKey,
         context: &RequestContext<'_>,
     ) -> bool {
         if waiter.claim.as_ref().is_some_and(|claim| claim.decide(None).is_some()) {
@@ -309,6 +313,7 @@ impl Core {
             payload.extend(waiter.args.as_args());
         }
         self.unblock_waiter(waiter_id, WakeReason::KeysLocked, &payload);
+        self.ongoing.blocked_clients.begin_wakeup(client, name);
         true
     }
 

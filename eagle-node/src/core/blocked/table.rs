@@ -20,9 +20,9 @@ pub(crate) enum WakeOn {
     NextTurn,
     /// The shard's log has space again, or none can be freed.
     Space,
-    /// Other commands may have released memory.
-    Memory,
-    /// The next tick: a busy script or a frozen slot is blocking the command.
+    /// A short timer: other threads may have released memory, a library or a frozen slot.
+    Retry,
+    /// The next tick: a script that has already run for seconds is blocking the command.
     NextTick,
     /// A blocked command is paused. Each turn checks whether the pause has ended or the command has
     /// timed out.

@@ -62,7 +62,12 @@ const RETRY_US: u64 = 2_000;
 
 /// Whether this is a step that fetches values for a command on another shard.
 pub(crate) fn fetches_values(spec: &CommandSpec) -> bool {
-    let steps = [&data::FETCH_VALUE, &data::FETCH_RESULT, &data::sort::FETCH_SORT_VALUES];
+    let steps = [
+        &data::FETCH_VALUE,
+        &data::FETCH_RESULT,
+        &data::sort::FETCH_SORT_ELEMENTS,
+        &data::sort::FETCH_SORT_VALUES,
+    ];
     steps.into_iter().any(|step| std::ptr::eq(spec, step))
 }
 
@@ -80,7 +85,7 @@ impl OngoingWork {
 
     /// Stops a session until that retry.
     pub(crate) fn retry_session_soon(&mut self, session: &mut Session, now: TurnTime) {
-        self.parked.add_client(WakeOn::Memory, session, StopReason::AwaitsCredit);
+        self.parked.add_client(WakeOn::Retry, session, StopReason::AwaitsCredit);
         self.schedule_memory_retry(now);
     }
 }
@@ -259,9 +264,9 @@ impl Core {
         waits
     }
 
-    /// Parks a command until memory may have been released.
-    pub(crate) fn wait_for_memory(&mut self, index: u32, now: TurnTime) {
-        self.ongoing.parked.add_command(WakeOn::Memory, index);
+    /// Parks a command until other threads may have released what it needs.
+    pub(crate) fn retry_command_soon(&mut self, index: u32, now: TurnTime) {
+        self.ongoing.parked.add_command(WakeOn::Retry, index);
         self.ongoing.schedule_memory_retry(now);
     }
 
@@ -270,7 +275,7 @@ impl Core {
     pub(crate) fn retry_memory_waiters(&mut self, now: TurnTime) {
         if self.ongoing.memory_retry_us.take_if(|due_us| *due_us <= now.mono_us).is_some() {
             self.ongoing.offloads.may_start = true;
-            self.wake_parked(WakeOn::Memory, now);
+            self.wake_parked(WakeOn::Retry, now);
         }
         if self.ongoing.offloads.may_start {
             self.start_offloads(now);

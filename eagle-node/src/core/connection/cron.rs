@@ -155,7 +155,6 @@ impl Core {
         self.sessions.expire_socket_waits(now);
         self.metrics.stats.tick(now.mono_us);
         self.poll_hot_keys(now);
-        self.engine.balance_evictions();
         self.engine.publish_scrub_progress();
         self.engine.advance_set_version(now);
         self.publish_write_count();

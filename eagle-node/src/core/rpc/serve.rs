@@ -266,6 +266,9 @@ impl Core {
             RequestKind::ScriptBusy(_) => self.on_busy_notice(from, request, &context),
             RequestKind::Unlock(_) => {
                 self.engine.unlock(client, request.kind, &context);
+                if !meta.locks_again {
+                    self.ongoing.blocked_clients.end_wakeup(client);
+                }
                 self.peers.links[from.index()].unlocks_served.count(request.conn);
                 self.serve_after_unlock(now);
             }
@@ -275,6 +278,11 @@ impl Core {
             RequestKind::Prepare => self.respond_prepared(from, request, args),
             // Another shard has failed in a common transaction, so this one stops writing too.
             RequestKind::Abort => self.on_commit_failed(),
+            RequestKind::EndWakeup => {
+                if self.ongoing.blocked_clients.end_wakeup(client) {
+                    self.serve_unlocked_ready_keys(now);
+                }
+            }
             RequestKind::StopWaiting => self.handle_stop_waiting(from, request.conn, now),
             // `false`: it may be evicted, like any script from `EVAL`.
             RequestKind::CacheScript => {
@@ -603,6 +611,7 @@ impl Core {
             } else {
                 return;
             }
+            self.ongoing.has_run_since_commit = true;
         }
     }
 

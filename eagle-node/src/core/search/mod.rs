@@ -193,7 +193,7 @@ impl SearchFanOut {
                 let waiting = Self { retry, ..Self::default() };
                 core.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(Box::new(waiting));
                 // Commands that wait for memory are retried by a short timer.
-                core.wait_for_memory(index, now);
+                core.retry_command_soon(index, now);
             }
         }
     }
@@ -456,7 +456,7 @@ impl Core {
             SearchAdmission::Wait => {
                 search.deferred = Some(requests);
                 self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
-                self.wait_for_memory(index, now);
+                self.retry_command_soon(index, now);
             }
             SearchAdmission::Refuse => {
                 self.end_search(index, *search, encode_error(SEARCH_OUT_OF_MEMORY), now);

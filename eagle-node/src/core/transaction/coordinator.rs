@@ -121,7 +121,7 @@ impl Core {
         let mut state = self.ongoing.fan_outs.take_transaction(index);
         match (state.stage, &state.work) {
             (TransactionStage::Locking, _) => {
-                if !state.is_nested && !self.acquire_locks(index, &mut state.locks) {
+                if !state.is_nested && !self.acquire_locks(index, &mut state.locks, now) {
                     self.ongoing.fan_outs.store_transaction(index, state);
                 } else if linked::needs_new_locks(self, index, &mut state) {
                     linked::lock_all(self, index, state, now);

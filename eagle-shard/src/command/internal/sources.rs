@@ -18,7 +18,7 @@
 //! The shard that runs the handler counts the hits and misses of all sources, so they do not depend
 //! on where the keys are.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 use eagle_resp::Args;
 
@@ -160,8 +160,6 @@ static STORE_EVENTS: [(KeyEvent, &CollectionType); 9] = [
 
 /// The type tag of a string.
 pub(crate) const STRING_TAG: u8 = b's';
-/// The type tag of a list.
-pub(crate) const LIST_TAG: u8 = b'l';
 /// The type tag of a registered type. Its name and its entries follow, as packed items.
 const ENTRIES_TAG: u8 = b'e';
 
@@ -181,17 +179,6 @@ fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     };
     if let Ok(entries) = shard.entries(&value::SORTED_SET, found) {
         sorted_set::source::write_fetched(entries, &mut call.reply);
-        return Ok(());
-    }
-    if let Ok(list) = shard.entries(&value::LIST, found) {
-        let mut bytes = vec![LIST_TAG];
-        bytes.extend_from_slice(&(list.len() as u64).to_le_bytes());
-        // All items from index 0 on, not in reverse. Each is written with its length.
-        list.for_each_list_item(0, false, |item| {
-            write_item(&mut bytes, item);
-            ControlFlow::Continue(())
-        });
-        call.reply.bulk(&bytes);
         return Ok(());
     }
     if let Some(DataType { collection: type_info, .. }) =
@@ -365,7 +352,7 @@ pub(crate) fn strings<'s, 'c: 's>(
 }
 
 fn plan_fetch(value: &PlannedValue<'_>, _: &mut Call<'_>) -> Result<(), Error> {
-    let types = [&value::SORTED_SET, &value::LIST, &value::SET];
+    let types = [&value::SORTED_SET,&value::SET];
     let registered = TYPES.iter().filter(|it| has_sources(it)).map(|it| it.collection);
     match types.into_iter().chain(registered).find_map(|type_info| value.entries(type_info).ok()) {
         Some(entries) => entries.fetch_all(),

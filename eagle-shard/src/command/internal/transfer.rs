@@ -115,7 +115,12 @@ fn export(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let is_read = cursor == ExportCursor::START && call.args.get(3) == Some(b"1");
     let find = if is_read { Shard::find_for_read } else { Shard::find };
     match find(shard, call.db, key, call.now) {
-        Some(found) => call.reply.bulk(shard.export(found, cursor).as_bytes()),
+        Some(found) => {
+            if cursor == ExportCursor::START && !is_read {
+                shard.begin_transit(key.bytes, found);
+            }
+            call.reply.bulk(shard.export(found, cursor).as_bytes());
+        }
         None => call.reply.null(),
     }
     Ok(())

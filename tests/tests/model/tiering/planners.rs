@@ -455,6 +455,10 @@ fn commands_between_shards_do_not_stall() {
         }
         assert_eq!(next, RespValue::Integer(1));
         pair.run_spec(&command::FETCH_VALUE, &args(&[b"#fetch", key]));
+        for options in [&[][..], &[&b"BY"[..], b"nosort", b"LIMIT", b"7", b"9"]] {
+            let line = [&[&b"#elements"[..], key][..], options].concat();
+            pair.run_spec(&command::sort::FETCH_SORT_ELEMENTS, &args(&line));
+        }
         pair.run_spec(&command::SOURCE_LENGTH, &args(&[b"#length", key]));
         pair.run_spec(&FETCH_SORT_VALUES, &args(&[b"#values", key, b"", key, b"f1"]));
         pair.run_spec(&command::DELETE_RENAMED, &args(&[b"#moved", b"to"]));

@@ -12,7 +12,8 @@
 //!
 //! A `SCAN` continues on the following shards until it has examined `COUNT` keys. So, as in Redis,
 //! a single call returns a small database. In a large database most calls use only one shard. A
-//! client's cursor is the shard's cursor times the number of cores, plus the shard index.
+//! client's cursor is the shard's, with its bits reversed, times the number of cores, plus the
+//! shard index.
 //!
 //! A *fan-out* is the state of a command that awaits other cores or a background job. `index`
 //! identifies it. It is *nested* if an `EXEC` or a script holds its locks. *Credit* limits the
@@ -24,6 +25,7 @@ use eagle_shard::{
         self as data,
         scan::{parse_count, parse_cursor},
     },
+    dash::CURSOR_BITS,
     spec::{CommandRoute, CommandRunner, ReplyMerge},
 };
 
@@ -68,10 +70,20 @@ impl<'p> ScanPart<'p> {
     }
 }
 
+/// Reverses the bits of a shard's cursor. Its low bits are zero unless the table is huge, so that
+/// keeps a client's cursor within the 14 digits that Lua prints. An invalid one stays invalid.
+fn reverse_cursor(cursor: u64) -> u64 {
+    if cursor >> CURSOR_BITS == 0 {
+        cursor.reverse_bits() >> (u64::BITS - CURSOR_BITS)
+    } else {
+        cursor
+    }
+}
+
 /// Splits a client's cursor into a shard and that shard's cursor.
 fn split_cursor(args: Args<'_>, cores: u16) -> Option<(CoreId, u64)> {
     let (cursor, cores) = (parse_cursor(args.get(1)?)?, u64::from(cores));
-    Some((CoreId((cursor % cores) as u16), cursor / cores))
+    Some((CoreId((cursor % cores) as u16), reverse_cursor(cursor / cores)))
 }
 
 /// The `SCAN` arguments for a shard, which continues at the client's cursor or starts from 0.
@@ -99,7 +111,8 @@ pub(crate) fn merge_scan_parts(
     for (shard, part) in (first..).zip(parts) {
         let part = ScanPart::parse(part);
         let is_done = part.cursor == 0;
-        next = if is_done { (shard + 1) % cores } else { part.cursor * cores + shard };
+        next =
+            if is_done { (shard + 1) % cores } else { reverse_cursor(part.cursor) * cores + shard };
         examined += part.examined;
         taken.push(part);
         if !is_done || examined >= wanted {

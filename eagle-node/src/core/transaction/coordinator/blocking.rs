@@ -301,6 +301,9 @@ impl Core {
         let keys = spec.key_indices(command_args).map(|index| &command_args[index]);
         let locks = LockedKeys::new(spec, self.group_by_shard(keys));
         self.release_locks(&std::mem::replace(&mut state.locks, locks), conn);
+        for (core, _) in &state.locks.shards {
+            self.send_notice(*core, conn, RequestKind::EndWakeup, &[]);
+        }
         state.stage = TransactionStage::Blocked;
         self.sessions.set_blocked(conn, true);
         self.ongoing.fan_outs[index as usize].responses =

@@ -74,8 +74,8 @@ pub(super) async fn run_locked(
         Some(MultiKeyPlan::Copy) if locked.shards.len() == 1 => {
             copy_within_shard(steps, locked).await
         }
+        _ if locked.meta.spec.keys.iter().any(KeySpec::is_derived) => sort(steps, locked).await,
         Some(MultiKeyPlan::Fetch) => fetch_and_run(steps, locked).await,
-        Some(MultiKeyPlan::FetchDerived) => sort(steps, locked).await,
         Some(_) => run(steps).await,
     }
 }
@@ -362,11 +362,12 @@ async fn fetch_and_run(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -
     steps.forward()
 }
 
-/// `SORT ... BY GET`: fetches the elements, and then the keys derived from them. All keys are
-/// locked.
+/// `SORT`: fetches the elements, and then the keys that `BY` and `GET` derive from them. With such
+/// patterns, all keys are locked.
 async fn sort(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -> StepsOutcome {
     let (args, to) = (steps.context.args, steps.keys[destination(steps.context)].0);
-    let list = mem::take(steps.call(0, &data::FETCH_VALUE, &[&args[1]]).await);
+    let rest: Vec<&[u8]> = args.from(1).iter().collect();
+    let list = mem::take(steps.call(0, &data::sort::FETCH_SORT_ELEMENTS, &rest).await);
     let list = reply_bulk(&list).unwrap_or_default();
     let mut by_shard: Vec<Vec<DerivedKey>> = vec![Vec::new(); locked.cores.into()];
     for derived in data::sort::derived_keys(args, list) {

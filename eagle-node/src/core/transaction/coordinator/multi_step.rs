@@ -332,7 +332,7 @@ impl Core {
             return self.begin_multi_step(index, state, now);
         }
         self.ongoing.fan_outs.store_transaction(index, state);
-        self.wait_for_memory(index, now);
+        self.retry_command_soon(index, now);
     }
 
     /// Sends the requests of a step.
