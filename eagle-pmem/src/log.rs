@@ -82,6 +82,7 @@ use cold::{ColdState, FileMappedExtents};
 use compact::ExtentSampler;
 use dead::DeadBitmaps;
 use pin::PinState;
+use std::cell::Cell;
 use std::ops::Range;
 use superblock_state::SuperblockState;
 use transaction::UnstableTransactions;
@@ -333,6 +334,7 @@ pub struct Log {
     in_place_limit: usize,
     cold: ColdState,
     verification: Box<VerifyState>,
+    read_count: Cell<u64>,
     extents: ExtentTable,
     append_cursors: [AppendCursor; 2],
     hasher: RecordHasher,
@@ -415,6 +417,7 @@ impl Log {
             in_place_limit: mapping.len(),
             cold: ColdState::default(),
             verification: Box::default(),
+            read_count: Cell::new(0),
             mapping,
             extents,
             append_cursors: [AppendCursor::CLOSED; 2],
@@ -534,6 +537,11 @@ impl Log {
         }
     }
 
+    /// How often records were read, by which tests bound work. Only debug builds count that.
+    pub fn read_count(&self) -> u64 {
+        self.read_count.get()
+    }
+
     /// Reads a record from the mapping, which waits for the disk if its extent is cold.
     #[inline(always)]
     fn read_in_place(&self, offset: PoolOffset) -> Record<'_> {
@@ -545,6 +553,8 @@ impl Log {
     fn read_below(&self, offset: PoolOffset, len: usize) -> Record<'_> {
         let byte = offset.byte_offset() as usize;
         assert!(byte < len, "the offset is beyond the pool");
+        #[cfg(debug_assertions)]
+        self.read_count.set(self.read_count.get() + 1);
         // SAFETY: the record starts within the mapping, which is readable and initialised. With
         // short lengths it ends within the guard region after the mapping at the latest. Long
         // lengths are checked. It changes only through `&mut self`.

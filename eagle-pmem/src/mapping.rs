@@ -65,9 +65,11 @@ impl PoolMapping {
         Ok(Self { memory, base, len, file_len: 0, shared_len: 0, dumped_len: 0, huge_pages })
     }
 
-    /// Shares the memory with another reader, which keeps it mapped. That reader must not write,
-    /// and may read only bytes that do not change.
-    pub(crate) fn share(&self) -> Self {
+    /// Shares the memory with another reader, which keeps it mapped.
+    ///
+    /// # Safety
+    /// That reader must not write, and may read only bytes that do not change while it lives.
+    pub(crate) unsafe fn share(&self) -> Self {
         Self { memory: self.memory.clone(), ..*self }
     }
 

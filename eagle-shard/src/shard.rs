@@ -35,11 +35,7 @@ use crate::{
         export::PendingImport, flush::LazyFreeQueue, offset_of, relations::RelationIndex,
     },
     memory::{
-        evict::{KeyEvictor, rating::RatingState},
-        expire::ExpirySweeper,
-        free_space::SpaceAccount,
-        limit::MemoryLimit,
-        transit::TransitState,
+        evict::KeyEvictor, expire::ExpirySweeper, free_space::SpaceAccount, limit::MemoryLimit,
     },
     offload::{OffloadContext, OffloadNeeds},
     persistence::{
@@ -246,8 +242,6 @@ pub struct Shard {
     /// Which keys have changed lately.
     pub change_counter: ChangeCounter,
     pub(crate) evictor: KeyEvictor,
-    pub(crate) rating: RatingState,
-    pub(crate) transit: TransitState,
     /// Search indexes.
     pub(crate) search: LocalIndexes,
     pub(crate) relations: RelationIndex,
@@ -367,8 +361,6 @@ impl Shard {
             changes: ChangeList::default(),
             change_counter: ChangeCounter::new(config.shard_count > 1),
             evictor: KeyEvictor::default(),
-            rating: RatingState::default(),
-            transit: TransitState::default(),
             search: LocalIndexes::default(),
             relations: RelationIndex::default(),
             swap_record: None,
@@ -491,6 +483,7 @@ impl Shard {
                 "{} failed after it began its reply",
                 call.spec.name
             );
+            self.note_failure(&error);
             if error != Error::Offload {
                 self.offload_request = None;
             }

@@ -45,6 +45,7 @@ use crate::{
         connection::{
             Session, StopReason, connection_span, cross_protocol, decoder_limits,
             fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
+            table::is_proxy,
         },
         dispatch::{
             checks::error_line,
@@ -125,9 +126,7 @@ impl Core {
         let spare = &mut self.sessions.spare_buffers;
         session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
         let mut requests = std::mem::take(&mut self.request_batch);
-        // A *direct* transaction, which holds other cores instead of locking keys, is short, and
-        // would have to take its locks at the end of a quota.
-        let quota = match self.hold.in_transaction() {
+        let quota = match self.runs_without_quota(session) {
             true => usize::MAX,
             false => self.sessions.scheduler.command_quota(now),
         };
@@ -185,11 +184,18 @@ impl Core {
         RunProgress { consumed, has_more, bytes_needed }
     }
 
+    /// A direct or shipped transaction is short, and would have to take its locks at the end of a
+    /// quota.
+    #[inline]
+    fn runs_without_quota(&self, session: &Session) -> bool {
+        self.hold.in_transaction() || is_proxy(session.conn)
+    }
+
     /// Whether a session has used up its quota, or the turn has run too long.
     #[inline]
     fn is_quota_exhausted(&mut self, session: &Session) -> bool {
         session.turn.reply_bytes >= QUOTA_REPLY_BYTES
-            || !self.hold.in_transaction()
+            || !self.runs_without_quota(session)
                 && (session.turn.request_bytes >= QUOTA_REQUEST_BYTES
                     || session.turn.commands > 0 && self.is_turn_over_budget())
     }

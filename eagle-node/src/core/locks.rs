@@ -17,18 +17,21 @@
 //! cores. Each request to a shard is a numbered *part* of it.
 
 use eagle_resp::{Args, OwnedArgs};
-use eagle_shard::{error::POOL_FULL, memory::write_size::WriteSize, spec::CommandSpec};
+use eagle_shard::{memory::write_size::WriteSize, spec::CommandSpec};
 
 use crate::{
     core::{
         Core,
         cluster::slot_migration::has_frozen_slots,
         connection::Session,
-        rpc::message::{BUSY_PREFIX, REDIRECT_PREFIX, WOULD_BLOCK},
+        rpc::{
+            merge::encode_error,
+            message::{BUSY_PREFIX, REDIRECT_PREFIX, REFUSAL_PREFIX, WOULD_BLOCK},
+        },
     },
     engine::{
         ShardEngine,
-        admission::NO_SPACE_FOR_SCRIPTS,
+        lifecycle::WriteRefusal,
         request::{
             LockRange, PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, SlotCheck,
         },
@@ -74,8 +77,9 @@ pub(crate) struct LockedKeys {
     pub(crate) is_refused_as_busy: bool,
     /// The estimated writes on each shard, which reserves space for them.
     pub(crate) write_estimates: Vec<(CoreId, WriteSize)>,
-    /// The error of the shard with the least disk space, for the first write of a script.
-    pub(crate) space_error: Option<&'static str>,
+    /// Why a shard takes no writes, and why a script must not begin to write.
+    refusal: Option<WriteRefusal>,
+    pub(crate) script_refusal: Option<WriteRefusal>,
     /// The function libraries change under these locks.
     pub(crate) library_change: Option<LibraryGuard>,
     /// They must not change until the keys are locked.
@@ -95,7 +99,8 @@ impl LockedKeys {
             is_redirect: false,
             is_refused_as_busy: false,
             write_estimates: Vec::new(),
-            space_error: None,
+            refusal: None,
+            script_refusal: None,
             library_change: None,
             library_pin: None,
         }
@@ -137,7 +142,7 @@ impl LockedKeys {
     /// Restarts acquisition after the keys were unlocked.
     pub(crate) fn restart(&mut self) {
         (self.stage, self.error_reply, self.is_redirect) = (LockStage::Initial, None, false);
-        (self.is_refused_as_busy, self.space_error) = (false, None);
+        (self.is_refused_as_busy, self.refusal, self.script_refusal) = (false, None, None);
     }
 
     /// Like [`Self::restart`], for all keys of all shards. The names remain for the slot check.
@@ -166,13 +171,15 @@ impl LockedKeys {
         for response in responses.iter().filter(|response| *response != WOULD_BLOCK) {
             match response.first() {
                 None => {}
-                Some(b'-') => {
-                    if response[1..].starts_with(NO_SPACE_FOR_SCRIPTS.as_bytes()) {
-                        self.space_error = Some(NO_SPACE_FOR_SCRIPTS);
-                    } else if response[1..].starts_with(POOL_FULL.as_bytes()) {
-                        self.space_error = self.space_error.or(Some(POOL_FULL));
+                Some(b'-') => self.error_reply = Some(response.clone()),
+                Some(&REFUSAL_PREFIX) => {
+                    let refusal = Some(WriteRefusal::ALL[usize::from(response[1])]);
+                    self.refusal = self.refusal.max(refusal);
+                    self.script_refusal =
+                        self.script_refusal.max(refusal.filter(|it| it.stops_script(true)));
+                    if !self.is_redirect {
+                        self.error_reply = self.refusal.map(|refusal| encode_error(refusal.line()));
                     }
-                    self.error_reply = Some(response.clone());
                 }
                 Some(&REDIRECT_PREFIX) => {
                     (self.error_reply, self.is_redirect) = (Some(response[1..].to_vec()), true);
@@ -272,7 +279,7 @@ impl Core {
         false
     }
 
-    /// Whether a request has to wait for locked keys or for space.
+    /// Whether a request has to wait for locked keys.
     #[inline]
     pub(crate) fn must_request_wait(
         &mut self,
@@ -280,7 +287,7 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) -> bool {
-        let is_blocked = !self.engine.locks.is_empty() && {
+        !self.engine.locks.is_empty() && {
             // The lock may be the barrier that precedes a change of owner or follows a demotion.
             if request.kind.locks_all()
                 && (has_frozen_slots(self) || !self.config.replica.primary.is_empty())
@@ -294,10 +301,7 @@ impl Core {
                 client,
                 self.engine.request_key_hashes(request.kind, context),
             )
-        };
-        let (write_size, source) = (request.meta.write_estimate, request.meta.source);
-        is_blocked
-            || write_size.bytes > 0 && self.waits_for_admission(write_size, source, context.now)
+        }
     }
 
     /// Unlocks the keys on all shards, each of which must hold its locks.
@@ -305,7 +309,7 @@ impl Core {
         // Readers propagate too: the deletion of each expired key that they find.
         self.engine.propagate_transaction_end(conn);
         (0..locks.shards.len()).for_each(|nth| self.unlock_shard(locks, nth, conn));
-        self.engine.transactions.remove_transaction(conn);
+        self.engine.stop_coordinating(conn);
     }
 
     /// Unlocks only the shards that these responses show as locked.
@@ -335,6 +339,11 @@ impl Core {
             self.peers.links[to.index()].outbox.add_request(id, conn, kind, &locks.request(nth));
         }
     }
+}
+
+/// The response of a shard that has locked the keys, but takes no writes.
+pub(crate) fn refusal_response(refusal: WriteRefusal) -> Vec<u8> {
+    vec![REFUSAL_PREFIX, refusal as u8]
 }
 
 /// The sum of the estimated writes on one shard.

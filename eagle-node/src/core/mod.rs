@@ -482,7 +482,7 @@ impl Core {
             ongoing.blocked_clients.next_deadline_us(),
             ongoing.delayed_replies.next_deadline_us(),
             ongoing.pause.next_deadline_us(),
-            self.engine.write_stall.next_poll_us(),
+            self.engine.stall_deadline_us(),
             self.hold.retry_us,
             self.idle.deadline_us(self.engine.shard.log_position()),
             self.sessions.lingering.front().map(|(_, until_us)| *until_us),
@@ -507,8 +507,7 @@ impl Core {
             && self.sessions.moves.is_idle()
             && self.peers.is_idle()
             && self.ongoing.is_idle()
-            && self.engine.locks.is_empty()
-            && self.engine.transactions.is_empty()
+            && self.engine.has_finished_transactions()
             && self.sessions.all.connections().all(|session| {
                 session.close_state == CloseState::Closed || session.replies.is_idle()
             })

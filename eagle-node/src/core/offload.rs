@@ -369,7 +369,7 @@ impl Core {
                     // `true`: more slices follow.
                     Ok(true) => OffloadStage::Writing(result, WakeOn::NextTurn),
                     Ok(false) => return self.finish_offload(index, request, result, now),
-                    Err(_) if self.engine.waits_for_space(now) => {
+                    Err(error) if self.engine.waits_after_error(&error, now) => {
                         OffloadStage::Writing(result, WakeOn::Space)
                     }
                     Err(error) => {

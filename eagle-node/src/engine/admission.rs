@@ -4,12 +4,12 @@
 //! ```text
 //!  a single command ──────────┐                            ┌─ space available ─▶ it runs
 //!                             ├─▶ the shard frees space ───┼─ space pending ───▶ writers wait
-//!  a request for write locks ─┘   (compaction, eviction)   └─ nothing to free ─▶ OOM
+//!  a part of a transaction ───┘   (compaction, eviction)   └─ nothing to free ─▶ OOM
 //! ```
 //!
-//! - Each shard admits its part of a transaction (`EXEC`, a script, a multi-shard command) just
-//!   before it locks the keys. Space cannot be freed later: locked keys cannot be evicted, and pool
-//!   space freed after the transaction's first record is only reusable after it ends.
+//! - Each shard admits its part of a transaction (`EXEC`, a script, a multi-shard command) when
+//!   that begins (`engine::lifecycle`). Space cannot be freed later: locked keys cannot be evicted,
+//!   and pool space freed after the transaction's first record is only reusable after it ends.
 //! - A request that waited for locks or space is admitted when it is dequeued.
 //! - As in Redis, `maxmemory` neither delays nor refuses a transaction that has started. The next
 //!   writers compensate for the excess.
@@ -29,27 +29,17 @@ use eagle_shard::{
     spec::CommandFlags,
 };
 
-use crate::{
-    engine::{
-        ShardEngine,
-        replication::StreamEvent,
-        request::{RequestContext, RequestMeta, RequestScope, RequestSource},
-    },
-    origin::{ClientId, TurnTime},
+use crate::engine::{
+    ShardEngine,
+    lifecycle::WriteRefusal,
+    request::{RequestContext, RequestMeta, RequestScope, RequestSource},
 };
 
 /// No shorter write is refused for its size. A lower `maxmemory` leaves no room for keys anyway.
 const OVERSIZED_BYTES_MIN: usize = 1 << 20;
 
-/// The reply when a shard has no space for a transaction's markers. Compaction frees space soon.
-const NO_SPACE_FOR_MARKERS: &str =
-    "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon.";
 /// The error for a write while there are fewer good replicas than `min-replicas-to-write`.
 pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
-/// The reply to any first write of a script while a shard only admits removals.
-pub(crate) const NO_SPACE_FOR_SCRIPTS: &str = "OOM command not allowed when the disk or \
-                                               'pool-size-max' is full. Deletes work outside \
-                                               scripts.";
 /// The error for a write on a replica, also if the server became one while it waited.
 pub(crate) const READ_ONLY_REPLICA: &str = "READONLY You can't write against a read only replica.";
 
@@ -75,7 +65,7 @@ impl ShardEngine {
         if spec.flags.contains(CommandFlags::DENYOOM) {
             match self.admit_write(context.args.bytes_len(), source) {
                 _ if !scope.may_wait() => {}
-                Err(error) => return Admission::Refused(error),
+                Err(error) => return Admission::Refused(error.line()),
                 Ok(()) if self.waits_for_memory(context.now) => return Admission::Waits,
                 Ok(()) => {}
             }
@@ -101,9 +91,9 @@ impl ShardEngine {
         &mut self,
         bytes: usize,
         source: RequestSource,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), WriteRefusal> {
         if self.shard.exceeds_pool_limit(bytes) {
-            return Err(POOL_FULL);
+            return Err(WriteRefusal::Space);
         }
         let is_unlimited = self.config.memory_limit() == 0 && !self.shard.must_evict_for_pool();
         if is_unlimited { Ok(()) } else { self.admit_within_limit(bytes, source) }
@@ -113,9 +103,9 @@ impl ShardEngine {
         &mut self,
         bytes: usize,
         source: RequestSource,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), WriteRefusal> {
         if self.exceeds_cache(bytes, source) {
-            return Err(OUT_OF_MEMORY);
+            return Err(WriteRefusal::Memory);
         }
         self.refresh_headroom();
         if self.shard.can_admit_now() {
@@ -125,7 +115,7 @@ impl ShardEngine {
         self.protect_locked_keys();
         let admitted = self.shard.admit_write(bytes);
         self.request_remote_eviction();
-        if source.is_replayed() { Ok(()) } else { admitted.or(Err(OUT_OF_MEMORY)) }
+        if source.is_replayed() { Ok(()) } else { admitted.or(Err(WriteRefusal::Memory)) }
     }
 
     /// Whether a write is larger than `maxmemory`, so that it would evict all keys and then itself.
@@ -146,7 +136,7 @@ impl ShardEngine {
         scope: RequestScope,
     ) -> Result<(), &'static str> {
         if flags.contains(CommandFlags::DENYOOM) && scope.may_wait() {
-            self.admit_write(0, source)
+            self.admit_write(0, source).map_err(WriteRefusal::line)
         } else {
             Ok(())
         }
@@ -165,121 +155,20 @@ impl ShardEngine {
         self.admit_command(spec.flags, source, scope)
     }
 
-    /// Whether lock requests must include the size of their transaction's writes.
-    pub(crate) fn needs_write_estimates(&self) -> bool {
-        !self.shard.config().is_memory_only
-            || self.config.memory_limit() > 0
-            || self.config.pool_size_max > 0
-    }
-
-    /// Admits this shard's part of a transaction just before its keys are locked. Returns whether
-    /// it has to wait. A rejection is reported in the response to the lock request.
-    pub(crate) fn waits_for_admission(
-        &mut self,
-        write_size: WriteSize,
-        source: RequestSource,
-        now: TurnTime,
-    ) -> bool {
-        let mut refusal = None;
-        if write_size.class == SpaceClass::Grows || write_size.is_estimate {
-            // A script that locks all shards may write its arguments to any of them.
-            let shards = if write_size.is_estimate { usize::from(self.cores) } else { 1 };
-            refusal = self.admit_write(write_size.bytes / shards, source).err();
-            // `WATCH` and replicas must learn of evictions before the keys are locked.
-            if self.shard.has_changes() {
-                self.collect_changes(None, None);
-            }
-            if refusal.is_none() && self.waits_for_memory(now) {
-                return true;
-            }
-        }
-        self.write_stall.transaction_refusal = refusal.filter(|_| !write_size.is_estimate);
-        self.write_stall.transaction_refusal.is_none()
-            && self.admit_to_pool(write_size, now) == SpaceVerdict::Waits
-    }
-
-    /// Handles a transaction that has begun and outgrown the disk. There is no undo, so the shard
-    /// stops committing as after a disk error, and the next start drops the transaction.
-    ///
-    /// That is not worth it in a cache, which may lose any key, or for a replica, which syncs
-    /// again. Persistent memory cannot withhold a commit. There only the command fails.
-    #[cold]
-    pub(crate) fn abort_if_out_of_space(&mut self, client: ClientId, context: &RequestContext<'_>) {
-        if self.shard.take_shortage().is_none()
-            || !context.meta.spec.writes()
-            || !self.write_stall.must_finish(client)
-            || self.shard.evicts_all_keys()
-            || context.meta.source.is_replayed()
-            || !self.gate.commits_need_file_io()
-        {
-            return;
-        }
-        tracing::error!(
-            "A transaction or script has written more than the disk of core {} can hold. Writes \
-             get MISCONF. Restart the server, which drops all of that transaction.",
-            self.id.0
-        );
-        self.gate.fail();
-        self.write_stall.aborted = Some(client);
-        if self.replication.is_on() {
-            self.replication.add(StreamEvent::TransactionAborted(client));
-        }
-    }
-
-    /// Whether the commit of a client's open group needs this shard: it has written, or failed to.
-    pub(crate) fn has_written_for(&self, client: ClientId) -> bool {
-        self.shard.group_has_records() || self.write_stall.aborted == Some(client)
-    }
-
     /// The error line for clients if storage cannot be written now.
     #[inline]
     pub(crate) fn storage_error(&self) -> Option<&'static str> {
-        const FAILED: &str = "MISCONF The disk has reported an error. Writes, and reads of data \
-                              that was not saved, are refused until the server is restarted. See \
-                              its log.";
-        const NO_SPACE: &str = "MISCONF The disk is full. Writes, and reads of data that was not \
-                                saved, are refused until there is space.";
-        const ABORTED: &str = "MISCONF A transaction did not fit on the disk. Writes, and reads of \
-                               data that was not saved, are refused until the server is restarted.";
+        self.storage_refusal().map(WriteRefusal::line)
+    }
+
+    #[inline]
+    pub(super) fn storage_refusal(&self) -> Option<WriteRefusal> {
         match (self.gate.has_failed(), self.storage.is_disk_full) {
             (false, false) => None,
-            (true, _) if self.write_stall.aborted.is_some() => Some(ABORTED),
-            (true, _) => Some(FAILED),
-            (false, true) => Some(NO_SPACE),
+            (true, _) if self.transactions.aborted.is_some() => Some(WriteRefusal::Aborted),
+            (true, _) => Some(WriteRefusal::DiskError),
+            (false, true) => Some(WriteRefusal::DiskFull),
         }
-    }
-
-    /// Reserves log space when a command write-locks keys of this shard, and returns the error if
-    /// it cannot write. The reservation lasts until the unlock, and covers the transaction's
-    /// markers and its estimated writes. Otherwise one shard could refuse its part after others
-    /// have done theirs.
-    pub(crate) fn reserve_for_transaction(
-        &mut self,
-        estimate: Option<(ClientId, WriteSize)>,
-    ) -> Option<&'static str> {
-        let write_size = estimate.map_or_else(WriteSize::default, |(_, write_size)| write_size);
-        let refusal = self.write_stall.transaction_refusal.filter(|_| write_size.bytes > 0);
-        let refusal = refusal.or_else(|| self.space_error(write_size));
-        let mut promised = 0;
-        if let Some((client, _)) = estimate
-            && write_size != WriteSize::default()
-            && refusal.is_none()
-        {
-            self.write_stall.admitted.entry(client).or_default().add(write_size);
-            promised = write_size.bytes;
-        }
-        let has_markers = self.shard.reserve_transaction(promised);
-        self.storage_error().or(refusal).or((!has_markers).then_some(NO_SPACE_FOR_MARKERS))
-    }
-
-    /// The error if a transaction that does not wait any longer lacks disk space.
-    pub(crate) fn space_error(&mut self, write: WriteSize) -> Option<&'static str> {
-        if self.shard.has_space_for(write) {
-            return None;
-        }
-        let stops_scripts =
-            write.is_estimate && !self.shard.has_space_for(WriteSize::short(SpaceClass::MayGrow));
-        Some(if stops_scripts { NO_SPACE_FOR_SCRIPTS } else { POOL_FULL })
     }
 
     /// Whether this server is a primary with fewer good replicas than `min-replicas-to-write`.
@@ -313,19 +202,5 @@ impl ShardEngine {
         is_stale.then_some(
             "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.",
         )
-    }
-
-    /// Decides on the first write of a script, whose shards had this error when it began.
-    pub(crate) fn admit_script_write(
-        &self,
-        (bytes, grows_data): (usize, bool),
-        space_error: Option<&'static str>,
-        source: RequestSource,
-    ) -> Result<(), &'static str> {
-        match space_error {
-            _ if grows_data && self.exceeds_cache(bytes, source) => Err(OUT_OF_MEMORY),
-            Some(line) if grows_data || line == NO_SPACE_FOR_SCRIPTS => Err(line),
-            _ => Ok(()),
-        }
     }
 }

@@ -87,7 +87,7 @@ impl ShardEngine {
         if let Some(client) = lock_holder
             && context.meta.spec.writes()
         {
-            self.shard.set_must_finish(self.write_stall.must_finish(client));
+            self.shard.set_must_finish(self.must_finish(client));
         }
         let block_ms = run(&mut self.shard, &mut call, options);
         self.shard.set_must_finish(false);
@@ -110,12 +110,14 @@ impl ShardEngine {
         }
         let mut no_reply = call.reply.is_truncated().then_some(NoReply::Truncated);
         if out.get(reply_start) == Some(&b'-') {
-            let is_oom = out[reply_start..].starts_with(b"-OOM");
+            let shortage = self.shard.take_shortage().filter(|_| context.meta.spec.writes());
             if self.shard.wants_offload() {
                 no_reply = Some(NoReply::NeedsOffload);
-            } else if let Some(client) = lock_holder.filter(|_| is_oom) {
-                self.abort_if_out_of_space(client, context);
-            } else if context.meta.scope.may_wait() && is_oom && self.waits_for_space(context.now) {
+            } else if let Some(client) = lock_holder.filter(|_| shortage.is_some()) {
+                self.abort_for_space(client, context);
+            } else if context.meta.scope.may_wait()
+                && shortage.is_some_and(|size| self.waits_for_space(size, context.now))
+            {
                 no_reply = Some(NoReply::Stalled);
             }
         }

@@ -463,14 +463,8 @@ impl ShardEngine {
         let (is_all_keys, writes) =
             (kind == RequestKind::Unlock(LockRange::Shard), context.meta.spec.writes());
         self.busy_script_keys.remove_client(client);
-        self.commit_participant(client, &keys, is_all_keys);
         if writes {
-            // The end of the transaction is in the replication stream by now.
-            keys.iter().for_each(|hash| self.gate.replicas.mark_dirty(Some(*hash)));
-            if is_all_keys {
-                self.gate.replicas.mark_dirty(None);
-            }
-            self.release_reservation(client);
+            self.finish(client, &keys, is_all_keys);
         }
         if is_all_keys {
             self.locks.unlock_all_keys(writes);

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!  a command      admit ─▶ execute ─▶ reply, durable position, `changes`
-//!  a transaction  admit ─▶ lock ─▶ execute ... ─▶ prepare ─▶ unlock
+//!  a transaction  begin ─▶ execute ... ─▶ prepare ─▶ finish
 //!  each turn      commit ─▶ file operations, a batch of the replication stream
 //! ```
 
@@ -14,6 +14,7 @@ pub(crate) mod epoch;
 pub(crate) mod execute;
 pub mod histogram;
 pub mod latency_events;
+pub(crate) mod lifecycle;
 pub mod locks;
 pub(crate) mod memory_limit;
 pub mod replication;
@@ -97,7 +98,7 @@ pub struct ShardEngine {
     /// The keys locked by scripts that have exceeded `busy-reply-threshold`.
     pub(crate) busy_script_keys: BusyKeys,
     /// The state of writers that wait for space in the log file, or for memory.
-    pub(crate) write_stall: WriteStall,
+    write_stall: WriteStall,
     /// The keys of this core's shard that clients watch (`WATCH`).
     pub(crate) watched_keys: WatchedKeys,
     /// The replication stream of this core.
@@ -107,7 +108,7 @@ pub struct ShardEngine {
     /// Keys with an expiry that clients have written on a writable replica.
     pub(crate) replica_local_keys: ReplicaLocalKeys,
     /// Two-phase commit: the transactions in which this core takes part.
-    pub(crate) transactions: TransactionTable,
+    transactions: TransactionTable,
     /// This core's state in the current epoch, a round in which the cores agree on which
     /// transactions are synced everywhere.
     pub(crate) epoch: EpochState,

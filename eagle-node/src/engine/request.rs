@@ -445,17 +445,21 @@ pub struct SearchPart {
 pub struct ShippedTransaction {
     /// The client's command.
     pub(crate) row: &'static CommandRow,
-    /// `None` for `EXEC`.
-    pub(crate) script: Option<ResolvedScript>,
-    /// Keeps a function from being replaced before it starts.
-    pub library_pin: Option<LibraryGuard>,
-    /// The number of queued requests, for `EXEC`.
-    pub(crate) request_count: usize,
+    pub(crate) work: ShippedWork,
     /// The client's user, and what identifies it in the slow log and the ACL log.
     pub(crate) user: Arc<AclUser>,
     pub(crate) client_id: u64,
     pub(crate) client_name: Vec<u8>,
     pub(crate) peer: PeerAddr,
+}
+
+/// What a shipped transaction runs.
+#[derive(Debug)]
+pub(crate) enum ShippedWork {
+    /// So many queued requests.
+    Exec { count: usize },
+    /// The pin keeps a function from being replaced before it starts.
+    Script { script: ResolvedScript, _library_pin: Option<LibraryGuard> },
 }
 
 /// The script that a command runs.
@@ -471,7 +475,7 @@ pub(crate) struct ResolvedScript {
 impl ShippedTransaction {
     /// Whether it is an `EXEC`.
     pub(crate) fn is_exec(&self) -> bool {
-        self.script.is_none()
+        matches!(self.work, ShippedWork::Exec { .. })
     }
 }
 

@@ -1,9 +1,11 @@
-//! A shard's part in two-phase commit: it reserves space, groups its records, prepares and commits.
+//! A shard's part in two-phase commit: it groups its records, prepares and commits.
 //! [`crate::core::transaction::commit`] describes the protocol, and has the coordinator's side.
 
 use ahash::AHashMap;
 use eagle_pmem::{ShardSet, TransactionId, TransactionMark, TransactionStep};
-use eagle_shard::{command::START_SNAPSHOT, shard::Shard, spec::CommandSpec};
+use eagle_shard::{
+    command::START_SNAPSHOT, memory::write_size::WriteSize, shard::Shard, spec::CommandSpec,
+};
 
 use crate::{
     engine::{
@@ -11,7 +13,6 @@ use crate::{
         durability::commit_gate::{DurabilityLevel, DurablePosition},
     },
     origin::{ClientId, ConnId, CoreId},
-    shared::epochs::EpochTracker,
 };
 
 /// A transaction that this core coordinates.
@@ -42,6 +43,10 @@ pub(crate) struct TransactionTable {
     coordinated: AHashMap<ConnId, CoordinatedTransaction>,
     participating: AHashMap<(CoreId, ConnId), ParticipantState>,
     last_number: u32,
+    /// What each client's transaction has announced on this shard.
+    pub(super) admitted: AHashMap<ClientId, WriteSize>,
+    /// The client whose transaction has run out of disk space, and so stopped the shard's writes.
+    pub(super) aborted: Option<ClientId>,
     /// Whether an atomic group is open.
     in_atomic_group: bool,
 }
@@ -57,31 +62,35 @@ impl TransactionTable {
         !self.participating.is_empty()
     }
 
-    /// Whether an atomic group is open.
-    #[inline]
-    pub(crate) fn in_atomic_group(&self) -> bool {
-        self.in_atomic_group
-    }
-
     /// The lowest *epoch* (round in which all cores sync their logs) of the transactions that this
     /// core coordinates.
     pub(crate) fn oldest_epoch(&self) -> Option<u64> {
         self.coordinated.values().map(|coordinated| u64::from(coordinated.id.epoch)).min()
     }
+}
 
-    /// Whether a connection has a transaction in progress.
-    pub(crate) fn has_transaction(&self, conn: ConnId) -> bool {
-        self.coordinated.contains_key(&conn)
+impl ShardEngine {
+    /// Whether no key is locked, and no transaction is in progress.
+    pub(crate) fn has_finished_transactions(&self) -> bool {
+        self.locks.is_empty() && self.transactions.is_empty()
     }
 
     /// The ID of a new transaction that this core coordinates.
-    pub(crate) fn next_id(&mut self, core: CoreId, epochs: &EpochTracker) -> TransactionId {
-        self.last_number = self.last_number.wrapping_add(1);
-        let epoch = u32::try_from(epochs.current()).unwrap_or(u32::MAX);
-        TransactionId { epoch, coordinator: core.0, number: self.last_number }
+    pub(crate) fn next_transaction_id(&mut self) -> TransactionId {
+        self.transactions.last_number = self.transactions.last_number.wrapping_add(1);
+        let epoch = u32::try_from(self.shared.epochs.current()).unwrap_or(u32::MAX);
+        TransactionId { epoch, coordinator: self.id.0, number: self.transactions.last_number }
     }
 
-    /// Starts coordinating a connection's transaction, in which these shards have written.
+    /// Starts the two-phase commit of a connection's transaction, once its keys are locked.
+    pub(crate) fn coordinate(&mut self, conn: ConnId) {
+        if !self.shard.config().is_memory_only {
+            let id = self.next_transaction_id();
+            self.adopt(conn, id, ShardSet::default(), false);
+        }
+    }
+
+    /// The same for one in which these shards have written already.
     pub(crate) fn adopt(
         &mut self,
         conn: ConnId,
@@ -89,7 +98,9 @@ impl TransactionTable {
         writers: ShardSet,
         is_prepared: bool,
     ) {
-        self.coordinated.insert(conn, CoordinatedTransaction { id, writers, is_prepared });
+        self.transactions
+            .coordinated
+            .insert(conn, CoordinatedTransaction { id, writers, is_prepared });
     }
 
     /// Enlists this shard in a transaction. With `prepared`, it has written its prepare record.
@@ -99,49 +110,50 @@ impl TransactionTable {
         id: TransactionId,
         prepared: Option<DurabilityLevel>,
     ) {
-        self.participating.insert(client, ParticipantState { id, prepared, is_multi_shard: false });
+        let part = ParticipantState { id, prepared, is_multi_shard: false };
+        self.transactions.participating.insert(client, part);
     }
 
-    /// Ends the atomic group of a direct transaction, which ends the group of records itself.
-    pub(crate) fn leave_direct_group(&mut self) {
-        self.in_atomic_group = false;
-    }
-
-    /// Removes a connection's finished transaction, just before its keys are unlocked.
-    pub(crate) fn remove_transaction(&mut self, conn: ConnId) {
-        self.coordinated.remove(&conn);
-    }
-
-    /// The shards that have written for a connection's transaction, or are about to.
-    pub(crate) fn writers(&self, conn: ConnId) -> Vec<u16> {
-        self.coordinated.get(&conn).into_iter().flat_map(|own| own.writers.iter()).collect()
-    }
-
-    /// Adds a writer to a connection's transaction. Returns its ID if the shard is new to it.
+    /// Adds a writer to a connection's transaction. Returns its ID if another core must be told.
     #[inline]
-    pub(crate) fn add_writer(&mut self, conn: ConnId, shard: CoreId) -> Option<TransactionId> {
-        let own = self.coordinated.get_mut(&conn);
+    pub(crate) fn enlist(&mut self, conn: ConnId, shard: CoreId) -> Option<TransactionId> {
+        let own = self.transactions.coordinated.get_mut(&conn);
         let own = own.filter(|own| !own.is_prepared && !own.writers.contains(shard.0))?;
         own.writers.insert(shard.0);
-        Some(own.id)
-    }
-}
-
-impl ShardEngine {
-    /// Starts a connection's transaction, once its keys are locked and it may write.
-    pub(crate) fn begin_transaction(&mut self, conn: ConnId) {
-        if self.shard.config().is_memory_only {
-            return;
+        let id = own.id;
+        if shard == self.id {
+            self.adopt_part((shard, conn), id, None);
         }
-        let transactions = &mut self.transactions;
-        let id = transactions.next_id(self.id, &self.shared.epochs);
-        transactions.adopt(conn, id, ShardSet::default(), false);
+        (shard != self.id).then_some(id)
     }
 
-    /// Releases the space that an exclusive lock had reserved.
-    pub(crate) fn release_reservation(&mut self, client: ClientId) {
-        let admitted = self.write_stall.admitted.remove(&client);
-        self.shard.release_transaction(admitted.map_or(0, |write| write.bytes));
+    /// The shards that have written for a connection's two-phase commit, or are about to.
+    pub(crate) fn writers(&self, conn: ConnId) -> Option<Vec<u16>> {
+        Some(self.transactions.coordinated.get(&conn)?.writers.iter().collect())
+    }
+
+    /// Forgets a connection's transaction, whose keys are being unlocked.
+    pub(crate) fn stop_coordinating(&mut self, conn: ConnId) {
+        self.transactions.coordinated.remove(&conn);
+    }
+
+    /// Whether an atomic group is open.
+    #[inline]
+    pub(crate) fn in_atomic_group(&self) -> bool {
+        self.transactions.in_atomic_group
+    }
+
+    /// Opens an atomic group for a connection's next commands, if it uses two-phase commit.
+    pub(crate) fn continue_atomic_group(&mut self, conn: ConnId) -> bool {
+        self.transactions.coordinated.contains_key(&conn) && self.begin_atomic_group()
+    }
+
+    /// Ends an atomic group with this marker.
+    pub(crate) fn close_atomic_group(&mut self, mark: Option<&TransactionMark>) {
+        self.transactions.in_atomic_group = false;
+        if !self.shard.config().is_memory_only {
+            self.shard.end_group(mark);
+        }
     }
 
     /// Writes a transaction's prepare record, and returns the position after it.
@@ -173,7 +185,7 @@ impl ShardEngine {
     /// Commits this shard's part when a connection unlocks some or all keys. From now on, others
     /// can see the transaction's writes. The `gate` holds back replies until the keys that they
     /// expose are durable.
-    pub(crate) fn commit_participant(
+    pub(super) fn commit_participant(
         &mut self,
         (from, conn): (CoreId, ConnId),
         keys: &[u64],
@@ -271,11 +283,9 @@ impl ShardEngine {
             self.shard.end_group(None);
         } else {
             if !self.transactions.coordinated.contains_key(&conn) {
-                self.begin_transaction(conn);
+                self.coordinate(conn);
             }
-            if let Some(id) = self.transactions.add_writer(conn, self.id) {
-                self.transactions.adopt_part((self.id, conn), id, None);
-            }
+            self.enlist(conn, self.id);
             let id = self.transactions.coordinated[&conn].id;
             self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::PieceEnd }));
         }

@@ -15,8 +15,8 @@
 //! Writers wait as if a reader had locked all keys ([`crate::engine::locks`]), so each
 //! client's requests stay in order.
 
-use ahash::AHashMap;
 use eagle_shard::{
+    error::Error,
     memory::{
         free_space::SpaceVerdict,
         write_size::{SpaceClass, WriteSize},
@@ -24,10 +24,7 @@ use eagle_shard::{
     shard::Shard,
 };
 
-use crate::{
-    engine::ShardEngine,
-    origin::{ClientId, TurnTime},
-};
+use crate::{engine::ShardEngine, origin::TurnTime};
 
 /// Maximum stall for pool space, in microseconds. Writers then run if they fit.
 const SPACE_WAIT_US_MAX: u64 = 60_000_000;
@@ -51,41 +48,34 @@ pub(crate) struct WriteStall {
     has_timed_out: bool,
     /// The time of the next poll during a stall.
     poll_us: u64,
-    /// The error if a limit of the node has refused this shard's latest part of a transaction.
-    pub(super) transaction_refusal: Option<&'static str>,
-    /// The client whose transaction has run out of disk space, and so stopped the shard's writes.
-    pub(crate) aborted: Option<ClientId>,
-    /// What each client's transaction has announced.
-    pub(super) admitted: AHashMap<ClientId, WriteSize>,
 }
 
 impl WriteStall {
-    /// When the core must next check the stall, in monotonic microseconds.
-    pub(crate) fn next_poll_us(&self) -> Option<u64> {
-        self.since_us.map(|_| self.poll_us)
-    }
-
     /// How many of the all-keys locks belong to the stall. They do not prevent eviction.
     pub(crate) fn all_keys_lock_count(&self) -> u32 {
         u32::from(self.since_us.is_some())
     }
-
-    /// Whether a write under a client's locks must not fail.
-    pub(crate) fn must_finish(&self, client: ClientId) -> bool {
-        self.admitted.get(&client).is_none_or(|write| !write.may_fail)
-    }
 }
 
 impl ShardEngine {
-    /// Whether the command that has just failed lacked space, and should wait for it. If so, stalls
-    /// all writers.
-    pub(crate) fn waits_for_space(&mut self, now: TurnTime) -> bool {
+    /// When the core must next check the stall of its writers, if there is one.
+    #[inline]
+    pub(crate) fn stall_deadline_us(&self) -> Option<u64> {
+        self.write_stall.since_us.map(|_| self.write_stall.poll_us)
+    }
+
+    /// Whether a command that has lacked this space should wait for it. If so, stalls all writers.
+    pub(super) fn waits_for_space(&mut self, write: WriteSize, now: TurnTime) -> bool {
         // A failed attempt leaves dead records, for which it must not wait again and again.
         let was_refused = self.write_stall.last_verdict == Some(SpaceVerdict::Refused);
-        self.shard.take_shortage().is_some_and(|write| {
-            (write.class == SpaceClass::Removes || !was_refused)
-                && self.admit_to_pool(write, now) == SpaceVerdict::Waits
-        })
+        (write.class == SpaceClass::Removes || !was_refused)
+            && self.admit_to_pool(write, now) == SpaceVerdict::Waits
+    }
+
+    /// The same for a slice of an offloaded command that has failed with this error.
+    pub(crate) fn waits_after_error(&mut self, error: &Error, now: TurnTime) -> bool {
+        self.shard.note_failure(error);
+        self.shard.take_shortage().is_some_and(|write| self.waits_for_space(write, now))
     }
 
     /// Decides whether the pool has space for a write. If it has to wait, stalls all writers.

@@ -43,6 +43,8 @@ pub(super) struct CoreLocks {
 struct LockSlot {
     state: Mutex<LockState>,
     is_stalled: AtomicBool,
+    /// The core whose thread has taken the lock, plus one. 0 if it is free, or was never released.
+    holder: AtomicU32,
     /// The locks that this core's thread is waiting for.
     missing: AtomicU32,
     thread: OnceLock<Thread>,
@@ -67,9 +69,25 @@ impl CoreLocks {
         self.slots[id.index()].state.lock().expect("a panic ends the process")
     }
 
-    /// Takes a lock if it is free.
-    pub(super) fn try_lock(&self, id: CoreId) -> bool {
-        std::mem::take(&mut self.state(id).is_free)
+    /// Takes a lock for a thread, if it is free.
+    pub(super) fn try_lock(&self, thread: CoreId, id: CoreId) -> bool {
+        let is_taken = std::mem::take(&mut self.state(id).is_free);
+        if is_taken {
+            self.set_holder(id, Some(thread));
+        }
+        is_taken
+    }
+
+    /// Whether the calling thread has the lock of another core.
+    #[inline]
+    pub(super) fn is_held_by(&self, thread: CoreId, id: CoreId) -> bool {
+        thread != id
+            && self.slots[id.index()].holder.load(Ordering::Relaxed) == u32::from(thread.0) + 1
+    }
+
+    fn set_holder(&self, id: CoreId, thread: Option<CoreId>) {
+        let holder = thread.map_or(0, |thread| u32::from(thread.0) + 1);
+        self.slots[id.index()].holder.store(holder, Ordering::Relaxed);
     }
 
     /// Passes a lock to its first waiter, or frees it.
@@ -87,6 +105,7 @@ impl CoreLocks {
             self.stalled_count.fetch_sub(1, Ordering::Relaxed);
         }
         let next = state.queue.pop_front();
+        self.set_holder(id, next);
         (state.is_free, state.waited_since) = (next.is_none(), None);
         next.filter(|next| self.slots[next.index()].missing.fetch_sub(1, Ordering::Release) == 1)
     }
@@ -118,6 +137,7 @@ impl CoreLocks {
         for id in others.iter().chain([own]) {
             let mut state = self.state(id);
             if std::mem::take(&mut state.is_free) {
+                self.set_holder(id, Some(own));
                 slot.missing.fetch_sub(1, Ordering::Relaxed);
             } else {
                 state.queue.push_back(own);
@@ -188,7 +208,7 @@ mod tests {
                 let mut held = if locks.lock(own, others) { others } else { CoreSet::default() };
                 held.insert(own);
                 let tried = CoreId(rng.u16(..CORES));
-                if locks.try_lock(tried) {
+                if locks.try_lock(own, tried) {
                     assert!(!held.contains(tried));
                     held.insert(tried);
                 }
@@ -198,7 +218,7 @@ mod tests {
             }
         };
         thread::scope(|scope| (0..CORES).for_each(|id| drop(scope.spawn(move || run(CoreId(id))))));
-        assert!(CoreSet::first(CORES).iter().all(|id| locks.try_lock(id)));
+        assert!(CoreSet::first(CORES).iter().all(|id| locks.try_lock(id, id)));
     }
 
     #[test]
@@ -208,8 +228,8 @@ mod tests {
         [own, free].into_iter().for_each(|id| locks.unlock(id));
         assert!(!locks.lock(own, CoreSet::from_iter([free, stalled])));
         assert_eq!(locks.stalled(), CoreSet::from_iter([stalled]));
-        assert!(!locks.try_lock(own) && locks.try_lock(free));
+        assert!(!locks.try_lock(own, own) && locks.try_lock(own, free));
         locks.unlock(stalled);
-        assert!(locks.stalled().is_empty() && locks.try_lock(stalled));
+        assert!(locks.stalled().is_empty() && locks.try_lock(own, stalled));
     }
 }

@@ -159,7 +159,7 @@ impl OfferGuard<'_> {
         let CoreLender { id, offers, locks, .. } = self.lender;
         let offer = &offers[id.index()];
         offer.is_open.store(false, Ordering::Relaxed);
-        let has_all = others.is_empty() && locks.try_lock(*id) || {
+        let has_all = others.is_empty() && locks.try_lock(*id, *id) || {
             self.heartbeat.set_borrowed(*id, true);
             let has_all = locks.lock(*id, others);
             self.heartbeat.set_borrowed(*id, false);
@@ -217,6 +217,7 @@ impl CoreLender {
     /// What the core needs to hold others.
     pub(super) fn access(&self, waker: CoreWaker, handles: NodeHandles) -> Box<dyn CoreAccess> {
         Box::new(CoreHolder {
+            id: self.id,
             offers: self.offers.clone(),
             locks: self.locks.clone(),
             all: (0..).map(CoreId).take(self.offers.len()).collect(),
@@ -248,7 +249,7 @@ impl CoreLender {
         own_mesh: &mut CoreMesh<Box<PeerMessage>>,
         handles: &NodeHandles,
     ) -> Result<(), Box<PeerMessage>> {
-        if !self.locks.try_lock(to) {
+        if !self.locks.try_lock(self.id, to) {
             return Err(message);
         }
         let offer = &self.offers[to.index()];
@@ -295,6 +296,7 @@ impl CoreLoan<'_> {
 
 /// Acquires and releases cores for the direct transactions of one thread.
 struct CoreHolder {
+    id: CoreId,
     offers: Arc<[CoreOffer]>,
     locks: Arc<CoreLocks>,
     all: CoreSet,
@@ -312,17 +314,19 @@ impl CoreAccess for CoreHolder {
     }
 
     fn try_acquire(&mut self, id: CoreId) -> bool {
-        self.locks.try_lock(id)
+        self.locks.try_lock(self.id, id)
     }
 
     fn acquired(&mut self, id: CoreId) -> Option<(&mut Core, &mut CoreActions)> {
-        // SAFETY: `core::hold` only asks for cores that it has acquired. It cannot release one
-        // while it uses these references, which borrow `self`.
+        assert!(self.locks.is_held_by(self.id, id), "the core is acquired");
+        // SAFETY: this thread has the lock, and cannot release it while these references
+        // borrow `self`.
         let loan = unsafe { self.offers[id.index()].loan() }?;
         Some((loan.core, loan.actions))
     }
 
     fn visit_acquired<'a>(&'a mut self, ids: CoreSet, visit: &mut dyn FnMut(&'a mut Core)) {
+        assert!(ids.iter().all(|id| self.locks.is_held_by(self.id, id)), "the cores are acquired");
         // SAFETY: as in `acquired`, and a set has each core once.
         let loans = ids.iter().filter_map(|id| unsafe { self.offers[id.index()].loan() });
         loans.for_each(|loan| visit(loan.core));
@@ -334,7 +338,8 @@ impl CoreAccess for CoreHolder {
 
     fn release(&mut self, id: CoreId, mut needs_own_thread: bool) {
         let offer = &self.offers[id.index()];
-        // SAFETY: the core is acquired.
+        assert!(self.locks.is_held_by(self.id, id), "the core is acquired");
+        // SAFETY: this thread has the lock.
         if let Some(loan) = unsafe { offer.loan() } {
             needs_own_thread |= !loan.post(&self.handles);
             self.to_wake.extend(loan.mesh.drain_scheduled_wakes());

@@ -92,9 +92,9 @@ enum TableReply<'s> {
     Array(StackIndex),
 }
 
-impl TableReply<'_> {
+impl<'s> TableReply<'s> {
     /// Classifies a table, and may leave values on the stack. `None` if there is no room for them.
-    fn classify(stack: LuaStack, table: StackIndex) -> Option<Self> {
+    fn classify(stack: &'s LuaStack, table: StackIndex) -> Option<Self> {
         use ReplyField as Field;
         stack.reserve(VALUES_PER_LEVEL).then_some(())?;
         for field in [
@@ -178,7 +178,7 @@ impl TableReply<'_> {
     }
 }
 
-fn push_field<'s>(stack: LuaStack, table: StackIndex, field: ReplyField) -> StackValue<'s> {
+fn push_field(stack: &LuaStack, table: StackIndex, field: ReplyField) -> StackValue<'_> {
     stack.push_copy(field as StackIndex);
     stack.look_up(table);
     stack.get(-1)
@@ -202,7 +202,8 @@ struct ReplySizer {
 impl ReplySizer {
     /// `None` as soon as the reply is too large.
     fn measure(&mut self, at: StackIndex, depth: usize) -> Option<()> {
-        let (stack, value) = (self.stack, self.stack.get(at));
+        let stack = self.stack;
+        let value = stack.get(at);
         self.charge(element_size(value))?;
         let StackValue::Table = value else { return Some(()) };
         if depth >= DEPTH_MAX {
@@ -213,7 +214,7 @@ impl ReplySizer {
             return self.charge(*size);
         }
         let (before, top) = (self.remaining, stack.top());
-        let reply = TableReply::classify(stack, at)?;
+        let reply = TableReply::classify(&stack, at)?;
         self.charge(reply.own_size())?;
         reply.visit_elements(stack, |element| self.measure(element, depth + 1))?;
         stack.set_top(top);
@@ -250,7 +251,8 @@ impl ReplyWriter<'_, '_> {
     }
 
     fn write(&mut self, at: StackIndex, depth: usize) -> Option<()> {
-        let value = self.stack.get(at);
+        let stack = self.stack;
+        let value = stack.get(at);
         self.charge(element_size(value))?;
         match value {
             StackValue::Text(text) => self.reply.bulk(text),
@@ -268,11 +270,11 @@ impl ReplyWriter<'_, '_> {
 
     fn write_table(&mut self, table: StackIndex, depth: usize) -> Option<()> {
         let (stack, top) = (self.stack, self.stack.top());
-        let kind = TableReply::classify(stack, table)?;
+        let kind = TableReply::classify(&stack, table)?;
         self.charge(kind.own_size())?;
         match kind {
             TableReply::Error(line) => {
-                push_field(stack, table, ReplyField::IsCounted);
+                push_field(&stack, table, ReplyField::IsCounted);
                 self.write_error(line, stack.is_true(-1));
             }
             TableReply::Status(b"OK") => self.reply.ok(),

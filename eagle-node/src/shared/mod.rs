@@ -5,7 +5,6 @@
 
 pub mod budget;
 pub mod client_memory;
-pub mod client_pause;
 pub(crate) mod client_permits;
 pub mod cluster;
 pub mod colocation;
@@ -93,7 +92,7 @@ pub struct SharedState {
     /// the runtime.
     pub program_bytes: AtomicU64,
     /// The pause that clients have asked for.
-    pub client_pause: client_pause::ClientPause,
+    pub client_pause: shutdown::ClientPause,
     /// The cores' memory usage against `maxmemory`.
     pub budget: NodeMemoryBudget,
     /// The keys that each of them would evict next.
@@ -254,7 +253,7 @@ impl SharedState {
             budget: NodeMemoryBudget::default(),
             pool_usage: Arc::default(),
             victims: Arc::default(),
-            client_pause: client_pause::ClientPause::default(),
+            client_pause: shutdown::ClientPause::default(),
             loading: LoadingProgress::default(),
             pool_positions: pool_positions::PoolPositions::default(),
             key_journal: KeyJournal::default(),

@@ -148,7 +148,9 @@ impl Log {
             growth_bytes_min: GROWTH_BYTES_MIN,
         };
         let extents = ExtentTable::new(config.pool_id, config.extent_bytes, 0);
-        let mut view = Self::from_parts(config, self.mapping.share(), extents);
+        // SAFETY: without extents the view cannot append, its pins forbid changes in place, and its
+        // guard keeps the current records unchanged.
+        let mut view = Self::from_parts(config, unsafe { self.mapping.share() }, extents);
         view.pins.pinned_below = u64::MAX;
         view.position = self.position;
         self.prepare_view(&mut view);

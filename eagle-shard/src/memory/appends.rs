@@ -107,9 +107,15 @@ impl Shard {
         done
     }
 
+    /// Keeps the last failed reservation, if that is why a command has failed.
+    pub fn note_failure(&mut self, error: &Error) {
+        self.space.has_failed_command = matches!(error, Error::OutOfMemory | Error::PoolFull);
+    }
+
     /// What the last command needs, if it has failed for lack of space.
     pub fn take_shortage(&mut self) -> Option<WriteSize> {
-        self.space.shortage.take()
+        let has_failed = std::mem::take(&mut self.space.has_failed_command);
+        self.space.shortage.take().filter(|_| has_failed)
     }
 
     /// Reserves space for a request that can neither wait nor be refused.

@@ -171,6 +171,7 @@ pub(crate) struct KeyEvictor {
     expiry_cursor: (u16, SegmentId),
     /// The last search for a victim found only keys in slots of other nodes.
     found_only_foreign: bool,
+    rating: rating::RatingState,
 }
 
 impl KeyEvictor {
@@ -202,7 +203,8 @@ impl Shard {
         let needs_reset =
             std::mem::discriminant(&metric) != std::mem::discriminant(&self.evictor.metric);
         if config != self.evictor.config {
-            self.evictor = KeyEvictor { config, metric, ..KeyEvictor::default() };
+            let rating = std::mem::take(&mut self.evictor.rating);
+            self.evictor = KeyEvictor { config, metric, rating, ..KeyEvictor::default() };
         }
         if needs_reset {
             // Restarts the background pass over all access stamps, in the mode that resets them.

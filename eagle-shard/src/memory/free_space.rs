@@ -22,7 +22,8 @@ use eagle_pmem::{DefragmentStep, RESERVE_EXTENTS, RecordSizes};
 
 use super::{
     pool_limit::PoolLimit,
-    write_size::{SpaceClass, TOMBSTONE_BYTES_MAX, WriteSize, saturate},
+    transit::TransitState,
+    write_size::{SpaceClass, WriteSize, saturate},
 };
 use crate::{error::Error, persistence::compact::ReclaimUrgency, shard::Shard, spec::CommandSpec};
 
@@ -54,6 +55,7 @@ pub enum SpaceVerdict {
 #[derive(Default)]
 pub(crate) struct SpaceAccount {
     pub(super) limit: PoolLimit,
+    pub(super) transit: TransitState,
     /// The margin and the step, in extents.
     pub(super) margin: usize,
     step: usize,
@@ -79,6 +81,8 @@ pub(crate) struct SpaceAccount {
     pub(crate) is_expiring: bool,
     /// What the command needs, if one of its reservations has failed.
     pub(super) shortage: Option<WriteSize>,
+    /// That is the error of the command.
+    pub(super) has_failed_command: bool,
 }
 
 impl SpaceAccount {
@@ -175,10 +179,10 @@ impl Shard {
         !self.space.is_low && self.log.fits_open_extent(bytes + self.space.promised_bytes + 1)
     }
 
-    /// Whether a command with these arguments needs no admission.
+    /// Whether a write of this size needs no admission.
     #[inline]
-    pub fn has_ample_space(&mut self, bytes: usize, arg_count: usize) -> bool {
-        let bytes = bytes + arg_count * TOMBSTONE_BYTES_MAX + self.markers_bytes();
+    pub fn has_ample_space(&mut self, bytes: usize) -> bool {
+        let bytes = bytes + self.markers_bytes();
         !self.is_pool_low()
             && (self.is_ample(bytes) || {
                 let write = WriteSize {

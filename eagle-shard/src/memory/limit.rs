@@ -179,7 +179,7 @@ impl Shard {
     /// [`Shard::memory_pending_free`] as other shards count it. With tiering it counts as used.
     #[must_use]
     pub fn bytes_counted_as_free(&self) -> u64 {
-        if self.log.is_tiered() { 0 } else { self.memory_pending_free() + self.transit.bytes }
+        if self.log.is_tiered() { 0 } else { self.memory_pending_free() + self.space.transit.bytes }
     }
 
     /// The node's free bytes as far as this shard knows; negative above the limit.
@@ -200,7 +200,7 @@ impl Shard {
     #[inline]
     fn adjust_free_bytes(&self, bytes: i64) -> i64 {
         let grown = self.log_bytes() as i64 - self.memory_limit.log_bytes as i64;
-        bytes - grown + (self.log.bytes_reclaim_pending() + self.transit.bytes) as i64
+        bytes - grown + (self.log.bytes_reclaim_pending() + self.space.transit.bytes) as i64
     }
 
     /// Whether this shard has shrunk enough, so that the others must free the rest.
@@ -421,7 +421,7 @@ impl Shard {
     /// used.
     pub(crate) fn free_memory_ahead(&mut self, records: usize) -> usize {
         let mut done = if self.must_evict_for_pool() { self.free_pool_space(records) } else { 0 };
-        if self.transit.bytes > 0 {
+        if self.space.transit.bytes > 0 {
             done += self.end_transits(records);
         }
         let Some(budget) = self.memory_limit.budget else {

@@ -9,5 +9,5 @@ pub(crate) mod limit;
 pub mod pool_limit;
 pub mod reservation;
 mod tiered;
-pub(crate) mod transit;
+mod transit;
 pub mod write_size;

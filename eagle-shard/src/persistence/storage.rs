@@ -188,6 +188,12 @@ impl Shard {
         self.log.bytes_reclaim_pending() + self.log.bytes_release_due()
     }
 
+    /// As [`eagle_pmem::Log::read_count`].
+    #[must_use]
+    pub fn read_count(&self) -> u64 {
+        self.log.read_count()
+    }
+
     /// The current size of the pool file in bytes.
     #[must_use]
     pub fn pool_file_bytes(&self) -> u64 {

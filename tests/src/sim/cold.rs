@@ -43,6 +43,7 @@ struct PendingRead {
 /// The reads of cold records.
 pub(super) struct ColdModel {
     is_on: bool,
+    only_core: Option<usize>,
     /// One read in this many fails; 0 for none.
     failure_period: u32,
     has_failures: bool,
@@ -58,6 +59,7 @@ impl ColdModel {
         let rng = fastrand::Rng::with_seed(seed ^ 0xC01D);
         Self {
             is_on: false,
+            only_core: None,
             failure_period: 0,
             has_failures: false,
             rng,
@@ -73,6 +75,10 @@ impl ColdModel {
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_empty()
     }
+
+    pub(super) fn has_due_read(&self, core: usize, turn: u64) -> bool {
+        self.pending.iter().any(|read| read.core == core && read.due <= turn)
+    }
 }
 
 impl SimNode {
@@ -81,6 +87,12 @@ impl SimNode {
     pub fn enable_cold_records(&mut self) {
         self.cold.is_on = true;
         self.cores.iter_mut().for_each(|core| debug_cold(core, DebugColdMode::All));
+    }
+
+    /// The same for one shard, until a crash.
+    pub fn enable_cold_records_on(&mut self, core: usize) {
+        (self.cold.is_on, self.cold.only_core) = (true, Some(core));
+        debug_cold(&mut self.cores[core], DebugColdMode::All);
     }
 
     /// Verifies the records and accounting of all shards, which reads the cold records too.
@@ -138,7 +150,7 @@ impl SimNode {
             let event = CoreEvent::DiskOpDone { number: read.number, result };
             self.cores[core].step(event, now, &mut self.actions);
         }
-        if cold.is_on {
+        if cold.is_on && cold.only_core.is_none_or(|only| only == core) {
             // Only the pins of the waiting requests keep anything in the cache.
             if cold.rng.u8(..4) == 0 {
                 self.cores[core].shard_mut().treat_all_as_cold();

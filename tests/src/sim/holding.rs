@@ -29,6 +29,8 @@ struct HoldModelState {
     /// The first core, during a turn in which cores may be held.
     cores: Option<NonNull<Core>>,
     acquired: CoreSet,
+    /// The released cores that need their own threads.
+    woken: Vec<usize>,
     /// The actions that holders have left on each core in this turn.
     actions: Vec<CoreActions>,
     /// The replication stream that was flushed in this turn, in order.
@@ -46,6 +48,7 @@ impl HoldModel {
             rng,
             cores: None,
             acquired: CoreSet::default(),
+            woken: Vec::new(),
             actions: cores.iter().map(|_| CoreActions::default()).collect(),
             batches: Vec::new(),
         })));
@@ -107,8 +110,9 @@ impl CoreAccess for HoldModel {
         self.0.borrow_mut().batches.push(batch);
     }
 
-    fn release(&mut self, id: CoreId, _needs_own_thread: bool) {
+    fn release(&mut self, id: CoreId, needs_own_thread: bool) {
         let state = &mut *self.0.borrow_mut();
+        state.woken.extend(needs_own_thread.then_some(id.index()));
         assert!(state.acquired.contains(id), "only an acquired core is released");
         state.acquired = state.acquired.without(id);
         state.batches.append(&mut state.actions[id.index()].replication_batches);
@@ -177,6 +181,7 @@ impl SimNode {
         }
         assert!(state.acquired.is_empty(), "a turn releases all cores");
         self.propagated.append(&mut state.batches);
+        state.woken.drain(..).for_each(|core| self.path_counts.wake(core));
         let all: Vec<CoreActions> = state.actions.iter_mut().map(mem::take).collect();
         drop(state);
         for (core, actions) in all.into_iter().enumerate() {

@@ -49,7 +49,9 @@ impl SimNode {
         }
         self.path_counts.lent_messages += 1;
         let (now, mut actions) = (self.now(), CoreActions::default());
-        self.cores[to].serve_as_borrower(CoreId(from as u16), message, now, &mut actions);
+        if !self.cores[to].serve_as_borrower(CoreId(from as u16), message, now, &mut actions) {
+            self.path_counts.wake(to);
+        }
         self.execute_lent_actions(to, actions);
         Ok(())
     }

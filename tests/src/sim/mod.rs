@@ -55,7 +55,10 @@ use eagle_pmem::{Stage, stage::replay};
 use eagle_resp::RespValue;
 use eagle_shard::{call::UnixMs, shard::Shard};
 
-pub use self::{cold::with_cold_records, paths::ExecutionPath};
+pub use self::{
+    cold::with_cold_records,
+    paths::{ExecutionPath, NodeWork},
+};
 use self::{
     pools::{new_pool, shard_config, stage_owner, superblocks},
     process::SimProcess,
@@ -564,6 +567,9 @@ impl SimNode {
     pub fn step(&mut self) {
         self.turn += 1;
         let core = self.rng.usize(0..self.cores.len());
+        if !self.takes_turn(core) {
+            return;
+        }
         let is_long = self.has_long_turns && self.rng.u8(0..4) == 0;
         let pace_ns = if is_long { self.rng.u64(0..PACE_NS_MAX) } else { 0 };
         STOPWATCH.set((STOPWATCH.get().0, pace_ns));
@@ -584,10 +590,12 @@ impl SimNode {
             let records = self.rng.usize(1..200);
             self.cores[core].step(CoreEvent::LoadRecords { records }, now, &mut self.actions);
         }
-        if self.rng.u8(0..20) == 0 {
+        if self.rng.u8(0..20) == 0 && self.path_counts.has_ticks() {
             self.cores[core].step(CoreEvent::Tick, now, &mut self.actions);
         }
-        if self.rng.u8(0..4) == 0 {
+        if self.rng.u8(0..4) == 0
+            && (self.path_counts.has_ticks() || self.cores[core].background_due())
+        {
             self.cores[core].step(
                 CoreEvent::Background { units: 64, idle: false },
                 now,
@@ -733,6 +741,7 @@ impl SimNode {
         self.propagated.append(&mut actions.replication_batches);
         self.collect_jobs(core, &mut actions);
         for (to, message) in actions.messages.drain(..) {
+            self.path_counts.count_message(&message);
             let Err(message) = self.serve_lent(core, to.index(), message) else { continue };
             let due = self.random_due_turn();
             let link = self.links.entry((core, to.index())).or_default();

@@ -368,7 +368,7 @@ impl BlockedClients {
         self.ready.extend(self.ready_but_locked.drain(..));
     }
 
-    /// Keeps a key from waking further clients until this one has run. It may have to unlock the key
+    /// Keeps a key from waking other clients until this one has run. It may have to unlock the key
     /// meanwhile, to lock its shards in order. Those that were woken then would find the same locks
     /// taken, and so wake all others.
     pub(crate) fn begin_wakeup(&mut self, client: (CoreId, ConnId), name: &DbKey) {

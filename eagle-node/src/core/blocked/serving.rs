@@ -35,11 +35,13 @@ use crate::{
         Core,
         blocked::keys::{BlockedClient, DbKey},
         cluster::redirect,
+        locks::refusal_response,
         rpc::{link::GatedResponse, merge::encode_error},
     },
     engine::{
         durability::commit_gate::DurablePosition,
         execute::{ExecOutcome, NoReply},
+        lifecycle::BeginOutcome,
         locks::KeyHashes,
         request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, WakeReason},
     },
@@ -54,7 +56,7 @@ impl Core {
     #[inline]
     pub(crate) fn can_serve_blocked(&self) -> bool {
         self.ongoing.blocked_clients.has_ready_keys()
-            && !self.engine.transactions.in_atomic_group()
+            && !self.engine.in_atomic_group()
             && !self.ongoing.pause.is_quiescent()
     }
 
@@ -305,9 +307,11 @@ impl Core {
         let writes = context.meta.spec.writes();
         self.engine.locks.lock(writes, &hashes);
         let client = (waiter.client_core, waiter.request.conn);
-        let size = Some((client, WriteSize { may_fail: true, ..WriteSize::default() }));
-        let error = if writes { self.engine.reserve_for_transaction(size) } else { None };
-        let lock_response = error.map(encode_error).unwrap_or_default();
+        let size = WriteSize { may_fail: true, ..WriteSize::default() };
+        let outcome =
+            writes.then(|| self.engine.begin(client, size, context.meta.source, context.now));
+        let lock_response =
+            outcome.and_then(BeginOutcome::refusal).map(refusal_response).unwrap_or_default();
         let mut payload = vec![&lock_response[..]];
         if waiter.request.kind == RequestKind::RunBlocking {
             payload.extend(waiter.args.as_args());

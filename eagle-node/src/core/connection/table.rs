@@ -38,7 +38,7 @@ fn list_index(conn: ConnId) -> usize {
 }
 
 /// Stores sessions by their IDs. Every lookup also finds the suspended *proxy* sessions, which run
-/// scripts for the clients of other cores.
+/// transactions for the clients of other cores.
 #[derive(Default)]
 pub(crate) struct SessionSlots {
     connections: Vec<Option<Box<Session>>>,

@@ -16,6 +16,7 @@ use crate::{
         admission::Admission,
         execute::{ExecOutcome, NoReply},
         latency_events::LatencyEvent,
+        lifecycle::BeginOutcome,
         request::{RequestContext, RequestId, RequestKind, RequestSource},
     },
     origin::{ClientId, TurnTime},
@@ -157,19 +158,20 @@ impl Core {
         admission
     }
 
-    /// Admits this shard's part of a transaction. Returns whether it has to wait.
-    pub(crate) fn waits_for_admission(
+    /// Calls `ShardEngine::begin`, and tells clients of the keys that it has evicted.
+    pub(crate) fn begin_part(
         &mut self,
+        client: ClientId,
         size: WriteSize,
         source: RequestSource,
         now: TurnTime,
-    ) -> bool {
-        let waits = self.engine.waits_for_admission(size, source, now);
+    ) -> BeginOutcome {
+        let outcome = self.engine.begin(client, size, source, now);
         if !self.engine.changes.is_empty() {
             self.ongoing.keyspace_events.current_client = None;
             self.notify_changes();
         }
-        waits
+        outcome
     }
 
     /// Disconnects the current command's client because its reply was truncated, unless the client

@@ -7,7 +7,11 @@
 use super::Core;
 use crate::{
     core::{
-        connection::{CloseState, Session, StopReason, client_limit, table::SessionTable},
+        connection::{
+            CloseState, Session, StopReason, client_limit,
+            state::TurnUsage,
+            table::{SessionTable, is_proxy},
+        },
         metrics::stats::CoreStats,
     },
     origin::{ConnId, TurnTime},
@@ -175,6 +179,10 @@ impl Core {
                 continue;
             };
             session.lists.is_backlogged = false;
+            if is_proxy(conn) {
+                // It has no flush, which begins the next quota of a connection.
+                session.turn = TurnUsage::default();
+            }
             if session.is_runnable() && session.has_unstarted_requests() {
                 self.run_input(&mut session, now);
             }

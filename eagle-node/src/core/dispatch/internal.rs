@@ -32,7 +32,9 @@ impl Core {
     pub fn write_internal(&mut self, args: Args<'_>, db: DbId, now: TurnTime) -> Result<(), Error> {
         let spec = table::spec_by_name("set");
         debug_assert!(args.get(0).is_some_and(|name| name == b"SET"));
-        self.engine.admit_write(args.bytes_len(), RequestSource::Client).map_err(Error::Message)?;
+        self.engine
+            .admit_write(args.bytes_len(), RequestSource::Client)
+            .map_err(|refusal| Error::Message(refusal.line()))?;
         self.execute_internal(spec, args, db, now);
         Ok(())
     }

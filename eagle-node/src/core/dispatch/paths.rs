@@ -2,7 +2,7 @@
 //! result. Messages and key locks can do everything, and are the fallback.
 //!
 //! [`ExecutionPath::obstacle`] is the table of what each other path cannot do. Among the possible
-//! ones, a transaction chooses like this:
+//! ones, [`choose_path`] decides for a transaction. The last two rows show once it has its cores:
 //!
 //! | situation | choice |
 //! | --- | --- |
@@ -18,8 +18,6 @@
 //! A command on one shard is sent there, unless that core is idle, and its pipeline is mixed or one
 //! thread is enough for the node (`hold::pipeline`).
 
-use eagle_resp::Args;
-
 use self::ExecutionPath::{Hold, HoldForStream, Lend, Move, Ship, StreamValue};
 use crate::{
     core::{
@@ -27,7 +25,10 @@ use crate::{
         connection::Session,
         hold::{batch, policy::gains_from_parallelism},
         tiering,
-        transaction::key_analysis::KeyScope,
+        transaction::{
+            key_analysis::KeyScope,
+            plan::{TransactionKind, TransactionNeeds, TransactionPlan},
+        },
     },
     engine::durability::commit_gate::DurabilityLevel,
     origin::{CoreId, TurnTime},
@@ -70,7 +71,7 @@ impl ExecutionPath {
                 "not_serving"
             }
             Hold | HoldForStream if engine.storage_error().is_some() => "disk",
-            Hold | HoldForStream if engine.write_stall.all_keys_lock_count() > 0 => "space",
+            Hold | HoldForStream if engine.stall_deadline_us().is_some() => "space",
             Lend if core.is_promotion_pending() => "cluster",
             Lend if core.has_lingering_replies() || core.has_work() => "busy_cores",
             StreamValue if engine.replication.is_on() => "replicas",
@@ -137,32 +138,59 @@ pub(crate) fn waits_for_syncs(home: &Core, session: &Session) -> bool {
     home.engine.durability_level(session.options.durability) == DurabilityLevel::Synced
 }
 
-/// Whether a script can run on this core alone, and no key is locked.
-pub(crate) fn can_run_without_locks(
-    core: &Core,
-    session: &Session,
-    args: &Args<'_>,
-    key_count: usize,
-    scope: KeyScope,
-) -> bool {
-    let is_local = match scope {
-        _ if core.cores == 1 => true,
-        KeyScope::Declared => args.from(3).iter().take(key_count).all(|key| core.owns_key(key)),
-        KeyScope::HashTag(slot) => core.colocation.shard_of_slot(slot) == core.id,
-        KeyScope::All => false,
-    };
-    is_local
-        && !batch::is_open(core)
-        && core.engine.locks.is_empty()
-        && core.ongoing.pause.mode().is_none()
-        && !session.replies.has_pending()
+/// How a transaction reaches its shards ([`crate::core::transaction`]).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TransactionPath {
+    Local,
+    /// To this core. That may be the client's own, so that it need not wait for earlier replies.
+    Shipped(CoreId),
+    /// It still takes locks if one of its shards turns out not to be ready.
+    Direct,
+    /// With the obstacle to holding its cores, if that is the reason.
+    Locks(Option<&'static str>),
 }
 
-/// Whether a session's next transaction may be direct, as far as its own core can know. If not,
-/// the reason is counted.
-pub(crate) fn may_run_directly(home: &mut Core, session: &Session) -> bool {
-    let obstacle = ExecutionPath::Hold.obstacle(home, session);
-    obstacle.inspect(|reason| home.metrics.stats.count_lock_fallback(reason)).is_none()
+/// Chooses the path of a session's next transaction.
+#[inline]
+pub(crate) fn choose_path(
+    home: &mut Core,
+    session: &Session,
+    plan: &TransactionPlan,
+    now: TurnTime,
+) -> TransactionPath {
+    use TransactionKind::{Command, Exec, Script, StreamBatch};
+    use TransactionNeeds as Needs;
+    let (kind, has_batch) = (plan.kind(), batch::is_open(home));
+    if let Some(core) = matches!(kind, Exec | Script).then(|| plan.sole_core(home)).flatten() {
+        if !plan.keys().is_empty()
+            && !plan.needs(Needs::CLIENT_CORE | Needs::SEVERAL_TURNS)
+            && Ship.is_possible(home, session)
+            && (session.replies.has_pending()
+                || core != home.id && prefers_shipping(home, session, core, kind == Script, now))
+        {
+            return TransactionPath::Shipped(core);
+        }
+        let is_free = home.engine.locks.is_empty() && home.ongoing.pause.mode().is_none();
+        if kind == Script && core == home.id && is_free && !has_batch {
+            return TransactionPath::Local;
+        }
+    }
+    // With locks, such a script runs in parallel with others.
+    if kind == Script && plan.scope() != KeyScope::All && home.hold.script_costs.prefers_locks(now)
+        || plan.needs(Needs::SEVERAL_TURNS | Needs::LIBRARIES | Needs::NEW_LINK)
+    {
+        return TransactionPath::Locks(None);
+    }
+    let obstacle = match kind {
+        StreamBatch if !HoldForStream.is_possible(home, session) => {
+            return TransactionPath::Locks(None);
+        }
+        StreamBatch => None,
+        // None can arise within a batch.
+        Command if has_batch => None,
+        _ => Hold.obstacle(home, session),
+    };
+    obstacle.map_or(TransactionPath::Direct, |_| TransactionPath::Locks(obstacle))
 }
 
 /// Whether these cores are within reach, and the policy prefers holding them.
@@ -173,7 +201,7 @@ pub(crate) fn may_hold(home: &mut Core, cores: CoreSet, scope: KeyScope) -> bool
 }
 
 /// Whether a script or an `EXEC` whose keys are all on another core had better be shipped there.
-pub(crate) fn prefers_shipping(
+fn prefers_shipping(
     home: &mut Core,
     session: &Session,
     owner: CoreId,

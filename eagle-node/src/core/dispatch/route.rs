@@ -279,9 +279,7 @@ impl Core {
                 return DispatchFlow::Next;
             }
         }
-        if session.keys_are_locked()
-            && context.meta.spec.writes()
-            && !self.engine.transactions.in_atomic_group()
+        if session.keys_are_locked() && context.meta.spec.writes() && !self.engine.in_atomic_group()
         {
             self.enlist_shard(self.id, session.conn);
         }

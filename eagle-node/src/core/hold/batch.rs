@@ -21,12 +21,13 @@
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
     dash::HashedKey,
+    memory::write_size::WriteSize,
     spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
 };
 
 use super::{
     core_at,
-    direct::{self, CoreReadiness, DirectTransaction, TransactionFootprint},
+    direct::{self, CoreReadiness, DirectTransaction},
 };
 use crate::{
     core::{
@@ -35,8 +36,13 @@ use crate::{
         connection::{Session, state::HoldWaits},
         dispatch::paths::may_hold,
         order,
-        transaction::{key_analysis::KeyScope, multi},
+        transaction::{
+            key_analysis::KeyScope,
+            multi,
+            plan::{TransactionKind, TransactionNeeds, TransactionPlan},
+        },
     },
+    engine::lifecycle::BeginOutcome,
     origin::{ConnId, CoreId, TurnTime},
     shared::holds::CoreSet,
     table::CommandRow,
@@ -61,13 +67,6 @@ pub(super) struct TransactionBatch {
     names: OwnedArgs,
     /// The bytes of the session's ready replies before it.
     earlier_reply_bytes: usize,
-}
-
-/// The size of a member's arguments.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ArgumentSize {
-    pub(crate) bytes: usize,
-    pub(crate) count: usize,
 }
 
 /// What a transaction that takes its locks inherits from a batch.
@@ -122,15 +121,20 @@ fn has_memory(core: &mut Core) -> bool {
 }
 
 /// Tries to begin a direct transaction as a member of the batch, or of a new one. Never waits. It
-/// must end with [`end_member`], or take its locks. `names` are its declared keys.
-pub(crate) fn join<'k>(
+/// must end with [`end_member`], or take its locks.
+pub(super) fn join(
     home: &mut Core,
     session: &mut Session,
-    (footprint, size): (&TransactionFootprint, ArgumentSize),
-    names: impl Iterator<Item = &'k [u8]>,
+    plan: &TransactionPlan,
     now: TurnTime,
 ) -> bool {
-    let (conn, cores, (scope, writes)) = (session.conn, footprint.cores(), footprint.access());
+    let (conn, cores, scope, writes) = (session.conn, plan.cores(), plan.scope(), plan.writes());
+    // A script or an `EXEC` that only reads has no commit to share.
+    if plan.needs(TransactionNeeds::OWN_COMMIT)
+        || !writes && plan.kind() != TransactionKind::Command
+    {
+        return false;
+    }
     let (others, new_cores) = (cores.without(home.id), cores.difference(home.hold.batch.cores));
     let is_first = !is_open(home);
     if session.replies.has_pending() || is_first && (others.is_empty() || !has_memory(home)) {
@@ -140,29 +144,31 @@ pub(crate) fn join<'k>(
         || may_hold(home, cores, scope)
             && home.hold.try_acquire(others, now)
             && new_cores.iter().all(|id| can_join(home, id, conn, now));
+    let bytes = plan.write_bytes();
     let has_space = |id: CoreId| {
         let core = core_at(home, id);
-        core.engine.shard.has_ample_space(size.bytes, size.count) && has_memory(core)
+        core.engine.shard.has_ample_space(bytes) && has_memory(core)
     };
     if !has_cores
         || writes && !cores.iter().all(has_space)
-        || direct::has_cold_keys(home, session.db, footprint)
+        || direct::has_cold_keys(home, session.db, plan)
     {
         return false;
     }
     let mut transaction = DirectTransaction::new(home, session, (scope, writes), cores);
     if writes {
         for id in cores.difference(home.hold.batch.reserved).iter() {
-            let reserved = core_at(home, id).engine.shard.reserve_transaction(0);
-            debug_assert!(reserved, "it has ample space");
+            // Each member checks that there is ample space for its own writes.
+            let (client, source) = ((home.id, conn), session.options.source);
+            let outcome = core_at(home, id).engine.begin(client, WriteSize::default(), source, now);
+            debug_assert_eq!(outcome, BeginOutcome::Begun);
         }
         let batch = &mut home.hold.batch;
         batch.reserved = batch.reserved.union(cores);
 
         batch.has_all_keys |= scope == KeyScope::All;
-        batch.written_bytes += size.bytes;
-        batch.keys.extend_from_slice(footprint.keys());
-        batch.names.extend(names);
+        batch.written_bytes += bytes;
+        batch.keys.extend_from_slice(plan.keys());
         transaction.called = batch.open;
     }
     let batch = &mut home.hold.batch;
@@ -181,9 +187,14 @@ fn can_join(home: &mut Core, id: CoreId, conn: ConnId, now: TurnTime) -> bool {
         && !direct::awaits_unlock(home, id, conn)
 }
 
-/// Ends a member that has written its reply. Returns as [`commit`] does.
+/// Ends a member with these declared keys, which has written its reply. Returns as [`commit`] does.
 #[must_use]
-pub(crate) fn end_member(home: &mut Core, session: &mut Session, now: TurnTime) -> bool {
+pub(crate) fn end_member<'k>(
+    home: &mut Core,
+    session: &mut Session,
+    names: impl Iterator<Item = &'k [u8]>,
+    now: TurnTime,
+) -> bool {
     let member = home.hold.transaction.take().expect("a member is running");
     home.metrics.stats.direct_transactions += 1;
     if !home.engine.replication.is_flushed() {
@@ -193,6 +204,7 @@ pub(crate) fn end_member(home: &mut Core, session: &mut Session, now: TurnTime) 
         return true;
     }
     home.hold.batch.open = member.called;
+    home.hold.batch.names.extend(names);
     // Blocked clients come before the next command.
     let mut has_ready_keys = |id| core_at(home, id).ongoing.blocked_clients.has_ready_keys();
     let must_commit = member.cores.iter().any(&mut has_ready_keys)

@@ -1,29 +1,27 @@
 //! A multi-shard command on held cores ([`super::direct`]): its start, its calls and its end.
-//! `home` is the client's core, and the *footprint* is what the command would lock and write.
+//! `home` is the client's core.
 
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
     call::KeyRef,
     dash::HashedKey,
     keyspace::{FoundKey, change::EventClass},
-    memory::write_size::WriteSize,
     shard::Shard,
 };
 use smallvec::SmallVec;
 
 use super::{
-    batch::{self, ArgumentSize},
-    core_at,
-    direct::{self, CallKeys, HoldOutcome, TransactionFootprint},
+    batch, core_at,
+    direct::{self, CallKeys, HoldOutcome},
     use_core,
 };
 use crate::{
     core::{
         BATCH_MAX, Core,
         connection::Session,
-        dispatch::{context::DispatchFlow, paths::may_run_directly},
+        dispatch::{context::DispatchFlow, paths::choose_path},
         tiering::plan,
-        transaction::{multi, split::KeySplit},
+        transaction::{multi, plan::TransactionPlan, split::KeySplit},
     },
     engine::{
         durability::commit_gate::{DurabilityLevel, DurablePosition},
@@ -62,7 +60,7 @@ enum CommandTransaction {
 pub(crate) struct DirectCommand<'a> {
     pub(crate) home: &'a mut Core,
     context: &'a RequestContext<'a>,
-    pub(crate) footprint: &'a TransactionFootprint,
+    pub(crate) plan: &'a TransactionPlan,
     mode: CommandTransaction,
     /// The position in the holder's log that the reply waits for.
     position: Option<DurablePosition>,
@@ -75,7 +73,7 @@ pub(crate) struct DirectCommand<'a> {
 }
 
 impl<'a> DirectCommand<'a> {
-    /// Begins a command. `estimate` gives its writes, if they need a reservation.
+    /// Begins a command.
     ///
     /// # Errors
     /// It has not begun: `Some` if it waits, and `None` if it must lock its keys.
@@ -84,47 +82,34 @@ impl<'a> DirectCommand<'a> {
         home: &'a mut Core,
         session: &mut Session,
         context: &'a RequestContext<'a>,
-        footprint: &'a mut TransactionFootprint,
-        estimate: impl FnOnce(&Core) -> Vec<(CoreId, WriteSize)>,
+        plan: &'a TransactionPlan,
     ) -> Result<Self, Option<DispatchFlow>> {
         let RequestContext { meta: RequestMeta { spec, .. }, args, now, .. } = *context;
-        let bytes = if spec.writes() { args.bytes_len() } else { 0 };
-        let member = (&*footprint, ArgumentSize { bytes, count: args.len() });
-        let names = spec.key_indices(args).map(|index| &args[index]);
         let mut reply_bytes_max = home.sessions.output_limit.bytes(context.meta.reply_use);
-        // Nothing that the policy checks can change within a batch.
-        let has_batch = batch::is_open(home);
         let mode = if home.hold.in_transaction() {
             reply_bytes_max = direct::reply_bytes_max(home, context);
             CommandTransaction::Enclosing
-        } else if !has_batch && !may_run_directly(home, session) {
-            return Err(None);
-        } else if batch::join(home, session, member, names, now) {
-            CommandTransaction::Batch
-        } else if !batch::commit(home, session, now) {
-            return Err(Some(DispatchFlow::Wait));
-        } else if has_batch && !(spec.route.is_multi_key() && may_run_directly(home, session)) {
-            return Err(None);
         } else {
-            footprint.add_writes(estimate(home));
-            match direct::begin(home, session, footprint, now) {
+            let path = choose_path(home, session, plan, now);
+            match direct::begin(home, session, (plan, path), now) {
+                HoldOutcome::Direct if batch::is_open(home) => CommandTransaction::Batch,
                 HoldOutcome::Direct => CommandTransaction::Own,
                 HoldOutcome::Waits => return Err(Some(DispatchFlow::Wait)),
                 HoldOutcome::UsesLocks => return Err(None),
             }
         };
         let has_cold_data =
-            footprint.cores().iter().any(|id| core_at(home, id).engine.shard.has_cold_data());
+            plan.cores().iter().any(|id| core_at(home, id).engine.shard.has_cold_data());
         // This starts the reads of all cold keys.
         let is_cold = |(index, (owner, _)): &(usize, &(CoreId, _))| {
             !plan::is_key_ready(&use_core(home, *owner).engine.shard, context, *index)
         };
-        let needs_locks = has_cold_data
-            && spec.key_indices(args).zip(footprint.keys()).filter(is_cold).count() > 0;
+        let needs_locks =
+            has_cold_data && spec.key_indices(args).zip(plan.keys()).filter(is_cold).count() > 0;
         Ok(Self {
             home,
             context,
-            footprint,
+            plan,
             mode,
             position: None,
             reply_bytes_left: Some(reply_bytes_max),
@@ -137,7 +122,7 @@ impl<'a> DirectCommand<'a> {
     /// Its keys, each with its argument index and core.
     fn keys(&self) -> impl Iterator<Item = (usize, CoreId, KeyRef<'a>)> + use<'a> {
         let RequestContext { meta, args, .. } = self.context;
-        let keys = meta.spec.key_indices(*args).zip(self.footprint.keys());
+        let keys = meta.spec.key_indices(*args).zip(self.plan.keys());
         keys.map(|(at, &(owner, hashed))| (at, owner, KeyRef { bytes: &args[at], hashed }))
     }
 
@@ -157,7 +142,7 @@ impl<'a> DirectCommand<'a> {
         let RequestMeta { spec, db, .. } = self.context.meta;
         super::with_cores(self.home, |cores| {
             let shard = |id: CoreId| &cores[id.index()].as_ref().expect("it is held").engine.shard;
-            for keys in self.footprint.keys().chunks(BATCH_MAX) {
+            for keys in self.plan.keys().chunks(BATCH_MAX) {
                 let mut located = SmallVec::<[_; BATCH_MAX]>::new();
                 located.extend(
                     keys.iter().map(|&(id, key)| (shard(id), shard(id).prefetch_bucket(db, key))),
@@ -187,7 +172,7 @@ impl<'a> DirectCommand<'a> {
         if self.has_cold_data || self.reads_need_steps() {
             return None;
         }
-        let ((id, key), home) = (self.footprint.keys()[nth], &mut *self.home);
+        let ((id, key), home) = (self.plan.keys()[nth], &mut *self.home);
         let (engine, level) = (&mut home.engine, DurabilityLevel::Written);
         if id == home.id
             && let Some(end) =
@@ -204,7 +189,7 @@ impl<'a> DirectCommand<'a> {
     /// Looks up the keys that are not on the core `to`. Returns whether reading them has effects
     /// that need a command on their shards: a key is tracked or removed, or the reply must wait.
     pub(crate) fn find_remote_keys(&mut self, to: CoreId, remote: &mut Vec<RemoteKey>) -> bool {
-        let (RequestContext { meta, now, .. }, cores) = (self.context, self.footprint.cores());
+        let (RequestContext { meta, now, .. }, cores) = (self.context, self.plan.cores());
         let (keys, mut has_effects) = (self.keys(), self.reads_need_steps());
         let home = &mut *self.home;
         has_effects |= cores.without(to).contains(home.id)
@@ -226,7 +211,7 @@ impl<'a> DirectCommand<'a> {
 
     /// Whether it spans cores, and keyspace events of this class are enabled.
     pub(crate) fn publishes(&self, class: EventClass) -> bool {
-        self.footprint.cores().len() > 1
+        self.plan.cores().len() > 1
             && self.home.ongoing.keyspace_events.notify_flags.classes().contains(class)
     }
 
@@ -265,12 +250,12 @@ impl<'a> DirectCommand<'a> {
     /// Ends it with a reply, or without one if it has changed nothing and continues with locks.
     /// Returns false if the session now waits for writes.
     pub(crate) fn end(self, session: &mut Session, mut reply: Option<&[u8]>) -> bool {
-        let Self { home, context, footprint, mode, position, .. } = self;
+        let Self { home, context, plan, mode, position, .. } = self;
         if self.reply_bytes_left.is_none() {
             home.sessions.output_limit.disconnect(session, &mut home.metrics.stats);
             reply = Some(&[]);
         }
-        if mode == CommandTransaction::Own && !direct::commit(home, footprint, context.now) {
+        if mode == CommandTransaction::Own && !direct::commit(home, plan, context.now) {
             multi::direct::reply_when_written(home, session, context, reply.unwrap_or_default());
             return false;
         }
@@ -280,8 +265,9 @@ impl<'a> DirectCommand<'a> {
                 position
             });
         }
+        let names = context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
         mode != CommandTransaction::Batch
-            || batch::end_member(home, session, context.now)
+            || batch::end_member(home, session, names, context.now)
                 && (reply.is_some() || batch::commit(home, session, context.now))
     }
 }

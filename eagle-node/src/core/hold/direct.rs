@@ -31,12 +31,10 @@ use eagle_shard::{
     call::{DbId, KeySource},
     dash::HashedKey,
     keyspace::FoundKey,
-    memory::write_size::WriteSize,
     spec::{
         ChannelArgs, CommandFlags, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan, TimeClass,
     },
 };
-use smallvec::SmallVec;
 
 use super::{batch, collect_stream, core_at, policy, use_core};
 use crate::{
@@ -47,10 +45,10 @@ use crate::{
             Session, StopReason, command_memory::STEP_BYTES_MIN, replies::MuteMode,
             state::HoldWaits,
         },
-        dispatch::paths::{ExecutionPath, may_hold, stable_topology},
-        locks::{LockedKeys, write_size_on},
+        dispatch::paths::{ExecutionPath, TransactionPath, may_hold, stable_topology},
+        locks::LockedKeys,
         tiering::plan,
-        transaction::{key_analysis::KeyScope, multi},
+        transaction::{key_analysis::KeyScope, multi, plan::TransactionPlan},
     },
     engine::{
         durability::{
@@ -58,94 +56,13 @@ use crate::{
             sync_round,
         },
         execute::{NoReply, batch_for_read},
+        lifecycle::BeginOutcome,
         request::{LockRange, RequestContext, RequestKind, RequestMeta, RequestScope},
     },
     origin::{ConnId, CoreId, TurnTime},
     shared::holds::CoreSet,
     table::CommandRow,
 };
-
-/// What a transaction would lock, and what it may write.
-#[derive(Debug)]
-pub(crate) struct TransactionFootprint {
-    scope: KeyScope,
-    writes: bool,
-    cores: CoreSet,
-    keys: SmallVec<[(CoreId, HashedKey); 16]>,
-    write_sizes: SmallVec<[(CoreId, WriteSize); 4]>,
-    /// What it may write on each of its shards besides.
-    pub(crate) write_size_on_each: WriteSize,
-}
-
-impl TransactionFootprint {
-    /// A footprint without declared keys.
-    #[inline]
-    pub(crate) fn new(home: &Core, scope: KeyScope, writes: bool) -> Self {
-        let cores = match scope {
-            KeyScope::Declared => CoreSet::default(),
-            KeyScope::HashTag(slot) => CoreSet::from_iter([home.colocation.shard_of_slot(slot)]),
-            KeyScope::All => CoreSet::first(home.cores),
-        };
-        let (keys, write_sizes) = (SmallVec::new(), SmallVec::new());
-        Self { scope, writes, cores, keys, write_sizes, write_size_on_each: WriteSize::default() }
-    }
-
-    /// Adds declared keys, unless it covers whole shards.
-    pub(crate) fn add_keys<'k>(&mut self, home: &Core, keys: impl Iterator<Item = &'k [u8]>) {
-        if self.scope == KeyScope::Declared {
-            for key in keys.map(|key| home.hash_key(key)) {
-                self.add_key(home.owning_core(&key), key.hashed);
-            }
-        }
-        if self.cores.is_empty() {
-            self.cores.insert(home.id);
-        }
-    }
-
-    /// Adds a declared key whose hash is known.
-    #[inline]
-    pub(crate) fn add_key(&mut self, owner: CoreId, key: HashedKey) {
-        self.cores.insert(owner);
-        self.keys.push((owner, key));
-    }
-
-    /// Adds estimated writes.
-    pub(crate) fn add_writes(&mut self, sizes: impl IntoIterator<Item = (CoreId, WriteSize)>) {
-        self.write_sizes.extend(sizes);
-    }
-
-    /// Its declared keys with their cores, in the order in which they were added.
-    pub(crate) fn keys(&self) -> &[(CoreId, HashedKey)] {
-        &self.keys
-    }
-
-    /// The cores that it needs.
-    pub(crate) fn cores(&self) -> CoreSet {
-        self.cores
-    }
-
-    /// The keys that it may use, and whether it may write.
-    pub(super) fn access(&self) -> (KeyScope, bool) {
-        (self.scope, self.writes)
-    }
-
-    /// Whether its reply may have to wait for another shard's log.
-    pub(crate) fn writes_other_logs(&self, home: &Core) -> bool {
-        self.writes
-            && !self.cores.without(home.id).is_empty()
-            && !home.engine.shard.config().is_memory_only
-    }
-
-    fn hashes_on(&self, id: CoreId) -> impl Iterator<Item = u64> {
-        self.keys.iter().filter(move |(core, _)| *core == id).map(|(_, key)| key.hash.raw())
-    }
-
-    fn write_size_on(&self, id: CoreId) -> WriteSize {
-        let mut sum = write_size_on(&self.write_sizes, id);
-        sum.add(self.write_size_on_each);
-        sum
-    }
-}
 
 /// The state of the running direct transaction.
 #[derive(Clone, Copy, Debug)]
@@ -186,6 +103,7 @@ impl DirectTransaction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HoldOutcome {
     /// It has begun as a direct transaction, and must end with [`commit`] or [`take_locks`].
+    /// If a batch is open, it is a member of that.
     Direct,
     /// Its session has stopped, and retries later.
     Waits,
@@ -198,14 +116,32 @@ pub(crate) fn current(home: &mut Core) -> &mut DirectTransaction {
     home.hold.transaction.as_mut().expect("a direct transaction is running")
 }
 
-/// Tries to begin a direct transaction, for a session that [`may_run_directly`].
+/// Tries to begin a transaction on its path, as a member of the session's batch if it can be one.
+/// Otherwise that batch is committed first.
+#[inline]
 pub(crate) fn begin(
     home: &mut Core,
     session: &mut Session,
-    footprint: &TransactionFootprint,
+    (plan, mut path): (&TransactionPlan, TransactionPath),
     now: TurnTime,
 ) -> HoldOutcome {
-    let outcome = try_begin(home, session, footprint, now).unwrap_or_else(|reason| {
+    if path == TransactionPath::Direct && batch::join(home, session, plan, now) {
+        return HoldOutcome::Direct;
+    }
+    if batch::is_open(home) {
+        if !batch::commit(home, session, now) {
+            return HoldOutcome::Waits;
+        }
+        let obstacle = ExecutionPath::Hold.obstacle(home, session);
+        if obstacle.is_some() || plan.is_plain_command() {
+            path = TransactionPath::Locks(obstacle);
+        }
+    }
+    if let TransactionPath::Locks(obstacle) = path {
+        obstacle.into_iter().for_each(|reason| home.metrics.stats.count_lock_fallback(reason));
+        return HoldOutcome::UsesLocks;
+    }
+    let outcome = try_begin(home, session, plan, now).unwrap_or_else(|reason| {
         home.metrics.stats.count_lock_fallback(reason);
         HoldOutcome::UsesLocks
     });
@@ -220,10 +156,10 @@ pub(crate) fn begin(
 fn try_begin(
     home: &mut Core,
     session: &mut Session,
-    footprint: &TransactionFootprint,
+    plan: &TransactionPlan,
     now: TurnTime,
 ) -> Result<HoldOutcome, &'static str> {
-    let &TransactionFootprint { scope, writes, cores, .. } = footprint;
+    let (scope, writes, cores) = (plan.scope(), plan.writes(), plan.cores());
     let (conn, others) = (session.conn, cores.without(home.id));
     if !may_hold(home, cores, scope) {
         return Err("busy_cores");
@@ -250,7 +186,7 @@ fn try_begin(
         }
         _ => return Err("not_serving"),
     }
-    if cores.iter().any(|id| has_conflict(home, id, conn, footprint)) {
+    if cores.iter().any(|id| has_conflict(home, id, conn, plan)) {
         let since_us = *session.hold_waits.for_unlock_since_us.get_or_insert(now.mono_us);
         let retry = || policy::retry_time(&home.shared.holds, since_us, now);
         let Some(due_us) = (!others.is_empty()).then(retry).flatten() else {
@@ -259,10 +195,10 @@ fn try_begin(
         home.hold.retry_at(session, due_us);
         return Ok(HoldOutcome::Waits);
     }
-    if has_cold_keys(home, session.db, footprint) {
+    if has_cold_keys(home, session.db, plan) {
         return Err("cold_keys");
     }
-    if writes && !reserve(home, session, footprint, now) {
+    if writes && !begin_parts(home, session, plan, now) {
         return Err("space");
     }
     home.hold.transaction = Some(DirectTransaction::new(home, session, (scope, writes), cores));
@@ -273,15 +209,15 @@ fn try_begin(
 /// error refuses the transaction before it has begun. A transaction on all keys must not overtake
 /// requests that wait for the disk.
 #[inline]
-pub(super) fn has_cold_keys(home: &mut Core, db: DbId, footprint: &TransactionFootprint) -> bool {
-    if footprint.scope == KeyScope::All
-        && footprint.cores.iter().any(|id| !core_at(home, id).ongoing.disk_waits.is_empty())
+pub(super) fn has_cold_keys(home: &mut Core, db: DbId, plan: &TransactionPlan) -> bool {
+    if plan.scope() == KeyScope::All
+        && plan.cores().iter().any(|id| !core_at(home, id).ongoing.disk_waits.is_empty())
     {
         return true;
     }
-    footprint.cores.iter().any(|id| core_at(home, id).engine.shard.has_cold_data())
-        && footprint
-            .keys
+    plan.cores().iter().any(|id| core_at(home, id).engine.shard.has_cold_data())
+        && plan
+            .keys()
             .iter()
             .any(|(id, key)| !core_at(home, *id).engine.shard.is_key_in_memory(db, *key))
 }
@@ -347,41 +283,32 @@ pub(super) fn awaits_unlock(home: &mut Core, id: CoreId, conn: ConnId) -> bool {
 }
 
 /// Whether a transaction could not lock its keys on a core now.
-fn has_conflict(
-    home: &mut Core,
-    id: CoreId,
-    conn: ConnId,
-    footprint: &TransactionFootprint,
-) -> bool {
+fn has_conflict(home: &mut Core, id: CoreId, conn: ConnId, plan: &TransactionPlan) -> bool {
     let (client, is_unlock_late) = ((home.id, conn), awaits_unlock(home, id, conn));
     let core = core_at(home, id);
-    let is_declared = footprint.scope == KeyScope::Declared;
+    let is_declared = plan.scope() == KeyScope::Declared;
     let kind = RequestKind::Lock(if is_declared { LockRange::Keys } else { LockRange::Shard });
     is_unlock_late
         || !core.engine.locks.is_empty()
-            && core.engine.locks.must_wait(kind, footprint.writes, client, footprint.hashes_on(id))
+            && core.engine.locks.must_wait(kind, plan.writes(), client, plan.hashes_on(id))
 }
 
-/// Admits a transaction on each shard and reserves its space, as a lock request does. Returns
-/// false, with nothing reserved, if a shard would delay or refuse it.
-fn reserve(
-    home: &mut Core,
-    session: &Session,
-    footprint: &TransactionFootprint,
-    now: TurnTime,
-) -> bool {
+/// Begins a transaction on each of its shards, or on none if one would delay or refuse it.
+fn begin_parts(home: &mut Core, session: &Session, plan: &TransactionPlan, now: TurnTime) -> bool {
     let (client, mut reserved) = ((home.id, session.conn), CoreSet::default());
     let mut is_admitted = true;
-    for id in footprint.cores.iter() {
-        let (size, core) = (footprint.write_size_on(id), core_at(home, id));
+    for id in plan.cores().iter() {
+        let (size, core) = (plan.write_size_on(id), core_at(home, id));
         let position = core.engine.shard.log_position();
         // A full pool evicts during the writes, and needs to know which keys are locked.
-        is_admitted = !core.engine.shard.must_evict_for_pool()
-            && (size.bytes == 0 || !core.waits_for_admission(size, session.options.source, now));
-        if is_admitted {
+        let outcome = match core.engine.shard.must_evict_for_pool() {
+            true => BeginOutcome::Waits,
+            false => core.begin_part(client, size, session.options.source, now),
+        };
+        if outcome != BeginOutcome::Waits {
             reserved.insert(id);
-            is_admitted = core.engine.reserve_for_transaction(Some((client, size))).is_none();
         }
+        is_admitted = outcome == BeginOutcome::Begun;
         if !is_admitted
             || core.config.memory_limit() > 0
             || core.engine.shard.log_position() != position
@@ -390,7 +317,7 @@ fn reserve(
             collect_stream(home, id);
         }
         if !is_admitted {
-            reserved.iter().for_each(|id| core_at(home, id).engine.release_reservation(client));
+            reserved.iter().for_each(|id| core_at(home, id).engine.finish(client, &[], false));
             break;
         }
     }
@@ -678,15 +605,11 @@ fn end_groups(
         writers = writers.union(called.iter().filter(is_unsynced).collect());
     }
     let mark = step(writers).map(|step| {
-        let id = home.engine.transactions.next_id(home.id, &home.shared.epochs);
+        let id = home.engine.next_transaction_id();
         TransactionMark { id, step }
     });
     for id in called.iter() {
-        let core = core_at(home, id);
-        core.engine.transactions.leave_direct_group();
-        if !core.engine.shard.config().is_memory_only {
-            core.engine.shard.end_group(mark.as_ref().filter(|_| writers.contains(id)));
-        }
+        core_at(home, id).engine.close_atomic_group(mark.as_ref().filter(|_| writers.contains(id)));
     }
     (writers, mark.map(|mark| mark.id))
 }
@@ -694,8 +617,8 @@ fn end_groups(
 /// Commits the transaction. Returns false if a part is not written yet; it must then
 /// [`take_locks`], and wait like any other transaction.
 #[must_use]
-pub(crate) fn commit(home: &mut Core, footprint: &TransactionFootprint, now: TurnTime) -> bool {
-    let is_committed = commit_keys(home, footprint.keys(), now);
+pub(crate) fn commit(home: &mut Core, plan: &TransactionPlan, now: TurnTime) -> bool {
+    let is_committed = commit_keys(home, plan.keys(), now);
     home.metrics.stats.direct_transactions += u64::from(is_committed);
     is_committed
 }
@@ -714,8 +637,7 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
     if !writers.without(home.id).is_empty() {
         let is_written = writers.iter().all(|id| commit_now(core_at(home, id), now));
         if !is_written {
-            let id = marked
-                .unwrap_or_else(|| home.engine.transactions.next_id(home.id, &home.shared.epochs));
+            let id = marked.unwrap_or_else(|| home.engine.next_transaction_id());
             current(home).prepared = Some((id, writers));
             return false;
         }
@@ -732,7 +654,7 @@ pub(super) fn commit_keys(home: &mut Core, keys: &[(CoreId, HashedKey)], now: Tu
         }
         writers.iter().for_each(|id| append_commit(core_at(home, id), transaction, is_all_keys));
     }
-    finish(home, now);
+    finish_parts(home, now);
     true
 }
 
@@ -744,7 +666,7 @@ fn append_commit(core: &mut Core, transaction: TransactionId, is_all_keys: bool)
 }
 
 /// Ends a committed transaction, and serves the clients that it has unblocked.
-fn finish(home: &mut Core, now: TurnTime) {
+fn finish_parts(home: &mut Core, now: TurnTime) {
     let DirectTransaction { conn, writes, cores, called, .. } = *current(home);
     home.hold.transaction = None;
     if !home.engine.replication.is_flushed() {
@@ -754,7 +676,7 @@ fn finish(home: &mut Core, now: TurnTime) {
         return;
     }
     let client = (home.id, conn);
-    cores.iter().for_each(|id| core_at(home, id).engine.release_reservation(client));
+    cores.iter().for_each(|id| core_at(home, id).engine.finish(client, &[], false));
     for id in called.iter() {
         let core = core_at(home, id);
         if core.can_serve_blocked() {
@@ -784,10 +706,10 @@ pub(crate) fn take_locks(home: &mut Core, mut locks: LockedKeys) -> LockedKeys {
     if let Some(id) = id.filter(|_| !home.engine.shard.config().is_memory_only) {
         let (client, level) = ((home.id, conn), prepared.map(|_| DurabilityLevel::Written));
         for writer in writers.iter() {
-            core_at(home, writer).engine.transactions.adopt_part(client, id, level);
+            core_at(home, writer).engine.adopt_part(client, id, level);
         }
         let writers = writers.iter().map(|id| id.0).collect();
-        home.engine.transactions.adopt(conn, id, writers, prepared.is_some());
+        home.engine.adopt(conn, id, writers, prepared.is_some());
     }
     locks
 }

@@ -4,16 +4,16 @@ use eagle_resp::Args;
 
 use super::{
     core_at,
-    direct::{self, HoldOutcome, TransactionFootprint},
+    direct::{self, HoldOutcome},
     policy,
 };
 use crate::{
     core::{
         Core,
         connection::{Session, StopReason},
-        dispatch::paths::ExecutionPath,
+        dispatch::paths::{ExecutionPath, choose_path},
         moves::steering,
-        transaction::key_analysis::KeyScope,
+        transaction::{key_analysis::KeyScope, plan::TransactionPlan},
     },
     origin::TurnTime,
 };
@@ -37,12 +37,12 @@ pub(crate) fn add(
     if keys.len() > policy::DIRECT_ITEMS_MAX || !ExecutionPath::Hold.is_possible(home, session) {
         return HoldOutcome::UsesLocks;
     }
-    let mut footprint = TransactionFootprint::new(home, KeyScope::Declared, false);
-    footprint.add_keys(home, keys.iter());
+    let plan = TransactionPlan::for_reading(home, keys);
+    let path = choose_path(home, session, &plan, now);
     let (outcome, client) =
-        (direct::begin(home, session, &footprint, now), (home.id, session.conn));
+        (direct::begin(home, session, (&plan, path), now), (home.id, session.conn));
     if outcome == HoldOutcome::Direct {
-        for (key, (owner, _)) in keys.iter().zip(footprint.keys()) {
+        for (key, (owner, _)) in keys.iter().zip(plan.keys()) {
             direct::open(home, *owner, now).engine.watch_key(client, session.db, key, now);
         }
         assert!(direct::commit_keys(home, &[], now), "it has written nothing");

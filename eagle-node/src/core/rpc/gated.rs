@@ -205,10 +205,7 @@ impl Core {
 
     /// Advances the engine's sync rounds, and sends their messages.
     pub(crate) fn advance_sync_rounds(&mut self) {
-        let had_failed = self.engine.gate.has_failed();
-        sync_round::end_turn(&mut self.engine);
-        if self.engine.gate.has_failed() && !had_failed || self.engine.write_stall.aborted.is_some()
-        {
+        if sync_round::end_turn(&mut self.engine) {
             self.drop_undurable_replies();
         }
         while let Some((to, position)) = self.engine.rounds.messages.pop() {

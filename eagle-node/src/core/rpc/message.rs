@@ -39,6 +39,8 @@ pub(crate) const REDIRECT_PREFIX: u8 = b'>';
 /// The prefix of the response to a lock request that is refused because of a busy script. The
 /// client's error follows.
 pub(crate) const BUSY_PREFIX: u8 = b'!';
+/// The same if the shard takes no writes. The number of its `WriteRefusal` follows.
+pub(crate) const REFUSAL_PREFIX: u8 = b'^';
 
 /// The result of a request.
 #[derive(Debug)]

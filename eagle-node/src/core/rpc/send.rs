@@ -181,7 +181,7 @@ impl Core {
             if !is_reply {
                 self.sessions.resume_session(conn, StopReason::AwaitsReplies);
             }
-            self.try_end_transaction(conn, now);
+            self.resume_transaction(conn, now);
         }
     }
 

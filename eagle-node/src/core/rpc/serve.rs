@@ -17,6 +17,7 @@ use crate::{
         blocked::table::WakeOn,
         call::{self, NodeHandler},
         connection::fairness::QUOTA_REPLY_BYTES,
+        locks::refusal_response,
         metrics::errors::ReplyOrigin,
         moves, order,
         rpc::{
@@ -33,6 +34,7 @@ use crate::{
     engine::{
         durability::{commit_gate::DurablePosition, sync_round},
         execute::{ExecOutcome, NoReply},
+        lifecycle::BeginOutcome,
         request::{PeerRequest, RequestContext, RequestId, RequestKind},
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -273,7 +275,7 @@ impl Core {
                 self.serve_after_unlock(now);
             }
             RequestKind::BeginTransaction => {
-                self.engine.transactions.adopt_part(client, id_from_args(from, args), None);
+                self.engine.adopt_part(client, id_from_args(from, args), None);
             }
             RequestKind::Prepare => self.respond_prepared(from, request, args),
             // Another shard has failed in a common transaction, so this one stops writing too.
@@ -297,6 +299,8 @@ impl Core {
             RequestKind::BlockingEnded(reason) => self.on_blocking_ended(id, reason, args, now),
             RequestKind::NodeCommand => self.serve_node_command(from, request, args, now),
             RequestKind::Lock(_)
+            | RequestKind::TryLock(_)
+            | RequestKind::TryLockAndRun(_)
             | RequestKind::Run
             | RequestKind::RunOnAnyKey
             | RequestKind::RunBlocking => {
@@ -306,24 +310,21 @@ impl Core {
                     self.serve_now(from, request, &context);
                 }
             }
-            RequestKind::TryLock(_) | RequestKind::TryLockAndRun(_) => {
-                if self.must_request_wait(from, request, &context) {
-                    self.peers.respond_with(from, id, args.bytes_len(), WOULD_BLOCK);
-                } else {
-                    self.serve_now(from, request, &context);
-                }
-            }
             RequestKind::RunLocked => self.serve_now(from, request, &context),
         }
     }
 
-    /// Queues a request in the lock table, unless it would wait for a busy script.
+    /// Queues a request in the lock table, unless it only tries, or would wait for a busy script.
     fn queue_for_locks(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
+        if matches!(request.kind, RequestKind::TryLock(_) | RequestKind::TryLockAndRun(_)) {
+            let bytes = context.args.bytes_len();
+            return self.peers.respond_with(from, request.request_id, bytes, WOULD_BLOCK);
+        }
         if self.is_blocked_by_busy_script(request.kind, context) {
             return self.respond_busy(from, request, context.args);
         }
@@ -397,16 +398,22 @@ impl Core {
         self.peers.respond(request.from, request.request_id, request.request_bytes, outcome);
     }
 
-    /// Responds that the keys are locked, with the reason if the command still must not run.
-    fn respond_locked(
+    /// Locks keys, and responds with the reason if the command still must not run.
+    fn serve_lock_request(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
-        let writes = request.meta.spec.writes();
-        let estimate = ((from, request.conn), request.meta.write_estimate);
-        let error = if writes { self.engine.reserve_for_transaction(Some(estimate)) } else { None };
+        let (meta, client) = (&request.meta, (from, request.conn));
+        let outcome = match meta.spec.writes() {
+            true => self.begin_part(client, meta.write_estimate, meta.source, context.now),
+            false => BeginOutcome::Begun,
+        };
+        if outcome == BeginOutcome::Waits {
+            return self.queue_for_locks(from, request, context);
+        }
+        self.engine.grant_locks(request.kind, context);
         let is_watch_dirty = !self.engine.watched_keys.is_empty()
             && self.engine.watched_keys.has_dirty_watch(
                 &self.engine.shard,
@@ -421,14 +428,20 @@ impl Core {
                 request.meta.slot_check,
             )
         });
-        let redirect = redirect.map(|reason| reason.to_string());
-        if let Some(line) = redirect.as_deref().or(error) {
-            let prefix = redirect.as_ref().map(|_| REDIRECT_PREFIX);
-            return self.refuse_request(from, request, context.args, (prefix, line), None);
+        if let Some(line) = redirect.map(|reason| reason.to_string()) {
+            return self.refuse_request(
+                from,
+                request,
+                context.args,
+                (Some(REDIRECT_PREFIX), &line),
+                None,
+            );
         }
         // A single byte signals that a watched key has changed.
-        let reply: &[u8] = if is_watch_dirty { b"1" } else { b"" };
-        self.peers.respond_with(from, request.request_id, context.args.bytes_len(), reply);
+        let reply = outcome
+            .refusal()
+            .map_or_else(|| Vec::from_iter(is_watch_dirty.then_some(b'1')), refusal_response);
+        self.peers.respond_with(from, request.request_id, context.args.bytes_len(), &reply);
     }
 
     pub(crate) fn serve_now(
@@ -447,11 +460,11 @@ impl Core {
         if let Some(shipped) = &request.shipped {
             return proxy::serve(self, from, request, shipped, context);
         }
+        if request.kind.only_locks() {
+            return self.serve_lock_request(from, request, context);
+        }
         if request.kind.takes_locks() {
             self.engine.grant_locks(request.kind, context);
-        }
-        if request.kind.only_locks() {
-            return self.respond_locked(from, request, context);
         }
         let (client, in_transaction) = ((from, request.conn), context.meta.scope.is_locked());
         debug_assert_eq!(in_transaction, request.kind == RequestKind::RunLocked);
@@ -568,11 +581,6 @@ impl Core {
             if self.slot_view.is_some()
                 && self.redirect_peer_request(waiter.from, &waiter.request, context.args)
             {
-                continue;
-            }
-            let (write_size, source) = (context.meta.write_estimate, context.meta.source);
-            if write_size.bytes > 0 && self.waits_for_admission(write_size, source, now) {
-                self.engine.locks.enqueue(waiter);
                 continue;
             }
             self.metrics.timing.start_batch(1);

@@ -22,11 +22,7 @@ use smallvec::SmallVec;
 
 use super::plan::{self, RequestReadiness};
 use crate::{
-    core::{
-        Core,
-        connection::{Session, table::is_proxy},
-        dispatch::context::DispatchFlow,
-    },
+    core::{Core, connection::Session, dispatch::context::DispatchFlow},
     engine::{
         admission::READ_ONLY_REPLICA,
         request::{PeerRequest, RequestContext, RequestId, RequestKind},
@@ -198,12 +194,6 @@ pub(crate) fn park_local(
 ) -> Option<DispatchFlow> {
     let (conn, has_queue) =
         (session.conn, core.ongoing.disk_waits.parked.contains((core.id, session.conn)));
-    // A shipped `EXEC` cannot wait. It only gets here if another shard had no cold data.
-    let can_wait = !is_proxy(conn) || session.script.is_some();
-    if !can_wait {
-        core.engine.shard.expect_blocking_reads();
-        return None;
-    }
     if !has_queue && plan::is_command_ready(&core.engine.shard, context) {
         return None;
     }
@@ -287,7 +277,7 @@ fn serve(
     }
     let (writes, kind) = (request.meta.spec.writes(), request.kind);
     if writes && from == core.id && kind == RequestKind::RunLocked {
-        // A script that began without locks has only become a transaction since it was parked.
+        // A local transaction has only taken its locks since it was parked.
         core.enlist_shard(from, request.conn);
     }
     let is_own_write = kind.is_single_command() || kind == RequestKind::RunBlocking;
@@ -314,7 +304,12 @@ pub(crate) fn respond_with_failure(
     if request.kind.takes_locks() {
         core.engine.grant_locks(request.kind, context);
         if request.meta.spec.writes() && request.kind.only_locks() {
-            core.engine.reserve_for_transaction(Some(((from, request.conn), WriteSize::default())));
+            core.engine.begin(
+                (from, request.conn),
+                WriteSize::default(),
+                request.meta.source,
+                context.now,
+            );
         }
     }
     core.refuse_request(from, request, context.args, (None, line), None);

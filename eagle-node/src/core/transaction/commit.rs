@@ -47,13 +47,9 @@ impl Core {
     /// transaction, enlists the shard first.
     #[inline]
     pub(crate) fn enlist_shard(&mut self, to: CoreId, conn: ConnId) {
-        match self.engine.transactions.add_writer(conn, to) {
-            None => {}
-            Some(id) if to == self.id => self.engine.transactions.adopt_part((to, conn), id, None),
-            Some(id) => {
-                let (epoch, number) = (id.epoch.to_le_bytes(), id.number.to_le_bytes());
-                self.send_notice(to, conn, RequestKind::BeginTransaction, &[&epoch, &number]);
-            }
+        if let Some(id) = self.engine.enlist(conn, to) {
+            let (epoch, number) = (id.epoch.to_le_bytes(), id.number.to_le_bytes());
+            self.send_notice(to, conn, RequestKind::BeginTransaction, &[&epoch, &number]);
         }
     }
 
@@ -63,10 +59,7 @@ impl Core {
     pub(crate) fn prepare_transaction(&mut self, index: u32) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let (conn, durability) = (fan_out.conn, fan_out.meta.durability);
-        if !self.engine.transactions.has_transaction(conn) {
-            return;
-        }
-        let writers = self.engine.transactions.writers(conn);
+        let Some(writers) = self.engine.writers(conn) else { return };
         let shards: Vec<u8> = writers.iter().flat_map(|shard| shard.to_le_bytes()).collect();
         let args: OwnedArgs = [&shards[..]].into_iter().collect();
         fan_out.pending_responses += writers.len() as u32;
@@ -89,7 +82,7 @@ impl Core {
     ) {
         let (conn, durability) =
             (session.conn, self.engine.durability_level(session.options.durability));
-        let writers = ShardSet::from_iter(self.engine.transactions.writers(conn));
+        let writers = ShardSet::from_iter(self.engine.writers(conn).unwrap_or_default());
         if writers.iter().any(|shard| shard != self.id.0) {
             // They may have stored unwritten data of this shard, whose reads do not wait.
             if self.engine.gate.is_dirty(DurabilityLevel::Written)
@@ -109,7 +102,7 @@ impl Core {
         let position =
             has_written.then(|| self.engine.prepare((self.id, conn), writers, durability));
         self.release_locks(&locks, conn);
-        self.finish_transaction(session, position, now);
+        self.send_transaction_reply(session, position, now);
     }
 
     /// Handles `Prepare`: writes the prepare record, and responds when it is durable.
@@ -130,7 +123,7 @@ impl Core {
     /// Aborts a transaction after a shard failed to write its part. The other participants also
     /// stop accepting writes.
     pub(crate) fn abort_transaction(&mut self, conn: ConnId) {
-        for shard in self.engine.transactions.writers(conn) {
+        for shard in self.engine.writers(conn).unwrap_or_default() {
             self.send_notice(CoreId(shard), conn, RequestKind::Abort, &[]);
         }
     }

@@ -31,7 +31,6 @@ pub(crate) mod direct;
 mod driver;
 pub(crate) mod linked;
 pub(crate) mod multi_step;
-mod reservation;
 
 use ahash::AHashSet;
 use eagle_resp::OwnedArgs;
@@ -142,7 +141,7 @@ impl Core {
     fn begin_work(&mut self, index: u32, mut state: Box<TransactionState>, now: TurnTime) {
         state.stage = TransactionStage::Running;
         if state.is_two_phase && !state.is_nested {
-            self.engine.begin_transaction(self.ongoing.fan_outs[index as usize].conn);
+            self.engine.coordinate(self.ongoing.fan_outs[index as usize].conn);
         }
         match state.work {
             TransactionWork::MultiStep(_) => self.begin_multi_step(index, state, now),
@@ -209,17 +208,22 @@ impl Core {
         &self,
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> Vec<(CoreId, OwnedArgs)> {
-        let mut shards: Vec<(CoreId, OwnedArgs)> = Vec::new();
-        let mut seen: AHashSet<&[u8]> = AHashSet::new();
-        for key in keys.filter(|key| seen.insert(key)) {
-            let owner = self.owning_core(&self.hash_key(key));
-            let index = shards.iter().position(|(core, _)| *core == owner).unwrap_or_else(|| {
-                shards.push((owner, OwnedArgs::default()));
-                shards.len() - 1
-            });
-            shards[index].1.push(key);
-        }
-        shards.sort_by_key(|(core, _)| *core);
-        shards
+        group_by_core(keys.map(|key| (self.colocation.shard_of_key(key), key)))
     }
+}
+
+/// The same for keys whose cores are known.
+pub(super) fn group_by_core<'k>(
+    keys: impl Iterator<Item = (CoreId, &'k [u8])>,
+) -> Vec<(CoreId, OwnedArgs)> {
+    let mut shards: Vec<(CoreId, OwnedArgs)> = Vec::new();
+    let mut seen: AHashSet<&[u8]> = AHashSet::new();
+    for (owner, key) in keys.filter(|(_, key)| seen.insert(key)) {
+        let index = shards.binary_search_by_key(&owner, |(core, _)| *core).unwrap_or_else(|at| {
+            shards.insert(at, (owner, OwnedArgs::default()));
+            at
+        });
+        shards[index].1.push(key);
+    }
+    shards
 }

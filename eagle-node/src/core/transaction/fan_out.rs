@@ -543,7 +543,7 @@ impl Core {
             }
         }
         if is_in_transaction {
-            self.try_end_transaction(finished.conn, now);
+            self.resume_transaction(finished.conn, now);
         }
         order::advance(self, finished.conn);
         self.sessions.mark_for_flush(finished.conn);

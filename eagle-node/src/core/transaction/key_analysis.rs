@@ -50,9 +50,10 @@ pub(crate) fn uses_only_keys(
 }
 
 /// The keys that a script may use, and therefore locks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum KeyScope {
     /// The keys that it declares.
+    #[default]
     Declared,
     /// The keys whose hash tag maps to this slot. It locks all keys of their shard.
     HashTag(SlotId),

@@ -30,13 +30,7 @@ use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
     call::UnixMs,
     command::DEL,
-    memory::write_size::{SpaceClass, WriteSize},
-    shard::Shard,
-    slot::SlotId,
-    spec::{
-        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan,
-        ReplEffect,
-    },
+    spec::{CommandFlags, CommandGroup, CommandSpec},
 };
 
 use crate::{
@@ -45,7 +39,10 @@ use crate::{
         blocked::pause_state::may_replicate,
         call::NodeHandler,
         connection::{CloseState, Session, StopReason, replies::MuteMode},
-        dispatch::context::DispatchFlow,
+        dispatch::{
+            context::DispatchFlow,
+            paths::{TransactionPath, choose_path},
+        },
         locks::LockedKeys,
         metrics::{call_times::CallTimer, errors::EXEC_ABORTED},
         moves::steering,
@@ -53,13 +50,20 @@ use crate::{
         transaction::{
             coordinator::{TransactionState, TransactionWork, linked},
             fan_out::{FanOut, FanOutKind},
-            key_analysis::{KeyScope, runs_in_one_step},
+            key_analysis::KeyScope,
+            plan::{
+                TransactionKind, TransactionNeeds, TransactionPlan,
+                builder::{LinkUse, PlanBuilder},
+            },
             script_cache::ScriptSource,
             shipping,
         },
     },
-    engine::{durability::commit_gate::DurablePosition, request::RequestMeta},
-    origin::{ConnId, CoreId, TurnTime},
+    engine::{
+        durability::commit_gate::DurablePosition, lifecycle::WriteRefusal, request::RequestMeta,
+    },
+    origin::{ConnId, TurnTime},
+    shared::library_guard::LibraryGuard,
     table::CommandRow,
 };
 
@@ -88,57 +92,22 @@ pub(crate) struct MultiState {
     /// How many of those bytes have been executed.
     consumed: usize,
     decoder: Decoder,
-    count: usize,
+    /// What they touch.
+    pub(super) contents: PlanBuilder,
     /// A request was refused, so `EXEC` runs nothing.
     is_dirty: bool,
-    /// The transaction is a single command. The client gets its reply without an array.
-    is_single_command: bool,
-    /// It is a batch of the primary's stream, whose replies have no array either.
-    is_stream_batch: bool,
-    /// The keys of its requests.
-    keys: OwnedArgs,
-    /// The estimated write for each key, by its index in `keys`.
-    write_estimates: Vec<(usize, WriteSize)>,
-    /// The estimated writes that may go to any shard: those of scripts, and to linked keys.
-    any_shard_write_estimate: WriteSize,
-    /// Whether a request may touch any key.
-    locks_all: bool,
-    /// A request may follow the links of its keys, if they have any.
-    follows_links: bool,
-    /// Such a request may also add data to the linked keys.
-    grows_linked_keys: bool,
-    /// A request restores a value, which may have links.
-    has_payload: bool,
-    /// A request has announced a link between shards, so it locks its keys twice.
-    has_announced_link: bool,
-    /// A request needs the client's session or several steps, so it cannot be shipped.
-    needs_client_core: bool,
-    /// A request cannot finish by direct calls on held cores alone.
-    may_need_locks: bool,
-    /// A request loads or deletes functions.
-    changes_libraries: bool,
     /// The transaction that the client was queueing when this one began to wait for earlier writes.
     interrupted: Option<Box<MultiState>>,
-    /// Unless it locks all keys, it locks the shard that owns this hash tag slot.
-    hash_tag_slot: Option<SlotId>,
-    /// One of its commands that writes. `DEL` stands in for a script that may write.
-    write_command: Option<&'static CommandSpec>,
     /// One of its commands that writes nothing, but is paused with the writes (`PUBLISH`).
     replicating_command: Option<&'static CommandSpec>,
-    /// A request is certain to write, unlike a script that only may.
-    is_certain_write: bool,
-    /// `maxmemory` may refuse one of its requests.
-    needs_memory: bool,
     /// Why `maxmemory` would have refused it at `EXEC`. That decides for all its scripts.
-    memory_error: Option<&'static str>,
+    memory_error: Option<WriteRefusal>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
     /// The reply slot and the start of the reply, which is withheld until all shards have prepared.
     withheld_reply: Option<(u32, Vec<u8>)>,
     /// The client sent `ASKING` before it.
     is_asking: bool,
-    /// The flags that at least one request lacks.
-    missing_flags: CommandFlags,
     /// When it started running, if it has.
     transaction_time: Option<UnixMs>,
     /// Measures `EXEC`, starting when the keys are locked.
@@ -158,88 +127,69 @@ pub(crate) struct MultiState {
 }
 
 impl MultiState {
+    /// A transaction without requests.
+    fn new(kind: TransactionKind, scope: KeyScope) -> Box<Self> {
+        let mut transaction = Box::<Self>::default();
+        (transaction.contents.kind, transaction.contents.scope) = (kind, scope);
+        transaction
+    }
+
     /// A transaction of a single script or node command, which may use the keys within `scope`.
     fn for_single_command(
         spec: &'static CommandSpec,
         args: Args<'_>,
         (scope, writes): (KeyScope, bool),
     ) -> Box<Self> {
-        let hash_tag_slot = if let KeyScope::HashTag(slot) = scope { Some(slot) } else { None };
-        let mut transaction =
-            Box::new(Self { is_single_command: true, hash_tag_slot, ..Self::default() });
-        transaction.push(spec, args);
-        transaction.locks_all |= scope == KeyScope::All;
-        transaction.write_command = transaction.write_command.filter(|_| writes);
+        let is_script = spec.group == CommandGroup::Scripting;
+        let mut transaction = Self::new(
+            if is_script { TransactionKind::Script } else { TransactionKind::Command },
+            scope,
+        );
+        transaction.push(spec, args, !writes);
+        transaction
+    }
+
+    /// The same for one that has started without locks.
+    pub(super) fn for_started_command(
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+        access: (KeyScope, bool),
+    ) -> Box<Self> {
+        let mut transaction = Self::for_single_command(spec, args, access);
+        (transaction.stage, transaction.consumed) =
+            (ExecStage::Finishing, transaction.requests.len());
         transaction
     }
 
     /// Adds a request.
-    fn push(&mut self, spec: &'static CommandSpec, args: Args<'_>) {
+    fn push(&mut self, spec: &'static CommandSpec, args: Args<'_>, never_writes: bool) {
         encode_into(&mut self.requests, args);
-        self.record(spec, args);
+        self.contents.add(spec, args, never_writes);
+    }
+
+    /// Its plan, with the keys that its session watches.
+    fn plan(&self, home: &Core, session: &Session) -> TransactionPlan {
+        self.contents.build(
+            home,
+            self.requests.len(),
+            session.watched_keys.names().filter(|_| self.is_exec()),
+        )
+    }
+
+    /// The locks that it needs once it has started, and so has checked the watched keys.
+    fn remaining_locks(&self, home: &Core) -> LockedKeys {
+        self.contents
+            .build(home, 0, std::iter::empty())
+            .locks(home, self.contents.keys.as_args().iter())
     }
 
     /// Whether a client's `EXEC` runs it.
     fn is_exec(&self) -> bool {
-        !self.is_single_command && !self.is_stream_batch
+        self.contents.kind == TransactionKind::Exec
     }
 
-    /// Records what a request locks and writes.
-    fn record(&mut self, spec: &'static CommandSpec, args: Args<'_>) {
-        self.count += 1;
-        let mut keys = spec.key_indices(args).peekable();
-        let uses_any_key = matches!(spec.run, CommandRunner::Shard(_))
-            && spec.route != CommandRoute::Local
-            && keys.peek().is_none();
-        // A script within `MULTI` may use any key.
-        let is_script = spec.group == CommandGroup::Scripting;
-        self.locks_all |= uses_any_key
-            || is_script && !self.is_single_command
-            || spec.changes_links() && !self.is_single_command
-            || self.has_payload && spec.links.is_some() && spec.group != CommandGroup::Generic
-            || spec.key_pattern_option(args).is_some();
-        self.follows_links |= spec.follows_links(args);
-        self.grows_linked_keys |=
-            spec.follows_links(args) && spec.flags.contains(CommandFlags::DENYOOM);
-        self.has_payload |= matches!(spec.repl_effect, ReplEffect::RestorePayload);
-        self.needs_client_core |= !runs_in_one_step(spec);
-        self.may_need_locks |= !runs_in_one_step(spec)
-            || matches!(spec.route, CommandRoute::Keys(MultiKeyPlan::Move) | CommandRoute::Local);
-        let first = self.keys.as_args().len();
-        keys.for_each(|index| self.keys.push(&args[index]));
-        let may_write = spec.writes() || is_script && !spec.flags.contains(CommandFlags::READONLY);
-        if may_write && spec.keys.is_empty() {
-            self.any_shard_write_estimate.add(WriteSize::short(SpaceClass::Removes));
-        } else if may_write && is_script {
-            self.any_shard_write_estimate.add(WriteSize::for_script(args));
-        } else if may_write {
-            self.write_estimates.extend((first..).zip(WriteSize::by_key(spec, args)));
-        }
-        self.is_certain_write |= spec.writes();
-        self.changes_libraries |= is_script && spec.writes();
-        self.missing_flags |= !spec.flags;
-        self.write_command =
-            self.write_command.or(may_write.then_some(if is_script { DEL } else { spec }));
-        self.needs_memory |= spec.flags.contains(CommandFlags::DENYOOM);
-    }
-
-    /// Makes it lock all keys if one of its own may have links.
-    fn cover_links(&mut self, shard: &Shard) {
-        if self.follows_links
-            && (self.locks_all || shard.may_have_links(self.keys.as_args().iter()))
-        {
-            (self.locks_all, self.needs_client_core, self.may_need_locks) = (true, true, true);
-            if self.grows_linked_keys {
-                self.any_shard_write_estimate.add(WriteSize::short(SpaceClass::Grows));
-            }
-        }
-    }
-
-    /// Whether it must exchange the locks that it has just got for locks on all keys.
-    pub(super) fn needs_new_locks(&mut self, shard: &Shard) -> bool {
-        let had_all = self.locks_all;
-        self.cover_links(shard);
-        std::mem::take(&mut self.has_announced_link) || self.locks_all != had_all
+    fn is_stream_batch(&self) -> bool {
+        self.contents.kind == TransactionKind::StreamBatch
     }
 
     /// Starts running the requests.
@@ -247,38 +197,21 @@ impl MultiState {
         self.stage = ExecStage::Running;
         self.started_on_primary = core.config.replica.is_primary();
         // A transaction that is certain to write was already admitted as a whole by `EXEC`.
-        self.lacks_replicas = !self.is_certain_write && core.engine.lacks_replicas();
-    }
-
-    /// The flags that all its requests share, plus `WRITE` if any of them writes.
-    fn flags(&self) -> CommandFlags {
-        let writes =
-            if self.is_certain_write { CommandFlags::WRITE } else { CommandFlags::empty() };
-        (!self.missing_flags - CommandFlags::WRITE) | writes
-    }
-
-    /// The keys that its scripts may use.
-    pub(crate) fn key_scope(&self) -> KeyScope {
-        if self.locks_all {
-            KeyScope::All
-        } else {
-            self.hash_tag_slot.map_or(KeyScope::Declared, KeyScope::HashTag)
-        }
+        self.lacks_replicas = !self.contents.is_certain_write() && core.engine.lacks_replicas();
     }
 
     /// Whether `MONITOR` should show the next line. It does not repeat the lines from before a
     /// restart.
     pub(crate) fn should_show_next(&mut self) -> bool {
-        let is_running = self.is_single_command || self.stage == ExecStage::Running;
+        let is_running = self.contents.is_single_command() || self.stage == ExecStage::Running;
         self.monitor_lines += usize::from(is_running);
         !is_running || self.monitor_lines > self.monitor_lines_before
     }
 
     /// Its memory, in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let written = self.write_estimates.capacity() * size_of::<(usize, WriteSize)>();
-        let others = written + self.interrupted.as_ref().map_or(0, |queued| queued.memory());
-        size_of::<Self>() + self.requests.capacity() + self.keys.memory_bytes() + others
+        let others = self.interrupted.as_ref().map_or(0, |queued| queued.memory());
+        size_of::<Self>() + self.requests.capacity() + self.contents.memory() + others
     }
 }
 
@@ -292,11 +225,10 @@ impl Core {
     ) -> DispatchFlow {
         let never_writes = self.is_script_without_writes(spec, args);
         if let Some(transaction) = &mut session.transaction {
-            let writes = transaction.write_command;
-            transaction.push(spec, args);
-            transaction.has_announced_link |= linked::announce(self, spec, args);
-            transaction.write_command =
-                if never_writes { writes } else { transaction.write_command };
+            transaction.push(spec, args, never_writes);
+            if linked::announce(self, spec, args) {
+                transaction.contents.needs |= TransactionNeeds::NEW_LINK;
+            }
             transaction.replicating_command =
                 transaction.replicating_command.or(may_replicate(spec).then_some(spec));
         }
@@ -320,31 +252,33 @@ impl Core {
         session.reply_error([EXEC_ABORTED, &reason].concat())
     }
 
-    /// `EXEC`: locks the keys, then runs the queued requests.
+    /// `EXEC`: starts the queued requests.
     pub(crate) fn execute_transaction(
         &mut self,
         session: &mut Session,
         row: &'static CommandRow,
         now: TurnTime,
     ) -> DispatchFlow {
-        session.transaction.iter_mut().for_each(|multi| multi.cover_links(&self.engine.shard));
-        let target = shipped::choose_target(self, session, now);
-        if target.is_some_and(|target| shipping::must_wait(self, session, target, now)) {
-            return DispatchFlow::Wait;
-        }
+        session.transaction.iter_mut().for_each(|it| it.contents.cover_links(&self.engine.shard));
         let Some(transaction) = &session.transaction else {
             return session.reply_error("ERR EXEC without MULTI");
         };
+        let plan = transaction.plan(self, session);
+        let path = choose_path(self, session, &plan, now);
+        let target = if let TransactionPath::Shipped(core) = path { Some(core) } else { None };
+        if target.is_some_and(|target| shipping::must_wait(self, session, target, now)) {
+            return DispatchFlow::Wait;
+        }
+        let transaction = session.transaction.as_ref().expect("a commit leaves it there");
         if target.is_none() && session.replies.has_pending() {
             // A transaction ends when no reply is pending. A reply that is pending now may depend
             // on another transaction that needs this one's keys, which would deadlock.
             session.stop_reason = StopReason::AwaitsReplies;
             return DispatchFlow::Wait;
         }
-        let keys = transaction.keys.as_args().iter();
-        let reach =
-            steering::reach_of_transaction(self, (transaction.key_scope(), false), keys, now);
-        if let Some(spec) = transaction.write_command.or(transaction.replicating_command)
+        let keys = transaction.contents.keys.as_args().iter();
+        let reach = steering::reach_of_transaction(self, (plan.scope(), false), keys, now);
+        if let Some(spec) = transaction.contents.write_command.or(transaction.replicating_command)
             && self.waits_for_pause(session, spec)
         {
             return DispatchFlow::Wait;
@@ -360,22 +294,22 @@ impl Core {
             let line = "EXECABORT Transaction discarded because of previous errors.";
             return session.reply_error(line);
         }
-        let may_allocate = transaction.needs_memory
-            || transaction.any_shard_write_estimate.class == SpaceClass::Grows;
-        let admitted =
-            if may_allocate { self.engine.admit_write(0, session.options.source) } else { Ok(()) };
-        transaction.memory_error = admitted.err();
-        let state_error =
-            self.server_state_error_for(transaction.flags()).filter(|_| !session.is_internal());
-        if let Some(line) =
-            state_error.or(transaction.memory_error.filter(|_| transaction.needs_memory))
+        if transaction.contents.may_allocate() {
+            transaction.memory_error = self.engine.admit_write(0, session.options.source).err();
+        }
+        let needs_memory = transaction.contents.any_flags.contains(CommandFlags::DENYOOM);
+        let state_error = self
+            .server_state_error_for(transaction.contents.flags())
+            .filter(|_| !session.is_internal());
+        if let Some(line) = state_error
+            .or(transaction.memory_error.filter(|_| needs_memory).map(WriteRefusal::line))
         {
             self.unwatch_all(session);
             return session.reply_error([EXEC_ABORTED, line].concat());
         }
         match target {
-            Some(target) => shipped::send(self, session, (row, &transaction), target, now),
-            None => direct::start_exec(self, session, row, transaction, now),
+            Some(_) => shipped::send(self, session, (row, &transaction), &plan, now),
+            None => direct::start_exec(self, session, (row, transaction), (&plan, path), now),
         }
     }
 
@@ -391,35 +325,34 @@ impl Core {
     ) -> DispatchFlow {
         let mut transaction = MultiState::for_single_command(row.spec, args, (scope, writes));
         // The scope of a script covers the links that its keys have now.
-        transaction.follows_links = row.spec.group == CommandGroup::Scripting
-            && !self.engine.shard.may_have_links(transaction.keys.as_args().iter());
-        if let Some(spec) = transaction.write_command
+        if row.spec.group == CommandGroup::Scripting
+            && !self.engine.shard.may_have_links(transaction.contents.keys.as_args().iter())
+        {
+            transaction.contents.link_use = LinkUse::Follows;
+        }
+        if let Some(spec) = transaction.contents.write_command
             && self.waits_for_pause(session, spec)
         {
             return DispatchFlow::Wait;
         }
-        self.lock_keys(session, row, transaction, now);
+        self.lock_single_command(session, row, transaction, now);
         DispatchFlow::Restart
     }
 
-    /// Locks the keys of a script that started on this core without locks, while they were free.
-    pub(crate) fn lock_running_script(&mut self, session: &mut Session, scope: KeyScope) {
-        let script = session.script.as_ref().expect("it is running");
-        let (args, writes) = (script.command.as_args(), !script.is_read_only);
-        let mut transaction =
-            MultiState::for_single_command(script.row.spec, args, (scope, writes));
-        (transaction.stage, transaction.consumed) =
-            (ExecStage::Finishing, transaction.requests.len());
-        let mut locks = self.transaction_locks(&transaction, transaction.keys.as_args().iter());
-        locks.space_error = self.engine.space_error(transaction.any_shard_write_estimate);
+    /// Locks the keys of a local transaction that has to wait. They were free when it began.
+    pub(super) fn lock_local_transaction(
+        &mut self,
+        session: &mut Session,
+        mut transaction: Box<MultiState>,
+    ) {
+        let mut locks = transaction.remaining_locks(self);
         if locks.shards.is_empty() {
-            // The unlock releases the reserved space.
+            // The unlock finishes it.
             locks.shards.push((self.id, OwnedArgs::default()));
         }
         locks.grant(0, &mut self.engine);
-        if writes {
-            self.engine.reserve_for_transaction(None);
-            self.engine.begin_transaction(session.conn);
+        if locks.meta.spec.writes() {
+            self.engine.coordinate(session.conn);
         }
         transaction.locks = Some(locks);
         session.transaction = Some(transaction);
@@ -438,79 +371,55 @@ impl Core {
         if let Some((request, reply)) = transaction.withheld_reply.take() {
             session.replies.fill_slot(request, &reply, None);
         }
-        (transaction.consumed, transaction.decoder, transaction.locks_all) =
-            (0, Decoder::new(), true);
+        (transaction.consumed, transaction.decoder, transaction.contents.scope) =
+            (0, Decoder::new(), KeyScope::All);
         transaction.monitor_lines_before = std::mem::take(&mut transaction.monitor_lines);
-        self.lock_keys(session, row, transaction, now);
+        self.lock_single_command(session, row, transaction, now);
     }
 
-    /// The lock set of a transaction that uses these keys.
-    fn transaction_locks<'k>(
-        &self,
-        transaction: &MultiState,
-        keys: impl Iterator<Item = &'k [u8]>,
-    ) -> LockedKeys {
-        let spec = transaction.write_command.unwrap_or_else(|| crate::table::spec_by_name("exec"));
-        match transaction.key_scope() {
-            KeyScope::All => LockedKeys::all_keys(spec, self.cores),
-            KeyScope::HashTag(slot) => {
-                LockedKeys::whole_shards(spec, [self.colocation.shard_of_slot(slot)])
-            }
-            KeyScope::Declared => LockedKeys::new(spec, self.group_by_shard(keys)),
+    /// Starts locking the keys of a script or a node command.
+    fn lock_single_command(
+        &mut self,
+        session: &mut Session,
+        row: &'static CommandRow,
+        mut transaction: Box<MultiState>,
+        now: TurnTime,
+    ) {
+        let mut library_pin = None;
+        if transaction.contents.write_command.is_none()
+            && let Some(NodeHandler::Script { source, is_read_only: false }) = self.handler_of(row)
+            && source == ScriptSource::Function
+        {
+            // A function that replaces it may write.
+            library_pin = self.shared.library_guards.try_pin();
+            transaction.contents.write_command = library_pin.is_none().then_some(DEL);
         }
-    }
-
-    /// Estimates what a transaction writes on these shards.
-    fn estimate_transaction_writes(
-        &self,
-        transaction: &MultiState,
-        shards: impl Iterator<Item = CoreId>,
-    ) -> impl Iterator<Item = (CoreId, WriteSize)> {
-        let is_needed = self.engine.needs_write_estimates() && transaction.write_command.is_some();
-        let by_keys = transaction.write_estimates.iter().map(|&(key, size)| match self.cores {
-            1 => (self.id, size),
-            _ => (self.colocation.shard_of_key(&transaction.keys.as_args()[key]), size),
-        });
-        let on_each = Some(transaction.any_shard_write_estimate).filter(|size| size.bytes > 0);
-        let all = by_keys.chain(shards.filter_map(move |core| Some(core).zip(on_each)));
-        is_needed.then_some(all).into_iter().flatten()
+        let plan = transaction.plan(self, session);
+        self.lock_keys(session, (row, transaction), (&plan, library_pin), now);
     }
 
     /// Starts locking the keys of a transaction.
     fn lock_keys(
         &mut self,
         session: &mut Session,
-        row: &'static CommandRow,
-        mut transaction: Box<MultiState>,
+        (row, mut transaction): (&'static CommandRow, Box<MultiState>),
+        (plan, library_pin): (&TransactionPlan, Option<LibraryGuard>),
         now: TurnTime,
     ) -> DispatchFlow {
-        let (guards, mut library_pin) = (&self.shared.library_guards, None);
-        if transaction.write_command.is_none()
-            && let Some(NodeHandler::Script { source, is_read_only: false }) = self.handler_of(row)
-            && source == ScriptSource::Function
-        {
-            // A function that replaces it may write.
-            library_pin = guards.try_pin();
-            transaction.write_command = library_pin.is_none().then_some(DEL);
-        }
-        let watched = session.watched_keys.names().filter(|_| !transaction.is_single_command);
-        let keys = transaction.keys.as_args();
-        let mut locks = self.transaction_locks(&transaction, keys.iter().chain(watched));
+        let keys = transaction.contents.keys.as_args();
+        let mut locks = plan.locks(self, keys.iter().chain(session.watched_keys.names()));
         locks.library_pin = library_pin;
-        locks.library_change = transaction.changes_libraries.then(|| guards.announce_change());
-        let shards = locks.shards.iter().map(|(core, _)| *core);
-        locks.write_estimates = self.estimate_transaction_writes(&transaction, shards).collect();
-        self.metrics.stats.all_shards_locks += u64::from(transaction.locks_all && self.cores > 1);
+        locks.library_change = plan
+            .needs(TransactionNeeds::LIBRARIES)
+            .then(|| self.shared.library_guards.announce_change());
+        self.metrics.stats.all_shards_locks +=
+            u64::from(plan.scope() == KeyScope::All && self.cores > 1);
         self.check_slot_when_locked(&mut locks, keys, session.slot_check);
         if locks.shards.is_empty() {
             // It must still be started by a message, because the session is in use now.
             locks.shards.push((self.id, OwnedArgs::default()));
         }
-        let state = TransactionState::new(
-            locks,
-            transaction.write_command.is_some(),
-            TransactionWork::SessionRequests,
-        );
+        let state = TransactionState::new(locks, plan.writes(), TransactionWork::SessionRequests);
         transaction.stage = ExecStage::Locking;
         session.transaction = Some(transaction);
         // From now on its last command is `EXEC`, which waits for locks.
@@ -549,28 +458,25 @@ impl Core {
         match &mut session.transaction {
             Some(transaction) if !is_aborted && error_reply.is_none() => {
                 if is_exec {
-                    Reply::new(&mut reply, Protocol::Resp2).array(transaction.count);
+                    Reply::new(&mut reply, Protocol::Resp2).array(transaction.contents.count);
                 }
                 transaction.start_running(self);
                 let is_local = locks.shards.iter().all(|(core, _)| *core == self.id);
-                if !is_local && self.engine.transactions.has_transaction(conn) {
+                if !is_local && self.engine.writers(conn).is_some() {
                     transaction.withheld_reply =
                         Some((fan_out.reply_slot, std::mem::take(&mut reply)));
                 }
                 transaction.locks = Some(locks);
             }
             multi => {
-                if error_reply.is_some() && multi.as_ref().is_some_and(|it| it.is_single_command) {
+                let is_batch = multi.as_ref().is_some_and(|it| it.is_stream_batch());
+                if error_reply.is_some() && !is_exec && !is_batch {
                     // It would have been counted when it restarted.
                     self.metrics.stats.count_call(crate::table::row(fan_out.meta.spec));
                 }
-                match error_reply {
-                    // Only an aborted `EXEC` wraps the error, as in Redis.
-                    Some(line) if !is_exec || locks.is_redirect => reply = line,
-                    Some(line) => reply = [b"-", EXEC_ABORTED.as_bytes(), &line[1..]].concat(),
-                    None => Reply::new(&mut reply, session.protocol).null_array(),
-                }
-                if session.transaction.as_ref().is_some_and(|multi| multi.is_stream_batch) {
+                let is_wrapped = is_exec && !locks.is_redirect;
+                reply = abort_reply(error_reply, is_wrapped, session.protocol);
+                if is_batch {
                     session.close_after_error();
                 }
                 remove_multi_state(self, &mut session, now);
@@ -602,8 +508,7 @@ impl Core {
         let (mut requests, consumed) =
             (std::mem::take(&mut transaction.requests), transaction.consumed);
         std::mem::swap(&mut session.decoder, &mut transaction.decoder);
-        let opened_group = self.engine.transactions.has_transaction(session.conn)
-            && self.engine.begin_atomic_group();
+        let opened_group = self.engine.continue_atomic_group(session.conn);
         let progress = self.run_requests(session, &mut requests, consumed, now);
         if opened_group {
             let is_finished = progress.consumed == requests.len()
@@ -618,18 +523,22 @@ impl Core {
         (transaction.requests, transaction.consumed) = (requests, progress.consumed);
         if transaction.consumed == transaction.requests.len() {
             transaction.stage = ExecStage::Finishing;
-            self.end_transaction(session, now);
+            self.commit_if_complete(session, now);
         } else {
             self.sessions.add_to_backlog_if(session, progress.has_more);
         }
     }
 
-    /// Ends a transaction if all its requests have replies.
-    pub(crate) fn end_transaction(&mut self, session: &mut Session, now: TurnTime) {
+    /// Commits a transaction if all its requests have replies.
+    pub(crate) fn commit_if_complete(&mut self, session: &mut Session, now: TurnTime) {
         let is_pending = session.script.is_some() || session.has_other_pending_replies();
         let Some(transaction) = &mut session.transaction else { return };
-        // A direct transaction is ended by its caller.
-        if transaction.stage != ExecStage::Finishing || is_pending || self.hold.in_transaction() {
+        // A direct or local transaction is ended by its caller.
+        if transaction.stage != ExecStage::Finishing
+            || is_pending
+            || transaction.locks.is_none()
+            || self.hold.in_transaction()
+        {
             return;
         }
         transaction.stage = ExecStage::Preparing;
@@ -643,20 +552,20 @@ impl Core {
             self.kill_client(fan_out.conn, false);
         }
         self.update_session(fan_out.conn, |core, session| {
-            core.finish_transaction(session, None, now);
+            core.send_transaction_reply(session, None, now);
         });
     }
 
     /// Sends the reply of a transaction whose keys are unlocked. The end of the reply waits for
     /// this position.
-    pub(super) fn finish_transaction(
+    pub(super) fn send_transaction_reply(
         &mut self,
         session: &mut Session,
         durable_position: Option<DurablePosition>,
         now: TurnTime,
     ) {
         let Some(transaction) = &mut session.transaction else { return };
-        let writes = transaction.write_command.is_some();
+        let writes = transaction.contents.write_command.is_some();
         if let Some((request, reply)) = transaction.withheld_reply.take() {
             session.replies.fill_slot(request, &reply, None);
             session.replies.count_errors(&mut self.metrics.stats);
@@ -686,12 +595,12 @@ impl Core {
     }
 
     /// Resumes or ends a transaction after a reply has arrived, which may be its last.
-    pub(crate) fn try_end_transaction(&mut self, conn: ConnId, now: TurnTime) {
+    pub(crate) fn resume_transaction(&mut self, conn: ConnId, now: TurnTime) {
         self.update_session(conn, |core, session| {
             if session.script.is_some() {
                 core.resume_script(session, false, now);
             }
-            core.end_transaction(session, now);
+            core.commit_if_complete(session, now);
         });
     }
 
@@ -711,11 +620,25 @@ impl Core {
     }
 }
 
+/// The reply to a transaction that does not run. Only `EXEC` wraps the error, as in Redis.
+fn abort_reply(error: Option<Vec<u8>>, is_wrapped: bool, protocol: Protocol) -> Vec<u8> {
+    let mut reply = Vec::new();
+    match error {
+        Some(line) if is_wrapped => reply = [b"-", EXEC_ABORTED.as_bytes(), &line[1..]].concat(),
+        Some(line) => reply = line,
+        None => Reply::new(&mut reply, protocol).null_array(),
+    }
+    reply
+}
+
 /// Whether an error from taking the locks refuses the whole transaction.
 fn error_prevents_exec(locks: &LockedKeys, session: &Session) -> bool {
     locks.is_redirect
         || locks.is_refused_as_busy
-        || session.transaction.as_ref().is_some_and(|transaction| transaction.is_certain_write)
+        || session
+            .transaction
+            .as_ref()
+            .is_some_and(|transaction| transaction.contents.is_certain_write())
 }
 
 /// Removes a session's transaction, applies a changed ACL, and shows its `EXEC` to `MONITOR`.

@@ -20,10 +20,7 @@
 //! flight to another core.
 
 use eagle_resp::{ArgRange, OwnedArgs};
-use eagle_shard::{
-    memory::write_size::WriteSize,
-    spec::{CommandFlags, CommandRoute, CommandSpec, ReplyMerge},
-};
+use eagle_shard::spec::{CommandFlags, CommandRoute, CommandSpec, ReplyMerge};
 
 use crate::{
     core::{
@@ -35,7 +32,9 @@ use crate::{
         transaction::{
             coordinator::{TransactionStage, TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind, FanOutTable},
+            key_analysis::KeyScope,
             multi,
+            plan::TransactionPlan,
             split::KeySplit,
         },
     },
@@ -84,16 +83,6 @@ impl FanOutTable {
     fn await_commands(&mut self, index: u32, batch: &ShardedBatch) {
         self[index as usize].pending_responses = batch.commands.len() as u32;
         batch.commands.iter().for_each(|own| self[*own as usize].lock_holder = Some(index));
-    }
-
-    /// Estimates what the commands write on each shard.
-    fn estimate_batch_writes(&self, batch: &ShardedBatch) -> Vec<(CoreId, WriteSize)> {
-        let estimate = |part: &ShardPart| {
-            let fan_out = &self[part.fan_out as usize];
-            let part_args = fan_out.args.as_args().with_ranges(&part.arg_ranges);
-            (part.to, WriteSize::for_command(fan_out.meta.spec, part_args))
-        };
-        batch.parts.iter().map(estimate).collect()
     }
 }
 
@@ -154,8 +143,7 @@ impl Core {
         let meta = self.ongoing.fan_outs[batch.commands[0] as usize].meta;
         let index = self.ongoing.fan_outs.add(conn, meta);
         if spec.writes() {
-            let mut locks = self.locks_of_batch(&batch);
-            locks.write_estimates = self.ongoing.fan_outs.estimate_batch_writes(&batch);
+            let locks = self.locks_of_batch(&batch);
             self.ongoing.fan_outs.store_transaction(
                 index,
                 TransactionState::new(locks, true, TransactionWork::ShardParts(batch)),
@@ -175,16 +163,16 @@ impl Core {
 
     /// The locks for the keys of all commands.
     fn locks_of_batch(&self, batch: &ShardedBatch) -> LockedKeys {
-        if batch.reads_all_keys() {
-            return LockedKeys::all_keys(batch.spec, self.cores);
-        }
+        let scope = if batch.reads_all_keys() { KeyScope::All } else { KeyScope::Declared };
         let fan_outs =
             batch.commands.iter().map(|command| &self.ongoing.fan_outs[*command as usize]);
+        let commands =
+            fan_outs.clone().map(|it| it.meta.with_args(it.args.as_args(), TurnTime::default()));
         let keys = fan_outs.flat_map(|fan_out| {
             let args = fan_out.args.as_args();
             fan_out.meta.spec.key_indices(args).filter_map(move |index| args.get(index))
         });
-        LockedKeys::new(batch.spec, self.group_by_shard(keys))
+        TransactionPlan::for_commands(self, (batch.spec, scope), commands).locks(self, keys)
     }
 
     fn request_shard_part(

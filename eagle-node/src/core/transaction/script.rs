@@ -26,7 +26,7 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::{DbId, UnixMs},
     command::args::integer,
-    memory::{reservation::MemoryReservation, write_size::WriteSize},
+    memory::reservation::MemoryReservation,
     slot::SlotId,
 };
 
@@ -39,7 +39,7 @@ use crate::{
         },
         dispatch::{
             context::DispatchFlow,
-            paths::{ExecutionPath, can_run_without_locks},
+            paths::{ExecutionPath, TransactionPath, choose_path},
         },
         hold::direct::later,
         metrics::{
@@ -50,14 +50,17 @@ use crate::{
         rpc::merge::encode_error,
         transaction::{
             key_analysis::{AllowedKeys, KeyScope},
+            local,
             multi::MultiState,
+            plan::TransactionPlan,
             script_cache::{ScriptBuffers, ScriptCache, ScriptSource},
-            shipping::{self, Shipment},
+            shipping::{self},
         },
     },
     engine::{
         durability::commit_gate::DurablePosition,
-        request::{ReplyUse, RequestKind, ResolvedScript},
+        lifecycle::WriteRefusal,
+        request::{ReplyUse, RequestKind, ResolvedScript, ShippedWork},
     },
     origin::{CoreId, NO_CLIENT, TurnTime},
     script::{ScriptEngine, ScriptFlags, ScriptJob, ScriptStep},
@@ -127,6 +130,8 @@ pub struct ScriptRun {
     is_admitted: bool,
     allows_oom: bool,
     pub(crate) has_written: bool,
+    /// Why one of its shards would take no writes when it began.
+    refusal: Option<WriteRefusal>,
     /// The slot of its keys, if it may use no other.
     slot: Option<SlotId>,
     allows_cross_slot: bool,
@@ -292,46 +297,69 @@ impl Core {
             return session.reply_error(line);
         }
         if session.keys_are_locked() {
-            let scope = session.transaction.as_deref().map_or(KeyScope::All, MultiState::key_scope);
-            return self.begin_script(session, ScriptCommand { row, args, script, scope }, now);
+            let scope =
+                session.transaction.as_deref().map_or(KeyScope::All, |it| it.contents.scope);
+            let refusal = session.locks().and_then(|locks| locks.script_refusal);
+            return self.begin_script(
+                session,
+                ScriptCommand { row, args, script, scope },
+                refusal,
+                now,
+            );
         }
-        let ResolvedScript { key_count, writes, .. } = script;
-        let scope = self.script_key_scope(&script.job, args, key_count);
+        let scope = self.script_key_scope(&script.job, args, script.key_count);
         let command = ScriptCommand { row, args, script, scope };
         let reach = steering::reach_of_transaction(self, (scope, true), command.keys(), now);
         if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
             return DispatchFlow::Wait;
         }
-        let size = (args.bytes_len(), true);
-        if may_ship
+        self.start_script(session, command, now)
+    }
+
+    /// Starts a script as its own transaction.
+    fn start_script(
+        &mut self,
+        session: &mut Session,
+        command: ScriptCommand<'_>,
+        now: TurnTime,
+    ) -> DispatchFlow {
+        let ScriptCommand { row, args, scope, script: ResolvedScript { key_count, writes, .. } } =
+            command;
+        let is_simple = self.cores > 1
             && scope == KeyScope::Declared
-            && self.ongoing.scripts.is_shippable(&command.script.job)
-            && let Some(target) = shipping::choose_target(self, session, command.keys(), size, now)
-            && let Some(library_pin) = match source {
-                ScriptSource::Function => self.shared.library_guards.try_pin().map(Some),
-                _ => Some(None),
-            }
-        {
-            if shipping::must_wait(self, session, target, now) {
+            && self.ongoing.scripts.is_shippable(&command.script.job);
+        let plan = TransactionPlan::for_script(self, (args, key_count), (scope, writes), is_simple);
+        let mut path = choose_path(self, session, &plan, now);
+        if let TransactionPath::Shipped(target) = path {
+            let is_function = command.script.job.is_function();
+            let pin = is_function.then(|| self.shared.library_guards.try_pin()).flatten();
+            if is_function && pin.is_none() {
+                path = TransactionPath::Locks(None);
+            } else if shipping::must_wait(self, session, target, now) {
                 return DispatchFlow::Wait;
+            } else {
+                let work = ShippedWork::Script { script: command.script, _library_pin: pin };
+                return shipping::send(self, session, &plan, (row, args, work), now);
             }
-            let (write_size, script) =
-                (writes.then(|| WriteSize::for_script(args)), Some(command.script));
-            let call = Shipment { row, args, write_size, script, library_pin, request_count: 1 };
-            return shipping::send(self, session, target, call, now);
         }
-        let source = session.options.source;
-        let flow = if waits_for_replies(session) {
-            Some(DispatchFlow::Wait)
-        } else if !can_run_without_locks(self, session, &args, key_count, scope) {
-            if writes && order::waits_for_local_writes(self, session, now) {
-                return DispatchFlow::Wait;
-            }
-            direct::run(self, session, command, now)
-        } else if writes && self.waits_for_admission(WriteSize::for_script(args), source, now) {
-            None
+        if waits_for_replies(session)
+            || writes
+                && path != TransactionPath::Local
+                && order::waits_for_local_writes(self, session, now)
+        {
+            return DispatchFlow::Wait;
+        }
+        let flow = if path == TransactionPath::Local {
+            let write_size = writes.then(|| plan.write_size_on(self.id));
+            let has_begun =
+                local::run(self, session, (write_size, now), |home, session, refusal| {
+                    home.run_local_script(session, command, refusal, now);
+                });
+            has_begun.then(|| {
+                if session.script.is_some() { DispatchFlow::Stop } else { DispatchFlow::Next }
+            })
         } else {
-            Some(self.run_script_without_locks(session, command, now))
+            direct::run(self, session, command, (&plan, path), now)
         };
         flow.unwrap_or_else(|| self.run_as_transaction(session, row, args, (scope, writes), now))
     }
@@ -382,27 +410,23 @@ impl Core {
         Ok(ResolvedScript { job, declared_flags, key_count, writes })
     }
 
-    /// Starts a script whose keys are on this core's shard and are not locked. No other command
-    /// runs between the calls of a script that never waits, so it needs no locks.
-    pub(super) fn run_script_without_locks(
+    /// Runs a script as the work of a local transaction.
+    pub(super) fn run_local_script(
         &mut self,
         session: &mut Session,
         command: ScriptCommand<'_>,
+        refusal: Option<WriteRefusal>,
         now: TurnTime,
-    ) -> DispatchFlow {
-        let scope = command.scope;
-        let opened_group = command.script.writes && self.engine.begin_atomic_group();
-        let flow = self.begin_script(session, command, now);
+    ) {
+        let (spec, args, access) =
+            (command.row.spec, command.args, (command.scope, command.script.writes));
+        self.begin_script(session, command, refusal, now);
         if session.script.is_some() {
-            // It has to wait after all, so it needs locks.
-            self.lock_running_script(session, scope);
-        } else {
-            self.engine.propagate_transaction_end(session.conn);
+            self.lock_local_transaction(
+                session,
+                MultiState::for_started_command(spec, args, access),
+            );
         }
-        if opened_group {
-            self.end_atomic_group(session.conn, session.script.is_none(), now);
-        }
-        flow
     }
 
     /// Starts a script.
@@ -410,6 +434,7 @@ impl Core {
         &mut self,
         session: &mut Session,
         ScriptCommand { row, args, script, scope }: ScriptCommand<'_>,
+        refusal: Option<WriteRefusal>,
         now: TurnTime,
     ) -> DispatchFlow {
         let ResolvedScript { job, declared_flags, key_count, writes } = script;
@@ -454,6 +479,7 @@ impl Core {
             is_admitted: declared_flags.is_some(),
             allows_oom: declared_flags.is_some_and(ScriptFlags::allows_oom),
             has_written: false,
+            refusal,
             slot: script_args.get(0).filter(|_| key_count > 0).map(SlotId::of),
             allows_cross_slot: declared_flags.is_none_or(ScriptFlags::allows_cross_slot),
             durable_position: None,
@@ -596,8 +622,7 @@ impl Core {
         has_yielded: bool,
         now: TurnTime,
     ) {
-        let opened_group = self.engine.transactions.has_transaction(session.conn)
-            && self.engine.begin_atomic_group();
+        let opened_group = self.engine.continue_atomic_group(session.conn);
         let reply = match session.script.as_mut().and_then(|script| script.pending_call.take()) {
             Some(args) => {
                 self.begin_call(session, self.resolve_request(session, args.as_args()), args, now)
@@ -627,7 +652,7 @@ impl Core {
                     script.stop_error = Some("ERR the server is shutting down");
                 }
                 self.resume_script(&mut session, true, now);
-                self.end_transaction(&mut session, now);
+                self.commit_if_complete(&mut session, now);
             }
             self.sessions.put_back(session);
         }

@@ -13,7 +13,7 @@ use eagle_shard::spec::{CommandFlags, CommandGroup, CommandSpec};
 
 use crate::{
     core::{Core, call::NodeHandler, connection::Session, transaction::script_cache::ScriptSource},
-    engine::admission::NO_REPLICAS,
+    engine::{admission::NO_REPLICAS, lifecycle::WriteRefusal},
     script::{ScriptFlags, parse_shebang_flags},
     table,
 };
@@ -39,6 +39,7 @@ impl Core {
         session
             .exec_admission()
             .unwrap_or_else(|| self.engine.admit_write(0, session.options.source))
+            .map_err(WriteRefusal::line)
     }
 
     /// The error if a script with these declared flags, or none, may not start.

@@ -67,15 +67,17 @@ pub(crate) fn has_work(engine: &ShardEngine) -> bool {
 }
 
 /// Reports this shard's syncs, and advances the core's own rounds. The turn's commit follows, and
-/// starts any sync that they need.
+/// starts any sync that they need. Returns whether replies wait for what will never be durable.
 #[inline]
-pub(crate) fn end_turn(engine: &mut ShardEngine) {
+pub(crate) fn end_turn(engine: &mut ShardEngine) -> bool {
+    let had_failed = engine.gate.has_failed();
     if engine.cores > 1 && !engine.shard.config().is_memory_only {
         report_syncs(engine);
         if !engine.gate.has_failed() {
             advance(engine);
         }
     }
+    engine.gate.has_failed() && !had_failed || engine.transactions.aborted.is_some()
 }
 
 fn report_syncs(engine: &mut ShardEngine) {

@@ -107,7 +107,7 @@ impl LuaStack {
 
     /// The value at an index; nil above the top.
     #[inline]
-    pub(super) fn get<'s>(self, at: StackIndex) -> StackValue<'s> {
+    pub(super) fn get(&self, at: StackIndex) -> StackValue<'_> {
         match api!(lua_type(self, at)) {
             ffi::LUA_TNONE | ffi::LUA_TNIL => StackValue::Nil,
             ffi::LUA_TBOOLEAN => StackValue::Boolean(self.is_true(at)),
@@ -136,7 +136,7 @@ impl LuaStack {
 
     /// A string, or a number that it converts to one in place. That allocates.
     #[inline]
-    pub(super) fn to_text<'s>(self, at: StackIndex) -> Option<&'s [u8]> {
+    pub(super) fn to_text(&self, at: StackIndex) -> Option<&[u8]> {
         let mut len = 0;
         let start = api!(lua_tolstring(self, at, &raw mut len));
         // SAFETY: Lua has returned the bytes of a string, which never change.

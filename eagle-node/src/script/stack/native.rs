@@ -81,7 +81,7 @@ impl LuaArgs {
     }
 
     #[inline]
-    pub(in crate::script) fn text<'s>(self, at: StackIndex) -> NativeResult<&'s [u8]> {
+    pub(in crate::script) fn text(&self, at: StackIndex) -> NativeResult<&[u8]> {
         let text = if at > self.count { None } else { self.stack.to_text(at) };
         text.ok_or_else(|| self.type_error(at, "string"))
     }

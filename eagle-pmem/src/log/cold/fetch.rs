@@ -45,7 +45,7 @@ pub(super) struct FetchScope {
     allows_excess: bool,
     /// Cold records are read through the mapping ([`Log::verify_plan`]).
     is_blocking: bool,
-    /// See [`Log::expect_blocking_reads`].
+    /// A command will run although its records are not in memory.
     expects_blocking_reads: bool,
 }
 
@@ -173,12 +173,7 @@ impl Log {
         self.cold.scope.borrow().failed.is_some()
     }
 
-    /// Announces a command that will run although its records are not in memory.
-    pub fn expect_blocking_reads(&self) {
-        self.cold.scope.borrow_mut().expects_blocking_reads = true;
-    }
-
-    /// Whether that has happened since the last call.
+    /// Whether a plan since the last call has let its command run without its records in memory.
     pub fn take_blocking_reads(&mut self) -> bool {
         std::mem::take(&mut self.cold.scope.get_mut().expects_blocking_reads)
     }

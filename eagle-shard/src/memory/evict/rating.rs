@@ -55,19 +55,19 @@ pub(crate) struct RatingState {
 impl Shard {
     /// Makes the shard compare its victims with those of the node's other shards.
     pub fn set_node_victims(&mut self, node: &Arc<NodeVictims>) {
-        self.rating.node = Arc::clone(node);
+        self.evictor.rating.node = Arc::clone(node);
     }
 
     /// Whether no other shard should evict before this one.
     #[inline]
     pub(crate) fn has_best_victims(&self) -> bool {
-        !self.rating.is_outranked
+        !self.evictor.rating.is_outranked
     }
 
     /// Renews the shard's rating if it is outdated, and compares it with the others.
     pub fn rate_victims(&mut self) {
         let policy = self.evictor.config.active_policy().filter(|_| self.config.shard_count > 1);
-        let (rated_at, rated_policy, rated_keys, evicted) = self.rating.basis;
+        let (rated_at, rated_policy, rated_keys, evicted) = self.evictor.rating.basis;
         if policy.is_none() && rated_policy.is_none() {
             return;
         }
@@ -77,14 +77,14 @@ impl Shard {
             || changed > keys / CHANGED_KEYS_DIVISOR
             || self.idle_clock.0 >= rated_at.0 + RATING_TTL_MS
         {
-            self.rating.basis = (self.idle_clock, policy, keys, self.stats.evicted);
+            self.evictor.rating.basis = (self.idle_clock, policy, keys, self.stats.evicted);
             let coldness = policy.filter(|_| keys > 0).map(|it| self.sample_coldness(it, keys));
             let keys = u32::try_from(keys).unwrap_or(u32::MAX);
             self.publish_rating(VictimRating { coldness: coldness.unwrap_or(0), keys });
         }
-        let version = self.rating.node.version.load(Acquire);
-        if std::mem::replace(&mut self.rating.compared_version, version) != version {
-            self.rating.is_outranked = policy.is_some_and(|it| self.is_outranked(it.order));
+        let version = self.evictor.rating.node.version.load(Acquire);
+        if std::mem::replace(&mut self.evictor.rating.compared_version, version) != version {
+            self.evictor.rating.is_outranked = policy.is_some_and(|it| self.is_outranked(it.order));
         }
     }
 
@@ -95,14 +95,14 @@ impl Shard {
 
     fn ratings(&self) -> &[AtomicU64] {
         let empty = || (0..self.config.shard_count).map(|_| AtomicU64::new(0)).collect();
-        self.rating.node.ratings.get_or_init(empty)
+        self.evictor.rating.node.ratings.get_or_init(empty)
     }
 
     fn publish_rating(&mut self, rating: VictimRating) {
-        if std::mem::replace(&mut self.rating.own, rating) != rating {
+        if std::mem::replace(&mut self.evictor.rating.own, rating) != rating {
             let bits = u64::from(rating.coldness) << 32 | u64::from(rating.keys);
             self.ratings()[usize::from(self.config.index)].store(bits, Relaxed);
-            self.rating.node.version.fetch_add(1, Release);
+            self.evictor.rating.node.version.fetch_add(1, Release);
         }
     }
 
@@ -131,7 +131,10 @@ impl Shard {
         };
         let mut rated: Vec<u32> = entries.into_iter().filter_map(rate).collect();
         rated.sort_unstable();
-        rated.iter().rev().nth(rated.len() / samples).copied().unwrap_or(0)
+        // If all samples are on the disk, it ties with the best shard, and their sizes decide.
+        let best = || self.ratings().iter().map(|bits| (bits.load(Relaxed) >> 32) as u32).max();
+        let unknown = || best().filter(|_| self.has_cold_data());
+        rated.iter().rev().nth(rated.len() / samples).copied().or_else(unknown).unwrap_or(0)
     }
 
     fn is_outranked(&self, order: EvictionOrder) -> bool {
@@ -145,7 +148,7 @@ impl Shard {
         });
         let coldest = all.filter(|rating| rating.coldness >= coldness_min);
         let keys_max = coldest.map(|rating| u64::from(rating.keys)).max().unwrap_or(0);
-        let own = self.rating.own;
+        let own = self.evictor.rating.own;
         own.coldness < coldness_min || u64::from(own.keys) * 100 < keys_max * KEYS_PERCENT
     }
 }

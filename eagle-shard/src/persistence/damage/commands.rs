@@ -69,11 +69,6 @@ impl Shard {
         Ok(())
     }
 
-    /// Announces that the next command will run although its records are not in memory.
-    pub fn expect_blocking_reads(&self) {
-        self.log.expect_blocking_reads();
-    }
-
     /// Whether a record is damaged. It is verified now if it is in memory.
     pub(crate) fn is_record_lost(&self, offset: PoolOffset) -> bool {
         self.log.has_unverified_data()

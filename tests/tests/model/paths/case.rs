@@ -29,6 +29,8 @@ pub(super) enum NodeState {
     /// The first write of the transaction exceeds `maxmemory`.
     CrossingMaxmemory,
     ColdKeys,
+    /// Only the last shard has cold keys, and the client's has none.
+    OneColdShard,
     /// Some keys have expired, and are not deleted yet.
     ExpiredKeys,
     /// The user may lack the permission for the command or for some keys.
@@ -36,12 +38,13 @@ pub(super) enum NodeState {
 }
 
 impl NodeState {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::Minimal,
         Self::Durable,
         Self::AboveMaxmemory,
         Self::CrossingMaxmemory,
         Self::ColdKeys,
+        Self::OneColdShard,
         Self::ExpiredKeys,
         Self::RestrictedUser,
     ];
@@ -71,12 +74,14 @@ pub(super) enum CallContext {
     /// The script uses up its time slice after its first write, so a hold turns into locks.
     YieldingScript,
     ScriptInExec,
+    /// A function, after its first write.
+    Function,
     /// Alone in `EXEC`, or in `EVAL_RO` if it only reads. Such transactions may need no commit.
     AloneInTransaction,
 }
 
 impl CallContext {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Plain,
         Self::Pipeline,
         Self::Blocked,
@@ -88,6 +93,7 @@ impl CallContext {
         Self::AnyKeyScript,
         Self::YieldingScript,
         Self::ScriptInExec,
+        Self::Function,
         Self::AloneInTransaction,
     ];
 
@@ -267,6 +273,14 @@ impl PathCase {
             }
             CallContext::AloneInTransaction if self.command.spec.writes() || rng.bool() => {
                 vec![words("MULTI"), command, words("EXEC")]
+            }
+            CallContext::Function => {
+                let mut call = self.script(&write, rng);
+                let head = b"#!lua name=paths\nredis.register_function('f', function(KEYS, ARGV) ";
+                let library = [head, &call[1][..], b" end)"].concat();
+                self.setup.push([words("FUNCTION LOAD REPLACE"), vec![library]].concat());
+                call.splice(..2, words("FCALL f"));
+                vec![call]
             }
             _ => vec![self.script(&write, rng)],
         };

@@ -47,6 +47,15 @@ pub(super) fn is_multi_shard(spec: &CommandSpec) -> bool {
     !matches!(spec.route, CommandRoute::Keys(MultiKeyPlan::Single | MultiKeyPlan::RandomFields))
 }
 
+/// A hash tag of each shard, which begins with the shard's number.
+pub(super) fn shard_tags() -> [String; SHARDS] {
+    let sharded = SimNode::new(sim_params(1, SHARDS, false));
+    std::array::from_fn(|shard| {
+        let mut tags = ('a'..='z').map(|letter| format!("{{{shard}{letter}}}"));
+        tags.find(|tag| sharded.cores[shard].owns_key(tag.as_bytes())).expect("a tag")
+    })
+}
+
 /// A key of a command.
 pub(super) struct DrawnKey {
     pub(super) name: String,
@@ -82,11 +91,7 @@ pub(super) struct CommandSampler {
 
 impl CommandSampler {
     pub(super) fn new() -> Self {
-        let sharded = SimNode::new(sim_params(1, SHARDS, false));
-        let tags = std::array::from_fn(|shard| {
-            let mut tags = ('a'..='z').map(|letter| format!("{{{shard}{letter}}}"));
-            tags.find(|tag| sharded.cores[shard].owns_key(tag.as_bytes())).expect("a tag")
-        });
+        let tags = shard_tags();
         let mut sim = SimNode::new(sim_params(1, 1, false));
         sim.wall_clock = Some(sim.now().unix);
         Self { conn: sim.connect(0), sim, tags, effective: BTreeSet::new() }

@@ -8,12 +8,15 @@
 //!
 //! Each case begins with an empty keyspace, so one difference causes no others, and `EAGLE_SEED`
 //! runs a case alone. The digit in a key's hash tag is its shard. The client is on core 0.
+//! Its requests run with the tick off, so that a lost wake-up is a hang.
 
 mod case;
 mod commands;
 mod compare;
+mod eviction;
 mod node;
 mod space;
+mod work;
 
 use std::{
     collections::BTreeMap,
@@ -41,12 +44,11 @@ fn words(line: &str) -> ArgList {
 
 /// Whether a path leaves such cases to locks. They still run, to test that.
 fn falls_back(path: ExecutionPath, state: NodeState, context: CallContext) -> bool {
-    use CallContext::{AnyKeyScript, Blocked, Exec, ScriptInExec, WatchedExec};
+    use CallContext::{AnyKeyScript, Blocked, ScriptInExec, WatchedExec};
     matches!(
         (path, state, context),
         (ExecutionPath::Holds, NodeState::ColdKeys, _)
             | (ExecutionPath::Holds, _, Blocked)
-            | (ExecutionPath::Shipping, NodeState::ColdKeys, Exec)
             | (ExecutionPath::Shipping, _, WatchedExec | AnyKeyScript | ScriptInExec)
     )
 }

@@ -24,7 +24,7 @@ use super::{
     words,
 };
 
-type SimClient = (usize, ConnId);
+pub(super) type SimClient = (usize, ConnId);
 
 /// The turns within which a node must reply, or become idle.
 const TURNS_MAX: u64 = 20_000;
@@ -39,7 +39,7 @@ pub(super) fn encode_all(requests: &[ArgList]) -> Vec<u8> {
 }
 
 /// Waits for `count` replies, and takes all that the client has received.
-fn receive(sim: &mut SimNode, conn: SimClient, count: usize) -> Vec<u8> {
+pub(super) fn receive(sim: &mut SimNode, conn: SimClient, count: usize) -> Vec<u8> {
     let mut end = 0;
     for _ in 0..count {
         let next = |sim: &SimNode| frame_len(&sim.connection(conn).received[end..]).expect("RESP");
@@ -81,7 +81,7 @@ impl PathNode {
         let config = Config { enable_debug_command: AllowedClients::Yes, ..Config::default() };
         let seed = state as u64 + path as u64;
         let mut sim = match state {
-            NodeState::Durable | NodeState::ColdKeys => {
+            NodeState::Durable | NodeState::ColdKeys | NodeState::OneColdShard => {
                 SimNode::with_stages(sim_params(seed, shards, true), config.clone())
             }
             _ => SimNode::with_config(sim_params(seed, shards, false), config.clone()),
@@ -102,6 +102,8 @@ impl PathNode {
         }
         if state == NodeState::ColdKeys {
             node.sim.enable_cold_records();
+        } else if state == NodeState::OneColdShard {
+            node.sim.enable_cold_records_on(shards - 1);
         }
         if state == NodeState::RestrictedUser {
             node.command("ACL SETUSER app on nopass ~* +@all");
@@ -124,7 +126,9 @@ impl PathNode {
         self.prepare(case);
         self.await_idle();
         self.sim.clear_received(self.subscriber);
+        self.sim.set_ticks(false);
         let (replies, took_path) = self.run_requests(case);
+        self.sim.set_ticks(true);
         let core = &self.sim.cores[0];
         let is_in_state = case.state != NodeState::CrossingMaxmemory
             || core.shared().budget.used_bytes() > core.config().maxmemory;

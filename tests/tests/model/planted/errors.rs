@@ -110,15 +110,15 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "MSET locks its keys as if it only read them",
         file: "eagle-node/src/core/transaction/per_shard.rs",
-        original: "LockedKeys::new(batch.spec, self.group_by_shard(keys))",
-        mutated: "LockedKeys::new(crate::table::spec_by_name(\"mget\"), self.group_by_shard(keys))",
+        original: "(batch.spec, scope)",
+        mutated: "(crate::table::spec_by_name(\"mget\"), scope)",
         found_by: ATOMICITY,
     },
     SourceMutation {
         name: "a script with tagged keys locks nothing",
-        file: "eagle-node/src/core/transaction/multi.rs",
-        original: "LockedKeys::whole_shards(spec, [self.colocation.shard_of_slot(slot)])",
-        mutated: "{ let _ = slot; LockedKeys::new(spec, Vec::new()) }",
+        file: "eagle-node/src/core/transaction/plan.rs",
+        original: "LockedKeys::whole_shards(spec, self.sole_core(home))",
+        mutated: "LockedKeys::new(spec, Vec::new())",
         found_by: DetectingTest {
             name: "atomic::nobody_sees_a_part_of_a_script_that_locks_one_shard",
             ..ATOMICITY

@@ -60,9 +60,9 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a direct transaction ignores locked keys",
         file: DIRECT,
-        original: "core.engine.locks.must_wait(kind, footprint.writes, client, \
-                   footprint.hashes_on(id))",
-        mutated: "core.engine.locks.must_wait(kind, footprint.writes, client, [])",
+        original: "core.engine.locks.must_wait(kind, plan.writes(), client, \
+                   plan.hashes_on(id))",
+        mutated: "core.engine.locks.must_wait(kind, plan.writes(), client, [])",
         found_by: MIDWAY,
     },
     SourceMutation {

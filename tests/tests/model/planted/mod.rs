@@ -18,6 +18,7 @@ mod order;
 mod power_loss;
 mod replicas;
 mod rewind;
+mod shards;
 mod tiering;
 
 use std::{
@@ -55,6 +56,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(power_loss::MUTATIONS)
         .chain(replicas::MUTATIONS)
         .chain(rewind::MUTATIONS)
+        .chain(shards::MUTATIONS)
         .chain(tiering::MUTATIONS)
 }
 

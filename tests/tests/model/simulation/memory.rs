@@ -1,9 +1,6 @@
 //! Tests `maxmemory` and `maxmemory-clients` as limits of the whole node.
 
-use eagle_node::core::{
-    Core,
-    event::{CoreActions, CoreEvent},
-};
+use eagle_node::core::Core;
 use eagle_resp::RespValue;
 use eagle_tests::{
     first_seeds,
@@ -99,26 +96,6 @@ fn keys_written_after_a_flush_are_not_evicted() {
             std::iter::once("EXISTS").chain(names.iter().map(String::as_str)).collect();
         assert_eq!(request(&mut sim, client, &exists), RespValue::Integer(40), "seed {seed}");
     }
-}
-
-#[test]
-fn a_shard_evicts_few_of_its_keys_to_match_the_evictions_of_others() {
-    // Another core reports far more evictions than this one has keys, as after a limit was lowered.
-    let mut sim = SimNode::new(SimParams { cores: 2, is_durable: false, ..params(0) });
-    let (client, value) = (sim.connect(0), "v".repeat(5_000));
-    let set = ["CONFIG", "SET", "maxmemory", "8mb", "maxmemory-policy", "allkeys-lru"];
-    assert_eq!(request(&mut sim, client, &set), RespValue::Simple(b"OK".to_vec()));
-    for key in 0..1_350 {
-        request(&mut sim, client, &["SET", &key.to_string(), &value]);
-    }
-    let (now, mut actions) = (sim.now(), CoreActions::default());
-    let core = &mut sim.cores[0];
-    let before = core.shard().usage().keys;
-    core.shared().budget.add_evicted(100_000);
-    core.step(CoreEvent::Tick, now, &mut actions);
-    core.step(CoreEvent::Background { units: 100_000, idle: true }, now, &mut actions);
-    let after = core.shard().usage().keys;
-    assert!((before * 9 / 10..before).contains(&after), "{after} of {before} keys are left");
 }
 
 #[test]

@@ -88,7 +88,7 @@ pub(super) async fn run(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     }
     let is_whole = spec.traits.contains(CommandTraits::READS_SOURCES)
         || spec.route == CommandRoute::Keys(MultiKeyPlan::Fetch)
-        || steps.held().is_some_and(|held| held.footprint.cores().len() == 1);
+        || steps.held().is_some_and(|held| held.plan.cores().len() == 1);
     if let (CommandRoute::Split(_), Some(held)) = (spec.route, steps.held()) {
         held.prefetch();
     }

@@ -15,10 +15,10 @@ use crate::{
         hold::{
             self, batch,
             command::DirectCommand,
-            direct::{TransactionFootprint, is_short},
+            direct::is_short,
             policy::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
         },
-        transaction::key_analysis::KeyScope,
+        transaction::{key_analysis::KeyScope, plan::TransactionPlan},
     },
     engine::request::RequestContext,
 };
@@ -60,10 +60,8 @@ fn run_steps(
     context: &RequestContext<'_>,
 ) -> Option<DispatchFlow> {
     let spec = context.meta.spec;
-    let mut footprint = TransactionFootprint::new(home, KeyScope::Declared, spec.writes());
-    home.locate_keys(context).for_each(|(owner, key)| footprint.add_key(owner, key));
-    let estimate = |home: &Core| home.estimate_multi_step_writes(context);
-    let mut command = match DirectCommand::begin(home, session, context, &mut footprint, estimate) {
+    let plan = TransactionPlan::for_commands(home, (spec, KeyScope::Declared), [*context]);
+    let mut command = match DirectCommand::begin(home, session, context, &plan) {
         Ok(command) => command,
         Err(flow) => return flow,
     };
@@ -72,7 +70,7 @@ fn run_steps(
     let flow = match (outcome, spec.route) {
         (Some(StepsOutcome::Reply(reply)), route) => {
             if let CommandRoute::Keys(plan @ (MultiKeyPlan::Move | MultiKeyPlan::Copy)) = route
-                && command.footprint.cores().len() > 1
+                && command.plan.cores().len() > 1
             {
                 command.home.engine.propagate_multi_step(Some(plan), session.conn, context, &reply);
             }

@@ -281,8 +281,7 @@ pub(super) fn run_directly(
     if held.needs_locks || commands::needs_locks(held, context.meta.spec) {
         return None;
     }
-    let (keys, db, transport) =
-        (held.footprint.keys(), context.meta.db, StepTransport::Calls(held));
+    let (keys, db, transport) = (held.plan.keys(), context.meta.db, StepTransport::Calls(held));
     let mut steps = CommandSteps { context, keys, db, transport, buffers, sent: 0 };
     let polled = pin!(commands::run(&mut steps)).poll(&mut Context::from_waker(Waker::noop()));
     let Poll::Ready(outcome) = polled else {

@@ -117,7 +117,7 @@ pub(super) fn needs_new_locks(core: &mut Core, index: u32, state: &mut Transacti
         TransactionWork::SessionRequests => {
             let session = core.sessions.all.get_mut(fan_out.conn);
             let multi = session.and_then(|session| session.transaction.as_mut());
-            multi.is_some_and(|multi| multi.needs_new_locks(&core.engine.shard))
+            multi.is_some_and(|multi| multi.contents.needs_new_locks(&core.engine.shard))
         }
         TransactionWork::ShardParts(_) => false,
     }
@@ -191,7 +191,7 @@ pub(super) fn lock_more(
 pub(super) fn has_all_keys(session: &Session) -> bool {
     match (&session.script, &session.transaction) {
         (Some(script), _) => script.allowed_keys.is_none(),
-        (None, Some(multi)) => session.is_in_transaction() && multi.key_scope() == KeyScope::All,
+        (None, Some(multi)) => session.is_in_transaction() && multi.contents.scope == KeyScope::All,
         (None, None) => false,
     }
 }

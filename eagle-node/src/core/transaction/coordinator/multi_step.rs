@@ -41,7 +41,9 @@ use crate::{
         rpc::merge::encode_error,
         transaction::{
             fan_out::{FanOut, FanOutFailure, FanOutKind},
+            key_analysis::KeyScope,
             multi,
+            plan::TransactionPlan,
             snapshot::PendingSnapshot,
         },
     },
@@ -163,11 +165,10 @@ impl Core {
     ) -> (MultiStepCommand, LockedKeys) {
         let RequestMeta { spec, slot_check, .. } = context.meta;
         let keys = || spec.key_indices(context.args).map(|index| &context.args[index]);
-        let mut locks = match plan {
-            MultiKeyPlan::FetchDerived => LockedKeys::all_keys(spec, self.cores),
-            _ => LockedKeys::new(spec, self.group_by_shard(keys())),
-        };
-        locks.write_estimates = self.estimate_multi_step_writes(context);
+        let scope =
+            if plan == MultiKeyPlan::FetchDerived { KeyScope::All } else { KeyScope::Declared };
+        let mut locks =
+            TransactionPlan::for_commands(self, (spec, scope), [*context]).locks(self, keys());
         if slot_check != SlotCheck::Unchecked {
             let keys: OwnedArgs = keys().collect();
             self.check_slot_when_locked(&mut locks, keys.as_args(), slot_check);

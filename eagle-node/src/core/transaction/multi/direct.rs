@@ -2,8 +2,8 @@
 //! direct transaction that continues with locks.
 //!
 //! A *direct transaction* holds the other cores that it needs and calls their shards itself,
-//! instead of locking keys by messages. `home` is the client's core, and the *footprint* is what
-//! the transaction would lock and write. If it cannot finish at once, it takes those locks.
+//! instead of locking keys by messages. `home` is the client's core. If the transaction cannot
+//! finish at once, it takes its locks.
 
 use eagle_resp::{Args, Protocol, Reply};
 use eagle_shard::{command::DEL, spec::CommandSpec};
@@ -13,15 +13,15 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::{
-            context::DispatchFlow,
-            paths::{ExecutionPath, may_run_directly},
-        },
+        dispatch::{context::DispatchFlow, paths::TransactionPath},
         hold::{
-            batch::{self, ArgumentSize},
-            direct::{self, DirectTransaction, HoldOutcome, TransactionFootprint},
-            policy::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
+            batch,
+            direct::{self, DirectTransaction, HoldOutcome},
             watch,
+        },
+        transaction::{
+            key_analysis::KeyScope,
+            plan::{TransactionKind, TransactionPlan},
         },
     },
     engine::request::RequestContext,
@@ -29,79 +29,23 @@ use crate::{
     table::CommandRow,
 };
 
-/// Runs a session's queued requests, directly if possible.
+/// Runs a session's queued requests on held cores, or starts locking their keys.
 pub(super) fn start_exec(
     home: &mut Core,
     session: &mut Session,
-    row: &'static CommandRow,
-    mut transaction: Box<MultiState>,
+    (row, transaction): (&'static CommandRow, Box<MultiState>),
+    (plan, path): (&TransactionPlan, TransactionPath),
     now: TurnTime,
 ) -> DispatchFlow {
-    let is_small = transaction.count <= DIRECT_ITEMS_MAX
-        && transaction.requests.len() + session.watched_keys.bytes() <= DIRECT_BYTES_MAX;
-    let is_direct = is_small
-        && !transaction.changes_libraries
-        && !transaction.has_announced_link
-        && match transaction.is_stream_batch {
-            true => ExecutionPath::HoldForStream.is_possible(home, session),
-            false => may_run_directly(home, session),
-        };
-    let mut footprint = is_direct.then(|| exec_footprint(home, session, &transaction));
-    if let Some(footprint) = &footprint
-        && join_batch(home, session, &transaction, footprint, now)
-    {
-        return run_exec(home, session, transaction, footprint, now);
-    }
-    if batch::is_open(home) {
-        session.transaction = Some(transaction);
-        if !batch::commit(home, session, now) {
-            return DispatchFlow::Wait;
+    session.transaction = Some(transaction);
+    let outcome = direct::begin(home, session, (plan, path), now);
+    match session.transaction.take_if(|_| outcome != HoldOutcome::Waits) {
+        Some(transaction) if outcome == HoldOutcome::Direct => {
+            run_exec(home, session, transaction, plan, now)
         }
-        transaction = session.transaction.take().expect("a commit leaves it there");
+        Some(transaction) => home.lock_keys(session, (row, transaction), (plan, None), now),
+        None => DispatchFlow::Wait,
     }
-    if let Some(footprint) = &mut footprint {
-        let shards = footprint.cores().iter();
-        footprint.add_writes(home.estimate_transaction_writes(&transaction, shards));
-        match direct::begin(home, session, footprint, now) {
-            HoldOutcome::Direct => return run_exec(home, session, transaction, footprint, now),
-            HoldOutcome::Waits => {
-                session.transaction = Some(transaction);
-                return DispatchFlow::Wait;
-            }
-            HoldOutcome::UsesLocks => {}
-        }
-    }
-    home.lock_keys(session, row, transaction, now)
-}
-
-/// Tries to begin `EXEC` as a member of a batch. One that only reads has no commit to share.
-fn join_batch(
-    home: &mut Core,
-    session: &mut Session,
-    transaction: &MultiState,
-    footprint: &TransactionFootprint,
-    now: TurnTime,
-) -> bool {
-    if transaction.write_command.is_none()
-        || transaction.may_need_locks
-        || !session.watched_keys.is_empty()
-    {
-        return false;
-    }
-    let bytes = transaction.write_estimates.iter().map(|(_, size)| size.bytes).sum();
-    let member = (footprint, ArgumentSize { bytes, count: 0 });
-    batch::join(home, session, member, transaction.keys.as_args().iter(), now)
-}
-
-fn exec_footprint(
-    home: &Core,
-    session: &Session,
-    transaction: &MultiState,
-) -> TransactionFootprint {
-    let (keys, writes) = (transaction.keys.as_args(), transaction.write_command.is_some());
-    let mut footprint = TransactionFootprint::new(home, transaction.key_scope(), writes);
-    footprint.add_keys(home, keys.iter().chain(session.watched_keys.names()));
-    footprint
 }
 
 /// Runs the requests of a direct transaction that has begun.
@@ -109,17 +53,17 @@ pub(super) fn run_exec(
     home: &mut Core,
     session: &mut Session,
     mut transaction: Box<MultiState>,
-    footprint: &TransactionFootprint,
+    plan: &TransactionPlan,
     now: TurnTime,
 ) -> DispatchFlow {
     if !session.watched_keys.is_empty() && watch::take(home, session, now) {
-        assert!(direct::commit(home, footprint, now), "it has written nothing");
+        assert!(direct::commit(home, plan, now), "it has written nothing");
         session.reply(|reply| reply.null_array());
         session.transaction = Some(transaction);
         remove_multi_state(home, session, now);
         return DispatchFlow::Next;
     }
-    let count = transaction.is_exec().then_some(transaction.count);
+    let count = transaction.is_exec().then_some(transaction.contents.count);
     let write_header = |out: &mut Vec<u8>| {
         if let Some(count) = count {
             Reply::new(out, Protocol::Resp2).array(count);
@@ -129,7 +73,7 @@ pub(super) fn run_exec(
     // The reply is withheld until the other shards have written their changes. A batch does that
     // only if it must.
     let is_member = batch::is_open(home);
-    if !is_member && footprint.writes_other_logs(home) {
+    if !is_member && plan.writes_other_logs(home) {
         let mut header = Vec::new();
         write_header(&mut header);
         transaction.withheld_reply = Some((session.replies.reserve_slot(), header));
@@ -145,15 +89,16 @@ pub(super) fn run_exec(
             && session.script.is_none()
             && !session.has_other_pending_replies();
         if has_run && is_member {
-            home.finish_transaction(session, None, now);
-            if !batch::end_member(home, session, now) {
+            let keys = session.transaction.as_mut().map(|it| std::mem::take(&mut it.contents.keys));
+            home.send_transaction_reply(session, None, now);
+            if !batch::end_member(home, session, keys.unwrap_or_default().as_args().iter(), now) {
                 return DispatchFlow::Stop;
             }
-        } else if has_run && direct::commit(home, footprint, now) {
-            home.finish_transaction(session, None, now);
+        } else if has_run && direct::commit(home, plan, now) {
+            home.send_transaction_reply(session, None, now);
         } else {
             continue_with_locks(home, session);
-            home.end_transaction(session, now);
+            home.commit_if_complete(session, now);
         }
     }
     let Some(transaction) = &mut session.transaction else { return DispatchFlow::Next };
@@ -194,39 +139,36 @@ pub(crate) fn reply_when_written(
     let mut transaction = single_command(home, context.meta.spec, context.args);
     transaction.withheld_reply = Some((session.replies.reserve_slot(), reply.to_vec()));
     attach_locks(home, session, transaction);
-    home.end_transaction(session, context.now);
+    home.commit_if_complete(session, context.now);
 }
 
 /// Locks the keys of a batch that has run, and sends its replies once all shards have written its
 /// changes.
 pub(crate) fn reply_to_batch_when_written(home: &mut Core, session: &mut Session, now: TurnTime) {
-    let transaction = MultiState {
-        stage: ExecStage::Finishing,
-        is_single_command: true,
-        write_command: Some(DEL),
-        interrupted: session.transaction.take(),
-        ..MultiState::default()
-    };
-    attach_locks(home, session, Box::new(transaction));
-    home.end_transaction(session, now);
+    let mut transaction = MultiState::new(TransactionKind::Command, KeyScope::Declared);
+    (transaction.stage, transaction.contents.write_command) = (ExecStage::Finishing, Some(DEL));
+    transaction.interrupted = session.transaction.take();
+    attach_locks(home, session, transaction);
+    home.commit_if_complete(session, now);
 }
 
 /// The state of a started script or command that is the running direct transaction.
 fn single_command(home: &mut Core, spec: &'static CommandSpec, args: Args<'_>) -> Box<MultiState> {
     let DirectTransaction { scope, writes, withheld_slot, .. } = *direct::current(home);
-    let mut transaction = MultiState::for_single_command(spec, args, (scope, writes));
+    let mut transaction = MultiState::for_started_command(spec, args, (scope, writes));
     transaction.withheld_reply = withheld_slot.map(|slot| (slot, Vec::new()));
-    (transaction.stage, transaction.consumed) = (ExecStage::Finishing, transaction.requests.len());
     transaction
 }
 
 fn attach_locks(home: &mut Core, session: &mut Session, mut transaction: Box<MultiState>) {
     if let Some(batch) = batch::hand_over(home, session) {
-        transaction.keys.extend(batch.keys.as_args());
-        transaction.locks_all |= batch.has_all_keys;
+        transaction.contents.keys.extend(batch.keys.as_args());
+        if batch.has_all_keys {
+            transaction.contents.scope = KeyScope::All;
+        }
         transaction.withheld_reply = Some(batch.withheld_reply);
     }
-    let locks = home.transaction_locks(&transaction, transaction.keys.as_args().iter());
+    let locks = transaction.remaining_locks(home);
     transaction.locks = Some(direct::take_locks(home, locks));
     session.transaction = Some(transaction);
 }

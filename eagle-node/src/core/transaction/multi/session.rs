@@ -9,8 +9,11 @@ use eagle_shard::{
 use super::{ExecStage, MultiState};
 use crate::{
     acl::log::DenialContext,
-    core::{connection::Session, locks::LockedKeys},
-    engine::request::{ReplyUse, RequestScope},
+    core::{connection::Session, locks::LockedKeys, transaction::key_analysis::KeyScope},
+    engine::{
+        lifecycle::WriteRefusal,
+        request::{ReplyUse, RequestScope},
+    },
     origin::TurnTime,
 };
 
@@ -21,7 +24,8 @@ impl Session {
         // A typical transaction fits, without growing these buffers several times.
         let requests = Vec::with_capacity(512);
         let keys = OwnedArgs::from_parts(Vec::with_capacity(128), Vec::with_capacity(8));
-        let transaction = MultiState { requests, keys, is_asking, ..MultiState::default() };
+        let mut transaction = MultiState { requests, is_asking, ..MultiState::default() };
+        transaction.contents.keys = keys;
         self.transaction = Some(Box::new(transaction));
     }
 
@@ -38,23 +42,27 @@ impl Session {
 
     /// Whether any queued request writes.
     pub(crate) fn has_queued_writes(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.write_command.is_some())
+        self.transaction
+            .as_ref()
+            .is_some_and(|transaction| transaction.contents.write_command.is_some())
     }
 
     /// Whether queued requests may remove all keys.
     pub(crate) fn may_flush(&self) -> bool {
         let transaction = self.transaction.as_ref();
-        transaction.is_some_and(|queued| queued.locks_all && queued.write_command.is_some())
+        transaction.is_some_and(|queued| {
+            queued.contents.scope == KeyScope::All && queued.contents.write_command.is_some()
+        })
     }
 
     /// The number of queued requests, if there is a transaction.
     pub(crate) fn queued_count(&self) -> Option<usize> {
-        self.transaction.as_ref().map(|transaction| transaction.count)
+        self.transaction.as_ref().map(|transaction| transaction.contents.count)
     }
 
     /// The keys of the queued requests, if there is a transaction.
     pub(crate) fn queued_keys(&self) -> Option<Args<'_>> {
-        self.transaction.as_ref().map(|transaction| transaction.keys.as_args())
+        self.transaction.as_ref().map(|transaction| transaction.contents.keys.as_args())
     }
 
     /// Whether its transaction may use keys of a slot that is being imported.
@@ -66,7 +74,9 @@ impl Session {
     pub(crate) fn acl_context(&self) -> DenialContext {
         match &self.transaction {
             _ if self.script.is_some() => DenialContext::Script,
-            Some(transaction) if !transaction.is_single_command => DenialContext::Transaction,
+            Some(transaction) if !transaction.contents.is_single_command() => {
+                DenialContext::Transaction
+            }
             _ => DenialContext::TopLevel,
         }
     }
@@ -101,7 +111,7 @@ impl Session {
     pub(crate) fn as_of(&mut self, now: TurnTime) -> UnixMs {
         let script = self.script.as_ref().map(|script| script.start_unix_ms);
         match &mut self.transaction {
-            Some(transaction) if script.is_none() || !transaction.is_single_command => {
+            Some(transaction) if script.is_none() || !transaction.contents.is_single_command() => {
                 *transaction.transaction_time.get_or_insert(now.unix)
             }
             _ => script.unwrap_or(UnixMs(0)),
@@ -122,7 +132,8 @@ impl Session {
     pub(crate) fn has_started_writing(&self) -> bool {
         match (&self.transaction, &self.script) {
             (Some(transaction), _) => {
-                transaction.stage != ExecStage::Queueing && transaction.write_command.is_some()
+                transaction.stage != ExecStage::Queueing
+                    && transaction.contents.write_command.is_some()
             }
             (None, Some(script)) => !script.is_read_only,
             (None, None) => false,
@@ -152,13 +163,12 @@ impl Session {
     /// Records the flags that a queued script declares.
     pub(crate) fn queue_declared_flags(&mut self, flags: CommandFlags) {
         if let Some(transaction) = &mut self.transaction {
-            transaction.is_certain_write |= flags.contains(CommandFlags::WRITE);
-            transaction.needs_memory |= flags.contains(CommandFlags::DENYOOM);
+            transaction.contents.any_flags |= flags;
         }
     }
 
     /// How `maxmemory` stood when its running `EXEC` started. `None` if it runs none.
-    pub(crate) fn exec_admission(&self) -> Option<Result<(), &'static str>> {
+    pub(crate) fn exec_admission(&self) -> Option<Result<(), WriteRefusal>> {
         let exec =
             self.transaction.as_ref().filter(|it| it.is_exec() && self.is_in_transaction())?;
         Some(exec.memory_error.map_or(Ok(()), Err))

@@ -2,107 +2,69 @@
 //! sends it, and how the core of its keys runs it. `home` is the core that does either.
 
 use eagle_resp::OwnedArgs;
-use eagle_shard::memory::write_size::WriteSize;
+use eagle_shard::command::DEL;
 
-use super::MultiState;
+use super::{ExecStage, MultiState};
 use crate::{
     core::{
         Core,
         connection::{Session, state::TurnUsage},
-        dispatch::{context::DispatchFlow, paths::ExecutionPath},
-        hold::policy::DIRECT_ITEMS_MAX,
-        metrics::errors::EXEC_ABORTED,
-        transaction::shipping::{self, Shipment, ShippingTarget},
+        dispatch::context::DispatchFlow,
+        metrics::{call_times::CallTimer, errors::EXEC_ABORTED},
+        transaction::{plan::TransactionPlan, shipping},
     },
-    engine::request::RequestContext,
+    engine::{
+        lifecycle::WriteRefusal,
+        request::{RequestContext, ShippedWork},
+    },
     origin::TurnTime,
     table::CommandRow,
 };
-
-/// The core to ship a session's queued requests to, if they are to be shipped.
-pub(super) fn choose_target(
-    home: &mut Core,
-    session: &Session,
-    now: TurnTime,
-) -> Option<ShippingTarget> {
-    let transaction = session.transaction.as_ref()?;
-    let is_shippable = ExecutionPath::Ship.is_possible(home, session)
-        && !transaction.needs_client_core
-        // A malformed command has no keys, but may go to any shard.
-        && !transaction.locks_all
-        // A shipped `EXEC` cannot wait for the disk.
-        && !home.config.tiering
-        && !home.engine.shard.has_cold_data()
-        && !transaction.is_dirty
-        && transaction.count <= DIRECT_ITEMS_MAX
-        && session.watched_keys.is_empty();
-    let (keys, size) = (transaction.keys.as_args().iter(), (transaction.requests.len(), false));
-    is_shippable.then(|| shipping::choose_target(home, session, keys, size, now))?
-}
 
 /// Ships the queued requests.
 pub(super) fn send(
     home: &mut Core,
     session: &mut Session,
     (row, transaction): (&'static CommandRow, &MultiState),
-    target: ShippingTarget,
+    plan: &TransactionPlan,
     now: TurnTime,
 ) -> DispatchFlow {
-    let keys = transaction.keys.as_args();
+    let keys = transaction.contents.keys.as_args();
     let mut key_count = itoa::Buffer::new();
     let head =
         [row.spec.name.as_bytes(), &transaction.requests, key_count.format(keys.len()).as_bytes()];
     let args: OwnedArgs = head.into_iter().chain(keys).collect();
-    let write_size = transaction.write_command.map(|_| {
-        let mut sum = WriteSize::default();
-        transaction.write_estimates.iter().for_each(|(_, size)| sum.add(*size));
-        sum
-    });
-    let (args, request_count) = (args.as_args(), transaction.count);
-    let shipment =
-        Shipment { row, args, write_size, script: None, library_pin: None, request_count };
-    shipping::send(home, session, target, shipment, now)
+    let work = ShippedWork::Exec { count: transaction.contents.count };
+    shipping::send(home, session, plan, (row, args.as_args(), work), now)
 }
 
-/// Runs all requests of a shipped `EXEC` in a proxy session, or none if the shard cannot write.
+/// Runs the requests of a shipped `EXEC` in a proxy session, or none if the shard refuses. If one
+/// has to wait for the disk, the transaction takes its locks, and continues like any other.
 pub(in crate::core::transaction) fn run(
     home: &mut Core,
     proxy: &mut Session,
-    count: usize,
+    (count, timer): (usize, CallTimer),
     context: &RequestContext<'_>,
+    refusal: Option<WriteRefusal>,
 ) {
-    let (spec, client) = (context.meta.spec, (home.id, proxy.conn));
-    if !spec.writes() {
-        run_requests(home, proxy, count, context);
-        return home.engine.propagate_transaction_end(proxy.conn);
-    }
-    if let Some(reason) =
-        home.engine.reserve_for_transaction(Some((client, context.meta.write_estimate)))
-    {
-        proxy.reply_error([EXEC_ABORTED, reason].concat());
-        return home.engine.release_reservation(client);
-    }
-    home.engine.begin_atomic_group();
-    run_requests(home, proxy, count, context);
-    home.engine.propagate_transaction_end(proxy.conn);
-    home.engine.release_reservation(client);
-    home.end_atomic_group(proxy.conn, true, context.now);
-}
-
-fn run_requests(home: &mut Core, proxy: &mut Session, count: usize, context: &RequestContext<'_>) {
     proxy.replies.supply_buffer(|| home.sessions.spare_buffers.pop().unwrap_or_default());
+    if let Some(refusal) = refusal {
+        proxy.reply_error([EXEC_ABORTED, refusal.line()].concat());
+        return;
+    }
     proxy.reply(|reply| reply.array(count));
-    let is_certain_write = context.meta.spec.writes();
-    let mut transaction = Box::new(MultiState { count, is_certain_write, ..MultiState::default() });
+    let mut transaction =
+        Box::new(MultiState { requests: context.args[1].to_vec(), ..MultiState::default() });
+    let (contents, spec) = (&mut transaction.contents, context.meta.spec);
+    (contents.count, contents.any_flags) = (count, spec.flags);
+    contents.write_command = spec.writes().then_some(DEL);
     transaction.start_running(home);
     proxy.transaction = Some(transaction);
-    let (mut requests, mut consumed) = (context.args[1].to_vec(), 0);
-    while consumed < requests.len() {
-        // It is short, and must not stop at the end of a quota.
-        proxy.turn = TurnUsage::default();
-        let progress = home.run_requests(proxy, &mut requests, consumed, context.now);
-        assert!(progress.consumed > consumed, "each request of a shipped EXEC runs in one step");
-        consumed = progress.consumed;
+    proxy.turn = TurnUsage::default();
+    home.run_transaction(proxy, context.now);
+    let mut transaction = proxy.transaction.take().expect("its caller ends a local transaction");
+    if transaction.stage != ExecStage::Finishing || proxy.replies.has_pending() {
+        (transaction.contents.keys, transaction.timer) = (context.args.from(3).into(), Some(timer));
+        home.lock_local_transaction(proxy, transaction);
     }
-    proxy.transaction = None;
 }

@@ -18,7 +18,6 @@
 use eagle_resp::{Args, ArgsBatch, Decoder, OwnedArgs, number};
 use eagle_shard::{
     command::{DEL, request_check},
-    memory::write_size::{SpaceClass, WriteSize},
     persistence::replica_mark::SET_REPLICA_MARK,
 };
 
@@ -30,13 +29,14 @@ use crate::{
         connection::{Session, StopReason, decoder_limits},
         dispatch::{
             context::DispatchFlow,
-            paths::{ExecutionPath, may_hold},
+            paths::{ExecutionPath, choose_path, may_hold},
         },
-        hold::{
-            self,
-            direct::{HoldOutcome, TransactionFootprint},
+        hold::{self, direct::HoldOutcome},
+        transaction::{
+            key_analysis::KeyScope,
+            plan::{TransactionKind, TransactionNeeds, TransactionPlan},
+            script_cache::ScriptSource,
         },
-        transaction::{key_analysis::KeyScope, script_cache::ScriptSource},
     },
     engine::request::RequestMeta,
     origin::TurnTime,
@@ -78,20 +78,16 @@ pub(crate) fn start(
         return DispatchFlow::Wait;
     }
     let (count, requests) = (number::parse_u64(&args[1]).unwrap_or(0), &args[2]);
-    let mut batch = Box::new(MultiState {
-        requests: requests.to_vec(),
-        is_stream_batch: true,
-        // It has a commit of its own, because the link has chosen its size.
-        may_need_locks: true,
-        ..MultiState::default()
-    });
+    let mut batch = MultiState::new(TransactionKind::StreamBatch, KeyScope::Declared);
+    // It has a commit of its own, because the link has chosen its size.
+    (batch.requests, batch.contents.needs) = (requests.to_vec(), TransactionNeeds::OWN_COMMIT);
     if requests.len() <= UNESTIMATED_BYTES_MAX && should_hold_all_cores(core, session, count) {
-        let mut footprint = TransactionFootprint::new(core, KeyScope::All, true);
-        footprint.write_size_on_each = WriteSize::short(SpaceClass::Grows);
-        match hold::direct::begin(core, session, &footprint, now) {
+        let plan = TransactionPlan::for_unparsed_batch(core);
+        let path = choose_path(core, session, &plan, now);
+        match hold::direct::begin(core, session, (&plan, path), now) {
             HoldOutcome::Direct => {
-                (batch.locks_all, batch.write_command) = (true, Some(DEL));
-                return direct::run_exec(core, session, batch, &footprint, now);
+                (batch.contents.scope, batch.contents.write_command) = (KeyScope::All, Some(DEL));
+                return direct::run_exec(core, session, batch, &plan, now);
             }
             HoldOutcome::Waits => return DispatchFlow::Wait,
             HoldOutcome::UsesLocks => {}
@@ -101,7 +97,9 @@ pub(crate) fn start(
         return refuse(session, &line);
     }
     let exec = table::row(table::spec_by_name("exec"));
-    let flow = direct::start_exec(core, session, exec, batch, now);
+    let plan = batch.plan(core, session);
+    let path = choose_path(core, session, &plan, now);
+    let flow = direct::start_exec(core, session, (exec, batch), (&plan, path), now);
     if flow == DispatchFlow::Wait {
         // The request is decoded again.
         session.transaction = None;
@@ -137,17 +135,21 @@ fn find_keys(core: &mut Core, session: &Session, batch: &mut MultiState) -> Resu
                     {
                         core.cache_script_on_all_cores(&args[1]);
                     }
-                    batch.record(row.spec, args);
+                    batch.contents.add(row.spec, args, false);
                 }
                 _ if args.len() == 2 && args[0] == *SET_REPLICA_MARK.name.as_bytes() => {
-                    batch.record(&SET_REPLICA_MARK, mark_request(core, &args[1]).as_args());
+                    batch.contents.add(
+                        &SET_REPLICA_MARK,
+                        mark_request(core, &args[1]).as_args(),
+                        false,
+                    );
                 }
                 _ => return Err(request_check::unknown_command(args)),
             }
         }
     }
     batch.requests = bytes;
-    batch.cover_links(&core.engine.shard);
+    batch.contents.cover_links(&core.engine.shard);
     Ok(())
 }
 

@@ -2,7 +2,6 @@
 
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
-    memory::write_size::WriteSize,
     search::IndexCatalog,
     slot::SlotId,
     spec::{ChannelArgs, CommandFlags, CommandSpec},
@@ -22,6 +21,7 @@ use crate::{
             script::ScriptRun,
         },
     },
+    engine::lifecycle::WriteRefusal,
     origin::TurnTime,
     script::{ACL_CHECK_COMMAND, CallArgs},
     table::{self, FoundCommand},
@@ -116,17 +116,10 @@ impl Core {
         if grows_data && !script.is_admitted {
             self.admit_script(session)?;
         }
-        let space = match session.locks() {
-            Some(locks) => locks.space_error,
-            // It would have locked its keys if one of its shards were full.
-            None if self.hold.in_transaction() => None,
-            None => self.engine.space_error(WriteSize::for_script(script.command.as_args())),
-        };
-        self.engine.admit_script_write(
-            (args.bytes_len(), grows_data),
-            space,
-            session.options.source,
-        )
+        if grows_data && self.engine.exceeds_cache(args.bytes_len(), session.options.source) {
+            return Err(WriteRefusal::Memory.line());
+        }
+        script.refusal.filter(|it| it.stops_script(grows_data)).map_or(Ok(()), |it| Err(it.line()))
     }
 
     /// Handles a call with an undeclared key. The script restarts with all keys locked, if that is

@@ -12,84 +12,44 @@
 //!
 //! Only transactions whose commands each run in one step on their keys are shipped, so that the
 //! keys' core needs no other core and nothing of the client's session. If the client's core could
-//! also hold that core, `prefers_shipping` decides. `home` is the client's core.
+//! also hold that core, `choose_path` decides. `home` is the client's core.
 
 pub(crate) mod proxy;
 
 use std::sync::{Arc, LazyLock};
 
 use eagle_resp::Args;
-use eagle_shard::{
-    dash::HashedKey,
-    memory::write_size::WriteSize,
-    spec::{CommandFlags, CommandSpec},
-};
+use eagle_shard::spec::{CommandFlags, CommandSpec};
 
 use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::{context::DispatchFlow, paths::prefers_shipping},
-        hold::{self, policy::DIRECT_BYTES_MAX},
+        dispatch::context::DispatchFlow,
+        hold::{self},
         metrics::errors::ReplyOrigin,
         order,
+        transaction::plan::TransactionPlan,
     },
     engine::request::{
-        PeerRequest, PipelineRole, RequestId, RequestKind, RequestMeta, ResolvedScript,
-        ShippedTransaction,
+        PeerRequest, PipelineRole, RequestId, RequestKind, RequestMeta, ShippedTransaction,
+        ShippedWork,
     },
     origin::{CoreId, TurnTime},
-    shared::library_guard::LibraryGuard,
     table::{self, CommandRow},
 };
-
-/// The core that a transaction is shipped to, and its first key.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ShippingTarget {
-    pub(super) core: CoreId,
-    first_key: HashedKey,
-}
-
-/// A transaction that is about to be shipped.
-pub(super) struct Shipment<'a> {
-    pub(super) row: &'static CommandRow,
-    pub(super) args: Args<'a>,
-    /// What it may write, unless it only reads.
-    pub(super) write_size: Option<WriteSize>,
-    pub(super) script: Option<ResolvedScript>,
-    pub(super) library_pin: Option<LibraryGuard>,
-    pub(super) request_count: usize,
-}
-
-/// The core to ship a transaction with these keys and this many bytes to, if it is to be shipped.
-/// That may be this core, if the transaction would otherwise wait for earlier replies.
-pub(super) fn choose_target<'k>(
-    home: &mut Core,
-    session: &Session,
-    mut keys: impl Iterator<Item = &'k [u8]>,
-    (bytes, is_script): (usize, bool),
-    now: TurnTime,
-) -> Option<ShippingTarget> {
-    let first = home.hash_key(keys.next().filter(|_| bytes <= DIRECT_BYTES_MAX)?);
-    let core = home.owning_core(&first);
-    let is_shipped = keys.all(|key| home.owning_core(&home.hash_key(key)) == core)
-        && (session.replies.has_pending()
-            || core != home.id && prefers_shipping(home, session, core, is_script, now));
-    is_shipped.then_some(ShippingTarget { core, first_key: first.hashed })
-}
 
 /// Whether a session must wait for its earlier commands, or until fewer requests
 /// are in flight to the target. If so, stops it.
 pub(super) fn must_wait(
     home: &mut Core,
     session: &mut Session,
-    target: ShippingTarget,
+    target: CoreId,
     now: TurnTime,
 ) -> bool {
     !hold::batch::commit(home, session, now)
-        || order::applies(home, session)
-            && order::waits(home, session, Some(target.core), true, now)
-        || !home.has_credit(target.core, session)
+        || order::applies(home, session) && order::waits(home, session, Some(target), true, now)
+        || !home.has_credit(target, session)
 }
 
 /// The spec of a shipped request. It copies the spec of the client's command, and takes its key
@@ -111,14 +71,14 @@ fn request_spec(row: &'static CommandRow, writes: bool) -> &'static CommandSpec 
 pub(super) fn send(
     home: &mut Core,
     session: &mut Session,
-    target: ShippingTarget,
-    shipment: Shipment<'_>,
+    plan: &TransactionPlan,
+    (row, args, work): (&'static CommandRow, Args<'_>, ShippedWork),
     now: TurnTime,
 ) -> DispatchFlow {
-    let Shipment { row, args, write_size, script, library_pin, request_count } = shipment;
-    let spec = request_spec(row, write_size.is_some());
+    let (target, first_key) = plan.keys()[0];
+    let spec = request_spec(row, plan.writes());
     let meta = RequestMeta {
-        first_key: Some(target.first_key),
+        first_key: Some(first_key),
         no_touch: session.options.no_touch,
         durability: home.engine.durability_level(session.options.durability),
         slot_check: session.slot_check,
@@ -127,16 +87,12 @@ pub(super) fn send(
         } else {
             PipelineRole::Single
         },
-        write_estimate: write_size
-            .filter(|_| home.engine.needs_write_estimates())
-            .unwrap_or_default(),
+        write_estimate: plan.write_size_on(target),
         ..RequestMeta::plain(spec, session.db, session.protocol)
     };
     let shipped = Some(Arc::new(ShippedTransaction {
         row,
-        script,
-        library_pin,
-        request_count,
+        work,
         user: session.user.clone(),
         client_id: session.id,
         client_name: session.identity.name.clone(),
@@ -146,10 +102,10 @@ pub(super) fn send(
     // The other core counts its errors.
     session.replies.origin = ReplyOrigin::Counted;
     let request_id = RequestId::Reply { conn, request: session.reserve_reply_slot(spec) };
-    let link = &mut home.peers.links[target.core.index()];
+    let link = &mut home.peers.links[target.index()];
     link.expect_response(args.bytes_len());
     let context = meta.with_args(args, now);
-    if target.core != home.id {
+    if target != home.id {
         link.outbox.add_request(request_id, conn, kind, &context);
         link.outbox.growing.requests.last_mut().expect("it was added").shipped = shipped;
         home.metrics.stats.shipped_transactions += 1;

@@ -1,9 +1,9 @@
 //! Runs a shipped transaction on the core of its keys (`home`), in a *proxy session*: one without a
 //! connection that has the client's user, database and protocol. Its reply is the response.
 //!
-//! Nothing else runs meanwhile, so the transaction needs no two-phase commit. A script that
-//! computes for long yields and locks its keys, like any script. Its proxy then stays in the
-//! session table, and the client's later requests to this shard wait until it has finished.
+//! It is a local transaction there. If it computes for long or waits for the disk, it locks its
+//! keys. Its proxy then stays in the session table, and the client's later requests to this shard
+//! wait until it has finished.
 
 use slab::Slab;
 
@@ -18,11 +18,13 @@ use crate::{
         },
         metrics::errors::ReplyOrigin,
         rpc::message::RequestOutcome,
-        transaction::{key_analysis::KeyScope, multi, script::ScriptCommand},
+        transaction::{key_analysis::KeyScope, local, multi, script::ScriptCommand},
     },
     engine::{
         durability::commit_gate::DurabilityLevel,
-        request::{PeerRequest, PipelineRole, RequestContext, RequestId, ShippedTransaction},
+        request::{
+            PeerRequest, PipelineRole, RequestContext, RequestId, ShippedTransaction, ShippedWork,
+        },
     },
     origin::{ConnId, CoreId, TurnTime},
 };
@@ -34,7 +36,7 @@ pub(crate) struct ProxyTable {
     idle: Option<Box<Session>>,
     /// Distinguishes the transactions that have had the same index.
     generation: u32,
-    /// The requests whose scripts have yielded, by the index of their proxies.
+    /// The requests that have taken their locks, by the index of their proxies.
     suspended: Slab<ProxiedRequest>,
     is_running: bool,
     /// Requests wait in the lock table although their keys are free.
@@ -73,7 +75,7 @@ impl ProxyTable {
     }
 }
 
-/// Runs a shipped transaction whose keys are not locked, and responds unless its script yields.
+/// Runs a shipped transaction whose keys are not locked, and responds unless it has to wait.
 pub(crate) fn serve(
     home: &mut Core,
     from: CoreId,
@@ -84,26 +86,31 @@ pub(crate) fn serve(
     // An interpreter stays on its thread, and a transaction does not start within another.
     let is_occupied = home.is_on_borrower_thread
         || home.ongoing.proxies.is_running
-        || home.engine.transactions.in_atomic_group()
+        || home.engine.in_atomic_group()
         || home.hold.in_transaction();
     if is_occupied || !shipped.is_exec() && is_script_memory_full(home) {
         let proxies = &mut home.ongoing.proxies;
         (proxies.has_deferred, proxies.needs_turn) = (true, true);
         return home.engine.wait_for_locks(from, request, context);
     }
-    home.metrics.stats.peer_requests_served += 1;
     home.ongoing.proxies.is_running = true;
     let mut proxy = take_proxy(home, shipped, context);
     proxy.replies.origin = ReplyOrigin::Started(shipped.row);
     let timer = home.metrics.call_times.start();
-    match &shipped.script {
-        Some(script) => {
-            let (row, args, script) = (shipped.row, context.args, script.clone());
-            let command = ScriptCommand { row, args, script, scope: KeyScope::Declared };
-            home.run_script_without_locks(&mut proxy, command, context.now);
+    let (write_size, now) =
+        (context.meta.spec.writes().then_some(context.meta.write_estimate), context.now);
+    let has_begun = local::run(home, &mut proxy, (write_size, now), |home, proxy, refusal| {
+        match &shipped.work {
+            ShippedWork::Script { script, .. } => {
+                let (row, args, script) = (shipped.row, context.args, script.clone());
+                let command = ScriptCommand { row, args, script, scope: KeyScope::Declared };
+                home.run_local_script(proxy, command, refusal, now);
+            }
+            ShippedWork::Exec { count } => {
+                multi::shipped::run(home, proxy, (*count, timer), context, refusal)
+            }
         }
-        None => multi::shipped::run(home, &mut proxy, shipped.request_count, context),
-    }
+    });
     let proxied = ProxiedRequest {
         from,
         client: request.conn,
@@ -113,8 +120,12 @@ pub(crate) fn serve(
         role: context.meta.role,
     };
     home.ongoing.proxies.is_running = false;
-    if let Some(script) = &mut proxy.script {
-        script.timer = Some(timer);
+    home.metrics.stats.peer_requests_served += u64::from(has_begun);
+    if !has_begun {
+        home.ongoing.proxies.idle = Some(proxy);
+        home.engine.wait_for_locks(from, request, context);
+    } else if proxy.is_in_transaction() {
+        proxy.script.iter_mut().for_each(|script| script.timer = Some(timer));
         home.engine.locks.block_client((from, request.conn));
         home.ongoing.proxies.suspended.insert(proxied);
         home.sessions.put_back(proxy);

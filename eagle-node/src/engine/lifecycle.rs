@@ -1,0 +1,216 @@
+//! Where a transaction that may write begins and ends on a shard, whichever path it takes.
+//!
+//! [`ShardEngine::begin`] checks that shard, frees memory, and reserves log space for the writes
+//! and markers. Otherwise one shard could refuse its part after others have done theirs.
+//! [`ShardEngine::finish`] makes the part visible, and releases the rest of that space.
+
+use eagle_shard::{
+    error::{OUT_OF_MEMORY, POOL_FULL},
+    memory::{
+        free_space::SpaceVerdict,
+        write_size::{SpaceClass, WriteSize},
+    },
+};
+
+use crate::{
+    engine::{
+        ShardEngine,
+        replication::StreamEvent,
+        request::{RequestContext, RequestSource},
+    },
+    origin::{ClientId, TurnTime},
+};
+
+/// Why a shard takes no writes. If several shards refuse, the last of these is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum WriteRefusal {
+    /// `maxmemory`.
+    Memory,
+    /// `pool-size-max`, or the disk.
+    Space,
+    /// The disk is so full that the shard only admits removals.
+    SpaceForScripts,
+    /// Not even the markers fit. Compaction frees space soon.
+    SpaceForMarkers,
+    /// A write has failed for lack of space.
+    DiskFull,
+    DiskError,
+    /// An earlier transaction has outgrown the disk.
+    Aborted,
+}
+
+impl WriteRefusal {
+    /// All of them, by their numbers.
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Memory,
+        Self::Space,
+        Self::SpaceForScripts,
+        Self::SpaceForMarkers,
+        Self::DiskFull,
+        Self::DiskError,
+        Self::Aborted,
+    ];
+
+    /// The error line for clients.
+    pub(crate) fn line(self) -> &'static str {
+        match self {
+            Self::Memory => OUT_OF_MEMORY,
+            Self::Space => POOL_FULL,
+            Self::SpaceForScripts => {
+                "OOM command not allowed when the disk or 'pool-size-max' is full. Deletes work \
+                 outside scripts."
+            }
+            Self::SpaceForMarkers => {
+                "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon."
+            }
+            Self::DiskFull => {
+                "MISCONF The disk is full. Writes, and reads of data that was not saved, are \
+                 refused until there is space."
+            }
+            Self::DiskError => {
+                "MISCONF The disk has reported an error. Writes, and reads of data that was not \
+                 saved, are refused until the server is restarted. See its log."
+            }
+            Self::Aborted => {
+                "MISCONF A transaction did not fit on the disk. Writes, and reads of data that was \
+                 not saved, are refused until the server is restarted."
+            }
+        }
+    }
+
+    /// Whether it applies to the first write of a script. A shard whose disk has failed refuses
+    /// its own commands, and a script that has locked it may not need it.
+    pub(crate) fn stops_script(self, grows_data: bool) -> bool {
+        match self {
+            Self::Memory | Self::Space => grows_data,
+            Self::SpaceForScripts | Self::SpaceForMarkers => true,
+            Self::DiskFull | Self::DiskError | Self::Aborted => false,
+        }
+    }
+}
+
+/// The result of [`ShardEngine::begin`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BeginOutcome {
+    Begun,
+    /// It must not write, but a script may still read. So it needs its [`ShardEngine::finish`] too.
+    Refused(WriteRefusal),
+    /// Nothing has begun. It is retried when the shard's writers resume.
+    Waits,
+}
+
+impl BeginOutcome {
+    /// Why it was refused, if it was.
+    pub(crate) fn refusal(self) -> Option<WriteRefusal> {
+        if let Self::Refused(refusal) = self { Some(refusal) } else { None }
+    }
+}
+
+impl ShardEngine {
+    /// Admits this shard's part of a client's transaction, whose keys are not locked yet. A part of
+    /// no size never waits. The caller distributes the `changes`, which are evictions.
+    pub(crate) fn begin(
+        &mut self,
+        client: ClientId,
+        size: WriteSize,
+        source: RequestSource,
+        now: TurnTime,
+    ) -> BeginOutcome {
+        if self.shard.config().is_memory_only
+            && self.config.memory_limit() == 0
+            && self.config.pool_size_max == 0
+        {
+            return self.storage_refusal().map_or(BeginOutcome::Begun, BeginOutcome::Refused);
+        }
+        let mut refusal = None;
+        if size.class == SpaceClass::Grows || size.is_estimate {
+            // A script that locks all shards may write its arguments to any of them.
+            let shards = if size.is_estimate { usize::from(self.cores) } else { 1 };
+            refusal = self.admit_write(size.bytes / shards, source).err();
+            // `WATCH` and replicas must learn of evictions before the keys are locked.
+            if self.shard.has_changes() {
+                self.collect_changes(None, None);
+            }
+            if refusal.is_none() && self.waits_for_memory(now) {
+                return BeginOutcome::Waits;
+            }
+        }
+        // The node's limits apply to what a script really writes first.
+        refusal = refusal.filter(|_| !size.is_estimate);
+        if refusal.is_none()
+            && size.bytes > 0
+            && self.admit_to_pool(size, now) == SpaceVerdict::Waits
+        {
+            return BeginOutcome::Waits;
+        }
+        refusal = refusal.or_else(|| self.space_refusal(size));
+        let promised = if refusal.is_none() { size } else { WriteSize::default() };
+        if promised != WriteSize::default() {
+            self.transactions.admitted.entry(client).or_default().add(promised);
+        }
+        if !self.shard.reserve_transaction(promised.bytes) {
+            let lasting = refusal.filter(|it| !size.is_estimate || it.stops_script(false));
+            refusal = lasting.or(Some(WriteRefusal::SpaceForMarkers));
+        }
+        self.storage_refusal().or(refusal).map_or(BeginOutcome::Begun, BeginOutcome::Refused)
+    }
+
+    /// Ends the part that [`Self::begin`] has begun or refused, once all shards have prepared. The
+    /// transaction has locked the keys with these hashes, or all, or none.
+    pub(crate) fn finish(&mut self, client: ClientId, keys: &[u64], is_all_keys: bool) {
+        self.commit_participant(client, keys, is_all_keys);
+        // The end of the transaction is in the replication stream by now.
+        keys.iter().for_each(|hash| self.gate.replicas.mark_dirty(Some(*hash)));
+        if is_all_keys {
+            self.gate.replicas.mark_dirty(None);
+        }
+        let admitted = &mut self.transactions.admitted;
+        let size = if admitted.is_empty() { None } else { admitted.remove(&client) };
+        self.shard.release_transaction(size.map_or(0, |size| size.bytes));
+    }
+
+    fn space_refusal(&mut self, size: WriteSize) -> Option<WriteRefusal> {
+        if self.shard.has_space_for(size) {
+            return None;
+        }
+        let stops_scripts =
+            size.is_estimate && !self.shard.has_space_for(WriteSize::short(SpaceClass::MayGrow));
+        Some(if stops_scripts { WriteRefusal::SpaceForScripts } else { WriteRefusal::Space })
+    }
+
+    /// Whether a write of a client's transaction must not fail.
+    pub(super) fn must_finish(&self, client: ClientId) -> bool {
+        self.transactions.admitted.get(&client).is_none_or(|size| !size.may_fail)
+    }
+
+    /// Handles a transaction that has begun and outgrown the disk. There is no undo, so the shard
+    /// stops committing as after a disk error, and the next start drops the transaction.
+    ///
+    /// That is not worth it in a cache, which may lose any key, or for a replica, which syncs
+    /// again. Persistent memory cannot withhold a commit. There only the command fails.
+    #[cold]
+    pub(super) fn abort_for_space(&mut self, client: ClientId, context: &RequestContext<'_>) {
+        if !self.must_finish(client)
+            || self.shard.evicts_all_keys()
+            || context.meta.source.is_replayed()
+            || !self.gate.commits_need_file_io()
+        {
+            return;
+        }
+        tracing::error!(
+            "A transaction or script has written more than the disk of core {} can hold. Writes \
+             get MISCONF. Restart the server, which drops all of that transaction.",
+            self.id.0
+        );
+        self.gate.fail();
+        self.transactions.aborted = Some(client);
+        if self.replication.is_on() {
+            self.replication.add(StreamEvent::TransactionAborted(client));
+        }
+    }
+
+    /// Whether the commit of a client's open group needs this shard: it has written, or failed to.
+    pub(crate) fn has_written_for(&self, client: ClientId) -> bool {
+        self.shard.group_has_records() || self.transactions.aborted == Some(client)
+    }
+}
