@@ -94,7 +94,7 @@ fn publish_message(
     call: &mut NodeCall<'_>,
     subscription_kind: SubscriptionKind,
 ) -> Result<StartOutcome, Error> {
-    let cores = core.subscriber_cores().to_vec();
+    let cores = core.subscriber_cores(&call.args[1]);
     let sequence = core.next_message_sequence();
     let is_in_order =
         sequence.is_none() && !call.session.awaits_replies() && !call.session.is_subscriber();

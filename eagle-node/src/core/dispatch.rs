@@ -126,7 +126,8 @@ impl Core {
         let spare = &mut self.sessions.spare_buffers;
         session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
         let mut requests = std::mem::take(&mut self.request_batch);
-        let quota = match self.runs_without_quota(session) {
+        // Readers wait for a batch of the stream, so only the time of a turn limits it.
+        let quota = match self.runs_without_quota(session) || session.runs_stream_batch() {
             true => usize::MAX,
             false => self.sessions.scheduler.command_quota(now),
         };
@@ -197,6 +198,7 @@ impl Core {
         session.turn.reply_bytes >= QUOTA_REPLY_BYTES
             || !self.runs_without_quota(session)
                 && (session.turn.request_bytes >= QUOTA_REQUEST_BYTES
+                    && !session.runs_stream_batch()
                     || session.turn.commands > 0 && self.is_turn_over_budget())
     }
 

@@ -104,7 +104,7 @@ fn needs_ticks(core: &Core, now: TurnTime) -> bool {
 
 fn release_buffers(core: &mut Core) {
     core.sessions.spare_buffers.clear();
-    core.peers.links.iter_mut().for_each(|link| link.outbox.release_buffers());
+    core.peers.links.release_buffers();
     if let Some(stage) = core.engine.shard.stage_mut() {
         stage.release_pages();
     }

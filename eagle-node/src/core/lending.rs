@@ -62,7 +62,9 @@ pub(super) fn is_short_on(core: &Core, spec: &CommandSpec, db: DbId, args: Args<
 impl PeerMessage {
     /// Whether serving it takes about as long as waking a thread, or longer.
     pub(crate) fn outlasts_a_wakeup(&self) -> bool {
-        self.requests.len() > BATCH_MAX
+        // The core that forwards the primary's stream limits the rate of a replica.
+        let is_replayed = |request: &PeerRequest| request.meta.source.is_replayed();
+        self.requests.len() > BATCH_MAX || self.requests.get(1).is_some_and(is_replayed)
     }
 
     /// Whether its requests may all be short, and are so few that the borrower's clients may wait

@@ -437,7 +437,7 @@ impl Core {
     /// Whether the core needs another turn immediately.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        self.has_local_work() || self.peers.links.iter().any(|link| !link.outbox.is_empty())
+        self.has_local_work() || self.peers.links.active().any(|link| !link.outbox.is_empty())
     }
 
     /// Whether it has work besides messages for other cores.

@@ -84,6 +84,7 @@ impl<T> CoreMesh<T> {
     pub fn post(&mut self, to: CoreId, message: T) -> Result<(), T> {
         debug_assert_ne!(to, self.id, "a core does not write to itself");
         self.to[to.index()].push(message).map_err(|PushError::Full(message)| message)?;
+        self.sleep_states[to.index()].senders.fetch_or(1 << (self.id.0 % 64), Ordering::Release);
         self.schedule_wake(to);
         Ok(())
     }
@@ -128,11 +129,21 @@ impl<T> CoreMesh<T> {
         self.from[from.index()].pop().ok()
     }
 
-    /// All cores but this one.
-    pub fn peers(&self) -> impl Iterator<Item = CoreId> + use<T> {
-        let me = self.id;
-        let cores = u16::try_from(self.sleep_states.len()).expect("made from a u16");
-        (0..cores).map(CoreId).filter(move |&core| core != me)
+    /// The cores that may have posted since the last call. All their messages must be received.
+    pub fn take_senders(&mut self) -> impl Iterator<Item = CoreId> + use<T> {
+        let senders = &self.sleep_states[self.id.index()].senders;
+        let has_any = senders.load(Ordering::Relaxed) != 0;
+        self.cores_of(if has_any { senders.swap(0, Ordering::Acquire) } else { 0 })
+    }
+
+    fn cores_of(&self, mut bits: u64) -> impl Iterator<Item = CoreId> + use<T> {
+        let cores = self.from.len() as u16;
+        let lowest = std::iter::from_fn(move || {
+            let bit = (bits != 0).then(|| bits.trailing_zeros() as u16);
+            bits &= bits.wrapping_sub(1);
+            bit
+        });
+        lowest.flat_map(move |bit| (bit..cores).step_by(64)).map(CoreId)
     }
 
     /// Marks this core as asleep, so that senders signal it. Returns false, and stays awake, if a
@@ -141,7 +152,8 @@ impl<T> CoreMesh<T> {
         let state = &self.sleep_states[self.id.index()];
         state.asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        let is_idle = self.from.iter().all(Consumer::is_empty);
+        let mut senders = self.cores_of(state.senders.load(Ordering::Acquire));
+        let is_idle = !senders.any(|from| self.has_message(from));
         if !is_idle {
             self.mark_awake();
         }
@@ -230,6 +242,8 @@ struct SleepState {
     /// The core is waiting in its event loop, which the eventfd wakes.
     asleep: AtomicBool,
     is_idle: AtomicBool,
+    /// A bit for each core that has posted, modulo 64, so that a turn need not poll all rings.
+    senders: AtomicU64,
     /// When [`CoreWaker::send_latency_probe`] signalled. 0 once the core has taken the probe.
     probed_us: AtomicU64,
     eventfd: File,
@@ -240,6 +254,7 @@ impl SleepState {
         Ok(Self {
             asleep: AtomicBool::new(false),
             is_idle: AtomicBool::new(false),
+            senders: AtomicU64::new(0),
             probed_us: AtomicU64::new(0),
             eventfd: File::from(eventfd()?),
         })
@@ -374,6 +389,18 @@ mod tests {
         let slept = (sleeps, peer.join().expect("the peer ends"));
         println!("slept {slept:?} times in {ROUNDS} rounds");
         assert!(slept.0 > 1_000 && slept.1 > 1_000, "too few sleeps to show anything: {slept:?}");
+    }
+
+    #[test]
+    fn a_receiver_polls_only_the_rings_of_its_senders() {
+        // Cores 1 and 65 share a bit.
+        let mut endpoints = mesh::<u64>(66).expect("eventfds");
+        for from in [65, 7] {
+            endpoints[from].post(CoreId(0), 1).expect("room");
+        }
+        assert!(!endpoints[0].prepare_to_sleep());
+        assert_eq!(endpoints[0].take_senders().map(|id| id.0).collect::<Vec<_>>(), [1, 65, 7]);
+        assert_eq!(endpoints[0].take_senders().count(), 0);
     }
 
     #[test]

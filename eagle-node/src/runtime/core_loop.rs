@@ -536,7 +536,7 @@ impl CoreLoop {
     /// Advances `now`, because a message may carry requests that were sent during this turn.
     fn take_messages(&mut self, now: &mut TurnTime) -> bool {
         let mut any = false;
-        for from in self.mesh.peers() {
+        for from in self.mesh.take_senders() {
             while let Some(message) = self.mesh.receive(from) {
                 any = true;
                 *now = self.handles.clock.now();

@@ -20,6 +20,7 @@ use crate::{
         threads,
     },
     runtime::ring::IoBackend,
+    shared::holds::CoreSet,
 };
 
 /// Threads besides the cores' that start after the plan is made: `replicas`, `snapshot`, `role`.
@@ -60,6 +61,7 @@ impl DefaultShards {
             (quota.map(|cpus| cpus as u64), "as many as the CPU quota allows"),
             (memory.map(|bytes| bytes / MEMORY_BYTES_PER_SHARD), "as many as suit the memory"),
             (disk.map(|bytes| bytes / DISK_BYTES_PER_SHARD), "as many as suit the disk space"),
+            (Some(CoreSet::CORES_MAX.into()), "as many as a transaction can hold"),
         ];
         let limits = limits.into_iter().filter_map(|(count, reason)| Some((count?, reason)));
         match limits.min_by_key(|(count, _)| *count).expect("the cores are a limit") {

@@ -35,6 +35,11 @@ impl KeyColocation {
         Self { slot_map, shards, patterns }
     }
 
+    /// The number of shards.
+    pub(crate) fn shards(&self) -> u16 {
+        self.shards
+    }
+
     /// The shard of a key with this slot.
     #[inline]
     #[must_use]

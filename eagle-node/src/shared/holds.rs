@@ -21,20 +21,20 @@ const PROBE_PAUSE_US: u64 = 10_000_000;
 
 /// A set of the first [`CoreSet::CORES_MAX`] cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CoreSet(u64);
+pub struct CoreSet(u128);
 
 impl CoreSet {
     /// The maximum number of cores.
-    pub const CORES_MAX: u16 = 64;
+    pub const CORES_MAX: u16 = 128;
 
     /// The cores with IDs below `count`.
     #[must_use]
     pub fn first(count: u16) -> Self {
-        (0..count.min(Self::CORES_MAX)).map(CoreId).collect()
+        Self(Self::bit(CoreId(count)).wrapping_sub(1))
     }
 
-    fn bit(id: CoreId) -> u64 {
-        1_u64.checked_shl(id.0.into()).unwrap_or(0)
+    fn bit(id: CoreId) -> u128 {
+        1_u128.checked_shl(id.0.into()).unwrap_or(0)
     }
 
     /// Adds a core.
@@ -98,12 +98,34 @@ impl FromIterator<CoreId> for CoreSet {
     }
 }
 
+/// A [`CoreSet`] in which each core adds and removes itself.
+#[derive(Debug, Default)]
+pub(crate) struct AtomicCoreSet([AtomicU64; 2]);
+
+impl AtomicCoreSet {
+    pub(crate) fn set(&self, id: CoreId, is_member: bool) {
+        let Some(word) = self.0.get(id.index() / 64) else { return };
+        let bit = 1 << (id.0 % 64);
+        if is_member {
+            word.fetch_or(bit, Ordering::AcqRel);
+        } else {
+            word.fetch_and(!bit, Ordering::AcqRel);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn load(&self) -> CoreSet {
+        let [low, high] = self.0.each_ref().map(|word| u128::from(word.load(Ordering::Acquire)));
+        CoreSet(high << 64 | low)
+    }
+}
+
 /// What the cores know about each other's load. It is read often and written seldom, so it has its
 /// own cache lines.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct SharedHoldPolicy {
-    busy_cores: AtomicU64,
+    busy_cores: AtomicCoreSet,
     queue_until_us: AtomicU64,
     /// Whether holds are saturated, and locks are faster or being tried.
     prefers_locks: AtomicBool,
@@ -152,11 +174,7 @@ impl SaturationProbe {
 impl SharedHoldPolicy {
     /// Records whether a core is busy with commands on single keys.
     pub(crate) fn set_busy(&self, id: CoreId, is_busy: bool) {
-        if is_busy {
-            self.busy_cores.fetch_or(CoreSet::bit(id), Ordering::Relaxed);
-        } else {
-            self.busy_cores.fetch_and(!CoreSet::bit(id), Ordering::Relaxed);
-        }
+        self.busy_cores.set(id, is_busy);
     }
 
     /// Adds a core's transactions and its time of waiting for cores. It never waits.
@@ -175,8 +193,7 @@ impl SharedHoldPolicy {
 
     /// Whether a transaction on some keys of these cores had better lock them.
     pub(crate) fn prefers_locks(&self, cores: CoreSet) -> bool {
-        self.busy_cores.load(Ordering::Relaxed) & cores.0 != 0
-            || self.prefers_locks.load(Ordering::Relaxed)
+        self.busy_cores.load().0 & cores.0 != 0 || self.prefers_locks.load(Ordering::Relaxed)
     }
 
     /// Until this monotonic time, transactions that find a key locked queue in the lock table.
@@ -219,9 +236,9 @@ mod tests {
 
     #[test]
     fn a_set_ignores_cores_beyond_its_capacity() {
-        let set: CoreSet = [63, 64, 2, 1000].map(CoreId).into_iter().collect();
-        assert_eq!(set.iter().collect::<Vec<_>>(), [CoreId(2), CoreId(63)]);
-        assert!(!set.contains(CoreId(66)) && set.difference(CoreSet::first(200)).is_empty());
+        let set: CoreSet = [127, 128, 2, 1000].map(CoreId).into_iter().collect();
+        assert_eq!(set.iter().collect::<Vec<_>>(), [CoreId(2), CoreId(127)]);
+        assert!(!set.contains(CoreId(130)) && set.difference(CoreSet::first(200)).is_empty());
         assert_eq!(set.without(CoreId(2)).union(CoreSet::first(2)).len(), 3);
     }
 }

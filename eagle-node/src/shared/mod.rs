@@ -50,11 +50,20 @@ use crate::{
     release::state::FeatureState,
     script::library::LibrarySet,
     shared::{
-        budget::NodeMemoryBudget, client_memory::ClientMemory, cluster::ClusterState,
-        command_memory::CommandMemory, epochs::EpochTracker, faults::FaultInjector,
-        heartbeat::CoreHeartbeats, intrusions::IntrusionLogLimiter, loading::LoadingProgress,
-        login_limiter::LoginLimiter, published::RcuCell, snapshots::SnapshotState,
-        subscribers::SubscriberCounts, sync_positions::SyncPositions,
+        budget::NodeMemoryBudget,
+        client_memory::ClientMemory,
+        cluster::ClusterState,
+        command_memory::CommandMemory,
+        epochs::EpochTracker,
+        faults::FaultInjector,
+        heartbeat::CoreHeartbeats,
+        intrusions::IntrusionLogLimiter,
+        loading::LoadingProgress,
+        login_limiter::LoginLimiter,
+        published::RcuCell,
+        snapshots::SnapshotState,
+        subscribers::{ChannelFilter, SubscriberCounts},
+        sync_positions::SyncPositions,
     },
     topology::IndexDefinitions,
 };
@@ -160,6 +169,10 @@ pub struct SharedState {
     pub backup: RcuCell<BackupStatus>,
     /// The cores with pub/sub subscribers.
     pub subscribers: SubscriberCounts,
+    /// Those that need the messages of all channels: for a pattern, or for an arriving subscriber.
+    pub(crate) wildcard_subscribers: SubscriberCounts,
+    /// The others, by channel.
+    pub(crate) channel_filter: ChannelFilter,
     /// The cores with subscribers to keyspace events.
     pub keyspace_subscribers: SubscriberCounts,
     /// The `BCAST` tracking clients of each core.
@@ -285,6 +298,8 @@ impl SharedState {
             replicas: ReplicaRegistry::default(),
             backup: RcuCell::new(BackupStatus::default()),
             subscribers: SubscriberCounts::default(),
+            wildcard_subscribers: SubscriberCounts::default(),
+            channel_filter: ChannelFilter::default(),
             keyspace_subscribers: SubscriberCounts::default(),
             bcast_clients: SubscriberCounts::default(),
             cluster: ClusterState::default(),

@@ -1,12 +1,15 @@
 //! Per-core counts of the clients that subscribe to something that can happen on any core.
 
 use std::sync::{
-    Arc,
+    Arc, OnceLock,
     atomic::{AtomicU64, Ordering},
 };
 
 use super::published::RcuCell;
-use crate::origin::CoreId;
+use crate::{
+    origin::CoreId,
+    shared::holds::{AtomicCoreSet, CoreSet},
+};
 
 /// The number of subscribers on each core.
 #[derive(Debug)]
@@ -47,6 +50,28 @@ impl SubscriberCounts {
         let counts = self.by_core.load();
         let subscribed = counts.iter().enumerate().filter(|(_, count)| **count > 0);
         (version, subscribed.map(|(core, _)| CoreId(core as u16)).collect())
+    }
+}
+
+/// The number of buckets of a [`ChannelFilter`]. They take 256 KiB.
+const CHANNEL_BUCKETS: usize = 1 << 14;
+
+/// For each hash of a channel name, the cores with subscribers to such a channel.
+#[derive(Debug, Default)]
+pub(crate) struct ChannelFilter(OnceLock<Box<[AtomicCoreSet]>>);
+
+impl ChannelFilter {
+    pub(crate) fn bucket_of(channel: &[u8]) -> usize {
+        crc32fast::hash(channel) as usize % CHANNEL_BUCKETS
+    }
+
+    pub(crate) fn set(&self, bucket: usize, core: CoreId, has_subscribers: bool) {
+        let empty = || (0..CHANNEL_BUCKETS).map(|_| AtomicCoreSet::default()).collect();
+        self.0.get_or_init(empty)[bucket].set(core, has_subscribers);
+    }
+
+    pub(crate) fn cores(&self, channel: &[u8]) -> CoreSet {
+        self.0.get().map(|buckets| buckets[Self::bucket_of(channel)].load()).unwrap_or_default()
     }
 }
 

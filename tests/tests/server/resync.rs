@@ -126,13 +126,17 @@ fn write(
     meanwhile: impl FnOnce(),
 ) {
     let lines: Vec<String> = (0..units).flat_map(|_| random_unit(rng, tag)).collect();
+    send_lines(primary, &lines, meanwhile);
+}
+
+fn send_lines(primary: &ServerProcess, lines: &[String], meanwhile: impl FnOnce()) {
     let request = |line: &String| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
     let requests: Vec<u8> = lines.iter().flat_map(request).collect();
     let mut conn = RawClient::connect(primary.address());
     thread::scope(|scope| {
         scope.spawn(|| {
             conn.write(&requests).expect("the primary reads");
-            for line in &lines {
+            for line in lines {
                 let reply = conn.reply().expect("a reply");
                 let is_error = matches!(reply, RespValue::Error(_));
                 assert!(!is_error || line.starts_with("RENAME"), "{line}: {reply:?}");
@@ -192,6 +196,28 @@ fn a_killed_replica_applies_each_command_exactly_once() {
                 await_offset(&replica, rng.u64(before..number(&primary, "master_repl_offset")));
                 replica = crash(replica, &primary, &arguments, || ());
             }
+        }
+        assert_converges(&primary, &replica, 1, &case);
+    }
+}
+
+#[test]
+fn a_lagging_replica_applies_large_batches_on_all_shards_exactly_once() {
+    // Nearly all commands have one key, so the batches grow. It is killed while it catches up.
+    for seed in seeds(0..2) {
+        let (mut rng, case) = (Rng::with_seed(seed), format!("EAGLE_SEED={seed}"));
+        let (primary, mut replica) = start_pair([8, 4][seed as usize % 2]);
+        call(&primary, "CONFIG SET repl-backlog-size 64mb");
+        for _ in 0..2 {
+            let before = number(&primary, "master_repl_offset");
+            let unit = |n: u32| match rng.u8(..30) {
+                0 => random_unit(&mut rng, ""),
+                _ => vec![format!("APPEND log{} {n:0100}", rng.u16(..1000))],
+            };
+            let lines: Vec<_> = (0..15_000).flat_map(unit).collect();
+            replica = crash(replica, &primary, &[], || send_lines(&primary, &lines, || ()));
+            await_offset(&replica, rng.u64(before..number(&primary, "master_repl_offset")));
+            replica = crash(replica, &primary, &[], || ());
         }
         assert_converges(&primary, &replica, 1, &case);
     }

@@ -155,10 +155,11 @@ impl Core {
         now_ns.saturating_sub(self.sessions.scheduler.turn_start_ns) >= TURN_BUDGET_NS
     }
 
-    /// Whether a read of this size is deferred to the next turn.
+    /// Whether a read of this size goes to the end of the backlog, which it must not overtake.
     #[inline]
     pub(crate) fn should_defer_input(&mut self, bytes: usize) -> bool {
-        bytes > INTERACTIVE_BYTES_MAX && self.is_turn_over_budget()
+        bytes > INTERACTIVE_BYTES_MAX
+            && (self.is_turn_over_budget() || !self.sessions.backlog.is_empty())
     }
 }
 

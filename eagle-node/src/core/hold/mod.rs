@@ -293,11 +293,13 @@ fn with_sources<T>(
 #[inline]
 fn with_cores<T>(home: &mut Core, run: impl FnOnce(&mut [Option<&mut Core>]) -> T) -> T {
     let mut access = home.hold.access.take().expect("cores are held");
-    let mut cores = [const { None }; CoreSet::CORES_MAX as usize];
+    let mut cores: SmallVec<[_; CoreSet::CORES_MAX as usize]> = SmallVec::new();
+    cores.resize_with(home.cores.into(), || None);
     let (own, held) = (home.id, home.hold.held);
     cores[own.index()] = Some(&mut *home);
     access.visit_acquired(held, &mut |core| _ = cores[core.id.index()].insert(core));
     let result = run(&mut cores);
+    drop(cores);
     home.hold.access = Some(access);
     result
 }
@@ -349,8 +351,9 @@ fn gather_keyspace_events(home: &mut Core, now: TurnTime) {
     let mut senders = home.hold.held.without(first);
     senders.insert(home.id);
     for from in senders.iter() {
-        for to in (0..home.cores).map(CoreId) {
+        for nth in 0..core_at(home, from).peers.links.active_ids.len() {
             let (sender, mut events) = (core_at(home, from), PeerEvents::default());
+            let to = sender.peers.links.active_ids[nth];
             sender.peers.links[to.index()].outbox.events().move_keyspace_events_to(&mut events);
             if !events.is_empty() {
                 direct::commit_now(sender, now);
@@ -383,9 +386,9 @@ fn end_held_turn(
     }
     // Its own thread ends the turn. Only events and invalidations cannot wait for that.
     core.metrics.timing.suspend();
-    let has_events = |link: &mut PeerLink| !link.outbox.events().is_empty();
+    let has_events = |link: &PeerLink| !link.outbox.growing.events.is_empty();
     if !core.ongoing.keyspace_events.local_events.is_empty()
-        || core.peers.links.iter_mut().any(has_events)
+        || core.peers.links.active().any(has_events)
     {
         direct::commit_now(core, now);
         core.deliver_invalidations();

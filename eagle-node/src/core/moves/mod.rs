@@ -292,6 +292,7 @@ fn announce(
 ) {
     let counts = [
         (is_subscriber, &shared.subscribers),
+        (is_subscriber, &shared.wildcard_subscribers),
         (is_subscriber, &shared.keyspace_subscribers),
         (is_bcast, &shared.bcast_clients),
     ];

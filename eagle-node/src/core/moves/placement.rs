@@ -4,7 +4,7 @@
 //! | most of a connection's requests | it goes to | unless |
 //! | --- | --- | --- |
 //! | use one shard | that shard's core | that thread is half busy, and busier than its own |
-//! | use several shards, or are short transactions or mixed pipelines on changing shards | the *gathering* core | that thread is half busy, and the node has enough CPUs to gain from more threads |
+//! | use several shards, or are short transactions or mixed pipelines on changing shards | the *gathering* core | the node has enough CPUs to gain from more threads |
 //! | may use any key | the gathering core | |
 //! | use single keys of many shards, with few CPUs | the gathering core | that thread is half busy |
 //! | use single keys of many shards otherwise | it stays | there are more cores than CPUs: then it goes to a *batching* core |
@@ -205,8 +205,10 @@ impl ConnectionPlacement {
     fn choose(&self, majority: RequestReach, node: &impl NodeView) -> Option<MoveDecision> {
         let (preferred, may_spread) = match majority {
             RequestReach::Shard(id) | RequestReach::HeldShard(id) => (Some(id), true),
-            RequestReach::Several => (node.gathering_core(), node.cores() >= SPREAD_CORES_MIN),
-            RequestReach::AnyKey => (node.gathering_core(), false),
+            RequestReach::Several if node.cores().min(node.cpus()) >= SPREAD_CORES_MIN => {
+                (None, true)
+            }
+            RequestReach::Several | RequestReach::AnyKey => (node.gathering_core(), false),
         };
         let (home, may_spread) = (node.home(), may_spread && node.cpus() >= node.cores());
         match preferred {
@@ -287,10 +289,10 @@ mod tests {
     fn the_requests_and_the_loads_decide_on_a_move() {
         // Each row has the loads, the requests, and the first move.
         let cases: [(&[u8], _, _); 10] = [
-            (&[0, 0, 0, 0], Several, Some((4, 0))),
+            (&[0, 0, 0], Several, Some((4, 0))),
             (&[0, 0, 0, 0], Shard(CoreId(2)), Some((60, 2))),
             (&[0, 0, 0, 0], Shard(CoreId(1)), None),
-            (&[60, 70, 0, 0], Several, None),
+            (&[0, 0, 0, 0], Several, None),
             (&[100, 0], Several, Some((4, 0))),
             (&[100, 0, 0, 0], AnyKey, Some((4, 0))),
             (&[0, 10, 60, 0], Shard(CoreId(2)), None),

@@ -1,8 +1,8 @@
 //! Pub/sub: a core's subscription tables, and message delivery to its clients.
 //!
 //! Each core has tables for its own clients. A message is sent once to each other core with
-//! subscribers, however many there are. A client may send further requests while its message is in
-//! flight. Messages between two cores stay in order, so a client's messages do too.
+//! subscribers to its channel or to any pattern. A client may send further requests while its
+//! message is in flight. Messages between two cores stay in order, so a client's messages do too.
 //!
 //! A client that does not read is closed at its limit (`client-output-buffer-limit pubsub`).
 
@@ -19,6 +19,7 @@ use crate::{
         rpc::report::SubscriptionKind,
     },
     origin::{ConnId, CoreId},
+    shared::{holds::CoreSet, subscribers::ChannelFilter},
 };
 
 /// Whether keyspace events may be published on a channel, or on one that the pattern matches.
@@ -109,6 +110,7 @@ impl Core {
         // The core that the name hashes to counts the distinct names of all cores.
         if is_first {
             self.report_name_use(kind as u8, &name, true);
+            self.update_channel_filter(kind, &name, true);
         }
     }
 
@@ -139,18 +141,47 @@ impl Core {
         }
         if channels.remove(kind, name, session.conn) {
             self.report_name_use(kind as u8, name, false);
+            self.update_channel_filter(kind, name, false);
         }
     }
 
-    /// The cores with subscribers, which stay there until the end of the turn.
-    pub(crate) fn subscriber_cores(&mut self) -> &[CoreId] {
-        self.ongoing.channels.subscriber_cores.refresh(&self.shared.subscribers);
-        if !self.ongoing.channels.subscriber_cores.cores().is_empty() {
-            // A subscriber may have moved just before the pin.
-            pins::pin_listeners(self);
-            self.ongoing.channels.subscriber_cores.refresh(&self.shared.subscribers);
+    /// Tells publishers that a name was added to this core's tables, or removed.
+    fn update_channel_filter(&mut self, kind: SubscriptionKind, name: &[u8], is_added: bool) {
+        let (channels, change) = (&mut self.ongoing.channels, if is_added { 1 } else { -1 });
+        if kind == SubscriptionKind::Pattern {
+            if channels.tables[kind as usize].len() == usize::from(is_added) {
+                self.shared
+                    .wildcard_subscribers
+                    .update(self.id, |count| count.saturating_add_signed(change));
+            }
+            return;
         }
-        self.ongoing.channels.subscriber_cores.cores()
+        let bucket = ChannelFilter::bucket_of(name);
+        let count =
+            channels.bucket_counts.remove(&bucket).unwrap_or(0).saturating_add_signed(change);
+        if count > 0 {
+            channels.bucket_counts.insert(bucket, count);
+        }
+        self.shared.channel_filter.set(bucket, self.id, count > 0);
+    }
+
+    /// The cores that may have subscribers to a channel, which stay there until the turn ends.
+    pub(crate) fn subscriber_cores(&mut self, channel: &[u8]) -> Vec<CoreId> {
+        self.ongoing.channels.subscriber_cores.refresh(&self.shared.subscribers);
+        if self.cores == 1 || self.ongoing.channels.subscriber_cores.cores().is_empty() {
+            return self.ongoing.channels.subscriber_cores.cores().to_vec();
+        }
+        // A subscriber may have moved just before the pin.
+        pins::pin_listeners(self);
+        let channels = &mut self.ongoing.channels;
+        if self.cores > CoreSet::CORES_MAX {
+            channels.subscriber_cores.refresh(&self.shared.subscribers);
+            return channels.subscriber_cores.cores().to_vec();
+        }
+        // The filter is read last: an arriving subscriber enters it before its wildcard ends.
+        channels.wildcard_cores.refresh(&self.shared.wildcard_subscribers);
+        let wildcards = channels.wildcard_cores.cores().iter().copied().collect();
+        self.shared.channel_filter.cores(channel).union(wildcards).iter().collect()
     }
 
     /// Closes the subscribers to keyspace events, because they have missed some.

@@ -77,8 +77,11 @@ pub(crate) struct ChannelTable {
     pub(crate) subscriber_count: u64,
     /// How many subscriptions may match keyspace events.
     pub(super) keyspace_subscriptions: u64,
-    /// The cores with subscribers.
+    /// The cores with subscribers, and those among them that need all messages.
     pub(super) subscriber_cores: SubscriberCores,
+    pub(super) wildcard_cores: SubscriberCores,
+    /// The number of this core's channels in each bucket of the node's channel filter.
+    pub(super) bucket_counts: AHashMap<usize, u32>,
 }
 
 impl ChannelTable {

@@ -1,6 +1,9 @@
 //! Peer links: the state of the requests in flight between a core and each other core.
 
-use std::{collections::VecDeque, ops::Range};
+use std::{
+    collections::VecDeque,
+    ops::{Index, IndexMut, Range},
+};
 
 use eagle_pmem::LogPosition;
 use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
@@ -35,6 +38,63 @@ pub(crate) struct PeerLink {
     /// them shows whether one is still in flight.
     pub unlocks_sent: UnlockCounts,
     pub unlocks_served: UnlockCounts,
+    /// It is in [`LinkTable::active_ids`].
+    is_active: bool,
+}
+
+/// The links to all cores, by their index. Any mutable access makes a link *active* until its
+/// outbox is found empty. A turn visits only those, so its cost does not grow with the shards.
+#[derive(Debug)]
+pub(crate) struct LinkTable {
+    links: Vec<PeerLink>,
+    pub(crate) active_ids: Vec<CoreId>,
+}
+
+impl LinkTable {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &PeerLink> {
+        self.links.iter()
+    }
+
+    /// The links that may have something to send.
+    pub(crate) fn active(&self) -> impl Iterator<Item = &PeerLink> {
+        self.active_ids.iter().map(|id| &self.links[id.index()])
+    }
+
+    /// Calls `send` with each of them.
+    pub(crate) fn flush(&mut self, mut send: impl FnMut(CoreId, &mut PeerLink)) {
+        self.active_ids.retain(|id| {
+            let link = &mut self.links[id.index()];
+            send(*id, link);
+            link.is_active = !link.outbox.is_empty();
+            link.is_active
+        });
+    }
+
+    /// Frees the buffers that are kept for reuse.
+    pub(crate) fn release_buffers(&mut self) {
+        self.links.iter_mut().for_each(|link| link.outbox.release_buffers());
+    }
+}
+
+impl Index<usize> for LinkTable {
+    type Output = PeerLink;
+
+    #[inline]
+    fn index(&self, index: usize) -> &PeerLink {
+        &self.links[index]
+    }
+}
+
+impl IndexMut<usize> for LinkTable {
+    #[inline]
+    fn index_mut(&mut self, index: usize) -> &mut PeerLink {
+        let link = &mut self.links[index];
+        if !link.is_active {
+            link.is_active = true;
+            self.active_ids.push(CoreId(index as u16));
+        }
+        link
+    }
 }
 
 /// Counts unlock requests by connection. Several connections share a counter.
@@ -64,6 +124,7 @@ impl PeerLink {
             credit_waiters: VecDeque::new(),
             unlocks_sent: UnlockCounts::default(),
             unlocks_served: UnlockCounts::default(),
+            is_active: false,
         }
     }
 
@@ -146,7 +207,7 @@ pub(crate) struct PendingKill {
 #[derive(Debug)]
 pub(crate) struct PeerLinks {
     /// One for each core of the node, including this one.
-    pub links: Vec<PeerLink>,
+    pub links: LinkTable,
     /// Requests that wait for the next turn.
     pub unserved_messages: VecDeque<UnservedMessage>,
     /// The maximum requests of ordinary commands in flight to one other core.
@@ -178,7 +239,10 @@ impl PeerLinks {
         responses: &MemoryCounter,
     ) -> Self {
         Self {
-            links: (0..cores).map(|_| PeerLink::new(message_bytes_max)).collect(),
+            links: LinkTable {
+                links: (0..cores).map(|_| PeerLink::new(message_bytes_max)).collect(),
+                active_ids: Vec::new(),
+            },
             unserved_messages: VecDeque::new(),
             credit: credit.max(1),
             gated_responses: Default::default(),

@@ -189,15 +189,14 @@ impl Core {
     pub(crate) fn flush_links(&mut self, now: TurnTime, actions: &mut CoreActions) {
         self.peers.large_bytes_in_turn = 0;
         let first = actions.messages.len();
-        for index in 0..self.peers.links.len() {
-            let link = &mut self.peers.links[index];
-            if index == self.id.index() {
-                continue;
+        self.peers.links.flush(|to, link| {
+            if to == self.id {
+                return;
             }
-            let Some(mut message) = link.outbox.take() else { continue };
+            let Some(mut message) = link.outbox.take() else { return };
             // A message that a full ring rejected retains its original timestamp.
             message.posted_us = if message.posted_us > 0 { message.posted_us } else { now.mono_us };
-            actions.messages.push((CoreId(index as u16), message));
+            actions.messages.push((to, message));
             if link.outstanding == 0 {
                 // The outbox was full of unlock requests. They have no response that would resume
                 // the connections waiting for credit.
@@ -205,11 +204,11 @@ impl Core {
                     self.sessions.resume_session(conn, StopReason::AwaitsCredit);
                 }
             }
-        }
+        });
         // Invalidations are posted before the response to the write that caused them.
-        actions.messages[first..].sort_by_key(|(_, message)| {
+        actions.messages[first..].sort_unstable_by_key(|(to, message)| {
             let responds = !message.responses.is_empty() || !message.order_notices.is_empty();
-            (message.events.is_empty(), responds)
+            (message.events.is_empty(), responds, to.0)
         });
     }
 

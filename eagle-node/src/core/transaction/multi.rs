@@ -412,8 +412,9 @@ impl Core {
         locks.library_change = plan
             .needs(TransactionNeeds::LIBRARIES)
             .then(|| self.shared.library_guards.announce_change());
-        self.metrics.stats.all_shards_locks +=
-            u64::from(plan.scope() == KeyScope::All && self.cores > 1);
+        self.metrics.stats.all_shards_locks += u64::from(
+            plan.scope() == KeyScope::All && self.cores > 1 && !transaction.is_stream_batch(),
+        );
         self.check_slot_when_locked(&mut locks, keys, session.slot_check);
         if locks.shards.is_empty() {
             // It must still be started by a message, because the session is in use now.

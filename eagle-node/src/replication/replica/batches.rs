@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     client::request_parser::{InvalidRequest, RequestParser, SPLIT_MULTI_BEGIN, iter_args},
-    core::transaction::multi::stream_batch,
+    core::{moves::placement::SPREAD_CORES_MIN, transaction::multi::stream_batch},
     shared::colocation::KeyColocation,
     table,
 };
@@ -41,6 +41,12 @@ use crate::{
 const BATCH_BYTES: usize = 64 << 10;
 /// The same if each batch waits for a sync.
 const SYNCED_BATCH_BYTES: usize = 512 << 10;
+/// The same for each shard, and at most, if the shards apply the batch in parallel. It only gets
+/// that large while the replica lags.
+const PARALLEL_BYTES_PER_SHARD: usize = 64 << 10;
+const PARALLEL_BATCH_BYTES: usize = 768 << 10;
+/// There, a command on several keys waits for messages, and takes as long as this many others.
+const MULTI_KEY_COST: usize = 64;
 /// A smaller batch keeps growing until the one before it has been applied.
 const PIPELINED_BYTES_MIN: usize = 16 << 10;
 /// A mark only knows of errors in its own batch and the one before it.
@@ -103,6 +109,8 @@ pub struct ApplyMode {
 struct CommandTraits {
     /// What they may write to keys, besides their arguments.
     write_bytes: u64,
+    /// How many of them have several keys.
+    multi_key_count: usize,
     has_transaction: bool,
     /// They may change state outside the shards' logs.
     is_unrecordable: bool,
@@ -113,6 +121,7 @@ struct CommandTraits {
 impl CommandTraits {
     fn add(&mut self, other: Self) {
         self.write_bytes += other.write_bytes;
+        self.multi_key_count += other.multi_key_count;
         self.has_transaction |= other.has_transaction;
         self.is_unrecordable |= other.is_unrecordable;
         self.first_core = self.first_core.or(other.first_core);
@@ -293,7 +302,9 @@ impl StreamBatcher {
         let keeps_data = is_control || db.is_some() || is(b"PUBLISH") || is(b"SPUBLISH");
         let is_delimiter = is(b"MULTI") || is(b"EXEC");
         let traits = match name {
-            Some(name) if !keeps_data && !is_delimiter => self.traits_of(name, first),
+            Some(name) if !keeps_data && !is_delimiter => {
+                self.traits_of(name, first, || args.next().is_some())
+            }
             _ => CommandTraits::default(),
         };
         if self.transaction.is_none() && (is(b"MULTI") || request == SPLIT_MULTI_BEGIN) {
@@ -325,7 +336,12 @@ impl StreamBatcher {
         }
     }
 
-    fn traits_of(&self, name: &[u8], first: Option<&[u8]>) -> CommandTraits {
+    fn traits_of(
+        &self,
+        name: &[u8],
+        first: Option<&[u8]>,
+        has_more_args: impl FnOnce() -> bool,
+    ) -> CommandTraits {
         let keyed = table::find_by_name(name, first).map(|row| row.spec).filter(|spec| {
             matches!(spec.run, CommandRunner::Shard(_))
                 && !spec.keys.is_empty()
@@ -335,6 +351,9 @@ impl StreamBatcher {
         let key = first.filter(|_| keyed.is_some() && self.waiting.back().is_none_or(lacks_core));
         CommandTraits {
             write_bytes: keyed.map_or(0, write_bytes_max),
+            multi_key_count: usize::from(
+                keyed.is_some_and(|spec| spec.route.is_multi_key()) && has_more_args(),
+            ),
             has_transaction: false,
             is_unrecordable: keyed.is_none(),
             first_core: key.map(|key| self.colocation.shard_of(key, SlotId::of(key)).index()),
@@ -361,6 +380,20 @@ impl StreamBatcher {
         self.position.end += bytes.len() as u64;
     }
 
+    /// The size at which a batch takes no more commands.
+    fn bytes_max(&self, batch: &WaitingBatch) -> usize {
+        let shards = self.colocation.shards();
+        let is_parallel = shards >= SPREAD_CORES_MIN
+            && batch.traits.multi_key_count * MULTI_KEY_COST < batch.commands.len();
+        match (self.mode.syncs_always, is_parallel) {
+            (true, _) => SYNCED_BATCH_BYTES,
+            (false, true) => {
+                (usize::from(shards) * PARALLEL_BYTES_PER_SHARD).min(PARALLEL_BATCH_BYTES)
+            }
+            (false, false) => BATCH_BYTES,
+        }
+    }
+
     /// Appends the bytes of a command or transaction to a batch, and returns that.
     fn add_unit(
         &mut self,
@@ -369,11 +402,10 @@ impl StreamBatcher {
         db: Option<u64>,
         changes_data: bool,
     ) -> &mut WaitingBatch {
-        let bytes_max = if self.mode.syncs_always { SYNCED_BATCH_BYTES } else { BATCH_BYTES };
         let takes_it = |batch: &WaitingBatch| {
             let write_bytes = batch.traits.write_bytes + traits.write_bytes;
             let has_transaction = batch.traits.has_transaction || traits.has_transaction;
-            batch.bytes.len() < bytes_max
+            batch.bytes.len() < self.bytes_max(batch)
                 && self.mode.write_bytes_max.is_none_or(|max| write_bytes <= max)
                 && batch.traits.is_unrecordable == traits.is_unrecordable
                 // Such a command may not be allowed in a transaction.

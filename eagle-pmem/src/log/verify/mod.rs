@@ -144,7 +144,7 @@ impl Log {
         match record {
             Some(record) => self.track_read(start..start + record.stored_bytes() as u64),
             None if self.view_guard.is_some() => {
-                state.found_by_view.store(offset.raw(), Ordering::Relaxed)
+                state.found_by_view.store(offset.raw(), Ordering::Relaxed);
             }
             None => {}
         }

@@ -285,6 +285,31 @@ fn a_job_costs_the_same_however_many_workers_wait() {
 }
 
 #[test]
+fn a_message_goes_only_to_the_cores_of_its_subscribers() {
+    // Each such core costs a request and a response. A pattern may match any channel.
+    let mut node = CountedNode::new(Some(ExecutionPath::Messages));
+    let clients = [1, 2, 3].map(|core| node.sim.connect(core));
+    for (nth, line, receivers, cores) in [
+        (0, "SUBSCRIBE other", 0, 0),
+        (1, "SUBSCRIBE news", 1, 1),
+        (2, "PSUBSCRIBE n*", 2, 2),
+        (2, "PSUBSCRIBE x*", 2, 2),
+        (2, "PUNSUBSCRIBE n*", 1, 2),
+        (2, "PUNSUBSCRIBE x*", 1, 1),
+        (1, "UNSUBSCRIBE news", 0, 0),
+    ] {
+        node.sim.clear_received(clients[nth]);
+        call(&mut node.sim, clients[nth], &[words(line)]);
+        node.work_of(|node| {
+            let before = node.sim.work().messages;
+            assert_eq!(node.run("PUBLISH news 1"), RespValue::Integer(receivers), "{line}");
+            assert_eq!(node.sim.work().messages - before, 2 * cores, "{line}");
+        });
+        node.sim.run_until(20, |_| false);
+    }
+}
+
+#[test]
 fn a_script_deletes_by_pattern_without_ticks() {
     // It keeps its cursor as a Lua number, of which `tostring` prints 14 digits.
     const SCRIPT: &str = "local at, deleted = 0, 0 repeat \

@@ -34,6 +34,12 @@ impl Session {
         Some(self.transaction.as_ref()?.stage)
     }
 
+    /// Whether it runs a batch of the primary's stream.
+    #[inline]
+    pub(crate) fn runs_stream_batch(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| transaction.is_stream_batch())
+    }
+
     /// Whether requests are being queued for `EXEC`.
     #[inline]
     pub(crate) fn is_queueing_multi(&self) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  #batch count requests ─┬─ many commands, no busy core ─▶ hold all cores ──────┬─▶ run, #mark, commit
+//!                         ├─ very many ─▶ lock all shards, which run in parallel ┤
 //!                         └─ otherwise: find the keys ─▶ hold cores or lock keys ┘
 //! ```
 //!
@@ -29,7 +30,7 @@ use crate::{
         connection::{Session, StopReason, decoder_limits},
         dispatch::{
             context::DispatchFlow,
-            paths::{ExecutionPath, choose_path, may_hold},
+            paths::{ExecutionPath, choose_path, may_hold, waits_for_syncs},
         },
         hold::{self, direct::HoldOutcome},
         transaction::{
@@ -51,6 +52,9 @@ const COMMANDS_PER_CORE_MIN: u64 = 4;
 /// A larger batch may not fit in the space that a replica's shard has for any transaction, so its
 /// writes are estimated.
 const UNESTIMATED_BYTES_MAX: usize = 96 << 10;
+
+/// Each shard reserves space for a whole batch whose keys are unknown, up to this size.
+const UNPARSED_BYTES_MAX: usize = 1 << 20;
 
 /// Turns encoded requests into one `#batch`.
 pub(crate) fn wrap(requests: &mut Vec<u8>, count: usize) {
@@ -93,7 +97,9 @@ pub(crate) fn start(
             HoldOutcome::UsesLocks => {}
         }
     }
-    if let Err(line) = find_keys(core, session, &mut batch) {
+    if should_lock_all_shards(core, session, count, requests.len()) {
+        batch.contents.add_unparsed_writes(args);
+    } else if let Err(line) = find_keys(core, session, &mut batch) {
         return refuse(session, &line);
     }
     let exec = table::row(table::spec_by_name("exec"));
@@ -114,6 +120,17 @@ fn should_hold_all_cores(core: &mut Core, session: &Session, count: u64) -> bool
         && !core.engine.shard.has_cold_data()
         && ExecutionPath::HoldForStream.is_possible(core, session)
         && may_hold(core, CoreSet::first(core.cores), KeyScope::Declared)
+}
+
+/// With whole shards locked, this core only decodes and forwards, and no key needs a lock of its
+/// own. Readers must not wait for a sync or for the disk, though.
+fn should_lock_all_shards(core: &Core, session: &Session, count: u64, bytes: usize) -> bool {
+    (UNESTIMATED_BYTES_MAX + 1..=UNPARSED_BYTES_MAX).contains(&bytes)
+        && count > COMMANDS_PER_CORE_MIN * u64::from(core.cores)
+        && !waits_for_syncs(core, session)
+        && !core.engine.shard.has_cold_data()
+        && !core.shared.pool_positions.is_any_short_of_space()
+        && !core.engine.shard.is_pool_low()
 }
 
 /// Records the keys and the writes of the requests. The error is that of an unknown command.

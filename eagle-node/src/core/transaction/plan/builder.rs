@@ -105,6 +105,14 @@ impl PlanBuilder {
         }
     }
 
+    /// Adds writes to any keys, which are encoded in these arguments.
+    pub(crate) fn add_unparsed_writes(&mut self, args: Args<'_>) {
+        (self.scope, self.write_command) = (KeyScope::All, Some(DEL));
+        self.any_flags |= CommandFlags::WRITE | CommandFlags::DENYOOM;
+        self.write_size_on_each
+            .add(WriteSize { bytes: args.bytes_len(), ..WriteSize::short(SpaceClass::Grows) });
+    }
+
     /// Makes it use all keys if one of its own may have links.
     pub(crate) fn cover_links(&mut self, shard: &Shard) {
         if self.link_use != LinkUse::None
