@@ -103,8 +103,11 @@ fn a_cluster_shares_only_when_all_its_nodes_can() {
             std::thread::sleep(std::time::Duration::from_millis(25));
         }
     };
-    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus_port);
-    [1, 2].into_iter().for_each(|node| wait(node, &meet, "OK"));
+    let meet = |at: usize| {
+        format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(at), cluster.nodes[at].bus_port)
+    };
+    // The previous release cannot join a cluster that this one has founded.
+    [1, 0].into_iter().for_each(|node| wait(node, &meet(2), "OK"));
     assert!(call(0, "ACL SETUSER app on").contains("does not share users"));
     assert_eq!(call(0, "SCRIPT LOAD return(1)"), SHA);
     assert_eq!(call(2, "ACL SETUSER local on"), "OK");
@@ -114,5 +117,5 @@ fn a_cluster_shares_only_when_all_its_nodes_can() {
     assert_eq!(call(0, "SCRIPT LOAD return(1)"), SHA);
     wait(1, &format!("SCRIPT EXISTS {SHA}"), "1");
     assert_eq!(call(1, "ACL USERS"), "app default");
-    wait(2, &meet, "This cluster shares users or scripts");
+    wait(2, &meet(0), "This cluster shares users or scripts");
 }
