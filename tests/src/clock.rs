@@ -92,6 +92,12 @@ impl TestClock {
         self.add(WALL, by);
     }
 
+    /// Sets the wall clock back.
+    pub fn set_back(&self, by: Duration) {
+        self.counters.lock().expect("no writer has panicked")[WALL].ns -= by.as_nanos() as u64;
+        self.advance(Duration::ZERO);
+    }
+
     /// Advances EagleDB's monotonic clock, as if the machine had been suspended. A sleeping core
     /// notices that when it next wakes up.
     pub fn advance_monotonic(&self, by: Duration) {

@@ -1,4 +1,5 @@
-//! What the objects of a listing can restore, and which of them have expired. There is no I/O here.
+//! The planner: which points the objects of a listing can restore. `list`, `verify`, `restore`,
+//! retention and the state `ok` all ask it.
 //!
 //! ```text
 //!   snapshots   0                   3                   6
@@ -6,22 +7,26 @@
 //!   ranges      ├───────────────────────┤               ├─────────┤
 //! ```
 //!
-//! A *chain* is a snapshot with the consecutive segments after it. If timelines overlap, the one
-//! that began later counts.
+//! A *chain* is a snapshot with the consecutive segments after it. It may begin in a timeline's
+//! parent. If timelines overlap, the one with the later claim counts.
 
-use std::{collections::BTreeSet, ops::RangeInclusive};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
 use eagle_shard::compact_sort::CompactSort;
 
 use super::{
+    claim::{BackupClaim, ParentLink, read_claims},
     error::BackupError,
-    name::{ObjectKind, ObjectName, StreamPosition, TimelineId, format_time},
-    store::StoredObject,
+    name::{ObjectKind, StreamPosition, TimelineId, format_time, group_folder},
+    store::{BackupStore, StoredObject},
     timeline::IDLE_INTERVAL,
 };
-use crate::topology::GroupId;
+use crate::{shared::replication::data_set::DataSetId, topology::GroupId};
 
-/// Timelines that end within this time of each other may both still be written.
+/// Unclaimed timelines that end within this time of each other may both still be written.
 const CONCURRENT_MS: u64 = 2 * 1000 * IDLE_INTERVAL.as_secs();
 
 /// The point up to which a backup is restored.
@@ -34,9 +39,12 @@ pub(crate) enum RestoreTarget {
 }
 
 /// A snapshot and the segments to replay after it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct RestoreChain<'c> {
+    pub(super) timeline: TimelineId,
     pub(super) snapshot: StoredObject,
+    /// The segments of the timeline's ancestors, oldest first.
+    pub(super) inherited: Vec<&'c [StoredObject]>,
     pub(super) segments: &'c [StoredObject],
 }
 
@@ -45,18 +53,41 @@ pub(super) struct RestoreChain<'c> {
 pub(crate) struct StoredTimeline {
     pub(crate) id: TimelineId,
     pub(crate) snapshots: Vec<StoredObject>,
-    pub(crate) segments: Vec<StoredObject>,
+    pub(super) segments: Vec<StoredObject>,
+    /// Prefixes of its segments, which a copy of the spool has uploaded.
+    duplicates: Vec<StoredObject>,
+    /// These three come from its claims.
+    pub(super) order_ms: u64,
+    pub(crate) data_set: Option<DataSetId>,
+    parent: Option<ParentLink>,
 }
 
 /// The timelines of a backup, by group and then oldest first.
 #[derive(Debug)]
 pub(crate) struct BackupCatalog {
     pub(crate) timelines: Vec<StoredTimeline>,
+    pub(super) claims: Vec<BackupClaim>,
+    pub(crate) damaged_claims: Vec<String>,
+    /// If set, the only timeline that a restore of its group may end in.
+    pub(crate) selected: Option<TimelineId>,
 }
 
 impl RestoreChain<'_> {
+    /// Its first object in its own timeline. It restores from that one's time on.
+    pub(super) fn first(&self) -> StoredObject {
+        if self.inherited.is_empty() { self.snapshot } else { self.segments[0] }
+    }
+
     pub(super) fn until_ms(&self) -> u64 {
-        self.segments.last().map_or(0, |last| last.name.unix_ms).max(self.snapshot.name.unix_ms)
+        self.segments.last().map_or(0, |last| last.name.unix_ms).max(self.first().name.unix_ms)
+    }
+
+    pub(super) fn all_segments(&self) -> Vec<StoredObject> {
+        [&self.inherited.concat(), self.segments].concat()
+    }
+
+    fn next_sequence(&self) -> u64 {
+        self.first().name.sequence + self.segments.len() as u64
     }
 
     /// The part that is needed for a time or position, if the chain reaches it.
@@ -65,14 +96,12 @@ impl RestoreChain<'_> {
             RestoreTarget::Latest => self.segments.len(),
             RestoreTarget::Time(unix_ms) => {
                 let before = self.segments.partition_point(|of| of.name.unix_ms < unix_ms);
-                let is_covered = (self.snapshot.name.unix_ms..=self.until_ms()).contains(&unix_ms);
+                let is_covered = (self.first().name.unix_ms..=self.until_ms()).contains(&unix_ms);
                 is_covered.then(|| self.segments.len().min(before + 1))?
             }
+            RestoreTarget::Position(at) if at.timeline != self.timeline => return None,
             RestoreTarget::Position(at) => {
-                let is_last = |of: &StoredObject| {
-                    (of.name.timeline, of.name.sequence) == (at.timeline, at.sequence)
-                };
-                self.segments.iter().position(is_last)? + 1
+                self.segments.binary_search_by_key(&at.sequence, |of| of.name.sequence).ok()? + 1
             }
         };
         Some(Self { segments: &self.segments[..count], ..self })
@@ -80,37 +109,43 @@ impl RestoreChain<'_> {
 }
 
 impl StoredTimeline {
-    /// The times that it can restore.
-    pub(crate) fn ranges(&self) -> Vec<RangeInclusive<u64>> {
-        let mut ranges: Vec<RangeInclusive<u64>> = Vec::new();
-        for chain in self.chains() {
-            let from = chain.snapshot.name.unix_ms;
-            let joined = ranges.pop_if(|last| last.end().saturating_add(1) >= from);
-            ranges.push(joined.map_or(from, |last| *last.start())..=chain.until_ms());
+    /// `objects` are sorted, and belong to one timeline.
+    fn new(objects: &[StoredObject]) -> Self {
+        let id = objects[0].name.timeline;
+        let (mut snapshots, mut segments, mut duplicates) = (Vec::new(), Vec::new(), Vec::new());
+        for &object in objects {
+            if object.name.kind == ObjectKind::Snapshot {
+                snapshots.push(object);
+            } else {
+                let is_prefix =
+                    |last: &mut StoredObject| last.name.sequence == object.name.sequence;
+                duplicates.extend(segments.pop_if(is_prefix));
+                segments.push(object);
+            }
         }
-        ranges
+        Self {
+            id,
+            snapshots,
+            segments,
+            duplicates,
+            order_ms: id.start_ms,
+            data_set: None,
+            parent: None,
+        }
     }
 
-    /// The segments from its oldest snapshot on. Retention is about to delete any others.
-    pub(crate) fn needed_segments(&self) -> &[StoredObject] {
-        self.snapshots.first().map_or(&[], |first| self.segments_from(first.name.sequence))
+    pub(super) fn objects(&self) -> impl Iterator<Item = &StoredObject> {
+        self.snapshots.iter().chain(&self.segments).chain(&self.duplicates)
     }
 
     fn segments_from(&self, sequence: u64) -> &[StoredObject] {
         &self.segments[self.segments.partition_point(|of| of.name.sequence < sequence)..]
     }
 
-    fn chains(&self) -> impl DoubleEndedIterator<Item = RestoreChain<'_>> {
-        self.snapshots.iter().map(|&snapshot| {
-            let segments = self.segments_from(snapshot.name.sequence);
-            let numbered = segments.iter().zip(snapshot.name.sequence..);
-            let count = numbered.take_while(|(of, sequence)| of.name.sequence == *sequence).count();
-            RestoreChain { snapshot, segments: &segments[..count] }
-        })
-    }
-
-    fn names(&self) -> impl Iterator<Item = ObjectName> {
-        self.snapshots.iter().chain(&self.segments).map(|object| object.name)
+    fn consecutive_segments(&self, first: u64) -> &[StoredObject] {
+        let segments = self.segments_from(first);
+        let numbered = segments.iter().zip(first..);
+        &segments[..numbered.take_while(|(of, sequence)| of.name.sequence == *sequence).count()]
     }
 
     fn until_ms(&self) -> u64 {
@@ -120,15 +155,33 @@ impl StoredTimeline {
 }
 
 impl BackupCatalog {
-    pub(crate) fn new(mut objects: Vec<StoredObject>) -> Self {
+    /// Lists one group of a cluster, or else the whole store.
+    pub(crate) fn load(store: &BackupStore, group: Option<GroupId>) -> Result<Self, BackupError> {
+        let files = store.list(&group_folder(group))?;
+        let (claims, damaged_claims) = read_claims(store, &files)?;
+        let objects = files.into_iter().filter_map(|file| file.to_object()).collect();
+        Ok(Self { damaged_claims, ..Self::new(objects, claims) })
+    }
+
+    /// The claims are in the order of their numbers.
+    pub(super) fn new(mut objects: Vec<StoredObject>, claims: Vec<BackupClaim>) -> Self {
         objects.compact_sort();
-        let timelines =
-            objects.chunk_by(|a, b| a.name.timeline == b.name.timeline).map(|objects| {
-                let (snapshots, segments) =
-                    objects.iter().partition(|object| object.name.kind == ObjectKind::Snapshot);
-                StoredTimeline { id: objects[0].name.timeline, snapshots, segments }
-            });
-        Self { timelines: timelines.collect() }
+        let chunks = objects.chunk_by(|a, b| a.name.timeline == b.name.timeline);
+        let mut by_id: BTreeMap<_, _> =
+            chunks.map(StoredTimeline::new).map(|it| (it.id, it)).collect();
+        let mut parents = BTreeSet::new();
+        for claim in &claims {
+            let Some(timeline) = claim.timeline.and_then(|id| by_id.get_mut(&id)) else { continue };
+            let earlier_ms = timeline.data_set.replace(claim.data_set).map(|_| timeline.order_ms);
+            timeline.order_ms = claim.order_ms.max(earlier_ms.unwrap_or(0));
+            // A timeline gets its parent before its children, so there is no cycle.
+            parents.extend(claim.parent.map(|link| link.timeline));
+            timeline.parent =
+                timeline.parent.or(claim.parent.filter(|_| !parents.contains(&timeline.id)));
+        }
+        let mut timelines: Vec<_> = by_id.into_values().collect();
+        timelines.compact_sort_by_key(|it| (it.id.group, it.order_ms, it.id));
+        Self { timelines, claims, damaged_claims: Vec::new(), selected: None }
     }
 
     /// The groups of a cluster, or `None` for another server.
@@ -136,44 +189,108 @@ impl BackupCatalog {
         self.timelines.iter().map(|timeline| timeline.id.group).collect()
     }
 
-    /// The timelines that cover a time, or for `None`, that may have the latest data. If there are
-    /// several, two servers were primaries at once, or a clock was set back.
-    pub(crate) fn rivals(
-        &self,
-        group: Option<GroupId>,
-        unix_ms: Option<u64>,
-    ) -> Vec<&StoredTimeline> {
-        let last_start_ms = self.of_group(group).next_back().map_or(0, |last| last.id.start_ms);
-        let is_rival = |timeline: &&StoredTimeline| match unix_ms {
-            Some(unix_ms) => timeline.ranges().iter().any(|range| range.contains(&unix_ms)),
-            None => timeline.until_ms() >= last_start_ms,
-        };
-        self.of_group(group).filter(is_rival).collect()
+    pub(super) fn timeline(&self, id: TimelineId) -> Option<&StoredTimeline> {
+        self.timelines.iter().find(|timeline| timeline.id == id)
     }
 
-    /// Whether the latest data is unknown, because one of several timelines ends in the future.
-    pub(crate) fn has_future_timeline(&self, group: Option<GroupId>, now_ms: u64) -> bool {
-        self.of_group(group).count() > 1
-            && self.of_group(group).any(|timeline| timeline.until_ms() > now_ms + CONCURRENT_MS)
+    /// All chains that end in a timeline, oldest first.
+    pub(super) fn chains<'c>(&'c self, of: &'c StoredTimeline) -> Vec<RestoreChain<'c>> {
+        let (mut chains, timeline) = (Vec::new(), of.id);
+        if let Some(ParentLink { timeline: parent_id, sequence, .. }) = of.parent
+            && let Some(parent) = self.timeline(parent_id)
+            && let segments @ [_, ..] = of.consecutive_segments(0)
+        {
+            let end =
+                RestoreTarget::Position(StreamPosition { timeline: parent_id, sequence, index: 0 });
+            for mut chain in self.chains(parent).into_iter().filter_map(|it| it.truncate(end)) {
+                chain.inherited.push(chain.segments);
+                chains.push(RestoreChain { timeline, segments, ..chain });
+            }
+        }
+        for &snapshot in &of.snapshots {
+            let segments = of.consecutive_segments(snapshot.name.sequence);
+            // The slots of a cluster are in the segments.
+            if timeline.group.is_none() || !segments.is_empty() {
+                chains.push(RestoreChain { timeline, snapshot, inherited: Vec::new(), segments });
+            }
+        }
+        chains
+    }
+
+    /// The times that a timeline can restore.
+    pub(crate) fn ranges(&self, timeline: &StoredTimeline) -> Vec<RangeInclusive<u64>> {
+        let mut ranges: Vec<RangeInclusive<u64>> = Vec::new();
+        for chain in self.chains(timeline) {
+            let from = chain.first().name.unix_ms;
+            let joined = ranges.pop_if(|last| last.end().saturating_add(1) >= from);
+            ranges.push(joined.map_or(from, |last| *last.start())..=chain.until_ms());
+        }
+        ranges
+    }
+
+    /// A timeline's segments from its oldest chain on. Retention is about to delete any others.
+    pub(crate) fn needed_segments<'c>(&self, of: &'c StoredTimeline) -> &'c [StoredObject] {
+        self.first_sequence(of).map_or(&[], |sequence| of.segments_from(sequence))
+    }
+
+    fn first_sequence(&self, of: &StoredTimeline) -> Option<u64> {
+        let first = self.chains(of).first().map(RestoreChain::first);
+        first.iter().chain(of.snapshots.first()).map(|object| object.name.sequence).min()
+    }
+
+    /// The newest snapshot from which a timeline can be restored up to this segment, or beyond.
+    pub(super) fn base_of(&self, id: TimelineId, next_sequence: u64) -> Option<StoredObject> {
+        let last = self.chains(self.timeline(id)?).pop();
+        last.filter(|chain| chain.next_sequence() >= next_sequence).map(|chain| chain.snapshot)
+    }
+
+    /// Whether a later timeline had begun by this time. Then two servers were primaries at once, or
+    /// a clock was set back.
+    pub(crate) fn is_superseded(&self, id: TimelineId, unix_ms: u64) -> bool {
+        let mut later = self.of_group(id.group).rev().take_while(|other| other.id != id);
+        later.any(|other| other.id.start_ms <= unix_ms)
+    }
+
+    /// The other timelines that cover any of these times.
+    pub(crate) fn rivals(&self, id: TimelineId, times: RangeInclusive<u64>) -> Vec<TimelineId> {
+        let (first, last) = times.into_inner();
+        let covers = |of: &&StoredTimeline| {
+            self.ranges(of).iter().any(|it| *it.start() <= last && first <= *it.end())
+        };
+        self.of_group(id.group).filter(covers).map(|it| it.id).filter(|it| *it != id).collect()
+    }
+
+    /// Whether the latest data is unknown, because only clocks order the last timelines, and one
+    /// ends in the future.
+    pub(super) fn has_future_timeline(&self, group: Option<GroupId>, now_ms: u64) -> bool {
+        let unclaimed = || self.of_group(group).rev().take_while(|it| it.data_set.is_none());
+        self.selected.is_none()
+            && unclaimed().count() > 1
+            && unclaimed().any(|timeline| timeline.until_ms() > now_ms + CONCURRENT_MS)
     }
 
     /// Describes each place at which objects are missing.
     pub(crate) fn missing_objects(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        for timeline @ StoredTimeline { id, snapshots, .. } in &self.timelines {
-            let mut next = snapshots.first().map_or(0, |first| first.name.sequence);
-            for StoredObject { name, .. } in timeline.needed_segments() {
+        for timeline @ StoredTimeline { id, parent, .. } in &self.timelines {
+            let Some(mut next) = self.first_sequence(timeline) else {
+                // An interrupted retention leaves segments only before the oldest snapshot.
+                let mut earlier = self.of_group(id.group).take_while(|other| other.id != *id);
+                let is_last =
+                    self.of_group(id.group).next_back().is_some_and(|last| last.id == *id);
+                if is_last || earlier.any(|other| !other.snapshots.is_empty()) {
+                    let base =
+                        parent.map(|link| format!("objects that join it to {}", link.timeline));
+                    problems
+                        .push(format!("{id} lacks {}", base.as_deref().unwrap_or("its snapshot")));
+                }
+                continue;
+            };
+            for StoredObject { name, .. } in timeline.segments_from(next) {
                 if name.sequence != next {
                     problems.push(format!("{id} lacks segment {next}: the next one is {name}"));
                 }
                 next = name.sequence + 1;
-            }
-            // An interrupted retention leaves segments only before the oldest snapshot.
-            let mut earlier = self.of_group(id.group).take_while(|other| other.id < *id);
-            let is_last = self.of_group(id.group).all(|other| other.id <= *id);
-            if snapshots.is_empty() && (is_last || earlier.any(|other| !other.snapshots.is_empty()))
-            {
-                problems.push(format!("{id} lacks its snapshot"));
             }
         }
         problems
@@ -185,17 +302,21 @@ impl BackupCatalog {
         group: Option<GroupId>,
         target: RestoreTarget,
     ) -> Result<Vec<RestoreChain<'_>>, BackupError> {
-        let end_ms = self.of_group(group).map(StoredTimeline::until_ms).max().unwrap_or(0);
-        for timeline in self.of_group(group).rev() {
-            let mut chains: Vec<_> =
-                timeline.chains().rev().filter_map(|chain| chain.truncate(target)).collect();
+        let selected = self.selected.filter(|id| id.group == group);
+        let candidates = || self.of_group(group).filter(|it| selected.is_none_or(|id| id == it.id));
+        let end_ms = candidates().map(StoredTimeline::until_ms).max().unwrap_or(0);
+        for timeline in candidates().rev() {
+            let chains = self.chains(timeline).into_iter().rev();
+            let mut chains: Vec<_> = chains.filter_map(|chain| chain.truncate(target)).collect();
             if let RestoreTarget::Latest = target {
-                if end_ms - timeline.until_ms() > CONCURRENT_MS {
+                if timeline.data_set.is_none() && end_ms - timeline.until_ms() > CONCURRENT_MS {
                     continue;
                 }
                 // Older data must not pass for the latest.
-                chains.retain(|chain| chain.until_ms() == timeline.until_ms());
-                if chains.is_empty() {
+                let end = timeline.segments.last().map(|last| last.name.sequence + 1);
+                let end = end.max(chains.first().map(RestoreChain::next_sequence));
+                chains.retain(|chain| Some(chain.next_sequence()) == end);
+                if chains.is_empty() && end.is_some() {
                     break;
                 }
             }
@@ -219,80 +340,20 @@ impl BackupCatalog {
         }))
     }
 
-    /// The objects of a group that no restore from `start_ms` on needs. The newest snapshot before
-    /// that time is always kept.
-    pub(super) fn expired(&self, group: Option<GroupId>, start_ms: u64) -> Vec<ObjectName> {
-        let base_of = |timeline: &StoredTimeline| {
-            timeline.snapshots.iter().map(|of| of.name).rfind(|name| name.unix_ms <= start_ms)
-        };
-        let newest = self.of_group(group).filter_map(base_of).max_by_key(|name| name.unix_ms);
-        let mut expired = Vec::new();
-        for timeline in self.of_group(group) {
-            let is_superseded = timeline.until_ms() < start_ms
-                && newest.is_some_and(|newest| newest.timeline != timeline.id);
-            let first_kept = base_of(timeline).map_or(0, |base| base.sequence);
-            expired.extend(
-                timeline.names().filter(|name| is_superseded || name.sequence < first_kept),
-            );
-        }
-        expired
-    }
-
-    fn of_group(&self, group: Option<GroupId>) -> impl DoubleEndedIterator<Item = &StoredTimeline> {
+    pub(super) fn of_group(
+        &self,
+        group: Option<GroupId>,
+    ) -> impl DoubleEndedIterator<Item = &StoredTimeline> {
         self.timelines.iter().filter(move |timeline| timeline.id.group == group)
     }
 
     fn nearest_times(&self, group: Option<GroupId>, unix_ms: u64) -> String {
-        let ranges: Vec<_> = self.of_group(group).flat_map(StoredTimeline::ranges).collect();
+        let ranges: Vec<_> = self.of_group(group).flat_map(|it| self.ranges(it)).collect();
         let earlier = ranges.iter().map(|range| *range.end()).filter(|end| *end <= unix_ms).max();
         let later = ranges.iter().map(|range| *range.start()).filter(|at| *at > unix_ms).min();
         let describe = |(side, time): (&str, Option<u64>)| {
             Some(format!(". The nearest {side} time is {}", format_time(time?)))
         };
         [("earlier", earlier), ("later", later)].into_iter().filter_map(describe).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn retention_changes_no_restore_within_its_window() {
-        // Random timelines, which may overlap. Each time keeps its chain, and old objects do go.
-        let (mut rng, mut deleted) = (fastrand::Rng::with_seed(1), 0);
-        for _ in 0..200 {
-            let mut objects = Vec::new();
-            for random in 0..rng.u32(1..5) {
-                let id = TimelineId { group: None, start_ms: rng.u64(1..100), random };
-                let mut unix_ms = id.start_ms - 1;
-                for sequence in 0..rng.u64(1..10) {
-                    if sequence == 0 || rng.u8(..3) == 0 {
-                        objects.push(id.object(ObjectKind::Snapshot, sequence, unix_ms + 1));
-                    }
-                    unix_ms += rng.u64(..10);
-                    objects.push(id.object(ObjectKind::Segment, sequence, unix_ms));
-                }
-            }
-            let catalog = |names: &[ObjectName]| {
-                BackupCatalog::new(
-                    names.iter().map(|&name| StoredObject { name, bytes: 1 }).collect(),
-                )
-            };
-            let (before, start_ms) = (catalog(&objects), rng.u64(..200));
-            let expired = before.expired(None, start_ms);
-            deleted += expired.len();
-            objects.retain(|name| !expired.contains(name));
-            let after = catalog(&objects);
-            assert!(after.missing_objects().is_empty() && !after.timelines.is_empty());
-            for unix_ms in start_ms..200 {
-                let [before, after] = [&before, &after].map(|catalog| {
-                    let chain = catalog.chains_for(None, RestoreTarget::Time(unix_ms)).ok()?[0];
-                    Some((chain.snapshot, chain.segments))
-                });
-                assert_eq!(before, after);
-            }
-        }
-        assert!(deleted > 500, "{deleted}");
     }
 }

@@ -7,14 +7,16 @@ use super::name::ObjectName;
 /// An error of the backup or of its tool.
 #[derive(Debug)]
 pub(crate) enum BackupError {
-    /// The store cannot be reached, or refuses a request.
+    /// The store refuses a request, or its folder is missing.
     Store(String),
-    /// The store has the backup of another server.
-    Foreign,
+    /// The store cannot be reached or is overloaded, which may pass.
+    Unavailable(String),
     /// An object has wrong contents.
     Damaged(ObjectName, String),
     /// The backup lacks what was asked for.
     NotCovered(String),
+    /// The live server of a restore cannot be used.
+    Target(String),
     /// A local file cannot be read or written.
     Local(io::Error),
 }
@@ -28,13 +30,12 @@ impl From<io::Error> for BackupError {
 impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Store(reason) => write!(f, "The store cannot be used: {reason}"),
-            Self::Foreign => f.write_str(
-                "backup-url has the backup of another server, so nothing is written or deleted \
-                 there: choose a new URL",
-            ),
+            Self::Store(reason) | Self::Unavailable(reason) => {
+                write!(f, "The store cannot be used: {reason}")
+            }
             Self::Damaged(name, reason) => write!(f, "{name} is damaged: {reason}"),
             Self::NotCovered(reason) => f.write_str(reason),
+            Self::Target(reason) => write!(f, "The server of --into cannot be used: {reason}"),
             Self::Local(error) => write!(f, "A local file cannot be used: {error}"),
         }
     }

@@ -12,8 +12,9 @@
 //! - A restore to T has every write that was acknowledged before T, none that was sent after T, and
 //!   only whole transactions.
 //! - Neither a core nor the replication thread waits for the spool or the store.
-//! - A timeline begins with its own snapshot, and needs no other timeline. Objects never change. So
-//!   there is no manifest and no lock, and the names alone show what can be restored.
+//! - A timeline begins with a snapshot, or continues its parent. Objects never change, so their
+//!   names and the *claims* show what can be restored.
+//! - Only a server with the backup's data set writes or deletes there.
 //!
 //! | module | contents |
 //! | --- | --- |
@@ -21,26 +22,36 @@
 //! | `store` | blocking access to the folder or bucket |
 //! | `spool` | the local files that wait for their upload |
 //! | `recorder`, `timeline` | when timelines, segments and snapshots begin and end |
-//! | `uploader` | uploads, and whether this node may write to the store |
-//! | `catalog` | what a listing can restore, and what retention deletes |
+//! | `continuation` | how a promoted replica continues a timeline |
+//! | `claim`, `ownership`, `role` | who may write to the store |
+//! | `uploader` | the threads that claim, upload and audit |
+//! | `catalog`, `retention` | what a listing can restore, and what has expired |
+//! | `startup` | `restore-if-empty` |
 //! | `reader`, `restore` | read the objects, and write an AOF that the import loads |
 //! | `cluster` | the slots and index definitions of a cluster, which are not in its streams |
 //! | `error` | why an operation on a backup has failed |
 
 pub(crate) mod catalog;
-mod cluster;
+pub(crate) mod claim;
+pub(crate) mod cluster;
+mod continuation;
 pub(crate) mod error;
 pub(crate) mod name;
+mod ownership;
 pub(crate) mod reader;
 mod recorder;
 pub(crate) mod restore;
+mod retention;
+mod role;
 pub(crate) mod segment;
 mod spool;
+pub(crate) mod startup;
 pub(crate) mod store;
 mod timeline;
 mod uploader;
 
 use std::{
+    io,
     sync::{
         Arc,
         mpsc::{self, Sender},
@@ -50,14 +61,25 @@ use std::{
 };
 
 use self::{
-    name::ObjectKind, recorder::BackupRecorder, spool::BackupSpool, store::StoreUrl,
-    uploader::SpoolUploader,
+    catalog::RestoreTarget,
+    recorder::BackupRecorder,
+    spool::BackupSpool,
+    store::StoreUrl,
+    uploader::{SpoolUploader, UploadTask},
 };
 use crate::{
-    config::Config,
+    config::{
+        Config,
+        units::{TIME_SYNTAX, parse_time_ms},
+    },
+    datadir::contents::data_set_path,
+    import::source::restored_aof,
     os::{clock::NodeClock, start_error::StartError},
     replication::primary::ReplSender,
-    shared::SharedState,
+    shared::{
+        SharedState,
+        replication::data_set::{self, DataSetRecord},
+    },
 };
 
 pub use self::name::format_time;
@@ -70,10 +92,41 @@ pub(crate) struct BackupService {
 }
 
 impl BackupService {
-    /// The configured URL, if there is one.
-    pub(crate) fn url(config: &Config) -> Result<Option<StoreUrl>, StartError> {
-        let url = Some(&config.backup.url).filter(|url| !url.is_empty());
-        url.map(|url| url.parse().map_err(StartError::BackupUrl)).transpose()
+    /// Checks the directives of the backup. This does not access the store.
+    pub(crate) fn check_settings(config: &Config) -> Result<(), StartError> {
+        let (sources, settings) = (Self::restore_sources(config)?, &config.backup);
+        let (directive, needed) = if settings.restores_if_empty && sources.is_empty() {
+            ("restore-if-empty", "backup-url or restore-url")
+        } else if !settings.restores_if_empty && !settings.restore_url.is_empty() {
+            ("restore-url", "'restore-if-empty yes'")
+        } else if settings.restore_url.is_empty() && !settings.restore_until.is_empty() {
+            ("restore-until", "restore-url")
+        } else if matches!(&sources[..], [(own, _), (other, _)] if own == other) {
+            ("restore-url", "another backup-url, whose backup takes precedence")
+        } else {
+            return Ok(());
+        };
+        Err(StartError::Backup(directive, format!("It needs {needed}")))
+    }
+
+    /// The backups that `restore-if-empty` tries, in order.
+    fn restore_sources(config: &Config) -> Result<Vec<(StoreUrl, RestoreTarget)>, StartError> {
+        let invalid = || StartError::Backup("restore-until", TIME_SYNTAX.to_owned());
+        let target = match &*config.backup.restore_until {
+            "" => RestoreTarget::Latest,
+            text => RestoreTarget::Time(parse_time_ms(text).ok_or_else(invalid)?),
+        };
+        let own = parse_url("backup-url", &config.backup.url)?.zip(Some(RestoreTarget::Latest));
+        let other = parse_url("restore-url", &config.backup.restore_url)?.zip(Some(target));
+        Ok(own.into_iter().chain(other).collect())
+    }
+
+    /// Gives the folder of a stopped server a new data set, which owns no backup.
+    pub(crate) fn detach(config: &Config) -> io::Result<()> {
+        BackupSpool::new(config, String::new()).delete()?;
+        let restored = restored_aof(config).map(|aof| aof.with_file_name(data_set::FILE_NAME));
+        let record = DataSetRecord::random();
+        restored.into_iter().chain([data_set_path(config)]).try_for_each(|path| record.write(&path))
     }
 
     /// Starts the threads if there is a `backup-url`. This does not access the store.
@@ -83,16 +136,15 @@ impl BackupService {
         clock: NodeClock,
     ) -> Result<Option<Self>, StartError> {
         let (_, config) = shared.config();
-        let Some(url) = Self::url(&config)? else { return Ok(None) };
+        let Some(url) = parse_url("backup-url", &config.backup.url)? else { return Ok(None) };
         let no_thread = |error| StartError::System { operation: "start a thread", error };
         let spool = Arc::new(BackupSpool::new(&config, url.to_string()));
-        let uploader = Arc::new(SpoolUploader::new(url, spool.clone(), &config));
-        // The long upload of a snapshot must not delay the segments.
-        for kind in [ObjectKind::Snapshot, ObjectKind::Segment] {
+        let uploader = Arc::new(SpoolUploader::new(url, shared.clone(), clock, spool.clone()));
+        for task in UploadTask::ALL {
             let (uploader, thread) = (uploader.clone(), thread::Builder::new());
             thread
                 .name("upload".to_owned())
-                .spawn(move || uploader.run(kind))
+                .spawn(move || uploader.run(task))
                 .map_err(no_thread)?;
         }
         let recorder = BackupRecorder::new(shared.clone(), feed.clone(), clock, spool, uploader);
@@ -109,4 +161,9 @@ impl BackupService {
             tracing::warn!("The backup lacks the last writes. The next start uploads the spool");
         }
     }
+}
+
+fn parse_url(directive: &'static str, text: &str) -> Result<Option<StoreUrl>, StartError> {
+    let url = (!text.is_empty()).then(|| text.parse()).transpose();
+    url.map_err(|reason: &str| StartError::Backup(directive, reason.to_owned()))
 }

@@ -60,7 +60,7 @@ impl TimelineId {
         self.object(ObjectKind::Snapshot, 0, self.start_ms)
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (group, text) = match text.split_once('/') {
             Some((group, rest)) => (Some(GroupId::from_str(group).ok()?), rest),
             None => (None, text),
@@ -117,14 +117,14 @@ impl fmt::Display for StreamPosition {
     }
 }
 
+/// The prefix of the names of a group's objects.
+pub(super) fn group_folder(group: Option<GroupId>) -> String {
+    group.map(|group| format!("{group}/")).unwrap_or_default()
+}
+
 /// Formats Unix milliseconds as `2026-01-31T23:59:59.123Z`.
 #[must_use]
 pub fn format_time(unix_ms: u64) -> String {
     let time = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis);
     time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Millis, true)
-}
-
-/// Parses a time of RFC 3339, which has a zone, into Unix milliseconds.
-pub(crate) fn parse_time(text: &str) -> Option<u64> {
-    DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis().try_into().ok()
 }

@@ -74,7 +74,7 @@ impl BackupReader<'_> {
         out: &mut dyn Write,
         mut visit: impl FnMut(&RdbItem) -> io::Result<()>,
     ) -> Result<(), BackupError> {
-        let StoredObject { name, bytes } = snapshot;
+        let StoredObject { name, bytes, .. } = snapshot;
         let ranges = split_range(bytes, PART_BYTES).into_iter();
         let mut download = SnapshotDownload {
             reader: *self,
@@ -205,7 +205,7 @@ impl WriteScanner {
                 is_in_split = request == SPLIT_MULTI_BEGIN;
             } else if is_keyword(name, "SELECT") {
                 db = args.next().and_then(parse_u64).ok_or_else(invalid)?;
-            } else if !is_keyword(name, "PUBLISH") && !is_keyword(name, "SPUBLISH") {
+            } else if !["PUBLISH", "SPUBLISH", "REPLCONF"].iter().any(|it| is_keyword(name, it)) {
                 visit(&RecordedWrite {
                     position: StreamPosition { timeline, sequence, index },
                     db,

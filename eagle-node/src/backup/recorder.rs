@@ -3,7 +3,8 @@
 //!
 //! | event | effect |
 //! | --- | --- |
-//! | the node is a primary, and owns the URL | a snapshot, whose cut begins a timeline |
+//! | a replica is promoted | a timeline that continues its parent ([`super::continuation`]) |
+//! | a primary has no timeline, and is not foreign | a snapshot, whose cut begins one |
 //! | the feed ends, the role changes, the spool fails or is full, the clock is set back | the timeline ends |
 //! | shutdown | the next start continues the timeline, if the data is at the same position |
 //!
@@ -11,10 +12,12 @@
 
 use std::{
     convert::Infallible,
-    fs::File,
+    fs::{self, File},
     io,
+    os::unix::fs::MetadataExt,
     sync::{
-        Arc,
+        Arc, OnceLock,
+        atomic::Ordering,
         mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
     thread::{self, JoinHandle},
@@ -24,27 +27,32 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    error::BackupError,
     name::{ObjectKind, ObjectName, TimelineId},
-    spool::BackupSpool,
+    ownership::ForeignReason,
+    role::{BackupRole, current_role, is_sole_primary},
+    spool::{BackupSpool, TimelineOrigin},
     timeline::{IDLE_INTERVAL, TimelineProgress, TimelineWriter},
-    uploader::SpoolUploader,
+    uploader::{SnapshotStream, SpoolUploader},
 };
 use crate::{
+    cluster::restored::RestoredNode,
     config::Config,
+    datadir::pools,
     os::{clock::NodeClock, entropy::entropy, threads::spawn_named},
     replication::{
         primary::{
-            ReplEvent, ReplSender,
+            ReplEvent, ReplSender, SavedBacklog,
             backup_feed::{FeedItem, FeedRequest, FeedResponse, OVERFLOW_REASON},
         },
         replica::relay::ReplPosition,
     },
     shared::{
         SharedState,
-        replication::backup::{BackupState, BackupStatus},
+        replication::{
+            backup::{BackupState, BackupStatus},
+            replicas::SyncFormats,
+        },
     },
-    topology::GroupId,
 };
 
 /// How often the feed is polled. A crash takes the writes since the last poll out of the timeline.
@@ -55,14 +63,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
 /// Times never decrease within a timeline, so it ends if the clock is set back by more than this.
 const CLOCK_STEP_MS_MAX: u64 = 10_000;
-
-/// A node's role, as far as it concerns the backup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BackupRole {
-    Standby,
-    /// In a cluster, with its group.
-    Primary(Option<GroupId>),
-}
+/// A promoted replica that cannot reach its parent for this long takes a snapshot instead.
+const PARENT_TIMEOUT_MS: u64 = 3_000;
 
 /// The stages of a snapshot on its way into the spool.
 #[derive(Debug, Default)]
@@ -71,7 +73,7 @@ enum SnapshotStage {
     Idle,
     Requested,
     Writing(ObjectName),
-    /// A thread syncs it, and returns its size.
+    /// A thread syncs or uploads it, and returns its size.
     Saving(ObjectName, JoinHandle<io::Result<u64>>),
 }
 
@@ -91,9 +93,13 @@ pub(super) struct BackupRecorder {
     spool: Arc<BackupSpool>,
     uploader: Arc<SpoolUploader>,
     is_spool_open: bool,
+    /// Its cluster is being restored. Other groups may still be reading the backup.
+    awaits_cluster: bool,
     role: BackupRole,
     timeline: Option<TimelineWriter>,
     snapshot: SnapshotStage,
+    /// Whether the last streamed snapshot was written completely, once that is known.
+    is_stream_complete: Arc<OnceLock<bool>>,
     /// The time of the last snapshot in this role, or 0.
     snapshot_ms: u64,
     /// The last local failure, until a snapshot succeeds.
@@ -120,6 +126,8 @@ impl BackupRecorder {
             spool,
             uploader,
             is_spool_open: false,
+            awaits_cluster: true,
+            is_stream_complete: Arc::default(),
             timeline: None,
             snapshot: SnapshotStage::Idle,
             snapshot_ms: 0,
@@ -149,7 +157,10 @@ impl BackupRecorder {
         self.uploader.wake(true);
         while self.is_spool_open
             && self.spool.bytes() > 0
-            && self.uploader.state().errors.iter().all(Option::is_none)
+            && self.uploader.state().error().is_none()
+            && (self.spool.next_claim().is_none()
+                || self.role == BackupRole::Standby
+                || self.confirmed_time() > 0)
         {
             thread::sleep(POLL_INTERVAL);
             self.uploader.wake(false);
@@ -163,27 +174,36 @@ impl BackupRecorder {
         if !self.is_spool_open {
             return if Instant::now() < self.retry_at { Ok(()) } else { self.open_spool() };
         }
+        self.awaits_cluster = self.awaits_cluster
+            && self.config.cluster.is_enabled
+            && RestoredNode::read(&self.config).is_some_and(|node| node.slots.is_some());
         let role = current_role(&self.shared, &self.config);
-        if role != self.role {
+        if self.config.backup.interval_s == 0 && self.uploader.state().foreign.is_some() {
+            // Its snapshot was discarded.
+            self.snapshot_ms = 0;
+        }
+        // After a promotion, the feed is running already.
+        if role != self.role && self.role != BackupRole::Standby {
             self.stop_feed()?;
-            (self.role, self.snapshot_ms) = (role, 0);
+            self.uploader.state().end_term();
+            self.snapshot_ms = 0;
         }
-        let link = self.shared.primary_link.status();
-        let has_replicated = link.full_syncs + link.partial_resyncs + link.rewinds > 0;
-        if has_replicated && Instant::now() >= self.retry_at {
-            self.uploader.take_ownership()?;
-        }
-        self.uploader.state().needs_store = role != BackupRole::Standby || self.spool.bytes() > 0;
-        if self.timeline.is_some() || matches!(self.snapshot, SnapshotStage::Requested) {
+        self.role = role;
+        if role != BackupRole::Standby {
             self.exchange(FeedRequest::Poll(self.confirmed_time()))?;
         }
         if matches!(&self.snapshot, SnapshotStage::Saving(_, thread) if thread.is_finished()) {
             self.finish_snapshot()?;
         }
         self.maintain_timeline()?;
-        if self.is_snapshot_due() && self.has_space_for_snapshot()? {
+        if self.uploader.state().error().is_some() && self.spool.yield_space()? {
+            self.back_off("The spool was deleted, because the disk is nearly full".to_owned());
+        }
+        if self.is_snapshot_due()
+            && let Some(format) = self.choose_snapshot_format()?
+        {
             self.snapshot = SnapshotStage::Requested;
-            self.exchange(FeedRequest::Snapshot)?;
+            self.exchange(FeedRequest::Snapshot(format))?;
         }
         Ok(())
     }
@@ -192,46 +212,52 @@ impl BackupRecorder {
     fn open_spool(&mut self) -> io::Result<()> {
         let resume: Option<ResumePoint> =
             self.spool.open()?.and_then(|json| serde_json::from_slice(&json).ok());
-        let items = self.request(FeedRequest::Poll(self.confirmed_time()))?.items;
+        let FeedResponse { items, position } =
+            self.request(FeedRequest::Poll(self.confirmed_time()))?;
         let resume = resume.filter(|resume| {
             matches!(items.first(), Some((_, FeedItem::Resumed(at)))
                 if resume.position == (at.id.clone(), at.last_write))
         });
         let progress =
             resume.map(|resume| resume.progress).filter(|_| self.config.backup.interval_s > 0);
+        if let Some(TimelineProgress { id, sequence, .. }) = progress {
+            self.spool.begin_claim(
+                id,
+                TimelineOrigin::Resumed(sequence),
+                self.shared.data_set.id(),
+            )?;
+        }
         let mut state = self.uploader.state();
         let segments =
             self.spool.names().into_iter().filter(|name| name.kind == ObjectKind::Segment);
         let segments = segments.map(|name| (name.timeline, name.sequence));
-        for (timeline, sequence) in segments.chain(progress.map(|next| (next.id, next.sequence))) {
+        let uploaded = self.spool.last_uploaded().map(|name| (name.timeline, name.sequence + 1));
+        let resumed = progress.map(|next| (next.id, next.sequence));
+        for (timeline, sequence) in segments.chain(resumed).chain(uploaded) {
             state.inherited.entry(timeline).or_insert(sequence);
         }
-        state.resumed = progress.map(|next| (next.id, next.sequence));
         self.snapshot_ms = progress.map_or(0, |progress| progress.snapshot_ms);
         if self.spool.bytes_of(ObjectKind::Snapshot) == 0 {
             state.snapshot_ms = self.snapshot_ms;
         }
-        (state.needs_store, self.is_spool_open) =
-            (progress.is_some() || self.spool.bytes() > 0, true);
+        (state.is_spool_open, self.is_spool_open) = (true, true);
         drop(state);
         let Some(progress) = progress else { return self.stop_feed() };
         tracing::info!("The backup continues the timeline {}", progress.id);
-        self.timeline = Some(TimelineWriter::new(self.spool.clone(), progress, true));
-        items.into_iter().try_for_each(|(unix_ms, item)| self.handle(unix_ms, item))?;
-        // Its upload shows that the backup works.
-        self.timeline.as_mut().map_or(Ok(()), TimelineWriter::seal)
+        self.open_timeline(progress, position);
+        items.into_iter().try_for_each(|(unix_ms, item)| self.handle(unix_ms, item))
+    }
+
+    fn open_timeline(&mut self, progress: TimelineProgress, at: ReplPosition) {
+        let (shared, spool) = (self.shared.clone(), self.spool.clone());
+        let has_stream = self.config.backup.interval_s > 0;
+        self.timeline = Some(TimelineWriter::new(shared, spool, progress, at.into(), has_stream));
     }
 
     /// The current time, or 0 without a lease: another primary may be accepting writes by now.
     fn confirmed_time(&self) -> u64 {
-        let now = self.clock.now();
-        let has_lease = self.shared.cluster.view().is_none_or(|view| {
-            let lease_ms =
-                view.raft.lease_duration_ms.unwrap_or(self.config.failover_timeout_ms() / 2);
-            now.mono_us.saturating_sub(view.raft.lease_requested_us) / 1000 < lease_ms
-                || view.topology.group_of(view.me).is_some_and(|group| group.replicas.is_empty())
-        });
-        if has_lease { now.unix.0 } else { 0 }
+        let unix_ms = self.clock.now().unix.0;
+        if is_sole_primary(&self.shared, self.clock, 0) { unix_ms } else { 0 }
     }
 
     fn request(&self, request: FeedRequest) -> io::Result<FeedResponse> {
@@ -254,19 +280,25 @@ impl BackupRecorder {
     fn handle(&mut self, unix_ms: u64, item: FeedItem) -> io::Result<()> {
         // Not each item shows that this node was still the primary at its time.
         let is_confirmed = match item {
-            FeedItem::Commands(..) | FeedItem::Idle | FeedItem::Cut => true,
+            FeedItem::Commands(..) | FeedItem::Idle | FeedItem::Cut(_) => true,
             FeedItem::Topology(_) => self.confirmed_time() > 0,
-            FeedItem::Resumed(_) | FeedItem::Snapshot(_) | FeedItem::Ended(_) => false,
+            _ => false,
         };
         if let Some(timeline) = self.timeline.as_mut().filter(|_| is_confirmed) {
             timeline.advance(unix_ms);
         }
         match (item, &mut self.timeline) {
-            (FeedItem::Commands(db, bytes), Some(timeline)) => {
-                timeline.add_commands(db as u32, &bytes)
+            (FeedItem::Commands(db, bytes, after), Some(timeline)) => {
+                timeline.add_commands(db as u32, &bytes, after)
             }
             (FeedItem::Topology(topology), Some(timeline)) => timeline.add_topology(&topology),
-            (FeedItem::Cut, _) => self.begin_snapshot(unix_ms),
+            (FeedItem::Promoted(backlog, at), _) => self.continue_parent(unix_ms, &backlog, at),
+            (FeedItem::Cut(at), _) => self.begin_snapshot(unix_ms, at),
+            (FeedItem::Streaming(socket), _) => self.stream_snapshot(socket),
+            (FeedItem::Streamed, _) => {
+                self.is_stream_complete.get_or_init(|| true);
+                Ok(())
+            }
             (FeedItem::Snapshot(Some(file)), _) => self.save_snapshot(file),
             (FeedItem::Snapshot(None), _) => self.fail_snapshot("the log says why"),
             (FeedItem::Ended(reason), timeline) => {
@@ -294,11 +326,34 @@ impl BackupRecorder {
         timeline.flush(Duration::from_secs(interval_s.max(1)))?;
         let is_complete = (interval_s == 0 || !timeline.has_stream)
             && matches!(self.snapshot, SnapshotStage::Idle);
-        let is_closed = self.uploader.state().closed.contains(&timeline.progress.id);
+        let (id, now_ms) = (timeline.progress.id, self.clock.now().unix.0);
+        let restorable = self.uploader.state().audit.restorable;
+        if let Some(inherited) = restorable.filter(|it| it.id == id).map(|it| it.snapshot)
+            && timeline.progress.snapshot_bytes == 0
+            && inherited.name.timeline != id
+        {
+            // Failovers must not postpone the next snapshot.
+            (self.snapshot_ms, self.error) = (inherited.name.unix_ms, None);
+            (timeline.progress.snapshot_ms, timeline.progress.snapshot_bytes) =
+                (self.snapshot_ms, inherited.bytes);
+        }
+        let lacks_parent =
+            self.spool.pending_claim(id).is_some_and(|it| it.origin == TimelineOrigin::Promotion)
+                && now_ms > id.start_ms + PARENT_TIMEOUT_MS
+                && self.uploader.state().error().is_some();
         let bytes = self.spool.bytes_of(ObjectKind::Segment);
         let is_full = bytes > 0 && bytes > self.spool.limit_bytes()?;
-        let is_ahead = timeline.progress.unix_ms > self.clock.now().unix.0 + CLOCK_STEP_MS_MAX;
-        if is_complete || is_closed || is_full || is_ahead { self.stop_feed() } else { Ok(()) }
+        let is_ahead = timeline.progress.unix_ms > now_ms + CLOCK_STEP_MS_MAX;
+        if is_complete || self.is_closed(id) || lacks_parent || is_full || is_ahead {
+            self.stop_feed()?;
+        }
+        Ok(())
+    }
+
+    /// Whether a timeline must not be continued.
+    fn is_closed(&self, id: TimelineId) -> bool {
+        let uploads = self.uploader.state();
+        uploads.foreign.is_some() || uploads.audit.broken == Some(id) || self.spool.is_discarded(id)
     }
 
     fn is_snapshot_due(&self) -> bool {
@@ -313,30 +368,66 @@ impl BackupRecorder {
             && matches!(self.snapshot, SnapshotStage::Idle)
             && Instant::now() >= self.retry_at
             && self.confirmed_time() > 0
-            && self.uploader.state().is_owner
+            && !self.awaits_cluster
+            && !self.shared.loading.is_loading()
+            && self.uploader.state().foreign.is_none()
     }
 
-    /// A full spool must drain by half, or each new timeline would end at once.
-    fn has_space_for_snapshot(&mut self) -> io::Result<bool> {
-        let has_space = self.spool.bytes() <= self.spool.limit_bytes()? / 2;
-        if !has_space && self.timeline.is_none() {
+    /// A snapshot is spooled if it fits, and otherwise streamed while the store works. Half of the
+    /// spool stays free for segments, or each new timeline would end at once.
+    fn choose_snapshot_format(&mut self) -> io::Result<Option<SyncFormats>> {
+        let space = (self.spool.limit_bytes()? / 2).checked_sub(self.spool.bytes());
+        let format = match space {
+            Some(bytes) if self.estimate_snapshot_bytes() <= bytes => Some(SyncFormats::REDIS),
+            Some(_) if self.uploader.state().error().is_none() => Some(SyncFormats::STREAMED),
+            _ => None,
+        };
+        if format.is_none() && self.timeline.is_none() {
             self.set_error(
                 "The spool is full, so writes are not recorded until it is uploaded".to_owned(),
             );
         }
-        Ok(has_space)
+        Ok(format)
     }
 
-    fn begin_snapshot(&mut self, unix_ms: u64) -> io::Result<()> {
+    /// The size of the pools, or else of the process. A snapshot is usually smaller.
+    fn estimate_snapshot_bytes(&self) -> u64 {
+        let pools = pools::find(&self.config).unwrap_or_default();
+        let files = pools.iter().flat_map(|(_, path)| fs::metadata(path));
+        let pool_bytes: u64 = files.map(|file| file.blocks() * 512).sum();
+        if pool_bytes > 0 { pool_bytes } else { self.shared.rss_bytes.load(Ordering::Relaxed) }
+    }
+
+    /// Begins the timeline of a promoted replica. Its claim supplies the first segment.
+    fn continue_parent(
+        &mut self,
+        unix_ms: u64,
+        backlog: &SavedBacklog,
+        at: ReplPosition,
+    ) -> io::Result<()> {
+        let BackupRole::Primary(group) = self.role else { return Ok(()) };
+        let id = TimelineId { group, start_ms: unix_ms, random: entropy() as u32 };
+        tracing::info!("The backup continues with the timeline {id}");
+        self.spool.save_backlog(id, backlog)?;
+        self.spool.begin_claim(id, TimelineOrigin::Promotion, self.shared.data_set.id())?;
+        self.snapshot_ms = unix_ms;
+        let new = TimelineProgress::new(id);
+        self.open_timeline(
+            TimelineProgress { sequence: 1, unix_ms, snapshot_ms: unix_ms, ..new },
+            at,
+        );
+        Ok(())
+    }
+
+    fn begin_snapshot(&mut self, unix_ms: u64, at: ReplPosition) -> io::Result<()> {
         let BackupRole::Primary(group) = self.role else { return Ok(()) };
         let name = if let Some(timeline) = &mut self.timeline {
             timeline.cut()?
         } else {
             let id = TimelineId { group, start_ms: unix_ms + 1, random: entropy() as u32 };
             tracing::info!("The backup begins the timeline {id}");
-            let progress = TimelineProgress { unix_ms, ..TimelineProgress::new(id) };
-            let has_stream = self.config.backup.interval_s > 0;
-            self.timeline = Some(TimelineWriter::new(self.spool.clone(), progress, has_stream));
+            self.spool.begin_claim(id, TimelineOrigin::Snapshot, self.shared.data_set.id())?;
+            self.open_timeline(TimelineProgress { unix_ms, ..TimelineProgress::new(id) }, at);
             id.first_snapshot()
         };
         self.snapshot = SnapshotStage::Writing(name);
@@ -352,14 +443,27 @@ impl BackupRecorder {
         Ok(())
     }
 
-    /// Waits until a snapshot that is being saved is in the spool.
+    fn stream_snapshot(&mut self, socket: File) -> io::Result<()> {
+        let SnapshotStage::Writing(name) = self.snapshot else { return Ok(()) };
+        self.is_stream_complete = Arc::default();
+        let (uploader, is_complete) = (self.uploader.clone(), self.is_stream_complete.clone());
+        let expected_bytes = self.estimate_snapshot_bytes();
+        let stream = SnapshotStream { socket, expected_bytes, is_complete };
+        let thread = spawn_named("backup-save", move || uploader.upload_stream(name, stream))?;
+        self.snapshot = SnapshotStage::Saving(name, thread);
+        Ok(())
+    }
+
+    /// Waits until a snapshot that is being saved is in the spool or the store.
     fn finish_snapshot(&mut self) -> io::Result<()> {
         match std::mem::take(&mut self.snapshot) {
             SnapshotStage::Saving(name, thread) => match thread.join().expect("a panic aborts") {
                 Ok(bytes) => {
                     (self.snapshot_ms, self.error) = (name.unix_ms, None);
                     self.retry_delay = RETRY_DELAY_MIN;
-                    if let Some(TimelineWriter { progress, .. }) = &mut self.timeline {
+                    if let Some(TimelineWriter { progress, .. }) = &mut self.timeline
+                        && progress.id == name.timeline
+                    {
                         (progress.snapshot_ms, progress.snapshot_bytes) = (name.unix_ms, bytes);
                         progress.stream_bytes = 0;
                     }
@@ -377,7 +481,8 @@ impl BackupRecorder {
     /// A timeline continues without a snapshot, unless that is its first.
     fn fail_snapshot(&mut self, reason: &str) -> io::Result<()> {
         self.back_off(format!("A snapshot has failed: {reason}"));
-        if matches!(self.snapshot, SnapshotStage::Writing(name) if name.sequence == 0) {
+        let first = self.timeline.as_ref().map(|timeline| timeline.progress.id.first_snapshot());
+        if matches!(self.snapshot, SnapshotStage::Writing(name) if Some(name) == first) {
             self.drop_timeline();
         }
         self.cancel_snapshot()
@@ -385,6 +490,7 @@ impl BackupRecorder {
 
     /// Gives up a snapshot, unless it is written.
     fn cancel_snapshot(&mut self) -> io::Result<()> {
+        self.is_stream_complete.get_or_init(|| false);
         match std::mem::take(&mut self.snapshot) {
             SnapshotStage::Writing(name) => return self.spool.cancel_snapshot(name),
             stage @ SnapshotStage::Saving(..) => self.snapshot = stage,
@@ -427,6 +533,7 @@ impl BackupRecorder {
         // Nothing is written in the rest of this millisecond.
         let unix_ms = self.confirmed_time();
         let position = self.exchange(FeedRequest::Poll(unix_ms + u64::from(unix_ms > 0)))?;
+        self.is_stream_complete.get_or_init(|| false);
         self.finish_snapshot()?;
         let is_usable = |timeline: &&mut TimelineWriter| {
             timeline.has_stream && timeline.progress.snapshot_ms > 0
@@ -440,35 +547,37 @@ impl BackupRecorder {
             progress: timeline.progress,
             position: (position.id, position.last_write),
         };
-        if !self.uploader.state().closed.contains(&resume.progress.id) {
+        if !self.is_closed(resume.progress.id) {
             self.spool.save_resume(&serde_json::to_vec(&resume)?)?;
         }
         self.cancel_snapshot().map(|()| true)
     }
 
     fn status(&self) -> BackupStatus {
+        let id = self.timeline.as_ref().map(|it| it.progress.id).filter(|id| !self.is_closed(*id));
         let (uploads, settings) = (self.uploader.state(), &self.config.backup);
-        let upload_error = uploads.errors.iter().flatten().next();
-        let errors: Vec<String> =
-            self.error.iter().cloned().chain(upload_error.map(ToString::to_string)).collect();
-        let is_stored = match self.timeline.as_ref().map(|timeline| timeline.progress.id) {
-            _ if settings.interval_s == 0 => self.snapshot_ms > 0 && uploads.snapshot_ms > 0,
-            id => {
-                id.is_some_and(|id| uploads.stored.contains(&id) && !uploads.closed.contains(&id))
-            }
-        };
-        let state = match upload_error {
+        let upload_error = uploads.error();
+        let mut errors: Vec<String> = self.error.iter().chain(upload_error).cloned().collect();
+        let is_restorable = uploads
+            .audit
+            .restorable
+            .is_some_and(|it| settings.interval_s == 0 || Some(it.id) == id);
+        let state = match uploads.foreign {
             // The spool of a former primary has the only copy of its timeline.
             _ if self.role == BackupRole::Standby
                 && (upload_error.is_none() || self.spool.bytes() == 0) =>
             {
                 BackupState::Standby
             }
-            Some(BackupError::Foreign) => BackupState::Foreign,
+            Some(reason) => {
+                errors = vec![self.describe_foreign(reason)];
+                BackupState::Foreign
+            }
             _ if !errors.is_empty() => BackupState::Failing,
-            _ if is_stored => BackupState::Ok,
+            _ if is_restorable => BackupState::Ok,
             _ => BackupState::Starting,
         };
+        errors.extend(uploads.audit.retention_error.clone());
         let period_s = match settings.interval_s {
             0 => settings.snapshot_interval_s,
             interval_s => interval_s + interval_s.max(IDLE_INTERVAL.as_secs()),
@@ -483,6 +592,20 @@ impl BackupRecorder {
         }
     }
 
+    fn describe_foreign(&self, reason: ForeignReason) -> String {
+        let owner =
+            if reason == ForeignReason::OtherDeployment { "deployment-name" } else { "server" };
+        let group = match self.role {
+            BackupRole::Primary(Some(group)) => format!(" --group {group}"),
+            _ => String::new(),
+        };
+        format!(
+            "backup-url has the backup of another {owner}, so nothing is written or deleted there: \
+             choose a new URL, or run 'eagle-node backup transfer URL {}{group}'",
+            self.shared.data_set.id()
+        )
+    }
+
     fn publish_status(&self) {
         let (status, before) = (self.status(), self.shared.backup.load().clone());
         // Local failures are logged when they occur.
@@ -495,26 +618,5 @@ impl BackupRecorder {
         if status != before {
             let Ok(()) = self.shared.backup.update(|_| Ok::<_, Infallible>(status.clone()));
         }
-    }
-}
-
-/// A new node is the primary of an empty group, and backs up nothing.
-fn current_role(shared: &SharedState, config: &Config) -> BackupRole {
-    if !config.replica.primary.is_empty() {
-        return BackupRole::Standby;
-    }
-    if !config.cluster.has_control_plane() {
-        return BackupRole::Primary(None);
-    }
-    let Some(view) = shared.cluster.view() else { return BackupRole::Standby };
-    match view.topology.group_of(view.me).filter(|group| group.primary == view.me) {
-        Some(group) if config.cluster.is_failover_group() => {
-            let has_data = view.topology.failover_group().is_some_and(|of| of.id == group.id);
-            if has_data { BackupRole::Primary(None) } else { BackupRole::Standby }
-        }
-        Some(group) if !group.never_owned_slots || view.topology.is_migration_target(view.me) => {
-            BackupRole::Primary(Some(group.id))
-        }
-        _ => BackupRole::Standby,
     }
 }

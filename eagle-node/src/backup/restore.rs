@@ -5,11 +5,14 @@
 //!                     appendonly.aof.1.incr.aof   the writes up to the target
 //!                     appendonly.aof.2.incr.aof   for a cluster: deletes the keys of other groups'
 //!                                                 slots, and updates the index definitions
+//!                     eagle.backup                the data set; marks the AOF as a restore
+//!   DIR/eagle.restored                            slots and shared users, if there are any
 //! ```
 //!
 //! The folder gets its name once all objects are checked and all files are synced.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, BufWriter, Write},
     path::Path,
@@ -21,62 +24,113 @@ use eagle_shard::{
     search::IndexCatalog,
     slot::{SlotBits, SlotId},
 };
-use serde::de::DeserializeOwned;
 
 use super::{
     catalog::{BackupCatalog, RestoreChain, RestoreTarget},
-    cluster::{SlotAssignment, undo_definition},
+    cluster::{SlotAssignment, plan_cluster, undo_definition},
     error::BackupError,
-    name::ObjectName,
+    name::TimelineId,
     reader::{BackupReader, RecordedWrite, WriteScanner},
-    segment::{RecordKind, SegmentRecord, read_records},
+    segment::{RecordKind, read_records},
     store::StoredObject,
 };
-use crate::topology::{GroupId, IndexDefinitions, SlotSet};
+use crate::{
+    cluster::restored::{self, RestoredNode, RestoredSlots},
+    config::rewrite::replace_file,
+    import::{
+        files::unix_ms,
+        source::{RESTORED_DIR, RESTORED_MANIFEST},
+    },
+    shared::replication::data_set::{self, DataSetRecord},
+    topology::{GroupId, IndexDefinitions, SharedUsers, SlotSet},
+};
 
+/// Begins the name of a folder that is being written.
+pub(crate) const STAGING_PREFIX: &str = "unfinished-restore-";
 const BASE_FILE: &str = "appendonly.aof.1.base.rdb";
 const WRITES_FILE: &str = "appendonly.aof.1.incr.aof";
 const CLEANUP_FILE: &str = "appendonly.aof.2.incr.aof";
 const BUFFER_BYTES: usize = 1 << 20;
 
+/// What is restored into one folder.
+#[derive(Debug)]
+pub(crate) struct GroupRestore {
+    pub(crate) target: RestoreTarget,
+    /// `None` outside a cluster.
+    pub(crate) slots: Option<RestoredSlots>,
+}
+
+impl GroupRestore {
+    pub(crate) fn group(&self) -> Option<GroupId> {
+        self.slots.as_ref().map(|slots| slots.group)
+    }
+
+    /// The end of the last segment that it reads.
+    pub(crate) fn until_ms(&self, catalog: &BackupCatalog) -> Result<u64, BackupError> {
+        Ok(catalog.chains_for(self.group(), self.target)?[0].until_ms())
+    }
+}
+
 /// The result of a restore.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RestoreSummary {
+    pub(crate) timeline: TimelineId,
     pub(crate) snapshot_ms: u64,
     pub(crate) until_ms: u64,
     pub(crate) writes: u64,
-    /// In a cluster, the slots of the group.
-    pub(crate) slots: Option<SlotSet>,
+    pub(crate) node: RestoredNode,
     /// The damaged snapshots in whose place an older one was used.
     pub(crate) skipped: Vec<BackupError>,
 }
 
-/// Restores into an empty folder, which stays empty after a failure.
+/// Plans the restore of a whole deployment to a time or to its end.
+pub(crate) fn plan_deployment(
+    reader: BackupReader<'_>,
+    catalog: &BackupCatalog,
+    target: RestoreTarget,
+) -> Result<Vec<GroupRestore>, BackupError> {
+    let has_cluster = catalog.groups().iter().any(Option::is_some);
+    // A server may have become a cluster.
+    match catalog.chains_for(None, target) {
+        Ok(_) if has_cluster && matches!(target, RestoreTarget::Latest) => {}
+        Err(_) if has_cluster => {}
+        chains => return chains.map(|_| vec![GroupRestore { target, slots: None }]),
+    }
+    plan_cluster(reader, catalog, target)
+}
+
+/// Restores into a folder without data, which is unchanged after a failure.
 pub(crate) fn restore(
     reader: BackupReader<'_>,
     catalog: &BackupCatalog,
-    (group, target): (Option<GroupId>, RestoreTarget),
+    plan: &GroupRestore,
     dir: &Path,
 ) -> Result<RestoreSummary, BackupError> {
-    let chains = catalog.chains_for(group, target)?;
-    let slots = group.map(|group| owned_slots(reader, catalog, group, target)).transpose()?;
-    fs::create_dir_all(dir)?;
-    // The root of a new volume has this folder.
-    if fs::read_dir(dir)?.flatten().any(|entry| entry.file_name() != "lost+found") {
-        return Err(io::Error::other(format!("'{}' is not empty", dir.display())).into());
+    if matches!(plan.target, RestoreTarget::Latest)
+        && catalog.has_future_timeline(plan.group(), unix_ms())
+    {
+        let reason = "A timeline ends in the future, so a clock was wrong. Use --until";
+        return Err(BackupError::NotCovered(reason.to_owned()));
     }
     let mut skipped = Vec::new();
-    for chain in chains {
-        let staging = tempfile::Builder::new().prefix("unfinished-restore-").tempdir_in(dir)?;
-        match write_aof(reader, chain, target, slots.as_ref(), staging.path()) {
+    for chain in catalog.chains_for(plan.group(), plan.target)? {
+        let staging = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir_in(dir)?;
+        match write_aof(reader, &chain, plan, staging.path()) {
             Err(error @ BackupError::Damaged(name, _)) if name == chain.snapshot.name => {
                 skipped.push(error);
             }
             result => {
                 let summary = result?;
-                fs::rename(staging.path(), dir.join("appendonlydir"))?;
+                let id = catalog.timeline(chain.timeline).and_then(|timeline| timeline.data_set);
+                DataSetRecord::inherited(id.unwrap_or_default(), &reader.store.url.to_string())
+                    .write(&staging.path().join(data_set::FILE_NAME))?;
+                if summary.node != RestoredNode::default() {
+                    let json = serde_json::to_vec(&summary.node).expect("plain data");
+                    replace_file(&dir.join(restored::FILE_NAME), &json)?;
+                }
+                fs::rename(staging.path(), dir.join(RESTORED_DIR))?;
                 File::open(dir)?.sync_all()?;
-                return Ok(RestoreSummary { slots, skipped, ..summary });
+                return Ok(RestoreSummary { skipped, ..summary });
             }
         }
     }
@@ -85,13 +139,13 @@ pub(crate) fn restore(
 
 fn write_aof(
     reader: BackupReader<'_>,
-    chain: RestoreChain<'_>,
-    target: RestoreTarget,
-    slots: Option<&SlotSet>,
+    chain: &RestoreChain<'_>,
+    plan: &GroupRestore,
     dir: &Path,
 ) -> Result<RestoreSummary, BackupError> {
     reader.progress.expect(&[chain.snapshot]);
-    reader.progress.expect(chain.segments);
+    reader.progress.expect(&chain.all_segments());
+    let (slots, mut node) = (plan.slots.as_ref(), RestoredNode::default());
     let mut cleanup = slots.map(|slots| ClusterCleanup::new(slots, dir)).transpose()?;
     let mut base = File::create(dir.join(BASE_FILE))?;
     reader.read_snapshot(chain.snapshot, &mut base, |item| {
@@ -99,7 +153,7 @@ fn write_aof(
     })?;
     base.sync_all()?;
     let (mut aof, mut writes) = (AofWriter::create(&dir.join(WRITES_FILE))?, 0);
-    let stop_ms = replay(reader, chain.segments, target, |event| match (event, &mut cleanup) {
+    let mut visit = |event: ReplayEvent<'_>| match (event, &mut cleanup) {
         (ReplayEvent::Write(write), cleanup) => {
             writes += 1;
             cleanup.as_mut().map_or(Ok(()), |cleanup| cleanup.add_write(write))?;
@@ -109,12 +163,21 @@ fn write_aof(
             cleanup.definitions = definitions;
             Ok(())
         }
+        (ReplayEvent::Users(users), _) => {
+            node.users = users;
+            Ok(())
+        }
         _ => Ok(()),
-    })?;
+    };
+    // The ancestors had other clocks, and precede the target whatever their times are.
+    replay(reader, &chain.inherited.concat(), RestoreTarget::Latest, &mut visit)?;
+    let stop_ms = replay(reader, chain.segments, plan.target, &mut visit)?;
     aof.finish()?;
-    let mut manifest = File::create(dir.join("appendonly.aof.manifest"))?;
+    let mut manifest = File::create(dir.join(RESTORED_MANIFEST))?;
     writeln!(manifest, "file {BASE_FILE} seq 1 type b\nfile {WRITES_FILE} seq 1 type i")?;
     if let Some(cleanup) = cleanup {
+        let importing = cleanup.imported.iter().copied().collect();
+        node.slots = slots.map(|slots| RestoredSlots { importing, ..slots.clone() });
         cleanup.finish()?;
         writeln!(manifest, "file {CLEANUP_FILE} seq 2 type i")?;
     }
@@ -122,21 +185,30 @@ fn write_aof(
     File::open(dir)?.sync_all()?;
     let (snapshot_ms, until_ms) =
         (chain.snapshot.name.unix_ms, stop_ms.unwrap_or(chain.until_ms()));
-    Ok(RestoreSummary { snapshot_ms, until_ms, writes, ..RestoreSummary::default() })
+    Ok(RestoreSummary {
+        timeline: chain.timeline,
+        snapshot_ms,
+        until_ms,
+        writes,
+        node,
+        skipped: Vec::new(),
+    })
 }
 
-enum ReplayEvent<'a> {
+/// What a segment records.
+pub(super) enum ReplayEvent<'a> {
     Write(&'a RecordedWrite<'a>),
     Slots(SlotAssignment),
     Definitions(IndexDefinitions),
+    Users(SharedUsers),
 }
 
 /// Calls `visit` with all that precedes the target. Returns the target's time, if it is reached.
-fn replay(
+pub(super) fn replay(
     reader: BackupReader<'_>,
     segments: &[StoredObject],
     target: RestoreTarget,
-    mut visit: impl FnMut(ReplayEvent<'_>) -> io::Result<()>,
+    visit: &mut dyn FnMut(ReplayEvent<'_>) -> io::Result<()>,
 ) -> Result<Option<u64>, BackupError> {
     let mut stop_ms = None;
     reader.read_segments(segments, |name, bytes| {
@@ -149,9 +221,9 @@ fn replay(
             }
             match record.kind {
                 _ if stop_ms.is_some() => {}
-                RecordKind::Slots => visit(ReplayEvent::Slots(parse_json(name, record)?))?,
+                RecordKind::Slots => visit(ReplayEvent::Slots(record.parse_json(name)?))?,
                 RecordKind::Definitions => {
-                    visit(ReplayEvent::Definitions(parse_json(name, record)?))?;
+                    visit(ReplayEvent::Definitions(record.parse_json(name)?))?;
                 }
                 RecordKind::Commands => scanner.scan(record, |write| {
                     if matches!(target, RestoreTarget::Position(at) if at == write.position) {
@@ -159,7 +231,8 @@ fn replay(
                     }
                     if stop_ms.is_some() { Ok(()) } else { visit(ReplayEvent::Write(write)) }
                 })?,
-                RecordKind::End => {}
+                RecordKind::Users => visit(ReplayEvent::Users(record.parse_json(name)?))?,
+                RecordKind::Offset | RecordKind::End => {}
             }
             Ok(())
         })
@@ -170,50 +243,6 @@ fn replay(
         }
         _ => Ok(stop_ms),
     }
-}
-
-fn parse_json<T: DeserializeOwned>(
-    name: ObjectName,
-    record: SegmentRecord<'_>,
-) -> Result<T, BackupError> {
-    serde_json::from_slice(record.payload)
-        .map_err(|error| BackupError::Damaged(name, error.to_string()))
-}
-
-/// The slots of a group at the target. At a time, all groups must agree on the owners, so that
-/// their restores have each slot exactly once.
-fn owned_slots(
-    reader: BackupReader<'_>,
-    catalog: &BackupCatalog,
-    group: GroupId,
-    target: RestoreTarget,
-) -> Result<SlotSet, BackupError> {
-    let refused =
-        |reason: String| BackupError::NotCovered(format!("{reason}. Choose another time"));
-    let assignment_of = |group| {
-        let (chains, mut found) = (catalog.chains_for(Some(group), target)?, None);
-        let last = chains.iter().find_map(|chain| chain.segments.last().copied());
-        reader.progress.expect(last.as_slice());
-        replay(reader, last.as_slice(), target, |event| {
-            if let ReplayEvent::Slots(assignment) = event {
-                found = Some(assignment);
-            }
-            Ok(())
-        })?;
-        found.ok_or_else(|| refused(format!("The backup lacks the slots of group {group}")))
-    };
-    let mut own = assignment_of(group)?;
-    if !own.migrating.is_empty() {
-        return Err(refused(format!("Slots were migrating key by key: {}", own.migrating)));
-    }
-    if let RestoreTarget::Time(_) = target {
-        for other in own.owners.keys().filter(|other| **other != group) {
-            if assignment_of(*other)? != own {
-                return Err(refused(format!("Group {other} knew other owners of the slots")));
-            }
-        }
-    }
-    Ok(own.owners.remove(&group).unwrap_or_default())
 }
 
 /// Writes commands to a file, each in its database.
@@ -244,6 +273,9 @@ impl AofWriter {
 struct ClusterCleanup {
     aof: AofWriter,
     slots: SlotBits,
+    /// The slots that may be migrating to it key by key, and those of them in which it has keys.
+    importing: SlotSet,
+    imported: BTreeSet<SlotId>,
     snapshot_db: u64,
     snapshot_definitions: Vec<OwnedArgs>,
     /// A flush may have dropped the snapshot's indexes.
@@ -253,10 +285,12 @@ struct ClusterCleanup {
 }
 
 impl ClusterCleanup {
-    fn new(slots: &SlotSet, dir: &Path) -> io::Result<Self> {
+    fn new(slots: &RestoredSlots, dir: &Path) -> io::Result<Self> {
         Ok(Self {
             aof: AofWriter::create(&dir.join(CLEANUP_FILE))?,
-            slots: slots.iter().collect(),
+            slots: slots.owned.iter().collect(),
+            importing: slots.importing.clone(),
+            imported: BTreeSet::new(),
             snapshot_db: 0,
             snapshot_definitions: Vec::new(),
             has_flushed: false,
@@ -282,7 +316,12 @@ impl ClusterCleanup {
     }
 
     fn add_key(&mut self, db: u64, key: &[u8]) -> io::Result<()> {
-        if self.slots.contains(SlotId::of(key)) {
+        let slot = SlotId::of(key);
+        if self.importing.contains(slot) {
+            self.imported.insert(slot);
+            return Ok(());
+        }
+        if self.slots.contains(slot) {
             return Ok(());
         }
         self.aof.append(db, &encode(&[b"DEL", key]))

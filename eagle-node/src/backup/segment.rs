@@ -18,11 +18,12 @@ use std::{
 };
 
 use bytes::{Buf, BufMut};
+use serde::de::DeserializeOwned;
 
 use super::{error::BackupError, name::ObjectName};
+use crate::release::FeatureVersion;
 
-/// The magic and the version.
-const HEADER: &[u8] = b"EAGLESEG\x01\0\0\0";
+const MAGIC: &[u8] = b"EAGLESEG";
 const BLOCK_HEADER_BYTES: usize = 12;
 /// A block is written once it has this many bytes, which fit in a CPU's cache.
 const BLOCK_BYTES: usize = 256 << 10;
@@ -38,6 +39,10 @@ pub(crate) enum RecordKind {
     Definitions = 2,
     /// The name of the segment.
     End = 3,
+    /// Since version 2: the shared users, as JSON.
+    Users = 4,
+    /// Since version 2: the replication offset after the segment's last command, as JSON.
+    Offset = 5,
 }
 
 /// An entry of a segment.
@@ -50,6 +55,14 @@ pub(crate) struct SegmentRecord<'a> {
     pub(crate) payload: &'a [u8],
 }
 
+impl SegmentRecord<'_> {
+    /// Parses the payload of a record of this segment.
+    pub(super) fn parse_json<T: DeserializeOwned>(self, of: ObjectName) -> Result<T, BackupError> {
+        serde_json::from_slice(self.payload)
+            .map_err(|error| BackupError::Damaged(of, error.to_string()))
+    }
+}
+
 /// Appends records to the file of a segment.
 #[derive(Debug)]
 pub(super) struct SegmentWriter {
@@ -60,9 +73,9 @@ pub(super) struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    pub(super) fn create(path: &Path) -> io::Result<Self> {
+    pub(super) fn create(path: &Path, version: u32) -> io::Result<Self> {
         let mut file = File::options().append(true).create_new(true).mode(0o600).open(path)?;
-        file.write_all(HEADER)?;
+        file.write_all(&[MAGIC, &version.to_le_bytes()].concat())?;
         Ok(Self { file, crc: crc32fast::Hasher::new(), records: Vec::new(), block: Vec::new() })
     }
 
@@ -70,9 +83,9 @@ impl SegmentWriter {
     /// its last record, or `None` if it has none.
     pub(super) fn recover(path: &Path) -> io::Result<Option<(Self, u64)>> {
         let bytes = std::fs::read(path)?;
-        let Some(mut rest) = bytes.strip_prefix(HEADER) else { return Ok(None) };
+        let Some(mut rest) = strip_header(&bytes) else { return Ok(None) };
         let mut crc = crc32fast::Hasher::new();
-        let (mut kept, mut last_ms) = ((HEADER.len(), crc.clone()), None);
+        let (mut kept, mut last_ms) = ((bytes.len() - rest.len(), crc.clone()), None);
         while let Some(block) = read_block(&mut rest, &mut crc)
             && let Some(last) = split_records(&block).and_then(|mut records| records.pop())
         {
@@ -137,7 +150,7 @@ pub(crate) fn read_records(
     mut visit: impl FnMut(SegmentRecord<'_>) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
     let damaged = |reason: &str| BackupError::Damaged(name, reason.to_owned());
-    let rest = bytes.strip_prefix(HEADER);
+    let rest = strip_header(bytes);
     let mut rest = rest.ok_or_else(|| damaged("it is no segment, or one of a later release"))?;
     let (mut crc, mut has_ended) = (crc32fast::Hasher::new(), false);
     while !rest.is_empty() {
@@ -152,6 +165,12 @@ pub(crate) fn read_records(
     if has_ended { Ok(()) } else { Err(damaged("it is truncated, or had another name")) }
 }
 
+fn strip_header(bytes: &[u8]) -> Option<&[u8]> {
+    let mut rest = bytes.strip_prefix(MAGIC)?;
+    let versions = 1..=FeatureVersion::NEWEST.formats().backup;
+    versions.contains(&rest.try_get_u32_le().ok()?).then_some(rest)
+}
+
 fn read_block(rest: &mut &[u8], crc: &mut crc32fast::Hasher) -> Option<Vec<u8>> {
     let (len, expected) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);
     let body = rest.split_off(..len as usize)?;
@@ -161,10 +180,10 @@ fn read_block(rest: &mut &[u8], crc: &mut crc32fast::Hasher) -> Option<Vec<u8>> 
 }
 
 fn split_records(mut rest: &[u8]) -> Option<Vec<SegmentRecord<'_>>> {
-    use RecordKind::{Commands, Definitions, End, Slots};
+    use RecordKind::{Commands, Definitions, End, Offset, Slots, Users};
     let mut records = Vec::new();
     while let Ok(kind) = rest.try_get_u8() {
-        let kind = *[Commands, Slots, Definitions, End].get(usize::from(kind))?;
+        let kind = *[Commands, Slots, Definitions, End, Users, Offset].get(usize::from(kind))?;
         let (unix_ms, db) = (rest.try_get_u64_le().ok()?, rest.try_get_u32_le().ok()?);
         let len = rest.try_get_u32_le().ok()? as usize;
         records.push(SegmentRecord { kind, unix_ms, db, payload: rest.split_off(..len)? });
@@ -185,7 +204,7 @@ mod tests {
             ObjectName::parse("0000000000001-00000000/0000000000-0000000000009.segment").unwrap();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
-        let (mut writer, mut ends) = (SegmentWriter::create(&path).unwrap(), Vec::new());
+        let (mut writer, mut ends) = (SegmentWriter::create(&path, 1).unwrap(), Vec::new());
         for unix_ms in 1..=3 {
             writer
                 .append(SegmentRecord { kind: RecordKind::Commands, unix_ms, db: 0, payload: b"x" })

@@ -1,14 +1,17 @@
 //! The *spool*: the folder `backup-spool`, in which objects wait for their upload.
 //!
 //! ```text
-//!   NAME.open ─▶ written, synced ─▶ NAME ─▶ uploaded ─▶ deleted
+//!   NAME.open ─▶ written, synced ─▶ NAME ─▶ uploaded ─▶ deleted, or NAME.uploaded
 //! ```
 //!
 //! A file has its object's name, with `_` for `/`. The file `url` names the store that they are
-//! for, and `resume` has the state of the timeline at a clean shutdown.
+//! for, and `resume` has the state of the timeline at a clean shutdown. `TIMELINE.claim` is a
+//! claim that is not made yet, and `TIMELINE.backlog` the backlog at a promotion. The last uploaded
+//! segment stays as an empty file, by which an old copy of the folder recognizes itself.
 //!
-//! Invariant: the segments of a timeline are uploaded in order, and after its first snapshot. That
-//! snapshot has an open file from its cut on, so that a start can delete a timeline that lacks it.
+//! Invariant: the segments of a timeline are uploaded in order, after its claim and its first
+//! snapshot. That snapshot has an open file from its cut on, so that a start can delete a timeline
+//! that lacks it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,19 +24,54 @@ use std::{
 
 use eagle_shard::compact_sort::CompactSort;
 use rustix::fs::{AtFlags, CWD};
+use serde::{Deserialize, Serialize};
 
 use super::{
     name::{ObjectKind, ObjectName, TimelineId},
-    segment::SegmentWriter,
+    segment::{SegmentRecord, SegmentWriter},
 };
 use crate::{
     config::{Config, rewrite::replace_file},
     import::source::own_file_suffix,
+    os::entropy::entropy,
+    replication::primary::SavedBacklog,
+    shared::replication::data_set::DataSetId,
 };
 
 const OPEN_SUFFIX: &str = ".open";
+const UPLOADED_SUFFIX: &str = ".uploaded";
+const CLAIM_SUFFIX: &str = ".claim";
+const BACKLOG_SUFFIX: &str = ".backlog";
 /// The spool takes up to this fraction of the disk space that would be free without it.
 const FREE_SPACE_DIVISOR: u64 = 10;
+
+/// How the part of a timeline that needs a claim begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum TimelineOrigin {
+    Snapshot,
+    Promotion,
+    /// After a clean shutdown, with this segment.
+    Resumed(u64),
+}
+
+/// A claim that the objects of a timeline wait for.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct PendingClaim {
+    pub(super) timeline: TimelineId,
+    pub(super) origin: TimelineOrigin,
+    pub(super) data_set: DataSetId,
+    pub(super) nonce: u64,
+    /// Orders the claims of this spool, whatever the clock does.
+    serial: u64,
+    /// Its objects are being deleted.
+    is_rejected: bool,
+}
+
+impl PendingClaim {
+    pub(super) fn first_sequence(&self) -> u64 {
+        if let TimelineOrigin::Resumed(sequence) = self.origin { sequence } else { 0 }
+    }
+}
 
 /// The spool of a node. See the [module](self).
 #[derive(Debug)]
@@ -50,6 +88,10 @@ struct SpoolIndex {
     bytes: [u64; 2],
     /// The timelines whose first snapshot is not in the store.
     unstarted: BTreeSet<TimelineId>,
+    claims: BTreeMap<TimelineId, PendingClaim>,
+    /// The timelines whose objects are deleted from a sequence number on.
+    discarded: BTreeMap<TimelineId, u64>,
+    last_uploaded: Option<ObjectName>,
 }
 
 impl BackupSpool {
@@ -71,11 +113,16 @@ impl BackupSpool {
         let resume = fs::read(&resume_path).ok();
         remove_if_exists(&resume_path)?;
         replace_file(&url_path, self.url.as_bytes())?;
-        let mut open_names = Vec::new();
+        let (mut open_names, mut claims) = (Vec::new(), Vec::new());
         for entry in fs::read_dir(&self.dir)? {
             let text = entry?.file_name().to_string_lossy().replace('_', "/");
             open_names.extend(text.strip_suffix(OPEN_SUFFIX).and_then(ObjectName::parse));
             ObjectName::parse(&text).map_or(Ok(()), |name| self.add(name))?;
+            if let Some(name) = text.strip_suffix(UPLOADED_SUFFIX).and_then(ObjectName::parse) {
+                self.set_last_uploaded(self.last_uploaded().max(Some(name)))?;
+            } else if text.ends_with(CLAIM_SUFFIX) {
+                claims.extend(serde_json::from_slice::<PendingClaim>(&fs::read(self.file(&text))?));
+            }
         }
         // Segments come first, because they may be deleted with their snapshot.
         open_names.compact_sort();
@@ -85,7 +132,119 @@ impl BackupSpool {
                 ObjectKind::Snapshot => self.cancel_snapshot(name)?,
             }
         }
+        for claim in claims {
+            self.lock().claims.insert(claim.timeline, claim);
+            if claim.is_rejected {
+                self.discard(claim.timeline, claim.first_sequence())?;
+            }
+            if claim.is_rejected || self.names().iter().all(|name| name.timeline != claim.timeline)
+            {
+                self.finish_claim(claim.timeline)?;
+            }
+        }
         Ok(resume)
+    }
+
+    /// Deletes the folder.
+    pub(super) fn delete(&self) -> io::Result<()> {
+        if self.dir.exists() { fs::remove_dir_all(&self.dir) } else { Ok(()) }
+    }
+
+    /// Makes the next objects of a timeline wait for a claim, unless they already do.
+    pub(super) fn begin_claim(
+        &self,
+        timeline: TimelineId,
+        origin: TimelineOrigin,
+        data_set: DataSetId,
+    ) -> io::Result<()> {
+        if self.pending_claim(timeline).is_none() {
+            let serial = self.lock().claims.values().map(|it| it.serial + 1).max().unwrap_or(0);
+            let (nonce, is_rejected) = (entropy(), false);
+            let claim = PendingClaim { timeline, origin, data_set, nonce, serial, is_rejected };
+            self.write_claim(&claim)?;
+            self.lock().claims.insert(timeline, claim);
+        }
+        Ok(())
+    }
+
+    pub(super) fn pending_claim(&self, timeline: TimelineId) -> Option<PendingClaim> {
+        self.lock().claims.get(&timeline).copied()
+    }
+
+    pub(super) fn next_claim(&self) -> Option<PendingClaim> {
+        self.lock().claims.values().min_by_key(|claim| claim.serial).copied()
+    }
+
+    /// Releases the objects of a timeline for their upload.
+    pub(super) fn finish_claim(&self, timeline: TimelineId) -> io::Result<()> {
+        for suffix in [BACKLOG_SUFFIX, CLAIM_SUFFIX] {
+            remove_if_exists(&self.file(&format!("{timeline}{suffix}")))?;
+        }
+        self.lock().claims.remove(&timeline);
+        Ok(())
+    }
+
+    pub(super) fn save_backlog(&self, timeline: TimelineId, of: &SavedBacklog) -> io::Result<()> {
+        replace_file(&self.file(&format!("{timeline}{BACKLOG_SUFFIX}")), &of.encode())
+    }
+
+    pub(super) fn read_backlog(&self, timeline: TimelineId) -> Option<SavedBacklog> {
+        SavedBacklog::decode(&fs::read(self.file(&format!("{timeline}{BACKLOG_SUFFIX}"))).ok()?)
+    }
+
+    /// Deletes the present and future objects of a timeline from a sequence number on.
+    pub(super) fn discard(&self, timeline: TimelineId, sequence: u64) -> io::Result<()> {
+        self.lock().discarded.entry(timeline).or_insert(sequence);
+        let claim = self.pending_claim(timeline);
+        // A full disk must not prevent the deletion.
+        let marked =
+            claim.map(|claim| self.write_claim(&PendingClaim { is_rejected: true, ..claim }));
+        for name in self.names().into_iter().rev() {
+            if name.timeline == timeline && name.sequence >= sequence {
+                self.remove(name)?;
+            }
+        }
+        self.lock().claims.remove(&timeline);
+        remove_if_exists(&self.file(&format!("{timeline}{BACKLOG_SUFFIX}")))?;
+        marked.unwrap_or(Ok(()))
+    }
+
+    pub(super) fn is_discarded(&self, timeline: TimelineId) -> bool {
+        self.lock().discarded.contains_key(&timeline)
+    }
+
+    /// Deletes all objects if they take more space than is free. Returns whether it did.
+    pub(super) fn yield_space(&self) -> io::Result<bool> {
+        if self.bytes() <= self.free_bytes()? {
+            return Ok(false);
+        }
+        // An upload may have arrived without its response.
+        self.set_last_uploaded(None)?;
+        let timelines: BTreeSet<_> = self.names().iter().map(|name| name.timeline).collect();
+        timelines.into_iter().try_for_each(|timeline| self.discard(timeline, 0)).map(|()| true)
+    }
+
+    pub(super) fn last_uploaded(&self) -> Option<ObjectName> {
+        self.lock().last_uploaded
+    }
+
+    /// Keeps the name of a segment that is about to be removed.
+    pub(super) fn mark_uploaded(&self, name: ObjectName) -> io::Result<()> {
+        let marker = self.file(&format!("{name}{UPLOADED_SUFFIX}"));
+        fs::rename(self.path(name), &marker)?;
+        File::create(marker)?;
+        self.set_last_uploaded(Some(name))
+    }
+
+    fn set_last_uploaded(&self, name: Option<ObjectName>) -> io::Result<()> {
+        let old =
+            std::mem::replace(&mut self.lock().last_uploaded, name).filter(|it| Some(*it) != name);
+        old.map_or(Ok(()), |old| remove_if_exists(&self.file(&format!("{old}{UPLOADED_SUFFIX}"))))
+    }
+
+    fn write_claim(&self, claim: &PendingClaim) -> io::Result<()> {
+        let path = self.file(&format!("{}{CLAIM_SUFFIX}", claim.timeline));
+        replace_file(&path, &serde_json::to_vec(claim)?)
     }
 
     /// A file that exists once this node has reached the store.
@@ -97,8 +256,27 @@ impl BackupSpool {
         replace_file(&self.dir.join("resume"), state)
     }
 
-    pub(super) fn begin_segment(&self, name: ObjectName) -> io::Result<SegmentWriter> {
-        SegmentWriter::create(&self.open_path(name))
+    pub(super) fn begin_segment(
+        &self,
+        name: ObjectName,
+        version: u32,
+    ) -> io::Result<SegmentWriter> {
+        SegmentWriter::create(&self.open_path(name), version)
+    }
+
+    /// Writes a segment with one record, in place of what an earlier attempt has left.
+    pub(super) fn write_segment(
+        &self,
+        name: ObjectName,
+        record: SegmentRecord<'_>,
+    ) -> io::Result<()> {
+        [name.unix_ms, record.unix_ms]
+            .into_iter()
+            .try_for_each(|unix_ms| self.remove(ObjectName { unix_ms, ..name }))?;
+        remove_if_exists(&self.open_path(name))?;
+        let mut writer = self.begin_segment(name, 2)?;
+        writer.append(record)?;
+        self.seal_segment(name, writer, name.unix_ms)
     }
 
     /// Completes a segment that has all writes before `unix_ms`.
@@ -131,14 +309,14 @@ impl BackupSpool {
 
     /// Gives the unnamed file of a snapshot its name, or copies it if it is on another file system.
     pub(super) fn save_snapshot(&self, name: ObjectName, mut file: File) -> io::Result<()> {
+        // The pools need space too.
+        if file.metadata()?.len() > self.free_bytes()? / 2 {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         file.sync_all()?;
         let unnamed = format!("/proc/self/fd/{}", file.as_raw_fd());
         if rustix::fs::linkat(CWD, unnamed, CWD, self.path(name), AtFlags::SYMLINK_FOLLOW).is_err()
         {
-            // The pools need space too.
-            if file.metadata()?.len() > self.free_bytes()? / 2 {
-                return Err(io::ErrorKind::StorageFull.into());
-            }
             let mut copy = File::create(self.open_path(name))?;
             file.rewind()?;
             io::copy(&mut file, &mut copy)?;
@@ -150,11 +328,15 @@ impl BackupSpool {
         self.add(name)
     }
 
+    /// Ends a snapshot that was uploaded without the spool.
+    pub(super) fn finish_streamed(&self, name: ObjectName) -> io::Result<()> {
+        remove_if_exists(&self.open_path(name)).and_then(|()| self.remove(name))
+    }
+
     /// Gives up a snapshot that was not saved, and the segments that are useless without it.
     pub(super) fn cancel_snapshot(&self, name: ObjectName) -> io::Result<()> {
         if name.sequence == 0 && !self.path(name).exists() {
-            let mut segments = self.names().into_iter().filter(|of| of.timeline == name.timeline);
-            segments.try_for_each(|segment| self.remove(segment))?;
+            self.discard(name.timeline, 0)?;
             self.lock().unstarted.remove(&name.timeline);
         }
         remove_if_exists(&self.open_path(name))
@@ -164,7 +346,10 @@ impl BackupSpool {
     pub(super) fn next_upload(&self, kind: ObjectKind) -> Option<ObjectName> {
         let index = self.lock();
         let mut names = index.objects[kind as usize].keys().copied();
-        names.find(|name| kind == ObjectKind::Snapshot || !index.unstarted.contains(&name.timeline))
+        names.find(|name| {
+            index.claims.get(&name.timeline).is_none_or(|it| name.sequence < it.first_sequence())
+                && (kind == ObjectKind::Snapshot || !index.unstarted.contains(&name.timeline))
+        })
     }
 
     pub(super) fn remove(&self, name: ObjectName) -> io::Result<()> {
@@ -182,6 +367,10 @@ impl BackupSpool {
         self.lock().objects.iter().flat_map(BTreeMap::keys).copied().collect()
     }
 
+    pub(super) fn segment_count(&self) -> usize {
+        self.lock().objects[ObjectKind::Segment as usize].len()
+    }
+
     /// The size of the complete objects of a kind.
     pub(super) fn bytes_of(&self, kind: ObjectKind) -> u64 {
         self.lock().bytes[kind as usize]
@@ -196,18 +385,23 @@ impl BackupSpool {
     }
 
     pub(super) fn path(&self, name: ObjectName) -> PathBuf {
-        self.dir.join(name.to_string().replace('/', "_"))
+        self.file(&name.to_string())
     }
 
     fn open_path(&self, name: ObjectName) -> PathBuf {
-        let mut path = self.path(name);
-        path.as_mut_os_string().push(OPEN_SUFFIX);
-        path
+        self.file(&format!("{name}{OPEN_SUFFIX}"))
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.dir.join(name.replace('/', "_"))
     }
 
     fn add(&self, name: ObjectName) -> io::Result<()> {
         let bytes = fs::metadata(self.path(name))?.len();
         let (mut index, kind) = (self.lock(), name.kind as usize);
+        if index.discarded.get(&name.timeline).is_some_and(|first| name.sequence >= *first) {
+            return remove_if_exists(&self.path(name));
+        }
         if index.objects[kind].insert(name, bytes).is_none() {
             index.bytes[kind] += bytes;
         }

@@ -1,43 +1,57 @@
 //! Blocking access to the folder or S3 bucket of a backup, through the crate `object_store`.
 //!
 //! An object appears whole or not at all. Objects with names that no backup has are never listed,
-//! and so never deleted.
+//! and so never deleted. A request that fails for a passing reason is repeated on its own, so a
+//! transfer keeps its progress.
+
+mod listing;
+mod upload;
 
 use std::{
     env,
     error::Error,
-    fmt,
-    fs::{self, File},
+    fmt, fs,
     future::ready,
     ops::Range,
-    os::unix::fs::FileExt,
     path::PathBuf,
     str::FromStr,
-    time::Duration,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use eagle_shard::compact_sort::CompactSort;
-use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
+use futures_util::{
+    FutureExt, StreamExt, TryStreamExt,
+    future::{BoxFuture, try_join_all},
+    stream,
+};
 use object_store::{
-    MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig,
-    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
+    ObjectStore, ObjectStoreExt, RetryConfig,
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     local::LocalFileSystem,
     path::Path as ObjectPath,
 };
 use tokio::runtime::{Builder, Runtime};
 use url::Url;
 
-use super::{error::BackupError, name::ObjectName};
+pub(super) use self::listing::ListedFile;
+use super::{claim::ClaimCache, error::BackupError, name::ObjectName};
 
 /// The bytes of one request, and how many such requests run at once.
 pub(super) const PART_BYTES: u64 = 8 << 20;
 pub(super) const PARALLEL_PARTS: usize = 4;
-/// S3 allows no more parts in an object.
-const PARTS_MAX: u64 = 10_000;
-/// Retries of a request only bridge brief faults. A longer one must be reported.
+/// The client's own retries only bridge brief faults, because nothing reports them.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay after a reported failure doubles between these bounds.
+pub(super) const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// Decides whether a request that has been failing for so long is repeated.
+pub(crate) type RetryPolicy<'a> = dyn Fn(&BackupError, Duration) -> bool + Send + Sync + 'a;
 
 /// The value of `backup-url`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,12 +99,21 @@ impl fmt::Display for StoreUrl {
 pub(crate) struct StoredObject {
     pub(crate) name: ObjectName,
     pub(crate) bytes: u64,
+    /// When it was uploaded, by the store's clock.
+    pub(super) stored_ms: u64,
 }
 
 /// A client of the store. Several threads may use it at once.
 pub(crate) struct BackupStore {
-    objects: Box<dyn ObjectStore>,
-    url: StoreUrl,
+    objects: Arc<dyn ObjectStore>,
+    /// For a bucket: the usual client, and one that sends checksums and deletes objects one by one.
+    /// Some stores need the second, and others refuse it.
+    bucket: Option<[AmazonS3; 2]>,
+    needs_checksums: AtomicBool,
+    pub(super) url: StoreUrl,
+    /// For reads and listings. By default none is repeated.
+    pub(crate) retry_policy: Box<RetryPolicy<'static>>,
+    pub(super) claim_cache: ClaimCache,
     runtime: Runtime,
 }
 
@@ -98,49 +121,37 @@ impl BackupStore {
     /// Creates the client. A folder must exist.
     pub(crate) fn open(url: &StoreUrl) -> Result<Self, BackupError> {
         check_folder(url)?;
-        let objects: Box<dyn ObjectStore> = match url {
+        let (objects, bucket): (Arc<dyn ObjectStore>, _) = match url {
             StoreUrl::Folder(path) => {
                 let folder = LocalFileSystem::new_with_prefix(path)?;
-                Box::new(folder.with_fsync(true).with_automatic_cleanup(true))
+                (Arc::new(folder.with_fsync(true).with_automatic_cleanup(true)), None)
             }
-            StoreUrl::Bucket(bucket, _) => Box::new(open_bucket(bucket)?),
+            StoreUrl::Bucket(bucket, _) => {
+                let clients = open_bucket(bucket)?;
+                (Arc::new(clients[0].clone()), Some(clients))
+            }
         };
         let runtime = Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(PARALLEL_PARTS)
             .build()?;
-        Ok(Self { objects, url: url.clone(), runtime })
+        Ok(Self {
+            objects,
+            bucket,
+            needs_checksums: AtomicBool::new(false),
+            url: url.clone(),
+            retry_policy: Box::new(|_, _| false),
+            claim_cache: ClaimCache::default(),
+            runtime,
+        })
     }
 
-    /// Lists up to `limit` objects, in order. They are below `folder`, and their names are after
-    /// `after`. Both may be empty.
-    pub(crate) fn list(
-        &self,
-        folder: &str,
-        after: &str,
-        limit: usize,
-    ) -> Result<Vec<StoredObject>, BackupError> {
-        check_folder(&self.url)?;
-        let (root, folder) = (self.path(""), self.path(folder));
-        let listing = match after {
-            "" => self.objects.list(Some(&folder)),
-            after => self.objects.list_with_offset(Some(&folder), &self.path(after)),
-        };
-        let objects = listing.try_filter_map(|object| {
-            let name = object.location.as_ref().strip_prefix(root.as_ref());
-            let name = name.and_then(|name| ObjectName::parse(name.trim_start_matches('/')));
-            ready(Ok(name.map(|name| StoredObject { name, bytes: object.size })))
-        });
-        let mut objects: Vec<_> = self.runtime.block_on(objects.take(limit).try_collect())?;
-        objects.compact_sort();
-        Ok(objects)
-    }
-
-    /// Whether the store reports that it has no such object.
-    pub(super) fn lacks(&self, name: ObjectName) -> bool {
-        let found = self.runtime.block_on(self.objects.head(&self.path(&name.to_string())));
-        matches!(found, Err(object_store::Error::NotFound { .. }))
-            && check_folder(&self.url).is_ok()
+    /// When an object was uploaded, by the store's clock. `None` if it does not exist.
+    pub(super) fn stored_ms(&self, name: &str) -> Result<Option<u64>, BackupError> {
+        match self.runtime.block_on(self.objects.head(&self.path(name))) {
+            Err(object_store::Error::NotFound { .. }) => check_folder(&self.url).map(|()| None),
+            found => Ok(Some(listing::stored_ms(&found?))),
+        }
     }
 
     /// Reads ranges of objects concurrently.
@@ -152,51 +163,66 @@ impl BackupStore {
             if range.is_empty() {
                 return Ok(Bytes::new());
             }
-            self.objects.get_range(&self.path(&name.to_string()), range).await
+            let path = self.path(&name.to_string());
+            self.retry(&self.retry_policy, &|| self.objects.get_range(&path, range.clone()).boxed())
+                .await
         });
-        Ok(self.runtime.block_on(try_join_all(reads))?)
+        self.runtime.block_on(try_join_all(reads))
     }
 
-    pub(super) fn upload(&self, name: ObjectName, file: &File) -> Result<(), BackupError> {
-        check_folder(&self.url)?;
-        if let StoreUrl::Folder(folder) = &self.url {
-            // The temporary file of an upload that a crash has interrupted. No listing shows it.
-            let _ = fs::remove_file(folder.join(format!("{name}#1")));
-        }
-        let (path, len) = (self.path(&name.to_string()), file.metadata()?.len());
-        if len <= PART_BYTES {
-            self.runtime.block_on(self.objects.put(&path, read_part(file, 0..len)?))?;
-            return Ok(());
-        }
-        let mut upload = self.runtime.block_on(self.objects.put_multipart(&path))?;
-        self.upload_parts(&mut *upload, file, len).inspect_err(|_| {
-            // The first error is the one to report.
-            let _ = self.runtime.block_on(upload.abort());
-        })
+    /// Reads small objects concurrently. `None` for one that does not exist.
+    pub(super) fn read_whole(&self, names: &[&str]) -> Result<Vec<Option<Bytes>>, BackupError> {
+        let reads = names.iter().map(|name| async move {
+            let read = || async move {
+                match self.objects.get(&self.path(name)).await {
+                    Err(object_store::Error::NotFound { .. }) => Ok(None),
+                    found => found?.bytes().await.map(Some),
+                }
+            };
+            self.retry(&self.retry_policy, &|| read().boxed()).await
+        });
+        self.runtime.block_on(try_join_all(reads))
     }
 
-    fn upload_parts(
+    pub(super) fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+        let delete_with = |client: &dyn ObjectStore| {
+            let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
+            let deleted = client.delete_stream(stream::iter(paths).boxed());
+            self.runtime.block_on(deleted.try_for_each(|_| ready(Ok(()))))
+        };
+        match (delete_with(&self.objects), &self.bucket) {
+            (Err(_), Some([_, one_by_one])) => Ok(delete_with(one_by_one)?),
+            (result, _) => Ok(result?),
+        }
+    }
+
+    /// Repeats a request while its failure may pass and the policy agrees.
+    async fn retry<'a, T>(
         &self,
-        upload: &mut dyn MultipartUpload,
-        file: &File,
-        len: u64,
-    ) -> Result<(), BackupError> {
-        let ranges = split_range(len, PART_BYTES.max(len.div_ceil(PARTS_MAX)));
-        for ranges in ranges.chunks(PARALLEL_PARTS) {
-            let mut parts = Vec::new();
-            for range in ranges {
-                parts.push(upload.put_part(read_part(file, range.clone())?));
+        policy: &RetryPolicy<'_>,
+        request: &dyn Fn() -> BoxFuture<'a, object_store::Result<T>>,
+    ) -> Result<T, BackupError> {
+        let (started, mut delay) = (Instant::now(), RETRY_DELAY_MIN);
+        loop {
+            let error = match request().await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            // A bucket with Object Lock names the headers that it demands.
+            let text = error.to_string().to_lowercase();
+            if ["content-md5", "x-amz-checksum"].iter().any(|header| text.contains(header))
+                && text.contains("status code: 400")
+                && !self.needs_checksums.swap(true, Ordering::Relaxed)
+            {
+                continue;
             }
-            self.runtime.block_on(try_join_all(parts))?;
+            let error = BackupError::from(error);
+            if !matches!(error, BackupError::Unavailable(_)) || !policy(&error, started.elapsed()) {
+                return Err(error);
+            }
+            tokio::time::sleep(delay).await;
+            delay = (2 * delay).min(RETRY_DELAY_MAX);
         }
-        self.runtime.block_on(upload.complete())?;
-        Ok(())
-    }
-
-    pub(super) fn delete(&self, names: &[ObjectName]) -> Result<(), BackupError> {
-        let paths: Vec<_> = names.iter().map(|name| Ok(self.path(&name.to_string()))).collect();
-        let deleted = self.objects.delete_stream(stream::iter(paths).boxed());
-        Ok(self.runtime.block_on(deleted.try_for_each(|_| ready(Ok(()))))?)
     }
 
     fn path(&self, name: &str) -> ObjectPath {
@@ -214,19 +240,13 @@ pub(super) fn split_range(len: u64, part_bytes: u64) -> Vec<Range<u64>> {
     (0..len).step_by(part_bytes as usize).map(|at| at..len.min(at + part_bytes)).collect()
 }
 
-fn read_part(file: &File, range: Range<u64>) -> Result<PutPayload, BackupError> {
-    let mut bytes = vec![0; (range.end - range.start) as usize];
-    file.read_exact_at(&mut bytes, range.start)?;
-    Ok(bytes.into())
-}
-
 /// An upload would create a missing folder, even below the mount point of a volume that is gone.
 fn check_folder(url: &StoreUrl) -> Result<(), BackupError> {
     let StoreUrl::Folder(path) = url else { return Ok(()) };
     fs::read_dir(path).map(drop).map_err(|error| BackupError::Store(format!("{url}: {error}")))
 }
 
-fn open_bucket(bucket: &str) -> Result<AmazonS3, BackupError> {
+fn open_bucket(bucket: &str) -> Result<[AmazonS3; 2], BackupError> {
     use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, S3Endpoint, SecretAccessKey, Token};
     // It only fails if a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -251,7 +271,9 @@ fn open_bucket(bucket: &str) -> Result<AmazonS3, BackupError> {
         retry_timeout: RETRY_TIMEOUT,
         ..RetryConfig::default()
     };
-    Ok(builder.with_bucket_name(bucket).with_allow_http(is_http).with_retry(retry).build()?)
+    let usual = builder.with_bucket_name(bucket).with_allow_http(is_http).with_retry(retry);
+    let other = usual.clone().with_checksum_algorithm(Checksum::SHA256);
+    Ok([usual.build()?, other.with_disable_bulk_delete(true).build()?])
 }
 
 fn is_host_name(text: &str) -> bool {
@@ -284,6 +306,14 @@ impl From<object_store::Error> for BackupError {
         }
         let secrets = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"].into_iter().flat_map(env::var);
         let secrets = secrets.filter(|secret| !secret.is_empty());
-        Self::Store(secrets.fold(text, |text, secret| text.replace(&secret, "(redacted)")))
+        let text = secrets.fold(text, |text, secret| text.replace(&secret, "(redacted)"));
+        // The client exposes the status of a response only in its message.
+        let status = full.split_once("status code: ").and_then(|(_, rest)| rest.get(..3));
+        let may_pass = matches!(status, None | Some("408" | "429" | "500" | "502" | "503" | "504"))
+            || text.ends_with("RequestTimeout");
+        match error {
+            object_store::Error::Generic { store: "S3", .. } if may_pass => Self::Unavailable(text),
+            _ => Self::Store(text),
+        }
     }
 }

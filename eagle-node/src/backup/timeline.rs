@@ -1,7 +1,8 @@
 //! Writes one timeline to the spool, and divides it into segments.
 //!
 //! A segment is sealed `backup-interval` after its first write, at 16 MiB, and at a snapshot's cut.
-//! Without writes one is sealed each minute, which shows that the data has not changed.
+//! Without writes one is sealed each minute, which shows that the data has not changed. While
+//! segments wait for their upload, the next ones get longer, so that few requests catch up.
 
 use std::{
     io,
@@ -13,11 +14,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     cluster::SlotAssignment,
+    continuation::StreamOffset,
     name::{ObjectKind, ObjectName, TimelineId},
     segment::{RecordKind, SegmentRecord, SegmentWriter},
     spool::BackupSpool,
 };
-use crate::topology::Topology;
+use crate::{shared::SharedState, topology::Topology};
 
 /// The uncompressed size at which a segment is sealed.
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -55,7 +57,15 @@ impl TimelineProgress {
 /// The timeline that is being recorded.
 #[derive(Debug)]
 pub(super) struct TimelineWriter {
+    shared: Arc<SharedState>,
     spool: Arc<BackupSpool>,
+    /// The replication offset after its last command.
+    offset: StreamOffset,
+    /// The version of the open segment.
+    version: u32,
+    /// The first segment after a cut is sealed at once, because a restore needs its topology, and
+    /// a promoted replica its offset.
+    follows_cut: bool,
     pub(super) progress: TimelineProgress,
     /// False if the backup has only snapshots. Time then stops at the cut.
     pub(super) has_stream: bool,
@@ -65,18 +75,26 @@ pub(super) struct TimelineWriter {
     /// When it was opened or, if there is none, when the last one was sealed.
     since: Instant,
     /// In a cluster: the payload of the last `Slots` record, with which each segment begins, and
-    /// the version of the last index definitions since the cut.
+    /// the versions of the last index definitions and users since the cut.
     slots: Vec<u8>,
     definitions_version: Option<u64>,
+    users_version: u64,
 }
 
 impl TimelineWriter {
     pub(super) fn new(
+        shared: Arc<SharedState>,
         spool: Arc<BackupSpool>,
         progress: TimelineProgress,
+        offset: StreamOffset,
         has_stream: bool,
     ) -> Self {
         Self {
+            version: shared.features.version().formats().backup,
+            shared,
+            offset,
+            follows_cut: true,
+            users_version: 0,
             spool,
             progress,
             has_stream,
@@ -95,18 +113,37 @@ impl TimelineWriter {
         }
     }
 
-    pub(super) fn add_commands(&mut self, db: u32, commands: &[u8]) -> io::Result<()> {
+    pub(super) fn add_commands(
+        &mut self,
+        db: u32,
+        commands: &[u8],
+        after: (u64, u64),
+    ) -> io::Result<()> {
         if !self.has_stream {
             return Ok(());
         }
+        (self.offset.offset, self.offset.db) = after;
         self.progress.stream_bytes += commands.len() as u64;
         self.append(RecordKind::Commands, db, commands)?;
         if self.segment_bytes >= SEGMENT_BYTES { self.seal() } else { Ok(()) }
     }
 
-    /// Records what has changed in a cluster.
+    /// Records what has changed in a cluster or failover group.
     pub(super) fn add_topology(&mut self, topology: &Topology) -> io::Result<()> {
-        if self.progress.id.group.is_none() || !self.has_stream && !self.slots.is_empty() {
+        if !self.has_stream && !self.follows_cut {
+            return Ok(());
+        }
+        if self.version < self.shared.features.version().formats().backup {
+            // The upgrade is finalized, so the next segment can have the users.
+            self.seal()?;
+        }
+        let users = topology.shared_users();
+        if self.version >= 2
+            && std::mem::replace(&mut self.users_version, users.version) != users.version
+        {
+            self.append(RecordKind::Users, 0, &serde_json::to_vec(users)?)?;
+        }
+        if self.progress.id.group.is_none() {
             return Ok(());
         }
         let slots = serde_json::to_vec(&SlotAssignment::new(topology))?;
@@ -124,7 +161,7 @@ impl TimelineWriter {
     /// Ends the segment at the cut of a further snapshot. Returns the snapshot's name.
     pub(super) fn cut(&mut self) -> io::Result<ObjectName> {
         self.seal()?;
-        self.definitions_version = None;
+        (self.definitions_version, self.users_version, self.follows_cut) = (None, 0, true);
         let TimelineProgress { id, sequence, unix_ms, .. } = self.progress;
         // It may have writes of the cut's millisecond.
         Ok(id.object(ObjectKind::Snapshot, sequence, unix_ms + 1))
@@ -132,20 +169,26 @@ impl TimelineWriter {
 
     /// Writes the buffered records, and seals the segment if it is due.
     pub(super) fn flush(&mut self, interval: Duration) -> io::Result<()> {
+        let age = self.since.elapsed() / (1 + self.spool.segment_count() as u32);
         match &mut self.segment {
-            Some(segment) if self.since.elapsed() < interval => segment.flush(),
-            None if self.since.elapsed() < interval.max(IDLE_INTERVAL) => Ok(()),
+            _ if self.follows_cut => self.seal(),
+            Some(segment) if age < interval => segment.flush(),
+            None if age < interval.max(IDLE_INTERVAL) => Ok(()),
             _ => self.seal(),
         }
     }
 
     pub(super) fn seal(&mut self) -> io::Result<()> {
         if self.has_stream || self.segment.is_some() {
+            if self.version >= 2 {
+                self.append(RecordKind::Offset, 0, &serde_json::to_vec(&self.offset)?)?;
+            }
             let segment = self.take_segment()?;
             self.spool.seal_segment(self.open_name(), segment, self.progress.unix_ms)?;
             self.progress.sequence += 1;
         }
-        (self.segment_bytes, self.since) = (0, Instant::now());
+        (self.segment_bytes, self.since, self.follows_cut) = (0, Instant::now(), false);
+        self.version = self.shared.features.version().formats().backup;
         Ok(())
     }
 
@@ -165,7 +208,7 @@ impl TimelineWriter {
         if let Some(segment) = self.segment.take() {
             return Ok(segment);
         }
-        let mut segment = self.spool.begin_segment(self.open_name())?;
+        let mut segment = self.spool.begin_segment(self.open_name(), self.version)?;
         self.since = Instant::now();
         if !self.slots.is_empty() {
             // The time 0 makes it apply from the end of the last segment.

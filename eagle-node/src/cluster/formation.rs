@@ -22,7 +22,7 @@ use super::{
     membership::{JoinState, RequestPurpose},
     messages::{ClusterRequest, ClusterResponse, NodeAddress},
 };
-use crate::topology::{NodeId, TopologyEntry, TopologyNode};
+use crate::topology::{GroupId, NodeId, TopologyEntry, TopologyNode};
 
 /// Ticks between requests to a seed: before this node has a group, and afterwards.
 const POLL_TICKS: u64 = 2;
@@ -93,6 +93,8 @@ struct Seed {
 #[derive(Debug, Default)]
 pub(super) struct GroupFormation {
     seeds: Vec<Seed>,
+    /// How many of them are from `cluster-join`. The later ones have sent heartbeats.
+    configured_seeds: usize,
     /// Whether the node started with data. `None` while it is loading.
     has_data: Option<bool>,
     /// The tick at which it finished loading.
@@ -155,7 +157,10 @@ impl ControlPlane {
     }
 
     /// The reason why a node may not join this node's cluster or group, if there is one.
-    pub(super) fn join_mismatch(&self, node: &TopologyNode) -> Option<String> {
+    pub(super) fn join_mismatch(&self, node: &TopologyNode, group: GroupId) -> Option<String> {
+        if self.topology().primary_of(group).is_some() {
+            return Some(format!("ERR The cluster still has the group {group}: forget its nodes"));
+        }
         let (own, other) = (&self.local_node.addresses, &node.addresses);
         if own.failover_group != other.failover_group {
             let [own, other] = [own, other].map(|node| &node.failover_group);
@@ -171,9 +176,13 @@ impl ControlPlane {
     }
 
     /// Handles a heartbeat from another group, which is meant for an earlier node at this address.
+    /// That may have belonged to any deployment, so other nodes in `cluster-join` take precedence.
     pub(super) fn learn_seed(&mut self, address: &NodeAddress) {
         let is_new = self.topology().failover_group().is_none() && !self.identity.has_left_cluster;
-        if is_new && self.formation.seeds.len() < SEEDS_MAX {
+        let mut configured = self.formation.seeds.iter().take(self.formation.configured_seeds);
+        let is_only_seed = self.seed_nodes.is_empty()
+            && configured.all(|seed| seed.response.is_some_and(|it| it.node == self.identity.id));
+        if is_new && is_only_seed && self.formation.seeds.len() < SEEDS_MAX {
             self.formation.add_seed(address.clone());
         }
     }
@@ -236,6 +245,7 @@ impl ControlPlane {
     fn poll_seeds(&mut self) {
         for address in std::mem::take(&mut self.seed_nodes) {
             self.formation.add_seed(address);
+            self.formation.configured_seeds = self.formation.seeds.len();
         }
         let is_formed = self.topology().failover_group().is_some();
         let is_due =

@@ -210,9 +210,9 @@ impl ControlPlane {
 
     /// Proposes to admit the node that has sent a join request from the address `from`.
     fn accept_join(&mut self, waiter_id: WaiterId, mut proposal: TopologyProposal, from: IpAddr) {
-        if let TopologyEntry::NodeJoin { node, .. } = &proposal.entry
+        if let TopologyEntry::NodeJoin { node, group, .. } = &proposal.entry
             && self.topology().node(node.id).is_none()
-            && let Some(reason) = self.join_mismatch(node)
+            && let Some(reason) = self.join_mismatch(node, *group)
         {
             let response = ClusterResponse::Rejected(reason);
             return self.actions.push(ControlAction::Respond(waiter_id, response));
@@ -289,6 +289,7 @@ impl ControlPlane {
                 RequestPurpose::Discover { at, is_first_seed },
                 Ok(ClusterResponse::Identity { cluster, nodes, group: None, .. }),
             ) => {
+                self.replacement.is_seed |= cluster == self.identity.cluster;
                 // All nodes have the same seed list. Only its first node admits others while it is
                 // alone.
                 if cluster != self.identity.cluster

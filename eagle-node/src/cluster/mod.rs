@@ -8,6 +8,7 @@
 //! | `formation` | how the nodes of a failover group find each other and take their roles |
 //! | `replacement` | how an empty node replaces a lost one, and how that one returns |
 //! | `recovery` | recovery from a permanent loss of the majority |
+//! | `restored` | the slots and shared users that a node brings from a backup |
 //! | `sharing` | users and scripts that all nodes share |
 //! | `upgrade` | which release each node runs |
 //! | `messages` | the requests and responses between nodes |
@@ -33,6 +34,7 @@ pub mod migration;
 mod raft;
 mod recovery;
 mod replacement;
+pub(crate) mod restored;
 pub(crate) mod sharing;
 pub(crate) mod upgrade;
 

@@ -14,7 +14,7 @@ use crate::{
         control_plane::StateWrite,
         messages::{NodeAddress, NodeIdentity},
     },
-    topology::{NodeId, SlotSet, Topology, TopologyEntry, TopologyProposal},
+    topology::{NodeId, SlotSet, Topology, TopologyEntry, TopologyNode, TopologyProposal},
 };
 
 /// The cluster state stored by a stopped node.
@@ -83,15 +83,25 @@ impl StoredClusterState {
         &self,
         rng: &mut fastrand::Rng,
     ) -> Result<(SlotSet, StateWrite), ClusterRecoveryError> {
-        let (id, known) = (self.identity.id, self.member.topology());
-        let (Some(node), Some(group)) = (known.node(id), known.group_of(id)) else {
+        self.recover_as(self.identity.id, rng)
+    }
+
+    /// The same with another node ID, for a copy whose original keeps running.
+    pub(crate) fn recover_as(
+        &self,
+        id: NodeId,
+        rng: &mut fastrand::Rng,
+    ) -> Result<(SlotSet, StateWrite), ClusterRecoveryError> {
+        let (old_id, known) = (self.identity.id, self.member.topology());
+        let (Some(node), Some(group)) = (known.node(old_id), known.group_of(old_id)) else {
             return Err(ClusterRecoveryError::Forgotten);
         };
         // A group is a primary with its replicas. If the primary is lost, its slots go to the
         // replica.
         let slots = known.slots_of(group.primary);
         let mut topology = Topology::new(known.feature_version());
-        let entry = TopologyEntry::node_join(node.clone(), group.id, slots.clone());
+        let node = TopologyNode { id, ..node.clone() };
+        let entry = TopologyEntry::node_join(node, group.id, slots.clone());
         let proposal = TopologyProposal { request_id: rng.u128(..), entry };
         topology.apply(&proposal).expect("the first node joins");
         topology.copy_shared_state(known);
@@ -107,7 +117,7 @@ mod tests {
     use super::*;
     use crate::{
         cluster::{LocalNode, bootstrap},
-        topology::{GroupId, TopologyNode},
+        topology::GroupId,
     };
 
     #[test]

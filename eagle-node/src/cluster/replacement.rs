@@ -42,6 +42,8 @@ pub(super) struct ReplacementState {
     silent_predecessor: Option<(NodeId, u64)>,
     /// This node's record and group, when its topology last had them.
     last_membership: Option<(TopologyNode, GroupId)>,
+    /// `cluster-join` names this node.
+    pub(super) is_seed: bool,
     has_warned: bool,
 }
 
@@ -76,6 +78,9 @@ impl ControlPlane {
         } else if self.now_tick >= self.replacement.retry_at
             && self.is_single_node()
             && self.is_unused()
+            // An IP address may have belonged to any deployment, so other seeds take precedence.
+            && (self.seed_nodes.len() <= usize::from(self.replacement.is_seed)
+                || !self.local_node.addresses.hostname.is_empty())
         {
             self.replacement.retry_at = self.now_tick + RETRY_TICKS;
             self.send_request(
@@ -228,7 +233,7 @@ impl ControlPlane {
         }
     }
 
-    fn propose_if_unchanged(&mut self, entry: TopologyEntry) {
+    pub(super) fn propose_if_unchanged(&mut self, entry: TopologyEntry) {
         let entry =
             TopologyEntry::IfVersion { version: self.topology().version(), entry: Box::new(entry) };
         self.replacement.retry_at = self.now_tick + RETRY_TICKS;

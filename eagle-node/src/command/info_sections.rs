@@ -318,6 +318,7 @@ fn snapshot_lines(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "eagle_backup_snapshot_ms", backup.snapshot_ms);
     write_field(text, "eagle_backup_spool_bytes", backup.spool_bytes);
     write_field(text, "eagle_backup_last_error", &backup.error);
+    write_field(text, "eagle_data_set", shared.data_set.id());
 }
 
 fn loading_lines(node: &InfoContext<'_>, text: &mut String) {

@@ -16,6 +16,7 @@ use crate::{
     },
     engine::replication::StreamEvent,
     shared::cluster::failover_group::GroupService,
+    shared::replication::data_set::{DataSetId, are_different_deployments},
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
@@ -122,8 +123,8 @@ fn attach_replica(
 
 /// Besides Redis' options: `eagle-node` gives a cluster node's ID and the config epoch at which its
 /// primary was elected, `eagle-slots` limits the snapshot to the slots of a migration,
-/// `eagle-rewind` names the keys in which a former primary may differ, and `eagle-features`
-/// exchanges feature versions.
+/// `eagle-rewind` names the keys in which a former primary may differ, `eagle-features` exchanges
+/// feature versions, and `eagle-data-set` asks whose data this is.
 fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args: Vec<&[u8]> = call.args.iter().skip(1).collect();
     if args.len() % 2 == 1 {
@@ -178,6 +179,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             }
             name if is_keyword(name, "eagle-rewind") => handshake.request_rewind(value),
             name if is_keyword(name, "eagle-features") => return send_features(core, call, value),
+            name if is_keyword(name, "eagle-data-set") => return send_data_set(core, call, value),
             name if is_keyword(name, "eagle-leaves") => return detach_replica(core, call),
             // Only a primary sends GETACK.
             name if is_keyword(name, "getack") => return Ok(()),
@@ -207,6 +209,18 @@ fn send_features(core: &Core, call: &mut NodeCall<'_>, supported: &[u8]) -> Resu
     handshake.feature_version_max = parse_arg(supported).ok_or(Error::NotInteger)?;
     handshake.sent_feature_version = Some(version);
     call.reply.integer(version.get().into());
+    Ok(())
+}
+
+/// Replies with the ID of the data set, unless the replica names another deployment.
+fn send_data_set(core: &Core, call: &mut NodeCall<'_>, deployment: &[u8]) -> Result<(), Error> {
+    let (id, config) = (core.shared().data_set.id(), core.shared().config().1);
+    let deployment = String::from_utf8_lossy(deployment);
+    if are_different_deployments(&config.cluster.deployment_name, &deployment) {
+        return reject(call, b"NOMASTERLINK This node has another deployment-name");
+    }
+    call.session.handshake().sent_data_set = Some(id).filter(|id| *id != DataSetId::UNKNOWN);
+    call.reply.simple(&id.to_string());
     Ok(())
 }
 

@@ -63,10 +63,12 @@ pub const SUBCOMMANDS: &[CliSubcommand] = &[
     },
     CliSubcommand {
         name: "cluster",
-        arguments: "status|rebalance|drain|leave|transfer|recover [FILE] [--DIRECTIVE VALUE...]...",
+        arguments: "status|rebalance|drain|leave|transfer|recover|detach [FILE] \
+                    [--DIRECTIVE VALUE...]...",
         description: "Shows the cluster of a running node, moves slots, takes the node out of it, \
                       or lets another node lead. 'recover' makes a stopped node a cluster of its \
-                      own. Exit code 0: done, 1: refused, 2: no answer.",
+                      own, and 'detach' a copy of one. Exit code 0: done, 1: refused, 2: no \
+                      answer.",
     },
     CliSubcommand {
         name: "upgrade",
@@ -84,7 +86,7 @@ pub const SUBCOMMANDS: &[CliSubcommand] = &[
     },
     CliSubcommand {
         name: "backup",
-        arguments: "list|verify URL | find URL NAME | restore URL DIR [--until TIME]",
+        arguments: "list|verify URL | find URL NAME | restore URL DIR | transfer URL ID",
         description: "Lists the times that a backup covers, checks it, finds commands in it, or \
                       restores it. Exit code 0: done, 1: damaged or not covered, 2: unreachable.",
     },
@@ -169,6 +171,7 @@ impl Config {
         settings.check()?;
         let warning = users::overridden_password_warning(&settings.config);
         settings.startup_messages.extend(warning.map(str::to_owned));
+        settings.startup_messages.extend(settings.config.backup.retention_warning());
         let maxmemory = settings.config.maxmemory;
         if (1..MAXMEMORY_WARN_BELOW).contains(&maxmemory) {
             settings.startup_messages.push(format!(

@@ -595,7 +595,7 @@ mod tests {
                  in quotes\"",
             ),
             (
-                "maxmemory 1.5GiB",
+                "maxmemory 1,5GiB",
                 "line 1: 'maxmemory': argument must be a memory value; for example: maxmemory 100mb",
             ),
             (

@@ -5,7 +5,11 @@
 
 use std::fmt;
 
-use super::{OutputLimit, OutputLimits, grammar::CustomSyntax};
+use super::{
+    OutputLimit, OutputLimits,
+    grammar::CustomSyntax,
+    units::{parse_duration_s, parse_memory},
+};
 
 /// The maximum number of bind addresses.
 const ADDRESSES_MAX: usize = 16;
@@ -19,6 +23,8 @@ pub enum ValueFormat {
     Integer(i64, i64),
     /// A non-negative integer that is silently clamped to these bounds, as Redis does with `hz`.
     Clamped(i64, i64),
+    /// A duration in seconds, or with a unit, such as `7d`. The bounds are inclusive.
+    Seconds(i64, i64),
     /// A size with a unit, such as `512mb`. The bounds are in bytes and inclusive.
     Memory(i64, i64),
     /// Bytes, or a percentage of `maxmemory`.
@@ -187,6 +193,7 @@ impl ValueFormat {
             Self::Integer(min, max) => {
                 check_range(parse_integer(text).ok_or(DirectiveError::NotInteger)?, min, max)
             }
+            Self::Seconds(min, max) => check_range(parse_seconds(text)?, min, max),
             Self::Clamped(min, max) => {
                 let number = parse_integer(text).ok_or(DirectiveError::NotInteger)?;
                 check_range(number, 0, i64::from(i32::MAX))
@@ -271,6 +278,7 @@ impl ValueFormat {
             Self::Integer(i64::MIN, _) => "integer".to_owned(),
             Self::Integer(min, i64::MAX) | Self::Clamped(min, i64::MAX) => format!("{min}.."),
             Self::Integer(min, max) | Self::Clamped(min, max) => format!("{min}..{max}"),
+            Self::Seconds(..) => "duration".to_owned(),
             Self::Memory(..) => "memory".to_owned(),
             Self::MemoryOrPercent => "memory|percent".to_owned(),
             Self::Octal(_) => "octal".to_owned(),
@@ -306,27 +314,10 @@ fn parse_integer(text: &[u8]) -> Option<i64> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Parses a size with a unit: `k`, `m` and `g` are powers of 1000; `kb`, `mb` and `gb` of 1024. An
-/// overflow gives `i128::MAX`, so that it is reported as out of range rather than malformed.
-fn parse_memory(text: &[u8]) -> Option<i128> {
-    let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    let unit = match text[digits..].to_ascii_lowercase().as_slice() {
-        b"" | b"b" => 1,
-        b"k" => 1000,
-        b"kb" => 1 << 10,
-        b"m" => 1_000_000,
-        b"mb" => 1 << 20,
-        b"g" => 1_000_000_000,
-        b"gb" => 1 << 30,
-        _ => return None,
-    };
-    // No digits mean zero, as in Redis.
-    let digits = str::from_utf8(&text[..digits]).ok()?;
-    Some(
-        format!("0{digits}")
-            .parse::<i128>()
-            .map_or(i128::MAX, |number| number.saturating_mul(unit)),
-    )
+fn parse_seconds(text: &[u8]) -> Result<i64, DirectiveError> {
+    let seconds = str::from_utf8(text).ok().and_then(parse_duration_s);
+    let seconds = seconds.map(|seconds| saturate_to_i64(seconds.into()));
+    seconds.or_else(|| parse_integer(text)).ok_or(DirectiveError::NotInteger)
 }
 
 /// Converts a size to `i64`, saturating.
@@ -406,7 +397,11 @@ mod tests {
             ("mb", Some(0)),
             ("1zb", None),
             ("-1", None),
-            ("1.5gb", None),
+            ("1.5gb", Some(3 << 29)),
+            ("512Mi", Some(512 << 20)),
+            ("2TiB", Some(2 << 40)),
+            ("1.5", None),
+            ("1.gb", None),
             ("9999999999999gb", Some(9_999_999_999_999 << 30)),
         ] {
             assert_eq!(parse_memory(text.as_bytes()), size, "{text}");

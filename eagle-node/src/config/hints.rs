@@ -82,6 +82,7 @@ fn example_value(row: &DirectiveSpec, given: &[u8]) -> &'static str {
         ValueFormat::Flag => "yes",
         ValueFormat::Choice(names) => closest(&given, names.iter().copied()).unwrap_or(row.default),
         ValueFormat::Memory(..) if row.default == "0" => "100mb",
+        ValueFormat::Seconds(..) => "12h",
         ValueFormat::MemoryOrPercent => "10%",
         ValueFormat::Octal(_) => "770",
         ValueFormat::Text => "\"text in quotes\"",

@@ -29,6 +29,7 @@ pub mod rewrite;
 pub mod sample;
 pub mod set;
 pub mod table;
+pub(crate) mod units;
 pub mod users;
 pub mod value;
 

@@ -369,9 +369,9 @@ mod tests {
         for row in TABLE.iter().filter(|row| !matches!(row.field, ConfigField::Unsupported(_))) {
             let value = match row.format {
                 ValueFormat::Flag => if row.default == "yes" { "no" } else { "yes" }.to_owned(),
-                ValueFormat::Integer(min, max) | ValueFormat::Clamped(min, max) => {
-                    max.min(min + 1).to_string()
-                }
+                ValueFormat::Integer(min, max)
+                | ValueFormat::Clamped(min, max)
+                | ValueFormat::Seconds(min, max) => max.min(min + 1).to_string(),
                 ValueFormat::Memory(min, _) => (min.max(0) + 3000).to_string(),
                 ValueFormat::MemoryOrPercent => "2gb".to_owned(),
                 ValueFormat::Octal(max) => format!("{max:o}"),

@@ -495,6 +495,7 @@ mod tests {
                 ValueFormat::Flag => vec!["yes".to_owned(), "no".to_owned()],
                 ValueFormat::Integer(min, max)
                 | ValueFormat::Clamped(min, max)
+                | ValueFormat::Seconds(min, max)
                 | ValueFormat::Memory(min, max) => {
                     vec![min.to_string(), max.to_string()]
                 }

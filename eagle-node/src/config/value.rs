@@ -73,6 +73,22 @@ pub struct BackupSettings {
     pub snapshot_interval_s: u64,
     /// How far back a restore must be possible, 0 to delete nothing.
     pub retention_s: u64,
+    /// Whether a deployment without data restores itself.
+    pub restores_if_empty: bool,
+    /// The backup that it restores if `url` has none.
+    pub restore_url: String,
+    /// The time to restore from that, empty for the latest.
+    pub restore_until: String,
+}
+
+impl BackupSettings {
+    /// A warning about a retention that was probably meant in days.
+    pub(crate) fn retention_warning(&self) -> Option<String> {
+        let seconds = self.retention_s;
+        (1..600).contains(&seconds).then(|| {
+            format!("backup-retention is only {seconds} seconds. A unit such as d may be missing")
+        })
+    }
 }
 
 /// The data to import into an empty directory.
@@ -140,6 +156,10 @@ pub struct ClusterSettings {
     pub zone: String,
     /// Whether a new node takes its share of the slots automatically: 0 no, 1 yes.
     pub auto_rebalance: u8,
+    /// The wanted number of replicas of each primary, or -1 for any.
+    pub wanted_replicas: i64,
+    /// Distinguishes this deployment from its copies. Empty matches any name.
+    pub deployment_name: String,
     /// The addresses that this node advertises to clients and other nodes.
     pub announced: AnnounceSettings,
     /// The endpoint type that is advertised to clients.

@@ -488,9 +488,12 @@ impl Core {
             }
         };
         if !matches!(flow, DispatchFlow::Wait | DispatchFlow::Restart) {
-            self.metrics.stats.count_command(session, row, meta.scope.is_locked());
+            let is_flush = super::cluster::slot_migration::is_flush(row.spec);
+            if !(is_flush && flush_log::precedes_sync(&self.shared, session)) {
+                self.metrics.stats.count_command(session, row, meta.scope.is_locked());
+            }
             self.end_dispatch_timer(session, (row, args), timer, (flow, pending_before));
-            if super::cluster::slot_migration::is_flush(row.spec) {
+            if is_flush {
                 flush_log::record(&self.shared, session, row.spec, args, now);
             }
         }

@@ -13,6 +13,7 @@ use eagle_shard::{spec::DataType, types::TYPES};
 use crate::{
     origin::ConnId,
     release::FeatureVersion,
+    shared::replication::data_set::DataSetId,
     shared::replication::replicas::SyncFormats,
     topology::{NodeId, SlotSet},
 };
@@ -45,6 +46,8 @@ pub struct ReplicaHandshake {
     pub feature_version_max: FeatureVersion,
     /// The feature version that it has got from this node.
     pub sent_feature_version: Option<FeatureVersion>,
+    /// The ID of the data set that it has got from this node.
+    pub sent_data_set: Option<DataSetId>,
     /// It syncs its pools at once after `REPLCONF GETACK` (`capa eagle-fsync`).
     pub syncs_on_request: bool,
     /// The address that it announces. If empty, the address of its connection applies.

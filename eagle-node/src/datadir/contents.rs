@@ -21,10 +21,11 @@ use crate::{
     import::{
         files::{ImportPlan, TARGET_FILE},
         known_files::KnownFiles,
-        source::PoolUse,
+        source::{PoolUse, own_file_suffix, restored_aof},
     },
     os::start_error::StartError,
     release::{self, FeatureVersion},
+    shared::replication::data_set::{self, DataSetRecord, DataSetState},
 };
 
 /// Identifies the pools of the last start or clean shutdown.
@@ -101,6 +102,27 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
     let is_existing = has_data || !has_persistence && imports_file;
     let feature_version = stored_version.or(is_existing.then_some(FeatureVersion::FIRST));
     Ok(StartupPlan { import, pools, feature_version, warnings })
+}
+
+/// The file that names the node's data set.
+pub(crate) fn data_set_path(config: &Config) -> PathBuf {
+    Path::new(&config.dir).join(data_set::FILE_NAME.to_owned() + &own_file_suffix(config))
+}
+
+/// The data set of what a start loads. Call this before pools are created.
+pub(crate) fn open_data_set(config: &Config, plan: &StartupPlan) -> DataSetState {
+    let (path, imported) = (data_set_path(config), plan.import.as_ref().and_then(ImportPlan::path));
+    let read_beside = |file: &Path| DataSetRecord::read(&file.with_file_name(data_set::FILE_NAME));
+    let record = match imported {
+        Some(file) if restored_aof(config).as_deref() == Some(file) => read_beside(file),
+        None if plan.pools == PoolUse::None => None,
+        // In 0.1.0 the file has no suffix, and the node of a cluster has none at all.
+        _ => DataSetRecord::read(&path)
+            .or_else(|| read_beside(&path).filter(|shared| shared.last_claim.is_none()))
+            .or_else(|| config.cluster.is_enabled.then(DataSetRecord::default)),
+    };
+    let is_stored = config.pool != PoolMode::None || !config.backup.url.is_empty();
+    DataSetState::new(is_stored.then_some(path), record.unwrap_or_else(DataSetRecord::random))
 }
 
 /// Records which pools are in use, by their hash seed and set version, which resharding keeps.

@@ -57,6 +57,7 @@ use crate::{
 
 mod install;
 mod rewind;
+mod stream;
 
 pub(crate) use install::{dated_snapshots, preserve, remove_unfinished};
 
@@ -253,6 +254,9 @@ impl SnapshotWriter {
         let (mut cuts, wanted) =
             (FrozenShards::open(gathered)?, self.shared.replicas.sync_formats());
         cuts.shards.iter_mut().for_each(FrozenShard::include_expired);
+        if wanted == SyncFormats::STREAMED {
+            return self.write_stream(snapshot_id, &mut cuts, config).map(|()| Vec::new());
+        }
         let mut files = Vec::new();
         if wanted.contains(SyncFormats::REWIND) {
             files.extend(self.write_rewind(snapshot_id, &mut cuts, config)?);
@@ -495,7 +499,13 @@ impl Write for SnapshotOutput<'_> {
         if self.shared.snapshots.is_aborted(self.snapshot_id) {
             return Err(io::Error::other("it was given up"));
         }
-        let written = self.file.write(bytes)?;
+        let written = match self.file.write(bytes) {
+            // The socket of a streamed snapshot is full. The retry repeats the checks above.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            written => written?,
+        };
         self.unsynced_bytes += written as u64;
         if self.is_durable && self.unsynced_bytes >= BYTES_PER_SYNC {
             self.unsynced_bytes = 0;

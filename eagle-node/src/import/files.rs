@@ -23,13 +23,13 @@ use super::{
     error::ImportError,
     known_files::KnownFiles,
     rdb::{self, LoadOptions, LoadSummary},
-    source::{ImportSource, PoolUse, loadable_files, unloaded_warnings},
+    source::{ImportSource, PoolUse, loadable_files, restored_aof, unloaded_warnings},
     sync_files::{REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data},
 };
 use crate::{
     client::{LoopbackListeners, sharded_loader::ShardedLoader},
     config::Config,
-    shared::{SharedState, loading::LoadingProgress},
+    shared::{SharedState, loading::LoadingProgress, replication::data_set},
 };
 
 const MARKER_FILE: &str = "eagle.importing";
@@ -132,7 +132,12 @@ impl ImportPlan {
         if !is_retry && (has_data || !config.replica.primary.is_empty()) {
             return Ok(None);
         }
-        let source = if !config.import.snapshot.is_empty() {
+        // A restore precedes `load-snapshot`, unless an earlier start has loaded it.
+        let is_restored = restored_aof(config).is_some_and(|aof| match &marker {
+            Some(text) => dir.join(text) == aof,
+            None => config.backup.restores_if_empty || !dir.join(data_set::FILE_NAME).exists(),
+        });
+        let source = if !config.import.snapshot.is_empty() && !is_restored {
             let path = dir.join(&config.import.snapshot);
             Some(ImportSource::at(path.clone())?.ok_or(ImportError::MissingSnapshot { path })?)
         } else if let Some(path) = marker.as_ref().map(|text| dir.join(text)) {

@@ -18,7 +18,14 @@ use super::{
     error::ImportError,
     known_files::{FileFingerprint, KnownFiles},
 };
-use crate::config::{Config, PoolMode};
+use crate::{
+    config::{Config, PoolMode},
+    shared::replication::data_set,
+};
+
+/// Where `eagle-node backup restore` writes its AOF, whatever the configuration names.
+pub(crate) const RESTORED_DIR: &str = "appendonlydir";
+pub(crate) const RESTORED_MANIFEST: &str = "appendonly.aof.manifest";
 
 /// How a start uses existing pools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +69,8 @@ impl ImportSource {
     pub(super) fn choose(config: &Config) -> Result<Option<Self>, ImportError> {
         let [own, snapshot] = snapshot_paths(config).map(Self::at);
         let (own, snapshot) = (own?, snapshot?);
-        let aof = if config.appendonly == Some(false) { None } else { find_aof(config)? };
+        let ignores_aof = config.appendonly == Some(false) && restored_aof(config).is_none();
+        let aof = if ignores_aof { None } else { find_aof(config)? };
         let modified = |source: &Option<Self>| source.as_ref().map_or(Ok(None), Self::modified);
         // The files of a Redis stay in the directory long after their import.
         let aof = if modified(&own)? >= modified(&aof)? { None } else { aof };
@@ -139,8 +147,11 @@ pub(super) fn unloaded_warnings(
     };
     let dir = Path::new(&config.dir);
     let named = Some(&config.import.snapshot).filter(|name| !name.is_empty());
-    let mut paths: Vec<PathBuf> =
-        named.map(|name| dir.join(name)).filter(|_| loaded.is_none()).into_iter().collect();
+    let mut paths: Vec<PathBuf> = named
+        .map(|name| dir.join(name))
+        .filter(|path| loaded.is_none_or(|it| it.path() != path))
+        .into_iter()
+        .collect();
     let mut warnings = Vec::new();
     for source in all_sources(config) {
         match source {
@@ -176,7 +187,18 @@ fn all_sources(config: &Config) -> impl Iterator<Item = Result<ImportSource, Imp
     snapshots.into_iter().chain([find_aof(config)]).filter_map(Result::transpose)
 }
 
+/// The manifest of a restored backup, if the node's directory has one.
+pub(crate) fn restored_aof(config: &Config) -> Option<PathBuf> {
+    let dir = Path::new(&config.dir).join(RESTORED_DIR);
+    dir.join(data_set::FILE_NAME).exists().then(|| dir.join(RESTORED_MANIFEST))
+}
+
 fn find_aof(config: &Config) -> Result<Option<ImportSource>, ImportError> {
+    if let Some(path) = restored_aof(config) {
+        return ImportSource::at(path.clone())?
+            .ok_or(ImportError::MissingManifest { path })
+            .map(Some);
+    }
     let (dir, name) = (Path::new(&config.dir), &config.import.aof_name);
     let aof_dir = dir.join(&config.import.aof_dir);
     let manifest = aof_dir.join(format!("{name}.manifest"));

@@ -90,8 +90,8 @@ pub enum StartError {
     },
     /// The ACL file is unusable, for this reason.
     Users(String),
-    /// `backup-url` is invalid, for this reason.
-    BackupUrl(&'static str),
+    /// A directive of the backup is invalid, or its restore has failed, for this reason.
+    Backup(&'static str, String),
     /// The TLS configuration is invalid.
     Tls(TlsError),
     /// The pools (the shards' log files) are unusable, with a one-sentence message.
@@ -149,7 +149,7 @@ impl StartError {
             Self::SocketTaken(_) => Some("unixsocket"),
             Self::Listen { address, .. } if address.contains('/') => Some("unixsocket"),
             Self::Listen { .. } => Some("bind"),
-            Self::BackupUrl(_) => Some("backup-url"),
+            Self::Backup(directive, _) => Some(directive),
             Self::Users(_) => Some("aclfile"),
             Self::AdminPortTaken(_) => Some("admin-port"),
             Self::AdminListen { .. } => Some("admin-bind"),
@@ -297,7 +297,7 @@ impl fmt::Display for StartError {
                  or use fewer --shards.",
                 needed_bytes.div_ceil(1 << 20)
             ),
-            Self::BackupUrl(reason) => f.write_str(reason),
+            Self::Backup(_, reason) => f.write_str(reason),
             Self::Pools(message) => f.write_str(message),
             Self::Import(message) => write!(
                 f,

@@ -51,7 +51,7 @@ pub const RELEASES: &[ReleaseSpec] = &[
     },
     ReleaseSpec {
         number: "0.2.0",
-        formats: FormatVersions { pool: 10, indexes: 3, backup: 1, stream: 1, cluster: 2 },
+        formats: FormatVersions { pool: 10, indexes: 3, backup: 2, stream: 1, cluster: 2 },
     },
 ];
 

@@ -100,7 +100,7 @@ use crate::{
     },
     replication::{
         primary::{ReplSender, SavedBacklog},
-        replica::{resume_file::ResumeFile, role_file::restore_role},
+        replica::resume_file::ResumeFile,
     },
     runtime::{core_loop::jobs::SubmittedJob, handles::NodeHandles, lending, ring},
     shared::{SharedState, published::RcuCell, shutdown::ShutdownState, status::events::EventKind},
@@ -193,7 +193,7 @@ fn import_error(error: impl std::fmt::Display) -> StartError {
 
 /// Applies the process-wide settings that precede everything else.
 fn prepare_process(config: &Config) -> Result<(), StartError> {
-    BackupService::url(config)?;
+    BackupService::check_settings(config)?;
     allocator::tune_malloc(host::usable_memory(config.maxmemory), config.tiering);
     crate::script::REPORTED_VERSION.get_or_init(|| config.redis_version.clone());
     signal::allow_interrupts()
@@ -244,8 +244,7 @@ impl ServerNode {
         }
     }
 
-    /// Starts a node. `restore_role` applies a role that `REPLICAOF` or `FAILOVER` set in an
-    /// earlier run. In a cluster, the position recorder saves how far the pools are written, to
+    /// Starts a node. In a cluster, the position recorder saves how far the pools are written, to
     /// detect a stale copy at the next start.
     fn start_with_channel(
         mut config: Config,
@@ -259,7 +258,7 @@ impl ServerNode {
         let mut config = start::load_users(config)?;
         let mut cpus = CpuPlacement::of_this_process(&config);
         let mut pool_set = PoolSet::lock_dirs(&config)?;
-        restore_role(&mut config).map_err(|error| StartError::Pools(error.to_string()))?;
+        start::restore_role_and_data(&mut config, &receiver)?;
         let saved_backlog = pool_set.as_mut().and_then(|pool_set| pool_set.saved_backlog.take());
         let io_backend = start::plan_resources(&mut config, pool_set.as_ref(), &mut cpus)?;
         let cores = config.shards;

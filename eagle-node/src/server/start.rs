@@ -5,15 +5,21 @@
 //! the cores as clients. `Config::set_auto_value` sets a directive without affecting `CONFIG
 //! REWRITE`.
 
-use std::{io, path::Path, sync::Arc};
+use std::{
+    io,
+    path::Path,
+    sync::{Arc, mpsc::Receiver},
+    time::Duration,
+};
 
 use eagle_pmem::SlotMap;
 
 use super::{
-    core_config, extent_bytes, import_error, log_pools, preflight,
+    MainEvent, core_config, extent_bytes, import_error, log_pools, preflight,
     resource_plan::{DefaultShards, ResourcePlan, WantedShards},
 };
 use crate::{
+    backup::startup,
     client::{LoopbackListeners, tls_proxy},
     cluster::{
         driver::ClusterHandle, failover::position_file::PositionRecorder, migration::SlotMigrator,
@@ -41,18 +47,27 @@ use crate::{
         listener::ListenConfig,
         start_error::StartError,
         supervisor::ServiceNotifier,
+        threads::spawn_named,
         tls::certificates,
     },
     release::{FeatureVersion, state::FeatureState},
     replication::{
         primary::{self, ReplEvent},
-        replica::{ReplicaController, WritePause, relay::RelayFn, resume_file::ResumeFile},
+        replica::{
+            ReplicaController, WritePause, relay::RelayFn, resume_file::ResumeFile,
+            role_file::restore_role,
+        },
     },
     runtime::ring::IoBackend,
     shared::{
-        HostInfo, SharedState, cluster::pool_positions::PoolPositions, colocation::KeyColocation,
-        epochs::EpochTracker, heartbeat::CoreHeartbeats, loading::LoadingProgress,
-        replication::replicas::ReplicaRegistry, shutdown::ShutdownState,
+        HostInfo, SharedState,
+        cluster::pool_positions::PoolPositions,
+        colocation::KeyColocation,
+        epochs::EpochTracker,
+        heartbeat::CoreHeartbeats,
+        loading::LoadingProgress,
+        replication::{data_set::DataSetState, replicas::ReplicaRegistry},
+        shutdown::ShutdownState,
         sync_positions::SyncPositions,
     },
 };
@@ -78,6 +93,27 @@ pub(super) fn load_users(config: Config) -> Result<Config, StartError> {
         return Ok(config);
     }
     config::users::load(&config).map_err(StartError::Users)
+}
+
+/// Applies a role that `REPLICAOF` or `FAILOVER` set in an earlier run. Then carries out
+/// `restore-if-empty`, which a signal interrupts.
+pub(super) fn restore_role_and_data(
+    config: &mut Config,
+    events: &Receiver<MainEvent>,
+) -> Result<(), StartError> {
+    restore_role(config).map_err(|error| StartError::Pools(error.to_string()))?;
+    if !config.backup.restores_if_empty {
+        return Ok(());
+    }
+    let config = config.clone();
+    let thread = spawn_named("restore", move || startup::restore_if_empty(&config))
+        .map_err(|error| StartError::System { operation: "start a thread", error })?;
+    while !thread.is_finished() {
+        if events.recv_timeout(Duration::from_millis(10)).is_ok() {
+            return Err(StartError::Backup("restore-if-empty", "It was interrupted".to_owned()));
+        }
+    }
+    thread.join().expect("a panic aborts")
 }
 
 /// Decides the number of shards and clients, within what the configuration and the machine allow.
@@ -163,8 +199,8 @@ pub(super) struct StartupData {
     pub(super) pools: Vec<Option<Pool>>,
     /// The pending import, and the warnings about data that is not loaded.
     pub(super) plan: StartupPlan,
-    /// The progress of loading, and the data's feature version.
-    pub(super) state: (LoadingProgress, FeatureState),
+    /// The progress of loading, and the data's feature version and ID.
+    pub(super) state: (LoadingProgress, FeatureState, DataSetState),
 }
 
 /// Opens or creates the pools of all cores.
@@ -178,6 +214,7 @@ pub(super) fn open_pools(
     plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     // This precedes new pools, which would count as those of 0.1.0 after a crash.
     let features = open_features(config, &plan);
+    let data_set = contents::open_data_set(config, &plan);
     let cores = config.shards;
     // Per-shard ports can only be announced for contiguous slots.
     let slot_map =
@@ -222,7 +259,7 @@ pub(super) fn open_pools(
         }
     }
     log_pools(config);
-    Ok(StartupData { params, pools, plan, state: (loading, features) })
+    Ok(StartupData { params, pools, plan, state: (loading, features, data_set) })
 }
 
 /// The feature version of the data, which is stored if the node keeps any on disk.
@@ -248,6 +285,9 @@ pub(super) fn run_import(
     shared: &SharedState,
 ) -> Result<(), ImportError> {
     let (result, config) = (plan.run(loopback, shared), shared.config().1);
+    if result.is_ok() {
+        startup::remove_imported_files(&config);
+    }
     let is_kept = loopback.is_closed() || config.pool == PoolMode::None;
     if is_kept || !remove_sync_snapshot(Path::new(&config.dir)) {
         return result;
@@ -283,7 +323,7 @@ fn pool_extent_bytes_max(pool_size_max: u64, shards: u16) -> usize {
 pub(super) fn create_shared(
     config: Config,
     pool_set: Option<&PoolSet>,
-    (loading, features): (LoadingProgress, FeatureState),
+    (loading, features, data_set): (LoadingProgress, FeatureState, DataSetState),
     (supervisor, io_backend): (&ServiceNotifier, IoBackend),
     now: TurnTime,
 ) -> Result<Arc<SharedState>, StartError> {
@@ -298,6 +338,7 @@ pub(super) fn create_shared(
     // This also applies to a new pool, which takes a moment to get ready.
     shared.loading = loading;
     shared.features = features;
+    shared.data_set = data_set;
     // An *epoch* is a round in which the cores agree on which transactions are durable on all
     // shards.
     shared.epochs = EpochTracker::new(cores.into());

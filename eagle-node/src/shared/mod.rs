@@ -40,8 +40,9 @@ use eagle_shard::{call::UnixMs, keyspace::relations::links::LinkFilter, search::
 use self::{
     cluster::pool_positions,
     replication::{
-        backup::BackupStatus, key_journal::KeyJournal, primary_link::PrimaryLinkState,
-        replicas::ReplicaRegistry, replication_id::SharedReplicationId,
+        backup::BackupStatus, data_set::DataSetState, key_journal::KeyJournal,
+        primary_link::PrimaryLinkState, replicas::ReplicaRegistry,
+        replication_id::SharedReplicationId,
     },
 };
 use crate::{
@@ -152,6 +153,8 @@ pub struct SharedState {
     pub replicas: ReplicaRegistry,
     /// The status of the backup to `backup-url`.
     pub backup: RcuCell<BackupStatus>,
+    /// Which data set the node has.
+    pub data_set: DataSetState,
     /// The cores with pub/sub subscribers.
     pub subscribers: SubscriberCounts,
     /// The cores with subscribers to keyspace events.
@@ -275,6 +278,7 @@ impl SharedState {
             snapshots: SnapshotState::default(),
             replicas: ReplicaRegistry::default(),
             backup: RcuCell::new(BackupStatus::default()),
+            data_set: DataSetState::default(),
             subscribers: SubscriberCounts::default(),
             keyspace_subscribers: SubscriberCounts::default(),
             bcast_clients: SubscriberCounts::default(),

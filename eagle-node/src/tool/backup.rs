@@ -1,5 +1,5 @@
-//! `eagle-node backup list`, `find`, `verify` and `restore`: read a backup ([`crate::backup`])
-//! without a server. Results go to standard output, and errors and progress to standard error.
+//! `eagle-node backup list`, `find`, `verify`, `restore` and `transfer`: work on a backup
+//! ([`crate::backup`]). Results go to standard output, and errors and progress to standard error.
 //!
 //! | code | meaning |
 //! | --- | --- |
@@ -7,10 +7,13 @@
 //! | 1 | the backup is damaged, or does not cover what was asked for |
 //! | 2 | the store or the folder cannot be used, or an argument is wrong |
 
+mod live_target;
+mod replay;
+mod restore;
+
 use std::{
     cell::Cell,
     io::{self, Write},
-    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -19,18 +22,23 @@ use eagle_shard::compact_sort::CompactSort;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
+use self::restore::RestoreArgs;
 use crate::{
     backup::{
-        catalog::{BackupCatalog, RestoreTarget, StoredTimeline},
+        catalog::{BackupCatalog, RestoreTarget},
+        claim,
+        cluster::plan_group,
         error::BackupError,
-        name::{StreamPosition, format_time, parse_time},
+        name::format_time,
         reader::{BackupReader, ReadProgress, RecordedWrite, WriteScanner},
-        restore::restore,
+        restore::plan_deployment,
         segment::read_records,
-        store::{BackupStore, StoredObject},
+        store::{BackupStore, RetryPolicy, StoredObject},
     },
     client::request_parser::iter_args,
+    config::units::{TIME_SYNTAX, parse_duration_s, parse_time_ms},
     import::files::unix_ms,
+    shared::replication::data_set::DataSetId,
     topology::GroupId,
 };
 
@@ -66,16 +74,23 @@ enum BackupAction {
     Verify {
         #[command(flatten)]
         source: SourceArgs,
+        /// Fails if the latest restorable time is older than this, such as 10m.
+        #[arg(long, value_name = "DURATION", value_parser = duration_argument)]
+        max_age: Option<Duration>,
     },
-    /// Restores into an empty folder, from which 'eagle-node --dir DIR' then starts.
+    /// Restores into an empty folder, from which a server then starts, or into a live server.
     Restore {
         #[command(flatten)]
         source: SourceArgs,
-        /// The new data folder.
-        dir: PathBuf,
-        /// Restores the writes before this time or position of 'find'. By default, all.
-        #[arg(long, value_name = "TIME|POSITION", value_parser = target_argument)]
-        until: Option<RestoreTarget>,
+        #[command(flatten)]
+        args: Box<RestoreArgs>,
+    },
+    /// Lets a server whose state is 'foreign' continue the backup.
+    Transfer {
+        #[command(flatten)]
+        source: SourceArgs,
+        /// The server's eagle_data_set in INFO.
+        data_set: DataSetId,
     },
 }
 
@@ -86,6 +101,9 @@ struct SourceArgs {
     /// One replication group of a cluster.
     #[arg(long, value_name = "ID")]
     group: Option<GroupId>,
+    /// How long a download is repeated while the store is unavailable.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration_argument)]
+    retry_for: Duration,
 }
 
 /// A line of `list`.
@@ -95,6 +113,10 @@ struct ListedRange {
     until: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<GroupId>,
+    timeline: String,
+    data_set: Option<String>,
+    /// A later timeline takes precedence at some of its times.
+    superseded: bool,
 }
 
 /// Runs the subcommand with the arguments after its name. Returns the exit code.
@@ -122,69 +144,117 @@ pub fn run(arguments: &[String]) -> u8 {
 }
 
 fn execute(action: &BackupAction, terminal: &ToolOutput) -> Result<(), BackupError> {
-    use BackupAction::{Find, List, Restore, Verify};
-    let (List { source, .. } | Find { source, .. } | Verify { source } | Restore { source, .. }) =
-        action;
+    use BackupAction::{Find, List, Restore, Transfer, Verify};
+    let (List { source, .. }
+    | Find { source, .. }
+    | Verify { source, .. }
+    | Restore { source, .. }
+    | Transfer { source, .. }) = action;
     let url = source.url.parse().map_err(|reason: &str| BackupError::Store(reason.to_owned()))?;
-    let store = BackupStore::open(&url)?;
-    // A restore compares the slots of all groups.
-    let folder = source.group.filter(|_| !matches!(action, Restore { .. })).map(String::from);
-    let catalog = BackupCatalog::new(store.list(&folder.unwrap_or_default(), "", usize::MAX)?);
+    let mut store = BackupStore::open(&url)?;
+    // Only a restore waits for a store that has not responded yet. It compares all groups.
+    let mut catalog = if let Restore { .. } = action {
+        store.retry_policy = terminal.retry_policy(source.retry_for);
+        BackupCatalog::load(&store, None)?
+    } else {
+        BackupCatalog::load(&store, source.group)?
+    };
+    store.retry_policy = terminal.retry_policy(source.retry_for);
+    for name in &catalog.damaged_claims {
+        terminal.warn(&format!("{name} is damaged, so its timeline is ordered by the clock"));
+        terminal.has_problems.set(matches!(action, Verify { .. }));
+    }
     let reader = BackupReader { store: &store, progress: terminal };
     match action {
         List { json, .. } => Ok(list(&catalog, *json, terminal)?),
+        Transfer { data_set, .. } => {
+            claim::transfer(&store, source.group, *data_set)?;
+            Ok(terminal.print(&format!("The data set {data_set} may continue the backup now"))?)
+        }
         _ if catalog.timelines.is_empty() => {
             Err(BackupError::NotCovered(format!("There is no backup at {url}")))
         }
-        Find { name, since, .. } => {
-            scan_writes(reader, &catalog, since.unwrap_or(0), terminal, |unix_ms, write| {
-                let is_match = write.has_name(name)
-                    || iter_args(write.request).any(|arg| arg == name.as_bytes())
-                        && write.keys().contains(&name.as_bytes());
-                if is_match { terminal.print(&describe_write(unix_ms, write)) } else { Ok(()) }
-            })
+        Find { name, since, .. } => find(reader, &catalog, name, since.unwrap_or(0), terminal),
+        Verify { max_age, .. } => {
+            terminal.report_damage(check_latest(reader, &catalog, source.group, *max_age))?;
+            verify(reader, &catalog, terminal)
         }
-        Verify { .. } => verify(reader, &catalog, terminal),
-        Restore { dir, until, .. } => {
-            let target = until.unwrap_or(RestoreTarget::Latest);
-            let group = select_group(&catalog, source.group, target)?;
-            check_ambiguity(&catalog, group, target, terminal)?;
-            let summary = restore(reader, &catalog, (group, target), dir)?;
-            for error in &summary.skipped {
-                terminal.warn(&format!("{error}. An older snapshot was used"));
-            }
-            let [snapshot, until] = [summary.snapshot_ms, summary.until_ms].map(format_time);
-            terminal.print(&format!(
-                "Restored until {until}: the snapshot of {snapshot}, and {} writes",
-                summary.writes
-            ))?;
-            if let Some(slots) = summary.slots.filter(|slots| !slots.is_empty()) {
-                let ranges: Vec<_> =
-                    slots.ranges().map(|of| format!("{} {}", of.start(), of.end())).collect();
-                terminal.print(&format!("CLUSTER ADDSLOTSRANGE {}", ranges.join(" ")))?;
-            }
-            Ok(())
-        }
+        Restore { args, .. } => args.run(reader, &mut catalog, source.group, terminal),
     }
 }
 
 fn list(catalog: &BackupCatalog, json: bool, terminal: &ToolOutput) -> io::Result<()> {
     let mut ranges = Vec::new();
     for timeline in &catalog.timelines {
-        ranges.extend(timeline.ranges().into_iter().map(|range| ListedRange {
+        ranges.extend(catalog.ranges(timeline).into_iter().map(|range| ListedRange {
             from: format_time(*range.start()),
             until: format_time(*range.end()),
             group: timeline.id.group,
+            timeline: timeline.id.to_string(),
+            data_set: timeline.data_set.map(|id| id.to_string()),
+            superseded: catalog.is_superseded(timeline.id, *range.end()),
         }));
     }
     ranges.compact_sort();
     if json {
         return terminal.print(&serde_json::to_string_pretty(&ranges)?);
     }
-    ranges.iter().try_for_each(|ListedRange { from, until, group }| {
-        let group = group.map(|group| format!(" group {group}")).unwrap_or_default();
-        terminal.print(&format!("from {from} until {until}{group}"))
-    })
+    if ranges.is_empty() {
+        terminal.warn("There is no backup that can be restored at this URL");
+    }
+    ranges.iter().try_for_each(
+        |ListedRange { from, until, group, timeline, superseded, .. }| {
+            let group = group.map(|group| format!(" group {group}")).unwrap_or_default();
+            let option =
+                if *superseded { format!(" with --timeline {timeline}") } else { String::new() };
+            terminal.print(&format!("from {from} until {until}{group}{option}"))
+        },
+    )
+}
+
+fn find(
+    reader: BackupReader<'_>,
+    catalog: &BackupCatalog,
+    name: &str,
+    since_ms: u64,
+    terminal: &ToolOutput,
+) -> Result<(), BackupError> {
+    let mut has_match = false;
+    scan_writes(reader, catalog, since_ms, terminal, |unix_ms, write| {
+        let is_match = write.has_name(name)
+            || iter_args(write.request).any(|arg| arg == name.as_bytes())
+                && write.keys().contains(&name.as_bytes());
+        has_match |= is_match;
+        if is_match { terminal.print(&describe_write(unix_ms, write)) } else { Ok(()) }
+    })?;
+    if !has_match {
+        terminal.warn("No write has this command name or key");
+    }
+    Ok(())
+}
+
+/// Checks that a restore of the latest data has a plan, and how old that data is.
+fn check_latest(
+    reader: BackupReader<'_>,
+    catalog: &BackupCatalog,
+    group: Option<GroupId>,
+    max_age: Option<Duration>,
+) -> Result<(), BackupError> {
+    let plan = match group {
+        Some(group) => vec![plan_group(reader, catalog, group, RestoreTarget::Latest)?],
+        None => plan_deployment(reader, catalog, RestoreTarget::Latest)?,
+    };
+    for part in plan {
+        let until_ms = part.until_ms(catalog)?;
+        // A time in the future says nothing about the age.
+        if max_age.is_some_and(|age| Duration::from_millis(unix_ms().abs_diff(until_ms)) > age) {
+            let group = part.group().map(|id| format!(" of group {id}")).unwrap_or_default();
+            let reason =
+                format!("The backup{group} ends at {}, beyond --max-age", format_time(until_ms));
+            return Err(BackupError::NotCovered(reason));
+        }
+    }
+    Ok(())
 }
 
 fn verify(
@@ -223,7 +293,7 @@ fn scan_writes(
     for problem in catalog.missing_objects() {
         terminal.report_damage(Err(BackupError::NotCovered(problem)))?;
     }
-    let segments = catalog.timelines.iter().flat_map(StoredTimeline::needed_segments).copied();
+    let segments = catalog.timelines.iter().flat_map(|it| catalog.needed_segments(it)).copied();
     let segments: Vec<_> = segments.filter(|segment| segment.name.unix_ms >= since_ms).collect();
     terminal.expect(&segments);
     reader.read_segments(&segments, |name, bytes| {
@@ -250,64 +320,12 @@ fn describe_write(unix_ms: u64, write: &RecordedWrite<'_>) -> String {
     words.join(" ")
 }
 
-/// The group to restore: the named one, that of a position, or the only one.
-fn select_group(
-    catalog: &BackupCatalog,
-    named: Option<GroupId>,
-    target: RestoreTarget,
-) -> Result<Option<GroupId>, BackupError> {
-    let groups: Vec<_> = catalog.groups().into_iter().collect();
-    match (named, target, &groups[..]) {
-        (Some(_), ..) => Ok(named),
-        (_, RestoreTarget::Position(position), _) => Ok(position.timeline.group),
-        (_, _, [group]) | (_, RestoreTarget::Time(_), [group @ None, ..]) => Ok(*group),
-        _ => {
-            let ids: Vec<_> = groups.into_iter().flatten().map(String::from).collect();
-            Err(BackupError::NotCovered(format!(
-                "Choose one of the cluster's groups with --group: {}",
-                ids.join(" ")
-            )))
-        }
-    }
-}
-
-/// Warns if a restore may not have the data that the operator expects.
-fn check_ambiguity(
-    catalog: &BackupCatalog,
-    group: Option<GroupId>,
-    target: RestoreTarget,
-    terminal: &ToolOutput,
-) -> Result<(), BackupError> {
-    let rivals = match target {
-        RestoreTarget::Latest if catalog.has_future_timeline(group, unix_ms()) => {
-            let reason = "A timeline ends in the future, so a clock was wrong. Use --until";
-            return Err(BackupError::NotCovered(reason.to_owned()));
-        }
-        RestoreTarget::Latest => catalog.rivals(group, None),
-        RestoreTarget::Time(unix_ms) => catalog.rivals(group, Some(unix_ms)),
-        RestoreTarget::Position(_) => Vec::new(),
-    };
-    if rivals.len() > 1 {
-        let ids: Vec<_> = rivals.iter().map(|timeline| timeline.id.to_string()).collect();
-        terminal.warn(&format!("Timelines of different primaries overlap: {}", ids.join(", ")));
-        terminal.warn("Compare the times below with 'list'. A position of 'find' selects one");
-    }
-    if group.is_some() && !matches!(target, RestoreTarget::Time(_)) {
-        terminal.warn("Without a time the groups are not compared. Check that each slot has one");
-    }
-    Ok(())
-}
-
 fn time_argument(text: &str) -> Result<u64, &'static str> {
-    parse_time(text)
-        .ok_or("a time has a zone, as in 2026-01-31T23:59:59Z or 2026-01-31T18:59:59-05:00")
+    parse_time_ms(text).ok_or(TIME_SYNTAX)
 }
 
-fn target_argument(text: &str) -> Result<RestoreTarget, &'static str> {
-    match StreamPosition::parse(text) {
-        Some(position) => Ok(RestoreTarget::Position(position)),
-        None => time_argument(text).map(RestoreTarget::Time),
-    }
+fn duration_argument(text: &str) -> Result<Duration, &'static str> {
+    parse_duration_s(text).map(Duration::from_secs).ok_or("a duration is like 90s, 10m, 12h or 7d")
 }
 
 /// The tool's output, with a progress bar on a terminal, and otherwise a line now and then.
@@ -332,6 +350,16 @@ impl ToolOutput {
     fn warn(&self, line: &str) {
         // There is nowhere else to report to.
         let _ = self.bar.suspend(|| writeln!(io::stderr(), "{line}"));
+    }
+
+    /// Reports the failures of a request, and repeats it for this long.
+    fn retry_policy(&self, outage_max: Duration) -> Box<RetryPolicy<'static>> {
+        let bar = self.bar.clone();
+        Box::new(move |error, outage| {
+            let retries = outage < outage_max;
+            drop(retries.then(|| bar.suspend(|| writeln!(io::stderr(), "{error}. Retrying"))));
+            retries
+        })
     }
 
     /// Prints the error of a damaged or missing object, and returns any other.

@@ -1,6 +1,6 @@
 //! `eagle-node cluster status | rebalance | drain | leave | transfer`: manages the cluster through
-//! the cluster port of the node with these options. `eagle-node cluster recover` rewrites the
-//! cluster state file of a stopped node.
+//! the cluster port of the node with these options. `eagle-node cluster recover` and `detach`
+//! rewrite the files of a stopped node.
 //!
 //! | code | meaning |
 //! | --- | --- |
@@ -22,13 +22,15 @@ use std::{
 
 use super::rebalance::{BalanceMetric, take_metric};
 use crate::{
+    backup::BackupService,
     cluster::{
         ClusterRecoveryError, ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress,
         RpcError,
-        driver::{BusOptions, BusPortOverflow, bus_options, bus_port_of, recover},
+        driver::{BusOptions, BusPortOverflow, bus_options, bus_port_of, detach, recover},
         upgrade::request_releases,
     },
     config::{Config, ConfigError, StartupAction},
+    datadir::pools,
     os::start_error::StartError,
     release::{FeatureVersion, NodeRelease},
     topology::{NodeId, TopologyNode},
@@ -41,6 +43,7 @@ Usage: eagle-node cluster status [--json] [FILE] [--DIRECTIVE VALUE]...
        eagle-node cluster leave [FILE] [--DIRECTIVE VALUE]...
        eagle-node cluster transfer [NODE] [FILE] [--DIRECTIVE VALUE]...
        eagle-node cluster recover [FILE] [--DIRECTIVE VALUE]...
+       eagle-node cluster detach [FILE] [--DIRECTIVE VALUE]...
 
   status    Shows the leader, the nodes with their slots and releases, and unreachable nodes.
   rebalance Spreads the slots evenly over all primaries, or their keys or memory.
@@ -49,6 +52,8 @@ Usage: eagle-node cluster status [--json] [FILE] [--DIRECTIVE VALUE]...
   transfer  Lets NODE lead, or any other node.
   recover   Makes a stopped node a cluster of its own, with its keys and slots.
             Use it only if a majority of the nodes is lost for good.
+  detach    Makes a copy of any server's folder a deployment of its own, which can neither
+            join the original nor continue its backup.
 
 FILE and the directives are those with which the node was started. Slots keep moving if
 'rebalance' or 'drain' is interrupted. The same command shows how far they are, and ends the work.
@@ -74,6 +79,7 @@ pub(super) enum ClusterToolError {
         error: io::Error,
     },
     Recovery(ClusterRecoveryError),
+    Folder(StartError),
 }
 
 impl fmt::Display for ClusterToolError {
@@ -81,7 +87,7 @@ impl fmt::Display for ClusterToolError {
         match self {
             Self::Config(error) => error.fmt(f),
             Self::PrintRequested(text) => f.write_str(text),
-            Self::BusOptions(error) => error.fmt(f),
+            Self::BusOptions(error) | Self::Folder(error) => error.fmt(f),
             Self::BusPort(error) => error.fmt(f),
             Self::Runtime(error) => error.fmt(f),
             Self::NoResponse(error) => f.write_str(&error.reason),
@@ -103,6 +109,7 @@ pub(super) struct NodeClient {
     pub(super) address: NodeAddress,
     /// The node's cluster state file.
     file: PathBuf,
+    config: Box<Config>,
     /// The user name and password that nodes use with each other.
     pub(super) credentials: [Vec<u8>; 2],
     runtime: tokio::runtime::Runtime,
@@ -126,7 +133,7 @@ pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
     };
     let result = match action.as_str() {
         "drain" if to.is_none() => return (USAGE.to_owned(), 2),
-        "status" | "leave" | "transfer" | "recover" | "rebalance" | "drain" => {
+        "status" | "leave" | "transfer" | "recover" | "detach" | "rebalance" | "drain" => {
             NodeClient::new(&rest, environment)
         }
         "-h" | "--help" => return (USAGE.to_owned(), 0),
@@ -140,6 +147,7 @@ pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
         "leave" => client.leave(),
         "rebalance" | "drain" => client.rebalance(metric, to),
         "recover" => client.recover(),
+        "detach" => client.detach(),
         _ => client.transfer(to),
     });
     result
@@ -169,7 +177,7 @@ impl NodeClient {
         let credentials = config.node_credentials().map(<[u8]>::to_vec);
         let port = bus_port_of(&config).map_err(ClusterToolError::BusPort)?;
         let address = NodeAddress { host, port };
-        Ok(Self { bus, address, file, credentials, runtime })
+        Ok(Self { bus, address, file, config, credentials, runtime })
     }
 
     pub(super) fn call(
@@ -244,6 +252,17 @@ impl NodeClient {
                 (format!("{text}{alive}\n"), 1)
             }
         })
+    }
+
+    fn detach(&self) -> Result<(String, u8), ClusterToolError> {
+        let dir = Path::new(&self.config.dir);
+        let _lock = pools::lock_shared(dir).map_err(ClusterToolError::Folder)?;
+        if self.file.exists() {
+            detach(&self.file).map_err(ClusterToolError::Recovery)?;
+        }
+        BackupService::detach(&self.config)
+            .map_err(|error| ClusterToolError::Folder(pools::file_error(dir, &error)))?;
+        Ok((format!("'{}' is a deployment of its own now.\n", dir.display()), 0))
     }
 
     /// Asks the leader to transfer leadership, and waits until it has.

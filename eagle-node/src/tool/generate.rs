@@ -72,7 +72,10 @@ fn command() -> Command {
                 .arg(json())
                 .arg(snapshot()),
             "backup" => subcommand
-                .arg(Arg::new("WHAT").value_parser(["list", "find", "verify", "restore"]))
+                .arg(
+                    Arg::new("WHAT")
+                        .value_parser(["list", "find", "verify", "restore", "transfer"]),
+                )
                 .arg(Arg::new("URL").help("The backup-url")),
             "upgrade" => subcommand
                 .arg(Arg::new("WHAT").value_parser(["status", "finalize", "formats"]))

@@ -99,6 +99,11 @@ impl Topology {
     /// possible. `None` if the node is not new, or other changes are still in progress.
     #[must_use]
     pub fn plan_for_new_node(&self, node: NodeId) -> Option<TopologyEntry> {
+        self.plan_role(node, None)
+    }
+
+    /// The same, but with `wanted` it replicates a primary that has fewer replicas than that.
+    pub(crate) fn plan_role(&self, node: NodeId, wanted: Option<usize>) -> Option<TopologyEntry> {
         let own =
             self.group_of(node).filter(|group| group.never_owned_slots && group.primary == node)?;
         // A node with the address of a lost member replaces that one instead.
@@ -116,11 +121,38 @@ impl Topology {
         // `count_colocated` counts the group's members in the node's zone and on its host.
         let fewest = serving()
             .min_by_key(|group| (group.replicas.len(), self.count_colocated(node, group)))?;
-        if fewest.replicas.len() < most && own.replicas.is_empty() {
+        if fewest.replicas.len() < wanted.unwrap_or(most) && own.replicas.is_empty() {
             return Some(TopologyEntry::Replicate { node, primary: fewest.primary });
         }
         let migrations = self.plan_rebalance(|_| 1, None, Some(own.id));
         (!migrations.is_empty()).then_some(TopologyEntry::MigrationStart { migrations })
+    }
+
+    /// The next change towards `wanted` replicas for each primary. A group gives a replica up only
+    /// if that many others are reachable and in sync. A lost one is removed, and a reachable one
+    /// moves to a group with too few.
+    pub(crate) fn plan_replica_change(
+        &self,
+        wanted: usize,
+        is_silent: &dyn Fn(NodeId) -> bool,
+        is_lost: &dyn Fn(NodeId) -> bool,
+    ) -> Option<TopologyEntry> {
+        let serving = || self.groups().filter(|of| self.has_slots(of.id) && !is_silent(of.primary));
+        let mut surplus = Vec::new();
+        for group in serving() {
+            surplus.extend(group.replicas.keys().copied().filter(|node| {
+                let others = group.in_sync.iter().filter(|it| *it != node && !is_silent(**it));
+                others.count() > wanted
+            }));
+        }
+        if let Some(&node) = surplus.iter().find(|node| is_lost(**node)) {
+            return Some(TopologyEntry::NodeForget { node });
+        }
+        let target =
+            serving().find(|of| of.replicas.keys().filter(|it| !is_lost(**it)).count() < wanted)?;
+        surplus.retain(|node| !is_silent(*node));
+        let node = surplus.into_iter().min_by_key(|node| self.count_colocated(*node, target))?;
+        Some(TopologyEntry::Replicate { node, primary: target.primary })
     }
 
     fn has_slots(&self, group: GroupId) -> bool {

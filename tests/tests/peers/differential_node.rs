@@ -527,7 +527,7 @@ fn value(rng: &mut Rng, name: &str) -> String {
     }
     match form {
         ValueFormat::Flag => one_of(rng, &["yes", "no", "YES", "nO"]).to_owned(),
-        ValueFormat::Integer(min, max) => {
+        ValueFormat::Integer(min, max) | ValueFormat::Seconds(min, max) => {
             let within = min.max(0).saturating_add(rng.i64(100..1000)).min(max);
             let beyond = if rng.bool() { max.saturating_add(1) } else { min.saturating_sub(1) };
             [min, max, within, within, beyond][rng.usize(..5)].to_string()

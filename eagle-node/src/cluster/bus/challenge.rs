@@ -34,6 +34,8 @@ pub enum HandshakeSide {
     Initiator,
     /// The accepting node.
     Acceptor,
+    /// The accepting node, if another process has the ID in the greeting.
+    Refuser,
 }
 
 /// The connecting node's first message.
@@ -73,6 +75,10 @@ impl HandshakeGreeting {
         (name != [0; 20]).then(|| NodeId::new(name))
     }
 
+    pub(super) fn nonce(&self) -> &[u8] {
+        &self.0[28..]
+    }
+
     /// Computes the proof of one side.
     #[must_use]
     pub fn prove(
@@ -101,6 +107,7 @@ impl HandshakeGreeting {
         mac.update(match side {
             HandshakeSide::Initiator => b"opens",
             HandshakeSide::Acceptor => b"accepts",
+            HandshakeSide::Refuser => b"refuses",
         });
         mac.update(&self.0);
         mac.update(nonce);

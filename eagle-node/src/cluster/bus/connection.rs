@@ -11,7 +11,7 @@ use std::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rustls::{ClientConfig, ServerConfig, pki_types::ServerName};
@@ -27,6 +27,7 @@ use super::{
     address_book::AddressBook,
     challenge::{GREETING_BYTES, HandshakeGreeting, HandshakeSide, NONCE_BYTES, PROOF_BYTES},
     frame::{BusFrame, FrameHeader, HEADER_BYTES, frame_kind},
+    identity::{DUPLICATE_MESSAGE, PeerProcess, ProcessIdentity},
     socket::connect_reusing_port,
 };
 use crate::{
@@ -55,6 +56,8 @@ pub(crate) const NEEDS_SECRET_MESSAGE: &str = "cluster-secret is empty, so nodes
 pub(crate) struct BusOptions {
     /// This node's ID, or `None` for the command-line tool `eagle-node cluster`.
     pub(crate) node_id: SharedNodeId,
+    /// Distinguishes this process from a copy of its node.
+    pub(crate) identity: Arc<ProcessIdentity>,
     /// The cluster secret.
     pub(crate) secret: Arc<[u8]>,
     /// Whether an empty secret is also accepted for other hosts.
@@ -107,6 +110,16 @@ pub(crate) struct BusConnection {
     pub(crate) endpoints: (SocketAddr, SocketAddr),
     /// The remote node, if it initiated the connection.
     pub(crate) node: Option<NodeId>,
+    /// Its process, unless it runs 0.1.0.
+    pub(super) process: Option<Arc<PeerProcess>>,
+}
+
+impl BusConnection {
+    /// Records an incoming frame. Returns false if either end may be a copy of a node.
+    pub(super) fn is_admitted(&self, bus: &BusOptions, now: Instant) -> bool {
+        self.process.as_ref().is_none_or(|process| process.record_frame(now))
+            && !(self.node.is_some() && bus.identity.is_isolated(now))
+    }
 }
 
 impl BusOptions {
@@ -160,10 +173,11 @@ impl BusOptions {
                 Box::new(TlsConnector::from(Arc::clone(&tls.client)).connect(name, stream).await?)
             }
         };
-        let greeting = HandshakeGreeting::new(self.node_id.get(), random_nonce()?);
+        let greeting = HandshakeGreeting::new(self.node_id.get(), self.identity.new_nonce()?);
         socket.write_all(greeting.bytes()).await?;
         socket.flush().await?;
         let peer_nonce: [u8; NONCE_BYTES] = read_array(&mut socket).await?;
+        self.identity.check_nonce(&peer_nonce)?;
         socket
             .write_all(&greeting.prove(HandshakeSide::Initiator, &self.secret, &peer_nonce))
             .await?;
@@ -175,10 +189,16 @@ impl BusOptions {
                 }
                 _ => error,
             })?;
-        if !greeting.is_valid_proof(HandshakeSide::Acceptor, &self.secret, &peer_nonce, &proof) {
+        let [is_accepted, is_refused] = [HandshakeSide::Acceptor, HandshakeSide::Refuser]
+            .map(|side| greeting.is_valid_proof(side, &self.secret, &peer_nonce, &proof));
+        self.identity.record_handshake(at, is_refused, Instant::now());
+        if is_refused {
+            return Err(io::Error::other(DUPLICATE_MESSAGE));
+        }
+        if !is_accepted {
             return Err(io::Error::other("the node there does not know cluster-secret"));
         }
-        Ok(BusConnection { socket, endpoints, node: None })
+        Ok(BusConnection { socket, endpoints, node: None, process: None })
     }
 
     /// Accepts a connection from another node.
@@ -197,18 +217,28 @@ impl BusOptions {
         let greeting: [u8; GREETING_BYTES] = read_array(&mut socket).await?;
         let greeting = HandshakeGreeting::parse(greeting)
             .ok_or_else(|| io::Error::other("it is no node of EagleDB"))?;
-        let own_nonce = random_nonce()?;
+        let own_nonce = self.identity.new_nonce()?;
         socket.write_all(&own_nonce).await?;
         socket.flush().await?;
         let proof: [u8; PROOF_BYTES] = read_array(&mut socket).await?;
         if !greeting.is_valid_proof(HandshakeSide::Initiator, &self.secret, &own_nonce, &proof) {
             return Err(io::Error::other("it has another cluster-secret"));
         }
-        socket
-            .write_all(&greeting.prove(HandshakeSide::Acceptor, &self.secret, &own_nonce))
-            .await?;
+        let (node, now) = (greeting.node(), Instant::now());
+        let peer = node.zip(self.identity.check_nonce(greeting.nonce())?);
+        // An isolated process may be a copy, so it must not refuse the original.
+        let peer =
+            peer.filter(|(_, id)| *id != self.identity.id && !self.identity.is_isolated(now));
+        let other = peer.filter(|_| node != self.node_id.get());
+        let process = other.and_then(|(node, id)| self.identity.admit(node, id, now));
+        let is_refused = peer.is_some() && process.is_none();
+        let side = if is_refused { HandshakeSide::Refuser } else { HandshakeSide::Acceptor };
+        socket.write_all(&greeting.prove(side, &self.secret, &own_nonce)).await?;
         socket.flush().await?;
-        Ok(BusConnection { socket, endpoints, node: greeting.node() })
+        if is_refused {
+            return Err(io::Error::other(DUPLICATE_MESSAGE));
+        }
+        Ok(BusConnection { socket, endpoints, node, process })
     }
 
     /// Configures the socket. Returns the local and the remote address.
@@ -253,12 +283,6 @@ impl BusOptions {
             Err(_) => Err(rpc_error(true, io::ErrorKind::TimedOut.into())),
         }
     }
-}
-
-fn random_nonce() -> io::Result<[u8; NONCE_BYTES]> {
-    let mut nonce = [0; NONCE_BYTES];
-    getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(nonce)
 }
 
 async fn read_array<const N: usize>(

@@ -2,7 +2,12 @@
 //! plane (the state machine through which nodes agree on the topology, by Raft). Published messages
 //! and searches go straight to a core instead, over a `CoreLink`.
 
-use std::{io, net::TcpListener, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::TcpListener,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use tokio::{
     net::TcpStream,
@@ -119,6 +124,9 @@ async fn serve(
         let frame = timeout(IDLE_TIMEOUT, read_frame(&mut connection.socket, &bus.traffic)).await;
         let (cluster, frame) =
             frame.unwrap_or_else(|_| Err(io::ErrorKind::UnexpectedEof.into()))?;
+        if !connection.is_admitted(bus, Instant::now()) {
+            return Ok(());
+        }
         let event = match (frame, connection.node) {
             (BusFrame::Raft { mut from, message }, Some(node)) => {
                 if from.host.is_empty() {

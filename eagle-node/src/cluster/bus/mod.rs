@@ -6,6 +6,7 @@ pub mod challenge;
 pub(super) mod connection;
 pub(super) mod forwarding;
 pub mod frame;
+pub(super) mod identity;
 pub(super) mod links;
 pub(super) mod listener;
 pub(super) mod relay;

@@ -20,7 +20,9 @@ mod actions;
 mod handover;
 mod health_checks;
 mod pool_report;
+mod reconcile;
 mod recover_command;
+pub(crate) mod seed_survey;
 mod setup;
 
 use std::{
@@ -49,12 +51,13 @@ use tokio::{
 use self::{
     handover::HandoverDriver,
     health_checks::HealthChecks,
+    reconcile::ReconcileState,
     setup::{
         check_stored_kind, local_node_of, open_control_plane, parse_node_address, warn_of_no_secret,
     },
 };
 pub(crate) use self::{
-    recover_command::recover,
+    recover_command::{detach, recover},
     setup::{BusPortOverflow, bus_options, bus_port_of},
 };
 pub(crate) use super::bus::{
@@ -258,6 +261,7 @@ impl ClusterHandle {
             checks: HealthChecks::default(),
             users: UserSharing::default(),
             offered_users: None,
+            reconcile: ReconcileState::new(&config),
         };
         let handover = cluster_thread.handover.clone();
         cluster_thread.start_pool_check();
@@ -378,6 +382,7 @@ struct ClusterThread {
     users: UserSharing,
     /// The last proposal to share this node's configured users.
     offered_users: Option<TopologyProposal>,
+    reconcile: ReconcileState,
 }
 
 pub(super) fn bus_address_of(node: &TopologyNode) -> NodeAddress {
@@ -424,6 +429,7 @@ impl ClusterThread {
         self.exchange_pool_state();
         self.report_status();
         self.control_plane.tick();
+        self.reconcile_topology();
         self.submit_pending_proposal();
         if self.shutdown.is_some() {
             // The first attempt may have got lost.

@@ -1,5 +1,5 @@
 //! `eagle-node cluster recover`: rewrites a stopped node's cluster state file, after checking the
-//! other voters.
+//! other voters. `detach` does so for a copy, and contacts nobody.
 //!
 //! This is for a cluster that has lost a majority of its Raft voters for good. The file holds the
 //! node's identity and Raft log.
@@ -24,13 +24,7 @@ pub(crate) async fn recover(
     path: &Path,
     bus: &BusOptions,
 ) -> Result<Result<SlotSet, Vec<NodeId>>, ClusterRecoveryError> {
-    if !path.exists() {
-        return Err(ClusterRecoveryError::NoFile(path.to_path_buf()));
-    }
-    let (mut store, persisted) = ClusterStore::open(path)?;
-    let (identity, persisted) =
-        persisted.ok_or_else(|| ClusterRecoveryError::EmptyFile(path.to_path_buf()))?;
-    let stored = StoredClusterState::new(identity, persisted, RAFT_TUNING)?;
+    let (mut store, stored) = open_state(path)?;
     let mut alive = Vec::new();
     for (node, address) in stored.other_voters() {
         let response =
@@ -47,4 +41,21 @@ pub(crate) async fn recover(
     let (slots, write) = stored.recover(&mut fastrand::Rng::new())?;
     store.write(&write)?;
     Ok(Ok(slots))
+}
+
+/// Turns a copy of a node into a single-node cluster with new IDs.
+pub(crate) fn detach(path: &Path) -> Result<(), ClusterRecoveryError> {
+    let ((mut store, stored), mut rng) = (open_state(path)?, fastrand::Rng::new());
+    let id = NodeId::new(std::array::from_fn(|_| rng.u8(..)));
+    Ok(store.write(&stored.recover_as(id, &mut rng)?.1)?)
+}
+
+fn open_state(path: &Path) -> Result<(ClusterStore, StoredClusterState), ClusterRecoveryError> {
+    if !path.exists() {
+        return Err(ClusterRecoveryError::NoFile(path.to_path_buf()));
+    }
+    let (store, persisted) = ClusterStore::open(path)?;
+    let (identity, persisted) =
+        persisted.ok_or_else(|| ClusterRecoveryError::EmptyFile(path.to_path_buf()))?;
+    Ok((store, StoredClusterState::new(identity, persisted, RAFT_TUNING)?))
 }

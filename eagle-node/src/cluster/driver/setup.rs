@@ -16,8 +16,10 @@ use crate::{
         bus::{
             address_book::AddressBook,
             connection::{BusOptions, BusTls, NEEDS_SECRET_MESSAGE, SharedNodeId},
+            identity::ProcessIdentity,
         },
         raft::store::ClusterStore,
+        restored::RestoredNode,
     },
     config::Config,
     os::{start_error::StartError, tls::certificates},
@@ -64,7 +66,8 @@ pub(crate) fn bus_options(config: &Config, node: Option<NodeId>) -> Result<BusOp
     let allows_empty_secret = Arc::new(AtomicBool::new(node.is_none()));
     let (node_id, addresses, traffic) =
         (SharedNodeId::new(node), AddressBook::default(), Arc::default());
-    Ok(BusOptions { node_id, secret, allows_empty_secret, addresses, tls, traffic })
+    let identity = Arc::new(ProcessIdentity::new(&config.cluster.deployment_name));
+    Ok(BusOptions { node_id, identity, secret, allows_empty_secret, addresses, tls, traffic })
 }
 
 /// Parses `host:port`, with a node's client port. The cluster port follows an `@` if it is not
@@ -134,6 +137,8 @@ fn open_store(
     }
     // `None`: with a new random node ID.
     let (identity, persisted) = bootstrap(None, local, &mut fastrand::Rng::new());
+    let restored = RestoredNode::read(config).and_then(|node| node.first_log(identity.id, local));
+    let persisted = restored.unwrap_or(persisted);
     let (identity, new_log) = (Some(identity), Some(persisted));
     let write = StateWrite { identity, new_log, ..StateWrite::default() };
     store.set_feature_version(local.feature_version);
@@ -186,7 +191,7 @@ fn unusable_state(error: impl fmt::Display) -> StartError {
 }
 
 /// The seed nodes from `cluster-join`.
-fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
+pub(super) fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
     let nodes: Option<Vec<NodeAddress>> =
         config.cluster.seed_nodes.iter().map(|entry| parse_node_address(entry)).collect();
     nodes.ok_or_else(|| {

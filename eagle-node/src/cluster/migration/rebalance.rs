@@ -54,7 +54,8 @@ impl SlotMigrator {
             return;
         }
         // Either slot migrations to this node, or an entry that makes it a replica.
-        let Some(planned) = view.topology.plan_for_new_node(view.me) else { return };
+        let wanted = self.shared.config().1.cluster.wanted_replicas.try_into().ok();
+        let Some(planned) = view.topology.plan_role(view.me, wanted) else { return };
         if let TopologyEntry::Replicate { primary, .. } = planned
             && view.topology.has_better_replica_candidate(view.me, primary)
             && stability.since.elapsed() < SECOND_CHOICE_PERIOD

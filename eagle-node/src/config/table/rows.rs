@@ -175,7 +175,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "MB a second that each shard checks for damage")
         .long("How many megabytes a second each shard verifies to detect damage, in memory and on \
                the disk. 0 turns this off."),
-    live("scrub-period", ValueFormat::Integer(0, I32), "86400",
+    live("scrub-period", ValueFormat::Seconds(0, I32), "86400",
         ConfigField::U32(field!(scrub_period_s)), "seconds between two checks of all data")
         .long("How many seconds a shard waits after it has verified all its data, until it begins \
                again. A restart does not reset this. 0 verifies the data continuously."),
@@ -392,7 +392,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("Take a snapshot after this many seconds if there were this many changes, such as \
                'save 900 1'. By default none is taken: the pool already has all data, and is more \
                recent."),
-    live("snapshot-interval", ValueFormat::Integer(0, I32), "0",
+    live("snapshot-interval", ValueFormat::Seconds(0, I32), "0",
         ConfigField::U64(field!(snapshot_interval_s)),
         "seconds from one snapshot to the next, 0 for none")
         .long("Take a snapshot every so many seconds. 0 takes none."),
@@ -587,6 +587,17 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("With 'auto', a new node takes its share of the slots by itself. If a primary has \
                fewer replicas than others, the new node becomes its replica. It does so once, when \
                the cluster has not changed for 5 seconds."),
+    live("cluster-replicas", ValueFormat::Integer(-1, 1000), "-1",
+        ConfigField::I64(field!(cluster.wanted_replicas)),
+        "wanted number of replicas of each primary, -1 for any")
+        .long("The wanted number of replicas of each primary. With 'cluster-rebalance auto', new \
+               nodes become replicas until it is reached. The leader moves surplus replicas to \
+               primaries with too few, and removes those that stay silent. -1 is any number."),
+    fixed("deployment-name", ValueFormat::Text, "",
+        ConfigField::Text(field!(cluster.deployment_name)),
+        "name that distinguishes this deployment from its copies")
+        .long("Nodes with different names neither join each other nor share a backup, even if one \
+               runs on a copy of the other's volume. \"\" matches any name."),
     live("cluster-announce-ip", ValueFormat::Text, "",
         ConfigField::Text(field!(cluster.announced.ip)),
         "address of this node for clients and nodes")

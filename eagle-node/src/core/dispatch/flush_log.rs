@@ -18,6 +18,12 @@ use crate::{
 /// A client chooses its name, so that is truncated.
 const NAME_BYTES_MAX: usize = 64;
 
+/// Whether a flush is the node's own, with which it discards its data for that of a primary.
+#[cold]
+pub(super) fn precedes_sync(shared: &SharedState, session: &Session) -> bool {
+    session.is_internal() && !shared.primary_link.has_data()
+}
+
 /// Records a started command that writes to all shards, if it is a flush.
 #[cold]
 pub(super) fn record(
@@ -27,8 +33,11 @@ pub(super) fn record(
     args: Args<'_>,
     now: TurnTime,
 ) {
-    // A full sync begins with a flush, and an append-only file repeats old ones.
-    if shared.loading.is_loading() || session.replies.has_uncounted_error() {
+    // An append-only file repeats old flushes.
+    if shared.loading.is_loading()
+        || precedes_sync(shared, session)
+        || session.replies.has_uncounted_error()
+    {
         return;
     }
     let command = match spec.databases {

@@ -53,10 +53,10 @@ pub struct CommandStats {
 }
 
 impl CommandStats {
-    /// Whether anything was counted.
+    /// Whether nothing was counted. A node's own flush has only a duration.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        *self == Self::default()
+        Self { ns: 0, ..*self } == Self::default()
     }
 
     fn add(&mut self, other: Self) {

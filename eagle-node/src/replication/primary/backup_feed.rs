@@ -9,14 +9,16 @@
 //! - Times never decrease. So after an item with the time T, no write before T follows.
 //! - Commands are split only between transactions.
 //! - In a group, an item is ready only once the in-sync replicas have the stream up to it.
-//! - From the first cut to [`FeedItem::Ended`] no write is missing.
+//! - From the first cut or the promotion to [`FeedItem::Ended`] no write is missing.
 //!
 //! The backup is not a replica: it has no link, and nothing waits for it.
 
-use std::{collections::VecDeque, fs::File, sync::Arc};
+use std::{collections::VecDeque, fs::File, sync::Arc, time::Instant};
 
-use super::{ReplicationSource, WrittenRdb};
+use super::{ReplicationSource, SavedBacklog, WrittenRdb};
 use crate::{
+    config::Config,
+    import::files::unix_ms,
     replication::replica::relay::ReplPosition,
     shared::replication::replicas::{QUEUED_BYTES_MAX, SyncFormats},
     topology::Topology,
@@ -24,8 +26,10 @@ use crate::{
 
 /// Why the feed ends if too many writes wait in memory.
 pub(crate) const OVERFLOW_REASON: &str = "writes outpaced the backup";
-/// The format of the backup's snapshots, which is that of `SAVE`.
-const SNAPSHOT_FORMAT: SyncFormats = SyncFormats::REDIS;
+/// A replica keeps the stream that its primary may not have uploaded: that of `backup-interval` and
+/// at least this many further seconds, up to this many bytes.
+const RETAINED_SECONDS: u64 = 5;
+const RETAINED_BYTES_MAX: u64 = 64 << 20;
 /// Batches of the same millisecond are joined up to this size.
 const JOINED_BYTES_MAX: usize = 32 << 10;
 
@@ -34,8 +38,8 @@ const JOINED_BYTES_MAX: usize = 32 << 10;
 pub enum FeedRequest {
     /// Adds the current time, in Unix milliseconds. 0 if another node may be the primary by now.
     Poll(u64),
-    /// Requests a snapshot. Its cut starts the feed, unless that is running.
-    Snapshot,
+    /// Requests a snapshot, `REDIS` or `STREAMED`. Its cut starts the feed, unless that is running.
+    Snapshot(SyncFormats),
     /// Ends the feed.
     Stop,
 }
@@ -54,14 +58,20 @@ pub struct FeedResponse {
 pub enum FeedItem {
     /// The feed starts without a snapshot, at the position of the last shutdown.
     Resumed(ReplPosition),
-    /// Whole transactions, and the database that is selected before them.
-    Commands(u64, Vec<u8>),
+    /// The feed starts without a snapshot, after this stream of the former primary.
+    Promoted(Box<SavedBacklog>, ReplPosition),
+    /// Whole transactions, with the database before them, and the offset and database after them.
+    Commands(u64, Vec<u8>, (u64, u64)),
     /// Only time has passed.
     Idle,
     /// The topology has changed. One also follows each cut.
     Topology(Arc<Topology>),
     /// The point in time of the requested snapshot.
-    Cut,
+    Cut(ReplPosition),
+    /// The socket from which a streamed snapshot is read.
+    Streaming(File),
+    /// That socket has got the whole snapshot.
+    Streamed,
     /// Its unnamed file, or `None` if it has failed.
     Snapshot(Option<File>),
     /// The feed has ended for this reason, and a requested snapshot is cancelled.
@@ -73,6 +83,9 @@ pub enum FeedItem {
 pub(super) struct BackupFeed {
     is_running: bool,
     awaits_cut: bool,
+    format: SyncFormats,
+    /// On a replica: the offset from which the stream is kept, and its successor with its time.
+    retained: Option<(u64, u64, Instant)>,
     /// The number of the snapshot that is being written for it.
     snapshot_id: Option<u64>,
     /// Items with the stream offset after them, and their time.
@@ -92,13 +105,19 @@ impl BackupFeed {
 
     /// The format of the snapshot that it waits for, if any.
     pub(super) fn wanted_format(&self) -> SyncFormats {
-        if self.awaits_cut { SNAPSHOT_FORMAT } else { SyncFormats::empty() }
+        if self.awaits_cut { self.format } else { SyncFormats::empty() }
     }
 
     /// Starts with the stream of the last process.
     pub(super) fn resume(&mut self, position: ReplPosition) {
         self.is_running = true;
         self.ready.push((0, FeedItem::Resumed(position)));
+    }
+
+    pub(super) fn add_stream(&mut self, number: u64, socket: File) {
+        if self.snapshot_id == Some(number) {
+            self.push(0, FeedItem::Streaming(socket));
+        }
     }
 
     /// Ends the feed, and drops the items after the committed offset.
@@ -120,7 +139,7 @@ impl BackupFeed {
     fn release(&mut self, committed: u64) {
         let count = self.pending.iter().take_while(|(offset, ..)| *offset <= committed).count();
         for (_, unix_ms, item) in self.pending.drain(..count) {
-            if let FeedItem::Commands(_, bytes) = &item {
+            if let FeedItem::Commands(_, bytes, _) = &item {
                 self.pending_bytes -= bytes.len() as u64;
             }
             self.ready.push((unix_ms, item));
@@ -139,10 +158,10 @@ impl ReplicationSource {
                 }
             }
             // The sender has not seen the end yet, and will repeat the request.
-            FeedRequest::Snapshot if !self.backup.ready.is_empty() => {}
-            FeedRequest::Snapshot => {
+            FeedRequest::Snapshot(_) if !self.backup.ready.is_empty() => {}
+            FeedRequest::Snapshot(format) => {
                 self.refresh_group();
-                self.backup.awaits_cut = true;
+                (self.backup.awaits_cut, self.backup.format) = (true, format);
                 self.check_backup_role();
                 self.schedule_full_syncs();
             }
@@ -185,13 +204,13 @@ impl ReplicationSource {
             return;
         }
         feed.pending_bytes += end - offset;
-        let can_join = matches!(feed.pending.back(), Some((_, ms, FeedItem::Commands(_, bytes)))
+        let can_join = matches!(feed.pending.back(), Some((_, ms, FeedItem::Commands(_, bytes, _)))
             if *ms == feed.unix_ms && bytes.len() < JOINED_BYTES_MAX);
         if !can_join {
-            feed.push(end, FeedItem::Commands(db, Vec::new()));
+            feed.push(end, FeedItem::Commands(db, Vec::new(), (end, db)));
         }
-        if let Some((item_end, _, FeedItem::Commands(_, bytes))) = feed.pending.back_mut() {
-            *item_end = end;
+        if let Some((item_end, _, FeedItem::Commands(_, bytes, after))) = feed.pending.back_mut() {
+            (*item_end, *after) = (end, (end, self.merger.selected_db()));
             bytes.reserve((end - offset) as usize);
             while let chunk @ [_, ..] = self.backlog.bytes_from(offset) {
                 bytes.extend_from_slice(chunk);
@@ -202,11 +221,11 @@ impl ReplicationSource {
 
     /// Adds the cut of the current full sync, if the backup waits for one.
     pub(super) fn feed_cut(&mut self) {
-        let feed = &mut self.backup;
-        if feed.awaits_cut && self.full_sync.formats.contains(SNAPSHOT_FORMAT) {
+        let (position, feed) = (self.repl_position(), &mut self.backup);
+        if feed.awaits_cut && self.full_sync.formats.contains(feed.format) {
             (feed.is_running, feed.awaits_cut) = (true, false);
             (feed.snapshot_id, feed.topology_version) = (Some(self.full_sync.snapshot_id), None);
-            feed.push(self.backlog.end(), FeedItem::Cut);
+            feed.push(self.backlog.end(), FeedItem::Cut(position));
             self.feed_topology();
         }
     }
@@ -216,9 +235,47 @@ impl ReplicationSource {
         let feed = &mut self.backup;
         if feed.snapshot_id == Some(number) || feed.awaits_cut && files.is_none() {
             (feed.snapshot_id, feed.awaits_cut) = (None, false);
-            let rdb = files.into_iter().flatten().find(|rdb| rdb.formats.contains(SNAPSHOT_FORMAT));
+            if feed.format == SyncFormats::STREAMED && files.is_some() {
+                return feed.push(0, FeedItem::Streamed);
+            }
+            let rdb = files.into_iter().flatten().find(|rdb| rdb.formats.contains(feed.format));
             feed.push(0, FeedItem::Snapshot(rdb.and_then(|rdb| rdb.file.try_clone().ok())));
         }
+    }
+
+    /// Whether this replica would continue its primary's timeline after a promotion.
+    fn may_continue_backup(&self, config: &Config) -> bool {
+        self.is_relayed
+            && !config.backup.url.is_empty()
+            && config.backup.interval_s > 0
+            && self.shared.features.version().formats().backup >= 2
+    }
+
+    /// The offset from which a replica keeps the stream for that.
+    pub(super) fn retain_for_backup(&mut self, config: &Config) -> Option<u64> {
+        if !self.may_continue_backup(config) {
+            return None;
+        }
+        let (end, bytes_max) = (self.backlog.end(), self.spare_memory_bytes(config));
+        let (offset, next, since) = self.backup.retained.get_or_insert((0, end, self.now));
+        if (self.now - *since).as_secs() >= config.backup.interval_s + RETAINED_SECONDS {
+            (*offset, *next, *since) = (*next, end, self.now);
+        }
+        Some(end.saturating_sub(bytes_max.min(RETAINED_BYTES_MAX)).max(*offset))
+    }
+
+    pub(super) fn tail_for_backup(&self) -> Option<SavedBacklog> {
+        let (_, config) = self.shared.config();
+        self.may_continue_backup(&config).then(|| self.backlog_tail(RETAINED_BYTES_MAX))
+    }
+
+    /// Starts the feed of a replica that has just become a primary.
+    pub(super) fn feed_promotion(&mut self, tail: SavedBacklog) {
+        self.end_backup("this server was promoted");
+        (self.backup.is_running, self.backup.unix_ms) = (true, unix_ms());
+        let item = FeedItem::Promoted(Box::new(tail), self.repl_position());
+        self.backup.push(self.backlog.end(), item);
+        self.feed_topology();
     }
 
     /// Ends the feed unless this node is a primary.

@@ -209,6 +209,9 @@ impl ReplicationSource {
             return self.schedule_full_syncs();
         }
         self.feed_snapshot(number, files.as_deref());
+        if self.shared.replicas.sync_formats() == SyncFormats::STREAMED {
+            return self.schedule_full_syncs();
+        }
         let Some(files) = files else {
             tracing::warn!(
                 "The snapshot for replicas failed. They are disconnected and may try again"
@@ -288,8 +291,23 @@ impl ReplicationSource {
                 }
             }
         }
+        self.request_snapshot(wanted, slots);
+    }
+
+    /// Requests a snapshot, unless one is in progress. A streamed one lasts as long as its upload,
+    /// so it yields to replicas.
+    fn request_snapshot(&mut self, mut wanted: SyncFormats, slots: SlotSet) {
+        if wanted != SyncFormats::STREAMED {
+            wanted -= SyncFormats::STREAMED;
+        }
+        if wanted.intersects(SyncFormats::WITH_KEYS | SyncFormats::REWIND)
+            && self.full_sync.formats == SyncFormats::STREAMED
+            && self.shared.snapshots.in_progress() == Some(self.full_sync.snapshot_id)
+        {
+            self.shared.snapshots.abort(self.full_sync.snapshot_id);
+        }
         if !wanted.is_empty() && !std::mem::replace(&mut self.full_sync.is_in_progress, true) {
-            self.limits.requested_at = now;
+            self.limits.requested_at = self.now;
             let excluded_slots = (!slots.is_empty())
                 .then(|| Arc::new(slots.iter().collect::<SlotBits>().complement()));
             self.next_snapshot_slots = slots;

@@ -116,6 +116,8 @@ pub enum ReplEvent {
     Shutdown(Sender<Option<SavedBacklog>>),
     /// The RDB files of the snapshot with this number were written, or failed.
     SnapshotWritten(u64, Option<Vec<WrittenRdb>>),
+    /// The snapshot with this number can be read from this socket while it is written.
+    SnapshotStreaming(u64, File),
     /// Responds with the rewind that waits for the snapshot with this number, if there is one.
     RewindJob(u64, Sender<RewindJob>),
     /// For that rewind, responds with the first bytes of a range of the stream, if it has them.
@@ -301,6 +303,7 @@ impl ReplicationSource {
             // The receiver is only gone if the shutdown has timed out.
             ReplEvent::Shutdown(reply_to) => drop(reply_to.send(self.save_backlog())),
             ReplEvent::SnapshotWritten(number, files) => self.on_snapshot_written(number, files),
+            ReplEvent::SnapshotStreaming(number, socket) => self.backup.add_stream(number, socket),
             ReplEvent::RewindJob(number, reply_to) => self.send_rewind_job(number, &reply_to),
             ReplEvent::ReadBacklog(number, range, to) => self.send_backlog(number, range, &to),
             ReplEvent::Backup(request, reply_to) => drop(reply_to.send(self.serve_backup(request))),
@@ -548,7 +551,7 @@ impl ReplicationSource {
         // A replica may have left.
         self.wait_requests.needs_recount = true;
         self.close_slow_replicas(&config);
-        self.propagate_feature_version();
+        self.renew_outdated_handshake();
         if self.limits.has_deferred_replica {
             self.schedule_full_syncs();
         }
@@ -575,20 +578,24 @@ impl ReplicationSource {
         self.publish_info();
     }
 
-    /// Makes replicas repeat their handshake when the feature version changes. They resume from
-    /// the backlog. The stream cannot carry the change, because Redis and Valkey read it too.
-    fn propagate_feature_version(&mut self) {
-        let version = self.shared.features.version();
+    /// Makes a replica repeat its handshake if the feature version or the data set's ID has
+    /// changed. It resumes from the backlog. The stream cannot carry the change, because Redis and
+    /// Valkey read it too.
+    fn renew_outdated_handshake(&mut self) {
+        let (version, data_set) = (self.shared.features.version(), self.shared.data_set.id());
         let is_outdated = |link: &&ReplicaLink| {
             let handshake = &link.sync_request.handshake;
-            // Members get it by Raft, and a replica that is still loading would need a full sync.
-            handshake.sent_feature_version.is_some_and(|sent| sent != version)
-                && handshake.node.is_none()
+            // Members get the version by Raft.
+            let has_old_version = handshake.node.is_none()
+                && handshake.sent_feature_version.is_some_and(|sent| sent != version);
+            // A replica that is still loading would need a full sync.
+            (has_old_version || handshake.sent_data_set.is_some_and(|sent| sent != data_set))
                 && matches!(link.state, ReplicaState::Online)
                 && link.acked_offsets[0].is_some_and(|offset| self.backlog.contains(offset))
         };
         if let Some(link) = self.links.iter().find(is_outdated) {
-            tracing::info!("Replica {} reconnects for feature version {version}", link.name());
+            let name = link.name();
+            tracing::info!("Replica {name} reconnects for feature version {version} of {data_set}");
             self.remove_link(link.sync_request.client);
         }
     }

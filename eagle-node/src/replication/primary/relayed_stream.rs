@@ -51,7 +51,9 @@ impl ReplicationSource {
             }
             BacklogMessage::BecomePrimary(reply_to) => {
                 self.refresh_group();
+                let tail = self.tail_for_backup();
                 self.become_primary();
+                tail.into_iter().for_each(|tail| self.feed_promotion(tail));
                 self.claim_for_former_primary();
                 self.group_state.in_sync.become_primary(self.backlog.end());
                 let _ = reply_to.send(());

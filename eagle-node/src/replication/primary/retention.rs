@@ -100,6 +100,7 @@ impl ReplicationSource {
     /// Drops or spills the parts of the backlog that need not stay in memory.
     pub(super) fn trim_backlog(&mut self, config: &Config) {
         self.update_claims();
+        let for_backup = self.retain_for_backup(config);
         let in_memory = || self.links.iter().filter(|link| !link.reads_spill);
         let unacknowledged_max = self.extended_limit_bytes(config).min(UNACKNOWLEDGED_BYTES_MAX);
         let lowest = self.backlog.end().saturating_sub(unacknowledged_max);
@@ -108,7 +109,7 @@ impl ReplicationSource {
             .filter_map(|link| link.acked_offsets[0])
             .map(|acked| acked.saturating_sub(RESUME_MARGIN_BYTES).max(lowest));
         let offsets = in_memory().map(|link| link.offset).chain(self.full_sync.offset);
-        let needed = offsets.chain(unacknowledged).min().unwrap_or(u64::MAX);
+        let needed = offsets.chain(unacknowledged).chain(for_backup).min().unwrap_or(u64::MAX);
         let (bytes, start) = (config.replica.backlog_bytes, self.backlog.start());
         let claimed = self.claims.0.values().filter_map(|claim| claim.offset).min();
         let claimed = claimed.filter(|_| bytes == DEFAULT_BACKLOG_BYTES);

@@ -68,13 +68,18 @@ impl ReplicationSource {
         if !self.is_active || !is_complete {
             return None;
         }
+        Some(self.backlog_tail(SAVED_BYTES_MAX))
+    }
+
+    /// The data's position, with up to this many bytes before it.
+    pub(super) fn backlog_tail(&self, bytes_max: u64) -> SavedBacklog {
         let ReplicationId { previous: previous_id, .. } = self.shared.replication_id.get();
-        let start = self.backlog.start().max(self.backlog.end().saturating_sub(SAVED_BYTES_MAX));
+        let start = self.backlog.start().max(self.backlog.end().saturating_sub(bytes_max));
         let mut bytes = Vec::new();
         while let chunk @ [_, ..] = self.backlog.bytes_from(start + bytes.len() as u64) {
             bytes.extend_from_slice(chunk);
         }
-        Some(SavedBacklog { position: self.repl_position(), previous_id, start, bytes })
+        SavedBacklog { position: self.repl_position(), previous_id, start, bytes }
     }
 
     /// Resumes from the state saved by the last process. If this node is a primary, its replicas

@@ -36,7 +36,7 @@ use crate::{
     },
     os::{allocator, temp_file},
     replication::rewind::PAYLOAD_PREFIX,
-    shared::replication::{key_list::decode_keys, primary_link::SyncKind},
+    shared::replication::{data_set::DataSetRecord, key_list::decode_keys, primary_link::SyncKind},
 };
 
 /// Bytes that are read at once.
@@ -100,6 +100,7 @@ fn replace_data(
             "The data of {} could not be loaded, and this server is empty: {reason}",
             link.primary
         );
+        shared.data_set.replace(DataSetRecord::random());
         let removed = ShardedLoader::open(&link.context.listeners, false).and_then(|mut loader| {
             loader.delete_all_data()?;
             if has_persistence { loader.wait_until_durable() } else { loader.wait_for_replies() }

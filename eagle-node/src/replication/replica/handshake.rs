@@ -9,20 +9,21 @@ use crate::{
     core::replication::TYPE_CAPABILITY,
     release::FeatureVersion,
     replication::rewind::RewindRequest,
-    shared::SharedState,
+    shared::{SharedState, replication::data_set::DataSetId},
 };
 
 /// The version that the node reports, since it reads everything that Valkey 9.0 writes. Valkey only
 /// sends expiring hash fields to replicas that report 9 or later.
 const REPORTED_VERSION: &[u8] = b"9.0.0";
 
-/// Authenticates and announces this replica's capabilities.
+/// Authenticates and announces this replica's capabilities. Returns the primary's data set, if it
+/// is an EagleDB.
 pub(super) fn introduce(
     connection: &mut ServerConnection,
     config: &Config,
     shared: &SharedState,
     primary: &str,
-) -> Result<(), LinkError> {
+) -> Result<Option<DataSetId>, LinkError> {
     connection.authenticate(config)?;
     let uses_tls = config.replica.uses_tls && config.tls.port != 0;
     let port = match config.replica.announced_port {
@@ -65,7 +66,21 @@ pub(super) fn introduce(
             return Err(ConnectionError::UnexpectedReply { reply }.into());
         }
     }
-    Ok(())
+    version.map(|_| request_data_set(connection, config)).transpose()
+}
+
+/// A member replicates only its own deployment, because its topology may be a copy.
+fn request_data_set(
+    connection: &mut ServerConnection,
+    config: &Config,
+) -> Result<DataSetId, LinkError> {
+    let name =
+        if config.cluster.has_control_plane() { &config.cluster.deployment_name } else { "" };
+    let reply = connection.call_for_line(&[b"REPLCONF", b"eagle-data-set", name.as_bytes()])?;
+    if reply.starts_with("-NOMASTERLINK") {
+        return Err(ConnectionError::UnexpectedReply { reply }.into());
+    }
+    Ok(reply.strip_prefix('+').and_then(|id| id.parse().ok()).unwrap_or(DataSetId::UNKNOWN))
 }
 
 /// Returns the primary's feature version, if it is an EagleDB.

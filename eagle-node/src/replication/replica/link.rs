@@ -42,6 +42,7 @@ use crate::{
     config::{Config, PoolMode, SyncMode},
     import::files::unix_ms,
     os::{entropy::entropy, poll::poll_sockets},
+    shared::replication::data_set::{DataSetId, DataSetRecord},
     shared::{
         colocation::KeyColocation,
         replication::primary_link::{PrimaryConnection, SyncKind},
@@ -67,6 +68,8 @@ pub(super) struct PrimaryLink {
     applier: BatchApplier,
     connection: Option<ServerConnection>,
     connected_unix_ms: u64,
+    /// The primary's data set, if it is an EagleDB.
+    data_set: Option<DataSetId>,
     /// The stream that was buffered on disk during a full sync, until it has been read.
     spool: Option<SpoolReader>,
     /// Tracks the synced offset, if the node has persistence.
@@ -120,6 +123,7 @@ pub(super) fn run_link(
             context,
             connection: None,
             connected_unix_ms: 0,
+            data_set: None,
             spool: None,
             fsync_tracker: None,
             promotion,
@@ -324,7 +328,7 @@ impl PrimaryLink {
         let mut connection =
             ServerConnection::connect(&self.primary, config, *tls_connect, self.stop_flag.clone())?;
         self.set_socket(Some(connection.stream.try_clone()?));
-        handshake::introduce(&mut connection, config, shared, &self.primary)?;
+        self.data_set = handshake::introduce(&mut connection, config, shared, &self.primary)?;
         self.connected_unix_ms = unix_ms();
         let is_promoted = self.promotion != TargetPromotionState::NotNeeded;
         let has_position = self.machine.has_position();
@@ -376,6 +380,9 @@ impl PrimaryLink {
     /// Detaches the local data from the stream, before a full sync replaces it.
     pub(super) fn discard_stream(&mut self, config: &Config) -> Result<(), LinkError> {
         self.close_pipelines();
+        if self.data_set != Some(self.context.shared.data_set.id()) {
+            self.context.shared.data_set.replace(DataSetRecord::random());
+        }
         self.handle(LinkEvent::ReplacingData)?;
         self.perform_actions(config).map(drop)
     }
@@ -466,6 +473,9 @@ impl PrimaryLink {
         let (id, fd) = (shared.next_client_id(), connection.stream.as_raw_fd());
         let (state, peer) = (&shared.primary_link, connection.peer.clone());
         state.set_connection(Some(&PrimaryConnection { id, peer, fd, created_unix_ms }));
+        if let Some(id) = self.data_set {
+            shared.data_set.replace(DataSetRecord::inherited(id, &config.backup.url));
+        }
         state.set_primary_id(Some(&position.id));
         state.mark_up(if was_full_sync { self.loaded_kind } else { SyncKind::Partial });
         Ok(())

@@ -52,6 +52,7 @@ use crate::{
         files::{remove_import_marker, unix_ms, write_import_marker},
     },
     os::threads::spawn_named,
+    shared::replication::data_set::DataSetRecord,
     shared::{SharedState, cluster::failover_group::UNKNOWN_PRIMARY, status::events::EventKind},
     topology::GroupId,
 };
@@ -231,6 +232,7 @@ impl RoleSwitcher {
         // Discards the backlog, which no longer matches the data.
         (self.relay)(BacklogMessage::Invalidate);
         self.shared.primary_link.mark_no_data();
+        self.shared.data_set.replace(DataSetRecord::random());
         while self.shared.loading.is_loading() && !self.listeners.is_closed() {
             thread::sleep(STOP_POLL_INTERVAL);
         }

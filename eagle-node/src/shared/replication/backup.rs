@@ -7,9 +7,9 @@ pub enum BackupState {
     /// There is no `backup-url`.
     #[default]
     Off,
-    /// The store has no snapshot of the current data yet.
+    /// The current timeline cannot be restored yet.
     Starting,
-    /// The store has a snapshot, and uploads succeed.
+    /// It can be restored, and uploads succeed.
     Ok,
     /// The last snapshot, upload or write to the spool has failed. It is retried.
     Failing,
@@ -47,6 +47,6 @@ pub struct BackupStatus {
     pub snapshot_ms: u64,
     /// The bytes on the local disk that wait for their upload.
     pub spool_bytes: u64,
-    /// Why the state is `failing` or `foreign`, as one line without secrets. Otherwise empty.
+    /// Why the state is `failing` or `foreign`, or retention has failed: a line without secrets.
     pub error: String,
 }

@@ -2,6 +2,7 @@
 
 pub mod acks;
 pub mod backup;
+pub mod data_set;
 pub mod failover;
 pub mod key_journal;
 pub mod key_list;

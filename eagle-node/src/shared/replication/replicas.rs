@@ -37,6 +37,8 @@ bitflags::bitflags! {
         const SLOTS = 1 << 5;
         /// The keys in which a former primary may differ.
         const REWIND = 1 << 6;
+        /// All keys, through a socket to the backup. It is never combined with another kind.
+        const STREAMED = 1 << 7;
     }
 }
 

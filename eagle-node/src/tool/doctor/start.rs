@@ -8,6 +8,7 @@ use super::{
     preflight::{READ_ONLY_DIRECTORY, is_writable, needs_writable_directory},
 };
 use crate::{
+    backup::BackupService,
     config::{Config, PoolMode},
     log,
     os::{
@@ -31,7 +32,11 @@ pub(super) fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     let directory = check_directory(config, entered).filter(|_| config.pool == PoolMode::None);
     let users = (has_directory && !config.aclfile.is_empty()).then(|| users(config));
     let tls = (has_directory && config.tls.port != 0).then(|| tls(config));
-    [directory, log, users, tls].into_iter().flatten().chain(addresses(config)).collect()
+    [directory, log, users, tls, backup(config)]
+        .into_iter()
+        .flatten()
+        .chain(addresses(config))
+        .collect()
 }
 
 /// A finding if the working directory could not be entered, or is not writable.
@@ -73,6 +78,15 @@ fn users(config: &Config) -> DoctorFinding {
         Ok(_) => DoctorFinding::good("users", format!("'{}' is as it should be", config.aclfile)),
         Err(reason) => DoctorFinding::failure("users", reason, "correct the file, or --aclfile"),
     }
+}
+
+/// Checks the directives of the backup. This does not access the store.
+fn backup(config: &Config) -> Option<DoctorFinding> {
+    if let Err(error) = BackupService::check_settings(config) {
+        let remedy = format!("correct --{}", error.directive()?);
+        return Some(DoctorFinding::failure("backup", error.to_string(), remedy));
+    }
+    Some(DoctorFinding::advice("backup", config.backup.retention_warning()?, "write 7d for a week"))
 }
 
 fn tls(config: &Config) -> DoctorFinding {

@@ -153,6 +153,8 @@ pub struct RdbParser<R> {
     dialect: RdbDialect,
     /// The large value that is read next: its key and type.
     pending_large_value: Option<(Vec<u8>, u8)>,
+    /// The values of modules come as payloads, however large they are.
+    pub keeps_modules_whole: bool,
     /// The state of the next stream's idempotent producers.
     producers: Vec<u8>,
     /// The number of streams whose declared length was wrong.
@@ -192,6 +194,7 @@ impl<R: Read> RdbParser<R> {
             version,
             dialect,
             pending_large_value: None,
+            keeps_modules_whole: false,
             producers: Vec::new(),
             miscounted_streams: 0,
             ignores_checksums: false,
@@ -322,7 +325,10 @@ impl<R: Read> RdbParser<R> {
     }
 
     fn value(&mut self, kind: u8, name: &[u8]) -> Result<KeyContent, RdbError> {
-        if kind == kind::MODULE && !large::is_chunked(self.source.peek(SMALL_VALUE_BYTES)?) {
+        if kind == kind::MODULE
+            && (self.keeps_modules_whole
+                || !large::is_chunked(self.source.peek(SMALL_VALUE_BYTES)?))
+        {
             let module = self.source.number()?;
             if module::type_name(module).is_some() {
                 let mut payload = vec![kind];

@@ -67,7 +67,7 @@ impl Drop for SeaweedServer {
 }
 
 /// A bucket at this port. `changes` override its variables.
-fn bucket_at(port: u16, changes: &[(&str, &str)]) -> TestStore {
+pub(super) fn bucket_at(port: u16, changes: &[(&str, &str)]) -> TestStore {
     let (mut store, endpoint) = (TestStore::new(), format!("http://127.0.0.1:{port}"));
     "s3://backup/shop/eu".clone_into(&mut store.url);
     let inherited = env::vars()

@@ -1,17 +1,22 @@
-//! The backup of a cluster, whose groups are restored one by one.
+//! The backup of a cluster, whose groups are restored one by one or together.
+
+use std::{sync::Arc, thread};
 
 use eagle_node::backup::format_time;
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
-    cluster::{LONG_TIMEOUT, TestCluster},
+    cluster::{ClusterClient, LONG_TIMEOUT, TestCluster, text},
     ports::free_port,
     process::{ServerProcess, eagledb_path},
     wait::wait_until,
 };
+use tempfile::TempDir;
 
-use super::fixture::{TestStore, await_state, call, next_ms, run, stop, take_snapshot};
+use super::fixture::{
+    TestStore, await_state, call, copy_dir, new_dir, next_ms, run, stop, take_snapshot,
+};
 
-/// Starts a node from a group's backup, with the slots that the tool prints.
+/// Starts a node from a group's backup. Also returns the slots that the tool prints.
 fn restore_group(store: &TestStore, group: &str, until: &str) -> (ServerProcess, String) {
     let (dir, add_slots) = store.restore_dir(&["--group", group, "--until", until]);
     let options = format!(
@@ -20,7 +25,7 @@ fn restore_group(store: &TestStore, group: &str, until: &str) -> (ServerProcess,
     );
     let args: Vec<&str> = options.split(' ').chain(LONG_TIMEOUT).collect();
     let server = ServerProcess::start_in(&eagledb_path(), &dir, &args);
-    assert_eq!(call(server.address(), &add_slots), "OK");
+    assert_eq!(call(server.address(), "CLUSTER MYSHARDID"), group);
     (server, add_slots.replace("CLUSTER ADDSLOTSRANGE ", ""))
 }
 
@@ -49,7 +54,7 @@ fn each_group_is_restored_with_its_slots_and_the_indexes() {
     let before = format_time(next_ms());
     run(source, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE 3300 3300 NODE {}", cluster.id(1)));
     wait_until("the deletion", || {
-        !store.tool("find", &["DEL", "--group", &groups[0]]).1.is_empty()
+        store.tool("find", &["DEL", "--group", &groups[0]]).1.contains(" DEL ")
     });
     cluster.await_agreement();
     let after = format_time(next_ms());
@@ -66,6 +71,7 @@ fn each_group_is_restored_with_its_slots_and_the_indexes() {
         (0, &before, "0 9999", 3),
         (1, &importing, "10000 16383", 1),
         (0, &deleting, "0 3299 3301 9999", 1),
+        (0, &key_by_key, "0 3299 3301 9999", 1),
         (1, &after, "3300 3300 10000 16383", 3),
     ] {
         let (node, added) = restore_group(&store, &groups[group], until);
@@ -76,8 +82,97 @@ fn each_group_is_restored_with_its_slots_and_the_indexes() {
         assert!(call(node.address(), "FT.INFO old").contains("nknown"));
     }
     store.lines("verify", &[]);
-    store.assert_refuses(&[], "--group");
-    store.assert_refuses(&["--group", &groups[0], "--until", &key_by_key], "key by key: 7365");
     std::fs::remove_dir_all(store.folder().join(&groups[1])).unwrap();
-    store.assert_refuses(&["--group", &groups[0], "--until", &after], &groups[1]);
+    store.assert_refuses(&["--until", &after], &groups[1]);
+    assert_eq!(store.tool("verify", &[]).0, 1);
+}
+
+/// Starts nodes that name each other in `cluster-join`. None may wait for another's start.
+fn start_nodes(dirs: &[Arc<TempDir>; 2], options: &str) -> [ServerProcess; 2] {
+    let ports @ [a, b] = [free_port(), free_port()];
+    let line = format!(
+        "--shards 2 --cluster-enabled yes --cluster-share-users yes --cluster-secret secret \
+         --cluster-join 127.0.0.1:{a} 127.0.0.1:{b} --shutdown-timeout 60 {options}"
+    );
+    let args: Vec<&str> = line.split_whitespace().chain(LONG_TIMEOUT).collect();
+    let start = |node: usize| {
+        ServerProcess::start_at(&eagledb_path(), &dirs[node], ports[node], &[], &args)
+    };
+    let nodes = thread::scope(|scope| {
+        [0, 1].map(|node| scope.spawn(move || start(node))).map(|it| it.join().unwrap().unwrap())
+    });
+    await_info(&nodes, "known_nodes:2");
+    nodes
+}
+
+fn await_info(nodes: &[ServerProcess; 2], field: &str) {
+    wait_until(field, || nodes.iter().all(|it| call(it.address(), "CLUSTER INFO").contains(field)));
+}
+
+/// Forms a cluster of empty nodes, and waits for a state of their backups.
+fn form_cluster(options: &str, state: &str) -> [ServerProcess; 2] {
+    let nodes = start_nodes(&[new_dir(), new_dir()], options);
+    for (node, slots) in nodes.iter().zip(["0 9999", "10000 16383"]) {
+        assert_eq!(call(node.address(), &format!("CLUSTER ADDSLOTSRANGE {slots}")), "OK");
+        await_state(node.address(), state);
+    }
+    await_info(&nodes, "cluster_state:ok");
+    nodes
+}
+
+#[test]
+fn a_whole_cluster_is_restored_with_an_open_slot_and_its_users() {
+    // Into folders, into a new live cluster, and by empty nodes, which continue the backup.
+    let store = TestStore::new();
+    let options = format!("--backup-url {}", store.url);
+    let nodes = form_cluster(&options, "ok");
+    let [source, target] = nodes.each_ref().map(ServerProcess::address);
+    run(source, "ACL SETUSER app on >password; MSET {b}1 1 {b}2 1");
+    run(
+        target,
+        &format!("SET a 1; CLUSTER SETSLOT 3300 IMPORTING {}", call(source, "CLUSTER MYID")),
+    );
+    run(source, &format!("CLUSTER SETSLOT 3300 MIGRATING {}", call(target, "CLUSTER MYID")));
+    run(source, &format!("MIGRATE 127.0.0.1 {} {{b}}1 0 60000", target.port()));
+    drop(nodes.map(|node| stop(node, "TERM")));
+    let assert_has_keys = |nodes: &[ServerProcess; 2]| {
+        await_info(nodes, "cluster_state:ok");
+        let mut client = ClusterClient::new(nodes[0].port());
+        for key in ["a", "{b}1", "{b}2"] {
+            wait_until(key, || text(&client.request(&["GET", key])) == "1");
+        }
+    };
+
+    let ((restored, _), dirs) = (store.restore_dir(&[]), [new_dir(), new_dir()]);
+    (0..2).for_each(|node| copy_dir(&restored.path().join(node.to_string()), dirs[node].path()));
+    assert_has_keys(&start_nodes(&dirs, ""));
+
+    let live = form_cluster(&options, "foreign");
+    store.lines("restore", &["--into", &live[1].address().to_string()]);
+    assert_has_keys(&live);
+
+    let nodes = start_nodes(&[new_dir(), new_dir()], &(options + " --restore-if-empty yes"));
+    assert_has_keys(&nodes);
+    for node in &nodes {
+        await_state(node.address(), "ok");
+        assert_eq!(call(node.address(), "AUTH app password"), "OK");
+    }
+    assert_eq!(std::fs::read_dir(store.folder()).unwrap().count(), 2);
+}
+
+#[test]
+fn each_listed_snapshot_of_a_cluster_restores() {
+    // Without a stream, no two groups cover the same time.
+    let store = TestStore::new();
+    for node in form_cluster(&format!("--backup-url {} --backup-interval 0", store.url), "ok") {
+        take_snapshot(node.address());
+        stop(node, "TERM");
+    }
+    let listed = store.lines("list", &[]);
+    assert!(listed.len() >= 4, "{listed:?}");
+    for words in listed.iter().map(|line| line.split(' ').collect::<Vec<_>>()) {
+        store.restore_dir(&["--until", words[3], "--group", words[5]]);
+    }
+    let (_, last) = store.restore_dir(&["--until", &format_time(next_ms())]);
+    assert!(last.ends_with("/1 has the slots 10000-16383"), "{last}");
 }

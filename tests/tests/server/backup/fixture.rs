@@ -90,7 +90,16 @@ impl TestStore {
     pub(crate) fn lines(&self, action: &str, args: &[&str]) -> Vec<String> {
         let (code, printed) = self.tool(action, args);
         assert_eq!(code, 0, "{printed}");
-        printed.lines().filter(|line| !line.starts_with("Read ")).map(str::to_owned).collect()
+        let is_result = |line: &&str| !line.starts_with("Read ") && !line.starts_with("No write ");
+        printed.lines().filter(is_result).map(str::to_owned).collect()
+    }
+
+    /// Gives the backup to a foreign server, and waits until that continues it.
+    pub(super) fn transfer_to(&self, server: SocketAddr) {
+        let advice = backup_info(server, "last_error");
+        let (_, data_set) = advice.split_once("transfer URL ").expect("a command");
+        self.lines("transfer", &[data_set.trim_end_matches('\'')]);
+        await_state(server, "ok");
     }
 
     /// The position of the only write with this name or key.
@@ -113,8 +122,12 @@ impl TestStore {
     /// Starts a server with the data of a time or position, or with the latest for "".
     #[track_caller]
     pub(crate) fn restore(&self, until: &str) -> ServerProcess {
-        let (dir, _) =
-            self.restore_dir(&["--until", until][..if until.is_empty() { 0 } else { 2 }]);
+        self.restore_with(&["--until", until][..if until.is_empty() { 0 } else { 2 }])
+    }
+
+    #[track_caller]
+    pub(super) fn restore_with(&self, args: &[&str]) -> ServerProcess {
+        let (dir, _) = self.restore_dir(args);
         ServerProcess::start_in(
             &eagledb_path(),
             &dir,
@@ -141,7 +154,7 @@ pub(super) fn new_dir() -> Arc<TempDir> {
     Arc::new(TempDir::new().expect("a folder"))
 }
 
-pub(super) fn copy_dir(from: &Path, to: &Path) {
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("--archive").arg(from.join(".")).arg(to).status();
     assert!(copied.expect("cp runs").success());
 }
@@ -193,7 +206,7 @@ pub(crate) fn next_ms() -> u64 {
 }
 
 /// The time and the digest of a server that gets no writes.
-pub(super) fn note_digest(server: SocketAddr) -> (String, String) {
+pub(crate) fn note_digest(server: SocketAddr) -> (String, String) {
     (format_time(next_ms()), call(server, "DEBUG DIGEST"))
 }
 

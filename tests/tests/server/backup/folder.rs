@@ -8,7 +8,10 @@ use std::{
 
 use eagle_node::backup::format_time;
 use eagle_tests::{
-    clock::TestClock, mount::TmpfsMount, process::run_eagledb, raw_client::RawClient,
+    clock::TestClock,
+    mount::TmpfsMount,
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
     wait::wait_until,
 };
 
@@ -55,7 +58,8 @@ fn a_time_under_load_has_the_acknowledged_transactions() {
 #[test]
 fn a_clean_restart_continues_the_timeline_unless_the_folder_is_an_old_copy() {
     // The first shutdown is during an outage, and a key expires while the server is down. The copy
-    // would reuse the numbers of segments that the original has uploaded since.
+    // would reuse the numbers of segments that the original has uploaded since, so it needs a
+    // transfer.
     let store = TestStore::new();
     let server = store.start(&new_dir(), "", "ok");
     store.set_reachable(false);
@@ -69,7 +73,10 @@ fn a_clean_restart_continues_the_timeline_unless_the_folder_is_an_old_copy() {
     store.set_reachable(true);
     wait_until("the expiry", || next_ms() > expiry_ms);
     for (dir, timelines) in [(dir, 1), (copy, 2)] {
-        let server = store.start(&dir, "", "ok");
+        let server = store.start(&dir, "", if timelines == 1 { "ok" } else { "foreign" });
+        if timelines == 2 {
+            store.transfer_to(server.address());
+        }
         run(server.address(), &format!("INCR brief; SET run:{timelines} 1"));
         points.push(note_digest(server.address()));
         stop(server, "TERM");
@@ -96,6 +103,9 @@ fn a_clock_that_is_set_back_begins_a_new_timeline() {
     run(server.address(), "SET a 2");
     stop(server, "TERM");
     store.assert_restores(&point);
+    assert_eq!(call(store.restore("").address(), "GET a"), "2");
+    // The timelines of 0.1.0 have no claims, and so no certain order.
+    fs::remove_dir_all(store.folder().join("claims")).unwrap();
     store.assert_refuses(&[], "in the future");
 }
 
@@ -112,7 +122,7 @@ fn only_a_replica_takes_over_a_used_url() {
         assert!(call(other.address(), line).contains("immutable"), "{line}");
     }
     run(other.address(), &format!("REPLICAOF 127.0.0.1 {}", primary.port()));
-    wait_until("the sync", || other.dir().join("eagle.backup").exists());
+    wait_until("the sync", || call(other.address(), "INFO").contains("link_status:up"));
     await_state(other.address(), "standby");
     assert_eq!(store.objects("rdb").len(), 1);
     stop(primary, "KILL");
@@ -190,7 +200,7 @@ fn an_invalid_url_is_refused_and_not_repeated() {
 #[test]
 #[ignore = "long: mounts a file system, which needs root"]
 fn a_full_spool_ends_the_timeline_and_loses_nothing_that_it_has() {
-    // Clients keep writing. The snapshots are on another file system, so they are copied.
+    // Clients keep writing. The snapshots are on another file system, and may be streamed.
     let Some(disk) = TmpfsMount::new(40) else { return };
     let (store, dir) = (TestStore::new(), new_dir());
     std::os::unix::fs::symlink(disk.path(), dir.path().join("backup-spool")).unwrap();
@@ -212,4 +222,30 @@ fn a_full_spool_ends_the_timeline_and_loses_nothing_that_it_has() {
     store.assert_restores(&spooled);
     store.assert_refuses(&["--until", &gap], "The nearest later time");
     store.assert_restores(&later);
+}
+
+#[test]
+#[ignore = "long: mounts a file system, which needs root"]
+fn a_snapshot_that_does_not_fit_the_spool_is_streamed() {
+    // It takes two parts. The first attempt meets an outage.
+    let Some(disk) = TmpfsMount::new(8) else { return };
+    let (store, dir) = (TestStore::new(), new_dir());
+    let server = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2"]);
+    call(server.address(), "DBSIZE");
+    write_megabytes(server.address(), 0..10);
+    for folder in ["backup-spool", "temporary"] {
+        std::os::unix::fs::symlink(disk.path(), dir.path().join(folder)).unwrap();
+    }
+    store.set_reachable(false);
+    let server = store.start(
+        &stop(server, "TERM"),
+        "--snapshot-dir temporary --rdbcompression no",
+        "failing",
+    );
+    store.set_reachable(true);
+    await_state(server.address(), "ok");
+    let point = note_digest(server.address());
+    await_upload(server.address());
+    store.assert_restores(&point);
+    store.lines("verify", &[]);
 }

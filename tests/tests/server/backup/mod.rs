@@ -1,8 +1,11 @@
 //! Tests of `backup-url` and `eagle-node backup`. Those with random faults are in
-//! `failover_group::backup`.
+//! `identity` and `failover_group::backup`.
 
 mod bucket;
 mod cluster;
 pub(crate) mod fixture;
 mod folder;
+mod identity;
+mod live;
 mod stored;
+mod transfers;

@@ -53,7 +53,7 @@ fn a_position_restores_all_before_its_transaction() {
         assert_eq!(store.position_of("first"), store.position_of("second"));
         assert_eq!(store.position_of("third"), store.position_of("flushall"));
         assert!(store.lines("find", &["other"])[1].ends_with("Z 5 INCR \"other\""));
-        assert!(store.lines("find", &["1"]).is_empty(), "a value is no key");
+        assert!(store.tool("find", &["1"]).1.starts_with("No write has"), "a value is no key");
         assert!(store.lines("find", &["last", "--since", "2999-01-01T00:00:00+01:00"]).is_empty());
         let restored = store.restore(&store.position_of("FLUSHALL"));
         for (line, expected) in [
@@ -124,6 +124,9 @@ fn what_cannot_be_restored_is_refused() {
         let (code, printed) = store.tool("restore", args);
         assert!(code == 2 && printed.contains(reason), "{printed}");
     }
+    assert_eq!(store.tool("verify", &["--max-age", "1"]).0, 1);
+    store.lines("verify", &["--max-age", "9999w"]);
+    assert!(TestStore::new().tool("list", &[]).1.contains("no backup"));
     store.set_reachable(false);
     assert_eq!(store.tool("list", &[]).0, 2);
     assert_eq!(TestStore::new().tool("verify", &[]).0, 1);

@@ -4,6 +4,7 @@
 mod placement;
 mod primaries;
 mod restarts;
+mod wanted_replicas;
 
 use std::{
     thread,

@@ -15,6 +15,7 @@ use fastrand::Rng;
 use super::fixture::{LONG_TIMEOUT, TestGroup, words};
 use crate::backup::fixture::{
     TestStore, await_state, await_upload, backup_info, backup_number, call, has_spooled, next_ms,
+    note_digest,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -111,7 +112,7 @@ impl BackedUpNodes {
 #[test]
 fn each_digest_under_random_faults_is_restored() {
     // Two clients write all the time, and pause only for a digest. Each one is noted once the
-    // primary has a snapshot, even if that is only in its spool.
+    // primary has uploaded something, or has a snapshot in its spool.
     use BackupFault::{Crash, Failover, Outage, Snapshots};
     for seed in first_seeds(1, 0..6) {
         let (store, mut rng) = (TestStore::new(), Rng::with_seed(seed));
@@ -158,7 +159,7 @@ fn each_digest_under_random_faults_is_restored() {
                 });
             };
             loads.iter().for_each(|load| *load.lock().unwrap() = address);
-            await_object(".rdb", "snapshot_ms", changed_ms);
+            await_object(".rdb", "until_ms", changed_ms);
             thread::sleep(Duration::from_millis(rng.u64(50..500)));
             let paused = loads.each_ref().map(|load| load.lock().unwrap());
             let noted_ms = next_ms();
@@ -222,4 +223,60 @@ fn a_write_that_the_replicas_lack_is_not_backed_up() {
     assert_eq!(backup_info(address, "snapshot_ms"), snapshot_ms);
     signal("CONT");
     group.wait_for("the write", || store.lines("find", &["pending"]).pop());
+}
+
+#[test]
+fn a_failover_continues_the_backup_without_a_snapshot() {
+    // Each primary leaves a write that it has not uploaded. Then a replica is the target of --into.
+    let store = TestStore::new();
+    let nodes = BackedUpNodes::start(&store, true);
+    let mut primary = nodes.await_primary();
+    await_state(nodes.address(primary), "ok");
+    for _ in 0..2 {
+        await_upload(nodes.address(primary));
+        assert_eq!(nodes.group.call(primary, "CONFIG SET backup-interval 1h"), "OK");
+        nodes.group.call(primary, "INCR count");
+        nodes.group.fail_over([primary, (primary + 1) % 3], "PING");
+        primary = nodes.await_primary();
+        await_state(nodes.address(primary), "ok");
+    }
+    let point = note_digest(nodes.address(primary));
+    nodes.group.call(primary, "DEL count");
+    await_upload(nodes.address(primary));
+    assert_eq!(store.objects("rdb").len(), 1, "{}", nodes.group.logs());
+    store.assert_restores(&point);
+    let replica = nodes.address((primary + 1) % 3).to_string();
+    store.lines("restore", &["--until", &point.0, "--into", &replica]);
+    assert_eq!(nodes.group.call(primary, "GET count"), "2");
+}
+
+#[test]
+fn a_group_without_its_volumes_is_foreign_or_restores_itself() {
+    // It stays foreign after a failover. A node with living peers needs no store.
+    let store = TestStore::new();
+    let BackedUpNodes { mut group, .. } = BackedUpNodes::start(&store, true);
+    let addresses = group.network.nodes.clone();
+    await_state(addresses[0], "ok");
+    for line in ["ACL SETUSER app on >password", "SET kept 1"] {
+        assert_eq!(group.on_primary(line).1, "OK");
+    }
+    await_upload(addresses[0]);
+    for (restores, state) in [("no", "foreign"), ("yes", "ok")] {
+        group.kill_all();
+        for node in 0..3 {
+            group.lose_disk(node);
+            group.options[node].extend(["--restore-if-empty", restores].map(str::to_owned));
+        }
+        group.start_all();
+        await_state(addresses[group.wait_for_replicas(2)], state);
+        group.wait_for_voters();
+        group.fail_over([0, 1], "PING");
+        await_state(addresses[1], state);
+    }
+    group.wait_for_reply(1, "AUTH app password", "OK");
+    store.set_reachable(false);
+    group.stop(0, "TERM");
+    group.lose_disk(0);
+    group.start(0);
+    group.wait_for_reply(0, "INFO keyspace", "keys=1,");
 }

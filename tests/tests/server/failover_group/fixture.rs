@@ -56,11 +56,27 @@ impl TestGroup {
     }
 
     pub(super) fn start(&mut self, node: usize) {
+        assert!(self.try_start(node, &self.arguments(node)), "node {node} does not start");
+    }
+
+    /// Starts nodes that wait for each other before they listen.
+    pub(super) fn start_all(&mut self) {
+        let (network, dirs) = (&self.network, &self.dirs);
+        self.processes = thread::scope(|scope| {
+            let starts = [0, 1, 2].map(|node| {
+                let args = self.arguments(node);
+                scope.spawn(move || network.start(node, &eagledb_path(), &dirs[node], None, &args))
+            });
+            starts.map(|start| start.join().expect("it starts")).into()
+        });
+    }
+
+    fn arguments(&self, node: usize) -> Vec<String> {
         let mut args = words("--failover-group main --cluster-secret secret");
         args.push("--cluster-join".to_owned());
         args.extend(self.network.nodes.iter().map(SocketAddr::to_string));
         args.extend(self.options[node].clone());
-        assert!(self.try_start(node, &args), "node {node} does not start");
+        args
     }
 
     /// Starts a node with only these options. Returns false if it exits.

@@ -1,6 +1,7 @@
 //! Tests of failover groups: a primary and its replicas that look like standalone servers.
 
 mod backup;
+mod copies;
 mod failover;
 mod fixture;
 mod forming;

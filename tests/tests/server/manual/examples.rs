@@ -112,6 +112,8 @@ fn run_examples(examples: &[Example]) -> Vec<String> {
     let mut failures = Vec::new();
     for Example { command, output: expected } in examples {
         let script = command.replace("127.0.0.1:9121", &format!("127.0.0.1:{admin_port}"));
+        let script =
+            script.replace("--into 127.0.0.1:6379", &format!("--into {}", server.address()));
         let script = ports
             .iter()
             .fold(script, |script, (shown, port)| script.replace(shown, &format!(" {port} ")));

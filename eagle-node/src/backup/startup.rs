@@ -1,0 +1,211 @@
+//! `restore-if-empty`: a node without data restores the backup before it starts.
+//!
+//! | node | restores, once all nodes of `cluster-join` have responded |
+//! | --- | --- |
+//! | a standalone primary | always |
+//! | in a failover group | if none of them has data, and it is the first that may hold data |
+//! | the Nth of them in a cluster | the Nth group, if none of them knows an owner of its slots |
+//!
+//! Only a successful listing shows that the store is empty. After any other, the node waits.
+
+use std::{
+    cell::Cell,
+    fs::{self, File},
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::{
+    BackupService,
+    catalog::{BackupCatalog, RestoreTarget},
+    error::BackupError,
+    name::format_time,
+    reader::{BackupReader, ReadProgress},
+    restore::{GroupRestore, STAGING_PREFIX, plan_deployment, restore},
+    store::{BackupStore, RETRY_DELAY_MAX, RETRY_DELAY_MIN, StoreUrl, StoredObject},
+};
+use crate::{
+    cluster::driver::seed_survey::{SeedState, SeedSurvey},
+    config::Config,
+    datadir::contents,
+    import::{
+        files::has_import_marker,
+        source::{PoolUse, RESTORED_DIR, loadable_files},
+    },
+    os::start_error::StartError,
+};
+
+/// Marks an AOF that the node has restored itself, and deletes after its import.
+const AUTOMATIC_MARKER: &str = "automatic";
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns when the node may start.
+pub(crate) fn restore_if_empty(config: &Config) -> Result<(), StartError> {
+    let (dir, cluster) = (Path::new(&config.dir), &config.cluster);
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX) {
+            // It only takes space.
+            let _ = fs::remove_dir_all(entry.path());
+        }
+    }
+    let is_empty = contents::inspect(config)?.pools == PoolUse::None
+        && !has_import_marker(dir)
+        && loadable_files(config).is_empty()
+        && !(cluster.has_control_plane() && dir.join(&cluster.file).exists());
+    if !is_empty || cluster.is_witness || !config.replica.primary.is_empty() {
+        return Ok(());
+    }
+    let has_seeds = cluster.has_control_plane() && !cluster.seed_nodes.is_empty();
+    let survey = has_seeds.then(|| SeedSurvey::start(config)).transpose()?;
+    let (sources, mut delay) = (BackupService::restore_sources(config)?, RETRY_DELAY_MIN);
+    loop {
+        let Some(seeds) = survey.as_ref().map_or(Some(vec![SeedState::ThisNode]), await_seeds)
+        else {
+            tracing::info!("Other nodes have the data, so this one restores nothing");
+            return Ok(());
+        };
+        match restore_share(config, &sources, &seeds) {
+            Err(error @ (BackupError::Store(_) | BackupError::Unavailable(_))) => {
+                tracing::warn!("restore-if-empty waits. {error}");
+                delay = (2 * delay).min(RETRY_DELAY_MAX);
+                thread::sleep(delay);
+            }
+            result => {
+                return result
+                    .map_err(|error| StartError::Backup("restore-if-empty", error.to_string()));
+            }
+        }
+    }
+}
+
+/// Deletes an automatic restore after its import. A later start must not load that old data.
+pub(crate) fn remove_imported_files(config: &Config) {
+    let [aof, removed] =
+        [RESTORED_DIR, STAGING_PREFIX].map(|name| Path::new(&config.dir).join(name));
+    if aof.join(AUTOMATIC_MARKER).exists()
+        && let Err(error) = fs::rename(&aof, &removed).and_then(|()| fs::remove_dir_all(removed))
+    {
+        tracing::warn!("'{}' cannot be removed: {error}", aof.display());
+    }
+}
+
+/// Waits for the states of all seeds. `None` as soon as one shows that the deployment is alive.
+fn await_seeds(survey: &SeedSurvey) -> Option<Vec<SeedState>> {
+    let log = RestoreLog::new();
+    loop {
+        let seeds = survey.poll();
+        if seeds.iter().any(|seed| match seed {
+            SeedState::InCluster(topology) => topology.has_full_coverage(),
+            seed => *seed == SeedState::HasData,
+        }) {
+            return None;
+        }
+        let Some(silent) = seeds.iter().position(|seed| *seed == SeedState::Unknown) else {
+            return Some(seeds);
+        };
+        if log.is_due() {
+            let at = &survey.seeds[silent];
+            tracing::warn!("restore-if-empty waits for the node with the cluster port {at}");
+        }
+        thread::sleep(2 * RETRY_DELAY_MIN);
+    }
+}
+
+/// Restores this node's part of the first source that has a backup.
+fn restore_share(
+    config: &Config,
+    sources: &[(StoreUrl, RestoreTarget)],
+    seeds: &[SeedState],
+) -> Result<(), BackupError> {
+    let mut candidates = seeds.iter().filter(|seed| **seed != SeedState::Passive);
+    let rank = candidates.position(|seed| *seed == SeedState::ThisNode);
+    let Some(rank) = rank.filter(|rank| *rank == 0 || config.cluster.is_enabled) else {
+        return Ok(());
+    };
+    for (url, target) in sources {
+        let mut store = BackupStore::open(url)?;
+        let catalog = BackupCatalog::load(&store, None)?;
+        if catalog.timelines.is_empty() {
+            continue;
+        }
+        store.retry_policy = Box::new(|error, _| {
+            tracing::warn!("restore-if-empty waits. {error}");
+            true
+        });
+        let reader = BackupReader { store: &store, progress: &RestoreLog::new() };
+        let plan = plan_deployment(reader, &catalog, *target)?;
+        if let Some(own) = select_share(config, &plan, rank, seeds)? {
+            tracing::warn!("This node is empty, and restores {url}");
+            let dir = Path::new(&config.dir);
+            let summary = restore(reader, &catalog, own, dir)?;
+            File::create(dir.join(RESTORED_DIR).join(AUTOMATIC_MARKER))?;
+            summary.skipped.iter().for_each(|error| tracing::warn!("{error}"));
+            tracing::warn!("Restored until {}", format_time(summary.until_ms));
+        }
+        return Ok(());
+    }
+    if !config.backup.restore_url.is_empty() {
+        return Err(BackupError::NotCovered("There is no backup at restore-url".to_owned()));
+    }
+    tracing::info!("There is no backup yet, so nothing is restored");
+    Ok(())
+}
+
+fn select_share<'p>(
+    config: &Config,
+    plan: &'p [GroupRestore],
+    rank: usize,
+    seeds: &[SeedState],
+) -> Result<Option<&'p GroupRestore>, BackupError> {
+    let refuse = |reason: String| Err(BackupError::NotCovered(reason));
+    if plan.iter().any(|group| group.slots.is_some() != config.cluster.is_enabled) {
+        return refuse(
+            "Only one of the backup and this node is of a cluster. Use 'backup restore --into'"
+                .to_owned(),
+        );
+    }
+    if plan.len() > seeds.len() {
+        return refuse(format!("cluster-join must name a node for each of {} groups", plan.len()));
+    }
+    let is_served = |own: &GroupRestore, seed: &SeedState| match (seed, &own.slots) {
+        (SeedState::InCluster(topology), Some(slots)) => {
+            slots.owned.iter().any(|slot| topology.owner(slot).is_some())
+        }
+        _ => false,
+    };
+    Ok(plan.get(rank).filter(|own| !seeds.iter().any(|seed| is_served(own, seed))))
+}
+
+/// Logs the progress now and then.
+struct RestoreLog {
+    logged_at: Cell<Instant>,
+    bytes_left: Cell<u64>,
+}
+
+impl RestoreLog {
+    fn new() -> Self {
+        Self { logged_at: Cell::new(Instant::now()), bytes_left: Cell::new(0) }
+    }
+
+    fn is_due(&self) -> bool {
+        let is_due = self.logged_at.get().elapsed() >= LOG_INTERVAL;
+        if is_due {
+            self.logged_at.set(Instant::now());
+        }
+        is_due
+    }
+}
+
+impl ReadProgress for RestoreLog {
+    fn expect(&self, objects: &[StoredObject]) {
+        self.bytes_left.update(|left| left + objects.iter().map(|it| it.bytes).sum::<u64>());
+    }
+
+    fn advance(&self, bytes: u64) {
+        self.bytes_left.update(|left| left.saturating_sub(bytes));
+        if self.is_due() {
+            tracing::info!("Restoring: {} MB left", self.bytes_left.get() >> 20);
+        }
+    }
+}

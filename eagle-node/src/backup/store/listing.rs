@@ -1,0 +1,144 @@
+//! Listings of the store. A week of segments takes hundreds of requests, so a failover lists only
+//! the folders and the end of one timeline.
+
+use eagle_shard::compact_sort::CompactSort;
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use object_store::{ObjectMeta, path::Path as ObjectPath};
+
+use super::{BackupStore, StoredObject, check_folder};
+use crate::backup::{
+    error::BackupError,
+    name::{ObjectName, TimelineId},
+};
+
+/// The objects in one response of S3.
+const PAGE_LEN: usize = 1000;
+
+/// Objects, and whether more may follow.
+type PageResult = Result<(Vec<StoredObject>, bool), BackupError>;
+
+/// Any object of a listing, with its name below the backup's URL.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ListedFile {
+    pub(crate) name: String,
+    bytes: u64,
+    pub(crate) stored_ms: u64,
+}
+
+impl ListedFile {
+    /// `None` unless it is a snapshot or a segment.
+    pub(crate) fn to_object(&self) -> Option<StoredObject> {
+        let name = ObjectName::parse(&self.name)?;
+        Some(StoredObject { name, bytes: self.bytes, stored_ms: self.stored_ms })
+    }
+}
+
+impl BackupStore {
+    /// Lists everything below a folder, which may be empty for the root.
+    pub(crate) fn list(&self, folder: &str) -> Result<Vec<ListedFile>, BackupError> {
+        let mut files: Vec<ListedFile> = Vec::new();
+        loop {
+            let (page, has_more) =
+                self.list_page(folder, files.last().map_or("", |it| &it.name))?;
+            files.extend(page);
+            if !has_more {
+                return Ok(files);
+            }
+        }
+    }
+
+    /// Lists the first objects of a timeline from a sequence number on.
+    pub(crate) fn list_from(&self, timeline: TimelineId, sequence: u64) -> PageResult {
+        let after = format!("{timeline}/{sequence:010}");
+        let (page, has_more) = self.list_page(&timeline.to_string(), &after)?;
+        Ok((page.iter().filter_map(ListedFile::to_object).collect(), has_more))
+    }
+
+    /// Lists the last objects of a timeline.
+    pub(crate) fn list_end(&self, timeline: TimelineId) -> Result<Vec<StoredObject>, BackupError> {
+        find_last_page(&|sequence| self.list_from(timeline, sequence))
+    }
+
+    /// Lists the folders in a folder.
+    pub(crate) fn list_folders(&self, folder: &str) -> Result<Vec<String>, BackupError> {
+        check_folder(&self.url)?;
+        let path = self.path(folder);
+        let listing = self.runtime.block_on(self.objects.list_with_delimiter(Some(&path)))?;
+        let names = listing.common_prefixes.iter().filter_map(|path| path.filename());
+        Ok(names.map(|name| format!("{folder}{name}")).collect())
+    }
+
+    /// A folder of a file system has no order, so it is one page.
+    fn list_page(&self, folder: &str, after: &str) -> Result<(Vec<ListedFile>, bool), BackupError> {
+        check_folder(&self.url)?;
+        let (root, folder) = (self.path(""), self.path(folder));
+        // A listed name is encoded already.
+        let offset =
+            ObjectPath::parse(format!("{root}/{after}")).map_err(object_store::Error::from)?;
+        let limit = if self.bucket.is_some() { PAGE_LEN } else { usize::MAX };
+        let request = || {
+            let listing = match after {
+                "" => self.objects.list(Some(&folder)),
+                _ => self.objects.list_with_offset(Some(&folder), &offset),
+            };
+            listing.take(limit).try_collect::<Vec<_>>().boxed()
+        };
+        let page = self.runtime.block_on(self.retry(&self.retry_policy, &request))?;
+        let files = page.iter().filter_map(|object| {
+            let name = object.location.as_ref().strip_prefix(root.as_ref())?;
+            let name = name.trim_start_matches('/').to_owned();
+            Some(ListedFile { name, bytes: object.size, stored_ms: stored_ms(object) })
+        });
+        let mut files: Vec<_> = files.collect();
+        files.compact_sort();
+        Ok((files, page.len() == limit))
+    }
+}
+
+pub(super) fn stored_ms(object: &ObjectMeta) -> u64 {
+    object.last_modified.timestamp_millis().try_into().unwrap_or(0)
+}
+
+/// Searches exponentially, and then by bisection.
+fn find_last_page(list_from: &dyn Fn(u64) -> PageResult) -> Result<Vec<StoredObject>, BackupError> {
+    let ((mut objects, mut has_more), mut end) = (list_from(0)?, u64::MAX);
+    while has_more
+        && let Some(known) = objects.last().map(|last| last.name.sequence)
+        && known + 1 < end
+    {
+        let probe = known.midpoint(end).min(4 * known + 1);
+        match list_from(probe)? {
+            (page, _) if page.is_empty() => end = probe,
+            page => (objects, has_more) = page,
+        }
+    }
+    Ok(objects)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::backup::name::ObjectKind;
+
+    #[test]
+    fn the_end_of_a_timeline_takes_few_requests() {
+        // The last timeline has a week of segments, after a year of retention.
+        let timeline = TimelineId { group: None, start_ms: 1, random: 1 };
+        for stored in [0..0, 0..7, 0..1000, 0..1001, 5..54_321, 31_000_000..31_604_800] {
+            let requests = Cell::new(0);
+            let found = find_last_page(&|first| {
+                requests.update(|count| count + 1);
+                let page = (first.max(stored.start)..stored.end).take(PAGE_LEN);
+                let names = page.map(|sequence| timeline.object(ObjectKind::Segment, sequence, 1));
+                let page: Vec<_> =
+                    names.map(|name| StoredObject { name, bytes: 1, stored_ms: 1 }).collect();
+                let is_full = page.len() == PAGE_LEN;
+                Ok((page, is_full))
+            });
+            assert_eq!(found.unwrap().last().map(|it| it.name.sequence), stored.max());
+            assert!(requests.get() < 30, "{requests:?}");
+        }
+    }
+}

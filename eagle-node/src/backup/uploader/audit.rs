@@ -1,0 +1,108 @@
+//! An *audit* lists the store, and asks the planner whether the current timeline can be restored.
+//! The state `ok` needs one. After a snapshot, it also applies the retention.
+
+use std::time::{Duration, Instant};
+
+use super::{SpoolUploader, claims::HeldClaim};
+use crate::backup::{
+    catalog::BackupCatalog,
+    error::BackupError,
+    name::{ObjectKind, ObjectName, TimelineId},
+    retention::{RetentionWindow, expired_objects},
+    store::{BackupStore, StoredObject},
+};
+
+const AUDIT_INTERVAL: Duration = Duration::from_secs(3600);
+/// Between audits, the last snapshot is looked up once per this many segments.
+const SEGMENTS_PER_CHECK: u64 = 8;
+
+/// The result of an audit that has passed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RestorableTimeline {
+    pub(crate) id: TimelineId,
+    /// The snapshot from which its end is restored. It may be that of a parent.
+    pub(crate) snapshot: StoredObject,
+    audited_at: Instant,
+}
+
+/// See the [module](self).
+#[derive(Debug, Default)]
+pub(crate) struct AuditState {
+    /// The uploads that call for an audit, by [`ObjectKind`].
+    requests: [Option<ObjectName>; 2],
+    pub(crate) restorable: Option<RestorableTimeline>,
+    /// A timeline that lacks objects, and must end.
+    pub(crate) broken: Option<TimelineId>,
+    pub(crate) retention_error: Option<String>,
+}
+
+impl AuditState {
+    pub(super) fn is_due(&self) -> bool {
+        self.requests.iter().any(Option::is_some)
+    }
+}
+
+impl SpoolUploader {
+    /// Requests an audit if this upload calls for one.
+    pub(super) fn schedule_audit(&self, store: &BackupStore, name: ObjectName) {
+        let Some(held) = self.held_claim() else { return };
+        let last = self.state().audit.restorable.filter(|last| last.id == name.timeline);
+        let is_outdated = |last: RestorableTimeline| {
+            last.audited_at.elapsed() > AUDIT_INTERVAL
+                || name.sequence.is_multiple_of(SEGMENTS_PER_CHECK)
+                    && matches!(store.stored_ms(&last.snapshot.name.to_string()), Ok(None))
+        };
+        if name.kind == ObjectKind::Snapshot
+            || held.claim.timeline == Some(name.timeline) && last.is_none_or(is_outdated)
+        {
+            self.state().audit.requests[name.kind as usize] = Some(name);
+        }
+    }
+
+    pub(super) fn audit(&self, store: &BackupStore) -> Result<(), BackupError> {
+        let requests @ [snapshot, segment] = self.state().audit.requests;
+        if let Some(held) = self.held_claim() {
+            let catalog = BackupCatalog::load(store, held.claim.group)?;
+            let id = held.claim.timeline.expect("a server claims a timeline");
+            let segment = segment.filter(|name| name.timeline == id);
+            let base = catalog.base_of(id, segment.map_or(0, |name| name.sequence + 1));
+            let mut state = self.state();
+            if let Some(snapshot) = base {
+                let audited_at = Instant::now();
+                state.audit.restorable = Some(RestorableTimeline { id, snapshot, audited_at });
+                if snapshot.name.timeline != id {
+                    state.snapshot_ms = snapshot.name.unix_ms;
+                }
+            } else if segment.is_some() && state.audit.broken.replace(id) != Some(id) {
+                tracing::warn!("Objects of {id} were deleted from the store, so the timeline ends");
+            }
+            drop(state);
+            if let Some(snapshot) = snapshot {
+                let error = self.apply_retention(store, &catalog, &held, snapshot).err();
+                let error = error.map(|error| format!("Old objects were not deleted. {error}"));
+                error.iter().for_each(|error| tracing::warn!("{error}"));
+                self.state().audit.retention_error = error;
+            }
+        }
+        for (request, done) in self.state().audit.requests.iter_mut().zip(requests) {
+            request.take_if(|name| Some(*name) == done);
+        }
+        Ok(())
+    }
+
+    fn apply_retention(
+        &self,
+        store: &BackupStore,
+        catalog: &BackupCatalog,
+        held: &HeldClaim,
+        snapshot: ObjectName,
+    ) -> Result<(), BackupError> {
+        let Some(stored_ms) = store.stored_ms(&snapshot.to_string())? else { return Ok(()) };
+        let [start_ms, stored_start_ms] =
+            [snapshot.unix_ms, stored_ms].map(|now_ms| now_ms.saturating_sub(held.retention_ms()));
+        let window = RetentionWindow { start_ms, stored_start_ms };
+        expired_objects(catalog, &held.claim, window)
+            .iter()
+            .try_for_each(|names| store.delete(names))
+    }
+}

@@ -1,0 +1,71 @@
+//! Proposes the changes that bring the topology to a wanted state: that of a restored backup, and
+//! the number of replicas of `cluster-replicas`.
+
+use std::{collections::BTreeMap, fs};
+
+use super::{ClusterThread, HEARTBEAT_TICKS, TICK};
+use crate::{cluster::restored::RestoredNode, config::Config, topology::NodeId};
+
+/// A surplus replica is removed after this many node timeouts of silence, which outlasts a restart.
+const SILENT_TIMEOUTS: u64 = 6;
+
+/// See the [module](self).
+#[derive(Debug)]
+pub(super) struct ReconcileState {
+    restored: Option<RestoredNode>,
+    /// On the leader, the tick since which each unreachable node has been so.
+    silent_since: BTreeMap<NodeId, u64>,
+}
+
+impl ReconcileState {
+    pub(super) fn new(config: &Config) -> Self {
+        Self { restored: RestoredNode::read(config), silent_since: BTreeMap::new() }
+    }
+}
+
+impl ClusterThread {
+    pub(super) fn reconcile_topology(&mut self) {
+        self.finish_restore();
+        if self.ticks.is_multiple_of(HEARTBEAT_TICKS) {
+            self.adjust_replicas();
+        }
+    }
+
+    fn finish_restore(&mut self) {
+        let Some(restored) = &self.reconcile.restored else { return };
+        let topology = self.control_plane.topology();
+        if !restored.is_assembled(topology) || !self.control_plane.raft_member().is_caught_up() {
+            return;
+        }
+        if let Some(entry) = restored.next_entry(topology) {
+            return self.control_plane.propose_if_unchanged(entry);
+        }
+        let path = RestoredNode::path(&self.shared.config().1);
+        if fs::remove_file(&path).is_ok() || !path.exists() {
+            self.reconcile.restored = None;
+        }
+    }
+
+    fn adjust_replicas(&mut self) {
+        let (config, is_leader) =
+            (self.shared.config().1, self.control_plane.raft_member().is_leader());
+        let before = std::mem::take(&mut self.reconcile.silent_since);
+        let (Ok(wanted), true) = (usize::try_from(config.cluster.wanted_replicas), is_leader)
+        else {
+            return;
+        };
+        let since = |node| (node, before.get(&node).copied().unwrap_or(self.ticks));
+        let silent: BTreeMap<_, _> = self.unreachable_nodes().into_keys().map(since).collect();
+        let ticks_max = SILENT_TIMEOUTS * config.failover_timeout_ms() / TICK.as_millis() as u64;
+        let entry = self.control_plane.topology().plan_replica_change(
+            wanted,
+            &|node| silent.contains_key(&node),
+            &|node| silent.get(&node).is_some_and(|since| self.ticks - since > ticks_max),
+        );
+        self.reconcile.silent_since = silent;
+        if let Some(entry) = entry {
+            tracing::info!("To reach cluster-replicas {wanted}, the leader proposes {entry:?}");
+            self.control_plane.propose_if_unchanged(entry);
+        }
+    }
+}

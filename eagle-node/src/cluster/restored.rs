@@ -1,0 +1,106 @@
+//! The part of the topology that a restored node brings from its backup, in `eagle.restored`.
+//!
+//! The node starts alone with its group's ID and slots, and joins the others like any node with
+//! slots. Once all have joined, it proposes the rest, and removes the file.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use eagle_shard::slot::SLOT_COUNT;
+use serde::{Deserialize, Serialize};
+
+use super::{LocalNode, PersistedLog};
+use crate::{
+    config::Config,
+    topology::{
+        GroupId, NodeId, SharedUsers, SlotNumber, SlotSet, Topology, TopologyEntry, TopologyNode,
+        TopologyProposal,
+    },
+};
+
+pub(crate) const FILE_NAME: &str = "eagle.restored";
+
+/// The slots of one group of a restored cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RestoredSlots {
+    pub(crate) group: GroupId,
+    pub(crate) owned: SlotSet,
+    /// The slots of other groups that were migrating to it key by key.
+    pub(crate) importing: SlotSet,
+    /// How many slots had an owner in the cluster.
+    pub(crate) assigned_count: usize,
+}
+
+/// See the [module](self).
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RestoredNode {
+    pub(crate) slots: Option<RestoredSlots>,
+    pub(crate) users: SharedUsers,
+}
+
+impl RestoredNode {
+    pub(crate) fn path(config: &Config) -> PathBuf {
+        Path::new(&config.dir).join(FILE_NAME)
+    }
+
+    /// The parts that apply to this kind of node, if its restore is unfinished.
+    pub(crate) fn read(config: &Config) -> Option<Self> {
+        let Self { slots, users } =
+            serde_json::from_slice(&fs::read(Self::path(config)).ok()?).ok()?;
+        Some(Self {
+            slots: slots.filter(|_| config.cluster.is_enabled),
+            users: if config.cluster.shares_users() { users } else { SharedUsers::default() },
+        })
+    }
+
+    /// The log of a single-node cluster with the restored slots.
+    pub(super) fn first_log(self, id: NodeId, local: &LocalNode) -> Option<PersistedLog> {
+        let RestoredSlots { group, owned, .. } = self.slots?;
+        let node =
+            TopologyNode { id, incarnation: local.incarnation, addresses: local.addresses.clone() };
+        let entry = TopologyEntry::node_join(node, group, owned);
+        let mut topology = Topology::new(local.feature_version);
+        topology.apply(&TopologyProposal { request_id: fastrand::u128(..), entry }).ok()?;
+        Some(PersistedLog::bootstrapped(id.raft_id(), &topology))
+    }
+
+    /// Whether all restored groups have joined.
+    pub(super) fn is_assembled(&self, topology: &Topology) -> bool {
+        topology.assigned_slot_count()
+            >= self.slots.as_ref().map_or(SLOT_COUNT, |slots| slots.assigned_count)
+    }
+
+    /// The next change that the topology lacks.
+    pub(super) fn next_entry(&self, topology: &Topology) -> Option<TopologyEntry> {
+        self.reopen_slot(topology).or_else(|| self.add_users(topology))
+    }
+
+    fn reopen_slot(&self, topology: &Topology) -> Option<TopologyEntry> {
+        let slots = self.slots.as_ref()?;
+        let to = topology.primary_of(slots.group)?;
+        slots.importing.iter().find_map(|slot| {
+            let from = topology.owner(slot).filter(|owner| *owner != to)?;
+            let (known, slot) =
+                (topology.key_migration(slot).unwrap_or_default(), SlotNumber(slot));
+            match (known.importing, known.migrating_to) {
+                (None, _) => Some(TopologyEntry::SlotImporting { slot, importer: to, from }),
+                (_, None) => Some(TopologyEntry::SlotMigrating { slot, from, to }),
+                _ => None,
+            }
+        })
+    }
+
+    /// A command since the restore takes precedence over the backup.
+    fn add_users(&self, topology: &Topology) -> Option<TopologyEntry> {
+        let known = topology.shared_users();
+        let missing = self.users.users.iter().filter(|(name, user)| {
+            !user.is_configured && known.users.get(*name).is_none_or(|known| known.is_configured)
+        });
+        let users: Vec<_> = missing.map(|(name, user)| (name.clone(), user.line.clone())).collect();
+        (!users.is_empty() && topology.node_without_sharing().is_none()).then_some(
+            TopologyEntry::SetUsers { base_version: known.version, users, is_configured: false },
+        )
+    }
+}

@@ -1,0 +1,148 @@
+//! The ID of a node's *data set*, and the file `eagle.backup`, which keeps it with the data.
+//!
+//! A server that starts empty gets a random ID. Replicas, restores and copies of the folder inherit
+//! it. Only a server with the ID of a backup may continue it ([`crate::backup`]).
+//!
+//! ```text
+//!   {"id":...,"last_claim":...}     0.1.0 ignores this line
+//!   s3://bucket/shop                the URLs that the data owns by the rules of 0.1.0
+//! ```
+
+use std::{
+    fmt, fs, io,
+    num::ParseIntError,
+    path::{Path, PathBuf},
+    str::FromStr,
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::rewrite::replace_file;
+
+pub(crate) const FILE_NAME: &str = "eagle.backup";
+
+/// Identifies a data set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataSetId(u64);
+
+impl DataSetId {
+    /// That of data from 0.1.0, until its server claims the backup.
+    pub(crate) const UNKNOWN: Self = Self(0);
+
+    pub(crate) fn random() -> Self {
+        Self(getrandom::u64().unwrap_or_else(|_| fastrand::u64(..)).max(1))
+    }
+}
+
+impl fmt::Display for DataSetId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for DataSetId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        u64::from_str_radix(text, 16).map(Self)
+    }
+}
+
+/// Whether two values of `deployment-name` are those of different deployments.
+pub(crate) fn are_different_deployments(own: &str, other: &str) -> bool {
+    !own.is_empty() && !other.is_empty() && own != other
+}
+
+/// A claim on a backup that this node has made, or was about to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OwnClaim {
+    pub(crate) url: String,
+    pub(crate) number: u64,
+    pub(crate) nonce: u64,
+}
+
+/// The contents of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DataSetRecord {
+    pub(crate) id: DataSetId,
+    /// `None` if the data has come from a primary or a restore since.
+    pub(crate) last_claim: Option<OwnClaim>,
+    #[serde(skip)]
+    pub(crate) urls: Vec<String>,
+}
+
+impl DataSetRecord {
+    /// That of a new data set.
+    pub(crate) fn random() -> Self {
+        Self { id: DataSetId::random(), ..Self::default() }
+    }
+
+    /// That of data from a primary or a backup. Without an ID, it owns this URL.
+    pub(crate) fn inherited(id: DataSetId, url: &str) -> Self {
+        match (id, url) {
+            (DataSetId::UNKNOWN, "") => Self::random(),
+            (DataSetId::UNKNOWN, url) => Self { urls: vec![url.to_owned()], ..Self::default() },
+            _ => Self { id, ..Self::default() },
+        }
+    }
+
+    pub(crate) fn read(path: &Path) -> Option<Self> {
+        let text = fs::read_to_string(path).ok()?;
+        let record = text.lines().find_map(|line| serde_json::from_str(line).ok());
+        let urls = text.lines().filter(|line| !line.starts_with('{')).map(str::to_owned).collect();
+        Some(Self { urls, ..record.unwrap_or_default() })
+    }
+
+    pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
+        let lines = [&[serde_json::to_string(self)?], &self.urls[..]].concat();
+        replace_file(path, (lines.join("\n") + "\n").as_bytes())
+    }
+}
+
+/// The data set of a running node. Cores only read its ID.
+#[derive(Debug, Default)]
+pub struct DataSetState {
+    id: AtomicU64,
+    /// `None` if the node keeps no such file.
+    path: Option<PathBuf>,
+    record: Mutex<DataSetRecord>,
+}
+
+impl DataSetState {
+    pub(crate) fn new(path: Option<PathBuf>, record: DataSetRecord) -> Self {
+        let stored = path.as_deref().and_then(DataSetRecord::read).unwrap_or_default();
+        let state = Self { id: AtomicU64::new(0), path, record: Mutex::new(stored) };
+        state.replace(record);
+        state
+    }
+
+    pub(crate) fn id(&self) -> DataSetId {
+        DataSetId(self.id.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn record(&self) -> DataSetRecord {
+        self.record.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Changes the record. The change applies to this process even if it cannot be stored.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut DataSetRecord)) -> io::Result<()> {
+        let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut record);
+        self.id.store(record.id.0, Ordering::Release);
+        let is_outdated = |path: &&Path| DataSetRecord::read(path).as_ref() != Some(&*record);
+        self.path.as_deref().filter(is_outdated).map_or(Ok(()), |path| record.write(path))
+    }
+
+    /// A full disk must stop neither a start nor replication. The old ID must not outlive its data.
+    pub(crate) fn replace(&self, new: DataSetRecord) {
+        let is_other = new.id != self.record().id;
+        if let Err(error) = self.update(|record| *record = new) {
+            tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
+            drop(self.path.as_ref().filter(|_| is_other).map(fs::remove_file));
+        }
+    }
+}

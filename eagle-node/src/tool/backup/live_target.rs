@@ -1,0 +1,364 @@
+//! `backup restore --into`: sends `RESTORE` commands to a live server, failover group or cluster.
+//! It follows redirects, and waits for a failover.
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    ffi::OsString,
+    io, thread,
+    time::{Duration, Instant},
+};
+
+use clap::Args;
+use eagle_resp::{OwnedArgs, RespValue, encode};
+use eagle_shard::{
+    command::args::is_keyword,
+    glob::{self, MatchCase},
+    rdb::snapshot::RdbKey,
+    slot::SlotId,
+};
+
+use super::ToolOutput;
+use crate::{
+    backup::error::BackupError,
+    client::{
+        ConnectionPurpose,
+        connection::{ServerConnection, TlsOptions},
+        tls_proxy,
+    },
+    config::Config,
+};
+
+/// The limits of a pipeline.
+const BATCH_REQUESTS_MAX: usize = 500;
+const BATCH_BYTES_MAX: usize = 4 << 20;
+/// How long a reply may take, and how long a pipeline is repeated.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Args)]
+pub(super) struct TargetArgs {
+    /// Puts the keys into this live server, or into its failover group or cluster.
+    #[arg(long, value_name = "HOST:PORT")]
+    into: Option<String>,
+    /// Only the keys that match this glob pattern, and no functions or indexes.
+    #[arg(long = "match")]
+    pattern: Option<OsString>,
+    /// Replaces the keys and functions that exist there.
+    #[arg(long)]
+    replace: bool,
+    /// The user for --into.
+    #[arg(long, default_value = "default")]
+    user: String,
+    /// Its password.
+    #[arg(long, env = "REDISCLI_AUTH", hide_env_values = true)]
+    password: Option<String>,
+    /// Uses TLS for --into, with these files.
+    #[arg(long, num_args = 3, value_names = ["CA", "CERT", "KEY"])]
+    tls: Vec<String>,
+    /// Options for the temporary server in TMPDIR, such as '--tiering yes --maxmemory 1gb'.
+    #[arg(long, value_name = "OPTIONS", default_value = "", allow_hyphen_values = true)]
+    pub(super) server_options: String,
+}
+
+impl TargetArgs {
+    pub(super) fn matches(&self, key: &[u8]) -> bool {
+        let pattern = self.pattern.as_ref();
+        pattern.is_none_or(|it| glob::matches(it.as_encoded_bytes(), key, MatchCase::Sensitive))
+    }
+
+    fn connect(&self, address: &str) -> io::Result<ServerConnection> {
+        let parsed =
+            address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+        let (host, port) = parsed.ok_or_else(|| io::Error::other("it is not HOST:PORT"))?;
+        let (host, mut config) = (host.trim_matches(['[', ']']), Config::default());
+        let files =
+            [&mut config.tls.ca_cert_file, &mut config.tls.cert_file, &mut config.tls.key_file];
+        files.into_iter().zip(&self.tls).for_each(|(file, path)| file.clone_from(path));
+        let purpose = ConnectionPurpose::Migrate;
+        let tls = TlsOptions { connect: tls_proxy::connect, config: &config, purpose, host };
+        let tls = (!self.tls.is_empty()).then_some(tls);
+        let mut connection = ServerConnection::connect_with_timeout((host, port), TIMEOUT, tls)
+            .map_err(io::Error::other)?;
+        if let Some(password) = &self.password {
+            check_reply(connection.log_in(&[self.user.as_bytes(), password.as_bytes()])?)?;
+        }
+        Ok(connection)
+    }
+}
+
+/// A `RESTORE` that has no final reply yet.
+struct KeyRequest {
+    key: Vec<u8>,
+    bytes: Vec<u8>,
+    /// The node of an `ASK` redirect.
+    importer: Option<String>,
+}
+
+/// See the [module](self).
+pub(super) struct LiveTarget<'a> {
+    pub(super) args: &'a TargetArgs,
+    /// The node for slots whose owner is unknown.
+    primary: String,
+    owners: BTreeMap<SlotId, String>,
+    /// Each with its selected database.
+    connections: BTreeMap<String, (ServerConnection, u64)>,
+    db: u64,
+    batch: Vec<KeyRequest>,
+    batch_bytes: usize,
+    restored: u64,
+    existing: u64,
+    /// By error reply: how often it came, and for what first.
+    refused: BTreeMap<String, (u64, String)>,
+}
+
+impl<'a> LiveTarget<'a> {
+    pub(super) fn connect(args: &'a TargetArgs) -> Result<Self, BackupError> {
+        let mut target = Self {
+            args,
+            primary: String::new(),
+            owners: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            db: 0,
+            batch: Vec::new(),
+            batch_bytes: 0,
+            restored: 0,
+            existing: 0,
+            refused: BTreeMap::new(),
+        };
+        target.find_primary()?;
+        Ok(target)
+    }
+
+    pub(super) fn select(&mut self, db: u64) -> Result<(), BackupError> {
+        self.flush().map(|()| self.db = db)
+    }
+
+    pub(super) fn add_key(&mut self, key: &RdbKey, payload: &[u8]) -> Result<(), BackupError> {
+        if self.args.matches(&key.name) {
+            let expiry = key.expiry.map_or(0, |at| at.0.max(1)).to_string();
+            let argv =
+                [b"RESTORE", &key.name[..], expiry.as_bytes(), payload, b"ABSTTL", b"REPLACE"];
+            let bytes = encode(&argv[..5 + usize::from(self.args.replace)]);
+            self.batch_bytes += bytes.len();
+            self.batch.push(KeyRequest { key: key.name.to_vec(), bytes, importer: None });
+        }
+        let is_full = self.batch.len() >= BATCH_REQUESTS_MAX || self.batch_bytes >= BATCH_BYTES_MAX;
+        if is_full { self.flush() } else { Ok(()) }
+    }
+
+    /// Creates the indexes that are missing. One that exists keeps its aliases and synonyms.
+    pub(super) fn add_definitions(&mut self, commands: &[OwnedArgs]) -> Result<(), BackupError> {
+        if self.args.pattern.is_some() {
+            return Ok(());
+        }
+        self.select(0)?;
+        let (primary, mut existing) = (self.primary.clone(), Vec::new());
+        for command in commands {
+            let mut argv: Vec<&[u8]> = command.as_args().iter().collect();
+            let is_index = is_keyword(argv[0], "FT._CREATEIFNX");
+            let is_alias = argv[0].to_ascii_uppercase().windows(5).any(|part| part == b"ALIAS");
+            if is_index {
+                argv[0] = b"FT.CREATE";
+            } else if is_alias {
+                argv[0] = b"FT.ALIASADD";
+            }
+            if !existing.contains(&argv[1 + usize::from(is_alias)])
+                && !self.define(&primary, &argv)?
+                && is_index
+            {
+                existing.push(argv[1]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Loads a library into each primary.
+    pub(super) fn add_library(&mut self, code: &[u8]) -> Result<(), BackupError> {
+        if self.args.pattern.is_some() {
+            return Ok(());
+        }
+        let mut primaries = vec![self.primary.clone()];
+        if let RespValue::Bulk(nodes) = self.call(&primaries[0], &[b"CLUSTER", b"NODES"])? {
+            for line in String::from_utf8_lossy(&nodes).lines() {
+                if let [_, address, _, "master", ..] =
+                    line.split([' ', '@']).collect::<Vec<_>>()[..]
+                {
+                    primaries.push(address.to_owned());
+                }
+            }
+        }
+        let mut argv: Vec<&[u8]> = vec![b"FUNCTION", b"LOAD"];
+        argv.extend(self.args.replace.then_some(&b"REPLACE"[..]).into_iter().chain([code]));
+        primaries.iter().try_for_each(|primary| self.define(primary, &argv).map(drop))
+    }
+
+    /// Sends the batch until each key has its final reply.
+    pub(super) fn flush(&mut self) -> Result<(), BackupError> {
+        let started = Instant::now();
+        self.batch_bytes = 0;
+        while !self.batch.is_empty() {
+            let mut by_node: BTreeMap<String, Vec<KeyRequest>> = BTreeMap::new();
+            for request in std::mem::take(&mut self.batch) {
+                let node = request.importer.as_ref().or(self.owners.get(&SlotId::of(&request.key)));
+                by_node.entry(node.unwrap_or(&self.primary).clone()).or_default().push(request);
+            }
+            let mut result = Ok(());
+            for (node, requests) in by_node {
+                result = result.and(self.send_keys(&node, requests));
+            }
+            if !self.batch.is_empty() && started.elapsed() > TIMEOUT {
+                return result.and(Err(BackupError::Target("it keeps redirecting".to_owned())));
+            }
+            if result.is_err() {
+                thread::sleep(RETRY_DELAY);
+                self.owners.clear();
+                // The next attempt reports a failure.
+                let _ = self.find_primary();
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn report(&self, terminal: &ToolOutput) {
+        for (line, (count, first)) in &self.refused {
+            terminal.has_problems.set(true);
+            terminal.warn(&format!("Refused: {count}, such as \"{first}\": {line}"));
+        }
+        let Self { restored, existing, .. } = self;
+        // The exit code must show refusals even if the output is closed.
+        let _ = terminal.print(&format!("Keys restored: {restored}, kept as they are: {existing}"));
+    }
+
+    /// Puts the keys that need another attempt back into the batch.
+    fn send_keys(&mut self, node: &str, requests: Vec<KeyRequest>) -> Result<(), BackupError> {
+        let pipeline = requests.iter().flat_map(|request| {
+            let asking = request.importer.iter().map(|_| encode(&[b"ASKING"]));
+            asking.chain([request.bytes.clone()])
+        });
+        let (mut replies, mut result) = match self.call_all(node, &pipeline.collect::<Vec<_>>()) {
+            Ok(replies) => (replies.into_iter(), Ok(())),
+            Err(error) => (Vec::new().into_iter(), Err(error)),
+        };
+        for mut request in requests {
+            match replies.nth(usize::from(request.importer.take().is_some())) {
+                None => self.batch.push(request),
+                Some(RespValue::Error(line)) => {
+                    result = result.and(self.handle_error(
+                        node,
+                        request,
+                        &String::from_utf8_lossy(&line),
+                    ));
+                }
+                Some(_) => self.restored += 1,
+            }
+        }
+        result
+    }
+
+    fn handle_error(
+        &mut self,
+        node: &str,
+        request: KeyRequest,
+        line: &str,
+    ) -> Result<(), BackupError> {
+        // A redirect without a host means that of its sender.
+        let resolve = |address: &str| match node.rsplit_once(':') {
+            Some((host, _)) if address.rfind(':') == Some(0) => format!("{host}{address}"),
+            _ => address.to_owned(),
+        };
+        match line.split(' ').collect::<Vec<_>>()[..] {
+            ["BUSYKEY", ..] => self.existing += 1,
+            ["MOVED", _, address] => {
+                self.owners.insert(SlotId::of(&request.key), resolve(address));
+                self.batch.push(request);
+            }
+            ["ASK", _, address] => {
+                self.batch.push(KeyRequest { importer: Some(resolve(address)), ..request })
+            }
+            ["READONLY" | "CLUSTERDOWN" | "MASTERDOWN" | "TRYAGAIN" | "LOADING" | "BUSY", ..] => {
+                self.batch.push(request);
+                return Err(BackupError::Target(format!("{node}: {line}")));
+            }
+            _ => self.record_refusal(line, &request.key),
+        }
+        Ok(())
+    }
+
+    pub(super) fn record_refusal(&mut self, line: &str, name: &[u8]) {
+        self.refused.entry(line.to_owned()).or_insert((0, name.escape_ascii().to_string())).0 += 1;
+    }
+
+    /// Sends a definition. Returns false if it exists or is refused.
+    fn define(&mut self, node: &str, argv: &[&[u8]]) -> Result<bool, BackupError> {
+        let Err(error) = check_reply(self.call(node, argv)?) else { return Ok(true) };
+        if !error.to_string().contains("already exists") {
+            self.record_refusal(&error.to_string(), &argv[..2].join(&b' '));
+        }
+        Ok(false)
+    }
+
+    /// The named server may be a replica.
+    fn find_primary(&mut self) -> Result<(), BackupError> {
+        let named = self.args.into.clone().unwrap_or_default();
+        let role = self.call(&named, &[b"ROLE"])?;
+        // The primary of a plain replica may be a server that the operator does not mean.
+        let name = match self.call(&named, &[b"CONFIG", b"GET", b"failover-group"])? {
+            RespValue::Array(pair) => pair,
+            _ => Vec::new(),
+        };
+        let is_member = matches!(&name[..], [_, RespValue::Bulk(name)] if !name.is_empty())
+            || matches!(self.call(&named, &[b"CLUSTER", b"MYID"])?, RespValue::Bulk(_));
+        self.primary = match role {
+            RespValue::Array(role) => match &role[..] {
+                [_, RespValue::Bulk(_), ..] if !is_member => {
+                    return Err(BackupError::Target(format!("{named} is a replica")));
+                }
+                [_, RespValue::Bulk(host), RespValue::Integer(port), ..] => {
+                    format!("{}:{port}", String::from_utf8_lossy(host))
+                }
+                _ => named,
+            },
+            RespValue::Error(line)
+                if line.starts_with(b"NOAUTH") || line.starts_with(b"DENIED") =>
+            {
+                return Err(BackupError::Target(String::from_utf8_lossy(&line).into_owned()));
+            }
+            _ => named,
+        };
+        Ok(())
+    }
+
+    fn call(&mut self, node: &str, argv: &[&[u8]]) -> Result<RespValue, BackupError> {
+        Ok(self.call_all(node, &[encode(argv)])?.remove(0))
+    }
+
+    /// If the database cannot be selected, that error is the reply to each request.
+    fn call_all(
+        &mut self,
+        node: &str,
+        requests: &[Vec<u8>],
+    ) -> Result<Vec<RespValue>, BackupError> {
+        let mut exchange = || {
+            let (connection, db) = match self.connections.entry(node.to_owned()) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert((self.args.connect(node)?, 0)),
+            };
+            if *db != self.db {
+                match connection.call(&[b"SELECT", self.db.to_string().as_bytes()])? {
+                    error @ RespValue::Error(_) => return Ok(vec![error; requests.len()]),
+                    _ => *db = self.db,
+                }
+            }
+            connection.call_all(requests)
+        };
+        exchange().map_err(|error| {
+            self.connections.remove(node);
+            BackupError::Target(format!("{node}: {error}"))
+        })
+    }
+}
+
+fn check_reply(reply: RespValue) -> io::Result<()> {
+    let RespValue::Error(line) = reply else { return Ok(()) };
+    Err(io::Error::other(String::from_utf8_lossy(&line)))
+}

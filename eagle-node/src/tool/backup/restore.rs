@@ -1,0 +1,164 @@
+//! `eagle-node backup restore`: restores the chosen groups into folders or a live server.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+
+use super::{
+    ToolOutput,
+    live_target::{LiveTarget, TargetArgs},
+    replay::copy_data,
+    time_argument,
+};
+use crate::{
+    backup::{
+        catalog::{BackupCatalog, RestoreTarget},
+        cluster::{plan_cluster, plan_group},
+        error::BackupError,
+        name::{StreamPosition, TimelineId, format_time},
+        reader::BackupReader,
+        restore::{GroupRestore, RestoreSummary, STAGING_PREFIX, plan_deployment, restore},
+    },
+    topology::GroupId,
+};
+
+#[derive(Args)]
+pub(super) struct RestoreArgs {
+    /// The new data folder. The groups of a cluster go to DIR/0, DIR/1 and so on.
+    #[arg(required_unless_present = "into", conflicts_with_all = ["into", "pattern", "replace"])]
+    dir: Option<PathBuf>,
+    /// Restores the writes before this time or position of 'find'. By default, all.
+    #[arg(long, value_name = "TIME|POSITION", value_parser = target_argument)]
+    until: Option<RestoreTarget>,
+    /// Restores this timeline of 'list', although a later one supersedes it.
+    #[arg(long, value_name = "ID", value_parser = timeline_argument)]
+    timeline: Option<TimelineId>,
+    #[command(flatten)]
+    live: TargetArgs,
+}
+
+impl RestoreArgs {
+    pub(super) fn run(
+        &self,
+        reader: BackupReader<'_>,
+        catalog: &mut BackupCatalog,
+        group: Option<GroupId>,
+        terminal: &ToolOutput,
+    ) -> Result<(), BackupError> {
+        catalog.selected = self.timeline;
+        let plan = self.plan(reader, catalog, group, terminal)?;
+        let restore_part = |part: &GroupRestore, dir: &Path| {
+            restore(reader, catalog, part, dir)
+                .inspect(|summary| report(summary, part.target, catalog, terminal))
+        };
+        let Some(dir) = &self.dir else {
+            let mut target = LiveTarget::connect(&self.live)?;
+            for part in &plan {
+                let dir = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir()?;
+                restore_part(part, dir.path())?;
+                copy_data(dir.path(), &mut target)?;
+            }
+            target.report(terminal);
+            return Ok(());
+        };
+        fs::create_dir_all(dir)?;
+        // The root of a new volume has this folder.
+        if fs::read_dir(dir)?.flatten().any(|entry| entry.file_name() != "lost+found") {
+            return Err(io::Error::other(format!("'{}' is not empty", dir.display())).into());
+        }
+        if let [part] = &plan[..] {
+            if let Some(slots) =
+                restore_part(part, dir)?.node.slots.filter(|it| !it.owned.is_empty())
+            {
+                let ranges = slots.owned.ranges().map(|of| format!(" {} {}", of.start(), of.end()));
+                terminal.print(&format!("CLUSTER ADDSLOTSRANGE{}", ranges.collect::<String>()))?;
+            }
+            return Ok(());
+        }
+        let mut folders = Vec::new();
+        for part in &plan {
+            let folder = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir_in(dir)?;
+            folders.push((restore_part(part, folder.path())?.node.slots, folder));
+        }
+        for (number, (_, folder)) in folders.iter().enumerate() {
+            fs::rename(folder, dir.join(number.to_string()))?;
+        }
+        File::open(dir)?.sync_all()?;
+        for (number, slots) in folders.iter().flat_map(|(slots, _)| slots).enumerate() {
+            terminal.print(&format!("{}/{number} has the slots {}", dir.display(), slots.owned))?;
+        }
+        Ok(())
+    }
+
+    /// Plans one group if the arguments name one, and otherwise the whole deployment.
+    fn plan(
+        &self,
+        reader: BackupReader<'_>,
+        catalog: &BackupCatalog,
+        group: Option<GroupId>,
+        terminal: &ToolOutput,
+    ) -> Result<Vec<GroupRestore>, BackupError> {
+        let target = self.until.unwrap_or(RestoreTarget::Latest);
+        let timeline = match target {
+            RestoreTarget::Position(position) => Some(position.timeline),
+            _ => self.timeline,
+        };
+        let group = match (group.or(timeline.and_then(|id| id.group)), timeline) {
+            (Some(group), _) => group,
+            (None, Some(_)) => return Ok(vec![GroupRestore { target, slots: None }]),
+            (None, None) => return plan_deployment(reader, catalog, target),
+        };
+        let alone = plan_group(reader, catalog, group, target)?;
+        let reason = match target {
+            RestoreTarget::Time(_) => match plan_cluster(reader, catalog, target) {
+                Ok(plan) => match plan.into_iter().find(|part| part.group() == Some(group)) {
+                    Some(part) => return Ok(vec![part]),
+                    None => "The cluster does not need this group".to_owned(),
+                },
+                Err(error) => error.to_string(),
+            },
+            _ => "Without a time the groups are not compared".to_owned(),
+        };
+        terminal.warn(&format!("{reason}. Check that each slot has one group"));
+        Ok(vec![alone])
+    }
+}
+
+/// Also warns if a restore may not have the data that the operator expects.
+fn report(
+    summary: &RestoreSummary,
+    target: RestoreTarget,
+    catalog: &BackupCatalog,
+    terminal: &ToolOutput,
+) {
+    let RestoreSummary { timeline, snapshot_ms, until_ms, writes, .. } = *summary;
+    for error in &summary.skipped {
+        terminal.warn(&format!("{error}. An older snapshot was used"));
+    }
+    if catalog.is_superseded(timeline, until_ms) {
+        terminal.warn(&format!("A later timeline than {timeline} had begun by then: see 'list'"));
+    }
+    let last_ms = if let RestoreTarget::Latest = target { u64::MAX } else { until_ms };
+    for rival in catalog.rivals(timeline, until_ms..=last_ms) {
+        terminal.warn(&format!("Timelines overlap. '--timeline {rival}' restores the other one"));
+    }
+    let [snapshot, until] = [snapshot_ms, until_ms].map(format_time);
+    let line = format!("Restored until {until}: the snapshot of {snapshot}, and {writes} writes");
+    // A closed pipe must not end the restore of further groups.
+    let _ = terminal.print(&line);
+}
+
+fn target_argument(text: &str) -> Result<RestoreTarget, &'static str> {
+    match StreamPosition::parse(text) {
+        Some(position) => Ok(RestoreTarget::Position(position)),
+        None => time_argument(text).map(RestoreTarget::Time),
+    }
+}
+
+fn timeline_argument(text: &str) -> Result<TimelineId, &'static str> {
+    TimelineId::parse(text).ok_or("'list --json' shows the timelines")
+}

@@ -1,0 +1,49 @@
+//! `backup restore --into`. The tests of clusters and groups restore into those.
+
+use eagle_tests::{process::ServerProcess, raw_client::RawClient};
+
+use super::fixture::{TestStore, await_upload, call, new_dir, note_digest, run, write_megabytes};
+
+const LIBRARY: &str = "#!lua name=lib\nredis.register_function('one', function() return 'one' end)";
+
+#[test]
+fn a_flush_is_undone_in_the_live_server() {
+    // The keys are binary, large, linked and in two databases. One has been written again since.
+    let store = TestStore::new();
+    let server = store.start(&new_dir(), "", "ok");
+    let (address, mut client) = (server.address(), RawClient::connect(server.address()));
+    client.command(&[b"SET", b"\0\n\xff", b"1"]);
+    client.call(&["FUNCTION", "LOAD", LIBRARY]);
+    write_megabytes(address, [1]);
+    run(address, "TS.CREATE raw ENCODING UNCOMPRESSED; TS.CREATE hourly");
+    let samples = (1..40_000).map(|time| format!(" raw {time} {}", fastrand::f64()));
+    run(address, &format!("TS.MADD{}", samples.collect::<String>()));
+    run(address, "TS.CREATERULE raw hourly AGGREGATION avg 3600000");
+    run(address, "FT.CREATE docs SCHEMA n NUMERIC; FT.ALIASADD alias docs");
+    run(address, "SET order:1 old PXAT 9000000000000; SELECT 3; SET order:2 old");
+    let (until, digest) = note_digest(address);
+    run(address, "FLUSHALL; FUNCTION FLUSH; SET order:1 new");
+    await_upload(address);
+    let restore = |into: &ServerProcess, options: &str| {
+        let line = format!("--until {until} --into {} {options}", into.address());
+        store.tool("restore", &line.split_whitespace().collect::<Vec<_>>())
+    };
+    for (options, [restored, kept], value) in
+        [("--match order:*", [1, 1], "new"), ("", [4, 2], "new"), ("--replace", [6, 0], "old")]
+    {
+        let (code, printed) = restore(&server, options);
+        assert!(
+            code == 0 && printed.contains(&format!("{restored}, kept as they are: {kept}")),
+            "{printed}"
+        );
+        assert_eq!(call(address, "GET order:1"), value);
+    }
+    assert_eq!(call(address, "DEBUG DIGEST"), digest);
+    assert_eq!(call(address, "PEXPIRETIME order:1"), "Integer(9000000000000)");
+    run(address, "FCALL one 0; FT.INFO alias; TS.DELETERULE raw hourly");
+
+    let other = ServerProcess::eagledb(&["--databases", "2", "--requirepass", "secret"]);
+    assert_eq!(restore(&other, "").0, 2);
+    let (code, printed) = restore(&other, "--password secret --match order:*");
+    assert!(code == 1 && printed.contains("Refused: 1, such as \"order:2\""), "{printed}");
+}
