@@ -4,11 +4,15 @@
 mode: standalone
 # The name of all objects. The default is that of the release, with -eagledb unless it has that word.
 fullnameOverride: ""
+# Labels for all objects and pods.
+commonLabels: {}
 
 image:
   repository: eagledb
   # The default is the chart's appVersion.
   tag: ""
+  # sha256:..., which takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -22,6 +26,11 @@ cluster:
 # Adds an admission policy by which only `kubectl scale` removes nodes. Use it with `helm template`
 # and Argo CD, which cannot see how many nodes run. It needs cluster-wide rights.
 scaleDownPolicy: false
+
+# The Service for clients. networkPolicy.clients must allow those from outside.
+service:
+  type: ClusterIP
+  annotations: {}
 
 auth:
   # A Secret that you create. The default is the name of the objects.
@@ -42,6 +51,16 @@ backup:
   # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID.
   existingSecret: ""
 
+# What pods with empty volumes load if no other pod has data. The first that exists applies.
+restore:
+  # The latest data of backup.url.
+  ifEmpty: false
+  # Another backup, which is only read, and optionally a time in it. This implies ifEmpty.
+  url: ""
+  until: ""
+  # The path of a dump.rdb on one of extraVolumes. Remove it after the first start.
+  snapshot: ""
+
 # Directives of eagledb.conf. A list gives one line for each item. The default of maxmemory is 80%
 # of the memory limit, which leaves room for connections and commits.
 config:
@@ -58,8 +77,11 @@ persistence:
   size: 20Gi
   # The default is that of the Kubernetes cluster.
   storageClass: ""
-  # Volumes without a CSI driver need ReadWriteOnce.
-  accessMode: ReadWriteOncePod
+  # The default is ReadWriteOncePod, and before Kubernetes 1.32 ReadWriteOnce. Volumes without a CSI
+  # driver need ReadWriteOnce.
+  accessMode: ""
+  # A claim for a standalone server, in place of the above.
+  existingClaim: ""
 
 spread:
   # Spreads the nodes over zones, and not only over machines.
@@ -67,7 +89,7 @@ spread:
   # With DoNotSchedule, a pod waits until the spread can be even.
   whenUnsatisfiable: ScheduleAnyway
 
-# A drain evicts one node at a time, and never a standalone server.
+# A drain evicts one node at a time.
 podDisruptionBudget:
   enabled: true
 

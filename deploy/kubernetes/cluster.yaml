@@ -36,16 +36,20 @@ metadata:
   name: eagledb-cluster
   labels: {app.kubernetes.io/name: eagledb-cluster}
 spec:
-  # A drain evicts one node at a time, and waits until it is in sync again.
+  # A drain evicts one node at a time, and waits until it is ready again.
   maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: eagledb-cluster}
 ---
+# Each configuration has its own object, which outlives an upgrade. So a pod that the upgrade has not
+# reached restarts as it was.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: eagledb-cluster
+  name: eagledb-cluster-80ca7b282e
   labels: {app.kubernetes.io/name: eagledb-cluster}
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false, argocd.argoproj.io/compare-options: IgnoreExtraneous}
+immutable: true
 data:
   eagledb.conf: |
     admin-bind * -::*
@@ -54,6 +58,7 @@ data:
     dir /data
     cluster-node-timeout 5000
     cluster-rebalance auto
+    cluster-replicas 1
     maxmemory 3276mb
     maxmemory-policy noeviction
     shards 2
@@ -65,6 +70,7 @@ metadata:
   name: eagledb-cluster
   labels: {app.kubernetes.io/name: eagledb-cluster}
 spec:
+  type: ClusterIP
   selector: {app.kubernetes.io/name: eagledb-cluster}
   ports:
     - {name: redis, port: 6379, targetPort: redis}
@@ -102,7 +108,6 @@ spec:
       labels:
         app.kubernetes.io/name: eagledb-cluster
       annotations:
-        checksum/config: 9c4fce5afbefd77a29ddb17009ef60ddd910b0a8e296d6a8e8de21a0acd5aec6
         prometheus.io/path: /metrics
         prometheus.io/port: "9121"
         prometheus.io/scrape: "true"
@@ -138,6 +143,12 @@ spec:
             - name: EAGLE_CONF_REQUIREPASS
               valueFrom:
                 secretKeyRef: {name: "eagledb-cluster", key: "password"}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            # Copies of the volumes in another namespace or release cannot pass for this one.
+            - name: EAGLE_CONF_DEPLOYMENT_NAME
+              value: $(POD_NAMESPACE)/eagledb-cluster
             - name: EAGLE_CONF_CLUSTER_SECRET
               valueFrom:
                 secretKeyRef: {name: "eagledb-cluster", key: "secret"}
@@ -147,9 +158,6 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            - name: POD_NAMESPACE
-              valueFrom:
-                fieldRef: {fieldPath: metadata.namespace}
             # A pod's address changes. By this name, a pod without its volume replaces its old node.
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HOSTNAME
               value: $(POD_NAME).eagledb-cluster-nodes.$(POD_NAMESPACE).svc
@@ -189,7 +197,7 @@ spec:
             - {name: config, mountPath: /etc/eagledb, readOnly: true}
       volumes:
         - name: config
-          configMap: {name: eagledb-cluster}
+          configMap: {name: eagledb-cluster-80ca7b282e}
   volumeClaimTemplates:
     - metadata:
         name: data

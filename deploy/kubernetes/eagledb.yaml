@@ -28,16 +28,20 @@ metadata:
   name: eagledb
   labels: {app.kubernetes.io/name: eagledb}
 spec:
-  # A drain waits, because no other server has the keys.
-  maxUnavailable: 0
+  # A drain evicts one node at a time, and waits until it is ready again.
+  maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: eagledb}
 ---
+# Each configuration has its own object, which outlives an upgrade. So a pod that the upgrade has not
+# reached restarts as it was.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: eagledb
+  name: eagledb-ac38abefc6
   labels: {app.kubernetes.io/name: eagledb}
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false, argocd.argoproj.io/compare-options: IgnoreExtraneous}
+immutable: true
 data:
   eagledb.conf: |
     admin-bind * -::*
@@ -53,6 +57,7 @@ metadata:
   name: eagledb
   labels: {app.kubernetes.io/name: eagledb}
 spec:
+  type: ClusterIP
   selector: {app.kubernetes.io/name: eagledb}
   ports:
     - {name: redis, port: 6379, targetPort: redis}
@@ -87,7 +92,6 @@ spec:
       labels:
         app.kubernetes.io/name: eagledb
       annotations:
-        checksum/config: ac38abefc6265764b7ace8d231e30f94bad5c4d088248db1b62337cf04151ce4
         prometheus.io/path: /metrics
         prometheus.io/port: "9121"
         prometheus.io/scrape: "true"
@@ -117,6 +121,12 @@ spec:
             - name: EAGLE_CONF_REQUIREPASS
               valueFrom:
                 secretKeyRef: {name: "eagledb", key: "password"}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            # Copies of the volumes in another namespace or release cannot pass for this one.
+            - name: EAGLE_CONF_DEPLOYMENT_NAME
+              value: $(POD_NAMESPACE)/eagledb
           ports:
             - {name: redis, containerPort: 6379}
             - {name: admin, containerPort: 9121}
@@ -145,7 +155,7 @@ spec:
             - {name: config, mountPath: /etc/eagledb, readOnly: true}
       volumes:
         - name: config
-          configMap: {name: eagledb}
+          configMap: {name: eagledb-ac38abefc6}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -32,16 +32,20 @@ metadata:
   name: eagledb-group
   labels: {app.kubernetes.io/name: eagledb-group}
 spec:
-  # A drain evicts one node at a time, and waits until it is in sync again.
+  # A drain evicts one node at a time, and waits until it is ready again.
   maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: eagledb-group}
 ---
+# Each configuration has its own object, which outlives an upgrade. So a pod that the upgrade has not
+# reached restarts as it was.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: eagledb-group
+  name: eagledb-group-b3dce85189
   labels: {app.kubernetes.io/name: eagledb-group}
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false, argocd.argoproj.io/compare-options: IgnoreExtraneous}
+immutable: true
 data:
   eagledb.conf: |
     admin-bind * -::*
@@ -51,6 +55,7 @@ data:
     primary-port 6380
     sentinel-port 26379
     cluster-node-timeout 5000
+    cluster-replicas 2
     maxmemory 3276mb
     maxmemory-policy noeviction
     shards 2
@@ -62,6 +67,7 @@ metadata:
   name: eagledb-group
   labels: {app.kubernetes.io/name: eagledb-group}
 spec:
+  type: ClusterIP
   selector: {app.kubernetes.io/name: eagledb-group}
   ports:
     # Every pod forwards to the primary, so no label changes after a failover.
@@ -101,7 +107,6 @@ spec:
       labels:
         app.kubernetes.io/name: eagledb-group
       annotations:
-        checksum/config: 9b1fac6d3d2332144458375a93ad7dfa4f036144625dda3ff030b9d0e2799f3c
         prometheus.io/path: /metrics
         prometheus.io/port: "9121"
         prometheus.io/scrape: "true"
@@ -137,6 +142,12 @@ spec:
             - name: EAGLE_CONF_REQUIREPASS
               valueFrom:
                 secretKeyRef: {name: "eagledb-group", key: "password"}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            # Copies of the volumes in another namespace or release cannot pass for this one.
+            - name: EAGLE_CONF_DEPLOYMENT_NAME
+              value: $(POD_NAMESPACE)/eagledb-group
             - name: EAGLE_CONF_CLUSTER_SECRET
               valueFrom:
                 secretKeyRef: {name: "eagledb-group", key: "secret"}
@@ -146,9 +157,6 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            - name: POD_NAMESPACE
-              valueFrom:
-                fieldRef: {fieldPath: metadata.namespace}
             # A pod's address changes. By this name, a pod without its volume replaces its old node.
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HOSTNAME
               value: $(POD_NAME).eagledb-group-nodes.$(POD_NAMESPACE).svc
@@ -190,7 +198,7 @@ spec:
             - {name: config, mountPath: /etc/eagledb, readOnly: true}
       volumes:
         - name: config
-          configMap: {name: eagledb-group}
+          configMap: {name: eagledb-group-b3dce85189}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -6,9 +6,21 @@
 {{- $name -}}
 {{- end }}
 
-{{/* These are also the selector of the StatefulSet, which is immutable. */}}
-{{- define "eagledb.labels" -}}
+{{/* The selector of the StatefulSet is immutable. */}}
+{{- define "eagledb.selector" -}}
 {app.kubernetes.io/name: {{ include "eagledb.name" . }}}
+{{- end }}
+
+{{- define "eagledb.commonLabels" -}}
+{{- range $key, $value := omit .Values.commonLabels "app.kubernetes.io/name" }}, {{ quote $key }}: {{ quote $value }}{{ end }}
+{{- end }}
+
+{{- define "eagledb.labels" -}}
+{app.kubernetes.io/name: {{ include "eagledb.name" . }}{{ include "eagledb.commonLabels" . }}}
+{{- end }}
+
+{{- define "eagledb.configMapName" -}}
+{{ include "eagledb.name" . }}-{{ include "eagledb.config" . | sha256sum | trunc 10 }}
 {{- end }}
 
 {{/* The number of nodes that the values ask for. */}}
@@ -38,7 +50,7 @@ enableServiceLinks: false
 
 {{/* The same for their containers. */}}
 {{- define "eagledb.container" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false

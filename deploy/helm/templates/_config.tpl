@@ -1,11 +1,12 @@
 {{/* The directives on which the Services, probes and volumes depend, as YAML. */}}
 {{- define "eagledb.fixedDirectives" -}}
 {{- $name := include "eagledb.name" . }}
+{{- $restores := or .Values.restore.ifEmpty (ne .Values.restore.url "") }}
 dir: /data
 admin-bind: "* -::*"
 {{- if ne .Values.mode "standalone" }}
-{{- /* Any node of a group may have the data. A cluster needs a second seed while the first is down. */}}
-cluster-join: {{ range until (eq .Values.mode "group" | ternary .Values.group.nodes 2 | int) }} {{ $name }}-{{ . }}.{{ $name }}-nodes:6379{{ end }}
+{{- /* Any node may have the data that a new group or a restore must not replace. Otherwise a cluster only needs a second seed while the first is down. */}}
+cluster-join: {{ range until (or (eq .Values.mode "group") $restores | ternary (include "eagledb.nodes" .) 2 | int) }} {{ $name }}-{{ . }}.{{ $name }}-nodes:6379{{ end }}
 {{- end }}
 {{- if eq .Values.mode "group" }}
 failover-group: {{ quote .Values.group.name }}
@@ -31,6 +32,18 @@ tls-replication: true
 {{- with .Values.backup.url }}
 backup-url: {{ quote . }}
 {{- end }}
+{{- if $restores }}
+{{- if not (or .Values.backup.url .Values.restore.url) }}{{ fail "restore.ifEmpty needs backup.url" }}{{ end }}
+restore-if-empty: true
+{{- end }}
+{{- with .Values.restore.url }}
+{{- if eq . $.Values.backup.url }}{{ fail "restore.url needs another backup.url" }}{{ end }}
+restore-url: {{ quote . }}
+{{- end }}
+{{- with .Values.restore.until }}
+{{- if not $.Values.restore.url }}{{ fail "restore.until needs restore.url" }}{{ end }}
+restore-until: {{ quote . | quote }}
+{{- end }}
 {{- end }}
 
 {{/* The directives that `config` may override, as YAML. */}}
@@ -42,6 +55,7 @@ maxmemory: {{ divf (mulf (trimSuffix $unit .) $bytes 0.8) 0x100000 | int }}mb
 {{- end }}
 {{- if ne .Values.mode "standalone" }}
 cluster-node-timeout: 5000
+cluster-replicas: {{ eq .Values.mode "group" | ternary (sub .Values.group.nodes 1) .Values.cluster.replicasPerPrimary }}
 {{- if .Values.tls.existingSecret }}
 {{- /* A certificate cannot name the addresses of pods. */}}
 cluster-preferred-endpoint-type: hostname

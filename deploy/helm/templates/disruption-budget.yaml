@@ -5,13 +5,8 @@ metadata:
   name: {{ include "eagledb.name" . }}
   labels: {{ include "eagledb.labels" . }}
 spec:
-  {{- if eq .Values.mode "standalone" }}
-  # A drain waits, because no other server has the keys.
-  maxUnavailable: 0
-  {{- else }}
-  # A drain evicts one node at a time, and waits until it is in sync again.
+  # A drain evicts one node at a time, and waits until it is ready again.
   maxUnavailable: 1
-  {{- end }}
   selector:
-    matchLabels: {{ include "eagledb.labels" . }}
+    matchLabels: {{ include "eagledb.selector" . }}
 {{- end }}

@@ -1,6 +1,6 @@
 {{- define "eagledb.jobTemplate" -}}
 metadata:
-  labels: {app.kubernetes.io/name: {{ include "eagledb.name" . }}-roles}
+  labels: {app.kubernetes.io/name: {{ include "eagledb.name" . }}-roles{{ include "eagledb.commonLabels" . }}}
 spec:
   {{- include "eagledb.pod" . | nindent 2 }}
   restartPolicy: OnFailure
@@ -38,7 +38,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ include "eagledb.name" . }}-roles-{{ sha256sum $template | trunc 8 }}
-  labels: {app.kubernetes.io/name: {{ include "eagledb.name" . }}-roles}
+  labels: {app.kubernetes.io/name: {{ include "eagledb.name" . }}-roles{{ include "eagledb.commonLabels" . }}}
 spec:
   backoffLimit: 20
   template:

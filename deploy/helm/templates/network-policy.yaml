@@ -7,7 +7,7 @@ metadata:
   labels: {{ include "eagledb.labels" . }}
 spec:
   podSelector:
-    matchLabels: {{ include "eagledb.labels" . }}
+    matchLabels: {{ include "eagledb.selector" . }}
   policyTypes: [Ingress]
   ingress:
     - from: {{- toYaml .Values.networkPolicy.clients | nindent 8 }}
@@ -17,7 +17,7 @@ spec:
     {{- if ne .Values.mode "standalone" }}
     - from:
         - podSelector:
-            matchLabels: {{ include "eagledb.labels" . }}
+            matchLabels: {{ include "eagledb.selector" . }}
       ports: [{{ $clientPorts }}, {port: nodes}]
     {{- end }}
     {{- if eq .Values.mode "cluster" }}

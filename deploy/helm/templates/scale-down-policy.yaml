@@ -12,7 +12,7 @@ metadata:
 spec:
   matchConstraints:
     objectSelector:
-      matchLabels: {{ include "eagledb.labels" . }}
+      matchLabels: {{ include "eagledb.selector" . }}
     resourceRules:
       - {apiGroups: [apps], apiVersions: [v1], resources: [statefulsets], operations: [UPDATE]}
   validations:

@@ -7,7 +7,7 @@ metadata:
     {{- merge (include "eagledb.labels" . | fromYaml) .Values.serviceMonitor.labels | toYaml | nindent 4 }}
 spec:
   selector:
-    matchLabels: {{ include "eagledb.labels" . }}
+    matchLabels: {{ include "eagledb.selector" . }}
   endpoints:
     - port: admin
       path: /metrics

@@ -3,8 +3,12 @@ kind: Service
 metadata:
   name: {{ include "eagledb.name" . }}
   labels: {{ include "eagledb.labels" . }}
+  {{- with .Values.service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
-  selector: {{ include "eagledb.labels" . }}
+  type: {{ .Values.service.type }}
+  selector: {{ include "eagledb.selector" . }}
   ports:
     {{- if eq .Values.mode "group" }}
     # Every pod forwards to the primary, so no label changes after a failover.
@@ -23,7 +27,7 @@ metadata:
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{ include "eagledb.labels" . }}
+  selector: {{ include "eagledb.selector" . }}
   ports:
     - {name: redis, port: 6379, targetPort: redis}
     {{- if ne .Values.mode "standalone" }}

@@ -3,6 +3,17 @@
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- if ne .Values.mode (dig "metadata" "annotations" "eagledb/mode" .Values.mode $installed) }}
 {{- fail "mode cannot change: install another release, and move the data to it" }}
+{{- end }}
+{{- if and .Values.persistence.existingClaim $hasPeers }}
+{{- fail (printf "persistence.existingClaim is for one server. Pod N uses an existing claim with the name data-%s-N" $name) }}
+{{- end }}
+{{- if and .Values.restore.snapshot (eq .Values.mode "cluster") }}
+{{- fail "restore.snapshot is for one server or a group" }}
+{{- end }}
+{{- /* Kubelets before 1.32 are reported to skip fsGroup for ReadWriteOncePod. The mode is immutable. */}}
+{{- $accessMode := semverCompare ">=1.32-0" .Capabilities.KubeVersion.Version | ternary "ReadWriteOncePod" "ReadWriteOnce" }}
+{{- range dig "spec" "volumeClaimTemplates" list $installed }}
+{{- $accessMode = first .spec.accessModes }}
 {{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -21,15 +32,14 @@ spec:
   replicas: 1
   {{- end }}
   selector:
-    matchLabels: {{ include "eagledb.labels" . }}
+    matchLabels: {{ include "eagledb.selector" . }}
   template:
     metadata:
       labels:
         {{- merge (include "eagledb.labels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
       annotations:
-        {{- $annotations := dict "checksum/config" (include "eagledb.config" . | sha256sum) }}
         {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9121" "prometheus.io/path" "/metrics" }}
-        {{- merge $annotations .Values.podAnnotations (ternary dict $scrape .Values.serviceMonitor.enabled) | toYaml | nindent 8 }}
+        {{- merge dict .Values.podAnnotations (ternary dict $scrape .Values.serviceMonitor.enabled) | toYaml | nindent 8 }}
     spec:
       {{- include "eagledb.pod" . | nindent 6 }}
       # For shutdown-timeout, the handover to a replica, and the last writes.
@@ -44,12 +54,20 @@ spec:
           topologyKey: {{ . }}
           whenUnsatisfiable: {{ $.Values.spread.whenUnsatisfiable }}
           labelSelector:
-            matchLabels: {{ include "eagledb.labels" $ }}
+            matchLabels: {{ include "eagledb.selector" $ }}
         {{- end }}
       {{- end }}
       containers:
         - name: eagledb
           {{- include "eagledb.container" . | nindent 10 }}
+          {{- with .Values.restore.snapshot }}
+          # Only the first pod loads the snapshot, because a group keeps one data set.
+          command:
+            - bash
+            - -c
+            - '[[ ${POD_NAME-pod-0} != *-0 ]] || set -- "$@" --load-snapshot "$0"; exec docker-entrypoint.sh "$@"'
+            - {{ quote . }}
+          {{- end }}
           args: [/etc/eagledb/eagledb.conf]
           {{- with .Values.backup.existingSecret }}
           envFrom:
@@ -59,6 +77,14 @@ spec:
             - name: EAGLE_CONF_REQUIREPASS
               valueFrom:
                 secretKeyRef: {name: {{ include "eagledb.authSecret" . }}, key: {{ quote .Values.auth.passwordKey }}}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            {{- if not (hasKey .Values.config "deployment-name") }}
+            # Copies of the volumes in another namespace or release cannot pass for this one.
+            - name: EAGLE_CONF_DEPLOYMENT_NAME
+              value: $(POD_NAMESPACE)/{{ $name }}
+            {{- end }}
             {{- if $hasPeers }}
             - name: EAGLE_CONF_CLUSTER_SECRET
               valueFrom:
@@ -69,9 +95,6 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            - name: POD_NAMESPACE
-              valueFrom:
-                fieldRef: {fieldPath: metadata.namespace}
             # A pod's address changes. By this name, a pod without its volume replaces its old node.
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HOSTNAME
               value: $(POD_NAME).{{ $name }}-nodes.$(POD_NAMESPACE).svc
@@ -125,20 +148,26 @@ spec:
             {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - name: config
-          configMap: {name: {{ $name }}}
+          configMap: {name: {{ include "eagledb.configMapName" . }}}
+        {{- with .Values.persistence.existingClaim }}
+        - name: data
+          persistentVolumeClaim: {claimName: {{ quote . }}}
+        {{- end }}
         {{- with .Values.tls.existingSecret }}
         - name: tls
           secret: {secretName: {{ quote . }}}
         {{- end }}
         {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
+  {{- if not .Values.persistence.existingClaim }}
   volumeClaimTemplates:
     - metadata:
         name: data
       spec:
-        accessModes: [{{ .Values.persistence.accessMode }}]
+        accessModes: [{{ .Values.persistence.accessMode | default $accessMode }}]
         {{- with .Values.persistence.storageClass }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
           requests: {storage: {{ .Values.persistence.size }}}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+  {{- end }}

@@ -5,19 +5,26 @@ use std::{fs, process::Command};
 use eagle_tests::oracles;
 use serde_json::{Value as Json, json};
 
-use super::{KubernetesManifest, PLAIN_MANIFESTS, helm_command, items, named, temporary_file};
+use super::{
+    KubernetesManifest, PLAIN_MANIFESTS, helm_command, items, named, string, temporary_file,
+};
 use crate::deployment::{
     deploy, failover_group::assert_forms_group, output_text, read_deploy_file, stdout_of,
 };
+
+const NAME: &str = "app.kubernetes.io/name";
 
 /// Values that turn on each optional part.
 pub(super) fn all_options(mode: &str) -> Json {
     json!({
         "mode": mode, "scaleDownPolicy": true,
-        "image": {"tag": "2", "pullSecrets": [{"name": "registry"}]},
+        "image": {"tag": "2", "digest": format!("sha256:{:064}", 1),
+            "pullSecrets": [{"name": "registry"}]},
         "auth": {"existingSecret": "logins", "passwordKey": "redis-password"},
         "tls": {"existingSecret": "certificate", "authClients": true},
         "backup": {"url": "s3://bucket/shop", "existingSecret": "bucket"},
+        "restore": {"url": "s3://bucket/old", "until": "2026-01-31 23:59:59 UTC"},
+        "commonLabels": {"tier": "data"}, "service": {"type": "NodePort"},
         "persistence": {"storageClass": "fast"}, "spread": {"zones": true},
         "serviceMonitor": {"enabled": true, "labels": {"release": "prometheus"}},
         "serviceAccountName": "shop", "priorityClassName": "high", "nodeSelector": {"disk": "ssd"},
@@ -80,13 +87,21 @@ fn each_mode_is_valid_with_all_options() {
         assert!(manifest.config().contains("\nbackup-url s3://bucket/shop\n"));
         let monitor = &manifest.object("ServiceMonitor")["spec"];
         let scraped = manifest.0.iter().filter(|it| {
-            it["metadata"]["labels"] == monitor["selector"]["matchLabels"]
+            json!({NAME: it["metadata"]["labels"][NAME]}) == monitor["selector"]["matchLabels"]
                 && items(&it["spec"]["ports"])
                     .any(|it| it["name"] == monitor["endpoints"][0]["port"])
         });
         assert_eq!(scraped.count(), 1);
         let budget = &manifest.object("PodDisruptionBudget")["spec"];
-        assert_eq!(budget["maxUnavailable"], u8::from(mode != "standalone"));
+        assert_eq!(budget["maxUnavailable"], 1);
+        assert!(manifest.config().contains("\nrestore-until \"2026-01-31 23:59:59 UTC\"\n"));
+        assert!(manifest.0.iter().all(|it| it["metadata"]["labels"]["tier"] == "data"));
+        assert!(string(&manifest.container()["image"]).starts_with("eagledb:2@sha256:0"));
+        assert_eq!(manifest.object("Service")["spec"]["type"], "NodePort");
+        let set = &manifest.object("StatefulSet")["spec"];
+        assert_eq!(set["selector"], monitor["selector"]);
+        let access = &set["volumeClaimTemplates"][0]["spec"]["accessModes"][0];
+        assert_eq!(access == "ReadWriteOncePod", version != "1.30");
         if mode != "standalone" {
             const ZONE: &str = "topology.kubernetes.io/zone";
             let spread = &manifest.pod_template()["spec"]["topologySpreadConstraints"];
@@ -109,6 +124,8 @@ fn wrong_values_are_refused_by_name() {
         ("config: {dir: /tmp}", "config.dir"),
         ("config: {requirepass: a}", "config.requirepass"),
         ("tls: {authClients: true}", "needs tls.existingSecret"),
+        ("restore: {ifEmpty: true}", "needs backup.url"),
+        ("{mode: group, persistence: {existingClaim: old}}", "for one server"),
         ("backup: {url: bucket}", "/backup/url"),
         ("networkPolicy: {monitoring: []}", "/networkPolicy/monitoring"),
     ] {
@@ -134,6 +151,8 @@ fn a_change_of_the_configuration_changes_the_pod_template() {
         rename-command DEBUG ''\nsave \"\"\nshutdown-timeout 60\ntiering no\ntimeout 0\n";
     assert!(after.config().ends_with(expected), "{}", after.config());
     assert_ne!(before.pod_template(), after.pod_template());
+    let [old, new] = [&before, &after].map(|it| &it.object("ConfigMap")["metadata"]);
+    assert!(old["name"] != new["name"] && old["annotations"]["helm.sh/resource-policy"] == "keep");
 }
 
 #[test]

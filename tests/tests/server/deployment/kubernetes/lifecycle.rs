@@ -126,20 +126,33 @@ fn a_standalone_server_keeps_its_writes() {
 
 #[test]
 #[ignore = "long: needs root and network namespaces"]
-fn each_mode_writes_its_backup() {
+fn each_mode_restores_its_backup_after_the_loss_of_all_volumes() {
     // The pods share a claim for it.
     for (mode, primaries) in [("standalone", 1), ("group", 1), ("cluster", 3)] {
         let values = json!({
-            "mode": mode, "backup": {"url": "file:///backup/shop"},
+            "mode": mode, "backup": {"url": "file:///backup"}, "restore": {"ifEmpty": true},
             "extraVolumes": [{"name": "backup", "persistentVolumeClaim": {"claimName": "backup"}}],
             "extraVolumeMounts": [{"name": "backup", "mountPath": "/backup"}],
         });
         let manifest = KubernetesManifest::render(&values, None);
         let Some(mut namespace) = manifest.and_then(PodNamespace::install) else { return };
-        namespace.wait_until("each primary has a backup", |namespace| {
-            let infos = (0..namespace.replicas()).map(|pod| call(namespace, Some(pod), "INFO"));
-            infos.filter(|info| info.contains("eagle_backup_state:ok")).count() == primaries
-        });
+        let await_backups = |namespace: &mut PodNamespace| {
+            namespace.wait_until("each primary has a backup", |namespace| {
+                let infos = (0..namespace.replicas()).map(|pod| call(namespace, Some(pod), "INFO"));
+                infos.filter(|info| info.contains("eagle_backup_state:ok")).count() == primaries
+            });
+        };
+        await_backups(&mut namespace);
+        namespace.wait_until("a key is written", |it| call(it, None, "SET kept 1") == "OK\n");
+        let find = ["eagle-node", "backup", "find", "/backup", "kept"];
+        namespace.wait_until("its upload", |it| it.exec(0, &find).1.contains("SET"));
+        for pod in 0..namespace.replicas() {
+            namespace.kill(pod);
+            fs::remove_dir_all(namespace.claim(pod)).expect("a volume");
+        }
+        namespace.reconcile();
+        namespace.wait_until("the key is read", |it| call(it, None, "GET kept") == "1\n");
+        await_backups(&mut namespace);
     }
 }
 
@@ -216,4 +229,29 @@ fn pods_of_the_earlier_manifests_roll_over_to_the_current_ones() {
         namespace.reconcile();
         writer.check(&mut namespace);
     }
+}
+
+#[test]
+#[ignore = "long: needs root and network namespaces"]
+fn a_group_starts_from_a_snapshot_and_shrinks() {
+    // A server with an existing claim saves the snapshot. Then two of five pods are just removed.
+    let values = json!({"persistence": {"existingClaim": "old"}});
+    let manifest = KubernetesManifest::render(&values, None);
+    let Some(mut namespace) = manifest.and_then(PodNamespace::install) else { return };
+    for command in ["SET kept 1", "SAVE"] {
+        namespace.wait_until(command, |it| call(it, None, command) == "OK\n");
+    }
+    namespace.kill(0);
+    let mut values = json!({
+        "mode": "group", "group": {"nodes": 5}, "restore": {"snapshot": "/old/dump.rdb"},
+        "extraVolumes": [{"name": "old", "persistentVolumeClaim": {"claimName": "old"}}],
+        "extraVolumeMounts": [{"name": "old", "mountPath": "/old"}],
+    });
+    upgrade(&mut namespace, &values);
+    await_members(&mut namespace, 4);
+    (3..5).for_each(|pod| namespace.kill(pod));
+    values["group"]["nodes"] = 3.into();
+    upgrade(&mut namespace, &values);
+    await_members(&mut namespace, 2);
+    namespace.wait_until("the key is read", |it| call(it, None, "GET kept") == "1\n");
 }
