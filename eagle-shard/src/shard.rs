@@ -198,6 +198,10 @@ pub struct ExecOptions {
     pub ignores_limits: bool,
     /// Whether a slow command may run on another thread ([`crate::offload`]).
     pub may_offload: bool,
+    /// Whether a write may create a value that is too large for EagleDB 0.1.0.
+    pub allows_oversized: bool,
+    /// Whether a `COPY` that would fail in Redis is propagated as the new value.
+    pub has_redis_replica: bool,
 }
 
 impl Default for ExecOptions {
@@ -209,6 +213,8 @@ impl Default for ExecOptions {
             ignores_limits: false,
             counts_lookups: true,
             may_offload: false,
+            allows_oversized: true,
+            has_redis_replica: false,
         }
     }
 }

@@ -260,7 +260,7 @@ impl ConfigBuilder {
         match table::find(name) {
             Some(row) => match self.set_row(row, values, &source, depth).map_err(make_error) {
                 Err(error) if matches!(row.format, ValueFormat::Custom(_)) => {
-                    self.tolerate(row.name, error)
+                    self.tolerate(loadmodule::was_ignored(row.name), error)
                 }
                 result => result,
             },
@@ -332,8 +332,8 @@ impl ConfigBuilder {
     }
 
     /// Turns the error for a value into a warning, if earlier releases started with it.
-    fn tolerate(&mut self, name: &str, error: ConfigError) -> Result<(), ConfigError> {
-        if !loadmodule::was_ignored(name) {
+    fn tolerate(&mut self, was_ignored: bool, error: ConfigError) -> Result<(), ConfigError> {
+        if !was_ignored {
             return Err(error);
         }
         self.startup_messages.push(format!("{}; it is ignored", error.reason));
@@ -353,12 +353,12 @@ impl ConfigBuilder {
         depth: u8,
     ) -> Result<(), ConfigError> {
         let is_line = |source: &SettingSource| matches!(source, SettingSource::Line { .. });
-        for (name, value) in line.directives {
+        for (name, value, was_ignored) in line.directives {
             let has_own_line = self.sources.get(name).is_some_and(is_line)
                 && !self.module_arguments.contains(name);
             if !(has_own_line && is_line(source)) {
                 self.set(name.as_bytes(), &[value], source.clone(), depth)
-                    .or_else(|error| self.tolerate(name, error))?;
+                    .or_else(|error| self.tolerate(was_ignored, error))?;
                 self.module_arguments.insert(name);
                 self.config.included_directives.insert(name.into());
             }

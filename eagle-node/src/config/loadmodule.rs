@@ -65,8 +65,9 @@ pub(super) fn was_ignored(directive: &str) -> bool {
 /// The effect of a `loadmodule` line.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ModuleLine {
-    /// The directives that its arguments set, with their values.
-    pub directives: Vec<(&'static str, Vec<u8>)>,
+    /// The directives that its arguments set, with their values, and whether earlier releases
+    /// ignored that argument.
+    pub directives: Vec<(&'static str, Vec<u8>, bool)>,
     /// Messages to log at startup.
     pub warnings: Vec<String>,
 }
@@ -111,11 +112,14 @@ impl ModuleLine {
         while let Some(name) = arguments.next() {
             let name = name.to_ascii_uppercase();
             let value = if SWITCHES.contains(&&*name) { None } else { arguments.next() };
+            let is_lenient =
+                |directive| was_ignored(directive) || name.eq_ignore_ascii_case(directive);
             match (directive_of_argument(module, &name), value) {
                 (Some(directive), Some(value)) => {
-                    self.directives.push((directive, directive_value(directive, value)));
+                    let value = directive_value(directive, value);
+                    self.directives.push((directive, value, is_lenient(directive)));
                 }
-                (Some(directive), None) if !was_ignored(directive) => {
+                (Some(directive), None) if !is_lenient(directive) => {
                     return Err(format!("the argument {name} needs a value"));
                 }
                 _ => self.warnings.push(format!(
@@ -146,7 +150,9 @@ fn directive_of_argument(module: KnownModule, name: &str) -> Option<&'static str
     }
     let types = TYPES.iter().filter(|it| it.module().map(KnownModule::Listed) == Some(module));
     let mut directives = types.flat_map(|data_type| data_type.directives);
-    directives.find(|directive| directive.argument == Some(name)).map(|directive| directive.name)
+    let found =
+        directives.find(|it| it.arguments.contains(&name) || it.name.eq_ignore_ascii_case(name));
+    found.map(|directive| directive.name)
 }
 
 /// The directive for a setting of `FT.CONFIG`, whose name is in upper case.
@@ -200,6 +206,7 @@ mod tests {
         for (line, warning) in [
             ("loadmodule a/redistimeseries.so RETENTION_POLICY x", "it is ignored"),
             ("loadmodule redisearch.so NOGC timeout 7", "argument NOGC is accepted but has no"),
+            ("loadmodule redisbloom.so bf-error-rate 7", "it is ignored"),
             ("array-slice-size 1000", "it is ignored"),
             ("ts-compaction-policy x", "it is ignored"),
             ("json.max-path-limit 64", "'json.max-path-limit' is accepted but has no effect"),
@@ -218,6 +225,16 @@ mod tests {
             let reason = read(line).map(drop).unwrap_err();
             assert!(reason.contains(error), "{line}: {reason}");
         }
+    }
+
+    #[test]
+    fn an_argument_may_have_the_name_of_its_directive_or_an_older_one() {
+        // In either case of letters.
+        let text = "loadmodule redisbloom.so bf-error-rate 0.2 CF-BUCKET-SIZE 4\n\
+                    loadmodule redistimeseries.so CHUNK_TYPE UNCOMPRESSED\n";
+        let config = read(text).unwrap().config;
+        let values = ["bf-error-rate", "cf-bucket-size", "ts-encoding"].map(|it| config.value(it));
+        assert_eq!(values, ["0.2", "4", "uncompressed"]);
     }
 
     #[test]

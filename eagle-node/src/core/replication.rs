@@ -100,6 +100,12 @@ impl ReplicaHandshake {
         (self.is_eagledb || self.node.is_some()).then_some(types)
     }
 
+    /// Whether it reads the stream, and is neither an EagleDB nor a Valkey.
+    pub(crate) fn may_be_redis(&self) -> bool {
+        let is_other = self.eagledb_types().is_some() || self.version.is_some();
+        !(is_other || self.wants_snapshot_only || self.reads_snapshot_file) && self.slots.is_empty()
+    }
+
     /// Whether it is a server that loads the data and may not support all types. Tools only store
     /// or parse the data.
     #[must_use]

@@ -12,7 +12,7 @@ use eagle_shard::{
     command::list::lmove::blocks_for_one_item,
     keyspace::change::EventClass,
     shard::{ExecOptions, Shard},
-    spec::{CommandSpec, CommandTraits},
+    spec::{CommandGroup, CommandSpec, CommandTraits},
 };
 
 use crate::{
@@ -143,6 +143,10 @@ impl ShardEngine {
             ignores_limits: source.is_replayed(),
             counts_lookups: !is_auxiliary,
             may_offload: scope.may_wait(),
+            allows_oversized: writes && self.shared.features.version().allows_oversized_values(),
+            has_redis_replica: self.replication.is_on()
+                && matches!(spec.group, CommandGroup::Generic)
+                && self.shared.replicas.has_had_redis(),
         }
     }
 

@@ -82,10 +82,7 @@ pub(super) fn load(
             )?;
             start = loaded.bytes;
             all.keys += loaded.keys;
-            loaded
-                .unknown_types
-                .into_iter()
-                .for_each(|(name, count)| *all.unknown_types.entry(name).or_insert(0) += count);
+            all.refused.merge(loaded.refused);
         }
         file.seek(SeekFrom::Start(start)).map_err(failed)?;
         let is_last = number == files.len();

@@ -4,13 +4,13 @@
 //! connection over which the imported data is sent to this node's shards.
 
 use std::{
-    collections::BTreeMap,
     fmt, io,
     path::{Path, PathBuf},
 };
 
 use eagle_shard::rdb::snapshot::RdbError;
 
+use super::refused::RefusedData;
 use crate::client::{pipeline::PipelineError, request_parser::InvalidRequest};
 
 /// Why an import has failed.
@@ -143,8 +143,7 @@ impl fmt::Display for AofTruncation {
 #[derive(Debug)]
 pub(crate) enum SnapshotLoadError {
     Invalid(RdbError),
-    /// It has data of unknown types, counted by name.
-    UnknownTypes(BTreeMap<String, u64>),
+    Refused(RefusedData),
     Pipeline(PipelineError),
 }
 
@@ -152,11 +151,7 @@ impl fmt::Display for SnapshotLoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Invalid(error) => error.fmt(f),
-            Self::UnknownTypes(counts) => write!(
-                f,
-                "EagleDB has no type for {}: 'skip-unknown yes' leaves that out",
-                list_counts(counts)
-            ),
+            Self::Refused(data) => data.fmt(f),
             Self::Pipeline(error) => error.fmt(f),
         }
     }
@@ -174,10 +169,4 @@ impl From<PipelineError> for SnapshotLoadError {
     fn from(error: PipelineError) -> Self {
         Self::Pipeline(error)
     }
-}
-
-/// Lists counts by name on one line.
-pub(super) fn list_counts(counts: &BTreeMap<String, u64>) -> String {
-    let each = counts.iter().map(|(name, count)| format!("{count} of {name}"));
-    each.collect::<Vec<_>>().join(", ")
 }

@@ -275,15 +275,10 @@ impl ImportPlan {
         if self.has_persistence {
             loader.wait_until_durable()?;
         }
-        let mut unknown = loaded.unknown_types;
-        loader
-            .skipped_counts()
-            .into_iter()
-            .for_each(|(name, count)| *unknown.entry(name).or_insert(0) += count);
-        for (name, count) in &unknown {
-            tracing::warn!("Left out (skip-unknown): {count} of {name}");
-        }
-        if unknown.is_empty() {
+        let mut refused = loaded.refused;
+        refused.add_counts(loader.skipped_counts());
+        refused.log_skipped();
+        if refused.is_empty() {
             self.set_known_files(&config, self.source.files());
         }
         if self.has_persistence {

@@ -9,6 +9,7 @@ pub(crate) mod files;
 pub(crate) mod known_files;
 pub(crate) mod rdb;
 pub(crate) mod rdb_reader;
+pub(crate) mod refused;
 pub(crate) mod source;
 pub(crate) mod sync_files;
 

@@ -2,7 +2,7 @@
 //! commands to the *core* (thread) that owns its shard, over internal client connections. Each
 //! reader thread has a `CoreBatcher`, which groups its commands by core.
 
-use std::{collections::BTreeMap, fs::File, path::Path};
+use std::{fs::File, path::Path};
 
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
@@ -15,8 +15,9 @@ use eagle_shard::{
 };
 
 use super::{
-    error::{ImportError, SnapshotLoadError, list_counts},
+    error::{ImportError, SnapshotLoadError},
     rdb_reader::{self, FileRange, RdbItemSink},
+    refused::RefusedData,
 };
 use crate::{
     client::sharded_loader::{CoreBatcher, ShardedLoader},
@@ -47,21 +48,9 @@ pub(crate) struct LoadSummary {
     recounted_streams: u64,
     /// Empty collections, which are skipped.
     empty_collections: u64,
-    /// Counts of data of unknown types, by name.
-    pub(crate) unknown_types: BTreeMap<String, u64>,
+    pub(crate) refused: RefusedData,
     /// The snapshot's size.
     pub(crate) bytes: u64,
-}
-
-impl LoadSummary {
-    fn skip(&mut self, name: String) {
-        *self.unknown_types.entry(name).or_insert(0) += 1;
-    }
-
-    /// A one-line summary of the skipped data.
-    pub(crate) fn unknown_list(&self) -> String {
-        list_counts(&self.unknown_types)
-    }
 }
 
 /// Loads the snapshot at the start of `file`, and waits until all of it has been applied.
@@ -90,16 +79,17 @@ pub(super) fn load_or_verify(
 }
 
 fn verify_items(file: &File, options: LoadOptions<'_>) -> Result<LoadSummary, SnapshotLoadError> {
-    let mut sinks = [LoadSummary::default(), LoadSummary::default()];
+    let mut sinks = [RefusedData::default(), RefusedData::default()];
     let bytes = rdb_reader::read(file, options.ignores_checksums, &mut sinks, &|_| ())?;
-    match sinks.into_iter().find(|sink| !sink.unknown_types.is_empty() && !options.skips_unknown) {
-        Some(sink) => Err(SnapshotLoadError::UnknownTypes(sink.unknown_types)),
-        None => Ok(LoadSummary { bytes, ..LoadSummary::default() }),
+    let [mut refused, more] = sinks;
+    refused.merge(more);
+    if !refused.is_empty() && !options.skips_unknown {
+        return Err(SnapshotLoadError::Refused(refused));
     }
+    Ok(LoadSummary { bytes, ..LoadSummary::default() })
 }
 
-/// Only counts the data of unknown types.
-impl RdbItemSink for LoadSummary {
+impl RdbItemSink for RefusedData {
     type Error = SnapshotLoadError;
 
     fn consume(
@@ -107,14 +97,9 @@ impl RdbItemSink for LoadSummary {
         item: RdbItem,
         snapshot: &mut RdbParser<FileRange<'_>>,
     ) -> Result<(), SnapshotLoadError> {
-        match item {
-            RdbItem::Search(found) => found.refused.into_iter().for_each(|name| self.skip(name)),
-            RdbItem::Module(name)
-            | RdbItem::Key(RdbKey { value: KeyContent::Unsupported(name), .. }) => self.skip(name),
-            RdbItem::Key(RdbKey { value: KeyContent::Large, .. }) => {
-                snapshot.emit_commands(&mut |_| Ok::<_, SnapshotLoadError>(()))?;
-            }
-            _ => {}
+        self.record(&item);
+        if let RdbItem::Key(RdbKey { value: KeyContent::Large, .. }) = item {
+            snapshot.emit_commands(&mut |_| Ok::<_, SnapshotLoadError>(()))?;
         }
         Ok(())
     }
@@ -144,9 +129,7 @@ fn load_items(
         all.expired_keys += loaded.expired_keys;
         all.recounted_streams += loaded.recounted_streams;
         all.empty_collections += loaded.empty_collections;
-        for (name, count) in loaded.unknown_types {
-            *all.unknown_types.entry(name).or_insert(0) += count;
-        }
+        all.refused.merge(loaded.refused);
     }
     if all.recounted_streams > 0 {
         tracing::warn!(
@@ -158,8 +141,8 @@ fn load_items(
     if all.empty_collections > 0 {
         tracing::warn!("{} collections had no element and were left out", all.empty_collections);
     }
-    if !all.unknown_types.is_empty() && !options.skips_unknown {
-        return Err(SnapshotLoadError::UnknownTypes(all.unknown_types));
+    if !all.refused.is_empty() && !options.skips_unknown {
+        return Err(SnapshotLoadError::Refused(all.refused));
     }
     sharded_loader.wait_for_replies()?;
     Ok(all)
@@ -181,25 +164,20 @@ impl RdbItemSink for ItemLoader<'_> {
         item: RdbItem,
         snapshot: &mut RdbParser<FileRange<'_>>,
     ) -> Result<(), SnapshotLoadError> {
-        // After an unknown type without `skip-unknown`, nothing more is loaded: the rest is only
-        // counted.
-        let keeps_loading = self.options.skips_unknown || self.loaded.unknown_types.is_empty();
+        self.loaded.refused.record(&item);
+        // After a refusal without `skip-unknown`, nothing more is loaded: the rest is only counted.
+        let keeps_loading = self.options.skips_unknown || self.loaded.refused.is_empty();
         match item {
             RdbItem::Aux { name, text } if name == AUX_SEARCH && keeps_loading => {
                 let commands = IndexCatalog::stored_commands(&text).unwrap_or_default();
                 self.define_indexes(&commands)
             }
             RdbItem::Search(definitions) => {
-                definitions.refused.into_iter().for_each(|index| self.loaded.skip(index));
                 self.define_indexes(if keeps_loading { &definitions.commands } else { &[] })
             }
-            RdbItem::Aux { .. } | RdbItem::End { .. } => Ok(()),
+            RdbItem::Aux { .. } | RdbItem::Module(_) | RdbItem::End { .. } => Ok(()),
             RdbItem::Database(number) => {
                 self.database = number;
-                Ok(())
-            }
-            RdbItem::Module(name) => {
-                self.loaded.skip(format!("module {name} (data of no key)"));
                 Ok(())
             }
             RdbItem::Library(code) if keeps_loading => {
@@ -234,7 +212,6 @@ impl ItemLoader<'_> {
         // A small value comes as a `RESTORE` payload. A large one is still in the file, and is read
         // as a sequence of commands.
         match &key.value {
-            KeyContent::Unsupported(type_name) => self.loaded.skip(type_name.clone()),
             KeyContent::Empty => self.loaded.empty_collections += 1,
             KeyContent::Payload(payload) if is_loaded => {
                 let mut number = itoa::Buffer::new();
@@ -250,7 +227,7 @@ impl ItemLoader<'_> {
                 let argv = &argv[..if key.access.is_some() { 7 } else { 5 }];
                 batcher.send_keyed(database, name, argv)?;
             }
-            KeyContent::Payload(_) => {}
+            KeyContent::Payload(_) | KeyContent::Unsupported(_) => {}
             KeyContent::Large => {
                 let mut send = |argv: &[&[u8]]| match is_loaded {
                     true => batcher

@@ -51,7 +51,7 @@ pub const RELEASES: &[ReleaseSpec] = &[
     },
     ReleaseSpec {
         number: "0.2.0",
-        formats: FormatVersions { pool: 10, indexes: 3, backup: 1, stream: 1, cluster: 2 },
+        formats: FormatVersions { pool: 10, indexes: 3, backup: 1, stream: 2, cluster: 2 },
     },
 ];
 
@@ -75,6 +75,11 @@ impl FeatureVersion {
     #[must_use]
     pub fn formats(self) -> FormatVersions {
         RELEASES[self.clamp(Self::FIRST, Self::NEWEST).0 as usize - 1].formats
+    }
+
+    /// Whether sketches may exceed the limits of 0.1.0.
+    pub(crate) fn allows_oversized_values(self) -> bool {
+        self.formats().stream >= 2
     }
 
     pub(crate) fn is_first(&self) -> bool {

@@ -3,7 +3,7 @@
 //!
 //! | code | the file |
 //! | --- | --- |
-//! | 0 | is sound |
+//! | 0 | is sound; what would stop an import is listed |
 //! | 1 | is damaged; the offset is reported |
 //! | 2 | cannot be read, or is not a snapshot |
 
@@ -13,10 +13,18 @@ mod split;
 use std::{collections::BTreeMap, fmt::Write as _, fs::File, path::PathBuf};
 
 use clap::{Parser, Subcommand};
-use eagle_shard::rdb::snapshot::{KeyContent, RdbError, RdbErrorKind, RdbItem, RdbParser};
+use eagle_shard::rdb::{
+    self, DecodeError,
+    snapshot::{KeyContent, RdbError, RdbErrorKind, RdbItem, RdbParser},
+};
 use serde::Serialize;
 
-use crate::core::metrics::prefixes::{PrefixRow, PrefixTable, PrefixUsage};
+use crate::{
+    config::Config,
+    core::metrics::prefixes::{PrefixRow, PrefixTable, PrefixUsage},
+    import::refused::refusals,
+    script::library::LibrarySet,
+};
 
 /// Inspects a snapshot of Redis, Valkey or EagleDB.
 #[derive(Parser)]
@@ -29,7 +37,7 @@ struct SnapshotArgs {
 #[derive(Subcommand)]
 enum SnapshotAction {
     /// Checks whether the file is sound: exit code 0 if it is, 1 if it is damaged, 2 if it is not a
-    /// snapshot.
+    /// snapshot. Lists all data that would stop an import.
     Verify(FileArgs),
     /// Shows what the file contains.
     Info(FileArgs),
@@ -73,8 +81,10 @@ struct SnapshotReport {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     prefixes: Vec<PrefixRow>,
     libraries: u64,
-    /// Data that EagleDB has no type for, by the name of its module or type.
+    /// Data that EagleDB cannot load, by the name of its module or type.
     unknown: BTreeMap<String, u64>,
+    /// All that would stop an import with the default settings, each with its reason.
+    refused: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     damage: Option<SnapshotDamage>,
 }
@@ -132,6 +142,9 @@ pub fn run(arguments: &[String]) -> (String, u8) {
         }
         (None, false) => format!("'{path}' was read to its end. It has no checksum\n"),
     };
+    for refused in &report.refused {
+        let _ = writeln!(text, "would stop an import: {refused}");
+    }
     if is_info {
         describe(&report, &mut text);
     }
@@ -155,26 +168,20 @@ fn scan(
     let mut database = 0;
     loop {
         let start = snapshot.offset();
-        match snapshot.next()? {
+        let item = snapshot.next()?;
+        record_refusals(&item, database, report);
+        match item {
             RdbItem::Aux { name, text } => {
                 let [name, text] = [name, text].map(|bytes| bytes.escape_ascii().to_string());
                 report.facts.insert(name, text);
             }
             RdbItem::Database(number) => database = number,
             RdbItem::Library(_) => report.libraries += 1,
-            RdbItem::Search(found) => {
-                report.unknown.extend(found.refused.into_iter().map(|name| (name, 1)));
-            }
-            RdbItem::Module(name) => *report.unknown.entry(name).or_default() += 1,
+            RdbItem::Search(_) | RdbItem::Module(_) => {}
             RdbItem::Key(key) => {
                 // A large value must be read before the next item. Its commands are discarded.
-                match key.value {
-                    KeyContent::Large => snapshot.emit_commands(&mut |_| Ok::<_, RdbError>(()))?,
-                    KeyContent::Unsupported(what) => {
-                        let name = what.strip_prefix("module ").unwrap_or(&what).to_owned();
-                        *report.unknown.entry(name).or_default() += 1;
-                    }
-                    KeyContent::Payload(_) | KeyContent::Empty => {}
+                if key.value == KeyContent::Large {
+                    snapshot.emit_commands(&mut |_| Ok::<_, RdbError>(()))?;
                 }
                 let kinds = report.databases.entry(database).or_default();
                 let kind = kinds.entry(key.kind.to_owned()).or_default();
@@ -187,10 +194,41 @@ fn scan(
             }
             RdbItem::End { has_checksum } => {
                 (report.has_checksum, report.bytes) = (has_checksum, snapshot.offset());
+                if let Some(last) = report.databases.keys().next_back()
+                    && *last >= Config::default().databases.into()
+                {
+                    report.refused.push(format!("database {last}: 'databases' must be higher"));
+                }
                 return Ok(());
             }
         }
     }
+}
+
+fn record_refusals(item: &RdbItem, database: u64, report: &mut SnapshotReport) {
+    let mut descriptions = Vec::new();
+    for (name, description) in refusals(item) {
+        *report.unknown.entry(name.trim_start_matches("module ").to_owned()).or_default() += 1;
+        descriptions.push(description);
+    }
+    match item {
+        RdbItem::Library(code) => {
+            let error = LibrarySet::default().with_library(code, false).err();
+            descriptions.extend(error.map(|error| format!("a function library: {error}")));
+        }
+        RdbItem::Key(key) => {
+            // The parser has decoded only the values of registered types.
+            if let KeyContent::Payload(payload) = &key.value
+                && rdb::registered_type(payload).is_none()
+                && rdb::load(payload).is_err()
+            {
+                descriptions.push(key.refusal(DecodeError::Invalid("elements")).to_string());
+            }
+            descriptions.iter_mut().for_each(|text| *text = format!("database {database}, {text}"));
+        }
+        _ => {}
+    }
+    report.refused.append(&mut descriptions);
 }
 
 fn describe(report: &SnapshotReport, text: &mut String) {

@@ -15,6 +15,7 @@
 //! | `XADD`, `XTRIM`, `XREADGROUP`   | with IDs, lengths and times                |
 //! | `XDELEX`, `XACKDEL`             | `XDEL`, `XACK`                             |
 //! | `XNACK`, `XCFGSET`              | verbatim, as newer-only commands           |
+//! | `COPY` that Redis would refuse  | `RESTORE`, if a replica may be a Redis     |
 //! | others, such as `SORT ... BY`   | `RESTORE` of each key that was changed     |
 //!
 //! Redis before 7.4 and Valkey before 9 do not know `HPEXPIREAT`, and would abort a transaction
@@ -30,12 +31,19 @@ use eagle_resp::{Args, RespValue, encode_into, number::parse_u64};
 use super::{args::is_keyword, list::lmove::ListMove, stream};
 use crate::{
     call::{DbId, KeyRef, UnixMs},
-    keyspace::{FoundKey, change::AutoRemoval},
+    keyspace::{
+        FoundKey,
+        change::{AutoRemoval, KeyEvent},
+    },
     rdb::{self, RdbFormat},
     shard::Shard,
-    spec::{CommandSpec, ReplEffect},
+    spec::{CommandSpec, DataType, ReplEffect},
     value::CollectionView,
 };
+
+/// The reply of the last step of a `COPY` in place of 1, if that step has propagated the new value.
+/// The command itself must then not be propagated.
+pub const COPIED_AS_VALUE: &[u8] = b":2\r\n";
 
 /// A buffer of RESP-encoded commands for replicas.
 #[derive(Debug, Default)]
@@ -131,8 +139,12 @@ fn is_inner_verbatim(executed: &ExecutedCommand<'_>) -> bool {
 
 impl Shard {
     /// Adds the effect of a command that has just modified this shard. Call it before
-    /// [`Shard::take_changes`].
-    pub fn write_effect(&self, executed: &ExecutedCommand<'_>, out: &mut EffectBuffer) {
+    /// [`Shard::take_changes`]. Returns the database of the effect.
+    pub fn write_effect(&self, executed: &ExecutedCommand<'_>, out: &mut EffectBuffer) -> DbId {
+        if let Some((db, key)) = self.copy_to_propagate() {
+            self.propagate_key(db, key, out);
+            return db;
+        }
         // The command's planner has fetched these records too.
         let checked = self.log.set_checks_reads(true);
         self.propagate_command(executed, out);
@@ -141,6 +153,15 @@ impl Shard {
             out.bytes.extend_from_slice(bytes);
             out.count += count;
         }
+        executed.db
+    }
+
+    /// The destination of the `COPY` that has just ended, if a replica needs its value.
+    pub(super) fn copy_to_propagate(&self) -> Option<(DbId, &[u8])> {
+        let mut changes = self.exec_options.has_redis_replica.then(|| self.changes.modified())?;
+        let copy = changes.find(|change| change.event == KeyEvent::COPY_TO)?;
+        let data_type = DataType::of_value(self.peek_bytes(copy.db, copy.key).1?.value_type())?;
+        (!data_type.is_copyable_in_redis).then_some((copy.db, copy.key))
     }
 
     /// Adds commands to the end of the current command's effect.
@@ -199,17 +220,7 @@ impl Shard {
                 None => self.propagate_key(executed.db, &args[1], out),
             },
             ReplEffect::HashFields { step } => self.propagate_fields(executed, step, out),
-            ReplEffect::RestorePayload => match self.peek_bytes(executed.db, &args[1]) {
-                (_, Some(found)) if rdb::is_readable_by_redis_7_0(&args[3]) => {
-                    let is_usage_option = |at: &usize| {
-                        is_keyword(&args[*at], "IDLETIME") || is_keyword(&args[*at], "FREQ")
-                    };
-                    let usage = (4..args.len() - 1).find(is_usage_option);
-                    let usage = usage.map(|at| [&args[at], &args[at + 1]]);
-                    self.propagate_payload(found, &args[1], &args[3], usage, out);
-                }
-                _ => self.propagate_key(executed.db, &args[1], out),
-            },
+            ReplEffect::RestorePayload => self.propagate_restore(executed.db, args, out),
             ReplEffect::VerbatimSeparate => {
                 let name = executed.spec.name.as_bytes();
                 let argv = std::iter::once(name).chain(args.iter().skip(1));
@@ -224,6 +235,25 @@ impl Shard {
             | ReplEffect::StreamGroupRead
             | ReplEffect::StreamClaim { .. }
             | ReplEffect::StreamDelete { .. } => stream::effect::propagate(self, executed, out),
+        }
+    }
+
+    fn propagate_restore(&self, db: DbId, args: Args<'_>, out: &mut EffectBuffer) {
+        match self.peek_bytes(db, &args[1]) {
+            (_, Some(found)) if rdb::is_readable_by_redis_7_0(&args[3]) => {
+                let is_usage_option = |at: &usize| {
+                    is_keyword(&args[*at], "IDLETIME") || is_keyword(&args[*at], "FREQ")
+                };
+                let usage = (4..args.len() - 1).find(is_usage_option);
+                let usage = usage.map(|at| [&args[at], &args[at + 1]]);
+                // An older EagleDB reads fewer encodings of a module than this one.
+                let is_reencoded =
+                    rdb::registered_type(&args[3]).is_some() && !rdb::is_document(&args[3]);
+                let own = is_reencoded.then(|| self.dump(found));
+                let payload = own.as_deref().unwrap_or(&args[3]);
+                self.propagate_payload(found, &args[1], payload, usage, out);
+            }
+            _ => self.propagate_key(db, &args[1], out),
         }
     }
 

@@ -6,7 +6,7 @@
 //! A `JsonDocument` is a flat sequence of tokens, in which `End` closes an array or an object.
 
 use super::{
-    cbor,
+    DecodeError, cbor,
     format::RdbSink,
     module::{self, read_double, read_signed, read_string, read_unsigned},
     read::RdbReader,
@@ -25,31 +25,34 @@ pub(crate) fn write(document: &JsonDocument, out: &mut dyn RdbSink) {
 }
 
 /// Reads the data after the module id.
-pub(crate) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<JsonDocument> {
+pub(crate) fn read(reader: &mut RdbReader<'_>, version: u64) -> Result<JsonDocument, DecodeError> {
+    const INVALID: DecodeError = DecodeError::Invalid("values or levels of nesting");
+    let parse = |json: &[u8]| text::parse(json).map_err(DecodeError::Json);
+    let string = |reader: &mut RdbReader<'_>| read_string(reader).ok_or(DecodeError::CONTENTS);
     match version {
         0 => {
             let mut tree = JsonDocument::default();
-            read_node(reader, &mut tree)?;
+            read_node(reader, &mut tree).ok_or(INVALID)?;
             // Old trees may have duplicate keys, and strings of arbitrary bytes.
-            text::parse(&write::write(tree.root(), &write::JsonLayout::default())).ok()
+            parse(&write::write(tree.root(), &write::JsonLayout::default()))
         }
         2 => {
-            let document = text::parse(&read_string(reader)?).ok()?;
-            if read_unsigned(reader)? > 0 {
+            let document = parse(&string(reader)?)?;
+            if read_unsigned(reader).ok_or(DecodeError::CONTENTS)? > 0 {
                 // The names of an index and of a field.
-                read_string(reader)?;
-                read_string(reader)?;
+                string(reader)?;
+                string(reader)?;
             }
-            Some(document)
+            Ok(document)
         }
-        VERSION => text::parse(&read_string(reader)?).ok(),
-        4 => cbor::read(&read_string(reader)?),
+        VERSION => parse(&string(reader)?),
+        4 => cbor::read(&string(reader)?).ok_or(INVALID),
         // The other variants refer to strings of earlier documents.
-        VERSION_MAX => match read_string(reader)?.split_first()? {
-            (0 | 3, document) => cbor::read(document),
-            _ => None,
+        VERSION_MAX => match string(reader)?.split_first() {
+            Some((0 | 3, document)) => cbor::read(document).ok_or(INVALID),
+            _ => Err(DecodeError::Version(version)),
         },
-        _ => None,
+        _ => Err(DecodeError::Version(version)),
     }
 }
 
@@ -104,7 +107,7 @@ mod tests {
         let mut bytes = b"\x81\x45\xe2\x52\x38\xdf\x91\x2c".to_vec();
         bytes.push(version);
         bytes.extend_from_slice(body);
-        let RdbValue::Document(document) = module::read(&mut RdbReader(&bytes))? else {
+        let RdbValue::Document(document) = module::read(&mut RdbReader(&bytes)).ok()? else {
             panic!("a document")
         };
         let text = write::write(document.root(), &write::JsonLayout::default());

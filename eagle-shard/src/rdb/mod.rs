@@ -40,6 +40,7 @@ pub(crate) mod module;
 pub(crate) mod native;
 mod packed;
 pub(crate) mod read;
+mod refusal;
 mod search;
 pub mod snapshot;
 mod stream;
@@ -48,6 +49,7 @@ mod write;
 pub use format::AUX_SEARCH;
 pub use functions::{dump_functions, load_functions};
 pub use items::RdbItems;
+pub use refusal::{DecodeError, RefusedKey};
 pub use search::SearchDefinitions;
 /// The RDB version of written payloads: that of Redis 7.0.
 const VERSION: u16 = 10;
@@ -217,6 +219,25 @@ pub fn registered_type(payload: &[u8]) -> Option<&'static DataType> {
         (&kind::MODULE, rest) => module::data_type(read::RdbReader(rest).number()?),
         (&kind, _) => native::data_type(kind),
     }
+}
+
+/// Why the module value in a payload cannot be loaded under a key. `None` for all other payloads.
+#[must_use]
+pub fn module_refusal(key: &[u8], payload: &[u8]) -> Option<RefusedKey> {
+    let value = read::RdbReader(payload.strip_prefix(&[kind::MODULE])?);
+    let reason = module::read(&mut { value }).err()?;
+    Some(module::refusal(key, { value }.number()?, reason))
+}
+
+/// Whether a payload holds an *oversized* value: one beyond the limits of EagleDB 0.1.0, which must
+/// be able to load all data until an upgrade is finalized.
+pub(crate) fn is_oversized(payload: &[u8]) -> bool {
+    let mut reader = read::RdbReader(payload);
+    if let Some(rest) = payload.strip_prefix(&[format::opcode::KEY_META]) {
+        reader.0 = rest;
+        snapshot::skip::metadata(&mut reader);
+    }
+    reader.byte() == Some(kind::MODULE) && module::is_oversized(reader)
 }
 
 /// Whether a payload holds a JSON document.

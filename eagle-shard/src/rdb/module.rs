@@ -7,10 +7,10 @@
 //! The byte format is that of Redis 7.2.
 
 use super::{
-    RdbValue, finish_payload,
+    DecodeError, RdbValue, RefusedKey, finish_payload,
     format::{RdbSink, put_number},
     kind,
-    native::RdbInput,
+    native::{ArgvSink, RdbInput},
     read::RdbReader,
 };
 use crate::{keyspace::FoundKey, shard::Shard, spec::DataType, types::TYPES};
@@ -49,9 +49,27 @@ pub(super) fn type_name(module: u64) -> Option<&'static str> {
 
 /// The same for the type itself.
 pub(super) fn data_type(module: u64) -> Option<&'static DataType> {
+    find_type(module).ok()
+}
+
+pub(super) fn find_type(module: u64) -> Result<&'static DataType, DecodeError> {
     let mut types = TYPES.iter().filter(|data_type| data_type.module().is_some());
-    let found = types.find(|data_type| id(data_type.name()) == module >> VERSION_BITS)?;
-    (version(module) <= found.rdb.version_max).then_some(*found)
+    match types.find(|data_type| id(data_type.name()) == module >> VERSION_BITS) {
+        Some(found) if version(module) <= found.rdb.version_max => Ok(found),
+        Some(_) => Err(DecodeError::Version(version(module))),
+        None => Err(DecodeError::UnknownType),
+    }
+}
+
+/// The name of a module type: nine characters of six bits, followed by ten bits of version.
+pub(super) fn name(module: u64) -> String {
+    const CHARACTERS: &[u8; 64] =
+        b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    (0..9).map(|at| char::from(CHARACTERS[(module >> (58 - 6 * at) & 63) as usize])).collect()
+}
+
+pub(super) fn refusal(key: &[u8], module: u64, reason: DecodeError) -> RefusedKey {
+    RefusedKey { key: key.to_vec(), type_name: name(module), reason }
 }
 
 /// The encoding version in a module id.
@@ -60,11 +78,32 @@ pub(super) const fn version(module: u64) -> u64 {
 }
 
 /// Reads a module value, after its type byte.
-pub(super) fn read(reader: &mut RdbReader<'_>) -> Option<RdbValue> {
+pub(super) fn read(reader: &mut RdbReader<'_>) -> Result<RdbValue, DecodeError> {
+    let module = reader.number().ok_or(DecodeError::CONTENTS)?;
+    let value = (find_type(module)?.rdb.read)(reader, version(module))?;
+    read_end(reader).map(|()| value)
+}
+
+/// Reads it as commands. `None` if its type has none for that.
+pub(super) fn read_as_chunks(
+    mut reader: RdbReader<'_>,
+    key: &[u8],
+    emit: ArgvSink<'_>,
+) -> Option<Result<(), DecodeError>> {
     let module = reader.number()?;
-    let value = (data_type(module)?.rdb.read)(reader, version(module))?;
-    reader.number().filter(|kind| *kind == END)?;
-    Some(value)
+    let convert = data_type(module)?.rdb.to_chunks?;
+    Some(convert(&mut reader, version(module), key, emit).and_then(|()| read_end(&mut reader)))
+}
+
+fn read_end(reader: &mut RdbReader<'_>) -> Result<(), DecodeError> {
+    (reader.number() == Some(END)).then_some(()).ok_or(DecodeError::Invalid("last fields"))
+}
+
+/// See [`super::is_oversized`].
+pub(super) fn is_oversized(mut reader: RdbReader<'_>) -> bool {
+    let Some(module) = reader.number() else { return false };
+    data_type(module).and_then(|it| (it.rdb.is_oversized)(&mut reader, version(module)))
+        == Some(true)
 }
 
 /// Whether a module's auxiliary data has nothing but zeros, such as the length of an empty list.

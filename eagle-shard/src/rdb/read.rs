@@ -118,7 +118,7 @@ impl<'a> RdbReader<'a> {
     pub(crate) fn string_pieces(&mut self, mut emit: impl FnMut(&[u8])) -> Option<()> {
         let mut rest = *self;
         if !matches!(rest.read_length()?, RdbLength::Special(3)) {
-            return self.string().map(|whole| emit(&whole));
+            return self.borrowed_string().map(|whole| emit(&whole));
         }
         let (packed, len) = (rest.count()?, usize::try_from(rest.number()?).ok()?);
         let mut decompressor = LzfDecompressor::new(rest.take(packed)?, len);
@@ -314,10 +314,10 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
             stream.read_producers(&mut reader);
             RdbValue::Stream(Box::new(stream))
         }
-        kind::MODULE => module::read(&mut reader)?,
+        kind::MODULE => module::read(&mut reader).ok()?,
         _ => {
             let codec = &native::data_type(kind).filter(|_| dialect == RdbDialect::Redis)?.rdb;
-            (codec.read)(&mut reader, codec.version)?
+            (codec.read)(&mut reader, codec.version).ok()?
         }
     };
     (!is_empty(&value)).then_some(value)

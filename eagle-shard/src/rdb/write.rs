@@ -3,7 +3,9 @@
 use super::{
     RdbFormat,
     format::{RdbSink, put_long_string, put_number},
-    kind, module, stream,
+    kind, module,
+    read::DECOMPRESSED_BYTES_MAX,
+    stream,
 };
 use crate::{
     call::UnixMs,
@@ -27,7 +29,8 @@ pub(super) fn value(
         if let Some(bytes) = bytes.to_short() {
             out.put_string(&bytes);
         } else {
-            let compresses = out.compresses().unwrap_or(false);
+            let compresses =
+                out.compresses() == Some(true) && bytes.len() <= DECOMPRESSED_BYTES_MAX;
             put_long_string(out, bytes.len(), &|emit| bytes.for_each(emit), compresses);
         }
     } else if let Ok(list) = shard.entries(&value::LIST, found) {

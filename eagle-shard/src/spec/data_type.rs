@@ -5,7 +5,12 @@
 use super::{CommandGroup, CommandSpec};
 use crate::{
     keyspace::{FoundKey, change::EventClass, digest::DataDigest, relations::TypeRelations},
-    rdb::{RdbValue, format::RdbSink, native::CommandConverter, read::RdbReader},
+    rdb::{
+        DecodeError, RdbValue,
+        format::RdbSink,
+        native::{ArgvSink, CommandConverter},
+        read::RdbReader,
+    },
     search::GraphParams,
     shard::Shard,
     types::TYPES,
@@ -36,6 +41,8 @@ pub struct DataType {
     pub in_redis: RedisSupport,
     /// What a Valkey with its own module can replicate.
     pub in_valkey: ValkeySupport,
+    /// Whether `COPY` works for it in Redis.
+    pub(crate) is_copyable_in_redis: bool,
     /// The commands that Redis propagates although they have failed, each with that error.
     pub propagated_errors: &'static [(&'static str, &'static str)],
     pub(crate) rdb: RdbCodec,
@@ -180,8 +187,15 @@ pub(crate) struct RdbCodec {
     pub(crate) version_max: u64,
     pub(crate) write: fn(&Shard, FoundKey, &mut dyn RdbSink),
     /// Parses an untrusted value of this version.
-    pub(crate) read: fn(&mut RdbReader<'_>, u64) -> Option<RdbValue>,
+    pub(crate) read: fn(&mut RdbReader<'_>, u64) -> Result<RdbValue, DecodeError>,
+    /// Tests a value for [`crate::rdb::is_oversized`], without decoding its contents.
+    pub(crate) is_oversized: fn(&mut RdbReader<'_>, u64) -> Option<bool>,
+    /// For a type whose large values Redis too can load by a sequence of commands.
+    pub(crate) to_chunks: Option<ChunkConverter>,
 }
+
+/// Parses an untrusted value of a version, and emits short commands that create it under a key.
+type ChunkConverter = fn(&mut RdbReader<'_>, u64, &[u8], ArgvSink<'_>) -> Result<(), DecodeError>;
 
 /// A directive of a type. It can be changed at runtime.
 #[derive(Debug)]
@@ -190,8 +204,8 @@ pub struct TypeDirective {
     pub name: &'static str,
     /// Its name in Valkey.
     pub alias: Option<&'static str>,
-    /// The argument of `loadmodule` that sets it.
-    pub argument: Option<&'static str>,
+    /// The arguments of `loadmodule` that set it, besides its name.
+    pub arguments: &'static [&'static str],
     /// The valid values.
     pub range: DirectiveRange,
     /// The value of a number unless it is set.

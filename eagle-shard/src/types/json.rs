@@ -32,6 +32,7 @@ pub(super) static TYPE: DataType = DataType {
         directive_prefixes: &["json-", "json."],
     }),
     in_valkey: ValkeySupport::Full,
+    is_copyable_in_redis: true,
     propagated_errors: &[],
     rdb: RdbCodec {
         version: document::VERSION,
@@ -39,9 +40,9 @@ pub(super) static TYPE: DataType = DataType {
         write: |shard, found, out| {
             document::write(&shard.document(found).expect("a document"), out);
         },
-        read: |reader, version| {
-            Some(RdbValue::Document(Box::new(document::read(reader, version)?)))
-        },
+        read: |reader, version| Ok(RdbValue::Document(Box::new(document::read(reader, version)?))),
+        is_oversized: |_, _| Some(false),
+        to_chunks: None,
     },
     graph_params: None,
     relations: None,

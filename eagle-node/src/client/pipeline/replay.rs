@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use eagle_resp::{OwnedArgs, encode};
 use eagle_shard::{
-    command::args::is_keyword, persistence::replica_mark::SET_REPLICA_MARK, types::TYPES,
+    command::args::is_keyword, persistence::replica_mark::SET_REPLICA_MARK, rdb, types::TYPES,
 };
 
 use super::{
@@ -106,6 +106,11 @@ impl CommandPipeline {
             [_] if is_keyword(name, "MULTI") => self.replay.is_in_transaction = true,
             [_] if is_keyword(name, "EXEC") => self.replay.is_in_transaction = false,
             [_, db] if is_keyword(name, "SELECT") => self.replay.db = db.to_vec(),
+            [_, key, _, payload, ..] if is_restore(name) => {
+                if let Some(refused) = rdb::module_refusal(key, payload) {
+                    tracing::warn!("Left out (skip-unknown): {refused}");
+                }
+            }
             _ => {}
         }
         let Some((key, db)) = overwritten_key(&argv, &self.replay.db) else {
@@ -188,8 +193,12 @@ fn overwritten_key<'a>(argv: &[&'a [u8]], db: &'a [u8]) -> Option<(&'a [u8], &'a
             Some((to, named.map_or(db, |pair| pair[1])))
         }
         [name, key, _, _, ref options @ ..] if replaces(options) => {
-            (is_keyword(name, "RESTORE") || is_keyword(name, "RESTORE-ASKING")).then_some((key, db))
+            is_restore(name).then_some((key, db))
         }
         _ => None,
     }
+}
+
+fn is_restore(name: &[u8]) -> bool {
+    is_keyword(name, "RESTORE") || is_keyword(name, "RESTORE-ASKING")
 }

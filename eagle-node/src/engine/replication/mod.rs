@@ -22,7 +22,7 @@ pub mod replica_gate;
 
 use eagle_shard::{
     call::DbId,
-    command::effect::{EffectBuffer, ExecutedCommand, is_verbatim},
+    command::effect::{COPIED_AS_VALUE, EffectBuffer, ExecutedCommand, is_verbatim},
     keyspace::change::AutoRemoval,
     spec::{CommandRoute, MultiKeyPlan},
 };
@@ -250,8 +250,8 @@ impl ShardEngine {
                 db: context.meta.db,
                 reply,
             };
-            self.shard.write_effect(&executed, &mut stream.commands);
-            stream.push(context.meta.db, transaction);
+            let db = self.shard.write_effect(&executed, &mut stream.commands);
+            stream.push(db, transaction);
         }
         self.replication = stream;
     }
@@ -275,8 +275,11 @@ impl ShardEngine {
         steps: Option<MultiKeyPlan>,
         conn: ConnId,
         context: &RequestContext<'_>,
-        reply: &[u8],
+        reply: &mut [u8],
     ) {
+        if steps == Some(MultiKeyPlan::Copy) && reply == COPIED_AS_VALUE {
+            return reply.copy_from_slice(b":1\r\n");
+        }
         let is_propagated = match steps {
             // The only shard has already propagated it.
             None if self.cores == 1 => false,

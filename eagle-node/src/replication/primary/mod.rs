@@ -435,9 +435,9 @@ impl ReplicationSource {
     fn accept_replica(&mut self, sync_request: SyncRequest, socket: OwnedFd) {
         let (shared, repl_id) = (self.shared.clone(), self.shared.replication_id.get());
         let stats = &shared.replicas;
-        let knows_field_expiry = shared.config().1.replica.assumes_field_expiry;
-        let rdb_format = sync_request.snapshot_format(knows_field_expiry);
-        let mut link = ReplicaLink::new(socket, sync_request, rdb_format, self.now);
+        stats.record_replica(sync_request.handshake.may_be_redis());
+        let format = sync_request.snapshot_format(shared.config().1.replica.assumes_field_expiry);
+        let mut link = ReplicaLink::new(socket, sync_request, format, self.now);
         if !self.admit_group_member(&mut link) {
             return;
         }
@@ -450,8 +450,7 @@ impl ReplicationSource {
         let offset =
             offset.filter(|(id, offset)| repl_id.covers(id, *offset)).map(|(_, offset)| offset);
         let offset = offset.filter(|at| {
-            rdb_format != SyncFormats::NO_FIELD_EXPIRY
-                || self.merger.is_safe_for_legacy_replica(*at)
+            format != SyncFormats::NO_FIELD_EXPIRY || self.merger.is_safe_for_legacy_replica(*at)
         });
         let name = link.name();
         // A rejected replica retries every second.

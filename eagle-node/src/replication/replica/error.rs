@@ -2,12 +2,12 @@
 
 use std::{fmt, io};
 
-use eagle_shard::rdb::snapshot::RdbError;
+use eagle_shard::rdb::{RefusedKey, snapshot::RdbError};
 
 use super::link_machine::ProtocolError;
 use crate::{
     client::{connection::ConnectionError, pipeline::PipelineError},
-    import::error::ImportError,
+    import::{error::ImportError, refused::RefusedData},
 };
 
 /// Why the link to the primary has ended. The texts call the primary "it".
@@ -38,10 +38,10 @@ pub(crate) enum LinkError {
     MissingDatabase {
         number: u64,
     },
-    /// The RDB has data of an unknown type.
-    UnknownType {
-        name: String,
-    },
+    /// The RDB has data that cannot be loaded.
+    Refused(RefusedData),
+    /// It has a value that needs a later feature version.
+    Oversized(RefusedKey),
     /// The RDB has a function library that fails to load here.
     InvalidLibrary {
         reason: String,
@@ -79,9 +79,8 @@ impl fmt::Display for LinkError {
                 "it has keys in database {number}: start this node with '--databases {}'",
                 number + 1
             ),
-            Self::UnknownType { name } => {
-                write!(f, "EagleDB has no type for its {name}: 'skip-unknown yes' leaves that out")
-            }
+            Self::Refused(data) => data.fmt(f),
+            Self::Oversized(key) => write!(f, "cannot load {key}"),
             Self::InvalidLibrary { reason } => write!(f, "its functions are refused: {reason}"),
             Self::NoSpace { needed, available, limit } => write!(
                 f,

@@ -148,9 +148,7 @@ fn load(link: &PrimaryLink, file: &File, name: &str, kind: SyncKind) -> Result<u
         base_offset: 0,
     };
     let loaded = rdb::load(file, Path::new(name), &mut loader, options)?;
-    if !loaded.unknown_types.is_empty() {
-        tracing::warn!("Left out (skip-unknown): {}", loaded.unknown_list());
-    }
+    loaded.refused.log_skipped();
     if config.pool != PoolMode::None {
         loader.wait_until_durable()?;
     }

@@ -9,7 +9,10 @@ use std::{fs::File, io};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::{Call, DbId, UnixMs},
-    rdb::snapshot::{KeyContent, RdbItem, RdbParser},
+    rdb::{
+        DecodeError,
+        snapshot::{KeyContent, RdbItem, RdbParser},
+    },
     shard::{Shard, ShardConfig},
 };
 
@@ -17,7 +20,10 @@ use super::{error::LinkError, role::LinkContext};
 use crate::{
     client::connection::ServerConnection,
     config::{Config, PoolMode},
-    import::rdb_reader::{self, FileRange, RdbItemSink},
+    import::{
+        rdb_reader::{self, FileRange, RdbItemSink},
+        refused::RefusedData,
+    },
     script::library::LibrarySet,
     shared::{loading::reader_count, replication::primary_link::SyncKind},
     table,
@@ -80,6 +86,7 @@ pub(super) fn check_snapshot(
         .filter(|space| space.in_pools.min(space.on_disk) / EXPANSION_MAX < rdb_bytes);
     let new_verifier = |seed| RdbVerifier {
         config: &config,
+        allows_oversized: context.shared.features.version().allows_oversized_values(),
         bytes_per_sample: space.map(|_| rdb_bytes / (SAMPLES_PER_SHARD * shards as u64) + 1),
         rng: fastrand::Rng::with_seed(seed),
         scratch: None,
@@ -100,6 +107,7 @@ pub(super) fn check_snapshot(
 /// Checks the items that one thread reads.
 struct RdbVerifier<'a> {
     config: &'a Config,
+    allows_oversized: bool,
     /// `None` if the keys are certain to fit.
     bytes_per_sample: Option<u64>,
     rng: fastrand::Rng,
@@ -166,39 +174,36 @@ impl RdbItemSink for RdbVerifier<'_> {
         item: RdbItem,
         snapshot: &mut RdbParser<FileRange<'_>>,
     ) -> Result<(), LinkError> {
-        let unknown = match item {
+        let mut refused = RefusedData::default();
+        refused.record(&item);
+        match item {
+            _ if !refused.is_empty() && !self.config.import.skips_unknown => {
+                Err(LinkError::Refused(refused))
+            }
             RdbItem::Database(number) if number >= u64::from(self.config.databases) => {
-                return Err(LinkError::MissingDatabase { number });
+                Err(LinkError::MissingDatabase { number })
             }
             RdbItem::Library(code) => {
                 let loaded = LibrarySet::default().with_library(&code, false).map(drop);
-                return loaded
-                    .map_err(|error| LinkError::InvalidLibrary { reason: error.to_string() });
+                loaded.map_err(|error| LinkError::InvalidLibrary { reason: error.to_string() })
             }
-            RdbItem::Module(name) => format!("module {name}"),
-            // Search indexes that EagleDB cannot create.
-            RdbItem::Search(found) if !found.refused.is_empty() => found.refused.join(", "),
-            RdbItem::Key(key) => match key.value {
-                // A large value is parsed as a series of commands.
-                KeyContent::Large => {
-                    return snapshot.emit_commands(&mut |argv| {
-                        self.sample(argv);
-                        Ok(())
-                    });
+            RdbItem::Key(key) => match &key.value {
+                KeyContent::Unsupported(_) | KeyContent::Empty => Ok(()),
+                _ if key.is_oversized && !self.allows_oversized => {
+                    Err(LinkError::Oversized(key.refusal(DecodeError::Oversized)))
                 }
+                // A large value is parsed as a series of commands.
+                KeyContent::Large => snapshot.emit_commands(&mut |argv| {
+                    self.sample(argv);
+                    Ok(())
+                }),
                 KeyContent::Payload(payload) => {
                     let ttl = if key.expiry.is_some() { b"1" } else { b"0" };
-                    self.sample(&[b"RESTORE", &key.name, ttl, &payload]);
-                    return Ok(());
+                    self.sample(&[b"RESTORE", &key.name, ttl, payload]);
+                    Ok(())
                 }
-                KeyContent::Unsupported(type_name) => type_name,
-                KeyContent::Empty => return Ok(()),
             },
-            _ => return Ok(()),
-        };
-        if self.config.import.skips_unknown {
-            return Ok(());
+            _ => Ok(()),
         }
-        Err(LinkError::UnknownType { name: unknown })
     }
 }

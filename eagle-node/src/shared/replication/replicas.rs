@@ -112,6 +112,7 @@ pub struct ReplicaRegistry {
     has_overflowed: AtomicBool,
     /// A full sync was refused recently and this was logged, so further ones are not.
     pub has_logged_refusal: AtomicBool,
+    has_had_redis: AtomicBool,
     good_count: AtomicUsize,
     has_unsent: AtomicBool,
     /// The replicas that send acknowledgements, and how many of them have all commands of the
@@ -140,6 +141,7 @@ pub struct ReplicaRegistry {
 impl Default for ReplicaRegistry {
     fn default() -> Self {
         Self {
+            has_had_redis: AtomicBool::default(),
             is_streaming: AtomicBool::default(),
             streams_without_cut: AtomicBool::default(),
             is_full_sync_requested: AtomicBool::default(),
@@ -171,6 +173,16 @@ impl Default for ReplicaRegistry {
 }
 
 impl ReplicaRegistry {
+    /// Whether a replica that may be a Redis has connected since the start. One that has left may
+    /// resume from the backlog.
+    pub(crate) fn has_had_redis(&self) -> bool {
+        self.has_had_redis.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn record_replica(&self, may_be_redis: bool) {
+        self.has_had_redis.fetch_or(may_be_redis, Ordering::Release);
+    }
+
     /// The state for a node with this many cores.
     #[must_use]
     pub fn new(cores: u16) -> Self {

@@ -18,7 +18,7 @@
 use crate::{
     CopyProgress, ExportCursor, ExportedValue,
     call::Call,
-    command::{GENERIC_DEFAULTS, args, first_key_at},
+    command::{GENERIC_DEFAULTS, args, effect::COPIED_AS_VALUE, first_key_at},
     error::Error,
     keyspace::change::{EventClass, KeyEvent},
     shard::Shard,
@@ -139,8 +139,15 @@ fn import(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
         shard.notify_overwrite(call.db, key, old);
     }
-    call.reply.integer(i64::from(is_imported));
+    reply_stored(shard, call, is_imported);
     Ok(())
+}
+
+fn reply_stored(shard: &Shard, call: &mut Call<'_>, is_stored: bool) {
+    match shard.copy_to_propagate() {
+        Some(_) => call.reply.out.extend_from_slice(COPIED_AS_VALUE),
+        None => call.reply.integer(is_stored.into()),
+    }
 }
 
 fn moved(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -164,7 +171,7 @@ fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         CopyProgress::Complete => {
             shard.notify(db, new, KeyEvent::COPY_TO);
             shard.notify_overwrite(db, new, old);
-            call.reply.integer(1);
+            reply_stored(shard, call, true);
         }
         CopyProgress::Partial(next) => call.reply.bulk(next.raw().to_string().as_bytes()),
     }

@@ -35,6 +35,7 @@ use crate::{
 
 pub mod array;
 pub mod get;
+mod precision;
 pub mod put;
 pub mod scalar;
 

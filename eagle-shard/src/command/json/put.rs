@@ -8,10 +8,11 @@
 use std::collections::HashMap;
 
 use eagle_pmem::RecordSizes;
+use eagle_resp::{Args, OwnedArgs};
 
 use super::{
     JSON_DEFAULTS, NO_KEY, TOO_MANY_MATCHES, VALUE_COMPLEXITY, check_type, find_matches,
-    open_for_write, parse_path, parse_value, parse_value_with, path_at,
+    open_for_write, parse_path, parse_value, parse_value_with, path_at, precision::FloatFormat,
 };
 use crate::{
     call::{Call, KeyRef},
@@ -24,7 +25,9 @@ use crate::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
         MultiKeyPlan, ReplEffect,
     },
-    value::document::{DocumentError, JsonDocument, JsonEdits, JsonRef, JsonToken, path::JsonPath},
+    value::document::{
+        DocumentError, JsonDocument, JsonEdits, JsonRef, JsonToken, path::JsonPath, read, write,
+    },
 };
 
 /// Spec defaults for commands that modify one key.
@@ -40,7 +43,8 @@ pub(super) const JSON_WRITE_DEFAULTS: CommandSpec = CommandSpec {
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.set",
-        syntax: "key path value [condition: NX | XX]",
+        syntax: "key path value [condition: NX | XX] [FPHA {type: BF16 | FP16 | FP32 | FP64}]",
+        repl_effect: ReplEffect::Rewritten(|_, args| Vec::from_iter(without_precision(args))),
         arity: -4,
         complexity: "O(N+M) for N bytes searched or replaced and M bytes written",
         summary: "Writes a whole document, or the values that a path matches.",
@@ -213,19 +217,41 @@ fn replace_document(
     shard.put_document(call.db, key, old, value, expiry)
 }
 
-fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let mut condition = JsonSetCondition::Always;
-    for option in call.args.iter().skip(4) {
-        condition = match option {
+fn parse_set_options(
+    args: Args<'_>,
+) -> Result<(JsonSetCondition, Option<&'static FloatFormat>), Error> {
+    let (mut condition, mut format) = (JsonSetCondition::Always, None);
+    let mut options = args.iter().skip(4);
+    while let Some(option) = options.next() {
+        match option {
+            _ if is_keyword(option, "FPHA") && format.is_none() => {
+                format = Some(FloatFormat::parse(options.next().ok_or(Error::Syntax)?)?);
+            }
             _ if condition != JsonSetCondition::Always => return Err(Error::Syntax),
-            _ if is_keyword(option, "NX") => JsonSetCondition::IfAbsent,
-            _ if is_keyword(option, "XX") => JsonSetCondition::IfPresent,
+            _ if is_keyword(option, "NX") => condition = JsonSetCondition::IfAbsent,
+            _ if is_keyword(option, "XX") => condition = JsonSetCondition::IfPresent,
             _ => return Err(Error::Syntax),
-        };
+        }
     }
+    Ok((condition, format))
+}
+
+/// A successful `JSON.SET` with `FPHA` as one of the rounded value, which older replicas accept.
+fn without_precision(args: Args<'_>) -> Option<OwnedArgs> {
+    let format = parse_set_options(args).ok()?.1?;
+    let value = format.round_arrays(&read::parse(&args[3]).ok()?).ok()?;
+    let text = write::write(value.root(), &write::JsonLayout::default());
+    Some([b"JSON.SET", &args[1], &args[2], &text].into_iter().collect())
+}
+
+fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let (condition, format) = parse_set_options(call.args)?;
     let path = path_at(call, 2)?;
     // The old document is needed unless the root is replaced.
-    let value = parse_value_with(shard, call.arg(3)?, !path.is_root())?;
+    let mut value = parse_value_with(shard, call.arg(3)?, !path.is_root())?;
+    if let Some(format) = format {
+        value = format.round_arrays(&value)?;
+    }
     let key = first_key_at(shard, call, 1)?;
     if set_value(shard, call, key, (&path, &value, condition), KeyEvent::JSON_SET)? {
         call.reply.ok();

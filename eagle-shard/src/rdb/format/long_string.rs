@@ -9,7 +9,6 @@ use super::{
     lzf::{self, LzfCompressor},
     put_number,
 };
-use crate::rdb::read::DECOMPRESSED_BYTES_MAX;
 
 /// Bytes that are compressed at once.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -28,7 +27,7 @@ pub(crate) fn put_long_string(
     pieces: StringPieces<'_>,
     compresses: bool,
 ) {
-    if compresses && (BLOCK_BYTES..=DECOMPRESSED_BYTES_MAX).contains(&len) {
+    if compresses && len >= BLOCK_BYTES {
         let (mut buffered, mut packed_len) = (Vec::new(), 0);
         compress(pieces, &mut |packed| {
             packed_len += packed.len();

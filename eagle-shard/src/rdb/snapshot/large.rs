@@ -21,6 +21,8 @@ use crate::{
 /// Approximate limits on the arguments and bytes of one command.
 const COMMAND_ARGS_MAX: usize = 512;
 const COMMAND_BYTES_MAX: usize = 64 << 10;
+/// The container type of a quicklist node that is a single item.
+const PLAIN: u64 = 1;
 /// Bytes of a string per command, so that a core handles it in under a millisecond.
 pub const STRING_PIECE_BYTES: usize = 1 << 20;
 
@@ -100,22 +102,37 @@ impl<R: Read> RdbParser<R> {
     pub fn emit_commands<E: From<RdbError>>(&mut self, emit: CommandSink<'_, E>) -> Result<(), E> {
         let (key, kind) = self.pending_large_value.take().expect("a large value comes next");
         let source = &mut self.source;
-        if let Some(convert) = converter(kind) {
-            return emit_converted(source, &key, convert, emit);
+        match native::converter(kind) {
+            Some(convert) => emit_converted(source, &key, convert, emit),
+            None if kind != kind::MODULE => self.emit_classic(&key, kind, emit),
+            None if is_chunked(source.peek(SMALL_VALUE_BYTES)?) => {
+                emit_converted(source, &key, convert_module, emit)
+            }
+            None => emit_buffered(source, &key, emit),
         }
+    }
+
+    /// The same for a type that is not in the registry.
+    fn emit_classic<E: From<RdbError>>(
+        &mut self,
+        key: &[u8],
+        kind: u8,
+        emit: CommandSink<'_, E>,
+    ) -> Result<(), E> {
+        let source = &mut self.source;
         let name = match kind {
-            kind::STRING => return emit_string(source, &key, emit),
+            kind::STRING => return emit_string(source, key, emit),
             kind if kind::is_stream(kind) => {
                 let producers = std::mem::take(&mut self.producers);
                 self.miscounted_streams +=
-                    u64::from(emit_stream(source, (&key, kind), &producers, emit)?);
+                    u64::from(emit_stream(source, (key, kind), &producers, emit)?);
                 return Ok(());
             }
             kind::HASH_EXPIRING_VALKEY if self.dialect == RdbDialect::Valkey => {
-                return emit_expiring_hash(source, &key, kind, true, emit);
+                return emit_expiring_hash(source, key, kind, true, emit);
             }
             kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX => {
-                return emit_expiring_hash(source, &key, kind, false, emit);
+                return emit_expiring_hash(source, key, kind, false, emit);
             }
             kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
                 "RPUSH"
@@ -124,7 +141,7 @@ impl<R: Read> RdbParser<R> {
             kind::HASH | kind::HASH_ZIPMAP | kind::HASH_ZIPLIST | kind::HASH_LISTPACK => "HSET",
             _ => "ZADD",
         };
-        let mut batcher = ElementBatcher { name, key: &key, items: Vec::new(), bytes: 0, emit };
+        let mut batcher = ElementBatcher { name, key, items: Vec::new(), bytes: 0, emit };
         let begin = source.offset();
         let malformed = || RdbError { offset: begin, reason: RdbErrorKind::Malformed };
         match kind {
@@ -149,7 +166,6 @@ impl<R: Read> RdbParser<R> {
                 }
             }
             kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
-                const PLAIN: u64 = 1;
                 for _ in 0..source.number()? {
                     let is_plain = kind == kind::LIST_QUICKLIST_2 && source.number()? == PLAIN;
                     let node = source.string()?;
@@ -204,11 +220,6 @@ pub(super) fn is_chunked(ahead: &[u8]) -> bool {
     })
 }
 
-/// The converter for a large value of a registered type.
-fn converter(kind: u8) -> Option<CommandConverter> {
-    if kind == kind::MODULE { Some(convert_module) } else { native::converter(kind) }
-}
-
 /// Converts a value for which [`is_chunked`] holds.
 fn convert_module(input: &mut dyn RdbInput, key: &[u8], emit: ArgvSink<'_>) -> Option<()> {
     let format = module::data_type(input.read_number()?)?.own_format()?;
@@ -228,6 +239,19 @@ fn emit_converted<E: From<RdbError>>(
     emitted?;
     let malformed = input.source.error(RdbErrorKind::Malformed);
     converted.ok_or_else(|| input.error.unwrap_or(malformed).into())
+}
+
+/// Emits a module value that the parser has buffered and validated.
+fn emit_buffered<E: From<RdbError>>(
+    source: &mut RdbSource<impl Read>,
+    key: &[u8],
+    emit: CommandSink<'_, E>,
+) -> Result<(), E> {
+    let (value, mut emitted) = (RdbReader(source.take_skipped(skip::module_value)?), Ok(()));
+    module::read_as_chunks(value, key, &mut |argv| {
+        emit(argv).map_err(|error| emitted = Err(error)).ok()
+    });
+    emitted
 }
 
 /// Emits a string as `SET`, followed by `APPEND` commands.

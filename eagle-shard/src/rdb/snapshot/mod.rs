@@ -25,8 +25,8 @@ use std::{fmt, io::Read};
 pub use self::large::STRING_PIECE_BYTES;
 use self::source::RdbSource;
 use super::{
-    RdbDialect, SearchDefinitions, VALKEY_VERSION, finish_payload,
-    format::{AUX_BLOCK, AUX_PRODUCERS, BlockRecord, MAGIC_BYTES, opcode, put_number},
+    DecodeError, RdbDialect, RefusedKey, SearchDefinitions, VALKEY_VERSION, finish_payload,
+    format::{AUX_BLOCK, AUX_PRODUCERS, BlockRecord, MAGIC_BYTES, opcode},
     kind, module, native,
     read::RdbReader,
     stream,
@@ -36,6 +36,8 @@ pub use crate::memory::access_time::AccessInfo;
 
 /// Maximum size of a value that is returned as a payload.
 const SMALL_VALUE_BYTES: usize = 256 << 10;
+/// The same for a type that has no other way. A request has offsets of 32 bits.
+const PAYLOAD_BYTES_MAX: usize = 3 << 30;
 
 /// Why a file is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,6 +133,16 @@ pub struct RdbKey {
     pub value: KeyContent,
     /// Its idle time or LFU count, if the file has one.
     pub access: Option<AccessInfo>,
+    /// Whether its value is beyond the limits of EagleDB 0.1.0.
+    pub is_oversized: bool,
+}
+
+impl RdbKey {
+    /// Its refusal for this reason.
+    #[must_use]
+    pub fn refusal(&self, reason: DecodeError) -> RefusedKey {
+        RefusedKey { key: self.name.clone(), type_name: self.kind.to_owned(), reason }
+    }
 }
 
 /// How a key's value is delivered.
@@ -140,8 +152,8 @@ pub enum KeyContent {
     Payload(Vec<u8>),
     /// By [`RdbParser::emit_commands`], which must be called before [`RdbParser::next`].
     Large,
-    /// Skipped, because EagleDB does not support the type, such as `module graphdata`.
-    Unsupported(String),
+    /// Skipped, because EagleDB cannot load this module value.
+    Unsupported(RefusedKey),
     /// An empty collection. Redis has written some, and skips them when it loads.
     Empty,
 }
@@ -317,27 +329,44 @@ impl<R: Read> RdbParser<R> {
             _ => None,
         }
         .unwrap_or(type_label);
-        let value = self.value(kind, &name)?;
-        Ok(RdbKey { name, expiry, kind: type_label, value, access })
+        let (value, is_oversized) =
+            if kind == kind::MODULE && !large::is_chunked(self.source.peek(SMALL_VALUE_BYTES)?) {
+                self.module_value(&name)?
+            } else {
+                (self.value(kind, &name)?, false)
+            };
+        Ok(RdbKey { name, expiry, kind: type_label, value, access, is_oversized })
+    }
+
+    /// Decodes a module value, to refuse it before a part is loaded. Also returns whether it is
+    /// oversized.
+    fn module_value(&mut self, name: &[u8]) -> Result<(KeyContent, bool), RdbError> {
+        let id = RdbReader(self.source.peek(9)?).number().unwrap_or_default();
+        let refused = |reason| KeyContent::Unsupported(module::refusal(name, id, reason));
+        if let Err(reason) = module::find_type(id) {
+            self.source.number()?;
+            skip::module(&mut self.source)?;
+            return Ok((refused(reason), false));
+        }
+        let value = RdbReader(self.source.peek_skipped(skip::module_value)?);
+        let (len, is_oversized) = (value.0.len(), module::is_oversized(value));
+        let as_chunks = || module::read_as_chunks(value, name, &mut |_| Some(()));
+        let content = match (len > SMALL_VALUE_BYTES).then(as_chunks).flatten() {
+            Some(Ok(())) => {
+                self.pending_large_value = Some((name.to_vec(), kind::MODULE));
+                return Ok((KeyContent::Large, is_oversized));
+            }
+            Some(Err(reason)) => refused(reason),
+            None if len > PAYLOAD_BYTES_MAX => refused(DecodeError::Invalid("sizes")),
+            None => module::read(&mut { value }).map(drop).map_or_else(refused, |()| {
+                KeyContent::Payload(finish_payload([&[kind::MODULE], value.0].concat()))
+            }),
+        };
+        self.source.skip(len);
+        Ok((content, is_oversized))
     }
 
     fn value(&mut self, kind: u8, name: &[u8]) -> Result<KeyContent, RdbError> {
-        if kind == kind::MODULE && !large::is_chunked(self.source.peek(SMALL_VALUE_BYTES)?) {
-            let module = self.source.number()?;
-            if module::type_name(module).is_some() {
-                let mut payload = vec![kind];
-                put_number(&mut payload, module);
-                payload.extend_from_slice(self.source.take_skipped(skip::module_data)?);
-                let payload = finish_payload(payload);
-                // It may be nested deeper than EagleDB allows.
-                return Ok(match super::load(&payload) {
-                    Ok(_) => KeyContent::Payload(payload),
-                    Err(_) => KeyContent::Unsupported(format!("module {}", module_name(module))),
-                });
-            }
-            skip::module(&mut self.source)?;
-            return Ok(KeyContent::Unsupported(format!("module {}", module_name(module))));
-        }
         let ahead = self.source.peek(SMALL_VALUE_BYTES)?;
         let ahead = &ahead[..ahead.len().min(SMALL_VALUE_BYTES)];
         if let Some(len) = skip::empty_len(ahead, kind) {
@@ -397,7 +426,7 @@ impl<R: Read> RdbParser<R> {
 /// Reads the auxiliary data of a module. `None` if it is empty.
 fn module_aux(source: &mut RdbSource<impl Read>) -> Result<Option<RdbItem>, RdbError> {
     let id = source.number()?;
-    let (name, version) = (module_name(id), module::version(id));
+    let (name, version) = (module::name(id), module::version(id));
     // Skip the `when` opcode and its value.
     source.number()?;
     source.number()?;
@@ -424,13 +453,6 @@ fn ignore_checksum_error(error: RdbError, ignores_checksums: bool) -> Result<(),
     let is_checksum_error =
         matches!(error.reason, RdbErrorKind::Checksum | RdbErrorKind::BlockChecksum(_));
     if is_checksum_error && ignores_checksums { Ok(()) } else { Err(error) }
-}
-
-/// The name of a module type: nine characters of six bits, followed by ten bits of version.
-fn module_name(id: u64) -> String {
-    const CHARACTERS: &[u8; 64] =
-        b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    (0..9).map(|at| char::from(CHARACTERS[(id >> (58 - 6 * at) & 63) as usize])).collect()
 }
 
 #[cfg(test)]
@@ -474,7 +496,7 @@ mod tests {
                             Ok(super::super::RdbValue::Document(_)) => "document".to_owned(),
                             value => format!("{value:?}"),
                         },
-                        KeyContent::Unsupported(what) => what,
+                        KeyContent::Unsupported(refused) => refused.to_string(),
                         KeyContent::Empty => "empty".to_owned(),
                         KeyContent::Large => {
                             snapshot.emit_commands(&mut |args| {
@@ -502,9 +524,9 @@ mod tests {
                 "Database(0)",
                 "string s Some(10000) Ok(String([55]))",
                 "hash h Some(10000) Ok(Hash(RdbItems { bytes: [102, 118], bounds: [0, 1, 2] }))",
-                "module m None module SeJSON-RL",
+                "module m None key 'm' (SeJSON-RL): EagleDB has no type for it",
                 "ReJSON-RL j None document",
-                "module k None module ReJSON-RL",
+                "module k None key 'k' (ReJSON-RL): its encoding version 6 is not supported",
                 "Database(5)",
                 "list large None large",
             ]

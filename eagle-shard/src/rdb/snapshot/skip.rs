@@ -186,6 +186,11 @@ pub(in crate::rdb) fn metadata(reader: &mut RdbReader<'_>) -> Option<()> {
     })
 }
 
+/// Skips the id and the data of a module value.
+pub(super) fn module_value(reader: &mut RdbReader<'_>) -> Option<()> {
+    reader.number().and_then(|_| module_data(reader))
+}
+
 /// Skips module data: numbers and strings, each after its opcode.
 pub(super) fn module_data(reader: &mut RdbReader<'_>) -> Option<()> {
     loop {

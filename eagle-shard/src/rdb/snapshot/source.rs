@@ -157,18 +157,27 @@ impl<R: Read> RdbSource<R> {
         &mut self,
         skip: impl Fn(&mut RdbReader<'_>) -> Option<()>,
     ) -> Result<&[u8], RdbError> {
+        let len = self.peek_skipped(skip)?.len();
+        self.take(len)
+    }
+
+    /// Returns them without consuming them.
+    pub(super) fn peek_skipped(
+        &mut self,
+        skip: impl Fn(&mut RdbReader<'_>) -> Option<()>,
+    ) -> Result<&[u8], RdbError> {
         let mut wanted = SEARCH_BYTES;
         loop {
             let ahead = self.peek(wanted)?;
             let (len, mut reader) = (ahead.len(), RdbReader(ahead));
             if skip(&mut reader).is_some() {
                 let passed = len - reader.0.len();
-                return self.take(passed);
+                return Ok(&self.window[self.at..][..passed]);
             }
             if len < wanted {
                 return Err(self.error(RdbErrorKind::Malformed));
             }
-            wanted *= 4;
+            wanted = len + len / 2;
         }
     }
 

@@ -48,8 +48,16 @@ pub(super) static TYPE: DataType = DataType {
         digest: rdb::digest,
     }),
     in_valkey: ValkeySupport::None,
+    is_copyable_in_redis: true,
     propagated_errors: &[],
-    rdb: RdbCodec { version: 14, version_max: 14, write: rdb::write, read: rdb::read },
+    rdb: RdbCodec {
+        version: 14,
+        version_max: 14,
+        write: rdb::write,
+        read: rdb::read,
+        is_oversized: |_, _| Some(false),
+        to_chunks: None,
+    },
     graph_params: None,
     relations: None,
     samples: TypeSamples {
@@ -98,7 +106,7 @@ static COLLECTION: CollectionType = CollectionType {
 static SLICE_SIZE: TypeDirective = TypeDirective {
     name: "array-slice-size",
     alias: None,
-    argument: None,
+    arguments: &[],
     range: DirectiveRange::PowerOfTwo(256, 65_536),
     default: 4096.0,
     doc: "indexes per slice in ARINFO",

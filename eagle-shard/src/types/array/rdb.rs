@@ -15,7 +15,7 @@ use super::{
 use crate::{
     keyspace::{FoundKey, digest::DataDigest},
     rdb::{
-        RdbItems, RdbValue,
+        DecodeError, RdbItems, RdbValue,
         format::{RdbSink, put_number},
         native::{ArgvSink, RdbInput},
         read::RdbReader,
@@ -81,19 +81,19 @@ fn write_value(value: ArrayValue<'_>, out: &mut dyn RdbSink) {
 }
 
 /// As in Redis, the indexes may have any order, and may repeat.
-pub(super) fn read(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
+pub(super) fn read(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, DecodeError> {
     let (mut header, mut indexes, mut texts) =
-        (read_header(reader)?, Vec::new(), RdbItems::default());
+        (read_header(reader).ok_or(DecodeError::PARAMETERS)?, Vec::new(), RdbItems::default());
     for _ in 0..header.count {
-        indexes.push(read_index(reader)?);
-        texts.push(&read_value(reader)?);
+        indexes.push(read_index(reader).ok_or(DecodeError::Invalid("indexes"))?);
+        texts.push(&read_value(reader).ok_or(DecodeError::CONTENTS)?);
     }
     let mut elements = indexes.into_iter().zip(texts.iter().map(ArrayValue::new)).collect();
     sort_unique(&mut elements);
     header.count = elements.len() as u64;
     let pages = PageBuilder::build(&elements, PAGE_BYTES_MAX).into_iter();
     let entries = pages.map(|(index, page)| (index.to_be_bytes().to_vec(), page));
-    Some(RdbValue::Module(&TYPE, entries.chain([(HEADER_KEY.to_vec(), header.encode())]).collect()))
+    Ok(RdbValue::Module(&TYPE, entries.chain([(HEADER_KEY.to_vec(), header.encode())]).collect()))
 }
 
 pub(super) fn to_commands(input: &mut dyn RdbInput, key: &[u8], emit: ArgvSink<'_>) -> Option<()> {

@@ -245,12 +245,12 @@ impl BloomParams {
         }
     }
 
-    fn build(&self) -> Result<BloomFilter<'static>, Error> {
+    fn build(&self, context: &UpdateContext<'_>) -> Result<BloomFilter<'static>, Error> {
         let (error, is_non_scaling) =
             (self.error.min(ERROR_MAX), self.is_non_scaling || self.expansion == 0);
         let chain =
             BloomChain::new(self.capacity as u64, error, self.expansion as u32, is_non_scaling);
-        chain.map(BloomFilter::new).ok_or(TOO_LARGE)
+        chain.filter(|it| context.allows_filter(it.bytes())).map(BloomFilter::new).ok_or(TOO_LARGE)
     }
 }
 
@@ -317,7 +317,7 @@ fn reserve(
         return Err(Error::Message("ERR item exists"));
     }
     call.reply.ok();
-    Ok(SketchChange::Whole(params.build()?.into_changes()))
+    Ok(SketchChange::Whole(params.build(context)?.into_changes()))
 }
 
 /// Adds items. `params` is `None` if the filter must already exist.
@@ -329,12 +329,12 @@ fn add_all(
 ) -> Result<(Vec<BloomAdd>, SketchChange), Error> {
     let mut filters = match open(view)? {
         Some(filters) => filters,
-        None => params.ok_or(NOT_FOUND)?.build()?,
+        None => params.ok_or(NOT_FOUND)?.build(context)?,
     };
     let mut results = Vec::new();
     // A full filter does not end the loop, so that a planner fetches the pages of all items.
     for item in items {
-        results.push(filters.add(item));
+        results.push(filters.add(item, context.filter_bytes_max()));
         context.check_size(&filters.pages)?;
     }
     let change = match results.contains(&BloomAdd::New) {
@@ -516,7 +516,11 @@ fn scandump(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn loadchunk(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+fn loadchunk(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
     let position = integer(call.arg(2)?);
     let position = position.map_err(|_| Error::Message("ERR Second argument must be numeric"))?;
     let data = call.arg(3)?;
@@ -534,7 +538,10 @@ fn loadchunk(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>)
             filters.pages.write(sub_filter, byte as usize, data);
             filters
         }
-        None if position == 1 => BloomFilter::new(BloomChain::read(data).ok_or(BAD_DATA)?),
+        None if position == 1 => {
+            let chain = BloomChain::read(data).filter(|it| context.allows_filter(it.bytes()));
+            BloomFilter::new(chain.ok_or(BAD_DATA)?)
+        }
         None => return Err(NOT_FOUND),
     };
     call.reply.ok();

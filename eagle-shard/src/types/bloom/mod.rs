@@ -26,6 +26,7 @@ pub(super) static TYPE: DataType = DataType {
     directives: &[&DEFAULT_ERROR_RATE, &DEFAULT_CAPACITY, &DEFAULT_EXPANSION],
     in_redis: RedisSupport::Module(&sketch::MODULE),
     in_valkey: ValkeySupport::CommandsExcept(&["bf.loadchunk"]),
+    is_copyable_in_redis: false,
     propagated_errors: &[("BF.ADD", "ERR non scaling filter is full")],
     rdb: rdb::CODEC,
     graph_params: None,
@@ -53,7 +54,7 @@ static COLLECTION: CollectionType = CollectionType {
 static DEFAULT_ERROR_RATE: TypeDirective = TypeDirective {
     name: "bf-error-rate",
     alias: Some("bf.bloom-fp-rate"),
-    argument: Some("ERROR_RATE"),
+    arguments: &["ERROR_RATE"],
     range: DirectiveRange::Probability,
     default: 0.01,
     doc: "false positive rate of new Bloom filters",
@@ -64,7 +65,7 @@ static DEFAULT_ERROR_RATE: TypeDirective = TypeDirective {
 static DEFAULT_CAPACITY: TypeDirective = TypeDirective {
     name: "bf-initial-size",
     alias: Some("bf.bloom-capacity"),
-    argument: Some("INITIAL_SIZE"),
+    arguments: &["INITIAL_SIZE"],
     range: DirectiveRange::Integer(1, 1 << 30),
     default: 100.0,
     doc: "capacity of new Bloom filters",
@@ -74,7 +75,7 @@ static DEFAULT_CAPACITY: TypeDirective = TypeDirective {
 static DEFAULT_EXPANSION: TypeDirective = TypeDirective {
     name: "bf-expansion-factor",
     alias: Some("bf.bloom-expansion"),
-    argument: Some("EXPANSION"),
+    arguments: &["EXPANSION"],
     range: DirectiveRange::Integer(0, 32_768),
     default: 2.0,
     doc: "growth of new Bloom filters when full, 0 for none",

@@ -11,17 +11,28 @@ use super::{
 use crate::{
     keyspace::FoundKey,
     rdb::{
-        RdbValue,
+        DecodeError, RdbValue,
         format::RdbSink,
         module::{self, put_double, put_unsigned, read_double, read_unsigned},
+        native::ArgvSink,
         read::RdbReader,
     },
     shard::Shard,
     spec::RdbCodec,
-    types::sketch::SketchView,
+    types::sketch::{
+        SketchView,
+        pages::{BYTES_MAX, emit_chunks},
+    },
 };
 
-pub(super) const CODEC: RdbCodec = RdbCodec { version: VERSION, version_max: VERSION, write, read };
+pub(super) const CODEC: RdbCodec = RdbCodec {
+    version: VERSION,
+    version_max: VERSION,
+    write,
+    read,
+    is_oversized: |reader, version| Some(read_chain(reader, version)?.0.bytes() > BYTES_MAX),
+    to_chunks: Some(to_chunks),
+};
 
 /// The version that is written.
 const VERSION: u64 = 4;
@@ -54,7 +65,28 @@ fn write(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     }
 }
 
-fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
+fn read(reader: &mut RdbReader<'_>, version: u64) -> Result<RdbValue, DecodeError> {
+    let (chain, arrays) = read_chain(reader, version).ok_or(DecodeError::PARAMETERS)?;
+    let mut filters = BloomFilter::new(chain);
+    (0..).zip(arrays).try_for_each(|(nth, bits)| filters.pages.read_rdb(nth, bits))?;
+    Ok(RdbValue::Module(&TYPE, filters.into_changes()))
+}
+
+fn to_chunks(
+    reader: &mut RdbReader<'_>,
+    version: u64,
+    key: &[u8],
+    emit: ArgvSink<'_>,
+) -> Result<(), DecodeError> {
+    let (chain, arrays) = read_chain(reader, version).ok_or(DecodeError::PARAMETERS)?;
+    emit_chunks([b"BF.LOADCHUNK", key, &chain.write()], arrays, emit).ok_or(DecodeError::CONTENTS)
+}
+
+/// The header, and the string with the bits of each sub-filter.
+fn read_chain<'r>(
+    reader: &mut RdbReader<'r>,
+    version: u64,
+) -> Option<(BloomChain, Vec<RdbReader<'r>>)> {
     let (size, count) = (read_unsigned(reader)?, read_unsigned(reader)?);
     let options = if version < OPTIONS_VERSION { 0 } else { read_unsigned(reader)? };
     let growth = if version < EXPANSION_VERSION { 2 } else { read_unsigned(reader)? };
@@ -67,8 +99,8 @@ fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
             _ => (read_unsigned(reader)?, read_unsigned(reader)?),
         };
         // The bits are decompressed only after the chain is validated, and never as a whole.
-        bits.push(*reader);
         module::expect_string(reader)?;
+        bits.push(*reader);
         sub_filters.push(SubFilter {
             bytes: reader.skip_string()? as u64,
             bits: count,
@@ -81,11 +113,7 @@ fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
         });
     }
     let (options, growth) = (u32::try_from(options).ok()?, u32::try_from(growth).ok()?);
-    let mut filters = BloomFilter::new(BloomChain::from_parts(size, options, growth, sub_filters)?);
-    for (nth, mut bits) in bits.into_iter().enumerate() {
-        filters.pages.read_rdb(nth, filters.chain.sub_filters[nth].bytes as usize, &mut bits)?;
-    }
-    Some(RdbValue::Module(&TYPE, filters.into_changes()))
+    Some((BloomChain::from_parts(size, options, growth, sub_filters)?, bits))
 }
 
 #[cfg(test)]
@@ -106,7 +134,7 @@ mod tests {
             let mut filters =
                 BloomFilter::new(BloomChain::new(100, 0.01, 2, false).expect("small"));
             for number in 0..count {
-                filters.add(&number.to_le_bytes());
+                filters.add(&number.to_le_bytes(), BYTES_MAX);
             }
             let entries = filters.into_changes();
             let entries = entries.iter().map(|(name, value)| (&name[..], &value[..]));

@@ -21,7 +21,7 @@ use crate::{
     murmur::{hash32, hash64},
     types::sketch::{
         HEADER_KEY, OwnedEntries, SketchView,
-        pages::{BYTES_MAX, SparsePages},
+        pages::{ADDRESSABLE_BYTES, SparsePages},
     },
 };
 
@@ -87,7 +87,7 @@ impl SubFilter {
     fn is_valid(&self) -> bool {
         let hashes = (LN_2 * self.bits_per_item).ceil() as u32;
         (f64::MIN_POSITIVE..1.0).contains(&self.error_rate)
-            && self.bytes <= BYTES_MAX
+            && self.bytes <= ADDRESSABLE_BYTES
             && self.bits != 0
             && self.bits == 8 * self.bytes
             && self.bits_log2 < 64
@@ -132,7 +132,7 @@ impl BloomChain {
             expansion,
             sub_filters,
         };
-        (chain.bytes() <= BYTES_MAX).then_some(chain)
+        (chain.bytes() <= ADDRESSABLE_BYTES).then_some(chain)
     }
 
     /// A chain with parameters from another server. `None` if they are invalid.
@@ -147,7 +147,7 @@ impl BloomChain {
             && options & !ALL_OPTIONS == 0
             && i64::try_from(item_count).is_ok()
             && chain.sub_filters.iter().all(SubFilter::is_valid)
-            && chain.bytes() <= BYTES_MAX
+            && chain.bytes() <= ADDRESSABLE_BYTES
             && chain
                 .sub_filters
                 .iter()
@@ -225,7 +225,7 @@ impl BloomChain {
 
     /// Counts a new item, and returns the index of the filter that takes it. An error leaves the
     /// chain unchanged.
-    fn allocate_item(&mut self) -> Result<usize, BloomAdd> {
+    fn allocate_item(&mut self, bytes_max: u64) -> Result<usize, BloomAdd> {
         let newest = self.sub_filters.last_mut().expect("a chain has a filter");
         // A restored chain may claim any size, and a header with a larger one cannot be read.
         if self.item_count == i64::MAX.cast_unsigned() {
@@ -236,7 +236,8 @@ impl BloomChain {
         } else if self.is_non_scaling() {
             return Err(BloomAdd::Full);
         } else {
-            *self = self.extended().ok_or(BloomAdd::TooLarge)?;
+            *self =
+                self.extended().filter(|it| it.bytes() <= bytes_max).ok_or(BloomAdd::TooLarge)?;
         }
         Ok(self.sub_filters.len() - 1)
     }
@@ -318,13 +319,13 @@ impl<'a> BloomFilter<'a> {
         self.contains_hashes(self.chain.hashes(item))
     }
 
-    /// Adds an item.
-    pub(super) fn add(&mut self, item: &[u8]) -> BloomAdd {
+    /// Adds an item. The chain grows up to `bytes_max`.
+    pub(super) fn add(&mut self, item: &[u8], bytes_max: u64) -> BloomAdd {
         let hashes = self.chain.hashes(item);
         if self.contains_hashes(hashes) {
             return BloomAdd::Present;
         }
-        let nth = match self.chain.allocate_item() {
+        let nth = match self.chain.allocate_item(bytes_max) {
             Ok(filter_index) => filter_index,
             Err(refusal) => return refusal,
         };
@@ -349,7 +350,7 @@ mod tests {
         let mut filters =
             BloomFilter::new(BloomChain::new(capacity, error, 2, false).expect("small"));
         for number in 0..count {
-            filters.add(number.to_string().as_bytes());
+            filters.add(number.to_string().as_bytes(), u64::MAX);
         }
         assert!((0..count).all(|number| filters.contains(number.to_string().as_bytes())));
         assert_eq!(BloomChain::read(&filters.chain.write()), Some(filters.chain.clone()));
@@ -401,7 +402,7 @@ mod tests {
         // The header of a two-filter chain is truncated at, or has a bit flipped in, each byte.
         let mut filters = BloomFilter::new(BloomChain::new(2, 0.01, 2, false).expect("small"));
         for item in [b"a", b"b", b"c"] {
-            filters.add(item);
+            filters.add(item, u64::MAX);
         }
         let header = filters.chain.write();
         assert_eq!(filters.chain.sub_filters.len(), 2);
@@ -412,9 +413,9 @@ mod tests {
             // No header causes a panic.
             if let Some(chain) = BloomChain::read(&changed) {
                 let mut filters = BloomFilter::new(chain);
-                filters.add(b"item");
+                filters.add(b"item", u64::MAX);
             }
         }
-        assert_eq!(BloomChain::new(1 << 30, 0.000_001, 2, false), None);
+        assert_eq!(BloomChain::new(1 << 40, 0.000_001, 2, false), None);
     }
 }

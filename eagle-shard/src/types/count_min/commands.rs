@@ -68,12 +68,12 @@ const BAD_DIMENSIONS: Error = Error::Message("CMS: invalid init arguments");
 fn init_by_dimensions(
     view: SketchLookup<'_>,
     call: &mut Call<'_>,
-    _: &UpdateContext<'_>,
+    context: &UpdateContext<'_>,
 ) -> UpdateResult {
     sketch::require_missing(view, EXISTS)?;
     let width = integer_in(call.arg(2)?, 1..=u64::MAX, "CMS: invalid width")?;
     let depth = integer_in(call.arg(3)?, 1..=u64::MAX, "CMS: invalid depth")?;
-    create(call, width, depth)
+    create(call, context, width, depth)
 }
 
 fn init_by_probability(
@@ -94,14 +94,20 @@ fn init_by_probability(
     // Each row halves the probability. A logarithm could round differently on a replica.
     let halves = std::iter::successors(Some(1.0), |bound| Some(bound / 2.0));
     let depth = halves.take_while(|bound| *bound > probability).count();
-    create(call, (2.0 / error).ceil() as u64, depth as u64)
+    create(call, context, (2.0 / error).ceil() as u64, depth as u64)
 }
 
-fn create(call: &mut Call<'_>, width: u64, depth: u64) -> UpdateResult {
+fn create(
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+    width: u64,
+    depth: u64,
+) -> UpdateResult {
     if !(1..1 << 63).contains(&width.saturating_mul(depth)) {
         return Err(BAD_DIMENSIONS);
     }
     let sketch = CountMinSketch::new(width, depth)
+        .filter(|sketch| context.allows_any_size() || !sketch.is_oversized())
         .ok_or(Error::Message("CMS: Insufficient memory to create the key"))?;
     call.reply.ok();
     Ok(SketchChange::Whole(sketch.into_changes()))

@@ -14,7 +14,7 @@ use crate::{
     keyspace::FoundKey,
     murmur::hash32,
     rdb::{
-        RdbValue,
+        DecodeError, RdbValue,
         format::RdbSink,
         module::{put_unsigned, read_unsigned},
         read::RdbReader,
@@ -22,7 +22,7 @@ use crate::{
     shard::Shard,
     types::sketch::{
         OwnedEntries, SketchView, encode_words,
-        pages::{BYTES_MAX, PAGE_BYTES, SparsePages},
+        pages::{ADDRESSABLE_BYTES, BYTES_MAX, PAGE_BYTES, SparsePages, rdb_string},
     },
 };
 
@@ -45,7 +45,12 @@ impl<'a> CountMinSketch<'a> {
     pub(super) fn new(width: u64, depth: u64) -> Option<Self> {
         let bytes = width.checked_mul(depth)?.checked_mul(COUNTER_BYTES as u64)?;
         let sketch = Self { width, depth, count: 0, pages: SparsePages::new(SketchView::Missing) };
-        (depth <= DEPTH_MAX && (1..=BYTES_MAX).contains(&bytes)).then_some(sketch)
+        (1..=ADDRESSABLE_BYTES).contains(&bytes).then_some(sketch)
+    }
+
+    /// Whether it is larger than a client may create.
+    pub(super) fn is_oversized(&self) -> bool {
+        self.depth > DEPTH_MAX || self.bytes() as u64 > BYTES_MAX
     }
 
     pub(super) fn open(view: SketchView<'a>) -> Result<Self, Error> {
@@ -119,9 +124,18 @@ pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     sketch.pages.write_rdb(COUNTERS, sketch.bytes(), out);
 }
 
-pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
-    let mut sketch = CountMinSketch::new(read_unsigned(reader)?, read_unsigned(reader)?)?;
-    sketch.count = read_unsigned(reader)?;
-    sketch.pages.read_rdb(COUNTERS, sketch.bytes(), reader)?;
-    Some(RdbValue::Module(&TYPE, sketch.into_changes()))
+pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, DecodeError> {
+    let mut sketch = read_header(reader).ok_or(DecodeError::PARAMETERS)?;
+    let counters = rdb_string(reader, sketch.bytes()).ok_or(DecodeError::Invalid("counters"))?;
+    sketch.pages.read_rdb(COUNTERS, counters)?;
+    Ok(RdbValue::Module(&TYPE, sketch.into_changes()))
+}
+
+pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {
+    Some(read_header(reader)?.is_oversized())
+}
+
+fn read_header(reader: &mut RdbReader<'_>) -> Option<CountMinSketch<'static>> {
+    let sketch = CountMinSketch::new(read_unsigned(reader)?, read_unsigned(reader)?)?;
+    Some(CountMinSketch { count: read_unsigned(reader)?, ..sketch })
 }

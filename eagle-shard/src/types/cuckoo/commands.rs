@@ -21,7 +21,6 @@ use crate::{
         self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult, integer_in,
         pages::{DUMP_CHUNK_MAX, locate},
     },
-    value::defaults::ValueDefaults,
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
@@ -222,8 +221,9 @@ fn open_if_filter(view: SketchLookup<'_>) -> Option<CuckooFilter<'_>> {
 fn create(
     capacity: Option<i64>,
     options: Args<'_>,
-    defaults: &ValueDefaults,
+    context: &UpdateContext<'_>,
 ) -> Result<CuckooFilter<'static>, Error> {
+    let defaults = context.defaults;
     let option = |[name, malformed, out_of_range]: [&'static str; 3], directive, range| {
         let found = (1..options.len()).step_by(2).find(|at| is_keyword(&options[at - 1], name));
         let Some(at) = found else { return Ok(defaults.get(directive) as u64) };
@@ -246,7 +246,12 @@ fn create(
         expansion: if expansion == 0 { 0 } else { expansion.next_power_of_two() },
         ..CuckooHeader::default()
     };
-    CuckooFilter::new(header).ok_or(Error::Message("ERR Insufficient memory to create filter"))
+    new_filter(header, context).ok_or(Error::Message("ERR Insufficient memory to create filter"))
+}
+
+fn new_filter(header: CuckooHeader, context: &UpdateContext<'_>) -> Option<CuckooFilter<'static>> {
+    let is_allowed = context.allows_any_size() || header.is_within(context.filter_bytes_max());
+    CuckooFilter::new(header).filter(|_| is_allowed)
 }
 
 fn parse_capacity(text: &[u8]) -> Result<i64, Error> {
@@ -261,7 +266,7 @@ fn reserve(
     if call.args.len().is_multiple_of(2) {
         return Err(Error::Arity(call.spec.name));
     }
-    let filter = create(Some(parse_capacity(call.arg(2)?)?), call.args.from(3), context.defaults)?;
+    let filter = create(Some(parse_capacity(call.arg(2)?)?), call.args.from(3), context)?;
     let is_known =
         |arg| [BUCKET_SIZE, ITERATIONS, EXPANSION].iter().any(|option| is_keyword(arg, option[0]));
     // Redis ignores other options, and propagates them.
@@ -285,10 +290,10 @@ fn add<const IF_ABSENT: bool>(
 ) -> UpdateResult {
     let mut filter = match open_for_insert(view?, context)? {
         Some(filter) => filter,
-        None => create(None, call.args.first(0), context.defaults)?,
+        None => create(None, call.args.first(0), context)?,
     };
     let is_added = !(IF_ABSENT && filter.contains(call.arg(2)?));
-    if is_added && !filter.insert(call.arg(2)?) {
+    if is_added && !filter.insert(call.arg(2)?, context.filter_bytes_max()) {
         return Err(Error::Message(FULL));
     }
     call.reply.boolean(is_added);
@@ -317,7 +322,7 @@ fn insert<const IF_ABSENT: bool>(
     }
     let mut filter = match open_for_insert(view?, context)? {
         Some(filter) => filter,
-        None if may_create => create(capacity, args.first(0), context.defaults)?,
+        None if may_create => create(capacity, args.first(0), context)?,
         None => return Err(NOT_FOUND),
     };
     let mut has_changed = false;
@@ -328,7 +333,7 @@ fn insert<const IF_ABSENT: bool>(
             return Err(Error::Message("ERR the filter is too full for so many items at once"));
         }
         let is_present = IF_ABSENT && filter.contains(item);
-        let is_added = !is_present && filter.insert(item);
+        let is_added = !is_present && filter.insert(item, context.filter_bytes_max());
         has_changed |= is_added;
         if !IF_ABSENT && call.reply.protocol == Protocol::Resp3 {
             call.reply.boolean(is_added);
@@ -424,12 +429,16 @@ fn scandump(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn loadchunk(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+fn loadchunk(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
     let (end, data) = (integer_in(call.arg(2)?, 1..=u64::MAX, "Invalid position")?, call.arg(3)?);
     let filter = match (CuckooFilter::open(view?), end) {
         (None, 1) => {
             let header = CuckooHeader::decode(data).ok_or(Error::Message("Invalid header"))?;
-            CuckooFilter::new(header).ok_or(Error::Message("Couldn't create filter!"))?
+            new_filter(header, context).ok_or(Error::Message("Couldn't create filter!"))?
         }
         (None, _) => return Err(NOT_FOUND),
         (Some(_), 1) => return Err(EXISTS),

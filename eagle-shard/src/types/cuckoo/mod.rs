@@ -30,12 +30,15 @@ pub(super) static TYPE: DataType = DataType {
     ],
     in_redis: RedisSupport::Module(&sketch::MODULE),
     in_valkey: ValkeySupport::None,
+    is_copyable_in_redis: false,
     propagated_errors: &[("CF.ADD", commands::FULL), ("CF.ADDNX", commands::FULL)],
     rdb: RdbCodec {
         version: value::RDB_VERSION,
         version_max: value::RDB_VERSION,
         write: value::write_rdb,
         read: value::read_rdb,
+        is_oversized: value::is_oversized,
+        to_chunks: Some(value::to_chunks),
     },
     graph_params: None,
     relations: None,
@@ -67,7 +70,7 @@ static COLLECTION: CollectionType = sketch::collection_type(10, "MBbloomCF");
 static DEFAULT_BUCKET_SIZE: TypeDirective = TypeDirective {
     name: "cf-bucket-size",
     alias: None,
-    argument: None,
+    arguments: &[],
     range: DirectiveRange::Integer(1, value::BUCKET_SIZE_MAX as i64),
     default: 2.0,
     doc: "items per bucket of new cuckoo filters",
@@ -77,7 +80,7 @@ static DEFAULT_BUCKET_SIZE: TypeDirective = TypeDirective {
 static DEFAULT_CAPACITY: TypeDirective = TypeDirective {
     name: "cf-initial-size",
     alias: None,
-    argument: None,
+    arguments: &[],
     // Older releases start with any size. One above the limit fails when a filter is created.
     range: DirectiveRange::Integer(2, i64::MAX),
     default: 1024.0,
@@ -88,7 +91,7 @@ static DEFAULT_CAPACITY: TypeDirective = TypeDirective {
 static DEFAULT_EXPANSION: TypeDirective = TypeDirective {
     name: "cf-expansion-factor",
     alias: None,
-    argument: None,
+    arguments: &[],
     range: DirectiveRange::Integer(0, value::EXPANSION_MAX as i64),
     default: 1.0,
     doc: "growth of new cuckoo filters when full, 0 for none",
@@ -98,7 +101,7 @@ static DEFAULT_EXPANSION: TypeDirective = TypeDirective {
 static DEFAULT_ITERATIONS: TypeDirective = TypeDirective {
     name: "cf-max-iterations",
     alias: None,
-    argument: None,
+    arguments: &[],
     range: DirectiveRange::Integer(1, value::ITERATIONS_MAX as i64),
     default: 20.0,
     doc: "relocations per insert in new cuckoo filters",
@@ -108,7 +111,7 @@ static DEFAULT_ITERATIONS: TypeDirective = TypeDirective {
 static MAX_EXPANSIONS: TypeDirective = TypeDirective {
     name: "cf-max-expansions",
     alias: None,
-    argument: Some("CF_MAX_EXPANSIONS"),
+    arguments: &["CF_MAX_EXPANSIONS"],
     range: DirectiveRange::Integer(1, 65_536),
     default: 32.0,
     doc: "sub-filters at which a cuckoo filter refuses items",

@@ -18,15 +18,16 @@ use crate::{
     keyspace::FoundKey,
     murmur::hash64,
     rdb::{
-        RdbValue,
+        DecodeError, RdbValue,
         format::RdbSink,
         module::{put_unsigned, read_unsigned},
+        native::ArgvSink,
         read::RdbReader,
     },
     shard::Shard,
     types::sketch::{
         HEADER_KEY, OwnedEntries, SketchView, decode_words, encode_words,
-        pages::{BYTES_MAX, PAGE_BYTES, SparsePages},
+        pages::{ADDRESSABLE_BYTES, BYTES_MAX, PAGE_BYTES, SparsePages, emit_chunks, rdb_string},
     },
 };
 
@@ -35,7 +36,7 @@ pub(super) const CAPACITY_MAX: u64 = 1 << 30;
 pub(super) const BUCKET_SIZE_MAX: u64 = 255;
 pub(super) const ITERATIONS_MAX: u64 = 65_535;
 pub(super) const EXPANSION_MAX: u64 = 32_768;
-/// A lookup reads every sub-filter.
+/// A filter grows up to so many sub-filters, because a lookup reads all of them.
 const FILTERS_MAX: u64 = 1024;
 /// A delete compacts only filters up to this size, because that reads all pages.
 const AUTO_COMPACTION_BYTES_MAX: u64 = 64 << 10;
@@ -92,13 +93,17 @@ impl CuckooHeader {
     }
 
     fn is_valid(&self) -> bool {
-        (1..=FILTERS_MAX).contains(&self.filters)
+        (1..=u16::MAX.into()).contains(&self.filters)
             && (1..=BUCKET_SIZE_MAX).contains(&self.bucket_size)
             && (1..=ITERATIONS_MAX).contains(&self.iterations)
             && self.buckets.is_power_of_two()
             && self.expansion <= EXPANSION_MAX
             && (self.expansion.is_power_of_two() || self.expansion == 0 && self.filters == 1)
-            && self.bytes() <= BYTES_MAX
+            && self.bytes() <= ADDRESSABLE_BYTES
+    }
+
+    pub(super) fn is_within(&self, bytes_max: u64) -> bool {
+        self.filters <= FILTERS_MAX && self.bytes() <= bytes_max
     }
 }
 
@@ -153,11 +158,11 @@ impl<'a> CuckooFilter<'a> {
     }
 
     /// Returns false if the filter is full and cannot grow.
-    pub(super) fn insert(&mut self, item: &[u8]) -> bool {
+    pub(super) fn insert(&mut self, item: &[u8], bytes_max: u64) -> bool {
         let (probe, filters) = (CuckooProbe::new(item), self.header.filters as usize);
         if !self.place(probe, (0..filters).rev()) && !self.relocate(probe, filters - 1) {
             let grown = CuckooHeader { filters: self.header.filters + 1, ..self.header };
-            if !grown.is_valid() {
+            if !grown.is_valid() || !grown.is_within(bytes_max) {
                 return false;
             }
             self.header = grown;
@@ -286,8 +291,45 @@ pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     }
 }
 
-pub(super) fn read_rdb(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
-    let header = CuckooHeader {
+pub(super) fn read_rdb(reader: &mut RdbReader<'_>, version: u64) -> Result<RdbValue, DecodeError> {
+    let (mut cuckoo, arrays) = read_parts(reader, version)?;
+    (0..).zip(arrays).try_for_each(|(filter, slots)| cuckoo.pages.read_rdb(filter, slots))?;
+    Ok(RdbValue::Module(&TYPE, cuckoo.into_changes()))
+}
+
+pub(super) fn to_chunks(
+    reader: &mut RdbReader<'_>,
+    version: u64,
+    key: &[u8],
+    emit: ArgvSink<'_>,
+) -> Result<(), DecodeError> {
+    let (CuckooFilter { header, .. }, arrays) = read_parts(reader, version)?;
+    emit_chunks([b"CF.LOADCHUNK", key, &header.encode()], arrays, emit).ok_or(DecodeError::CONTENTS)
+}
+
+pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {
+    Some(!read_header(reader)?.is_within(BYTES_MAX))
+}
+
+/// The filter with free slots, and the string with the slots of each sub-filter.
+fn read_parts<'r>(
+    reader: &mut RdbReader<'r>,
+    version: u64,
+) -> Result<(CuckooFilter<'static>, Vec<RdbReader<'r>>), DecodeError> {
+    if version != RDB_VERSION {
+        return Err(DecodeError::Version(version));
+    }
+    let cuckoo = read_header(reader).and_then(CuckooFilter::new).ok_or(DecodeError::PARAMETERS)?;
+    let header = cuckoo.header;
+    let arrays = header.sizes().enumerate().map(|(filter, size)| {
+        read_unsigned(reader).filter(|buckets| *buckets == header.buckets_of(filter))?;
+        rdb_string(reader, size as usize)
+    });
+    Ok((cuckoo, arrays.collect::<Option<_>>().ok_or(DecodeError::Invalid("sub-filters"))?))
+}
+
+fn read_header(reader: &mut RdbReader<'_>) -> Option<CuckooHeader> {
+    Some(CuckooHeader {
         filters: read_unsigned(reader)?,
         buckets: read_unsigned(reader)?,
         items: read_unsigned(reader)?,
@@ -295,11 +337,5 @@ pub(super) fn read_rdb(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbVa
         bucket_size: read_unsigned(reader)?,
         iterations: read_unsigned(reader)?,
         expansion: read_unsigned(reader)?,
-    };
-    let mut cuckoo = CuckooFilter::new(header).filter(|_| version == RDB_VERSION)?;
-    for (filter, size) in header.sizes().enumerate() {
-        read_unsigned(reader).filter(|buckets| *buckets == header.buckets_of(filter))?;
-        cuckoo.pages.read_rdb(filter, size as usize, reader)?;
-    }
-    Some(RdbValue::Module(&TYPE, cuckoo.into_changes()))
+    })
 }

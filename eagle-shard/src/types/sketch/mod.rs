@@ -41,10 +41,13 @@ pub(super) static MODULE: BuiltinModule = BuiltinModule {
 /// The first pool format with sketches other than Bloom filters.
 pub(super) const SKETCHES_VERSION: u32 = 9;
 pub(super) const HEADER_KEY: &[u8] = b"";
+/// Enough for the largest capacity at an error rate of 0.1 %. Each snapshot takes time for a
+/// filter's whole size, even if it is empty.
+const FILTER_BYTES_MAX: u64 = 2 << 30;
 /// A merge reads each source as a whole, as often as it is named.
 const MERGE_SOURCES_MAX: usize = 2000;
 /// A change up to this size is subject only to the usual check of `maxmemory`, before the command.
-const OVERSIZED_BYTES_MIN: u64 = 1 << 20;
+const UNCHECKED_BYTES_MAX: u64 = 1 << 20;
 
 /// Like [`KeyEvent::MODIFIED`], for a new key. Both trigger `WATCH` and client-side caching, but no
 /// keyspace notification.
@@ -137,14 +140,36 @@ pub(super) struct UpdateContext<'a> {
     pub(super) defaults: &'a ValueDefaults,
     /// Another server has accepted the command, so the limits for clients do not apply.
     pub(super) is_replicated: bool,
+    /// See [`crate::shard::ExecOptions::allows_oversized`].
+    allows_oversized: bool,
     change_bytes_max: u64,
 }
 
 impl<'a> UpdateContext<'a> {
-    fn new(shard: &'a Shard, is_replicated: bool) -> Self {
+    /// For the command that the shard is running.
+    pub(super) fn of_command(shard: &'a Shard) -> Self {
+        Self::new(shard, shard.exec_options.is_replicated, shard.exec_options.allows_oversized)
+    }
+
+    fn new(shard: &'a Shard, is_replicated: bool, allows_oversized: bool) -> Self {
         let limit = shard.data_bytes_max().filter(|_| !is_replicated);
-        let change_bytes_max = limit.unwrap_or(u64::MAX).max(OVERSIZED_BYTES_MIN);
-        Self { defaults: &shard.value_defaults, is_replicated, change_bytes_max }
+        let change_bytes_max = limit.unwrap_or(u64::MAX).max(UNCHECKED_BYTES_MAX);
+        Self { defaults: &shard.value_defaults, is_replicated, allows_oversized, change_bytes_max }
+    }
+
+    /// Whether a sketch may have any size, because another server has accepted it.
+    pub(super) fn allows_any_size(&self) -> bool {
+        self.is_replicated && self.allows_oversized
+    }
+
+    /// The size up to which a filter grows. Replicas must refuse the same items as their primary.
+    pub(super) fn filter_bytes_max(&self) -> u64 {
+        if self.allows_oversized { FILTER_BYTES_MAX } else { pages::BYTES_MAX }
+    }
+
+    /// Whether a new filter may have this size.
+    pub(super) fn allows_filter(&self, bytes: u64) -> bool {
+        bytes <= self.filter_bytes_max() || self.allows_any_size()
     }
 
     /// Refuses a change that is larger than `maxmemory`. A short item can add many pages, so the
@@ -234,7 +259,7 @@ pub(super) fn run_update(
 ) -> Result<(), Error> {
     let (key, reply_start) = (first_key_at(shard, call, 1)?, call.reply.out.len());
     let found = shard.find(call.db, key, call.now);
-    let context = UpdateContext::new(shard, shard.exec_options.is_replicated);
+    let context = UpdateContext::of_command(shard);
     let change = update(SketchView::open(shard, found, collection), call, &context);
     let stored = match change {
         Ok(SketchChange::None) => return Ok(()),
@@ -259,7 +284,7 @@ pub(super) fn plan_update(
 ) -> Result<(), Error> {
     let stored = value.entries(collection)?;
     // The options of the shard are still those of the previous command.
-    let context = UpdateContext::new(value.shard, value.shard.is_replica);
+    let context = UpdateContext::new(value.shard, value.shard.is_replica, true);
     let change = update(Ok(SketchView::Stored(stored)), call, &context)?;
     if let SketchChange::Partial(entries) = change {
         stored.fetch_items(borrowed(&entries).map(|(key, _)| key));

@@ -15,18 +15,24 @@ use std::{
 
 use super::{HEADER_KEY, OwnedEntries, SketchView};
 use crate::rdb::{
+    DecodeError,
     format::{RdbSink, put_long_string},
     module,
+    native::ArgvSink,
     read::RdbReader,
 };
 
-/// Maximum total size of a sketch's arrays, as for a string.
+/// A sketch whose arrays are larger is oversized ([`crate::rdb::is_oversized`]).
 pub(in crate::types) const BYTES_MAX: u64 = 512 << 20;
 pub(in crate::types) const PAGE_BYTES: usize = 128;
+/// Page numbers have 32 bits.
+pub(in crate::types) const ADDRESSABLE_BYTES: u64 = (PAGE_BYTES as u64) << 32;
 /// The least memory that a stored page takes, with its record header and index entry.
 const STORED_PAGE_BYTES: u64 = 160;
 /// Maximum size of a `SCANDUMP` chunk.
 pub(in crate::types) const DUMP_CHUNK_MAX: u64 = 16 << 20;
+/// The size of a chunk from a snapshot, which a core stores in under a millisecond.
+const LOAD_CHUNK_BYTES: usize = 64 << 10;
 /// Bytes that are serialized at once.
 const RDB_PIECE_BYTES: usize = 1 << 20;
 
@@ -136,29 +142,55 @@ impl<'a> SparsePages<'a> {
         put_long_string(out, len, &pieces, compresses);
     }
 
-    /// Reads such a string, if it has this length. It is never decompressed as a whole.
+    /// Reads the result of [`rdb_string`]. It is never decompressed as a whole.
     pub(in crate::types) fn read_rdb(
         &mut self,
         array: usize,
-        len: usize,
-        reader: &mut RdbReader<'_>,
-    ) -> Option<()> {
+        mut string: RdbReader<'_>,
+    ) -> Result<(), DecodeError> {
         let mut start = 0;
-        rdb_string(reader, len..len + 1)?.string_pieces(|piece| {
+        let read = string.string_pieces(|piece| {
             self.write(array, start, piece);
             start += piece.len();
-        })
+        });
+        read.ok_or(DecodeError::CONTENTS)
     }
 }
 
-/// Skips a string of a module value. Returns a reader for it, if its length is in this range.
+/// Skips a string of a module value. Returns a reader for it, if it has this length.
 pub(in crate::types) fn rdb_string<'r>(
     reader: &mut RdbReader<'r>,
-    lens: Range<usize>,
+    len: usize,
 ) -> Option<RdbReader<'r>> {
     module::expect_string(reader)?;
     let string = *reader;
-    lens.contains(&reader.skip_string()?).then_some(string)
+    (reader.skip_string()? == len).then_some(string)
+}
+
+/// Emits `command key position data` for the header of a filter, and for the parts of its arrays
+/// that are not zero. Each array is an RDB string.
+pub(in crate::types) fn emit_chunks(
+    [command, key, header]: [&[u8]; 3],
+    arrays: Vec<RdbReader<'_>>,
+    emit: ArgvSink<'_>,
+) -> Option<()> {
+    let (mut end, mut digits) = (1, itoa::Buffer::new());
+    let mut result = emit(&[command, key, b"1", header]);
+    for mut array in arrays {
+        array.string_pieces(|mut rest| {
+            let is_zero = |page: &[u8]| ZEROS.starts_with(page);
+            while let Some(is_skipped) = result.and(rest.chunks(PAGE_BYTES).next()).map(is_zero) {
+                let pages = rest.chunks(PAGE_BYTES).take(LOAD_CHUNK_BYTES / PAGE_BYTES);
+                let run = pages.take_while(|page| is_zero(page) == is_skipped);
+                let (chunk, after) = rest.split_at(run.map(<[u8]>::len).sum());
+                (rest, end) = (after, end + chunk.len());
+                if !is_skipped {
+                    result = emit(&[command, key, digits.format(end).as_bytes(), chunk]);
+                }
+            }
+        })?;
+    }
+    result
 }
 
 /// Maps a `SCANDUMP` position to one of the arrays of these sizes, an offset in it, and the bytes

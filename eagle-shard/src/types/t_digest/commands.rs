@@ -5,7 +5,7 @@ use eagle_resp::number::{parse_f64, parse_i64};
 use super::{
     COLLECTION, GROUP,
     estimate::RankCurve,
-    value::{COMPRESSION_MAX, DigestHeader, TDigest},
+    value::{COMPRESSION_MAX, DigestHeader, IMPORTED_COMPRESSION_MAX, TDigest},
 };
 use crate::{
     call::{Call, is_keyword},
@@ -129,11 +129,12 @@ fn require(condition: bool, error: &'static str) -> Result<(), Error> {
     condition.then_some(()).ok_or(Error::Message(error))
 }
 
-fn parse_compression(text: &[u8]) -> Result<u64, Error> {
+fn parse_compression(text: &[u8], context: &UpdateContext<'_>) -> Result<u64, Error> {
+    let max = if context.allows_any_size() { IMPORTED_COMPRESSION_MAX } else { COMPRESSION_MAX };
     let number = parse_i64(text)
         .ok_or(Error::Message("ERR T-Digest: error parsing compression parameter"))?;
     require(number > 0, "ERR T-Digest: compression parameter needs to be a positive integer")?;
-    require(number as u64 <= COMPRESSION_MAX, "ERR T-Digest: allocation failed")?;
+    require(number as u64 <= max, "ERR T-Digest: allocation failed")?;
     Ok(number as u64)
 }
 
@@ -146,14 +147,20 @@ fn parse_all<T>(
     call.args.iter().skip(2).map(|text| parse(text).ok_or(Error::Message(error))).collect()
 }
 
-fn create(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+fn create(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
     if ![2, 4].contains(&call.args.len()) {
         return Err(Error::Arity(call.spec.name));
     }
     require(!view?.exists(), "ERR T-Digest: key already exists")?;
     let compression = match call.args.get(2) {
         None => DEFAULT_COMPRESSION,
-        Some(option) if is_keyword(option, "COMPRESSION") => parse_compression(call.arg(3)?)?,
+        Some(option) if is_keyword(option, "COMPRESSION") => {
+            parse_compression(call.arg(3)?, context)?
+        }
         Some(_) => return Err(WRONG_KEYWORD),
     };
     call.reply.ok();
@@ -188,7 +195,8 @@ fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut options = OptionParser::new(call.args, 3 + count);
     while let Some(option) = options.next() {
         if is_keyword(option, "COMPRESSION") {
-            compression = Some(parse_compression(options.next().ok_or(arity)?)?);
+            let text = options.next().ok_or(arity)?;
+            compression = Some(parse_compression(text, &UpdateContext::of_command(shard))?);
         } else if is_keyword(option, "OVERRIDE") {
             overrides = true;
         } else {

@@ -22,8 +22,16 @@ pub(super) static TYPE: DataType = DataType {
     directives: &[],
     in_redis: RedisSupport::Module(&sketch::MODULE),
     in_valkey: ValkeySupport::None,
+    is_copyable_in_redis: false,
     propagated_errors: &[],
-    rdb: RdbCodec { version: 0, version_max: 0, write: value::write_rdb, read: value::read_rdb },
+    rdb: RdbCodec {
+        version: 0,
+        version_max: 0,
+        write: value::write_rdb,
+        read: value::read_rdb,
+        is_oversized: value::is_oversized,
+        to_chunks: None,
+    },
     graph_params: None,
     relations: None,
     samples: TypeSamples {

@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     keyspace::FoundKey,
     rdb::{
-        RdbValue,
+        DecodeError, RdbValue,
         format::RdbSink,
         module::{put_double, put_unsigned, read_double, read_unsigned},
         read::RdbReader,
@@ -30,6 +30,8 @@ use crate::{
 
 /// A read sorts up to six times as many centroids.
 pub(super) const COMPRESSION_MAX: u64 = 10_000;
+/// The same for a digest of another server.
+pub(super) const IMPORTED_COMPRESSION_MAX: u64 = u32::MAX as u64;
 /// RDB has weights as doubles, which are exact up to this.
 const WEIGHT_MAX: u64 = 1 << 53;
 const NOT_FOUND: Error = Error::Message("ERR T-Digest: key does not exist");
@@ -205,7 +207,7 @@ fn decode(bytes: &[u8]) -> u64 {
     bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// The format also has a number and a weight of unmerged centroids, which are always 0.
+/// The format also has a number and a weight of unmerged centroids, which are written as 0.
 pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     let view = SketchView::open(shard, Some(found), &COLLECTION);
     let TDigest { header, centroids } =
@@ -222,17 +224,28 @@ pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     centroids.iter().for_each(|centroid| put_double(centroid.weight as f64, out));
 }
 
-pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
-    let read_count = |reader: &mut RdbReader<'_>, max: u64| {
-        let number = read_double(reader)?;
-        (number.fract() == 0.0 && (1.0..=max as f64).contains(&number)).then_some(number as u64)
-    };
+pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, DecodeError> {
+    let compression = read_count(reader, IMPORTED_COMPRESSION_MAX);
+    let mut digest = TDigest::new(compression.ok_or(DecodeError::PARAMETERS)?);
+    read_centroids(reader, &mut digest).ok_or(DecodeError::Invalid("centroids"))?;
+    Ok(RdbValue::Module(&TYPE, digest.into_entries()))
+}
+
+pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {
+    Some(read_double(reader)? > COMPRESSION_MAX as f64)
+}
+
+fn read_count(reader: &mut RdbReader<'_>, max: u64) -> Option<u64> {
+    let number = read_double(reader)?;
+    (number.fract() == 0.0 && (1.0..=max as f64).contains(&number)).then_some(number as u64)
+}
+
+fn read_centroids(reader: &mut RdbReader<'_>, digest: &mut TDigest) -> Option<()> {
     let read_finite = |reader: &mut RdbReader<'_>| read_double(reader).filter(|it| it.is_finite());
-    let mut digest = TDigest::new(read_count(reader, COMPRESSION_MAX)?);
     let (min, max) = (read_finite(reader)?, read_finite(reader)?);
     let capacity = read_unsigned(reader).filter(|it| *it == digest.header.capacity())?;
     let count = read_unsigned(reader).filter(|it| *it == 0 || *it <= capacity && min <= max)?;
-    read_unsigned(reader).filter(|unmerged| *unmerged == 0)?;
+    let unmerged = read_unsigned(reader)?;
     digest.header.compressions = read_unsigned(reader)?;
     let total = read_double(reader)? + read_double(reader)?;
     let means: Vec<f64> = (0..count).map(|_| read_finite(reader)).collect::<Option<_>>()?;
@@ -242,5 +255,14 @@ pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
         // Another server's rounding may have put a mean just outside.
         digest.centroids.push(Centroid { mean: mean.clamp(min, max), weight });
     }
-    (digest.header.weight as f64 == total).then(|| RdbValue::Module(&TYPE, digest.into_entries()))
+    match (count, unmerged) {
+        (_, 0) => {}
+        // Redis saves only merged centroids, and does not merge a single observation.
+        (0, 1) => {
+            digest.header.include(min, min, 1).ok()?;
+            digest.centroids.push(Centroid { mean: min, weight: 1 });
+        }
+        _ => return None,
+    }
+    (digest.header.weight as f64 == total).then_some(())
 }

@@ -27,7 +27,7 @@ pub(super) const DIRECTIVES: &[&TypeDirective] =
 const RETENTION: TypeDirective = TypeDirective {
     name: "ts-retention-policy",
     alias: None,
-    argument: Some("RETENTION_POLICY"),
+    arguments: &["RETENTION_POLICY"],
     range: DirectiveRange::Integer(0, i64::MAX),
     default: 0.0,
     doc: "RETENTION of new time series",
@@ -35,7 +35,7 @@ const RETENTION: TypeDirective = TypeDirective {
 };
 const CHUNK_SIZE: TypeDirective = TypeDirective {
     name: "ts-chunk-size-bytes",
-    argument: Some("CHUNK_SIZE_BYTES"),
+    arguments: &["CHUNK_SIZE_BYTES"],
     range: DirectiveRange::Integer(CHUNK_BYTES.0 as i64, CHUNK_BYTES.1 as i64),
     default: 4096.0,
     doc: "CHUNK_SIZE of new time series",
@@ -44,7 +44,7 @@ const CHUNK_SIZE: TypeDirective = TypeDirective {
 };
 pub(super) const COMPACTION: TypeDirective = TypeDirective {
     name: "ts-compaction-policy",
-    argument: Some("COMPACTION_POLICY"),
+    arguments: &["COMPACTION_POLICY"],
     range: DirectiveRange::Text(["", "avg:1M:7d"], |text| {
         parse_default_rules(text).is_none().then_some("rules look like avg:1M:7d;max:1h:0m")
     }),
@@ -56,7 +56,7 @@ pub(super) const COMPACTION: TypeDirective = TypeDirective {
 };
 const DUPLICATES: TypeDirective = TypeDirective {
     name: "ts-duplicate-policy",
-    argument: Some("DUPLICATE_POLICY"),
+    arguments: &["DUPLICATE_POLICY"],
     range: DirectiveRange::Choice(&POLICY_NAMES),
     doc: "DUPLICATE_POLICY of new time series",
     long_doc: "What a new time series does with a second sample for the same time.",
@@ -64,7 +64,7 @@ const DUPLICATES: TypeDirective = TypeDirective {
 };
 const ENCODING: TypeDirective = TypeDirective {
     name: "ts-encoding",
-    argument: Some("ENCODING"),
+    arguments: &["ENCODING", "CHUNK_TYPE"],
     range: DirectiveRange::Choice(&ENCODINGS),
     doc: "ENCODING for ts-compaction-policy",
     long_doc: "The encoding in RDB files of a time series that ts-compaction-policy creates.",
@@ -72,7 +72,7 @@ const ENCODING: TypeDirective = TypeDirective {
 };
 const IGNORED_TIME: TypeDirective = TypeDirective {
     name: "ts-ignore-max-time-diff",
-    argument: Some("IGNORE_MAX_TIME_DIFF"),
+    arguments: &["IGNORE_MAX_TIME_DIFF"],
     doc: "milliseconds of IGNORE for new time series",
     long_doc: "A new time series with the duplicate policy last ignores a similar sample within \
         this many milliseconds of its latest.",
@@ -80,7 +80,7 @@ const IGNORED_TIME: TypeDirective = TypeDirective {
 };
 const IGNORED_CHANGE: TypeDirective = TypeDirective {
     name: "ts-ignore-max-val-diff",
-    argument: Some("IGNORE_MAX_VAL_DIFF"),
+    arguments: &["IGNORE_MAX_VAL_DIFF"],
     range: DirectiveRange::Text(["0", "0.5"], |text| {
         (!text.parse().is_ok_and(|it: f64| it >= 0.0)).then_some("argument must be 0 or more")
     }),

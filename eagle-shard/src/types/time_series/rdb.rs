@@ -5,8 +5,8 @@ use super::{
     COLLECTION, TIME_MAX, TYPE,
     aggregate::{
         AggregatorKind::{
-            self, Avg, Count, CountAll, CountNan, First, Max, Min, Spread, StdP, StdS, Twa, VarP,
-            VarS,
+            self, Avg, Count, CountAll, CountNan, First, Last, Max, Min, Spread, StdP, StdS, Sum,
+            Twa, VarP, VarS,
         },
         BucketGrid, BucketState,
     },
@@ -18,7 +18,7 @@ use super::{
 use crate::{
     keyspace::{FoundKey, relations::labels::label_pairs},
     rdb::{
-        RdbValue,
+        DecodeError, RdbValue,
         format::RdbSink,
         module::{begin_string, put_double, put_unsigned, read_double, read_string, read_unsigned},
         read::RdbReader,
@@ -28,9 +28,25 @@ use crate::{
     value::packed::{PackedItems, write_item},
 };
 
-/// The encoding versions that added duplicate policies and `IGNORE`.
+/// The encoding versions, by what each has changed. A series has an encoding:
+const ENCODING_VERSION: u64 = 1;
+/// Samples are saved in chunks, whose size is in bytes. A series names its source.
+const CHUNKS_VERSION: u64 = 2;
+/// A series has a duplicate policy. A rule with one value has a flag for an empty bucket.
 const POLICY_VERSION: u64 = 3;
+/// `avg` has a flag for an overflow.
+const OVERFLOW_VERSION: u64 = 4;
+/// Rules have an alignment. `min`, `max` and `range` lose their flag for an empty bucket.
+const ALIGNMENT_VERSION: u64 = 6;
+/// Only `first` keeps that flag.
+const FIRST_FLAG_VERSION: u64 = 7;
+/// A series has `IGNORE`.
 pub(super) const IGNORE_VERSION: u64 = 8;
+/// Each rule has a flag for a bucket that has accepted a sample.
+pub(super) const NAN_VERSION: u64 = 9;
+
+/// The maximum and the minimum of a bucket without samples.
+const NO_EXTREMES: (f64, f64) = (f64::MIN, f64::MAX);
 const UNCOMPRESSED: u64 = 1;
 const COMPRESSED: u64 = 2;
 
@@ -88,7 +104,7 @@ fn write_rule(rule: &CompactionRule, out: &mut dyn RdbSink) {
     );
     let BucketState { values: [mut a, mut b, c], times: [first, last] } = state.unwrap_or_default();
     if let (Min | Max | Spread, None) = (kind, state) {
-        (a, b) = (f64::MIN, f64::MAX);
+        (a, b) = NO_EXTREMES;
     }
     put_double(a, out);
     match kind {
@@ -138,18 +154,46 @@ fn read_numbers<const N: usize>(reader: &mut RdbReader<'_>) -> Option<[u64; N]> 
     (0..N).map(|_| read_unsigned(reader)).collect::<Option<Vec<_>>>()?.try_into().ok()
 }
 
-/// The number of unsigned integers that come next, up to 16.
-fn count_numbers(reader: &RdbReader<'_>) -> usize {
-    let mut ahead = *reader;
-    (0..16).map_while(|_| read_unsigned(&mut ahead)).count()
+/// Reads a number that only some versions have.
+fn read_if(is_present: bool, reader: &mut RdbReader<'_>, default: u64) -> Option<u64> {
+    if is_present { read_unsigned(reader) } else { Some(default) }
 }
 
-pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
+pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Result<RdbValue, DecodeError> {
+    let mut series = read_settings(reader, version).ok_or(DecodeError::PARAMETERS)?;
+    let rules = read_unsigned(reader)
+        .and_then(|len| (0..len).map(|_| read_rule(reader, version)).collect());
+    series.rules = rules.ok_or(DecodeError::Invalid("compaction rules"))?;
+    // The real options could drop or split chunks that the original has.
+    let (options, chunk_bytes) = (series.options, CHUNK_BYTES_MAX as u64);
+    series.options = SeriesOptions { retention: 0, chunk_bytes, is_compressed: true, ..options };
+    let samples = read_unsigned(reader).and_then(|len| {
+        (0..len).try_for_each(|_| match version {
+            ..CHUNKS_VERSION => read_sample(reader, &mut series),
+            _ => read_chunk(reader, options.is_compressed, &mut series),
+        })
+    });
+    samples.ok_or(DecodeError::Invalid("samples"))?;
+    let mut entries = Vec::new();
+    series.options = options;
+    series.take_writes(|(position, value)| entries.push((position.to_vec(), value)));
+    Ok(RdbValue::Module(&TYPE, entries))
+}
+
+/// A series with its options, source and labels.
+fn read_settings(reader: &mut RdbReader<'_>, version: u64) -> Option<TimeSeries<'static>> {
     read_string(reader)?;
-    let [retention, chunk_bytes, encoding, _] = read_numbers(reader)?;
-    read_double(reader).and(read_unsigned(reader))?;
-    let policy = if version >= POLICY_VERSION { read_unsigned(reader)? } else { 0 };
-    let source = if read_unsigned(reader)? != 0 { Some(read_string(reader)?) } else { None };
+    let [retention, mut chunk_bytes] = read_numbers(reader)?;
+    let encoding = read_if(version >= ENCODING_VERSION, reader, UNCOMPRESSED)?;
+    if version >= CHUNKS_VERSION {
+        // The last sample and the number of samples follow from the chunks.
+        read_unsigned(reader).and(read_double(reader)).and(read_unsigned(reader))?;
+    } else {
+        chunk_bytes = chunk_bytes.saturating_mul(size_of::<TimeSample>() as u64);
+    }
+    let policy = read_if(version >= POLICY_VERSION, reader, 0)?;
+    let has_source = read_if(version >= CHUNKS_VERSION, reader, 0)? != 0;
+    let source = if has_source { Some(read_string(reader)?) } else { None };
     let mut options = SeriesOptions {
         retention: retention.min(TIME_MAX),
         chunk_bytes: chunk_bytes.clamp(CHUNK_BYTES.0, CHUNK_BYTES.1),
@@ -164,46 +208,48 @@ pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue>
     for _ in 0..read_unsigned(reader)?.checked_mul(2)? {
         write_item(&mut labels, &read_string(reader)?);
     }
-    // The real options could drop or split chunks that the original has.
-    let chunk_bytes = CHUNK_BYTES_MAX as u64;
-    let neutral = SeriesOptions { retention: 0, chunk_bytes, is_compressed: true, ..options };
-    let mut series = TimeSeries::new(neutral, labels);
-    for left in (0..read_unsigned(reader)?).rev() {
-        series.rules.push(read_rule(reader)?);
-        // Some versions have a flag here. The last rule is followed by the chunks' numbers.
-        let chunk_numbers = if options.is_compressed { 11 } else { 4 };
-        if count_numbers(reader) > if left == 0 { chunk_numbers } else { 0 } {
-            read_unsigned(reader)?;
-        }
-    }
-    for _ in 0..read_unsigned(reader)? {
-        read_chunk(reader, options.is_compressed, &mut series)?;
-    }
-    let mut entries = Vec::new();
-    (series.options, series.source) = (options, source);
-    series.take_writes(|(position, value)| entries.push((position.to_vec(), value)));
-    Some(RdbValue::Module(&TYPE, entries))
+    let mut series = TimeSeries::new(options, labels);
+    series.source = source;
+    Some(series)
 }
 
-fn read_rule(reader: &mut RdbReader<'_>) -> Option<CompactionRule> {
+fn read_rule(reader: &mut RdbReader<'_>, version: u64) -> Option<CompactionRule> {
     let destination = read_string(reader)?;
     let duration = read_unsigned(reader).filter(|it| (1..=TIME_MAX).contains(it))?;
-    // Early versions have no alignment.
-    let alignment = if count_numbers(reader) > 2 { read_unsigned(reader)? } else { 0 };
+    let alignment = read_if(version >= ALIGNMENT_VERSION, reader, 0)?;
     let [kind, start] = read_numbers(reader)?;
     let (kind, grid) = (AggregatorKind::from_number(kind)?, BucketGrid { duration, alignment });
-    let mut has_samples = count_numbers(reader) == 0 || read_unsigned(reader)? != 0;
-    let (a, mut times) = (read_double(reader)?, [0; 2]);
+    let mut has_samples = read_if(version >= NAN_VERSION, reader, 1)? != 0;
+    let (mut a, mut times) = (read_double(reader)?, [0; 2]);
     let (b, c) = match kind {
-        First => (0.0, read_unsigned(reader).inspect(|is_reset| has_samples &= *is_reset == 0)?),
-        Min | Max | Spread => (read_double(reader).inspect(|min| has_samples &= *min <= a)?, 0),
-        Avg | StdP | StdS | VarP | VarS => (read_double(reader)?, read_unsigned(reader)?),
+        First => {
+            has_samples &= read_if(version >= POLICY_VERSION, reader, 0)? == 0;
+            (0.0, 0)
+        }
+        Sum | Last | Count | CountNan | CountAll => {
+            read_if((POLICY_VERSION..FIRST_FLAG_VERSION).contains(&version), reader, 0)?;
+            (0.0, 0)
+        }
+        Min | Max | Spread => {
+            let mut min = read_double(reader)?;
+            has_samples &= version >= ALIGNMENT_VERSION || read_string(reader)? == [0];
+            // Redis updates only the extreme that the rule needs.
+            match kind {
+                _ if min <= a || (a, min) == NO_EXTREMES => {}
+                Min => a = min,
+                Max => min = a,
+                _ => {}
+            }
+            has_samples &= min <= a;
+            (min, 0)
+        }
+        Avg => (read_double(reader)?, read_if(version >= OVERFLOW_VERSION, reader, 0)?),
+        StdP | StdS | VarP | VarS => (read_double(reader)?, read_unsigned(reader)?),
         Twa => {
             let (last, value) = (read_unsigned(reader)?, read_double(reader)?);
             times = [read_numbers::<7>(reader)?[2], last];
             (value, 0)
         }
-        _ => (0.0, 0),
     };
     // After `TS.DEL`, Redis may save an open bucket without samples.
     has_samples &= match kind {
@@ -215,6 +261,12 @@ fn read_rule(reader: &mut RdbReader<'_>) -> Option<CompactionRule> {
     let state = (has_samples && start <= TIME_MAX)
         .then_some(BucketState { values: [a, b, c as f64], times });
     Some(CompactionRule { destination, kind, grid, start, state })
+}
+
+fn read_sample(reader: &mut RdbReader<'_>, series: &mut TimeSeries<'_>) -> Option<()> {
+    let time = read_unsigned(reader).filter(|time| *time <= TIME_MAX)?;
+    let value = read_double(reader)?;
+    series.upsert(TimeSample { time, value }, |_| Ok::<_, ()>(value)).ok()
 }
 
 fn read_chunk(

@@ -1,9 +1,9 @@
 //! The commands that create series and change their samples. What replicas get depends neither on
-//! the clock nor on the directives.
+//! the clock nor on the directives. Values are formatted again, because Redis refuses `.5` or `+5`.
 
 use eagle_resp::{
     Args, Reply,
-    number::{parse_f64, parse_i64},
+    number::{F64_TEXT_MAX, format_f64, parse_f64, parse_i64},
 };
 
 use super::{
@@ -128,11 +128,11 @@ fn insert(
     Ok(None)
 }
 
-/// Adds a sample whose value was given as `text`, and returns the time for the reply.
+/// Adds a sample, and returns the time for the reply.
 fn add_sample(
     batch: &mut SeriesBatch<'_, '_>,
     at: usize,
-    (sample, text): (TimeSample, &[u8]),
+    sample: TimeSample,
     policy: Option<DuplicatePolicy>,
 ) -> Result<i64, Error> {
     let stored = batch.get(at).or(Err(NOT_A_SERIES))?.options.policy;
@@ -143,10 +143,10 @@ fn add_sample(
     }
     batch.mark_changed(at, "ts.add");
     if batch.reader.shard.wants_effects() {
-        let mut digits = itoa::Buffer::new();
+        let (mut digits, mut text) = (itoa::Buffer::new(), [0; F64_TEXT_MAX]);
         let rest = [
             digits.format(sample.time).as_bytes(),
-            text,
+            format_f64(sample.value, &mut text).as_bytes(),
             b"ON_DUPLICATE",
             policy.name().as_bytes(),
         ];
@@ -167,7 +167,7 @@ pub(super) fn add(
     let sample = parse_sample(args.from(2), batch.now)?;
     create_if_missing(batch, args.from(4))?;
     let policy = DuplicatePolicy::from_option(args.from(4), "ON_DUPLICATE")?;
-    reply.integer(add_sample(batch, FIRST, (sample, &args[3]), policy)?);
+    reply.integer(add_sample(batch, FIRST, sample, policy)?);
     Ok(())
 }
 
@@ -179,7 +179,7 @@ pub(super) fn add_many(
     reply.array(args.len() / 3);
     for args in (1..args.len()).step_by(3).map(|first| args.from(first)) {
         let (at, sample) = (batch.open(&args[0]), parse_sample(args.from(1), batch.now));
-        match sample.and_then(|sample| add_sample(batch, at, (sample, &args[2]), None)) {
+        match sample.and_then(|sample| add_sample(batch, at, sample, None)) {
             Ok(time) => reply.integer(time),
             Err(error) => {
                 // Redis also announces a sample that it refuses.
@@ -217,11 +217,9 @@ pub(super) fn increment<const SIGN: i8>(
     if latest.is_none() {
         let name = if SIGN > 0 { "ts.incrby" } else { "ts.decrby" };
         batch.mark_changed(FIRST, name);
-        batch.propagate(
-            name,
-            FIRST,
-            [&args[2], b"TIMESTAMP", itoa::Buffer::new().format(time).as_bytes()],
-        );
+        let (mut digits, mut text) = (itoa::Buffer::new(), [0; F64_TEXT_MAX]);
+        let rest = [format_f64(change, &mut text), "TIMESTAMP", digits.format(time)];
+        batch.propagate(name, FIRST, rest.map(str::as_bytes));
     }
     reply.integer(latest.unwrap_or(time).cast_signed());
     Ok(())

@@ -7,7 +7,7 @@ use eagle_resp::{
 
 use super::{
     COLLECTION, GROUP,
-    value::{ITEM_BYTES_MAX, K_MAX, TopKList},
+    value::{IMPORTED_K_MAX, ITEM_BYTES_MAX, K_MAX, TopKList},
 };
 use crate::{
     call::{Call, is_keyword},
@@ -87,12 +87,17 @@ const BAD_INCREMENT: &str = concat!(
     "                            and smaller or equal to 100,000"
 );
 
-fn reserve(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+fn reserve(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
     if ![3, 6].contains(&call.args.len()) {
         return Err(Error::Arity(call.spec.name));
     }
     sketch::require_missing(view, "TopK: key already exists")?;
-    let k = integer_in(call.arg(2)?, 1..=K_MAX, "TopK: invalid k")?;
+    let k_max = if context.allows_any_size() { IMPORTED_K_MAX } else { K_MAX };
+    let k = integer_in(call.arg(2)?, 1..=k_max, "TopK: invalid k")?;
     let (width, depth, decay) = match call.args.get(3) {
         None => DEFAULT_PARAMS,
         Some(width) => (
@@ -102,6 +107,7 @@ fn reserve(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -
         ),
     };
     let list = TopKList::new(k, width, depth, decay)
+        .filter(|list| context.allows_any_size() || !list.is_oversized())
         .ok_or(Error::Message("ERR Insufficient memory to create topk data structure"))?;
     call.reply.ok();
     Ok(SketchChange::Whole(list.into_changes()))
@@ -111,8 +117,7 @@ fn add(view: SketchLookup<'_>, call: &mut Call<'_>, context: &UpdateContext<'_>)
     let mut list = TopKList::open(view?)?;
     call.reply.array(call.args.len() - 2);
     for item in call.args.iter().skip(2) {
-        add_item(&mut list, item, 1, &mut call.reply)?;
-        context.check_size(&list.pages)?;
+        add_item(&mut list, item, 1, context, &mut call.reply)?;
     }
     Ok(SketchChange::Partial(list.into_changes()))
 }
@@ -134,8 +139,7 @@ fn increment(
         if !context.is_replicated && list.steps > STEPS_BASE + nth * STEPS_PER_ITEM {
             return Err(Error::Message("TopK: too many large increments at once"));
         }
-        add_item(&mut list, item, *amount as u32, &mut call.reply)?;
-        context.check_size(&list.pages)?;
+        add_item(&mut list, item, *amount as u32, context, &mut call.reply)?;
     }
     if has_error {
         call.reply.error_line(BAD_INCREMENT);
@@ -162,16 +166,17 @@ fn add_item(
     list: &mut TopKList<'_>,
     item: &[u8],
     amount: u32,
+    context: &UpdateContext<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<(), Error> {
-    if item.len() > ITEM_BYTES_MAX {
+    if item.len() > ITEM_BYTES_MAX && !context.allows_any_size() {
         return Err(Error::Message("TopK: item is too long"));
     }
     match list.add(item, amount) {
         Some(expelled) => reply.bulk(&expelled),
         None => reply.null(),
     }
-    Ok(())
+    context.check_size(&list.pages)
 }
 
 fn query(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {

@@ -22,7 +22,7 @@ use crate::{
     keyspace::FoundKey,
     murmur::{hash32, hash64},
     rdb::{
-        RdbValue,
+        DecodeError, RdbValue,
         format::RdbSink,
         module::{self, put_double, put_unsigned, read_double, read_unsigned},
         read::RdbReader,
@@ -30,12 +30,14 @@ use crate::{
     shard::Shard,
     types::sketch::{
         OwnedEntries, SketchView, encode_words,
-        pages::{BYTES_MAX, SparsePages, rdb_string},
+        pages::{ADDRESSABLE_BYTES, BYTES_MAX, SparsePages, rdb_string},
     },
 };
 
 /// An update may scan the heap.
 pub(super) const K_MAX: u64 = 100_000;
+/// The heap is one RDB string, which must stay below 512 MiB.
+pub(super) const IMPORTED_K_MAX: u64 = 20_000_000;
 /// An update writes a page for each row.
 const DEPTH_MAX: u64 = 128;
 /// An update may rewrite an item on each level of the heap.
@@ -83,13 +85,17 @@ impl<'a> TopKList<'a> {
     /// An empty list. `None` if a parameter is beyond its limits.
     pub(super) fn new(k: u64, width: u64, depth: u64, decay: f64) -> Option<Self> {
         let bytes = width.checked_mul(depth)?.checked_mul(COUNTER_BYTES as u64)?;
-        let is_valid = (1..=K_MAX).contains(&k)
-            && depth <= DEPTH_MAX
-            && (1..=BYTES_MAX).contains(&bytes)
+        let is_valid = (1..=IMPORTED_K_MAX).contains(&k)
+            && (1..=ADDRESSABLE_BYTES).contains(&bytes)
             && decay > 0.0
             && decay <= 1.0;
         is_valid
             .then(|| Self::with_header([k, width, depth, decay.to_bits(), 0], SketchView::Missing))
+    }
+
+    /// Whether it is larger than a client may create.
+    pub(super) fn is_oversized(&self) -> bool {
+        self.k > K_MAX || self.depth > DEPTH_MAX || self.bucket_bytes() as u64 > BYTES_MAX
     }
 
     pub(super) fn open(view: SketchView<'a>) -> Result<Self, Error> {
@@ -267,15 +273,36 @@ pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     }
 }
 
-pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
+pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, DecodeError> {
+    let (mut list, [buckets, heap]) = read_parts(reader).ok_or(DecodeError::PARAMETERS)?;
+    list.pages.read_rdb(BUCKETS, buckets)?;
+    read_items(reader, heap, &mut list).ok_or(DecodeError::Invalid("items"))?;
+    Ok(RdbValue::Module(&TYPE, list.into_changes()))
+}
+
+pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {
+    let (list, _) = read_parts(reader)?;
+    let mut lens = std::iter::from_fn(|| module::expect_string(reader).and(reader.skip_string()));
+    Some(list.is_oversized() || lens.any(|len| len > ITEM_BYTES_MAX + 1))
+}
+
+/// The empty list, and the strings of its buckets and its heap.
+fn read_parts<'r>(reader: &mut RdbReader<'r>) -> Option<(TopKList<'static>, [RdbReader<'r>; 2])> {
     let (k, width) = (read_unsigned(reader)?, read_unsigned(reader)?);
-    let mut list = TopKList::new(k, width, read_unsigned(reader)?, read_double(reader)?)?;
-    list.pages.read_rdb(BUCKETS, list.bucket_bytes(), reader)?;
-    let heap_bytes = k as usize * RDB_SLOT_WORDS * size_of::<u32>();
-    let heap = rdb_string(reader, heap_bytes..heap_bytes + 1)?.string()?;
+    let list = TopKList::new(k, width, read_unsigned(reader)?, read_double(reader)?)?;
+    let buckets = rdb_string(reader, list.bucket_bytes())?;
+    Some((list, [buckets, rdb_string(reader, k as usize * RDB_SLOT_WORDS * size_of::<u32>())?]))
+}
+
+fn read_items(
+    reader: &mut RdbReader<'_>,
+    mut heap: RdbReader<'_>,
+    list: &mut TopKList<'_>,
+) -> Option<()> {
+    let heap = heap.string()?;
     for (slot, words) in heap.as_chunks().0.as_chunks::<RDB_SLOT_WORDS>().0.iter().enumerate() {
         let [fingerprint, .., count, padding] = words.map(u32::from_le_bytes);
-        let mut item = rdb_string(reader, 1..ITEM_BYTES_MAX + 2)?.string()?;
+        let mut item = module::read_string(reader)?;
         item.pop().filter(|last| *last == 0)?;
         if slot == 0 {
             list.draws = padding;
@@ -284,5 +311,5 @@ pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
             list.set_slot(slot, ItemCounter { fingerprint, count }, item);
         }
     }
-    Some(RdbValue::Module(&TYPE, list.into_changes()))
+    Some(())
 }

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     keyspace::FoundKey,
     rdb::{
-        RdbValue,
+        DecodeError, RdbValue,
         format::RdbSink,
         module::{self, begin_string, put_unsigned, read_string_up_to, read_unsigned},
         native::{ArgvSink, RdbInput},
@@ -100,19 +100,24 @@ fn write_element(
 }
 
 /// The entries are in the order of their keys, so the header is the first.
-pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<RdbValue> {
-    let preamble = SetPreamble::read(reader).filter(|_| is_known(version))?;
-    let matrix = read_matrix(reader, &preamble.header)?;
+pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Result<RdbValue, DecodeError> {
+    if !is_known(version) {
+        return Err(DecodeError::Version(version));
+    }
+    let preamble = SetPreamble::read(reader).ok_or(DecodeError::PARAMETERS)?;
+    let matrix = read_matrix(reader, &preamble.header).ok_or(DecodeError::PARAMETERS)?;
     let mut header = SetHeader { has_matrix: !matrix.is_empty(), ..preamble.header };
     let mut entries = Vec::from_iter(header.has_matrix.then(|| (MATRIX_KEY.to_vec(), matrix)));
     for _ in 0..preamble.count {
-        let (name, value) = preamble.read_element(reader)?;
+        let (name, value) =
+            preamble.read_element(reader).ok_or(DecodeError::Invalid("elements"))?;
         header.attribute_count += usize::from(!header.split(&value).1.is_empty());
         entries.push((element_key(&name), value));
     }
     entries.push((HEADER_KEY.to_vec(), header.encode()));
     entries.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-    entries.is_sorted_by(|one, other| one.0 < other.0).then_some(RdbValue::Module(&TYPE, entries))
+    let are_unique = entries.is_sorted_by(|one, other| one.0 < other.0);
+    are_unique.then_some(RdbValue::Module(&TYPE, entries)).ok_or(DecodeError::Invalid("names"))
 }
 
 fn to_commands(input: &mut dyn RdbInput, key: &[u8], emit: ArgvSink<'_>) -> Option<()> {

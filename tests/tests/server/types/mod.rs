@@ -2,6 +2,8 @@
 //! stores or transfers data. The commands come from the type's samples.
 
 mod fixture;
+mod moving;
+mod redis_snapshots;
 mod sketch_limits;
 mod time_series;
 

@@ -70,11 +70,16 @@ fn run_steps(
     let mut buffers = command.home.hold.buffers.take().unwrap_or_default();
     let outcome = driver::run_directly(&mut command, context, &mut buffers);
     let flow = match (outcome, spec.route) {
-        (Some(StepsOutcome::Reply(reply)), route) => {
+        (Some(StepsOutcome::Reply(mut reply)), route) => {
             if let CommandRoute::Keys(plan @ (MultiKeyPlan::Move | MultiKeyPlan::Copy)) = route
                 && command.footprint.cores().len() > 1
             {
-                command.home.engine.propagate_multi_step(Some(plan), session.conn, context, &reply);
+                command.home.engine.propagate_multi_step(
+                    Some(plan),
+                    session.conn,
+                    context,
+                    &mut reply,
+                );
             }
             let is_finished = command.end(session, Some(&reply));
             buffers.responses[0] = reply;

@@ -362,7 +362,7 @@ impl Core {
         &mut self,
         index: u32,
         mut state: Box<TransactionState>,
-        reply: Vec<u8>,
+        mut reply: Vec<u8>,
         now: TurnTime,
     ) {
         let (multi_step, fan_out) =
@@ -376,7 +376,7 @@ impl Core {
                 // Replicas have different shards, so they need a full sync.
                 self.shared.replicas.force_full_sync();
             } else {
-                self.engine.propagate_multi_step(multi_step.plan, conn, &context, &reply);
+                self.engine.propagate_multi_step(multi_step.plan, conn, &context, &mut reply);
             }
         }
         multi_step.reply = reply;

@@ -1,0 +1,54 @@
+//! Why a value of another server cannot be loaded.
+
+use std::fmt;
+
+use crate::value::document::read::JsonError;
+
+/// The reason for which a decoder refuses a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DecodeError {
+    /// It belongs to a module that is not built in.
+    UnknownType,
+    /// Its type is known, but not this encoding version.
+    Version(u64),
+    /// These parts of it are malformed or out of range.
+    Invalid(&'static str),
+    /// The text of a document is malformed, or exceeds a limit.
+    Json(JsonError),
+    /// It is beyond the limits of the previous release, and the upgrade is not finalized.
+    Oversized,
+}
+
+impl DecodeError {
+    pub(crate) const PARAMETERS: Self = Self::Invalid("parameters");
+    pub(crate) const CONTENTS: Self = Self::Invalid("contents");
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::UnknownType => f.write_str("EagleDB has no type for it"),
+            Self::Version(version) => write!(f, "its encoding version {version} is not supported"),
+            Self::Invalid(parts) => write!(f, "its {parts} are malformed or out of range"),
+            Self::Json(error) => error.fmt(f),
+            Self::Oversized => f.write_str("its size needs 'eagle-node upgrade finalize'"),
+        }
+    }
+}
+
+/// A key whose value cannot be loaded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RefusedKey {
+    /// Its name.
+    pub key: Vec<u8>,
+    /// The name of its type, or of its module's type.
+    pub type_name: String,
+    /// Why it is refused.
+    pub reason: DecodeError,
+}
+
+impl fmt::Display for RefusedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "key '{}' ({}): {}", self.key.escape_ascii(), self.type_name, self.reason)
+    }
+}
