@@ -42,6 +42,9 @@ pub(crate) struct WorkloadsArgs {
     /// Further builds of EagleDB, which get their own columns
     #[arg(long = "baseline", value_name = "PATHS", value_delimiter = ',')]
     baselines: Vec<PathBuf>,
+    /// Measures each data command on small and medium values, in place of the usual rows
+    #[arg(long)]
+    each_command: bool,
     /// Only the rows whose family or name contains one of these
     #[arg(long, value_delimiter = ',')]
     rows: Vec<String>,
@@ -63,7 +66,8 @@ pub(crate) fn run(arguments: &WorkloadsArgs) -> Result<()> {
     setup.pin_generator()?;
     let eagledb_count = arguments.shards.len() * (1 + arguments.baselines.len());
     let (mut results, mut without_peers) = (Vec::new(), Vec::new());
-    for mut data in table::parse(table::TEXT)? {
+    let text = if arguments.each_command { &table::COMMANDS_TEXT } else { table::TEXT };
+    for mut data in table::parse(text)? {
         data.workloads.retain(|workload| {
             let name = format!("{}: {}", data.family, workload.name);
             arguments.rows.is_empty() || arguments.rows.iter().any(|part| name.contains(part))

@@ -1,10 +1,27 @@
 //! Parses the table of workloads, and encodes its requests. `table.txt` describes its own format.
 
+use std::sync::LazyLock;
+
 use anyhow::{Context, Result, bail};
 use eagle_resp::encode_into;
 use fastrand::Rng;
 
 pub(super) const TEXT: &str = include_str!("table.txt");
+
+/// The numbers of elements of a small and a medium value.
+const VALUE_LENGTHS: [&str; 2] = ["8", "400"];
+
+/// `commands.txt` in the format of `table.txt`.
+pub(super) static COMMANDS_TEXT: LazyLock<String> = LazyLock::new(|| {
+    let mut text = String::new();
+    for block in include_str!("commands.txt").split("\ndata ").skip(1) {
+        let (head, requests) = block.split_once("\neach ").expect("a data set has requests");
+        let row = |request: &str| format!("\nrow {0} | 1 | 64 | 1024 | {0}", request.trim());
+        let block = format!("\ndata {head}{}", String::from_iter(requests.split('|').map(row)));
+        text.extend(VALUE_LENGTHS.map(|len| block.replace('%', len)));
+    }
+    text
+});
 
 /// Data for new servers, and the workloads that run on it in order.
 pub(super) struct DataSet {
@@ -167,7 +184,11 @@ mod tests {
     #[test]
     fn the_data_sets_of_a_family_are_adjacent() {
         // The report groups consecutive rows.
-        let mut families: Vec<_> = parse(TEXT).unwrap().iter().map(|data| data.family).collect();
+        let mut families: Vec<_> = [TEXT, &COMMANDS_TEXT]
+            .iter()
+            .flat_map(|text| parse(text).unwrap())
+            .map(|data| data.family)
+            .collect();
         families.dedup();
         assert!(families.len() > 1);
         assert!((1..families.len()).all(|at| !families[..at].contains(&families[at])));
