@@ -56,6 +56,7 @@ use crate::{
         EncodingLimits, ValueType,
         collection::timed::FieldExpirySchedule,
         defaults::ValueDefaults,
+        derived::DerivedCache,
         elements::CollectionTable,
         incoming::IncomingString,
         is_collection_head,
@@ -103,6 +104,12 @@ pub struct ShardConfig {
     pub pool_id: u64,
     /// How the pool file is mapped, if there is one.
     pub map_mode: MapMode,
+}
+
+impl ShardConfig {
+    fn rng(&self) -> fastrand::Rng {
+        fastrand::Rng::with_seed(self.seed ^ u64::from(self.index))
+    }
 }
 
 impl Default for ShardConfig {
@@ -318,6 +325,7 @@ pub struct Shard {
     pub(crate) value_defaults: ValueDefaults,
     /// The oldest pending entries of large streams.
     pub(crate) delivery_index: RefCell<DeliveryIndex>,
+    pub(crate) derived_forms: RefCell<DerivedCache>,
     /// The progress of commands that read many keys from the disk.
     pub(crate) pending_scans: RefCell<PendingScans>,
     /// The fetched values of the keys that the patterns of the current `SORT` name.
@@ -345,7 +353,6 @@ impl Shard {
 
     /// Creates a shard with an empty index on a log.
     pub(crate) fn with_log(config: ShardConfig, log: Log) -> Self {
-        let rng = fastrand::Rng::with_seed(config.seed ^ u64::from(config.index));
         Self {
             log,
             databases: DatabaseList::new(config.databases),
@@ -374,8 +381,8 @@ impl Shard {
             now: UnixMs(0),
             idle_clock: UnixMs(0),
             idle_clock_ahead_ms: 0,
-            random_key_rng: fastrand::Rng::with_seed(!rng.get_seed()),
-            rng,
+            random_key_rng: fastrand::Rng::with_seed(!config.rng().get_seed()),
+            rng: config.rng(),
             last_slot_scan: None,
             error_line: String::new(),
             exec_options: ExecOptions::default(),
@@ -388,6 +395,7 @@ impl Shard {
             prefetched_keys: Vec::new(),
             removed_stream_ids: Vec::new(),
             value_defaults: ValueDefaults::STANDARD,
+            derived_forms: RefCell::default(),
             delivery_index: RefCell::default(),
             pending_scans: RefCell::default(),
             derived_values: ahash::AHashMap::new(),

@@ -11,20 +11,27 @@ pub struct RdbItems {
 }
 
 impl RdbItems {
+    pub(crate) fn with_capacity(items: usize, bytes: usize) -> Self {
+        let mut bounds = Vec::with_capacity(items + 1);
+        bounds.push(0);
+        Self { bytes: Vec::with_capacity(bytes), bounds }
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
         self.bounds.windows(2).map(|bounds| &self.bytes[bounds[0]..bounds[1]])
     }
 
     /// The items, two at a time.
-    pub(super) fn pairs(&self) -> impl Iterator<Item = EntryRef<'_>> + Clone {
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = EntryRef<'_>> + Clone {
         let pair = |at: &[usize]| (&self.bytes[at[0]..at[1]], &self.bytes[at[1]..at[2]]);
         self.bounds.windows(3).step_by(2).map(pair)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.bounds.len() - 1
     }
 
+    #[inline]
     pub(crate) fn push(&mut self, item: &[u8]) {
         self.bytes.extend_from_slice(item);
         self.bounds.push(self.bytes.len());
@@ -34,9 +41,7 @@ impl RdbItems {
 impl Default for RdbItems {
     /// Most collections are small, and then the buffers need not grow.
     fn default() -> Self {
-        let mut bounds = Vec::with_capacity(64);
-        bounds.push(0);
-        Self { bytes: Vec::with_capacity(1024), bounds }
+        Self::with_capacity(63, 1024)
     }
 }
 

@@ -31,9 +31,9 @@ impl PackedInt {
 #[inline]
 pub(crate) fn decode(item: &[u8]) -> i64 {
     let item = &item[..item.len().min(8)];
-    let mut bytes = [0; 8];
-    bytes[8 - item.len()..].copy_from_slice(item);
-    i64::from_le_bytes(bytes) >> (64 - 8 * item.len().max(1))
+    // A copy of a variable length would be a call, and stall the load that follows.
+    let word = item.iter().fold(0_u64, |word, byte| word >> 8 | u64::from(*byte) << 56);
+    word.cast_signed() >> (64 - 8 * item.len().max(1))
 }
 
 /// Decodes items, in ascending order.

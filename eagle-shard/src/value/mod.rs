@@ -21,6 +21,7 @@ use crate::{
 pub(crate) mod by_id;
 pub mod collection;
 pub mod defaults;
+pub(crate) mod derived;
 pub mod document;
 pub(crate) mod elements;
 pub(crate) mod fetch;

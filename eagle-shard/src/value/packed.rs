@@ -174,15 +174,9 @@ impl<'a> PackedView<'a> {
 
     #[inline]
     fn find_field(self, wanted: &[u8]) -> Option<(usize, ItemSpan)> {
-        let (mut next, mut index) = (ITEMS_AT, 0);
-        while next < self.bytes.len() {
-            let span = span(self.bytes, next);
-            if is_same_item(self.item(span), wanted) {
-                return Some((index, span));
-            }
-            (next, index) = (self.next_span(span).end, index + 2);
-        }
-        None
+        let mut items = self.items();
+        let index = items.seek_field(wanted)?;
+        Some((index, span(self.bytes, items.next)))
     }
 
     fn find_member(self, wanted: &[u8]) -> Option<(usize, ItemSpan)> {
@@ -282,6 +276,26 @@ impl<'a> PackedItems<'a> {
         self.next = next;
     }
 
+    /// Advances over pairs of items to the one that begins with `wanted`. Returns the number of
+    /// skipped items.
+    #[inline]
+    pub(crate) fn seek_field(&mut self, wanted: &[u8]) -> Option<usize> {
+        let (bytes, mut next, mut index) = (self.bytes, self.next, 0);
+        loop {
+            for _ in 0..BLOCK_ITEMS {
+                let field = (next < bytes.len()).then(|| span(bytes, next))?;
+                if is_same_item(&bytes[field.bytes()], wanted) {
+                    self.next = next;
+                    return Some(index);
+                }
+                next = (field.end < bytes.len()).then(|| span(bytes, field.end))?.end;
+                index += 2;
+            }
+            let (pairs, len) = uniform_pairs_without(&bytes[next..], wanted);
+            (next, index) = (next + len, index + 2 * pairs);
+        }
+    }
+
     /// Skips up to `count` items, and returns their bytes with their lengths.
     #[inline]
     pub(crate) fn take_encoded(&mut self, count: usize) -> &'a [u8] {
@@ -321,9 +335,38 @@ impl<'a> Iterator for PackedItems<'a> {
 #[inline]
 pub(crate) fn is_same_item(item: &[u8], other: &[u8]) -> bool {
     item.len() == other.len()
-        && item.last() == other.last()
-        && item.first() == other.first()
+        && match item.first_chunk::<8>() {
+            Some(first) => {
+                item.last_chunk::<8>() == other.last_chunk() && Some(first) == other.first_chunk()
+            }
+            None => item.last() == other.last() && item.first() == other.first(),
+        }
         && item == other
+}
+
+/// The number and the size of some leading pairs that have the lengths of the first, and do not
+/// begin with `wanted`. With a fixed stride, no load waits for the one before it.
+fn uniform_pairs_without(bytes: &[u8], wanted: &[u8]) -> (usize, usize) {
+    let short_len = |at: usize| bytes.get(at).copied().filter(|len| *len != LONG_LENGTH_MARKER);
+    let Some(field_len) = short_len(0) else { return (0, 0) };
+    let value_at = 1 + usize::from(field_len);
+    let Some(value_len) = short_len(value_at) else { return (0, 0) };
+    let stride = value_at + 1 + usize::from(value_len);
+    // One word has the last 8 bytes of a field, or all of a shorter one.
+    let (word_at, tail) = (1 + wanted.len().saturating_sub(8), wanted.iter().rev().take(8));
+    let (word, mask) =
+        tail.fold((0, 0), |(word, mask), byte| (word << 8 | u64::from(*byte), mask << 8 | 255));
+    let (word_at, word, mask) =
+        if wanted.len() == usize::from(field_len) { (word_at, word, mask) } else { (0, 1, 0) };
+    let (mut rest, mut pairs) = (bytes, 0);
+    while rest.len() >= stride + 8
+        && rest[0] == field_len
+        && rest[value_at] == value_len
+        && rest[word_at..].first_chunk().is_some_and(|it| u64::from_le_bytes(*it) & mask != word)
+    {
+        (rest, pairs) = (&rest[stride..], pairs + 1);
+    }
+    (pairs, pairs * stride)
 }
 
 /// The bytes of the next [`BLOCK_ITEMS`] items, if they have one length, as IDs and integers often
@@ -642,113 +685,4 @@ impl PackedEditor {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn texts(packed: PackedView<'_>) -> Vec<String> {
-        packed.items().map(|item| String::from_utf8_lossy(item).into_owned()).collect()
-    }
-
-    #[test]
-    fn items_keep_their_order_through_changes() {
-        // Items are pushed, replaced by shorter and longer ones across the one-byte length limit,
-        // and removed in pairs.
-        let mut editor = PackedEditor::default();
-        editor.begin(None);
-        let long = "x".repeat(300);
-        for item in ["a", "1", &long, "2", "", "3"] {
-            editor.push(item.as_bytes());
-        }
-        assert_eq!(texts(editor.packed()), ["a", "1", &long, "2", "", "3"]);
-        let span = editor.packed().find(long.as_bytes(), 2).unwrap();
-        editor.replace(span, b"b");
-        let span = editor.packed().find(b"a", 2).unwrap();
-        editor.replace(editor.packed().next_span(span), long.as_bytes());
-        assert_eq!(texts(editor.packed()), ["a", &long, "b", "2", "", "3"]);
-        editor.remove(editor.packed().find(b"b", 2).unwrap(), 2);
-        assert_eq!(texts(editor.packed()), ["a", &long, "", "3"]);
-        editor.remove(editor.packed().find(b"", 2).unwrap(), 2);
-        editor.remove(editor.packed().find(b"a", 2).unwrap(), 2);
-        assert_eq!((editor.packed().len(), texts(editor.packed())), (0, vec![]));
-    }
-
-    #[test]
-    fn blocks_of_one_length_hide_no_item() {
-        // Runs of items of one length alternate with others. Each is found, and reached by index.
-        let mut rng = fastrand::Rng::with_seed(1);
-        let (mut items, mut editor, mut len) = (vec![Vec::new()], PackedEditor::default(), 3);
-        for number in 0..600 {
-            len = if rng.u8(..25) == 0 { [3, 4, 9, 254, 255][rng.usize(..5)] } else { len };
-            items.push(format!("{number:0len$}").into_bytes());
-        }
-        items.rotate_left(300);
-        editor.begin_items(items.iter().map(Vec::as_slice));
-        let packed = editor.packed();
-        for (index, item) in items.iter().enumerate() {
-            assert_eq!(packed.find_with_index(item, 1).map(|found| found.0), Some(index));
-            assert_eq!(packed.items().nth(index), Some(&item[..]));
-        }
-        assert_eq!((packed.find(b"0x0", 1), packed.items().nth(700)), (None, None));
-    }
-
-    #[test]
-    fn only_every_step_is_searched() {
-        // A value that equals a field name is not matched.
-        let mut editor = PackedEditor::default();
-        editor.begin(None);
-        for item in [b"field", b"other", b"other", b"value"] {
-            editor.push(item);
-        }
-        let packed = editor.packed();
-        let span = packed.find(b"other", 2).unwrap();
-        assert_eq!(packed.item(packed.next_span(span)), b"value");
-        assert_eq!(packed.find(b"value", 2), None);
-        assert!(packed.find(b"value", 1).is_some());
-    }
-
-    #[test]
-    fn corrupt_packed_values_are_rejected() {
-        // Every truncated value, and every change of a length byte, is rejected. Spare bytes are
-        // accepted.
-        let mut editor = PackedEditor::default();
-        editor.begin(None);
-        for item in [&b"field"[..], &[7; 300]] {
-            editor.push(item);
-        }
-        let value = editor.bytes.clone();
-        assert!(PackedView::is_valid(&value, 2) && !PackedView::is_valid(&value, 4));
-        assert!((0..value.len()).all(|len| !PackedView::is_valid(&value[..len], 2)));
-        for at in [0, 1, 2, 3, 4, 10, 11, 12, 13, 14] {
-            let changed = |by: u8| {
-                let mut changed = value.clone();
-                changed[at] = changed[at].wrapping_add(by);
-                changed
-            };
-            let is_flag = |by| (at, usize::from(by) << 8) == (SPARE_AT + 1, LONG_ITEMS_FLAG);
-            assert!(
-                (1..=255).all(|by| PackedView::is_valid(&changed(by), 2) == is_flag(by)),
-                "byte {at}"
-            );
-        }
-        let mut spare = vec![0; value.len() + 9];
-        editor.write_into(&mut spare);
-        assert!(PackedView::is_valid(&spare, 2));
-        editor.begin(None);
-        assert!(!PackedView::is_valid(&editor.bytes, 2), "a collection is never empty");
-    }
-
-    #[test]
-    fn spare_bytes_are_no_items() {
-        // A value with spare bytes reads as the items that were written into it.
-        let mut editor = PackedEditor::default();
-        editor.begin(None);
-        editor.push(b"item");
-        let mut value = vec![7; 30];
-        editor.write_into(&mut value);
-        let packed = PackedView::new(&value);
-        assert_eq!((packed.len(), texts(packed)), (1, vec!["item".to_owned()]));
-        editor.begin(Some(packed));
-        editor.push(b"two");
-        assert_eq!(texts(editor.packed()), ["item", "two"]);
-    }
-}
+mod tests;

@@ -42,6 +42,7 @@ mod table;
 use eagle_pmem::{
     CollectionId, FORMAT_VERSION_BASE, Log, PoolOffset, Record, RecordKind, RecordParts,
 };
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::{StringEncoding, ValueType, large::CHUNK_BYTES, packed::PackedView};
 use crate::{
@@ -148,6 +149,12 @@ impl<'a> PatchStack<'a> {
     #[inline]
     fn patches(&self) -> &[&'a [u8]] {
         &self.levels[1..=self.top]
+    }
+
+    /// A hash of the base and the patches.
+    pub(crate) fn content_hash(&self, seed: u64) -> u128 {
+        let add = |hash: u128, level: &&[u8]| hash ^ xxh3_128_with_seed(level, hash as u64);
+        self.levels[..=self.top].iter().fold(seed.into(), add)
     }
 
     /// The size of a level and of those above it, in bytes.

@@ -25,6 +25,7 @@ mod pool_file;
 mod replica_link;
 mod replication_stream;
 mod rewind;
+mod shortcuts;
 mod simulation;
 mod small_changes;
 mod tidy;

@@ -144,13 +144,13 @@ const WHOLE_VALUE_COMMANDS: &str = "bitop cl.throttle copy decr decrby del \
     sdiffstore set setex setnx sinterstore sort sunionstore unlink zdiffstore zinterstore \
     zrangestore zunionstore";
 
-struct CostFixture {
-    shard: Shard,
+pub(crate) struct CostFixture {
+    pub(crate) shard: Shard,
     lookup: SpecLookup,
 }
 
 impl CostFixture {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let config = ShardConfig { is_memory_only: false, ..ShardConfig::default() };
         let shard = Shard::new(config).expect("a shard");
         Self { shard, lookup: SpecLookup::new(command::all_commands()) }
@@ -158,6 +158,13 @@ impl CostFixture {
 
     /// Runs a command in a commit of its own. Returns the bytes that it logs.
     fn run(&mut self, line: &str) -> u64 {
+        let before = self.shard.log_position();
+        self.request(line);
+        self.shard.log_position().raw() - before.raw()
+    }
+
+    /// Like [`Self::run`], but returns the reply.
+    pub(crate) fn request(&mut self, line: &str) -> Vec<u8> {
         let owned: OwnedArgs = line.split_whitespace().map(str::as_bytes).collect();
         let (args, mut out) = (owned.as_args(), Vec::new());
         let request_check::ResolvedCommand::Known(spec) =
@@ -165,7 +172,7 @@ impl CostFixture {
         else {
             panic!("{line} is no command")
         };
-        let (reply, before) = (Reply::new(&mut out, Protocol::Resp2), self.shard.log_position());
+        let reply = Reply::new(&mut out, Protocol::Resp2);
         let (db, now) = (DbId(0), UnixMs(1_700_000_000_000));
         self.shard.execute(&mut Call {
             spec,
@@ -178,7 +185,7 @@ impl CostFixture {
         });
         assert!(!out.starts_with(b"-"), "{line:.80}: {}", out.escape_ascii());
         self.shard.commit();
-        self.shard.log_position().raw() - before.raw()
+        out
     }
 
     /// Creates the key `source` with commands for the key `k`.
@@ -291,6 +298,24 @@ fn a_long_change_is_logged_about_three_times() {
         failures.extend((bytes > bytes_max).then_some((create, change, bytes)));
     }
     assert!(failures.is_empty(), "{failures:?}");
+}
+
+#[test]
+fn a_recomputed_result_logs_only_its_changes() {
+    // The results have 200 KB and about 40 KB.
+    let mut fixture = CostFixture::new();
+    for line in ["SETRANGE bits 200000 x", "CMS.INITBYDIM a 2000 5", "CMS.INITBYDIM sum 2000 5"] {
+        fixture.run(line);
+    }
+    fixture.mean_bytes((0..300).map(|nth| format!("CMS.INCRBY a {nth} 1")));
+    for (change, compute) in
+        [("SETBIT bits #0 1", "BITOP NOT out bits"), ("CMS.INCRBY a # 1", "CMS.MERGE sum 1 a")]
+    {
+        assert!(fixture.run(compute) > 30_000);
+        let rounds = (0..20).map(|nth| format!("{change}; {compute}").replace('#', &number(nth)));
+        let bytes = fixture.mean_bytes(rounds);
+        assert!(bytes < 1200, "{compute}: {bytes}");
+    }
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::{
     SET_DEFAULTS,
     distinct::MemberSet,
     entry,
-    source::{SetLookup, SetSource, open_sets},
+    source::{SetLookup, SetSource, intersect_integers, open_sets},
 };
 use crate::{
     call::Call,
@@ -284,6 +284,11 @@ fn intersect(
     let Some((smallest, others)) = sets.split_first() else {
         return;
     };
+    if let Some(common) = intersect_integers(smallest, others) {
+        let mut digits = itoa::Buffer::new();
+        let _ = common.into_iter().try_for_each(|member| emit(digits.format(member).as_bytes()));
+        return;
+    }
     let others: Vec<SetLookup<'_>> =
         others.iter().map(|set| SetLookup::new(set, smallest.len(), seed)).collect();
     smallest.try_for_each(|member| {

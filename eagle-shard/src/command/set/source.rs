@@ -89,6 +89,25 @@ impl<'s> SetLookup<'s> {
     }
 }
 
+/// The intersection, if all sets are packed integers and a merge is cheaper than lookups.
+pub(super) fn intersect_integers(
+    smallest: &SetSource<'_>,
+    others: &[SetSource<'_>],
+) -> Option<Vec<i64>> {
+    let integers = |set: &SetSource<'_>| match set {
+        SetSource::Local(set) if set.len() >= TABLE_LOOKUPS_MIN => set.integers(),
+        _ => None,
+    };
+    others.iter().try_fold(integers(smallest)?, |mut common, other| {
+        let (other, mut at) = (integers(other)?, 0);
+        common.retain(|member| {
+            at += other[at..].iter().take_while(|it| *it < member).count();
+            other.get(at) == Some(member)
+        });
+        Some(common)
+    })
+}
+
 /// The sets under the keys at these indices, in order: `None` for a key that does not exist.
 ///
 /// # Errors

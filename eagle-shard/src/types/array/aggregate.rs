@@ -17,17 +17,29 @@ use crate::{
 
 #[derive(Clone, Copy)]
 enum ArrayOperation {
-    /// Its result is `None` for NaN.
-    Arithmetic(fn(LongDouble, LongDouble) -> Option<LongDouble>),
+    /// For integers, with `None` for an overflow, and for all numbers, with `None` for NaN.
+    Arithmetic(fn(i64, i64) -> Option<i64>, fn(LongDouble, LongDouble) -> Option<LongDouble>),
     Bitwise(fn(i64, i64) -> i64),
     CountEqual,
     CountAll,
 }
 
 const OPERATIONS: [(&str, ArrayOperation); 8] = [
-    ("SUM", ArrayOperation::Arithmetic(LongDouble::sum)),
-    ("MIN", ArrayOperation::Arithmetic(|min, next| Some(if next < min { next } else { min }))),
-    ("MAX", ArrayOperation::Arithmetic(|max, next| Some(if next > max { next } else { max }))),
+    ("SUM", ArrayOperation::Arithmetic(i64::checked_add, LongDouble::sum)),
+    (
+        "MIN",
+        ArrayOperation::Arithmetic(
+            |a, b| Some(a.min(b)),
+            |min, next| Some(if next < min { next } else { min }),
+        ),
+    ),
+    (
+        "MAX",
+        ArrayOperation::Arithmetic(
+            |a, b| Some(a.max(b)),
+            |max, next| Some(if next > max { next } else { max }),
+        ),
+    ),
     ("AND", ArrayOperation::Bitwise(i64::bitand)),
     ("OR", ArrayOperation::Bitwise(i64::bitor)),
     ("XOR", ArrayOperation::Bitwise(i64::bitxor)),
@@ -39,15 +51,21 @@ pub(super) fn aggregate(source: ArraySource<'_>, call: &mut Call<'_>) -> Result<
     let (range, operation) = (parse_range(call, 2)?, parse_operation(call)?);
     let array = source.open(call)?;
     match operation {
-        ArrayOperation::Arithmetic(combine) => {
-            let (mut result, mut is_nan) = (None, false);
+        ArrayOperation::Arithmetic(combine_integers, combine) => {
+            let (mut exact, mut result, mut is_nan) = (None, None, false);
             array.for_each(range, |(_, value)| {
-                if let Some(next) = number(value) {
-                    result = result.map_or(Some(next), |result| combine(result, next));
+                // The emulated format holds each `i64`, so leading integers need not use it.
+                if let (ArrayValue::Integer(next), None) = (value, &result)
+                    && let Some(both) = exact.map_or(Some(next), |it| combine_integers(it, next))
+                {
+                    exact = Some(both);
+                } else if let Some(next) = number(value) {
+                    let earlier = result.or_else(|| exact.map(LongDouble::from_i64));
+                    result = earlier.map_or(Some(next), |earlier| combine(earlier, next));
                     is_nan |= result.is_none();
                 }
             });
-            match result {
+            match result.or_else(|| exact.map(LongDouble::from_i64)) {
                 _ if is_nan => call.reply.bulk(b"nan"),
                 Some(result) => call.reply.bulk(result.format_17g().as_bytes()),
                 None => call.reply.null(),

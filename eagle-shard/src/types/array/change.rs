@@ -32,7 +32,7 @@ impl ArrayChange {
         array: ArrayView<'a>,
         mut elements: Vec<ArrayElement<'a>>,
     ) -> Result<Self, Error> {
-        let (mut change, mut merged) = (Self::new(array)?, Vec::with_capacity(64));
+        let mut change = Self::new(array)?;
         sort_unique(&mut elements);
         let mut rest = &elements[..];
         while let Some(&(first, _)) = rest.first() {
@@ -45,15 +45,18 @@ impl ArrayChange {
             let page = array
                 .page(rank)
                 .filter(|page| page.bytes.len() <= PAGE_BYTES_MAX || page.first_index >= first);
-            merged.clear();
-            merged.extend(page.into_iter().flat_map(ArrayPage::elements));
-            let old_count = merged.len();
-            let is_append = merged
-                .last()
-                .is_none_or(|last| last.0 + 1 == first || end.is_none() && last.0 < first);
-            merged.extend(new);
-            sort_unique(&mut merged);
-            change.header.count += (merged.len() - old_count) as u64;
+            let old = page.unwrap_or(ArrayPage { first_index: 0, bytes: &[] });
+            let (edited, added) = old.edited(new.iter().map(|it| ([it.0; 2], Some(it.1))));
+            change.header.count += added.unsigned_abs();
+            if edited.1.len() <= PAGE_BYTES_MAX {
+                change.replace_page(page, [edited]);
+                continue;
+            }
+            let last = old.elements().last();
+            let is_append =
+                last.is_none_or(|last| last.0 + 1 == first || end.is_none() && last.0 < first);
+            let merged =
+                Vec::from_iter(ArrayPage { first_index: edited.0, bytes: &edited.1 }.elements());
             let mut pages = PageBuilder::build(&merged, PAGE_BYTES_MAX);
             // Appends leave full pages behind. After other writes, both halves need room.
             if let ([(_, left), (_, right)], false) = (&pages[..], is_append) {
@@ -74,21 +77,16 @@ impl ArrayChange {
             }
             overlaps
         });
-        let is_removed = |index: u64| {
-            ranges.get(ranges.partition_point(|it| it[1] < index)).is_some_and(|it| it[0] <= index)
-        };
         let (mut change, mut visited) = (Self::new(array)?, 0);
         let ranks = ranges.iter().flat_map(|range| {
             let ranks = array.ranks_of(*range);
             ranks.start.max(std::mem::replace(&mut visited, ranks.end))..ranks.end
         });
         for page in array.pages(ranks) {
-            let removed = page.elements().filter(|it| is_removed(it.0)).count();
-            if removed > 0 {
-                let mut kept = PageBuilder::new(PAGE_BYTES_MAX);
-                page.elements().filter(|it| !is_removed(it.0)).for_each(|it| kept.push(it));
-                change.header.count -= removed as u64;
-                change.replace_page(Some(page), kept.pages);
+            let later = &ranges[ranges.partition_point(|range| range[1] < page.first_index)..];
+            if let (kept, added @ ..0) = page.edited(later.iter().map(|range| (*range, None))) {
+                change.header.count -= added.unsigned_abs();
+                change.replace_page(Some(page), Some(kept).filter(|kept| !kept.1.is_empty()));
             }
         }
         Ok(change)
@@ -112,7 +110,11 @@ impl ArrayChange {
         self.entries.iter().map(|(key, value)| (&key[..], &value[..]))
     }
 
-    fn replace_page(&mut self, old: Option<ArrayPage<'_>>, new: Vec<(u64, Vec<u8>)>) {
+    fn replace_page(
+        &mut self,
+        old: Option<ArrayPage<'_>>,
+        new: impl IntoIterator<Item = (u64, Vec<u8>)>,
+    ) {
         self.entries.extend(old.map(|old| (old.first_index.to_be_bytes(), Vec::new())));
         for (index, bytes) in new {
             match old.is_some_and(|old| old.first_index == index && old.bytes == bytes) {

@@ -50,15 +50,21 @@ impl<'a> ArrayValue<'a> {
         self.with_text(|text| reply.bulk(text));
     }
 
-    /// Its head without a gap, and the bytes that follow.
-    fn encode(self) -> (u64, &'a [u8]) {
-        match self {
+    /// Writes its head and its gap. Returns the bytes that must follow.
+    #[inline]
+    fn write_head(self, gap: u64, page: &mut Vec<u8>) -> &'a [u8] {
+        let (head, bytes) = match self {
             Self::Integer(integer) => {
                 let zigzag = ((integer << 1) ^ (integer >> 63)).cast_unsigned();
-                (zigzag << FLAG_BITS | IS_INTEGER, &[])
+                (zigzag << FLAG_BITS | IS_INTEGER, &[][..])
             }
             Self::Bytes(bytes) => ((bytes.len() as u64) << FLAG_BITS, bytes),
+        };
+        varint::write(page, if gap > 0 { head | HAS_GAP } else { head });
+        if gap > 0 {
+            varint::write(page, gap);
         }
+        bytes
     }
 }
 
@@ -71,18 +77,70 @@ pub(super) struct ArrayPage<'a> {
 
 impl<'a> ArrayPage<'a> {
     pub(super) fn elements(self) -> impl Iterator<Item = ArrayElement<'a>> {
-        let (mut next, mut rest) = (self.first_index, self.bytes);
-        std::iter::from_fn(move || {
-            let head = (!rest.is_empty()).then(|| varint::read(&mut rest))?;
-            let index = if head & HAS_GAP == 0 { next } else { next + varint::read(&mut rest) };
-            next = index + 1;
-            let number = head >> FLAG_BITS;
-            let value = match head & IS_INTEGER {
-                0 => ArrayValue::Bytes(rest.split_off(..number as usize)?),
-                _ => ArrayValue::Integer((number >> 1).cast_signed() ^ -(number & 1).cast_signed()),
-            };
-            Some((index, value))
-        })
+        let mut rest = self;
+        std::iter::from_fn(move || rest.pop_first())
+    }
+
+    /// The first index and the bytes of this page after ascending, disjoint edits, and the change
+    /// of its number of elements. An edit empties a range, and may put a value at its start. The
+    /// elements in between are copied as bytes.
+    pub(super) fn edited(
+        mut self,
+        edits: impl Iterator<Item = ([u64; 2], Option<ArrayValue<'a>>)>,
+    ) -> ((u64, Vec<u8>), i64) {
+        let (mut page, mut next, mut added) = ((0, Vec::with_capacity(2 * PAGE_BYTES_MAX)), 0, 0);
+        let push = |page: &mut (u64, Vec<u8>), next: u64, (index, value): ArrayElement<'_>| {
+            if page.1.is_empty() {
+                page.0 = index;
+            }
+            let bytes = value.write_head(index - next.max(page.0), &mut page.1);
+            page.1.extend_from_slice(bytes);
+        };
+        for ([low, high], value) in edits {
+            // Only the gap of the first kept element can change.
+            if let Some(first) = self.pop_before(low) {
+                push(&mut page, next, first);
+                let run = self.bytes;
+                while self.pop_before(low).is_some() {}
+                page.1.extend_from_slice(&run[..run.len() - self.bytes.len()]);
+                next = self.first_index;
+            }
+            while self.pop_before(high + 1).is_some() {
+                added -= 1;
+            }
+            if let Some(value) = value {
+                push(&mut page, next, (low, value));
+                (next, added) = (low + 1, added + 1);
+            } else if self.bytes.is_empty() {
+                break;
+            }
+        }
+        if let Some(first) = self.pop_first() {
+            push(&mut page, next, first);
+            page.1.extend_from_slice(self.bytes);
+        }
+        (page, added)
+    }
+
+    /// Takes the first element. `first_index` is then the index after it.
+    #[inline(always)]
+    fn pop_first(&mut self) -> Option<ArrayElement<'a>> {
+        let rest = &mut self.bytes;
+        let head = (!rest.is_empty()).then(|| varint::read(rest))?;
+        let index = self.first_index + if head & HAS_GAP == 0 { 0 } else { varint::read(rest) };
+        self.first_index = index + 1;
+        let number = head >> FLAG_BITS;
+        let value = match head & IS_INTEGER {
+            0 => ArrayValue::Bytes(rest.split_off(..number as usize)?),
+            _ => ArrayValue::Integer((number >> 1).cast_signed() ^ -(number & 1).cast_signed()),
+        };
+        Some((index, value))
+    }
+
+    #[inline(always)]
+    fn pop_before(&mut self, end: u64) -> Option<ArrayElement<'a>> {
+        let mut rest = *self;
+        rest.pop_first().filter(|(index, _)| *index < end).inspect(|_| *self = rest)
     }
 }
 
@@ -108,21 +166,17 @@ impl PageBuilder {
 
     pub(super) fn push(&mut self, (index, value): ArrayElement<'_>) {
         let gap = index - std::mem::replace(&mut self.next_index, index + 1);
-        let (head, bytes) = value.encode();
         if let Some((_, page)) = self.pages.last_mut().filter(|it| it.1.len() < self.target_bytes) {
             let start = page.len();
-            varint::write(page, if gap > 0 { head | HAS_GAP } else { head });
-            if gap > 0 {
-                varint::write(page, gap);
-            }
+            let bytes = value.write_head(gap, page);
             if page.len() + bytes.len() <= PAGE_BYTES_MAX {
                 return page.extend_from_slice(bytes);
             }
             page.truncate(start);
         }
         // With room for the two varints of an element that turns out not to fit.
-        let mut page = Vec::with_capacity(bytes.len().max(PAGE_BYTES_MAX) + 20);
-        varint::write(&mut page, head);
+        let mut page = Vec::with_capacity(PAGE_BYTES_MAX + 20);
+        let bytes = value.write_head(0, &mut page);
         page.extend_from_slice(bytes);
         self.pages.push((index, page));
     }

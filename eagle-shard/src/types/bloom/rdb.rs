@@ -22,6 +22,7 @@ use crate::{
     types::sketch::{
         SketchView,
         pages::{BYTES_MAX, emit_chunks},
+        rdb_value,
     },
 };
 
@@ -69,7 +70,7 @@ fn read(reader: &mut RdbReader<'_>, version: u64) -> Result<RdbValue, DecodeErro
     let (chain, arrays) = read_chain(reader, version).ok_or(DecodeError::PARAMETERS)?;
     let mut filters = BloomFilter::new(chain);
     (0..).zip(arrays).try_for_each(|(nth, bits)| filters.pages.read_rdb(nth, bits))?;
-    Ok(RdbValue::Module(&TYPE, filters.into_changes()))
+    Ok(rdb_value(&TYPE, &filters.into_changes()))
 }
 
 fn to_chunks(
@@ -137,7 +138,7 @@ mod tests {
                 filters.add(&number.to_le_bytes(), BYTES_MAX);
             }
             let entries = filters.into_changes();
-            let entries = entries.iter().map(|(name, value)| (&name[..], &value[..]));
+            let entries = entries.pairs();
             let old = shard.find(db, from, UnixMs(1));
             shard.replace_entries(&COLLECTION, db, from, old, entries).expect("room");
             let found = shard.find(db, from, UnixMs(1)).expect("it is there");

@@ -322,6 +322,8 @@ impl<'a> BloomFilter<'a> {
     /// Adds an item. The chain grows up to `bytes_max`.
     pub(super) fn add(&mut self, item: &[u8], bytes_max: u64) -> BloomAdd {
         let hashes = self.chain.hashes(item);
+        let newest = self.chain.sub_filters.len() - 1;
+        self.pages.prefetch(newest, self.probes(newest, hashes).map(|(at, _)| at));
         if self.contains_hashes(hashes) {
             return BloomAdd::Present;
         }
@@ -336,7 +338,7 @@ impl<'a> BloomFilter<'a> {
 
     /// The entries that have changed, with the header.
     pub(super) fn into_changes(self) -> OwnedEntries {
-        self.pages.into_changes(self.chain.write())
+        self.pages.into_changes(Some(&self.chain.write()))
     }
 }
 

@@ -2,7 +2,10 @@
 
 use eagle_resp::number::{parse_f64, parse_i64};
 
-use super::{COLLECTION, GROUP, value::CountMinSketch};
+use super::{
+    COLLECTION, GROUP,
+    value::{CountMinSketch, SketchSum},
+};
 use crate::{
     call::{Call, is_keyword},
     command::first_key_at,
@@ -153,11 +156,12 @@ fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if sources.iter().any(|source| (source.width, source.depth) != (width, depth)) {
         return Err(Error::Message("CMS: width/depth is not equal"));
     }
-    let sum =
-        CountMinSketch::sum(&sources, &weights).ok_or(Error::Message("CMS: MERGE overflow"))?;
-    sketch::run_update(shard, call, &COLLECTION, |_, call, _| {
+    let sum = SketchSum::new(&sources, &weights).ok_or(Error::Message("CMS: MERGE overflow"))?;
+    sketch::run_update(shard, call, &COLLECTION, |view, call, _| {
+        let mut sketch = CountMinSketch::open(view?)?;
+        sketch.assign(&sum);
         call.reply.ok();
-        Ok(SketchChange::Whole(sum.into_changes()))
+        Ok(SketchChange::Partial(sketch.into_changes()))
     })
 }
 

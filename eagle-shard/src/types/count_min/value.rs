@@ -6,7 +6,9 @@
 //!
 //! From: Cormode and Muthukrishnan, "An Improved Data Stream Summary", 2005.
 
-use std::collections::BTreeSet;
+use std::ops::{AddAssign, Mul};
+
+use ahash::AHashMap;
 
 use super::{COLLECTION, TYPE};
 use crate::{
@@ -22,7 +24,8 @@ use crate::{
     shard::Shard,
     types::sketch::{
         OwnedEntries, SketchView, encode_words,
-        pages::{ADDRESSABLE_BYTES, BYTES_MAX, PAGE_BYTES, SparsePages, rdb_string},
+        pages::{ADDRESSABLE_BYTES, BYTES_MAX, PAGE_BYTES, PageBytes, SparsePages, rdb_string},
+        rdb_value,
     },
 };
 
@@ -68,6 +71,8 @@ impl<'a> CountMinSketch<'a> {
     pub(super) fn increment(&mut self, item: &[u8], amount: u64) -> u32 {
         self.count = self.count.saturating_add(amount);
         let (amount, mut estimate) = (u32::try_from(amount).unwrap_or(u32::MAX), u32::MAX);
+        let indexes = (0..self.depth).map(|row| self.index(item, row));
+        self.pages.prefetch(COUNTERS, indexes.map(|index| index * COUNTER_BYTES));
         for row in 0..self.depth {
             let cell = self.pages.cell_mut(COUNTERS, self.index(item, row));
             let counter = u32::from_le_bytes(*cell).saturating_add(amount);
@@ -76,34 +81,20 @@ impl<'a> CountMinSketch<'a> {
         estimate
     }
 
-    /// The weighted sum of sketches of equal dimensions. `None` if a counter is out of range.
-    pub(super) fn sum(sources: &[Self], weights: &[i64]) -> Option<CountMinSketch<'static>> {
-        let mut sum = CountMinSketch::new(sources.first()?.width, sources.first()?.depth)?;
-        let weighted = || sources.iter().zip(weights.iter().copied().map(i128::from));
-        let (mut count, mut used) = (0_i128, BTreeSet::new());
-        for (source, weight) in weighted() {
-            count = count.checked_add(i128::from(source.count) * weight)?;
-            used.extend(source.pages.used_pages());
+    /// Takes the counters of a sum. Only the pages that differ change.
+    pub(super) fn assign(&mut self, sum: &SketchSum) {
+        let mut emptied = Vec::new();
+        self.pages.for_each_stored(|_, page, _| {
+            emptied.extend((!sum.positions.contains_key(&page)).then_some((page, [0; PAGE_BYTES])));
+        });
+        for (page, bytes) in emptied.iter().chain(&sum.pages) {
+            self.pages.write(COUNTERS, page * PAGE_BYTES, bytes);
         }
-        sum.count = count.try_into().ok()?;
-        for (array, page) in used {
-            let mut totals = [0_i128; PAGE_BYTES / COUNTER_BYTES];
-            for (source, weight) in weighted() {
-                let cells = source.pages.page(array, page).as_chunks().0;
-                for (total, cell) in totals.iter_mut().zip(cells) {
-                    *total += i128::from(u32::from_le_bytes(*cell)) * weight;
-                }
-            }
-            let cells = sum.pages.cell_mut::<PAGE_BYTES>(array, page).as_chunks_mut().0;
-            for (cell, total) in cells.iter_mut().zip(totals) {
-                *cell = u32::try_from(total).ok()?.to_le_bytes();
-            }
-        }
-        Some(sum)
+        self.count = sum.count;
     }
 
     pub(super) fn into_changes(self) -> OwnedEntries {
-        self.pages.into_changes(encode_words(&[self.width, self.depth, self.count]))
+        self.pages.into_changes(Some(&encode_words(&[self.width, self.depth, self.count])))
     }
 
     fn index(&self, item: &[u8], row: u64) -> usize {
@@ -112,6 +103,58 @@ impl<'a> CountMinSketch<'a> {
 
     fn bytes(&self) -> usize {
         (self.width * self.depth) as usize * COUNTER_BYTES
+    }
+}
+
+/// The weighted sum of sketches of equal dimensions.
+#[derive(Default)]
+pub(super) struct SketchSum {
+    count: u64,
+    /// Each page that a source has, with its number.
+    pages: Vec<(usize, PageBytes)>,
+    /// Their positions, by number.
+    positions: AHashMap<usize, usize>,
+}
+
+impl SketchSum {
+    /// `None` if a counter is out of range.
+    pub(super) fn new(sources: &[CountMinSketch<'_>], weights: &[i64]) -> Option<Self> {
+        let (mut count, mut magnitude) = (0_i128, 0);
+        for (source, weight) in sources.iter().zip(weights.iter().copied().map(i128::from)) {
+            count = count.checked_add(i128::from(source.count) * weight)?;
+            magnitude += weight.abs();
+        }
+        let sum = Self { count: count.try_into().ok()?, ..Self::default() };
+        match magnitude <= i32::MAX.into() {
+            true => sum.with_pages::<i64>(sources, weights),
+            false => sum.with_pages::<i128>(sources, weights),
+        }
+    }
+
+    /// Adds the counters in a type that cannot overflow.
+    fn with_pages<T>(mut self, sources: &[CountMinSketch<'_>], weights: &[i64]) -> Option<Self>
+    where
+        T: Copy + From<i64> + Mul<Output = T> + AddAssign + TryInto<u32>,
+    {
+        let mut sums = Vec::new();
+        for (source, &weight) in sources.iter().zip(weights) {
+            source.pages.for_each_stored(|_, page, bytes| {
+                let at = *self.positions.entry(page).or_insert_with(|| {
+                    sums.push((page, [T::from(0); PAGE_BYTES / COUNTER_BYTES]));
+                    sums.len() - 1
+                });
+                for (total, cell) in sums[at].1.iter_mut().zip(bytes.as_chunks().0) {
+                    *total += T::from(u32::from_le_bytes(*cell).into()) * T::from(weight);
+                }
+            });
+        }
+        self.pages = sums.iter().map(|(page, _)| (*page, [0; PAGE_BYTES])).collect();
+        for ((_, bytes), (_, totals)) in self.pages.iter_mut().zip(&sums) {
+            for (cell, &total) in bytes.as_chunks_mut().0.iter_mut().zip(totals) {
+                *cell = u32::to_le_bytes(total.try_into().ok()?);
+            }
+        }
+        Some(self)
     }
 }
 
@@ -128,7 +171,7 @@ pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, D
     let mut sketch = read_header(reader).ok_or(DecodeError::PARAMETERS)?;
     let counters = rdb_string(reader, sketch.bytes()).ok_or(DecodeError::Invalid("counters"))?;
     sketch.pages.read_rdb(COUNTERS, counters)?;
-    Ok(RdbValue::Module(&TYPE, sketch.into_changes()))
+    Ok(rdb_value(&TYPE, &sketch.into_changes()))
 }
 
 pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {

@@ -28,6 +28,7 @@ use crate::{
     types::sketch::{
         HEADER_KEY, OwnedEntries, SketchView, decode_words, encode_words,
         pages::{ADDRESSABLE_BYTES, BYTES_MAX, PAGE_BYTES, SparsePages, emit_chunks, rdb_string},
+        rdb_value,
     },
 };
 
@@ -217,7 +218,7 @@ impl<'a> CuckooFilter<'a> {
     }
 
     pub(super) fn into_changes(self) -> OwnedEntries {
-        self.pages.into_changes(self.header.encode())
+        self.pages.into_changes(Some(&self.header.encode()))
     }
 
     /// Puts a fingerprint in the first free slot that these sub-filters have for it.
@@ -294,7 +295,7 @@ pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
 pub(super) fn read_rdb(reader: &mut RdbReader<'_>, version: u64) -> Result<RdbValue, DecodeError> {
     let (mut cuckoo, arrays) = read_parts(reader, version)?;
     (0..).zip(arrays).try_for_each(|(filter, slots)| cuckoo.pages.read_rdb(filter, slots))?;
-    Ok(RdbValue::Module(&TYPE, cuckoo.into_changes()))
+    Ok(rdb_value(&TYPE, &cuckoo.into_changes()))
 }
 
 pub(super) fn to_chunks(

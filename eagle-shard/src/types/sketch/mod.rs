@@ -8,9 +8,10 @@
 
 pub(super) mod pages;
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{any::Any, cell::RefCell, collections::BTreeMap, ops::RangeInclusive};
 
 use eagle_resp::{Reply, number::parse_u64};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use self::pages::SparsePages;
 use crate::{
@@ -18,15 +19,16 @@ use crate::{
     command::{discard_reply, first_key_at, internal::sources},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
+    rdb::{RdbItems, RdbValue},
     shard::Shard,
     spec::{
-        BuiltinModule, CommandFlags, CommandRoute, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        TimeClass,
+        BuiltinModule, CommandFlags, CommandRoute, CommandSpec, DataType, KeyFlags, KeySpec,
+        MultiKeyPlan, TimeClass,
     },
     tiering::PlannedValue,
     value::{
         CollectionType, CollectionView, EntryRef, HASH, PackedLimits, ValueType,
-        defaults::ValueDefaults,
+        defaults::ValueDefaults, derived::DerivedCache, large_collection_id,
     },
 };
 
@@ -132,8 +134,8 @@ pub(super) type SketchUpdate =
     fn(SketchLookup<'_>, &mut Call<'_>, &UpdateContext<'_>) -> UpdateResult;
 pub(super) type UpdateResult = Result<SketchChange, Error>;
 
-/// Keys and values. An empty value stands for no entry.
-pub(super) type OwnedEntries = Vec<(Vec<u8>, Vec<u8>)>;
+/// Keys and values in turns. An empty value stands for no entry.
+pub(super) type OwnedEntries = RdbItems;
 
 /// The settings of the server that a write depends on.
 pub(super) struct UpdateContext<'a> {
@@ -191,7 +193,8 @@ pub(super) enum SketchChange {
 /// The entries under a key.
 pub(super) enum SketchView<'a> {
     Missing,
-    Stored(CollectionView<'a>),
+    /// With its key, except for a planner, which must not rely on a cached form.
+    Stored(CollectionView<'a>, Option<(&'a Shard, FoundKey)>),
     /// A copy from another shard.
     Fetched(BTreeMap<&'a [u8], &'a [u8]>),
 }
@@ -202,13 +205,46 @@ impl<'a> SketchView<'a> {
         found: Option<FoundKey>,
         collection: &'static CollectionType,
     ) -> Result<Self, Error> {
-        found.map_or(Ok(Self::Missing), |found| shard.entries(collection, found).map(Self::Stored))
+        let Some(found) = found else { return Ok(Self::Missing) };
+        Ok(Self::Stored(shard.entries(collection, found)?, Some((shard, found))))
     }
 
+    /// For a large sketch: the cache of derived forms, and its owner there. A write that takes a
+    /// form may put back the one for its result.
+    pub(super) fn derived_forms(&self) -> Option<(&'a RefCell<DerivedCache>, u64)> {
+        let Self::Stored(_, Some((shard, found))) = *self else { return None };
+        Some((&shard.derived_forms, large_collection_id(shard.record(found))?.raw()))
+    }
+
+    /// Lets `visit` read a form that is cached until the next write. `derive` also returns its
+    /// size. No two states of a large sketch of the type may have the same header.
+    pub(super) fn with_derived<T: Any + Send>(
+        &self,
+        derive: impl FnOnce() -> Result<(T, usize), Error>,
+        visit: impl FnOnce(&T) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let Self::Stored(_, Some((shard, found))) = *self else { return visit(&derive()?.0) };
+        let seed = shard.config().seed;
+        let (owner, stamp) = match self.derived_forms() {
+            Some((_, id)) => {
+                (id, xxh3_128_with_seed(self.get(HEADER_KEY).unwrap_or_default(), seed))
+            }
+            None => {
+                (xxh3_64(shard.record(found).key()), shard.patch_stack(found).content_hash(seed))
+            }
+        };
+        let mut cache = shard.derived_forms.borrow_mut();
+        let form = cache.take(owner, stamp).map_or_else(|| derive().map(Box::new), Ok)?;
+        let (result, bytes) = (visit(&form.0), form.1);
+        cache.put(owner, stamp, form, bytes);
+        result
+    }
+
+    #[inline]
     pub(super) fn get(&self, key: &[u8]) -> Option<&'a [u8]> {
         match self {
             Self::Missing => None,
-            Self::Stored(entries) => entries.get(key),
+            Self::Stored(entries, _) => entries.get(key),
             Self::Fetched(entries) => entries.get(key).copied(),
         }
     }
@@ -226,7 +262,7 @@ impl<'a> SketchView<'a> {
     pub(super) fn for_each(&self, mut emit: impl FnMut(EntryRef<'_>)) {
         match self {
             Self::Missing => {}
-            Self::Stored(entries) => entries.for_each(emit),
+            Self::Stored(entries, _) => entries.for_each(emit),
             Self::Fetched(entries) => entries.iter().for_each(|(key, value)| emit((key, value))),
         }
     }
@@ -248,7 +284,7 @@ pub(super) fn plan_query(
     collection: &'static CollectionType,
     query: SketchQuery,
 ) -> Result<(), Error> {
-    query(value.entries(collection).map(SketchView::Stored), call)
+    query(value.entries(collection).map(|stored| SketchView::Stored(stored, None)), call)
 }
 
 pub(super) fn run_update(
@@ -260,17 +296,26 @@ pub(super) fn run_update(
     let (key, reply_start) = (first_key_at(shard, call, 1)?, call.reply.out.len());
     let found = shard.find(call.db, key, call.now);
     let context = UpdateContext::of_command(shard);
-    let change = update(SketchView::open(shard, found, collection), call, &context);
+    let view = SketchView::open(shard, found, collection);
+    let owner = view.as_ref().ok().and_then(SketchView::derived_forms).map(|forms| forms.1);
+    let change = update(view, call, &context);
     let stored = match change {
         Ok(SketchChange::None) => return Ok(()),
+        Ok(SketchChange::Partial(entries)) if entries.len() == 0 => {
+            found.into_iter().for_each(|found| _ = shard.record_access(call.db, found));
+            Ok(())
+        }
         Ok(SketchChange::Partial(entries)) => {
-            shard.update_entries(collection, (call.db, key), found, borrowed(&entries))
+            shard.update_entries(collection, (call.db, key), found, entries.pairs())
         }
         Ok(SketchChange::Whole(entries)) => {
-            shard.overwrite_entries(collection, (call.db, key), found, borrowed(&entries))
+            shard.overwrite_entries(collection, (call.db, key), found, entries.pairs())
         }
         Err(error) => Err(error),
     };
+    if let Some(owner) = owner.filter(|_| stored.is_err()) {
+        shard.derived_forms.get_mut().take::<()>(owner, 0);
+    }
     stored.map_err(|error| discard_reply(call, reply_start, error))?;
     shard.notify(call.db, key, if found.is_some() { KeyEvent::MODIFIED } else { CREATED });
     Ok(())
@@ -285,15 +330,15 @@ pub(super) fn plan_update(
     let stored = value.entries(collection)?;
     // The options of the shard are still those of the previous command.
     let context = UpdateContext::new(value.shard, value.shard.is_replica, true);
-    let change = update(Ok(SketchView::Stored(stored)), call, &context)?;
+    let change = update(Ok(SketchView::Stored(stored, None)), call, &context)?;
     if let SketchChange::Partial(entries) = change {
-        stored.fetch_items(borrowed(&entries).map(|(key, _)| key));
+        stored.fetch_items(entries.pairs().map(|(key, _)| key));
     }
     Ok(())
 }
 
-fn borrowed(entries: &OwnedEntries) -> impl Iterator<Item = EntryRef<'_>> + Clone {
-    entries.iter().map(|(key, value)| (&key[..], &value[..]))
+pub(super) fn rdb_value(data_type: &'static DataType, entries: &OwnedEntries) -> RdbValue {
+    RdbValue::Module(data_type, entries.pairs().map(|it| (it.0.to_vec(), it.1.to_vec())).collect())
 }
 
 /// The `count` sources of a merge, on whichever shards.
@@ -317,7 +362,7 @@ pub(super) fn merge_sources<'s, 'c: 's>(
 }
 
 pub(super) fn encode_words(words: &[u64]) -> Vec<u8> {
-    words.iter().flat_map(|word| word.to_le_bytes()).collect()
+    Vec::from_iter(words.iter().map(|word| word.to_le_bytes())).into_flattened()
 }
 
 pub(super) fn decode_words<const WORDS: usize>(bytes: &[u8]) -> Option<[u64; WORDS]> {

@@ -8,10 +8,9 @@
 //!  ├───────────────────┼───────────┤
 //! ```
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-};
+use std::{collections::BTreeSet, ops::Range};
+
+use hashbrown::HashTable;
 
 use super::{HEADER_KEY, OwnedEntries, SketchView};
 use crate::rdb::{
@@ -36,34 +35,84 @@ const LOAD_CHUNK_BYTES: usize = 64 << 10;
 /// Bytes that are serialized at once.
 const RDB_PIECE_BYTES: usize = 1 << 20;
 
-type PageKey = [u8; 6];
-type PageBytes = [u8; PAGE_BYTES];
+/// So many changed pages are searched without an index.
+const SCANNED_PAGES_MAX: usize = 16;
+
+const KEY_BYTES: usize = 6;
+pub(in crate::types) type PageBytes = [u8; PAGE_BYTES];
 const ZEROS: &PageBytes = &[0; PAGE_BYTES];
+
+/// The key of a page, as a number.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct PageId(u64);
+
+impl PageId {
+    const fn new(array: usize, page: usize) -> Self {
+        Self(array as u64 | (page as u64) << 16)
+    }
+
+    fn key(self) -> [u8; KEY_BYTES] {
+        let [key @ .., _, _] = self.0.to_le_bytes();
+        key
+    }
+
+    const fn hash(self) -> u64 {
+        let product = self.0.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        product ^ product >> 32
+    }
+}
+
+struct ChangedPage<'a> {
+    id: PageId,
+    stored: &'a PageBytes,
+    bytes: PageBytes,
+}
 
 /// The stored pages of a sketch, and those that a command has changed.
 pub(in crate::types) struct SparsePages<'a> {
     pub(in crate::types) stored: SketchView<'a>,
-    changed: BTreeMap<PageKey, PageBytes>,
+    changed: Vec<ChangedPage<'a>>,
+    /// The positions in `changed`, if there are more than [`SCANNED_PAGES_MAX`].
+    index: HashTable<usize>,
 }
 
 impl<'a> SparsePages<'a> {
     pub(in crate::types) const fn new(stored: SketchView<'a>) -> Self {
-        Self { stored, changed: BTreeMap::new() }
+        Self { stored, changed: Vec::new(), index: HashTable::new() }
     }
 
     pub(in crate::types) fn page(&self, array: usize, page: usize) -> &PageBytes {
-        let key = page_key(array, page);
-        self.changed.get(&key).unwrap_or_else(|| stored_page(&self.stored, key))
+        let id = PageId::new(array, page);
+        self.position(id).map_or_else(|| self.stored_page(id), |at| &self.changed[at].bytes)
+    }
+
+    /// Lets the cache misses overlap for the pages with these bytes.
+    #[inline]
+    pub(in crate::types) fn prefetch(&self, array: usize, offsets: impl Iterator<Item = usize>) {
+        if let SketchView::Stored(entries, _) = &self.stored {
+            entries.prefetch(offsets.map(|offset| PageId::new(array, offset / PAGE_BYTES).key()));
+        }
+    }
+
+    /// Visits each stored page with its array and its number, in no particular order.
+    pub(in crate::types) fn for_each_stored(
+        &self,
+        mut visit: impl FnMut(usize, usize, &PageBytes),
+    ) {
+        self.stored.for_each(|(key, bytes)| {
+            if let Ok([low, high, page @ ..]) = <[u8; KEY_BYTES]>::try_from(key) {
+                let (array, page) = (u16::from_le_bytes([low, high]), u32::from_le_bytes(page));
+                visit(array.into(), page as usize, bytes.try_into().expect("a whole page"));
+            }
+        });
     }
 
     /// The array and the number of each page that may have data.
     pub(in crate::types) fn used_pages(&self) -> BTreeSet<(usize, usize)> {
-        let mut keys: Vec<PageKey> = self.changed.keys().copied().collect();
-        self.stored.for_each(|(key, _)| keys.extend(PageKey::try_from(key)));
-        let decode = |[low, high, page @ ..]: PageKey| {
-            (u16::from_le_bytes([low, high]).into(), u32::from_le_bytes(page) as usize)
-        };
-        keys.into_iter().map(decode).collect()
+        let ids = self.changed.iter().map(|page| page.id.0 as usize);
+        let mut used = Vec::from_iter(ids.map(|id| (id & 0xffff, id >> 16)));
+        self.for_each_stored(|array, page, _| used.push((array, page)));
+        used.into_iter().collect()
     }
 
     /// A cell of an array whose cells have `BYTES`, which must divide a page.
@@ -82,9 +131,35 @@ impl<'a> SparsePages<'a> {
         index: usize,
     ) -> &mut [u8; BYTES] {
         let per_page = PAGE_BYTES / BYTES;
-        let key = page_key(array, index / per_page);
-        let page = self.changed.entry(key).or_insert_with(|| *stored_page(&self.stored, key));
-        &mut page.as_chunks_mut().0[index % per_page]
+        let id = PageId::new(array, index / per_page);
+        let at = self.position(id).unwrap_or_else(|| self.begin_change(id, self.stored_page(id)));
+        &mut self.changed[at].bytes.as_chunks_mut().0[index % per_page]
+    }
+
+    #[inline]
+    fn position(&self, id: PageId) -> Option<usize> {
+        match self.index.is_empty() {
+            true => self.changed.iter().position(|page| page.id == id),
+            false => self.index.find(id.hash(), |at| self.changed[*at].id == id).copied(),
+        }
+    }
+
+    fn stored_page(&self, id: PageId) -> &'a PageBytes {
+        let page = self.stored.get(&id.0.to_le_bytes()[..KEY_BYTES]);
+        page.map_or(ZEROS, |page| page.try_into().expect("a whole page"))
+    }
+
+    /// Adds a copy of a stored page to the changed ones, and returns its position.
+    fn begin_change(&mut self, id: PageId, stored: &'a PageBytes) -> usize {
+        let Self { changed, index, .. } = self;
+        changed.reserve(SCANNED_PAGES_MAX.saturating_sub(changed.len()));
+        changed.push(ChangedPage { id, stored, bytes: *stored });
+        if changed.len() > SCANNED_PAGES_MAX {
+            let hash = |at: &usize| changed[*at].id.hash();
+            (index.len()..changed.len())
+                .for_each(|at| _ = index.insert_unique(hash(&at), at, hash));
+        }
+        changed.len() - 1
     }
 
     /// The bytes of a range, page by page.
@@ -106,8 +181,13 @@ impl<'a> SparsePages<'a> {
     pub(in crate::types) fn write(&mut self, array: usize, start: usize, mut bytes: &[u8]) {
         for (page, within) in page_ranges(start, bytes.len()) {
             let (part, rest) = bytes.split_at(within.len());
-            if self.page(array, page)[within.clone()] != *part {
-                self.cell_mut::<PAGE_BYTES>(array, page)[within].copy_from_slice(part);
+            let id = PageId::new(array, page);
+            let position = self.position(id).or_else(|| {
+                let stored = self.stored_page(id);
+                (stored[within.clone()] != *part).then(|| self.begin_change(id, stored))
+            });
+            if let Some(at) = position {
+                self.changed[at].bytes[within].copy_from_slice(part);
             }
             bytes = rest;
         }
@@ -118,12 +198,16 @@ impl<'a> SparsePages<'a> {
         self.changed.len() as u64 * STORED_PAGE_BYTES
     }
 
-    /// The header, and the entries of the pages that differ from the stored ones.
-    pub(in crate::types) fn into_changes(self, header: Vec<u8>) -> OwnedEntries {
-        let mut entries = vec![(HEADER_KEY.to_vec(), header)];
-        for (key, page) in self.changed {
-            if page != *stored_page(&self.stored, key) {
-                entries.push((key.to_vec(), if page == *ZEROS { Vec::new() } else { page.into() }));
+    /// The header, if it has changed, and the pages that differ from the stored ones.
+    pub(in crate::types) fn into_changes(self, header: Option<&[u8]>) -> OwnedEntries {
+        // With space for a header and a few short entries.
+        let count = self.changed.len() + 2;
+        let mut entries = OwnedEntries::with_capacity(2 * count, count * (KEY_BYTES + PAGE_BYTES));
+        header.into_iter().for_each(|header| entries.extend([HEADER_KEY, header]));
+        for ChangedPage { id, stored, bytes } in &self.changed {
+            if bytes != *stored {
+                entries.push(&id.key());
+                entries.push(if bytes == ZEROS { &[] } else { bytes });
             }
         }
         entries
@@ -207,17 +291,6 @@ pub(in crate::types) fn locate(
         offset -= size;
     }
     None
-}
-
-fn page_key(array: usize, page: usize) -> PageKey {
-    let mut key = [0; 6];
-    key[..2].copy_from_slice(&(array as u16).to_le_bytes());
-    key[2..].copy_from_slice(&(page as u32).to_le_bytes());
-    key
-}
-
-fn stored_page<'a>(stored: &SketchView<'a>, key: PageKey) -> &'a PageBytes {
-    stored.get(&key).map_or(ZEROS, |page| page.try_into().expect("a whole page"))
 }
 
 /// Splits a byte range into page numbers and ranges in those pages.

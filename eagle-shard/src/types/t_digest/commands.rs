@@ -18,6 +18,13 @@ use crate::{
 
 const ESTIMATE_COMPLEXITY: &str = "O((N+C)*log(C)) for N arguments and compression C";
 
+/// Spec defaults for a function of the digest's [`RankCurve`].
+macro_rules! estimate_spec {
+    ($function:expr) => {
+        sketch::spec!(query | view, call | RankCurve::read(&view?, &mut |it| $function(it, call)))
+    };
+}
+
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "tdigest.create",
@@ -68,42 +75,42 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         syntax: "key quantile:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the values at given quantiles.",
-        ..sketch::spec!(query quantile)
+        ..estimate_spec!(quantile)
     },
     CommandSpec {
         name: "tdigest.cdf",
         syntax: "key value:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the share of observations below each given value.",
-        ..sketch::spec!(query cdf)
+        ..estimate_spec!(cdf)
     },
     CommandSpec {
         name: "tdigest.rank",
         syntax: "key value:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the number of observations below each given value.",
-        ..sketch::spec!(query rank::<false>)
+        ..estimate_spec!(rank::<false>)
     },
     CommandSpec {
         name: "tdigest.revrank",
         syntax: "key value:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the number of observations above each given value.",
-        ..sketch::spec!(query rank::<true>)
+        ..estimate_spec!(rank::<true>)
     },
     CommandSpec {
         name: "tdigest.byrank",
         syntax: "key rank:integer...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the values at given ranks, counted from the smallest.",
-        ..sketch::spec!(query by_rank::<false>)
+        ..estimate_spec!(by_rank::<false>)
     },
     CommandSpec {
         name: "tdigest.byrevrank",
         syntax: "key rank:integer...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the values at given ranks, counted from the largest.",
-        ..sketch::spec!(query by_rank::<true>)
+        ..estimate_spec!(by_rank::<true>)
     },
     CommandSpec {
         name: "tdigest.trimmed_mean",
@@ -111,7 +118,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: 4,
         complexity: "O(C*log(C)) for compression C",
         summary: "Estimates the mean of the observations between two quantiles.",
-        ..sketch::spec!(query trimmed_mean)
+        ..estimate_spec!(trimmed_mean)
     },
     CommandSpec {
         name: "tdigest.info",
@@ -246,33 +253,29 @@ fn are_quantiles(numbers: &[f64]) -> bool {
     numbers.iter().all(|number| (0.0..=1.0).contains(number))
 }
 
-fn quantile(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
+fn quantile(curve: Option<&RankCurve>, call: &mut Call<'_>) -> Result<(), Error> {
     let quantiles = parse_all(call, parse_f64, "ERR T-Digest: error parsing quantile")?;
     require(are_quantiles(&quantiles), "ERR T-Digest: quantile should be in [0,1]")?;
-    reply_estimates(curve.as_ref(), call, quantiles, |curve, share| {
-        curve.value_at(share * curve.total)
-    });
+    reply_estimates(curve, call, quantiles, |curve, share| curve.value_at(share * curve.total));
     Ok(())
 }
 
-fn cdf(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
+fn cdf(curve: Option<&RankCurve>, call: &mut Call<'_>) -> Result<(), Error> {
     let values = parse_all(call, parse_f64, "ERR T-Digest: error parsing cdf")?;
-    reply_estimates(curve.as_ref(), call, values, |curve, value| {
-        curve.rank_of(value) / curve.total
-    });
+    reply_estimates(curve, call, values, |curve, value| curve.rank_of(value) / curve.total);
     Ok(())
 }
 
-fn rank<const IS_REVERSE: bool>(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
+fn rank<const IS_REVERSE: bool>(
+    curve: Option<&RankCurve>,
+    call: &mut Call<'_>,
+) -> Result<(), Error> {
     let values = parse_all(call, parse_f64, "ERR T-Digest: error parsing value")?;
     // A half rounds down, so an observation does not count itself.
     let round = |rank: f64| (rank - 0.5).ceil() as i64;
     call.reply.array(values.len());
     for value in values {
-        call.reply.integer(match &curve {
+        call.reply.integer(match curve {
             None => -2,
             Some(curve) if IS_REVERSE && value > curve.max => -1,
             Some(curve) if IS_REVERSE => round(curve.total - curve.rank_of(value)),
@@ -284,13 +287,12 @@ fn rank<const IS_REVERSE: bool>(view: SketchLookup<'_>, call: &mut Call<'_>) -> 
 }
 
 fn by_rank<const IS_REVERSE: bool>(
-    view: SketchLookup<'_>,
+    curve: Option<&RankCurve>,
     call: &mut Call<'_>,
 ) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
     let ranks = parse_all(call, parse_i64, "ERR T-Digest: error parsing rank")?;
     require(ranks.iter().all(|rank| *rank >= 0), "ERR T-Digest: rank needs to be non negative")?;
-    reply_estimates(curve.as_ref(), call, ranks, |curve, rank| {
+    reply_estimates(curve, call, ranks, |curve, rank| {
         let middle = rank as f64 + 0.5;
         match (middle < curve.total, IS_REVERSE) {
             (true, false) => curve.value_at(middle),
@@ -302,8 +304,7 @@ fn by_rank<const IS_REVERSE: bool>(
     Ok(())
 }
 
-fn trimmed_mean(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
+fn trimmed_mean(curve: Option<&RankCurve>, call: &mut Call<'_>) -> Result<(), Error> {
     let parse = |at: usize, error| parse_f64(&call.args[at]).ok_or(Error::Message(error));
     let low = parse(2, "ERR T-Digest: error parsing low_cut_percentile")?;
     let high = parse(3, "ERR T-Digest: error parsing high_cut_percentile")?;

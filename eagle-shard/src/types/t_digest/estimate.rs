@@ -4,6 +4,7 @@
 //! piecewise linear function of the rank, through the middle of each heavier centroid.
 
 use super::value::{Centroid, TDigest, interpolate};
+use crate::{error::Error, types::sketch::SketchView};
 
 /// A centroid so many times lighter than both neighbors is among their observations, not between
 /// them. Interpolation skips it.
@@ -21,7 +22,21 @@ pub(super) struct RankCurve {
 }
 
 impl RankCurve {
-    pub(super) fn new(mut digest: TDigest) -> Option<Self> {
+    /// Lets `visit` read the curve of a digest, which is cached. An empty digest has none.
+    pub(super) fn read(
+        view: &SketchView<'_>,
+        visit: &mut dyn FnMut(Option<&Self>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let derive = || {
+            let curve = Self::new(TDigest::load(view)?);
+            let len = curve.as_ref().map_or(0, |it| it.points.capacity() + it.centroids.capacity());
+            Ok((curve, len * size_of::<Centroid>()))
+        };
+        // A write raises the weight in the header, or replaces the whole collection.
+        view.with_derived(derive, |curve| visit(curve.as_ref()))
+    }
+
+    fn new(mut digest: TDigest) -> Option<Self> {
         // Recent observations overlap the heavier centroids. Only this copy is compressed.
         if digest.header.weight > digest.centroids.len() as u64 {
             digest.compress();

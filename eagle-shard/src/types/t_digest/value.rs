@@ -23,9 +23,7 @@ use crate::{
         read::RdbReader,
     },
     shard::Shard,
-    types::sketch::{
-        HEADER_KEY, OwnedEntries, SketchChange, SketchView, UpdateResult, encode_words,
-    },
+    types::sketch::{HEADER_KEY, OwnedEntries, SketchChange, SketchView, UpdateResult, rdb_value},
 };
 
 /// A read sorts up to six times as many centroids.
@@ -167,12 +165,14 @@ impl TDigest {
         let DigestHeader { compression, min, max, centroids, weight, compressions } = self.header;
         let centroids = centroids + self.centroids.len() as u64;
         let header = [compression, min.to_bits(), max.to_bits(), centroids, weight, compressions];
-        let mut entries = vec![(HEADER_KEY.to_vec(), encode_words(&header))];
-        for equal in self.centroids.chunk_by(|a, b| compare(a, b).is_eq()) {
-            let key: Vec<u8> =
-                equal[0].mean.to_le_bytes().into_iter().chain(encode(equal[0].weight)).collect();
-            let count = stored.get(&key).map_or(0, decode) + equal.len() as u64;
-            entries.push((key, encode(count).collect()));
+        let count = 1 + self.centroids.len();
+        let mut entries = OwnedEntries::with_capacity(2 * count, size_of_val(&header) + 12 * count);
+        entries.extend([HEADER_KEY, header.map(u64::to_le_bytes).as_flattened()]);
+        for equal in self.centroids.chunk_by(|a, b| sort_key(a) == sort_key(b)) {
+            let words = [equal[0].mean.to_bits(), equal[0].weight].map(u64::to_le_bytes);
+            let key = &words.as_flattened()[..size_of::<f64>() + encoded_len(equal[0].weight)];
+            let count = stored.get(key).map_or(0, decode) + equal.len() as u64;
+            entries.extend([key, &count.to_le_bytes()[..encoded_len(count)]]);
         }
         entries
     }
@@ -185,7 +185,16 @@ impl TDigest {
     }
 
     fn sort(&mut self) {
-        self.centroids.sort_by(compare);
+        if self.centroids.is_sorted_by_key(sort_key) {
+            return;
+        }
+        // Integers are sorted without branches.
+        let mut keys = Vec::from_iter(self.centroids.iter().map(sort_key));
+        keys.sort_unstable();
+        for (centroid, key) in self.centroids.iter_mut().zip(keys) {
+            let mean = f64::from_bits(flip_if_negative((key >> 64) as i64).cast_unsigned());
+            *centroid = Centroid { mean, weight: key as u64 };
+        }
     }
 }
 
@@ -195,12 +204,18 @@ pub(super) fn interpolate(low: f64, high: f64, fraction: f64) -> f64 {
     (low * (1.0 - fraction) + high * fraction).clamp(low, high)
 }
 
-fn compare(a: &Centroid, b: &Centroid) -> std::cmp::Ordering {
-    a.mean.total_cmp(&b.mean).then(a.weight.cmp(&b.weight))
+/// Sorts by the mean, as `f64::total_cmp` does, and then by the weight.
+fn sort_key(centroid: &Centroid) -> i128 {
+    let mean = flip_if_negative(centroid.mean.to_bits().cast_signed());
+    i128::from(mean) << 64 | i128::from(centroid.weight)
 }
 
-fn encode(number: u64) -> impl Iterator<Item = u8> {
-    number.to_le_bytes().into_iter().take(8 - number.leading_zeros() as usize / 8)
+fn flip_if_negative(bits: i64) -> i64 {
+    if bits < 0 { bits ^ i64::MAX } else { bits }
+}
+
+fn encoded_len(number: u64) -> usize {
+    8 - number.leading_zeros() as usize / 8
 }
 
 fn decode(bytes: &[u8]) -> u64 {
@@ -228,7 +243,7 @@ pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, D
     let compression = read_count(reader, IMPORTED_COMPRESSION_MAX);
     let mut digest = TDigest::new(compression.ok_or(DecodeError::PARAMETERS)?);
     read_centroids(reader, &mut digest).ok_or(DecodeError::Invalid("centroids"))?;
-    Ok(RdbValue::Module(&TYPE, digest.into_entries()))
+    Ok(rdb_value(&TYPE, &digest.into_entries()))
 }
 
 pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {

@@ -88,6 +88,28 @@ impl AggregatorKind {
         sample: TimeSample,
         start: BucketEdge,
     ) {
+        self.add_all(state, &[sample], start);
+    }
+
+    /// Takes several. The common aggregators have loops of their own, with the state in registers.
+    pub(super) fn add_all(
+        self,
+        state: &mut Option<BucketState>,
+        samples: &[TimeSample],
+        start: BucketEdge,
+    ) {
+        let (mut local, all) = (*state, samples.iter().copied());
+        match self {
+            Avg => all.for_each(|sample| Avg.add_one(&mut local, sample, start)),
+            Sum => all.for_each(|sample| Sum.add_one(&mut local, sample, start)),
+            Min | Max | Spread => all.for_each(|sample| Spread.add_one(&mut local, sample, start)),
+            _ => all.for_each(|sample| self.add_one(&mut local, sample, start)),
+        }
+        *state = local;
+    }
+
+    #[inline(always)]
+    fn add_one(self, state: &mut Option<BucketState>, sample: TimeSample, start: BucketEdge) {
         let TimeSample { time, value } = sample;
         if !self.accepts(value) {
             return;

@@ -1,13 +1,11 @@
 //! Runs a command: its function changes copies of series in a *batch*, which is then stored
 //! atomically. The function does not change the shard, so it is also the command's planner.
 
-use std::{
-    collections::BTreeMap,
-    ops::{Index, IndexMut},
-};
+use std::ops::{Index, IndexMut};
 
 use eagle_pmem::{CollectionId, RecordSizes};
 use eagle_resp::{Args, Reply};
+use hashbrown::HashTable;
 use smallvec::SmallVec;
 
 use super::{
@@ -78,7 +76,7 @@ pub(super) struct SeriesBatch<'a, 's> {
     pub(super) now: u64,
     series: SmallVec<[Result<TimeSeries<'a>, Error>; 1]>,
     /// The numbers of the keys but the first.
-    numbers: BTreeMap<SmallVec<[u8; 48]>, usize>,
+    numbers: HashTable<usize>,
     changes: &'a mut BatchChanges,
 }
 
@@ -102,12 +100,13 @@ impl<'a, 's> SeriesBatch<'a, 's> {
         now: UnixMs,
         changes: &'a mut BatchChanges,
     ) -> Self {
-        Self { reader, now: now.0, series: SmallVec::new(), numbers: BTreeMap::new(), changes }
+        Self { reader, now: now.0, series: SmallVec::new(), numbers: HashTable::new(), changes }
     }
 
     /// Opens a key of this shard.
     pub(super) fn open(&mut self, name: &[u8]) -> usize {
-        self.number_of(name).unwrap_or_else(|| self.load(self.reader.shard.key(name), None))
+        let key = self.reader.shard.key(name);
+        self.number_of(key).unwrap_or_else(|| self.load(key, None))
     }
 
     /// Opens a linked key on which the command's result depends.
@@ -124,18 +123,27 @@ impl<'a, 's> SeriesBatch<'a, 's> {
     /// Opens a key that another one links to. It may be on any shard.
     pub(super) fn open_linked(&mut self, origin: usize, name: &[u8]) -> usize {
         self.changes.has_followed_link = true;
-        self.number_of(name).unwrap_or_else(|| {
+        let key = self.reader.shard.key(name);
+        self.number_of(key).unwrap_or_else(|| {
             let summary = self.reader.follow(&self.changes.keys[origin].name, name);
-            self.load(self.reader.shard.key(name), summary)
+            self.load(key, summary)
         })
     }
 
-    fn number_of(&self, name: &[u8]) -> Option<usize> {
-        if *self.changes.keys.first()?.name == *name {
-            Some(FIRST)
-        } else {
-            self.numbers.get(name).copied()
-        }
+    fn number_of(&self, key: KeyRef<'_>) -> Option<usize> {
+        let is_match =
+            |at: &usize| self.changes.keys.get(*at).is_some_and(|it| *it.name == *key.bytes);
+        self.numbers.find(key.hashed.hash.raw(), is_match).copied().or(Some(FIRST).filter(is_match))
+    }
+
+    /// Prepares for so many more keys, so that their large states are not moved.
+    pub(super) fn reserve(&mut self, count: usize) {
+        let BatchChanges { keys, writes, events, .. } = self.changes;
+        self.numbers.reserve(count, |at| keys[*at].hashed.hash.raw());
+        self.series.reserve_exact(count);
+        keys.reserve_exact(count);
+        writes.reserve(count + 1);
+        events.reserve(count + 1);
     }
 
     fn load(&mut self, key: KeyRef<'_>, summary: Option<&[u8]>) -> usize {
@@ -158,7 +166,8 @@ impl<'a, 's> SeriesBatch<'a, 's> {
         });
         let (name, at) = (SmallVec::from_slice(key.bytes), self.changes.keys.len());
         if at != FIRST {
-            self.numbers.insert(name.clone(), at);
+            let hash = |at: &usize| self.changes.keys[*at].hashed.hash.raw();
+            self.numbers.insert_unique(key.hashed.hash.raw(), at, hash);
         }
         let (hashed, is_remote, [is_changed, has_new_settings]) =
             (key.hashed, summary.is_some(), [false; 2]);

@@ -17,6 +17,8 @@ use smallvec::SmallVec;
 
 const STEP_WIDTHS: [u32; 7] = [0, 5, 8, 11, 15, 32, 64];
 const WINDOW_HEADER_BITS: u32 = 11;
+/// What a load of 8 bytes has from any bit of the first.
+const PEEKED_BITS: u32 = 57;
 /// The leading and trailing zeros of the window before the first change.
 const NO_WINDOW: (u32, u32) = (32, 32);
 /// The most decimal places for which a chunk is scaled.
@@ -71,7 +73,7 @@ impl ChunkEncoder {
         self.put(xor >> self.window.1, width(self.window));
     }
 
-    /// A smaller encoding for [`decode_scaled`], and its decimal places, if all values survive
+    /// A smaller encoding for [`unscale_all`], and its decimal places, if all values survive
     /// that bit for bit. The chunk must have all its bytes.
     pub(super) fn scale_decimals(&self) -> Option<(u8, Self)> {
         let samples = Vec::from_iter(decode(self.start, &self.bytes).take(self.count));
@@ -89,53 +91,102 @@ impl ChunkEncoder {
     }
 
     fn put(&mut self, value: u64, width: u32) {
-        let used = self.bits % 8;
-        let partial = if used > 0 { self.bytes.pop().unwrap_or(0) } else { 0 };
-        let bits = (u128::from(value) & ((1 << width) - 1)) << used | u128::from(partial);
-        for nth in 0..(used + width as usize).div_ceil(8) {
-            self.bytes.push((bits >> (8 * nth)) as u8);
+        let (free, mut bits) =
+            (self.bits.wrapping_neg() % 8, value & !u64::MAX.unbounded_shl(width));
+        if let Some(partial) = self.bytes.last_mut().filter(|_| free > 0) {
+            *partial |= (bits << (8 - free)) as u8;
+        }
+        bits >>= free;
+        for _ in 0..(width as usize).saturating_sub(free).div_ceil(8) {
+            self.bytes.push(bits as u8);
+            bits >>= 8;
         }
         self.bits += width as usize;
     }
 }
 
 /// The samples of a chunk, which is followed by arbitrary ones. It ends at invalid bits.
-pub(super) fn decode(start: u64, bytes: &[u8]) -> impl Iterator<Item = TimeSample> {
-    let (mut bytes, mut buffer, mut buffered) = (bytes.iter(), 0_u128, 0);
-    let mut take = move |width: u32| {
-        while buffered < width {
-            buffer |= u128::from(*bytes.next()?) << buffered;
-            buffered += 8;
-        }
-        let bits = (buffer & ((1 << width) - 1)) as u64;
-        (buffer, buffered) = (buffer >> width, buffered - width);
-        Some(bits)
-    };
-    let first = take(64).map(|bits| TimeSample { time: start, value: f64::from_bits(bits) });
-    let (mut step, mut window) = (0_u64, NO_WINDOW);
-    std::iter::successors(first, move |last| {
-        let step_width = STEP_WIDTHS[(0..6).take_while(|_| take(1) == Some(1)).count()];
-        step = step.wrapping_add(sign_extend(take(step_width)?, step_width));
-        let mut bits = last.value.to_bits();
-        if take(1)? == 1 {
-            if take(1)? == 1 {
-                let leading = take(5)? as u32;
-                window = (leading, (63 - leading).checked_sub(take(6)? as u32)?);
-            }
-            bits ^= take(width(window))? << window.1;
-        }
-        Some(TimeSample { time: last.time.checked_add(step)?, value: f64::from_bits(bits) })
-    })
+pub(super) const fn decode(start: u64, bytes: &[u8]) -> ChunkDecoder<'_> {
+    ChunkDecoder { bytes, at: 0, time: start, step: 0, value: 0, window: NO_WINDOW }
 }
 
-/// Like [`decode`], for values that were scaled by so many decimal places.
-pub(super) fn decode_scaled(
-    start: u64,
-    bytes: &[u8],
-    decimals: u8,
-) -> impl Iterator<Item = TimeSample> {
-    let factor = power_of_ten(decimals);
-    decode(start, bytes).map(move |it| TimeSample { value: unscale(it.value, factor), ..it })
+/// See [`decode`].
+pub(super) struct ChunkDecoder<'a> {
+    bytes: &'a [u8],
+    /// The number of the next bit.
+    at: usize,
+    time: u64,
+    step: u64,
+    value: u64,
+    window: (u32, u32),
+}
+
+impl ChunkDecoder<'_> {
+    /// At least the next [`PEEKED_BITS`]. Those beyond the end are zeros.
+    #[inline(always)]
+    fn peek(&self) -> u64 {
+        let rest = self.bytes.get(self.at / 8..).unwrap_or_default();
+        let padded = || rest.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte));
+        rest.first_chunk().map_or_else(padded, |word| u64::from_le_bytes(*word)) >> (self.at % 8)
+    }
+
+    #[inline(always)]
+    fn take_bits(&mut self, width: u32) -> u64 {
+        let mut part = |width: u32| {
+            let bits = self.peek() & ((1 << width) - 1);
+            self.at += width as usize;
+            bits
+        };
+        if width <= PEEKED_BITS { part(width) } else { part(32) | part(width - 32) << 32 }
+    }
+
+    /// Applies the changes of time and value from one sample to the next.
+    #[inline(always)]
+    fn advance(&mut self) -> Option<()> {
+        let mut bits = self.peek();
+        if bits & 1 == 0 {
+            (self.at, bits) = (self.at + 1, bits >> 1);
+        } else {
+            let ones = bits.trailing_ones().min(6) as usize;
+            self.at += (ones + 1).min(6);
+            let change = sign_extend(self.take_bits(STEP_WIDTHS[ones]), STEP_WIDTHS[ones]);
+            (self.step, bits) = (self.step.wrapping_add(change), self.peek());
+        }
+        self.time = self.time.checked_add(self.step)?;
+        self.at += 1;
+        if bits & 1 == 1 {
+            self.at += 1;
+            if bits & 2 == 2 {
+                let leading = bits as u32 >> 2 & 31;
+                self.window = (leading, (63 - leading).checked_sub(bits as u32 >> 7 & 63)?);
+                self.at += WINDOW_HEADER_BITS as usize;
+            }
+            self.value ^= self.take_bits(width(self.window)) << self.window.1;
+        }
+        Some(())
+    }
+}
+
+impl Iterator for ChunkDecoder<'_> {
+    type Item = TimeSample;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<TimeSample> {
+        match self.at {
+            0 => self.value = self.take_bits(64),
+            _ => self.advance()?,
+        }
+        let sample = TimeSample { time: self.time, value: f64::from_bits(self.value) };
+        (self.at <= 8 * self.bytes.len()).then_some(sample)
+    }
+}
+
+/// Restores decoded values that were scaled by so many decimal places.
+pub(super) fn unscale_all(samples: &mut [TimeSample], decimals: u8) {
+    if decimals > 0 {
+        let factor = power_of_ten(decimals);
+        samples.iter_mut().for_each(|sample| sample.value = unscale(sample.value, factor));
+    }
 }
 
 /// Unlike `powi`, it is exact on each platform.
@@ -183,9 +234,10 @@ mod tests {
             let scaled = chunk.scale_decimals();
             assert!(has_special || scaled.is_some() == (places <= DECIMALS_MAX), "{values:?}");
             let (decimals, chunk) = scaled.unwrap_or((0, chunk));
-            let read = decode_scaled(7, &chunk.bytes, decimals).take(values.len());
+            let mut read = Vec::from_iter(decode(7, &chunk.bytes).take(values.len()));
+            unscale_all(&mut read, decimals);
             let expected = (7..).zip(values.iter().map(|value| value.to_bits()));
-            assert!(read.map(|it| (it.time, it.value.to_bits())).eq(expected), "{values:?}");
+            assert!(read.iter().map(|it| (it.time, it.value.to_bits())).eq(expected), "{values:?}");
         }
     }
 }

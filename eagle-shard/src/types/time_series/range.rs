@@ -155,7 +155,8 @@ impl RangeQuery {
         let latest = self.is_latest.then(|| batch.latest_bucket(FIRST)).flatten();
         let input = FilteredSeries { query: self, series: &batch[FIRST], latest };
         let count = self.count.min(bytes_max / self.row_bytes() + 1);
-        let (mut from, mut to, mut rows) = (self.from, self.to, WireWriter::default());
+        let (mut from, mut to) = (self.from, self.to);
+        let mut rows = WireWriter(Vec::with_capacity(16 * self.row_bytes()));
         if self.aggregators.is_empty() {
             let samples = input.samples(from..=to, self.is_reverse).take(count);
             for sample in samples.filter(|_| !self.is_dry_run) {
@@ -192,18 +193,32 @@ impl FilteredSeries<'_> {
         range: RangeInclusive<u64>,
         is_reverse: bool,
     ) -> impl Iterator<Item = TimeSample> {
+        self.runs(range, is_reverse).flatten()
+    }
+
+    /// The same in runs, none of which is empty.
+    fn runs(
+        &self,
+        range: RangeInclusive<u64>,
+        is_reverse: bool,
+    ) -> impl Iterator<Item = Vec<TimeSample>> {
         let RangeQuery { times, values, .. } = self.query;
         let (first, last) = times.as_ref().map_or((0, TIME_MAX), |it| (it[0], it[it.len() - 1]));
         let range =
             first.max(*range.start()).max(self.series.retained_from())..=last.min(*range.end());
-        let latest = self.latest.filter(|latest| range.contains(&latest.time));
+        let latest = self.latest.filter(|latest| range.contains(&latest.time)).map(|it| vec![it]);
         let (before, after) = if is_reverse { (latest, None) } else { (None, latest) };
-        before.into_iter().chain(self.series.samples(range, is_reverse)).chain(after).filter(
-            move |it| {
-                times.as_ref().is_none_or(|times| times.binary_search(&it.time).is_ok())
-                    && values.as_ref().is_none_or(|values| values.contains(&it.value))
-            },
-        )
+        let runs =
+            before.into_iter().chain(self.series.sample_runs(range, is_reverse)).chain(after);
+        runs.filter_map(move |mut run| {
+            if let Some(times) = times {
+                run.retain(|sample| times.binary_search(&sample.time).is_ok());
+            }
+            if let Some(values) = values {
+                run.retain(|sample| values.contains(&sample.value));
+            }
+            (!run.is_empty()).then_some(run)
+        })
     }
 
     /// Where the last `count` rows of a range begin.
@@ -230,24 +245,23 @@ impl FilteredSeries<'_> {
             |range, is_reverse| self.samples(range, is_reverse).filter(|it| !it.value.is_nan());
         let earlier = from.checked_sub(1).filter(|_| is_weighted || reports_empty);
         let mut before = earlier.and_then(|end| numbers(0..=end, true).next());
-        let mut samples = self.samples(from..=to, false).peekable();
+        let mut samples = RunCursor { runs: self.runs(from..=to, false), run: Vec::new(), at: 0 };
         let mut ahead = numbers(from..=TIME_MAX, false).peekable();
         let (mut rows, mut states) = (WireWriter::default(), vec![None; aggregators.len()]);
         let (mut next, mut empty_values) = (from, 0);
         while count > 0
             && next <= to
             && let Some(time) =
-                if reports_empty { Some(next) } else { samples.peek().map(|it| it.time) }
+                if reports_empty { Some(next) } else { samples.peek().first().map(|it| it.time) }
         {
             let bucket = grid.bucket(time);
             let start = (bucket.start.max(self.query.from), before);
             next = bucket.end.min(to + 1);
-            while let Some(sample) = samples.next_if(|sample| sample.time < next) {
-                aggregators
-                    .iter()
-                    .zip(&mut states)
-                    .for_each(|(kind, it)| kind.add(it, sample, start));
-                before = if sample.value.is_nan() { before } else { Some(sample) };
+            while let taken @ [_, ..] = samples.take_before(next) {
+                for (kind, state) in aggregators.iter().zip(&mut states) {
+                    kind.add_all(state, taken, start);
+                }
+                before = taken.iter().rfind(|it| !it.value.is_nan()).copied().or(before);
             }
             if states.iter().all(Option::is_none) {
                 empty_values += states.len();
@@ -271,5 +285,29 @@ impl FilteredSeries<'_> {
             }
         }
         Ok(rows.0)
+    }
+}
+
+/// Reads ascending runs of samples in slices.
+struct RunCursor<I> {
+    runs: I,
+    run: Vec<TimeSample>,
+    at: usize,
+}
+
+impl<I: Iterator<Item = Vec<TimeSample>>> RunCursor<I> {
+    /// Some of the next samples. None only at the end.
+    fn peek(&mut self) -> &[TimeSample] {
+        if self.at == self.run.len() {
+            (self.run, self.at) = (self.runs.next().unwrap_or_default(), 0);
+        }
+        &self.run[self.at..]
+    }
+
+    /// Takes those of them that are before a time.
+    fn take_before(&mut self, time: u64) -> &[TimeSample] {
+        let len = self.peek().iter().take_while(|sample| sample.time < time).count();
+        self.at += len;
+        &self.run[self.at - len..self.at]
     }
 }

@@ -21,10 +21,29 @@ use crate::{
 fn write_value(value: f64, reply: &mut Reply<'_>) {
     match value.abs() {
         _ if reply.protocol == Protocol::Resp3 => reply.double(value),
-        1.0..1e16 if value.fract() == 0.0 => reply.simple(itoa::Buffer::new().format(value as i64)),
-        0.0 | 1.0..1e16 => reply.simple(&value.to_string()),
+        1.0..1e16 if (value as i64) as f64 == value => {
+            reply.simple(itoa::Buffer::new().format(value as i64));
+        }
+        0.0 | 1.0..1e16 => match format_millionths(value, &mut [0; 24]) {
+            Some(text) => reply.simple(text),
+            None => reply.simple(&value.to_string()),
+        },
         _ => reply.simple(&format!("{value:E}")),
     }
+}
+
+/// Formats a fraction with up to 9 digits before the point and 6 after it, as most measurements
+/// have. No other text of 15 digits gives the same number, so this is the shortest.
+fn format_millionths(value: f64, text: &mut [u8; 24]) -> Option<&str> {
+    let (scaled, mut digits) =
+        ((value * 1e6 + 0.5_f64.copysign(value)) as i64, itoa::Buffer::new());
+    let is_exact = (1.0..1e9).contains(&value.abs()) && scaled as f64 / 1e6 == value;
+    let (whole, places) =
+        is_exact.then(|| digits.format(scaled))?.as_bytes().split_last_chunk::<6>()?;
+    text[..whole.len()].copy_from_slice(whole);
+    text[whole.len()] = b'.';
+    text[whole.len() + 1..][..6].copy_from_slice(places);
+    Some(str::from_utf8(&text[..whole.len() + 7]).ok()?.trim_end_matches('0'))
 }
 
 /// Writes a time and its values, or an empty array.
@@ -197,4 +216,21 @@ pub(super) fn info(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_have_their_shortest_text() {
+        // Decimal fractions on both sides of the limits for the fast path.
+        let mut rng = fastrand::Rng::with_seed(1);
+        for _ in 0..20_000 {
+            let text = format!("{}e-{}", rng.i64(..) >> rng.u8(11..60), rng.u8(..9));
+            let (value, mut out): (f64, _) = (text.parse().expect("a number"), Vec::new());
+            write_value(value, &mut Reply::new(&mut out, Protocol::Resp2));
+            assert!(value.abs() < 1.0 || out == format!("+{value}\r\n").as_bytes(), "{text}");
+        }
+    }
 }

@@ -22,7 +22,7 @@ use std::{
 use super::{
     TIME_MAX,
     aggregate::{AggregatorKind, BucketGrid, BucketState},
-    chunk::{ChunkEncoder, TimeSample, decode_scaled},
+    chunk::{ChunkEncoder, TimeSample, decode, unscale_all},
     options::{DuplicatePolicy, SeriesOptions},
     rules::CompactionRule,
 };
@@ -215,12 +215,16 @@ impl<'a> TimeSeries<'a> {
 
     /// The last start of a chunk up to `time`.
     fn chunk_up_to(&self, time: u64) -> Option<u64> {
+        // Most queries are for the latest samples.
+        if let Some(open) = self.open_start().filter(|start| *start <= time) {
+            return Some(open);
+        }
         let stored = self.view.and_then(|view| {
             let ranks = (0..view.count_up_to(time)).rev();
             ranks.filter_map(|rank| view.position_at(rank)).find(|at| !self.removed.contains(at))
         });
         let written = self.written.range(..=time).next_back().map(|(start, _)| *start);
-        stored.max(written).max(self.open_start().filter(|start| *start <= time))
+        stored.max(written)
     }
 
     /// The first start of a chunk from `time` on.
@@ -248,7 +252,7 @@ impl<'a> TimeSeries<'a> {
         };
         let starts = successors(first, move |start| match is_reverse {
             true => (*start > from).then(|| self.chunk_up_to(start - 1))?,
-            false => self.chunk_from(start + 1),
+            false => (Some(*start) != self.open_start()).then(|| self.chunk_from(start + 1))?,
         });
         starts.take_while(move |start| *start <= to)
     }
@@ -285,17 +289,33 @@ impl<'a> TimeSeries<'a> {
     }
 
     pub(super) fn read_chunk(&self, start: u64) -> Vec<TimeSample> {
-        let ChunkSummary { count, bytes, decimals, .. } = self.summarize_chunk(start);
+        self.read_chunk_within(start, &(0..=TIME_MAX)).unwrap_or_default()
+    }
+
+    /// Decodes a chunk only as far as a range needs. `None` if it is on the disk.
+    fn read_chunk_within(
+        &self,
+        start: u64,
+        range: &RangeInclusive<u64>,
+    ) -> Option<Vec<TimeSample>> {
+        let ChunkSummary { count, bytes, decimals, last_time } = self.summarize_chunk(start);
         self.decoded_samples.update(|decoded| decoded + count);
         let encoded = match Some(start) == self.open_start() {
             true => &[self.get(BODY), &self.open.bytes].concat(),
-            false => self.get(start).get(CHUNK_HEADER_BYTES..).unwrap_or_default(),
+            false => self.get(start).get(CHUNK_HEADER_BYTES..)?,
         };
-        let mut samples = Vec::with_capacity(count);
-        if encoded.len() == bytes {
-            samples.extend(decode_scaled(start, encoded, decimals).take(count));
+        let (from, to) = (*range.start(), *range.end());
+        let count = (encoded.len() == bytes).then_some(if last_time < from { 0 } else { count })?;
+        let (mut decoder, mut samples) = (decode(start, encoded), Vec::with_capacity(count));
+        for _ in 0..count {
+            match decoder.next() {
+                Some(sample) if sample.time < from => {}
+                Some(sample) if sample.time <= to => samples.push(sample),
+                _ => break,
+            }
         }
-        samples
+        unscale_all(&mut samples, decimals);
+        Some(samples)
     }
 
     /// The stored samples in a range, including expired ones.
@@ -304,17 +324,26 @@ impl<'a> TimeSeries<'a> {
         range: RangeInclusive<u64>,
         is_reverse: bool,
     ) -> impl Iterator<Item = TimeSample> {
+        self.sample_runs(range, is_reverse).flatten()
+    }
+
+    /// The same, one chunk at a time.
+    pub(super) fn sample_runs(
+        &self,
+        range: RangeInclusive<u64>,
+        is_reverse: bool,
+    ) -> impl Iterator<Item = Vec<TimeSample>> {
         // Each round of a planner requests as many chunks as it has found in memory.
         let chunks = self.chunks(range.clone(), is_reverse).scan(0_usize, move |credit, start| {
-            let mut samples = self.read_chunk(start);
-            *credit = if samples.is_empty() { credit.checked_sub(1)? } else { *credit + 1 };
-            samples.retain(|sample| range.contains(&sample.time));
+            let samples = self.read_chunk_within(start, &range);
+            *credit = if samples.is_none() { credit.checked_sub(1)? } else { *credit + 1 };
+            let mut samples = samples.unwrap_or_default();
             if is_reverse {
                 samples.reverse();
             }
             Some(samples)
         });
-        chunks.flatten().fuse()
+        chunks.fuse()
     }
 
     fn is_full(&self, chunk: &ChunkEncoder) -> bool {

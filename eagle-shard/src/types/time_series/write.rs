@@ -15,6 +15,8 @@ use super::{
 };
 use crate::{error::Error, value::packed::PackedItems};
 
+/// The samples of a longer `TS.MADD` often share their keys.
+const RESERVED_KEYS_MAX: usize = 128;
 const NOT_A_SERIES: Error = tsdb!("the key is not a TSDB key");
 
 pub(super) fn create(
@@ -176,6 +178,7 @@ pub(super) fn add_many(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<(), Error> {
+    batch.reserve((args.len() / 3 - 1).min(RESERVED_KEYS_MAX));
     reply.array(args.len() / 3);
     for args in (1..args.len()).step_by(3).map(|first| args.from(first)) {
         let (at, sample) = (batch.open(&args[0]), parse_sample(args.from(1), batch.now));

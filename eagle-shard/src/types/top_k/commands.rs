@@ -180,9 +180,10 @@ fn add_item(
 }
 
 fn query(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let list = TopKList::open(view?)?;
+    let mut list = TopKList::open(view?)?;
     call.reply.array(call.args.len() - 2);
     call.args.iter().skip(2).for_each(|item| call.reply.boolean(list.find(item).is_some()));
+    list.cache_index();
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Top-k lists.
 
 mod commands;
+mod index;
 mod value;
 
 use super::sketch;

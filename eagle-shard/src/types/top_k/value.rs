@@ -15,7 +15,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::{COLLECTION, TYPE};
+use super::{COLLECTION, TYPE, index::HeapIndex};
 use crate::{
     compact_sort::CompactSort,
     error::Error,
@@ -31,6 +31,7 @@ use crate::{
     types::sketch::{
         OwnedEntries, SketchView, encode_words,
         pages::{ADDRESSABLE_BYTES, BYTES_MAX, SparsePages, rdb_string},
+        rdb_value,
     },
 };
 
@@ -75,10 +76,14 @@ pub(super) struct TopKList<'a> {
     pub(super) depth: u64,
     pub(super) decay: f64,
     draws: u32,
+    /// `None` for a new list.
+    stored_draws: Option<u32>,
     /// The random numbers that this command has drawn.
     pub(super) steps: u64,
     pub(super) pages: SparsePages<'a>,
     changed_items: BTreeMap<usize, Vec<u8>>,
+    /// Taken from the cache by [`Self::find`], which precedes each change of a stored heap.
+    index: Option<Box<HeapIndex>>,
 }
 
 impl<'a> TopKList<'a> {
@@ -105,16 +110,29 @@ impl<'a> TopKList<'a> {
 
     fn with_header([k, width, depth, decay, draws]: [u64; 5], view: SketchView<'a>) -> Self {
         let (decay, pages) = (f64::from_bits(decay), SparsePages::new(view));
-        let draws = draws as u32;
-        Self { k, width, depth, decay, draws, steps: 0, pages, changed_items: BTreeMap::new() }
+        let (draws, stored_draws) = (draws as u32, pages.stored.exists().then_some(draws as u32));
+        Self {
+            k,
+            width,
+            depth,
+            decay,
+            draws,
+            stored_draws,
+            steps: 0,
+            pages,
+            changed_items: BTreeMap::new(),
+            index: None,
+        }
     }
 
     /// Counts an item. Returns the one that it expels from the heap.
     pub(super) fn add(&mut self, item: &[u8], amount: u32) -> Option<Vec<u8>> {
         let (fingerprint, mut count) = (hash32(item, FINGERPRINT_SEED), 0);
+        let indexes = (0..self.depth).map(|row| self.bucket_index(item, row));
+        self.pages.prefetch(BUCKETS, indexes.map(|index| index * COUNTER_BYTES));
         for row in 0..self.depth {
             let index = self.bucket_index(item, row);
-            let mut bucket = self.counter(BUCKETS, index);
+            let mut bucket = ItemCounter::decode(*self.pages.cell_mut(BUCKETS, index));
             if bucket.count == 0 || bucket.fingerprint == fingerprint {
                 bucket = ItemCounter { fingerprint, count: bucket.count.saturating_add(amount) };
             } else {
@@ -131,8 +149,13 @@ impl<'a> TopKList<'a> {
         }
         let slot = self.find(item);
         let expelled = (slot.is_none() && smallest > 0).then(|| self.item(0).to_vec());
-        let slot = self.sift(slot.unwrap_or(0), count);
-        self.set_slot(slot, ItemCounter { fingerprint, count }, item.to_vec());
+        let (target, counter) =
+            (self.sift(slot.unwrap_or(0), count), ItemCounter { fingerprint, count });
+        if slot == Some(target) {
+            *self.pages.cell_mut(HEAP, target) = counter.encode();
+        } else {
+            self.set_slot(target, counter, item.to_vec());
+        }
         expelled
     }
 
@@ -145,10 +168,37 @@ impl<'a> TopKList<'a> {
     }
 
     /// The heap slot of an item.
-    pub(super) fn find(&self, item: &[u8]) -> Option<usize> {
+    pub(super) fn find(&mut self, item: &[u8]) -> Option<usize> {
         let fingerprint = hash32(item, FINGERPRINT_SEED);
+        if self.k >= HeapIndex::K_MIN && self.index.is_none() {
+            self.index = self.take_index();
+        }
+        if let Some(index) = &self.index {
+            return index.slots(fingerprint).filter(|slot| self.item(*slot) == item).min();
+        }
         let candidates = self.used_slots().filter(|(_, used)| used.fingerprint == fingerprint);
         candidates.map(|(slot, _)| slot).find(|slot| self.item(*slot) == item)
+    }
+
+    /// The cached index, or a new one if the cache would keep it.
+    fn take_index(&self) -> Option<Box<HeapIndex>> {
+        let (cache, owner) = self.pages.stored.derived_forms()?;
+        let mut cache = cache.borrow_mut();
+        cache.take(owner, 0).or_else(|| {
+            let mut index =
+                cache.admit(HeapIndex::bytes(self.k)).then(|| HeapIndex::new(self.k))?;
+            self.used_slots().for_each(|(slot, used)| index.insert(used.fingerprint, slot));
+            Some(Box::new(index))
+        })
+    }
+
+    /// Returns the index to the cache. It follows each write, so it needs no stamp.
+    pub(super) fn cache_index(&mut self) {
+        if let Some(index) = self.index.take()
+            && let Some((cache, owner)) = self.pages.stored.derived_forms()
+        {
+            cache.borrow_mut().put(owner, 0, index, HeapIndex::bytes(self.k));
+        }
     }
 
     /// The items of the heap with their counts, the most frequent first.
@@ -159,12 +209,14 @@ impl<'a> TopKList<'a> {
         items
     }
 
-    pub(super) fn into_changes(self) -> OwnedEntries {
+    pub(super) fn into_changes(mut self) -> OwnedEntries {
+        self.cache_index();
         let header = [self.k, self.width, self.depth, self.decay.to_bits(), self.draws.into()];
-        let mut entries = self.pages.into_changes(encode_words(&header));
-        entries.extend(
-            self.changed_items.into_iter().map(|(slot, item)| (item_key(slot).to_vec(), item)),
-        );
+        let header = (self.stored_draws != Some(self.draws)).then(|| encode_words(&header));
+        let mut entries = self.pages.into_changes(header.as_deref());
+        for (slot, item) in &self.changed_items {
+            entries.extend([&item_key(*slot)[..], item]);
+        }
         entries
     }
 
@@ -210,7 +262,13 @@ impl<'a> TopKList<'a> {
     }
 
     fn set_slot(&mut self, slot: usize, counter: ItemCounter, item: Vec<u8>) {
-        *self.pages.cell_mut(HEAP, slot) = counter.encode();
+        let old = std::mem::replace(self.pages.cell_mut(HEAP, slot), counter.encode());
+        if let Some(index) = &mut self.index {
+            index.remove(ItemCounter::decode(old).fingerprint, slot);
+            if counter.count > 0 {
+                index.insert(counter.fingerprint, slot);
+            }
+        }
         if self.item(slot) != item {
             self.changed_items.insert(slot, item);
         }
@@ -277,7 +335,7 @@ pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, D
     let (mut list, [buckets, heap]) = read_parts(reader).ok_or(DecodeError::PARAMETERS)?;
     list.pages.read_rdb(BUCKETS, buckets)?;
     read_items(reader, heap, &mut list).ok_or(DecodeError::Invalid("items"))?;
-    Ok(RdbValue::Module(&TYPE, list.into_changes()))
+    Ok(rdb_value(&TYPE, &list.into_changes()))
 }
 
 pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {

@@ -8,7 +8,7 @@
 //! (`CollectionType::items_per_entry` is 1), values are empty. Packed integers are returned as
 //! text, in ascending order.
 
-use std::{borrow::Cow, cmp::Ordering, ops::ControlFlow};
+use std::{borrow::Cow, cmp::Ordering, collections::BTreeSet, ops::ControlFlow};
 
 use ahash::AHashSet;
 use eagle_pmem::{Log, PoolOffset};
@@ -36,6 +36,9 @@ use crate::{
 
 /// How many random picks may hit expired elements before falling back to a scan.
 pub(super) const RANDOM_PICKS_MAX: usize = 64;
+
+/// See [`CollectionView::prefetch`].
+const PREFETCHED_LEN_MIN: usize = 512;
 
 /// An item and its value.
 pub type EntryRef<'a> = (&'a [u8], &'a [u8]);
@@ -441,6 +444,17 @@ impl<'a> CollectionView<'a> {
         }
     }
 
+    /// Prefetches the first of these items, if the collection is too large for the CPU's cache.
+    #[inline]
+    pub(crate) fn prefetch<const LEN: usize>(&self, items: impl Iterator<Item = [u8; LEN]>) {
+        if let CollectionRepr::Large(elements, log) = self.repr
+            && elements.len() >= PREFETCHED_LEN_MIN
+        {
+            let items: SmallVec<[_; PREFETCH_DISTANCE]> = items.take(PREFETCH_DISTANCE).collect();
+            elements.prefetch(log, &mut items.iter().map(|item| &item[..]));
+        }
+    }
+
     /// Whether the items are packed as integers.
     pub(super) fn has_integers(&self) -> bool {
         match self.repr {
@@ -450,8 +464,8 @@ impl<'a> CollectionView<'a> {
         }
     }
 
-    /// The items, if they are packed as integers.
-    fn integers(&self) -> Option<Vec<i64>> {
+    /// The items in ascending order, if they are packed as integers.
+    pub(crate) fn integers(&self) -> Option<Vec<i64>> {
         match self.repr {
             CollectionRepr::Packed(packed) if packed.has_integers() => {
                 Some(integer::sorted(packed.items()))
@@ -609,6 +623,21 @@ impl<'a> CollectionView<'a> {
                     return;
                 }
             }
+            return;
+        }
+        if self.has_integers() && count < len / 3 {
+            // A walk would sort and print all of them.
+            let mut ranks = BTreeSet::new();
+            while ranks.len() < count {
+                ranks.insert(rng.usize(..len));
+            }
+            let (mut rest, mut next) = (self.packed_entries(), 0);
+            let picked = ranks.into_iter().filter_map(|rank| {
+                rest.nth(rank - std::mem::replace(&mut next, rank + 1)).map(|entry| entry.0)
+            });
+            let _ = integer::sorted(picked).into_iter().try_for_each(|integer| {
+                emit((itoa::Buffer::new().format(integer).as_bytes(), &[]))
+            });
             return;
         }
         // Selection sampling: each entry is taken with probability wanted / remaining.

@@ -24,11 +24,11 @@ impl Shard {
         let Some(found) = old else {
             return self.overwrite_entries(type_info, (db, key), old, entries);
         };
-        if entries.clone().all(|(_, value)| !value.is_empty()) {
-            return self.put_entries(type_info, db, key, old, entries).map(drop);
-        }
         let view = self.entries(type_info, found)?;
         let Some(id) = large_collection_id(self.record(found)) else {
+            if entries.clone().all(|(_, value)| !value.is_empty()) {
+                return self.put_entries(type_info, db, key, old, entries).map(drop);
+            }
             let owned = |(item, value): EntryRef<'_>| (item.to_vec(), value.to_vec());
             let mut all: BTreeMap<_, _> = view.packed_entries().map(owned).collect();
             all.extend(entries.map(owned));
@@ -36,6 +36,7 @@ impl Shard {
             return self.overwrite_entries(type_info, (db, key), Some(found), all);
         };
         self.record_access(db, found);
+        // The caller has read the old entries, so nothing is prefetched.
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
         self.reserve_records(sizes.collect())?;
         let log = &mut self.log;

@@ -198,10 +198,16 @@ fn find_inserted<'a>(
     for (splice, mut inserted) in splices(patch) {
         let first = passed + splice.at - kept;
         (kept, passed) = (splice.at + splice.removed, first + splice.inserted);
-        for index in first..passed {
-            if is_same_item(inserted.next()?, wanted) && index.is_multiple_of(items_per_entry) {
-                return Some((index, inserted.next().filter(|_| items_per_entry > 1)));
+        if items_per_entry == 1 {
+            if let Some(nth) = inserted.position(|item| is_same_item(item, wanted)) {
+                return Some((first + nth, None));
             }
+            continue;
+        }
+        // A splice may begin with a second item.
+        inserted.advance(first % 2);
+        if let Some(nth) = inserted.seek_field(wanted) {
+            return Some((first + first % 2 + nth, inserted.nth(1)));
         }
     }
     None
