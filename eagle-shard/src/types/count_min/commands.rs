@@ -2,7 +2,10 @@
 
 use eagle_resp::number::{parse_f64, parse_i64};
 
-use super::{COLLECTION, GROUP, value::CountMinSketch};
+use super::{
+    COLLECTION, GROUP,
+    value::{CountMinSketch, SketchSum},
+};
 use crate::{
     call::{Call, is_keyword},
     command::first_key_at,
@@ -68,12 +71,12 @@ const BAD_DIMENSIONS: Error = Error::Message("CMS: invalid init arguments");
 fn init_by_dimensions(
     view: SketchLookup<'_>,
     call: &mut Call<'_>,
-    _: &UpdateContext<'_>,
+    context: &UpdateContext<'_>,
 ) -> UpdateResult {
     sketch::require_missing(view, EXISTS)?;
     let width = integer_in(call.arg(2)?, 1..=u64::MAX, "CMS: invalid width")?;
     let depth = integer_in(call.arg(3)?, 1..=u64::MAX, "CMS: invalid depth")?;
-    create(call, width, depth)
+    create(call, context, width, depth)
 }
 
 fn init_by_probability(
@@ -94,14 +97,20 @@ fn init_by_probability(
     // Each row halves the probability. A logarithm could round differently on a replica.
     let halves = std::iter::successors(Some(1.0), |bound| Some(bound / 2.0));
     let depth = halves.take_while(|bound| *bound > probability).count();
-    create(call, (2.0 / error).ceil() as u64, depth as u64)
+    create(call, context, (2.0 / error).ceil() as u64, depth as u64)
 }
 
-fn create(call: &mut Call<'_>, width: u64, depth: u64) -> UpdateResult {
+fn create(
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+    width: u64,
+    depth: u64,
+) -> UpdateResult {
     if !(1..1 << 63).contains(&width.saturating_mul(depth)) {
         return Err(BAD_DIMENSIONS);
     }
     let sketch = CountMinSketch::new(width, depth)
+        .filter(|sketch| context.allows_any_size() || !sketch.is_oversized())
         .ok_or(Error::Message("CMS: Insufficient memory to create the key"))?;
     call.reply.ok();
     Ok(SketchChange::Whole(sketch.into_changes()))
@@ -147,11 +156,12 @@ fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if sources.iter().any(|source| (source.width, source.depth) != (width, depth)) {
         return Err(Error::Message("CMS: width/depth is not equal"));
     }
-    let sum =
-        CountMinSketch::sum(&sources, &weights).ok_or(Error::Message("CMS: MERGE overflow"))?;
-    sketch::run_update(shard, call, &COLLECTION, |_, call, _| {
+    let sum = SketchSum::new(&sources, &weights).ok_or(Error::Message("CMS: MERGE overflow"))?;
+    sketch::run_update(shard, call, &COLLECTION, |view, call, _| {
+        let mut sketch = CountMinSketch::open(view?)?;
+        sketch.assign(&sum);
         call.reply.ok();
-        Ok(SketchChange::Whole(sum.into_changes()))
+        Ok(SketchChange::Partial(sketch.into_changes()))
     })
 }
 

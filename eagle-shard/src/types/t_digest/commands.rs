@@ -5,7 +5,7 @@ use eagle_resp::number::{parse_f64, parse_i64};
 use super::{
     COLLECTION, GROUP,
     estimate::RankCurve,
-    value::{COMPRESSION_MAX, DigestHeader, TDigest},
+    value::{COMPRESSION_MAX, DigestHeader, IMPORTED_COMPRESSION_MAX, TDigest},
 };
 use crate::{
     call::{Call, is_keyword},
@@ -17,6 +17,13 @@ use crate::{
 };
 
 const ESTIMATE_COMPLEXITY: &str = "O((N+C)*log(C)) for N arguments and compression C";
+
+/// Spec defaults for a function of the digest's [`RankCurve`].
+macro_rules! estimate_spec {
+    ($function:expr) => {
+        sketch::spec!(query | view, call | RankCurve::read(&view?, &mut |it| $function(it, call)))
+    };
+}
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
@@ -68,42 +75,42 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         syntax: "key quantile:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the values at given quantiles.",
-        ..sketch::spec!(query quantile)
+        ..estimate_spec!(quantile)
     },
     CommandSpec {
         name: "tdigest.cdf",
         syntax: "key value:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the share of observations below each given value.",
-        ..sketch::spec!(query cdf)
+        ..estimate_spec!(cdf)
     },
     CommandSpec {
         name: "tdigest.rank",
         syntax: "key value:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the number of observations below each given value.",
-        ..sketch::spec!(query rank::<false>)
+        ..estimate_spec!(rank::<false>)
     },
     CommandSpec {
         name: "tdigest.revrank",
         syntax: "key value:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the number of observations above each given value.",
-        ..sketch::spec!(query rank::<true>)
+        ..estimate_spec!(rank::<true>)
     },
     CommandSpec {
         name: "tdigest.byrank",
         syntax: "key rank:integer...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the values at given ranks, counted from the smallest.",
-        ..sketch::spec!(query by_rank::<false>)
+        ..estimate_spec!(by_rank::<false>)
     },
     CommandSpec {
         name: "tdigest.byrevrank",
         syntax: "key rank:integer...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the values at given ranks, counted from the largest.",
-        ..sketch::spec!(query by_rank::<true>)
+        ..estimate_spec!(by_rank::<true>)
     },
     CommandSpec {
         name: "tdigest.trimmed_mean",
@@ -111,7 +118,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: 4,
         complexity: "O(C*log(C)) for compression C",
         summary: "Estimates the mean of the observations between two quantiles.",
-        ..sketch::spec!(query trimmed_mean)
+        ..estimate_spec!(trimmed_mean)
     },
     CommandSpec {
         name: "tdigest.info",
@@ -129,11 +136,12 @@ fn require(condition: bool, error: &'static str) -> Result<(), Error> {
     condition.then_some(()).ok_or(Error::Message(error))
 }
 
-fn parse_compression(text: &[u8]) -> Result<u64, Error> {
+fn parse_compression(text: &[u8], context: &UpdateContext<'_>) -> Result<u64, Error> {
+    let max = if context.allows_any_size() { IMPORTED_COMPRESSION_MAX } else { COMPRESSION_MAX };
     let number = parse_i64(text)
         .ok_or(Error::Message("ERR T-Digest: error parsing compression parameter"))?;
     require(number > 0, "ERR T-Digest: compression parameter needs to be a positive integer")?;
-    require(number as u64 <= COMPRESSION_MAX, "ERR T-Digest: allocation failed")?;
+    require(number as u64 <= max, "ERR T-Digest: allocation failed")?;
     Ok(number as u64)
 }
 
@@ -146,14 +154,20 @@ fn parse_all<T>(
     call.args.iter().skip(2).map(|text| parse(text).ok_or(Error::Message(error))).collect()
 }
 
-fn create(view: SketchLookup<'_>, call: &mut Call<'_>, _: &UpdateContext<'_>) -> UpdateResult {
+fn create(
+    view: SketchLookup<'_>,
+    call: &mut Call<'_>,
+    context: &UpdateContext<'_>,
+) -> UpdateResult {
     if ![2, 4].contains(&call.args.len()) {
         return Err(Error::Arity(call.spec.name));
     }
     require(!view?.exists(), "ERR T-Digest: key already exists")?;
     let compression = match call.args.get(2) {
         None => DEFAULT_COMPRESSION,
-        Some(option) if is_keyword(option, "COMPRESSION") => parse_compression(call.arg(3)?)?,
+        Some(option) if is_keyword(option, "COMPRESSION") => {
+            parse_compression(call.arg(3)?, context)?
+        }
         Some(_) => return Err(WRONG_KEYWORD),
     };
     call.reply.ok();
@@ -188,7 +202,8 @@ fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut options = OptionParser::new(call.args, 3 + count);
     while let Some(option) = options.next() {
         if is_keyword(option, "COMPRESSION") {
-            compression = Some(parse_compression(options.next().ok_or(arity)?)?);
+            let text = options.next().ok_or(arity)?;
+            compression = Some(parse_compression(text, &UpdateContext::of_command(shard))?);
         } else if is_keyword(option, "OVERRIDE") {
             overrides = true;
         } else {
@@ -238,33 +253,29 @@ fn are_quantiles(numbers: &[f64]) -> bool {
     numbers.iter().all(|number| (0.0..=1.0).contains(number))
 }
 
-fn quantile(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
+fn quantile(curve: Option<&RankCurve>, call: &mut Call<'_>) -> Result<(), Error> {
     let quantiles = parse_all(call, parse_f64, "ERR T-Digest: error parsing quantile")?;
     require(are_quantiles(&quantiles), "ERR T-Digest: quantile should be in [0,1]")?;
-    reply_estimates(curve.as_ref(), call, quantiles, |curve, share| {
-        curve.value_at(share * curve.total)
-    });
+    reply_estimates(curve, call, quantiles, |curve, share| curve.value_at(share * curve.total));
     Ok(())
 }
 
-fn cdf(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
+fn cdf(curve: Option<&RankCurve>, call: &mut Call<'_>) -> Result<(), Error> {
     let values = parse_all(call, parse_f64, "ERR T-Digest: error parsing cdf")?;
-    reply_estimates(curve.as_ref(), call, values, |curve, value| {
-        curve.rank_of(value) / curve.total
-    });
+    reply_estimates(curve, call, values, |curve, value| curve.rank_of(value) / curve.total);
     Ok(())
 }
 
-fn rank<const IS_REVERSE: bool>(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
+fn rank<const IS_REVERSE: bool>(
+    curve: Option<&RankCurve>,
+    call: &mut Call<'_>,
+) -> Result<(), Error> {
     let values = parse_all(call, parse_f64, "ERR T-Digest: error parsing value")?;
     // A half rounds down, so an observation does not count itself.
     let round = |rank: f64| (rank - 0.5).ceil() as i64;
     call.reply.array(values.len());
     for value in values {
-        call.reply.integer(match &curve {
+        call.reply.integer(match curve {
             None => -2,
             Some(curve) if IS_REVERSE && value > curve.max => -1,
             Some(curve) if IS_REVERSE => round(curve.total - curve.rank_of(value)),
@@ -276,13 +287,12 @@ fn rank<const IS_REVERSE: bool>(view: SketchLookup<'_>, call: &mut Call<'_>) -> 
 }
 
 fn by_rank<const IS_REVERSE: bool>(
-    view: SketchLookup<'_>,
+    curve: Option<&RankCurve>,
     call: &mut Call<'_>,
 ) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
     let ranks = parse_all(call, parse_i64, "ERR T-Digest: error parsing rank")?;
     require(ranks.iter().all(|rank| *rank >= 0), "ERR T-Digest: rank needs to be non negative")?;
-    reply_estimates(curve.as_ref(), call, ranks, |curve, rank| {
+    reply_estimates(curve, call, ranks, |curve, rank| {
         let middle = rank as f64 + 0.5;
         match (middle < curve.total, IS_REVERSE) {
             (true, false) => curve.value_at(middle),
@@ -294,8 +304,7 @@ fn by_rank<const IS_REVERSE: bool>(
     Ok(())
 }
 
-fn trimmed_mean(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
-    let curve = RankCurve::new(TDigest::load(&view?)?);
+fn trimmed_mean(curve: Option<&RankCurve>, call: &mut Call<'_>) -> Result<(), Error> {
     let parse = |at: usize, error| parse_f64(&call.args[at]).ok_or(Error::Message(error));
     let low = parse(2, "ERR T-Digest: error parsing low_cut_percentile")?;
     let high = parse(3, "ERR T-Digest: error parsing high_cut_percentile")?;

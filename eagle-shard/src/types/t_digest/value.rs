@@ -17,19 +17,19 @@ use crate::{
     error::Error,
     keyspace::FoundKey,
     rdb::{
-        RdbValue,
+        DecodeError, RdbValue,
         format::RdbSink,
         module::{put_double, put_unsigned, read_double, read_unsigned},
         read::RdbReader,
     },
     shard::Shard,
-    types::sketch::{
-        HEADER_KEY, OwnedEntries, SketchChange, SketchView, UpdateResult, encode_words,
-    },
+    types::sketch::{HEADER_KEY, OwnedEntries, SketchChange, SketchView, UpdateResult, rdb_value},
 };
 
 /// A read sorts up to six times as many centroids.
 pub(super) const COMPRESSION_MAX: u64 = 10_000;
+/// The same for a digest of another server.
+pub(super) const IMPORTED_COMPRESSION_MAX: u64 = u32::MAX as u64;
 /// RDB has weights as doubles, which are exact up to this.
 const WEIGHT_MAX: u64 = 1 << 53;
 const NOT_FOUND: Error = Error::Message("ERR T-Digest: key does not exist");
@@ -165,12 +165,14 @@ impl TDigest {
         let DigestHeader { compression, min, max, centroids, weight, compressions } = self.header;
         let centroids = centroids + self.centroids.len() as u64;
         let header = [compression, min.to_bits(), max.to_bits(), centroids, weight, compressions];
-        let mut entries = vec![(HEADER_KEY.to_vec(), encode_words(&header))];
-        for equal in self.centroids.chunk_by(|a, b| compare(a, b).is_eq()) {
-            let key: Vec<u8> =
-                equal[0].mean.to_le_bytes().into_iter().chain(encode(equal[0].weight)).collect();
-            let count = stored.get(&key).map_or(0, decode) + equal.len() as u64;
-            entries.push((key, encode(count).collect()));
+        let count = 1 + self.centroids.len();
+        let mut entries = OwnedEntries::with_capacity(2 * count, size_of_val(&header) + 12 * count);
+        entries.extend([HEADER_KEY, header.map(u64::to_le_bytes).as_flattened()]);
+        for equal in self.centroids.chunk_by(|a, b| sort_key(a) == sort_key(b)) {
+            let words = [equal[0].mean.to_bits(), equal[0].weight].map(u64::to_le_bytes);
+            let key = &words.as_flattened()[..size_of::<f64>() + encoded_len(equal[0].weight)];
+            let count = stored.get(key).map_or(0, decode) + equal.len() as u64;
+            entries.extend([key, &count.to_le_bytes()[..encoded_len(count)]]);
         }
         entries
     }
@@ -183,7 +185,16 @@ impl TDigest {
     }
 
     fn sort(&mut self) {
-        self.centroids.sort_by(compare);
+        if self.centroids.is_sorted_by_key(sort_key) {
+            return;
+        }
+        // Integers are sorted without branches.
+        let mut keys = Vec::from_iter(self.centroids.iter().map(sort_key));
+        keys.sort_unstable();
+        for (centroid, key) in self.centroids.iter_mut().zip(keys) {
+            let mean = f64::from_bits(flip_if_negative((key >> 64) as i64).cast_unsigned());
+            *centroid = Centroid { mean, weight: key as u64 };
+        }
     }
 }
 
@@ -193,19 +204,25 @@ pub(super) fn interpolate(low: f64, high: f64, fraction: f64) -> f64 {
     (low * (1.0 - fraction) + high * fraction).clamp(low, high)
 }
 
-fn compare(a: &Centroid, b: &Centroid) -> std::cmp::Ordering {
-    a.mean.total_cmp(&b.mean).then(a.weight.cmp(&b.weight))
+/// Sorts by the mean, as `f64::total_cmp` does, and then by the weight.
+fn sort_key(centroid: &Centroid) -> i128 {
+    let mean = flip_if_negative(centroid.mean.to_bits().cast_signed());
+    i128::from(mean) << 64 | i128::from(centroid.weight)
 }
 
-fn encode(number: u64) -> impl Iterator<Item = u8> {
-    number.to_le_bytes().into_iter().take(8 - number.leading_zeros() as usize / 8)
+fn flip_if_negative(bits: i64) -> i64 {
+    if bits < 0 { bits ^ i64::MAX } else { bits }
+}
+
+fn encoded_len(number: u64) -> usize {
+    8 - number.leading_zeros() as usize / 8
 }
 
 fn decode(bytes: &[u8]) -> u64 {
     bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// The format also has a number and a weight of unmerged centroids, which are always 0.
+/// The format also has a number and a weight of unmerged centroids, which are written as 0.
 pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     let view = SketchView::open(shard, Some(found), &COLLECTION);
     let TDigest { header, centroids } =
@@ -222,17 +239,28 @@ pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     centroids.iter().for_each(|centroid| put_double(centroid.weight as f64, out));
 }
 
-pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
-    let read_count = |reader: &mut RdbReader<'_>, max: u64| {
-        let number = read_double(reader)?;
-        (number.fract() == 0.0 && (1.0..=max as f64).contains(&number)).then_some(number as u64)
-    };
+pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, DecodeError> {
+    let compression = read_count(reader, IMPORTED_COMPRESSION_MAX);
+    let mut digest = TDigest::new(compression.ok_or(DecodeError::PARAMETERS)?);
+    read_centroids(reader, &mut digest).ok_or(DecodeError::Invalid("centroids"))?;
+    Ok(rdb_value(&TYPE, &digest.into_entries()))
+}
+
+pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {
+    Some(read_double(reader)? > COMPRESSION_MAX as f64)
+}
+
+fn read_count(reader: &mut RdbReader<'_>, max: u64) -> Option<u64> {
+    let number = read_double(reader)?;
+    (number.fract() == 0.0 && (1.0..=max as f64).contains(&number)).then_some(number as u64)
+}
+
+fn read_centroids(reader: &mut RdbReader<'_>, digest: &mut TDigest) -> Option<()> {
     let read_finite = |reader: &mut RdbReader<'_>| read_double(reader).filter(|it| it.is_finite());
-    let mut digest = TDigest::new(read_count(reader, COMPRESSION_MAX)?);
     let (min, max) = (read_finite(reader)?, read_finite(reader)?);
     let capacity = read_unsigned(reader).filter(|it| *it == digest.header.capacity())?;
     let count = read_unsigned(reader).filter(|it| *it == 0 || *it <= capacity && min <= max)?;
-    read_unsigned(reader).filter(|unmerged| *unmerged == 0)?;
+    let unmerged = read_unsigned(reader)?;
     digest.header.compressions = read_unsigned(reader)?;
     let total = read_double(reader)? + read_double(reader)?;
     let means: Vec<f64> = (0..count).map(|_| read_finite(reader)).collect::<Option<_>>()?;
@@ -242,5 +270,14 @@ pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
         // Another server's rounding may have put a mean just outside.
         digest.centroids.push(Centroid { mean: mean.clamp(min, max), weight });
     }
-    (digest.header.weight as f64 == total).then(|| RdbValue::Module(&TYPE, digest.into_entries()))
+    match (count, unmerged) {
+        (_, 0) => {}
+        // Redis saves only merged centroids, and does not merge a single observation.
+        (0, 1) => {
+            digest.header.include(min, min, 1).ok()?;
+            digest.centroids.push(Centroid { mean: min, weight: 1 });
+        }
+        _ => return None,
+    }
+    (digest.header.weight as f64 == total).then_some(())
 }

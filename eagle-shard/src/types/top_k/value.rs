@@ -15,14 +15,14 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::{COLLECTION, TYPE};
+use super::{COLLECTION, TYPE, index::HeapIndex};
 use crate::{
     compact_sort::CompactSort,
     error::Error,
     keyspace::FoundKey,
     murmur::{hash32, hash64},
     rdb::{
-        RdbValue,
+        DecodeError, RdbValue,
         format::RdbSink,
         module::{self, put_double, put_unsigned, read_double, read_unsigned},
         read::RdbReader,
@@ -30,12 +30,15 @@ use crate::{
     shard::Shard,
     types::sketch::{
         OwnedEntries, SketchView, encode_words,
-        pages::{BYTES_MAX, SparsePages, rdb_string},
+        pages::{ADDRESSABLE_BYTES, BYTES_MAX, SparsePages, rdb_string},
+        rdb_value,
     },
 };
 
 /// An update may scan the heap.
 pub(super) const K_MAX: u64 = 100_000;
+/// The heap is one RDB string, which must stay below 512 MiB.
+pub(super) const IMPORTED_K_MAX: u64 = 20_000_000;
 /// An update writes a page for each row.
 const DEPTH_MAX: u64 = 128;
 /// An update may rewrite an item on each level of the heap.
@@ -73,23 +76,31 @@ pub(super) struct TopKList<'a> {
     pub(super) depth: u64,
     pub(super) decay: f64,
     draws: u32,
+    /// `None` for a new list.
+    stored_draws: Option<u32>,
     /// The random numbers that this command has drawn.
     pub(super) steps: u64,
     pub(super) pages: SparsePages<'a>,
     changed_items: BTreeMap<usize, Vec<u8>>,
+    /// Taken from the cache by [`Self::find`], which precedes each change of a stored heap.
+    index: Option<Box<HeapIndex>>,
 }
 
 impl<'a> TopKList<'a> {
     /// An empty list. `None` if a parameter is beyond its limits.
     pub(super) fn new(k: u64, width: u64, depth: u64, decay: f64) -> Option<Self> {
         let bytes = width.checked_mul(depth)?.checked_mul(COUNTER_BYTES as u64)?;
-        let is_valid = (1..=K_MAX).contains(&k)
-            && depth <= DEPTH_MAX
-            && (1..=BYTES_MAX).contains(&bytes)
+        let is_valid = (1..=IMPORTED_K_MAX).contains(&k)
+            && (1..=ADDRESSABLE_BYTES).contains(&bytes)
             && decay > 0.0
             && decay <= 1.0;
         is_valid
             .then(|| Self::with_header([k, width, depth, decay.to_bits(), 0], SketchView::Missing))
+    }
+
+    /// Whether it is larger than a client may create.
+    pub(super) fn is_oversized(&self) -> bool {
+        self.k > K_MAX || self.depth > DEPTH_MAX || self.bucket_bytes() as u64 > BYTES_MAX
     }
 
     pub(super) fn open(view: SketchView<'a>) -> Result<Self, Error> {
@@ -99,16 +110,29 @@ impl<'a> TopKList<'a> {
 
     fn with_header([k, width, depth, decay, draws]: [u64; 5], view: SketchView<'a>) -> Self {
         let (decay, pages) = (f64::from_bits(decay), SparsePages::new(view));
-        let draws = draws as u32;
-        Self { k, width, depth, decay, draws, steps: 0, pages, changed_items: BTreeMap::new() }
+        let (draws, stored_draws) = (draws as u32, pages.stored.exists().then_some(draws as u32));
+        Self {
+            k,
+            width,
+            depth,
+            decay,
+            draws,
+            stored_draws,
+            steps: 0,
+            pages,
+            changed_items: BTreeMap::new(),
+            index: None,
+        }
     }
 
     /// Counts an item. Returns the one that it expels from the heap.
     pub(super) fn add(&mut self, item: &[u8], amount: u32) -> Option<Vec<u8>> {
         let (fingerprint, mut count) = (hash32(item, FINGERPRINT_SEED), 0);
+        let indexes = (0..self.depth).map(|row| self.bucket_index(item, row));
+        self.pages.prefetch(BUCKETS, indexes.map(|index| index * COUNTER_BYTES));
         for row in 0..self.depth {
             let index = self.bucket_index(item, row);
-            let mut bucket = self.counter(BUCKETS, index);
+            let mut bucket = ItemCounter::decode(*self.pages.cell_mut(BUCKETS, index));
             if bucket.count == 0 || bucket.fingerprint == fingerprint {
                 bucket = ItemCounter { fingerprint, count: bucket.count.saturating_add(amount) };
             } else {
@@ -125,8 +149,13 @@ impl<'a> TopKList<'a> {
         }
         let slot = self.find(item);
         let expelled = (slot.is_none() && smallest > 0).then(|| self.item(0).to_vec());
-        let slot = self.sift(slot.unwrap_or(0), count);
-        self.set_slot(slot, ItemCounter { fingerprint, count }, item.to_vec());
+        let (target, counter) =
+            (self.sift(slot.unwrap_or(0), count), ItemCounter { fingerprint, count });
+        if slot == Some(target) {
+            *self.pages.cell_mut(HEAP, target) = counter.encode();
+        } else {
+            self.set_slot(target, counter, item.to_vec());
+        }
         expelled
     }
 
@@ -139,10 +168,37 @@ impl<'a> TopKList<'a> {
     }
 
     /// The heap slot of an item.
-    pub(super) fn find(&self, item: &[u8]) -> Option<usize> {
+    pub(super) fn find(&mut self, item: &[u8]) -> Option<usize> {
         let fingerprint = hash32(item, FINGERPRINT_SEED);
+        if self.k >= HeapIndex::K_MIN && self.index.is_none() {
+            self.index = self.take_index();
+        }
+        if let Some(index) = &self.index {
+            return index.slots(fingerprint).filter(|slot| self.item(*slot) == item).min();
+        }
         let candidates = self.used_slots().filter(|(_, used)| used.fingerprint == fingerprint);
         candidates.map(|(slot, _)| slot).find(|slot| self.item(*slot) == item)
+    }
+
+    /// The cached index, or a new one if the cache would keep it.
+    fn take_index(&self) -> Option<Box<HeapIndex>> {
+        let (cache, owner) = self.pages.stored.derived_forms()?;
+        let mut cache = cache.borrow_mut();
+        cache.take(owner, 0).or_else(|| {
+            let mut index =
+                cache.admit(HeapIndex::bytes(self.k)).then(|| HeapIndex::new(self.k))?;
+            self.used_slots().for_each(|(slot, used)| index.insert(used.fingerprint, slot));
+            Some(Box::new(index))
+        })
+    }
+
+    /// Returns the index to the cache. It follows each write, so it needs no stamp.
+    pub(super) fn cache_index(&mut self) {
+        if let Some(index) = self.index.take()
+            && let Some((cache, owner)) = self.pages.stored.derived_forms()
+        {
+            cache.borrow_mut().put(owner, 0, index, HeapIndex::bytes(self.k));
+        }
     }
 
     /// The items of the heap with their counts, the most frequent first.
@@ -153,12 +209,14 @@ impl<'a> TopKList<'a> {
         items
     }
 
-    pub(super) fn into_changes(self) -> OwnedEntries {
+    pub(super) fn into_changes(mut self) -> OwnedEntries {
+        self.cache_index();
         let header = [self.k, self.width, self.depth, self.decay.to_bits(), self.draws.into()];
-        let mut entries = self.pages.into_changes(encode_words(&header));
-        entries.extend(
-            self.changed_items.into_iter().map(|(slot, item)| (item_key(slot).to_vec(), item)),
-        );
+        let header = (self.stored_draws != Some(self.draws)).then(|| encode_words(&header));
+        let mut entries = self.pages.into_changes(header.as_deref());
+        for (slot, item) in &self.changed_items {
+            entries.extend([&item_key(*slot)[..], item]);
+        }
         entries
     }
 
@@ -204,7 +262,13 @@ impl<'a> TopKList<'a> {
     }
 
     fn set_slot(&mut self, slot: usize, counter: ItemCounter, item: Vec<u8>) {
-        *self.pages.cell_mut(HEAP, slot) = counter.encode();
+        let old = std::mem::replace(self.pages.cell_mut(HEAP, slot), counter.encode());
+        if let Some(index) = &mut self.index {
+            index.remove(ItemCounter::decode(old).fingerprint, slot);
+            if counter.count > 0 {
+                index.insert(counter.fingerprint, slot);
+            }
+        }
         if self.item(slot) != item {
             self.changed_items.insert(slot, item);
         }
@@ -267,15 +331,36 @@ pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     }
 }
 
-pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
+pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, DecodeError> {
+    let (mut list, [buckets, heap]) = read_parts(reader).ok_or(DecodeError::PARAMETERS)?;
+    list.pages.read_rdb(BUCKETS, buckets)?;
+    read_items(reader, heap, &mut list).ok_or(DecodeError::Invalid("items"))?;
+    Ok(rdb_value(&TYPE, &list.into_changes()))
+}
+
+pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {
+    let (list, _) = read_parts(reader)?;
+    let mut lens = std::iter::from_fn(|| module::expect_string(reader).and(reader.skip_string()));
+    Some(list.is_oversized() || lens.any(|len| len > ITEM_BYTES_MAX + 1))
+}
+
+/// The empty list, and the strings of its buckets and its heap.
+fn read_parts<'r>(reader: &mut RdbReader<'r>) -> Option<(TopKList<'static>, [RdbReader<'r>; 2])> {
     let (k, width) = (read_unsigned(reader)?, read_unsigned(reader)?);
-    let mut list = TopKList::new(k, width, read_unsigned(reader)?, read_double(reader)?)?;
-    list.pages.read_rdb(BUCKETS, list.bucket_bytes(), reader)?;
-    let heap_bytes = k as usize * RDB_SLOT_WORDS * size_of::<u32>();
-    let heap = rdb_string(reader, heap_bytes..heap_bytes + 1)?.string()?;
+    let list = TopKList::new(k, width, read_unsigned(reader)?, read_double(reader)?)?;
+    let buckets = rdb_string(reader, list.bucket_bytes())?;
+    Some((list, [buckets, rdb_string(reader, k as usize * RDB_SLOT_WORDS * size_of::<u32>())?]))
+}
+
+fn read_items(
+    reader: &mut RdbReader<'_>,
+    mut heap: RdbReader<'_>,
+    list: &mut TopKList<'_>,
+) -> Option<()> {
+    let heap = heap.string()?;
     for (slot, words) in heap.as_chunks().0.as_chunks::<RDB_SLOT_WORDS>().0.iter().enumerate() {
         let [fingerprint, .., count, padding] = words.map(u32::from_le_bytes);
-        let mut item = rdb_string(reader, 1..ITEM_BYTES_MAX + 2)?.string()?;
+        let mut item = module::read_string(reader)?;
         item.pop().filter(|last| *last == 0)?;
         if slot == 0 {
             list.draws = padding;
@@ -284,5 +369,5 @@ pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Option<RdbValue> {
             list.set_slot(slot, ItemCounter { fingerprint, count }, item);
         }
     }
-    Some(RdbValue::Module(&TYPE, list.into_changes()))
+    Some(())
 }
