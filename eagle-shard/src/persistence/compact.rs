@@ -279,8 +279,8 @@ impl Shard {
         let has_dead =
             usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
         has_dead
-|| self.space.awaited.is_some()
-// Otherwise its extent would be loaded twice.
+            || self.space.awaited.is_some()
+            // Otherwise its extent would be loaded twice.
             || tiered_percent.is_some() && self.compactor.is_compacting()
             || self.has_many_tombstones()
             || self.space.is_low && self.log.has_underfilled_extents()

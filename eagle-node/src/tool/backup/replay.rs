@@ -101,7 +101,10 @@ pub(super) fn copy_data(dir: &Path, target: &mut LiveTarget<'_>) -> Result<(), B
                         target.add_key(&key, &payload)?;
                     }
                 }
-                KeyContent::Unsupported(kind) => target.record_refusal(kind, &key.name),
+                KeyContent::Unsupported(refused) => {
+                    let reason = format!("{}: {}", refused.type_name, refused.reason);
+                    target.record_refusal(&reason, &key.name);
+                }
                 KeyContent::Empty => {}
             },
             RdbItem::End { .. } => return target.flush(),
