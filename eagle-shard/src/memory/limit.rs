@@ -305,7 +305,7 @@ impl Shard {
         !self.exceeds_by_less_than(EXCESS_DIVISOR)
             && self.needs_other_shards()
             // The waiting transaction itself may have locked the best victims.
-&& (self.is_best_shard_evicting() || !self.exceeds_by_less_than(LAG_EXCESS_DIVISOR))
+            && (self.is_best_shard_evicting() || !self.exceeds_by_less_than(LAG_EXCESS_DIVISOR))
             && !self.has_shrunk_enough()
             && !self.awaits_sweep()
     }

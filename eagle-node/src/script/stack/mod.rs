@@ -136,6 +136,7 @@ impl LuaStack {
 
     /// A string, or a number that it converts to one in place. That allocates.
     #[inline]
+    #[expect(clippy::wrong_self_convention, reason = "the text borrows from the stack")]
     pub(super) fn to_text(&self, at: StackIndex) -> Option<&[u8]> {
         let mut len = 0;
         let start = api!(lua_tolstring(self, at, &raw mut len));

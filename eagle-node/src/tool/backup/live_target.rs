@@ -273,7 +273,7 @@ impl<'a> LiveTarget<'a> {
                 self.batch.push(request);
             }
             ["ASK", _, address] => {
-                self.batch.push(KeyRequest { importer: Some(resolve(address)), ..request })
+                self.batch.push(KeyRequest { importer: Some(resolve(address)), ..request });
             }
             ["READONLY" | "CLUSTERDOWN" | "MASTERDOWN" | "TRYAGAIN" | "LOADING" | "BUSY", ..] => {
                 self.batch.push(request);

@@ -31,12 +31,14 @@ impl CacheNode {
         (first..).zip(kinds).map(move |(nth, (limit, has_pool))| {
             let (params, path) = (sim_params(1, SHARDS, has_pool), ExecutionPath::ALL[nth % 5]);
             // A limit at the start chooses the size of the extents.
-let pool_size_max = if limit == "maxmemory" { 0 } else { 13 << 20 };
-let mut sim = SimNode::with_config(params, Config { pool_size_max, ..Config::default() });
+            let pool_size_max = if limit == "maxmemory" { 0 } else { 13 << 20 };
+            let mut sim =
+                SimNode::with_config(params, Config { pool_size_max, ..Config::default() });
             sim.force_path(path);
             let case = format!("{policy}, {limit}, pool: {has_pool}, {path:?}");
             let mut node = Self { client: sim.connect(0), sim, limit, case };
-            node.run(&[format!("CONFIG SET maxmemory-policy {policy} {limit} {LIMIT} lfu-log-factor 0 lfu-decay-time 0")]);
+            node.repeat(1, "CONFIG SET lfu-log-factor 0 lfu-decay-time 0");
+            node.run(&[format!("CONFIG SET maxmemory-policy {policy} {limit} {LIMIT}")]);
             node
         })
     }

@@ -317,14 +317,13 @@ fn a_script_deletes_by_pattern_without_ticks() {
                           for _, key in ipairs(page[2]) do \
                           deleted = deleted + redis.call('DEL', key) end \
                           at = tonumber(page[1]) until at == 0 return deleted";
-    let delete =
-        |node: &mut CountedNode, len: usize| {
-            node.run(&format!("MSET{}", (0..len).map(|n| format!(" {n} 1")).collect::<String>()));
-            let request = [vec![b"EVAL".to_vec(), SCRIPT.into(), b"0".to_vec()]];
-            vec![node.work_of(|node| {
-                assert_eq!(node.send(&request), RespValue::Integer(len as i64 / 10))
-            })]
-        };
+    let delete = |node: &mut CountedNode, len: usize| {
+        node.run(&format!("MSET{}", (0..len).map(|n| format!(" {n} 1")).collect::<String>()));
+        let request = [vec![b"EVAL".to_vec(), SCRIPT.into(), b"0".to_vec()]];
+        vec![node.work_of(|node| {
+            assert_eq!(node.send(&request), RespValue::Integer(len as i64 / 10));
+        })]
+    };
     assert_eq!(faster_growing([200, 2000], delete), []);
     let mut sim = SimNode::new(sim_params(1, 32, false));
     sim.force_path(ExecutionPath::Lending);

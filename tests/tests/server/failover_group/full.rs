@@ -43,7 +43,7 @@ fn a_full_group_is_emptied_without_a_restart_or_a_full_sync() {
         assert!(conn.text(&format!("DEL {{a}}{nth} names lock")).parse::<u8>().is_ok());
     }
     (0..3).for_each(|node| {
-        group.wait_for("no keys", || (group.call(node, "DBSIZE") == "0").then_some(()))
+        group.wait_for("no keys", || (group.call(node, "DBSIZE") == "0").then_some(()));
     });
     assert!(fill(&group, 1, "{b}") > count / 10 * 9);
     let digest = conn.text("DEBUG DIGEST");

@@ -54,7 +54,7 @@ pub(super) fn run(
             if !batch::end_member(home, session, keys, now) {
                 return Some(DispatchFlow::Stop);
             }
-        } else if direct::commit(home, &plan, now) {
+        } else if direct::commit(home, plan, now) {
             withheld_slot.into_iter().for_each(|slot| session.replies.fill_slot(slot, &[], None));
         } else {
             multi::direct::lock_finished_script(home, session, row, args);

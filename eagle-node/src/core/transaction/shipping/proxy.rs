@@ -107,7 +107,7 @@ pub(crate) fn serve(
                 home.run_local_script(proxy, command, refusal, now);
             }
             ShippedWork::Exec { count } => {
-                multi::shipped::run(home, proxy, (*count, timer), context, refusal)
+                multi::shipped::run(home, proxy, (*count, timer), context, refusal);
             }
         }
     });

@@ -128,27 +128,6 @@ fn a_removal_beyond_the_fetch_limit_keeps_only_prefixes() {
             host.complete_all_reads();
             assert_eq!(host.run_line(count), before, "{write}");
         }
-
-        #[test]
-        fn keys_that_cannot_be_read_are_deleted() {
-            // A fifth of the reads fail. The deletion survives a crash, and spares the other key.
-            let mut host = Host::empty(1 << 30);
-            (0..600).for_each(|nth| _ = host.run(&with_value(&format!("SETEX {nth} 999"), 20_000)));
-            host.make_all_cold();
-            let names = (1..600).map(|name| name.to_string()).collect::<Vec<_>>().join(" ");
-            host.failure_percent = 20;
-            assert_eq!(host.execute(DbId(0), &words(&format!("DEL {names}"))), b":599\r\n");
-            host.failure_percent = 0;
-            host.complete_all_reads();
-            host.sync();
-            let restarted = Host::open(&config(1 << 30), &host.file, None);
-            for mut host in [host, restarted] {
-                assert_eq!(
-                    ["DBSIZE", "STRLEN 0"].map(|line| host.run_line(line)),
-                    [":1\r\n", ":20000\r\n"]
-                );
-            }
-        }
         host.run_line(removal);
         let cache_bytes = host.shard.cold_stats().cache_bytes;
         // The sizes of missing records are estimates, so more than the limit may be read whole.
@@ -158,6 +137,27 @@ fn a_removal_beyond_the_fetch_limit_keeps_only_prefixes() {
         host.sync();
         let mut restarted = Host::open(&config(1 << 30), &host.file, None);
         assert_eq!(restarted.run_line(count), ":1\r\n", "{write} after a crash");
+    }
+}
+
+#[test]
+fn keys_that_cannot_be_read_are_deleted() {
+    // A fifth of the reads fail. The deletion survives a crash, and spares the other key.
+    let mut host = Host::empty(1 << 30);
+    (0..600).for_each(|nth| _ = host.run(&with_value(&format!("SETEX {nth} 999"), 20_000)));
+    host.make_all_cold();
+    let names = (1..600).map(|name| name.to_string()).collect::<Vec<_>>().join(" ");
+    host.failure_percent = 20;
+    assert_eq!(host.execute(DbId(0), &words(&format!("DEL {names}"))), b":599\r\n");
+    host.failure_percent = 0;
+    host.complete_all_reads();
+    host.sync();
+    let restarted = Host::open(&config(1 << 30), &host.file, None);
+    for mut host in [host, restarted] {
+        assert_eq!(
+            ["DBSIZE", "STRLEN 0"].map(|line| host.run_line(line)),
+            [":1\r\n", ":20000\r\n"]
+        );
     }
 }
 
