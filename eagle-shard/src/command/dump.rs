@@ -167,9 +167,7 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         PayloadError::Malformed => Error::Message("ERR Bad data format"),
     })?;
     if !shard.exec_options.allows_oversized && rdb::is_oversized(call.arg(3)?) {
-        return Err(Error::Message(
-            "ERR Bad data format: a value of this size needs 'eagle-node upgrade finalize'",
-        ));
+        return Err(Error::Message("ERR a value of this size needs 'eagle-node upgrade finalize'"));
     }
     let base = if parsed.is_absolute { 0 } else { call.now.0 as i64 };
     let expiry = (ttl > 0).then(|| unix_ms(ttl.saturating_add(base)));

@@ -334,7 +334,7 @@ fn add_all(
     let mut results = Vec::new();
     // A full filter does not end the loop, so that a planner fetches the pages of all items.
     for item in items {
-        results.push(filters.add(item, context.filter_bytes_max()));
+        results.push(filters.add(item, sketch::growth_bytes_max(filters.chain.bytes())));
         context.check_size(&filters.pages)?;
     }
     let change = match results.contains(&BloomAdd::New) {

@@ -31,6 +31,8 @@ use crate::{
 
 /// An update writes a page for each row. This is enough for a probability of 10^-38.
 const DEPTH_MAX: u64 = 128;
+/// The same for a value of Redis. Each command visits all rows, even if none is stored.
+const IMPORTED_DEPTH_MAX: u64 = 1 << 16;
 const COUNTER_BYTES: usize = 4;
 /// The number of the only array.
 const COUNTERS: usize = 0;
@@ -48,7 +50,7 @@ impl<'a> CountMinSketch<'a> {
     pub(super) fn new(width: u64, depth: u64) -> Option<Self> {
         let bytes = width.checked_mul(depth)?.checked_mul(COUNTER_BYTES as u64)?;
         let sketch = Self { width, depth, count: 0, pages: SparsePages::new(SketchView::Missing) };
-        (1..=ADDRESSABLE_BYTES).contains(&bytes).then_some(sketch)
+        (depth <= IMPORTED_DEPTH_MAX && (1..=ADDRESSABLE_BYTES).contains(&bytes)).then_some(sketch)
     }
 
     /// Whether it is larger than a client may create.

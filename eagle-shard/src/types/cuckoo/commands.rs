@@ -293,7 +293,7 @@ fn add<const IF_ABSENT: bool>(
         None => create(None, call.args.first(0), context)?,
     };
     let is_added = !(IF_ABSENT && filter.contains(call.arg(2)?));
-    if is_added && !filter.insert(call.arg(2)?, context.filter_bytes_max()) {
+    if is_added && !filter.insert(call.arg(2)?, sketch::growth_bytes_max(filter.header.bytes())) {
         return Err(Error::Message(FULL));
     }
     call.reply.boolean(is_added);
@@ -333,7 +333,8 @@ fn insert<const IF_ABSENT: bool>(
             return Err(Error::Message("ERR the filter is too full for so many items at once"));
         }
         let is_present = IF_ABSENT && filter.contains(item);
-        let is_added = !is_present && filter.insert(item, context.filter_bytes_max());
+        let is_added =
+            !is_present && filter.insert(item, sketch::growth_bytes_max(filter.header.bytes()));
         has_changed |= is_added;
         if !IF_ABSENT && call.reply.protocol == Protocol::Resp3 {
             call.reply.boolean(is_added);

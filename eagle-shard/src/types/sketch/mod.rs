@@ -46,6 +46,13 @@ pub(super) const HEADER_KEY: &[u8] = b"";
 /// Enough for the largest capacity at an error rate of 0.1 %. Each snapshot takes time for a
 /// filter's whole size, even if it is empty.
 const FILTER_BYTES_MAX: u64 = 2 << 30;
+
+/// The size up to which a filter of this size grows. It must not depend on the feature version,
+/// which a replica learns at another point of the stream than its primary.
+pub(super) const fn growth_bytes_max(bytes: u64) -> u64 {
+    if bytes > pages::BYTES_MAX { FILTER_BYTES_MAX } else { pages::BYTES_MAX }
+}
+
 /// A merge reads each source as a whole, as often as it is named.
 const MERGE_SOURCES_MAX: usize = 2000;
 /// A change up to this size is subject only to the usual check of `maxmemory`, before the command.
@@ -164,7 +171,7 @@ impl<'a> UpdateContext<'a> {
         self.is_replicated && self.allows_oversized
     }
 
-    /// The size up to which a filter grows. Replicas must refuse the same items as their primary.
+    /// The size of the largest new filter.
     pub(super) fn filter_bytes_max(&self) -> u64 {
         if self.allows_oversized { FILTER_BYTES_MAX } else { pages::BYTES_MAX }
     }

@@ -41,6 +41,8 @@ pub(super) const K_MAX: u64 = 100_000;
 pub(super) const IMPORTED_K_MAX: u64 = 20_000_000;
 /// An update writes a page for each row.
 const DEPTH_MAX: u64 = 128;
+/// The same for a value of Redis. Each command visits all rows, even if none is stored.
+const IMPORTED_DEPTH_MAX: u64 = 1 << 16;
 /// An update may rewrite an item on each level of the heap.
 pub(super) const ITEM_BYTES_MAX: usize = 64 << 10;
 
@@ -92,6 +94,7 @@ impl<'a> TopKList<'a> {
         let bytes = width.checked_mul(depth)?.checked_mul(COUNTER_BYTES as u64)?;
         let is_valid = (1..=IMPORTED_K_MAX).contains(&k)
             && (1..=ADDRESSABLE_BYTES).contains(&bytes)
+            && depth <= IMPORTED_DEPTH_MAX
             && decay > 0.0
             && decay <= 1.0;
         is_valid
@@ -177,7 +180,9 @@ impl<'a> TopKList<'a> {
             return index.slots(fingerprint).filter(|slot| self.item(*slot) == item).min();
         }
         let candidates = self.used_slots().filter(|(_, used)| used.fingerprint == fingerprint);
-        candidates.map(|(slot, _)| slot).find(|slot| self.item(*slot) == item)
+        let mut slots = candidates.map(|(slot, _)| slot).filter(|slot| self.item(*slot) == item);
+        // A planner must see all pages that the index is built from.
+        if self.k >= HeapIndex::K_MIN { slots.min() } else { slots.next() }
     }
 
     /// The cached index, or a new one if the cache would keep it.

@@ -165,9 +165,11 @@ fn oversized_sketches_wait_until_an_upgrade_is_finalized() {
     assert_eq!(call(server.address(), "BF.ADD grown more"), "ERR problem inserting into filter");
 
     run(&server, "UPGRADE FINALIZE");
+    // Growth does not depend on the version, which a replica may learn later.
+    assert_eq!(call(server.address(), "BF.ADD grown more"), "ERR problem inserting into filter");
     assert_eq!(restore(&mut conn, "digest", &digest), "OK");
     lines.iter().for_each(|line| run(&server, line));
-    for line in ["BF.ADD grown more", "BF.ADD bloom a", "BF.EXISTS bloom a", "CF.ADD cuckoo a"] {
+    for line in ["BF.ADD bloom a", "BF.EXISTS bloom a", "CF.ADD cuckoo a"] {
         assert_eq!(call(server.address(), line), "Integer(1)", "{line}");
     }
 }
