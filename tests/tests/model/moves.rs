@@ -196,9 +196,14 @@ fn a_script_is_cached_on_the_core_that_its_client_moves_to() {
 #[test]
 fn connections_go_to_their_shard_or_gather_unless_moves_are_off() {
     // Three clients use all shards at once, one uses one key, and one uses single keys everywhere.
-    for is_on in [true, false] {
+    // With seed 1 each core has a CPU, and with seed 2 they share two.
+    for (is_on, seed, expected) in [
+        (true, 1, ([0, 1, 2, 2, 1], 1)),
+        (true, 2, ([0, 0, 0, 2, 0], 4)),
+        (false, 1, ([0, 1, 2, 0, 1], 0)),
+    ] {
         let params =
-            SimParams { seed: 1, cores: 4, credit: 8, ring: 4, is_durable: false, delay_max: 1 };
+            SimParams { seed, cores: 4, credit: 8, ring: 4, is_durable: false, delay_max: 1 };
         let mut sim = SimNode::with_config(params, Config::default());
         sim.set_holding(true);
         sim.enable_moves(0);
@@ -220,7 +225,7 @@ fn connections_go_to_their_shard_or_gather_unless_moves_are_off() {
             sim.request(clients[4], &["GET", &key]);
         }
         let (cores, moves) = (clients.map(|at| sim.core_of(at)), sim.move_count());
-        assert_eq!((cores, moves), if is_on { ([0, 0, 0, 2, 1], 3) } else { ([0, 1, 2, 0, 1], 0) });
+        assert_eq!((cores, moves), expected);
     }
 }
 

@@ -88,7 +88,9 @@ fn an_empty_node_at_the_address_of_the_primary_keeps_none_of_its_clients() {
     let address = group.nodes[old].process.address();
     let connect = || {
         let mut client = RawClient::connect(address);
-        assert_eq!(call(&mut client, "PING"), "PONG");
+        // Its full sync may have begun.
+        let reply = call(&mut client, "PING");
+        assert!(reply == "PONG" || reply.starts_with("LOADING "), "{reply}");
         client
     };
     let (mut reader, mut writer) = (connect(), connect());
