@@ -342,6 +342,11 @@ impl GroupClients {
         let [list, from, to] = keys(owner, member.is_in_group());
         let (sim, writer) = (&mut member.sim, &self.clients[owner]);
         let conn = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
+        // A read that promises a sync may wait for the replicas, which do not run meanwhile.
+        assert!(!matches!(
+            sim.request(conn, &["CLIENT", "DURABILITY", "everysec"]),
+            RespValue::Error(_)
+        ));
         let accounts = sim.request(conn, &["MGET", &from, &to]);
         if parse_result(&accounts)
             .is_none_or(|moved| moved < writer.highest_seen[DataKind::Accounts as usize])

@@ -255,7 +255,9 @@ impl SimGroup {
         let primary = self.primary();
         let link = Some((primary, self.members[primary].starts));
         let mut members = self.members.iter().enumerate();
-        self.committed_group().is_some_and(|group| group.in_sync.len() == self.members.len())
+        // The removal of a replica may still commit after that has returned.
+        self.members[primary].shared().cluster.proposal().is_none()
+            && self.committed_group().is_some_and(|group| group.in_sync.len() == self.members.len())
             && members
                 .all(|(node, member)| node == primary || member.replica_link.connected_to() == link)
     }
