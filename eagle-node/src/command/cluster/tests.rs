@@ -194,6 +194,12 @@ fn a_script_uses_the_keys_of_this_node() {
         assert_eq!(eval(&format!("#!lua\n{two}"), &[]), cross_slot);
         let no_cluster = "-ERR Can not run script on cluster, 'no-cluster' flag is set.\r\n";
         assert_eq!(eval("#!lua flags=no-cluster\nreturn 1", &[]), no_cluster);
+        // A key among the other arguments is not declared.
+        for rest in [&["0", "foo"][..], &["1", "b", "foo"]] {
+            let args = [&["EVAL", "return {redis.pcall('set', ARGV[1], 1)}"], rest].concat();
+            let args: eagle_resp::OwnedArgs = args.into_iter().map(str::as_bytes).collect();
+            assert_eq!(fixture.request(client, args.as_args()), foreign);
+        }
     }
 }
 

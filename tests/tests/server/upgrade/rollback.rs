@@ -74,6 +74,8 @@ impl RollingRestart {
     fn data_of(&self, node: usize) -> VisibleData {
         let mut data = state::read(self.nodes.network.nodes[node], true);
         data.retain(|name, _| !name.contains("steady:"));
+        // In 0.1.0, a script can create a key in the slot of another node.
+        data.retain(|name, value| name.contains(TAG) || !value.starts_with("MOVED "));
         data
     }
 

@@ -156,8 +156,15 @@ impl Core {
         let script = session.script.as_mut()?;
         let keys = redirect::command_keys(spec, args);
         let slot = SlotId::of(keys.first()?);
-        let declared = script.command.as_args();
-        if !keys.iter().all(|key| declared.iter().skip(3).any(|known| known == *key)) {
+        let command = script.command.as_args();
+        let first_declared =
+            script.row.spec.key_indices(command).next().and_then(|at| command.get(at));
+        // The other arguments may name keys of any slot.
+        let is_checked = |key: &&[u8]| {
+            first_declared.map(SlotId::of) == Some(SlotId::of(key))
+                && command.iter().skip(3).any(|known| known == *key)
+        };
+        if !keys.iter().all(is_checked) {
             // A slot is frozen while a migration changes its owner.
             match self.redirect_for_keys(spec, &keys, slot_check) {
                 None if self.knows_slot_keys(slot, slot_check) && !self.is_slot_frozen(slot) => {}
