@@ -51,7 +51,7 @@ pub use cold::{ColdStats, DiskOp, FetchOutcome, ReadFailure, RecordPins};
 pub use commit::{DeferredCommit, LogCommit};
 pub use compact::{CompactionPolicy, DefragmentStep, ExtentWalk, WalkedRecord};
 pub use file_scrub::FileScrubCursor;
-pub use pin::{PinGuard, RecallSignal};
+pub use pin::{PinGuard, ReadPlan, RecallSignal};
 pub use recover::{
     DamageKind, DamagedRange, EXTENT_KINDS, RECORD_KINDS, RecoveryReport, RecoveryScan,
     RecoveryVerdict,
@@ -553,6 +553,10 @@ impl Log {
     fn read_below(&self, offset: PoolOffset, len: usize) -> Record<'_> {
         let byte = offset.byte_offset() as usize;
         assert!(byte < len, "the offset is beyond the pool");
+        debug_assert!(
+            self.view_guard.as_ref().is_none_or(|guard| guard.may_read(self.extent_index(offset))),
+            "a view reads an extent that it has released"
+        );
         #[cfg(debug_assertions)]
         self.read_count.set(self.read_count.get() + 1);
         // SAFETY: the record starts within the mapping, which is readable and initialised. With
@@ -634,8 +638,8 @@ impl Log {
     fn free_extent(&mut self, id: ExtentId) {
         let extent = self.extents.get(id);
         debug_assert_eq!(extent.live_bytes, 0);
-        let extent = *extent;
-        if self.is_tiered() && self.pins.is_pinned(extent.sequence) {
+        let (extent, is_pinned) = (*extent, self.is_extent_pinned(id));
+        if self.is_tiered() && is_pinned {
             // It stays until the snapshot ends, and no longer counts as memory.
             self.make_cold(id);
         }
@@ -645,7 +649,7 @@ impl Log {
         self.dead_bitmaps.clear_extents(freed.clone());
         self.forget_residency(freed.clone(), &extent);
         self.forget_verification(id);
-        if self.pins.is_pinned(extent.sequence) {
+        if is_pinned {
             self.extents.defer_reuse(freed.clone());
             self.pins.hold_freed(freed, extent);
         } else {

@@ -442,6 +442,9 @@ impl SnapshotWriter {
             let excluded_slots =
                 self.shared.replicas.excluded_slots().filter(|_| content.is_slot_subset);
             frozen.exclude_slots(excluded_slots);
+            if content.is_last {
+                frozen.release_while_writing();
+            }
             frozen.write(&mut file, || {
                 keys += 1;
                 if keys % KEYS_PER_PROGRESS_UPDATE == 0 {

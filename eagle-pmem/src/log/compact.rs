@@ -49,6 +49,8 @@ pub enum CompactionPolicy {
     /// The same, for space in the pool: skips extents that a snapshot *pins* (still reads), since
     /// their space would not become free ([`Log::defer_recall`]).
     GreedyUnpinned,
+    /// The same, for memory: skips pinned extents unless [`Log::move_pinned_to_disk`] can follow.
+    GreedyForMemory,
 }
 
 /// The position of a walk over an extent's records. It pins nothing: if the extent is freed
@@ -160,6 +162,7 @@ impl Log {
             CompactionPolicy::CostBenefit => self.compaction_skips_pinned(),
             CompactionPolicy::Greedy => false,
             CompactionPolicy::GreedyUnpinned => self.has_guard_with_deferred_recall(),
+            CompactionPolicy::GreedyForMemory => self.file.is_none() || self.is_nearly_full(),
         };
         let score = |id: ExtentId, extent: &Extent| {
             let dead = floors.bytes_dead(id, extent);
@@ -169,13 +172,13 @@ impl Log {
                     let age = (next_sequence - extent.sequence) as f64;
                     age * dead as f64 / live.max(1) as f64
                 }
-                CompactionPolicy::Greedy | CompactionPolicy::GreedyUnpinned => dead as f64,
+                _ => dead as f64,
             }
         };
         let is_candidate = |id: ExtentId, extent: &Extent| {
             let unused = self.bytes_unused(extent);
             let dead = floors.bytes_dead(id, extent) + unused;
-            !(skips_pinned && self.pins.is_pinned(extent.sequence))
+            !(skips_pinned && self.is_extent_pinned(id))
                 && dead > 0
                 && dead * 100 >= (extent.used_bytes + unused) * u64::from(dead_percent_min)
                 && self.can_walk(id)

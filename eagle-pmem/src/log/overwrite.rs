@@ -194,7 +194,7 @@ impl Log {
     /// Whether a snapshot may read the record's *extent* (the log's unit of allocation).
     #[cold]
     fn is_pinned(&self, offset: PoolOffset) -> bool {
-        self.pins.is_pinned(self.extents.get(self.extent_of(offset)).sequence)
+        self.is_extent_pinned(self.extent_of(offset))
     }
 
     /// Updates the checksum, unless it is still to be computed, and counts the change in the

@@ -12,12 +12,15 @@
 //!
 //! A guard pins all extents that were opened before it. While it lives, no byte that was appended
 //! before it changes:
-//! - An extent that was open or sealed at that time waits when it is freed. It keeps its header,
-//!   and without tiering its memory.
+//! - An extent that was open or sealed at that time waits when it is freed. It keeps its header.
+//!   With tiering, or if memory is short, its addresses then map the file instead of memory.
 //! - Records in such an extent are not changed in place.
 //!
 //! Extents that were opened later are reused as usual. So a guard costs at most the space that the
 //! log was using when it was taken.
+//!
+//! The reader of a view may announce in which *step* of its work it last reads each extent
+//! ([`ReadPlan`]). Its guard then pins only the extents that it has not passed.
 //!
 //! The log never waits for a guard. If space runs low, [`Log::update_pins`] *recalls* all guards:
 //! their holders must drop them soon ([`PinGuard::is_recalled`]). An owner whose writers can wait
@@ -25,16 +28,44 @@
 
 use super::{Log, LogConfig};
 use crate::domain::MapMode;
-use crate::extent::{Extent, ExtentTable, GROWTH_BYTES_MIN};
+use crate::extent::{Extent, ExtentId, ExtentTable, GROWTH_BYTES_MIN};
+use crate::offset::PoolOffset;
+use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// The flags that a guard shares with its log.
 #[derive(Debug, Default)]
 struct GuardFlags {
     is_dropped: AtomicBool,
     is_recalled: AtomicBool,
+    plan: OnceLock<ReadPlan>,
+    /// The holder has finished the steps below this.
+    step: AtomicU64,
+}
+
+/// When the reader of a view last needs each extent. Its steps are any increasing numbers.
+#[derive(Debug, Default)]
+pub struct ReadPlan {
+    /// By extent index: the first step that no longer reads a record which starts there.
+    passed_at: Vec<u64>,
+}
+
+impl ReadPlan {
+    /// Notes that a step reads a record of this view.
+    #[inline]
+    pub fn add(&mut self, view: &Log, record: PoolOffset, step: u64) {
+        let index = view.extent_index(record) as usize;
+        if index >= self.passed_at.len() {
+            self.passed_at.resize(index + 1, 0);
+        }
+        self.passed_at[index] = self.passed_at[index].max(step + 1);
+    }
+
+    fn needs(&self, index: u32, step: u64) -> bool {
+        self.passed_at.get(index as usize).is_some_and(|passed_at| step < *passed_at)
+    }
 }
 
 /// A guard that keeps all records unchanged that were in the log when it was taken.
@@ -45,6 +76,25 @@ impl PinGuard {
     /// Whether the log needs the space, so that the guard must be dropped soon.
     pub fn is_recalled(&self) -> bool {
         self.0.is_recalled.load(Ordering::Relaxed)
+    }
+
+    /// Promises to read only what the plan names from now on.
+    ///
+    /// # Panics
+    /// If it has a plan already.
+    pub fn set_plan(&self, plan: ReadPlan) {
+        assert!(self.0.plan.set(plan).is_ok(), "released extents cannot be read again");
+    }
+
+    /// Releases the extents that only the steps below this one read.
+    pub fn advance_to(&self, step: u64) {
+        // Orders those reads before the log reuses the memory.
+        self.0.step.store(step, Ordering::Release);
+    }
+
+    /// Whether its holder may still read the records that start in an extent.
+    pub(super) fn may_read(&self, index: u32) -> bool {
+        self.0.plan.get().is_none_or(|plan| plan.needs(index, self.0.step.load(Ordering::Relaxed)))
     }
 
     /// A handle that observes the recall without pinning anything.
@@ -71,54 +121,107 @@ impl Drop for PinGuard {
     }
 }
 
+/// A guard as its log last saw it. So what is pinned does not change within a command.
+#[derive(Debug)]
+struct KnownGuard {
+    pinned_below: u64,
+    step: u64,
+    flags: Arc<GuardFlags>,
+}
+
+impl KnownGuard {
+    fn pins(&self, indexes: &Range<u32>, sequence: u64) -> bool {
+        let plan = self.flags.plan.get().filter(|_| self.step > 0);
+        sequence < self.pinned_below
+            && plan.is_none_or(|plan| indexes.clone().any(|index| plan.needs(index, self.step)))
+    }
+}
+
+/// Freed extents that wait for a guard, with their former accounting.
+#[derive(Debug, Default)]
+struct HeldExtents {
+    runs: VecDeque<(Range<u32>, Extent)>,
+    count: usize,
+}
+
+impl HeldExtents {
+    fn push(&mut self, run: (Range<u32>, Extent)) {
+        self.count += run.0.len();
+        self.runs.push_back(run);
+    }
+
+    fn pop(&mut self) -> Option<(Range<u32>, Extent)> {
+        self.runs.pop_front().inspect(|run| self.count -= run.0.len())
+    }
+
+    fn take_unpinned(&mut self, guards: &[KnownGuard]) -> Vec<(Range<u32>, Extent)> {
+        let mut unpinned = Vec::new();
+        self.runs.retain(|(freed, extent)| {
+            let is_pinned = guards.iter().any(|guard| guard.pins(freed, extent.sequence));
+            if !is_pinned {
+                self.count -= freed.len();
+                unpinned.push((freed.clone(), *extent));
+            }
+            is_pinned
+        });
+        unpinned
+    }
+}
+
 /// A log's record of its guards.
 #[derive(Debug, Default)]
 pub(super) struct PinState {
-    /// Extents with a sequence below this are pinned; 0 without a guard.
-    pinned_below: u64,
-    guards: Vec<(u64, Arc<GuardFlags>)>,
-    /// Freed extents that wait for a guard, with their former accounting.
-    freed_but_pinned: Vec<(Range<u32>, Extent)>,
-    /// How many of them, from the first, have given up their memory with tiering.
-    released_count: usize,
+    guards: Vec<KnownGuard>,
+    /// The freed extents that keep their memory, and those that map the file.
+    in_memory: HeldExtents,
+    on_disk: HeldExtents,
     /// If set, only [`Log::recall_guards`] recalls the guards.
     defers_recall: bool,
 }
 
 impl PinState {
-    /// Whether an extent with this sequence is pinned.
-    #[inline]
-    pub(super) fn is_pinned(&self, sequence: u64) -> bool {
-        sequence < self.pinned_below
-    }
-
     /// Whether there is a guard.
     #[inline]
     pub(super) const fn has_guards(&self) -> bool {
-        self.pinned_below > 0
+        !self.guards.is_empty()
     }
 
     /// Holds a freed extent until no guard pins it.
     pub(super) fn hold_freed(&mut self, freed: Range<u32>, extent: Extent) {
-        self.freed_but_pinned.push((freed, extent));
+        self.in_memory.push((freed, extent));
     }
 
     /// The earliest `first_death_version` of the waiting extents: a lower bound on when a record
     /// died in them, which decides how long tombstones are needed.
     pub(super) fn first_death_version(&self) -> u64 {
-        self.freed_but_pinned
-            .iter()
-            .map(|(_, extent)| extent.first_death_version)
-            .min()
-            .unwrap_or(u64::MAX)
+        let held = self.in_memory.runs.iter().chain(&self.on_disk.runs);
+        held.map(|(_, extent)| extent.first_death_version).min().unwrap_or(u64::MAX)
     }
 
-    fn freed_but_pinned_count(&self) -> usize {
-        self.freed_but_pinned.iter().map(|(freed, _)| freed.len()).sum()
+    /// Pins all extents below a sequence.
+    fn add_guard(&mut self, pinned_below: u64) -> Arc<GuardFlags> {
+        let flags = Arc::new(GuardFlags::default());
+        self.guards.push(KnownGuard { pinned_below, step: 0, flags: Arc::clone(&flags) });
+        flags
     }
 }
 
 impl Log {
+    /// Whether a guard pins an extent that is in use.
+    #[inline]
+    pub(super) fn is_extent_pinned(&self, id: ExtentId) -> bool {
+        self.pins.guards.iter().any(|guard| {
+            let extent = self.extents.get(id);
+            guard.pins(&(id.raw()..id.raw() + extent.run_len), extent.sequence)
+        })
+    }
+
+    /// The index of the extent in which a record starts. It also works in a view.
+    #[inline]
+    pub fn extent_index(&self, record: PoolOffset) -> u32 {
+        self.extents.index_of(record.byte_offset())
+    }
+
     /// Pins all current records until the guard is dropped.
     ///
     /// # Panics
@@ -126,10 +229,7 @@ impl Log {
     pub fn pin_records(&mut self) -> PinGuard {
         // A checksum that is written later would change a record.
         self.checksum_all();
-        let (pinned_below, flags) = (self.extents.next_sequence(), Arc::new(GuardFlags::default()));
-        self.pins.guards.push((pinned_below, Arc::clone(&flags)));
-        self.pins.pinned_below = pinned_below;
-        PinGuard(flags)
+        PinGuard(self.pins.add_guard(self.extents.next_sequence()))
     }
 
     /// Returns a read-only log of the current records, usable on any thread. It pins them while it
@@ -151,7 +251,7 @@ impl Log {
         // SAFETY: without extents the view cannot append, its pins forbid changes in place, and its
         // guard keeps the current records unchanged.
         let mut view = Self::from_parts(config, unsafe { self.mapping.share() }, extents);
-        view.pins.pinned_below = u64::MAX;
+        view.pins.add_guard(u64::MAX);
         view.position = self.position;
         self.prepare_view(&mut view);
         self.share_verification(&mut view);
@@ -181,35 +281,40 @@ impl Log {
 
     #[cold]
     fn update_guards(&mut self) {
-        let is_held = |flags: &GuardFlags| !flags.is_dropped.load(Ordering::Acquire);
-        let before = self.pins.guards.len();
-        self.pins.guards.retain(|(_, flags)| is_held(flags));
-        if self.pins.guards.len() < before {
-            self.pins.pinned_below =
-                self.pins.guards.iter().map(|(pinned_below, _)| *pinned_below).max().unwrap_or(0);
-            let pinned_below = self.pins.pinned_below;
-            let (waiting, free) = std::mem::take(&mut self.pins.freed_but_pinned)
-                .into_iter()
-                .partition(|(_, extent): &(_, Extent)| extent.sequence < pinned_below);
-            (self.pins.freed_but_pinned, self.pins.released_count) = (waiting, 0);
-            for (freed, extent) in free {
+        let mut has_changed = false;
+        self.pins.guards.retain_mut(|guard| {
+            let is_dropped = guard.flags.is_dropped.load(Ordering::Acquire);
+            let step = guard.flags.step.load(Ordering::Acquire);
+            has_changed |= std::mem::replace(&mut guard.step, step) != step || is_dropped;
+            !is_dropped
+        });
+        if has_changed {
+            for (freed, extent) in self.pins.on_disk.take_unpinned(&self.pins.guards) {
                 self.load_unpinned_headers(freed.clone());
+                self.queue_freed(freed, &extent);
+            }
+            for (freed, extent) in self.pins.in_memory.take_unpinned(&self.pins.guards) {
                 if self.durability.is_none() {
                     freed.clone().for_each(|index| self.extents.make_reusable_resident(index));
                 }
                 self.queue_freed(freed, &extent);
             }
         }
-        while let Some((freed, extent)) = self.pins.freed_but_pinned.get(self.pins.released_count)
-            && let (freed, sequence) = (freed.clone(), extent.sequence)
-            && self.release_pinned_memory(&freed, sequence)
-        {
-            self.pins.released_count += 1;
-        }
-        let pins = &self.pins;
-        if !pins.defers_recall && !pins.freed_but_pinned.is_empty() && self.is_nearly_full() {
+        while self.is_tiered() && self.move_pinned_to_disk() {}
+        if !self.pins.defers_recall && self.bytes_pinned() > 0 && self.is_nearly_full() {
             self.recall_guards();
         }
+    }
+
+    /// Releases the memory of one freed extent that is pinned, so that views read it from the file.
+    /// Returns false if there is none, or the file does not have it yet.
+    pub fn move_pinned_to_disk(&mut self) -> bool {
+        let Some((freed, extent)) = self.pins.in_memory.runs.front().cloned() else { return false };
+        let is_released = self.release_pinned_memory(&freed, extent.sequence);
+        if is_released && let Some(run) = self.pins.in_memory.pop() {
+            self.pins.on_disk.push(run);
+        }
+        is_released
     }
 
     /// Stops the log from recalling guards automatically.
@@ -219,15 +324,14 @@ impl Log {
 
     /// Asks the holders of all guards to drop them.
     pub fn recall_guards(&self) {
-        for (_, flags) in &self.pins.guards {
-            flags.is_recalled.store(true, Ordering::Relaxed);
+        for guard in &self.pins.guards {
+            guard.flags.is_recalled.store(true, Ordering::Relaxed);
         }
     }
 
     /// Whether a guard stays until it is explicitly recalled, even if space is low.
     pub fn has_guard_with_deferred_recall(&self) -> bool {
-        let stays =
-            |(_, flags): &(u64, Arc<GuardFlags>)| !flags.is_recalled.load(Ordering::Relaxed);
+        let stays = |guard: &KnownGuard| !guard.flags.is_recalled.load(Ordering::Relaxed);
         self.pins.defers_recall && self.pins.guards.iter().any(stays)
     }
 
@@ -239,7 +343,12 @@ impl Log {
 
     /// The size of the freed extents that are still pinned.
     pub fn bytes_pinned(&self) -> u64 {
-        self.pins.freed_but_pinned_count() as u64 * self.extents.extent_bytes()
+        (self.pins.in_memory.count + self.pins.on_disk.count) as u64 * self.extents.extent_bytes()
+    }
+
+    /// The part of them that takes memory. [`Log::memory_bytes`] does not include it.
+    pub fn bytes_pinned_in_memory(&self) -> u64 {
+        self.pins.in_memory.count as u64 * self.extents.extent_bytes()
     }
 }
 

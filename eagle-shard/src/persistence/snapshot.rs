@@ -17,10 +17,12 @@
 //!
 //! Each record is verified before it is read. A damaged key fails the snapshot.
 //!
-//! If part of the log is only on disk, the keys are read in file order ([`super::file_order`]).
+//! The last reader releases the records that it has passed (`order`). If part of the log is only on
+//! disk, it reads ahead instead ([`super::file_order`]), and pins disk space until it ends.
 //!
-//! This works with and without persistence. Without it, values are not modified in place until the
-//! snapshot ends.
+//! This works with and without persistence. Without it, pinned values are not modified in place.
+
+mod order;
 
 use std::{
     io::{self, Write},
@@ -52,9 +54,9 @@ use crate::{
 
 /// Prefetch distance, in records.
 const PREFETCH_DISTANCE: usize = 16;
-/// Size of the batches in which keys are sorted by record offset. In index order each record would
-/// be a cache and TLB miss, which took half of a snapshot's time.
-const SORT_BATCH_KEYS: usize = 1 << 18;
+/// How often the reader of a large database reports its progress. The shard then examines all
+/// extents that wait for it.
+const RELEASES_PER_DATABASE: usize = 256;
 /// With tiering, the pages of the index are unmapped after this many entries: about 1 MiB.
 const MAPPED_ENTRIES_MAX: usize = 1 << 16;
 
@@ -201,6 +203,7 @@ pub struct FrozenShard {
     index: MappedCheckpoint,
     /// That of its pool, if it has one.
     format_version: Option<u32>,
+    releases_records: bool,
 }
 
 impl std::fmt::Debug for FrozenShard {
@@ -216,7 +219,12 @@ impl FrozenShard {
         let mut shard = Shard::with_log(cut.config, cut.log);
         shard.now = cut.taken_at;
         shard.restore_snapshot_index(index)?;
-        Some(Self { shard, index: index.clone(), format_version: cut.format_version })
+        Some(Self {
+            shard,
+            index: index.clone(),
+            format_version: cut.format_version,
+            releases_records: false,
+        })
     }
 
     /// Also writes keys and fields that appear expired. A full sync needs them, because the
@@ -276,6 +284,16 @@ impl FrozenShard {
     /// Excludes the keys of these slots from the output.
     pub fn exclude_slots(&mut self, slots: Option<Arc<SlotBits>>) {
         self.shard.set_foreign_slots(slots);
+    }
+
+    /// Lets the shard reuse the records that the next [`Self::write`] has passed. Nothing else may
+    /// follow.
+    pub fn release_while_writing(&mut self) {
+        let log = &self.shard.log;
+        if let Some(guard) = log.view_guard().filter(|_| !log.reads_from_disk()) {
+            guard.set_plan(order::plan_reads(&self.shard));
+            self.releases_records = true;
+        }
     }
 
     /// Writes all keys that had not expired at the cut. Calls `on_key` for each key visited.
@@ -346,16 +364,22 @@ impl FrozenShard {
             }
             return Ok(());
         }
-        let mut entries = key_index.iter();
-        loop {
+        for extents in order::batch_ranges(&self.shard.log, key_index) {
+            let is_within = |(_, entry): &LocatedEntry| {
+                extents.contains(&self.shard.log.extent_index(offset_of(*entry)))
+            };
             sorted.clear();
-            sorted.extend(entries.by_ref().take(SORT_BATCH_KEYS));
-            if sorted.is_empty() {
-                return Ok(());
-            }
+            key_index.iter().filter(is_within).for_each(|entry| sorted.push(entry));
             sorted.sort_unstable_by_key(|(_, entry)| entry.offset());
-            self.write_keys((db, key_index), &sorted, file, on_key)?;
+            for keys in sorted.chunks(key_index.len().div_ceil(RELEASES_PER_DATABASE)) {
+                let log = &self.shard.log;
+                if let Some(guard) = log.view_guard().filter(|_| self.releases_records) {
+                    guard.advance_to(order::step_of(log, db, keys[0].1));
+                }
+                self.write_keys((db, key_index), keys, file, on_key)?;
+            }
         }
+        Ok(())
     }
 
     fn write_keys<W: Write>(

@@ -264,6 +264,7 @@ impl FrozenSnapshot {
         };
         let mut file = RdbWriter::begin(Vec::new(), &facts);
         for frozen in &mut self.shards {
+            frozen.release_while_writing();
             frozen.write(&mut file, || ()).expect("writing to a vector cannot fail");
         }
         file.finish(&self.positions).expect("writing to a vector cannot fail")

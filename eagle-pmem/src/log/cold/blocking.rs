@@ -228,15 +228,15 @@ impl Log {
         }
     }
 
-    /// With tiering, replaces the memory of a freed extent that is still pinned by the file, once
-    /// that has all its records. Returns false if it must be tried again after a sync.
+    /// Replaces the memory of a freed extent that is still pinned by the file, once that has all
+    /// its records. Returns false if it must be tried again after a sync.
     pub(in crate::log) fn release_pinned_memory(
         &mut self,
         indexes: &Range<u32>,
         sequence: u64,
     ) -> bool {
         let (Some(_), Some(sync)) = (&self.file, &self.durability) else { return false };
-        if !self.cold.is_tiered || !sync.synced.covers(sequence) {
+        if self.domain.is_dax() || !sync.synced.covers(sequence) {
             return false;
         }
         if self.map_extents_to_file(indexes) {
@@ -247,8 +247,7 @@ impl Log {
 
     /// Loads the headers of extents that are no longer pinned, which are about to be invalidated.
     pub(in crate::log) fn load_unpinned_headers(&mut self, indexes: Range<u32>) {
-        if self.cold.is_tiered {
-            indexes.for_each(|index| self.queue_header_load(ExtentId::from_index(index)));
-        }
+        self.cold.was_ever_cold = true;
+        indexes.for_each(|index| self.queue_header_load(ExtentId::from_index(index)));
     }
 }
