@@ -218,7 +218,7 @@ impl PoolMapping {
 }
 
 /// Drops a buffer, and returns its whole pages to the system.
-pub(crate) fn discard_buffer(mut buffer: Vec<u8>) {
+pub fn discard_buffer(mut buffer: Vec<u8>) {
     let start = buffer.as_mut_ptr();
     let bytes = start.addr() as u64..(start.addr() + buffer.capacity()) as u64;
     let pages = releasable_pages(bytes.start, bytes, page_bytes() as u64);

@@ -358,7 +358,11 @@ impl ReplyQueue {
         let is_next = request == self.first_request && self.gates.is_empty();
         let is_unmuted =
             matches!(self.slots.front(), Some(ReplySlot::Pending { is_muted: false, .. }));
-        if pieces.len() == 1 || !is_next || !is_unmuted {
+        if let [only] = &pieces[..]
+            && (only.len() <= RETAINED_BYTES_MAX || !is_next || !is_unmuted)
+        {
+            return self.fill_slot(request, only, None);
+        } else if !is_next || !is_unmuted {
             return self.fill_slot(request, &pieces.concat(), None);
         }
         if !self.out.is_empty() {

@@ -615,7 +615,7 @@ impl Core {
             if let Some(own) = self.peers.links[self.id.index()].outbox.take() {
                 self.on_message(self.id, own, now);
             } else if let Some(finished) = self.ongoing.finished_fan_outs.pop() {
-                self.deliver_fan_out_reply(&finished, now);
+                self.deliver_fan_out_reply(finished, now);
             } else {
                 return;
             }

@@ -48,6 +48,7 @@ use super::cluster::slot_migration::is_flush;
 use crate::{
     core::{
         Core,
+        blocked::table::WakeOn,
         connection::Session,
         dispatch::context::DispatchFlow,
         jobs::{BackgroundJob, JobTask, NodeRequests},
@@ -158,7 +159,7 @@ impl SearchFanOut {
             let state = NodeState::of(core);
             return SearchStep::Reply(encode_shard_responses(&self.targets, parts, state));
         };
-        if let Some(check) = &mut self.check {
+        if let Some(check) = self.check.as_mut().filter(|_| !self.targets.is_empty()) {
             check.check_round(core, node_states(&self.targets, parts, &self.other_primaries), now);
             if check.conflict.is_some() {
                 coordinator.abandon();
@@ -317,6 +318,9 @@ impl Core {
         let FanOutKind::Search(search) = &mut fan_out.kind else { unreachable!("it is a search") };
         search.targets = requests.iter().map(|(target, _)| *target).collect();
         (search.responses, fan_out.responses) = (Arc::default(), vec![Vec::new(); requests.len()]);
+        if requests.is_empty() {
+            return self.ongoing.parked.add_command(WakeOn::NextTurn, index);
+        }
         let pause_ms = search.check.as_ref().map_or(0, |check| check.attempts.pause_ms);
         let remote: Vec<(NodeId, OwnedArgs)> = requests
             .iter()

@@ -17,7 +17,7 @@ use eagle_resp::{OwnedArgs, Reply};
 use eagle_shard::{
     compact_sort::CompactSort,
     memory::reservation::MemoryReservation,
-    spec::{CommandFlags, CommandSpec, IndexAccess, ReplyMerge},
+    spec::{CommandFlags, CommandRoute, CommandSpec, IndexAccess, ReplyMerge},
 };
 use slab::Slab;
 
@@ -499,7 +499,8 @@ impl Core {
     }
 
     /// Passes a fan-out's reply to its session.
-    pub(crate) fn deliver_fan_out_reply(&mut self, finished: &FinishedFanOut, now: TurnTime) {
+    pub(crate) fn deliver_fan_out_reply(&mut self, finished: FinishedFanOut, now: TurnTime) {
+        let reply_bytes = finished.reply.len();
         // If a slot has no keys, a tool assigns it to another node. Replicas must know that first.
         let lists_slot_keys = finished.spec.name.ends_with("keysinslot");
         let replicated = if lists_slot_keys { self.batch_with_deletions() } else { 0 };
@@ -524,7 +525,14 @@ impl Core {
                 true => self.engine.gate.replicas.require_position(level),
                 false => (replicated > 0).then(|| DurablePosition::replica_batch(replicated)),
             };
-            session.replies.fill_slot(finished.reply_slot, &finished.reply, end);
+            let is_result = matches!(finished.spec.route, CommandRoute::Search(_))
+                && !finished.reply.starts_with(b"-");
+            if is_result && end.is_none() && !is_in_transaction {
+                // It may take the whole client budget, so it is not copied.
+                session.replies.fill_pieces(finished.reply_slot, vec![finished.reply]);
+            } else {
+                session.replies.fill_slot(finished.reply_slot, &finished.reply, end);
+            }
             session.replies.count_errors(&mut self.metrics.stats);
         }
         let can_resume = session.may_resume_after_reply();
@@ -547,7 +555,7 @@ impl Core {
         }
         order::advance(self, finished.conn);
         self.sessions.mark_for_flush(finished.conn);
-        self.enforce_client_memory_limit(finished.conn, finished.reply.len());
+        self.enforce_client_memory_limit(finished.conn, reply_bytes);
     }
 
     fn merge_reports(

@@ -37,8 +37,27 @@ pub(crate) trait LabelQuery: Debug + Send + Sync {
         bytes_max: usize,
     ) -> Result<Option<(Vec<u8>, usize)>, Error>;
 
-    /// Replies with the results, which are by key.
-    fn write_reply(&self, results: &BTreeMap<Vec<u8>, Vec<u8>>, reply: &mut Reply<'_>);
+    /// Begins the reply for the results, which are sorted by key.
+    fn begin_reply(
+        self: Arc<Self>,
+        results: &[KeyResult],
+        reply: &mut Reply<'_>,
+    ) -> Box<dyn LabelReply>;
+}
+
+/// A key and its result.
+pub(crate) type KeyResult = (Vec<u8>, Vec<u8>);
+
+/// The rest of the reply to a [`LabelQuery`].
+pub(crate) trait LabelReply: Debug + Send {
+    /// Does about a millisecond of work, and returns whether the reply is complete. It may free
+    /// results, but not their keys, and updates `memory_bytes` for all but the reply itself.
+    fn write_slice(
+        &mut self,
+        results: &mut [KeyResult],
+        memory_bytes: &mut usize,
+        reply: &mut Reply<'_>,
+    ) -> bool;
 }
 
 /// A condition on one label.
@@ -140,17 +159,19 @@ impl LabelIndex {
         let Some(database) = self.databases.get(&stored_db) else { return (Vec::new(), None) };
         let from = Arc::<[u8]>::from(from);
         let candidates = filter.iter().filter(|matcher| matcher.is_selective()).map(|matcher| {
-            let mut keys = BTreeSet::new();
+            let mut keys: Vec<&[u8]> = Vec::new();
             for value in matcher.values.iter().flatten() {
-                let label = hash((&matcher.name, value));
-                for (other, key) in database.postings.range((label, Arc::clone(&from))..) {
-                    if *other != label
-                        || keys.insert(&**key)
-                            && keys.len() > count + 1
-                            && keys.pop_last() == Some(key)
-                    {
-                        break;
-                    }
+                let (label, known) = (hash((&matcher.name, value)), keys.len());
+                let last = keys.get(count).copied();
+                let postings = database.postings.range((label, Arc::clone(&from))..);
+                let postings = postings.take_while(|(other, key)| {
+                    *other == label && last.is_none_or(|last| **key < *last)
+                });
+                keys.extend(postings.take(count + 1).map(|(_, key)| &**key));
+                if (1..keys.len()).contains(&known) {
+                    keys.sort();
+                    keys.dedup();
+                    keys.truncate(count + 1);
                 }
             }
             keys

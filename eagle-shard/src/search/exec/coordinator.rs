@@ -69,7 +69,7 @@ type OpenCursor<'a> =
 /// The next action of a search.
 #[derive(Debug)]
 pub enum SearchStep {
-    /// Send these requests to these shards.
+    /// Send these requests to these shards. Without any, it only yields to other clients.
     Send(Vec<(ShardAddress, ShardRequest)>),
     /// Send this reply to the client.
     Reply(Vec<u8>),
@@ -598,10 +598,10 @@ impl SearchCoordinator {
             CommandState::Spelling(spelling) => {
                 self.reply(|reply| spelling.write(shard.catalog(), reply))
             }
-            CommandState::Labels(search) => {
-                let reply = self.reply(|reply| search.write(reply));
+            CommandState::Labels(mut search) => {
+                let reply = search.write_slice(self.protocol);
                 self.state = CommandState::Labels(search);
-                reply
+                reply.map_or_else(|| self.send_round(Vec::new()), SearchStep::Reply)
             }
             CommandState::CursorRead(_) | CommandState::CursorDelete => {
                 self.reply(|reply| reply.ok())

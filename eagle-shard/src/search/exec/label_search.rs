@@ -3,10 +3,12 @@
 //! A shard answers in *slices* of keys, in their order, and keeps no state in between. If a slice
 //! follows links to other shards, the coordinator gets the summaries of those keys and asks for
 //! the slice again. That never happens between nodes, because links stay within a slot there.
+//!
+//! The reply is written in slices too, and counts towards the memory of the search.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use eagle_resp::{Args, OwnedArgs, Reply};
+use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 
 use super::{
     encoding::{WireReader, WireWriter},
@@ -17,7 +19,7 @@ use crate::{
     call::DbId,
     error::Error,
     keyspace::relations::{
-        labels::LabelQuery,
+        labels::{KeyResult, LabelQuery, LabelReply},
         links::{KeyReader, LinkScope},
     },
     search::error::SearchError,
@@ -122,6 +124,7 @@ fn encode_slice(
     next: Option<&[u8]>,
 ) -> WireWriter {
     let mut wire = WireWriter::with_tag(b'=');
+    wire.0.reserve(results.iter().map(|(key, result)| key.len() + result.len() + 16).sum());
     wire.number(results.len() as u64);
     results.iter().for_each(|(key, result)| _ = wire.text(key).text(result));
     wire.number(scope.wanted.len() as u64);
@@ -145,6 +148,15 @@ pub(super) struct LabelSearch {
     slices: Vec<(ShardAddress, LabelRequest)>,
     summaries: BytesByKey,
     has_asked_for_summaries: bool,
+    reply: Option<PartialReply>,
+}
+
+/// The reply so far, once all shards have finished.
+#[derive(Debug)]
+struct PartialReply {
+    results: Vec<KeyResult>,
+    writer: Box<dyn LabelReply>,
+    out: Vec<u8>,
 }
 
 impl LabelSearch {
@@ -157,7 +169,15 @@ impl LabelSearch {
         let first = LabelRequest::parse(command, targets.db, Vec::new())?;
         let slices = targets.shards.iter().map(|shard| (*shard, first.clone())).collect();
         let (results, summaries, memory_bytes, has_asked_for_summaries) = Default::default();
-        Ok(Self { first, results, memory_bytes, slices, summaries, has_asked_for_summaries })
+        Ok(Self {
+            first,
+            results,
+            memory_bytes,
+            slices,
+            summaries,
+            has_asked_for_summaries,
+            reply: None,
+        })
     }
 
     pub(super) fn merge_response(&mut self, shard: ShardAddress, wire: &mut WireReader<'_>) {
@@ -194,10 +214,25 @@ impl LabelSearch {
 
     /// The keys whose values the reply exposes.
     pub(super) fn exposed_keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.results.keys().map(Vec::as_slice).filter(|_| self.first.query.reads_values())
+        let keys = self.reply.iter().flat_map(|reply| &reply.results).map(|(key, _)| key);
+        keys.chain(self.results.keys())
+            .map(Vec::as_slice)
+            .filter(|_| self.first.query.reads_values())
     }
 
-    pub(super) fn write(&self, reply: &mut Reply<'_>) {
-        self.first.query.write_reply(&self.results, reply);
+    /// Writes a slice of the reply, and returns that once it is complete.
+    pub(super) fn write_slice(&mut self, protocol: Protocol) -> Option<Vec<u8>> {
+        let PartialReply { results, writer, out } = self.reply.get_or_insert_with(|| {
+            let results = Vec::from_iter(std::mem::take(&mut self.results));
+            let mut out = Vec::with_capacity(self.memory_bytes.min(SLICE_BYTES));
+            let query = Arc::clone(&self.first.query);
+            let writer = query.begin_reply(&results, &mut Reply::new(&mut out, protocol));
+            PartialReply { results, writer, out }
+        });
+        let before = out.len();
+        let is_complete =
+            writer.write_slice(results, &mut self.memory_bytes, &mut Reply::new(out, protocol));
+        self.memory_bytes += out.len() - before;
+        is_complete.then(|| std::mem::take(out))
     }
 }

@@ -1,34 +1,36 @@
 //! The commands that select series by their labels. A shard's result for a series is its labels,
 //! if they are needed, and its rows. The client's core forms the groups.
 
-use std::collections::BTreeMap;
+mod reply;
 
-use eagle_resp::{Args, Protocol, Reply};
+use std::sync::Arc;
+
+use eagle_resp::{Args, Reply};
 
 use super::{
-    aggregate::AggregatorKind::{self, First, Last, Sum, Twa},
+    aggregate::AggregatorKind::{self, First, Last, Twa},
     batch::{BatchChanges, FIRST, SeriesBatch},
-    chunk::TimeSample,
     options::after,
     range::RangeQuery,
-    read::{begin_entry, begin_named, last_row, write_labels, write_row, write_rows},
+    read::last_row,
     series::LABELS,
 };
 use crate::{
     call::is_keyword,
     error::Error,
     keyspace::relations::{
-        labels::{LabelMatcher, LabelQuery, label_pairs},
+        labels::{KeyResult, LabelMatcher, LabelQuery, LabelReply},
         links::KeyReader,
     },
-    search::exec::encoding::{WireReader, WireWriter},
-    value::EntryRef,
+    search::exec::encoding::WireWriter,
 };
 
 const MATCHERS_MAX: usize = 1024;
 const SELECTED_LABELS_MAX: usize = 50;
 /// Decoding this many samples costs about as much as reading a record.
 const SAMPLES_PER_RECORD: usize = 32;
+/// Space for a few rows.
+const RESULT_BYTES_MIN: usize = 256;
 /// The words that end a list of labels or matchers.
 const KEYWORDS: &str = "AGGREGATION ALIGN COUNT FILTER FILTER_BY_TS FILTER_BY_VALUE GROUPBY LATEST \
     REDUCE SELECTED_LABELS WITHLABELS";
@@ -124,12 +126,6 @@ fn parse_matcher(text: &[u8]) -> Option<LabelMatcher> {
     (!name.is_empty()).then_some(LabelMatcher { name, values, is_negated })
 }
 
-/// The labels and the rows of a result.
-fn split_result(result: &[u8]) -> (&[u8], &[u8]) {
-    let mut wire = WireReader(result);
-    (wire.text().unwrap_or_default(), wire.0)
-}
-
 impl LabelQuery for SeriesQuery {
     fn filter(&self) -> &[LabelMatcher] {
         &self.filter
@@ -148,8 +144,8 @@ impl LabelQuery for SeriesQuery {
         if !self.reads_values {
             return Ok(keys.find(keys.shard.key(key)).map(|_| (Vec::new(), 1)));
         }
-        let (now, mut changes, mut result) =
-            (keys.now, BatchChanges::default(), WireWriter::default());
+        let (now, mut changes) = (keys.now, BatchChanges::default());
+        let mut result = WireWriter(Vec::with_capacity(RESULT_BYTES_MIN));
         let mut batch = SeriesBatch::new(keys, now, &mut changes);
         batch.open(key);
         let Ok(series) = batch.get(FIRST) else { return Ok(None) };
@@ -163,93 +159,11 @@ impl LabelQuery for SeriesQuery {
         Ok(Some((result.0, 4 + batch[FIRST].decoded_samples.get() / SAMPLES_PER_RECORD)))
     }
 
-    fn write_reply(&self, results: &BTreeMap<Vec<u8>, Vec<u8>>, reply: &mut Reply<'_>) {
-        if !self.reads_values {
-            reply.set(results.len());
-            return results.keys().for_each(|key| reply.bulk(key));
-        } else if let (Some(range), Some(grouping)) = (&self.range, &self.grouping) {
-            return self.write_groups(range, grouping, results, reply);
-        }
-        begin_named(results.len(), reply);
-        for (key, result) in results {
-            let (labels, rows) = split_result(result);
-            let described = self.range.as_ref().filter(|_| reply.protocol == Protocol::Resp3);
-            begin_entry(key, 2 + usize::from(described.is_some()), reply);
-            self.write_labels(label_pairs(labels), reply);
-            if let Some(range) = described {
-                let names = range.aggregators.iter().map(|kind| kind.name().to_lowercase());
-                write_property("aggregators", &Vec::from_iter(names), reply);
-            }
-            match &self.range {
-                Some(range) => write_rows(rows, range, reply),
-                None => write_row(rows, reply),
-            }
-        }
-    }
-}
-
-impl SeriesQuery {
-    fn write_labels<'l>(
-        &'l self,
-        labels: impl Iterator<Item = EntryRef<'l>> + Clone,
+    fn begin_reply(
+        self: Arc<Self>,
+        results: &[KeyResult],
         reply: &mut Reply<'_>,
-    ) {
-        if self.has_all_labels {
-            return write_labels(labels.map(|(name, value)| (name, Some(value))), reply);
-        }
-        let value = |name| labels.clone().find(|label| label.0 == name).map(|label| label.1);
-        write_labels(self.selected_labels.iter().map(|name| (&name[..], value(&name[..]))), reply);
+    ) -> Box<dyn LabelReply> {
+        Box::new(reply::SeriesReply::begin(self, results, reply))
     }
-
-    fn write_groups(
-        &self,
-        range: &RangeQuery,
-        (label, reducer): &(Vec<u8>, AggregatorKind),
-        results: &BTreeMap<Vec<u8>, Vec<u8>>,
-        reply: &mut Reply<'_>,
-    ) {
-        let mut groups: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
-        for (key, (labels, rows)) in results.iter().map(|(key, it)| (&key[..], split_result(it))) {
-            if let Some((_, value)) = label_pairs(labels).find(|(name, _)| name == label) {
-                groups.entry(value).or_default().extend([(key, rows)]);
-            }
-        }
-        let (name, is_resp3) = (reducer.name().to_lowercase(), reply.protocol == Protocol::Resp3);
-        begin_named(groups.len(), reply);
-        for (value, (keys, rows)) in groups {
-            begin_entry(&[label, value].join(&b'='), if is_resp3 { 4 } else { 2 }, reply);
-            let sources = keys.join(&b',');
-            let labels =
-                [(&label[..], value), (b"__reducer__", name.as_bytes()), (b"__source__", &sources)];
-            self.write_labels(labels.into_iter().take(if is_resp3 { 1 } else { 3 }), reply);
-            if is_resp3 {
-                write_property("reducers", &[&name], reply);
-                write_property("sources", &keys, reply);
-            }
-            write_rows(&reduce(&rows, *reducer, range), range, reply);
-        }
-    }
-}
-
-/// Combines the rows of several series that have the same time.
-fn reduce(series: &[&[u8]], reducer: AggregatorKind, range: &RangeQuery) -> Vec<u8> {
-    let rows = series.iter().flat_map(|rows| rows.chunks(range.row_bytes())).map(WireReader);
-    let samples =
-        rows.filter_map(|mut row| Some(TimeSample { time: row.number()?, value: row.double()? }));
-    let (mut samples, mut rows, edge) = (Vec::from_iter(samples), WireWriter::default(), (0, None));
-    samples.sort_by_key(|sample| if range.is_reverse { !sample.time } else { sample.time });
-    let empty = if reducer == Sum { f64::NAN } else { reducer.empty_result(edge, edge) };
-    for same in samples.chunk_by(|a, b| a.time == b.time).take(range.count) {
-        let mut state = None;
-        same.iter().for_each(|sample| reducer.add(&mut state, *sample, edge));
-        rows.number(same[0].time).double(reducer.result(state, edge).unwrap_or(empty));
-    }
-    rows.0
-}
-
-fn write_property(name: &str, items: &[impl AsRef<[u8]>], reply: &mut Reply<'_>) {
-    reply.map(1);
-    reply.bulk(name.as_bytes());
-    reply.array(items.len());
-    items.iter().for_each(|item| reply.bulk(item.as_ref()));
 }

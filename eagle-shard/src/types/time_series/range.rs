@@ -159,9 +159,9 @@ impl RangeQuery {
         let mut rows = WireWriter(Vec::with_capacity(16 * self.row_bytes()));
         if self.aggregators.is_empty() {
             let samples = input.samples(from..=to, self.is_reverse).take(count);
-            for sample in samples.filter(|_| !self.is_dry_run) {
+            samples.filter(|_| !self.is_dry_run).for_each(|sample| {
                 rows.number(sample.time).double(sample.value);
-            }
+            });
             return Ok(rows.0);
         }
         if self.reports_empty {

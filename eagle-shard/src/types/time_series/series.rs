@@ -15,7 +15,6 @@
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
-    iter::successors,
     ops::RangeInclusive,
 };
 
@@ -250,10 +249,14 @@ impl<'a> TimeSeries<'a> {
             true => self.chunk_up_to(to),
             false => self.chunk_up_to(from).or_else(|| self.chunk_from(from)),
         };
-        let starts = successors(first, move |start| match is_reverse {
-            true => (*start > from).then(|| self.chunk_up_to(start - 1))?,
-            false => (Some(*start) != self.open_start()).then(|| self.chunk_from(start + 1))?,
-        });
+        let follow = move |start: u64| match is_reverse {
+            true => (start > from).then(|| self.chunk_up_to(start - 1))?,
+            false => (Some(start) != self.open_start()).then(|| self.chunk_from(start + 1))?,
+        };
+        // Unlike `successors`, this searches for a chunk only when it is needed.
+        let mut last = None;
+        let starts =
+            std::iter::from_fn(move || last.map_or(first, follow).inspect(|it| last = Some(*it)));
         starts.take_while(move |start| *start <= to)
     }
 
@@ -275,38 +278,48 @@ impl<'a> TimeSeries<'a> {
     }
 
     pub(super) fn summarize_chunk(&self, start: u64) -> ChunkSummary {
+        self.find_chunk(start).0
+    }
+
+    /// Also returns the data of a closed chunk, unless that is on the disk.
+    fn find_chunk(&self, start: u64) -> (ChunkSummary, Option<&[u8]>) {
         let ChunkEncoder { count, last, bits, .. } = self.open;
         if Some(start) == self.open_start() {
             let bytes = bits.div_ceil(8);
-            return ChunkSummary { count, last_time: last.time, bytes, decimals: 0 };
+            return (ChunkSummary { count, last_time: last.time, bytes, decimals: 0 }, None);
         }
         let parts = self.get(start).split_first_chunk::<CHUNK_HEADER_BYTES>();
-        parts.map_or_else(ChunkSummary::default, |(&[low, high, decimals, ref time @ ..], rest)| {
+        parts.map_or_else(Default::default, |(&[low, high, decimals, ref time @ ..], rest)| {
             let count = u16::from_le_bytes([low, high]).into();
             let last_time = u64::from_le_bytes(*time);
-            ChunkSummary { count, last_time, bytes: rest.len(), decimals }
+            (ChunkSummary { count, last_time, bytes: rest.len(), decimals }, Some(rest))
         })
     }
 
     pub(super) fn read_chunk(&self, start: u64) -> Vec<TimeSample> {
-        self.read_chunk_within(start, &(0..=TIME_MAX)).unwrap_or_default()
+        self.read_chunk_within(start, &(0..=TIME_MAX)).unwrap_or_default().0
     }
 
-    /// Decodes a chunk only as far as a range needs. `None` if it is on the disk.
+    /// Decodes a chunk only as far as a range needs, and returns its last time too. `None` if it
+    /// is on the disk.
     fn read_chunk_within(
         &self,
         start: u64,
         range: &RangeInclusive<u64>,
-    ) -> Option<Vec<TimeSample>> {
-        let ChunkSummary { count, bytes, decimals, last_time } = self.summarize_chunk(start);
+    ) -> Option<(Vec<TimeSample>, u64)> {
+        let (ChunkSummary { count, bytes, decimals, last_time }, closed) = self.find_chunk(start);
         self.decoded_samples.update(|decoded| decoded + count);
         let encoded = match Some(start) == self.open_start() {
             true => &[self.get(BODY), &self.open.bytes].concat(),
-            false => self.get(start).get(CHUNK_HEADER_BYTES..)?,
+            false => closed?,
         };
         let (from, to) = (*range.start(), *range.end());
         let count = (encoded.len() == bytes).then_some(if last_time < from { 0 } else { count })?;
-        let (mut decoder, mut samples) = (decode(start, encoded), Vec::with_capacity(count));
+        // Most series are regular, and a small allocation is much cheaper.
+        let step = (last_time.saturating_sub(start) / count.max(1) as u64).max(1);
+        let expected = (to.min(last_time).saturating_sub(from) / step + 2).min(count as u64);
+        let (mut decoder, mut samples) =
+            (decode(start, encoded), Vec::with_capacity(expected as usize));
         for _ in 0..count {
             match decoder.next() {
                 Some(sample) if sample.time < from => {}
@@ -315,7 +328,7 @@ impl<'a> TimeSeries<'a> {
             }
         }
         unscale_all(&mut samples, decimals);
-        Some(samples)
+        Some((samples, last_time))
     }
 
     /// The stored samples in a range, including expired ones.
@@ -334,10 +347,14 @@ impl<'a> TimeSeries<'a> {
         is_reverse: bool,
     ) -> impl Iterator<Item = Vec<TimeSample>> {
         // Each round of a planner requests as many chunks as it has found in memory.
-        let chunks = self.chunks(range.clone(), is_reverse).scan(0_usize, move |credit, start| {
-            let samples = self.read_chunk_within(start, &range);
-            *credit = if samples.is_none() { credit.checked_sub(1)? } else { *credit + 1 };
-            let mut samples = samples.unwrap_or_default();
+        let (mut starts, mut credit) = (Some(self.chunks(range.clone(), is_reverse)), 0_usize);
+        let chunks = std::iter::from_fn(move || {
+            let read = self.read_chunk_within(starts.as_mut()?.next()?, &range);
+            credit = if read.is_none() { credit.checked_sub(1)? } else { credit + 1 };
+            let (mut samples, last_time) = read.unwrap_or_default();
+            if !is_reverse && last_time >= *range.end() {
+                starts = None;
+            }
             if is_reverse {
                 samples.reverse();
             }

@@ -259,3 +259,24 @@ fn a_shorter_retention_soon_frees_the_memory() {
     let chunks: u32 = info_field(&server, "k", "chunkCount").parse().expect("a number");
     assert!(chunks < 70, "{chunks}");
 }
+
+#[test]
+fn a_reply_in_many_slices_is_whole_and_counts_as_client_memory() {
+    // Three series of 20,000 rows, alone and merged. Their results fit into 1 MiB, their reply not.
+    let server = ServerProcess::eagledb(&["--shards", "2"]);
+    for key in ["a", "b", "c"] {
+        call(&server, &format!("TS.ADD {key} 0 1234567 LABELS l v; TS.ADD {key} 19999 1234567"));
+    }
+    let query = "- + AGGREGATION last 1 EMPTY FILTER l=v";
+    let rows = |value| (0..20_000).map(move |time| format!("{time} {value}"));
+    let series =
+        ["a", "b", "c"].map(|key| format!("{key}  {}", Vec::from_iter(rows(1_234_567)).join(" ")));
+    assert!(call(&server, &format!("TS.MRANGE {query}")) == series.join(" "));
+    assert!(call(&server, &format!("MULTI; TS.MRANGE {query}; EXEC")) == series.join(" "));
+    let merged = call(&server, &format!("TS.MREVRANGE {query} GROUPBY l REDUCE sum"));
+    assert!(merged == format!("l=v  {}", Vec::from_iter(rows(3 * 1_234_567).rev()).join(" ")));
+    call(&server, "CONFIG SET maxmemory-clients 1mb");
+    let line = format!("TS.MRANGE {query}");
+    let reply = RawClient::connect(server.address()).call(&Vec::from_iter(line.split(' ')));
+    assert!(matches!(reply, RespValue::Error(line) if line.starts_with(b"OOM")));
+}
