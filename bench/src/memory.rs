@@ -11,19 +11,23 @@
 //! overwritten after each growth with values of the same size; and overwritten with sizes within 25
 //! % of the mean.
 
+mod peak;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use fastrand::Rng;
 use serde_json::json;
 
-use crate::client::info_field;
-use crate::generator::{LoadGenerator, StopCondition};
-use crate::measure::{FILL_PIPELINE, write_keys};
-use crate::report::{BenchReport, ReportTable};
-use crate::requests::{KEY_BYTES, RequestList, shuffled, varied_size};
-use crate::server::{BenchServer, ServerProgram};
-use crate::setup::SetupArgs;
+use crate::{
+    client::info_field,
+    generator::{LoadGenerator, StopCondition},
+    measure::{FILL_PIPELINE, write_keys},
+    report::{BenchReport, ReportTable},
+    requests::{KEY_BYTES, RequestList, shuffled, varied_size},
+    server::{BenchServer, ServerProgram},
+    setup::SetupArgs,
+};
 
 /// Writer connections. They stay open, and are warmed up before the empty server is measured.
 const CONNECTIONS: usize = 50;
@@ -55,6 +59,9 @@ pub(crate) struct MemoryArgs {
     /// Seconds that a server stays idle before its memory is read
     #[arg(long, default_value_t = 1.0)]
     settle: f64,
+    /// Measures instead the peak memory of a busy primary and its replica at this maxmemory
+    #[arg(long, value_name = "MIB")]
+    peak_at: Option<u32>,
 }
 
 /// Whether keys have an expiry.
@@ -108,6 +115,9 @@ struct KeyOverhead {
 
 /// Measures all cases of all servers.
 pub(crate) fn run(arguments: &MemoryArgs) -> Result<()> {
+    if let Some(mib) = arguments.peak_at {
+        return peak::run(&arguments.setup, mib);
+    }
     let mut report = BenchReport::new("Memory a key", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let programs = arguments.setup.programs()?;

@@ -3,9 +3,7 @@
 //! `/proc/PID/stat` covers the whole process, including its io_uring worker threads. Memory comes
 //! from `smaps_rollup`, which is exact, whereas the counters of `statm` lag by some pages per core.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use anyhow::{Context, Result, bail};
 use rustix::thread::CpuSet;
@@ -100,6 +98,11 @@ pub(crate) fn resident_bytes(pid: u32) -> Result<u64> {
 /// one cannot poll its sockets.
 pub(crate) fn resident_bytes_roughly(pid: u32) -> Result<u64> {
     kilobytes_field(&format!("/proc/{pid}/status"), "VmRSS:")
+}
+
+/// The resident memory that the kernel cannot reclaim without swap, in bytes.
+pub(crate) fn anonymous_bytes(pid: u32) -> Result<u64> {
+    kilobytes_field(&format!("/proc/{pid}/status"), "RssAnon:")
 }
 
 /// The peak resident memory of the process in bytes.

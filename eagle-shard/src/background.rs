@@ -91,6 +91,7 @@ impl Shard {
         }
         left = left.saturating_sub(self.continue_checkpoint(left));
         left = left.saturating_sub(self.free_memory_ahead(left));
+        left = left.saturating_sub(self.reduce_surplus(left));
         left = left.saturating_sub(self.compact(left, budget.is_idle));
         if budget.is_idle && self.is_quiet() && left > 0 {
             // Gives up the space that was kept for the next large string.

@@ -221,6 +221,16 @@ fn write_rejections(view: &AdminView) -> Vec<String> {
              be evicted. Reads and deletes work. Delete keys, or raise 'maxmemory'"
         ));
     }
+    if view.config.cgroup_oom_guard
+        && replica.is_primary()
+        && view.shared.physical_budget(&view.config).growth_bytes_max() == Some(0)
+    {
+        reasons.push(
+            "the data fills the memory limit of the cgroup. Reads and deletes work. Raise that \
+             limit, or set 'maxmemory' to 80 % of it and a 'maxmemory-policy'"
+                .to_owned(),
+        );
+    }
     reasons
 }
 

@@ -161,7 +161,13 @@ impl SpoolUploader {
         };
         let report_progress = || self.state().errors[kind as usize] = None;
         let bytes = file.metadata()?.len();
-        store.upload(name, (&mut file, bytes), &report_failure, &report_progress)?;
+        store.upload(
+            name,
+            (&mut file, bytes),
+            self.buffer_bytes(),
+            &report_failure,
+            &report_progress,
+        )?;
         // 0.1.0 would continue the timeline without updating the mark.
         if kind == ObjectKind::Segment && self.shared.features.version().formats().backup >= 2 {
             self.spool.mark_uploaded(name)?;
@@ -231,5 +237,10 @@ impl SpoolUploader {
             self.spool.discard(timeline, resumed)?;
         }
         Ok(())
+    }
+
+    /// The memory for one upload.
+    fn buffer_bytes(&self) -> u64 {
+        self.shared.physical_budget(&self.shared.config().1).buffer_bytes_max()
     }
 }

@@ -241,6 +241,9 @@ fn memory(node: &InfoContext<'_>, text: &mut String) {
     write_stat(text, metrics, &stats::LOG_BYTES);
     write_stat(text, metrics, &stats::LOG_LIVE_BYTES);
     write_stat(text, metrics, &stats::LOG_DEAD_BYTES);
+    let budget = node.shared.physical_budget(config);
+    write_field(text, "eagle_memory_budget", budget.limit().unwrap_or(0));
+    write_field(text, "eagle_memory_budget_used", budget.used());
 }
 
 fn persistence(node: &InfoContext<'_>, text: &mut String) {

@@ -224,6 +224,8 @@ pub struct Config {
     /// Memory limit for clients in bytes or, if negative, as a percentage of `maxmemory`. 0 for
     /// none.
     pub maxmemory_clients: i64,
+    /// Whether a primary refuses writes before its data reaches the cgroup's memory limit.
+    pub cgroup_oom_guard: bool,
     /// The eviction policy at the memory limit.
     pub maxmemory_policy: EvictionPolicy,
     /// Minimum number of keys sampled per eviction.
@@ -639,6 +641,7 @@ fn blank_config() -> Config {
         backup: BackupSettings::default(),
         maxmemory: 0,
         maxmemory_clients: 0,
+        cgroup_oom_guard: false,
         maxmemory_policy: EvictionPolicy::NoEviction,
         maxmemory_samples: 0,
         lfu_log_factor: 0,

@@ -13,8 +13,8 @@
 //! - A request that waited for locks or space is admitted when it is dequeued.
 //! - As in Redis, `maxmemory` neither delays nor refuses a transaction that has started. The next
 //!   writers compensate for the excess.
-//! - `pool-size-max` is checked wherever `maxmemory` is. Disk space is checked for all writes
-//!   ([`eagle_shard::memory::free_space`]).
+//! - `pool-size-max` and the cgroup's memory limit are checked wherever `maxmemory` is. Disk space
+//!   is checked for all writes ([`eagle_shard::memory::free_space`]).
 //! - `maxmemory` refuses no replayed command (`RequestSource::Replayed`).
 //! - A write is only refused if the shortage cannot resolve itself. Locked keys, a client pause, a
 //!   pending fsync, a transaction that a crash could still roll back, a snapshot and evictable keys
@@ -85,7 +85,7 @@ impl ShardEngine {
     /// that the node may still use.
     ///
     /// # Errors
-    /// The node exceeds `maxmemory` or `pool-size-max`, and no shard can free anything.
+    /// The node exceeds one of its limits, and no shard can free anything.
     #[inline]
     pub(crate) fn admit_write(
         &mut self,
@@ -94,6 +94,13 @@ impl ShardEngine {
     ) -> Result<(), WriteRefusal> {
         if self.shard.exceeds_pool_limit(bytes) {
             return Err(WriteRefusal::Space);
+        }
+        if self.fills_cgroup(bytes) && !source.is_replayed() {
+            // Keys may have been deleted since.
+            self.update_memory_pressure();
+            if self.fills_cgroup(bytes) {
+                return Err(WriteRefusal::Cgroup);
+            }
         }
         let is_unlimited = self.config.memory_limit() == 0 && !self.shard.must_evict_for_pool();
         if is_unlimited { Ok(()) } else { self.admit_within_limit(bytes, source) }

@@ -26,6 +26,8 @@ use crate::{
 pub(crate) enum WriteRefusal {
     /// `maxmemory`.
     Memory,
+    /// The memory limit of the cgroup.
+    Cgroup,
     /// `pool-size-max`, or the disk.
     Space,
     /// The disk is so full that the shard only admits removals.
@@ -41,8 +43,9 @@ pub(crate) enum WriteRefusal {
 
 impl WriteRefusal {
     /// All of them, by their numbers.
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Memory,
+        Self::Cgroup,
         Self::Space,
         Self::SpaceForScripts,
         Self::SpaceForMarkers,
@@ -55,6 +58,10 @@ impl WriteRefusal {
     pub(crate) fn line(self) -> &'static str {
         match self {
             Self::Memory => OUT_OF_MEMORY,
+            Self::Cgroup => {
+                "OOM command not allowed when the data fills the cgroup's memory limit. Raise that \
+                 limit, or set 'maxmemory' to 80% of it and a 'maxmemory-policy'."
+            }
             Self::Space => POOL_FULL,
             Self::SpaceForScripts => {
                 "OOM command not allowed when the disk or 'pool-size-max' is full. Deletes work \
@@ -82,7 +89,7 @@ impl WriteRefusal {
     /// its own commands, and a script that has locked it may not need it.
     pub(crate) fn stops_script(self, grows_data: bool) -> bool {
         match self {
-            Self::Memory | Self::Space => grows_data,
+            Self::Memory | Self::Cgroup | Self::Space => grows_data,
             Self::SpaceForScripts | Self::SpaceForMarkers => true,
             Self::DiskFull | Self::DiskError | Self::Aborted => false,
         }

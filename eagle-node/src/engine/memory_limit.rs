@@ -24,7 +24,7 @@ use eagle_shard::{EvictAbility, MemoryBudget};
 use crate::{
     engine::{ShardEngine, tiering_reserve},
     origin::TurnTime,
-    shared::budget::CoreUsage,
+    shared::budget::{CoreUsage, publish_step},
 };
 
 /// A core's memory accounting for `maxmemory`.
@@ -85,14 +85,8 @@ impl ShardEngine {
             },
             is_freeing_flushed: self.shard.is_sweeping_flushed(),
         };
-        if usage != self.memory.published {
-            self.shared.budget.replace(std::mem::replace(&mut self.memory.published, usage), usage);
-        }
+        let free_bytes = self.publish_usage(usage, limit - transfers);
         let budget = &self.shared.budget;
-        // Pending frees are log space that the next sync releases. Exclude this shard's, which the
-        // shard itself knows best.
-        let free_bytes = (limit - transfers) as i64 - budget.used_bytes() as i64
-            + budget.pending_free_elsewhere(usage) as i64;
         let (others_can_free, is_sweeping) =
             (budget.can_free_elsewhere(usage), budget.is_any_freeing_flushed());
         let others_can_evict = budget.evict_ability_elsewhere(usage);
@@ -110,6 +104,24 @@ impl ShardEngine {
             let applies_policy = self.config.memory_limit() > 0;
             self.shard.set_node_index_bytes(self.shared.budget.index_bytes(), applies_policy);
         }
+    }
+
+    /// Publishes this core's usage if that is due. Returns the node's free bytes.
+    fn publish_usage(&mut self, usage: CoreUsage, limit: u64) -> i64 {
+        let (budget, published) = (&self.shared.budget, &mut self.memory.published);
+        let others = budget.used_bytes() as i64 - published.bytes as i64;
+        // Pending frees are log space that the next sync releases. Exclude this shard's, which the
+        // shard itself knows best.
+        let free_bytes = limit as i64 - others - usage.bytes as i64
+            + budget.pending_free_elsewhere(*published) as i64;
+        // At the limit, all cores must agree on whether writes are refused.
+        let is_at_limit =
+            free_bytes + (usage.pending_free_bytes as i64) < publish_step(limit, 1) as i64;
+        let step = if is_at_limit { 0 } else { publish_step(limit, self.cores) };
+        if !usage.is_close_to(*published, step) {
+            budget.replace(std::mem::replace(published, usage), usage);
+        }
+        free_bytes
     }
 
     /// Takes part in a shrink round if `headroom` shows that `limit` is exceeded. Returns how many
@@ -145,6 +157,9 @@ impl ShardEngine {
         now: TurnTime,
     ) -> bool {
         self.memory.sessions_bytes = sessions_bytes;
+        let needs_other_cores = self.poll_memory_pressure(now);
+        self.memory.needs_remote_eviction |= needs_other_cores;
+        self.stall_for_physical_memory(now);
         self.update_memory_budget();
         // Reads fill the cache even while no background work may run.
         if self.shard.is_tiered() {

@@ -17,6 +17,7 @@ pub mod latency_events;
 pub(crate) mod lifecycle;
 pub mod locks;
 pub(crate) mod memory_limit;
+mod memory_pressure;
 pub mod replication;
 pub mod request;
 pub(crate) mod tiering_reserve;
@@ -48,6 +49,7 @@ use crate::{
         latency_events::{LatencyEvent, LatencyEvents},
         locks::{BusyKeys, LockTable},
         memory_limit::MemoryAccounting,
+        memory_pressure::MemoryPressure,
         replication::{ReplicationStream, journal::JournalRecorder, local_keys::ReplicaLocalKeys},
         transactions::TransactionTable,
         watch::WatchedKeys,
@@ -113,6 +115,7 @@ pub struct ShardEngine {
     /// transactions are synced everywhere.
     pub(crate) epoch: EpochState,
     memory: MemoryAccounting,
+    pressure: MemoryPressure,
     pub(crate) latency_events: LatencyEvents,
     /// Reads remove no expired keys: clients are paused, or another server decides on expiry.
     pub(crate) keeps_expired_keys: bool,
@@ -133,6 +136,7 @@ impl ShardEngine {
         if let Some(progress) = shared.scrub_progress.get(id.index()) {
             shard.resume_scrub(*progress.lock().expect("a panic aborts"));
         }
+        shared.physical_memory.add_shard(shard.config().extent_size);
         let (position, config) = (shard.log_position(), shared.config().1);
         Self {
             id,
@@ -162,6 +166,7 @@ impl ShardEngine {
             transactions: TransactionTable::default(),
             epoch: EpochState::default(),
             memory: MemoryAccounting::default(),
+            pressure: MemoryPressure::default(),
             latency_events: LatencyEvents::default(),
             keeps_expired_keys: false,
             draining: false,
@@ -191,6 +196,7 @@ impl ShardEngine {
             // `false`: this is not the startup, which would index all keys.
             shard.set_catalog(&catalog, false);
         }
+        self.update_memory_pressure();
     }
 
     /// Records a latency event if it reaches `latency-monitor-threshold`.

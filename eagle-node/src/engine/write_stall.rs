@@ -10,6 +10,7 @@
 //! | disk space | the pool has grown, or dead space is compacted and synced | 60 s, in case the disk or a transaction hangs |
 //! | space that a snapshot pins | the snapshot ends | 5 s, or 1 s if the data fills half of the pool; then the snapshot fails |
 //! | memory, or `pool-size-max` | other shards have evicted, or dead records can be compacted | 1 s; then they proceed anyway |
+//! | the physical budget | the node is within it | 1 s, or 5 s at the hard limit (`engine::memory_pressure`) |
 //! | with tiering: memory, or compaction | data has moved to the disk, or compaction has caught up | 1 s; the same |
 //!
 //! Writers wait as if a reader had locked all keys ([`crate::engine::locks`]), so each
@@ -103,6 +104,14 @@ impl ShardEngine {
         }
     }
 
+    /// Stalls all writers from the next turn on, if the node exceeds its physical budget.
+    #[inline]
+    pub(super) fn stall_for_physical_memory(&mut self, now: TurnTime) {
+        if self.pressure.stalls_writers() && !self.draining && self.storage_error().is_none() {
+            self.stall_writers_if(true, now);
+        }
+    }
+
     /// Stalls all writers if `waits`. Returns `waits`.
     fn stall_writers_if(&mut self, waits: bool, now: TurnTime) -> bool {
         if waits && self.write_stall.since_us.is_none() {
@@ -136,7 +145,8 @@ impl ShardEngine {
         let lacks_memory = self.shard.awaits_memory() || self.shard.has_compaction_backlog();
         let waits = verdict == SpaceVerdict::Waits
             && may_wait_longer_for_space(&self.shard, waited_us)
-            || lacks_memory && waited_us < MEMORY_WAIT_US_MAX;
+            || lacks_memory && waited_us < MEMORY_WAIT_US_MAX
+            || self.awaits_physical_memory(waited_us);
         if waits && !is_stuck {
             // A pause is acknowledged only after the writes that wait here.
             self.shard.eviction_enabled = !is_paused || !is_quiescent;

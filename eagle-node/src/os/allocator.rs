@@ -25,9 +25,12 @@ const MMAP_THRESHOLD_BYTES: i32 = 8 << 20;
 #[cfg(target_env = "gnu")]
 const ADDRESS_SPACE_PER_ARENA: u64 = 1 << 30;
 
-/// The trim threshold, if [`tune_malloc`] has set it.
+/// What a heap retains while memory is plentiful, if [`tune_malloc`] has set that.
 #[cfg(target_env = "gnu")]
-static TRIM_THRESHOLD: std::sync::OnceLock<i32> = std::sync::OnceLock::new();
+static USUAL_RETAINED_BYTES: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
+/// The current trim threshold; 0 if the environment sets it.
+#[cfg(target_env = "gnu")]
+static TRIM_THRESHOLD: std::sync::atomic::AtomicI32 = std::sync::atomic::AtomicI32::new(0);
 
 /// Makes heaps retain the memory of large buffers, unless the environment sets the thresholds.
 /// `memory` is the number of bytes that the server may use.
@@ -45,8 +48,19 @@ pub(crate) fn tune_malloc(memory: u64, is_tiered: bool) {
         }
         if !is_set("MALLOC_TRIM_THRESHOLD_") && !is_set("MALLOC_MMAP_THRESHOLD_") {
             let min = if is_tiered { TIERED_RETAINED_BYTES_MIN } else { *RETAINED_BYTES.start() };
-            let retained = (memory / 64).clamp(min, *RETAINED_BYTES.end()) as i32;
-            TRIM_THRESHOLD.get_or_init(|| retained);
+            USUAL_RETAINED_BYTES.get_or_init(|| (memory / 64).clamp(min, *RETAINED_BYTES.end()));
+            limit_retention(u64::MAX);
+        }
+    }
+}
+
+/// Makes each heap retain at most about `bytes`, if that is less than usual.
+#[cfg_attr(not(target_env = "gnu"), expect(unused_variables, reason = "others decide themselves"))]
+pub(crate) fn limit_retention(bytes: u64) {
+    #[cfg(target_env = "gnu")]
+    if let Some(usual) = USUAL_RETAINED_BYTES.get() {
+        let retained = bytes.clamp(TIERED_RETAINED_BYTES_MIN, *usual) as i32;
+        if TRIM_THRESHOLD.swap(retained, Ordering::Relaxed) != retained {
             // SAFETY: mallopt takes two numbers and changes only the allocator's thresholds.
             unsafe {
                 libc::mallopt(libc::M_TRIM_THRESHOLD, retained);
@@ -68,7 +82,7 @@ pub(crate) fn trim_heaps() {
 /// Returns the free end of this thread's heap to the system, which [`trim_heaps`] does not do.
 pub(crate) fn trim_own_heap() {
     #[cfg(target_env = "gnu")]
-    if let Some(&threshold) = TRIM_THRESHOLD.get() {
+    if let threshold @ 1.. = TRIM_THRESHOLD.load(Ordering::Relaxed) {
         // SAFETY: mallopt takes two numbers and changes only the allocator's threshold.
         let set_threshold = |bytes| unsafe { libc::mallopt(libc::M_TRIM_THRESHOLD, bytes) };
         set_threshold(0);

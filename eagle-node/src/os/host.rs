@@ -2,6 +2,7 @@
 //!
 //! The main thread reads the static part at startup, and refreshes the rest periodically.
 
+pub(crate) mod memory_monitor;
 pub(crate) mod oom;
 
 use std::{ffi::CStr, fs, mem::MaybeUninit, sync::atomic::Ordering};
@@ -24,8 +25,8 @@ pub(crate) fn read() -> HostInfo {
 /// Refreshes the number of mappings, the resident memory and the CPU time.
 pub(crate) fn refresh(shared: &SharedState) {
     eagle_pmem::PROCESS_MAPPINGS.refresh();
-    if let Some(bytes) = resident_bytes() {
-        shared.rss_bytes.store(bytes, Ordering::Relaxed);
+    if let Some(resident) = resident() {
+        shared.rss_bytes.store(resident.all, Ordering::Relaxed);
     }
     let mut usage = MaybeUninit::<libc::rusage>::zeroed();
     // SAFETY: `usage` is valid for writing. Its fields are integers, for which zero is valid.
@@ -69,10 +70,17 @@ fn total_memory() -> Option<u64> {
 }
 
 /// The process's resident set size, in bytes.
-fn resident_bytes() -> Option<u64> {
+struct ResidentBytes {
+    all: u64,
+    /// Without the pages of files, which the kernel can reclaim.
+    anonymous: u64,
+}
+
+fn resident() -> Option<ResidentBytes> {
     let text = fs::read_to_string("/proc/self/statm").ok()?;
-    let pages: u64 = text.split(' ').nth(1)?.parse().ok()?;
-    Some(pages * page_bytes() as u64)
+    let bytes = |nth| Some(text.split(' ').nth(nth)?.parse::<u64>().ok()? * page_bytes() as u64);
+    let all = bytes(1)?;
+    Some(ResidentBytes { all, anonymous: all.saturating_sub(bytes(2)?) })
 }
 
 /// The size of a page of memory. `rustix` would read the kernel's auxiliary vector, which crashes

@@ -37,7 +37,11 @@ use crate::{
     config::PoolMode,
     core::{event::ShutdownMode, idle::IDLE_TICK_US},
     datadir::{scrub_file::ScrubFileWriter, snapshot},
-    os::{allocator::HeapTrimmer, host, start_error::StartError},
+    os::{
+        allocator::HeapTrimmer,
+        host::{self, memory_monitor::MemoryMonitor},
+        start_error::StartError,
+    },
     replication::primary::ReplEvent,
     shared::{replication::acks::AckCounter, snapshots::SnapshotState},
 };
@@ -110,11 +114,11 @@ impl ServerNode {
         let mut progress = ShutdownProgress::default();
         let (mut exited_cores, mut last_refresh, mut is_saving) = (0, Instant::now(), false);
         let mut scrub_file = self.pools.as_ref().map(|pools| ScrubFileWriter::new(pools.dir()));
-        let mut trimmer = HeapTrimmer::default();
+        let (mut trimmer, mut monitor) = (HeapTrimmer::default(), MemoryMonitor::new(last_refresh));
         while exited_cores < self.cores {
             let timeout =
                 PROBE_INTERVAL.min(self.supervisor.ping_interval()).min(progress.wait_limit());
-            match self.receiver.recv_timeout(timeout) {
+            match self.next_event(timeout, &mut monitor) {
                 Ok(MainEvent::Signal | MainEvent::Shutdown(ShutdownMode::Orderly))
                     if progress.deadline.is_none()
                         && self.handles.shared.snapshots.awaits_final() =>
@@ -161,6 +165,21 @@ impl ServerNode {
         }
         self.finish_shutdown(&progress);
         Ok(())
+    }
+
+    /// Waits for an event, and measures the memory meanwhile.
+    fn next_event(
+        &self,
+        mut timeout: Duration,
+        monitor: &mut MemoryMonitor,
+    ) -> Result<MainEvent, RecvTimeoutError> {
+        loop {
+            let wait = monitor.poll(&self.handles.shared).min(timeout);
+            match self.receiver.recv_timeout(wait) {
+                Err(RecvTimeoutError::Timeout) if wait < timeout => timeout -= wait,
+                result => return result,
+            }
+        }
     }
 
     /// The last steps, after the cores have exited.

@@ -341,6 +341,7 @@ pub(super) fn create_shared(
         HostInfo { supervisor: supervisor.name(), io_backend: io_backend.name(), ..host::read() };
     // A core may answer INFO before all others have started.
     host::refresh(&shared);
+    host::memory_monitor::read_cgroup_limit(&shared);
     shared.heartbeat = CoreHeartbeats::new(cores);
     shared.replicas = ReplicaRegistry::new(cores);
     // This also applies to a new pool, which takes a moment to get ready.

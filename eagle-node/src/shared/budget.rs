@@ -1,11 +1,13 @@
 //! The memory budget: lock-free accounting of all cores' usage against `maxmemory`.
 //!
-//! While there is a limit, each core adds the change in its usage at the end of an event loop turn.
-//! So the total is as exact as the cores' own accounting, one turn late.
+//! While there is a limit, each core adds the change in its usage at the end of an event loop turn,
+//! once that has reached a [step](publish_step). So the total is nearly exact, and one turn late.
 //! `eagle_shard::memory::limit` defines what counts.
 //!
 //! If the limit is exceeded because it was lowered, all cores *shrink* together: each retains the
 //! same fraction of its usage. The next shrink round starts once every core has finished.
+
+pub mod physical;
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -22,8 +24,18 @@ const EVICT_LEVELS: [EvictAbility; 3] =
 /// The denominator of [`ShrinkRound::retained`].
 const FRACTION_ONE: u64 = 1 << 32;
 
+/// By how many bytes a core's usage may differ from what it has published. All cores write the
+/// same counters, which would be contended in each turn. Under a small limit it is exact.
+pub(crate) fn publish_step(limit: u64, cores: u16) -> u64 {
+    const ERROR_DIVISOR: u64 = 1024;
+    const ERROR_BYTES: std::ops::Range<u64> = 32 << 10..4 << 20;
+    let error = (limit / ERROR_DIVISOR).min(ERROR_BYTES.end);
+    if error < ERROR_BYTES.start { 0 } else { error / u64::from(cores) }
+}
+
 /// The total memory usage of all cores.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub struct NodeMemoryBudget {
     /// The total, in bytes.
     used_bytes: AtomicU64,
@@ -95,6 +107,17 @@ pub struct CoreUsage {
     pub evict_ability: EvictAbility,
     /// Whether some of it was flushed, and will be freed automatically.
     pub is_freeing_flushed: bool,
+}
+
+impl CoreUsage {
+    /// Whether only their sizes differ, by at most `step` bytes.
+    pub(crate) fn is_close_to(self, other: Self, step: u64) -> bool {
+        let Self { bytes, pending_free_bytes, index_bytes, .. } = other;
+        self.bytes.abs_diff(bytes) <= step
+            && self.pending_free_bytes.abs_diff(pending_free_bytes) <= step
+            && self.index_bytes.abs_diff(index_bytes) <= step
+            && Self { bytes, pending_free_bytes, index_bytes, ..self } == other
+    }
 }
 
 impl NodeMemoryBudget {

@@ -51,7 +51,10 @@ use crate::{
     release::state::FeatureState,
     script::library::LibrarySet,
     shared::{
-        budget::NodeMemoryBudget,
+        budget::{
+            NodeMemoryBudget,
+            physical::{PhysicalBudget, PhysicalMemory},
+        },
         client_memory::ClientMemory,
         cluster::ClusterState,
         command_memory::CommandMemory,
@@ -105,6 +108,8 @@ pub struct SharedState {
     pub client_pause: shutdown::ClientPause,
     /// The cores' memory usage against `maxmemory`.
     pub budget: NodeMemoryBudget,
+    /// Their usage against the physical budget.
+    pub physical_memory: PhysicalMemory,
     /// The keys that each of them would evict next.
     pub victims: Arc<eagle_shard::NodeVictims>,
     /// Their data against `pool-size-max`.
@@ -244,6 +249,14 @@ impl SharedState {
             - self.program_bytes.load(Ordering::Relaxed).min(maxmemory / PROGRAM_BYTES_DIVISOR)
     }
 
+    /// The physical budget. It is unlimited with tiering, where `maxmemory` is one itself.
+    pub(crate) fn physical_budget(&self, config: &Config) -> PhysicalBudget {
+        match config.tiering {
+            true => PhysicalBudget::default(),
+            false => self.physical_memory.budget(config.maxmemory, self.host.memory_bytes),
+        }
+    }
+
     /// The state at node startup. `seed` generates the run ID.
     #[must_use]
     pub fn new(config: Config, seed: u64, started_unix_ms: u64, started_mono_us: u64) -> Self {
@@ -267,6 +280,7 @@ impl SharedState {
             replication_id: SharedReplicationId::new(seed.rotate_left(32)),
             program_bytes: AtomicU64::new(0),
             budget: NodeMemoryBudget::default(),
+            physical_memory: PhysicalMemory::default(),
             pool_usage: Arc::default(),
             victims: Arc::default(),
             client_pause: shutdown::ClientPause::default(),

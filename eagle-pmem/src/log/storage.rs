@@ -382,6 +382,9 @@ impl Log {
             for index in freed {
                 let body_of = (index != head).then_some(head);
                 sync.freed_extents.enqueue(index, body_of, first_death_version, self.position);
+                if sync.synced.covers(sequence) {
+                    sync.freed_extents.allow_early_release();
+                }
             }
         }
     }
@@ -414,7 +417,7 @@ impl Log {
         }
         let slice = if is_dax { extent_bytes } else { super::commit::RELEASE_BYTES_MAX };
         let Some((index, range)) = sync.next_to_release(extent_bytes, slice) else {
-            return false;
+            return self.release_before_write();
         };
         let start = self.extents.start_offset(ExtentId::from_index(index));
         // The first page stays resident, because it is written once more with only the header
@@ -423,6 +426,19 @@ impl Log {
         if !is_dax {
             self.mapping.release_slice(start + PAGE_BYTES, range);
         }
+        true
+    }
+
+    /// Releases a freed extent that waits for a write, if more of them wait than may stay resident.
+    fn release_before_write(&mut self) -> bool {
+        let is_possible = !self.domain.is_dax() && !self.is_tiered();
+        let Some(sync) = self.durability.as_mut().filter(|_| is_possible) else { return false };
+        if self.extents.may_stay_resident(sync.freed_extents.unreleased_count().saturating_sub(1)) {
+            return false;
+        }
+        let Some(index) = sync.freed_extents.release_early() else { return false };
+        let start = self.extents.start_offset(ExtentId::from_index(index));
+        self.mapping.release_pages(start + PAGE_BYTES..start + self.extents.extent_bytes());
         true
     }
 

@@ -10,6 +10,9 @@
 //!    ─▶ reusable
 //! ```
 //!
+//! An extent whose own records are synced may release its memory during `AwaitWrite`. Otherwise
+//! compaction that is faster than the disk would keep all its copies and their originals.
+//!
 //! Each step has a queue, so that a commit only has to look at the first extent of each.
 //!
 //! A *run* is several adjacent extents: a *head* with the header, and a *body* without one. So a
@@ -56,6 +59,8 @@ struct FreedExtent {
     freed_at: LogPosition,
     /// The position or sync number that its step waits for; 0 if it waits for something else.
     until: u64,
+    /// Its memory was released early.
+    is_released: bool,
 }
 
 /// The freed extents that are not reusable yet.
@@ -65,6 +70,12 @@ pub(crate) struct FreedExtents {
     steps: [VecDeque<FreedExtent>; STEPS],
     /// The bytes already released of the first extent in [`FreeStep::ReleaseMemory`].
     partly_released_bytes: u64,
+    /// How many extents have left [`FreeStep::AwaitWrite`], and by that count the numbers of those
+    /// in it that may be released early.
+    written_count: usize,
+    releasable: VecDeque<usize>,
+    /// How many in it are released.
+    released_early: usize,
     /// Extents that stay resident during these steps, and afterwards.
     resident: Vec<u32>,
     /// Transactions are *stable* (durable on all shards) up to here; `None` if all are.
@@ -95,9 +106,30 @@ impl FreedExtents {
         first_death_version: u64,
         position: LogPosition,
     ) {
-        let extent =
-            FreedExtent { index, run_head, first_death_version, freed_at: position, until: 0 };
+        let extent = FreedExtent {
+            index,
+            run_head,
+            first_death_version,
+            freed_at: position,
+            until: 0,
+            is_released: false,
+        };
         self.push(FreeStep::AwaitWrite, position.raw(), extent);
+    }
+
+    /// Notes that no write will read the memory of the extent that was queued last.
+    pub(crate) fn allow_early_release(&mut self) {
+        let waiting = self.steps[FreeStep::AwaitWrite as usize].len();
+        self.releasable.push_back(self.written_count + waiting - 1);
+    }
+
+    /// The latest such extent, whose memory the caller releases.
+    pub(crate) fn release_early(&mut self) -> Option<u32> {
+        let at = self.releasable.pop_back()? - self.written_count;
+        let extent = &mut self.steps[FreeStep::AwaitWrite as usize][at];
+        extent.is_released = true;
+        self.released_early += 1;
+        Some(extent.index)
     }
 
     /// Records that the commit up to `position` is written. `syncs` is the number of syncs started.
@@ -105,7 +137,16 @@ impl FreedExtents {
         while let Some(extent) =
             self.take_due(FreeStep::AwaitWrite, |until| until <= position.raw())
         {
-            self.push(FreeStep::ReleaseMemory, 0, extent);
+            if self.releasable.front() == Some(&self.written_count) {
+                self.releasable.pop_front();
+            }
+            self.written_count += 1;
+            if extent.is_released {
+                self.released_early -= 1;
+                self.push(FreeStep::AwaitSync, syncs, extent);
+            } else {
+                self.push(FreeStep::ReleaseMemory, 0, extent);
+            }
         }
         while let Some(extent) =
             self.take_due(FreeStep::AwaitHeaderWrite, |until| until <= position.raw())
@@ -253,6 +294,7 @@ impl FreedExtents {
     pub(crate) fn unreleased_count(&self) -> usize {
         self.steps[FreeStep::AwaitWrite as usize].len()
             + self.steps[FreeStep::ReleaseMemory as usize].len()
+            - self.released_early
     }
 
     /// The bytes of those extents that are already released.

@@ -47,7 +47,7 @@
 //!
 //! With tiering, other rules apply to memory (`tiered`), and these only to the pool.
 
-use super::tiered::TieredLimit;
+use super::{footprint::SurplusTarget, tiered::TieredLimit};
 use crate::{call::UnixMs, error::Error, persistence::compact::ReclaimUrgency, shard::Shard};
 
 /// Records that the compactor examines between two checks of free memory.
@@ -102,6 +102,7 @@ pub(crate) struct MemoryLimit {
     /// `None` with tiering.
     budget: Option<MemoryBudget>,
     pub(super) tiered: TieredLimit,
+    pub(super) surplus: SurplusTarget,
     /// The log's size when the budget was reported.
     pub(super) log_bytes: u64,
     /// Dead bytes when compaction last failed to reclaim any.
@@ -161,9 +162,8 @@ impl Shard {
     pub fn set_memory_budget(&mut self, budget: Option<MemoryBudget>) {
         let part =
             budget.map_or(u64::MAX, |budget| budget.limit / u64::from(self.config.shard_count));
-        self.log.set_resident_limit(
-            (part / EXTENTS_PER_FREE_EXTENT / self.config.extent_size as u64) as usize,
-        );
+        let resident = (part / EXTENTS_PER_FREE_EXTENT).min(self.memory_limit.surplus.part_bytes());
+        self.log.set_resident_limit((resident >> self.config.extent_size.ilog2()) as usize);
         let unreclaimable_dead_bytes =
             self.memory_limit.unreclaimable_dead_bytes.min(self.dead_bytes());
         let is_tiered = self.log.is_tiered();
@@ -396,6 +396,7 @@ impl Shard {
         self.space.is_low && self.log.bytes_reclaim_pending() > 0
             || self.memory_limit.budget.is_some_and(is_significant)
             || self.needs_sync_for_tiering()
+            || self.memory_limit.surplus.needs(self.log.bytes_reclaim_pending())
             || self.has_much_pending_dead_space() && self.is_log_space_low()
     }
 
@@ -405,6 +406,7 @@ impl Shard {
         let is_significant = |budget: MemoryBudget| unstable as i64 > budget.headroom();
         unstable > 0
             && (self.has_writers_awaiting_space()
+                || self.memory_limit.surplus.needs(unstable)
                 || self.is_memory_short() && self.memory_limit.budget.is_some_and(is_significant)
                 || self.has_much_pending_dead_space() && self.is_log_space_low())
             || self.awaits_durable_extents() && self.log.has_unstable_transactions()

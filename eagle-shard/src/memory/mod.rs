@@ -4,6 +4,7 @@ pub(crate) mod access_time;
 mod appends;
 pub(crate) mod evict;
 pub(crate) mod expire;
+pub mod footprint;
 pub mod free_space;
 pub(crate) mod limit;
 pub mod pool_limit;

@@ -25,6 +25,7 @@
 //!  and nothing appended lately  quiet_dead_percent_max        cost-benefit by age
 //!  and for seconds (`idle`)     a fifth, with open extents    greedy
 //!  a snapshot is written        the busy limit, per extent    one that the snapshot does not pin
+//!  near the physical budget     what is left of it            greedy (`memory::footprint`)
 //!  a few extents                DEAD_PERCENT_MIN              greedy
 //! ```
 //!
@@ -90,7 +91,7 @@ const TOLERATED_BYTES_MAX: u64 = 8 << 20;
 const TOLERATED_CAPACITY_DIVISOR: u64 = 64;
 /// An extent is only compacted when at least this percentage of it is dead. Below that, writes are
 /// rejected rather than copying fifty bytes for each byte reclaimed.
-const DEAD_PERCENT_MIN: u8 = 2;
+pub(crate) const DEAD_PERCENT_MIN: u8 = 2;
 
 /// Bytes that the log of an empty shard may keep.
 const EMPTY_SHARD_BYTES: u64 = 4 << 10;

@@ -9,7 +9,7 @@ use std::any::Any;
 
 use ahash::AHashMap;
 
-/// The memory of a shard's forms.
+/// The memory of a shard's forms, unless the node is short of it.
 const BYTES_MAX: usize = 4 << 20;
 /// That of each, besides its contents.
 const OVERHEAD_BYTES: usize = 256;
@@ -24,14 +24,36 @@ struct CachedForm {
 }
 
 /// The derived forms of a shard's values: at most one for each owner.
-#[derive(Default)]
 pub(crate) struct DerivedCache {
     forms: AHashMap<u64, CachedForm>,
     bytes: usize,
+    bytes_max: usize,
     misses: u32,
 }
 
+impl Default for DerivedCache {
+    fn default() -> Self {
+        Self { forms: AHashMap::new(), bytes: 0, bytes_max: BYTES_MAX, misses: 0 }
+    }
+}
+
 impl DerivedCache {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Sets a limit besides [`BYTES_MAX`], and evicts the forms beyond it.
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
+        self.bytes_max = bytes.min(BYTES_MAX);
+        if self.bytes > self.bytes_max {
+            self.forms.retain(|_, cached| {
+                let fits = self.bytes <= self.bytes_max;
+                self.bytes -= if fits { 0 } else { cached.bytes };
+                fits
+            });
+        }
+    }
+
     /// Removes the form of an owner, and returns it if it has this stamp.
     pub(crate) fn take<T: Any>(&mut self, owner: u64, stamp: u128) -> Option<Box<T>> {
         let cached = self.forms.remove(&owner)?;
@@ -41,7 +63,9 @@ impl DerivedCache {
 
     /// Whether a new form of this size would be kept. It may evict others.
     pub(crate) fn admit(&mut self, bytes: usize) -> bool {
-        let Some(others_max) = BYTES_MAX.checked_sub(bytes + OVERHEAD_BYTES) else { return false };
+        let Some(others_max) = self.bytes_max.checked_sub(bytes + OVERHEAD_BYTES) else {
+            return false;
+        };
         self.misses = (self.misses + u32::from(self.bytes > others_max)) % MISSES_PER_ADMISSION;
         while self.misses == 0 && self.bytes > others_max {
             let victim = self.forms.keys().nth(self.bytes % self.forms.len());
@@ -76,5 +100,8 @@ mod tests {
         assert!(hits > 900, "{hits}");
         let key = *cache.forms.keys().next().expect("it is full");
         assert_eq!(cache.take::<u64>(key, 2), None);
+        cache.set_limit(BYTES_MAX / 2);
+        assert_eq!((cache.forms.len(), cache.bytes()), (5, BYTES_MAX / 10 * 5));
+        assert!(!cache.admit(BYTES_MAX / 2));
     }
 }

@@ -14,10 +14,14 @@ use crate::backup::{error::BackupError, name::ObjectName};
 /// Half of what S3 allows in an object, because a size may be an estimate.
 const PLANNED_PARTS_MAX: u64 = 5_000;
 
+/// The smallest part that S3 allows.
+const PART_BYTES_MIN: u64 = 5 << 20;
+
 /// Divides the contents of an object into parts.
 struct PartReader<'a> {
     source: &'a mut dyn Read,
     part_bytes: u64,
+    parallel_parts: usize,
     total_bytes: u64,
     /// The parts to upload next. Empty at the end.
     parts: Vec<PutPayload>,
@@ -26,7 +30,7 @@ struct PartReader<'a> {
 impl PartReader<'_> {
     fn advance(&mut self) -> Result<(), BackupError> {
         self.parts.clear();
-        while self.parts.len() < PARALLEL_PARTS {
+        while self.parts.len() < self.parallel_parts {
             let mut part = Vec::new();
             match self.source.take(self.part_bytes).read_to_end(&mut part)? {
                 0 => break,
@@ -58,10 +62,12 @@ impl BackupStore {
     }
 
     /// Uploads an object of about this size, and returns its size. The policy applies to its parts.
+    /// They take about `memory_bytes` together, if that is less than usual.
     pub(crate) fn upload(
         &self,
         name: ObjectName,
         (source, expected_bytes): (&mut dyn Read, u64),
+        memory_bytes: u64,
         policy: &RetryPolicy<'_>,
         on_progress: &dyn Fn(),
     ) -> Result<u64, BackupError> {
@@ -71,10 +77,13 @@ impl BackupStore {
             let _ = fs::remove_file(folder.join(format!("{name}#1")));
         }
         let path = self.path(&name.to_string());
-        let part_bytes = PART_BYTES.max(expected_bytes / PLANNED_PARTS_MAX);
-        let mut reader = PartReader { source, part_bytes, total_bytes: 0, parts: Vec::new() };
+        let part_bytes = (memory_bytes / PARALLEL_PARTS as u64).clamp(PART_BYTES_MIN, PART_BYTES);
+        let part_bytes = part_bytes.max(expected_bytes / PLANNED_PARTS_MAX);
+        let parallel_parts = (memory_bytes / part_bytes).clamp(1, PARALLEL_PARTS as u64) as usize;
+        let mut reader =
+            PartReader { source, part_bytes, parallel_parts, total_bytes: 0, parts: Vec::new() };
         reader.advance()?;
-        if reader.parts.len() <= 1 {
+        if reader.total_bytes < part_bytes {
             self.put(&path, &reader.parts.pop().unwrap_or_default(), &PutMode::Overwrite)?;
         } else if let Some(bucket) = self.writing_client() {
             self.upload_to_bucket(bucket, &path, &mut reader, policy, on_progress)?;

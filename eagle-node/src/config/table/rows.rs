@@ -376,6 +376,10 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "keys compared to find one to evict")
         .long("How many keys are compared to find one to evict, at least. More find a better one \
                and take longer."),
+    live("cgroup-oom-guard", ValueFormat::Flag, "yes", ConfigField::Flag(field!(cgroup_oom_guard)),
+        "refuse writes before the data fills the cgroup")
+        .long("Reply OOM to writes before the data reaches the memory limit of the cgroup, at \
+               which the kernel would kill the server. Choose 'no' if it may use swap."),
     live("lfu-log-factor", ValueFormat::Integer(0, I32), "10",
         ConfigField::U32(field!(lfu_log_factor)),
         "how slowly the access counters of LFU grow")

@@ -129,6 +129,7 @@ impl Core {
             || resolved.key.is_none()
             || resolved.owner != self.id
             || self.engine.exceeds_cache(len, session.options.source)
+            || self.engine.fills_cgroup(len)
         {
             return None;
         }

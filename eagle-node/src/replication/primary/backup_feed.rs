@@ -103,6 +103,10 @@ impl BackupFeed {
         self.is_running
     }
 
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.pending_bytes
+    }
+
     /// The format of the snapshot that it waits for, if any.
     pub(super) fn wanted_format(&self) -> SyncFormats {
         if self.awaits_cut { self.format } else { SyncFormats::empty() }

@@ -86,8 +86,8 @@ impl ReplSender {
         };
         source.handle_event(event, Instant::now());
         source.release_and_send();
-        if source.has_full_socket() {
-            // The thread must send the rest.
+        if source.has_full_socket() || source.is_trim_due() {
+            // The thread must do the rest.
             self.send(ReplEvent::Batch(StreamBatch::default()));
         }
     }

@@ -238,8 +238,10 @@ impl ReplicationSource {
     /// the backlog has the stream after it. Requests a new snapshot for the remaining replicas.
     pub(super) fn schedule_full_syncs(&mut self) {
         let (id, now) = (self.shared.replication_id.get().id, self.now);
-        let offset =
-            self.full_sync.offset.filter(|offset| self.is_active && self.backlog.contains(*offset));
+        let offset = self
+            .full_sync
+            .offset
+            .filter(|offset| self.is_active && self.backlog.can_resume_at(*offset));
         let (mut wanted, mut slots) = (self.backup.wanted_format(), SlotSet::default());
         let is_waiting = |link: &&mut ReplicaLink| link.awaits_snapshot();
         let (in_sync, limits) = (&self.group_state.in_sync, &mut self.limits);

@@ -108,7 +108,7 @@ pub(super) struct ReplicaLink {
     pub(super) state: ReplicaState,
     /// The offset of the next byte to send.
     pub(super) offset: u64,
-    /// That offset is in the part of the backlog that was spilled to disk.
+    /// It has resumed in the part of the backlog that was spilled to disk, and is still there.
     pub(super) reads_spill: bool,
     /// Its reported applied offset, or at first its starting offset.
     pub(super) applied_offset: u64,
@@ -304,7 +304,12 @@ impl ReplicaLink {
                     *at += sent as u64;
                     sent
                 }
-                ReplicaState::Online if self.reads_spill => self.send_spilled(backlog, buffer)?,
+                ReplicaState::Online
+                    if self.offset < backlog.start()
+                        && !self.sync_request.handshake.wants_snapshot_only =>
+                {
+                    self.send_spilled(backlog, buffer)?
+                }
                 ReplicaState::Online => {
                     let bytes = backlog.bytes_from(self.offset);
                     if bytes.is_empty() || self.sync_request.handshake.wants_snapshot_only {
@@ -337,7 +342,7 @@ impl ReplicaLink {
         let len = self.sendable_len(backlog, buffer.len())?;
         let sent = if len == 0 { 0 } else { send(&self.socket, &buffer[..len])? };
         self.offset += sent as u64;
-        self.reads_spill = self.offset < backlog.start();
+        self.reads_spill &= self.offset < backlog.start();
         Ok(sent)
     }
 

@@ -64,7 +64,7 @@ use self::{
     link::{ReplicaLink, ReplicaState},
     merge::StreamMerger,
     probe::ReplicaFeatures,
-    retention::BacklogClaims,
+    retention::{BacklogClaims, TrimState},
     wait_requests::WaitRequests,
 };
 use super::{
@@ -172,6 +172,7 @@ pub struct ReplicationSource {
     merger: StreamMerger,
     backlog: Backlog,
     claims: BacklogClaims,
+    trimmed: TrimState,
     /// The offset after the last command in the stream.
     last_command_offset: u64,
     /// The offset after the last write. Only PINGs and Pub/Sub messages follow it.
@@ -233,6 +234,7 @@ impl ReplicationSource {
             merger: StreamMerger::default(),
             backlog: Backlog::default(),
             claims: BacklogClaims::default(),
+            trimmed: TrimState::default(),
             last_command_offset: 0,
             last_write_offset: 0,
             selected_db: 0,
@@ -267,6 +269,7 @@ impl ReplicationSource {
             self.free_backlog("writes outpaced their propagation");
         }
         self.release_and_send();
+        self.limit_stream_memory();
         if now - self.last_cron >= CRON_INTERVAL {
             self.last_cron = now;
             self.run_cron();
@@ -613,7 +616,7 @@ impl ReplicationSource {
         let (end, now) = (self.backlog.end(), self.now);
         let timeout = Duration::from_secs(u64::from(config.replica.timeout_s));
         self.links.retain_mut(|link| {
-            // The spill takes no memory, and has its own limit.
+            // What it has missed while it was away takes no memory, and has its own limit.
             let unsent = if link.reads_spill { 0 } else { end.saturating_sub(link.offset) };
             let is_silent = match link.state {
                 ReplicaState::WaitSnapshotStart

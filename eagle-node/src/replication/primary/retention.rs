@@ -7,12 +7,16 @@
 //! - While it is connected, the last bytes that it has not acknowledged stay in memory.
 //! - While it is away, older parts of the backlog are spilled to disk ([`super::spill`]).
 //!
+//! What a connected replica of any kind has not read is spilled too, once it exceeds its part of
+//! the physical budget. If the disk has no space for it, it stays in memory.
+//!
 //! A replica keeps a claim for each member of its group (a primary with its replicas) that is out
 //! of sync, because it may be the primary when that member returns. A new primary keeps one for its
 //! predecessor, whose rewind needs the stream since the promotion.
 
 use std::{
     collections::BTreeMap,
+    sync::atomic::Ordering,
     time::{Duration, Instant},
 };
 
@@ -32,6 +36,10 @@ const MEMORY_DIVISOR: u64 = 10;
 const FORMER_PRIMARY_BYTES_MAX: u64 = 1 << 30;
 /// Heaps are trimmed for no less memory than this.
 const RELEASED_BYTES_MIN: u64 = 1 << 20;
+/// The backlog is trimmed whenever it has grown by this much, besides periodically.
+const TRIM_BYTES: u64 = 1 << 20;
+/// After a spill has failed, connected replicas get none for this long.
+const SPILL_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a replica may be away.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a member's claim outlasts its link while the topology still has it in sync.
@@ -58,6 +66,13 @@ struct Claim {
 /// The claims of all replicas.
 #[derive(Debug, Default)]
 pub(super) struct BacklogClaims(BTreeMap<Claimant, Claim>);
+
+/// What the last trims of the backlog have found.
+#[derive(Debug, Default)]
+pub(super) struct TrimState {
+    end: u64,
+    spill_failed_at: Option<Instant>,
+}
 
 impl ReplicaLink {
     /// Whether the replica is an EagleDB, which resumes after a restart.
@@ -97,29 +112,68 @@ impl ReplicationSource {
         }
     }
 
+    pub(super) fn is_trim_due(&self) -> bool {
+        self.backlog.end().abs_diff(self.trimmed.end) >= TRIM_BYTES
+    }
+
+    /// Trims a backlog that grows quickly, and publishes what waits for the disk.
+    pub(super) fn limit_stream_memory(&mut self) {
+        if self.is_trim_due() {
+            self.trim_backlog(&self.shared.config().1);
+        }
+        let spilled = self.backlog.spill.as_ref().map_or(0, BacklogSpill::queued_bytes);
+        let bytes = spilled + self.backup.pending_bytes();
+        let published = &self.shared.physical_memory.unwritten_stream;
+        if published.load(Ordering::Relaxed) != bytes {
+            published.store(bytes, Ordering::Relaxed);
+        }
+    }
+
     /// Drops or spills the parts of the backlog that need not stay in memory.
     pub(super) fn trim_backlog(&mut self, config: &Config) {
         self.update_claims();
+        self.drop_failed_spill();
+        let (start, end) = (self.backlog.start(), self.backlog.end());
+        self.trimmed.end = end;
         let for_backup = self.retain_for_backup(config);
-        let in_memory = || self.links.iter().filter(|link| !link.reads_spill);
+        let buffer_max = self.shared.physical_budget(config).buffer_bytes_max();
+        let current = || self.links.iter().filter(|link| !link.reads_spill);
         let unacknowledged_max = self.extended_limit_bytes(config).min(UNACKNOWLEDGED_BYTES_MAX);
-        let lowest = self.backlog.end().saturating_sub(unacknowledged_max);
-        let unacknowledged = in_memory()
+        let lowest = end.saturating_sub(unacknowledged_max.min(buffer_max));
+        let unacknowledged = current()
             .filter(|link| link.resumes_after_restart())
             .filter_map(|link| link.acked_offsets[0])
             .map(|acked| acked.saturating_sub(RESUME_MARGIN_BYTES).max(lowest));
-        let offsets = in_memory().map(|link| link.offset).chain(self.full_sync.offset);
-        let needed = offsets.chain(unacknowledged).chain(for_backup).min().unwrap_or(u64::MAX);
-        let (bytes, start) = (config.replica.backlog_bytes, self.backlog.start());
+        let retained = unacknowledged.chain(for_backup).min().unwrap_or(u64::MAX);
+        let unsent = current().map(|link| link.offset).chain(self.full_sync.offset).min();
+        let unsent = unsent.unwrap_or(u64::MAX);
+        let bytes = config.replica.backlog_bytes;
         let claimed = self.claims.0.values().filter_map(|claim| claim.offset).min();
         let claimed = claimed.filter(|_| bytes == DEFAULT_BACKLOG_BYTES);
         let claimed = claimed.map_or(u64::MAX, |offset| offset.saturating_sub(RESUME_MARGIN_BYTES));
-        self.backlog.spill.take_if(|spill| spill.has_failed() || claimed >= start);
-        let next_start = self.backlog.start_after_trim(bytes, needed);
-        if self.backlog.spill.is_none() && claimed.max(start) < next_start {
+
+        let has_failed = self.trimmed.spill_failed_at.is_some();
+        let affordable = if has_failed { 0 } else { end.saturating_sub(buffer_max.max(bytes)) };
+        // A full spill takes no more. It is replaced once the replicas have read it.
+        let is_new = |spill: &BacklogSpill| spill.first_offset() == start && unsent < affordable;
+        self.backlog.spill.take_if(|spill| claimed.min(unsent) >= start && !is_new(spill));
+        let spillable = self.backlog.spill.as_ref().map_or(0, BacklogSpill::end_max);
+        let needed = retained.min(unsent.max(affordable.min(spillable)));
+        let drops_claimed = claimed.max(start) < self.backlog.start_after_trim(bytes, needed);
+        if self.backlog.spill.is_none() && (drops_claimed || unsent < affordable) {
             self.backlog.spill = BacklogSpill::start(start, config.dir.clone().into()).ok();
         }
         self.backlog.trim(bytes, needed);
+    }
+
+    /// Also disconnects the replicas that needed it.
+    fn drop_failed_spill(&mut self) {
+        self.trimmed.spill_failed_at.take_if(|at| self.now - *at >= SPILL_RETRY_DELAY);
+        if self.backlog.spill.take_if(|spill| spill.has_failed()).is_some() {
+            self.trimmed.spill_failed_at = Some(self.now);
+            self.links.retain(|link| link.offset >= self.backlog.start());
+            self.full_sync.offset.take_if(|offset| *offset < self.backlog.start());
+        }
     }
 
     /// With tiering, returns the memory of dropped blocks to the system, so that data can use it.

@@ -1,5 +1,5 @@
 //! The spill of a backlog: older parts of the stream that are kept in an unnamed file, because a
-//! replica that is restarting still needs them.
+//! replica that is restarting or slow still needs them.
 //!
 //! ```text
 //!   start                 written         end
@@ -35,6 +35,8 @@ const READ_BYTES: u64 = 256 << 10;
 struct SpillFile {
     file: OnceLock<File>,
     written_bytes: AtomicU64,
+    /// The file's limit, once it is open.
+    bytes_max: AtomicU64,
     /// The file is full, or cannot be written.
     has_failed: AtomicBool,
 }
@@ -57,8 +59,8 @@ impl BacklogSpill {
         spawn_named("backlog-spill", move || {
             if let Err(error) = write_blocks(&file, &dir, &queue) {
                 tracing::warn!(
-                    "The backlog on disk is dropped: {error}. Replicas that are away need a full \
-                     sync"
+                    "The backlog on disk is dropped: {error}. Replicas that are away or far behind \
+                     need a full sync"
                 );
                 file.has_failed.store(true, Ordering::Release);
                 queue.iter().for_each(drop);
@@ -74,8 +76,17 @@ impl BacklogSpill {
 
     /// Whether it cannot keep what it was given.
     pub(super) fn has_failed(&self) -> bool {
-        self.shared.has_failed.load(Ordering::Acquire)
-            || self.end - self.written_offset() > QUEUED_BYTES_MAX
+        self.shared.has_failed.load(Ordering::Acquire) || self.queued_bytes() > QUEUED_BYTES_MAX
+    }
+
+    /// The bytes that wait in memory.
+    pub(super) fn queued_bytes(&self) -> u64 {
+        self.end - self.written_offset()
+    }
+
+    /// The offset up to which it is known to have space.
+    pub(super) fn end_max(&self) -> u64 {
+        self.start + self.shared.bytes_max.load(Ordering::Relaxed)
     }
 
     fn written_offset(&self) -> u64 {
@@ -100,6 +111,7 @@ fn write_blocks(spill: &SpillFile, dir: &Path, queue: &Receiver<Vec<u8>>) -> io:
     let file = temp_file::create_in(dir)?;
     let bytes_max = FILE_BYTES_MAX.min(eagle_pmem::free_bytes(&file)? / FREE_SPACE_DIVISOR);
     let (file, mut written) = (spill.file.get_or_init(|| file), 0);
+    spill.bytes_max.store(bytes_max, Ordering::Relaxed);
     for block in queue {
         if written + block.len() as u64 > bytes_max {
             return Err(io::Error::other(format!("it has reached its limit of {bytes_max} bytes")));

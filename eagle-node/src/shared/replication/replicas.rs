@@ -338,9 +338,14 @@ impl ReplicaRegistry {
         self.queued.fetch_sub(bytes, Ordering::AcqRel);
     }
 
+    /// The bytes that the cores have queued for the stream.
+    pub(crate) fn queued_bytes(&self) -> u64 {
+        self.queued.load(Ordering::Relaxed)
+    }
+
     /// The memory that the stream occupies, in bytes.
     pub(crate) fn stream_memory_bytes(&self) -> u64 {
-        self.queued.load(Ordering::Relaxed) + self.backlog_peak()
+        self.queued_bytes() + self.backlog_peak()
     }
 
     /// The most bytes that the backlog has had in memory since the heap was last trimmed.

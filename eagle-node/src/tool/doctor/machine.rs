@@ -110,10 +110,14 @@ pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: ReadFileFn<'_>) -
             "sysctl vm.overcommit_memory=0",
         );
     }
+    let when_full = match limit == Some(available) {
+        true => "a full server refuses writes (cgroup-oom-guard)",
+        false => "the kernel kills a server that takes more",
+    };
     match maxmemory {
         0 => DoctorFinding::advice(
             "memory",
-            format!("{found}, and maxmemory is not set: the kernel kills a server that takes more"),
+            format!("{found}, and maxmemory is not set: {when_full}"),
             suggestion,
         ),
         configured if configured > max => DoctorFinding::advice(

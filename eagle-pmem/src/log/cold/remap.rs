@@ -143,15 +143,20 @@ mod tests {
         maps.lines().filter_map(start).filter(is_within).count()
     }
 
-    /// Makes a pool cold, and replaces the record of each `step`th extent. Returns the number of
-    /// mappings and stalls then. It has few mappings before that, and once it is cold again.
-    fn reuse_cold_extents(step: usize, limit: &'static MappingLimit) -> (usize, u64) {
-        let dir = tempfile::tempdir().unwrap();
-        let file = PoolFile::create(&dir.path().join("pool"), &Superblock::sample()).unwrap();
+    fn open_log(dir: &std::path::Path) -> Log {
+        let file = PoolFile::create(&dir.join("pool"), &Superblock::sample()).unwrap();
         let (mut log, mut scan) = Log::from_file(file, LogConfig::new(5, 64 << 20), None).unwrap();
         assert!(log.scan_next(&mut scan).is_none());
         log.end_scan(scan);
         sync(&mut log);
+        log
+    }
+
+    /// Makes a pool cold, and replaces the record of each `step`th extent. Returns the number of
+    /// mappings and stalls then. It has few mappings before that, and once it is cold again.
+    fn reuse_cold_extents(step: usize, limit: &'static MappingLimit) -> (usize, u64) {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = open_log(dir.path());
         log.file_mapped.limit = limit;
         let make_all_cold = |log: &mut Log| {
             sync(log);
@@ -170,6 +175,43 @@ mod tests {
         make_all_cold(&mut log);
         assert!(new.iter().all(|offset| log.read(*offset).value() == [2; VALUE_BYTES]));
         counts
+    }
+
+    #[test]
+    fn a_view_reads_from_the_file_what_has_left_memory() {
+        // That needs a sync first. Afterwards the extents are reused.
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = open_log(dir.path());
+        let old: Vec<_> = (0..20).map(|_| append(&mut log, 1)).collect();
+        let view = log.read_only_view();
+        old.iter().for_each(|offset| log.mark_dead(*offset));
+        assert!(!log.move_pinned_to_disk() && log.bytes_pinned_in_memory() > 1 << 20);
+        sync(&mut log);
+        while log.move_pinned_to_disk() {}
+        assert!(log.bytes_pinned_in_memory() == 0 && log.bytes_pinned() > 1 << 20);
+        assert!(old.iter().all(|offset| view.read(*offset).value() == [1; VALUE_BYTES]));
+        drop(view);
+        sync(&mut log);
+        let new: Vec<_> = (0..EXTENTS).map(|_| append(&mut log, 2)).collect();
+        assert!(new.iter().any(|offset| log.extent_of(*offset) == log.extent_of(old[5])));
+        assert!(new.iter().all(|offset| log.read(*offset).value() == [2; VALUE_BYTES]));
+    }
+
+    #[test]
+    fn only_synced_extents_leave_memory_before_the_next_write() {
+        // That write still needs the records of the others.
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = open_log(dir.path());
+        log.set_resident_limit(0);
+        let mut all: Vec<_> = (0..20).map(|_| append(&mut log, 1)).collect();
+        sync(&mut log);
+        all.extend((0..5).map(|_| append(&mut log, 2)));
+        all.iter().for_each(|offset| log.mark_dead(*offset));
+        while log.release_memory() {}
+        assert_eq!(log.bytes_unreleased(), 5 * log.extents.extent_bytes());
+        assert!(all[20..].iter().all(|offset| log.read(*offset).value() == [2; VALUE_BYTES]));
+        sync(&mut log);
+        assert!(!log.has_pending_free() && log.bytes_unreleased() == 0);
     }
 
     #[test]

@@ -143,6 +143,22 @@ fn digests_of(frozen: &mut FrozenShard, now: UnixMs) -> Vec<DataDigest> {
     (0..DATABASES).map(|db| frozen.shard.digest(DbId(db), now)).collect()
 }
 
+fn header_of<'s>(cut: &SnapshotCut, sizes: &'s [(DbId, u64, u64)]) -> RdbHeader<'s> {
+    RdbHeader {
+        format: RdbFormat::Plain,
+        types: &[],
+        redis_version: "7.2.4",
+        eagle_version: "test",
+        created_at: cut.taken_at,
+        memory_bytes: cut.memory_bytes,
+        functions: &[],
+        definitions: &[],
+        sizes,
+        compresses: true,
+        has_checksum: true,
+    }
+}
+
 /// Starts snapshots, changes the shard while the index is written, and compares digests.
 fn compare(in_place: bool, seed: u64) {
     let mut workload = RandomWorkload::new(in_place, seed);
@@ -166,19 +182,8 @@ fn compare(in_place: bool, seed: u64) {
         (0..2000).for_each(|_| workload.step());
         let index = MappedCheckpoint::from_bytes(&index, cut.log_position.pool_id)
             .expect("the index is whole");
-        let header = RdbHeader {
-            format: RdbFormat::Plain,
-            types: &[],
-            redis_version: "7.2.4",
-            eagle_version: "test",
-            created_at: cut.taken_at,
-            memory_bytes: cut.memory_bytes,
-            functions: &[],
-            definitions: &[],
-            sizes: &cut.db_sizes.clone(),
-            compresses: true,
-            has_checksum: true,
-        };
+        let sizes = cut.db_sizes.clone();
+        let header = header_of(&cut, &sizes);
         let mut frozen = FrozenShard::open(cut, &index).expect("the index is the one of the cut");
         let frozen_digests = digests_of(&mut frozen, now);
         assert_eq!(frozen_digests, digests, "round {round}, in place: {in_place}, seed {seed}");
@@ -186,6 +191,11 @@ fn compare(in_place: bool, seed: u64) {
         let mut keys = 0;
         frozen.write(&mut file, || keys += 1).expect("writing to a Vec succeeds");
         assert_eq!(keys, header.sizes.iter().map(|(_, keys, _)| keys).sum::<u64>());
+        // The same again, while the shard reuses what the reader has passed.
+        let mut again = RdbWriter::begin(Vec::new(), &header);
+        frozen.release_while_writing();
+        frozen.write(&mut again, || (0..8).for_each(|_| workload.step())).expect("a Vec");
+        assert!(again.finish(&[]).expect("a Vec") == file.finish(&[]).expect("a Vec"));
         drop(frozen);
         workload.shard.commit();
         assert_eq!(workload.shard.snapshot_pinned_bytes(), 0);
@@ -226,6 +236,33 @@ fn a_flush_of_all_keys_does_not_change_a_snapshot() {
         let index = MappedCheckpoint::from_bytes(&index, cut.log_position.pool_id).expect("whole");
         let mut frozen = FrozenShard::open(cut, &index).expect("the index is the one of the cut");
         assert_eq!(digests_of(&mut frozen, now), digests, "after {slices} slices");
+    }
+}
+
+#[test]
+fn a_snapshot_releases_what_it_has_passed() {
+    // Each key is overwritten just before the snapshot reads it, which would double the log.
+    for in_place in [true, false] {
+        let mut workload = RandomWorkload::new(in_place, 3);
+        assert!((0..20_000).all(|key| workload.set(key)));
+        workload.shard.start_snapshot(1);
+        let cut = *workload.shard.take_snapshot_cut().expect("a cut");
+        let index = loop {
+            workload.shard.run_background(workload.now, WorkBudget { records: 99, is_idle: true });
+            if let Some((index, _)) = workload.shard.take_snapshot_bytes(usize::MAX) {
+                break MappedCheckpoint::from_bytes(&index, cut.log_position.pool_id);
+            }
+        };
+        let mut file = RdbWriter::begin(Vec::new(), &header_of(&cut, &[]));
+        let mut frozen = FrozenShard::open(cut, &index.expect("whole")).expect("its index");
+        let (mut key, mut peak) = (0, 0);
+        frozen.release_while_writing();
+        let overwrite = || {
+            assert!(workload.set(key));
+            (key, peak) = (key + 1, workload.shard.snapshot_pinned_bytes().max(peak));
+        };
+        frozen.write(&mut file, overwrite).expect("a Vec");
+        assert_eq!((file.keys(), peak), (20_000, 256 << 10), "in place: {in_place}");
     }
 }
 

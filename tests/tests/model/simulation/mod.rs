@@ -6,6 +6,7 @@ mod full_sync;
 mod links;
 mod memory;
 mod offload;
+mod physical_budget;
 mod scan;
 mod time_series;
 

@@ -5,6 +5,7 @@ mod boot_id;
 mod fallbacks;
 mod idle;
 mod memory;
+mod memory_budget;
 mod read_only;
 mod shared_host;
 

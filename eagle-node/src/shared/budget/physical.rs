@@ -1,0 +1,202 @@
+//! The physical budget: how much memory the whole process may take, in any role. `maxmemory` only
+//! says when to evict.
+//!
+//! ```text
+//!  0                                                                            limit
+//!  ├─ live data ──────────────────┬─ overhead ─┬─ allowance for the surplus ─┬─ margin ─┤
+//!                                                       compaction hurries ▲ ▲ writers wait
+//! ```
+//!
+//! The shards count their live data and their *surplus* ([`MemoryFootprint`]). The *overhead* is
+//! the rest of the process's anonymous memory: buffers, running commands, and what the allocator
+//! retains. It is measured, so nothing is forgotten.
+//!
+//! There are two limits. At the *hard* one, that of the cgroup or the machine, the kernel kills the
+//! process. The *soft* one is a quarter above `maxmemory`, and is what an operator plans with.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use eagle_shard::memory::footprint::MemoryFootprint;
+
+/// The soft limit exceeds `maxmemory` by this fraction, and at least by these bytes.
+const SLACK_DIVISOR: u64 = 4;
+const SLACK_BYTES_MIN: u64 = 48 << 20;
+const SLACK_BYTES_PER_SHARD: u64 = 12 << 20;
+/// The margin is for the kernel, the program's code, and the writes between two checks: a fraction
+/// of the limit, and twice that again up to these bytes.
+const MARGIN_DIVISOR: u64 = 32;
+const MARGIN_BYTES: u64 = 8 << 20;
+/// The least allowance under each limit, as a fraction of the data. Compaction then copies about 8
+/// or 16 bytes for each that it frees.
+const SOFT_SURPLUS_DIVISOR: u64 = 16;
+const HARD_SURPLUS_DIVISOR: u64 = 32;
+/// The same in bytes, under the soft limit. Less would only cause more syncs.
+const SOFT_SURPLUS_BYTES_MIN: u64 = 8 << 20;
+/// A buffer may take this fraction of what the data leaves of the budget, and at least these bytes.
+const BUFFER_DIVISOR: u64 = 8;
+const BUFFER_BYTES_MIN: u64 = 2 << 20;
+
+/// The inputs of the budget that several threads provide, in bytes.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub struct PhysicalMemory {
+    live: AtomicU64,
+    surplus: AtomicU64,
+    /// The measured overhead.
+    pub overhead: AtomicU64,
+    /// The cgroup's limit; 0 for none.
+    pub cgroup_limit: AtomicU64,
+    /// The part of the replication stream that waits for the backup's spool or the backlog's spill.
+    pub(crate) unwritten_stream: AtomicU64,
+    shards: AtomicU64,
+    /// The dead space that no shard can avoid, in its open extents.
+    open_extents: AtomicU64,
+}
+
+impl PhysicalMemory {
+    pub(crate) fn add_shard(&self, extent_bytes: usize) {
+        self.shards.fetch_add(1, Relaxed);
+        self.open_extents.fetch_add(2 * extent_bytes as u64, Relaxed);
+    }
+
+    /// Replaces a shard's previously published footprint.
+    pub(crate) fn replace(&self, before: MemoryFootprint, now: MemoryFootprint) {
+        self.live.fetch_add(now.live.wrapping_sub(before.live), Relaxed);
+        self.surplus.fetch_add(now.surplus.wrapping_sub(before.surplus), Relaxed);
+    }
+
+    /// The footprint of all shards.
+    pub fn footprint(&self) -> MemoryFootprint {
+        MemoryFootprint { live: self.live.load(Relaxed), surplus: self.surplus.load(Relaxed) }
+    }
+
+    /// The budget now. Each argument is 0 if there is no such limit.
+    pub(crate) fn budget(&self, maxmemory: u64, machine: u64) -> PhysicalBudget {
+        let (footprint, cgroup) = (self.footprint(), self.cgroup_limit.load(Relaxed));
+        // A replica may have more data than its `maxmemory`.
+        let planned = maxmemory.max(footprint.live);
+        let slack_min = SLACK_BYTES_MIN.max(SLACK_BYTES_PER_SHARD * self.shards.load(Relaxed));
+        PhysicalBudget {
+            footprint,
+            overhead: self.overhead.load(Relaxed),
+            open_extents: self.open_extents.load(Relaxed),
+            maxmemory,
+            cgroup,
+            soft: (maxmemory > 0).then(|| planned + slack_min.max(planned / SLACK_DIVISOR)),
+            // A process whose data exceeds a limit evidently has swap.
+            hard: [cgroup, machine].into_iter().filter(|limit| *limit > footprint.live).min(),
+        }
+    }
+}
+
+/// The budget at one moment, in bytes. See the [module](self).
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PhysicalBudget {
+    pub(crate) footprint: MemoryFootprint,
+    overhead: u64,
+    open_extents: u64,
+    maxmemory: u64,
+    cgroup: u64,
+    soft: Option<u64>,
+    hard: Option<u64>,
+}
+
+impl PhysicalBudget {
+    /// The lower limit.
+    pub(crate) fn limit(&self) -> Option<u64> {
+        self.soft.into_iter().chain(self.hard).min()
+    }
+
+    pub(crate) fn used(&self) -> u64 {
+        self.footprint.live + self.footprint.surplus + self.overhead
+    }
+
+    /// Whether this percentage of the lower limit is used.
+    pub(crate) fn reaches(&self, percent: u64) -> bool {
+        self.limit().is_some_and(|limit| self.used() >= limit / 100 * percent)
+    }
+
+    /// What a limit leaves for the surplus.
+    fn left_of(&self, limit: u64) -> u64 {
+        let margin = limit / MARGIN_DIVISOR + MARGIN_BYTES.min(limit / MARGIN_DIVISOR * 2);
+        (limit - margin).saturating_sub(self.footprint.live + self.overhead)
+    }
+
+    /// The allowance under the soft limit. However large the clients' buffers are, the shards may
+    /// use `maxmemory`.
+    pub(crate) fn soft_allowance(&self) -> u64 {
+        let (live, planned) = (self.footprint.live, self.maxmemory.max(self.footprint.live));
+        let beyond = SOFT_SURPLUS_BYTES_MIN.max(planned / SOFT_SURPLUS_DIVISOR) + self.open_extents;
+        self.soft.map_or(u64::MAX, |limit| self.left_of(limit).max(planned - live + beyond))
+    }
+
+    /// The allowance under the hard limit.
+    pub(crate) fn hard_allowance(&self) -> u64 {
+        let least = self.footprint.live / HARD_SURPLUS_DIVISOR + self.open_extents;
+        self.hard.map_or(u64::MAX, |limit| self.left_of(limit).max(least))
+    }
+
+    /// The size of a buffer that could also be on disk, or wait: the backlog of slow replicas, the
+    /// queues of the replication stream, an upload.
+    pub(crate) fn buffer_bytes_max(&self) -> u64 {
+        self.limit().map_or(u64::MAX, |limit| {
+            let planned = if self.maxmemory < limit { self.maxmemory } else { 0 };
+            BUFFER_BYTES_MIN.max((limit - planned.max(self.footprint.live)) / BUFFER_DIVISOR)
+        })
+    }
+
+    /// By how much the live data may grow within the cgroup. `None` if it has no limit, or if a
+    /// `maxmemory` of up to four fifths of it decides.
+    pub(crate) fn growth_bytes_max(&self) -> Option<u64> {
+        let live = self.footprint.live;
+        let is_planned = (1..=self.cgroup - self.cgroup / 5).contains(&self.maxmemory);
+        (self.cgroup > 0 && !is_planned).then(|| {
+            // Twice the least allowance, so that a replica with more overhead has room too.
+            let surplus = 2 * live / HARD_SURPLUS_DIVISOR + self.open_extents;
+            // Buffers alone refuse nothing.
+            let certain = (self.cgroup / 2).saturating_sub(live);
+            self.left_of(self.cgroup).saturating_sub(surplus).max(certain)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// All sizes are in MiB.
+    fn budget(maxmemory: u64, cgroup: u64, live: u64, overhead: u64) -> PhysicalBudget {
+        let memory = PhysicalMemory::default();
+        memory.add_shard(512 << 10);
+        memory
+            .replace(MemoryFootprint::default(), MemoryFootprint { live: live << 20, surplus: 0 });
+        memory.overhead.store(overhead << 20, Relaxed);
+        memory.cgroup_limit.store(cgroup << 20, Relaxed);
+        memory.budget(maxmemory << 20, 4096 << 20)
+    }
+
+    #[test]
+    fn the_lowest_limit_applies() {
+        // The machine, the cgroup, `maxmemory` large and small, a replica beyond it, and swap.
+        let cases = [(0, 0, 0), (0, 128, 0), (400, 1024, 0), (8, 0, 0), (8, 0, 800), (0, 128, 200)];
+        let limits = cases.map(|(max, cgroup, live)| budget(max, cgroup, live, 0).limit());
+        assert_eq!(limits, [4096, 128, 500, 56, 1000, 4096].map(|mib| Some(mib << 20)));
+    }
+
+    #[test]
+    fn overhead_displaces_the_surplus_down_to_a_minimum() {
+        // Only the hard limit takes away a part of `maxmemory`.
+        let budgets = [10, 40, 500].map(|overhead| budget(204, 256, 160, overhead));
+        assert_eq!(budgets.map(|it| it.hard_allowance() >> 20), [70, 40, 6]);
+        assert_eq!(budgets.map(|it| it.soft_allowance() >> 20), [69, 57, 57]);
+    }
+
+    #[test]
+    fn only_data_that_fills_a_cgroup_is_refused() {
+        // Neither the machine's memory nor buffers do that, and a suitable `maxmemory` comes first.
+        let is_refused = |budget: PhysicalBudget| budget.growth_bytes_max() == Some(0);
+        assert!(is_refused(budget(0, 256, 220, 10)) && is_refused(budget(250, 256, 220, 10)));
+        assert!(!is_refused(budget(0, 256, 205, 10)) && !is_refused(budget(0, 256, 100, 150)));
+        assert!(!is_refused(budget(204, 256, 204, 50)) && !is_refused(budget(0, 0, 4090, 10)));
+    }
+}

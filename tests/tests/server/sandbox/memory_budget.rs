@@ -1,0 +1,108 @@
+//! The process stays within its physical budget.
+
+use std::{fs, thread, time::Duration};
+
+use eagle_resp::RespValue;
+use eagle_tests::{cluster::text, process::ServerProcess, raw_client::RawClient, wait::wait_until};
+
+use super::RestrictedServer;
+
+/// Shows the server a cgroup of 256 MiB, which nothing enforces.
+const SHOW_CGROUP: &str = r#"[ -n "$HIDDEN" ] || HIDDEN=1 exec unshare -rm "$0" "$@"
+mount -t tmpfs none /sys/fs/cgroup && mkdir /sys/fs/cgroup/memory || exit 1
+for file in memory.max memory/memory.limit_in_bytes; do echo 268435456 >/sys/fs/cgroup/$file; done"#;
+
+fn call(server: &ServerProcess, line: &str) -> RespValue {
+    RawClient::connect(server.address()).call_when_ready(&Vec::from_iter(line.split(' ')))
+}
+
+fn info(server: &ServerProcess, name: &str) -> String {
+    let all = text(&call(server, "INFO"));
+    all.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or("").to_owned()
+}
+
+/// Sets these keys to 4 KB.
+fn write(server: &ServerProcess, keys: impl Iterator<Item = u32>) {
+    let (mut client, value) = (RawClient::connect(server.address()), "v".repeat(4000));
+    for batch in Vec::from_iter(keys.enumerate()).chunks(200) {
+        client.run_pipeline(batch.iter().map(|(nth, key)| format!("SET {key} {nth}{value}")));
+    }
+}
+
+fn assert_converges(primary: &ServerProcess, replica: &ServerProcess) {
+    call(primary, "SET last 1");
+    wait_until("the last write", || call(replica, "EXISTS last") == RespValue::Integer(1));
+    assert_eq!(call(primary, "DEBUG DIGEST"), call(replica, "DEBUG DIGEST"));
+    assert_eq!(info(primary, "sync_full"), "1");
+}
+
+fn anonymous_mib(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
+    line.expect("a size").trim().parse::<u64>().expect("a number") >> 10
+}
+
+#[test]
+fn the_stream_of_a_slow_replica_waits_on_the_disk() {
+    // The replica is stopped during 40 MB of writes, and then reads them over the same link.
+    let args = ["--shards", "2", "--maxmemory", "32mb", "--enable-debug-command", "yes"];
+    let [primary, replica] = [(); 2].map(|()| ServerProcess::eagledb(&args));
+    call(&primary, "CONFIG SET repl-timeout 3600");
+    call(&replica, "CONFIG SET repl-timeout 3600");
+    call(&replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port()));
+    wait_until("the link", || info(&replica, "master_link_status") == "up");
+    replica.signal("STOP");
+    write(&primary, (0..10_000).map(|nth| nth % 3000));
+    let backlog = || info(&primary, "mem_replication_backlog").parse::<u64>().expect("a number");
+    wait_until("a spill", || (5 << 20..7 << 20).contains(&backlog()));
+    replica.signal("CONT");
+    assert_converges(&primary, &replica);
+    assert_eq!(info(&primary, "sync_partial_ok"), "0");
+}
+
+#[test]
+#[ignore = "long: needs a mount namespace, and writes gigabytes"]
+fn no_role_exceeds_a_cgroup_with_maxmemory_at_four_fifths() {
+    // Keys are overwritten during a backup, a full sync, and a snapshot of each server.
+    const KEYS: u32 = 45_000;
+    let program = RestrictedServer::new(SHOW_CGROUP);
+    if program.run(&["--version"]).1 != Some(0) {
+        return println!("skipped: this user cannot create a mount namespace");
+    }
+    for shards in ["1", "4"] {
+        let backup = tempfile::tempdir().expect("a folder");
+        let url = format!("file://{}", backup.path().display());
+        let args = ["--shards", shards, "--maxmemory", "204mb", "--enable-debug-command", "yes"];
+        let [primary, replica] = [&["--backup-url", &url][..], &[]]
+            .map(|more| ServerProcess::start(&program.path(), &[&args, more].concat()));
+        let scenario = || {
+            let mut rng = fastrand::Rng::with_seed(1);
+            let mut overwrite = || write(&primary, (0..KEYS / 2).map(|_| rng.u32(..KEYS)));
+            write(&primary, 0..KEYS);
+            call(&replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port()));
+            overwrite();
+            wait_until("the link", || info(&replica, "master_link_status") == "up");
+            for server in [&primary, &replica] {
+                assert!(matches!(call(server, "BGSAVE"), RespValue::Simple(_)));
+                overwrite();
+                wait_until("the snapshot", || info(server, "rdb_bgsave_in_progress") == "0");
+                assert_eq!(info(server, "rdb_last_bgsave_status"), "ok");
+            }
+            call(&primary, "CONFIG SET backup-snapshot-interval 1");
+            overwrite();
+            assert_converges(&primary, &replica);
+        };
+        let mut peaks = [0; 2];
+        thread::scope(|scope| {
+            let running = scope.spawn(scenario);
+            while !running.is_finished() {
+                for (peak, server) in peaks.iter_mut().zip([&primary, &replica]) {
+                    *peak = anonymous_mib(server.pid()).max(*peak);
+                }
+                thread::sleep(Duration::from_millis(5));
+            }
+        });
+        println!("{shards} shards: {peaks:?} MiB");
+        assert!(peaks.iter().all(|mib| *mib < 256), "{shards} shards: {peaks:?} MiB");
+    }
+}
