@@ -22,6 +22,7 @@
 //!
 //! A stage begins small, and grows when commits fill more than half of a half. Its file is extended
 //! in the background. The second half then moves, at a moment when it is empty.
+//! It cannot grow while the disk stalls, so a steady writer gets a *reserve* for that in advance.
 //!
 //! Invariant: a half's end is advanced with a single store, after all entries of a commit are
 //! stored. So a process that dies at any point leaves only complete commits, and rewriting them in
@@ -61,10 +62,13 @@ const HEADER_BYTES: usize = PAGE_BYTES as usize;
 const ENTRY_HEADER_BYTES: usize = 16;
 const _: () = assert!(field::HALVES == 48 && field::END <= HEADER_BYTES);
 
-/// The maximum size of a half, which is otherwise four extents (the log's units of allocation). It
-/// must hold what arrives while a write waits for the device. After a sync that wait is 8 ms, in
-/// which a core stages 1.5 MB. Replies whose commit does not fit wait for the write.
+/// The maximum size of a half without a reserve, which is otherwise four extents (the log's units
+/// of allocation). It must hold what arrives while a write waits for the device. After a sync that
+/// wait is 8 ms, in which a core stages 1.5 MB. Replies whose commit does not fit wait for the
+/// write.
 const HALF_BYTES_MAX: usize = 4 << 20;
+/// The maximum size of a half with a reserve.
+pub const RESERVE_BYTES_MAX: usize = 16 << 20;
 /// The size of a half until a load needs more, and the factor by which it then grows.
 const HALF_BYTES_INITIAL: usize = 256 << 10;
 const GROWTH_FACTOR: usize = 4;
@@ -92,8 +96,10 @@ pub struct Stage {
     /// The size of a half for which the file has space, and for which the mapping has.
     half_bytes_allocated: usize,
     half_bytes_max: usize,
-    /// The most of each half that may be used.
-    usable_bytes_max: usize,
+    /// The most of each half that may be used: usually, for the reserve, and by a memory limit.
+    usual_bytes: usize,
+    reserve_bytes: usize,
+    limit_bytes: usize,
     /// The most of a half that commits have needed.
     needed_bytes: usize,
     /// The half that receives commits, and its end.
@@ -177,10 +183,12 @@ impl Stage {
     fn in_file(file: std::fs::File, pool: &PoolFile, boot_id: [u8; 16]) -> io::Result<Self> {
         use crate::filesystem::{is_on_tmpfs, tracks_unwritten_space};
         use std::os::unix::fs::FileExt;
-        let usual = (4 * pool.superblock().extent_bytes).min(HALF_BYTES_MAX);
-        let half_max = affordable_half_bytes(&file)?.clamp(HALF_BYTES_MIN, usual);
-        let can_grow = tracks_unwritten_space(&file) || is_on_tmpfs(&file);
-        let half_bytes = if can_grow { half_max.min(HALF_BYTES_INITIAL) } else { half_max };
+        let affordable = affordable_half_bytes(&file)?.max(HALF_BYTES_MIN);
+        let usual_bytes = (4 * pool.superblock().extent_bytes).min(HALF_BYTES_MAX).min(affordable);
+        let (half_bytes, half_max) = match tracks_unwritten_space(&file) || is_on_tmpfs(&file) {
+            true => (usual_bytes.min(HALF_BYTES_INITIAL), affordable),
+            false => (usual_bytes, usual_bytes),
+        };
         // Allocates now, so that later stores cannot run out of space. Larger writes or read-ahead
         // would create large folios, which one store makes resident and dirty as a whole.
         crate::pool::allocate(&file, 0..file_bytes(half_bytes) as u64)?;
@@ -192,7 +200,10 @@ impl Stage {
         let map = unsafe { memmap2::MmapOptions::new().len(file_bytes(half_max)).map_mut(&file) }?;
         let _unadvised = map.advise(memmap2::Advice::Random);
         let owner = StageOwner { pool_id: pool.superblock().pool_id, boot_id };
-        Ok(Self::from_memory(StageMemory::File(map, file), half_bytes, owner))
+        Ok(Self {
+            usual_bytes,
+            ..Self::from_memory(StageMemory::File(map, file), half_bytes, owner)
+        })
     }
 
     /// Creates a simulated stage in ordinary memory. `half_bytes` must be a multiple of 8.
@@ -216,7 +227,9 @@ impl Stage {
             half_bytes,
             half_bytes_allocated: half_bytes,
             half_bytes_max,
-            usable_bytes_max: half_bytes_max,
+            usual_bytes: half_bytes_max,
+            reserve_bytes: 0,
+            limit_bytes: usize::MAX,
             needed_bytes: 0,
             current: 0,
             end: 0,
@@ -246,12 +259,15 @@ impl Stage {
     #[inline]
     pub fn next_growth(&mut self) -> Option<Range<u64>> {
         let allocated = self.half_bytes_allocated;
-        if allocated >= self.usable_bytes_max.min(2 * self.needed_bytes) {
+        if allocated >= self.usable_bytes_max().min(self.reserve_bytes.max(2 * self.needed_bytes)) {
             return None;
         }
         self.needed_bytes = 0;
         let grown = self.grown_half_bytes();
         let is_affordable = affordable_half_bytes(self.file()?).is_ok_and(|bytes| bytes >= grown);
+        if !is_affordable {
+            self.reserve_bytes = self.reserve_bytes.min(allocated);
+        }
         is_affordable.then_some(file_bytes(allocated) as u64..file_bytes(grown) as u64)
     }
 
@@ -262,12 +278,21 @@ impl Stage {
             self.move_second_half();
         } else {
             self.half_bytes_max = self.half_bytes_allocated;
-            self.usable_bytes_max = self.usable_bytes_max.min(self.half_bytes_max);
         }
     }
 
     fn grown_half_bytes(&self) -> usize {
-        (GROWTH_FACTOR * self.half_bytes_allocated).min(self.half_bytes_max)
+        let allocated = self.half_bytes_allocated;
+        match allocated < self.usual_bytes {
+            true => (GROWTH_FACTOR * allocated).min(self.usual_bytes),
+            false => (2 * allocated).min(self.half_bytes_max),
+        }
+    }
+
+    /// Prepares for this many bytes of commits during one write. Returns how many it can take.
+    pub fn set_reserve(&mut self, bytes: usize) -> usize {
+        self.reserve_bytes = bytes;
+        bytes.min(self.usable_bytes_max())
     }
 
     /// Puts allocated space to use, if the second half is empty.
@@ -281,8 +306,9 @@ impl Stage {
 
     /// Uses about `bytes` of memory at most from now on. What is staged stays.
     pub(crate) fn set_memory_limit(&mut self, bytes: usize) {
-        let usable = (bytes / 2).max(2 * DRAIN_THRESHOLD_BYTES).min(self.half_bytes_max);
-        if usable < std::mem::replace(&mut self.usable_bytes_max, usable) {
+        let before = self.usable_bytes_max();
+        self.limit_bytes = (bytes / 2).max(2 * DRAIN_THRESHOLD_BYTES);
+        if self.usable_bytes_max() < before {
             self.release_pages();
         }
     }
@@ -297,13 +323,17 @@ impl Stage {
     }
 
     fn usable_bytes(&self) -> usize {
-        self.half_bytes.min(self.usable_bytes_max)
+        self.half_bytes.min(self.usable_bytes_max())
+    }
+
+    fn usable_bytes_max(&self) -> usize {
+        self.usual_bytes.max(self.reserve_bytes).min(self.limit_bytes).min(self.half_bytes_max)
     }
 
     /// The most memory that it uses, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        file_bytes(self.usable_bytes_max)
+        file_bytes(self.usable_bytes_max())
     }
 
     /// Stages a commit: these ranges of the pool, whose bytes `bytes_of` returns. Returns false,
@@ -368,7 +398,7 @@ const fn file_bytes(half_bytes: usize) -> usize {
 /// The largest half that the free disk space allows.
 fn affordable_half_bytes(file: &std::fs::File) -> io::Result<usize> {
     let bytes = crate::filesystem::free_bytes(file)? / FREE_SPACE_DIVISOR;
-    Ok((bytes.min(HALF_BYTES_MAX as u64) as usize).next_multiple_of(HALF_BYTES_MIN))
+    Ok((bytes.min(RESERVE_BYTES_MAX as u64) as usize).next_multiple_of(HALF_BYTES_MIN))
 }
 
 /// The path of the stage for the pool at this path.
@@ -540,6 +570,30 @@ mod tests {
             }
             assert_eq!(stages.map(|mut stage| take(&mut stage, 0..3000, 1)), [true, false]);
         }
+    }
+
+    #[test]
+    #[cfg(not(miri))]
+    fn a_reserve_is_allocated_before_a_write_stalls() {
+        // It is eight times the usual size, and all that it takes meanwhile is replayed.
+        let memory = Stage::simulated(512 << 10, OWNER).memory;
+        let mut stage = Stage { usual_bytes: 64 << 10, ..Stage::from_memory(memory, 1024, OWNER) };
+        let map = memmap2::MmapMut::map_anon(file_bytes(512 << 10)).unwrap();
+        let plain = std::mem::replace(
+            &mut stage.memory,
+            StageMemory::File(map, tempfile::tempfile().unwrap()),
+        );
+        stage.memory.bytes_mut().copy_from_slice(plain.bytes());
+        assert_eq!(stage.next_growth(), None);
+        assert_eq!(stage.set_reserve(1 << 20), 512 << 10);
+        while stage.next_growth().is_some() {
+            stage.finish_growth(true);
+        }
+        stage.begin_write();
+        assert!((0..500).all(|_| take(&mut stage, 0..1000, 1)));
+        stage.set_reserve(0);
+        assert!(!take(&mut stage, 0..1000, 1));
+        assert_eq!(replay(stage.contents(), OWNER, |_, _| Ok(())).unwrap(), 500_000);
     }
 
     #[test]

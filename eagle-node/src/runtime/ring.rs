@@ -27,6 +27,7 @@ use std::{
     time::Duration,
 };
 
+pub(super) use self::file::WriteMode;
 use self::{buffers::INPUT_BUFFER_STRIDE, epoll::EpollBackend, uring::UringBackend};
 use crate::origin::ConnId;
 

@@ -47,7 +47,10 @@ use std::{
 };
 
 use self::{cold_reader::ColdReader, direct::DirectIoWriter, scrub_reader::ScrubReader};
-use super::{checkpoint::CHECKPOINT_TAG, ring::Ring};
+use super::{
+    checkpoint::CHECKPOINT_TAG,
+    ring::{Ring, WriteMode},
+};
 use crate::{
     engine::durability::{StorageOp, StorageOpKind},
     origin::CoreId,
@@ -136,6 +139,7 @@ struct PendingWrite {
     pieces: Vec<WriteRange>,
     /// A sync must follow it.
     needs_sync: bool,
+    is_urgent: bool,
     /// Its operations in flight bypass the page cache.
     is_direct: bool,
     /// They also sync themselves.
@@ -256,7 +260,7 @@ impl PoolIo {
         faults: &FaultInjector,
     ) {
         match action {
-            StorageOp::Write { ranges, sync } => {
+            StorageOp::Write { ranges, sync, is_urgent } => {
                 assert!(
                     self.write.is_none() && !(sync && self.sync.is_some()),
                     "a core has one write in flight at a time"
@@ -271,6 +275,7 @@ impl PoolIo {
                 self.write = Some(PendingWrite {
                     pieces,
                     needs_sync: sync,
+                    is_urgent,
                     is_direct: false,
                     syncs_itself: false,
                     must_use_cache: false,
@@ -437,6 +442,7 @@ impl PoolIo {
         self.plain_writes += u64::from(!write.syncs_itself);
         let links =
             !write.is_direct && can_sync && pieces <= CHAIN_MAX && ring.reserve_entries(pieces + 1);
+        let mode = WriteMode { is_synced: write.syncs_itself, is_async: !write.is_urgent };
         let mut nth = 0..;
         for (number, piece) in (0..).zip(&mut write.pieces).filter(|(_, piece)| piece.left > 0) {
             piece.fault = fault;
@@ -447,7 +453,7 @@ impl PoolIo {
                 // SAFETY: the log's memory stays in place until this write's end is reported, as
                 // the caller of `start` guarantees. No other piece in flight is the `nth`.
                 (Some(direct), Some(nth)) => unsafe {
-                    direct.write(number, nth, piece.offset, bytes, write.syncs_itself, ring);
+                    direct.write(number, nth, piece.offset, bytes, mode, ring);
                 },
                 // SAFETY: as above.
                 _ => unsafe {

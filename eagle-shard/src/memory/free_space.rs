@@ -59,6 +59,8 @@ pub(crate) struct SpaceAccount {
     /// The margin and the step, in extents.
     pub(super) margin: usize,
     step: usize,
+    /// Further extents that stay allocated for the writes during a stall of the disk.
+    stall_reserve: usize,
     /// The pool's share of `pool-size-max`, in extents.
     share: Option<usize>,
     /// Writers may have to wait soon. Until then, short writes need no admission.
@@ -134,7 +136,9 @@ impl Shard {
             _ if self.awaited_run().is_some() => left + awaited,
             true => ample,
             false => {
-                self.space.margin.saturating_sub(reclaimable + pending).max(MARGIN_EXTENTS_MIN) + 1
+                let margin = self.space.margin.saturating_sub(reclaimable + pending);
+                let unused = self.space.share_plus(0).saturating_sub(occupied + ample);
+                margin.max(MARGIN_EXTENTS_MIN) + 1 + self.space.stall_reserve.min(unused)
             }
         };
         self.log.set_allocation_bounds(free_min, self.space.share_plus(EXCESS_MAX));
@@ -143,6 +147,14 @@ impl Shard {
         self.space.wants_eviction = !self.config.is_memory_only
             && !self.log.may_grow()
             && (left + pending < ample || pending == 0 && self.awaited_run().is_some());
+    }
+
+    /// Prepares the stage and the pool for this many bytes of appends while the disk stalls.
+    /// Neither can grow then, and a commit is only staged if the pool has its space.
+    pub fn set_stall_reserve(&mut self, bytes: usize) {
+        let stage = self.log.stage_mut().filter(|stage| stage.file().is_some());
+        self.space.stall_reserve =
+            stage.map_or(0, |stage| stage.set_reserve(bytes)) / self.config.extent_size;
     }
 
     /// The free extents that a write of this class must leave. A replica must not refuse what its

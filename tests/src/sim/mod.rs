@@ -657,7 +657,7 @@ impl SimNode {
         for io in ended {
             let io_kind = completion_kind(&io.action);
             match io.action {
-                StorageOp::Write { ranges, sync } => {
+                StorageOp::Write { ranges, sync, .. } => {
                     // The kernel may have copied each page at any time since the write started.
                     for range in ranges.iter().filter(|_| self.rng.bool()) {
                         self.files[core]

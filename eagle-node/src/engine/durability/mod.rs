@@ -7,6 +7,7 @@ pub(crate) mod index_saver;
 pub(crate) mod position;
 pub(crate) mod recovery;
 pub(crate) mod scrub;
+mod stall_reserve;
 pub mod storage;
 pub(crate) mod sync_round;
 
@@ -24,6 +25,8 @@ pub enum StorageOp {
         /// Then sync everything written so far. The sync's completion is reported after the
         /// write's, unless the write failed.
         sync: bool,
+        /// Whether it is on the usual path of replies, so that its latency matters.
+        is_urgent: bool,
     },
     /// Sync all completed writes.
     Sync,

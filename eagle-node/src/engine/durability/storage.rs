@@ -49,6 +49,7 @@ use crate::{
         durability::{
             StorageActions, StorageOp, StorageOpKind,
             commit_gate::{DurabilityLevel, DurablePosition, DurableWatermarks},
+            stall_reserve::StallReserve,
         },
         histogram::Histogram,
         latency_events::LatencyEvent,
@@ -81,6 +82,7 @@ pub(crate) struct StorageOperations {
     syncing: Option<InFlightSync>,
     is_growing: bool,
     is_growing_stage: bool,
+    pub(super) stall_reserve: StallReserve,
     is_punching: bool,
     punching_bytes: u64,
     /// Whether a reply of the next commit waits only for the write.
@@ -249,6 +251,7 @@ impl ShardEngine {
             self.begin_sync(now, actions);
         }
         if self.is_durable && !self.gate.has_failed() {
+            self.update_stall_reserve(now);
             self.resize_file(now, actions);
             self.poll_checkpoint(now, actions);
             self.poll_scrub(now, actions);
@@ -364,7 +367,8 @@ impl ShardEngine {
             let ended = self.on_write_done(now, Ok(()));
             debug_assert!(ended.is_ok());
         } else {
-            actions.pool.push(StorageOp::Write { ranges, sync: has_linked_sync });
+            let is_urgent = self.is_sync_wanted() || self.shard.stage().is_none();
+            actions.pool.push(StorageOp::Write { ranges, sync: has_linked_sync, is_urgent });
         }
     }
 
@@ -377,6 +381,7 @@ impl ShardEngine {
             actions.pool.push(StorageOp::Write {
                 ranges: writing.ranges.clone(),
                 sync: writing.has_linked_sync,
+                is_urgent: false,
             });
         }
     }

@@ -17,7 +17,7 @@ use super::Ring;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FileOp {
     Write { fd: RawFd, offset: u64, bytes: (*const u8, u32), is_linked: bool },
-    WriteVectors { fd: RawFd, offset: u64, vectors: (*const libc::iovec, u32), is_synced: bool },
+    WriteVectors { fd: RawFd, offset: u64, vectors: (*const libc::iovec, u32), mode: WriteMode },
     Read { fd: RawFd, offset: u64, bytes: (*mut u8, u32) },
     Sync { fd: RawFd },
     Fallocate { fd: RawFd, mode: c_int, offset: u64, len: u64 },
@@ -28,6 +28,16 @@ pub(super) enum FileOp {
     Populate { bytes: (*const u8, u32) },
     Nop,
     Sleep(Duration),
+}
+
+/// How a direct write is performed.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::runtime) struct WriteMode {
+    /// It is durable on completion.
+    pub(in crate::runtime) is_synced: bool,
+    /// A kernel thread issues it. Otherwise the submission updates the file's time, and so waits
+    /// for a file system whose journal waits for the device.
+    pub(in crate::runtime) is_async: bool,
 }
 
 impl Ring {
@@ -48,8 +58,7 @@ impl Ring {
         self.queue_file_op(operation, FileOp::Write { fd, offset, bytes, is_linked: linked });
     }
 
-    /// Writes the vectors to a file at `offset`. If `synced`, these bytes are durable on
-    /// completion.
+    /// Writes the vectors to a file at `offset`.
     ///
     /// # Safety
     /// The vectors and their bytes must neither change nor move until the completion.
@@ -59,13 +68,10 @@ impl Ring {
         fd: RawFd,
         offset: u64,
         vectors: &[libc::iovec],
-        synced: bool,
+        mode: WriteMode,
     ) {
         let vectors = (vectors.as_ptr(), vectors.len() as u32);
-        self.queue_file_op(
-            operation,
-            FileOp::WriteVectors { fd, offset, vectors, is_synced: synced },
-        );
+        self.queue_file_op(operation, FileOp::WriteVectors { fd, offset, vectors, mode });
     }
 
     /// Runs fdatasync on a file.

@@ -164,10 +164,11 @@ impl UringBackend {
                 let entry = opcode::Write::new(Fd(fd), bytes.0, bytes.1).offset(offset).build();
                 if is_linked { entry.flags(squeue::Flags::IO_LINK) } else { entry }
             }
-            FileOp::WriteVectors { fd, offset, vectors, is_synced } => {
-                let flags = if is_synced { libc::RWF_DSYNC } else { 0 };
+            FileOp::WriteVectors { fd, offset, vectors, mode } => {
+                let flags = if mode.is_synced { libc::RWF_DSYNC } else { 0 };
                 let write = opcode::Writev::new(Fd(fd), vectors.0, vectors.1).offset(offset);
-                write.rw_flags(flags as _).build()
+                let entry = write.rw_flags(flags as _).build();
+                if mode.is_async { entry.flags(squeue::Flags::ASYNC) } else { entry }
             }
             FileOp::Read { fd, offset, bytes } => {
                 opcode::Read::new(Fd(fd), bytes.0, bytes.1).offset(offset).build()

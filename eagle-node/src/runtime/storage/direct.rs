@@ -20,7 +20,7 @@ use std::{
     slice,
 };
 
-use super::super::ring::{AnonMapping, Ring};
+use super::super::ring::{AnonMapping, Ring, WriteMode};
 
 /// The alignment of direct writes, in the file and in memory. The ranges of a commit (a batch of
 /// log records) are whole pages of this size.
@@ -53,8 +53,7 @@ impl DirectIoWriter {
         })
     }
 
-    /// Starts writing whole pages, with a copy of the last one as it is now. If `synced`, they are
-    /// durable on completion.
+    /// Starts writing whole pages, with a copy of the last one as it is now.
     ///
     /// # Safety
     /// The bytes must stay in place until the completion, and all but their last page must stay
@@ -66,7 +65,7 @@ impl DirectIoWriter {
         nth: usize,
         offset: u64,
         (bytes, len): (*const u8, u32),
-        synced: bool,
+        mode: WriteMode,
         ring: &mut Ring,
     ) {
         let len = len as usize;
@@ -88,7 +87,7 @@ impl DirectIoWriter {
         let vectors = if len > ALIGN { &self.vectors[nth][..] } else { &self.vectors[nth][1..] };
         // SAFETY: the vectors are boxed and, like the tails, kept until the completion. The caller
         // guarantees the same for the bytes.
-        unsafe { ring.write_vectors(operation, self.file.as_raw_fd(), offset, vectors, synced) };
+        unsafe { ring.write_vectors(operation, self.file.as_raw_fd(), offset, vectors, mode) };
     }
 }
 

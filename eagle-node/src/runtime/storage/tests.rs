@@ -110,7 +110,7 @@ fn grow(range: Range<u64>) -> StorageOp {
 }
 
 fn write(range: Range<u64>, sync: bool) -> StorageOp {
-    StorageOp::Write { ranges: std::iter::once(range).collect(), sync }
+    StorageOp::Write { ranges: std::iter::once(range).collect(), sync, is_urgent: false }
 }
 
 fn ranges_are_written_at_their_offsets_and_then_synced(backend: IoBackend) {
@@ -118,7 +118,7 @@ fn ranges_are_written_at_their_offsets_and_then_synced(backend: IoBackend) {
     // alone.
     let mut fixture = StorageFixture::new(backend, 1 << 20);
     let ranges = vec![0..4096, 8192..100 << 10, 512 << 10..1 << 20];
-    fixture.start(StorageOp::Write { ranges: ranges.clone(), sync: true });
+    fixture.start(StorageOp::Write { ranges: ranges.clone(), sync: true, is_urgent: true });
     assert_eq!(
         fixture.run_until_idle(),
         [(StorageOpKind::Write, Ok(())), (StorageOpKind::Sync, Ok(()))]
@@ -157,8 +157,8 @@ fn a_direct_write_syncs_itself_if_nothing_else_is_unsynced(backend: IoBackend) {
     let ranges = |count: u64| (0..count).map(|nth| nth << 16..(nth << 16) + 12_288).collect();
     expect(write(0..4096, true), 2, &both);
     expect(write(0..8192, true), 1, &both);
-    expect(StorageOp::Write { ranges: ranges(4), sync: true }, 4, &both);
-    expect(StorageOp::Write { ranges: ranges(5), sync: true }, 6, &both);
+    expect(StorageOp::Write { ranges: ranges(4), sync: true, is_urgent: true }, 4, &both);
+    expect(StorageOp::Write { ranges: ranges(5), sync: true, is_urgent: true }, 6, &both);
     expect(write(0..4096, true), 1, &both);
     expect(write(4096..1 << 20, false), 1, &both[..1]);
     expect(write(0..4096, true), 2, &both);
@@ -200,7 +200,11 @@ fn a_short_write_is_done_in_full_before_its_sync(backend: IoBackend) {
     // counts after that.
     let mut fixture = StorageFixture::new(backend, 1 << 20);
     fixture.faults.set(StorageFault::ShortWrite, None);
-    fixture.start(StorageOp::Write { ranges: vec![0..300_000, 300_000..1 << 20], sync: true });
+    fixture.start(StorageOp::Write {
+        ranges: vec![0..300_000, 300_000..1 << 20],
+        sync: true,
+        is_urgent: true,
+    });
     assert_eq!(
         fixture.run_until_idle(),
         [(StorageOpKind::Write, Ok(())), (StorageOpKind::Sync, Ok(()))]
@@ -213,7 +217,11 @@ fn errors_are_reported_once_and_a_failed_write_has_no_sync(backend: IoBackend) {
     // descriptor.
     let mut fixture = StorageFixture::new(backend, 1 << 16);
     fixture.faults.set(StorageFault::FailWrite(libc::EIO), None);
-    fixture.start(StorageOp::Write { ranges: vec![0..4096, 8192..1 << 16], sync: true });
+    fixture.start(StorageOp::Write {
+        ranges: vec![0..4096, 8192..1 << 16],
+        sync: true,
+        is_urgent: true,
+    });
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Write, Err(libc::EIO))]);
     fixture.faults.clear();
     fixture.faults.set(StorageFault::FailSync(libc::EIO), None);
@@ -226,7 +234,11 @@ fn errors_are_reported_once_and_a_failed_write_has_no_sync(backend: IoBackend) {
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Sync, Err(libc::EIO))]);
     fixture.faults.clear();
     fixture.storage.file = File::open("/proc/self/exe").expect("this test").into();
-    fixture.start(StorageOp::Write { ranges: vec![0..4096, 8192..1 << 16], sync: true });
+    fixture.start(StorageOp::Write {
+        ranges: vec![0..4096, 8192..1 << 16],
+        sync: true,
+        is_urgent: true,
+    });
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Write, Err(libc::EBADF))]);
 }
 

@@ -31,8 +31,8 @@ pub(super) unsafe fn perform(op: FileOp) -> Result<usize, i32> {
             FileOp::Write { fd, offset, bytes, .. } => {
                 check_errno(libc::pwrite(fd, bytes.0.cast(), bytes.1 as usize, offset as off_t))
             }
-            FileOp::WriteVectors { fd, offset, vectors, is_synced } => {
-                write_vectors(fd, offset as off_t, vectors, is_synced)
+            FileOp::WriteVectors { fd, offset, vectors, mode } => {
+                write_vectors(fd, offset as off_t, vectors, mode.is_synced)
             }
             FileOp::Read { fd, offset, bytes } => {
                 check_errno(libc::pread(fd, bytes.0.cast(), bytes.1 as usize, offset as off_t))
