@@ -12,8 +12,9 @@ use crate::{
     client::info_field,
     generator::{LoadGenerator, StopCondition},
     process::anonymous_bytes,
+    replies::ExpectedReply,
     report::{BenchReport, ReportTable},
-    requests::{ExpectedReply, RequestList, shuffled},
+    requests::{RequestList, shuffled},
     server::{BenchServer, FlagDialect, ServerProgram},
     setup::SetupArgs,
 };
