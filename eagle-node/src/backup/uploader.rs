@@ -164,7 +164,7 @@ impl SpoolUploader {
         store.upload(
             name,
             (&mut file, bytes),
-            self.buffer_bytes(),
+            self.shared.buffer_bytes_max(),
             &report_failure,
             &report_progress,
         )?;
@@ -237,10 +237,5 @@ impl SpoolUploader {
             self.spool.discard(timeline, resumed)?;
         }
         Ok(())
-    }
-
-    /// The memory for one upload.
-    fn buffer_bytes(&self) -> u64 {
-        self.shared.physical_budget(&self.shared.config().1).buffer_bytes_max()
     }
 }

@@ -31,7 +31,7 @@ pub(crate) fn transfer_bytes(engine: &ShardEngine, limit: u64) -> u64 {
         bytes += LINK_BYTES;
     }
     if shared.loading.are_pools_loaded() && shared.loading.is_loading() {
-        bytes += RDB_READER_BYTES * reader_count(engine.cores.into()) as u64;
+        bytes += RDB_READER_BYTES * reader_count(engine.cores.into(), u64::MAX) as u64;
     }
     bytes.min(limit / 3 * 2)
 }

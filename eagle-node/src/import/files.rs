@@ -234,6 +234,7 @@ impl ImportPlan {
             expires_before: unix_ms(),
             loading,
             base_offset: 0,
+            buffer_bytes: u64::MAX,
         };
         match &self.source {
             ImportSource::Missing(_) => Ok(LoadSummary::default()),

@@ -37,6 +37,8 @@ pub(crate) struct LoadOptions<'a> {
     pub(crate) loading: &'a LoadingProgress,
     /// Bytes loaded before this snapshot.
     pub(crate) base_offset: u64,
+    /// The memory for the threads that read it.
+    pub(crate) buffer_bytes: u64,
 }
 
 /// The totals of a loaded snapshot.
@@ -117,7 +119,7 @@ fn load_items(
         database: 0,
     };
     let mut loaders: Vec<ItemLoader<'_>> =
-        (0..reader_count(sharded_loader.cores())).map(loader).collect();
+        (0..reader_count(sharded_loader.cores(), options.buffer_bytes)).map(loader).collect();
     options.loading.set_imported_bytes(options.base_offset);
     let bytes = rdb_reader::read(file, options.ignores_checksums, &mut loaders, &|bytes| {
         options.loading.add_imported_bytes(bytes);

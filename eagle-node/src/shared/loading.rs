@@ -12,12 +12,15 @@ use eagle_shard as shard;
 
 use crate::origin::CoreId;
 
-/// Maximum number of threads that read an RDB file.
+/// The bounds on the number of threads that read an RDB file, and the memory of each with its heap.
+const READERS_MIN: usize = 2;
 const READERS_MAX: usize = 8;
+const READER_BYTES: u64 = 4 << 20;
 
-/// The number of threads that read an RDB on a node with this many cores (shard threads).
-pub(crate) fn reader_count(cores: usize) -> usize {
-    (cores + 1).min(READERS_MAX)
+/// The number of threads that read an RDB on a node with this many cores (shard threads), and this
+/// much memory for their buffers.
+pub(crate) fn reader_count(cores: usize, buffer_bytes: u64) -> usize {
+    (cores + 1).min((buffer_bytes / READER_BYTES) as usize).clamp(READERS_MIN, READERS_MAX)
 }
 
 /// The loading progress of a node's cores. [`Default`]: there is nothing to load.

@@ -257,6 +257,11 @@ impl SharedState {
         }
     }
 
+    /// [`PhysicalBudget::buffer_bytes_max`] with the current configuration.
+    pub(crate) fn buffer_bytes_max(&self) -> u64 {
+        self.physical_budget(&self.config().1).buffer_bytes_max()
+    }
+
     /// The state at node startup. `seed` generates the run ID.
     #[must_use]
     pub fn new(config: Config, seed: u64, started_unix_ms: u64, started_mono_us: u64) -> Self {

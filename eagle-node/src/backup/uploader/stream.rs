@@ -51,8 +51,13 @@ impl SpoolUploader {
         }
         let store = self.connect().map_err(io::Error::other)?;
         let policy = |_: &BackupError, outage| outage < OUTAGE_MAX && is_wanted();
-        let bytes =
-            store.upload(name, (&mut stream, expected_bytes), self.buffer_bytes(), &policy, &|| ());
+        let bytes = store.upload(
+            name,
+            (&mut stream, expected_bytes),
+            self.shared.buffer_bytes_max(),
+            &policy,
+            &|| (),
+        );
         let bytes = bytes.map_err(io::Error::other)?;
         self.spool.finish_streamed(name)?;
         self.record_upload(&store, name);

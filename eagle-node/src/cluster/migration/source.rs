@@ -288,7 +288,7 @@ impl SlotMigrator {
         snapshot_file: &File,
         loader: &mut ShardedLoader,
     ) -> Result<(), MigrationError> {
-        let lower_priority = self.lower_priority;
+        let (lower_priority, buffer_bytes) = (self.lower_priority, self.shared.buffer_bytes_max());
         let send = move || {
             lower_priority();
             let options = LoadOptions {
@@ -297,6 +297,7 @@ impl SlotMigrator {
                 expires_before: 0,
                 loading: &LoadingProgress::default(),
                 base_offset: 0,
+                buffer_bytes,
             };
             rdb::load(snapshot_file, Path::new("the copy"), loader, options)
                 .map(drop)

@@ -56,7 +56,8 @@ impl MemoryMonitor {
         let last = if now < self.watched_until { memory.overhead.load(Relaxed) } else { 0 };
         memory.overhead.store(overhead.max(last - last / DECAY_DIVISOR), Relaxed);
 
-        let budget = shared.physical_budget(&shared.config().1);
+        let config = shared.config().1;
+        let budget = shared.physical_budget(&config);
         let is_near = budget.reaches(WATCHED_PERCENT) || budget.growth_bytes_max() == Some(0);
         if now - self.limit_read_at >= LIMIT_INTERVALS[usize::from(is_near)] {
             self.limit_read_at = now;
@@ -67,7 +68,9 @@ impl MemoryMonitor {
         }
         self.overhead_min = self.overhead_min.min(overhead);
         let limit = budget.limit().unwrap_or(u64::MAX);
-        let is_short = budget.reaches(RETENTION_PERCENT);
+        // The threads of a full sync end before the memory is short, and leave their heaps behind.
+        let may_sync = !config.replica.is_primary() && !shared.primary_link.is_up();
+        let is_short = may_sync || budget.reaches(RETENTION_PERCENT);
         allocator::limit_retention(if is_short { limit / RETENTION_DIVISOR } else { u64::MAX });
         if budget.reaches(TRIM_PERCENT)
             && overhead > self.overhead_min + limit / TRIM_DIVISOR

@@ -147,6 +147,7 @@ fn load(link: &PrimaryLink, file: &File, name: &str, kind: SyncKind) -> Result<u
         expires_before: 0,
         loading: &link.context.shared.loading,
         base_offset: 0,
+        buffer_bytes: link.context.shared.buffer_bytes_max(),
     };
     let loaded = rdb::load(file, Path::new(name), &mut loader, options)?;
     loaded.refused.log_skipped();

@@ -92,7 +92,8 @@ pub(super) fn check_snapshot(
         scratch: None,
         stored_bytes: 0,
     };
-    let mut verifiers: Vec<_> = (0..reader_count(shards) as u64).map(new_verifier).collect();
+    let readers = reader_count(shards, context.shared.buffer_bytes_max());
+    let mut verifiers: Vec<_> = (0..readers as u64).map(new_verifier).collect();
     rdb_reader::read(file, !config.rdbchecksum, &mut verifiers, &|_| ())?;
     let Some(space) = space else { return Ok(()) };
     let needed = verifiers.iter().map(|part| part.stored_bytes).sum();
