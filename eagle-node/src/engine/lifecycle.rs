@@ -173,8 +173,9 @@ impl ShardEngine {
         if self.shard.has_space_for(size) {
             return None;
         }
-        let stops_scripts =
-            size.is_estimate && !self.shard.has_space_for(WriteSize::short(SpaceClass::MayGrow));
+        // A script that begins with a removal may still store its arguments.
+        let stops_scripts = size.is_estimate
+            && !self.shard.has_space_for(WriteSize { class: SpaceClass::MayGrow, ..size });
         Some(if stops_scripts { WriteRefusal::SpaceForScripts } else { WriteRefusal::Space })
     }
 
