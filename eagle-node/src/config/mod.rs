@@ -135,6 +135,8 @@ pub struct Config {
     pub pipeline_order: PipelineOrder,
     /// Whether connections move to the cores that suit their requests.
     pub moves_connections: bool,
+    /// `scheduler-cpus`.
+    pub scheduler_cpus: u16,
     /// Number of databases.
     pub databases: u16,
     /// Maximum number of connections.
@@ -593,6 +595,7 @@ fn blank_config() -> Config {
         lends_cores: false,
         pipeline_order: PipelineOrder::Runs,
         moves_connections: false,
+        scheduler_cpus: 0,
         databases: 0,
         maxclients: 0,
         timeout: 0,

@@ -25,7 +25,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    thread,
 };
 
 use super::{core_lock::CoreLocks, handles::NodeHandles};
@@ -49,7 +48,7 @@ const BORROW_PAUSE_US: u64 = 100_000;
 /// Creates the endpoints of all cores, given their NUMA nodes and the CPUs that they may use.
 pub(crate) fn create_lenders(
     numa_nodes: impl Iterator<Item = Option<usize>>,
-    cpus_max: usize,
+    cpus: u16,
 ) -> Vec<CoreLender> {
     let new_offer = |numa_node| CoreOffer {
         numa_node,
@@ -58,8 +57,6 @@ pub(crate) fn create_lenders(
     };
     let offers: Arc<[CoreOffer]> = numa_nodes.map(new_offer).collect();
     let locks = Arc::new(CoreLocks::new(offers.len()));
-    let cpus = thread::available_parallelism()
-        .map_or(1, |cpus| u16::try_from(cpus.get().min(cpus_max)).unwrap_or(u16::MAX));
     let endpoint = |id| CoreLender {
         id,
         offers: offers.clone(),

@@ -269,7 +269,7 @@ impl ServerNode {
         let now = clock.now();
         let StartupData { params: pool_params, pools, plan, state } =
             start::open_pools(&config, &mut pool_set, &cpus, now)?;
-        let host = (&supervisor, io_backend);
+        let host = (&supervisor, io_backend, &cpus);
         let shared = start::create_shared(config, pool_set.as_ref(), state, host, now)?;
         let recorder = start::start_position_recorder(&shared, pool_set.as_ref(), &pools)?;
         let (waker, core_waker) = (meshes[0].waker(), meshes[0].waker());
@@ -339,7 +339,7 @@ impl ServerNode {
         let cores = u16::try_from(meshes.len()).expect("as many as are configured");
         let endpoints = meshes.into_iter().zip(lending::create_lenders(
             (0..cores).map(|id| cpus.numa_node_of_core(id)),
-            cpus.count(),
+            shared.host.cpus,
         ));
         for (((core, (mesh, lender)), pool), listener) in
             (0..cores).zip(endpoints).zip(pools).zip(loopback)

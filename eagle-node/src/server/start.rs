@@ -332,13 +332,23 @@ pub(super) fn create_shared(
     config: Config,
     pool_set: Option<&PoolSet>,
     (loading, features, data_set): (LoadingProgress, FeatureState, DataSetState),
-    (supervisor, io_backend): (&ServiceNotifier, IoBackend),
+    (supervisor, io_backend, cpus): (&ServiceNotifier, IoBackend, &CpuPlacement),
     now: TurnTime,
 ) -> Result<Arc<SharedState>, StartError> {
+    let cpus = match config.scheduler_cpus {
+        0 => {
+            std::thread::available_parallelism().map_or(1, |all| all.get().min(cpus.count()) as u16)
+        }
+        count => count,
+    };
     let cores = config.shards;
     let mut shared = SharedState::new(config, entropy(), now.unix.0, now.mono_us);
-    shared.host =
-        HostInfo { supervisor: supervisor.name(), io_backend: io_backend.name(), ..host::read() };
+    shared.host = HostInfo {
+        supervisor: supervisor.name(),
+        io_backend: io_backend.name(),
+        cpus,
+        ..host::read()
+    };
     // A core may answer INFO before all others have started.
     host::refresh(&shared);
     shared.heartbeat = CoreHeartbeats::new(cores);

@@ -1,6 +1,7 @@
 //! The node-wide state of the policy that decides between holding cores and locking keys
 //! (`core::hold`).
 
+pub(crate) mod pin_count;
 pub(crate) mod waiters;
 
 use std::sync::{

@@ -35,6 +35,7 @@ use std::{
     },
 };
 
+use crossbeam_utils::CachePadded;
 use eagle_shard::{call::UnixMs, keyspace::relations::links::LinkFilter, search::IndexCatalog};
 
 use self::{
@@ -73,7 +74,7 @@ use crate::{
 #[derive(Debug)]
 pub struct SharedState {
     config: RcuCell<Arc<Config>>,
-    config_version: AtomicU64,
+    config_version: CachePadded<AtomicU64>,
     client_ids: AtomicU64,
     denial_ids: AtomicU64,
     /// The next entry IDs of the command logs: slow commands, large requests and large replies.
@@ -135,7 +136,7 @@ pub struct SharedState {
     /// Storage faults injected by tests.
     pub faults: FaultInjector,
     /// The memory of all clients.
-    pub client_memory: ClientMemory,
+    pub client_memory: CachePadded<ClientMemory>,
     /// The memory of their running commands and cursors.
     pub command_memory: CommandMemory,
     /// The keys that may have links to others.
@@ -187,7 +188,7 @@ pub struct SharedState {
     /// Until when the status page wants hot key stats, in monotonic microseconds.
     pub hot_keys_until_us: AtomicU64,
     /// The sequence counter of keyspace events.
-    event_sequence: AtomicU64,
+    event_sequence: CachePadded<AtomicU64>,
 }
 
 /// Information about the host, for `INFO`.
@@ -201,6 +202,8 @@ pub struct HostInfo {
     pub memory_bytes: u64,
     /// The memory that the process may use, in bytes, which a cgroup may restrict. 0 if unknown.
     pub usable_bytes: u64,
+    /// The CPUs that the scheduler counts on.
+    pub cpus: u16,
     /// The process supervisor: `systemd`, `upstart`, or empty for none.
     pub supervisor: &'static str,
     /// How the cores perform their I/O: `io_uring` or `epoll`.
@@ -250,7 +253,7 @@ impl SharedState {
         let mut rng = fastrand::Rng::with_seed(seed);
         Self {
             config: RcuCell::new(Arc::new(config)),
-            config_version: AtomicU64::new(0),
+            config_version: CachePadded::default(),
             client_ids: AtomicU64::new(1),
             denial_ids: AtomicU64::new(0),
             log_ids: Default::default(),
@@ -283,7 +286,7 @@ impl SharedState {
             delayed_shards: holds::waiters::DelayedShards::default(),
             moves: moves::ConnectionMoves::default(),
             faults: FaultInjector::default(),
-            client_memory: ClientMemory::default(),
+            client_memory: CachePadded::default(),
             command_memory: CommandMemory::default(),
             link_filter: Arc::default(),
             login_limiter: LoginLimiter::new(seed),
@@ -309,7 +312,7 @@ impl SharedState {
             cluster: ClusterState::default(),
             scrub_progress: Vec::new(),
             hot_keys_until_us: AtomicU64::new(0),
-            event_sequence: AtomicU64::new(0),
+            event_sequence: CachePadded::default(),
         }
     }
 

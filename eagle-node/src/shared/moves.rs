@@ -11,13 +11,16 @@ use std::{
     any::Any,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
 };
 
 use ahash::AHashMap;
 
-use crate::origin::{ConnId, CoreId};
+use crate::{
+    origin::{ConnId, CoreId},
+    shared::holds::pin_count::{PinCount, PinGuard},
+};
 
 /// Where a client is: its core, and its connection there.
 pub(crate) type ClientAddress = (CoreId, ConnId);
@@ -29,20 +32,6 @@ pub(crate) enum PinScope {
     All,
     /// Those that receive push messages: subscribers, tracking clients and their redirect targets.
     Listeners,
-}
-
-/// The number of pins of one scope, in its own cache lines.
-#[derive(Debug, Default)]
-#[repr(align(128))]
-struct PinCount(AtomicUsize);
-
-#[derive(Debug)]
-struct PinGuard(Arc<PinCount>);
-
-impl Drop for PinGuard {
-    fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::SeqCst);
-    }
 }
 
 /// No connection in its scope moves while a pin or a clone of it exists. Cloning it does not touch
@@ -121,7 +110,7 @@ pub(crate) struct Transfer {
 pub struct ConnectionMoves {
     cores: OnceLock<Box<[CoreEntry]>>,
     /// By [`PinScope`].
-    pins: [Arc<PinCount>; 2],
+    pins: [PinCount; 2],
     addresses: Mutex<Arc<AddressTable>>,
     addresses_version: AtomicU64,
     gathering_core: OnceLock<CoreId>,
@@ -143,15 +132,13 @@ impl ConnectionMoves {
     }
 
     /// Takes a pin.
-    pub(crate) fn pin(&self, scope: PinScope) -> MovePin {
-        let count = &self.pins[scope as usize];
-        count.0.fetch_add(1, Ordering::SeqCst);
-        MovePin { _guard: Arc::new(PinGuard(count.clone())) }
+    pub(crate) fn pin(&self, core: CoreId, scope: PinScope) -> MovePin {
+        MovePin { _guard: Arc::new(self.pins[scope as usize].pin(core)) }
     }
 
     /// Whether a pin forbids such a client to move now.
     pub(crate) fn is_pinned(&self, is_listener: bool) -> bool {
-        let has_pins = |scope: PinScope| self.pins[scope as usize].0.load(Ordering::SeqCst) > 0;
+        let has_pins = |scope: PinScope| self.pins[scope as usize].has_pins();
         has_pins(PinScope::All) || is_listener && has_pins(PinScope::Listeners)
     }
 
@@ -251,7 +238,7 @@ mod tests {
             let transfer = Transfer { from, to: to.0, is_listener: true, is_addressed: true };
             moves.try_transfer(transfer, |_| Box::new(())) == Some(to.1)
         };
-        let pin = moves.pin(PinScope::Listeners);
+        let pin = moves.pin(CoreId(0), PinScope::Listeners);
         let clone = pin.clone();
         drop(pin);
         assert!(!moves.is_pinned(false) && !transfer(first, second));

@@ -206,6 +206,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("A connection that mostly uses one shard moves to the core of that shard. \
                Connections that mostly use several shards at once gather on one core. With 'no', \
                each connection stays on its core."),
+    fixed("scheduler-cpus", ValueFormat::Integer(0, 1024), "0",
+        ConfigField::U16(field!(scheduler_cpus)), "CPUs to schedule for, 0 for the usable ones")
+        .long("Tests set it to get the scheduling of a larger host. It only affects speed."),
     fixed("redis-version", ValueFormat::Custom(CustomSyntax::Version), crate::REDIS_VERSION,
         ConfigField::Text(field!(redis_version)), "version of Redis that clients are told")
         .long("The version of Redis in INFO, HELLO and scripts. Some clients use newer commands \

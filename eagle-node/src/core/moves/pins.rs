@@ -22,7 +22,7 @@ use crate::{
 
 /// Takes a pin, and adopts the clients that arrived before it. `None` if connections never move.
 pub(super) fn take(core: &mut Core, scope: PinScope) -> Option<MovePin> {
-    let pin = core.sessions.moves.is_enabled.then(|| core.shared.moves.pin(scope));
+    let pin = core.sessions.moves.is_enabled.then(|| core.shared.moves.pin(core.id, scope));
     super::adopt_arrivals(core);
     pin
 }

@@ -15,6 +15,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering},
 };
 
+use crossbeam_utils::CachePadded;
 use eagle_shard::slot::SlotBits;
 
 use crate::{origin::CoreId, release::FeatureVersion, shared::published::RcuCell};
@@ -102,7 +103,7 @@ pub struct ReplicaRegistry {
     excluded_slots: RcuCell<Option<Arc<SlotBits>>>,
     /// The number of the snapshot for the full sync; 0 if there is none.
     sync_snapshot: AtomicU64,
-    queued: AtomicU64,
+    queued: CachePadded<AtomicU64>,
     /// The most bytes that the backlog has had in memory since the heap was last trimmed.
     backlog_peak: AtomicU64,
     offset: AtomicU64,
@@ -150,7 +151,7 @@ impl Default for ReplicaRegistry {
             sync_formats: AtomicU8::default(),
             excluded_slots: RcuCell::new(None),
             sync_snapshot: AtomicU64::default(),
-            queued: AtomicU64::default(),
+            queued: CachePadded::default(),
             backlog_peak: AtomicU64::default(),
             offset: AtomicU64::default(),
             last_command_offset: AtomicU64::default(),
