@@ -55,6 +55,7 @@ use crate::{
     shared::{SharedState, replication::replicas::SyncFormats},
 };
 
+mod encode;
 mod install;
 mod rewind;
 mod stream;
@@ -69,8 +70,6 @@ const BYTES_PER_SYNC: u64 = 32 << 20;
 /// of it.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 const FREE_SPACE_DIVISOR: u64 = 16;
-/// Keys between progress updates.
-const KEYS_PER_PROGRESS_UPDATE: u64 = 256;
 
 /// Sends the cores' parts to the snapshot thread.
 pub(crate) type SnapshotSender = Sender<(CoreId, SnapshotPart)>;
@@ -436,22 +435,19 @@ impl SnapshotWriter {
             shared: &self.shared,
         };
         let mut file = RdbWriter::begin(target, &header);
-        let mut keys = 0;
-        for _ in 0..if content.has_keys { cuts.shards.len() } else { 0 } {
-            let Some(mut frozen) = cuts.shards.pop_front() else { break };
-            let excluded_slots =
-                self.shared.replicas.excluded_slots().filter(|_| content.is_slot_subset);
-            frozen.exclude_slots(excluded_slots);
-            frozen.write(&mut file, || {
-                keys += 1;
-                if keys % KEYS_PER_PROGRESS_UPDATE == 0 {
-                    snapshots.keys_done.store(keys, Ordering::Relaxed);
-                }
-            })?;
-            // The last file lets the shard free its old records.
-            if !content.is_last {
-                cuts.shards.push_back(frozen);
+        if content.has_keys {
+            for frozen in &mut cuts.shards {
+                frozen.exclude_slots(
+                    self.shared.replicas.excluded_slots().filter(|_| content.is_slot_subset),
+                );
             }
+            let threads = encode::thread_count(&self.shared, config);
+            file = encode::write_shards(
+                file,
+                (&mut cuts.shards, content.is_last),
+                threads,
+                &snapshots.keys_done,
+            );
         }
         let (keys, before) = (file.keys(), file.len());
         let target = file.finish(&cuts.positions)?;

@@ -4,6 +4,8 @@
 //! by its *record*, an auxiliary field with its offset, size and checksum. A *cut* is the position
 //! of a shard's log at the time of the snapshot.
 
+mod part;
+
 use std::{
     io::{self, Write},
     ops::ControlFlow,
@@ -131,6 +133,8 @@ pub struct RdbWriter<W> {
     compressor: Option<LzfCompressor>,
     has_checksum: bool,
     format: RdbFormat,
+    /// For a [part](Self::part_of): passes the end of a block, with its keys, to the file.
+    end_shared_block: Option<fn(&mut W, u64) -> io::Result<()>>,
 }
 
 impl<W> std::fmt::Debug for RdbWriter<W> {
@@ -140,9 +144,8 @@ impl<W> std::fmt::Debug for RdbWriter<W> {
 }
 
 impl<W: Write> RdbWriter<W> {
-    /// Begins a file.
-    pub fn begin(out: W, header: &RdbHeader<'_>) -> Self {
-        let mut file = Self {
+    fn new(out: W, format: RdbFormat, compresses: bool) -> Self {
+        Self {
             out,
             error: None,
             buffer: Vec::with_capacity(BUFFER_BYTES),
@@ -154,10 +157,17 @@ impl<W: Write> RdbWriter<W> {
             keys: 0,
             keys_before: 0,
             db: None,
-            compressor: header.compresses.then(LzfCompressor::new),
-            has_checksum: header.has_checksum,
-            format: header.format,
-        };
+            compressor: compresses.then(LzfCompressor::new),
+            has_checksum: false,
+            format,
+            end_shared_block: None,
+        }
+    }
+
+    /// Begins a file.
+    pub fn begin(out: W, header: &RdbHeader<'_>) -> Self {
+        let mut file = Self::new(out, header.format, header.compresses);
+        file.has_checksum = header.has_checksum;
         file.put(header.format.magic(header.types).as_bytes());
         file.put_aux(b"redis-ver", header.redis_version.as_bytes());
         file.put_aux(b"redis-bits", b"64");
@@ -212,7 +222,9 @@ impl<W: Write> RdbWriter<W> {
     /// A write failed.
     pub fn end_key(&mut self) -> io::Result<()> {
         self.keys += 1;
-        if self.len - self.begin >= BLOCK_BYTES as u64 {
+        let bytes_max =
+            if self.end_shared_block.is_some() { part::BLOCK_BYTES } else { BLOCK_BYTES };
+        if self.len - self.begin >= bytes_max as u64 {
             self.end_block();
         }
         self.error.take().map_or(Ok(()), Err)
@@ -273,15 +285,19 @@ impl<W: Write> RdbWriter<W> {
     /// Ends a block and adds its record. The next one names its database again.
     fn end_block(&mut self) {
         let checksum = self.end_part();
-        let block = BlockRecord {
-            offset: self.begin,
-            bytes: self.len - self.begin,
-            keys: self.keys,
-            checksum,
-        };
-        self.blocks.push(block);
-        self.put_aux(AUX_BLOCK, &block.to_bytes());
-        self.end_part();
+        if let Some(end) = self.end_shared_block {
+            self.error = self.error.take().or_else(|| end(&mut self.out, self.keys).err());
+        } else {
+            let block = BlockRecord {
+                offset: self.begin,
+                bytes: self.len - self.begin,
+                keys: self.keys,
+                checksum,
+            };
+            self.blocks.push(block);
+            self.put_aux(AUX_BLOCK, &block.to_bytes());
+            self.end_part();
+        }
         self.keys_before += std::mem::take(&mut self.keys);
         (self.begin, self.db) = (self.len, None);
     }
