@@ -283,11 +283,16 @@ impl CommandPipeline {
         }
     }
 
+    /// Selects the database of the next batches.
+    pub(crate) fn select(&mut self, database: u64) -> Result<(), PipelineError> {
+        self.database = database;
+        self.send(&encode(&[b"SELECT", database.to_string().as_bytes()]))
+    }
+
     /// Sends a batch, and leaves it empty.
     pub(crate) fn send_batch(&mut self, batch: &mut CommandBatch) -> Result<(), PipelineError> {
         if self.database != batch.database {
-            self.database = batch.database;
-            self.send(&encode(&[b"SELECT", batch.database.to_string().as_bytes()]))?;
+            self.select(batch.database)?;
         }
         if !self.out.is_empty() {
             self.flush()?;

@@ -87,7 +87,17 @@ impl ShardedLoader {
 
     /// The pipeline for commands that must be applied in a single order.
     pub(crate) fn ordered_pipeline(&mut self) -> &mut CommandPipeline {
-        self.pipelines().next().expect("a node has a core")
+        self.pipeline(0)
+    }
+
+    /// The pipeline of a core.
+    pub(crate) fn pipeline(&mut self, core: usize) -> &mut CommandPipeline {
+        self.pipelines[core].get_mut().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Selects database 0 on all pipelines.
+    pub(crate) fn reset_databases(&mut self) -> Result<(), PipelineError> {
+        self.pipelines().try_for_each(|pipeline| pipeline.select(0))
     }
 
     /// Sends a PING to each core, and waits until each has finished an event loop turn after it.

@@ -19,12 +19,12 @@ use std::{
 use super::{
     error::{AofTruncation, ImportError},
     rdb::{self, LoadOptions, LoadSummary},
+    replayer::CommandReplayer,
 };
 use crate::client::{
-    request_parser::{RequestParser, split_args},
+    request_parser::{RequestParser, iter_args},
     sharded_loader::ShardedLoader,
 };
-use eagle_resp::encode;
 
 /// The files listed in an AOF manifest, oldest first.
 pub(super) fn manifest_files(manifest: &Path) -> Result<Vec<PathBuf>, ImportError> {
@@ -104,18 +104,15 @@ fn load_commands(
     mut file: File,
     path: &Path,
     start: u64,
-    mut loader: Option<&mut ShardedLoader>,
+    loader: Option<&mut ShardedLoader>,
     options: LoadOptions<'_>,
     base_offset: u64,
     allows_truncated: bool,
 ) -> Result<u64, ImportError> {
     let (mut requests, mut chunk, mut read) = (RequestParser::default(), vec![0; 1 << 20], start);
     let (mut commands, mut transaction) = (0, None);
-    // All commands go over one connection, which keeps their order.
-    let mut replay = |request: &[u8]| {
-        loader.as_mut().map_or(Ok(()), |loader| loader.ordered_pipeline().replay(request))
-    };
-    replay(&encode(&[b"SELECT", b"0"]))?;
+    let mut replayer = loader.map(CommandReplayer::new);
+    let mut replay = |request: &[u8]| replayer.as_mut().map_or(Ok(()), |it| it.replay(request));
     loop {
         let len = file.read(&mut chunk).map_err(|error| ImportError::unreadable(path, error))?;
         if len == 0 {
@@ -128,8 +125,7 @@ fn load_commands(
             let at = read - requests.pending_bytes() as u64;
             let invalid = |_| ImportError::InvalidAof { path: path.to_path_buf(), offset: at };
             let Some(request) = requests.next().map_err(invalid)? else { break };
-            let argv = split_args(request);
-            let Some(name) = argv.first() else { continue };
+            let Some(name) = iter_args(request).next() else { continue };
             commands += 1;
             // No client sees a partial transaction: none is served yet, and a transaction without
             // EXEC is skipped.
@@ -155,6 +151,6 @@ fn load_commands(
         }
         tracing::warn!("{truncation}. All commands before that are loaded (aof-load-truncated)");
     }
-    loader.map_or(Ok(()), ShardedLoader::wait_for_replies)?;
+    replayer.map_or(Ok(()), CommandReplayer::finish)?;
     Ok(commands)
 }

@@ -10,6 +10,7 @@ pub(crate) mod known_files;
 pub(crate) mod rdb;
 pub(crate) mod rdb_reader;
 pub(crate) mod refused;
+mod replayer;
 pub(crate) mod source;
 pub(crate) mod sync_files;
 

@@ -83,9 +83,9 @@ impl CommandPipeline {
     /// Sends a command that another server has executed.
     pub(crate) fn replay(&mut self, request: &[u8]) -> Result<(), PipelineError> {
         let Some(name) = iter_args(request).next() else { return Ok(()) };
-        // Only the commands of modules have a dot in their names.
+        // Only the commands of modules are translated or may fail, and their names have a dot.
         if !self.replay.skips_unknown && !name.contains(&b'.') {
-            return self.send_tolerating(request, name, &[]);
+            return self.send(request);
         }
         let argv = split_args(request);
         // Redis Search replicates changes of indexes under internal command names.

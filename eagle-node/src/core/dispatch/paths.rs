@@ -66,7 +66,9 @@ impl ExecutionPath {
                 "config"
             }
             Hold | HoldForStream | Lend | Move
-                if engine.draining || engine.is_node_loading() || engine.is_recovering() =>
+                if engine.draining
+                    || engine.is_recovering()
+                    || engine.is_node_loading() && (self == Move || !imports_files(core)) =>
             {
                 "not_serving"
             }
@@ -94,12 +96,19 @@ impl ExecutionPath {
             // Its lines need the arguments, and must not overtake each other.
             _ if core.metrics.monitor.has_monitors() => "monitor",
             // The node's threads use transactions as barriers, which must follow earlier messages.
-            Hold | StreamValue if session.is_internal() => "client",
+            // An import has none, and no clients beside it.
+            Hold if session.is_internal() != imports_files(core) => "client",
+            StreamValue if session.is_internal() => "client",
             Ship | Move if !session.options.source.is_client() => "client",
             Hold | HoldForStream | Ship if session.replies.is_muted() => "client",
             Ship if session.tracking.is_some() => "client",
             StreamValue if !session.is_authenticated() || session.is_queueing_multi() => "client",
-            Hold if core.slot_view.is_some() && stable_topology(core).is_none() => "cluster",
+            Hold if core.slot_view.is_some()
+                && stable_topology(core).is_none()
+                && !session.is_internal() =>
+            {
+                "cluster"
+            }
             Hold | HoldForStream
                 if core.ongoing.sharded_batch.is_some() || core.has_busy_scripts() =>
             {
@@ -121,6 +130,14 @@ impl ExecutionPath {
     pub(crate) fn is_possible(self, core: &Core, session: &Session) -> bool {
         self.obstacle(core, session).is_none()
     }
+}
+
+/// Whether the node has opened its pools, and now loads the files of another server or a backup.
+#[inline]
+fn imports_files(core: &Core) -> bool {
+    core.engine.is_node_loading()
+        && core.shared.loading.are_pools_loaded()
+        && core.shared.loading.is_importing_files()
 }
 
 /// The version of a core's cluster topology, if the node serves and no slot is migrating. During a
