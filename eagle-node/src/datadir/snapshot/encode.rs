@@ -15,12 +15,16 @@ use crate::{config::Config, shared::SharedState};
 
 /// More threads would only wait for the file.
 const THREADS_MAX: usize = 16;
+/// About the memory of each: a block, and a batch of sorted keys.
+const THREAD_BYTES: u64 = 4 << 20;
 /// Keys between progress updates.
 const KEYS_PER_PROGRESS_UPDATE: u64 = 256;
 
 /// Half of the CPUs are left to the clients. With tiering, the memory is reserved for one reader.
 pub(super) fn thread_count(shared: &SharedState, config: &Config) -> usize {
-    if config.tiering { 1 } else { usize::from(shared.host.cpus / 2).clamp(1, THREADS_MAX) }
+    let affordable = (shared.buffer_bytes_max() / THREAD_BYTES) as usize;
+    let wanted = if config.tiering { 1 } else { usize::from(shared.host.cpus / 2) };
+    wanted.min(affordable).clamp(1, THREADS_MAX)
 }
 
 /// Adds the keys of all shards to a file, which keeps the first error. If it `is_last`, each shard
