@@ -557,9 +557,6 @@ impl ReplicationSource {
         if self.limits.has_deferred_replica {
             self.schedule_full_syncs();
         }
-        if self.links.iter().any(|link| link.rdb_format == SyncFormats::NO_FIELD_EXPIRY) {
-            self.merger.record_legacy_replica(self.backlog.end());
-        }
         if !self.links.iter().any(|link| {
             matches!(link.state, ReplicaState::WaitSnapshotEnd | ReplicaState::SendRdb(..))
         }) {

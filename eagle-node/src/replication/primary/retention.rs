@@ -21,7 +21,9 @@ use std::{
 };
 
 use super::{ReplicaLink, ReplicaState, ReplicationSource, spill::BacklogSpill};
-use crate::{config::Config, os::allocator, topology::NodeId};
+use crate::{
+    config::Config, os::allocator, shared::replication::replicas::SyncFormats, topology::NodeId,
+};
 
 /// The default `repl-backlog-size`. Any other size is used unchanged.
 const DEFAULT_BACKLOG_BYTES: u64 = 1 << 20;
@@ -135,6 +137,10 @@ impl ReplicationSource {
         self.drop_failed_spill();
         let (start, end) = (self.backlog.start(), self.backlog.end());
         self.trimmed.end = end;
+        // The merger forgets such a replica once the backlog has dropped this offset.
+        if self.links.iter().any(|link| link.rdb_format == SyncFormats::NO_FIELD_EXPIRY) {
+            self.merger.record_legacy_replica(end);
+        }
         let for_backup = self.retain_for_backup(config);
         let buffer_max = self.shared.physical_budget(config).buffer_bytes_max();
         let current = || self.links.iter().filter(|link| !link.reads_spill);
