@@ -16,9 +16,12 @@ use crate::shard::Shard;
 const HEADROOM_DIVISOR: u64 = 16;
 /// Far from the limit, a shard publishes no smaller change within a turn, in bytes.
 const UNPUBLISHED_BYTES_MAX: u64 = 16 << 10;
+/// At the end of a turn, that is also at most the limit divided by this.
+const UNPUBLISHED_DIVISOR: u64 = 1 << 16;
 
 /// What the shards of a node have published.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub struct NodePoolUsage {
     data_bytes: AtomicU64,
     /// The number of shards with each [`EvictAbility`]. That for `Nothing` is not used.
@@ -105,14 +108,16 @@ impl Shard {
             EvictAbility::Preferred
         };
         let limit = &mut self.space.limit;
-        if bytes != limit.data_bytes {
+        let step = UNPUBLISHED_BYTES_MAX.min(limit.bytes_max / UNPUBLISHED_DIVISOR);
+        if bytes.abs_diff(limit.data_bytes) > if limit.is_near() { 0 } else { step } {
             limit.node.data_bytes.fetch_add(bytes.wrapping_sub(limit.data_bytes), Relaxed);
+            limit.data_bytes = bytes;
         }
         if ability != limit.ability {
             limit.node.shards_by_ability[ability as usize].fetch_add(1, Relaxed);
             limit.node.shards_by_ability[limit.ability as usize].fetch_sub(1, Relaxed);
         }
-        (limit.data_bytes, limit.ability) = (bytes, ability);
+        limit.ability = ability;
     }
 
     /// Whether the node's data has reached the limit. A replica takes half as much again, because

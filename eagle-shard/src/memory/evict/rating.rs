@@ -28,6 +28,7 @@ const KEYS_PERCENT: u64 = 75;
 
 /// The ratings of a node's shards.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub struct NodeVictims {
     ratings: OnceLock<Box<[AtomicU64]>>,
     /// Counts their changes.
