@@ -10,6 +10,9 @@ use crate::shard::Shard;
 
 /// The time without appends after which it begins, in milliseconds.
 const PAUSE_MS: u64 = 2000;
+/// The same if the copies are written to disk. Clients that write every few seconds would have the
+/// whole log rewritten after each burst, to save a few megabytes until the next.
+const PAUSE_MS_ON_DISK: u64 = 15_000;
 /// The percentage of dead bytes in the log, and in an extent, from which it is compacted.
 const DEAD_PERCENT: u8 = 20;
 /// Less dead space than an extent divided by this is not worth any write.
@@ -21,9 +24,10 @@ impl Shard {
         let usage = self.log.usage();
         let dead = usage.bytes_used - usage.bytes_live;
         let dead_min = self.config.extent_size as u64 / EXTENT_DIVISOR;
+        let pause_ms_min = if self.config.is_memory_only { PAUSE_MS } else { PAUSE_MS_ON_DISK };
         // Cold data, snapshots and a lack of space have their own rules. Saved search indexes refer
         // to the open extents, without which a start after a crash would compare all documents.
-        if self.compactor.pause_ms < PAUSE_MS
+        if self.compactor.pause_ms < pause_ms_min
             || dead < dead_min.max(usage.bytes_used * u64::from(DEAD_PERCENT) / 100)
             || self.log.has_cold_data()
             || self.log.compaction_skips_pinned()
