@@ -10,7 +10,7 @@ use super::RestrictedServer;
 /// Shows the server a cgroup of 256 MiB, which nothing enforces.
 const SHOW_CGROUP: &str = r#"[ -n "$HIDDEN" ] || HIDDEN=1 exec unshare -rm "$0" "$@"
 mount -t tmpfs none /sys/fs/cgroup && mkdir /sys/fs/cgroup/memory || exit 1
-for file in memory.max memory/memory.limit_in_bytes; do echo 268435456 >/sys/fs/cgroup/$file; done"#;
+echo 268435456 | tee /sys/fs/cgroup/memory.max >/sys/fs/cgroup/memory/memory.limit_in_bytes"#;
 
 fn call(server: &ServerProcess, line: &str) -> RespValue {
     RawClient::connect(server.address()).call_when_ready(&Vec::from_iter(line.split(' ')))
