@@ -120,6 +120,12 @@ impl ServerProcess {
         let file = arguments.iter().take_while(|word| !word.starts_with("--")).count();
         let mut command = Command::new(binary);
         command.env(NO_ADMIN_PORT.0, NO_ADMIN_PORT.1);
+        // From four shards on, it schedules as on a host that has so many by default.
+        let shards = arguments.iter().skip_while(|word| **word != "--shards").nth(1);
+        let is_large = |shards: &&&str| shards.parse().is_ok_and(|count: u16| count >= 4);
+        if let Some(shards) = shards.filter(is_large).filter(|_| binary == eagledb_path()) {
+            command.env("EAGLE_CONF_SCHEDULER_CPUS", shards);
+        }
         for (name, value) in variables {
             if value.is_empty() {
                 command.env_remove(name)

@@ -567,7 +567,7 @@ impl Core {
 
     /// Builds the request metadata, which travels with the command to other cores.
     #[inline]
-    fn request_meta(
+    pub(super) fn request_meta(
         &self,
         session: &mut Session,
         row: &CommandRow,

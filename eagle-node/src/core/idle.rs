@@ -10,7 +10,7 @@ use eagle_pmem::LogPosition;
 use eagle_shard::call::UnixMs;
 
 use super::{Core, blocked::table::WakeOn};
-use crate::origin::TurnTime;
+use crate::{core::rpc::outbox, origin::TurnTime};
 
 /// Microseconds between the ticks of an idle core.
 pub(crate) const IDLE_TICK_US: u64 = 1_000_000;
@@ -104,7 +104,7 @@ fn needs_ticks(core: &Core, now: TurnTime) -> bool {
 
 fn release_buffers(core: &mut Core) {
     core.sessions.spare_buffers.clear();
-    core.peers.links.release_buffers();
+    outbox::release_spares();
     if let Some(stage) = core.engine.shard.stage_mut() {
         stage.release_pages();
     }

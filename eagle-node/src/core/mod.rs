@@ -326,7 +326,6 @@ impl Core {
             self.run_backlog(now);
         }
         hold::release(self, now);
-        self.hold.load.end_turn(self.id, self.metrics.stats.turns_ns, now, &self.shared.holds);
         tiering::resume(self, now);
         self.serve_requests(now);
         self.resume_yielded_scripts(now);

@@ -278,6 +278,8 @@ pub enum RequestKind {
     RunOnAnyKey,
     /// Execute the command at once, because its scope has locked its keys.
     RunLocked,
+    /// The same for the encoded commands in its only argument, from the primary's stream.
+    RunStreamPart,
     /// Lock keys, and respond once they are locked.
     Lock(LockRange),
     /// Like `Lock`, but responds immediately, with `WOULD_BLOCK` if it would have to wait.

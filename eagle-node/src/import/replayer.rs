@@ -4,15 +4,13 @@
 //! commands that have one key each, every core gets its own. All other commands share one
 //! connection, whose core calls the other shards directly.
 
-use eagle_resp::{OwnedArgs, encode};
-use eagle_shard::{
-    slot::SlotId,
-    spec::{CommandRoute, CommandRunner, MultiKeyPlan},
-};
+use eagle_resp::encode;
+use eagle_shard::slot::SlotId;
 
 use crate::{
     client::{pipeline::PipelineError, request_parser::iter_args, sharded_loader::ShardedLoader},
-    table::{self, FoundCommand},
+    core::transaction::multi::stream_parts::is_independent,
+    table,
 };
 
 /// The commands after which a run is spread. Its start and its end wait for all cores.
@@ -23,7 +21,6 @@ pub(super) struct CommandReplayer<'l> {
     loader: &'l mut ShardedLoader,
     /// The commands on one key since the last other one.
     run_len: usize,
-    args: OwnedArgs,
     /// The last `SELECT`, and the connections that have been sent it.
     select: Vec<u8>,
     has_selected: Vec<bool>,
@@ -33,7 +30,7 @@ impl<'l> CommandReplayer<'l> {
     /// Starts in database 0.
     pub(super) fn new(loader: &'l mut ShardedLoader) -> Self {
         let (select, has_selected) = (encode(&[b"SELECT", b"0"]), vec![false; loader.cores()]);
-        Self { loader, run_len: 0, args: OwnedArgs::default(), select, has_selected }
+        Self { loader, run_len: 0, select, has_selected }
     }
 
     /// Sends the next command.
@@ -43,7 +40,7 @@ impl<'l> CommandReplayer<'l> {
             self.has_selected.fill(false);
             return Ok(());
         }
-        let slot = if self.loader.cores() > 1 { self.slot_of_only_key(request) } else { None };
+        let slot = if self.loader.cores() > 1 { slot_of_only_key(request) } else { None };
         let was_parallel = self.run_len > PARALLEL_RUN_MIN;
         self.run_len = if slot.is_some() { self.run_len + 1 } else { 0 };
         let slot = slot.filter(|_| self.run_len > PARALLEL_RUN_MIN);
@@ -63,21 +60,11 @@ impl<'l> CommandReplayer<'l> {
         self.loader.reset_databases()?;
         self.loader.wait_for_replies()
     }
+}
 
-    fn slot_of_only_key(&mut self, request: &[u8]) -> Option<SlotId> {
-        self.args.clear();
-        // Values need not be copied to find the keys.
-        self.args.extend(iter_args(request).map(|arg| &arg[..arg.len().min(64)]));
-        let args = self.args.as_args();
-        let FoundCommand::Command(row) = table::find(args) else { return None };
-        let spec = row.spec;
-        let is_plain =
-            matches!(spec.route, CommandRoute::Keys(MultiKeyPlan::Single) | CommandRoute::Split(_))
-                && matches!(spec.run, CommandRunner::Shard(_))
-                && spec.links.is_none()
-                && spec.accepts_argc(args.len());
-        let mut keys = is_plain.then(|| spec.key_indices(args))?;
-        let index = keys.next().filter(|_| keys.next().is_none())?;
-        iter_args(request).nth(index).map(SlotId::of)
-    }
+fn slot_of_only_key(request: &[u8]) -> Option<SlotId> {
+    let mut args = iter_args(request);
+    let (name, key) = (args.next()?, args.next()?);
+    let row = table::find_by_name(name, Some(key))?;
+    is_independent(row.spec, || args.next().is_some()).then(|| SlotId::of(key))
 }

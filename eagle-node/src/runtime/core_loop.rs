@@ -50,7 +50,6 @@ use slab::Slab;
 
 use self::{
     accept::ListenerState,
-    idle::SpinPolicy,
     jobs::{JobResult, SubmittedJob},
     moves::LoadMeter,
 };
@@ -72,11 +71,12 @@ use crate::{
         event::{CoreActions, CoreEvent, ShutdownMode},
         hold,
         replication::SyncRequest,
-        rpc::message::PeerMessage,
+        rpc::{message::PeerMessage, serve},
     },
     engine::durability::StorageOp,
     origin::{ConnId, CoreId, TurnTime},
     os::ring_mesh::CoreMesh,
+    scheduling::spin::SpinPolicy,
 };
 
 pub(crate) use self::linger::{LINGER_BYTES_MAX, LINGERING_MAX};
@@ -153,6 +153,8 @@ struct CoreLoop {
     handles: NodeHandles,
     mesh: CoreMesh<Box<PeerMessage>>,
     lender: CoreLender,
+    /// A reused buffer for the messages that a turn takes.
+    received_messages: Vec<(CoreId, Box<PeerMessage>)>,
     /// This turn's messages that this thread will serve itself, on borrowed cores.
     inline_messages: Vec<(CoreId, Box<PeerMessage>)>,
     /// It borrowed a core in the last turn, so responses are waiting.
@@ -234,6 +236,7 @@ impl CoreLoop {
             handles: parts.handles,
             mesh: parts.mesh,
             lender: parts.lender,
+            received_messages: Vec::new(),
             inline_messages: Vec::new(),
             has_responses_from_borrowed_core: false,
             request_shutdown: parts.request_shutdown,
@@ -535,13 +538,20 @@ impl CoreLoop {
 
     /// Advances `now`, because a message may carry requests that were sent during this turn.
     fn take_messages(&mut self, now: &mut TurnTime) -> bool {
-        let mut any = false;
         for from in self.mesh.take_senders() {
             while let Some(message) = self.mesh.receive(from) {
-                any = true;
-                *now = self.handles.clock.now();
-                self.core.step(CoreEvent::Message { from, message }, *now, &mut self.actions);
+                self.received_messages.push((from, message));
             }
+        }
+        let any = !self.received_messages.is_empty();
+        if any {
+            *now = self.handles.clock.now();
+        }
+        if self.received_messages.len() > 1 {
+            serve::prefetch_messages(&self.core, &self.received_messages);
+        }
+        for (from, message) in self.received_messages.drain(..) {
+            self.core.step(CoreEvent::Message { from, message }, *now, &mut self.actions);
         }
         // Responses that this thread produced itself are no sign that more work is coming.
         self.has_new_work |= any && !self.has_responses_from_borrowed_core;
@@ -602,7 +612,7 @@ impl CoreLoop {
             let _ =
                 self.publish_sender.as_ref().map(|publish_sender| publish_sender.send(commands));
         }
-        self.post_messages(now);
+        self.post_messages();
         let mut actions = mem::take(&mut self.actions);
         actions.move_in.drain(..).for_each(|(conn, socket)| self.move_in(conn, socket));
         actions.close.drain(..).for_each(|conn| self.connections.close(conn));
@@ -680,7 +690,7 @@ impl CoreLoop {
 
     /// Posts messages. Cheap ones for sleeping cores are served on this thread, while the other
     /// cores work.
-    fn post_messages(&mut self, now: TurnTime) {
+    fn post_messages(&mut self) {
         (self.is_peer_queue_full, self.has_responses_from_borrowed_core) = (false, false);
         if self.actions.messages.is_empty() {
             return;
@@ -690,7 +700,7 @@ impl CoreLoop {
         let can_run_in_parallel = outgoing.len() > 1 && self.lender.cpus >= self.handles.cores;
         for (to, message) in outgoing.drain(..) {
             if !(can_run_in_parallel && message.outlasts_a_wakeup())
-                && self.lender.may_borrow(to, &message, now.mono_us)
+                && self.lender.may_borrow(to, &message)
             {
                 inline_messages.push((to, message));
             } else {

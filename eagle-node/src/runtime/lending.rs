@@ -19,7 +19,7 @@
 //! log stays on its core's node either way.
 
 use std::{
-    cell::UnsafeCell,
+    cell::{Cell, UnsafeCell},
     ptr::NonNull,
     sync::{
         Arc,
@@ -31,19 +31,11 @@ use super::{core_lock::CoreLocks, handles::NodeHandles};
 use crate::{
     core::{Core, event::CoreActions, hold::CoreAccess, rpc::message::PeerMessage},
     engine::replication::StreamBatch,
-    origin::CoreId,
+    origin::{CoreId, monotonic_ns},
     os::ring_mesh::{CoreMesh, CoreWaker},
     replication::primary::ReplEvent,
     shared::{heartbeat::CoreHeartbeats, holds::CoreSet},
 };
-
-/// The duration of a borrowed turn, in microseconds, above which waking the owner would have been
-/// better for the borrower's clients.
-const BORROWED_TURN_US_MAX: u64 = 100;
-/// After this many consecutive long turns a thread stops borrowing that core, for this many
-/// microseconds. A single long turn means little, because the thread may have been preempted.
-const LONG_TURNS_MAX: u8 = 3;
-const BORROW_PAUSE_US: u64 = 100_000;
 
 /// Creates the endpoints of all cores, given their NUMA nodes and the CPUs that they may use.
 pub(crate) fn create_lenders(
@@ -61,7 +53,7 @@ pub(crate) fn create_lenders(
         id,
         offers: offers.clone(),
         locks: locks.clone(),
-        borrow_stats: vec![BorrowStats::default(); offers.len()],
+        waited_ns: Cell::new(0),
         cpus,
         is_closed: false,
     };
@@ -75,29 +67,11 @@ pub(crate) struct CoreLender {
     id: CoreId,
     offers: Arc<[CoreOffer]>,
     locks: Arc<CoreLocks>,
-    /// Indexed by core.
-    borrow_stats: Vec<BorrowStats>,
+    /// How long the thread has waited for cores since its last load report.
+    pub(super) waited_ns: Cell<u64>,
     /// The number of CPUs that the process may use.
     pub(super) cpus: u16,
     is_closed: bool,
-}
-
-/// How long a thread's recent turns on a borrowed core were.
-#[derive(Clone, Copy, Debug, Default)]
-struct BorrowStats {
-    long_turns: u8,
-    /// Until when the thread does not borrow that core, in monotonic microseconds.
-    paused_until_us: u64,
-}
-
-impl BorrowStats {
-    fn record_turn(&mut self, started_us: u64, ended_us: u64) {
-        let is_long = ended_us.saturating_sub(started_us) > BORROWED_TURN_US_MAX;
-        self.long_turns = if is_long { self.long_turns.saturating_add(1) } else { 0 };
-        if self.long_turns >= LONG_TURNS_MAX {
-            self.paused_until_us = ended_us + BORROW_PAUSE_US;
-        }
-    }
 }
 
 /// The slot in which a thread offers its core. It has its own pair of cache lines, which CPUs fetch
@@ -158,7 +132,8 @@ impl OfferGuard<'_> {
         offer.is_open.store(false, Ordering::Relaxed);
         let has_all = others.is_empty() && locks.try_lock(*id, *id) || {
             self.heartbeat.set_borrowed(*id, true);
-            let has_all = locks.lock(*id, others);
+            let (start_ns, has_all) = (monotonic_ns(), locks.lock(*id, others));
+            self.lender.waited_ns.update(|ns| ns + monotonic_ns().saturating_sub(start_ns));
             self.heartbeat.set_borrowed(*id, false);
             has_all
         };
@@ -226,11 +201,10 @@ impl CoreLender {
     }
 
     /// Whether [`Self::borrow_and_serve`] is likely to take this message.
-    pub(super) fn may_borrow(&self, to: CoreId, message: &PeerMessage, now_us: u64) -> bool {
+    pub(super) fn may_borrow(&self, to: CoreId, message: &PeerMessage) -> bool {
         let offer = &self.offers[to.index()];
         offer.is_open.load(Ordering::Relaxed)
             && offer.numa_node == self.offers[self.id.index()].numa_node
-            && self.borrow_stats[to.index()].paused_until_us <= now_us
             && message.is_light()
     }
 
@@ -264,7 +238,6 @@ impl CoreLender {
         let now = handles.clock.now();
         let is_done = loan.core.serve_as_borrower(self.id, message, now, loan.actions);
         let may_keep_sleeping = loan.post(handles) && is_done;
-        self.borrow_stats[to.index()].record_turn(now.mono_us, handles.clock.mono_us());
         if !may_keep_sleeping {
             offer.is_open.store(false, Ordering::Relaxed);
             own_mesh.schedule_wake(to);
@@ -361,25 +334,5 @@ pub(super) fn propagate_to_replicas(actions: &mut CoreActions, handles: &NodeHan
     let stream = actions.replication_batches.drain(..).map(ReplEvent::Batch);
     for event in stream.chain(actions.ack_waits.drain(..).map(ReplEvent::WaitRequest)) {
         handles.replicas.deliver(event);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_consecutive_long_turns_stop_a_borrower() {
-        // After a pause, one more long turn starts the next pause. A short turn resets that.
-        let mut stats = BorrowStats::default();
-        let mut pauses_after = |turns: &[u64]| {
-            stats.paused_until_us = 0;
-            turns.iter().for_each(|took_us| stats.record_turn(1000, 1000 + took_us));
-            stats.paused_until_us > 0
-        };
-        assert!(!pauses_after(&[5, 4000, 5, 4000, 4000, 5]));
-        assert!(pauses_after(&[200, 200, 200]));
-        assert!(pauses_after(&[200]));
-        assert!(!pauses_after(&[5, 200]));
     }
 }

@@ -1,5 +1,5 @@
 //! The node-wide state of the policy that decides between holding cores and locking keys
-//! (`core::hold`).
+//! ([`crate::scheduling`]).
 
 pub(crate) mod pin_count;
 pub(crate) mod waiters;
@@ -9,16 +9,10 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use crate::origin::CoreId;
-
-/// The interval over which the node's rate of transactions is measured, in microseconds.
-const PERIOD_US: u64 = 100_000;
-/// Holds are saturated if this many threads wait for cores on average.
-const SATURATED_WAITERS: u64 = 2;
-/// Locks must exceed the rate of saturated holds by this many percent.
-const LOCKS_GAIN_PERCENT: u64 = 10;
-/// The time until locks are tried again after they have gained nothing, in microseconds.
-const PROBE_PAUSE_US: u64 = 10_000_000;
+use crate::{
+    origin::CoreId,
+    scheduling::{path, probe::SaturationProbe},
+};
 
 /// A set of the first [`CoreSet::CORES_MAX`] cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -136,42 +130,6 @@ pub struct SharedHoldPolicy {
     probe: Mutex<SaturationProbe>,
 }
 
-/// Compares the rates of holds and of locks once holds are saturated. Holds on many cores exclude
-/// each other, while locks on different keys do not. Which is faster depends on the keys and the
-/// machine, so it is measured.
-#[derive(Debug, Default)]
-struct SaturationProbe {
-    period_start_us: u64,
-    /// While locks are used: the transactions per second that holds reached.
-    hold_rate: Option<u64>,
-    /// Locks have been faster for at least one period.
-    has_gained: bool,
-    next_probe_us: u64,
-}
-
-impl SaturationProbe {
-    /// Ends a period. Returns whether the next one uses locks.
-    fn end_period(&mut self, transactions: u64, waited_us: u64, now_us: u64) -> bool {
-        let elapsed_us = now_us - std::mem::replace(&mut self.period_start_us, now_us);
-        let rate = transactions * 1_000_000 / elapsed_us;
-        match self.hold_rate {
-            None if waited_us >= SATURATED_WAITERS * elapsed_us && now_us >= self.next_probe_us => {
-                (self.hold_rate, self.has_gained) = (Some(rate), false);
-            }
-            None => {}
-            Some(hold_rate) if rate * 100 > hold_rate * (100 + LOCKS_GAIN_PERCENT) => {
-                self.has_gained = true;
-            }
-            Some(_) => {
-                // If locks were faster until now, the load has probably just dropped.
-                self.next_probe_us = if self.has_gained { 0 } else { now_us + PROBE_PAUSE_US };
-                self.hold_rate = None;
-            }
-        }
-        self.hold_rate.is_some()
-    }
-}
-
 impl SharedHoldPolicy {
     /// Records whether a core is busy with commands on single keys.
     pub(crate) fn set_busy(&self, id: CoreId, is_busy: bool) {
@@ -183,7 +141,7 @@ impl SharedHoldPolicy {
         self.transactions.fetch_add(transactions, Ordering::Relaxed);
         self.waited_us.fetch_add(waited_us, Ordering::Relaxed);
         if let Ok(mut probe) = self.probe.try_lock()
-            && mono_us >= probe.period_start_us + PERIOD_US
+            && probe.is_due(mono_us)
         {
             let [transactions, waited_us] =
                 [&self.transactions, &self.waited_us].map(|sum| sum.swap(0, Ordering::Relaxed));
@@ -197,20 +155,34 @@ impl SharedHoldPolicy {
         self.busy_cores.load().0 & cores.0 != 0 || self.prefers_locks.load(Ordering::Relaxed)
     }
 
-    /// Until this monotonic time, transactions that find a key locked queue in the lock table.
-    pub(crate) fn queue_until(&self, mono_us: u64) {
-        self.queue_until_us.store(mono_us, Ordering::Relaxed);
-    }
-
-    /// Whether they do so now.
-    pub(crate) fn is_queueing(&self, mono_us: u64) -> bool {
-        mono_us < self.queue_until_us.load(Ordering::Relaxed)
+    /// When a transaction whose keys have been locked since `since_us` retries. `None` if it queues.
+    pub(crate) fn retry_time(&self, since_us: u64, now_us: u64) -> Option<u64> {
+        if now_us < self.queue_until_us.load(Ordering::Relaxed) {
+            return None;
+        }
+        let delay_us = path::conflict_retry_us(now_us.saturating_sub(since_us));
+        if delay_us.is_none() {
+            self.queue_until_us.store(now_us + path::QUEUEING_US, Ordering::Relaxed);
+        }
+        Some(now_us + delay_us?)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::scheduling::probe::PERIOD_US;
+
+    #[test]
+    fn all_cores_queue_for_a_while_after_one_has_retried_in_vain() {
+        // The retries become rarer. Afterwards even a new conflict queues, until the period ends.
+        let shared = SharedHoldPolicy::default();
+        assert_eq!(shared.retry_time(1000, 1000), Some(1050));
+        assert_eq!(shared.retry_time(1000, 9000), Some(11_000));
+        assert_eq!(shared.retry_time(1000, 21_000), None);
+        assert_eq!(shared.retry_time(30_000, 30_000), None);
+        assert!(shared.retry_time(300_000, 300_000).is_some());
+    }
 
     #[test]
     fn saturated_holds_yield_to_locks_while_those_are_faster() {

@@ -169,7 +169,7 @@ impl SimNode {
         (state.cores, state.acquired) = (NonNull::new(self.cores.as_mut_ptr()), wanted);
         drop(state);
         if !wanted.is_empty() {
-            hold::resume(&mut self.cores[core], wanted, 0, now);
+            hold::resume(&mut self.cores[core], wanted, now);
         }
     }
 

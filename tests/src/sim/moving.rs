@@ -89,16 +89,16 @@ impl SimNode {
 
     /// Sometimes asks a core to move one of its clients, and reports a load.
     pub(super) fn start_random_move(&mut self, core: usize) {
-        let (now_us, interval) = (self.now().mono_us, self.moving.interval);
+        let (now, interval) = (self.now(), self.moving.interval);
         let Some(rng) = self.moving.rng.as_mut().filter(|_| interval > 0) else { return };
         if rng.u64(..interval) > 0 {
             return;
         }
         let (to, core) = (CoreId(rng.u16(..self.params.cores)), &mut self.cores[core]);
-        moves::steering::report_load(core, [0, 60, 100][rng.usize(..3)] * 1000, 100_000);
+        moves::steering::report_load(core, ([0, 60, 100][rng.usize(..3)] * 1000, 0), 100_000, now);
         let clients: Vec<ConnId> = core.sessions().map(|session| session.conn).collect();
         if let Some(conn) = rng.choice(clients) {
-            moves::force(core, conn, to, now_us + rng.u64(1000..60_000));
+            moves::force(core, conn, to, now.mono_us + rng.u64(1000..60_000));
         }
     }
 

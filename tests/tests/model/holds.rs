@@ -10,7 +10,7 @@ mod shipping;
 mod synced;
 mod tracking;
 
-use eagle_node::{config::Config, origin::ConnId};
+use eagle_node::{config::Config, core::moves::steering::report_load, origin::ConnId};
 use eagle_resp::RespValue;
 use eagle_tests::{
     raw_client::encode,
@@ -289,17 +289,23 @@ fn transactions_stay_atomic_when_they_take_their_locks_midway() {
 fn a_core_that_is_busy_with_single_keys_is_only_held_for_scripts_on_all_keys() {
     // Once its long pipeline has ended, it is held for `MGET` again.
     let mut sim = holding(SimNode::new(SimParams { is_durable: false, ..params(5) }));
+    sim.enable_moves(0);
     let ([at, pipelining], [a, b, _]) =
         ([0, 1].map(|core| sim.connect(core)), keys_by_core(&sim, "k"));
     let flood = format!("GET {b}\r\n").repeat(40_000);
     sim.deliver(pipelining, flood.as_bytes());
     sim.run_until(40, |_| false);
+    let report = |sim: &mut SimNode, busy_us| {
+        let now = sim.now();
+        report_load(&mut sim.cores[1], (busy_us, 0), 100_000, now);
+    };
+    report(&mut sim, 100_000);
     sim.request(at, &["MGET", &a, &b]);
     assert_eq!(direct_count(&sim), 0);
     sim.request(at, &["EVAL", "return redis.call('GET', ARGV[1])", "0", &b]);
     assert_eq!(direct_count(&sim), 1);
     assert!(sim.run_until(20_000, |sim| !sim.cores[1].has_work()));
-    sim.run_until(100, |_| false);
+    report(&mut sim, 0);
     sim.request(at, &["MGET", &a, &b]);
     assert_eq!(direct_count(&sim), 2);
 }

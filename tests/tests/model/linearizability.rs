@@ -4,6 +4,7 @@
 //!
 //! `EAGLE_SEED=n` repeats the history that a failure printed.
 
+mod lagging_replica;
 mod pipelines;
 mod recorder;
 mod replica;

@@ -237,7 +237,8 @@ fn one_thread_serves_a_small_node_until_it_is_saturated() {
     let mut sim = SimNode::with_config(params, Config::default());
     sim.set_holding(true);
     sim.enable_moves(0);
-    report_load(&mut sim.cores[0], 0, 100_000);
+    let now = sim.now();
+    report_load(&mut sim.cores[0], (0, 0), 100_000, now);
     let (client, keys) = (sim.connect(1), (0..100).map(|number| format!("key{number}")));
     for key in keys.clone() {
         sim.request(client, &["RPUSH", &key, "item"]);
@@ -254,7 +255,8 @@ fn one_thread_serves_a_small_node_until_it_is_saturated() {
     assert!(!is_sent(&mut sim, "LPOS KEY item"));
     assert!(!is_sent(&mut sim, &format!("RPUSH KEY{}", " another-item".repeat(2000))));
     assert!(is_sent(&mut sim, "LPOS KEY item") && !is_sent(&mut sim, "LLEN KEY"));
-    report_load(&mut sim.cores[0], 100_000, 100_000);
+    let now = sim.now();
+    report_load(&mut sim.cores[0], (100_000, 0), 100_000, now);
     assert!(is_sent(&mut sim, "LLEN KEY"));
 }
 

@@ -17,7 +17,8 @@ use super::{
 };
 use crate::{
     client::request_parser::{iter_args, split_args},
-    core::transaction::multi::stream_batch,
+    core::transaction::multi::{stream_batch, stream_parts::PartList},
+    origin::CoreId,
     table::{self, FoundCommand},
 };
 
@@ -66,16 +67,21 @@ impl CommandPipeline {
     /// Buffers commands of the primary as one transaction ([`stream_batch`]), after a flush.
     pub(crate) fn replay_batch<'r>(
         &mut self,
-        mut requests: impl Iterator<Item = &'r [u8]>,
+        requests: impl Iterator<Item = (&'r [u8], Option<CoreId>)>,
         count: usize,
     ) -> Result<(), PipelineError> {
         debug_assert!(self.out.is_empty(), "earlier requests were flushed");
         self.replay.is_in_batch = true;
-        requests.try_for_each(|request| self.replay(request))?;
+        let mut parts = PartList::default();
+        for (request, shard) in requests {
+            let start = self.out.len();
+            self.replay(request)?;
+            parts.add(shard, start..self.out.len());
+        }
         self.replay.is_in_batch = false;
         // All of them may have been skipped.
         if !self.out.is_empty() {
-            stream_batch::wrap(&mut self.out, count);
+            stream_batch::wrap(&mut self.out, count, &parts);
         }
         Ok(())
     }

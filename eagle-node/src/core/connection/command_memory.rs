@@ -195,7 +195,7 @@ impl Core {
             let is_fetched = spec.is_some_and(fetches_values);
             let counter = if is_fetched { &memory.fetched } else { &memory.responses };
             let reservation = counter.reserve(bytes).owned_by(&memory.in_messages);
-            self.peers.links[to.index()].outbox.growing.reservations.push(reservation);
+            self.peers.links[to.index()].outbox.growing().reservations.push(reservation);
             self.peers.large_bytes_in_turn += bytes;
         }
     }

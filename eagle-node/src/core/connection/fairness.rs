@@ -121,6 +121,11 @@ impl FairScheduler {
         self.interactive.current += usize::from(is_interactive(session));
     }
 
+    /// Uses up the budget of this turn, so that its messages are posted soon.
+    pub(crate) fn exhaust_turn(&mut self) {
+        self.turn_start_ns = 1;
+    }
+
     /// Ends a turn that leaves `backlog` connections with unexecuted requests.
     pub(crate) fn end_turn(&mut self, backlog: usize, now: TurnTime) {
         self.turn_start_ns = 0;

@@ -46,7 +46,6 @@ use crate::{
     config::Config,
     core::{
         connection::state::{HoldWaits, WatchSet},
-        moves::placement::ConnectionPlacement,
         notify::tables::{ClientSubscriptions, ClientTracking},
         order::state::OrderState,
         replication::ReplicaHandshake,
@@ -55,6 +54,7 @@ use crate::{
     engine::request::{RequestSource, SlotCheck},
     log,
     origin::{self, ConnId, CoreId, PeerAddr, TurnTime},
+    scheduling::placement::ConnectionPlacement,
     shared::cluster::migration::{IncomingMigration, keys::FencingToken},
 };
 
@@ -542,8 +542,7 @@ impl Session {
 /// The limits on a session's requests.
 pub(crate) fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits {
     if session.options.source.is_replayed() {
-        let (bulk_len_max, args_max) = (usize::MAX, usize::MAX);
-        return DecodeLimits { bulk_len_max, args_max, ..DecodeLimits::default() };
+        return replayed_limits();
     }
     DecodeLimits {
         bulk_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
@@ -551,6 +550,11 @@ pub(crate) fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits
         authenticated: session.is_authenticated(),
         ..DecodeLimits::default()
     }
+}
+
+/// The same for requests that another server has accepted.
+pub(crate) fn replayed_limits() -> DecodeLimits {
+    DecodeLimits { bulk_len_max: usize::MAX, args_max: usize::MAX, ..DecodeLimits::default() }
 }
 
 /// Log lines identify this connection until the span is dropped.

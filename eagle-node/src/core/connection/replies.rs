@@ -154,6 +154,11 @@ impl ReplyQueue {
         recent || earlier
     }
 
+    /// Records an error that is not at the start of its slot.
+    pub(crate) fn record_inner_error(&mut self) {
+        self.has_error[0] = true;
+    }
+
     /// Grows or rotates `out` once it holds many bytes.
     #[cold]
     fn grow_or_rotate(&mut self) {

@@ -2,28 +2,14 @@
 //! result. Messages and key locks can do everything, and are the fallback.
 //!
 //! [`ExecutionPath::obstacle`] is the table of what each other path cannot do. Among the possible
-//! ones, [`choose_path`] decides for a transaction. The last two rows show once it has its cores:
-//!
-//! | situation | choice |
-//! | --- | --- |
-//! | a script that may use any key | holds: its locks would stop all cores for longer |
-//! | one of its cores is busy with commands on single keys | locks, so that those run in parallel |
-//! | several threads wait for cores all the time | locks, while they reach a higher rate ([`crate::shared::holds`]) |
-//! | scripts compute for long between their calls | locks, so that they run in parallel |
-//! | its keys are on one shard, and it would lock them | is shipped to that shard's core instead (`transaction::shipping`) |
-//! | its keys are on one shard, and the node needs more than one thread | is shipped, if it is a long script or the node has many CPUs |
-//! | a shard's writes are waiting for the disk | a writer retries for `WRITE_WAIT_US_MAX`, then locks |
-//! | a key is locked | retries for `CONFLICT_WAIT_US_MAX`, then queues in the lock table |
-//!
-//! A command on one shard is sent there, unless that core is idle, and its pipeline is mixed or one
-//! thread is enough for the node (`hold::pipeline`).
+//! ones, [`choose_path`] decides for a transaction, with [`crate::scheduling`].
 
 use self::ExecutionPath::{Hold, HoldForStream, Lend, Move, Ship, StreamValue};
 use crate::{
     core::{
         Core,
         connection::Session,
-        hold::{batch, policy::gains_from_parallelism},
+        hold::batch,
         tiering,
         transaction::{
             key_analysis::KeyScope,
@@ -31,7 +17,8 @@ use crate::{
         },
     },
     engine::durability::commit_gate::DurabilityLevel,
-    origin::{CoreId, TurnTime},
+    origin::CoreId,
+    scheduling::path::{self, PreferredPath, WorkKind},
     shared::holds::CoreSet,
 };
 
@@ -173,7 +160,6 @@ pub(crate) fn choose_path(
     home: &mut Core,
     session: &Session,
     plan: &TransactionPlan,
-    now: TurnTime,
 ) -> TransactionPath {
     use TransactionKind::{Command, Exec, Script, StreamBatch};
     use TransactionNeeds as Needs;
@@ -183,7 +169,7 @@ pub(crate) fn choose_path(
             && !plan.needs(Needs::CLIENT_CORE | Needs::SEVERAL_TURNS)
             && Ship.is_possible(home, session)
             && (session.replies.has_pending()
-                || core != home.id && prefers_shipping(home, session, core, kind == Script, now))
+                || core != home.id && prefers_shipping(home, session, core))
         {
             return TransactionPath::Shipped(core);
         }
@@ -192,10 +178,7 @@ pub(crate) fn choose_path(
             return TransactionPath::Local;
         }
     }
-    // With locks, such a script runs in parallel with others.
-    if kind == Script && plan.scope() != KeyScope::All && home.hold.script_costs.prefers_locks(now)
-        || plan.needs(Needs::SEVERAL_TURNS | Needs::LIBRARIES | Needs::NEW_LINK)
-    {
+    if plan.needs(Needs::SEVERAL_TURNS | Needs::LIBRARIES | Needs::NEW_LINK) {
         return TransactionPath::Locks(None);
     }
     let obstacle = match kind {
@@ -212,22 +195,22 @@ pub(crate) fn choose_path(
 
 /// Whether these cores are within reach, and the policy prefers holding them.
 pub(crate) fn may_hold(home: &mut Core, cores: CoreSet, scope: KeyScope) -> bool {
-    let stops_others = scope != KeyScope::All && !cores.without(home.id).is_empty();
+    let work = if scope == KeyScope::All { WorkKind::AnyKey } else { WorkKind::Transaction };
     cores.difference(home.hold.reachable()).is_empty()
-        && !(stops_others && home.shared.holds.prefers_locks(cores))
+        && (cores.without(home.id).is_empty()
+            || preferred_path(home, work, cores) == PreferredPath::Hold)
+}
+
+fn preferred_path(home: &Core, work: WorkKind, cores: CoreSet) -> PreferredPath {
+    path::choose(&home.hold.load, work, home.shared.holds.prefers_locks(cores))
 }
 
 /// Whether a script or an `EXEC` whose keys are all on another core had better be shipped there.
-fn prefers_shipping(
-    home: &mut Core,
-    session: &Session,
-    owner: CoreId,
-    is_script: bool,
-    now: TurnTime,
-) -> bool {
+fn prefers_shipping(home: &mut Core, session: &Session, owner: CoreId) -> bool {
     // Its reply then waits for the sync of one shard only.
     waits_for_syncs(home, session)
-        || gains_from_parallelism(home, is_script, now)
+        || preferred_path(home, WorkKind::OneShard, CoreSet::from_iter([owner]))
+            == PreferredPath::Ship
         || !ExecutionPath::Hold.is_possible(home, session)
-        || !may_hold(home, CoreSet::from_iter([owner]), KeyScope::Declared)
+        || !home.hold.reachable().contains(owner)
 }

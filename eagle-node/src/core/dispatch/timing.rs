@@ -196,7 +196,7 @@ impl Core {
             cost,
             logged_args,
         };
-        self.peers.links[from.index()].outbox.growing.slowlog_parts.push(part);
+        self.peers.links[from.index()].outbox.growing().slowlog_parts.push(part);
     }
 
     /// Records a costly part that another core executed for one of this core's clients.
@@ -325,7 +325,7 @@ impl Core {
                 if from == self.id {
                     self.ongoing.fan_outs.add_part_time(fan_out, ns);
                 } else {
-                    self.peers.links[from.index()].outbox.growing.part_times.push((fan_out, ns));
+                    self.peers.links[from.index()].outbox.growing().part_times.push((fan_out, ns));
                 }
             }
         }

@@ -90,7 +90,7 @@ impl<'a> DirectCommand<'a> {
             reply_bytes_max = direct::reply_bytes_max(home, context);
             CommandTransaction::Enclosing
         } else {
-            let path = choose_path(home, session, plan, now);
+            let path = choose_path(home, session, plan);
             match direct::begin(home, session, (plan, path), now) {
                 HoldOutcome::Direct if batch::is_open(home) => CommandTransaction::Batch,
                 HoldOutcome::Direct => CommandTransaction::Own,

@@ -36,7 +36,7 @@ use eagle_shard::{
     },
 };
 
-use super::{batch, collect_stream, core_at, policy, use_core};
+use super::{batch, collect_stream, core_at, use_core};
 use crate::{
     core::{
         Core,
@@ -60,6 +60,7 @@ use crate::{
         request::{LockRange, RequestContext, RequestKind, RequestMeta, RequestScope},
     },
     origin::{ConnId, CoreId, TurnTime},
+    scheduling::path::write_retry_us,
     shared::holds::CoreSet,
     table::CommandRow,
 };
@@ -178,17 +179,15 @@ fn try_begin(
         // Its reply would have to wait for that write with locks too.
         CoreReadiness::StageIsFull if writes => {
             let since_us = *session.hold_waits.for_write_since_us.get_or_insert(now.mono_us);
-            let Some(due_us) = policy::write_retry_time(since_us, now) else {
-                return Err("disk");
-            };
-            home.hold.retry_at(session, due_us);
+            let delay_us = write_retry_us(now.mono_us.saturating_sub(since_us)).ok_or("disk")?;
+            home.hold.retry_at(session, now.mono_us + delay_us);
             return Ok(HoldOutcome::Waits);
         }
         _ => return Err("not_serving"),
     }
     if cores.iter().any(|id| has_conflict(home, id, conn, plan)) {
         let since_us = *session.hold_waits.for_unlock_since_us.get_or_insert(now.mono_us);
-        let retry = || policy::retry_time(&home.shared.holds, since_us, now);
+        let retry = || home.shared.holds.retry_time(since_us, now.mono_us);
         let Some(due_us) = (!others.is_empty()).then(retry).flatten() else {
             return Err("locked_keys");
         };

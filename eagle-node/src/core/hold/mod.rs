@@ -10,7 +10,7 @@
 //!
 //! A thread keeps the cores for further transactions until its turn ends, or until it has other
 //! work that may take long. Between two transactions, a held core is in the state of any core in
-//! the middle of a turn. `policy` decides when the lock table is the better choice.
+//! the middle of a turn. [`crate::scheduling`] decides when the lock table is the better choice.
 //!
 //! Invariants:
 //! - Within a turn a thread only tries to acquire a core. It waits between turns, when it has
@@ -24,7 +24,6 @@
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | `policy` | when a transaction holds cores |
 //! | `direct` | a transaction on held cores: its checks, calls and commit |
 //! | `command` | a multi-shard command as such a transaction, or as a part of one |
 //! | `batch` | one commit for consecutive transactions of a pipeline |
@@ -37,7 +36,6 @@ pub(crate) mod batch;
 pub(crate) mod command;
 pub(crate) mod direct;
 pub(crate) mod pipeline;
-pub(crate) mod policy;
 pub(crate) mod watch;
 
 use eagle_shard::{
@@ -46,12 +44,7 @@ use eagle_shard::{
 };
 use smallvec::{SmallVec, smallvec};
 
-use self::{
-    batch::TransactionBatch,
-    command::CommandBuffers,
-    direct::DirectTransaction,
-    policy::{LoadMonitor, ScriptCosts},
-};
+use self::{batch::TransactionBatch, command::CommandBuffers, direct::DirectTransaction};
 use crate::{
     core::{
         Core,
@@ -62,6 +55,7 @@ use crate::{
     },
     engine::replication::StreamBatch,
     origin::{ConnId, CoreId, TurnTime},
+    scheduling::load::NodeLoad,
     shared::holds::CoreSet,
 };
 
@@ -114,10 +108,7 @@ pub(crate) struct HoldState {
     pub(super) retry_us: Option<u64>,
     /// The last wall-clock time at which this core has run.
     pub(super) last_time: UnixMs,
-    pub(super) load: LoadMonitor,
-    /// The sum of all threads' loads, in percent, as this core last saw it.
-    pub(super) node_load: u32,
-    pub(super) script_costs: ScriptCosts,
+    pub(super) load: NodeLoad,
     batch: TransactionBatch,
     pub(super) buffers: Option<Box<CommandBuffers>>,
 }
@@ -240,10 +231,7 @@ pub fn wanted_cores(home: &Core) -> CoreSet {
 
 /// Resumes the waiting sessions once the thread has `acquired` the [`wanted_cores`], or has given
 /// up. `now` must have been read after that. A turn must follow at once, and releases the cores.
-///
-/// `waited_us` is the time for which the thread's CPU was idle because of that.
-pub fn resume(home: &mut Core, acquired: CoreSet, waited_us: u64, now: TurnTime) {
-    home.hold.load.waited_us += waited_us;
+pub fn resume(home: &mut Core, acquired: CoreSet, now: TurnTime) {
     home.hold.wanted = CoreSet::default();
     for id in acquired.iter() {
         home.hold.adopt(id, UnixMs(u64::MAX));
@@ -333,8 +321,8 @@ fn release_held(home: &mut Core, now: TurnTime) {
     for id in std::mem::take(&mut hold.held).iter() {
         let deadline_us = hold.deadlines_us[id.index()];
         let (core, actions) = hold.held_core(id);
-        let events = core.peers.links[home.id.index()].outbox.events();
-        if !events.is_empty() {
+        if core.peers.links[home.id.index()].outbox.has_events() {
+            let events = core.peers.links[home.id.index()].outbox.events();
             events.move_invalidations_to(&mut home.ongoing.keyspace_events.local_events);
         }
         let may_sleep = !used.contains(id) || end_held_turn(core, deadline_us, now, actions);
@@ -386,7 +374,7 @@ fn end_held_turn(
     }
     // Its own thread ends the turn. Only events and invalidations cannot wait for that.
     core.metrics.timing.suspend();
-    let has_events = |link: &PeerLink| !link.outbox.growing.events.is_empty();
+    let has_events = |link: &PeerLink| link.outbox.has_events();
     if !core.ongoing.keyspace_events.local_events.is_empty()
         || core.peers.links.active().any(has_events)
     {

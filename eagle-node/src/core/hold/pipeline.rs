@@ -18,7 +18,6 @@ use smallvec::SmallVec;
 use super::{
     collect_stream, core_at,
     direct::{self, CoreReadiness},
-    policy::{DIRECT_BYTES_MAX, is_idle},
 };
 use crate::{
     core::{
@@ -33,20 +32,25 @@ use crate::{
         request::{PipelineRole, RequestContext, RequestId, RequestMeta},
     },
     origin::{CoreId, TurnTime},
+    scheduling::{
+        load::BUSY_LOAD,
+        path::{self, DIRECT_BYTES_MAX, PreferredPath, WorkKind},
+    },
     shared::holds::CoreSet,
 };
 
 /// Whether a command with this role tries to hold its core.
 #[inline]
 pub(crate) fn applies(home: &Core, role: PipelineRole) -> bool {
-    role == PipelineRole::Mixed || home.hold.load.serves_node
+    let work = if role == PipelineRole::Mixed { WorkKind::MixedCommand } else { WorkKind::Command };
+    path::choose(&home.hold.load, work, false) == PreferredPath::Hold
 }
 
 /// Acquires a core if it is idle. Never waits.
 #[inline]
 fn try_hold(home: &mut Core, id: CoreId, now: TurnTime) -> bool {
     home.hold.held.contains(id)
-        || is_idle(home, id)
+        || (!home.sessions.moves.is_enabled || home.shared.moves.load(id) < BUSY_LOAD)
             && home.hold.reachable().contains(id)
             && home.hold.try_acquire(CoreSet::from_iter([id]), now)
 }

@@ -5,7 +5,6 @@ use eagle_resp::Args;
 use super::{
     core_at,
     direct::{self, HoldOutcome},
-    policy,
 };
 use crate::{
     core::{
@@ -16,6 +15,7 @@ use crate::{
         transaction::{key_analysis::KeyScope, plan::TransactionPlan},
     },
     origin::TurnTime,
+    scheduling::path::DIRECT_ITEMS_MAX,
 };
 
 /// Tries to watch keys as a direct transaction, which also ends here.
@@ -30,15 +30,15 @@ pub(crate) fn add(
         session.stop_reason = StopReason::AwaitsReplies;
         return HoldOutcome::Waits;
     }
-    let reach = steering::reach_of_transaction(home, (KeyScope::Declared, false), keys.iter(), now);
+    let reach = steering::reach_of_transaction(home, KeyScope::Declared, keys.iter());
     if reach.is_some_and(|reach| steering::observe(home, session, reach, now)) {
         return HoldOutcome::Waits;
     }
-    if keys.len() > policy::DIRECT_ITEMS_MAX || !ExecutionPath::Hold.is_possible(home, session) {
+    if keys.len() > DIRECT_ITEMS_MAX || !ExecutionPath::Hold.is_possible(home, session) {
         return HoldOutcome::UsesLocks;
     }
     let plan = TransactionPlan::for_reading(home, keys);
-    let path = choose_path(home, session, &plan, now);
+    let path = choose_path(home, session, &plan);
     let (outcome, client) =
         (direct::begin(home, session, (&plan, path), now), (home.id, session.conn));
     if outcome == HoldOutcome::Direct {

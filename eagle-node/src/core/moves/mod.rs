@@ -7,7 +7,6 @@
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | [`placement`] | the policy: where a connection belongs |
 //! | [`steering`] | supplies the policy's inputs, and starts moves |
 //! | `pins` | keeps clients in place while something is on its way to them |
 //!
@@ -23,7 +22,6 @@
 //!   pins, this makes each client appear on exactly one core ([`crate::shared::moves`]).
 
 pub(crate) mod pins;
-pub mod placement;
 pub mod steering;
 
 use std::any::Any;
@@ -43,6 +41,7 @@ use crate::{
     },
     engine::request::RequestKind,
     origin::{ConnId, CoreId, TurnTime},
+    scheduling::HostSize,
     shared::{
         SharedState,
         moves::{CachedAddresses, MovePin, PinScope, Transfer},
@@ -66,9 +65,6 @@ pub type MovedSocket = Box<dyn Any + Send>;
 #[derive(Debug, Default)]
 pub(crate) struct MoveState {
     pub(crate) is_enabled: bool,
-    pub(super) has_own_cpus: bool,
-    /// The CPUs of the process, at least 1.
-    pub(crate) cpus: u16,
     departures: Vec<Departure>,
     /// When the departures are retried, in monotonic microseconds.
     pub(super) poll_us: Option<u64>,
@@ -135,8 +131,8 @@ impl Session {
 /// Lets connections move to and from a core. `cpus` is the number of the process's CPUs.
 pub fn enable(core: &mut Core, cpus: u16) {
     core.shared.moves.init(core.cores);
-    let moves = &mut core.sessions.moves;
-    (moves.is_enabled, moves.has_own_cpus, moves.cpus) = (true, cpus >= core.cores, cpus.max(1));
+    core.sessions.moves.is_enabled = true;
+    core.hold.load.host = HostSize { cores: core.cores, cpus: cpus.max(1) };
 }
 
 /// Sets an unused connection ID aside for one arrival, which [`CoreActions::move_in`] reports.

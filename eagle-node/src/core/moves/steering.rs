@@ -1,49 +1,47 @@
 //! Feeds the placement policy with each connection's requests and each thread's load, and starts
 //! the moves that it decides on.
 
-use super::placement::{NodeView, RequestReach, SATURATED_LOAD};
 use crate::{
     core::{
-        Core, connection::Session, dispatch::paths::ExecutionPath, hold,
+        Core, connection::Session, dispatch::paths::ExecutionPath,
         transaction::key_analysis::KeyScope,
     },
     engine::request::{PipelineRole, RequestContext},
     origin::{CoreId, TurnTime},
+    scheduling::{
+        HostSize, load,
+        path::{self, PreferredPath, WorkKind},
+        placement::{self, NodeView, RequestReach},
+    },
 };
 
-/// The load is a moving average over about this many microseconds.
-const LOAD_HORIZON_US: u64 = 40_000;
-/// A saturated thread sheds up to one in this many of its connections for each load report.
-const SHED_DIVISOR: usize = 16;
-
-/// With fewer clients than this for each core, a thread has too few requests to batch them.
-const BATCHING_CLIENTS_PER_CORE: usize = 4;
-
-/// Records that a core's thread was busy for `busy_us` of the last `elapsed_us` microseconds.
-pub fn report_load(core: &mut Core, busy_us: u64, elapsed_us: u64) {
-    let percent = (100 * busy_us / elapsed_us.max(1)).min(100);
-    let (before, weight) = (core.shared.moves.load(core.id), elapsed_us.min(LOAD_HORIZON_US));
-    let sum = percent * weight + u64::from(before) * (LOAD_HORIZON_US - weight);
-    let load = (sum / LOAD_HORIZON_US) as u8;
-    if load != before {
-        core.shared.moves.set_load(core.id, load);
+/// Records how much of the last `elapsed_us` microseconds a core's thread has worked, and has
+/// waited for cores.
+pub fn report_load(
+    core: &mut Core,
+    (busy_us, waited_us): (u64, u64),
+    elapsed_us: u64,
+    now: TurnTime,
+) {
+    let (before, shared) = (core.hold.load, &core.shared);
+    // With more cores than CPUs, other threads use the CPU meanwhile.
+    let waited_us = if before.host.has_own_cpus() { waited_us } else { 0 };
+    let own = load::average(before.own, busy_us + waited_us, elapsed_us);
+    if own != before.own {
+        shared.moves.set_load(core.id, own);
     }
-    let loads = (0..core.cores).map(|id| u32::from(core.shared.moves.load(CoreId(id))));
-    core.hold.node_load = loads.sum();
-    core.hold.load.serves_node = core.config.moves_connections
-        && core.config.lends_cores
-        && !hold::policy::spreads_pipelines(core)
-        && gathering_core(core) == core.id
-        && (load < SATURATED_LOAD || core.sessions.moves.cpus == 1);
-    // A single connection would only saturate another thread.
-    let others = core.sessions.open_count.saturating_sub(1);
-    core.sessions.moves.shed_budget =
-        if load >= SATURATED_LOAD { others.div_ceil(SHED_DIVISOR) } else { 0 };
-}
-
-/// The gathering core is also a batching core, so that its connections stay when the load rises.
-fn gathering_core(core: &Core) -> CoreId {
-    core.shared.moves.gathering_core(CoreId(core.id.0 % core.sessions.moves.cpus.max(1)))
+    let total = (0..core.cores).map(|id| u32::from(shared.moves.load(CoreId(id)))).sum();
+    let may_gather = core.config.moves_connections && core.config.lends_cores;
+    core.hold
+        .load
+        .update(own, total, || may_gather && shared.moves.gathering_core(core.id) == core.id);
+    if core.hold.load.is_busy != before.is_busy {
+        shared.holds.set_busy(core.id, core.hold.load.is_busy);
+    }
+    if before.transactions > 0 {
+        shared.holds.record_load(before.transactions, waited_us, now.mono_us);
+    }
+    core.sessions.moves.shed_budget = placement::shed_budget(own, core.sessions.open_count);
 }
 
 /// Counts a data command. `owner` is the core that has all its keys, if one has. Returns true if
@@ -60,8 +58,7 @@ pub(crate) fn observe_command(
     }
     let reach = match (owner, context.meta.spec.route) {
         (Some(owner), _)
-            if context.meta.role == PipelineRole::Mixed
-                && !hold::policy::spreads_pipelines(core) =>
+            if context.meta.role == PipelineRole::Mixed && !core.hold.load.host.is_large() =>
         {
             RequestReach::HeldShard(owner)
         }
@@ -77,9 +74,8 @@ pub(crate) fn observe_command(
 /// or connections never move.
 pub(crate) fn reach_of_transaction<'k>(
     core: &Core,
-    (scope, is_script): (KeyScope, bool),
+    scope: KeyScope,
     keys: impl Iterator<Item = &'k [u8]>,
-    now: TurnTime,
 ) -> Option<RequestReach> {
     let mut owners = keys.map(|key| core.colocation.shard_of_key(key));
     match scope {
@@ -90,7 +86,9 @@ pub(crate) fn reach_of_transaction<'k>(
             let first = owners.next()?;
             Some(if !owners.all(|owner| owner == first) {
                 RequestReach::Several
-            } else if hold::policy::gains_from_parallelism(core, is_script, now) {
+            } else if path::choose(&core.hold.load, WorkKind::OneShard, false)
+                == PreferredPath::Ship
+            {
                 RequestReach::Shard(first)
             } else {
                 RequestReach::HeldShard(first)
@@ -125,7 +123,7 @@ fn end_window(core: &mut Core, session: &mut Session, now: TurnTime) -> bool {
         return false;
     }
     let may_hold = ExecutionPath::Hold.is_possible(core, session);
-    let random = CoreId(core.rng.u16(..core.cores.min(core.sessions.moves.cpus)));
+    let random = CoreId(core.rng.u16(..core.cores.min(core.hold.load.host.cpus)));
     let node = CoreView { core, may_hold, random };
     let Some(decision) = session.placement.decide(&node, now.mono_us) else { return false };
     core.sessions.moves.shed_budget -= usize::from(decision.is_shed);
@@ -145,12 +143,8 @@ impl NodeView for CoreView<'_> {
         self.core.id
     }
 
-    fn cores(&self) -> u16 {
-        self.core.cores
-    }
-
-    fn cpus(&self) -> u16 {
-        self.core.sessions.moves.cpus
+    fn host(&self) -> HostSize {
+        self.core.hold.load.host
     }
 
     fn load(&self, id: CoreId) -> u8 {
@@ -158,14 +152,7 @@ impl NodeView for CoreView<'_> {
     }
 
     fn gathering_core(&self) -> Option<CoreId> {
-        self.may_hold.then(|| gathering_core(self.core))
-    }
-
-    fn batching_core(&self) -> Option<CoreId> {
-        let (core, cpus) = (self.core, self.core.sessions.moves.cpus);
-        let has_many_clients =
-            core.shared.client_count() >= BATCHING_CLIENTS_PER_CORE * usize::from(core.cores);
-        (core.id.0 >= cpus && has_many_clients).then(|| CoreId(core.id.0 % cpus))
+        self.may_hold.then(|| self.core.shared.moves.gathering_core(self.core.id))
     }
 
     fn shed_candidate(&self) -> Option<CoreId> {

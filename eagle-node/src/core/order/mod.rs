@@ -240,6 +240,7 @@ pub(crate) fn on_notice(core: &mut Core, id: RequestId, notice: OrderNotice) {
             reads.discard_after(request, &mut session.replies);
         }
         (OrderNotice::KeyChanged, None) => {}
+        (OrderNotice::HasError, _) => session.replies.record_inner_error(),
         (OrderNotice::Applied, _) => {
             session.replies.mark_applied(request);
             advance(core, conn);

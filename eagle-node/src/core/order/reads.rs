@@ -41,7 +41,7 @@ pub(crate) fn check(core: &mut Core, from: CoreId, id: RequestId, context: &Requ
     {
         core.peers.links[from.index()]
             .outbox
-            .growing
+            .growing()
             .order_notices
             .push((id, OrderNotice::KeyChanged));
     }

@@ -210,8 +210,8 @@ impl Core {
         }
         while let Some((to, position)) = self.engine.rounds.messages.pop() {
             match (&mut self.peers.links[to.index()].outbox, position) {
-                (outbox, Some(position)) => outbox.growing.sync_request = Some(position),
-                (outbox, None) => outbox.growing.reports_sync = true,
+                (outbox, Some(position)) => outbox.growing().sync_request = Some(position),
+                (outbox, None) => outbox.growing().reports_sync = true,
             }
         }
     }

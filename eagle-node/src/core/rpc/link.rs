@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::{message::PeerMessage, outbox::PeerOutbox};
 use crate::{
-    core::rpc::message::{LARGE_BUFFER_BYTES, OrderNotice},
+    core::rpc::message::{LARGE_BUFFER_BYTES, OrderNotice, PeerResponse},
     engine::{
         durability::commit_gate::{DurabilityLevel, DurablePosition},
         request::{PipelineRole, RequestId},
@@ -68,11 +68,6 @@ impl LinkTable {
             link.is_active = !link.outbox.is_empty();
             link.is_active
         });
-    }
-
-    /// Frees the buffers that are kept for reuse.
-    pub(crate) fn release_buffers(&mut self) {
-        self.links.iter_mut().for_each(|link| link.outbox.release_buffers());
     }
 }
 
@@ -131,6 +126,13 @@ impl PeerLink {
     /// Whether an ordinary command may send another request.
     pub(crate) fn has_credit(&self, credit: u32) -> bool {
         self.outstanding < credit && self.outstanding_bytes < IN_FLIGHT_BYTES_MAX
+    }
+
+    /// Counts the response to a request.
+    #[inline]
+    pub(crate) fn return_credit(&mut self, response: &PeerResponse) {
+        self.outstanding -= u32::from(!response.is_after_offload);
+        self.outstanding_bytes -= response.request_bytes;
     }
 
     /// Counts a request of this size that will get a response.
@@ -282,7 +284,7 @@ impl PeerLinks {
     /// Reports the requests that are applied, given how far the log is written.
     pub(crate) fn report_applied(&mut self, written: LogPosition) {
         for (to, id, _) in self.unreported.extract_if(.., |(.., position)| *position <= written) {
-            self.links[to.index()].outbox.growing.order_notices.push((id, OrderNotice::Applied));
+            self.links[to.index()].outbox.growing().order_notices.push((id, OrderNotice::Applied));
         }
     }
 

@@ -91,6 +91,8 @@ pub enum OrderNotice {
     Applied,
     /// It has read a key that may have changed since the request was sent.
     KeyChanged,
+    /// One of the several replies in its response is an error.
+    HasError,
 }
 
 /// The response to a request.
@@ -214,6 +216,16 @@ impl PeerMessage {
         self.reservations.append(&mut later.reservations);
         self.sync_request = self.sync_request.max(later.sync_request);
         self.reports_sync |= later.reports_sync;
+    }
+
+    /// Its memory in bytes, without the parts that are seldom used.
+    pub(crate) fn memory(&self) -> usize {
+        size_of::<Self>()
+            + self.requests.capacity() * size_of::<PeerRequest>()
+            + self.args.capacity() * size_of::<ArgRange>()
+            + self.responses.capacity() * size_of::<PeerResponse>()
+            + self.bytes.capacity()
+            + self.response_bytes.capacity()
     }
 
     /// Empties it, retaining buffers of ordinary size for reuse.

@@ -17,7 +17,7 @@
 //! Invariant: messages are sent in FIFO order. So only one message is posted at a time, because the
 //! ring buffer between the cores might reject one and accept the next.
 
-use std::collections::VecDeque;
+use std::{cell::RefCell, collections::VecDeque};
 
 use super::message::{PeerMessage, PeerResponse};
 use crate::{
@@ -29,17 +29,51 @@ use crate::{
 /// The maximum request bytes in one message, except for a single larger request: the range of a
 /// 32-bit offset.
 pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
-/// The maximum number of empty messages retained for reuse.
-const SPARE_MESSAGES_MAX: usize = 4;
+/// The maximum memory of the empty messages that a thread retains for reuse.
+const SPARE_BYTES_MAX: usize = 4 << 20;
+
+/// Empty messages, and their memory.
+#[derive(Default)]
+#[expect(clippy::vec_box, reason = "messages are sent boxed, so they are stored boxed")]
+struct SpareMessages {
+    messages: Vec<Box<PeerMessage>>,
+    bytes: usize,
+}
+
+thread_local! {
+    /// They belong to the thread, whose CPU has the last ones in its cache, whichever core it runs.
+    static SPARES: RefCell<SpareMessages> = RefCell::default();
+}
+
+/// Retains a consumed message, to reuse its buffers.
+pub(crate) fn recycle(mut message: Box<PeerMessage>) {
+    message.clear();
+    SPARES.with_borrow_mut(|spares| {
+        let bytes = spares.bytes + message.memory();
+        if bytes <= SPARE_BYTES_MAX {
+            spares.bytes = bytes;
+            spares.messages.push(message);
+        }
+    });
+}
+
+/// Frees the messages that this thread retains.
+pub(crate) fn release_spares() {
+    SPARES.take();
+}
+
+#[inline(never)]
+fn take_spare() -> Box<PeerMessage> {
+    SPARES.with_borrow_mut(|SpareMessages { messages, bytes }| {
+        messages.pop().inspect(|message| *bytes -= message.memory()).unwrap_or_default()
+    })
+}
 
 /// The messages for another core.
 #[derive(Debug)]
-#[expect(clippy::vec_box, reason = "messages are sent boxed, so they are stored boxed")]
 pub(crate) struct PeerOutbox {
     full: VecDeque<Box<PeerMessage>>,
-    /// The last message. What concerns a response must be added before it.
-    pub(crate) growing: Box<PeerMessage>,
-    spare: Vec<Box<PeerMessage>>,
+    growing: Option<Box<PeerMessage>>,
     bytes_max: usize,
 }
 
@@ -47,19 +81,30 @@ impl PeerOutbox {
     /// An empty outbox, whose messages have at most `bytes_max` bytes of requests.
     pub(crate) fn new(bytes_max: usize) -> Self {
         let bytes_max = bytes_max.min(MESSAGE_BYTES_MAX);
-        Self { full: VecDeque::new(), growing: Box::default(), spare: Vec::new(), bytes_max }
+        Self { full: VecDeque::new(), growing: None, bytes_max }
+    }
+
+    /// The last message. What concerns a response must be added before it.
+    #[inline]
+    pub(crate) fn growing(&mut self) -> &mut PeerMessage {
+        self.growing.get_or_insert_with(take_spare)
+    }
+
+    /// Whether [`Self::events`] has any.
+    pub(crate) fn has_events(&self) -> bool {
+        self.growing.as_ref().is_some_and(|message| !message.events.is_empty())
     }
 
     /// Whether there is nothing to send.
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.growing.is_empty() && self.full.is_empty()
+        self.growing.as_deref().is_none_or(PeerMessage::is_empty) && self.full.is_empty()
     }
 
     /// Bytes of requests.
     pub(crate) fn request_bytes(&self) -> usize {
-        self.growing.bytes.len()
-            + self.full.iter().map(|message| message.bytes.len()).sum::<usize>()
+        let growing = self.growing.as_ref().map_or(0, |message| message.bytes.len());
+        growing + self.full.iter().map(|message| message.bytes.len()).sum::<usize>()
     }
 
     /// Adds a request.
@@ -70,27 +115,26 @@ impl PeerOutbox {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) {
-        if !self.growing.has_capacity(context.args.bytes_len(), context.args.len(), self.bytes_max)
-        {
-            let spare_message = self.take_spare();
-            self.full.push_back(std::mem::replace(&mut self.growing, spare_message));
+        let bytes_max = self.bytes_max;
+        if !self.growing().has_capacity(context.args.bytes_len(), context.args.len(), bytes_max) {
+            self.full.extend(self.growing.take());
         }
-        self.growing.add_request(request_id, conn, kind, context);
+        self.growing().add_request(request_id, conn, kind, context);
     }
 
     /// Adds a response. Its bytes, if it has any, are at the end of [`Self::response_bytes`].
     pub(crate) fn add_response(&mut self, response: PeerResponse) {
-        self.growing.responses.push(response);
+        self.growing().responses.push(response);
     }
 
     /// Events for that core and its clients.
     pub(crate) fn events(&mut self) -> &mut PeerEvents {
-        &mut self.growing.events
+        &mut self.growing().events
     }
 
     /// The buffer to which the next response's bytes are appended.
     pub(crate) fn response_bytes(&mut self) -> &mut Vec<u8> {
-        &mut self.growing.response_bytes
+        &mut self.growing().response_bytes
     }
 
     /// Takes the next message to send, if any.
@@ -98,45 +142,25 @@ impl PeerOutbox {
         if let Some(first) = self.full.pop_front() {
             return Some(first);
         }
-        if self.growing.is_empty() {
+        // The times of parts wait for their responses.
+        let message = self.growing.take_if(|it| !it.is_empty() || it.part_times.is_empty())?;
+        if message.is_empty() {
+            recycle(message);
             return None;
         }
-        let spare_message = self.take_spare();
-        Some(std::mem::replace(&mut self.growing, spare_message))
+        Some(message)
     }
 
     /// Returns the last taken message to the front, because it could not be sent.
     pub(crate) fn put_back(&mut self, mut message: Box<PeerMessage>) {
-        let growing = &self.growing;
-        if self.full.is_empty()
-            && message.has_capacity(growing.bytes.len(), growing.args.len(), self.bytes_max)
-        {
-            std::mem::swap(&mut self.growing, &mut message);
-            self.growing.append(&mut message);
-            self.recycle(message);
+        let (is_last, bytes_max) = (self.full.is_empty(), self.bytes_max);
+        let growing = self.growing();
+        if is_last && message.has_capacity(growing.bytes.len(), growing.args.len(), bytes_max) {
+            message.append(growing);
+            self.growing.replace(message).into_iter().for_each(recycle);
         } else {
             self.full.push_front(message);
         }
-    }
-
-    /// Retains a consumed message, to reuse its buffers.
-    pub(crate) fn recycle(&mut self, mut message: Box<PeerMessage>) {
-        message.clear();
-        if self.spare.len() < SPARE_MESSAGES_MAX {
-            self.spare.push(message);
-        }
-    }
-
-    /// Frees the buffers that are kept for reuse.
-    pub(crate) fn release_buffers(&mut self) {
-        self.spare.clear();
-        if self.growing.is_empty() && self.growing.part_times.is_empty() {
-            *self.growing = PeerMessage::default();
-        }
-    }
-
-    fn take_spare(&mut self) -> Box<PeerMessage> {
-        self.spare.pop().unwrap_or_default()
     }
 }
 
@@ -221,7 +245,7 @@ mod tests {
                     messages += 1;
                     received.extend(requests_of(&message));
                     responses.extend_from_slice(&message.response_bytes);
-                    outbox.recycle(message);
+                    recycle(message);
                 }
             }
             while let Some(message) = outbox.take() {

@@ -32,6 +32,33 @@ use crate::{
     table,
 };
 
+/// Stores a reply if the `next` response is another one for the same connection. Handling the last
+/// of them resumes and flushes the session for all.
+#[inline]
+pub(super) fn fill_inner_reply(
+    core: &mut Core,
+    from: CoreId,
+    (response, bytes): (&PeerResponse, &[u8]),
+    next: Option<&PeerResponse>,
+) -> bool {
+    let slot = |response: &PeerResponse| match (response.request_id, &response.outcome) {
+        (RequestId::Reply { conn, request }, RequestOutcome::Reply { .. }) => Some((conn, request)),
+        _ => None,
+    };
+    if let Some((conn, request)) = slot(response)
+        && next.and_then(slot).is_some_and(|(other, _)| other == conn)
+        && let Some(session) = core.sessions.all.get_mut(conn)
+        && session.order.reads.is_none()
+        && session.script.is_none()
+    {
+        core.peers.links[from.index()].return_credit(response);
+        session.replies.supply_buffer(|| core.sessions.spare_buffers.pop().unwrap_or_default());
+        session.replies.fill_slot(request, bytes, None);
+        return true;
+    }
+    false
+}
+
 impl Core {
     /// Whether a session's ordinary command may send a request to `to`. If not, the session stops
     /// until credit returns.
@@ -94,8 +121,7 @@ impl Core {
         now: TurnTime,
     ) {
         let link = &mut self.peers.links[from.index()];
-        link.outstanding -= u32::from(!response.is_after_offload);
-        link.outstanding_bytes -= response.request_bytes;
+        link.return_credit(&response);
         if link.has_credit(self.peers.credit) {
             while let Some(conn) = self.peers.links[from.index()].credit_waiters.pop_front() {
                 self.sessions.resume_session(conn, StopReason::AwaitsCredit);

@@ -26,10 +26,14 @@ use crate::{
                 LARGE_BUFFER_BYTES, PeerMessage, PeerResponse, REDIRECT_PREFIX, RequestOutcome,
                 WOULD_BLOCK,
             },
+            outbox,
             report::{CoreReport, ReportPayload},
+            send,
         },
         tiering::{self, parked},
-        transaction::{commit::id_from_args, coordinator::linked, shipping::proxy},
+        transaction::{
+            commit::id_from_args, coordinator::linked, multi::stream_parts, shipping::proxy,
+        },
     },
     engine::{
         durability::{commit_gate::DurablePosition, sync_round},
@@ -40,6 +44,9 @@ use crate::{
     origin::{ConnId, CoreId, TurnTime},
     table,
 };
+
+/// Messages with up to this many requests are prefetched together.
+const SHORT_MESSAGE_REQUESTS: usize = 4;
 
 impl PeerLinks {
     /// Whether the large responses of this turn should be sent before more are produced.
@@ -82,6 +89,16 @@ impl PeerLinks {
         let grown = self.response_bytes(from).wrapping_sub(before);
         usize::try_from(grown.cast_signed()).unwrap_or(0)
     }
+}
+
+/// Prefetches the first keys of several messages. With many cores, each has too few requests for
+/// their cache misses to overlap.
+pub(crate) fn prefetch_messages(core: &Core, messages: &[(CoreId, Box<PeerMessage>)]) {
+    let short =
+        messages.iter().filter(|(_, message)| message.requests.len() <= SHORT_MESSAGE_REQUESTS);
+    let requests = short.flat_map(|(_, message)| &message.requests);
+    let keys = requests.filter_map(|request| Some((request.meta.db, request.meta.first_key?)));
+    core.prefetch(keys.take(crate::core::BATCH_MAX));
 }
 
 impl Core {
@@ -137,12 +154,17 @@ impl Core {
             order::on_notice(self, request_id, notice);
         }
         let mut start = 0;
-        for response in message.responses.drain(..) {
+        let mut responses = message.responses.drain(..);
+        while let Some(response) = responses.next() {
             let len = response.outcome.reply_len().unwrap_or_default();
             let bytes = &message.response_bytes[start..start + len];
             start += len;
-            self.on_response(from, response, bytes, now);
+            if !send::fill_inner_reply(self, from, (&response, bytes), responses.as_slice().first())
+            {
+                self.on_response(from, response, bytes, now);
+            }
         }
+        drop(responses);
         if start >= LARGE_BUFFER_BYTES && !message.requests.is_empty() {
             // The message lives until its requests are served, which may take many turns.
             message.response_bytes = Vec::new();
@@ -151,7 +173,7 @@ impl Core {
         if from != self.id {
             if unserved.is_served() {
                 // In the queue, it would retain its responses, which no limit counts any more.
-                self.peers.links[from.index()].outbox.recycle(unserved.message);
+                outbox::recycle(unserved.message);
             } else {
                 self.peers.unserved_messages.push_back(unserved);
             }
@@ -161,7 +183,7 @@ impl Core {
         while !unserved.is_served() {
             self.serve_next_batch(&mut unserved, now);
         }
-        self.peers.links[from.index()].outbox.recycle(unserved.message);
+        outbox::recycle(unserved.message);
     }
 
     /// Serves requests in arrival order: one batch, and more until the turn has run too long. None
@@ -173,7 +195,7 @@ impl Core {
         {
             self.serve_next_batch(&mut unserved, now);
             if unserved.is_served() {
-                self.peers.links[unserved.from.index()].outbox.recycle(unserved.message);
+                outbox::recycle(unserved.message);
             } else {
                 self.peers.unserved_messages.push_front(unserved);
             }
@@ -311,6 +333,7 @@ impl Core {
                 }
             }
             RequestKind::RunLocked => self.serve_now(from, request, &context),
+            RequestKind::RunStreamPart => stream_parts::serve(self, from, request, &context),
         }
     }
 
@@ -414,6 +437,9 @@ impl Core {
             return self.queue_for_locks(from, request, context);
         }
         self.engine.grant_locks(request.kind, context);
+        if meta.source.is_replayed() {
+            self.shared.shards_in_memory.set(self.id, !tiering::is_active(self));
+        }
         let is_watch_dirty = !self.engine.watched_keys.is_empty()
             && self.engine.watched_keys.has_dirty_watch(
                 &self.engine.shard,
@@ -503,7 +529,7 @@ impl Core {
 
     /// Responds with a command's result: immediately, once it is durable, or after a stalled or
     /// offloaded command has run. The response is in the outbox from `start` on.
-    fn respond_executed(
+    pub(crate) fn respond_executed(
         &mut self,
         from: CoreId,
         request: &PeerRequest,

@@ -363,7 +363,7 @@ impl Core {
             let link = &mut self.peers.links[usize::from(to.core)];
             link.expect_response(0);
             if to.core != self.id.0 || is_nested {
-                link.outbox.growing.requests.push(request);
+                link.outbox.growing().requests.push(request);
                 continue;
             }
             let start_ns = (others > 0).then(|| self.metrics.timing.now_ns());

@@ -25,6 +25,7 @@ pub(crate) mod direct;
 mod session;
 pub(super) mod shipped;
 pub(crate) mod stream_batch;
+pub(crate) mod stream_parts;
 
 use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
@@ -91,6 +92,8 @@ pub(crate) struct MultiState {
     requests: Vec<u8>,
     /// How many of those bytes have been executed.
     consumed: usize,
+    /// Those that a batch of the stream has yet to send to their shards.
+    parts: stream_parts::PartList,
     decoder: Decoder,
     /// What they touch.
     pub(super) contents: PlanBuilder,
@@ -264,7 +267,7 @@ impl Core {
             return session.reply_error("ERR EXEC without MULTI");
         };
         let plan = transaction.plan(self, session);
-        let path = choose_path(self, session, &plan, now);
+        let path = choose_path(self, session, &plan);
         let target = if let TransactionPath::Shipped(core) = path { Some(core) } else { None };
         if target.is_some_and(|target| shipping::must_wait(self, session, target, now)) {
             return DispatchFlow::Wait;
@@ -277,7 +280,7 @@ impl Core {
             return DispatchFlow::Wait;
         }
         let keys = transaction.contents.keys.as_args().iter();
-        let reach = steering::reach_of_transaction(self, (plan.scope(), false), keys, now);
+        let reach = steering::reach_of_transaction(self, plan.scope(), keys);
         if let Some(spec) = transaction.contents.write_command.or(transaction.replicating_command)
             && self.waits_for_pause(session, spec)
         {
@@ -510,7 +513,9 @@ impl Core {
             (std::mem::take(&mut transaction.requests), transaction.consumed);
         std::mem::swap(&mut session.decoder, &mut transaction.decoder);
         let opened_group = self.engine.continue_atomic_group(session.conn);
-        let progress = self.run_requests(session, &mut requests, consumed, now);
+        let next = stream_parts::forward(self, session, (&requests, consumed), now);
+        let mut progress = self.run_requests(session, &mut requests[..next.end], next.start, now);
+        progress.has_more |= progress.consumed == next.end && session.is_runnable();
         if opened_group {
             let is_finished = progress.consumed == requests.len()
                 && session.script.is_none()

@@ -19,11 +19,11 @@ use super::{coordinator::group_by_core, key_analysis::KeyScope};
 use crate::{
     core::{
         Core,
-        hold::policy::DIRECT_BYTES_MAX,
         locks::{LockedKeys, write_size_on},
     },
     engine::request::RequestContext,
     origin::CoreId,
+    scheduling::path::DIRECT_BYTES_MAX,
     shared::holds::CoreSet,
     table,
 };

@@ -309,7 +309,7 @@ impl Core {
         }
         let scope = self.script_key_scope(&script.job, args, script.key_count);
         let command = ScriptCommand { row, args, script, scope };
-        let reach = steering::reach_of_transaction(self, (scope, true), command.keys(), now);
+        let reach = steering::reach_of_transaction(self, scope, command.keys());
         if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
             return DispatchFlow::Wait;
         }
@@ -329,7 +329,7 @@ impl Core {
             && scope == KeyScope::Declared
             && self.ongoing.scripts.is_shippable(&command.script.job);
         let plan = TransactionPlan::for_script(self, (args, key_count), (scope, writes), is_simple);
-        let mut path = choose_path(self, session, &plan, now);
+        let mut path = choose_path(self, session, &plan);
         if let TransactionPath::Shipped(target) = path {
             let is_function = command.script.job.is_function();
             let pin = is_function.then(|| self.shared.library_guards.try_pin()).flatten();

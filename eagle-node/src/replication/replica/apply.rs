@@ -36,7 +36,7 @@ impl BatchApplier {
         };
         pipeline.set_skips_unknown(skips_unknown);
         match batch.transaction_count {
-            Some(count) => pipeline.replay_batch(batch.requests(), count)?,
+            Some(count) => pipeline.replay_batch(batch.requests_with_shards(), count)?,
             None => batch.requests().try_for_each(|request| pipeline.replay(request))?,
         }
         self.in_flight.push_back((batch.core, pipeline.sent()));

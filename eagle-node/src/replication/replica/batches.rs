@@ -32,7 +32,12 @@ use super::{
 };
 use crate::{
     client::request_parser::{InvalidRequest, RequestParser, SPLIT_MULTI_BEGIN, iter_args},
-    core::{moves::placement::SPREAD_CORES_MIN, transaction::multi::stream_batch},
+    core::transaction::multi::{
+        stream_batch,
+        stream_parts::{self, PartList},
+    },
+    origin::CoreId,
+    scheduling::SPREAD_CORES_MIN,
     shared::colocation::KeyColocation,
     table,
 };
@@ -47,6 +52,8 @@ const PARALLEL_BYTES_PER_SHARD: usize = 64 << 10;
 const PARALLEL_BATCH_BYTES: usize = 768 << 10;
 /// There, a command on several keys waits for messages, and takes as long as this many others.
 const MULTI_KEY_COST: usize = 64;
+/// Fewer consecutive independent commands are not worth grouping by shard.
+const GROUPED_COMMANDS_MIN: usize = 64;
 /// A smaller batch keeps growing until the one before it has been applied.
 const PIPELINED_BYTES_MIN: usize = 16 << 10;
 /// A mark only knows of errors in its own batch and the one before it.
@@ -58,6 +65,9 @@ const REWRITE_BYTES: u64 = 64 << 10;
 /// What a command is assumed to write if it copies or computes a value of any size.
 const COPY_BYTES: u64 = 16 << 20;
 
+/// The bytes of a command, and its shard if it is [independent](stream_parts::is_independent).
+type BatchCommand = (Range<usize>, Option<CoreId>);
+
 /// Requests for one core, which must execute them in order.
 #[derive(Debug, Default)]
 pub struct RequestBatch {
@@ -66,30 +76,59 @@ pub struct RequestBatch {
     /// If they are a transaction: the count for its `#batch` request.
     pub transaction_count: Option<usize>,
     bytes: Vec<u8>,
-    requests: Vec<Range<usize>>,
+    requests: Vec<BatchCommand>,
 }
 
 impl RequestBatch {
     /// The encoded requests.
     pub fn requests(&self) -> impl Iterator<Item = &[u8]> {
-        self.requests.iter().map(|range| &self.bytes[range.clone()])
+        self.requests_with_shards().map(|(request, _)| request)
+    }
+
+    /// The same, each with the shard whose part it belongs to, if any.
+    pub(super) fn requests_with_shards(&self) -> impl Iterator<Item = (&[u8], Option<CoreId>)> {
+        self.requests.iter().map(|(range, shard)| (&self.bytes[range.clone()], *shard))
+    }
+
+    /// Sorts each run of independent commands by shard, with those of the batch's core last. A
+    /// batch that is small enough to hold all cores gets no parts.
+    fn group_by_shard(&mut self, shards: u16) {
+        let is_large = self.bytes.len() > stream_batch::UNESTIMATED_BYTES_MAX;
+        let mut groups = vec![Vec::new(); if is_large { shards.into() } else { 0 }];
+        for run in self.requests.split_mut(|(_, shard)| shard.is_none()) {
+            if !is_large || run.len() < GROUPED_COMMANDS_MIN {
+                run.iter_mut().for_each(|(_, shard)| *shard = None);
+                continue;
+            }
+            for (range, shard) in &*run {
+                let other = shard.filter(|id| id.index() != self.core);
+                groups[other.map_or(self.core, CoreId::index)].push((range.clone(), other));
+            }
+            groups.rotate_left(self.core + 1);
+            let grouped = groups.iter_mut().flat_map(|group| group.drain(..));
+            grouped.zip(run).for_each(|(command, place)| *place = command);
+        }
     }
 
     /// The bytes for the core, if no request has to be translated. Each request gets one reply.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = self.requests().flatten().copied().collect();
+        let (mut bytes, mut parts) = (Vec::new(), PartList::default());
+        for (request, shard) in self.requests_with_shards() {
+            parts.add(shard, bytes.len()..bytes.len() + request.len());
+            bytes.extend_from_slice(request);
+        }
         if let Some(count) = self.transaction_count {
-            stream_batch::wrap(&mut bytes, count);
+            stream_batch::wrap(&mut bytes, count, &parts);
         }
         bytes
     }
 
     /// Encodes a request that is not part of the stream.
-    fn encode(&mut self, args: &[&[u8]]) -> Range<usize> {
+    fn encode(&mut self, args: &[&[u8]]) -> BatchCommand {
         let start = self.bytes.len();
         encode_into(&mut self.bytes, args.iter().copied());
-        start..self.bytes.len()
+        (start..self.bytes.len(), None)
     }
 }
 
@@ -133,7 +172,7 @@ impl CommandTraits {
 struct PartialTransaction {
     bytes: Vec<u8>,
     /// The ranges of its commands, without `MULTI` and `EXEC`.
-    commands: Vec<Range<usize>>,
+    commands: Vec<BatchCommand>,
     traits: CommandTraits,
     /// The database of its last `SELECT`.
     db: Option<u64>,
@@ -150,7 +189,7 @@ struct WaitingBatch {
     start: ReplPosition,
     end: ReplPosition,
     bytes: Vec<u8>,
-    commands: Vec<Range<usize>>,
+    commands: Vec<BatchCommand>,
     traits: CommandTraits,
 }
 
@@ -267,6 +306,7 @@ impl StreamBatcher {
     ) -> Result<(), InvalidRequest> {
         let mut parser = std::mem::take(&mut self.parser);
         parser.extend(bytes);
+        self.to_relay.reserve(bytes.len());
         let result = loop {
             match parser.next() {
                 Ok(Some(request)) => self.add_request(request),
@@ -301,11 +341,11 @@ impl StreamBatcher {
         let db = is(b"SELECT").then(|| first.and_then(number::parse_u64).unwrap_or(0));
         let keeps_data = is_control || db.is_some() || is(b"PUBLISH") || is(b"SPUBLISH");
         let is_delimiter = is(b"MULTI") || is(b"EXEC");
-        let traits = match name {
+        let (traits, shard) = match name {
             Some(name) if !keeps_data && !is_delimiter => {
                 self.traits_of(name, first, || args.next().is_some())
             }
-            _ => CommandTraits::default(),
+            _ => Default::default(),
         };
         if self.transaction.is_none() && (is(b"MULTI") || request == SPLIT_MULTI_BEGIN) {
             self.transaction =
@@ -317,7 +357,7 @@ impl StreamBatcher {
             if is_delimiter {
                 transaction.is_in_multi = is(b"MULTI");
             } else if !is_control {
-                transaction.commands.push(start..transaction.bytes.len());
+                transaction.commands.push((start..transaction.bytes.len(), shard));
                 transaction.traits.add(traits);
                 transaction.db = db.or(transaction.db);
             }
@@ -329,7 +369,7 @@ impl StreamBatcher {
             self.skip(request);
         } else {
             let batch = self.add_unit(request, traits, db, !keeps_data);
-            batch.commands.push(batch.bytes.len() - request.len()..batch.bytes.len());
+            batch.commands.push((batch.bytes.len() - request.len()..batch.bytes.len(), shard));
         }
         if is(b"REPLCONF") {
             self.ack_requested_at = self.position.end;
@@ -341,23 +381,28 @@ impl StreamBatcher {
         name: &[u8],
         first: Option<&[u8]>,
         has_more_args: impl FnOnce() -> bool,
-    ) -> CommandTraits {
+    ) -> (CommandTraits, Option<CoreId>) {
         let keyed = table::find_by_name(name, first).map(|row| row.spec).filter(|spec| {
             matches!(spec.run, CommandRunner::Shard(_))
                 && !spec.keys.is_empty()
                 && !spec.flags.contains(CommandFlags::NO_MULTI)
         });
+        let is_multi_key = keyed.is_some_and(|spec| spec.route.is_multi_key()) && has_more_args();
+        let is_independent = self.colocation.shards() >= SPREAD_CORES_MIN
+            && keyed.is_some_and(|spec| stream_parts::is_independent(spec, || is_multi_key));
         // The first argument is nearly always a key. Any core can run a command for the others.
-        let key = first.filter(|_| keyed.is_some() && self.waiting.back().is_none_or(lacks_core));
-        CommandTraits {
+        let key = first.filter(|_| {
+            is_independent || keyed.is_some() && self.waiting.back().is_none_or(lacks_core)
+        });
+        let shard = key.map(|key| self.colocation.shard_of(key, SlotId::of(key)));
+        let traits = CommandTraits {
             write_bytes: keyed.map_or(0, write_bytes_max),
-            multi_key_count: usize::from(
-                keyed.is_some_and(|spec| spec.route.is_multi_key()) && has_more_args(),
-            ),
+            multi_key_count: is_multi_key.into(),
             has_transaction: false,
             is_unrecordable: keyed.is_none(),
-            first_core: key.map(|key| self.colocation.shard_of(key, SlotId::of(key)).index()),
-        }
+            first_core: shard.map(CoreId::index),
+        };
+        (traits, shard.filter(|_| is_independent))
     }
 
     fn end_transaction(&mut self) {
@@ -371,7 +416,9 @@ impl StreamBatcher {
         let traits = CommandTraits { has_transaction: true, ..traits };
         let batch = self.add_unit(&bytes, traits, db, true);
         let base = batch.bytes.len() - bytes.len();
-        batch.commands.extend(commands.iter().map(|range| base + range.start..base + range.end));
+        batch
+            .commands
+            .extend(commands.iter().map(|(range, id)| (base + range.start..base + range.end, *id)));
     }
 
     /// Advances the position past bytes that no core needs.
@@ -413,7 +460,12 @@ impl StreamBatcher {
         };
         if !self.waiting.back().is_some_and(takes_it) {
             let (start, end) = (self.position.clone(), self.position.clone());
-            let (bytes, commands, traits) = Default::default();
+            // While the replica lags, it becomes as large as the one before it.
+            let sizes =
+                self.waiting.back().map_or((0, 0), |full| (full.bytes.len(), full.commands.len()));
+            let bytes = Vec::with_capacity(sizes.0.min(PARALLEL_BATCH_BYTES) * 9 / 8);
+            let (commands, traits) =
+                (Vec::with_capacity(sizes.1 * 9 / 8), CommandTraits::default());
             self.waiting.push_back(WaitingBatch { start, end, bytes, commands, traits });
         }
         self.to_relay.extend_from_slice(bytes);
@@ -470,6 +522,7 @@ impl StreamBatcher {
         let count = if writes_keys && !traits.is_unrecordable { requests.len() } else { 0 };
         let transaction_count = (writes_keys || traits.has_transaction).then_some(count);
         let mut framed = RequestBatch { core, transaction_count, bytes, requests };
+        framed.group_by_shard(self.colocation.shards());
         self.selected_dbs.resize(self.selected_dbs.len().max(core + 1), 0);
         if std::mem::replace(&mut self.selected_dbs[core], end.db) != start.db {
             let select = framed.encode(&[b"SELECT", start.db.to_string().as_bytes()]);

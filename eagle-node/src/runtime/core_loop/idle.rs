@@ -1,16 +1,6 @@
 //! How an idle core waits: it spins briefly if more work is likely, and otherwise sleeps in its
 //! ring.
 //!
-//! Sleeping and waking costs about 30 us in a virtual machine, more than a small request. So a core
-//! whose last work arrived within `spin-us` of the work before it spins for that long, in user
-//! space except for a `sched_yield`. That call gives the CPU at once to a client or a kernel thread
-//! that shares it.
-//!
-//! Spinning only pays while the core has the CPU to itself. A busy process on the same CPU takes a
-//! time slice of several milliseconds on each `sched_yield`, whereas the scheduler runs a sleeper
-//! as soon as it wakes. So after a slow `sched_yield` the core sleeps instead of spinning, for a
-//! few seconds.
-//!
 //! The *ring* is the core's queue of asynchronous I/O, and a *turn* is one iteration of the loop.
 //! Between turns a thread *offers* its core: other threads may *hold* it for their transactions,
 //! or, while it is idle, *borrow* it to serve their messages.
@@ -23,50 +13,9 @@ use crate::{
     origin::TurnTime,
     os::allocator,
     runtime::{lending::CoreLoan, ring::Ring, storage::PoolIo},
+    scheduling::spin::SPIN_COMMIT_US,
     shared::holds::CoreSet,
 };
-
-/// How long the loop spins for a commit (a write or sync of the log) to finish, in microseconds, if
-/// spinning is enabled.
-const SPIN_COMMIT_US: u64 = 250;
-/// A `sched_yield` of at least this many microseconds means that a busy process had the CPU. It is
-/// less than a scheduler time slice, and more than a client needs to send its next request.
-const SLOW_YIELD_US: u64 = 500;
-/// How long a core does not spin after it has met a busy process, in microseconds.
-const SPIN_PAUSE_US: u64 = 5_000_000;
-
-/// Decides whether a core should spin.
-#[derive(Debug, Default)]
-pub(super) struct SpinPolicy {
-    /// When work last arrived: input, a message, or the end of a commit.
-    last_work_us: u64,
-    /// It arrived so soon after the previous work that spinning is worthwhile.
-    is_worthwhile: bool,
-    /// Until when the CPU counts as shared.
-    paused_until_us: u64,
-}
-
-impl SpinPolicy {
-    /// Records that work has arrived.
-    pub(super) fn record_work(&mut self, now_us: u64, spin_us: u64) {
-        // Some virtual machines' monotonic clocks step back.
-        self.is_worthwhile = now_us.saturating_sub(self.last_work_us) < spin_us;
-        self.last_work_us = now_us;
-    }
-
-    fn should_spin(&self, now_us: u64, spin_us: u64) -> bool {
-        self.is_worthwhile
-            && now_us.saturating_sub(self.last_work_us) < spin_us
-            && now_us >= self.paused_until_us
-    }
-
-    /// Records how long a yield took.
-    fn record_yield(&mut self, now_us: u64, took_us: u64) {
-        if took_us >= SLOW_YIELD_US {
-            self.paused_until_us = now_us + SPIN_PAUSE_US;
-        }
-    }
-}
 
 impl CoreLoop {
     /// Submits the turn's operations, and waits if there is nothing left to do.
@@ -158,20 +107,9 @@ impl CoreLoop {
 
     /// Submits, waits for the cores that sessions need to hold, and resumes those sessions.
     fn acquire_cores(&mut self, wanted: CoreSet) {
-        let (clock, mut started_us) = (self.handles.clock, 0);
-        let is_acquired = self.offer_while((false, wanted), |ring| {
-            ring.submit();
-            started_us = clock.mono_us();
-        });
-        let now = clock.now();
-        // With more cores than CPUs, other threads use the CPU meanwhile.
-        let waited_us = if self.lender.cpus >= self.handles.cores {
-            now.mono_us.saturating_sub(started_us)
-        } else {
-            0
-        };
+        let is_acquired = self.offer_while((false, wanted), Ring::submit);
         let acquired = if is_acquired { wanted } else { CoreSet::default() };
-        hold::resume(&mut self.core, acquired, waited_us, now);
+        hold::resume(&mut self.core, acquired, self.handles.clock.now());
     }
 
     /// Makes the core available for lending while this thread is in the kernel.
@@ -199,40 +137,5 @@ impl CoreLoop {
             self.perform_actions(self.handles.clock.now());
         }
         is_acquired
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SPIN_US: u64 = 100;
-
-    #[test]
-    fn a_core_spins_when_work_arrives_back_to_back() {
-        // Not after a pause, not beyond the limit, and never when it is disabled.
-        let mut policy = SpinPolicy::default();
-        policy.record_work(1_000_000, SPIN_US);
-        assert!(!policy.should_spin(1_000_000, SPIN_US), "the first request after a pause");
-        policy.record_work(1_000_050, SPIN_US);
-        assert!(policy.should_spin(1_000_149, SPIN_US) && !policy.should_spin(1_000_150, SPIN_US));
-        assert!(!policy.should_spin(1_000_060, 0), "spin-us 0");
-    }
-
-    #[test]
-    fn a_core_that_shares_its_cpu_sleeps() {
-        // A client that responds in 90 us is not a busy process. One time slice of a busy process
-        // stops spinning for a few seconds.
-        let mut policy = SpinPolicy::default();
-        let soon = |policy: &mut SpinPolicy, at_us: u64| {
-            policy.record_work(at_us, SPIN_US);
-            policy.record_work(at_us + 10, SPIN_US);
-            policy.should_spin(at_us + 20, SPIN_US)
-        };
-        policy.record_yield(1_000, 90);
-        assert!(soon(&mut policy, 1_000_000));
-        policy.record_yield(1_004_000, 3_000);
-        assert!(!soon(&mut policy, 1_010_000) && !soon(&mut policy, 4_000_000));
-        assert!(soon(&mut policy, 1_004_000 + SPIN_PAUSE_US));
     }
 }

@@ -7,12 +7,11 @@ use crate::{
     origin::{ConnId, TurnTime},
     os::clock,
     runtime::connection::DetachedSocket,
+    scheduling::load::REPORT_INTERVAL_US,
 };
 
 /// How many connections may arrive in one turn.
 const RESERVED_IDS: usize = 64;
-/// The minimum interval of load reports, in microseconds.
-const LOAD_INTERVAL_US: u64 = 10_000;
 
 /// Measures a thread's CPU time, which includes the kernel's work for its sockets.
 #[derive(Debug, Default)]
@@ -38,10 +37,11 @@ impl CoreLoop {
     #[inline]
     pub(super) fn report_load(&mut self, now: TurnTime) {
         let elapsed_us = now.mono_us.saturating_sub(self.load.since_us);
-        if elapsed_us >= LOAD_INTERVAL_US && self.handles.cores > 1 {
+        if elapsed_us >= REPORT_INTERVAL_US && self.handles.cores > 1 {
             let cpu_us = clock::thread_cpu_us();
             let busy_us = cpu_us.saturating_sub(self.load.cpu_us + self.load.idle_spin_us);
-            moves::steering::report_load(&mut self.core, busy_us, elapsed_us);
+            let waited_us = self.lender.waited_ns.take() / 1000;
+            moves::steering::report_load(&mut self.core, (busy_us, waited_us), elapsed_us, now);
             self.load = LoadMeter { since_us: now.mono_us, cpu_us, idle_spin_us: 0 };
         }
     }

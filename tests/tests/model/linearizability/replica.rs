@@ -74,7 +74,7 @@ fn states_of(stream: &[u8]) -> Vec<KeyspaceState> {
 }
 
 /// The link of a replica, at the start of its primary's stream.
-fn connected_link(params: &SimParams) -> LinkMachine {
+pub(super) fn connected_link(params: &SimParams) -> LinkMachine {
     let colocation = KeyColocation::new(&[], SlotMap::Modulo, params.cores);
     let options = LinkOptions { is_group_member: false, colocation, seed: params.seed };
     let position = ReplPosition { id: "one".into(), last_write: 0, end: 0, db: 0 };

@@ -145,6 +145,17 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         found_by: HISTORIES,
     },
     SourceMutation {
+        name: "a replica reorders writes across a command on several keys",
+        file: "eagle-node/src/replication/replica/batches.rs",
+        original: "split_mut(|(_, shard)| shard.is_none())",
+        mutated: "split_mut(|_| false)",
+        found_by: DetectingTest {
+            file: "tests/tests/model/linearizability/lagging_replica.rs",
+            target: "--test model",
+            name: "linearizability::lagging_replica::only_prefixes_of_the_stream_are_seen",
+        },
+    },
+    SourceMutation {
         name: "a pipeline waits for the sync of each command",
         file: "eagle-node/src/core/rpc/link.rs",
         original: "gate.level == DurabilityLevel::Synced",

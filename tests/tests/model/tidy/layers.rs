@@ -18,6 +18,7 @@ const NODE_LAYERS: Layers = Layers {
     dir: "eagle-node/src/",
     levels: &[
         &["origin"],
+        &["scheduling"],
         &["script"],
         &["table"],
         &["acl"],
@@ -28,7 +29,7 @@ const NODE_LAYERS: Layers = Layers {
         &["shared"],
         &["engine"],
         // The parts of a core that only hold state or compute, and know no session.
-        &["core::metrics", "core::dispatch::context", "core::moves::placement"],
+        &["core::metrics", "core::dispatch::context"],
         &["core::connection::replies", "core::connection::state", "core::blocked::keys"],
         &["core::transaction::key_analysis", "core::transaction::split"],
         &["core::transaction::script_cache", "core::order::state"],

@@ -20,7 +20,7 @@ use super::{
     catch_up, compare, counter, eagledb, info, replicate, send_command, state, wait_until, with_lag,
 };
 
-fn encode_lines(lines: &[&str]) -> Vec<u8> {
+pub(super) fn encode_lines(lines: &[&str]) -> Vec<u8> {
     let request = |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
     lines.iter().flat_map(request).collect()
 }
@@ -42,7 +42,7 @@ fn pair(shards: u64) -> (ServerProcess, ServerProcess) {
 }
 
 /// Checks that the replica has its primary's data and needed only the initial full sync.
-fn assert_converges(primary: &ServerProcess, replica: &ServerProcess) {
+pub(super) fn assert_converges(primary: &ServerProcess, replica: &ServerProcess) {
     catch_up(primary, replica);
     assert_eq!(compare(primary, replica), Ok(()), "{}", replica.log());
     assert_eq!(counter(primary, "sync_full"), 1, "{}", replica.log());

@@ -8,6 +8,7 @@
 
 mod cases;
 mod limits;
+mod parallel;
 pub(crate) mod state;
 pub(crate) mod workload;
 
@@ -199,12 +200,12 @@ fn a_rewind_undoes_every_command_with_keys() {
 
 #[test]
 fn replicas_converge_with_their_primary() {
-    // The seeds give each role one, two and three shards, with and without pools. The first seed
+    // The seeds give each role one, two and four shards, with and without pools. The first seed
     // continues until every command has succeeded.
     let sink = eagledb(1, "none");
     for seed in first_seeds(1, 0..3) {
         let pool = |role: u64| if (seed / 3 + role).is_multiple_of(2) { "none" } else { "file" };
-        let servers = [0, 1, 2].map(|role| eagledb(1 + (seed + role + 1) % 3, pool(role)));
+        let servers = [0, 1, 2].map(|role| eagledb(1 << ((seed + role + 1) % 3), pool(role)));
         run_chain(seed, &servers, &mut WriteWorkload::new(seed, sink.port(), |_| true), seed == 0);
     }
 }

@@ -64,11 +64,11 @@ impl DrawnConfig {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed).fork();
         let (effect, megabytes, limits) = LIMITS[seed as usize % LIMITS.len()];
-        let mut shards = [1, 2, 2, 3];
+        let mut shards = [1, 2, 4, 3];
         rng.shuffle(&mut shards);
         if limits.contains("pool-size-max") {
             // The size of the extents depends on the shards, and their unused ends count.
-            shards = [shards[0]; NODES_MAX];
+            shards = [shards[0].min(3); NODES_MAX];
         }
         Self {
             effect,

@@ -12,15 +12,11 @@ use crate::{
         Core,
         connection::Session,
         dispatch::context::DispatchFlow,
-        hold::{
-            self, batch,
-            command::DirectCommand,
-            direct::is_short,
-            policy::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
-        },
+        hold::{self, batch, command::DirectCommand, direct::is_short},
         transaction::{key_analysis::KeyScope, plan::TransactionPlan},
     },
     engine::request::RequestContext,
+    scheduling::path::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
 };
 
 /// The maximum capacity of the buffers that are reused.

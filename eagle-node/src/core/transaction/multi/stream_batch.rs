@@ -8,7 +8,7 @@
 //!
 //! It runs like an `EXEC`, but nothing is queued: the encoded requests are one argument. Each gets
 //! its own reply, and the last reply waits for the commit. `count` is their number if all are known
-//! commands with keys, and otherwise 0.
+//! commands with keys, and otherwise 0. A further argument may list [parts](super::stream_parts).
 //!
 //! A batch that is refused has changed nothing. It gets one error, and its connection closes, so
 //! that no later batch runs.
@@ -16,13 +16,13 @@
 //! The last request may be `#mark mark`, which records the position after the batch
 //! ([`eagle_shard::persistence::replica_mark`]).
 
-use eagle_resp::{Args, ArgsBatch, Decoder, OwnedArgs, number};
+use eagle_resp::{Args, ArgsBatch, Decoder, OwnedArgs, Protocol, Reply, number};
 use eagle_shard::{
     command::{DEL, request_check},
     persistence::replica_mark::SET_REPLICA_MARK,
 };
 
-use super::{MultiState, direct};
+use super::{MultiState, direct, stream_parts::PartList};
 use crate::{
     core::{
         BATCH_MAX, Core,
@@ -51,17 +51,18 @@ pub(crate) const REQUEST_NAME: &[u8] = b"#batch";
 const COMMANDS_PER_CORE_MIN: u64 = 4;
 /// A larger batch may not fit in the space that a replica's shard has for any transaction, so its
 /// writes are estimated.
-const UNESTIMATED_BYTES_MAX: usize = 96 << 10;
+pub(crate) const UNESTIMATED_BYTES_MAX: usize = 96 << 10;
 
 /// Each shard reserves space for a whole batch whose keys are unknown, up to this size.
 const UNPARSED_BYTES_MAX: usize = 1 << 20;
 
 /// Turns encoded requests into one `#batch`.
-pub(crate) fn wrap(requests: &mut Vec<u8>, count: usize) {
+pub(crate) fn wrap(requests: &mut Vec<u8>, count: usize, parts: &PartList) {
     let (digits, len) = (count.checked_ilog10().unwrap_or(0) + 1, requests.len());
-    let header = format!("*3\r\n$6\r\n#batch\r\n${digits}\r\n{count}\r\n${len}\r\n");
+    let header = format!("*4\r\n$6\r\n#batch\r\n${digits}\r\n{count}\r\n${len}\r\n");
     requests.splice(..0, header.into_bytes());
     requests.extend_from_slice(b"\r\n");
+    Reply::new(requests, Protocol::Resp2).bulk(&parts.encode());
 }
 
 /// Starts a batch.
@@ -71,7 +72,7 @@ pub(crate) fn start(
     args: Args<'_>,
     now: TurnTime,
 ) -> DispatchFlow {
-    if args.len() != 3 || session.transaction.is_some() {
+    if !(3..=4).contains(&args.len()) || session.transaction.is_some() {
         return refuse(session, b"ERR A batch is malformed");
     }
     if session.replies.has_pending() {
@@ -87,7 +88,7 @@ pub(crate) fn start(
     (batch.requests, batch.contents.needs) = (requests.to_vec(), TransactionNeeds::OWN_COMMIT);
     if requests.len() <= UNESTIMATED_BYTES_MAX && should_hold_all_cores(core, session, count) {
         let plan = TransactionPlan::for_unparsed_batch(core);
-        let path = choose_path(core, session, &plan, now);
+        let path = choose_path(core, session, &plan);
         match hold::direct::begin(core, session, (&plan, path), now) {
             HoldOutcome::Direct => {
                 (batch.contents.scope, batch.contents.write_command) = (KeyScope::All, Some(DEL));
@@ -97,6 +98,7 @@ pub(crate) fn start(
             HoldOutcome::UsesLocks => {}
         }
     }
+    batch.parts = args.get(3).map(PartList::decode).unwrap_or_default();
     if should_lock_all_shards(core, session, count, requests.len()) {
         batch.contents.add_unparsed_writes(args);
     } else if let Err(line) = find_keys(core, session, &mut batch) {
@@ -104,7 +106,7 @@ pub(crate) fn start(
     }
     let exec = table::row(table::spec_by_name("exec"));
     let plan = batch.plan(core, session);
-    let path = choose_path(core, session, &plan, now);
+    let path = choose_path(core, session, &plan);
     let flow = direct::start_exec(core, session, (exec, batch), (&plan, path), now);
     if flow == DispatchFlow::Wait {
         // The request is decoded again.
@@ -122,7 +124,7 @@ fn should_hold_all_cores(core: &mut Core, session: &Session, count: u64) -> bool
         && may_hold(core, CoreSet::first(core.cores), KeyScope::Declared)
 }
 
-/// With whole shards locked, this core only decodes and forwards, and no key needs a lock of its
+/// With whole shards locked, this core need not decode the requests, and no key needs a lock of its
 /// own. Readers must not wait for a sync or for the disk, though.
 fn should_lock_all_shards(core: &Core, session: &Session, count: u64, bytes: usize) -> bool {
     (UNESTIMATED_BYTES_MAX + 1..=UNPARSED_BYTES_MAX).contains(&bytes)

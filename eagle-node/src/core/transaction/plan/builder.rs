@@ -12,10 +12,12 @@ use eagle_shard::{
 };
 
 use super::{TransactionKind, TransactionNeeds, TransactionPlan};
-use crate::core::{
-    Core,
-    hold::policy::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
-    transaction::key_analysis::{KeyScope, runs_in_one_step},
+use crate::{
+    core::{
+        Core,
+        transaction::key_analysis::{KeyScope, runs_in_one_step},
+    },
+    scheduling::path::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
 };
 
 /// What requests may do with the links of their keys, if those have any.

@@ -13,9 +13,7 @@ use crate::{
             batch,
             direct::{self, HoldOutcome},
         },
-        transaction::{
-            key_analysis::KeyScope, multi, plan::TransactionPlan, script::ScriptCommand,
-        },
+        transaction::{multi, plan::TransactionPlan, script::ScriptCommand},
     },
     origin::TurnTime,
 };
@@ -35,18 +33,11 @@ pub(super) fn run(
     }
     let (row, args, keys, is_member) =
         (command.row, command.args, command.keys(), batch::is_open(home));
-    // With locks, such a script would run in parallel with others.
-    let is_parallel = command.scope != KeyScope::All;
     // An empty reply before its own holds that back until the other shards have written.
     let is_withheld = !is_member & plan.writes_other_logs(home);
     let withheld_slot = is_withheld.then(|| session.replies.reserve_slot());
     direct::current(home).withheld_slot = withheld_slot;
-    let start = is_parallel.then(|| (home.metrics.timing.now_ns(), session.activity.commands));
     home.begin_script(session, command, None, now);
-    if let Some((start_ns, commands)) = start {
-        let took_ns = home.metrics.timing.now_ns().saturating_sub(start_ns);
-        home.hold.script_costs.record(took_ns, session.activity.commands - commands, now);
-    }
     if home.hold.in_transaction() {
         if session.script.is_some() {
             multi::direct::continue_with_locks(home, session);

@@ -107,7 +107,7 @@ pub(super) fn send(
     let context = meta.with_args(args, now);
     if target != home.id {
         link.outbox.add_request(request_id, conn, kind, &context);
-        link.outbox.growing.requests.last_mut().expect("it was added").shipped = shipped;
+        link.outbox.growing().requests.last_mut().expect("it was added").shipped = shipped;
         home.metrics.stats.shipped_transactions += 1;
         return DispatchFlow::Next;
     }

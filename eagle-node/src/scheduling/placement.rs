@@ -1,5 +1,4 @@
-//! The placement policy: on which core a connection belongs. It is pure; `super::steering` supplies
-//! its inputs.
+//! The placement policy: on which core a connection belongs.
 //!
 //! | most of a connection's requests | it goes to | unless |
 //! | --- | --- | --- |
@@ -7,15 +6,12 @@
 //! | use several shards, or are short transactions or mixed pipelines on changing shards | the *gathering* core | the node has enough CPUs to gain from more threads |
 //! | may use any key | the gathering core | |
 //! | use single keys of many shards, with few CPUs | the gathering core | that thread is half busy |
-//! | use single keys of many shards otherwise | it stays | there are more cores than CPUs: then it goes to a *batching* core |
+//! | use single keys of many shards otherwise | it stays | |
 //!
 //! Requests on several shards *hold* the other cores ([`crate::core::hold`]). That is cheapest if
 //! one thread makes all holds, because it keeps the cores from one request to the next. That
 //! also holds for single keys. But with many CPUs, spreading the connections again would take too
 //! long when the load rises.
-//!
-//! Each CPU has one batching core. Threads that share a CPU gain nothing from having connections
-//! each, whereas one thread with all of them sends fewer and larger messages.
 //!
 //! A saturated thread *sheds* the connections that placement has brought or kept there, to threads
 //! that are less than half as busy; those that use single keys of many shards go to any thread that
@@ -27,6 +23,10 @@
 
 use std::cmp::Ordering;
 
+use super::{
+    HostSize,
+    load::{BUSY_LOAD, SATURATED_LOAD},
+};
 use crate::origin::CoreId;
 
 /// The requests in a connection's first window, and in its longest. Each window is twice as long
@@ -35,20 +35,21 @@ const FIRST_WINDOW: u16 = 4;
 const WINDOW_MAX: u16 = 256;
 /// A shorter window shows no preference for a shard, and gathers only with 7/8 of its requests.
 const SIGNIFICANT_WINDOW: u16 = 32;
-/// A thread takes any connection below this load, in percent.
-const JOIN_LOAD: u8 = 50;
-/// The same for a connection that has been shed.
-const REJOIN_LOAD: u8 = 25;
-/// A thread sheds connections from this load on.
-pub const SATURATED_LOAD: u8 = 85;
-/// Requests on several shards cost up to three times as much CPU time when many threads make them.
-/// So spreading them gains nothing with fewer cores than this.
-pub const SPREAD_CORES_MIN: u16 = 4;
+/// A thread takes a connection that has been shed below this load.
+const REJOIN_LOAD: u8 = BUSY_LOAD / 2;
+/// A saturated thread sheds up to one in this many of its connections for each load report.
+const SHED_DIVISOR: usize = 16;
 /// The minimum time after a connection's first move and after any, in microseconds.
 const FIRST_PAUSE_US: u64 = 10_000;
 const PAUSE_US_MAX: u64 = 10_000_000;
 /// A connection that has stayed this long starts again with the first pause.
 const SETTLED_US: u64 = 60_000_000;
+
+/// How many of its connections a thread may shed until its next load report.
+pub(crate) fn shed_budget(load: u8, connections: usize) -> usize {
+    // A single connection would only saturate another thread.
+    if load >= SATURATED_LOAD { connections.saturating_sub(1).div_ceil(SHED_DIVISOR) } else { 0 }
+}
 
 /// The shards that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,20 +69,14 @@ pub trait NodeView {
     /// The connection's core.
     fn home(&self) -> CoreId;
 
-    /// The number of cores.
-    fn cores(&self) -> u16;
-
-    /// The number of CPUs.
-    fn cpus(&self) -> u16;
+    /// The numbers of cores and CPUs.
+    fn host(&self) -> HostSize;
 
     /// How busy a core's thread is, in percent.
     fn load(&self, id: CoreId) -> u8;
 
     /// The core on which connections gather. `None` if this connection cannot hold cores.
     fn gathering_core(&self) -> Option<CoreId>;
-
-    /// The batching core for this connection, if it has one and is not there.
-    fn batching_core(&self) -> Option<CoreId>;
 
     /// A random core with a CPU of its own, if the connection's core may shed another connection
     /// now.
@@ -191,10 +186,10 @@ impl ConnectionPlacement {
 
     /// The move of a connection that uses single keys of many shards.
     fn choose_for_scattered(&self, node: &impl NodeView) -> Option<MoveDecision> {
-        let (home, has_few_cpus) = (node.home(), node.cores().min(node.cpus()) < SPREAD_CORES_MIN);
+        let (home, has_few_cpus) = (node.home(), !node.host().is_large());
         let gathering_core = has_few_cpus.then(|| node.gathering_core()).flatten();
         let may_join = |to: &CoreId| *to != home && self.may_join(RequestReach::Several, *to, node);
-        if let Some(to) = gathering_core.filter(may_join).or_else(|| node.batching_core()) {
+        if let Some(to) = gathering_core.filter(may_join) {
             return Some(MoveDecision { to, is_shed: false });
         }
         let is_saturated = |id| node.load(id) >= SATURATED_LOAD;
@@ -205,12 +200,10 @@ impl ConnectionPlacement {
     fn choose(&self, majority: RequestReach, node: &impl NodeView) -> Option<MoveDecision> {
         let (preferred, may_spread) = match majority {
             RequestReach::Shard(id) | RequestReach::HeldShard(id) => (Some(id), true),
-            RequestReach::Several if node.cores().min(node.cpus()) >= SPREAD_CORES_MIN => {
-                (None, true)
-            }
+            RequestReach::Several if node.host().is_large() => (None, true),
             RequestReach::Several | RequestReach::AnyKey => (node.gathering_core(), false),
         };
-        let (home, may_spread) = (node.home(), may_spread && node.cpus() >= node.cores());
+        let (home, may_spread) = (node.home(), may_spread && node.host().has_own_cpus());
         match preferred {
             Some(to) if to != home => (!may_spread || self.may_join(majority, to, node))
                 .then_some(MoveDecision { to, is_shed: false }),
@@ -232,7 +225,7 @@ impl ConnectionPlacement {
             Ordering::Greater => node.load(node.home()) >= SATURATED_LOAD,
             Ordering::Less | Ordering::Equal => true,
         };
-        node.load(to) < JOIN_LOAD || is_no_busier && majority != RequestReach::Several
+        node.load(to) < BUSY_LOAD || is_no_busier && majority != RequestReach::Several
     }
 }
 
@@ -249,12 +242,8 @@ mod tests {
             CoreId(1)
         }
 
-        fn cores(&self) -> u16 {
-            self.0.len() as u16
-        }
-
-        fn cpus(&self) -> u16 {
-            4
+        fn host(&self) -> HostSize {
+            HostSize { cores: self.0.len() as u16, cpus: 4 }
         }
 
         fn load(&self, id: CoreId) -> u8 {
@@ -265,12 +254,8 @@ mod tests {
             Some(CoreId(0))
         }
 
-        fn batching_core(&self) -> Option<CoreId> {
-            (self.cores() > self.cpus()).then_some(CoreId(0))
-        }
-
         fn shed_candidate(&self) -> Option<CoreId> {
-            Some(CoreId(self.cores() - 1))
+            Some(CoreId(self.host().cores - 1))
         }
     }
 
@@ -323,14 +308,6 @@ mod tests {
         let target = |loads| placement.choose_for_scattered(&FixedNode(loads)).map(|shed| shed.to);
         assert_eq!(target(&[90, 100, 70]), Some(CoreId(2)));
         assert_eq!((target(&[90, 100, 90]), target(&[90, 80, 0])), (None, None));
-    }
-
-    #[test]
-    fn scattered_requests_move_to_a_batching_core_if_cores_share_cpus() {
-        // A connection that uses the keys of its own core stays.
-        let mut rng = fastrand::Rng::with_seed(1);
-        assert_eq!(moves(&[0; 8], || Shard(CoreId(rng.u16(..8)))).first(), Some(&(60, 0)));
-        assert_eq!(moves(&[0; 8], || Shard(CoreId(1))), []);
     }
 
     #[test]

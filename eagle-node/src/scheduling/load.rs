@@ -1,0 +1,75 @@
+//! The *load* of a thread: the percentage of its time in which it works, or waits for cores that
+//! other threads hold. Without that waiting, threads that hold each other's cores would look idle
+//! on a saturated node.
+
+use super::HostSize;
+
+/// The minimum interval of a thread's reports, in microseconds.
+pub(crate) const REPORT_INTERVAL_US: u64 = 10_000;
+/// The load is a moving average over about this many microseconds.
+const HORIZON_US: u64 = 40_000;
+/// From this load on, a thread is no longer idle.
+pub(crate) const BUSY_LOAD: u8 = 50;
+/// From this sum of loads on, one thread is hardly enough.
+pub(super) const PARALLEL_LOAD: u32 = 70;
+/// From this load on, it has no time to spare.
+pub(super) const SATURATED_LOAD: u8 = 85;
+/// A core works on single keys if it executes this many such commands for each transaction.
+const COMMANDS_PER_TRANSACTION: u64 = 4;
+
+/// The new load of a thread that was busy for `busy_us` of the last `elapsed_us` microseconds.
+pub(crate) fn average(before: u8, busy_us: u64, elapsed_us: u64) -> u8 {
+    let (percent, weight) =
+        ((100 * busy_us / elapsed_us.max(1)).min(100), elapsed_us.min(HORIZON_US));
+    ((percent * weight + u64::from(before) * (HORIZON_US - weight)) / HORIZON_US) as u8
+}
+
+/// What a core knows about the load, as of its thread's last report.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct NodeLoad {
+    pub(crate) host: HostSize,
+    /// The load of its thread, and the sum of all threads' loads.
+    pub(crate) own: u8,
+    pub(crate) total: u32,
+    /// Its thread runs its clients' short commands on idle cores, so nothing runs in parallel.
+    pub(crate) serves_node: bool,
+    /// It is busy with commands on single keys, which a holder would delay.
+    pub(crate) is_busy: bool,
+    /// Since then: the commands that its shard has executed outside of transactions, and the
+    /// transactions that its clients have started.
+    pub(crate) commands: u64,
+    pub(crate) transactions: u64,
+}
+
+impl NodeLoad {
+    /// Takes a report. `gathers` says whether connections gather on this core.
+    pub(crate) fn update(&mut self, own: u8, total: u32, gathers: impl FnOnce() -> bool) {
+        let host = self.host;
+        let serves_node = !host.is_large() && gathers() && (own < SATURATED_LOAD || host.cpus == 1);
+        let is_busy = own >= BUSY_LOAD
+            && !serves_node
+            && self.commands > COMMANDS_PER_TRANSACTION * self.transactions;
+        *self = Self { host, own, total, serves_node, is_busy, commands: 0, transactions: 0 };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_core_is_busy_while_single_keys_are_most_of_a_high_load() {
+        // Few slow commands count too. Transactions alone never do.
+        for (commands, transactions, own, is_busy) in [
+            (1000, 10, 90, true),
+            (100, 0, 10, false),
+            (100, 0, 60, true),
+            (1000, 500, 90, false),
+            (0, 0, 90, false),
+        ] {
+            let mut load = NodeLoad { commands, transactions, ..NodeLoad::default() };
+            load.update(own, own.into(), || false);
+            assert_eq!(load.is_busy, is_busy, "{commands} commands at {own} %");
+        }
+    }
+}
