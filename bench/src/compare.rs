@@ -156,6 +156,7 @@ fn programs(arguments: &CompareArgs) -> Result<Vec<ServerProgram>> {
         path,
         dialect: FlagDialect::Floor,
         preload: None,
+        environment: Vec::new(),
         arguments: Vec::new(),
         host: ServerHost::SAME,
     }));

@@ -15,13 +15,14 @@
 //!
 //! `report` runs the main benchmarks in sequence and renders them as a page ([`summary`]).
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "the report is this program's output")]
 #![allow(clippy::print_stderr, reason = "progress goes beside the report")]
 
 mod cache;
 mod client;
 mod compare;
+mod cores;
 mod cpu_hogs;
 mod deadlines;
 mod documents;
@@ -94,8 +95,8 @@ enum BenchCommand {
     Workloads(workloads::WorkloadsArgs),
     /// Scripts by the number of shards: BullMQ, throughput, and the latency of other clients
     Shards(shards::ShardsArgs),
-    /// Simulates 2, 8 and 64 busy cores, with holds and with locks for commands over several shards
-    ShardsModel(shards::model::ModelCosts),
+    /// Throughput with 4, 16 and 64 CPUs: real ones if the host has them, or else simulated
+    Cores(cores::CoresArgs),
     /// Memory and hit ratio of a cache at its limit
     Eviction(eviction::EvictionArgs),
     /// Key churn under `maxmemory`: keys held, writes rejected, and the latency of other clients
@@ -155,7 +156,7 @@ fn main() -> Result<()> {
         BenchCommand::Messages(arguments) => messages::run(&arguments),
         BenchCommand::Workloads(arguments) => workloads::run(&arguments),
         BenchCommand::Shards(arguments) => shards::run(&arguments),
-        BenchCommand::ShardsModel(costs) => shards::model::run(costs),
+        BenchCommand::Cores(arguments) => cores::run(&arguments),
         BenchCommand::Eviction(arguments) => eviction::run(&arguments),
         BenchCommand::Cache(arguments) => cache::run(&arguments),
         BenchCommand::Quiet(arguments) => quiet::run(&arguments),

@@ -140,6 +140,7 @@ fn program(path: PathBuf) -> Result<ServerProgram> {
         path,
         dialect: FlagDialect::Redis,
         preload,
+        environment: Vec::new(),
         arguments: Vec::new(),
         host: ServerHost::SAME,
     })
@@ -158,6 +159,7 @@ fn kvrocks_program(peers_dir: &Path) -> Result<ServerProgram> {
         path,
         dialect: FlagDialect::Kvrocks,
         preload: None,
+        environment: Vec::new(),
         arguments: Vec::new(),
         host: ServerHost::SAME,
     })

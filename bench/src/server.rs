@@ -50,9 +50,11 @@ pub(crate) struct ServerProgram {
     pub(crate) path: PathBuf,
     /// Its flags.
     pub(crate) dialect: FlagDialect,
-    /// A library to preload: the allocator that the server is released with, if the binary lacks
-    /// it.
+    /// A library to preload, such as the allocator that the server is released with, if the binary
+    /// lacks it.
     pub(crate) preload: Option<PathBuf>,
+    /// Further environment variables.
+    pub(crate) environment: Vec<(&'static str, String)>,
     /// Further arguments.
     pub(crate) arguments: Vec<String>,
     /// The host that it runs on.
@@ -95,7 +97,7 @@ impl ServerProgram {
                 command.args(["--shards", &shards.to_string(), "--dir"]).arg(dir);
             }
         }
-        command.args(&self.arguments);
+        command.args(&self.arguments).envs(self.environment.iter().cloned());
         if let Some(library) = &self.preload {
             command.env("LD_PRELOAD", library);
         }
@@ -321,6 +323,7 @@ mod tests {
             path: "/bin/ls".into(),
             dialect: FlagDialect::Redis,
             preload: None,
+            environment: Vec::new(),
             arguments: vec![],
             host: ServerHost::SAME,
         };

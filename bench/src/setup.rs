@@ -99,6 +99,7 @@ impl SetupArgs {
             path,
             dialect: if stands_in { FlagDialect::Redis } else { FlagDialect::Eagle { shards } },
             preload: None,
+            environment: Vec::new(),
             arguments: self.eagledb_args.clone(),
             host: ServerHost::SAME,
         })

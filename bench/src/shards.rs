@@ -1,9 +1,7 @@
 //! `eagle-bench shards`: scripts by the number of shards. It measures the CPU time of BullMQ, the
 //! throughput of a heavy script, and the latency of other clients.
 //!
-//! Server and load share two cores. [`model`] simulates the busy cores that two CPUs cannot show.
-
-pub(crate) mod model;
+//! Server and load share two cores. [`crate::cores`] measures larger hosts.
 
 use std::env;
 use std::process::Command;

@@ -15,8 +15,8 @@ mod memory;
 mod page;
 mod restart;
 mod saving;
-mod section;
-mod svg;
+pub(crate) mod section;
+pub(crate) mod svg;
 mod throughput;
 
 use std::path::PathBuf;

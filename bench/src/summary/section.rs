@@ -24,23 +24,23 @@ pub(super) struct OverviewRow {
 }
 
 /// A chart: a value for each server at each point of the horizontal axis.
-pub(super) struct ChartPanel {
-    pub(super) title: String,
-    pub(super) unit: ValueUnit,
-    pub(super) shape: ChartKind,
+pub(crate) struct ChartPanel {
+    pub(crate) title: String,
+    pub(crate) unit: ValueUnit,
+    pub(crate) shape: ChartKind,
     /// The title of the horizontal axis.
-    pub(super) axis: &'static str,
+    pub(crate) axis: &'static str,
     /// The labels of its points.
-    pub(super) labels: Vec<String>,
+    pub(crate) labels: Vec<String>,
     /// By server, then by point.
-    pub(super) values: Vec<Vec<Option<f64>>>,
+    pub(crate) values: Vec<Vec<Option<f64>>>,
     /// By server: the range of points during an event, drawn as a bar above the chart.
-    pub(super) spans: Vec<Option<Range<usize>>>,
+    pub(crate) spans: Vec<Option<Range<usize>>>,
 }
 
 /// How values are drawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ChartKind {
+pub(crate) enum ChartKind {
     /// Bars from zero.
     Bars,
     /// Lines over a logarithmic axis, for values of different magnitudes.
@@ -51,13 +51,15 @@ pub(super) enum ChartKind {
 
 /// The unit of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ValueUnit {
+pub(crate) enum ValueUnit {
     /// Requests a second.
     Rate,
     /// Microseconds.
     Time,
     /// Bytes.
     Bytes,
+    /// A count or a ratio.
+    Number,
 }
 
 impl ValueUnit {
@@ -73,6 +75,7 @@ impl ValueUnit {
             Self::Time if value < 0.9995 => return format!("{:.0} ns", value * 1e3),
             Self::Time => (1000.0, &[" µs", " ms", " s"]),
             Self::Bytes => (1024.0, &[" B", " KiB", " MiB", " GiB"]),
+            Self::Number => (1000.0, &[""]),
         };
         let (mut value, mut nth) = (value, 0);
         while value >= steps - 0.5 && nth + 1 < names.len() {

@@ -78,7 +78,7 @@ impl AxisScale {
 }
 
 /// Draws a chart of these servers.
-pub(super) fn draw(panel: &ChartPanel, servers: &[String]) -> String {
+pub(crate) fn draw(panel: &ChartPanel, servers: &[String]) -> String {
     let (scale, points) = (AxisScale::for_panel(panel), panel.labels.len());
     let width = if is_wide(panel) { 660.0 } else { 320.0 };
     let step = (width - LEFT - RIGHT) / points.max(1) as f64;
