@@ -196,11 +196,16 @@ impl Core {
             cores: config.cores,
             config_version: version,
             hash_seed: shard.config().seed,
-            colocation: KeyColocation::new(
-                &settings.colocated_patterns,
-                shard.config().slot_map,
-                config.cores,
-            ),
+            colocation: shared
+                .colocation
+                .get_or_init(|| {
+                    KeyColocation::new(
+                        &settings.colocated_patterns,
+                        shard.config().slot_map,
+                        config.cores,
+                    )
+                })
+                .clone(),
             sessions: SessionTable::new(ReplyLimit::new(&settings, &shared.host)),
             peers: PeerLinks::new(
                 config.cores,

@@ -155,7 +155,7 @@ impl SharedHoldPolicy {
         self.busy_cores.load().0 & cores.0 != 0 || self.prefers_locks.load(Ordering::Relaxed)
     }
 
-    /// When a transaction whose keys have been locked since `since_us` retries. `None` if it queues.
+    /// When a transaction that has found locks since `since_us` retries. `None` if it queues.
     pub(crate) fn retry_time(&self, since_us: u64, now_us: u64) -> Option<u64> {
         if now_us < self.queue_until_us.load(Ordering::Relaxed) {
             return None;

@@ -128,6 +128,8 @@ pub struct SharedState {
     pub heartbeat: CoreHeartbeats,
     /// Decides with each core's own policy whether a transaction holds cores.
     pub holds: holds::SharedHoldPolicy,
+    /// The shard of each key, once there is a core. Pools may keep another map than is configured.
+    pub(crate) colocation: OnceLock<colocation::KeyColocation>,
     /// The shards that had no data on the disk when replayed commands last locked keys there.
     pub(crate) shards_in_memory: CachePadded<holds::AtomicCoreSet>,
     change_counts: OnceLock<Box<[ChangeCount]>>,
@@ -284,6 +286,7 @@ impl SharedState {
             status: status::OperatorStatus::default(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),
+            colocation: OnceLock::new(),
             shards_in_memory: CachePadded::default(),
             change_counts: OnceLock::new(),
             delayed_shards: holds::waiters::DelayedShards::default(),

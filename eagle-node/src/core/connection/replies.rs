@@ -115,7 +115,7 @@ impl ReplyQueue {
             // The command is still executed.
             let mut reply = Vec::new();
             write(&mut reply);
-            record_error(&mut self.errors, self.origin, &reply);
+            self.has_error[0] |= record_error(&mut self.errors, self.origin, &reply);
             self.advance_mute();
         } else if self.slots.is_empty() {
             if self.out.len() > 2 * RETAINED_BYTES_MAX {

@@ -19,7 +19,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_pmem::SlotMap;
 use socket2::Socket;
 
 use super::{
@@ -45,7 +44,6 @@ use crate::{
     shared::replication::data_set::{DataSetId, DataSetRecord},
     shared::{
         cluster::healing::HealingSchedule,
-        colocation::KeyColocation,
         replication::primary_link::{PrimaryConnection, SyncKind},
     },
 };
@@ -117,7 +115,7 @@ pub(super) fn run_link(
                  its primary evicts keys"
             );
         }
-        let (options, mode) = (link_options(&context, &config), apply_mode(&context, &config));
+        let (options, mode) = (link_options(&context), apply_mode(&context, &config));
         let mut link = PrimaryLink {
             primary,
             stop_flag,
@@ -167,14 +165,10 @@ fn find_position(context: &LinkContext) -> Result<Option<ReplPosition>, Pipeline
     Ok(position)
 }
 
-pub(super) fn link_options(context: &LinkContext, config: &Config) -> LinkOptions {
-    // Pools may keep another map than the configured one. Batches then take a detour.
-    let has_blocks = config.cluster.first_shard_port > 0;
-    let slot_map = if has_blocks { SlotMap::Blocks } else { SlotMap::Modulo };
-    let cores = context.listeners.cores() as u16;
+pub(super) fn link_options(context: &LinkContext) -> LinkOptions {
     LinkOptions {
         is_group_member: context.shared.cluster.view().is_some(),
-        colocation: KeyColocation::new(&config.colocated_patterns, slot_map, cores),
+        colocation: context.shared.colocation.wait().clone(),
         seed: entropy(),
     }
 }

@@ -184,8 +184,11 @@ impl LimitedNode {
         (self.sim.wall_clock, self.conn) = (wall_clock, self.sim.connect(0));
     }
 
+    /// The data within the limit that a fill has reached. On a disk that is one pool, and the
+    /// share of the others is a matter of chance.
     fn live_bytes(&self) -> u64 {
-        self.sim.cores.iter().map(|core| core.shard().usage().log_live_bytes).sum()
+        let shards = self.sim.cores.iter().map(|core| core.shard().usage().log_live_bytes);
+        if self.config.pool_size_max > 0 { shards.sum() } else { shards.max().unwrap_or(0) }
     }
 
     /// A hash tag of a shard.

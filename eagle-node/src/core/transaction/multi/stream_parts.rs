@@ -184,7 +184,8 @@ fn execute(
         Reply::new(out, meta.protocol).error_line("ERR wrong number of arguments");
         return ExecOutcome::default();
     }
-    debug_assert!(core.owns_key(&args[1]), "the link knows the shards");
+    let owner = meta.first_key.map(|key| core.colocation.shard_of(&args[1], key.slot));
+    assert_eq!(owner, Some(core.id), "the link has the same map of keys");
     let (context, start) = (RequestMeta { spec: row.spec, ..meta }.with_args(args, now), out.len());
     let timer = core.metrics.call_times.start_call(row, args);
     let executed = core.execute(Some((from, part.conn)), &context, out);
