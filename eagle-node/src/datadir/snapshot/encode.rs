@@ -49,7 +49,7 @@ pub(super) fn write_shards<W: Write + Send>(
                 }
             }
             Ok(())
-        })
+        });
     };
     keys_done.store(0, Ordering::Relaxed);
     thread::scope(|scope| {

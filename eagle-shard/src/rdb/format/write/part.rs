@@ -71,7 +71,7 @@ impl<'f, W: Write> RdbWriter<PartOutput<'f, W>> {
             Ok(()) if part.keys > 0 => part.end_block(),
             Ok(()) => {}
             Err(error) => {
-                _ = part.out.locked.unwrap_or_else(|| lock(file)).error.get_or_insert(error)
+                _ = part.out.locked.unwrap_or_else(|| lock(file)).error.get_or_insert(error);
             }
         }
     }
