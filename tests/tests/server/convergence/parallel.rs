@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use eagle_tests::{
+    ports::free_ports,
     process::{ServerProcess, eagledb_path},
     raw_client::RawClient,
 };
@@ -37,8 +38,14 @@ fn write_all(server: &ServerProcess, writes: &[String]) {
     RawClient::connect(server.address()).run_pipeline(writes);
 }
 
+/// The pools of the replica keep the slot map of shard ports, which it no longer has.
 fn pair() -> (ServerProcess, ServerProcess) {
-    let (primary, replica) = (eagledb(1, "none"), ServerProcess::eagledb(&LARGE_HOST));
+    let ports = free_ports(8).to_string();
+    let mut earlier =
+        ServerProcess::eagledb(&[&LARGE_HOST[..], &["--shard-ports", &ports]].concat());
+    ServerProcess::kill_all([&mut earlier]);
+    let replica = ServerProcess::start_in(&eagledb_path(), &earlier.dir_handle(), &LARGE_HOST);
+    let primary = eagledb(1, "none");
     replicate(&replica, &primary);
     catch_up(&primary, &replica);
     (primary, replica)
