@@ -115,7 +115,7 @@ impl ReplyQueue {
             // The command is still executed.
             let mut reply = Vec::new();
             write(&mut reply);
-            record_error(&mut self.errors, self.origin, &reply);
+            self.has_error[0] |= record_error(&mut self.errors, self.origin, &reply);
             self.advance_mute();
         } else if self.slots.is_empty() {
             if self.out.len() > 2 * RETAINED_BYTES_MAX {
@@ -152,6 +152,11 @@ impl ReplyQueue {
         let [recent, earlier] = self.has_error;
         self.has_error = [false, recent];
         recent || earlier
+    }
+
+    /// Records an error that is not at the start of its slot.
+    pub(crate) fn record_inner_error(&mut self) {
+        self.has_error[0] = true;
     }
 
     /// Grows or rotates `out` once it holds many bytes.
