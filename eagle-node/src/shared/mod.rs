@@ -258,9 +258,10 @@ impl SharedState {
 
     /// The physical budget. It is unlimited with tiering, where `maxmemory` is one itself.
     pub(crate) fn physical_budget(&self, config: &Config) -> PhysicalBudget {
+        let evicts = config.maxmemory_policy != crate::config::EvictionPolicy::NoEviction;
         match config.tiering {
             true => PhysicalBudget::default(),
-            false => self.physical_memory.budget(config.maxmemory, self.host.memory_bytes),
+            false => self.physical_memory.budget(config.maxmemory, self.host.memory_bytes, evicts),
         }
     }
 

@@ -70,8 +70,8 @@ impl PhysicalMemory {
         MemoryFootprint { live: self.live.load(Relaxed), surplus: self.surplus.load(Relaxed) }
     }
 
-    /// The budget now. Each argument is 0 if there is no such limit.
-    pub(crate) fn budget(&self, maxmemory: u64, machine: u64) -> PhysicalBudget {
+    /// The budget now. A size is 0 if there is no such limit.
+    pub(crate) fn budget(&self, maxmemory: u64, machine: u64, evicts: bool) -> PhysicalBudget {
         let (footprint, cgroup) = (self.footprint(), self.cgroup_limit.load(Relaxed));
         // A replica may have more data than its `maxmemory`.
         let planned = maxmemory.max(footprint.live);
@@ -81,6 +81,7 @@ impl PhysicalMemory {
             overhead: self.overhead.load(Relaxed),
             open_extents: self.open_extents.load(Relaxed),
             maxmemory,
+            evicts,
             cgroup,
             soft: (maxmemory > 0).then(|| planned + slack_min.max(planned / SLACK_DIVISOR)),
             // A process whose data exceeds a limit evidently has swap.
@@ -96,6 +97,7 @@ pub(crate) struct PhysicalBudget {
     overhead: u64,
     open_extents: u64,
     maxmemory: u64,
+    evicts: bool,
     cgroup: u64,
     soft: Option<u64>,
     hard: Option<u64>,
@@ -145,11 +147,13 @@ impl PhysicalBudget {
         })
     }
 
-    /// By how much the live data may grow within the cgroup. `None` if it has no limit, or if a
-    /// `maxmemory` of up to four fifths of it decides.
+    /// By how much the live data may grow within the cgroup. `None` if it has no limit, or if
+    /// `maxmemory` decides: one of up to four fifths of it, or any below it in a cache, which would
+    /// otherwise refuse writes for good before it evicts.
     pub(crate) fn growth_bytes_max(&self) -> Option<u64> {
         let live = self.footprint.live;
-        let is_planned = (1..=self.cgroup - self.cgroup / 5).contains(&self.maxmemory);
+        let is_planned = (1..=self.cgroup - self.cgroup / 5).contains(&self.maxmemory)
+            || self.evicts && (1..self.cgroup).contains(&self.maxmemory);
         (self.cgroup > 0 && !is_planned).then(|| {
             // Twice the least allowance, so that a replica with more overhead has room too.
             let surplus = 2 * live / HARD_SURPLUS_DIVISOR + self.open_extents;
@@ -172,7 +176,7 @@ mod tests {
             .replace(MemoryFootprint::default(), MemoryFootprint { live: live << 20, surplus: 0 });
         memory.overhead.store(overhead << 20, Relaxed);
         memory.cgroup_limit.store(cgroup << 20, Relaxed);
-        memory.budget(maxmemory << 20, 4096 << 20)
+        memory.budget(maxmemory << 20, 4096 << 20, false)
     }
 
     #[test]
@@ -197,6 +201,8 @@ mod tests {
         let is_refused = |budget: PhysicalBudget| budget.growth_bytes_max() == Some(0);
         assert!(is_refused(budget(0, 256, 220, 10)) && is_refused(budget(250, 256, 220, 10)));
         assert!(!is_refused(budget(0, 256, 205, 10)) && !is_refused(budget(0, 256, 100, 150)));
+        let cache = |maxmemory| PhysicalBudget { evicts: true, ..budget(maxmemory, 256, 220, 10) };
+        assert_eq!([0, 230, 300].map(cache).map(is_refused), [true, false, true]);
         assert!(!is_refused(budget(204, 256, 204, 50)) && !is_refused(budget(0, 0, 4090, 10)));
     }
 }
