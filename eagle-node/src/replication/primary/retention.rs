@@ -160,7 +160,7 @@ impl ReplicationSource {
 
         let has_failed = self.trimmed.spill_failed_at.is_some();
         let affordable = if has_failed { 0 } else { end.saturating_sub(buffer_max.max(bytes)) };
-        // A full spill takes no more. It is replaced once the replicas have read it.
+        // A full spill takes no unsent bytes. It is replaced once the replicas have read it.
         let is_new = |spill: &BacklogSpill| spill.first_offset() == start && unsent < affordable;
         self.backlog.spill.take_if(|spill| claimed.min(unsent) >= start && !is_new(spill));
         let spillable = self.backlog.spill.as_ref().map_or(0, BacklogSpill::end_max);
@@ -175,9 +175,12 @@ impl ReplicationSource {
     /// Also disconnects the replicas that needed it.
     fn drop_failed_spill(&mut self) {
         self.trimmed.spill_failed_at.take_if(|at| self.now - *at >= SPILL_RETRY_DELAY);
-        if self.backlog.spill.take_if(|spill| spill.has_failed()).is_some() {
-            self.trimmed.spill_failed_at = Some(self.now);
-            self.links.retain(|link| link.offset >= self.backlog.start());
+        if let Some(spill) = self.backlog.spill.take_if(|spill| spill.has_failed()) {
+            // The next file has space again.
+            self.trimmed.spill_failed_at = (!spill.has_overflowed()).then_some(self.now);
+            for link in self.links.extract_if(.., |link| link.offset < self.backlog.start()) {
+                tracing::warn!("Closed replica {}: the backlog on disk is dropped", link.name());
+            }
             self.full_sync.offset.take_if(|offset| *offset < self.backlog.start());
         }
     }

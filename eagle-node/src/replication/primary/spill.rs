@@ -84,9 +84,15 @@ impl BacklogSpill {
         self.end - self.written_offset()
     }
 
-    /// The offset up to which it is known to have space.
+    /// The offset up to which it is known to have space, in its file and its queue.
     pub(super) fn end_max(&self) -> u64 {
-        self.start + self.shared.bytes_max.load(Ordering::Relaxed)
+        let file_end = self.start + self.shared.bytes_max.load(Ordering::Relaxed);
+        file_end.min(self.written_offset() + QUEUED_BYTES_MAX / 2)
+    }
+
+    /// Whether it was given more than its file may take.
+    pub(super) fn has_overflowed(&self) -> bool {
+        (1..self.end - self.start).contains(&self.shared.bytes_max.load(Ordering::Relaxed))
     }
 
     fn written_offset(&self) -> u64 {
