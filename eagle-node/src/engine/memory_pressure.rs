@@ -59,6 +59,9 @@ pub(super) struct MemoryPressure {
     check_us: u64,
     soft: LimitExcess,
     hard: LimitExcess,
+    /// Without a pool, a snapshot has not freed the excess in time. Until that is gone, only the
+    /// hard limit applies to the surplus.
+    is_soft_limit_waived: bool,
     /// Writes of at least this size are refused.
     growth_bytes_max: Option<u64>,
 }
@@ -111,7 +114,9 @@ impl ShardEngine {
             false => 0,
         };
         let queued = queued.saturating_sub(budget.buffer_bytes_max());
-        pressure.soft.set(surplus.saturating_sub(soft) + queued);
+        pressure.is_soft_limit_waived &= surplus > soft;
+        let excess = if pressure.is_soft_limit_waived { 0 } else { surplus.saturating_sub(soft) };
+        pressure.soft.set(excess + queued);
         pressure.hard.set(surplus.saturating_sub(hard));
         let may_refuse = self.config.cgroup_oom_guard && self.config.replica.is_primary();
         pressure.growth_bytes_max = budget.growth_bytes_max().filter(|_| may_refuse);
@@ -129,9 +134,10 @@ impl ShardEngine {
 
     /// Whether writers that have waited for `waited_us` continue to wait for the budget.
     pub(super) fn awaits_physical_memory(&mut self, waited_us: u64) -> bool {
-        let MemoryPressure { soft, hard, .. } = &mut self.pressure;
+        let MemoryPressure { soft, hard, is_soft_limit_waived, .. } = &mut self.pressure;
         if soft.stalls_writers() && waited_us >= SOFT_WAIT_US_MAX {
             soft.tolerated = soft.tolerable();
+            *is_soft_limit_waived = !self.is_durable;
         }
         if hard.stalls_writers() && waited_us >= HARD_WAIT_US_MAX {
             hard.tolerated = hard.tolerable();
