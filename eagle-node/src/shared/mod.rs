@@ -47,7 +47,7 @@ use self::{
     },
 };
 use crate::{
-    config::Config,
+    config::{Config, EvictionPolicy},
     origin::TurnTime,
     release::state::FeatureState,
     script::library::LibrarySet,
@@ -258,7 +258,7 @@ impl SharedState {
 
     /// The physical budget. It is unlimited with tiering, where `maxmemory` is one itself.
     pub(crate) fn physical_budget(&self, config: &Config) -> PhysicalBudget {
-        let evicts = config.maxmemory_policy != crate::config::EvictionPolicy::NoEviction;
+        let evicts = config.maxmemory_policy != EvictionPolicy::NoEviction;
         match config.tiering {
             true => PhysicalBudget::default(),
             false => self.physical_memory.budget(config.maxmemory, self.host.memory_bytes, evicts),
