@@ -119,7 +119,7 @@ const IN_FLIGHT_REQUESTS_MAX: u32 = 4096;
 /// The range of extent sizes (the units of allocation) in a shard's log. A 64 KiB chunk of a long
 /// string fits into any of them. Otherwise a full cache would need adjacent free extents for it.
 const EXTENT_BYTES: RangeInclusive<u64> = 128 << 10..=1 << 20;
-/// Minimum number of extents in a shard's share of `maxmemory`, because some are open or kept for
+/// The usual number of extents in a shard's share of `maxmemory`, because some are open or kept for
 /// reuse and do not count.
 const EXTENTS_PER_LIMIT_MIN: u64 = 256;
 
@@ -548,13 +548,11 @@ fn log_pools(config: &Config) {
 /// The extent size, which is smaller under a low memory limit. A limit set later does not change
 /// it.
 fn extent_bytes(maxmemory: u64, shards: u16) -> usize {
-    let fit = if maxmemory == 0 {
-        u64::MAX
-    } else {
-        maxmemory / u64::from(shards) / EXTENTS_PER_LIMIT_MIN
-    };
-    let fit = fit.clamp(*EXTENT_BYTES.start(), *EXTENT_BYTES.end());
-    1 << fit.ilog2()
+    // The smallest extent is half empty with one chunk of a long string. Only tiny shares use it.
+    const TINY_SHARE_BYTES: u64 = 16 << 20;
+    let share = if maxmemory == 0 { u64::MAX } else { maxmemory / u64::from(shards) };
+    let least = EXTENT_BYTES.start() * if share < TINY_SHARE_BYTES { 1 } else { 2 };
+    1 << (share / EXTENTS_PER_LIMIT_MIN).clamp(least, *EXTENT_BYTES.end()).ilog2()
 }
 
 impl<'a> From<&'a Config> for ListenConfig<'a> {
@@ -586,10 +584,11 @@ mod tests {
             (1 << 30, 2),
             (300 << 20, 4),
             (64 << 20, 1),
+            (100 << 20, 4),
             (1 << 20, 2),
             (1, 1),
         ];
         let sizes = sizes.map(|(maxmemory, shards)| extent_bytes(maxmemory, shards) >> 10);
-        assert_eq!(sizes, [1024, 1024, 1024, 256, 256, 128, 128]);
+        assert_eq!(sizes, [1024, 1024, 1024, 256, 256, 256, 128, 128]);
     }
 }
