@@ -60,6 +60,8 @@ pub struct Reply<'a> {
     pub protocol: Protocol,
     /// The length that `out` stays below; 0 once the reply is truncated.
     end: usize,
+    /// What each element counts for when a header is checked against that limit, in bytes.
+    element_bytes: u8,
     /// Sends a long string at once, together with the contents of `out`. It is used for at most one
     /// string, so only a reply that ends with that string may have one.
     pub sink: Option<&'a mut dyn ReplySink>,
@@ -70,16 +72,24 @@ pub struct Reply<'a> {
 #[must_use = "a deferred header must be written"]
 pub struct DeferredHeader(usize);
 
+/// The state of a reply before [`Reply::begin_attempt`].
+#[derive(Clone, Copy, Debug)]
+#[must_use = "an attempt must be ended"]
+pub struct ReplyAttempt {
+    len: usize,
+    end: usize,
+}
+
 impl<'a> Reply<'a> {
     /// An encoder that appends to `out`.
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { out, protocol, end: usize::MAX, sink: None }
+        Self { out, protocol, end: usize::MAX, element_bytes: REPLY_LEN_MIN, sink: None }
     }
 
     /// An encoder that appends at most `capacity` bytes to `out`.
     pub fn with_limit(out: &'a mut Vec<u8>, protocol: Protocol, capacity: usize) -> Self {
         let end = out.len().saturating_add(capacity).saturating_add(1);
-        Self { out, protocol, end, sink: None }
+        Self { out, protocol, end, element_bytes: REPLY_LEN_MIN, sink: None }
     }
 
     /// Whether the reply was truncated, and must not be sent.
@@ -96,6 +106,26 @@ impl<'a> Reply<'a> {
     /// The bytes that can still be added before the reply is truncated.
     pub fn remaining(&self) -> usize {
         self.end.saturating_sub(self.out.len() + 1)
+    }
+
+    /// Lowers the limit to `bytes` more. A header fails at once if its elements would exceed that
+    /// with `element_bytes` each.
+    #[inline]
+    pub fn begin_attempt(&mut self, bytes: usize, element_bytes: u8) -> ReplyAttempt {
+        let before = ReplyAttempt { len: self.out.len(), end: self.end };
+        (self.end, self.element_bytes) = (self.end.min(before.len + bytes + 1), element_bytes);
+        before
+    }
+
+    /// Restores the limit. Returns whether the attempt has fitted, and discards it otherwise.
+    #[inline]
+    pub fn end_attempt(&mut self, before: ReplyAttempt) -> bool {
+        let has_fitted = !self.is_truncated();
+        if !has_fitted {
+            self.out.truncate(before.len);
+        }
+        (self.end, self.element_bytes) = (before.end, REPLY_LEN_MIN);
+        has_fitted
     }
 
     /// Whether to continue: breaks once the reply is truncated.
@@ -223,6 +253,18 @@ impl<'a> Reply<'a> {
         tail.for_each(|part| self.out.extend_from_slice(part));
     }
 
+    /// A bulk string. A long one becomes the output buffer if that is empty, to save memory.
+    pub fn bulk_owned(&mut self, bytes: Vec<u8>) {
+        let len = bytes.len();
+        if len < SINK_LEN_MIN || !self.out.is_empty() || len + HEADER_LEN_MAX >= self.remaining() {
+            return self.bulk(&bytes);
+        }
+        *self.out = bytes;
+        self.out.reserve_exact(HEADER_LEN_MAX + 2);
+        self.insert_at(DeferredHeader(0), |reply| reply.header(b'$', len));
+        self.out.extend_from_slice(b"\r\n");
+    }
+
     /// A bulk string made of `parts`.
     pub fn bulk_parts(&mut self, parts: &[&[u8]]) {
         let len = parts.iter().map(|part| part.len()).sum();
@@ -259,21 +301,21 @@ impl<'a> Reply<'a> {
     /// The header of an array of `n` replies.
     #[inline]
     pub fn array(&mut self, n: usize) {
-        if self.fits(n.saturating_mul(REPLY_LEN_MIN)) {
+        if self.fits(n.saturating_mul(self.element_bytes.into())) {
             self.header(b'*', n);
         }
     }
 
     /// The header of a map of `n` pairs: 2n replies, alternating keys and values.
     pub fn map(&mut self, n: usize) {
-        if self.fits(n.saturating_mul(2 * REPLY_LEN_MIN)) {
+        if self.fits(n.saturating_mul(2 * usize::from(self.element_bytes))) {
             self.map_header(n);
         }
     }
 
     /// The header of a set of `n` replies.
     pub fn set(&mut self, n: usize) {
-        if self.fits(n.saturating_mul(REPLY_LEN_MIN)) {
+        if self.fits(n.saturating_mul(self.element_bytes.into())) {
             self.set_header(n);
         }
     }
@@ -446,7 +488,7 @@ impl<'a> Reply<'a> {
 /// The type byte, 20 digits and the line ending.
 const HEADER_LEN_MAX: usize = 23;
 /// The shortest reply, `_\r\n`.
-const REPLY_LEN_MIN: usize = 3;
+const REPLY_LEN_MIN: u8 = 3;
 /// The longest text that is copied without `memcpy`.
 const SHORT_LEN_MAX: usize = 32;
 

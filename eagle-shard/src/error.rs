@@ -54,7 +54,7 @@ pub enum Error {
     NoInputKey(&'static str),
     /// A longitude and latitude that cannot be stored, as the bits of two floats.
     InvalidCoordinates([u64; 2]),
-    /// The command is slow and must run on another thread ([`crate::offload`]). Never sent to a
+    /// The command is slow and must continue in slices ([`crate::offload`]). Never sent to a
     /// client.
     Offload,
     /// An argument is not a valid JSON path.

@@ -35,9 +35,10 @@ use crate::{
         export::PendingImport, flush::LazyFreeQueue, offset_of, relations::RelationIndex,
     },
     memory::{
-        evict::KeyEvictor, expire::ExpirySweeper, free_space::SpaceAccount, limit::MemoryLimit,
+        access_time::AccessInfo, evict::KeyEvictor, expire::ExpirySweeper,
+        free_space::SpaceAccount, limit::MemoryLimit,
     },
-    offload::{OffloadContext, OffloadNeeds},
+    offload::{OffloadContext, OffloadRequest, SliceLimits},
     persistence::{
         checkpoint::CheckpointJob,
         compact::LogCompactor,
@@ -50,7 +51,7 @@ use crate::{
     },
     search::LocalIndexes,
     slot::{SlotBits, SlotId},
-    spec::CommandRunner,
+    spec::{CommandRunner, ShardHandler},
     tiering::{PendingScans, walker::ColdWalker},
     value::{
         EncodingLimits, ValueType,
@@ -160,6 +161,8 @@ pub struct ShardStats {
     pub patches: u64,
     /// Packed collections and chunks that were rewritten with their patch merged in.
     pub merged_patches: u64,
+    /// Bytes of replies and exports, by which tests bound work. Only debug builds count all.
+    pub output_bytes: u64,
 }
 
 /// A shard's key counts and memory usage. Cheap to compute.
@@ -203,7 +206,7 @@ pub struct ExecOptions {
     pub is_replicated: bool,
     /// Whether the limits for clients do not apply, because another server has accepted it.
     pub ignores_limits: bool,
-    /// Whether a slow command may run on another thread ([`crate::offload`]).
+    /// Whether a slow command may continue in later turns ([`crate::offload`]).
     pub may_offload: bool,
     /// Whether a write may create a value that is too large for EagleDB 0.1.0.
     pub allows_oversized: bool,
@@ -234,7 +237,7 @@ pub struct Shard {
     pub(crate) large_strings: LargeStrings,
     pub(crate) collections: CollectionTable,
     pub(crate) patches: PatchTable,
-    /// Large collections that are being copied in slices, and have no key yet.
+    /// Large values that are being copied in slices, and have no key yet.
     pub(crate) pending_imports: Vec<PendingImport>,
     /// A string, received in pieces, that the next command stores.
     pub(crate) incoming_string: Option<IncomingString>,
@@ -308,8 +311,12 @@ pub struct Shard {
     /// Whether an atomic group of changes is in progress.
     pub(crate) is_in_atomic_group: bool,
     pub(crate) space: SpaceAccount,
-    /// The data that the last command needs, if it is to be offloaded.
-    pub(crate) offload_request: Option<OffloadNeeds>,
+    /// From which size commands are sliced.
+    pub slice_limits: SliceLimits,
+    /// Set if the last command is to be offloaded.
+    pub(crate) offload_request: Option<OffloadRequest>,
+    /// The last argument of [`Shard::set_access_info`], which a temporary shard passes on.
+    pub(crate) imported_access: Option<AccessInfo>,
     /// The input and output of an offloaded command.
     pub(crate) offload_context: Option<Box<OffloadContext>>,
     /// Bytes of documents that commands have processed.
@@ -388,7 +395,9 @@ impl Shard {
             exec_options: ExecOptions::default(),
             is_in_atomic_group: false,
             space: SpaceAccount::default(),
+            slice_limits: SliceLimits::STANDARD,
             offload_request: None,
+            imported_access: None,
             offload_context: None,
             document_bytes_processed: AtomicU64::new(0),
             block_timeout: None,
@@ -478,12 +487,9 @@ impl Shard {
         self.relations.has_followed_link = false;
         self.exec_options = exec_options;
         self.log.set_checks_reads(true);
-        let done = if self.log.has_cold_data() {
-            self.run_verified(call, |shard, call| {
-                shard.reserve_before_run(call).and_then(|()| run(shard, call))
-            })
-        } else {
-            self.reserve_before_run(call).and_then(|()| run(self, call))
+        let done = match self.may_be_long(call.spec, call.args.len()) {
+            true => self.run_unless_long(call, run),
+            false => self.run_handler(call, run),
         };
         self.log.set_checks_reads(false);
         self.exec_options = exec_options;
@@ -505,13 +511,31 @@ impl Shard {
             error.write(&mut self.error_line);
             call.reply.error_line(&self.error_line);
         }
+        if cfg!(debug_assertions) {
+            self.stats.output_bytes += (call.reply.out.len() - begin) as u64;
+        }
         self.block_timeout.take()
+    }
+
+    #[inline(always)]
+    pub(crate) fn run_handler(
+        &mut self,
+        call: &mut Call<'_>,
+        run: ShardHandler,
+    ) -> Result<(), Error> {
+        if self.log.has_cold_data() {
+            self.run_verified(call, |shard, call| {
+                shard.reserve_before_run(call).and_then(|()| run(shard, call))
+            })
+        } else {
+            self.reserve_before_run(call).and_then(|()| run(self, call))
+        }
     }
 
     /// Reserves space for the command's appends before it changes anything. A read is never
     /// rejected: without space for a tombstone it hides expired keys but does not remove them.
     #[inline(always)]
-    fn reserve_before_run(&mut self, call: &Call<'_>) -> Result<(), Error> {
+    pub(crate) fn reserve_before_run(&mut self, call: &Call<'_>) -> Result<(), Error> {
         if call.spec.writes() {
             self.stats.writes += 1;
             return self.reserve_for_command(call);
@@ -744,7 +768,7 @@ impl Shard {
             strings += usize::from(self.large_strings.has_head(record));
             add(offset, "flushed record");
         });
-        let collections = heads + self.pending_imports.len();
+        let collections = heads + self.pending_imports.iter().filter(|it| !it.is_string).count();
         if !self.is_searching_orphans() {
             assert_eq!(collections, self.collections.len(), "each collection has or gets one head");
             assert_eq!(patched, self.patches.len(), "each patch has one base");

@@ -22,6 +22,7 @@ mod effect;
 mod key_indices;
 mod planner;
 mod traits;
+mod work_bound;
 
 use std::ops::Range;
 
@@ -36,6 +37,7 @@ pub use self::{
     effect::ReplEffect,
     planner::{KeyspacePlanner, ValuePlanner, ValueReads},
     traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, TimeClass, VariableFlagsFn},
+    work_bound::{WorkBound, WorkPlanner},
 };
 use crate::{call::Call, error::Error, keyspace::relations::links::LinkedCommand, shard::Shard};
 
@@ -68,6 +70,8 @@ pub struct CommandSpec {
     pub complexity: &'static str,
     /// The running time of a shard command, for code. It must agree with `complexity`.
     pub time_class: TimeClass,
+    /// What bounds its work in one turn. Each shard command states that itself.
+    pub work: WorkBound,
     /// What it does, in a sentence or two.
     pub summary: &'static str,
     /// Later changes: the version of Redis, and the change. Tests that generate commands for an
@@ -682,6 +686,7 @@ impl CommandSpec {
         since: "",
         complexity: "",
         time_class: TimeClass::Variable,
+        work: WorkBound::Undeclared,
         summary: "",
         history: &[],
         is_internal: false,

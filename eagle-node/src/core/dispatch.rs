@@ -585,6 +585,7 @@ impl Core {
             is_auxiliary: false,
             is_retryable_fetch: false,
             locks_again: false,
+            will_lock: false,
             tracks_reads: session.tracks_reads(row.spec),
             source: session.options.source,
             scope: session.scope(),

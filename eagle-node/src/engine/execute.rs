@@ -42,7 +42,7 @@ pub(crate) enum NoReply {
     Truncated,
     /// The command was not executed. It waits for memory, or for space in the shard's log.
     Stalled,
-    /// The command was not executed. It is slow, and must run on another thread.
+    /// The command was not executed. It is slow, and must continue in later turns.
     NeedsOffload,
 }
 
@@ -144,7 +144,7 @@ impl ShardEngine {
             is_replicated: !source.is_client(),
             ignores_limits: source.is_replayed(),
             counts_lookups: !is_auxiliary,
-            may_offload: scope.may_wait(),
+            may_offload: scope.may_offload(),
             allows_oversized: writes && self.shared.features.version().allows_oversized_values(),
             has_redis_replica: self.replication.is_on()
                 && matches!(spec.group, CommandGroup::Generic)

@@ -15,7 +15,6 @@ use eagle_shard::{
 use crate::{
     engine::{
         ShardEngine,
-        replication::StreamEvent,
         request::{RequestContext, RequestSource},
     },
     origin::{ClientId, TurnTime},
@@ -204,9 +203,7 @@ impl ShardEngine {
         );
         self.gate.fail();
         self.transactions.aborted = Some(client);
-        if self.replication.is_on() {
-            self.replication.add(StreamEvent::TransactionAborted(client));
-        }
+        self.propagate_transaction_abort(client);
     }
 
     /// Whether the commit of a client's open group needs this shard: it has written, or failed to.

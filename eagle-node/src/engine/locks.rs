@@ -121,6 +121,11 @@ impl LockTable {
             || keys.into_iter().any(|key| self.blocks_key(kind, writes, key))
     }
 
+    /// Whether a request waits for one of these keys, or for all keys.
+    pub(crate) fn has_waiters(&self, mut keys: impl Iterator<Item = u64>) -> bool {
+        !self.all_keys_waiters.is_empty() || keys.any(|key| self.by_key.contains_key(&key))
+    }
+
     /// Whether a key is locked, so that a writer has to wait.
     #[must_use]
     pub(crate) fn is_locked(&self, key: u64) -> bool {
@@ -335,6 +340,7 @@ impl LockTable {
 
     fn is_runnable(&self, ticket: u64, waiting: &LockWaiter) -> bool {
         let (kind, writes) = (waiting.request.kind, waiting.request.meta.spec.writes());
+        let kind = if waiting.request.meta.will_lock { Lock(LockRange::Keys) } else { kind };
         let is_first = |tickets: &BTreeSet<u64>| tickets.first() == Some(&ticket);
         let is_locked =
             |key| self.locked.get(key).is_some_and(|readers| writes || *readers == EXCLUSIVE);
@@ -496,6 +502,7 @@ mod tests {
             argc: 0,
             search: None,
             shipped: None,
+            copied_values: None,
         };
         LockWaiter { from: CoreId(0), request, args: OwnedArgs::default(), keys: keys.into() }
     }

@@ -1,12 +1,13 @@
 //! What a shard is asked to do: a request, its metadata and its scope.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use eagle_resp::{Args, Protocol};
 use eagle_shard::{
     call::{DbId, UnixMs},
     dash::{HashedKey, KeyHash},
     memory::write_size::WriteSize,
+    offload::CopiedValue,
     search::ShardRequest,
     spec::CommandSpec,
 };
@@ -60,6 +61,8 @@ pub enum RequestScope {
     Part,
     /// A step of such a command. Its response may be data for another shard.
     Step,
+    /// A read of a background job, whose command has locked the keys (`MIGRATE`).
+    Job,
     /// Work outside transactions that was admitted before, or that the node does for itself.
     Internal,
 }
@@ -71,10 +74,16 @@ impl RequestScope {
         self == Self::Command
     }
 
+    /// Whether it may continue in later turns if it is long.
+    #[inline]
+    pub(crate) fn may_offload(self) -> bool {
+        matches!(self, Self::Command | Self::Job)
+    }
+
     /// Whether a transaction has locked or holds its keys. That is replicated as a whole.
     #[inline]
     pub(crate) fn is_locked(self) -> bool {
-        matches!(self, Self::Transaction | Self::Part | Self::Step)
+        matches!(self, Self::Transaction | Self::Part | Self::Step | Self::Job)
     }
 }
 
@@ -124,6 +133,8 @@ pub struct RequestMeta {
     pub is_retryable_fetch: bool,
     /// For an unlock: the command has not run, and will lock these keys again.
     pub locks_again: bool,
+    /// It will be offloaded, so it waits in the lock table as a request for locks does.
+    pub will_lock: bool,
     /// The client caches the keys that the command reads (`CLIENT TRACKING`).
     pub tracks_reads: bool,
     /// On whose behalf it runs.
@@ -176,6 +187,7 @@ impl RequestMeta {
             is_auxiliary: false,
             is_retryable_fetch: false,
             locks_again: false,
+            will_lock: false,
             tracks_reads: false,
             durability: DurabilityLevel::Written,
             slot_check: SlotCheck::Unchecked,
@@ -430,6 +442,18 @@ pub struct PeerRequest {
     pub search: Option<Arc<SearchPart>>,
     /// The script or `EXEC` that its arguments belong to, if it is a shipped transaction.
     pub shipped: Option<Arc<ShippedTransaction>>,
+    /// The values with which the shard offloads it, if it is the last step of a long command.
+    pub copied_values: Option<Arc<CopiedValues>>,
+}
+
+/// Values that pass from one core to another without a copy.
+#[derive(Debug)]
+pub struct CopiedValues(pub(crate) Mutex<Vec<CopiedValue>>);
+
+impl CopiedValues {
+    pub(crate) fn take(&self) -> Vec<CopiedValue> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
 }
 
 /// One shard's part of a round.
@@ -489,6 +513,16 @@ impl PeerRequest {
         context: &RequestContext<'_>,
     ) -> Self {
         let (meta, argc) = (context.meta, context.args.len() as u32);
-        Self { request_id, conn, kind, meta, first_arg: 0, argc, search: None, shipped: None }
+        Self {
+            request_id,
+            conn,
+            kind,
+            meta,
+            first_arg: 0,
+            argc,
+            search: None,
+            shipped: None,
+            copied_values: None,
+        }
     }
 }

@@ -7,7 +7,7 @@ use eagle_shard::{
     command::hash::import::set,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, WorkBound,
     },
 };
 
@@ -52,6 +52,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "himport|set",
+            work: WorkBound::Arguments,
             syntax: "key fieldset-name value...",
             arity: -5,
             flags: CommandFlags::WRITE_DENYOOM,

@@ -4,7 +4,7 @@ use eagle_shard::{
     command::memory::{plan_usage, usage},
     spec::{
         CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        MultiKeyPlan, ValueReads,
+        MultiKeyPlan, ValueReads, WorkBound,
     },
 };
 
@@ -59,6 +59,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "memory|usage",
+            work: WorkBound::Unbounded,
             syntax: "key [SAMPLES count]",
             arity: -3,
             flags: CommandFlags::READONLY,

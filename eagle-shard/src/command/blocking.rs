@@ -21,6 +21,7 @@ use crate::{
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
         DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass, ValueReads,
+        WorkBound,
     },
 };
 
@@ -41,6 +42,7 @@ const SORTED_SET_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "blmove",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Renamed { name: "LMOVE", without: 5 },
         syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT} \
                  timeout:double",
@@ -58,6 +60,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "blmovem",
+        work: WorkBound::Unbounded,
         repl_effect: ReplEffect::ItemsMoved,
         syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT} \
                  timeout:double [how-many: {selector: COUNT count | EXACTLY exactly:integer} \
@@ -75,6 +78,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "blmpop",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Renamed { name: "LMPOP", without: 1 },
         syntax: "timeout:double numkeys key... {where: LEFT | RIGHT} [COUNT count]",
         arity: -5,
@@ -89,6 +93,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "blpop",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Popped("LPOP"),
         syntax: "key... timeout:double",
         arity: -3,
@@ -104,6 +109,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "brpop",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Popped("RPOP"),
         syntax: "key... timeout:double",
         arity: -3,
@@ -119,6 +125,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "brpoplpush",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Renamed { name: "RPOPLPUSH", without: 3 },
         syntax: "source destination timeout:double",
         arity: 4,
@@ -140,6 +147,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bzmpop",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Renamed { name: "ZMPOP", without: 1 },
         syntax: "timeout:double numkeys key... {where: MIN | MAX} [COUNT count]",
         arity: -5,
@@ -154,6 +162,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bzpopmax",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Popped("ZPOPMAX"),
         syntax: "key... timeout:double",
         arity: -3,
@@ -169,6 +178,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bzpopmin",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Popped("ZPOPMIN"),
         syntax: "key... timeout:double",
         arity: -3,

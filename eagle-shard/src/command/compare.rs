@@ -13,13 +13,17 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        WorkBound,
+    },
     value::StringRef,
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "digest",
+        work: WorkBound::Unbounded,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -32,6 +36,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "delex",
+        work: WorkBound::Unbounded,
         repl_effect: ReplEffect::ExpiryOrDelete,
         variable_flags: Some(access::delex_key_flags),
         syntax: "key [condition: IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE \
@@ -48,6 +53,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "delifeq",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key value",
         arity: 3,

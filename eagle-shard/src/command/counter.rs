@@ -11,13 +11,17 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        WorkBound,
+    },
     value::{StringEncoding, StringRef},
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "incr",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -31,6 +35,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "decr",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -44,6 +49,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "incrby",
+        work: WorkBound::Arguments,
         syntax: "key increment",
         arity: 3,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -57,6 +63,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "decrby",
+        work: WorkBound::Arguments,
         syntax: "key decrement",
         arity: 3,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -70,6 +77,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "incrbyfloat",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::SetStrings,
         syntax: "key increment:double",
         arity: 3,

@@ -14,13 +14,14 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        DatabaseAccess, ReplyMerge, TimeClass,
+        DatabaseAccess, ReplyMerge, TimeClass, WorkBound,
     },
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "dbsize",
+        work: WorkBound::Arguments,
         arity: 1,
         flags: CommandFlags::READ_FAST,
         tips: &["request_policy:all_shards", "response_policy:agg_sum"],
@@ -36,6 +37,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "flushdb",
+        work: WorkBound::Arguments,
         syntax: "[flush-type: ASYNC@4.0.0 | SYNC@6.2.0]",
         arity: -1,
         flags: CommandFlags::WRITE,
@@ -52,6 +54,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "flushall",
+        work: WorkBound::Arguments,
         databases: DatabaseAccess::All,
         syntax: "[flush-type: ASYNC@4.0.0 | SYNC@6.2.0]",
         arity: -1,
@@ -69,6 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "swapdb",
+        work: WorkBound::Arguments,
         databases: DatabaseAccess::Named(&[1, 2]),
         cluster_check: Some(|_| Some("ERR SWAPDB is not allowed in cluster mode")),
         syntax: "index1:integer index2:integer",

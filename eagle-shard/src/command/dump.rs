@@ -13,17 +13,24 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     memory::access_time::AccessInfo,
+    offload::{
+        ValueWork,
+        estimate::{BYTE_NS, READ_NS},
+    },
     rdb::{self, PayloadError},
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, CommandTraits,
-        KeyFlags, KeySpec, ReplEffect, TimeClass,
+        KeyFlags, KeySpec, ReplEffect, TimeClass, WorkBound,
     },
+    tiering::PlannedValue,
+    value::DOCUMENT,
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "dump",
+        work: WorkBound::Offload(estimate),
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READONLY,
@@ -38,6 +45,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "restore",
+        work: WorkBound::OffloadOnRequest,
         traits: CommandTraits::REPLACES_ON_REQUEST,
         repl_effect: ReplEffect::RestorePayload,
         syntax: RESTORE_SYNTAX,
@@ -55,6 +63,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "restore-asking",
+        work: WorkBound::OffloadOnRequest,
         repl_effect: ReplEffect::RestorePayload,
         syntax: RESTORE_SYNTAX,
         arity: -4,
@@ -72,6 +81,11 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         ..GENERIC_DEFAULTS
     },
 ];
+
+/// The time for each stored byte of a registered type, whose elements are converted.
+const ENCODED_BYTE_NS: usize = 15;
+/// The time for each byte of a payload that has elements, or is compressed.
+const DECODED_BYTE_NS: usize = 60;
 
 const RESTORE_SYNTAX: &str = "key ttl:integer serialized-value [REPLACE@3.0.0] [ABSTTL@5.0.0] \
     [IDLETIME@5.0.0 seconds] [FREQ@5.0.0 frequency:integer]";
@@ -99,7 +113,7 @@ fn dump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             // As in Redis, the copy has no links. But they survive the `MIGRATE` of a slot.
             shard.relations.omits_links =
                 !(shard.links_by_slot() && shard.exec_options.is_replicated);
-            call.reply.bulk(&shard.dump(found));
+            call.reply.bulk_owned(shard.dump(found));
             shard.relations.omits_links = false;
         }
         None => call.reply.null(),
@@ -156,11 +170,12 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if ttl < 0 {
         return Err(Error::Message("ERR Invalid TTL value, must be >= 0"));
     }
-    // A long JSON payload is *offloaded*: the command is rerun on a worker thread, which does not
-    // need the old value (`false`). The idle time is recorded on the shard that owns the key, so
-    // that case is not offloaded.
+    let byte_ns = if rdb::is_plain_string(call.arg(3)?) { BYTE_NS } else { DECODED_BYTE_NS };
+    // A document is also offloaded if it is replayed. It does not need the old value (`false`).
     if parsed.access_info.is_none() && rdb::is_document(call.arg(3)?) {
         shard.offload_if_long_text(call.arg(3)?, false)?;
+    } else {
+        shard.offload_if_long(call.spec, call.arg(3)?.len() * byte_ns)?;
     }
     let value = rdb::load(call.arg(3)?).map_err(|error| match error {
         PayloadError::Checksum => Error::Message("ERR DUMP payload version or checksum are wrong"),
@@ -188,4 +203,13 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     call.reply.ok();
     Ok(())
+}
+
+fn estimate(value: &PlannedValue<'_>, _: &Call<'_>) -> Result<ValueWork, Error> {
+    Ok(ValueWork::Adds(match value.found.value_type() {
+        // The handler decides.
+        value_type if value_type == DOCUMENT.value_type => 0,
+        value_type if value_type.is_extended() => value.bytes_of(usize::MAX) * ENCODED_BYTE_NS,
+        _ => value.time_for(usize::MAX, READ_NS),
+    }))
 }

@@ -23,7 +23,12 @@ use crate::{
     call::{Call, KeyRef},
     dash::DashCursor,
     error::Error,
+    offload::{
+        ValueWork,
+        estimate::{INSERT_NS, READ_NS},
+    },
     shard::Shard,
+    spec::CommandGroup,
     tiering::PlannedValue,
     value::{CollectionType, CollectionView, EntryRef, HASH, decode_score, order::ElementOrder},
 };
@@ -273,4 +278,49 @@ pub(super) fn plan_difference(value: &PlannedValue<'_>, call: &mut Call<'_>) -> 
         None => {}
     }
     Ok(())
+}
+
+/// The time for which a command on several sets iterates over one, with a lookup in `sets` of them.
+fn iteration_time(value: &PlannedValue<'_>, call: &Call<'_>, sets: usize) -> usize {
+    /// The assumed number of members that are visited for each one that counts towards a `LIMIT`.
+    const VISITS_PER_MATCH: usize = 16;
+    let limit = call.args.len() - 2;
+    let limit = is_keyword(&call.args[limit], "LIMIT")
+        .then(|| eagle_resp::number::parse_u64(&call.args[limit + 1]));
+    let limit = limit.flatten().filter(|limit| *limit > 0).unwrap_or(u64::MAX) as usize;
+    let inserts =
+        usize::from(call.spec.writes()) + usize::from(call.spec.group == CommandGroup::SortedSet);
+    value.time_for(limit.saturating_mul(VISITS_PER_MATCH), sets * READ_NS + inserts * INSERT_NS)
+}
+
+pub(super) fn estimate_union(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+) -> Result<ValueWork, Error> {
+    Ok(ValueWork::Adds(iteration_time(value, call, 1)))
+}
+
+pub(super) fn estimate_intersection(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+) -> Result<ValueWork, Error> {
+    // Most members are missing in the first other set.
+    Ok(ValueWork::Limits(iteration_time(value, call, 2)))
+}
+
+pub(super) fn estimate_difference(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+) -> Result<ValueWork, Error> {
+    let is_first = source_indices(call).next() == Some(value.key_index);
+    Ok(ValueWork::Adds(if is_first { iteration_time(value, call, 2) } else { 0 }))
+}
+
+/// The node divides a large negative count into steps.
+pub(super) fn estimate_random(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+) -> Result<ValueWork, Error> {
+    let count = usize::try_from(args::integer(call.arg(2)?)?).unwrap_or(0);
+    Ok(ValueWork::Adds(value.time_for(count, 2 * READ_NS)))
 }

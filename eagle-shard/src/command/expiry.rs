@@ -18,13 +18,14 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
-        ValueReads,
+        ValueReads, WorkBound,
     },
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "expire",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key seconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
@@ -41,6 +42,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "pexpire",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key milliseconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
@@ -57,6 +59,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "expireat",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key unix-time-seconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
@@ -73,6 +76,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "pexpireat",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key unix-time-milliseconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
@@ -89,6 +93,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ttl",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -105,6 +110,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "pttl",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -121,6 +127,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "expiretime",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -135,6 +142,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "pexpiretime",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -149,6 +157,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "persist",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key",
         arity: 2,

@@ -24,12 +24,16 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        WorkBound,
+    },
     value::{StringEncoding, StringRef},
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "increx",
+    work: WorkBound::Arguments,
     repl_effect: ReplEffect::SetStrings,
     syntax: "key [increment: BYFLOAT float:double | BYINT integer:integer] [SATURATE] [LBOUND \
              lowerbound] [UBOUND upperbound] [expiration: EX seconds | PX milliseconds | EXAT \

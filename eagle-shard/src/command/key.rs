@@ -25,13 +25,14 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, DatabaseAccess,
-        KeyFlags, KeySpec, MultiKeyPlan, ReplyMerge, TimeClass, ValueReads,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplyMerge, TimeClass, ValueReads, WorkBound,
     },
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "del",
+        work: WorkBound::Arguments,
         traits: CommandTraits::REPLACES_KEYS,
         syntax: "key...",
         arity: -2,
@@ -48,6 +49,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "unlink",
+        work: WorkBound::Arguments,
         traits: CommandTraits::REPLACES_KEYS,
         syntax: "key...",
         arity: -2,
@@ -65,6 +67,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "exists",
+        work: WorkBound::Arguments,
         syntax: "key...",
         arity: -2,
         flags: CommandFlags::READ_FAST,
@@ -81,6 +84,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "touch",
+        work: WorkBound::Arguments,
         traits: CommandTraits::ALWAYS_TOUCHES,
         syntax: "key...",
         arity: -2,
@@ -97,6 +101,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "type",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -111,6 +116,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "rename",
+        work: WorkBound::Steps,
         syntax: "key newkey",
         arity: 3,
         flags: CommandFlags::WRITE,
@@ -128,6 +134,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "renamenx",
+        work: WorkBound::Steps,
         traits: CommandTraits::NO_OVERWRITE,
         syntax: "key newkey",
         arity: 3,
@@ -147,6 +154,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "copy",
+        work: WorkBound::Steps,
         databases: DatabaseAccess::Option("DB"),
         cluster_check: Some(|args| {
             let at = args.iter().skip(3).position(|option| option.eq_ignore_ascii_case(b"DB"))?;
@@ -167,6 +175,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "move",
+        work: WorkBound::Arguments,
         databases: DatabaseAccess::Named(&[2]),
         cluster_check: Some(|_| Some("ERR MOVE is not allowed in cluster mode")),
         syntax: "key db:integer",

@@ -21,11 +21,13 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        WorkBound,
     },
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "lcs",
+    work: WorkBound::Unbounded,
     syntax: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len:integer] [WITHMATCHLEN]",
     arity: -3,
     flags: CommandFlags::READONLY,

@@ -22,7 +22,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect, ReplyMerge,
+        MultiKeyPlan, ReplEffect, ReplyMerge, WorkBound,
     },
     value::StringEncoding,
 };
@@ -30,6 +30,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "mget",
+        work: WorkBound::Unbounded,
         traits: CommandTraits::READS_SOURCES,
         syntax: "key...",
         arity: -2,
@@ -45,6 +46,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "mset",
+        work: WorkBound::Arguments,
         traits: CommandTraits::REPLACES_KEYS,
         syntax: "{data: key value}...",
         arity: -3,
@@ -60,6 +62,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "msetnx",
+        work: WorkBound::Arguments,
         traits: CommandTraits::NO_OVERWRITE,
         syntax: "{data: key value}...",
         arity: -3,
@@ -74,6 +77,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "msetex",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::SetStrings,
         syntax: "numkeys:integer {data: key value}... [condition: NX | XX] [expiration: EX seconds \
                  | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | \

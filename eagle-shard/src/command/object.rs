@@ -11,7 +11,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        TimeClass, ValueReads,
+        TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::LIST,
@@ -59,6 +59,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     subcommands: &[
         CommandSpec {
             name: "object|refcount",
+            work: WorkBound::Arguments,
             syntax: "key",
             arity: 3,
             flags: CommandFlags::READONLY,
@@ -74,6 +75,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "object|encoding",
+            work: WorkBound::Arguments,
             syntax: "key",
             arity: 3,
             flags: CommandFlags::READONLY,
@@ -89,6 +91,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "object|idletime",
+            work: WorkBound::Arguments,
             syntax: "key",
             arity: 3,
             flags: CommandFlags::READONLY,
@@ -104,6 +107,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "object|freq",
+            work: WorkBound::Arguments,
             syntax: "key",
             arity: 3,
             flags: CommandFlags::READONLY,
@@ -119,6 +123,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "object|help",
+            work: WorkBound::Arguments,
             arity: 2,
             flags: CommandFlags::LOADING.union(CommandFlags::STALE),
             route: CommandRoute::Local,

@@ -9,10 +9,11 @@ use crate::{
     call::{Call, KeyRef},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
+    offload::ReadPlan,
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags,
-        KeySpec, TimeClass, ValueReads,
+        KeySpec, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::StringEncoding,
@@ -21,6 +22,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "append",
+        work: WorkBound::Arguments,
         syntax: "key value",
         arity: 3,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -35,6 +37,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "strlen",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -49,6 +52,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getrange",
+        work: WorkBound::ReadCursor(slice_range),
         syntax: "key start end",
         arity: 4,
         flags: CommandFlags::READONLY,
@@ -63,6 +67,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "substr",
+        work: WorkBound::ReadCursor(slice_range),
         syntax: "key start end",
         arity: 4,
         flags: CommandFlags::READONLY,
@@ -78,6 +83,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "setrange",
+        work: WorkBound::Arguments,
         syntax: "key offset value",
         arity: 4,
         flags: CommandFlags::WRITE_DENYOOM,
@@ -194,6 +200,12 @@ fn plan_getrange(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Er
 fn plan_setrange(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> {
     let at = usize::try_from(args::integer(call.arg(2)?)?).map_err(|_| Error::OffsetOutOfRange)?;
     value.fetch_bytes(at..at.saturating_add(call.arg(3)?.len()))
+}
+
+fn slice_range(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<ReadPlan, Error> {
+    let (start, end) = (args::integer(call.arg(2)?)?, args::integer(call.arg(3)?)?);
+    let (start, end) = clamp_range(start, end, value.string()?.len()).unwrap_or_default();
+    Ok(ReadPlan::bytes(start..end))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use crate::{
     slot::SlotId,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, ReplyMerge,
-        TimeClass,
+        TimeClass, WorkBound,
     },
 };
 
@@ -39,6 +39,7 @@ const BUCKET_BUDGET_MIN: usize = 4096;
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "keys",
+        work: WorkBound::Unbounded,
         syntax: "pattern",
         arity: 2,
         flags: CommandFlags::READONLY,
@@ -54,6 +55,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "scan",
+        work: WorkBound::Arguments,
         syntax: "cursor [MATCH pattern] [COUNT count] [TYPE@6.0.0 type]",
         arity: -2,
         flags: CommandFlags::READONLY,
@@ -70,6 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "randomkey",
+        work: WorkBound::Arguments,
         arity: 1,
         flags: CommandFlags::READONLY,
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],

@@ -9,7 +9,7 @@ use crate::{
     search::{exec::shard_commands, search_single_shard},
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        IndexAccess, SearchKind, TimeClass,
+        IndexAccess, SearchKind, TimeClass, WorkBound,
     },
 };
 
@@ -39,6 +39,7 @@ const QUERY_OPTIONS: &str = "index query [PARAMS {params: nargs:integer {param: 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "ft.search",
+        work: WorkBound::Steps,
         syntax: "index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHPAYLOADS] \
                  [WITHSORTKEYS] [FILTER {filter: numeric-field min:double max:double}]... \
                  [GEOFILTER {geo-filter: geo-field lon:double lat:double radius:double unit}]... \
@@ -60,6 +61,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.aggregate",
+        work: WorkBound::Steps,
         syntax: "index query [VERBATIM] [ADDSCORES] [LOAD {load: count field...}] [TIMEOUT \
                  timeout:integer] [GROUPBY {groupby: nargs:integer property... [REDUCE {reduce: \
                  function nargs:integer arg... [AS name]}]...}]... [SORTBY {sortby: nargs:integer \
@@ -79,6 +81,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.hybrid",
+        work: WorkBound::Steps,
         syntax: "index SEARCH query VSIM field vector [option]...",
         arity: -7,
         route: CommandRoute::Search(SearchKind::Hybrid),
@@ -92,6 +95,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.profile",
+        work: WorkBound::Steps,
         syntax: "index {querytype: SEARCH | AGGREGATE} [LIMITED] QUERY query [option]...",
         arity: -5,
         route: CommandRoute::Search(SearchKind::Profile),
@@ -105,6 +109,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.explain",
+        work: WorkBound::Arguments,
         syntax: QUERY_OPTIONS,
         arity: -3,
         indexes: IndexAccess::FIRST,
@@ -115,6 +120,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.explaincli",
+        work: WorkBound::Arguments,
         syntax: QUERY_OPTIONS,
         arity: -3,
         indexes: IndexAccess::FIRST,
@@ -125,6 +131,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.info",
+        work: WorkBound::Arguments,
         syntax: "index",
         arity: 2,
         categories: AclCategories::SEARCH.union(AclCategories::NOT_IN_READ),
@@ -137,6 +144,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft._list",
+        work: WorkBound::Arguments,
         syntax: "",
         arity: 1,
         categories: AclCategories::SEARCH.union(AclCategories::ADMIN),
@@ -147,6 +155,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.aliaslist",
+        work: WorkBound::Arguments,
         syntax: "index",
         arity: 2,
         indexes: IndexAccess::FIRST,
@@ -159,6 +168,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.tagvals",
+        work: WorkBound::Unbounded,
         syntax: "index field-name",
         arity: 3,
         route: CommandRoute::Search(SearchKind::Tags),
@@ -172,6 +182,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.spellcheck",
+        work: WorkBound::Unbounded,
         syntax: "index query [DISTANCE distance:integer] [TERMS {terms: {inclusion: INCLUDE | \
                  EXCLUDE} dictionary}]... [DIALECT dialect:integer]",
         arity: -3,
@@ -186,6 +197,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.dictdump",
+        work: WorkBound::Unbounded,
         syntax: "dict",
         arity: 2,
         since: "1.4.0",
@@ -197,6 +209,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.syndump",
+        work: WorkBound::Unbounded,
         syntax: "index",
         arity: 2,
         indexes: IndexAccess::FIRST,
@@ -220,6 +233,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         subcommands: &[
             CommandSpec {
                 name: "ft.cursor|read",
+                work: WorkBound::Arguments,
                 syntax: "index cursor-id:integer [COUNT read-size:integer]",
                 arity: -4,
                 route: CommandRoute::Search(SearchKind::NextRows),
@@ -231,6 +245,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "ft.cursor|del",
+                work: WorkBound::Arguments,
                 syntax: "index cursor-id:integer",
                 arity: 4,
                 route: CommandRoute::Search(SearchKind::DeleteCursor),

@@ -26,11 +26,12 @@ use crate::{
     call::{Call, KeySource},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
+    offload::{ValueWork, estimate::all_entries},
     shard::Shard,
     slot::SlotId,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect, ValueReads,
+        MultiKeyPlan, ReplEffect, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{
@@ -47,6 +48,7 @@ const COMPLEXITY: &str = "O(N*log(N)) for N elements, or O(M) for M results with
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "sort",
+        work: WorkBound::Offload(estimate),
         repl_effect: ReplEffect::VerbatimUnless(&["BY", "GET"]),
         cluster_check: Some(cluster_error),
         syntax: "key [BY by-pattern:pattern] [LIMIT {limit: offset count}] [GET \
@@ -65,6 +67,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sort_ro",
+        work: WorkBound::Offload(estimate),
         cluster_check: Some(cluster_error),
         syntax: "key [BY by-pattern:pattern] [LIMIT {limit: offset count}] [GET \
                  get-pattern:pattern]... [order: ASC | DESC] [ALPHA:sorting]",
@@ -570,6 +573,14 @@ fn fetch_derived(value: &PlannedValue<'_>, field: &[u8]) -> Result<(), Error> {
     }
     _ = value.entries(&value::HASH)?.get(field);
     Ok(())
+}
+
+fn estimate(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<ValueWork, Error> {
+    let query = SortOptions::parse(call.args, call.spec.writes())?;
+    // The keys that patterns name would not be copied.
+    let is_inline =
+        query.is_unsorted && query.limit.is_some() || key_pattern_option(call.args).is_some();
+    if is_inline { Ok(ValueWork::Adds(0)) } else { all_entries(value, call) }
 }
 
 #[cfg(test)]

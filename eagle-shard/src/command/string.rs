@@ -20,10 +20,11 @@ use crate::{
     call::{Call, KeyRef, UnixMs},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
+    offload::ReadPlan,
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags,
-        KeySpec, ReplEffect, TimeClass, ValueReads,
+        KeySpec, ReplEffect, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::StringEncoding,
@@ -32,6 +33,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "get",
+        work: WorkBound::ReadCursor(|value, _| Ok(ReadPlan::bytes(0..value.string()?.len()))),
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -46,6 +48,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "set",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::SetStrings,
         variable_flags: Some(access::set_key_flags),
         syntax: "key value [condition@2.6.12: NX | XX | IFEQ@8.4.0 ifeq-value | IFNE@8.4.0 \
@@ -74,6 +77,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getset",
+        work: WorkBound::Unbounded,
         repl_effect: ReplEffect::SetStrings,
         syntax: "key value",
         arity: 3,
@@ -90,6 +94,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "setnx",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::SetStrings,
         syntax: "key value",
         arity: 3,
@@ -106,6 +111,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "setex",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::SetStrings,
         syntax: "key seconds value",
         arity: 4,
@@ -125,6 +131,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "psetex",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::SetStrings,
         syntax: "key milliseconds value",
         arity: 4,
@@ -144,6 +151,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getdel",
+        work: WorkBound::Unbounded,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key",
         arity: 2,
@@ -158,6 +166,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getex",
+        work: WorkBound::Unbounded,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key [expiration: EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
                  unix-time-milliseconds | PERSIST]",

@@ -30,7 +30,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{CollectionView, RankBound, SORTED_SET, ScoreBytes},
@@ -59,6 +59,7 @@ const SUGGESTION_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "ft.sugadd",
+        work: WorkBound::Arguments,
         syntax: "key string score:double [INCR] [PAYLOAD payload]",
         arity: -4,
         flags: CommandFlags::WRITE_DENYOOM,
@@ -71,6 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.sugget",
+        work: WorkBound::Unbounded,
         syntax: "key prefix [FUZZY] [WITHSCORES] [WITHPAYLOADS] [MAX max:integer]",
         arity: -3,
         flags: CommandFlags::READONLY,
@@ -83,6 +85,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.sugdel",
+        work: WorkBound::Arguments,
         syntax: "key string",
         arity: 3,
         flags: CommandFlags::WRITE,
@@ -95,6 +98,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.suglen",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READONLY,

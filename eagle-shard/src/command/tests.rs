@@ -14,7 +14,7 @@ use super::{
 use crate::{
     call::UnixMs,
     shard::ShardConfig,
-    spec::{CommandFlags, CommandRunner, ReplyMerge, TimeClass},
+    spec::{CommandFlags, CommandRunner, ReplyMerge, TimeClass, WorkBound},
 };
 
 /// All specs, including those of subcommands.
@@ -42,6 +42,8 @@ fn all_specs_are_complete() {
         let complexity = if name == "xread" { "-" } else { row.complexity };
         let docs = [row.since, row.summary, complexity];
         assert!(docs.iter().all(|doc| !doc.is_empty()), "{name}: a documentation field is missing");
+        let is_undeclared = matches!(row.work, WorkBound::Undeclared);
+        assert_eq!(is_undeclared, !row.subcommands.is_empty(), "{name}: what bounds its work?");
         assert!(row.arity != 0, "{name}: no arity");
         let (reads, writes) = (row.flags.contains(CommandFlags::READONLY), row.writes());
         assert!(!(reads && writes), "{name}: reads and writes");

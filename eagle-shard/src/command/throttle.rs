@@ -22,12 +22,16 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
+        WorkBound,
+    },
     value::StringEncoding,
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "cl.throttle",
+    work: WorkBound::Arguments,
     // The result depends on the clock, so it is replicated as a `SET`.
     repl_effect: ReplEffect::SetStrings,
     syntax: "key max-burst:integer count period:integer [quantity:integer]",

@@ -300,6 +300,20 @@ impl Dash {
         EntryIter { buckets, current: (0, 0, &Bucket::EMPTY), rest: EntrySet::default() }
     }
 
+    /// Resumes [`Self::iter`] after so many entries of a segment. Each comes with its segment, and
+    /// its number in that.
+    pub(crate) fn iter_from(
+        &self,
+        segment: u32,
+        skipped: usize,
+    ) -> impl Iterator<Item = (u32, usize, IndexEntry)> {
+        let segments = (segment..).zip(&self.segments[segment as usize..]);
+        let entries = segments.flat_map(|(id, segment)| {
+            segment.entries().enumerate().map(move |(nth, (_, entry))| (id, nth, entry))
+        });
+        entries.skip(skipped)
+    }
+
     /// The entries of one segment; none if it does not exist.
     pub fn segment_entries(
         &self,

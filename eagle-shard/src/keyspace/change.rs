@@ -240,6 +240,16 @@ impl ChangeList {
         })
     }
 
+    /// Keeps only the first changes.
+    pub(crate) fn truncate(&mut self, len: usize) {
+        self.list.truncate(len);
+    }
+
+    /// Hides the changes from this index on from clients.
+    pub(crate) fn make_internal(&mut self, first: usize) {
+        self.list[first..].iter_mut().for_each(|(_, event, _)| *event = KeyEvent::INTERNAL);
+    }
+
     /// Removes all changes.
     pub fn clear(&mut self) {
         self.list.clear();

@@ -10,13 +10,13 @@
 //! A large collection, which has one record per element, is copied in slices of about
 //! [`SLICE_ELEMENTS`] elements. Between them the core does other work, while the keys stay locked.
 //! Until the last slice the copy is a *pending import*: it has no head record, and so is invisible
-//! to clients.
+//! to clients. A long string is exported and imported in slices.
 
 use eagle_pmem::{CollectionId, RecordEdit, RecordKind, RecordSizes, layout::record_bytes_max};
 
 use super::change::KeyEvent;
 use crate::{
-    ExportCursor,
+    ExportCursor, ExportedValue,
     call::{DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::{FoundKey, NewValue},
@@ -24,7 +24,7 @@ use crate::{
     tiering::PlannedValue,
     value::{
         ValueType,
-        large::{HEAD_VALUE_BYTES, large_string_bytes_max},
+        large::{CHUNK_BYTES, HEAD_VALUE_BYTES, id_of, large_string_bytes_max},
         large_collection_id,
     },
 };
@@ -165,10 +165,27 @@ impl Shard {
     /// Whether a copy of this key's value takes more than one slice.
     #[must_use]
     pub fn is_copied_in_slices(&self, db: DbId, key: KeyRef<'_>) -> bool {
-        let collection = self
-            .find_even_if_expired(db, key)
-            .and_then(|found| large_collection_id(self.record(found)));
-        collection.is_some_and(|id| self.collections.get(id).len() > SLICE_ELEMENTS)
+        let Some(found) = self.find_even_if_expired(db, key) else { return false };
+        match large_collection_id(self.record(found)).map(|id| self.collections.get(id)) {
+            Some(elements) => {
+                elements.len() > SLICE_ELEMENTS
+                    || elements.memory_usage(&self.log) > self.slice_limits.reply_bytes
+            }
+            None => self.is_long_string(found),
+        }
+    }
+
+    /// The elements and bytes of a slice.
+    fn copy_limits(&self) -> (usize, usize) {
+        let limits = &self.slice_limits;
+        (SLICE_ELEMENTS.min(limits.slice_entries), SLICE_BYTES.min(limits.slice_bytes))
+    }
+
+    /// Whether a value is a string with too many records for one turn. Holes do not count.
+    fn is_long_string(&self, found: FoundKey) -> bool {
+        let records_max = self.slice_limits.string_bytes / CHUNK_BYTES;
+        found.value_type() == ValueType::LargeString
+            && self.large_strings.records_of(id_of(self.record(found))).nth(records_max).is_some()
     }
 
     /// Like [`Shard::copy_key`], but copies only the slice at `cursor`; the first is at
@@ -199,6 +216,14 @@ impl Shard {
             self.abort_import(to.0, to.1);
             return Ok(CopyProgress::Nothing);
         };
+        if self.is_long_string(found)
+            && (is_first || self.pending_import(to.0, to.1, None).is_some())
+        {
+            let slice = self.export(found, cursor);
+            self.import_slice(to.0, to.1, &slice)?;
+            let next = ExportedValue::next_slice(slice.as_bytes());
+            return Ok(next.map_or(CopyProgress::Complete, CopyProgress::Partial));
+        }
         let source = large_collection_id(self.record(found));
         if !is_first && (source.is_none() || self.pending_import(to.0, to.1, source).is_none()) {
             // The source was replaced by another value, for example by a database swap.
@@ -226,7 +251,7 @@ impl Shard {
             self.start_import(to.0, to.1, Some(source), value_type);
         }
         let mut slice = Vec::with_capacity(2 * SLICE_ELEMENTS);
-        let limits = (SLICE_ELEMENTS, SLICE_BYTES);
+        let limits = self.copy_limits();
         let (_, bytes) = self.collections.get(source).scan_entries(
             &self.log,
             cursor.cursor(),
@@ -262,8 +287,11 @@ impl Shard {
 impl PlannedValue<'_> {
     /// Fetches what [`Shard::copy_slice`] will read of this value and of its partial copy.
     pub(crate) fn fetch_copy(&self, to: (DbId, KeyRef<'_>), cursor: ExportCursor) {
+        if self.shard.is_long_string(self.found) {
+            return self.fetch_export(cursor);
+        }
         let Some(source) = self.elements() else { return self.fetch_all() };
-        let records = source.slice(cursor.cursor(), (SLICE_ELEMENTS, SLICE_BYTES));
+        let records = source.slice(cursor.cursor(), self.shard.copy_limits());
         let id = self.shard.pending_import(to.0, to.1, self.collection_id());
         if let Some(id) = id.filter(|_| cursor != ExportCursor::START) {
             let mut changes = self.shard.collections.get(id).with_fetcher(source.fetcher).changes();

@@ -11,22 +11,26 @@
 //! (single-record) collection has 0 and its items as stored. A large collection has [`FIRST_SLICE`]
 //! or [`NEXT_SLICE`] and its *elements* (the records of its entries): length-prefixed fields and
 //! values. If they are ordered by position, as in a list, the element's *tag* (a byte that tells
-//! its encoding) precedes the value. Only large collections need more than one slice. Each has
-//! about [`SLICE_ELEMENTS`] elements and costs either shard less than a millisecond.
+//! its encoding) precedes the value. A large string has the same encodings, and the offset and
+//! the bytes of some chunks. Only large values need more than one slice. Each exceeds the
+//! [`SliceLimits`] by at most one bucket, and costs either shard about a millisecond.
 //!
-//! Received slices accumulate in a *pending import*: a collection without the *head* record that
+//! Received slices accumulate in a *pending import*: a value without the *head* record that
 //! links it to a key, and so invisible to clients. The last slice adds the head. Both keys are
 //! locked meanwhile, so nothing changes under the cursor. If the source disappears anyway (flush,
 //! expiry), the import is aborted. A copy within a shard also works in slices:
 //! [`crate::keyspace::copy`].
 
-use eagle_pmem::{CollectionId, layout::record_bytes_max};
+use std::ops::Range;
+
+use eagle_pmem::{CollectionId, RecordSizes, layout::record_bytes_max};
 
 use crate::{
     call::{DbId, KeyRef, UnixMs},
     dash::DashCursor,
     error::Error,
     keyspace::{FoundKey, offset_of},
+    offload::SliceLimits,
     persistence::{
         damage::DamagedKey,
         file_order::{FileOrderCursor, VALUE_BYTES},
@@ -41,6 +45,7 @@ use crate::{
             shared::{MemberWriter, REWRITE_BYTES_MAX},
         },
         fetch::ValueFetcher,
+        large::{CHUNK_BYTES, large_string_bytes_max},
         large_collection_id, node,
         order::ElementOrder,
         packed::PackedView,
@@ -60,15 +65,10 @@ const NO_EXPIRY: u64 = u64::MAX;
 
 /// The encoding of a packed collection.
 const PACKED: u8 = 0;
-/// The encoding of the first slice of a large collection.
+/// The encoding of the first slice of a large value.
 const FIRST_SLICE: u8 = 1;
 /// The encoding of its later slices.
 const NEXT_SLICE: u8 = 2;
-
-/// Elements in a slice. It may be exceeded by at most one bucket.
-const SLICE_ELEMENTS: usize = 1024;
-/// Size in bytes above which a slice ends after the current bucket.
-const SLICE_BYTES: usize = 128 << 10;
 
 /// A serialized value with its expiry, or a slice of it, for another shard of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,7 +121,8 @@ impl ExportedValue {
         let (value_type, encoding) = (bytes.get(..HEADER_BYTES)?[0], bytes[ENCODING_AT]);
         let is_valid = match ValueType::try_from_number(value_type)? {
             ValueType::String => StringEncoding::from_byte(encoding).is_some(),
-            ValueType::SplitString | ValueType::LargeString => false,
+            ValueType::SplitString => false,
+            ValueType::LargeString => matches!(encoding, FIRST_SLICE | NEXT_SLICE),
             ValueType::Collection(_) => encoding <= NEXT_SLICE,
         };
         is_valid.then_some(Self(bytes))
@@ -180,6 +181,11 @@ impl ExportedValue {
         self.0.extend_from_slice(value);
     }
 
+    /// The offset and the bytes of a slice of a large string.
+    fn string_slice(&self) -> (usize, &[u8]) {
+        (read_u64(self.body(), 0) as usize, &self.body()[size_of::<u64>()..])
+    }
+
     /// The elements of a slice of a large collection.
     fn elements(&self) -> impl Iterator<Item = EntryRef<'_>> + Clone {
         let mut rest = self.body();
@@ -197,7 +203,7 @@ fn read_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
 }
 
-/// A partially imported large collection and its destination key.
+/// A partially imported large value and its destination key.
 #[derive(Debug)]
 pub(crate) struct PendingImport {
     db: DbId,
@@ -205,6 +211,7 @@ pub(crate) struct PendingImport {
     id: CollectionId,
     /// The source collection, for a copy within this shard.
     source: Option<CollectionId>,
+    pub(crate) is_string: bool,
 }
 
 impl Shard {
@@ -240,7 +247,20 @@ impl Shard {
         let (value_type, expiry) = (found.value_type(), self.expiry(found));
         let record = self.record(found);
         match value_type {
-            ValueType::String | ValueType::SplitString | ValueType::LargeString => {
+            ValueType::LargeString => {
+                let string = self.string(found).expect("its form is that of a string");
+                let Range { start, end } = self.string_slice_range(cursor);
+                let encoding = if start == 0 { FIRST_SLICE } else { NEXT_SLICE };
+                let mut exported = ExportedValue::new(value_type, encoding, expiry);
+                let slice = string.slice(start, end.min(string.len()));
+                exported.0.reserve_exact(size_of::<u64>() + slice.len());
+                exported.0.extend_from_slice(&(start as u64).to_le_bytes());
+                slice.for_each(|piece| exported.0.extend_from_slice(piece));
+                let next = DashCursor::from_raw(end as u64).filter(|_| end < string.len());
+                exported.set_next(next.unwrap_or(DashCursor::START));
+                exported
+            }
+            ValueType::String | ValueType::SplitString => {
                 let mut exported = ExportedValue::new(
                     ValueType::String,
                     self.string_encoding(found) as u8,
@@ -262,6 +282,12 @@ impl Shard {
         }
     }
 
+    /// The bytes of a large string's slice: whole chunks. Its cursor is their offset.
+    fn string_slice_range(&self, cursor: ExportCursor) -> Range<usize> {
+        let start = cursor.raw() as usize;
+        start..start + self.slice_limits.string_slice_bytes().next_multiple_of(CHUNK_BYTES)
+    }
+
     fn export_slice(
         &self,
         value_type: ValueType,
@@ -272,8 +298,9 @@ impl Shard {
         let encoding = if cursor == ExportCursor::START { FIRST_SLICE } else { NEXT_SLICE };
         let mut exported = ExportedValue::new(value_type, encoding, expiry);
         let (mut cursor, mut count) = (cursor.0, 0);
-        elements.read_scan_ahead(&self.log, cursor, SLICE_ELEMENTS);
-        while count < SLICE_ELEMENTS && exported.0.len() < SLICE_BYTES {
+        let SliceLimits { slice_entries, slice_bytes, .. } = self.slice_limits;
+        elements.read_scan_ahead(&self.log, cursor, slice_entries);
+        while count < slice_entries && exported.body().len() < slice_bytes {
             cursor = elements.scan(&self.log, cursor, |record| {
                 exported.push(record.key());
                 if value_type.element_order() == ElementOrder::Position {
@@ -296,7 +323,7 @@ impl Shard {
         exported
     }
 
-    /// Stores a value exported by another shard. A large collection becomes visible with its last
+    /// Stores a value exported by another shard. A large value becomes visible with its last
     /// slice. Returns false, and changes nothing, if the key exists and `replace` is false.
     ///
     /// # Errors
@@ -319,7 +346,7 @@ impl Shard {
         }
         let expiry = exported.expiry();
         match (exported.value_type(), exported.encoding()) {
-            (ValueType::String | ValueType::SplitString | ValueType::LargeString, encoding) => {
+            (ValueType::String, encoding) => {
                 let encoding =
                     StringEncoding::from_byte(encoding).expect("validated in from_bytes");
                 self.put_string(db, key, old, exported.body(), expiry, encoding)?;
@@ -334,32 +361,68 @@ impl Shard {
                 self.schedule_moved_hash((db, key), value_type);
                 self.notify_replaced((db, key), old);
             }
-            (value_type, encoding) => {
-                if encoding == FIRST_SLICE {
-                    self.start_import(db, key, None, value_type);
-                }
-                let imported = self.import_slice(db, key, value_type, exported);
-                if imported.is_err() {
-                    self.abort_import(db, key);
-                }
-                imported?;
-            }
+            _ => self.import_slice(db, key, exported)?,
         }
         Ok(true)
     }
 
-    fn import_slice(
+    /// Imports a slice of a large value, and stores that under its key after the last.
+    pub(super) fn import_slice(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
-        value_type: ValueType,
         exported: &ExportedValue,
     ) -> Result<(), Error> {
-        let elements = exported.elements();
-        let bytes: usize =
-            elements.clone().map(|(field, value)| element_bytes_max(field, value)).sum();
-        self.reserve_space(bytes + REWRITE_BYTES_MAX + record_bytes_max(key.bytes.len(), 0))?;
+        self.reserve_import(key, exported).inspect_err(|_| self.abort_import(db, key))?;
+        self.append_import(db, key, exported);
+        match (ExportedValue::next_slice(&exported.0), exported.value_type()) {
+            (Some(_), _) => {}
+            (None, ValueType::LargeString) => {
+                let (id, old) = (self.take_import(db, key), self.find_even_if_expired(db, key));
+                let (start, bytes) = exported.string_slice();
+                self.large_strings.incoming_count -= 1;
+                self.put_string_head(db, key, old, id, start + bytes.len(), exported.expiry());
+                self.notify_replaced((db, key), old);
+            }
+            (None, value_type) => self.finish_import(db, key, value_type, exported.expiry()),
+        }
+        Ok(())
+    }
+
+    /// Reserves space for a slice, and for the record of its key.
+    pub(crate) fn reserve_import(
+        &mut self,
+        key: KeyRef<'_>,
+        exported: &ExportedValue,
+    ) -> Result<(), Error> {
+        let (key_len, body) = (key.bytes.len(), exported.body());
+        let sizes = match (exported.value_type(), exported.encoding()) {
+            (ValueType::LargeString, _) => RecordSizes {
+                bytes: large_string_bytes_max(key_len, body.len().div_ceil(CHUNK_BYTES)),
+                longest: large_string_bytes_max(key_len, 1),
+            },
+            (ValueType::Collection(_), FIRST_SLICE | NEXT_SLICE) => {
+                let sizes =
+                    exported.elements().map(|(field, value)| element_bytes_max(field, value));
+                let others = REWRITE_BYTES_MAX + record_bytes_max(key_len, 0);
+                sizes.chain([others]).collect()
+            }
+            _ => RecordSizes::contiguous(record_bytes_max(key_len, body.len())),
+        };
+        self.reserve_records(sizes).map(drop)
+    }
+
+    /// Adds a slice of a large value to its pending import. Its space must be reserved.
+    pub(crate) fn append_import(&mut self, db: DbId, key: KeyRef<'_>, exported: &ExportedValue) {
+        let (value_type, elements) = (exported.value_type(), exported.elements());
+        if exported.encoding() == FIRST_SLICE {
+            self.start_import(db, key, None, value_type);
+        }
         let id = self.pending_import(db, key, None).expect("the first slice was imported");
+        if value_type == ValueType::LargeString {
+            let (start, bytes) = exported.string_slice();
+            return self.append_chunks(id, start / CHUNK_BYTES, bytes);
+        }
         let log = &mut self.log;
         self.collections.change(id, |imported| {
             let mut writer = MemberWriter::for_type(value_type);
@@ -371,10 +434,6 @@ impl Shard {
             });
             writer.iter_mut().for_each(|writer| writer.flush(imported, log));
         });
-        if ExportedValue::next_slice(&exported.0).is_none() {
-            self.finish_import(db, key, value_type, exported.expiry());
-        }
-        Ok(())
     }
 
     /// Starts an import into this key, from another shard or from a collection of this shard.
@@ -386,8 +445,19 @@ impl Shard {
         value_type: ValueType,
     ) {
         self.abort_import(db, key);
-        let id = self.new_collection(value_type.element_order());
-        self.pending_imports.push(PendingImport { db, key: key.bytes.into(), id, source });
+        let is_string = value_type == ValueType::LargeString;
+        self.large_strings.incoming_count += usize::from(is_string);
+        let id = match is_string {
+            true => self.add_large_string(0),
+            false => self.new_collection(value_type.element_order()),
+        };
+        self.pending_imports.push(PendingImport {
+            db,
+            key: key.bytes.into(),
+            id,
+            source,
+            is_string,
+        });
     }
 
     /// The partially imported collection for this key, if it comes from `source`.
@@ -426,7 +496,12 @@ impl Shard {
     pub fn abort_import(&mut self, db: DbId, key: KeyRef<'_>) {
         if let Some(at) = self.import_index(db, key) {
             let pending = self.pending_imports.swap_remove(at);
-            self.drop_elements(pending.id);
+            if pending.is_string {
+                self.large_strings.incoming_count -= 1;
+                self.drop_chunks(pending.id);
+            } else {
+                self.drop_elements(pending.id);
+            }
         }
     }
 
@@ -440,9 +515,10 @@ impl Shard {
 impl PlannedValue<'_> {
     /// Fetches what [`Shard::export`] will read.
     pub(crate) fn fetch_export(&self, cursor: ExportCursor) {
+        let SliceLimits { slice_entries, slice_bytes, .. } = self.shard.slice_limits;
         match self.elements() {
-            Some(elements) => _ = elements.slice(cursor.0, (SLICE_ELEMENTS, SLICE_BYTES)),
-            None => self.fetch_all(),
+            Some(elements) => _ = elements.slice(cursor.0, (slice_entries, slice_bytes)),
+            None => _ = self.fetch_bytes(self.shard.string_slice_range(cursor)),
         }
     }
 }
@@ -452,8 +528,9 @@ impl Shard {
     pub(crate) fn fetch_import(&self, db: DbId, key: KeyRef<'_>, bytes: &[u8]) {
         let id = self.pending_import(db, key, None);
         let Some(id) = id.filter(|_| bytes.get(ENCODING_AT) == Some(&NEXT_SLICE)) else { return };
+        let Some(table) = self.collections.find(id) else { return };
         let Some(exported) = ExportedValue::from_bytes(bytes.to_vec()) else { return };
-        let (table, fetcher) = (self.collections.get(id), ValueFetcher::for_command(&self.log));
+        let fetcher = ValueFetcher::for_command(&self.log);
         let (order, mut changes) = (table.order(), table.with_fetcher(&fetcher).changes());
         for (field, value) in exported.elements() {
             let is_ordered = match value.first() {

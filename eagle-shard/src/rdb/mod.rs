@@ -240,6 +240,11 @@ pub(crate) fn is_oversized(payload: &[u8]) -> bool {
     reader.byte() == Some(kind::MODULE) && module::is_oversized(reader)
 }
 
+/// Whether a payload holds a string as it is. The two highest bits of its length tell that.
+pub(crate) fn is_plain_string(payload: &[u8]) -> bool {
+    matches!(payload, [kind::STRING, ..0xC0, ..])
+}
+
 /// Whether a payload holds a JSON document.
 pub(crate) fn is_document(payload: &[u8]) -> bool {
     registered_type(payload).is_some_and(|data_type| data_type.name() == DOCUMENT.name)
@@ -330,6 +335,9 @@ impl Shard {
             }
             RdbValue::Stream(stream) => {
                 let changes = stream.changes();
+                if let Some(entries) = stream.bulk_entries() {
+                    return self.put_large_stream((db, key), old, expiry, &changes, entries);
+                }
                 if let Some(found) = old {
                     // Reserve log space first: the old value is removed only if the new one fits.
                     // That may compact the log, so the key is looked up again.

@@ -15,20 +15,26 @@
 use std::{collections::BTreeSet, ops::ControlFlow};
 
 use super::{
+    RdbItems,
     format::{AUX_PRODUCERS, RdbSink, put_number, put_string},
     kind,
     packed::{ListpackWriter, listpack, listpack_first},
     read::RdbReader,
     snapshot::CommandSink,
 };
-use crate::value::stream::{
-    ConsumerGroup, IdText, IdempotencyKey, PendingEntry, ProducerStats, StreamChanges,
-    StreamConsumer, StreamId, StreamMeta, StreamView,
+use crate::value::{
+    packed::PackedItems,
+    stream::{
+        ConsumerGroup, IdText, IdempotencyKey, PendingEntry, ProducerStats, StreamChanges,
+        StreamConsumer, StreamId, StreamMeta, StreamView, encode_fields,
+    },
 };
 
 const IS_DELETED: i64 = 1;
 const HAS_SAME_FIELDS: i64 = 2;
 
+/// A stream with more entries is never packed into one record.
+const BULK_ENTRIES_MIN: usize = 1024;
 /// Entries in a node, at most.
 const NODE_ENTRIES: usize = 100;
 /// Limit on the total size of a node's field names, once expanded into all of its entries.
@@ -105,7 +111,10 @@ impl GroupValue {
 /// A stream that was read.
 #[derive(Debug, Default, PartialEq)]
 pub struct StreamValue {
-    entries: Vec<(StreamId, Vec<Vec<u8>>)>,
+    /// The ID and the fields of each entry, as they are stored.
+    entries: RdbItems,
+    /// Whether the IDs do not ascend, as in no valid stream.
+    is_unordered: bool,
     meta: StreamMeta,
     groups: Vec<GroupValue>,
     /// The producer state: producer name, idempotency ID and entry ID.
@@ -168,12 +177,20 @@ impl StreamValue {
         }
     }
 
-    /// The changes that turn an empty stream into this one, for `Shard::change_stream` to write.
+    /// Its entries, if they are so many that they are written without a change for each.
+    pub(super) fn bulk_entries(&self) -> Option<impl Iterator<Item = (&[u8], &[u8])> + Clone> {
+        let is_long = self.entries.pairs().nth(BULK_ENTRIES_MIN).is_some();
+        (is_long && !self.is_unordered).then(|| self.entries.pairs())
+    }
+
+    /// The changes that turn an empty stream into this one, but for those entries.
     pub(super) fn changes(&self) -> StreamChanges {
         let mut stream = StreamView::new(None);
         stream.set_metadata(self.meta);
-        for (id, fields) in &self.entries {
-            stream.add(*id, fields.iter().map(Vec::as_slice));
+        if self.bulk_entries().is_none() {
+            for (id, fields) in self.entries.pairs() {
+                stream.add(StreamId::from_bytes(id), PackedItems::from(fields, 0));
+            }
         }
         for value in &self.groups {
             stream.add_group(&value.name, value.last_delivered, value.entries_read);
@@ -276,16 +293,21 @@ fn id(reader: &mut RdbReader<'_>) -> Option<StreamId> {
 
 /// Reads a stream, after its type byte.
 pub(super) fn read(reader: &mut RdbReader<'_>, kind: u8) -> Option<StreamValue> {
-    let mut value = StreamValue::default();
+    let (mut value, mut node) = (StreamValue::default(), Vec::new());
+    let (mut count, mut first_id, mut last_id) = (0, None, StreamId::ZERO);
     for _ in 0..reader.count()? {
         let first = reader.string()?;
         let first = (first.len() == 16).then(|| StreamId::from_bytes(&first))?;
-        read_node(first, listpack(&reader.string()?)?, &mut value.entries)?;
+        read_node(first, listpack(&reader.string()?)?, &mut node)?;
+        for (id, fields) in node.drain(..) {
+            value.is_unordered |= id <= last_id;
+            (count, first_id, last_id) = (count + 1, first_id.or(Some(id)), id);
+            value.entries.push(&id.to_bytes());
+            value.entries.push(&encode_fields(fields.iter().map(Vec::as_slice)));
+        }
     }
     read_trailer(reader, kind, &mut value)?;
-    let edge = |entry: Option<&(StreamId, _)>| entry.map_or(StreamId::ZERO, |(id, _)| *id);
-    let (first, last) = (edge(value.entries.first()), edge(value.entries.last()));
-    value.fix_metadata(kind, (value.entries.len() as u64, first, last));
+    value.fix_metadata(kind, (count, first_id.unwrap_or(StreamId::ZERO), last_id));
     Some(value)
 }
 

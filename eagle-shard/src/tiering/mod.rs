@@ -61,7 +61,7 @@ pub struct FetchRequest<'a> {
 
 impl FetchRequest<'_> {
     /// Runs a planner with a call whose reply is discarded.
-    fn with_call(&self, plan: impl FnOnce(&mut Call<'_>)) {
+    pub(crate) fn with_call(&self, plan: impl FnOnce(&mut Call<'_>)) {
         let (Self { spec, args, db, now }, mut out) = (*self, Vec::new());
         let reply = Reply::new(&mut out, Protocol::Resp2);
         plan(&mut Call { spec, args, db, now, first_key_hash: None, sources: &[], reply });

@@ -29,7 +29,7 @@ pub struct PlannedValue<'a> {
     pub(crate) shard: &'a Shard,
     /// The index of its key among the arguments.
     pub(crate) key_index: usize,
-    found: FoundKey,
+    pub(crate) found: FoundKey,
     db: DbId,
     now: UnixMs,
     fetcher: ValueFetcher<'a>,
@@ -66,6 +66,11 @@ impl<'a> PlannedValue<'a> {
     ) -> Self {
         let fetcher = ValueFetcher::for_command(&shard.log);
         Self { shard, key_index, found, db: call.db, now: call.now, fetcher }
+    }
+
+    /// Whether all records that were asked for so far are in memory.
+    pub(crate) fn is_fetched(&self) -> bool {
+        self.fetcher.is_complete()
     }
 
     /// The ID of a large collection.

@@ -19,7 +19,7 @@
 //! overwritten string gets a new one.
 //!
 //! Invariant: each string in the table has a head in the index or the lazy-free queue (removed data
-//! that is freed in the background), or is still being received ([`super::incoming`]).
+//! that is freed in the background), or is still being received ([`super::incoming`]) or imported.
 
 mod change;
 mod pieces;
@@ -189,7 +189,7 @@ pub(crate) struct LargeStrings {
     /// The number of table slots of all strings.
     slots: usize,
     /// The number of strings without a head record yet: see [`super::incoming`].
-    pub(super) incoming_count: usize,
+    pub(crate) incoming_count: usize,
     /// Dead chunks whose space is kept for reuse: see [`super::spare`].
     pub(super) spare_chunks: Vec<SpareChunk>,
     /// The *checkpoint* (saved copy of the index) in progress, and the blocks written early for it.

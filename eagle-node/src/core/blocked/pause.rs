@@ -90,7 +90,12 @@ impl Core {
             !session.has_started_writing()
                 && session.replies.pending_write_count() <= usize::from(waits)
         };
-        self.sessions.all.connections().all(|session| is_done(session) || has_paused(session))
+        !self.ongoing.offloads.has_writes()
+            && self
+                .sessions
+                .all
+                .connections()
+                .all(|session| is_done(session) || has_paused(session))
     }
 
     /// Acknowledges the pause once this core is quiescent. The pause fails if a busy script may

@@ -62,7 +62,10 @@ impl Core {
             }
             Some(NoReply::NeedsOffload) => {
                 session.replies.restore_mute(mute);
-                self.offload_local(session, context);
+                match self.postpone_offload(context) {
+                    Some(context) => self.queue_locally(session, &context),
+                    None => self.offload_local(session, context),
+                }
             }
         }
         if !context.meta.scope.is_locked() && self.can_serve_blocked() {

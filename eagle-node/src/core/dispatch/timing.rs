@@ -343,6 +343,21 @@ impl Core {
         }
     }
 
+    /// Adds the duration of a sliced command to its statistics and the slow log. Its attempt in one
+    /// piece has counted as the call.
+    pub(crate) fn report_sliced_command(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        args: Args<'_>,
+        cost: (u64, usize),
+    ) {
+        if let Some(row) = self.metrics.call_times.row_of(request.meta.spec) {
+            self.metrics.stats.add_call_time(row, cost.0);
+        }
+        self.report_costly_part(from, request, args, cost);
+    }
+
     /// Calls `update` with the hot key trackers and the process's user and system CPU time.
     /// While one of them runs, each command is timed.
     pub(crate) fn with_hot_keys<T>(

@@ -22,7 +22,7 @@ use eagle_resp::OwnedArgs;
 use eagle_shard::{
     dash::HashedKey,
     memory::write_size::WriteSize,
-    spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
+    spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan, WorkBound},
 };
 
 use super::{
@@ -86,12 +86,12 @@ pub(crate) fn is_open(home: &Core) -> bool {
 /// Whether a command on a single key may join an open batch, instead of ending it.
 #[inline]
 pub(crate) fn takes_plain_command(home: &Core, spec: &CommandSpec) -> bool {
-    // A member cannot be offloaded, as commands on JSON are.
+    // A member cannot be offloaded.
     is_open(home)
         && !home.hold.in_transaction()
         && spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
         && direct::is_short(spec)
-        && spec.group != CommandGroup::Json
+        && !matches!(spec.work, WorkBound::Offload(_) | WorkBound::OffloadOnRequest)
 }
 
 /// Commits the batch unless a command may join it, or only queues. Returns as [`commit`] does.

@@ -6,7 +6,10 @@ use eagle_shard::{
     call::KeyRef,
     dash::HashedKey,
     keyspace::{FoundKey, change::EventClass},
+    offload::WorkEstimate,
     shard::Shard,
+    spec::WorkBound,
+    tiering::FetchRequest,
 };
 use smallvec::SmallVec;
 
@@ -135,6 +138,23 @@ impl<'a> DirectCommand<'a> {
     pub(crate) fn has_large_value(&mut self) -> bool {
         let db = self.context.meta.db;
         self.keys().any(|(_, id, key)| core_at(self.home, id).engine.shard.has_large_value(db, key))
+    }
+
+    /// Whether it should be offloaded, which takes locks.
+    pub(crate) fn is_long(&mut self) -> bool {
+        let RequestContext { meta: RequestMeta { spec, db, .. }, args, now, .. } = *self.context;
+        if self.is_nested()
+            || !matches!(spec.work, WorkBound::Offload(_))
+            || !self.has_large_value()
+        {
+            return false;
+        }
+        let (request, mut total) =
+            (FetchRequest { spec, args, db, now: now.unix }, WorkEstimate::default());
+        for (index, id, _) in self.keys() {
+            total.add(core_at(self.home, id).engine.shard.estimate_work(&request, index));
+        }
+        total.is_long(&self.home.engine.shard.slice_limits)
     }
 
     /// Prefetches the records of its keys, in the stages of `Core::prefetch`.

@@ -158,7 +158,7 @@ pub(crate) fn run(
             None
         }),
         Err(NoReply::Truncated) => home.handle_truncated_reply(session, false),
-        Err(NoReply::Stalled | NoReply::NeedsOffload) => {}
+        Err(NoReply::Stalled | NoReply::NeedsOffload) => core.engine.shard.cancel_offload(),
     }
     collect_stream(home, to);
     if reply.capacity() <= DIRECT_BYTES_MAX {

@@ -247,6 +247,11 @@ impl CoreStats {
         }
     }
 
+    /// Adds to the time of a call that was recorded before.
+    pub(crate) fn add_call_time(&mut self, row: &CommandRow, ns: u64) {
+        self.commands[usize::from(row.index)].ns += ns;
+    }
+
     /// Counts an error reply (`ERR syntax error`), by command if there was one. The first word is
     /// the code. As in Redis, a line without a short first word counts as `ERR`.
     pub(super) fn count_error_code(&mut self, row: Option<&CommandRow>, line: impl AsRef<[u8]>) {

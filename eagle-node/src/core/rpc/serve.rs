@@ -460,6 +460,9 @@ impl Core {
         if let Some(shipped) = &request.shipped {
             return proxy::serve(self, from, request, shipped, context);
         }
+        if request.copied_values.is_some() {
+            return self.offload_for_peer(from, request, context);
+        }
         if request.kind.only_locks() {
             return self.serve_lock_request(from, request, context);
         }
@@ -482,7 +485,7 @@ impl Core {
             }
         };
         *self.peers.links[from.index()].outbox.response_bytes() = bytes;
-        if !matches!(executed, Err(NoReply::Stalled | NoReply::NeedsOffload)) {
+        if !matches!(executed, Err(NoReply::Stalled)) {
             self.end_request_timer(from, request, context.args, timer);
         }
         self.metrics.stats.peer_requests_served += 1;
@@ -530,10 +533,7 @@ impl Core {
             Err(NoReply::Stalled) => {
                 self.engine.wait_for_locks(from, request, context);
             }
-            Err(NoReply::NeedsOffload) => {
-                self.peers.respond(from, request_id, request_bytes, RequestOutcome::Offloaded);
-                self.offload_request(from, request.clone(), context, context.args.into());
-            }
+            Err(NoReply::NeedsOffload) => self.offload_for_peer(from, request, context),
             Ok(Some(durable_position)) if !watermarks.covers(durable_position) => {
                 let gated = (ResponseBytes::from_slice(&bytes[start..]), is_unreplicated);
                 bytes.truncate(start);

@@ -108,6 +108,10 @@ pub(super) fn on_disk_op_done(
     core.engine.shard.finish_disk_op(number, result);
     waits.parked.wake(core.engine.shard.take_fetched());
     core.engine.background_due = true;
+    if core.ongoing.offloads.has_running() {
+        // A slice may wait for this read.
+        core.ongoing.memory_retry_us = core.ongoing.memory_retry_us.and(Some(now.mono_us));
+    }
     for failure in core.engine.shard.take_read_failures() {
         if now.mono_us >= waits.next_error_log_us {
             waits.next_error_log_us = now.mono_us + ERROR_LOG_PERIOD_US;

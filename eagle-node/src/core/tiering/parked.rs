@@ -194,7 +194,7 @@ pub(crate) fn park_local(
 ) -> Option<DispatchFlow> {
     let (conn, has_queue) =
         (session.conn, core.ongoing.disk_waits.parked.contains((core.id, session.conn)));
-    if !has_queue && plan::is_command_ready(&core.engine.shard, context) {
+    if !has_queue && plan::is_ready_or_sliced(&core.engine.shard, context) {
         return None;
     }
     if !core.has_credit(core.id, session) {

@@ -57,6 +57,22 @@ pub(super) fn fetch_command(shard: &Shard, context: &RequestContext<'_>) {
     shard.fetch_for_command(context.meta.spec, context.args, context.meta.db, context.now.unix);
 }
 
+/// Within a plan: whether a command that is not part of a transaction needs only its keys.
+fn fetches_in_slices(shard: &Shard, context: &RequestContext<'_>) -> bool {
+    let RequestContext { meta, args, now, .. } = *context;
+    let request = FetchRequest { spec: meta.spec, args, db: meta.db, now: now.unix };
+    meta.scope.may_wait() && !meta.source.is_replayed() && shard.fetches_in_slices(&request)
+}
+
+/// Like [`is_command_ready`], for a caller that lets it be offloaded.
+pub(super) fn is_ready_or_sliced(shard: &Shard, context: &RequestContext<'_>) -> bool {
+    !shard.has_cold_data()
+        || shard.plan_lookahead(|shard| match fetches_in_slices(shard, context) {
+            true => fetch_declared_keys(shard, context.meta.spec, context.args, context.meta.db),
+            false => fetch_command(shard, context),
+        })
+}
+
 fn fetch_keys<'k>(shard: &Shard, db: DbId, keys: impl Iterator<Item = &'k [u8]>) {
     for key in keys {
         shard.fetch_key(db, shard.key(key));
@@ -78,6 +94,10 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
     }
     match request.kind {
         _ if !shard.has_cold_data() => {}
+        _ if request.copied_values.is_some() => {}
+        RequestKind::Run if fetches_in_slices(shard, &request.meta.with_args(args, now)) => {
+            fetch_declared_keys(shard, spec, args, db);
+        }
         _ if request.shipped.is_some() => fetch_declared_keys(shard, spec, args, db),
         RequestKind::NodeCommand => fetch_declared_keys(shard, spec, args, db),
         // All shards then read at once, and a disk error refuses the command before it has begun.

@@ -31,6 +31,7 @@ pub(crate) mod direct;
 mod driver;
 pub(crate) mod linked;
 pub(crate) mod multi_step;
+mod offloaded;
 
 use ahash::AHashSet;
 use eagle_resp::OwnedArgs;

@@ -377,6 +377,9 @@ impl Core {
             RequestOutcome::Reply { .. } | RequestOutcome::Unreplicated { .. } => {
                 fan_out.responses[part as usize] = bytes.to_vec();
             }
+            RequestOutcome::Pieces(mut pieces) if pieces.len() == 1 => {
+                fan_out.responses[part as usize] = pieces.remove(0);
+            }
             RequestOutcome::Pieces(pieces) => fan_out.responses[part as usize] = pieces.concat(),
             RequestOutcome::Failed => fan_out.failure = Some(FanOutFailure::NotDurable),
             RequestOutcome::Truncated => fan_out.failure = Some(FanOutFailure::ReplyTooLong),

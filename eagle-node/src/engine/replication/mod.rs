@@ -36,6 +36,9 @@ use crate::{
 /// The placeholder transaction ID of a single command whose effect takes several events.
 const SINGLE_COMMAND: ClientId = (CoreId(u16::MAX), NO_CLIENT);
 
+/// Commands of this size become the buffer of an empty batch, instead of being copied into it.
+const MOVED_BYTES_MIN: usize = 1 << 20;
+
 /// An ordered batch of a core's replication stream.
 #[derive(Debug, Default)]
 pub struct StreamBatch {
@@ -127,6 +130,8 @@ pub(crate) struct ReplicationStream {
     deferred_deletions: Vec<DeferredDeletion>,
     /// A reusable encoding buffer.
     commands: EffectBuffer,
+    /// The effect of the current command, if another thread has encoded it.
+    pub(crate) prepared_effect: Option<EffectBuffer>,
     /// The transaction that the current internal writes belong to.
     pub(crate) enclosing_transaction: Option<ClientId>,
 }
@@ -163,6 +168,9 @@ impl ReplicationStream {
             return self.add(StreamEvent::TransactionEnd(SINGLE_COMMAND));
         }
         if self.commands.count > 0 {
+            if self.pending.bytes.is_empty() && self.commands.bytes.len() >= MOVED_BYTES_MIN {
+                self.pending.bytes = std::mem::take(&mut self.commands.bytes);
+            }
             self.pending.bytes.append(&mut self.commands.bytes);
             let event = StreamEvent::Commands {
                 db,
@@ -250,7 +258,13 @@ impl ShardEngine {
                 db: context.meta.db,
                 reply,
             };
-            let db = self.shard.write_effect(&executed, &mut stream.commands);
+            let db = match stream.prepared_effect.take() {
+                Some(effect) => {
+                    stream.commands = effect;
+                    executed.db
+                }
+                None => self.shard.write_effect(&executed, &mut stream.commands),
+            };
             stream.push(db, transaction);
         }
         self.replication = stream;
@@ -324,6 +338,13 @@ impl ShardEngine {
     pub(crate) fn propagate_transaction_end(&mut self, conn: ConnId) {
         if self.replication.is_on {
             self.replication.add(StreamEvent::TransactionEnd((self.id, conn)));
+        }
+    }
+
+    /// Makes replicas get nothing of a transaction.
+    pub(crate) fn propagate_transaction_abort(&mut self, client: ClientId) {
+        if self.replication.is_on {
+            self.replication.add(StreamEvent::TransactionAborted(client));
         }
     }
 

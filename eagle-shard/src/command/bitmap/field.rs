@@ -20,7 +20,10 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass, ValueReads},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass, ValueReads,
+        WorkBound,
+    },
     tiering::PlannedValue,
     value::StringRef,
 };
@@ -28,6 +31,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "bitfield",
+        work: WorkBound::Arguments,
         variable_flags: Some(access::bitfield_key_flags),
         syntax: "key [operation: GET {get-block: encoding offset} | {write: [OVERFLOW \
                  {overflow-block: WRAP | SAT | FAIL}] {write-operation: SET {set-block: encoding \
@@ -46,6 +50,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bitfield_ro",
+        work: WorkBound::Arguments,
         syntax: "key [GET {get-block: encoding offset}]...",
         arity: -2,
         flags: CommandFlags::READ_FAST,

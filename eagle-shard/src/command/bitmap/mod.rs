@@ -18,7 +18,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{StringEncoding, StringRef},
@@ -39,6 +39,7 @@ const BITMAP_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "setbit",
+        work: WorkBound::Arguments,
         syntax: "key offset value:integer",
         arity: 4,
         flags: CommandFlags::WRITE_DENYOOM,
@@ -53,6 +54,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getbit",
+        work: WorkBound::Arguments,
         syntax: "key offset",
         arity: 3,
         flags: CommandFlags::READ_FAST,
@@ -67,6 +69,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bitcount",
+        work: WorkBound::Unbounded,
         syntax: "key [range: start [end-unit-block: end [unit@7.0.0: BYTE | BIT]]]",
         arity: -2,
         flags: CommandFlags::READONLY,
@@ -84,6 +87,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bitpos",
+        work: WorkBound::Unbounded,
         syntax: "key bit:integer [range: start [end-unit-block: end [unit@7.0.0: BYTE | BIT]]]",
         arity: -3,
         flags: CommandFlags::READONLY,

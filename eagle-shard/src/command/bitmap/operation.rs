@@ -20,16 +20,19 @@ use crate::{
     compact_sort::CompactSort,
     error::Error,
     keyspace::change::KeyEvent,
+    offload::ValueWork,
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect,
+        ReplEffect, WorkBound,
     },
+    tiering::PlannedValue,
     value::{StringEncoding, StringRef, ValueType},
 };
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "bitop",
+    work: WorkBound::Offload(estimate),
     repl_effect: ReplEffect::VerbatimUnless(&["DIFF", "DIFF1", "ANDOR", "ONE"]),
     syntax: "{operation: AND | OR | XOR | NOT | DIFF@8.2.0 | DIFF1@8.2.0 | ANDOR@8.2.0 | \
              ONE@8.2.0} destkey key...",
@@ -278,6 +281,13 @@ fn store_result(
     }
     call.reply.integer(result.len() as i64);
     Ok(())
+}
+
+fn estimate(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<ValueWork, Error> {
+    // Reading a source costs far less than writing the result, which all sources share.
+    const READ_BYTES_PER_NS: usize = 8;
+    let (len, sources) = (value.string()?.len(), call.args.len() - 3);
+    Ok(ValueWork::Adds(len / READ_BYTES_PER_NS + len / sources))
 }
 
 #[cfg(test)]

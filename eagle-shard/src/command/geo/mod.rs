@@ -23,7 +23,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{self, decode_score},
@@ -42,6 +42,7 @@ const GEO_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "geoadd",
+        work: WorkBound::Arguments,
         syntax: "key [condition@6.2.0: NX | XX] [CH:change@6.2.0] {data: longitude:double \
                  latitude:double member}...",
         arity: -5,
@@ -57,6 +58,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "geodist",
+        work: WorkBound::Arguments,
         syntax: "key member1 member2 [unit: M | KM | FT | MI]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -71,6 +73,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "geohash",
+        work: WorkBound::Arguments,
         syntax: "key [member]...",
         arity: -2,
         flags: CommandFlags::READONLY,
@@ -85,6 +88,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "geopos",
+        work: WorkBound::Arguments,
         syntax: "key [member]...",
         arity: -2,
         flags: CommandFlags::READONLY,

@@ -24,10 +24,11 @@ use crate::{
         shape::{SearchArea, ShapeSize},
     },
     keyspace::change::KeyEvent,
+    offload::{ValueWork, estimate::INSERT_NS},
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect, ValueReads,
+        MultiKeyPlan, ReplEffect, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{RankBound, SORTED_SET},
@@ -41,6 +42,7 @@ const SHAPE_COMPLEXITY: &str =
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "georadius",
+        work: WorkBound::Offload(|value, call| estimate(value, call, GeoCommand::Radius)),
         repl_effect: ReplEffect::VerbatimUnless(&["ANY"]),
         syntax: "key longitude:double latitude:double radius:double {unit: M | KM | FT | MI} \
                  [WITHCOORD] [WITHDIST] [WITHHASH] [count-block: COUNT count [ANY@6.2.0]] [order: \
@@ -72,6 +74,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "georadius_ro",
+        work: WorkBound::Offload(|value, call| estimate(value, call, GeoCommand::Radius)),
         syntax: "key longitude:double latitude:double radius:double {unit: M | KM | FT | MI} \
                  [WITHCOORD] [WITHDIST] [WITHHASH] [count-block: COUNT count [ANY@6.2.0]] [order: \
                  ASC | DESC]",
@@ -97,6 +100,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "georadiusbymember",
+        work: WorkBound::Offload(|value, call| estimate(value, call, GeoCommand::RadiusByMember)),
         repl_effect: ReplEffect::VerbatimUnless(&["ANY"]),
         syntax: "key member radius:double {unit: M | KM | FT | MI} [WITHCOORD] [WITHDIST] \
                  [WITHHASH] [count-block: COUNT count [ANY]] [order: ASC | DESC] [store: STORE \
@@ -128,6 +132,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "georadiusbymember_ro",
+        work: WorkBound::Offload(|value, call| estimate(value, call, GeoCommand::RadiusByMember)),
         syntax: "key member radius:double {unit: M | KM | FT | MI} [WITHCOORD] [WITHDIST] \
                  [WITHHASH] [count-block: COUNT count [ANY]] [order: ASC | DESC]",
         arity: -5,
@@ -152,6 +157,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "geosearch",
+        work: WorkBound::Offload(|value, call| estimate(value, call, GeoCommand::Search)),
         syntax: "key {search-type: {radius-or-box: {from: FROMMEMBER member | FROMLONLAT \
                  {fromlonlat: longitude:double latitude:double}} {by: {circle: BYRADIUS \
                  radius:double {unit: M | KM | FT | MI}} | {box: BYBOX width:double height:double \
@@ -174,6 +180,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "geosearchstore",
+        work: WorkBound::Offload(|value, call| estimate(value, call, GeoCommand::SearchStore)),
         repl_effect: ReplEffect::VerbatimUnless(&["ANY", "BYPOLYGON"]),
         syntax: "destination source {search-type: {radius-or-box: {from: FROMMEMBER member | \
                  FROMLONLAT {fromlonlat: longitude:double latitude:double}} {by: {circle: BYRADIUS \
@@ -577,4 +584,24 @@ fn plan_search(
         }
     }
     Ok(())
+}
+
+fn estimate(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+    command: GeoCommand,
+) -> Result<ValueWork, Error> {
+    let set = value.entries(&SORTED_SET)?;
+    // Counting the candidates takes as long as a small search.
+    if set.len() * INSERT_NS <= value.shard.slice_limits.inline_ns {
+        return Ok(ValueWork::Adds(0));
+    }
+    let query = GeoQuery::parse(call, command, Some(&ZsetSource::Local(set)))?;
+    if query.any || query.validation_error(call, command).is_some() {
+        return Ok(ValueWork::Adds(0));
+    }
+    let rank = |score| set.count_before(RankBound::Score(score));
+    let cells = query.shape.cells().into_iter().map(|cell| cell.score_range());
+    let count = cells.map(|scores| rank(scores.end).saturating_sub(rank(scores.start))).sum();
+    Ok(ValueWork::Adds(value.time_for(count, INSERT_NS)))
 }

@@ -16,7 +16,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
-        ValueReads,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{self, collection::fetch::FieldChange},
@@ -29,6 +29,7 @@ const NAN_OR_INFINITY: Error = Error::Message("ERR value is NaN or Infinity");
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hincrby",
+        work: WorkBound::Arguments,
         syntax: "key field increment",
         arity: 4,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -43,6 +44,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hincrbyfloat",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key field increment:double",
         arity: 4,

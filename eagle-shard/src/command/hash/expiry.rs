@@ -24,7 +24,10 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, ValueReads},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, ValueReads,
+        WorkBound,
+    },
     tiering::PlannedValue,
     value::{
         self,
@@ -61,6 +64,7 @@ const TTL_READ_DEFAULTS: CommandSpec = CommandSpec {
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hexpire",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key seconds [condition: NX | XX | GT | LT] FIELDS {fields: numfields:integer \
                  field...}",
@@ -71,6 +75,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hexpireat",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key unix-time-seconds [condition: NX | XX | GT | LT] FIELDS {fields: \
                  numfields:integer field...}",
@@ -83,6 +88,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hexpiretime",
+        work: WorkBound::Arguments,
         summary: "Reports when hash fields expire, in Unix seconds.",
         value_reads: ValueReads::Planned(|value, call| plan_named(value, call, FieldChange::Read)),
         run: CommandRunner::Shard(hexpiretime),
@@ -90,6 +96,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hgetdel",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key FIELDS {fields: numfields:integer field...}",
         arity: -5,
@@ -104,6 +111,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hgetex",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key [expiration: EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
                  unix-time-milliseconds | PERSIST] FIELDS {fields: numfields:integer field...}",
@@ -120,6 +128,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hpersist",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key FIELDS {fields: numfields:integer field...}",
         arity: -5,
@@ -130,6 +139,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hpexpire",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key milliseconds [condition: NX | XX | GT | LT] FIELDS {fields: numfields:integer \
                  field...}",
@@ -140,6 +150,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hpexpireat",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::HashFields { step: 1 },
         syntax: "key unix-time-milliseconds [condition: NX | XX | GT | LT] FIELDS {fields: \
                  numfields:integer field...}",
@@ -152,6 +163,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hpexpiretime",
+        work: WorkBound::Arguments,
         summary: "Reports when hash fields expire, in Unix milliseconds.",
         value_reads: ValueReads::Planned(|value, call| plan_named(value, call, FieldChange::Read)),
         run: CommandRunner::Shard(hpexpiretime),
@@ -159,6 +171,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hpttl",
+        work: WorkBound::Arguments,
         tips: &["nondeterministic_output"],
         summary: "Returns the milliseconds left until hash fields expire.",
         value_reads: ValueReads::Planned(|value, call| plan_named(value, call, FieldChange::Read)),
@@ -167,6 +180,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hsetex",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::HashFields { step: 2 },
         syntax: "key [condition: FNX | FXX] [expiration: EX seconds | PX milliseconds | EXAT \
                  unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS {fields: \
@@ -183,6 +197,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "httl",
+        work: WorkBound::Arguments,
         tips: &["nondeterministic_output"],
         summary: "Returns the seconds left until hash fields expire.",
         value_reads: ValueReads::Planned(|value, call| plan_named(value, call, FieldChange::Read)),

@@ -15,10 +15,12 @@ use crate::{
     call::{Call, KeyRef},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
+    offload::{EntryWriter, ReadPlan},
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
         CommandTraits, DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
+        WorkBound,
     },
     tiering::PlannedValue,
     value::{self, CollectionView, EntryRef, collection::fetch::FieldChange},
@@ -41,6 +43,7 @@ const HASH_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hset",
+        work: WorkBound::Arguments,
         syntax: "key {data: field value}...",
         arity: -4,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -56,6 +59,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hmset",
+        work: WorkBound::Arguments,
         syntax: "key {data: field value}...",
         arity: -4,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -70,6 +74,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hsetnx",
+        work: WorkBound::Arguments,
         syntax: "key field value",
         arity: 4,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -84,6 +89,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hdel",
+        work: WorkBound::Arguments,
         syntax: "key field...",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
@@ -98,6 +104,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hget",
+        work: WorkBound::Arguments,
         syntax: "key field",
         arity: 3,
         flags: CommandFlags::READ_FAST,
@@ -112,6 +119,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hmget",
+        work: WorkBound::Arguments,
         syntax: "key field...",
         arity: -3,
         flags: CommandFlags::READ_FAST,
@@ -125,6 +133,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hgetall",
+        work: WorkBound::ReadCursor(slice_pairs),
         traits: CommandTraits::BOUNDED_BY_REPLY,
         syntax: "key",
         arity: 2,
@@ -139,6 +148,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hkeys",
+        work: WorkBound::ReadCursor(|value, _| slice_all(value, |it, reply| reply.bulk(it.0))),
         traits: CommandTraits::BOUNDED_BY_REPLY,
         syntax: "key",
         arity: 2,
@@ -153,6 +163,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hvals",
+        work: WorkBound::ReadCursor(|value, _| slice_all(value, |it, reply| reply.bulk(it.1))),
         traits: CommandTraits::BOUNDED_BY_REPLY,
         syntax: "key",
         arity: 2,
@@ -167,6 +178,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hlen",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -181,6 +193,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hexists",
+        work: WorkBound::Arguments,
         syntax: "key field",
         arity: 3,
         flags: CommandFlags::READ_FAST,
@@ -195,6 +208,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hstrlen",
+        work: WorkBound::Arguments,
         syntax: "key field",
         arity: 3,
         flags: CommandFlags::READ_FAST,
@@ -431,4 +445,16 @@ fn plan_delete(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Erro
         value.entries(&value::HASH)?.fetch_items(fields(call.args));
     }
     fetch_fields(value, call, fields(call.args), FieldChange::Remove)
+}
+
+fn slice_all(value: &PlannedValue<'_>, write: EntryWriter) -> Result<ReadPlan, Error> {
+    Ok(ReadPlan::all(value.entries(&value::HASH)?, write))
+}
+
+fn slice_pairs(value: &PlannedValue<'_>, _: &Call<'_>) -> Result<ReadPlan, Error> {
+    let plan = slice_all(value, |(field, value), reply| {
+        reply.bulk(field);
+        reply.bulk(value);
+    })?;
+    Ok(plan.with_header(|reply, count| reply.map(count)))
 }

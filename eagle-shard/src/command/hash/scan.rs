@@ -7,7 +7,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        TimeClass, ValueReads,
+        TimeClass, ValueReads, WorkBound,
     },
     value,
 };
@@ -15,6 +15,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hrandfield",
+        work: WorkBound::Offload(entries::estimate_random),
         syntax: "key [options: count [WITHVALUES]]",
         arity: -2,
         flags: CommandFlags::READONLY,
@@ -32,6 +33,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "hscan",
+        work: WorkBound::Arguments,
         syntax: "key cursor [MATCH pattern] [COUNT count] [NOVALUES@7.4.0]",
         arity: -3,
         flags: CommandFlags::READONLY,

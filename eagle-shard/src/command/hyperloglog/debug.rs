@@ -17,13 +17,17 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect,
+        WorkBound,
+    },
     value::StringEncoding,
 };
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "pfdebug",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::ChangedKeys,
         syntax: "subcommand key",
         arity: 3,
@@ -38,6 +42,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "pfselftest",
+        work: WorkBound::Arguments,
         arity: 1,
         flags: CommandFlags::ADMIN,
         route: CommandRoute::Local,

@@ -19,7 +19,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, WorkBound,
     },
     value::{StringEncoding, StringRef, patch::edits::StringDiff},
 };
@@ -44,6 +44,7 @@ const HYPERLOGLOG_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "pfadd",
+        work: WorkBound::Arguments,
         syntax: "key [element...]",
         arity: -2,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -57,6 +58,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "pfcount",
+        work: WorkBound::Arguments,
         syntax: "key...",
         arity: -2,
         flags: CommandFlags::READONLY,
@@ -72,6 +74,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "pfmerge",
+        work: WorkBound::Arguments,
         syntax: "destkey [sourcekey...]",
         arity: -2,
         flags: CommandFlags::WRITE_DENYOOM,

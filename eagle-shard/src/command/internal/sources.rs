@@ -9,6 +9,7 @@
 //! | `#length key`                                             | the number of its members |
 //! | `#fetch key`                                              | a type tag and the value  |
 //! | `#combine keys key... count argument... [index value]...` | the inner command's reply |
+//! | `#estimate keys key... count argument...`                 | its work on these keys    |
 //! | `#store key event value`                                  | the number of members     |
 //!
 //! `#combine` gets its shard's keys, the whole command, and the `#fetch` reply for the key at each
@@ -27,12 +28,13 @@ use crate::{
     command::{GENERIC_DEFAULTS, all_commands, args, first_key_at, set, sorted_set},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
+    offload::WorkEstimate,
     shard::{ExecOptions, Shard},
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, DataType, KeyFlags, KeySpec,
         MultiKeyPlan, ReplEffect, ValueReads,
     },
-    tiering::PlannedValue,
+    tiering::{FetchRequest, PlannedValue},
     types::TYPES,
     value::{
         self, CollectionType, EntryRef, StringRef,
@@ -131,6 +133,14 @@ pub static READ_WITH_FETCHED: CommandSpec = CommandSpec {
 
 /// `#result keys key... count argument... [index value]...`
 pub static FETCH_RESULT: CommandSpec = CommandSpec { name: "#result", ..READ_WITH_FETCHED };
+
+/// `#estimate keys key... count argument...`
+pub static ESTIMATE_WORK: CommandSpec = CommandSpec {
+    name: "#estimate",
+    keyspace_planner: Some(estimate),
+    run: CommandRunner::Shard(|shard, call| estimate(shard, call)),
+    ..READ_WITH_FETCHED
+};
 
 /// `#store key event value`
 pub static STORE_RESULT: CommandSpec = CommandSpec {
@@ -248,6 +258,18 @@ fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let result = call.with_sources(&sources, |call| run(shard, call));
     shard.derived_values = ahash::AHashMap::new();
     result
+}
+
+fn estimate(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let ((spec, args, _), mut total) = (parse_combine(call)?, WorkEstimate::default());
+    let local: ahash::AHashSet<_> =
+        call.spec.key_indices(call.args).map(|at| &call.args[at]).collect();
+    let request = FetchRequest { spec, args, db: call.db, now: call.now };
+    for index in spec.key_indices(args).filter(|at| local.contains(&args[*at])) {
+        total.add(shard.estimate_work(&request, index));
+    }
+    call.reply.bulk(&total.to_bytes());
+    Ok(())
 }
 
 fn store(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {

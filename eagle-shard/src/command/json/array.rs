@@ -17,7 +17,10 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec, TimeClass},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec, TimeClass,
+        WorkBound,
+    },
     value::document::{
         JsonDocument, JsonRef,
         path::NeededChildren,
@@ -28,6 +31,7 @@ use crate::{
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.arrappend",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key path value...",
         arity: -4,
         complexity: PATH_COMPLEXITY,
@@ -38,6 +42,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.arrindex",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key path value [range: start [stop:integer]]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -49,6 +54,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.arrinsert",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key path index:integer value...",
         arity: -5,
         complexity: VALUE_COMPLEXITY,
@@ -58,6 +64,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.arrpop",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key [place: path [index:integer]]",
         flags: CommandFlags::WRITE,
         keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
@@ -68,6 +75,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.arrtrim",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key path start stop:integer",
         arity: 5,
         flags: CommandFlags::WRITE,

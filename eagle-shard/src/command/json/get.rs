@@ -15,11 +15,14 @@ use crate::{
     call::Call,
     command::{args::is_keyword, first_key_at, for_each_key},
     error::Error,
+    offload::{ValueWork, estimate::READ_NS},
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplyMerge,
-        TimeClass,
+        TimeClass, WorkBound,
     },
+    tiering::PlannedValue,
+    value::DOCUMENT,
     value::document::{
         JsonDocument, JsonRef, JsonToken,
         path::{JsonPath, NeededChildren, PathPrefix},
@@ -41,6 +44,7 @@ const READ_DEFAULTS: CommandSpec = CommandSpec {
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.get",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key [INDENT indent] [NEWLINE newline] [SPACE space] [path...]",
         complexity: "O(N) in the size of the value, or of the document if the path can match \
                      several",
@@ -51,6 +55,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.mget",
+        work: WorkBound::Offload(estimate_mget),
         syntax: "key... path",
         arity: -3,
         keys: &[KeySpec { last: -2, ..KeySpec::one(1, KeyFlags::RO_ACCESS) }],
@@ -64,30 +69,35 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.type",
+        work: WorkBound::OffloadOnRequest,
         summary: "Names the JSON type of each value that a path matches.",
         run: CommandRunner::Shard(type_name),
         ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.strlen",
+        work: WorkBound::OffloadOnRequest,
         summary: "Counts the bytes of each string that a path matches.",
         run: CommandRunner::Shard(strlen),
         ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.arrlen",
+        work: WorkBound::OffloadOnRequest,
         summary: "Counts the elements of each array that a path matches.",
         run: CommandRunner::Shard(arrlen),
         ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.objlen",
+        work: WorkBound::OffloadOnRequest,
         summary: "Counts the members of each object that a path matches.",
         run: CommandRunner::Shard(objlen),
         ..READ_DEFAULTS
     },
     CommandSpec {
         name: "json.objkeys",
+        work: WorkBound::OffloadOnRequest,
         complexity: VALUE_COMPLEXITY,
         time_class: TimeClass::Variable,
         summary: "Lists the member names of each object that a path matches.",
@@ -96,6 +106,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.resp",
+        work: WorkBound::OffloadOnRequest,
         complexity: VALUE_COMPLEXITY,
         time_class: TimeClass::Variable,
         summary: "Reads the matching values as nested RESP replies instead of JSON text.",
@@ -114,6 +125,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         subcommands: &[
             CommandSpec {
                 name: "json.debug|memory",
+                work: WorkBound::OffloadOnRequest,
                 arity: -3,
                 keys: &[KeySpec::one(2, KeyFlags::RO_ACCESS)],
                 summary: "Counts the bytes that encode each value that a path matches.",
@@ -122,6 +134,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "json.debug|help",
+                work: WorkBound::Arguments,
                 arity: 2,
                 route: CommandRoute::Local,
                 complexity: "O(1)",
@@ -542,4 +555,10 @@ fn help(_: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     call.reply.array(HELP.len());
     HELP.iter().for_each(|line| call.reply.simple(line));
     Ok(())
+}
+
+fn estimate_mget(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<ValueWork, Error> {
+    let is_whole = value.entries(&DOCUMENT).is_ok()
+        && path_at(call, call.args.len() - 1)?.static_prefix().is_whole();
+    Ok(ValueWork::Adds(if is_whole { value.time_for(usize::MAX, READ_NS / 4) } else { 0 }))
 }

@@ -23,7 +23,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect,
+        MultiKeyPlan, ReplEffect, WorkBound,
     },
     value::document::{
         DocumentError, JsonDocument, JsonEdits, JsonRef, JsonToken, path::JsonPath, read, write,
@@ -43,6 +43,7 @@ pub(super) const JSON_WRITE_DEFAULTS: CommandSpec = CommandSpec {
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.set",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key path value [condition: NX | XX] [FPHA {type: BF16 | FP16 | FP32 | FP64}]",
         repl_effect: ReplEffect::Rewritten(|_, args| Vec::from_iter(without_precision(args))),
         arity: -4,
@@ -53,6 +54,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.mset",
+        work: WorkBound::Unbounded,
         syntax: "{triplet: key path value}...",
         arity: -4,
         keys: &[KeySpec::rest(1, 3, KeyFlags::RW_UPDATE)],
@@ -64,6 +66,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.merge",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key path value",
         arity: 4,
         complexity: "O(N+M) for N bytes searched or replaced and M bytes written",
@@ -73,6 +76,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.del",
+        work: WorkBound::OffloadOnRequest,
         flags: CommandFlags::WRITE,
         keys: &[KeySpec::one(1, KeyFlags::RM_DELETE)],
         summary: "Removes the values that a path matches. The root path removes the key.",
@@ -81,6 +85,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.forget",
+        work: WorkBound::OffloadOnRequest,
         flags: CommandFlags::WRITE,
         keys: &[KeySpec::one(1, KeyFlags::RM_DELETE)],
         summary: "Another name for JSON.DEL.",
@@ -89,6 +94,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.clear",
+        work: WorkBound::OffloadOnRequest,
         flags: CommandFlags::WRITE,
         traits: CommandTraits::ONLY_REMOVES,
         summary: "Empties the matching arrays and objects, and zeroes the matching numbers.",

@@ -15,7 +15,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
+    spec::{CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass, WorkBound},
     value::document::{JsonToken, path::NeededChildren},
 };
 
@@ -32,24 +32,28 @@ const NUMBER_DEFAULTS: CommandSpec = CommandSpec {
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.numincrby",
+        work: WorkBound::OffloadOnRequest,
         summary: "Adds an amount to each number that a path matches.",
         run: CommandRunner::Shard(numincrby),
         ..NUMBER_DEFAULTS
     },
     CommandSpec {
         name: "json.nummultby",
+        work: WorkBound::OffloadOnRequest,
         summary: "Scales each number that a path matches by a factor.",
         run: CommandRunner::Shard(nummultby),
         ..NUMBER_DEFAULTS
     },
     CommandSpec {
         name: "json.numpowby",
+        work: WorkBound::OffloadOnRequest,
         summary: "Applies an exponent to each number that a path matches.",
         run: CommandRunner::Shard(numpowby),
         ..NUMBER_DEFAULTS
     },
     CommandSpec {
         name: "json.strappend",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key [path] value",
         arity: -3,
         complexity: PATH_COMPLEXITY,
@@ -60,6 +64,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "json.toggle",
+        work: WorkBound::OffloadOnRequest,
         syntax: "key path",
         arity: 3,
         complexity: PATH_COMPLEXITY,

@@ -25,7 +25,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect, TimeClass, ValueReads,
+        MultiKeyPlan, ReplEffect, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{self, CollectionView, collection::list::push_pop_bytes_max},
@@ -34,6 +34,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "lmove",
+        work: WorkBound::Arguments,
         syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT}",
         arity: 5,
         since: "6.2.0",
@@ -44,6 +45,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "lmovem",
+        work: WorkBound::Unbounded,
         repl_effect: ReplEffect::ItemsMoved,
         syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT} [how-many: \
                  {selector: COUNT count | EXACTLY exactly:integer} {ordering: OBO | BULK}]",
@@ -55,6 +57,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "rpoplpush",
+        work: WorkBound::Arguments,
         syntax: "source destination",
         arity: 3,
         since: "1.2.0",

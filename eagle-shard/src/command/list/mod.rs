@@ -20,10 +20,11 @@ use crate::{
     call::{Call, KeyRef},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
+    offload::{ReadPlan, RemovalPlan},
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{self, CollectionView, collection::list::list_item},
@@ -44,6 +45,7 @@ const LIST_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "lindex",
+        work: WorkBound::Arguments,
         syntax: "key index:integer",
         arity: 3,
         flags: CommandFlags::READONLY,
@@ -57,6 +59,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "linsert",
+        work: WorkBound::Unbounded,
         syntax: "key {where: BEFORE | AFTER} pivot element",
         arity: 5,
         flags: CommandFlags::WRITE_DENYOOM,
@@ -70,6 +73,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "llen",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -84,6 +88,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "lpush",
+        work: WorkBound::Arguments,
         syntax: "key element...",
         arity: -3,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -99,6 +104,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "lpushx",
+        work: WorkBound::Arguments,
         syntax: "key element...",
         arity: -3,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -114,6 +120,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "lrange",
+        work: WorkBound::ReadCursor(slice_range),
         syntax: "key start stop:integer",
         arity: 4,
         flags: CommandFlags::READONLY,
@@ -127,6 +134,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "lset",
+        work: WorkBound::Arguments,
         syntax: "key index:integer element",
         arity: 4,
         flags: CommandFlags::WRITE_DENYOOM,
@@ -140,6 +148,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ltrim",
+        work: WorkBound::RemovalCursor(slice_trim),
         syntax: "key start stop:integer",
         arity: 4,
         flags: CommandFlags::WRITE,
@@ -153,6 +162,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "rpush",
+        work: WorkBound::Arguments,
         syntax: "key element...",
         arity: -3,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -168,6 +178,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "rpushx",
+        work: WorkBound::Arguments,
         syntax: "key element...",
         arity: -3,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -455,4 +466,20 @@ fn plan_trim(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error>
         value.fetch_splice(kept.end..len, &[]);
     }
     Ok(())
+}
+
+fn slice_range(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<ReadPlan, Error> {
+    let range = parse_range(call.arg(2)?, call.arg(3)?, value.entries(&value::LIST)?.len())?;
+    Ok(ReadPlan::ranks(range, false, |entry, reply| reply.bulk(list_item(entry, true))))
+}
+
+fn slice_trim(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<Option<RemovalPlan>, Error> {
+    let len = value.entries(&value::LIST)?.len();
+    let kept = parse_range(call.arg(2)?, call.arg(3)?, len)?;
+    let count = len - kept.len();
+    Ok((!kept.is_empty() && value.is_long_removal(count)).then(|| {
+        let head = value.slices(kept.start).map(|slice| format!("{} -1", slice.len()));
+        let tail = value.slices(len - kept.end).map(|slice| format!("0 -{}", slice.len() + 1));
+        RemovalPlan::new(value, count, (call.spec, KeyEvent::LTRIM), head.chain(tail))
+    }))
 }

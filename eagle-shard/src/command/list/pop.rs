@@ -15,10 +15,12 @@ use crate::{
         first_key_at,
     },
     error::Error,
+    keyspace::change::KeyEvent,
+    offload::RemovalPlan,
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ValueReads,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value,
@@ -27,6 +29,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "lmpop",
+        work: WorkBound::Arguments,
         syntax: "numkeys key... {where: LEFT | RIGHT} [COUNT count]",
         arity: -4,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::WRITE),
@@ -41,6 +44,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "lpop",
+        work: WorkBound::RemovalCursor(|value, call| {
+            Ok(RemovalPlan::for_pop(value, call, KeyEvent::LPOP))
+        }),
         syntax: "key [count@6.2.0]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
@@ -55,6 +61,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "rpop",
+        work: WorkBound::RemovalCursor(|value, call| {
+            Ok(RemovalPlan::for_pop(value, call, KeyEvent::RPOP))
+        }),
         syntax: "key [count@6.2.0]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,

@@ -12,7 +12,7 @@ use crate::{
     error::Error,
     keyspace::{change::KeyEvent, keys_equal},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads, WorkBound},
     tiering::PlannedValue,
     value::{self, CollectionView},
 };
@@ -20,6 +20,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "lpos",
+        work: WorkBound::Unbounded,
         syntax: "key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]",
         arity: -3,
         flags: CommandFlags::READONLY,
@@ -33,6 +34,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "lrem",
+        work: WorkBound::Unbounded,
         syntax: "key count element",
         arity: 4,
         flags: CommandFlags::WRITE,

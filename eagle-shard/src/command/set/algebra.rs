@@ -21,7 +21,10 @@ use crate::{
     call::Call,
     command::{
         args::{OptionParser, is_keyword},
-        entries::{plan_difference, plan_intersection},
+        entries::{
+            estimate_difference, estimate_intersection, estimate_union, plan_difference,
+            plan_intersection,
+        },
         hyperloglog::CardinalityEstimator,
         internal::sources,
     },
@@ -31,7 +34,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ValueReads,
+        ValueReads, WorkBound,
     },
     value,
 };
@@ -74,6 +77,7 @@ const LINEAR_COMPLEXITY: &str = "O(N) for N members in all sets together";
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "sinter",
+        work: WorkBound::Offload(estimate_intersection),
         complexity: INTER_COMPLEXITY,
         summary: "Lists the members that are in all of the given sets.",
         value_reads: ValueReads::Planned(plan_intersection),
@@ -82,6 +86,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sintercard",
+        work: WorkBound::Offload(estimate_intersection),
         since: "7.0.0",
         complexity: INTER_COMPLEXITY,
         summary: "Counts the members that are in all of the given sets.",
@@ -91,6 +96,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sunioncard",
+        work: WorkBound::Offload(estimate_union),
         syntax: "numkeys key... [APPROX] [LIMIT limit]",
         since: "8.10.0",
         complexity: LINEAR_COMPLEXITY,
@@ -100,6 +106,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sdiffcard",
+        work: WorkBound::Offload(estimate_difference),
         since: "8.10.0",
         complexity: LINEAR_COMPLEXITY,
         summary: "Counts the members of the first set that are in none of the others.",
@@ -109,6 +116,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sinterstore",
+        work: WorkBound::Offload(estimate_intersection),
         complexity: INTER_COMPLEXITY,
         summary: "Like SINTER, but writes the result to a destination key.",
         value_reads: ValueReads::Planned(plan_intersection),
@@ -117,6 +125,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sunion",
+        work: WorkBound::Offload(estimate_union),
         complexity: LINEAR_COMPLEXITY,
         summary: "Lists the members that are in any of the given sets.",
         run: CommandRunner::Shard(|shard, call| reply_members(shard, call, SetOperation::Union)),
@@ -124,6 +133,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sunionstore",
+        work: WorkBound::Offload(estimate_union),
         complexity: LINEAR_COMPLEXITY,
         summary: "Like SUNION, but writes the result to a destination key.",
         run: CommandRunner::Shard(|shard, call| store_result(shard, call, SetOperation::Union)),
@@ -131,6 +141,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sdiff",
+        work: WorkBound::Offload(estimate_difference),
         complexity: LINEAR_COMPLEXITY,
         summary: "Lists the members of the first set that are in none of the others.",
         value_reads: ValueReads::Planned(plan_difference),
@@ -139,6 +150,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sdiffstore",
+        work: WorkBound::Offload(estimate_difference),
         complexity: LINEAR_COMPLEXITY,
         summary: "Like SDIFF, but writes the result to a destination key.",
         value_reads: ValueReads::Planned(plan_difference),

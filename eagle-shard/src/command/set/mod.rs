@@ -14,11 +14,13 @@ use crate::{
     call::{Call, KeyRef},
     error::Error,
     keyspace::change::KeyEvent,
+    offload::ReadPlan,
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads, WorkBound,
     },
+    tiering::PlannedValue,
     value::{self, CollectionView, EntryRef},
 };
 
@@ -39,6 +41,7 @@ const SET_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "sadd",
+        work: WorkBound::Arguments,
         syntax: "key member...",
         arity: -3,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -54,6 +57,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "srem",
+        work: WorkBound::Arguments,
         syntax: "key member...",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
@@ -68,6 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sismember",
+        work: WorkBound::Arguments,
         syntax: "key member",
         arity: 3,
         flags: CommandFlags::READ_FAST,
@@ -82,6 +87,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "smismember",
+        work: WorkBound::Arguments,
         syntax: "key member...",
         arity: -3,
         flags: CommandFlags::READ_FAST,
@@ -95,6 +101,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "scard",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -109,6 +116,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "smembers",
+        work: WorkBound::ReadCursor(slice_members),
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READONLY,
@@ -212,4 +220,9 @@ fn smembers(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         });
     }
     Ok(())
+}
+
+fn slice_members(value: &PlannedValue<'_>, _: &Call<'_>) -> Result<ReadPlan, Error> {
+    let plan = ReadPlan::all(value.entries(&value::SET)?, |(member, _), reply| reply.bulk(member));
+    Ok(plan.with_header(|reply, count| reply.set(count)))
 }

@@ -6,10 +6,11 @@ use crate::{
     command::{args, entries},
     error::Error,
     keyspace::change::KeyEvent,
+    offload::RemovalPlan,
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect, TimeClass, ValueReads,
+        ReplEffect, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value,
@@ -18,6 +19,9 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "spop",
+        work: WorkBound::RemovalCursor(|value, call| {
+            Ok(RemovalPlan::for_pop(value, call, KeyEvent::SPOP))
+        }),
         // Replicated as `SREM` of the popped members.
         repl_effect: ReplEffect::MembersRemoved,
         syntax: "key [count@3.2.0]",
@@ -35,6 +39,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "srandmember",
+        work: WorkBound::Offload(entries::estimate_random),
         syntax: "key [count@2.6.0]",
         arity: -2,
         flags: CommandFlags::READONLY,
@@ -53,6 +58,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sscan",
+        work: WorkBound::Arguments,
         syntax: "key cursor [MATCH pattern] [COUNT count]",
         arity: -3,
         flags: CommandFlags::READONLY,

@@ -11,7 +11,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        TimeClass, ValueReads,
+        TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value,
@@ -19,6 +19,7 @@ use crate::{
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "smove",
+    work: WorkBound::Arguments,
     syntax: "source destination member",
     arity: 4,
     flags: CommandFlags::WRITE_FAST,

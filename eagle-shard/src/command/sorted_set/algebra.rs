@@ -18,14 +18,17 @@ use super::{
 use crate::{
     call::Call,
     command::args::{self, OptionParser, is_keyword},
-    command::entries::{OwnedItem, plan_difference, plan_intersection},
+    command::entries::{
+        OwnedItem, estimate_difference, estimate_intersection, estimate_union, plan_difference,
+        plan_intersection,
+    },
     compact_sort::CompactSort,
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect, ValueReads,
+        ReplEffect, ValueReads, WorkBound,
     },
 };
 
@@ -36,6 +39,7 @@ const MULTI_KEY_DEFAULTS: CommandSpec =
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zdiff",
+        work: WorkBound::Offload(estimate_difference),
         syntax: "numkeys key... [WITHSCORES]",
         arity: -3,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
@@ -49,6 +53,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zdiffstore",
+        work: WorkBound::Offload(estimate_difference),
         syntax: "destination numkeys key...",
         arity: -4,
         flags: CommandFlags::WRITE_DENYOOM.union(CommandFlags::MOVABLEKEYS),
@@ -62,6 +67,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zinter",
+        work: WorkBound::Offload(estimate_intersection),
         syntax: "numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM | MIN | \
                  MAX | COUNT@8.8.0}] [WITHSCORES]",
         arity: -3,
@@ -77,6 +83,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zintercard",
+        work: WorkBound::Offload(estimate_intersection),
         syntax: "numkeys key... [LIMIT limit]",
         arity: -3,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
@@ -90,6 +97,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zinterstore",
+        work: WorkBound::Offload(estimate_intersection),
         repl_effect: ReplEffect::VerbatimUnless(&["COUNT"]),
         syntax: "destination numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM \
                  | MIN | MAX | COUNT@8.8.0}]",
@@ -106,6 +114,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zunion",
+        work: WorkBound::Offload(estimate_union),
         syntax: "numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM | MIN | \
                  MAX | COUNT@8.8.0}] [WITHSCORES]",
         arity: -3,
@@ -120,6 +129,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zunionstore",
+        work: WorkBound::Offload(estimate_union),
         repl_effect: ReplEffect::VerbatimUnless(&["COUNT"]),
         syntax: "destination numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM \
                  | MIN | MAX | COUNT@8.8.0}]",

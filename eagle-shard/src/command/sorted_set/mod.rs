@@ -20,7 +20,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{self, CollectionView, EntryRef, ScoreBytes, decode_score},
@@ -43,6 +43,7 @@ const SORTED_SET_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zadd",
+        work: WorkBound::Arguments,
         syntax: "key [condition@3.0.2: NX | XX] [comparison@6.2.0: GT | LT] [CH:change@3.0.2] \
                  [INCR:increment@3.0.2] {data: score:double member}...",
         arity: -4,
@@ -62,6 +63,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zcard",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -76,6 +78,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zincrby",
+        work: WorkBound::Arguments,
         syntax: "key increment member",
         arity: 4,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -89,6 +92,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zmscore",
+        work: WorkBound::Arguments,
         syntax: "key member...",
         arity: -3,
         flags: CommandFlags::READ_FAST,
@@ -102,6 +106,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrank",
+        work: WorkBound::Arguments,
         syntax: "key member [WITHSCORE]",
         arity: -3,
         flags: CommandFlags::READ_FAST,
@@ -116,6 +121,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrem",
+        work: WorkBound::Arguments,
         syntax: "key member...",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
@@ -130,6 +136,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrevrank",
+        work: WorkBound::Arguments,
         syntax: "key member [WITHSCORE]",
         arity: -3,
         flags: CommandFlags::READ_FAST,
@@ -144,6 +151,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zscore",
+        work: WorkBound::Arguments,
         syntax: "key member",
         arity: 3,
         flags: CommandFlags::READ_FAST,

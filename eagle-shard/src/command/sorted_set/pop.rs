@@ -22,10 +22,11 @@ use crate::{
     },
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
+    offload::RemovalPlan,
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ValueReads,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{self, decode_score},
@@ -34,6 +35,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zmpop",
+        work: WorkBound::Arguments,
         syntax: "numkeys key... {where: MIN | MAX} [COUNT count]",
         arity: -4,
         flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::WRITE),
@@ -48,6 +50,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zpopmax",
+        work: WorkBound::RemovalCursor(|value, call| {
+            Ok(RemovalPlan::for_pop(value, call, KeyEvent::ZPOPMAX))
+        }),
         syntax: "key [count]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,
@@ -61,6 +66,9 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zpopmin",
+        work: WorkBound::RemovalCursor(|value, call| {
+            Ok(RemovalPlan::for_pop(value, call, KeyEvent::ZPOPMIN))
+        }),
         syntax: "key [count]",
         arity: -2,
         flags: CommandFlags::WRITE_FAST,

@@ -22,15 +22,16 @@ use crate::{
     command::{
         args::{self, OptionParser, is_keyword},
         entries::OwnedItem,
-        first_key_at,
+        find_spec, first_key_at,
         internal::sources,
     },
     error::Error,
     keyspace::change::KeyEvent,
+    offload::{EntryWriter, ReadPlan, RemovalPlan, ValueWork, estimate::INSERT_NS},
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec,
-        MultiKeyPlan, ValueReads,
+        MultiKeyPlan, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::{self, RankBound},
@@ -39,6 +40,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zcount",
+        work: WorkBound::Arguments,
         syntax: "key min:double max:double",
         arity: 4,
         flags: CommandFlags::READ_FAST,
@@ -52,6 +54,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zlexcount",
+        work: WorkBound::Arguments,
         syntax: "key min max",
         arity: 4,
         flags: CommandFlags::READ_FAST,
@@ -65,6 +68,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrange",
+        work: WorkBound::ReadCursor(|it, call| slice_range(it, call, RangeKind::Rank, false)),
         syntax: "key start:string stop [sortby@6.2.0: BYSCORE | BYLEX] [REV@6.2.0] [LIMIT@6.2.0 \
                  {limit: offset count}] [WITHSCORES]",
         arity: -4,
@@ -82,6 +86,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrangebylex",
+        work: WorkBound::ReadCursor(|it, call| slice_range(it, call, RangeKind::Lex, false)),
         syntax: "key min max [LIMIT {limit: offset count}]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -101,6 +106,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrangebyscore",
+        work: WorkBound::ReadCursor(|it, call| slice_range(it, call, RangeKind::Score, false)),
         syntax: "key min:double max:double [WITHSCORES@2.0.0] [LIMIT {limit: offset count}]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -121,6 +127,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrangestore",
+        work: WorkBound::Offload(estimate_store),
         syntax: "dst:key src:key min max [sortby: BYSCORE | BYLEX] [REV] [LIMIT {limit: offset \
                  count}]",
         arity: -5,
@@ -138,6 +145,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zremrangebylex",
+        work: WorkBound::RemovalCursor(|it, call| slice_removal(it, call, RangeKind::Lex)),
         syntax: "key min max",
         arity: 4,
         flags: CommandFlags::WRITE,
@@ -151,6 +159,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zremrangebyrank",
+        work: WorkBound::RemovalCursor(|it, call| slice_removal(it, call, RangeKind::Rank)),
         syntax: "key start stop:integer",
         arity: 4,
         flags: CommandFlags::WRITE,
@@ -164,6 +173,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zremrangebyscore",
+        work: WorkBound::RemovalCursor(|it, call| slice_removal(it, call, RangeKind::Score)),
         syntax: "key min:double max:double",
         arity: 4,
         flags: CommandFlags::WRITE,
@@ -177,6 +187,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrevrange",
+        work: WorkBound::ReadCursor(|it, call| slice_range(it, call, RangeKind::Rank, true)),
         syntax: "key start stop:integer [WITHSCORES]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -196,6 +207,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrevrangebylex",
+        work: WorkBound::ReadCursor(|it, call| slice_range(it, call, RangeKind::Lex, true)),
         syntax: "key max min [LIMIT {limit: offset count}]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -215,6 +227,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zrevrangebyscore",
+        work: WorkBound::ReadCursor(|it, call| slice_range(it, call, RangeKind::Score, true)),
         syntax: "key max:double min:double [WITHSCORES] [LIMIT {limit: offset count}]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -249,6 +262,16 @@ enum RangeKind {
     Rank,
     Score,
     Lex,
+}
+
+impl RangeKind {
+    fn removal_event(self) -> KeyEvent {
+        match self {
+            Self::Rank => KeyEvent::ZREMRANGEBYRANK,
+            Self::Score => KeyEvent::ZREMRANGEBYSCORE,
+            Self::Lex => KeyEvent::ZREMRANGEBYLEX,
+        }
+    }
 }
 
 /// The bounds of a range, the lower first.
@@ -543,15 +566,10 @@ fn remove_range(shard: &mut Shard, call: &mut Call<'_>, by: RangeKind) -> Result
     };
     let set = ZsetSource::Local(shard.entries(&value::SORTED_SET, found)?);
     let ranks = range.ranks(&set, false);
-    let event = match by {
-        RangeKind::Rank => KeyEvent::ZREMRANGEBYRANK,
-        RangeKind::Score => KeyEvent::ZREMRANGEBYSCORE,
-        RangeKind::Lex => KeyEvent::ZREMRANGEBYLEX,
-    };
     let count = ranks.len();
     if count > 0 {
         super::pop::discard_ranks(shard, call, (key, found), ranks)?;
-        shard.notify_removal(call.db, key, event);
+        shard.notify_removal(call.db, key, by.removal_event());
     }
     call.reply.integer(count as i64);
     Ok(())
@@ -582,4 +600,50 @@ fn plan_bounds(value: &PlannedValue<'_>, call: &Call<'_>, by: RangeKind) -> Resu
         set.fetch_removed_ranks(ranks);
     }
     Ok(())
+}
+
+fn slice_range(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+    by: RangeKind,
+    is_reversed: bool,
+) -> Result<ReadPlan, Error> {
+    let is_generic = by == RangeKind::Rank && !is_reversed;
+    let query = RangeQuery::parse(call, 2, by, is_reversed, is_generic)?;
+    let (first, count) = query.resolve(&ZsetSource::Local(value.entries(&value::SORTED_SET)?));
+    let start = if query.is_reversed { first + 1 - count } else { first };
+    let write: EntryWriter = match query.with_scores {
+        true => {
+            |(member, score), reply| write_member(member, value::decode_score(score), true, reply)
+        }
+        false => |(member, _), reply| reply.bulk(member),
+    };
+    let plan = ReadPlan::ranks(start..start + count, query.is_reversed, write);
+    let is_flat = query.with_scores && call.reply.protocol == Protocol::Resp2;
+    Ok(if is_flat { plan.with_header(|reply, count| reply.array(2 * count)) } else { plan })
+}
+
+fn slice_removal(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+    by: RangeKind,
+) -> Result<Option<RemovalPlan>, Error> {
+    let set = value.entries(&value::SORTED_SET)?;
+    if !value.is_long_removal(set.len()) {
+        return Ok(None);
+    }
+    let range = RangeSpec::parse(by, call.arg(2)?, call.arg(3)?)?;
+    let ranks = range.ranks(&ZsetSource::Local(set), false);
+    let (first, count) = (ranks.start, ranks.len());
+    Ok((count < set.len() && value.is_long_removal(count)).then(|| {
+        let slices = value.slices(count).map(move |it| format!("{first} {}", first + it.len() - 1));
+        let spec = find_spec(COMMANDS, "zremrangebyrank");
+        RemovalPlan::new(value, count, (spec, by.removal_event()), slices)
+    }))
+}
+
+fn estimate_store(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<ValueWork, Error> {
+    let query = RangeQuery::parse(call, 3, RangeKind::Rank, false, true)?;
+    let (_, count) = query.resolve(&ZsetSource::Local(value.entries(&value::SORTED_SET)?));
+    Ok(ValueWork::Adds(value.time_for(count, INSERT_NS)))
 }

@@ -8,7 +8,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        TimeClass, ValueReads,
+        TimeClass, ValueReads, WorkBound,
     },
     value,
 };
@@ -16,6 +16,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zrandmember",
+        work: WorkBound::Offload(entries::estimate_random),
         syntax: "key [options: count [WITHSCORES]]",
         arity: -2,
         flags: CommandFlags::READONLY,
@@ -33,6 +34,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zscan",
+        work: WorkBound::Arguments,
         syntax: "key cursor [MATCH pattern] [COUNT count]",
         arity: -3,
         flags: CommandFlags::READONLY,

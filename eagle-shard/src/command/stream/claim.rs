@@ -22,7 +22,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
-        ValueReads,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::stream::{
@@ -33,6 +33,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xclaim",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::StreamClaim { first: Some(5) },
         syntax: "key group consumer min-idle-time id... [IDLE ms:integer] [TIME \
                  unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
@@ -49,6 +50,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xautoclaim",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::StreamClaim { first: None },
         syntax: "key group consumer min-idle-time start:string [COUNT count] [JUSTID]",
         arity: -6,

@@ -17,7 +17,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
-        ValueReads,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::stream::{StreamId, StreamView},
@@ -26,6 +26,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xdel",
+        work: WorkBound::Arguments,
         syntax: "key id...",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
@@ -40,6 +41,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xdelex",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::StreamDelete { options: 2 },
         syntax: "key [condition: KEEPREF | DELREF | ACKED] IDS {ids: numids:integer id...}",
         arity: -5,
@@ -55,6 +57,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xackdel",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::StreamDelete { options: 3 },
         syntax: "key group [condition: KEEPREF | DELREF | ACKED] IDS {ids: numids:integer id...}",
         arity: -6,

@@ -15,7 +15,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        TimeClass, ValueReads,
+        TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::stream::{ConsumerGroup, StreamId},
@@ -33,6 +33,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     subcommands: &[
         CommandSpec {
             name: "xgroup|create",
+            work: WorkBound::Arguments,
             syntax: "key group {id-selector: id | $:new-id} [MKSTREAM] [ENTRIESREAD \
                      entriesread:integer]",
             arity: -5,
@@ -49,6 +50,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "xgroup|createconsumer",
+            work: WorkBound::Arguments,
             syntax: "key group consumer",
             arity: 5,
             flags: CommandFlags::WRITE_DENYOOM,
@@ -63,6 +65,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "xgroup|delconsumer",
+            work: WorkBound::Unbounded,
             syntax: "key group consumer",
             arity: 5,
             flags: CommandFlags::WRITE,
@@ -77,6 +80,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "xgroup|destroy",
+            work: WorkBound::Unbounded,
             syntax: "key group",
             arity: 4,
             flags: CommandFlags::WRITE,
@@ -90,6 +94,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "xgroup|help",
+            work: WorkBound::Arguments,
             arity: 2,
             flags: CommandFlags::LOADING.union(CommandFlags::STALE),
             route: CommandRoute::Local,
@@ -102,6 +107,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "xgroup|setid",
+            work: WorkBound::Arguments,
             syntax: "key group {id-selector: id | $:new-id} [ENTRIESREAD entriesread:integer]",
             arity: -5,
             flags: CommandFlags::WRITE,

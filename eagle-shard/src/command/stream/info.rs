@@ -21,7 +21,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        TimeClass, ValueReads,
+        TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::stream::{ConsumerGroup, StreamConsumer, StreamId, StreamView},
@@ -39,6 +39,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     subcommands: &[
         CommandSpec {
             name: "xinfo|consumers",
+            work: WorkBound::Unbounded,
             syntax: "key group",
             arity: 4,
             flags: CommandFlags::READONLY,
@@ -58,6 +59,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "xinfo|groups",
+            work: WorkBound::Arguments,
             syntax: "key",
             arity: 3,
             flags: CommandFlags::READONLY,
@@ -73,6 +75,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "xinfo|help",
+            work: WorkBound::Arguments,
             arity: 2,
             flags: CommandFlags::LOADING.union(CommandFlags::STALE),
             route: CommandRoute::Local,
@@ -85,6 +88,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "xinfo|stream",
+            work: WorkBound::Unbounded,
             syntax: "key [full-block: FULL [COUNT count]]",
             arity: -3,
             flags: CommandFlags::READONLY,

@@ -29,7 +29,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass, ValueReads,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::stream::{FIELDS_BYTES_MAX, IdempotencyKey, StreamId, StreamView, encode_fields},
@@ -62,6 +62,7 @@ const STREAM_DEFAULTS: CommandSpec = CommandSpec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xadd",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::StreamAdd,
         syntax: "key [NOMKSTREAM@6.2.0] [condition@8.2.0: KEEPREF | DELREF | ACKED] \
                  [idmp@8.6.0: IDMPAUTO producer-id | IDMP {idmp-ids: producer-id idempotent-id}] \
@@ -89,6 +90,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xlen",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -103,6 +105,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xtrim",
+        work: WorkBound::RemovalCursor(trim::slice_trim),
         repl_effect: ReplEffect::StreamTrim,
         syntax: "key {trim: {strategy: MAXLEN | MINID@6.2.0} [operator: =:equal | ~:approximately] \
                  threshold [LIMIT@6.2.0 count] [condition@8.2.0: KEEPREF | DELREF | ACKED]}",
@@ -123,6 +126,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xsetid",
+        work: WorkBound::Arguments,
         syntax: "key last-id [ENTRIESADDED@7.0.0 entries-added:integer] [MAXDELETEDID@7.0.0 \
                  max-deleted-id]",
         arity: -3,

@@ -20,7 +20,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec, TimeClass,
-        ValueReads,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamId, StreamView},
@@ -29,6 +29,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xack",
+        work: WorkBound::Arguments,
         syntax: "key group id...",
         arity: -4,
         flags: CommandFlags::WRITE_FAST,
@@ -44,6 +45,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xpending",
+        work: WorkBound::Unbounded,
         syntax: "key group [filters: [IDLE@6.2.0 min-idle-time:integer] start:string end:string \
                  count [consumer]]",
         arity: -3,

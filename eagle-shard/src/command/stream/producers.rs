@@ -24,7 +24,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
-        ValueReads,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::stream::{IdempotencyKey, producers::derive_idempotency_id},
@@ -33,6 +33,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xcfgset",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::VerbatimSeparate,
         syntax: "key [IDMP-DURATION duration:integer] [IDMP-MAXSIZE maxsize:integer]",
         arity: -2,
@@ -48,6 +49,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xidmprecord",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::VerbatimSeparate,
         syntax: "key producer-id idempotent-id id",
         arity: 5,

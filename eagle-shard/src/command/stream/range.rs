@@ -14,8 +14,9 @@ use crate::{
         first_key_at,
     },
     error::Error,
+    offload::ReadPlan,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads, WorkBound},
     tiering::PlannedValue,
     value::stream::{EntryFields, StreamId, StreamView},
 };
@@ -23,6 +24,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xrange",
+        work: WorkBound::ReadCursor(|value, call| slice_range(value, call, [2, 3], false)),
         syntax: "key start:string end:string [COUNT count]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -37,6 +39,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xrevrange",
+        work: WorkBound::ReadCursor(|value, call| slice_range(value, call, [3, 2], true)),
         syntax: "key end:string start:string [COUNT count]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -186,4 +189,19 @@ pub(super) fn fetch(
         visited += 1;
         if visited == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
+}
+
+fn slice_range(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+    [start, end]: [usize; 2],
+    is_reverse: bool,
+) -> Result<ReadPlan, Error> {
+    let (from, to) = (ids::parse_start(call.arg(start)?)?, ids::parse_end(call.arg(end)?)?);
+    let ranks = value.stream()?.ranks_between(from, to);
+    let count = ranks.len().min(parse_limit(call)?.unwrap_or(usize::MAX));
+    let start = if is_reverse { ranks.end - count } else { ranks.start };
+    Ok(ReadPlan::ranks(start..start + count, is_reverse, |(key, fields), reply| {
+        write_entry(StreamId::from_bytes(key), &EntryFields(fields.into()), reply);
+    }))
 }

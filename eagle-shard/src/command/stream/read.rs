@@ -22,7 +22,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect, ValueReads, stream_keys,
+        ReplEffect, ValueReads, WorkBound, stream_keys,
     },
     tiering::PlannedValue,
     value::stream::{
@@ -34,6 +34,7 @@ use crate::{
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "xread",
+        work: WorkBound::Unbounded,
         syntax: "[COUNT count] [MAXCOUNT@8.10.0 maxcount:integer] [MAXSIZE@8.10.0 maxsize:integer] \
                  [BLOCK milliseconds] STREAMS {streams: key... id...}",
         arity: -4,
@@ -54,6 +55,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "xreadgroup",
+        work: WorkBound::Unbounded,
         repl_effect: ReplEffect::StreamGroupRead,
         syntax: "GROUP {group-block: group consumer} [COUNT count] [MAXCOUNT@8.10.0 \
                  maxcount:integer] [MAXSIZE@8.10.0 maxsize:integer] [BLOCK milliseconds] \

@@ -22,7 +22,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass,
-        ValueReads,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::stream::{PendingEntry, StreamId},
@@ -30,6 +30,7 @@ use crate::{
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "xnack",
+    work: WorkBound::Arguments,
     repl_effect: ReplEffect::VerbatimSeparate,
     syntax: "key group {mode: SILENT | FAIL | FATAL} IDS {ids: numids:integer id...} [RETRYCOUNT \
              count] [FORCE]",

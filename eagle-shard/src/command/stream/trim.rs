@@ -12,8 +12,12 @@ use smallvec::SmallVec;
 
 use super::ids;
 use crate::{
+    call::Call,
     command::args::{self, is_keyword},
     error::Error,
+    keyspace::change::KeyEvent,
+    offload::RemovalPlan,
+    tiering::PlannedValue,
     value::{
         PackedLimits,
         collection::list::{listpack_entry_bytes, listpack_number_bytes},
@@ -420,4 +424,24 @@ impl RedisNode {
         });
         rest.is_some_and(<[u8]>::is_empty)
     }
+}
+
+/// The slices of an exact `XTRIM`. An approximate one has a `LIMIT`.
+pub(super) fn slice_trim(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+) -> Result<Option<RemovalPlan>, Error> {
+    if !value.is_long_removal(usize::MAX) {
+        return Ok(None);
+    }
+    let (options, stream) = (TrimOptions::parse(call.args, false)?, value.stream()?);
+    let exact = options.trim.filter(|it| !it.is_approx && options.policy == RefPolicy::KeepRef);
+    let limits = &value.shard.config().packed_limits.stream;
+    let count = exact.map_or(0, |trim| trim.entries_to_trim(&stream, None, limits));
+    Ok(value.is_long_removal(count).then(|| {
+        let len = stream.len();
+        let slices =
+            value.slices(count).map(move |it| format!("MAXLEN {}", len.saturating_sub(it.end)));
+        RemovalPlan::new(value, count, (call.spec, KeyEvent::XTRIM), slices)
+    }))
 }

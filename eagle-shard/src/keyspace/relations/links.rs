@@ -155,7 +155,8 @@ impl Shard {
 
     /// Whether links only hold within a slot.
     pub(crate) fn links_by_slot(&self) -> bool {
-        self.relations.placement.as_ref().is_some_and(|placement| placement.is_by_slot)
+        let placement = self.relations.placement.as_ref();
+        placement.map_or(self.relations.is_copy_by_slot, |placement| placement.is_by_slot)
     }
 
     /// Tells the filter whether it lacks links of this shard.

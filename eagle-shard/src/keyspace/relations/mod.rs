@@ -80,6 +80,8 @@ pub(crate) struct RelationIndex {
     pub(crate) labels: LabelIndex,
     /// `None` outside a node.
     placement: Option<KeyPlacement>,
+    /// Outside a node: whether the values are copies from one whose links hold within a slot.
+    pub(crate) is_copy_by_slot: bool,
     /// Whether the last command used a key that it does not name.
     pub(crate) has_followed_link: bool,
     /// Whether values are serialized without their links.

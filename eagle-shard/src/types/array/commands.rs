@@ -10,7 +10,7 @@ use super::{
     change::ArrayChange,
     grep, read,
     view::{ArrayView, INDEX_MAX},
-    write,
+    work, write,
 };
 use crate::{
     call::Call,
@@ -23,7 +23,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        TimeClass, ValueReads,
+        TimeClass, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
 };
@@ -51,6 +51,7 @@ macro_rules! spec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "arset",
+        work: WorkBound::Arguments,
         syntax: "key index:integer value...",
         arity: -4,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -60,6 +61,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "armset",
+        work: WorkBound::Arguments,
         syntax: "key {data: index:integer value}...",
         arity: -4,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -69,6 +71,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arinsert",
+        work: WorkBound::Arguments,
         syntax: "key value...",
         arity: -3,
         flags: CommandFlags::WRITE_DENYOOM_FAST,
@@ -78,6 +81,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arring",
+        work: WorkBound::Unbounded,
         syntax: "key size:integer value...",
         arity: -4,
         flags: CommandFlags::WRITE_DENYOOM,
@@ -87,6 +91,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arseek",
+        work: WorkBound::Arguments,
         syntax: "key index:integer",
         arity: 3,
         flags: CommandFlags::WRITE_FAST,
@@ -96,6 +101,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ardel",
+        work: WorkBound::Arguments,
         syntax: "key index:integer...",
         arity: -3,
         flags: CommandFlags::WRITE_FAST,
@@ -106,6 +112,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ardelrange",
+        work: WorkBound::RemovalCursor(work::slice_removal),
         syntax: "key {range: start end}...",
         arity: -4,
         flags: CommandFlags::WRITE,
@@ -116,6 +123,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arget",
+        work: WorkBound::Arguments,
         syntax: "key index:integer",
         arity: 3,
         flags: CommandFlags::READ_FAST,
@@ -125,6 +133,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "armget",
+        work: WorkBound::Arguments,
         syntax: "key index:integer...",
         arity: -3,
         flags: CommandFlags::READ_FAST,
@@ -139,6 +148,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "argetrange",
+        work: WorkBound::Offload(work::estimate_range),
         syntax: "key start end",
         arity: 4,
         flags: CommandFlags::READONLY,
@@ -148,6 +158,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arlastitems",
+        work: WorkBound::Offload(work::estimate_last),
         syntax: "key count [REV]",
         arity: -3,
         flags: CommandFlags::READONLY,
@@ -157,6 +168,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arscan",
+        work: WorkBound::Offload(work::estimate_range),
         syntax: "key start end [LIMIT limit]",
         arity: -4,
         flags: CommandFlags::READONLY,
@@ -166,6 +178,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "argrep",
+        work: WorkBound::Offload(work::estimate_range),
         syntax: "key start:string end:string {predicate: {exact: {EXACT} string} | {match: \
                  {MATCH} string} | {glob: {GLOB} pattern:string} | {re: {RE} \
                  pattern:string}}... [options: AND | OR | LIMIT limit | WITHVALUES | NOCASE]...",
@@ -177,6 +190,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arop",
+        work: WorkBound::Offload(work::estimate_range),
         syntax: "key start end {operation: SUM | MIN | MAX | AND | OR | XOR | {match: {MATCH} \
                  value} | USED}",
         arity: -5,
@@ -187,6 +201,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arlen",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -196,6 +211,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arcount",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -206,6 +222,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arnext",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: CommandFlags::READ_FAST,
@@ -216,6 +233,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "arinfo",
+        work: WorkBound::Offload(work::estimate_info),
         syntax: "key [FULL]",
         arity: -2,
         flags: CommandFlags::READONLY,

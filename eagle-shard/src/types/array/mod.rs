@@ -18,6 +18,7 @@ mod pattern;
 mod rdb;
 mod read;
 mod view;
+mod work;
 mod write;
 
 use crate::{

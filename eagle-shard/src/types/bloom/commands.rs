@@ -15,7 +15,7 @@ use crate::{
     command::args::{integer, is_keyword},
     error::Error,
     shard::Shard,
-    spec::{CommandSpec, ReplEffect},
+    spec::{CommandSpec, ReplEffect, WorkBound},
     types::sketch::{
         self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult,
         pages::{self, DUMP_CHUNK_MAX},
@@ -29,6 +29,7 @@ const MULTI_COMPLEXITY: &str = "O(N*F*K) for N items, and F sub-filters with K h
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "bf.reserve",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Rewritten(|shard, args| {
             propagate(shard, args, BloomArgs::Parameters)
         }),
@@ -39,6 +40,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.add",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Rewritten(|shard, args| propagate(shard, args, BloomArgs::Items)),
         syntax: "key item",
         arity: 3,
@@ -48,6 +50,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.madd",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Rewritten(|shard, args| propagate(shard, args, BloomArgs::Items)),
         syntax: "key item...",
         complexity: MULTI_COMPLEXITY,
@@ -56,6 +59,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.insert",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Rewritten(|shard, args| {
             propagate(shard, args, BloomArgs::OptionsAndItems)
         }),
@@ -68,6 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.exists",
+        work: WorkBound::Arguments,
         syntax: "key item",
         arity: 3,
         complexity: SINGLE_COMPLEXITY,
@@ -76,6 +81,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.mexists",
+        work: WorkBound::Arguments,
         syntax: "key item...",
         complexity: MULTI_COMPLEXITY,
         summary: "Like BF.EXISTS, with one result for each of several items.",
@@ -83,6 +89,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.info",
+        work: WorkBound::Arguments,
         syntax: "key [single-value: CAPACITY | SIZE | FILTERS | ITEMS | EXPANSION]",
         arity: -2,
         summary: "Reports the capacity, size, item count and growth of a Bloom filter.",
@@ -90,6 +97,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.card",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         summary: "Counts the items that a Bloom filter has accepted as new.",
@@ -97,6 +105,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.debug",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         complexity: "O(F) for F sub-filters",
@@ -105,6 +114,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.scandump",
+        work: WorkBound::Arguments,
         syntax: "key iterator:integer",
         arity: 3,
         complexity: "O(N) for a chunk of N bytes",
@@ -113,6 +123,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "bf.loadchunk",
+        work: WorkBound::Arguments,
         syntax: "key iterator:integer data",
         arity: 4,
         complexity: "O(N) for a chunk of N bytes",

@@ -10,8 +10,9 @@ use crate::{
     call::{Call, is_keyword},
     command::first_key_at,
     error::Error,
+    offload::estimate,
     shard::Shard,
-    spec::{CommandRunner, CommandSpec},
+    spec::{CommandRunner, CommandSpec, WorkBound},
     types::sketch::{
         self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult, integer_in,
     },
@@ -20,6 +21,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "cms.initbydim",
+        work: WorkBound::Arguments,
         syntax: "key width:integer depth:integer",
         arity: 4,
         summary: "Sets up an empty count-min sketch with a given width and depth.",
@@ -27,6 +29,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cms.initbyprob",
+        work: WorkBound::Arguments,
         syntax: "key error:double probability:double",
         arity: 4,
         summary: "Sets up an empty count-min sketch that is sized for an error bound.",
@@ -34,6 +37,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cms.incrby",
+        work: WorkBound::Arguments,
         syntax: "key {items: item increment}...",
         arity: -4,
         complexity: "O(N*D) for N items and depth D",
@@ -42,6 +46,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cms.query",
+        work: WorkBound::Arguments,
         syntax: "key item...",
         complexity: "O(N*D) for N items and depth D",
         summary: "Estimates the counts of items. An estimate is never too low.",
@@ -49,6 +54,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cms.merge",
+        work: WorkBound::Offload(estimate::all_entries),
         syntax: "destination numkeys source... [WEIGHTS weight:integer...]",
         complexity: "O(N*C) for N sketches with C counters in use",
         summary: "Overwrites a count-min sketch with the weighted sum of others.",
@@ -58,6 +64,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cms.info",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         summary: "Reports the dimensions and the total count of a count-min sketch.",

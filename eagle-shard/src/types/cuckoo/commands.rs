@@ -16,7 +16,7 @@ use crate::{
     call::{Call, is_keyword},
     error::Error,
     shard::Shard,
-    spec::{CommandFlags, CommandSpec, CommandTraits, ReplEffect, TimeClass},
+    spec::{CommandFlags, CommandSpec, CommandTraits, ReplEffect, TimeClass, WorkBound},
     types::sketch::{
         self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult, integer_in,
         pages::{DUMP_CHUNK_MAX, locate},
@@ -26,6 +26,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "cf.reserve",
+        work: WorkBound::Arguments,
         syntax: "key capacity:integer [BUCKETSIZE bucketsize:integer] [MAXITERATIONS \
                  maxiterations:integer] [EXPANSION expansion:integer]",
         summary: "Sets up an empty cuckoo filter for a given capacity.",
@@ -34,6 +35,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.add",
+        work: WorkBound::Arguments,
         syntax: "key item",
         arity: 3,
         complexity: "O(F+I) for F sub-filters and I iterations",
@@ -45,6 +47,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.addnx",
+        work: WorkBound::Arguments,
         syntax: "key item",
         arity: 3,
         complexity: "O(F+I) for F sub-filters and I iterations",
@@ -56,6 +59,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.insert",
+        work: WorkBound::Arguments,
         syntax: "key [CAPACITY capacity:integer] [NOCREATE] ITEMS item...",
         arity: -4,
         complexity: "O(N*(F+I)) for N items, F sub-filters and I iterations",
@@ -67,6 +71,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.insertnx",
+        work: WorkBound::Arguments,
         syntax: "key [CAPACITY capacity:integer] [NOCREATE] ITEMS item...",
         arity: -4,
         complexity: "O(N*(F+I)) for N items, F sub-filters and I iterations",
@@ -78,6 +83,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.exists",
+        work: WorkBound::Arguments,
         syntax: "key item",
         arity: 3,
         complexity: "O(F) for F sub-filters",
@@ -86,6 +92,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.mexists",
+        work: WorkBound::Arguments,
         syntax: "key item...",
         complexity: "O(N*F) for N items and F sub-filters",
         summary: "Like CF.EXISTS, with one result for each of several items.",
@@ -93,6 +100,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.count",
+        work: WorkBound::Arguments,
         syntax: "key item",
         arity: 3,
         complexity: "O(F) for F sub-filters",
@@ -101,6 +109,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.del",
+        work: WorkBound::Arguments,
         syntax: "key item",
         arity: 3,
         complexity: "O(F) for F sub-filters",
@@ -111,6 +120,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.compact",
+        work: WorkBound::Unbounded,
         syntax: "key",
         arity: 2,
         complexity: "O(N*F) for N items in F sub-filters",
@@ -119,6 +129,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.info",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         summary: "Reports the size, parameters and item counts of a cuckoo filter.",
@@ -126,6 +137,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.debug",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         complexity: "O(1)",
@@ -135,6 +147,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.scandump",
+        work: WorkBound::Arguments,
         syntax: "key iterator:integer",
         arity: 3,
         complexity: "O(N) for a chunk of N bytes",
@@ -143,6 +156,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cf.loadchunk",
+        work: WorkBound::Arguments,
         syntax: "key iterator:integer data",
         arity: 4,
         complexity: "O(N) for a chunk of N bytes",

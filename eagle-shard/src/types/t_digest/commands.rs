@@ -12,7 +12,7 @@ use crate::{
     command::{args::OptionParser, first_key_at},
     error::Error,
     shard::Shard,
-    spec::{CommandRunner, CommandSpec},
+    spec::{CommandRunner, CommandSpec, WorkBound},
     types::sketch::{self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult},
 };
 
@@ -28,6 +28,7 @@ macro_rules! estimate_spec {
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "tdigest.create",
+        work: WorkBound::Arguments,
         syntax: "key [COMPRESSION compression:integer]",
         arity: -2,
         summary: "Sets up an empty t-digest.",
@@ -35,6 +36,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.reset",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         summary: "Discards the observations of a t-digest, and keeps its compression.",
@@ -42,6 +44,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.add",
+        work: WorkBound::Arguments,
         syntax: "key value:double...",
         complexity: "O(N*log(C)) on average, for N values and compression C",
         summary: "Records observations in a t-digest.",
@@ -49,6 +52,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.merge",
+        work: WorkBound::Arguments,
         syntax: "destination numkeys source... [COMPRESSION compression:integer] [OVERRIDE]",
         complexity: "O(N*C*log(C)) for N digests of compression C",
         summary: "Adds the observations of several t-digests to another.",
@@ -58,6 +62,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.min",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         summary: "Reports the smallest observation of a t-digest.",
@@ -65,6 +70,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.max",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         summary: "Reports the largest observation of a t-digest.",
@@ -72,6 +78,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.quantile",
+        work: WorkBound::Arguments,
         syntax: "key quantile:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the values at given quantiles.",
@@ -79,6 +86,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.cdf",
+        work: WorkBound::Arguments,
         syntax: "key value:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the share of observations below each given value.",
@@ -86,6 +94,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.rank",
+        work: WorkBound::Arguments,
         syntax: "key value:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the number of observations below each given value.",
@@ -93,6 +102,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.revrank",
+        work: WorkBound::Arguments,
         syntax: "key value:double...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the number of observations above each given value.",
@@ -100,6 +110,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.byrank",
+        work: WorkBound::Arguments,
         syntax: "key rank:integer...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the values at given ranks, counted from the smallest.",
@@ -107,6 +118,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.byrevrank",
+        work: WorkBound::Arguments,
         syntax: "key rank:integer...",
         complexity: ESTIMATE_COMPLEXITY,
         summary: "Estimates the values at given ranks, counted from the largest.",
@@ -114,6 +126,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.trimmed_mean",
+        work: WorkBound::Arguments,
         syntax: "key low-quantile:double high-quantile:double",
         arity: 4,
         complexity: "O(C*log(C)) for compression C",
@@ -122,6 +135,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "tdigest.info",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         summary: "Reports the compression, size and number of observations of a t-digest.",

@@ -11,10 +11,12 @@ use super::{
     series::{ChunkSummary, LABELS, TimeSeries},
 };
 use crate::{
-    call::is_keyword,
+    call::{Call, is_keyword},
     error::Error,
     keyspace::relations::labels::label_pairs,
+    offload::ValueWork,
     search::exec::encoding::{WireReader, WireWriter},
+    tiering::PlannedValue,
 };
 
 /// In RESP2 a value is a simple string, which has an exponent below 1 and from 10^16 on.
@@ -216,6 +218,27 @@ pub(super) fn info(
         }
     }
     Ok(())
+}
+
+pub(super) fn estimate_range(
+    value: &PlannedValue<'_>,
+    call: &Call<'_>,
+) -> Result<ValueWork, Error> {
+    /// The time for each byte of a chunk, if its samples are aggregated, and if they are returned.
+    const BYTE_NS: [usize; 2] = [5, 30];
+    /// So few chunks never take long.
+    const CHUNKS_MIN: usize = 4;
+    let (series, options) = (value.entries(&super::COLLECTION)?, call.args.from(4));
+    let (from, to) = super::range::parse_bounds(call.args.from(2))?;
+    let chunks = series.count_up_to(to).saturating_sub(series.count_up_to(from));
+    // `LATEST` reads another series, which would not be copied.
+    if chunks < CHUNKS_MIN
+        || ["LATEST", "COUNT", "FILTER_BY_TS"].iter().any(|it| after(options, it).is_some())
+    {
+        return Ok(ValueWork::Adds(0));
+    }
+    let is_raw = after(options, "AGGREGATION").is_none();
+    Ok(ValueWork::Adds(value.bytes_of(chunks) * BYTE_NS[usize::from(is_raw)]))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use crate::{
     search::search_single_shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect, ReplyMerge, SearchKind, TimeClass, ValueReads,
+        MultiKeyPlan, ReplEffect, ReplyMerge, SearchKind, TimeClass, ValueReads, WorkBound,
     },
 };
 
@@ -84,6 +84,7 @@ const RANGES_SYNTAX: &str = syntax!(
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "ts.create",
+        work: WorkBound::Arguments,
         syntax: syntax!(series "key"),
         arity: -2,
         complexity: "O(1)",
@@ -93,6 +94,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.alter",
+        work: WorkBound::Arguments,
         syntax: syntax!(settings "key"),
         arity: -2,
         complexity: "O(1)",
@@ -102,6 +104,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.add",
+        work: WorkBound::Arguments,
         syntax: syntax!(series "key timestamp value:double [ON_DUPLICATE policy]"),
         arity: -4,
         complexity: "O(R) for R rules",
@@ -110,6 +113,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.madd",
+        work: WorkBound::Arguments,
         syntax: "{samples: key timestamp value:double}...",
         arity: -4,
         keys: &[KeySpec::rest(1, 3, KeyFlags::RW_UPDATE)],
@@ -121,6 +125,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.incrby",
+        work: WorkBound::Arguments,
         syntax: syntax!(series "key value:double [TIMESTAMP timestamp]"),
         arity: -3,
         complexity: "O(R) for R rules",
@@ -129,6 +134,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.decrby",
+        work: WorkBound::Arguments,
         syntax: syntax!(series "key value:double [TIMESTAMP timestamp]"),
         arity: -3,
         complexity: "O(R) for R rules",
@@ -137,6 +143,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.del",
+        work: WorkBound::Unbounded,
         syntax: "key from to",
         arity: 4,
         flags: CommandFlags::WRITE,
@@ -147,6 +154,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.createrule",
+        work: WorkBound::Arguments,
         syntax: "source destination AGGREGATION aggregator duration:integer [alignment:integer]",
         arity: -6,
         complexity: "O(R) for R rules",
@@ -155,6 +163,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.deleterule",
+        work: WorkBound::Arguments,
         syntax: "source destination",
         arity: 3,
         flags: CommandFlags::WRITE,
@@ -165,6 +174,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.get",
+        work: WorkBound::Arguments,
         syntax: "key [LATEST]",
         arity: -2,
         complexity: "O(1)",
@@ -174,6 +184,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.range",
+        work: WorkBound::Offload(read::estimate_range),
         syntax: syntax!(range "key from to", ""),
         arity: -4,
         complexity: "O(N) for N samples in the range",
@@ -182,6 +193,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.revrange",
+        work: WorkBound::Offload(read::estimate_range),
         syntax: syntax!(range "key from to", ""),
         arity: -4,
         complexity: "O(N) for N samples in the range",
@@ -190,6 +202,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.info",
+        work: WorkBound::Unbounded,
         syntax: "key [DEBUG]",
         arity: -2,
         complexity: "O(R) for R rules",
@@ -198,6 +211,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.mget",
+        work: WorkBound::Steps,
         syntax: "[LATEST] [labels: WITHLABELS | SELECTED_LABELS label...] FILTER matcher...",
         arity: -3,
         route: CommandRoute::Search(SearchKind::Labels("ts.mget")),
@@ -207,6 +221,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.mrange",
+        work: WorkBound::Steps,
         syntax: RANGES_SYNTAX,
         arity: -5,
         route: CommandRoute::Search(SearchKind::Labels("ts.mrange")),
@@ -216,6 +231,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.mrevrange",
+        work: WorkBound::Steps,
         syntax: RANGES_SYNTAX,
         arity: -5,
         route: CommandRoute::Search(SearchKind::Labels("ts.mrevrange")),
@@ -225,6 +241,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ts.queryindex",
+        work: WorkBound::Steps,
         syntax: "matcher...",
         arity: -2,
         route: CommandRoute::Search(SearchKind::Labels("ts.queryindex")),

@@ -13,19 +13,21 @@ use crate::{
     call::{Call, is_keyword},
     error::Error,
     shard::Shard,
-    spec::{CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandSpec, KeyFlags, KeySpec, ReplEffect, WorkBound},
     types::sketch::{self, SketchChange, SketchLookup, UpdateContext, UpdateResult, integer_in},
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "topk.reserve",
+        work: WorkBound::Arguments,
         syntax: "key topk:integer [params: width:integer depth:integer decay:double]",
         summary: "Sets up an empty list of the k most frequent items.",
         ..sketch::spec!(fast update reserve)
     },
     CommandSpec {
         name: "topk.add",
+        work: WorkBound::Arguments,
         syntax: "key item...",
         complexity: "O(N*(K+D)) for N items, a list of K, and depth D",
         summary: "Counts items, and reports those that they push out of a top-k list.",
@@ -34,6 +36,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "topk.incrby",
+        work: WorkBound::Arguments,
         repl_effect: ReplEffect::Rewritten(propagate_increments),
         syntax: "key {items: item increment}...",
         arity: -4,
@@ -44,6 +47,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "topk.query",
+        work: WorkBound::Arguments,
         syntax: "key item...",
         complexity: "O(N*K) for N items and a list of K",
         summary: "Tests which of the given items are in a top-k list.",
@@ -51,6 +55,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "topk.count",
+        work: WorkBound::Arguments,
         syntax: "key item...",
         complexity: "O(N*D) for N items and depth D",
         summary: "Estimates how often a top-k list has seen items. An estimate may be too low.",
@@ -58,6 +63,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "topk.list",
+        work: WorkBound::Unbounded,
         syntax: "key [WITHCOUNT]",
         arity: -2,
         complexity: "O(K*log(K)) for a list of K",
@@ -66,6 +72,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "topk.info",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         summary: "Reports the parameters of a top-k list.",

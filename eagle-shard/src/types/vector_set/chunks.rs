@@ -15,13 +15,14 @@ use crate::{
     keyspace::change::KeyEvent,
     rdb::{self, RdbValue},
     shard::Shard,
-    spec::{CommandRunner, CommandSpec, ValueReads},
+    spec::{CommandRunner, CommandSpec, ValueReads, WorkBound},
     tiering::PlannedValue,
     types::sketch::{CREATED, WRITE_DEFAULTS},
 };
 
 pub(super) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "vloadchunk",
+    work: WorkBound::Arguments,
     syntax: "key serialized-value",
     arity: 3,
     group: GROUP,

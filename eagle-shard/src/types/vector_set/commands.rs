@@ -19,7 +19,10 @@ use crate::{
     error::Error,
     keyspace::FoundKey,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass, ValueReads},
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass, ValueReads,
+        WorkBound,
+    },
     tiering::PlannedValue,
     types::sketch::{READ_DEFAULTS, WRITE_DEFAULTS, reply_fields},
     value::collection::ranked::RankBound,
@@ -59,6 +62,7 @@ const FAST_READ: CommandFlags = CommandFlags::READONLY.union(CommandFlags::FAST)
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "vadd",
+        work: WorkBound::Arguments,
         syntax: "key [REDUCE reduced-dimensions:integer] \
                  {vector: FP32 blob | VALUES {values: dimensions:integer component:double...}} \
                  element [CAS] [quantization: NOQUANT | Q8 | BIN] [EF effort:integer] \
@@ -69,6 +73,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vrem",
+        work: WorkBound::Arguments,
         syntax: "key element",
         arity: 3,
         flags: CommandFlags::WRITE,
@@ -78,6 +83,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vsetattr",
+        work: WorkBound::Arguments,
         syntax: "key element attributes",
         arity: 4,
         summary: "Replaces the JSON attributes of an element. An empty string clears them.",
@@ -85,6 +91,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vsim",
+        work: WorkBound::Unbounded,
         syntax: "key {target: ELE element | FP32 blob | \
                  VALUES {values: dimensions:integer component:double...}} [WITHSCORES] \
                  [WITHATTRIBS] [COUNT count:integer] [EPSILON distance:double] [EF effort:integer] \
@@ -97,6 +104,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vlinks",
+        work: WorkBound::Unbounded,
         syntax: "key element [WITHSCORES]",
         arity: -3,
         complexity: "O(M) for M links; that of VSIM for an element that has none",
@@ -105,6 +113,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vcard",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: FAST_READ,
@@ -114,6 +123,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vdim",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: FAST_READ,
@@ -123,6 +133,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vinfo",
+        work: WorkBound::Arguments,
         syntax: "key",
         arity: 2,
         flags: FAST_READ,
@@ -132,6 +143,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vemb",
+        work: WorkBound::Arguments,
         syntax: "key element [RAW]",
         arity: -3,
         flags: FAST_READ,
@@ -141,6 +153,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vgetattr",
+        work: WorkBound::Arguments,
         flags: FAST_READ,
         time_class: TimeClass::Constant,
         summary: "Reads the JSON attributes of an element.",
@@ -148,6 +161,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vismember",
+        work: WorkBound::Arguments,
         since: "8.2.0",
         time_class: TimeClass::Constant,
         summary: "Tests whether a vector set has an element.",
@@ -155,6 +169,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vrandmember",
+        work: WorkBound::Arguments,
         syntax: "key [count:integer]",
         arity: -2,
         complexity: "O(C) for a count of C",
@@ -166,6 +181,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vrange",
+        work: WorkBound::Unbounded,
         syntax: "key start:string end:string [count:integer]",
         arity: -4,
         since: "8.4.0",

@@ -132,7 +132,15 @@ impl<'a> CollectionView<'a> {
 
     /// Whether an element is not an expired field.
     pub(super) fn is_visible(&self, record: ElementRef<'_>) -> bool {
-        self.visible_value(record.value(), record.tag() == ElementOrder::Expiry.tag()).is_some()
+        self.visible_entry(record).is_some()
+    }
+
+    /// The entry of such an element.
+    #[inline]
+    pub(crate) fn visible_entry<'e>(&self, record: ElementRef<'e>) -> Option<EntryRef<'e>> {
+        let value =
+            self.visible_value(record.value(), record.tag() == ElementOrder::Expiry.tag())?;
+        Some((record.key(), value))
     }
 
     /// A value without its expiry prefix; `None` if the field has expired.

@@ -115,7 +115,7 @@ impl<'p> PathPrefix<'p> {
     /// The whole document.
     pub(crate) const WHOLE: Self = Self { steps: &[], children: NeededChildren::All };
 
-    pub(super) fn is_whole(self) -> bool {
+    pub(crate) fn is_whole(self) -> bool {
         self.steps.is_empty() && self.children == NeededChildren::All
     }
 

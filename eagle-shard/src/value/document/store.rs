@@ -26,7 +26,7 @@ use crate::{
     call::{DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::FoundKey,
-    offload::{OffloadNeeds, OffloadedWrite},
+    offload::{OffloadNeeds, OffloadRequest, OffloadedWrite},
     shard::Shard,
     value::{
         CollectionView, DOCUMENT, collection::list::ListSplice, large_collection_id,
@@ -114,7 +114,7 @@ impl Shard {
             Some(subtree) => Ok(subtree),
             None => {
                 let steps = steps.iter().map(PathStep::clone_prefix_step).collect();
-                self.offload_request = Some(OffloadNeeds::Subtree(steps));
+                self.offload_request = Some(OffloadRequest::Document(OffloadNeeds::Subtree(steps)));
                 Err(Error::Offload)
             }
         }

@@ -94,6 +94,16 @@ impl Shard {
         self.put_string_head(db, key, old, id, value.len(), expiry);
     }
 
+    /// Extends a string without a head by the chunks from `first` on. Zeros become holes.
+    pub(crate) fn append_chunks(&mut self, id: CollectionId, first: usize, bytes: &[u8]) {
+        self.large_strings.extend(id, first + bytes.len().div_ceil(CHUNK_BYTES));
+        for (index, chunk) in (first..).zip(bytes.chunks(CHUNK_BYTES)) {
+            if *chunk != super::ZEROS[..chunk.len()] {
+                self.append_chunk(id, index, chunk);
+            }
+        }
+    }
+
     /// Writes a chunk that does not exist yet.
     pub(in crate::value) fn append_chunk(&mut self, id: CollectionId, index: usize, chunk: &[u8]) {
         // In a memory-only log, the space of a dead chunk of the same length may have been kept.
@@ -218,14 +228,14 @@ impl Shard {
     }
 
     /// Adds a string of `count` chunks, all holes.
-    pub(in crate::value) fn add_large_string(&mut self, count: usize) -> CollectionId {
+    pub(crate) fn add_large_string(&mut self, count: usize) -> CollectionId {
         let id = self.new_collection_id();
         self.large_strings.add(id, count);
         id
     }
 
     /// Writes the head record of a string whose chunks are written.
-    pub(in crate::value) fn put_string_head(
+    pub(crate) fn put_string_head(
         &mut self,
         db: DbId,
         key: KeyRef<'_>,
@@ -300,7 +310,7 @@ impl Shard {
     }
 
     /// The same for the string with this id.
-    pub(in crate::value) fn drop_chunks(&mut self, id: CollectionId) {
+    pub(crate) fn drop_chunks(&mut self, id: CollectionId) {
         let records = self.large_strings.remove(id);
         let is_cold =
             |raw: &u64| *raw != HOLE && self.log.try_read(PoolOffset::from_raw(*raw)).is_none();

@@ -129,9 +129,13 @@ fn strings_with_small_changes_match_a_vector() {
                 models[other] = std::mem::take(&mut models[one]);
             }
             75..77 if one != other && old.is_some() => {
-                let exported = shard.export(old.unwrap(), ExportCursor::START);
-                let exported = ExportedValue::from_bytes(exported.as_bytes().to_vec()).unwrap();
-                assert_eq!(shard.import(DB, other_key, &exported, true, NOW), Ok(true));
+                let mut next = Some(ExportCursor::START);
+                while let Some(cursor) = next {
+                    let exported = shard.export(shard.find_after_reserve(DB, key), cursor);
+                    next = ExportedValue::next_slice(exported.as_bytes());
+                    let exported = ExportedValue::from_bytes(exported.as_bytes().to_vec()).unwrap();
+                    assert_eq!(shard.import(DB, other_key, &exported, true, NOW), Ok(true));
+                }
                 models[other] = models[one].clone();
             }
             77 => shard.reload(),

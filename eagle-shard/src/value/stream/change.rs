@@ -16,7 +16,7 @@ use super::{
     StreamView, item,
 };
 use crate::{
-    call::{DbId, KeyRef},
+    call::{DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::FoundKey,
     shard::Shard,
@@ -70,10 +70,7 @@ impl Shard {
         changes: &StreamChanges,
     ) -> Result<(), Error> {
         self.stream(old)?;
-        if changes.iter().any(|(key, new)| new.is_some() && item::parse_pending_key(key).is_some())
-        {
-            self.log.require_format_version(CONSUMER_INDEX_VERSION);
-        }
+        self.require_version_for(changes);
         if let Some(found) = old {
             if let Some(id) = large_collection_id(self.record(found)) {
                 self.record_access(db, found);
@@ -95,6 +92,27 @@ impl Shard {
         };
         self.packed_editor = editor;
         done
+    }
+
+    fn require_version_for(&mut self, changes: &StreamChanges) {
+        if changes.iter().any(|(key, new)| new.is_some() && item::parse_pending_key(key).is_some())
+        {
+            self.log.require_format_version(CONSUMER_INDEX_VERSION);
+        }
+    }
+
+    /// Replaces `old` of any type with a stream of these ascending entries, and the other items.
+    pub(crate) fn put_large_stream<'e>(
+        &mut self,
+        to: (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
+        expiry: Option<UnixMs>,
+        others: &StreamChanges,
+        entries: impl Iterator<Item = (&'e [u8], &'e [u8])> + Clone,
+    ) -> Result<(), Error> {
+        self.require_version_for(others);
+        let others = others.iter().filter_map(|(key, value)| Some((&key[..], value.as_deref()?)));
+        self.write_large_stream(to, old, expiry, &others.collect::<Vec<_>>(), entries)
     }
 
     /// Removes a consumer and its pending entries from a stream. Returns their number.
@@ -245,8 +263,20 @@ impl Shard {
         all.sort_unstable_by_key(|(key, _)| *key);
         let (others, entries) =
             all.split_at(all.partition_point(|(key, _)| !node::is_stream_entry_key(key)));
-        let mut nodes = NodeWriter::new(entries.len());
-        entries.iter().for_each(|(key, fields)| nodes.push_entry(key, fields));
+        let expiry = old.and_then(|found| self.expiry(found));
+        self.write_large_stream((db, key), old, expiry, others, entries.iter().copied())
+    }
+
+    fn write_large_stream<'e>(
+        &mut self,
+        (db, key): (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
+        expiry: Option<UnixMs>,
+        others: &[(&[u8], &[u8])],
+        entries: impl Iterator<Item = (&'e [u8], &'e [u8])> + Clone,
+    ) -> Result<(), Error> {
+        let mut nodes = NodeWriter::new(entries.clone().count());
+        entries.clone().for_each(|(key, fields)| nodes.push_entry(key, fields));
         let nodes = nodes.finish();
         let bytes = others.iter().map(|(key, value)| element_bytes_max(key, value)).sum::<usize>()
             + nodes.bytes_max()
@@ -254,7 +284,6 @@ impl Shard {
             + record_bytes_max(key.bytes.len(), 0);
         let may_have_moved = self.reserve_space(bytes)?;
         let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
-        let expiry = old.and_then(|found| self.expiry(found));
         let id = self.new_collection(STREAM.element_order);
         let log = &mut self.log;
         self.collections.change(id, |elements| {

@@ -67,7 +67,7 @@ pub struct StreamView<'a> {
 
 /// The alternating fields and values of an entry.
 #[derive(Clone)]
-pub struct EntryFields<'a>(Cow<'a, [u8]>);
+pub struct EntryFields<'a>(pub(crate) Cow<'a, [u8]>);
 
 impl EntryFields<'_> {
     /// Iterates over the fields and values.
@@ -194,6 +194,11 @@ impl<'a> StreamView<'a> {
             Some(id) => self.count_before(&id.to_bytes()),
             None => self.entries.as_ref().map_or(0, CollectionView::len),
         }
+    }
+
+    /// The ranks of the entries from one ID to another among all items.
+    pub(crate) fn ranks_between(&self, from: StreamId, to: StreamId) -> Range<usize> {
+        self.rank(Some(from).max(StreamId::ZERO.next()))..self.rank(to.next())
     }
 
     /// How many entries have lower IDs.

@@ -60,8 +60,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a command in memory passes one of its client that waits for the disk",
         file: "eagle-node/src/core/tiering/parked.rs",
-        original: "!has_queue && plan::is_command_ready(&core.engine.shard, context)",
-        mutated: "plan::is_command_ready(&core.engine.shard, context)",
+        original: "!has_queue && plan::is_ready_or_sliced(&core.engine.shard, context)",
+        mutated: "plan::is_ready_or_sliced(&core.engine.shard, context)",
         found_by: PIPELINES,
     },
     SourceMutation {

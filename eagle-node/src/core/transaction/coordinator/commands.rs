@@ -30,7 +30,7 @@ use smallvec::SmallVec;
 use super::{
     all_shards,
     driver::{CommandSteps, StepContext, StepsOutcome},
-    linked,
+    linked, offloaded,
 };
 use crate::{
     core::{
@@ -54,7 +54,13 @@ pub(super) fn needs_locks(held: &mut DirectCommand<'_>, spec: &CommandSpec) -> b
         // order, so it could overtake those of the source's core.
         CommandRoute::Keys(MultiKeyPlan::Move) if held.publishes(EventClass::GENERIC) => true,
         CommandRoute::Keys(MultiKeyPlan::Move | MultiKeyPlan::Copy) => held.has_large_value(),
-        CommandRoute::Keys(MultiKeyPlan::Fetch) => held.has_cold_data && held.has_large_value(),
+        CommandRoute::Keys(MultiKeyPlan::Fetch) => {
+            if held.has_cold_data {
+                held.has_large_value()
+            } else {
+                held.is_long()
+            }
+        }
         CommandRoute::Keys(MultiKeyPlan::Linked) if !held.is_nested() => true,
         _ => held.has_cold_data && spec.links.is_some(),
     }
@@ -314,7 +320,7 @@ async fn pop_first_nonempty(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
 }
 
 /// Which of its keys a command stores its result under. 0 if it stores nothing.
-fn destination(RequestContext { meta, args, .. }: &RequestContext<'_>) -> usize {
+pub(super) fn destination(RequestContext { meta, args, .. }: &RequestContext<'_>) -> usize {
     if !meta.spec.writes() {
         return 0;
     }
@@ -330,6 +336,7 @@ async fn fetch_and_run(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -
         (spec.key_indices(args).collect::<Vec<_>>(), destination(steps.context));
     let is_source = |nth: &usize| *nth != target || spec.reads_value(args, indices[*nth]);
     let (sources, mut to) = ((0..keys.len()).filter(is_source), keys[target].0);
+    let mut may_be_long = true;
     // Replicas get the command in place of the step that stores its result.
     if matches!(spec.group, CommandGroup::Set | CommandGroup::SortedSet | CommandGroup::Geo)
         && is_verbatim(spec, args)
@@ -343,6 +350,11 @@ async fn fetch_and_run(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -
             members[keys[nth].0.index()] += reply_integer(length);
         }
         to = keys.iter().map(|key| key.0).max_by_key(|core| members[core.index()]).unwrap_or(to);
+        let total = members.iter().sum::<i64>() - STORE_STEP_MEMBERS;
+        may_be_long = total as usize > locked.slice_limits.slice_entries;
+    }
+    if may_be_long && let Some(end) = Box::pin(offloaded::run_if_long(steps, locked, to)).await {
+        return end;
     }
     let (remote, mut fetched) = (sources.filter(|nth| keys[*nth].0 != to), OwnedArgs::default());
     remote.clone().for_each(|nth| steps.send(nth, &data::FETCH_VALUE, &[&args[indices[nth]]]));
@@ -366,6 +378,9 @@ async fn fetch_and_run(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -
 /// patterns, all keys are locked.
 async fn sort(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -> StepsOutcome {
     let (args, to) = (steps.context.args, steps.keys[destination(steps.context)].0);
+    if let Some(end) = Box::pin(offloaded::run_if_long(steps, locked, steps.keys[0].0)).await {
+        return end;
+    }
     let rest: Vec<&[u8]> = args.from(1).iter().collect();
     let list = mem::take(steps.call(0, &data::sort::FETCH_SORT_ELEMENTS, &rest).await);
     let list = reply_bulk(&list).unwrap_or_default();
@@ -396,9 +411,24 @@ async fn run_with_fetched<'s>(
     wrapper: Option<&'static CommandSpec>,
     fetched: OwnedArgs,
 ) -> &'s mut Vec<u8> {
-    let (spec, args) = (steps.context.meta.spec, steps.context.args);
+    let spec = steps.context.meta.spec;
     let usual = if spec.writes() { &data::WRITE_WITH_FETCHED } else { &data::READ_WITH_FETCHED };
     let wrapper = wrapper.unwrap_or(usual);
+    let mut step = wrap_command(steps, to, wrapper);
+    step.extend(fetched.as_args());
+    // The values may be large.
+    drop(fetched);
+    steps.send_to(to, wrapper, mem::take(&mut step).as_args(), &[]);
+    &mut steps.responses().await[0]
+}
+
+/// The arguments of an internal command that takes a shard's keys, and the whole command.
+pub(super) fn wrap_command(
+    steps: &CommandSteps<'_, '_>,
+    to: CoreId,
+    wrapper: &CommandSpec,
+) -> OwnedArgs {
+    let (spec, args) = (steps.context.meta.spec, steps.context.args);
     let local = spec.key_indices(args).zip(steps.keys).filter(|(_, (core, _))| *core == to);
     let local: Vec<&[u8]> = local.map(|(index, _)| &args[index]).collect();
     let mut step =
@@ -406,11 +436,8 @@ async fn run_with_fetched<'s>(
     step.extend(local);
     // The client may have used another name (`rename-command`).
     step.extend([&args.len().to_string(), spec.name].map(str::as_bytes));
-    step.extend(args.from(1).iter().chain(fetched.as_args()));
-    // The values may be large.
-    drop(fetched);
-    steps.send_to(to, wrapper, mem::take(&mut step).as_args(), &[]);
-    &mut steps.responses().await[0]
+    step.extend(args.from(1));
+    step
 }
 
 /// `XREAD` and `XREADGROUP`.

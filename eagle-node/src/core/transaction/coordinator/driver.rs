@@ -22,6 +22,7 @@ use eagle_shard::{
     call::{DbId, KeyRef},
     command::{self as data, list::lmove::blocks_for_one_item},
     dash::HashedKey,
+    offload::{CopiedValue, SliceLimits},
     shard::Shard,
     spec::{CommandSpec, MultiKeyPlan},
 };
@@ -51,6 +52,8 @@ pub(super) enum StepsOutcome {
     Truncated,
     /// It has changed nothing, and starts again with these linked keys locked too.
     LockMore(BTreeSet<Vec<u8>>),
+    /// It has changed nothing, and starts again when it may fetch values of any size.
+    NeedsOverdraft,
 }
 
 /// The context of a multi-shard command whose keys are locked on all its shards.
@@ -76,6 +79,9 @@ pub(super) struct StepContext {
     pub random: u64,
     /// Set if it may follow links.
     pub links: Option<LinkLocks>,
+    /// Whether it may fetch values of any size.
+    pub has_fetch_overdraft: bool,
+    pub slice_limits: SliceLimits,
     pub exchange: StepExchange,
 }
 
@@ -87,6 +93,8 @@ pub(super) struct StepExchange {
     /// Each step is a slice of a long operation on one shard. The next starts in a later event loop
     /// turn, so that the cores serve other clients in between.
     pub is_sliced: Cell<bool>,
+    /// The values that go with the only request.
+    pub copied_values: RefCell<Option<Vec<CopiedValue>>>,
 }
 
 /// How steps reach their shards.

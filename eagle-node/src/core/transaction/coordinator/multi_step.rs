@@ -48,7 +48,7 @@ use crate::{
         },
     },
     engine::request::{
-        RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SlotCheck,
+        CopiedValues, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SlotCheck,
     },
     origin::{NO_CLIENT, TurnTime},
     shared::holds::waiters::WaiterClaim,
@@ -262,6 +262,8 @@ impl Core {
             colocation: self.colocation.clone(),
             random: self.rng.u64(..),
             links: is_linked.then(|| multi_step.links.clone()),
+            has_fetch_overdraft: multi_step.fetch_overdraft.is_some(),
+            slice_limits: self.engine.shard.slice_limits,
             exchange: StepExchange::default(),
         }));
         self.poll_multi_step(index, state, now);
@@ -308,6 +310,7 @@ impl Core {
         match end {
             StepsOutcome::Reply(reply) => self.commit_multi_step(index, state, reply, now),
             StepsOutcome::LockMore(keys) => linked::lock_more(self, index, state, keys, now),
+            StepsOutcome::NeedsOverdraft => self.retry_fetch(index, state, now),
             StepsOutcome::Truncated => {
                 fan_out.failure = Some(FanOutFailure::ReplyTooLong);
                 self.commit_multi_step(index, state, Vec::new(), now);
@@ -355,6 +358,12 @@ impl Core {
             let context = meta.with_args(args, now);
             let request_id = RequestId::FanOut { fan_out: index, part: part as u32 };
             self.send_request(*to, request_id, conn, RequestKind::RunLocked, &context);
+            let exchange = multi_step.running.as_ref().map(|running| &running.context.exchange);
+            if let Some(values) = exchange.and_then(|exchange| exchange.copied_values.take()) {
+                let sent = self.peers.links[to.index()].outbox.growing.requests.last_mut();
+                sent.expect("it was just added").copied_values =
+                    Some(Arc::new(CopiedValues(values.into())));
+            }
         }
     }
 

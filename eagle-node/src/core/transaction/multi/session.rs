@@ -110,7 +110,13 @@ impl Session {
     /// The scope of its next command.
     #[inline]
     pub(crate) fn scope(&self) -> RequestScope {
-        if self.keys_are_locked() { RequestScope::Transaction } else { RequestScope::Command }
+        if self.is_in_transaction() {
+            RequestScope::Transaction
+        } else if self.acts_for_lock_holder() {
+            RequestScope::Job
+        } else {
+            RequestScope::Command
+        }
     }
 
     /// When its running transaction or script started.

@@ -29,6 +29,7 @@ use std::{
 use eagle_pmem::{CollectionId, RecordSizes, layout::record_bytes_max};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
+use super::{OffloadRequest, split_reply};
 use crate::{
     call::{Call, DbId, KeyRef, UnixMs},
     error::Error,
@@ -55,8 +56,6 @@ use crate::{
 const COPY_SLICE_TOKENS_AND_BYTES: (usize, usize) = (16 << 10, 128 << 10);
 /// Pieces of a new document written per slice: about 100 us.
 const PIECES_PER_SLICE: usize = 2;
-/// Bytes of a piece of a long reply.
-const REPLY_PIECE_BYTES: usize = 256 << 10;
 /// Copies of its document that a command holds in memory, and its overhead in bytes per token.
 const DOCUMENT_COPIES: usize = 3;
 const TOKEN_BYTES: usize = 24;
@@ -270,15 +269,12 @@ impl OffloadedCommand {
             }
             Err(error) => write_error(error, command.protocol, &mut out),
         }
-        result.reply = match out.len() {
-            ..=REPLY_PIECE_BYTES => vec![out],
-            _ => out.chunks(REPLY_PIECE_BYTES).map(<[u8]>::to_vec).collect(),
-        };
+        result.reply = split_reply(out);
         result
     }
 }
 
-fn write_error(error: Error, protocol: Protocol, out: &mut Vec<u8>) {
+pub(super) fn write_error(error: Error, protocol: Protocol, out: &mut Vec<u8>) {
     let mut line = String::new();
     error.write(&mut line);
     Reply::new(out, protocol).error_line(&line);
@@ -396,17 +392,16 @@ impl OffloadedResult {
 }
 
 impl Shard {
-    /// Whether the last command must be offloaded. If so, it has changed nothing and its reply must
-    /// be discarded.
+    /// Whether the last command must become an [`OffloadedCommand`].
     #[must_use]
-    pub fn wants_offload(&self) -> bool {
-        self.offload_request.is_some()
+    pub fn wants_document_offload(&self) -> bool {
+        matches!(self.offload_request, Some(OffloadRequest::Document(_)))
     }
 
     /// Builds that offloaded command from its arguments.
     ///
     /// # Panics
-    /// If the last command did not request offloading.
+    /// If the last command did not request that.
     pub fn take_offloaded(
         &mut self,
         (spec, args): (&'static CommandSpec, OwnedArgs),
@@ -414,7 +409,9 @@ impl Shard {
         (protocol, reply_limit): (Protocol, usize),
         options: ExecOptions,
     ) -> OffloadedCommand {
-        let needs = self.offload_request.take().expect("offloading was requested");
+        let Some(OffloadRequest::Document(needs)) = self.offload_request.take() else {
+            panic!("offloading was not requested")
+        };
         OffloadedCommand {
             spec,
             args,
@@ -442,7 +439,7 @@ impl Shard {
         }
         let needs =
             if reads_value { OffloadNeeds::Subtree(Vec::new()) } else { OffloadNeeds::Nothing };
-        self.offload_request = Some(needs);
+        self.offload_request = Some(OffloadRequest::Document(needs));
         Err(Error::Offload)
     }
 
@@ -452,7 +449,7 @@ impl Shard {
         if !self.exec_options.may_offload || !self.has_expensive_document(found) {
             return Ok(());
         }
-        self.offload_request = Some(OffloadNeeds::Subtree(Vec::new()));
+        self.offload_request = Some(OffloadRequest::Document(OffloadNeeds::Subtree(Vec::new())));
         Err(Error::Offload)
     }
 

@@ -1,5 +1,5 @@
-//! Offloading: commands on large JSON documents run on a thread pool, while the core serves other
-//! clients.
+//! Offloading: commands on large values run in slices or on a thread pool, while the core serves
+//! other clients.
 //!
 //! ```text
 //!  too slow to run inline ─▶ lock the key ─▶ queue ─▶ copy it ─▶ run ─────▶ write ─▶ reply, unlock
@@ -8,7 +8,7 @@
 //!
 //! [`eagle_shard::offload`] describes each step. In each event loop turn, the core copies or writes
 //! one bounded slice for each such command. The client's later commands for this shard wait, as
-//! they would for a lock.
+//! they would for a lock. This module runs the steps of a JSON command, and `sliced` all others.
 //!
 //! A command leaves the queue when its core has a free permit and there is memory for its copy
 //! (`core::connection::command_memory`). A reader that finishes passes its permit and its copy to a
@@ -16,6 +16,8 @@
 //!
 //! Each command is a *fan-out*: an entry in the core's table of commands in progress, identified by
 //! `index`. Its response is *gated* (held back) until the log is durable up to its position.
+
+mod sliced;
 
 use std::{
     collections::VecDeque,
@@ -31,6 +33,7 @@ use eagle_shard::{
     shard::{ExecOptions, Shard},
 };
 
+use self::sliced::SlicedWork;
 use crate::{
     core::{
         Core,
@@ -49,7 +52,7 @@ use crate::{
         admission::READ_ONLY_REPLICA,
         execute::{ExecOutcome, NoReply},
         locks::KeyHashes,
-        request::{PeerRequest, RequestContext, RequestId, RequestKind},
+        request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope},
     },
     origin::{CoreId, NO_CLIENT, TurnTime},
 };
@@ -78,14 +81,21 @@ pub(crate) struct OffloadQueue {
     queued: VecDeque<u32>,
     /// How many permits are taken.
     running: usize,
+    /// How many writes have not replied, whether they have started or not.
+    writes: usize,
     /// Something has changed, so the first queued command may be able to start.
     pub(crate) may_start: bool,
 }
 
 impl OffloadQueue {
-    /// Whether a command has started, and may still read its document.
+    /// Whether a command has started, and may still read its values.
     pub(crate) const fn has_running(&self) -> bool {
         self.running > 0
+    }
+
+    /// Whether a write is unfinished, even if its client has gone.
+    pub(crate) const fn has_writes(&self) -> bool {
+        self.writes > 0
     }
 }
 
@@ -118,6 +128,8 @@ struct OffloadedRequest {
     /// The memory of its arguments.
     _memory: Option<MemoryReservation>,
     permit: Option<OffloadPermit>,
+    /// Whether its reply will expose data that the replicas did not have when it began.
+    is_unreplicated: bool,
 }
 
 #[derive(Debug)]
@@ -129,37 +141,53 @@ enum OffloadStage {
     Running(Arc<OffloadJob>),
     /// The next slice is written at this event.
     Writing(OffloadedResult, WakeOn),
+    QueuedSliced(Box<SlicedWork>),
+    /// The next slice runs at this event.
+    Sliced(Box<SlicedWork>, WakeOn),
+}
+
+impl OffloadStage {
+    fn running(work: ThreadWork) -> Self {
+        Self::Running(Arc::new(OffloadJob(Mutex::new(Some(work)))))
+    }
+}
+
+#[derive(Debug)]
+enum ThreadWork {
+    Command(Box<OffloadedCommand>),
+    Result(Box<OffloadedResult>),
+    Sliced(Box<SlicedWork>),
 }
 
 /// A command that is handed to a thread, and its result.
 #[derive(Debug)]
-pub struct OffloadJob {
-    command: Mutex<Option<OffloadedCommand>>,
-    result: Mutex<Option<OffloadedResult>>,
-}
+pub struct OffloadJob(Mutex<Option<ThreadWork>>);
 
 impl OffloadJob {
     /// Runs the command.
     pub fn run(&self) {
-        if let Some(command) = take_from_mutex(&self.command) {
-            let result = command.run();
-            *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
-        }
+        let done = match self.replace(None) {
+            Some(ThreadWork::Command(command)) => Some(ThreadWork::Result(Box::new(command.run()))),
+            Some(ThreadWork::Sliced(mut work)) => {
+                work.run_detached();
+                Some(ThreadWork::Sliced(work))
+            }
+            other => other,
+        };
+        self.replace(done);
+    }
+
+    fn replace(&self, work: Option<ThreadWork>) -> Option<ThreadWork> {
+        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), work)
     }
 }
 
-/// The enqueue time and the command of a queued fan-out.
-fn queued(fan_out: &mut FanOut) -> (u64, &mut OffloadedCommand) {
-    if let FanOutKind::Offload(offload) = &mut fan_out.kind
-        && let OffloadState { request, stage: OffloadStage::Queued(command) } = &mut **offload
-    {
-        return (request.queued_us, command);
-    }
-    unreachable!("the queue has only commands that wait")
-}
-
-fn take_from_mutex<T>(cell: &Mutex<Option<T>>) -> Option<T> {
-    cell.lock().unwrap_or_else(PoisonError::into_inner).take()
+/// The enqueue time and the stage of a queued fan-out.
+fn queued(fan_out: &mut FanOut) -> (u64, &mut OffloadStage) {
+    let FanOutKind::Offload(offload) = &mut fan_out.kind else {
+        unreachable!("the queue has only offloaded commands")
+    };
+    (offload.request.queued_us, &mut offload.stage)
 }
 
 /// Arguments that are still in a session's input buffer, and the command that will own them.
@@ -188,10 +216,13 @@ impl FanOutTable {
         consumed: usize,
     ) -> Vec<u8> {
         let rest = input[consumed..].to_vec();
-        if let FanOutKind::Offload(offload) = &mut self[args_in_input.fan_out as usize].kind
-            && let OffloadStage::Queued(command) = &mut offload.stage
-        {
-            command.args = OwnedArgs::from_parts(input, args_in_input.ranges);
+        let args = OwnedArgs::from_parts(input, args_in_input.ranges);
+        match queued(&mut self[args_in_input.fan_out as usize]).1 {
+            OffloadStage::Queued(command) => command.args = args,
+            OffloadStage::QueuedSliced(work) | OffloadStage::Sliced(work, _) => {
+                work.command.request.args = args;
+            }
+            _ => {}
         }
         rest
     }
@@ -209,7 +240,9 @@ impl OngoingWork {
         let until_us = *permit.shared_until_us.get_or_insert(now.mono_us);
         for index in &self.offloads.queued {
             let (queued_us, next) = queued(&mut self.fan_outs[*index as usize]);
-            if queued_us > until_us || command.keep_copy_for(next) {
+            if queued_us > until_us
+                || matches!(next, OffloadStage::Queued(next) if command.keep_copy_for(next))
+            {
                 break;
             }
         }
@@ -218,7 +251,7 @@ impl OngoingWork {
     /// Stores an offloaded command, and schedules the work of its stage.
     fn schedule_offload(&mut self, index: u32, request: OffloadedRequest, stage: OffloadStage) {
         match &stage {
-            OffloadStage::Queued(_) => {
+            OffloadStage::Queued(_) | OffloadStage::QueuedSliced(_) => {
                 self.offloads.queued.push_back(index);
                 self.offloads.may_start = true;
             }
@@ -226,7 +259,9 @@ impl OngoingWork {
                 let task = JobTask::Offload(Arc::clone(job));
                 self.jobs.push(BackgroundJob { fan_out: index, task });
             }
-            OffloadStage::Writing(_, event) => self.parked.add_command(*event, index),
+            OffloadStage::Writing(_, event) | OffloadStage::Sliced(_, event) => {
+                self.parked.add_command(*event, index);
+            }
             _ => self.parked.add_command(WakeOn::NextTurn, index),
         }
         let state = Box::new(OffloadState { request, stage });
@@ -235,9 +270,13 @@ impl OngoingWork {
 
     fn start_offload(&mut self, index: u32, permit: OffloadPermit) {
         let OffloadState { mut request, stage } = self.fan_outs.take_offload(index);
-        let OffloadStage::Queued(command) = stage else { unreachable!("it was in the queue") };
+        let stage = match stage {
+            OffloadStage::Queued(command) => OffloadStage::Copying(command),
+            OffloadStage::QueuedSliced(work) => OffloadStage::Sliced(work, WakeOn::NextTurn),
+            _ => unreachable!("it was in the queue"),
+        };
         request.permit = Some(permit);
-        self.schedule_offload(index, request, OffloadStage::Copying(command));
+        self.schedule_offload(index, request, stage);
     }
 
     /// Incrementally frees the buffers of finished offloaded commands.
@@ -260,6 +299,26 @@ impl OngoingWork {
 }
 
 impl Core {
+    /// Checks whether a command that is to be offloaded would overtake a request that waits for
+    /// locks. Overlapping commands could starve that one. If so, it must wait with the new context.
+    #[cold]
+    pub(crate) fn postpone_offload<'a>(
+        &mut self,
+        context: &RequestContext<'a>,
+    ) -> Option<RequestContext<'a>> {
+        let (meta, locks) = (context.meta, &mut self.engine.locks);
+        if meta.will_lock
+            || meta.scope.is_locked()
+            || !locks.has_waiters(context.key_hashes(self.hash_seed))
+        {
+            return None;
+        }
+        // It may have just left the queue, and still be its first.
+        locks.wake_all();
+        self.engine.shard.cancel_offload();
+        Some(RequestContext { meta: RequestMeta { will_lock: true, ..meta }, ..*context })
+    }
+
     /// Offloads a local session's command, which the shard has just reported as slow.
     #[cold]
     pub(crate) fn offload_local(&mut self, session: &mut Session, context: &RequestContext<'_>) {
@@ -275,9 +334,25 @@ impl Core {
         }
     }
 
-    /// Offloads the command with these arguments, which the shard has just reported as slow.
+    /// The same for a request, which gets a first response at once to return its credit.
     #[cold]
-    pub(crate) fn offload_request(
+    pub(crate) fn offload_for_peer(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        context: &RequestContext<'_>,
+    ) {
+        if let Some(context) = self.postpone_offload(context) {
+            let request = PeerRequest { meta: context.meta, ..request.clone() };
+            return self.engine.wait_for_locks(from, &request, &context);
+        }
+        let bytes = context.args.bytes_len();
+        self.peers.respond(from, request.request_id, bytes, RequestOutcome::Offloaded);
+        self.offload_request(from, request.clone(), context, context.args.into());
+    }
+
+    /// Locks the keys of a command with these arguments, and queues it.
+    fn offload_request(
         &mut self,
         from: CoreId,
         request: PeerRequest,
@@ -285,29 +360,60 @@ impl Core {
         args: OwnedArgs,
     ) -> u32 {
         let meta = context.meta;
-        let keys = self.engine.request_key_hashes(request.kind, context);
-        self.engine.locks.lock(meta.spec.writes(), &keys);
-        self.engine.locks.block_client((from, request.conn));
-        let options = self.engine.exec_options(context);
-        let command = self.engine.shard.take_offloaded(
-            (meta.spec, args),
-            (meta.db, context.now.unix),
-            (meta.protocol, context.reply_bytes_max),
-            options,
-        );
+        let mut keys = KeyHashes::new();
+        if !meta.scope.is_locked() {
+            keys = self.engine.request_key_hashes(request.kind, context);
+            self.engine.locks.lock(meta.spec.writes(), &keys);
+            self.engine.locks.block_client((from, request.conn));
+        }
+        self.ongoing.offloads.writes += usize::from(meta.spec.writes());
         let (bytes, counter) =
             (context.args.bytes_len(), &self.shared.command_memory.offload_arguments);
         let is_limited = bytes >= LARGE_BUFFER_BYTES && !meta.source.is_replayed();
         let limit = if is_limited { self.client_memory_limit().max(bytes) } else { usize::MAX };
         let memory = counter.try_reserve(bytes, limit);
-        let stage =
-            if memory.is_some() { OffloadStage::Queued(command) } else { OffloadStage::Refused };
+        let stage = if self.engine.shard.wants_document_offload() {
+            let options = self.engine.exec_options(context);
+            let command = self.engine.shard.take_offloaded(
+                (meta.spec, args),
+                (meta.db, context.now.unix),
+                (meta.protocol, context.reply_bytes_max),
+                options,
+            );
+            if memory.is_some() { OffloadStage::Queued(command) } else { OffloadStage::Refused }
+        } else {
+            self.engine.shard.cancel_offload();
+            let mut work = SlicedWork::new(&self.engine, &request, context, args);
+            if memory.is_some() || meta.scope.is_locked() {
+                OffloadStage::QueuedSliced(work)
+            } else {
+                work.command.run_in_one_piece();
+                OffloadStage::Sliced(work, WakeOn::NextTurn)
+            }
+        };
         let queued_us = context.now.mono_us;
-        let request =
-            OffloadedRequest { from, request, keys, queued_us, _memory: memory, permit: None };
+        let is_unreplicated = self.needs_replicas(context);
+        let request = OffloadedRequest {
+            from,
+            request,
+            keys,
+            queued_us,
+            _memory: memory,
+            permit: None,
+            is_unreplicated,
+        };
         let index = self.ongoing.fan_outs.add(NO_CLIENT, meta);
         self.ongoing.schedule_offload(index, request, stage);
         index
+    }
+
+    /// Whether the reply to a command would wait for replicas. A transaction decides that itself.
+    fn needs_replicas(&self, context: &RequestContext<'_>) -> bool {
+        let (meta, watermarks) = (&context.meta, self.engine.gate.watermarks());
+        let read = self.engine.read_durable_position(context);
+        meta.source.is_client()
+            && !meta.scope.is_locked()
+            && (meta.spec.writes() || read.is_some_and(|it| !watermarks.is_replicated(it)))
     }
 
     /// Starts queued commands while permits and memory are available.
@@ -317,13 +423,22 @@ impl Core {
         while self.ongoing.offloads.running < RUNNING_MAX
             && let Some(&index) = self.ongoing.offloads.queued.front()
         {
-            let (queued_us, command) = queued(&mut self.ongoing.fan_outs[index as usize]);
-            let (bytes, memory) =
-                (self.engine.shard.offload_memory(command), &self.shared.command_memory);
+            let (queued_us, stage) = queued(&mut self.ongoing.fan_outs[index as usize]);
+            let bytes = match stage {
+                OffloadStage::Queued(command) => self.engine.shard.offload_memory(command),
+                OffloadStage::QueuedSliced(work) => self.engine.shard.sliced_memory(&work.command),
+                _ => unreachable!("the queue has only commands that wait"),
+            };
+            let memory = &self.shared.command_memory;
             // A command that needs more than the limit runs alone.
             let limit = (self.client_memory_limit() / 2).max(bytes);
             let reserve = || memory.offloads.try_reserve(bytes, limit);
-            let Some(memory) = memory.offload_order.poll(queued_us, reserve) else {
+            let reserved = match bytes {
+                // A cursor copies nothing, so it does not wait for the copies of other cores.
+                0 => Some(memory.offloads.reserve(0)),
+                _ => memory.offload_order.poll(queued_us, reserve),
+            };
+            let Some(memory) = reserved else {
                 return self.ongoing.schedule_memory_retry(now);
             };
             self.ongoing.offloads.queued.pop_front();
@@ -339,8 +454,12 @@ impl Core {
         let until_us = request.permit.as_ref().and_then(|permit| permit.shared_until_us);
         let (queue, fan_outs) = (&mut self.ongoing.offloads.queued, &mut self.ongoing.fan_outs);
         let next = queue.iter().position(|index| {
-            let (queued_us, command) = queued(&mut fan_outs[*index as usize]);
-            Some(queued_us) <= until_us && result.share_copy_with(command)
+            let (queued_us, stage) = queued(&mut fan_outs[*index as usize]);
+            Some(queued_us) <= until_us
+                && match stage {
+                    OffloadStage::Queued(command) => result.share_copy_with(command),
+                    _ => false,
+                }
         });
         if let Some(index) = next.and_then(|position| queue.remove(position)) {
             // It may have been waiting for memory.
@@ -360,8 +479,7 @@ impl Core {
                     OffloadStage::Copying(command)
                 } else {
                     self.ongoing.offer_copy(&mut request, &mut command, now);
-                    let (command, result) = (Mutex::new(Some(command)), Mutex::new(None));
-                    OffloadStage::Running(Arc::new(OffloadJob { command, result }))
+                    OffloadStage::running(ThreadWork::Command(Box::new(command)))
                 }
             }
             OffloadStage::Writing(mut result, _) => {
@@ -379,7 +497,8 @@ impl Core {
                     }
                 }
             }
-            OffloadStage::Queued(_) | OffloadStage::Running(_) => {
+            OffloadStage::Sliced(work, _) => return self.advance_sliced(index, request, work, now),
+            OffloadStage::Queued(_) | OffloadStage::QueuedSliced(_) | OffloadStage::Running(_) => {
                 unreachable!("only a copying or writing command has a slice")
             }
         };
@@ -395,12 +514,24 @@ impl Core {
     ) {
         let OffloadState { request, stage } = self.ongoing.fan_outs.take_offload(index);
         let OffloadStage::Running(job) = stage else { unreachable!("its thread has ended") };
-        if let Some(result) = take_from_mutex(&job.result) {
-            let stage = OffloadStage::Writing(result, WakeOn::NextTurn);
-            return self.ongoing.schedule_offload(index, request, stage);
-        }
-        let line = job_result.err().unwrap_or_else(|| "ERR its thread has ended".to_owned());
-        self.fail_offloaded(index, request, &line, now);
+        let stage = match job.replace(None) {
+            Some(ThreadWork::Result(result)) => OffloadStage::Writing(*result, WakeOn::NextTurn),
+            Some(ThreadWork::Sliced(work)) => OffloadStage::Sliced(work, WakeOn::NextTurn),
+            _ => {
+                let line =
+                    job_result.err().unwrap_or_else(|| "ERR its thread has ended".to_owned());
+                return self.fail_offloaded(index, request, &line, now);
+            }
+        };
+        self.ongoing.schedule_offload(index, request, stage);
+    }
+
+    /// Why a write that was admitted must not take effect after all.
+    fn offloaded_write_error(&self, meta: &RequestMeta) -> Option<&'static str> {
+        // The new primary may lack a write that a client started here.
+        let is_demoted = !meta.source.is_replayed() && self.is_demoted();
+        let error = self.engine.storage_error().or(is_demoted.then_some(READ_ONLY_REPLICA));
+        error.filter(|_| meta.spec.writes())
     }
 
     /// Fails a command that has not run.
@@ -424,12 +555,7 @@ impl Core {
             return self.ongoing.schedule_offload(index, request, stage);
         }
         let meta = request.request.meta;
-        // The new primary may lack a write that a client started here.
-        let is_demoted = !meta.source.is_replayed() && self.is_demoted();
-        let demoted_error = is_demoted.then_some(READ_ONLY_REPLICA);
-        if meta.spec.writes()
-            && let Some(reason) = self.engine.storage_error().or(demoted_error)
-        {
+        if let Some(reason) = self.offloaded_write_error(&meta) {
             self.engine.shard.abort_offload(&result);
             result.fail(Error::Message(reason));
         }
@@ -461,11 +587,22 @@ impl Core {
     fn respond_offloaded(
         &mut self,
         to: &OffloadedRequest,
-        executed: Result<ExecOutcome, NoReply>,
+        mut executed: Result<ExecOutcome, NoReply>,
         pieces: Vec<Vec<u8>>,
     ) {
+        // Replicas only get a multi-shard command when it has ended.
+        if let Ok(ExecOutcome { durable_position: Some(position), .. }) = &mut executed
+            && to.request.meta.scope == RequestScope::Step
+        {
+            position.replica_batch = 0;
+        }
         let (core, request_id) = (to.from, to.request.request_id);
+        let is_error = pieces.first().is_some_and(|piece| piece.starts_with(b"-"));
         match executed {
+            // The gate is off by now, and the new primary may lack this data.
+            _ if to.is_unreplicated && !is_error && self.is_demoted() => {
+                self.respond_after_offload(core, request_id, RequestOutcome::Failed);
+            }
             Err(_) => self.respond_after_offload(core, request_id, RequestOutcome::Truncated),
             Ok(ExecOutcome { durable_position: Some(durable_position), .. })
                 if !self.engine.gate.watermarks().covers(durable_position) =>
@@ -490,9 +627,11 @@ impl Core {
         let offloads = &mut self.ongoing.offloads;
         offloads.running -= usize::from(request.permit.take().is_some());
         offloads.may_start = !offloads.queued.is_empty();
-        let client = (request.from, request.request.conn);
-        self.engine.locks.unlock(&request.keys);
-        self.engine.locks.unblock_client(client);
-        self.serve_after_unlock(now);
+        offloads.writes -= usize::from(request.request.meta.spec.writes());
+        if !request.request.meta.scope.is_locked() {
+            self.engine.locks.unlock(&request.keys);
+            self.engine.locks.unblock_client((request.from, request.request.conn));
+            self.serve_after_unlock(now);
+        }
     }
 }

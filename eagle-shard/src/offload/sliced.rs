@@ -1,0 +1,494 @@
+//! The state of a command that takes many turns. The shard's owner locks its keys, and calls
+//! [`Shard::run_slice`] once in each turn.
+//!
+//! ```text
+//!  planning ─┬─▶ reading ─────────────────────────────────┬─▶ `Shard::end_sliced`
+//!            ├─▶ removing ────────────────────────────────┤
+//!            ├─▶ exporting ─▶ on a thread ─▶ importing ───┤
+//!            └─▶ in one piece ────────────────────────────┘
+//! ```
+//!
+//! - The time stands still for the command, so no key expires for it.
+//! - Another reader may still remove an expired key or field. Then the command starts again, in one
+//!   piece. So does any command that lacks something for its slices, such as memory.
+//! - Each slice fetches its own cold records, and waits for them.
+
+use std::{fmt, mem};
+
+use ahash::AHashSet;
+use eagle_pmem::{CollectionId, FetchOutcome, RecordPins};
+use eagle_resp::{OwnedArgs, Protocol, Reply};
+
+use super::{
+    CopiedValue, REPLY_PIECE_BYTES, ReadPlan, RemovalPlan,
+    detached::{DetachedInput, DetachedOutput},
+    document::write_error,
+};
+use crate::{
+    ExportCursor, ExportedValue,
+    call::{Call, DbId, UnixMs},
+    error::Error,
+    keyspace::FoundKey,
+    shard::{ExecOptions, Shard},
+    spec::{CommandSpec, WorkBound},
+    tiering::{PlannedValue, READ_FAILED, TOO_LARGE},
+};
+
+/// The copies of its values and arguments that an offloaded command has in memory at a time.
+const COPIES_MAX: usize = 3;
+
+/// What the owner of the shard does after a slice.
+#[derive(Debug)]
+pub enum SliceProgress {
+    /// It continues in the next turn.
+    Continues,
+    /// It continues after a read from the disk.
+    AwaitsDisk,
+    /// It calls [`SlicedCommand::run_detached`] on another thread, and then continues.
+    NeedsThread,
+    /// It frees memory for so many bytes that were written, and continues.
+    Wrote(usize),
+    /// It runs this command with [`Shard::execute_removal_slice`], and passes the reply to
+    /// [`SlicedCommand::add_removal_reply`]. All of them together append about so many bytes.
+    Removes(&'static CommandSpec, OwnedArgs, usize),
+    /// It calls [`Shard::end_sliced`] in the same turn.
+    Ends,
+}
+
+/// The request of a sliced command.
+pub struct SlicedRequest {
+    /// Its row of the command table.
+    pub spec: &'static CommandSpec,
+    /// Its arguments.
+    pub args: OwnedArgs,
+    /// Its database.
+    pub db: DbId,
+    /// When it began.
+    pub now: UnixMs,
+    /// The protocol of its client.
+    pub protocol: Protocol,
+    /// The maximum size of its reply in bytes.
+    pub reply_limit: usize,
+    /// Its execution options.
+    pub options: ExecOptions,
+    /// It is the last step of a multi-shard command, and uses only its destination on this shard.
+    pub is_step: bool,
+}
+
+/// A command that takes many turns.
+pub struct SlicedCommand {
+    /// Its request.
+    pub request: SlicedRequest,
+    stage: SliceStage,
+    /// The value under the cursor, as the first slice found it.
+    version: Option<ValueVersion>,
+    pins: Option<RecordPins>,
+    /// The pieces of the reply. `None` once it has exceeded its limit.
+    reply: Option<Vec<Vec<u8>>>,
+    reply_bytes: usize,
+    error_reply: Option<Vec<u8>>,
+}
+
+enum SliceStage {
+    Planning,
+    Reading(ReadPlan),
+    Removing(RemovalPlan),
+    /// The value with this index is at the cursor. The earlier ones are complete.
+    Exporting(Vec<CopiedValue>, usize, ExportCursor),
+    Detached(Box<DetachedInput>),
+    Importing(Box<DetachedOutput>),
+    InOnePiece,
+}
+
+/// Changes if a value or some of its elements are removed, or its hash table is resized.
+type ValueVersion = (Option<CollectionId>, Option<[usize; 2]>);
+
+impl fmt::Debug for SlicedCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.request.spec.name)
+    }
+}
+
+impl SlicedRequest {
+    pub(super) fn call<'a>(&'a self, out: &'a mut Vec<u8>, limit: usize) -> Call<'a> {
+        let (Self { spec, db, now, .. }, args) = (self, self.args.as_args());
+        let reply = Reply::with_limit(out, self.protocol, limit);
+        Call { spec, args, db: *db, now: *now, first_key_hash: None, sources: &[], reply }
+    }
+
+    /// The argument index of the key that it may change.
+    pub(super) fn destination(&self) -> Option<usize> {
+        self.spec.destination(self.args.as_args()).filter(|_| self.spec.writes())
+    }
+
+    /// The argument indices of its keys on this shard.
+    fn local_keys(&self) -> impl Iterator<Item = usize> {
+        let all = self.spec.key_indices(self.args.as_args());
+        all.filter(|index| !self.is_step || Some(*index) == self.destination())
+    }
+
+    /// The key at an argument index, if it exists for this command. A cold one is fetched.
+    pub(super) fn find(&self, shard: &Shard, index: usize) -> Option<FoundKey> {
+        let found = shard.fetch_key(self.db, shard.key(&self.args.as_args()[index]));
+        found.filter(|found| self.options.is_replicated || !shard.has_expired(*found, self.now))
+    }
+
+    fn value<'s>(&self, shard: &'s Shard, index: usize) -> Option<PlannedValue<'s>> {
+        let found = self.find(shard, index)?;
+        Some(PlannedValue::new(shard, &self.call(&mut Vec::new(), 0), index, found))
+    }
+
+    /// The first stage.
+    fn plan(&self, shard: &Shard) -> SliceStage {
+        let mut unused = Vec::new();
+        let call = self.call(&mut unused, 0);
+        let stage = match self.spec.work {
+            WorkBound::ReadCursor(planner) => {
+                shard.plan_cursor(&call, planner).map(SliceStage::Reading)
+            }
+            WorkBound::RemovalCursor(planner) => {
+                shard.plan_cursor(&call, planner).flatten().map(SliceStage::Removing)
+            }
+            _ => {
+                let mut seen = AHashSet::new();
+                let read = self.local_keys().filter(|at| self.spec.reads_value(call.args, *at));
+                let values = read
+                    .filter(|at| seen.insert(&call.args[*at]))
+                    .map(|key_index| CopiedValue { key_index, slices: Vec::new() });
+                Some(SliceStage::Exporting(values.collect(), 0, ExportCursor::START))
+            }
+        };
+        stage.unwrap_or(SliceStage::InOnePiece)
+    }
+}
+
+impl SlicedCommand {
+    /// A command that has failed with [`Error::Offload`], or a step with the copies of its values.
+    #[must_use]
+    pub fn new(mut request: SlicedRequest, values: Vec<CopiedValue>) -> Self {
+        request.options.may_offload = false;
+        // The shards that exported the values have counted them.
+        request.options.counts_lookups &= !request.is_step;
+        let stage = match (request.is_step, values.len()) {
+            (true, count) => SliceStage::Exporting(values, count, ExportCursor::START),
+            (false, _) => SliceStage::Planning,
+        };
+        let (reply, error_reply) = (Some(Vec::new()), None);
+        Self { request, stage, version: None, pins: None, reply, reply_bytes: 0, error_reply }
+    }
+
+    /// Gives up slices, before anything has changed. A step cannot do that, and fails.
+    pub fn run_in_one_piece(&mut self) {
+        (self.stage, self.reply) = (SliceStage::InOnePiece, Some(Vec::new()));
+        if self.request.is_step {
+            self.fail(Error::OutOfMemory);
+        }
+    }
+
+    /// Whether [`Shard::end_sliced`] will run its handler.
+    #[must_use]
+    pub fn is_in_one_piece(&self) -> bool {
+        matches!(self.stage, SliceStage::InOnePiece)
+    }
+
+    /// Makes it end with an error.
+    pub fn fail(&mut self, error: Error) {
+        write_error(error, self.request.protocol, self.error_reply.insert(Vec::new()));
+    }
+
+    /// Runs its handler, which takes long. If that writes, `on_change` gets the temporary shard,
+    /// its database and the reply.
+    pub fn run_detached(&mut self, on_change: impl FnOnce(&SlicedRequest, &Shard, DbId, &[u8])) {
+        let request = &self.request;
+        if let SliceStage::Detached(input) = mem::replace(&mut self.stage, SliceStage::Planning)
+            && let Some(mut output) =
+                input.run(request, |shard, db, reply| on_change(request, shard, db, reply))
+        {
+            self.reply = output.reply.take();
+            self.stage = SliceStage::Importing(Box::new(output));
+        } else {
+            self.run_in_one_piece();
+        }
+    }
+
+    /// Takes the reply to the command of [`SliceProgress::Removes`].
+    pub fn add_removal_reply(&mut self, reply: Vec<u8>) {
+        match &mut self.stage {
+            SliceStage::Removing(plan) if !reply.starts_with(b"-") => {
+                let elements = plan.advance(reply);
+                self.add_piece(elements);
+            }
+            _ => self.error_reply = Some(reply),
+        }
+    }
+
+    fn add_piece(&mut self, piece: Vec<u8>) {
+        self.reply_bytes += piece.len();
+        self.reply.take_if(|_| self.reply_bytes > self.request.reply_limit);
+        if let Some(pieces) = self.reply.as_mut().filter(|_| !piece.is_empty()) {
+            // Each piece takes a system call.
+            match pieces.last_mut() {
+                Some(last) if last.len() + piece.len() <= REPLY_PIECE_BYTES => {
+                    last.reserve_exact(REPLY_PIECE_BYTES - last.len());
+                    last.extend(piece);
+                }
+                _ => pieces.push(piece),
+            }
+        }
+    }
+
+    /// The reply of a command that has ended, in pieces. There are none if its handler has written
+    /// the reply. `None` if it has exceeded its limit.
+    pub fn take_reply(&mut self) -> Option<Vec<Vec<u8>>> {
+        let mut header = Vec::new();
+        match (&self.stage, self.error_reply.take()) {
+            // What was popped before an error must reach the client.
+            (SliceStage::Removing(plan), error) if error.is_none() || self.reply_bytes > 0 => {
+                header = plan.header();
+            }
+            (_, Some(error)) => return Some(vec![error]),
+            (SliceStage::Reading(plan), _) => {
+                plan.write_header(&mut Reply::new(&mut header, self.request.protocol));
+            }
+            _ => return self.reply.take(),
+        }
+        Some(std::iter::once(header).chain(self.reply.take()?).collect())
+    }
+
+    /// The planner of the next slice.
+    fn fetch(&self, shard: &Shard) {
+        let (request, args) = (&self.request, self.request.args.as_args());
+        let SlicedRequest { spec, db, now, .. } = *request;
+        if self.is_in_one_piece() {
+            return shard.fetch_for_command(spec, args, db, now);
+        }
+        shard.make_fetch_mandatory();
+        request.local_keys().for_each(|index| _ = request.find(shard, index));
+        match &self.stage {
+            SliceStage::Planning => _ = request.plan(shard),
+            SliceStage::Reading(plan) => {
+                request.value(shard, 1).into_iter().for_each(|value| plan.fetch(&value));
+            }
+            SliceStage::Removing(plan) => {
+                if let Some(slice) = plan.next_args(&args[1]) {
+                    shard.fetch_for_command(plan.spec, slice.as_args(), db, now);
+                }
+            }
+            SliceStage::Exporting(values, nth, cursor) => {
+                let value = values.get(*nth).and_then(|it| request.value(shard, it.key_index));
+                value.into_iter().for_each(|value| value.fetch_export(*cursor));
+            }
+            SliceStage::Importing(output) => {
+                if let Some((slice, index)) = output.slices.front().zip(request.destination()) {
+                    shard.fetch_import(db, shard.key(&args[index]), slice.as_bytes());
+                }
+            }
+            SliceStage::Detached(_) | SliceStage::InOnePiece => {}
+        }
+    }
+
+    /// Whether the value under the cursor is as its first slice found it.
+    fn is_value_unchanged(&mut self, shard: &Shard) -> bool {
+        let index = match &self.stage {
+            SliceStage::Reading(_) => 1,
+            SliceStage::Exporting(values, nth, _) if *nth < values.len() => values[*nth].key_index,
+            _ => return true,
+        };
+        let id = self.request.find(shard, index).and_then(|found| shard.record(found).id());
+        let table = id.and_then(|id| shard.collections.find(id)).map(|it| it.field_index());
+        let version = (id, table.map(|table| [table.len(), table.bytes()]));
+        *self.version.get_or_insert(version) == version
+    }
+
+    /// Runs a slice whose records are in memory.
+    fn advance(&mut self, shard: &mut Shard) -> Result<SliceProgress, Error> {
+        let (request, args) = (&self.request, self.request.args.as_args());
+        match &mut self.stage {
+            SliceStage::Planning => {
+                self.stage = request.plan(shard);
+                // This notes the version for which the plan was made.
+                if matches!(self.stage, SliceStage::Reading(_)) {
+                    self.is_value_unchanged(shard);
+                }
+            }
+            SliceStage::Reading(plan) => {
+                let value = request.value(shard, 1).expect("it is unchanged");
+                let mut piece = Vec::new();
+                plan.write_slice(&value, &mut Reply::new(&mut piece, request.protocol))?;
+                shard.stats.output_bytes += piece.len() as u64;
+                let is_finished = plan.is_finished();
+                self.add_piece(piece);
+                if is_finished || self.reply.is_none() {
+                    return Ok(SliceProgress::Ends);
+                }
+            }
+            SliceStage::Removing(plan) => {
+                let removes = |args| SliceProgress::Removes(plan.spec, args, plan.log_bytes);
+                return Ok(plan.next_args(&args[1]).map_or(SliceProgress::Ends, removes));
+            }
+            SliceStage::Exporting(values, nth, cursor) => {
+                let Some(value) = values.get_mut(*nth) else {
+                    let input = DetachedInput::new(shard, request, mem::take(values));
+                    self.stage = SliceStage::Detached(Box::new(input));
+                    return Ok(SliceProgress::NeedsThread);
+                };
+                let slice =
+                    request.find(shard, value.key_index).map(|it| shard.export(it, *cursor));
+                match slice.as_ref().and_then(|it| ExportedValue::next_slice(it.as_bytes())) {
+                    Some(next) => *cursor = next,
+                    None => (*nth, *cursor, self.version) = (*nth + 1, ExportCursor::START, None),
+                }
+                shard.stats.output_bytes +=
+                    slice.as_ref().map_or(0, |it| it.as_bytes().len() as u64);
+                value.slices.extend(slice);
+            }
+            // No thread could be started.
+            SliceStage::Detached(_) => self.run_in_one_piece(),
+            SliceStage::Importing(output) => {
+                let Some((slice, index)) = output.slices.front().zip(request.destination()) else {
+                    return Ok(SliceProgress::Ends);
+                };
+                let (key, bytes) = (shard.key(&args[index]), slice.as_bytes().len());
+                shard.begin_write_command(request.spec);
+                // An error here keeps the earlier slices, so the command can wait for space.
+                shard.reserve_import(key, slice)?;
+                if output.slices.len() == 1 {
+                    return Ok(SliceProgress::Ends);
+                }
+                shard.append_import(request.db, key, slice);
+                output.slices.pop_front();
+                return Ok(SliceProgress::Wrote(bytes));
+            }
+            SliceStage::InOnePiece => return Ok(SliceProgress::Ends),
+        }
+        Ok(SliceProgress::Continues)
+    }
+}
+
+impl Shard {
+    /// Estimates the memory of a command's copies, in bytes.
+    #[must_use]
+    pub fn sliced_memory(&self, command: &SlicedCommand) -> usize {
+        let (request, mut unused) = (&command.request, Vec::new());
+        let call = request.call(&mut unused, 0);
+        // The size of a value that has become cold is unknown.
+        let all_bytes = self.memory_bytes() as usize;
+        let copies = match &command.stage {
+            SliceStage::Exporting(values, ..) => {
+                values.iter().flat_map(|it| &it.slices).map(|it| it.as_bytes().len()).sum()
+            }
+            _ if matches!(
+                request.spec.work,
+                WorkBound::ReadCursor(_) | WorkBound::RemovalCursor(_)
+            ) =>
+            {
+                return 0;
+            }
+            _ => self.estimate_keys(&call, request.local_keys()).copy_bytes.min(all_bytes),
+        };
+        COPIES_MAX * (call.args.bytes_len() + copies)
+    }
+
+    /// Runs the next slice of a command.
+    ///
+    /// # Errors
+    /// The disk cannot be read, or space is short. The call can be retried if space may be freed.
+    /// Otherwise [`SlicedCommand::fail`] must follow.
+    pub fn run_slice(&mut self, command: &mut SlicedCommand) -> Result<SliceProgress, Error> {
+        if command.error_reply.is_some() {
+            command.pins.take().into_iter().for_each(|pins| self.unpin_records(pins));
+            return Ok(SliceProgress::Ends);
+        }
+        (self.now, self.exec_options) = (command.request.now, command.request.options);
+        if self.has_cold_data() || command.pins.is_some() {
+            match self.plan_fetch(command.pins.take(), |shard| command.fetch(shard)) {
+                FetchOutcome::Ready => {}
+                FetchOutcome::Waiting(pins) => {
+                    command.pins = Some(pins);
+                    return Ok(SliceProgress::AwaitsDisk);
+                }
+                FetchOutcome::Deferred => return Ok(SliceProgress::AwaitsDisk),
+                FetchOutcome::TooLarge => return Err(Error::Message(TOO_LARGE)),
+                FetchOutcome::Failed => {
+                    let (db, args) = (command.request.db, command.request.args.as_args());
+                    let keys = command.request.local_keys();
+                    keys.for_each(|index| self.list_if_damaged(db, self.key(&args[index])));
+                    return Err(Error::Message(READ_FAILED));
+                }
+            }
+        }
+        if !command.is_value_unchanged(self) {
+            command.run_in_one_piece();
+            return Ok(SliceProgress::Continues);
+        }
+        let checked = self.log.set_checks_reads(true);
+        let progress = command.advance(self);
+        self.log.set_checks_reads(checked);
+        progress
+    }
+
+    /// Executes the command of [`SliceProgress::Removes`]. Only replicas learn of its changes.
+    pub fn execute_removal_slice(
+        &mut self,
+        call: &mut Call<'_>,
+        options: ExecOptions,
+    ) -> Option<u64> {
+        let earlier = self.changes_len();
+        self.execute_with(call, ExecOptions { records_access: false, ..options });
+        self.changes.make_internal(earlier);
+        None
+    }
+
+    /// Ends a command: stores its result, and emits its events. `call` has its arguments.
+    pub fn end_sliced(
+        &mut self,
+        call: &mut Call<'_>,
+        options: ExecOptions,
+        command: &mut SlicedCommand,
+    ) {
+        self.set_time(call.now);
+        self.exec_options = options;
+        if command.error_reply.is_none()
+            && let Err(error) = self.apply_sliced(call, command)
+        {
+            command.fail(error);
+        }
+        let Some(index) = call.spec.destination(call.args).filter(|_| call.spec.writes()) else {
+            return;
+        };
+        let key = self.key(&call.args[index]);
+        self.abort_import(call.db, key);
+        match &command.stage {
+            SliceStage::Removing(plan) if command.error_reply.is_none() => {
+                self.notify_removal(call.db, key, plan.event);
+            }
+            SliceStage::Removing(plan) if plan.has_removed() => {
+                self.notify(call.db, key, plan.event);
+            }
+            _ => {}
+        }
+        self.publish_large_change();
+    }
+
+    fn apply_sliced(&mut self, call: &mut Call<'_>, command: &SlicedCommand) -> Result<(), Error> {
+        match &command.stage {
+            SliceStage::InOnePiece => {
+                self.execute_with(call, self.exec_options);
+                return Ok(());
+            }
+            SliceStage::Reading(_) => self.record_hit(),
+            SliceStage::Importing(_) => self.reserve_before_run(call)?,
+            _ => {}
+        }
+        let is_local =
+            |at: &usize| !command.request.is_step && call.spec.reads_value(call.args, *at);
+        for index in call.spec.key_indices(call.args).filter(is_local) {
+            // A replica must lose an expired source before it runs the command.
+            if let Some(found) = self.find(call.db, self.key(&call.args[index]), call.now) {
+                self.record_access(call.db, found);
+            }
+        }
+        let SliceStage::Importing(output) = &command.stage else { return Ok(()) };
+        output.apply(self, call)
+    }
+}

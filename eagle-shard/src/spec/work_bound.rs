@@ -1,0 +1,35 @@
+//! How a command keeps each turn short, however large its values are ([`crate::offload`]).
+//!
+//! The functions stand next to their handlers, as planners do. After an error in one of them the
+//! handler runs in one piece, and reports that error.
+
+use crate::{
+    call::Call,
+    error::Error,
+    offload::{ReadPlan, RemovalPlan, ValueWork},
+    tiering::PlannedValue,
+};
+
+/// Describes what a command will do with one of its values.
+pub type WorkPlanner<T> = fn(&PlannedValue<'_>, &Call<'_>) -> Result<T, Error>;
+
+/// What bounds the work of a shard command in one turn.
+#[derive(Clone, Copy, Debug)]
+pub enum WorkBound {
+    /// For node commands, containers and internal commands. A test rejects it in any other row.
+    Undeclared,
+    /// Its arguments, a count among them, or the fixed size limit of its type.
+    Arguments,
+    /// A long reply is written in slices.
+    ReadCursor(WorkPlanner<ReadPlan>),
+    /// Many entries are removed in slices. The plan is `None` for few.
+    RemovalCursor(WorkPlanner<Option<RemovalPlan>>),
+    /// It runs on another thread, with copies of its values, if the estimate is long.
+    Offload(WorkPlanner<ValueWork>),
+    /// The same, but its handler decides.
+    OffloadOnRequest,
+    /// The node divides it into short steps.
+    Steps,
+    /// Nothing. `deploy/manual/large-values.md` must list it.
+    Unbounded,
+}
