@@ -134,12 +134,21 @@ pub struct ConnectionPlacement {
     was_shed: bool,
     /// It stays until then, in monotonic microseconds.
     paused_until_us: u64,
+    /// It has tried to move for the payload of its next request.
+    pub(super) follows_payload: bool,
 }
 
 impl Default for ConnectionPlacement {
     fn default() -> Self {
         let mix = RequestMix::default();
-        Self { mix, window: FIRST_WINDOW, moves: 0, was_shed: false, paused_until_us: 0 }
+        Self {
+            mix,
+            window: FIRST_WINDOW,
+            moves: 0,
+            was_shed: false,
+            paused_until_us: 0,
+            follows_payload: false,
+        }
     }
 }
 

@@ -1,6 +1,8 @@
 //! Feeds the placement policy with each connection's requests and each thread's load, and starts
 //! the moves that it decides on.
 
+use eagle_shard::spec::WorkBound;
+
 use super::placement::{NodeView, RequestReach, SATURATED_LOAD};
 use crate::{
     core::{
@@ -58,6 +60,12 @@ pub(crate) fn observe_command(
     if !core.sessions.moves.is_enabled || context.meta.scope.is_locked() {
         return false;
     }
+    if matches!(context.meta.spec.work, WorkBound::OffloadOnRequest)
+        && context.args.bytes_len() > core.engine.shard.slice_limits.string_bytes
+        && let Some(owner) = owner
+    {
+        return follow_payload(core, session, owner, context.now);
+    }
     let reach = match (owner, context.meta.spec.route) {
         (Some(owner), _)
             if context.meta.role == PipelineRole::Mixed
@@ -71,6 +79,27 @@ pub(crate) fn observe_command(
         _ => return false,
     };
     observe(core, session, reach, context.now)
+}
+
+/// Moves a session to the core that will offload its huge request. That takes over the input
+/// buffer, whereas a message would copy it twice. It tries once, because a move may be cancelled.
+#[cold]
+fn follow_payload(core: &mut Core, session: &mut Session, owner: CoreId, now: TurnTime) -> bool {
+    let moves = !session.placement.follows_payload
+        && owner != core.id
+        && core.ongoing.sharded_batch.is_none()
+        && may_start(core, session);
+    session.placement.follows_payload = moves;
+    if moves {
+        super::start(core, session, owner, now);
+    }
+    moves
+}
+
+fn may_start(core: &Core, session: &Session) -> bool {
+    core.config.moves_connections
+        && super::may_move(core, session)
+        && !core.shared.moves.is_pinned(session.is_listener())
 }
 
 /// The shards that a script or an `EXEC` with these declared keys needs. `None` if it has no keys,
@@ -117,10 +146,7 @@ fn end_window(core: &mut Core, session: &mut Session, now: TurnTime) -> bool {
         // Its earlier commands have yet to be sent, or its `EXEC` to run. A later request decides.
         return false;
     }
-    if !core.config.moves_connections
-        || !super::may_move(core, session)
-        || core.shared.moves.is_pinned(session.is_listener())
-    {
+    if !may_start(core, session) {
         session.placement.skip();
         return false;
     }
