@@ -186,6 +186,8 @@ pub struct SimNode {
     has_long_turns: bool,
     /// Whether scripts use up their time slices.
     pub has_slow_scripts: bool,
+    /// Whether cores get time for background work.
+    pub has_background_work: bool,
     /// The time of the wall clock, if it is stopped. The monotonic clock still runs.
     pub wall_clock: Option<UnixMs>,
     links: HashMap<(usize, usize), MessageQueue>,
@@ -314,6 +316,7 @@ impl SimNode {
             path_counts: paths::PathCounts::default(),
             has_long_turns: true,
             has_slow_scripts: true,
+            has_background_work: true,
             wall_clock: None,
             links: HashMap::new(),
             storage: (0..count).map(|_| Vec::new()).collect(),
@@ -594,6 +597,7 @@ impl SimNode {
             self.cores[core].step(CoreEvent::Tick, now, &mut self.actions);
         }
         if self.rng.u8(0..4) == 0
+            && self.has_background_work
             && (self.path_counts.has_ticks() || self.cores[core].background_due())
         {
             self.cores[core].step(

@@ -112,6 +112,7 @@ impl SimNode {
             || !hold::wanted_cores(core).is_empty()
             || links.filter_map(VecDeque::front).any(|(due, _)| *due <= turn)
             || self.storage[index].iter().any(|io| io.due <= turn)
+            || self.process.has_due_job(index, turn)
             || self.cold.has_due_read(index, turn)
             || self
                 .connections

@@ -75,6 +75,10 @@ pub struct SimProcess {
 }
 
 impl SimProcess {
+    pub(super) fn has_due_job(&self, core: usize, turn: u64) -> bool {
+        self.jobs.iter().any(|(due, owner, _)| *owner == core && *due <= turn)
+    }
+
     fn add_part(&mut self, core: usize, cores: usize, part: SnapshotPart) {
         if part.number != self.number {
             (self.number, self.due) = (part.number, None);

@@ -61,15 +61,19 @@ impl SimNode {
         self.move_in(core, actions);
         for conn in actions.send.drain(..) {
             let mut bytes = Vec::new();
-            if self.cores[core].take_output(conn, &mut bytes) {
+            while self.cores[core].take_output(conn, &mut bytes) {
                 let (count, connection) = (bytes.len(), self.connection_at(core, conn));
-                connection.received.extend(bytes);
+                connection.received.append(&mut bytes);
                 if let Some(unread) = &mut connection.unread {
                     *unread += count;
-                    continue;
+                    break;
                 }
                 let event = CoreEvent::Sent { conn, bytes: count };
                 self.cores[core].step(event, now, &mut self.actions);
+                // The end of a send wakes a real core, which then sends the next buffer.
+                if self.path_counts.has_ticks() {
+                    break;
+                }
             }
         }
         for conn in actions.pause_reading.drain(..) {

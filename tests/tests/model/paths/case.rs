@@ -159,6 +159,10 @@ fn choose_spec(context: CallContext, combination: usize, round: usize) -> &'stat
     specs[(start + index) % specs.len()]
 }
 
+fn start_time(seed: u64) -> UnixMs {
+    UnixMs(1_800_000_000_000 + 1000 * seed)
+}
+
 impl PathCase {
     /// The number of consecutive seeds that have each state in each context once.
     pub(super) const COMBINATIONS: usize = NodeState::ALL.len() * CallContext::ALL.len();
@@ -173,11 +177,21 @@ impl PathCase {
             return None;
         }
         let spec = choose_spec(context, combination, round);
-        let time = UnixMs(1_800_000_000_000 + 1000 * seed);
         // The client is on core 0.
         let is_colocated = rng.u8(..6) < if is_multi_shard(spec) { 1 } else { 4 };
         let shard = rng.usize(usize::from(is_colocated)..SHARDS);
-        let command = sampler.draw(spec, is_colocated.then_some(shard), time.0, rng);
+        let command = sampler.draw(spec, is_colocated.then_some(shard), start_time(seed).0, rng);
+        Some(Self::of_command(seed, (state, context), command, (shard, sampler), rng))
+    }
+
+    /// The case of a command. The other write of a transaction is on `shard`.
+    pub(super) fn of_command(
+        seed: u64,
+        (state, context): (NodeState, CallContext),
+        command: DrawnCommand,
+        (shard, sampler): (usize, &CommandSampler),
+        rng: &mut Rng,
+    ) -> Self {
         let mut shards: Vec<_> = command.keys.iter().map(|key| key.shard).collect();
         shards.extend(context.is_transaction().then_some(shard));
         shards.dedup();
@@ -186,8 +200,8 @@ impl PathCase {
             state,
             context,
             other_key: format!("{}other", sampler.tags[shard]),
-            is_on_one_shard: shards.len() <= 1 && !spec.keys.is_empty(),
-            time,
+            is_on_one_shard: shards.len() <= 1 && !command.spec.keys.is_empty(),
+            time: start_time(seed),
             setup: command.keys.iter().flat_map(|key| key.setup.clone()).collect(),
             early_requests: Vec::new(),
             state_change: Vec::new(),
@@ -197,7 +211,7 @@ impl PathCase {
         };
         case.add_requests(rng);
         case.add_state(rng);
-        Some(case)
+        case
     }
 
     /// The protocol version of the client.

@@ -29,7 +29,7 @@ const VALUE_GROUPS: [CommandGroup; 8] = {
 };
 
 /// Those and the registered types.
-fn value_groups() -> Vec<CommandGroup> {
+pub(super) fn value_groups() -> Vec<CommandGroup> {
     VALUE_GROUPS.into_iter().chain(TYPES.iter().map(|data_type| data_type.group)).collect()
 }
 

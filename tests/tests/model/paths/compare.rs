@@ -101,6 +101,21 @@ fn flatten(value: &RespValue, is_random: bool, parts: &mut Vec<String>) {
     }
 }
 
+/// The sorted bytes of the payloads of large hashes, sets or sorted sets, without their checksums.
+/// The order of their elements depends on a hash seed.
+fn unordered_payloads(replies: &[u8]) -> Option<Vec<Vec<u8>>> {
+    const RDB_TYPES: [u8; 4] = [2, 4, 5, 24];
+    let sorted = |reply| match reply {
+        RespValue::Bulk(mut bytes) if bytes.len() > 1500 && RDB_TYPES.contains(&bytes[0]) => {
+            bytes.truncate(bytes.len() - 8);
+            bytes.sort_unstable();
+            Some(bytes)
+        }
+        _ => None,
+    };
+    parse_all(replies).into_iter().map(sorted).collect()
+}
+
 fn replies_match(spec: &CommandSpec, expected: &[u8], actual: &[u8]) -> bool {
     let is_random = RANDOM_ELEMENTS.contains(&spec.name);
     // The pages of a large collection depend on its hash seed, which differs between shards.
@@ -118,6 +133,8 @@ fn replies_match(spec: &CommandSpec, expected: &[u8], actual: &[u8]) -> bool {
     };
     let all = |replies| parse_all(replies).iter().map(specified_parts).collect::<Vec<_>>();
     expected == actual
+        || spec.name == "dump"
+            && unordered_payloads(expected).is_some_and(|it| Some(it) == unordered_payloads(actual))
         || (is_random || is_unspecified || is_unordered) && all(expected) == all(actual)
 }
 

@@ -16,6 +16,7 @@ mod compare;
 mod eviction;
 mod node;
 mod space;
+mod turns;
 mod work;
 
 use std::{
@@ -23,6 +24,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
+use eagle_shard::offload::SliceLimits;
 use eagle_tests::{first_seeds, sim::ExecutionPath};
 
 use self::{
@@ -58,6 +60,8 @@ struct PathComparison {
     /// The nodes of the current state, by their path. That with one shard has none.
     nodes: BTreeMap<Option<ExecutionPath>, PathNode>,
     report: DifferenceReport,
+    /// Those of the node with one shard, and of the others, unless they are the usual ones.
+    limits: Option<[SliceLimits; 2]>,
     /// How many cases took a path, and for how many it was forced.
     coverage: BTreeMap<(ExecutionPath, NodeState, CallContext), (usize, usize)>,
 }
@@ -84,6 +88,9 @@ impl PathComparison {
             Some(path) => PathNode::new(case.state, SHARDS, path),
             None => PathNode::new(case.state, 1, ExecutionPath::Holds),
         });
+        if let Some(limits) = self.limits {
+            turns::set_limits(&mut node.sim, limits[usize::from(path.is_some())]);
+        }
         let result = catch_unwind(AssertUnwindSafe(|| node.run(case)));
         let differences = match &result {
             Ok(outcome) => outcome.differences(expected.unwrap_or(outcome), case.command.spec),

@@ -67,7 +67,7 @@ struct ReplicaNode {
 
 /// A node for the cases of one state.
 pub(super) struct PathNode {
-    sim: SimNode,
+    pub(super) sim: SimNode,
     path: ExecutionPath,
     replica: Option<ReplicaNode>,
     operator: SimClient,
