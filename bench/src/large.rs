@@ -3,7 +3,10 @@
 //!
 //! One hash is filled, and the round trip of each command on it is timed. A pinger runs during the
 //! command, and afterwards until the server's memory has settled, since a server that replies at
-//! once may still be busy freeing the hash.
+//! once may still be busy freeing the hash. A second table has the commands on large values of all
+//! classic types ([`stalls`]).
+
+mod stalls;
 
 use std::time::{Duration, Instant};
 
@@ -39,7 +42,10 @@ const BASELINE_TIME: Duration = Duration::from_secs(2);
 pub(crate) struct LargeArgs {
     #[command(flatten)]
     setup: SetupArgs,
-    /// Fields of the hash
+    /// Elements of each value in the table of stalls; 0 omits it
+    #[arg(long, default_value_t = 1_000_000)]
+    elements: u32,
+    /// Fields of the hash; 0 omits its table
     #[arg(long, default_value_t = 10_000_000)]
     fields: u32,
     /// Bytes of the values
@@ -49,15 +55,28 @@ pub(crate) struct LargeArgs {
 
 /// Measures all servers.
 pub(crate) fn run(arguments: &LargeArgs) -> Result<()> {
-    let mut report = BenchReport::new("A very large hash", arguments.setup.json.as_deref());
+    let mut report = BenchReport::new("Very large values", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let programs = arguments.setup.programs()?;
+    report.print_paragraph(&arguments.setup.describe(&programs));
+    if arguments.fields > 0 {
+        run_on_hash(arguments, &programs, &mut report)?;
+    }
+    if arguments.elements > 0 {
+        stalls::run(&arguments.setup, &programs, arguments.elements, &mut report)?;
+    }
+    report.finish()
+}
+
+fn run_on_hash(
+    arguments: &LargeArgs,
+    programs: &[ServerProgram],
+    report: &mut BenchReport,
+) -> Result<()> {
     report.print_paragraph(&format!(
-        "{} A hash of {} fields, values of {} B. Round trips of single commands on it; PINGs, one \
+        "A hash of {} fields, values of {} B. Round trips of single commands on it; PINGs, one \
          every 0.2 ms, from when the command is sent until the server's memory is at rest.",
-        arguments.setup.describe(&programs),
-        arguments.fields,
-        arguments.value_bytes
+        arguments.fields, arguments.value_bytes
     ));
     let headers = [
         "server",
@@ -72,7 +91,7 @@ pub(crate) fn run(arguments: &LargeArgs) -> Result<()> {
     ];
     let mut table = ReportTable::new(&headers);
     let mut raw = Vec::new();
-    for program in &programs {
+    for program in programs {
         for row in measure(arguments, program)? {
             raw.push(row.json(&program.name));
             table.row(row.cells(&program.name));
@@ -80,7 +99,7 @@ pub(crate) fn run(arguments: &LargeArgs) -> Result<()> {
     }
     report.table("commands", &table);
     report.add_json("measurements", raw.into());
-    report.finish()
+    Ok(())
 }
 
 /// The measurements of one command.

@@ -82,7 +82,7 @@ enum BenchCommand {
     Memory(memory::MemoryArgs),
     /// Bytes of memory per field of a hash
     Elements(elements::ElementsArgs),
-    /// A hash of ten million fields: RENAME, COPY, expiry, DEL, and how long other clients wait
+    /// Commands on very large values, and how long other clients wait
     Large(large::LargeArgs),
     /// Single commands on collections of a million elements
     Million(million::MillionArgs),
