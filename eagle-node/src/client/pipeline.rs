@@ -283,11 +283,16 @@ impl CommandPipeline {
         }
     }
 
+    /// Selects the database of the next batches.
+    pub(crate) fn select(&mut self, database: u64) -> Result<(), PipelineError> {
+        self.database = database;
+        self.send(&encode(&[b"SELECT", database.to_string().as_bytes()]))
+    }
+
     /// Sends a batch, and leaves it empty.
     pub(crate) fn send_batch(&mut self, batch: &mut CommandBatch) -> Result<(), PipelineError> {
         if self.database != batch.database {
-            self.database = batch.database;
-            self.send(&encode(&[b"SELECT", batch.database.to_string().as_bytes()]))?;
+            self.select(batch.database)?;
         }
         if !self.out.is_empty() {
             self.flush()?;
@@ -346,7 +351,7 @@ impl CommandPipeline {
         let (last, bytes) = self.awaiting_replies.iter().find(|(last, _)| number <= *last)?;
         let mut requests = Vec::new();
         let mut rest = match split_args(bytes)[..] {
-            [stream_batch::REQUEST_NAME, _, requests] => requests,
+            [stream_batch::REQUEST_NAME, _, requests, _] => requests,
             _ => &bytes[..],
         };
         while let Ok(Some(len @ 1..)) = frame_len(rest) {

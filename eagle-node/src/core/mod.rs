@@ -196,11 +196,16 @@ impl Core {
             cores: config.cores,
             config_version: version,
             hash_seed: shard.config().seed,
-            colocation: KeyColocation::new(
-                &settings.colocated_patterns,
-                shard.config().slot_map,
-                config.cores,
-            ),
+            colocation: shared
+                .colocation
+                .get_or_init(|| {
+                    KeyColocation::new(
+                        &settings.colocated_patterns,
+                        shard.config().slot_map,
+                        config.cores,
+                    )
+                })
+                .clone(),
             sessions: SessionTable::new(ReplyLimit::new(&settings, &shared.host)),
             peers: PeerLinks::new(
                 config.cores,
@@ -326,7 +331,6 @@ impl Core {
             self.run_backlog(now);
         }
         hold::release(self, now);
-        self.hold.load.end_turn(self.id, self.metrics.stats.turns_ns, now, &self.shared.holds);
         tiering::resume(self, now);
         self.serve_requests(now);
         self.resume_yielded_scripts(now);

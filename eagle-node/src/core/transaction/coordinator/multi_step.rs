@@ -360,7 +360,7 @@ impl Core {
             self.send_request(*to, request_id, conn, RequestKind::RunLocked, &context);
             let exchange = multi_step.running.as_ref().map(|running| &running.context.exchange);
             if let Some(values) = exchange.and_then(|exchange| exchange.copied_values.take()) {
-                let sent = self.peers.links[to.index()].outbox.growing.requests.last_mut();
+                let sent = self.peers.links[to.index()].outbox.growing().requests.last_mut();
                 sent.expect("it was just added").copied_values =
                     Some(Arc::new(CopiedValues(values.into())));
             }
