@@ -52,7 +52,10 @@ use crate::{
     release::state::FeatureState,
     script::library::LibrarySet,
     shared::{
-        budget::NodeMemoryBudget,
+        budget::{
+            NodeMemoryBudget,
+            physical::{PhysicalBudget, PhysicalMemory},
+        },
         client_memory::ClientMemory,
         cluster::ClusterState,
         command_memory::CommandMemory,
@@ -106,6 +109,8 @@ pub struct SharedState {
     pub client_pause: shutdown::ClientPause,
     /// The cores' memory usage against `maxmemory`.
     pub budget: NodeMemoryBudget,
+    /// Their usage against the physical budget.
+    pub physical_memory: PhysicalMemory,
     /// The keys that each of them would evict next.
     pub victims: Arc<eagle_shard::NodeVictims>,
     /// Their data against `pool-size-max`.
@@ -251,6 +256,19 @@ impl SharedState {
             - self.program_bytes.load(Ordering::Relaxed).min(maxmemory / PROGRAM_BYTES_DIVISOR)
     }
 
+    /// The physical budget. It is unlimited with tiering, where `maxmemory` is one itself.
+    pub(crate) fn physical_budget(&self, config: &Config) -> PhysicalBudget {
+        match config.tiering {
+            true => PhysicalBudget::default(),
+            false => self.physical_memory.budget(config.maxmemory, self.host.memory_bytes),
+        }
+    }
+
+    /// [`PhysicalBudget::buffer_bytes_max`] with the current configuration.
+    pub(crate) fn buffer_bytes_max(&self) -> u64 {
+        self.physical_budget(&self.config().1).buffer_bytes_max()
+    }
+
     /// The state at node startup. `seed` generates the run ID.
     #[must_use]
     pub fn new(config: Config, seed: u64, started_unix_ms: u64, started_mono_us: u64) -> Self {
@@ -274,6 +292,7 @@ impl SharedState {
             replication_id: SharedReplicationId::new(seed.rotate_left(32)),
             program_bytes: AtomicU64::new(0),
             budget: NodeMemoryBudget::default(),
+            physical_memory: PhysicalMemory::default(),
             pool_usage: Arc::default(),
             victims: Arc::default(),
             client_pause: shutdown::ClientPause::default(),
