@@ -12,7 +12,7 @@ use eagle_shard::{
     command::list::lmove::blocks_for_one_item,
     keyspace::change::EventClass,
     shard::{ExecOptions, Shard},
-    spec::{CommandGroup, CommandSpec, CommandTraits},
+    spec::{CommandGroup, CommandTraits},
 };
 
 use crate::{
@@ -140,7 +140,7 @@ impl ShardEngine {
             records_access: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
                 && (writes || !self.config.maxmemory_policy.counts_only_writes()),
             // A replica removes no expired keys: its primary decides which have expired.
-            removes_expired: writes || !source.is_client() || self.may_remove_expired(spec),
+            removes_expired: writes || !source.is_client() || self.may_remove_expired(context),
             is_replicated: !source.is_client(),
             ignores_limits: source.is_replayed(),
             counts_lookups: !is_auxiliary,
@@ -178,11 +178,23 @@ impl ShardEngine {
 
     /// Whether a read command removes the expired keys that it encounters.
     #[inline]
-    fn may_remove_expired(&self, spec: &CommandSpec) -> bool {
+    fn may_remove_expired(&self, context: &RequestContext<'_>) -> bool {
+        let spec = context.meta.spec;
+        if !self.locks.is_empty() && self.shares_locked_key(context) {
+            return false;
+        }
         // A keyless command does not check locks.
         let may_see_uncommitted =
             self.transactions.has_uncommitted_writes() && spec.keys.is_empty();
         !self.keeps_expired_keys && !may_see_uncommitted
+    }
+
+    /// Whether another reader has locked one of a command's keys. A sliced one would have to start
+    /// again without it, or reply with its data after its invalidation.
+    #[cold]
+    fn shares_locked_key(&self, context: &RequestContext<'_>) -> bool {
+        context.meta.scope.may_wait()
+            && context.key_hashes(self.hash_seed).any(|hash| self.locks.has_key_lock(hash))
     }
 
     /// Whether the command that just ran may have used keys that it does not name.

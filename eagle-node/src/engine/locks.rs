@@ -132,6 +132,11 @@ impl LockTable {
         self.is_all_exclusive || self.all_keys_readers > 0 || self.locked.contains_key(&key)
     }
 
+    /// Whether a key has a lock of its own.
+    pub(crate) fn has_key_lock(&self, key: u64) -> bool {
+        self.locked.contains_key(&key)
+    }
+
     /// Whether a key is locked exclusively.
     #[must_use]
     pub(crate) fn is_write_locked(&self, key: u64) -> bool {

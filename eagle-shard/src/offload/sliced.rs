@@ -9,8 +9,8 @@
 //! ```
 //!
 //! - The time stands still for the command, so no key expires for it.
-//! - Another reader may still remove an expired key or field. Then the command starts again, in one
-//!   piece. So does any command that lacks something for its slices, such as memory.
+//! - A reader with locks of its own may still remove an expired key or field. Then the command
+//!   starts again, in one piece. So does any command that lacks something for its slices.
 //! - Each slice fetches its own cold records, and waits for them.
 
 use std::{fmt, mem};
@@ -246,6 +246,10 @@ impl SlicedCommand {
             (SliceStage::Removing(plan), error) if error.is_none() || self.reply_bytes > 0 => {
                 header = plan.header();
             }
+            (SliceStage::Removing(plan), Some(error)) if plan.has_removed() => {
+                let note = b" (a part of the elements was removed)\r\n".as_slice();
+                return Some(vec![[error.trim_ascii_end(), note].concat()]);
+            }
             (_, Some(error)) => return Some(vec![error]),
             (SliceStage::Reading(plan), _) => {
                 plan.write_header(&mut Reply::new(&mut header, self.request.protocol));
@@ -376,13 +380,6 @@ impl Shard {
         let copies = match &command.stage {
             SliceStage::Exporting(values, ..) => {
                 values.iter().flat_map(|it| &it.slices).map(|it| it.as_bytes().len()).sum()
-            }
-            _ if matches!(
-                request.spec.work,
-                WorkBound::ReadCursor(_) | WorkBound::RemovalCursor(_)
-            ) =>
-            {
-                return 0;
             }
             _ => self.estimate_keys(&call, request.local_keys()).copy_bytes.min(all_bytes),
         };

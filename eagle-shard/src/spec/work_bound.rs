@@ -33,3 +33,11 @@ pub enum WorkBound {
     /// Nothing. `deploy/manual/large-values.md` must list it.
     Unbounded,
 }
+
+impl WorkBound {
+    /// Whether a long command works on its value in place, without a copy or a thread.
+    #[must_use]
+    pub const fn is_cursor(self) -> bool {
+        matches!(self, Self::ReadCursor(_) | Self::RemovalCursor(_))
+    }
+}

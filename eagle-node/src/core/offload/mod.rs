@@ -67,7 +67,7 @@ const FREE_BYTES_PER_TURN: usize = 2 << 20;
 /// The maximum buffers queued for incremental freeing. Further ones are freed immediately.
 const GARBAGE_BUFFERS_MAX: usize = 4;
 
-/// The maximum running commands per core. With two, a short one can overtake a long one.
+/// The maximum running commands of each queue. With two, a short one can overtake a long one.
 const RUNNING_MAX: usize = 2;
 
 /// The error of a command that cannot be queued.
@@ -81,6 +81,9 @@ pub(crate) struct OffloadQueue {
     queued: VecDeque<u32>,
     /// How many permits are taken.
     running: usize,
+    /// The same for cursors. They need no thread and no copy, so they wait for neither.
+    queued_cursors: VecDeque<u32>,
+    running_cursors: usize,
     /// How many writes have not replied, whether they have started or not.
     writes: usize,
     /// Something has changed, so the first queued command may be able to start.
@@ -90,7 +93,7 @@ pub(crate) struct OffloadQueue {
 impl OffloadQueue {
     /// Whether a command has started, and may still read its values.
     pub(crate) const fn has_running(&self) -> bool {
-        self.running > 0
+        self.running + self.running_cursors > 0
     }
 
     /// Whether a write is unfinished, even if its client has gone.
@@ -252,7 +255,10 @@ impl OngoingWork {
     fn schedule_offload(&mut self, index: u32, request: OffloadedRequest, stage: OffloadStage) {
         match &stage {
             OffloadStage::Queued(_) | OffloadStage::QueuedSliced(_) => {
-                self.offloads.queued.push_back(index);
+                match request.request.meta.spec.work.is_cursor() {
+                    true => self.offloads.queued_cursors.push_back(index),
+                    false => self.offloads.queued.push_back(index),
+                }
                 self.offloads.may_start = true;
             }
             OffloadStage::Running(job) => {
@@ -420,6 +426,14 @@ impl Core {
     #[cold]
     pub(crate) fn start_offloads(&mut self, now: TurnTime) {
         self.ongoing.offloads.may_start = false;
+        while self.ongoing.offloads.running_cursors < RUNNING_MAX
+            && let Some(index) = self.ongoing.offloads.queued_cursors.pop_front()
+        {
+            let memory = self.shared.command_memory.offloads.reserve(0);
+            self.ongoing.offloads.running_cursors += 1;
+            self.ongoing
+                .start_offload(index, OffloadPermit { _memory: memory, shared_until_us: None });
+        }
         while self.ongoing.offloads.running < RUNNING_MAX
             && let Some(&index) = self.ongoing.offloads.queued.front()
         {
@@ -433,12 +447,7 @@ impl Core {
             // A command that needs more than the limit runs alone.
             let limit = (self.client_memory_limit() / 2).max(bytes);
             let reserve = || memory.offloads.try_reserve(bytes, limit);
-            let reserved = match bytes {
-                // A cursor copies nothing, so it does not wait for the copies of other cores.
-                0 => Some(memory.offloads.reserve(0)),
-                _ => memory.offload_order.poll(queued_us, reserve),
-            };
-            let Some(memory) = reserved else {
+            let Some(memory) = memory.offload_order.poll(queued_us, reserve) else {
                 return self.ongoing.schedule_memory_retry(now);
             };
             self.ongoing.offloads.queued.pop_front();
@@ -625,8 +634,12 @@ impl Core {
     fn release_offload(&mut self, index: u32, mut request: OffloadedRequest, now: TurnTime) {
         self.ongoing.fan_outs.remove(index as usize);
         let offloads = &mut self.ongoing.offloads;
-        offloads.running -= usize::from(request.permit.take().is_some());
-        offloads.may_start = !offloads.queued.is_empty();
+        let running = match request.request.meta.spec.work.is_cursor() {
+            true => &mut offloads.running_cursors,
+            false => &mut offloads.running,
+        };
+        *running -= usize::from(request.permit.take().is_some());
+        offloads.may_start = !offloads.queued.is_empty() || !offloads.queued_cursors.is_empty();
         offloads.writes -= usize::from(request.request.meta.spec.writes());
         if !request.request.meta.scope.is_locked() {
             self.engine.locks.unlock(&request.keys);

@@ -220,6 +220,9 @@ impl Core {
             reply_bytes_max: command.request.reply_limit,
             now: TurnTime { unix: command.request.now, ..now },
         };
+        // The lock of a reader must not keep that reader from removing expired keys.
+        let is_plain_read = meta.scope.may_wait() && !meta.spec.writes();
+        let context = if is_plain_read { context.started() } else { context };
         self.engine.replication.prepared_effect = effect.filter(|_| !command.is_in_one_piece());
         let end = |shard: &mut Shard, call: &mut Call<'_>, options: ExecOptions| {
             shard.end_sliced(call, ExecOptions { may_offload: false, ..options }, &mut command);

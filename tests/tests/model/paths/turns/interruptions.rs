@@ -292,6 +292,18 @@ fn only_the_clients_of_its_key_wait_for_a_sliced_write() {
 }
 
 #[test]
+fn a_cursor_does_not_wait_for_commands_on_threads() {
+    // Two of those take all of their permits.
+    let (mut sim, [first, second, third]) = shard_with(CommandGroup::Set);
+    call(&mut sim, third, &create_large(CommandGroup::Set, "other", 0, LEN));
+    for client in [first, second] {
+        sim.deliver_in_turn(client, &encode_all(&[words("DUMP k")]));
+    }
+    call(&mut sim, third, &[words("SPOP other 50")]);
+    assert!([first, second].iter().all(|client| sim.connection(*client).received.is_empty()));
+}
+
+#[test]
 fn overlapping_long_reads_starve_no_writer() {
     // Two readers pipeline so that one of them would always have the key locked.
     for write in ["SADD k new", "SWAPDB 1 2"] {
@@ -314,7 +326,7 @@ fn overlapping_long_reads_starve_no_writer() {
 
 #[test]
 fn a_long_read_is_whole_although_its_data_expires() {
-    // Another reader removes the key, or a field. The order is that of a read in one piece.
+    // Another reader finds the key or a field expired. The order is that of a read in one piece.
     for (expire, remove) in
         [("EXPIRE k 9", "EXISTS k"), ("HEXPIRE k 9 FIELDS 1 field:7", "HGET k field:7")]
     {
@@ -330,6 +342,6 @@ fn a_long_read_is_whole_although_its_data_expires() {
         sim.wall_clock = Some(UnixMs(sim.now().unix.0 + 10_000));
         run(&mut sim, remove);
         let reply = format!("[{}]", show(&parse_all(&receive(&mut sim, reader, 1))[0]));
-        assert!(reply == before || reply == in_one_piece(&mut sim), "{expire}");
+        assert!(reply == before, "{expire}");
     }
 }
