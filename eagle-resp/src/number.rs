@@ -5,8 +5,7 @@
 //! Redis 7.2 ([`format_f64`]). `INCRBYFLOAT` and `HINCRBYFLOAT` calculate in x87's 80-bit format
 //! ([`LongDouble`]).
 
-use rustc_apfloat::Float;
-use rustc_apfloat::ieee::Double;
+use rustc_apfloat::{Float, ieee::Double};
 
 mod hex;
 mod long_double;
@@ -32,7 +31,11 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 pub fn parse_u64(text: &[u8]) -> Option<u64> {
     match text {
         [b'0'] => Some(0),
-        [b'1'..=b'9', ..] if text.len() <= 20 => text.iter().try_fold(0u64, |n, byte| {
+        // So few digits cannot overflow.
+        [b'1'..=b'9', ..] if text.len() < 20 => text
+            .iter()
+            .try_fold(0, |n, byte| byte.is_ascii_digit().then(|| 10 * n + u64::from(byte - b'0'))),
+        [b'1'..=b'9', ..] if text.len() == 20 => text.iter().try_fold(0u64, |n, byte| {
             let digit = byte.wrapping_sub(b'0');
             (digit <= 9).then_some(n)?.checked_mul(10)?.checked_add(u64::from(digit))
         }),
@@ -48,6 +51,13 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
     if let Some(integer) = parse_i64(text) {
         return Some(integer as f64);
     }
+    // Up to 15 digits and their divisor are exact, so the quotient is rounded only once.
+    if text.len() <= 15
+        && let Some((digits, divisor)) = parse_fraction(text)
+    {
+        let magnitude = digits as i64 as f64 / divisor.cast_signed() as f64;
+        return Some(if text[0] == b'-' { -magnitude } else { magnitude });
+    }
     if hex::has_prefix(text) {
         return hex::parse::<Double>(text).map(|n| f64::from_bits(n.to_bits() as u64));
     }
@@ -59,6 +69,28 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
     }
     let n: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     (n.is_finite() && (n != 0.0 || is_literal_zero(text))).then_some(n)
+}
+
+/// The magnitude of a number without an exponent, as its digits and a power of ten that divides
+/// them. `None` unless it has 1 to 18 digits before an optional point, and up to 18 after it.
+#[inline]
+fn parse_fraction(text: &[u8]) -> Option<(u128, u64)> {
+    const DIGITS_MAX: usize = 18;
+    let take_digits = |text: &mut &[u8]| {
+        let (mut number, mut power) = (0, 1_u64);
+        for _ in 0..DIGITS_MAX {
+            let [digit @ b'0'..=b'9', rest @ ..] = *text else { break };
+            (number, power, *text) = (10 * number + u64::from(digit - b'0'), 10 * power, rest);
+        }
+        (u128::from(number), power)
+    };
+    let mut rest = strip_sign(text);
+    let (whole, 10..) = take_digits(&mut rest) else { return None };
+    if !rest.is_empty() {
+        rest = rest.strip_prefix(b".")?;
+    }
+    let (fraction, divisor) = take_digits(&mut rest);
+    rest.is_empty().then(|| (whole * u128::from(divisor) + fraction, divisor))
 }
 
 /// Whether all of `text` is a decimal number. Sign, point and exponent are optional.
@@ -144,6 +176,24 @@ mod tests {
         assert_eq!(parse_u64(b"0"), Some(0));
         assert_eq!(parse_u64(b"-1"), None);
         assert_eq!(parse_u64(b"00"), None);
+    }
+
+    #[test]
+    fn fractions_are_rounded_as_with_an_exponent() {
+        // An exponent selects the general parsers. Binary fractions of many digits are ties.
+        let mut random = crate::test_random();
+        for _ in 0..20_000 {
+            let mut digits = || (random.u64(..) >> random.u32(..64)).to_string();
+            let (whole, any) = (digits(), digits());
+            let binary = format!("{:08}", 390_625 * random.u32(..256));
+            let nines = format!("{}.{}", (1_u64 << random.u32(..60)) - 1, "9".repeat(18));
+            for text in [format!("{whole}.{any}"), format!("-{whole}.{binary}"), nines, whole] {
+                let general = format!("{text}e0");
+                let (short, general) = (text.as_bytes(), general.as_bytes());
+                assert_eq!(parse_f64(short), parse_f64(general), "{text}");
+                assert_eq!(LongDouble::parse(short), LongDouble::parse(general), "{text}");
+            }
+        }
     }
 
     #[test]

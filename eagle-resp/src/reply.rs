@@ -429,6 +429,9 @@ impl<'a> Reply<'a> {
                 b'\r',
                 b'\n',
             ]);
+        } else if n < 1000 {
+            let [a, b, c] = [n / 100, n / 10 % 10, n % 10].map(|digit| b'0' + digit as u8);
+            self.out.extend_from_slice(&[kind, a, b, c, b'\r', b'\n']);
         } else {
             self.line(kind, itoa::Buffer::new().format(n).as_bytes());
         }

@@ -5,10 +5,12 @@
 //! with trailing zeros removed. A number is a sign, a 64-bit significand and an exponent: value =
 //! significand * 2^exponent. The accepted texts and the printed digits match those of Redis 7.2.
 
-use rustc_apfloat::ieee::{Double, X87DoubleExtended};
-use rustc_apfloat::{Float, FloatConvert, Round, Status};
+use rustc_apfloat::{
+    Float, FloatConvert, Round, Status,
+    ieee::{Double, X87DoubleExtended},
+};
 
-use super::{hex, is_decimal, is_literal_zero, parse_infinity};
+use super::{hex, is_decimal, is_literal_zero, parse_fraction, parse_infinity};
 
 /// The longest text that Redis parses as a long double, in bytes.
 const TEXT_LEN_MAX: usize = 5 * 1024 - 1;
@@ -32,6 +34,9 @@ impl LongDouble {
         if text.len() > TEXT_LEN_MAX {
             return None;
         }
+        if let Some((digits @ 1.., divisor)) = parse_fraction(text) {
+            return Some(Self::from_quotient(text[0] == b'-', digits, divisor));
+        }
         if hex::has_prefix(text) {
             return hex::parse(text).map(Self);
         }
@@ -47,6 +52,21 @@ impl LongDouble {
         let is_out_of_range = parsed.status.contains(Status::OVERFLOW)
             || parsed.value.is_zero() && !is_literal_zero(text.as_bytes());
         (!is_out_of_range).then_some(Self(parsed.value))
+    }
+
+    /// Rounds a quotient of positive numbers. The divisor is below 2^60, so one division gives more
+    /// bits than a significand has.
+    fn from_quotient(is_negative: bool, dividend: u128, divisor: u64) -> Self {
+        let (shift, divisor) = (dividend.leading_zeros(), u128::from(divisor));
+        let quotient = (dividend << shift) / divisor;
+        let is_inexact = quotient * divisor != dividend << shift;
+        let bits = quotient << quotient.leading_zeros() | u128::from(is_inexact);
+        let (kept, lost) = (bits >> 64, bits as u64);
+        let rounded = kept + u128::from(lost > 1 << 63 || lost == 1 << 63 && kept % 2 == 1);
+        let carry = (rounded >> 64) as u32;
+        let exponent = EXPONENT_BIAS.unsigned_abs() + quotient.ilog2() + carry - shift;
+        let high = u128::from(is_negative) << 15 | u128::from(exponent);
+        Self(X87DoubleExtended::from_bits(high << 64 | rounded >> carry))
     }
 
     /// The same number, which must not be NaN.
