@@ -143,6 +143,23 @@ fn clients_are_served_in_the_order_in_which_they_came() {
 }
 
 #[test]
+fn a_pop_that_finds_data_needs_no_message_and_overtakes_no_client() {
+    // The second key has an item, so the pipeline continues.
+    let mut fixture = TestNode::new(1, Config::default());
+    let client = fixture.connect(0);
+    let replies = fixture.send(client, b"RPUSH a x\r\nBLPOP b a 0\r\nLLEN a\r\n".to_vec());
+    assert_eq!(replies, format!(":1\r\n{}:0\r\n", pop_reply("a", "x")));
+    assert!(fixture.call(client, "INFO everything").contains("commands_of_other_cores:0\r\n"));
+    // The first item is for the earlier client, and the last pop finds none.
+    let earlier = connect_blocked(&mut fixture, 0, "BLPOP a 0");
+    let replies = fixture.send(client, b"RPUSH a x y\r\nBLPOP a 0\r\nBLPOP a 0\r\n".to_vec());
+    assert_eq!(replies, format!(":2\r\n{}", pop_reply("a", "y")));
+    assert_eq!(fixture.read(earlier), pop_reply("a", "x"));
+    fixture.call(earlier, "RPUSH a z");
+    assert_eq!(fixture.read(client), pop_reply("a", "z"));
+}
+
+#[test]
 fn group_readers_are_unblocked_when_the_group_is_removed() {
     // The group goes when the stream is removed, overwritten with another type or expires.
     // Rewinding a group serves no client until the next entry arrives.

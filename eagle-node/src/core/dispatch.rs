@@ -76,7 +76,7 @@ const PROTECTED_MODE_DENIED: &str = "DENIED EagleDB is running in protected mode
 /// An `EXEC` with up to this many commands is short.
 const SHORT_EXEC_COMMANDS: usize = 8;
 /// The maximum capacity of the reply buffer that a core reuses for node commands.
-const SCRATCH_CAPACITY_MAX: usize = 64 << 10;
+pub(super) const SCRATCH_CAPACITY_MAX: usize = 64 << 10;
 
 /// The result of executing a connection's input.
 pub(crate) struct RunProgress {

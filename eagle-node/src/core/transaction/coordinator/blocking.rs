@@ -1,6 +1,7 @@
 //! Blocking commands, as seen from their client's core.
 //!
 //! ```text
+//!  data on this shard      it runs at once
 //!  keys on one shard       request ─▶ the shard runs it, or queues the client ─▶ the reply
 //!  keys on several shards  no data on any ─▶ block on each ─▶ all respond ─▶ retry
 //! ```
@@ -30,14 +31,16 @@ use crate::{
         Core,
         blocked::{table::WakeOn, unblock::UnblockMode},
         connection::Session,
-        dispatch::context::DispatchFlow,
+        dispatch::{SCRATCH_CAPACITY_MAX, context::DispatchFlow},
         hold,
         locks::LockedKeys,
         rpc::message::WOULD_BLOCK,
+        tiering,
         transaction::fan_out::{FanOut, FanOutFailure, FanOutKind, FanOutTable},
     },
-    engine::request::{
-        PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, WakeReason,
+    engine::{
+        execute::{ExecOutcome, NoReply},
+        request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, WakeReason},
     },
     origin::{CoreId, TurnTime},
     table,
@@ -46,6 +49,50 @@ use crate::{
 /// Whether a command's arguments are keys to pop from, and then a timeout (`BRPOP`).
 fn pops_one_item(spec: &CommandSpec) -> bool {
     spec.route == CommandRoute::Keys(MultiKeyPlan::BlockingPop) && spec.keys[0].first == 1
+}
+
+/// Runs a pop whose key exists on this core's shard, so that its pipeline need not stop. Returns
+/// false, without a reply, if it may have to wait for anything.
+fn pop_at_once(core: &mut Core, session: &mut Session, context: &RequestContext<'_>) -> bool {
+    let RequestContext { meta, args, now, .. } = *context;
+    let sources = match meta.spec.route {
+        CommandRoute::Keys(MultiKeyPlan::BlockingPop) => usize::MAX,
+        CommandRoute::Keys(MultiKeyPlan::BlockingMove) if moves_one_item(meta.spec) => 1,
+        _ => return false,
+    };
+    let exists = |key| core.engine.shard.type_of(meta.db, core.hash_key(key), now.unix).is_some();
+    // Clients that have blocked earlier go first, also if their requests are not served yet.
+    if core.ongoing.blocked_clients.has_ready_keys()
+        || !core.peers.links[core.id.index()].outbox.is_empty()
+        || !core.engine.locks.is_empty()
+        || tiering::is_active(core)
+        || session.replies.has_pending_effects()
+        || session.replies.is_muted()
+        || !meta.spec.key_indices(args).take(sources).filter_map(|at| args.get(at)).any(exists)
+    {
+        return false;
+    }
+    let mut reply = std::mem::take(&mut core.reply_scratch);
+    reply.clear();
+    let executed = core.execute(Some((core.id, session.conn)), context, &mut reply);
+    match executed {
+        Ok(ExecOutcome { block_ms: None, durable_position }) => {
+            session.replies.write_ready(|out| {
+                out.extend_from_slice(&reply);
+                durable_position
+            })
+        }
+        Err(NoReply::Truncated) => core.handle_truncated_reply(session, false),
+        // Admission may have evicted the key.
+        Ok(_) | Err(NoReply::Stalled | NoReply::NeedsOffload) => return false,
+    }
+    if reply.capacity() <= SCRATCH_CAPACITY_MAX {
+        core.reply_scratch = reply;
+    }
+    if core.can_serve_blocked() {
+        core.serve_ready_keys(now);
+    }
+    true
 }
 
 impl FanOutTable {
@@ -63,6 +110,9 @@ impl Core {
         context: &RequestContext<'_>,
         owner: CoreId,
     ) -> DispatchFlow {
+        if owner == self.id && pop_at_once(self, session, context) {
+            return DispatchFlow::Next;
+        }
         let fan_out_kind = FanOutKind::Blocking { since_us: context.now.mono_us };
         // It awaits one response, and the session runs nothing else meanwhile.
         let fan_out = self.begin_fan_out(session, context, fan_out_kind, 1, true);
