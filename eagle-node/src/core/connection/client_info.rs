@@ -1,7 +1,5 @@
 //! Formats a client as one line of text, for `CLIENT LIST`, the ACL log and the slow log.
 
-use std::fmt::Write as _;
-
 use super::Session;
 use crate::{
     core::{notify::tables::TrackingMode, rpc::report::SubscriptionKind},
@@ -17,47 +15,57 @@ pub(crate) fn client_info(session: &Session, now: TurnTime) -> String {
 /// The fields are in the order of Redis 7.4, followed by Redis 8's traffic counters. An idle
 /// connection holds no buffers, so those fields are 0.
 pub(crate) fn format_client_info(session: &Session, command: &str, now: TurnTime) -> String {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let mut line = String::with_capacity(400);
-    let _ = writeln!(
-        line,
-        "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={} db={} sub={} psub={} ssub={} \
-         multi={} watch={} qbuf={} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 \
-         omem={} tot-mem={} events=r cmd={} user={} redir={} resp={} lib-name={} lib-ver={} \
-         tot-net-in={} tot-net-out={} tot-cmds={} core={}",
-        session.id,
-        remote_address(&session.peer),
-        local_address(&session.peer),
-        session.fd,
-        text(&session.identity.name),
-        seconds_since(session.activity.created_us, now),
-        seconds_since(session.activity.active_us, now),
-        flags(session),
-        session.db.0,
-        session.subscription_count(SubscriptionKind::Channel),
-        session.subscription_count(SubscriptionKind::Pattern),
-        session.subscription_count(SubscriptionKind::Shard),
-        session.queued_count().map_or_else(|| "-1".to_owned(), |count| count.to_string()),
-        session.watched_keys.len(),
-        session.query_bytes(),
-        session.unsent_bytes(),
-        session.unsent_bytes(),
-        session.total_memory(),
-        command,
-        text(session.user.name()),
-        session.tracking_redirect_id(),
-        match session.protocol {
-            eagle_resp::Protocol::Resp2 => 2,
-            eagle_resp::Protocol::Resp3 => 3,
-        },
-        text(&session.identity.lib_name),
-        text(&session.identity.lib_ver),
-        session.activity.bytes_in,
-        session.activity.bytes_out,
-        session.activity.commands,
-        session.core.0,
-    );
-    line
+    let mut line = InfoLine(String::with_capacity(400));
+    line.number("id=", session.id)
+        .text(" addr=", &remote_address(&session.peer))
+        .text(" laddr=", &local_address(&session.peer))
+        .number(" fd=", session.fd)
+        .bytes(" name=", &session.identity.name)
+        .number(" age=", seconds_since(session.activity.created_us, now))
+        .number(" idle=", seconds_since(session.activity.active_us, now))
+        .text(" flags=", &flags(session))
+        .number(" db=", session.db.0)
+        .number(" sub=", session.subscription_count(SubscriptionKind::Channel))
+        .number(" psub=", session.subscription_count(SubscriptionKind::Pattern))
+        .number(" ssub=", session.subscription_count(SubscriptionKind::Shard))
+        .number(" multi=", session.queued_count().map_or(-1, |count| count as i64))
+        .number(" watch=", session.watched_keys.len())
+        .number(" qbuf=", session.query_bytes())
+        .number(" qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=", session.unsent_bytes())
+        .number(" oll=0 omem=", session.unsent_bytes())
+        .number(" tot-mem=", session.total_memory())
+        .text(" events=r cmd=", command)
+        .bytes(" user=", session.user.name())
+        .number(" redir=", session.tracking_redirect_id())
+        .text(" resp=", if session.protocol == eagle_resp::Protocol::Resp3 { "3" } else { "2" })
+        .bytes(" lib-name=", &session.identity.lib_name)
+        .bytes(" lib-ver=", &session.identity.lib_ver)
+        .number(" tot-net-in=", session.activity.bytes_in)
+        .number(" tot-net-out=", session.activity.bytes_out)
+        .number(" tot-cmds=", session.activity.commands)
+        .number(" core=", session.core.0);
+    line.0 + "\n"
+}
+
+/// A line under construction. With `format!`, a list of thousands would stop its core for longer.
+struct InfoLine(String);
+
+impl InfoLine {
+    #[inline(always)]
+    fn text(&mut self, name: &str, value: &str) -> &mut Self {
+        self.0.push_str(name);
+        self.0.push_str(value);
+        self
+    }
+
+    fn bytes(&mut self, name: &str, value: &[u8]) -> &mut Self {
+        self.text(name, &String::from_utf8_lossy(value))
+    }
+
+    #[inline(always)]
+    fn number(&mut self, name: &str, value: impl itoa::Integer) -> &mut Self {
+        self.text(name, itoa::Buffer::new().format(value))
+    }
 }
 
 fn flags(session: &Session) -> String {

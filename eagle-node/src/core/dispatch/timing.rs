@@ -17,7 +17,7 @@ use crate::{
             call_times::CallTimer,
             hot_keys::HotKeys,
             slowlog::{self, CommandLogEntry, CommandLogKind},
-            timing::{CommandCost, SlowlogPart, is_transaction_control},
+            timing::{CommandCost, SlowlogPart, uses_only_session},
         },
         transaction::fan_out::{FanOut, FanOutTable},
     },
@@ -266,7 +266,7 @@ impl Core {
             || session.is_preparing();
         if let Some(timer) = timer
             && (!is_finished
-                || matches!(row.spec.run, CommandRunner::Node) && !is_transaction_control(row.spec))
+                || matches!(row.spec.run, CommandRunner::Node) && !uses_only_session(row.spec))
         {
             return self.end_long_dispatch_timer(session, row, timer, is_finished);
         }

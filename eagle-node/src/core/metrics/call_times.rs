@@ -14,7 +14,7 @@
 use eagle_resp::Args;
 use eagle_shard::spec::{CommandFlags, CommandRunner, CommandSpec, TimeClass};
 
-use super::timing::{Stopwatch, is_transaction_control};
+use super::timing::{Stopwatch, uses_only_session};
 use crate::{
     core::metrics::CoreMetrics,
     engine::request::{PeerRequest, RequestId},
@@ -168,7 +168,7 @@ impl CallTimes {
 fn takes_constant_time(spec: &CommandSpec) -> bool {
     matches!(spec.run, CommandRunner::Shard(_))
         && (spec.flags.contains(CommandFlags::FAST) || spec.time_class != TimeClass::Variable)
-        || is_transaction_control(spec)
+        || uses_only_session(spec)
 }
 
 impl CoreMetrics {

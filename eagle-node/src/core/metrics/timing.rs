@@ -255,12 +255,12 @@ fn is_quick(spec: &CommandSpec) -> bool {
         && (spec.flags.contains(CommandFlags::FAST)
             || spec.time_class != TimeClass::Variable
             || spec.traits.contains(CommandTraits::BOUNDED_BY_REPLY))
-        || is_transaction_control(spec)
+        || uses_only_session(spec)
 }
 
-/// Whether a command is `MULTI`, `DISCARD` or `UNWATCH`, which only change their session.
-pub(crate) fn is_transaction_control(spec: &CommandSpec) -> bool {
-    spec.group == CommandGroup::Transactions
+/// Whether a command is fast and uses only its session, as `PING` and `MULTI` do.
+pub(crate) fn uses_only_session(spec: &CommandSpec) -> bool {
+    matches!(spec.group, CommandGroup::Transactions | CommandGroup::Connection)
         && spec.flags.contains(CommandFlags::FAST)
         && spec.keys.is_empty()
 }
@@ -370,7 +370,8 @@ mod tests {
             ("hgetall", true),
             ("del", false),
             ("scan", false),
-            ("ping", false),
+            ("ping", true),
+            ("info", false),
         ] {
             assert_eq!(is_quick(table::spec_by_name(name)), quick, "{name}");
         }
