@@ -99,9 +99,17 @@ impl AggregatorKind {
         start: BucketEdge,
     ) {
         let (mut local, all) = (*state, samples.iter().copied());
+        // A finite sum has met no NaN and no overflow, so its samples need no checks.
+        if let (Avg | Sum, [sum, count, 0.0]) = (self, local.unwrap_or_default().values)
+            && let sum = samples.iter().fold(sum, |sum, sample| sum + sample.value)
+            && sum.is_finite()
+            && samples.len() > 1
+        {
+            let count = if self == Avg { count + samples.len() as f64 } else { count };
+            state.get_or_insert_default().values = [sum, count, 0.0];
+            return;
+        }
         match self {
-            Avg => all.for_each(|sample| Avg.add_one(&mut local, sample, start)),
-            Sum => all.for_each(|sample| Sum.add_one(&mut local, sample, start)),
             Min | Max | Spread => all.for_each(|sample| Spread.add_one(&mut local, sample, start)),
             _ => all.for_each(|sample| self.add_one(&mut local, sample, start)),
         }

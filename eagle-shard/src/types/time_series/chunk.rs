@@ -13,6 +13,8 @@
 //! Neighboring decimal fractions, such as 20.1 and 20.2, differ in nearly all bits. So a closed
 //! chunk in a pool may hold its values times a power of ten ([`ChunkEncoder::scale_decimals`]).
 
+use std::hint::select_unpredictable;
+
 use smallvec::SmallVec;
 
 const STEP_WIDTHS: [u32; 7] = [0, 5, 8, 11, 15, 32, 64];
@@ -107,7 +109,7 @@ impl ChunkEncoder {
 
 /// The samples of a chunk, which is followed by arbitrary ones. It ends at invalid bits.
 pub(super) const fn decode(start: u64, bytes: &[u8]) -> ChunkDecoder<'_> {
-    ChunkDecoder { bytes, at: 0, time: start, step: 0, value: 0, window: NO_WINDOW }
+    ChunkDecoder { bytes, at: 0, time: start, step: 0, value: 0, width: 0, trailing: 0 }
 }
 
 /// See [`decode`].
@@ -118,7 +120,9 @@ pub(super) struct ChunkDecoder<'a> {
     time: u64,
     step: u64,
     value: u64,
-    window: (u32, u32),
+    /// The bits of the window, and the zeros after it.
+    width: u32,
+    trailing: u32,
 }
 
 impl ChunkDecoder<'_> {
@@ -153,16 +157,22 @@ impl ChunkDecoder<'_> {
             (self.step, bits) = (self.step.wrapping_add(change), self.peek());
         }
         self.time = self.time.checked_add(self.step)?;
-        self.at += 1;
-        if bits & 1 == 1 {
-            self.at += 1;
-            if bits & 2 == 2 {
-                let leading = bits as u32 >> 2 & 31;
-                self.window = (leading, (63 - leading).checked_sub(bits as u32 >> 7 & 63)?);
-                self.at += WINDOW_HEADER_BITS as usize;
-            }
-            self.value ^= self.take_bits(width(self.window)) << self.window.1;
-        }
+        // Measurements make the three cases unpredictable, so they have no branches.
+        let (differs, is_new) = (bits as u32 & 1, bits & 3 == 3);
+        let (leading, extra) = (bits as u32 >> 2 & 31, bits as u32 >> 7 & 63);
+        let trailing = (63 - leading).wrapping_sub(extra);
+        self.width = select_unpredictable(is_new, extra + 1, self.width);
+        self.trailing = select_unpredictable(is_new, trailing, self.trailing);
+        let header = select_unpredictable(is_new, 2 + WINDOW_HEADER_BITS, 1 + differs);
+        let width = self.width & differs.wrapping_neg();
+        self.at += header as usize;
+        let xor = if header + width < PEEKED_BITS {
+            self.at += width as usize;
+            bits >> header & ((1 << width) - 1)
+        } else {
+            self.take_bits(width)
+        };
+        self.value ^= xor.checked_shl(self.trailing)?;
         Some(())
     }
 }

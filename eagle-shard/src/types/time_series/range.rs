@@ -306,7 +306,7 @@ impl<I: Iterator<Item = Vec<TimeSample>>> RunCursor<I> {
 
     /// Takes those of them that are before a time.
     fn take_before(&mut self, time: u64) -> &[TimeSample] {
-        let len = self.peek().iter().take_while(|sample| sample.time < time).count();
+        let len = self.peek().partition_point(|sample| sample.time < time);
         self.at += len;
         &self.run[self.at - len..self.at]
     }
