@@ -573,6 +573,13 @@ impl Log {
         prefetch_line(start.wrapping_add(64));
     }
 
+    /// Prefetches the further cache lines of a record that has about this size.
+    #[inline(always)]
+    pub fn prefetch_rest(&self, offset: PoolOffset, bytes: usize) {
+        let start = self.mapping.base().wrapping_add(offset.byte_offset() as usize);
+        (2..=bytes.div_ceil(64)).for_each(|line| prefetch_line(start.wrapping_add(64 * line)));
+    }
+
     /// Counts a record as dead because another one replaced it. If it was the last live record of
     /// its extent, the extent is freed.
     ///

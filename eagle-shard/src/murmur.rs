@@ -10,15 +10,14 @@ pub(crate) fn hash64(bytes: &[u8], seed: u64) -> u64 {
         hash = (hash ^ (word ^ word >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
     }
     if !rest.is_empty() {
-        let mut word = [0; 8];
-        word[..rest.len()].copy_from_slice(rest);
-        hash = (hash ^ u64::from_le_bytes(word)).wrapping_mul(FACTOR);
+        hash = (hash ^ partial_word(rest)).wrapping_mul(FACTOR);
     }
     hash = (hash ^ hash >> 47).wrapping_mul(FACTOR);
     hash ^ hash >> 47
 }
 
 /// `MurmurHash2`.
+#[inline]
 pub(crate) fn hash32(bytes: &[u8], seed: u32) -> u32 {
     const FACTOR: u32 = 0x5bd1_e995;
     let (words, rest) = bytes.as_chunks::<4>();
@@ -28,10 +27,14 @@ pub(crate) fn hash32(bytes: &[u8], seed: u32) -> u32 {
         hash = hash.wrapping_mul(FACTOR) ^ (word ^ word >> 24).wrapping_mul(FACTOR);
     }
     if !rest.is_empty() {
-        let mut word = [0; 4];
-        word[..rest.len()].copy_from_slice(rest);
-        hash = (hash ^ u32::from_le_bytes(word)).wrapping_mul(FACTOR);
+        hash = (hash ^ partial_word(rest) as u32).wrapping_mul(FACTOR);
     }
     hash = (hash ^ hash >> 13).wrapping_mul(FACTOR);
     hash ^ hash >> 15
+}
+
+/// Up to 8 bytes as a little-endian number. A load from a padded copy would stall the CPU.
+#[inline]
+fn partial_word(bytes: &[u8]) -> u64 {
+    bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte))
 }

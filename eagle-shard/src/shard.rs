@@ -28,7 +28,7 @@ use eagle_pmem::{
 use crate::{
     background::AgingPass,
     call::{Call, DbId, KeyRef, UnixMs},
-    dash::{DashCursor, HashedKey, LookupHint},
+    dash::{DashCursor, HashedKey, IndexEntry, LookupHint},
     error::Error,
     keyspace::{
         Database, change::ChangeList, change_counter::ChangeCounter, databases::DatabaseList,
@@ -534,13 +534,14 @@ impl Shard {
         self.databases[usize::from(db.0)].key_index.prefetch_entries(at);
     }
 
-    /// Third stage: prefetches the record that is most likely the key's.
+    /// Third stage: prefetches the record that is most likely the key's. Returns its entry if the
+    /// value may have further records ([`Self::prefetch_patches`]).
     #[inline]
-    pub fn prefetch_record(&self, db: DbId, at: LookupHint) {
-        if let Some(entry) = self.databases[usize::from(db.0)].key_index.likely_match(at) {
-            self.log.prefetch(offset_of(entry));
-            self.log.prefetch_dead_bitmap(offset_of(entry));
-        }
+    pub fn prefetch_record(&self, db: DbId, at: LookupHint) -> Option<IndexEntry> {
+        let entry = self.databases[usize::from(db.0)].key_index.likely_match(at)?;
+        self.log.prefetch(offset_of(entry));
+        self.log.prefetch_dead_bitmap(offset_of(entry));
+        (entry.tag() != ValueType::String.number()).then_some(entry)
     }
 
     /// The same for a record that will not be replaced.

@@ -88,16 +88,17 @@ impl Log {
     }
 
     /// Flags a record as part of the group, and provisionally as not its last.
-    #[cold]
+    #[inline]
     pub(super) fn add_to_group(&mut self, offset: PoolOffset) {
         *self.flags_mut(offset) |= record_header::MORE_IN_GROUP;
-        let sequence = self.extents.get(self.extent_of(offset)).sequence;
         if let Some(group) = &mut self.open_group {
             group.last_record = Some(offset);
-            group.first_record.get_or_insert((group.start_position, sequence));
+            let sequence = || self.extents.get(self.extents.id_of(offset.byte_offset())).sequence;
+            group.first_record.get_or_insert_with(|| (group.start_position, sequence()));
         }
     }
 
+    #[inline]
     pub(super) fn flags_mut(&mut self, offset: PoolOffset) -> &mut u8 {
         let at = offset.byte_offset() + record_header::FLAGS as u64;
         &mut self.mapping.bytes_mut(at..at + 1)[0]

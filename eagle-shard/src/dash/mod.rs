@@ -36,7 +36,7 @@ mod slots;
 mod tests;
 mod word;
 
-use std::cell::RefCell;
+use std::{cell::RefCell, ops::ControlFlow};
 
 pub use cursor::{CURSOR_BITS, DashCursor};
 pub use hash::{HashedKey, KeyHash};
@@ -298,6 +298,25 @@ impl Dash {
             (0..).zip(segment.buckets()).map(move |(number, bucket)| (id, number, bucket))
         });
         EntryIter { buckets, current: (0, 0, &Bucket::EMPTY), rest: EntrySet::default() }
+    }
+
+    /// Visits the entries in the order of [`Self::iter`], a few dozen at a time.
+    pub(crate) fn try_for_each_batch(
+        &self,
+        emit: &mut dyn FnMut(&[IndexEntry]) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        const BATCH_LEN_MIN: usize = 32;
+        let (mut batch, mut len) = ([IndexEntry::new(1, 0); BATCH_LEN_MIN + BUCKET_ENTRIES], 0);
+        for bucket in self.segments.iter().flat_map(Segment::buckets) {
+            for index in bucket.occupied() {
+                batch[len] = bucket.entry(index);
+                len += 1;
+            }
+            if len >= BATCH_LEN_MIN {
+                emit(&batch[..std::mem::take(&mut len)])?;
+            }
+        }
+        emit(&batch[..len])
     }
 
     /// The entries of one segment; none if it does not exist.

@@ -107,6 +107,12 @@ impl SearchArea {
             ShapeSize::Polygon(ref vertices) => {
                 polygon_contains(vertices, point).then(|| distance_m(self.center, point))
             }
+            // This needs no trigonometry. The meter covers all rounding.
+            ShapeSize::Circle(radius)
+                if latitude_distance_m(self.center, point) > radius * self.unit_m + 1.0 =>
+            {
+                None
+            }
             ShapeSize::Circle(radius) => {
                 let distance = distance_m(self.center, point);
                 (distance <= radius * self.unit_m).then_some(distance)

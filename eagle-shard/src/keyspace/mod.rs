@@ -115,6 +115,7 @@ pub(crate) fn keys_equal(one: &[u8], other: &[u8]) -> bool {
         (None, None) if one.len() >= 4 => {
             one.last_chunk::<4>() == other.last_chunk() && one[..4] == other[..4]
         }
+        (None, None) => one.iter().eq(other),
         _ => one == other,
     }
 }

@@ -1,6 +1,8 @@
 //! Iteration that prefetches records, so that their cache misses overlap. An index lists records
 //! in another order than the log stores them, so each read would otherwise wait for memory.
 
+use std::ops::ControlFlow;
+
 use eagle_pmem::{Log, PoolOffset};
 use smallvec::SmallVec;
 
@@ -47,6 +49,22 @@ impl<I: Iterator<Item: Copy>, F: Fn(I::Item) -> PoolOffset> Iterator for Prefetc
         self.next += 1;
         Some(item)
     }
+}
+
+/// Visits all entries of a table. Unlike an iterator, it keeps its state in registers.
+#[inline]
+pub(crate) fn visit_prefetched(
+    log: &Log,
+    table: &Dash,
+    mut emit: impl FnMut(IndexEntry) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    table.try_for_each_batch(&mut |batch| {
+        batch.iter().for_each(|entry| log.prefetch(offset_of(*entry)));
+        for entry in batch {
+            emit(*entry)?;
+        }
+        ControlFlow::Continue(())
+    })
 }
 
 /// Like [`Dash::scan`], but it prefetches all records of the bucket before it visits the first.

@@ -209,7 +209,7 @@ impl Shard {
     ) -> Result<usize, Error> {
         let had_long_items = matches!(base, RewriteBase::Encoding(old) if self.has_long_items(old));
         let base = if let RewriteBase::Entries(found) = base { Some(found) } else { None };
-        let mut editor = std::mem::take(&mut self.packed_editor);
+        let mut editor = self.packed_editor.take();
         self.load_packed(&mut editor, base);
         let before = editor.packed().len();
         let (limits, is_long) =
@@ -305,7 +305,7 @@ impl Shard {
         if let Some(removed) = self.patch_remove(type_info, db, key, found, items.clone())? {
             return Ok(removed);
         }
-        let mut editor = std::mem::take(&mut self.packed_editor);
+        let mut editor = self.packed_editor.take();
         self.load_packed(&mut editor, Some(found));
         let before = editor.packed().len();
         for item in items {
@@ -399,9 +399,7 @@ impl Shard {
         let counts = self.load_patch(found, &mut builder).as_ref().and_then(|base| {
             let before = builder.len();
             for item in items {
-                if let Some((number, _)) =
-                    builder.patched(base).find(item, type_info.items_per_entry)
-                {
+                if let Some(number) = builder.find(base, item, type_info.items_per_entry) {
                     builder.splice(number, type_info.items_per_entry, &[]);
                 }
                 if builder.is_too_large() {
@@ -683,9 +681,8 @@ fn patch<'p>(
     }
     let before = builder.len();
     for (item, value) in entries {
-        let patched = builder.patched(base);
-        match (patched.find(item, 2), patched.len()) {
-            (Some((number, _)), _) => builder.splice(number + 1, 1, &[value]),
+        match (builder.find(base, item, 2), builder.len()) {
+            (Some(number), _) => builder.set_value(number, value),
             (None, len) if len + 2 <= packed::ITEMS_MAX => {
                 builder.splice(len, 0, &[item, value]);
             }

@@ -82,7 +82,7 @@ pub(crate) struct ElementRef<'a> {
 }
 
 impl<'a> ElementRef<'a> {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read(log: &'a Log, entry: IndexEntry) -> Self {
         Self { record: log.read(offset_of(entry)), entry }
     }
@@ -200,6 +200,7 @@ impl ElementTable {
         &self.field_index
     }
 
+    #[inline(always)]
     pub(crate) fn hash_field(&self, field: &[u8]) -> HashedKey {
         HashedKey::of_element(KeyHash::of(self.seed, field))
     }
@@ -642,7 +643,7 @@ fn compare<'l>(log: &'l Log, item: &'l [u8]) -> impl Fn(PoolOffset) -> Ordering 
 /// Compares bytes. Items that tie in their rank keys mostly share a long prefix, but are too short
 /// for a call of `memcmp` to pay.
 #[inline]
-fn compare_items(mut one: &[u8], mut other: &[u8]) -> Ordering {
+pub(super) fn compare_items(mut one: &[u8], mut other: &[u8]) -> Ordering {
     while let (Some((word, rest)), Some((other_word, other_rest))) =
         (one.split_first_chunk(), other.split_first_chunk())
     {

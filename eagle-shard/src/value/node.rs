@@ -203,7 +203,10 @@ impl<'a> NodeView<'a> {
                 (PackedItems::from(self.value, HEADER_BYTES), self.live_from(from));
             while live != 0 {
                 let deleted = live.trailing_zeros();
-                let Some(item) = items.nth(deleted as usize) else { break };
+                if deleted > 0 {
+                    items.advance(deleted as usize);
+                }
+                let Some(item) = items.next() else { break };
                 emit((self.key, item))?;
                 live = live >> deleted >> 1;
             }

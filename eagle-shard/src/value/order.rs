@@ -78,7 +78,7 @@ impl ElementOrder {
     }
 
     /// The rank key of an entry.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn rank_key(self, item: &[u8], value: &[u8]) -> u64 {
         match self {
             Self::None => 0,
@@ -87,7 +87,7 @@ impl ElementOrder {
                 item.first_chunk().map_or(0, |position| u64::from_be_bytes(*position))
             }
             Self::Expiry => expiry_key(value),
-            Self::Name => u64::from_be_bytes(std::array::from_fn(|at| *item.get(at).unwrap_or(&0))),
+            Self::Name => name_key(item),
         }
     }
 
@@ -101,6 +101,11 @@ impl ElementOrder {
             Self::Name => true,
         }
     }
+}
+
+/// The first 8 bytes of a name, as a number that sorts as they do.
+fn name_key(name: &[u8]) -> u64 {
+    u64::from_be_bytes(std::array::from_fn(|at| *name.get(at).unwrap_or(&0)))
 }
 
 /// A number that sorts as the score does.

@@ -25,7 +25,7 @@ use eagle_pmem::RecordKind;
 
 use super::{
     integer::PackedInt,
-    patch::{LEVELS_VERSION, PatchStack, PatchedView, split::is_split},
+    patch::{LEVELS_VERSION, PatchedView, split::is_split},
 };
 use crate::{
     call::{DbId, KeyRef, UnixMs},
@@ -314,7 +314,7 @@ impl<'a> PackedItems<'a> {
 impl<'a> Iterator for PackedItems<'a> {
     type Item = &'a [u8];
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<&'a [u8]> {
         if self.next == self.bytes.len() {
             return None;
@@ -335,13 +335,18 @@ impl<'a> Iterator for PackedItems<'a> {
 #[inline]
 pub(crate) fn is_same_item(item: &[u8], other: &[u8]) -> bool {
     item.len() == other.len()
-        && match item.first_chunk::<8>() {
-            Some(first) => {
-                item.last_chunk::<8>() == other.last_chunk() && Some(first) == other.first_chunk()
-            }
-            None => item.last() == other.last() && item.first() == other.first(),
+        && match item.len() {
+            0 => true,
+            len @ 1..4 => has_same_ends::<1>(item, other) && item[len / 2] == other[len / 2],
+            4..8 => has_same_ends::<4>(item, other),
+            len => has_same_ends::<8>(item, other) && (len <= 16 || item == other),
         }
-        && item == other
+}
+
+#[inline(always)]
+fn has_same_ends<const LEN: usize>(item: &[u8], other: &[u8]) -> bool {
+    item.last_chunk::<LEN>() == other.last_chunk()
+        && item.first_chunk::<LEN>() == other.first_chunk()
 }
 
 /// The number and the size of some leading pairs that have the lengths of the first, and do not
@@ -353,16 +358,21 @@ fn uniform_pairs_without(bytes: &[u8], wanted: &[u8]) -> (usize, usize) {
     let Some(value_len) = short_len(value_at) else { return (0, 0) };
     let stride = value_at + 1 + usize::from(value_len);
     // One word has the last 8 bytes of a field, or all of a shorter one.
-    let (word_at, tail) = (1 + wanted.len().saturating_sub(8), wanted.iter().rev().take(8));
-    let (word, mask) =
-        tail.fold((0, 0), |(word, mask), byte| (word << 8 | u64::from(*byte), mask << 8 | 255));
+    let (word_at, tail) = (1 + wanted.len().saturating_sub(8), wanted.iter().rev());
+    let (word, mask) = match wanted.last_chunk() {
+        Some(word) => (u64::from_le_bytes(*word), u64::MAX),
+        None => {
+            tail.fold((0, 0), |(word, mask), byte| (word << 8 | u64::from(*byte), mask << 8 | 255))
+        }
+    };
     let (word_at, word, mask) =
         if wanted.len() == usize::from(field_len) { (word_at, word, mask) } else { (0, 1, 0) };
     let (mut rest, mut pairs) = (bytes, 0);
-    while rest.len() >= stride + 8
-        && rest[0] == field_len
-        && rest[value_at] == value_len
-        && rest[word_at..].first_chunk().is_some_and(|it| u64::from_le_bytes(*it) & mask != word)
+    // A window of constant length needs no further bounds checks.
+    while let Some(pair) = rest.get(..stride + 8)
+        && pair[0] == field_len
+        && pair[value_at] == value_len
+        && pair[word_at..].first_chunk().is_some_and(|it| u64::from_le_bytes(*it) & mask != word)
     {
         (rest, pairs) = (&rest[stride..], pairs + 1);
     }
@@ -463,6 +473,18 @@ pub(crate) fn read_u16(bytes: &[u8], at: usize) -> usize {
     usize::from(u16::from_le_bytes([bytes[at], bytes[at + 1]]))
 }
 
+/// Moves the bytes after a range, so that it has this length.
+#[inline]
+pub(super) fn resize_range(bytes: &mut Vec<u8>, range: Range<usize>, len: usize) {
+    let (old_len, end) = (bytes.len(), range.start + len);
+    if end != range.end {
+        let new_len = old_len - range.end + end;
+        bytes.resize(old_len.max(new_len), 0);
+        bytes.copy_within(range.end..old_len, end);
+        bytes.truncate(new_len);
+    }
+}
+
 /// A mutable copy of a packed collection, without spare bytes.
 pub(crate) struct PackedEditor {
     bytes: Vec<u8>,
@@ -475,6 +497,12 @@ impl Default for PackedEditor {
 }
 
 impl PackedEditor {
+    /// Moves it out until it is put back. Unlike `mem::take`, this allocates nothing.
+    #[inline]
+    pub(crate) fn take(&mut self) -> Self {
+        Self { bytes: std::mem::take(&mut self.bytes) }
+    }
+
     /// Begins with the items of `source`, or with none.
     pub(crate) fn begin(&mut self, source: Option<PackedView<'_>>) {
         self.bytes.clear();
@@ -534,8 +562,7 @@ impl PackedEditor {
     /// Adds an item at the end.
     #[inline]
     pub(crate) fn push(&mut self, item: &[u8]) {
-        let end = self.bytes.len();
-        self.splice(end..end, item);
+        write_item(&mut self.bytes, item);
         self.set_len(self.packed().len() + 1);
     }
 
@@ -545,7 +572,7 @@ impl PackedEditor {
         rest.advance(removed);
         let (end, len) = (rest.at(), self.packed().len() + items.len() - removed);
         let mut next = at;
-        self.resize_range(at..end, items.iter().map(|item| item_bytes(item)).sum());
+        resize_range(&mut self.bytes, at..end, items.iter().map(|item| item_bytes(item)).sum());
         for item in items {
             next = self.overwrite(next, item);
         }
@@ -571,17 +598,8 @@ impl PackedEditor {
 
     /// Writes an item with its length over a range of bytes.
     fn splice(&mut self, range: Range<usize>, item: &[u8]) {
-        self.resize_range(range.clone(), item_bytes(item));
+        resize_range(&mut self.bytes, range.clone(), item_bytes(item));
         self.overwrite(range.start, item);
-    }
-
-    /// Moves the bytes after a range, so that it has this length.
-    fn resize_range(&mut self, range: Range<usize>, len: usize) {
-        let (old_len, end) = (self.bytes.len(), range.start + len);
-        let new_len = old_len - range.end + end;
-        self.bytes.resize(old_len.max(new_len), 0);
-        self.bytes.copy_within(range.end..old_len, end);
-        self.bytes.truncate(new_len);
     }
 
     /// Writes an item with its length at an offset, and returns its end.
@@ -614,8 +632,10 @@ impl Shard {
         let len = editor.bytes.len();
         let spare_max = (len / SPARE_DIVISOR).min(SPARE_BYTES_MAX);
         let changed = old.filter(|found| found.value_type() == value_type);
-        let stack = old.map_or(PatchStack::new(&[]), |found| self.patch_stack(found));
-        let (old_len, was_patched) = (stack.bytes_from(0), stack.is_patched());
+        let (old_len, was_patched) = old.map_or((0, false), |found| {
+            let stack = self.patch_stack(found);
+            (stack.bytes_from(0), stack.is_patched())
+        });
         let is_compatible =
             |found: &FoundKey| found.value_type() == value_type && self.expiry(*found) == expiry;
         let old_len_max = len + (2 * spare_max).min(SPARE_BYTES_MAX);

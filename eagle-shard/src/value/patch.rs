@@ -206,6 +206,12 @@ pub(crate) fn base_id(record: Record<'_>) -> Option<CollectionId> {
     record.id().filter(|_| matches!(record.kind(), RecordKind::String | RecordKind::Packed))
 }
 
+/// The same, if the next change of the key may be a patch.
+#[inline]
+fn patchable_id(record: Record<'_>) -> Option<CollectionId> {
+    base_id(record).filter(|_| !split::is_renamed(record))
+}
+
 /// Whether an untrusted record is a valid body or patch. It has the tag of its key's record.
 pub(crate) fn is_valid(record: Record<'_>) -> bool {
     let (level, is_string) = (level_of(record), record.tag() == StringEncoding::Raw as u8);
@@ -239,7 +245,10 @@ impl Shard {
     #[inline]
     pub(crate) fn patch_stack(&self, found: FoundKey) -> PatchStack<'_> {
         let record = self.record(found);
-        self.patches.levels_of(&self.log, record).read(&self.log, record.value())
+        match base_id(record) {
+            Some(id) => self.patches.cached_levels(&self.log, id).read(&self.log, record.value()),
+            None => PatchStack::new(record.value()),
+        }
     }
 
     /// As [`PatchStack::next_slot`], for the stack that was read from `levels`.
@@ -256,9 +265,7 @@ impl Shard {
 
     /// The records below the next patch of a key; `None` if it cannot have patches.
     pub(crate) fn levels_to_patch(&self, found: FoundKey) -> Option<LevelOffsets> {
-        let record = self.record(found);
-        let id = base_id(record).filter(|_| !split::is_renamed(record))?;
-        Some(self.patches.levels(&self.log, id))
+        Some(self.patches.levels(&self.log, patchable_id(self.record(found))?))
     }
 
     /// Begins the next patch of a packed collection. Returns the levels below it, or `None` if a
@@ -268,11 +275,14 @@ impl Shard {
         found: FoundKey,
         builder: &mut PatchBuilder,
     ) -> Option<PatchedView<'_>> {
-        let levels = self.levels_to_patch(found)?;
-        let view = PatchedView::new(levels.read(&self.log, self.record(found).value()));
-        let len = view.estimated_bytes();
-        let slot = self.next_patch_slot(&levels, &view.0, len)?;
-        Some(builder.begin(&view, slot))
+        let record = self.record(found);
+        let id = patchable_id(record)?;
+        let levels = self.patches.cached_levels(&self.log, id);
+        let mut view = PatchedView::new(levels.read(&self.log, record.value()));
+        let slot = self.next_patch_slot(&levels, &view.0, view.estimated_bytes())?;
+        builder.begin(&mut view, slot);
+        builder.known_index = self.patches.last_search(id, &mut builder.known_item);
+        Some(view)
     }
 
     /// Writes the patch of a packed collection. Returns false, with nothing changed, if it must be

@@ -221,7 +221,7 @@ impl Shard {
 
     fn split_string(&self, found: FoundKey) -> StringRef<'_> {
         let id = super::large::id_of(self.record(found));
-        let stack = self.patches.levels(&self.log, id).read(&self.log, &[]);
+        let stack = self.patches.cached_levels(&self.log, id).read(&self.log, &[]);
         if !stack.is_patched() {
             return StringRef::Whole(stack.base());
         }

@@ -107,3 +107,35 @@ fn bitop_leaves_nothing_of_its_destination() {
     }
     fixture.target.shard.check().expect("the shard is consistent");
 }
+
+#[test]
+fn a_write_reuses_only_a_current_search() {
+    // Reads and writes of a few members alternate in a patched value. Its copy has no patches.
+    let members: String = (0..100).map(|nth| format!(" {nth} member:{nth}")).collect();
+    let mut fixture = ShortcutFixture::new(&format!("ZADD old{members}"));
+    let commands = [
+        "ZSCORE @ member:#",
+        "ZREM @ member:# member:#",
+        "ZINCRBY @ 0.# member:#",
+        "ZINCRBY @ -# member:#",
+        "ZADD @ # member:# ## member:#",
+        "ZREMRANGEBYSCORE @ -inf -#",
+    ];
+    for _ in 0..1000 {
+        fixture.run("ZRANGESTORE new old 0 -1");
+        let line = fixture.draw(&commands, 5);
+        fixture.compare(&format!("{line}; ZRANGE @ 0 -1 WITHSCORES"));
+    }
+}
+
+#[test]
+fn a_filter_takes_items_together_as_it_does_singly() {
+    // Present items cancel the pages that they have prepared, among few and many changed ones.
+    let mut fixture = ShortcutFixture::new("BF.RESERVE old 0.01 50000; COPY old new");
+    for count in 1..30 {
+        let items = fixture.draw(&[&" #".repeat(count)], 150);
+        fixture.run(&format!("BF.MADD old{items}"));
+        items.split_whitespace().for_each(|item| _ = fixture.run(&format!("BF.ADD new {item}")));
+    }
+    fixture.compare("DUMP @");
+}

@@ -149,7 +149,7 @@ impl<'a> DirectCommand<'a> {
                 );
                 located.iter().for_each(|(shard, at)| shard.prefetch_entries(db, *at));
                 located.iter().for_each(|(shard, at)| match spec.writes() {
-                    true => shard.prefetch_record(db, *at),
+                    true => _ = shard.prefetch_record(db, *at),
                     false => shard.prefetch_record_for_read(db, *at),
                 });
             }

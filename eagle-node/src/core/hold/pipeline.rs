@@ -74,7 +74,7 @@ pub(crate) fn prefetch(
         }
     }
     located.iter().for_each(|&(id, at)| core_at(home, id).engine.shard.prefetch_entries(db, at));
-    located.iter().for_each(|&(id, at)| core_at(home, id).engine.shard.prefetch_record(db, at));
+    located.iter().for_each(|&(id, at)| _ = core_at(home, id).engine.shard.prefetch_record(db, at));
 }
 
 /// Whether the size of its value shows that a command on a core that is held, or free, is short.

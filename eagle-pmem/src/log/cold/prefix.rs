@@ -65,8 +65,17 @@ impl Log {
     }
 
     /// The size of a record, of which at least the prefix is in memory.
-    #[inline]
+    #[inline(always)]
     pub(in crate::log) fn stored_bytes_at(&self, offset: PoolOffset) -> u64 {
+        if (offset.byte_offset() as usize) < self.in_place_limit {
+            self.read_below(offset, self.in_place_limit).stored_bytes() as u64
+        } else {
+            self.stored_bytes_with_cold_data(offset)
+        }
+    }
+
+    #[inline(never)]
+    fn stored_bytes_with_cold_data(&self, offset: PoolOffset) -> u64 {
         match self.cached_prefix(offset) {
             Some(prefix) => u64::from(prefix.crc()) * RECORD_ALIGN as u64,
             None => self.read(offset).stored_bytes() as u64,

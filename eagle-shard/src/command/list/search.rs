@@ -10,11 +10,11 @@ use crate::{
         first_key_at,
     },
     error::Error,
-    keyspace::{change::KeyEvent, keys_equal},
+    keyspace::change::KeyEvent,
     shard::Shard,
     spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads},
     tiering::PlannedValue,
-    value::{self, CollectionView},
+    value::{self, CollectionView, collection::list::list_item, packed::is_same_item},
 };
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
@@ -59,7 +59,7 @@ const NEGATIVE_LEN: Error = Error::Message("ERR MAXLEN can't be negative");
 /// The index of the first item equal to `wanted`.
 pub(super) fn find_item(list: CollectionView<'_>, wanted: &[u8]) -> Option<usize> {
     let mut found = None;
-    for_each_match(list, wanted, false, usize::MAX, |index| {
+    for_each_match(list, wanted, false, usize::MAX, &mut |index| {
         found = Some(index);
         ControlFlow::Break(())
     });
@@ -72,18 +72,21 @@ fn for_each_match(
     wanted: &[u8],
     is_reverse: bool,
     limit: usize,
-    mut emit: impl FnMut(usize) -> ControlFlow<()>,
+    emit: &mut dyn FnMut(usize) -> ControlFlow<()>,
 ) {
-    let len = list.len();
+    let (len, is_large) = (list.len(), list.is_multi_record());
     let mut visited = 0;
-    list.for_each_list_item(if is_reverse { len - 1 } else { 0 }, is_reverse, |item| {
-        let index = if is_reverse { len - 1 - visited } else { visited };
-        visited += 1;
-        if keys_equal(item, wanted) {
-            emit(index)?;
-        }
-        if visited == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    });
+    list.for_each_from_rank_inlined(
+        if is_reverse { len - 1 } else { 0 },
+        is_reverse,
+        move |entry| {
+            visited += 1;
+            if is_same_item(list_item(entry, is_large), wanted) {
+                emit(if is_reverse { len - visited } else { visited - 1 })?;
+            }
+            if visited == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        },
+    );
 }
 
 /// The options of `LPOS`.
@@ -133,7 +136,7 @@ impl PositionOptions {
             wanted,
             rank < 0,
             if limit == 0 { usize::MAX } else { limit },
-            |index| {
+            &mut |index| {
                 if skipped > 0 {
                     skipped -= 1;
                     return ControlFlow::Continue(());
@@ -197,7 +200,7 @@ fn lrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// The ascending ranges of the items that `LREM` removes.
 fn matching_ranges(list: CollectionView<'_>, wanted: &[u8], count: i64) -> Vec<Range<usize>> {
     let (limit, mut matches) = (count.unsigned_abs(), Vec::new());
-    for_each_match(list, wanted, count < 0, usize::MAX, |index| {
+    for_each_match(list, wanted, count < 0, usize::MAX, &mut |index| {
         matches.push(index);
         if matches.len() as u64 == limit {
             ControlFlow::Break(())

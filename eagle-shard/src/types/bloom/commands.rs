@@ -245,7 +245,7 @@ impl BloomParams {
         }
     }
 
-    fn build(&self, context: &UpdateContext<'_>) -> Result<BloomFilter<'static>, Error> {
+    fn build<'a>(&self, context: &UpdateContext<'_>) -> Result<BloomFilter<'a>, Error> {
         let (error, is_non_scaling) =
             (self.error.min(ERROR_MAX), self.is_non_scaling || self.expansion == 0);
         let chain =

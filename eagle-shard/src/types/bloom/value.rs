@@ -323,13 +323,18 @@ impl<'a> BloomFilter<'a> {
     pub(super) fn add(&mut self, item: &[u8], bytes_max: u64) -> BloomAdd {
         let hashes = self.chain.hashes(item);
         let newest = self.chain.sub_filters.len() - 1;
-        self.pages.prefetch(newest, self.probes(newest, hashes).map(|(at, _)| at));
+        let offsets = self.probes(newest, hashes).map(|(at, _)| at);
+        let before = self.pages.prepare_changes(newest, offsets);
         if self.contains_hashes(hashes) {
+            self.pages.cancel_changes(before);
             return BloomAdd::Present;
         }
         let nth = match self.chain.allocate_item(bytes_max) {
             Ok(filter_index) => filter_index,
-            Err(refusal) => return refusal,
+            Err(refusal) => {
+                self.pages.cancel_changes(before);
+                return refusal;
+            }
         };
         self.probes(nth, hashes)
             .for_each(|(at, mask)| self.pages.cell_mut::<1>(nth, at)[0] |= mask);

@@ -14,7 +14,6 @@ use super::{COLLECTION, TYPE};
 use crate::{
     error::Error,
     keyspace::FoundKey,
-    murmur::hash32,
     rdb::{
         DecodeError, RdbValue,
         format::RdbSink,
@@ -23,9 +22,9 @@ use crate::{
     },
     shard::Shard,
     types::sketch::{
-        OwnedEntries, SketchView, encode_words,
+        OwnedEntries, SketchView,
         pages::{ADDRESSABLE_BYTES, BYTES_MAX, PAGE_BYTES, PageBytes, SparsePages, rdb_string},
-        rdb_value,
+        rdb_value, row_cells,
     },
 };
 
@@ -65,18 +64,18 @@ impl<'a> CountMinSketch<'a> {
     }
 
     pub(super) fn estimate(&self, item: &[u8]) -> u32 {
-        let counter = |row| u32::from_le_bytes(self.pages.cell(COUNTERS, self.index(item, row)));
-        (0..self.depth).map(counter).min().unwrap_or(0)
+        let counter = |index: &usize| u32::from_le_bytes(self.pages.cell(COUNTERS, *index));
+        row_cells(item, self.width, self.depth).iter().map(counter).min().unwrap_or(0)
     }
 
     /// Returns the new estimate. Counters saturate.
     pub(super) fn increment(&mut self, item: &[u8], amount: u64) -> u32 {
         self.count = self.count.saturating_add(amount);
         let (amount, mut estimate) = (u32::try_from(amount).unwrap_or(u32::MAX), u32::MAX);
-        let indexes = (0..self.depth).map(|row| self.index(item, row));
-        self.pages.prefetch(COUNTERS, indexes.map(|index| index * COUNTER_BYTES));
-        for row in 0..self.depth {
-            let cell = self.pages.cell_mut(COUNTERS, self.index(item, row));
+        let indexes = row_cells(item, self.width, self.depth);
+        self.pages.prepare_changes(COUNTERS, indexes.iter().map(|index| index * COUNTER_BYTES));
+        for &index in &indexes {
+            let cell = self.pages.cell_mut(COUNTERS, index);
             let counter = u32::from_le_bytes(*cell).saturating_add(amount);
             (*cell, estimate) = (counter.to_le_bytes(), estimate.min(counter));
         }
@@ -96,11 +95,8 @@ impl<'a> CountMinSketch<'a> {
     }
 
     pub(super) fn into_changes(self) -> OwnedEntries {
-        self.pages.into_changes(Some(&encode_words(&[self.width, self.depth, self.count])))
-    }
-
-    fn index(&self, item: &[u8], row: u64) -> usize {
-        (row * self.width + u64::from(hash32(item, row as u32)) % self.width) as usize
+        let header = [self.width, self.depth, self.count].map(u64::to_le_bytes);
+        self.pages.into_changes(Some(header.as_flattened()))
     }
 
     fn bytes(&self) -> usize {

@@ -218,11 +218,11 @@ fn open_if_filter(view: SketchLookup<'_>) -> Option<CuckooFilter<'_>> {
 }
 
 /// An empty filter with the options of `CF.RESERVE`.
-fn create(
+fn create<'a>(
     capacity: Option<i64>,
     options: Args<'_>,
     context: &UpdateContext<'_>,
-) -> Result<CuckooFilter<'static>, Error> {
+) -> Result<CuckooFilter<'a>, Error> {
     let defaults = context.defaults;
     let option = |[name, malformed, out_of_range]: [&'static str; 3], directive, range| {
         let found = (1..options.len()).step_by(2).find(|at| is_keyword(&options[at - 1], name));
@@ -249,7 +249,7 @@ fn create(
     new_filter(header, context).ok_or(Error::Message("ERR Insufficient memory to create filter"))
 }
 
-fn new_filter(header: CuckooHeader, context: &UpdateContext<'_>) -> Option<CuckooFilter<'static>> {
+fn new_filter<'a>(header: CuckooHeader, context: &UpdateContext<'_>) -> Option<CuckooFilter<'a>> {
     let is_allowed = context.allows_any_size() || header.is_within(context.filter_bytes_max());
     CuckooFilter::new(header).filter(|_| is_allowed)
 }

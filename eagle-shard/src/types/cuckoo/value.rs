@@ -26,7 +26,7 @@ use crate::{
     },
     shard::Shard,
     types::sketch::{
-        HEADER_KEY, OwnedEntries, SketchView, decode_words, encode_words,
+        HEADER_KEY, OwnedEntries, SketchView, decode_words,
         pages::{ADDRESSABLE_BYTES, BYTES_MAX, PAGE_BYTES, SparsePages, emit_chunks, rdb_string},
         rdb_value,
     },
@@ -72,7 +72,8 @@ impl CuckooHeader {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut bytes = encode_words(&[self.items, self.buckets, self.deletes, self.filters]);
+        let words = [self.items, self.buckets, self.deletes, self.filters];
+        let mut bytes = words.map(u64::to_le_bytes).concat();
         for field in [self.bucket_size, self.iterations, self.expansion] {
             bytes.extend((field as u16).to_le_bytes());
         }

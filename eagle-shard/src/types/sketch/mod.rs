@@ -11,6 +11,7 @@ pub(super) mod pages;
 use std::{any::Any, cell::RefCell, collections::BTreeMap, ops::RangeInclusive};
 
 use eagle_resp::{Reply, number::parse_u64};
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use self::pages::SparsePages;
@@ -19,6 +20,7 @@ use crate::{
     command::{discard_reply, first_key_at, internal::sources},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
+    murmur::hash32,
     rdb::{RdbItems, RdbValue},
     shard::Shard,
     spec::{
@@ -368,8 +370,14 @@ pub(super) fn merge_sources<'s, 'c: 's>(
     sources::find_all(shard, call, 3..3 + count).map(open).collect()
 }
 
-pub(super) fn encode_words(words: &[u64]) -> Vec<u8> {
-    Vec::from_iter(words.iter().map(|word| word.to_le_bytes())).into_flattened()
+/// The cell of an item in each row of a table with this width. The RDB format fixes the hash.
+#[inline]
+pub(super) fn row_cells(item: &[u8], width: u64, depth: u64) -> SmallVec<[usize; 12]> {
+    let mut cells = SmallVec::new();
+    for row in 0..depth {
+        cells.push((row * width + u64::from(hash32(item, row as u32)) % width) as usize);
+    }
+    cells
 }
 
 pub(super) fn decode_words<const WORDS: usize>(bytes: &[u8]) -> Option<[u64; WORDS]> {

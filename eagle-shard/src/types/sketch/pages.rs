@@ -8,17 +8,20 @@
 //!  ├───────────────────┼───────────┤
 //! ```
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{cell::Cell, collections::BTreeSet, ops::Range};
 
 use hashbrown::HashTable;
 
 use super::{HEADER_KEY, OwnedEntries, SketchView};
-use crate::rdb::{
-    DecodeError,
-    format::{RdbSink, put_long_string},
-    module,
-    native::ArgvSink,
-    read::RdbReader,
+use crate::{
+    rdb::{
+        DecodeError,
+        format::{RdbSink, put_long_string},
+        module,
+        native::ArgvSink,
+        read::RdbReader,
+    },
+    value::elements::PREFETCH_DISTANCE,
 };
 
 /// A sketch whose arrays are larger is oversized ([`crate::rdb::is_oversized`]).
@@ -37,6 +40,8 @@ const RDB_PIECE_BYTES: usize = 1 << 20;
 
 /// So many changed pages are searched without an index.
 const SCANNED_PAGES_MAX: usize = 16;
+/// So many stored pages are remembered. The heap of a top-k list reads the same ones repeatedly.
+const RECENT_PAGES: usize = 4;
 
 const KEY_BYTES: usize = 6;
 pub(in crate::types) type PageBytes = [u8; PAGE_BYTES];
@@ -74,11 +79,13 @@ pub(in crate::types) struct SparsePages<'a> {
     changed: Vec<ChangedPage<'a>>,
     /// The positions in `changed`, if there are more than [`SCANNED_PAGES_MAX`].
     index: HashTable<usize>,
+    recent: [Cell<Option<(PageId, &'a PageBytes)>>; RECENT_PAGES],
 }
 
 impl<'a> SparsePages<'a> {
     pub(in crate::types) const fn new(stored: SketchView<'a>) -> Self {
-        Self { stored, changed: Vec::new(), index: HashTable::new() }
+        let recent = [const { Cell::new(None) }; RECENT_PAGES];
+        Self { stored, changed: Vec::new(), index: HashTable::new(), recent }
     }
 
     pub(in crate::types) fn page(&self, array: usize, page: usize) -> &PageBytes {
@@ -86,11 +93,41 @@ impl<'a> SparsePages<'a> {
         self.position(id).map_or_else(|| self.stored_page(id), |at| &self.changed[at].bytes)
     }
 
-    /// Lets the cache misses overlap for the pages with these bytes.
+    /// Prepares the pages with the first of these bytes for a change, so that their cache misses
+    /// overlap. Returns the argument for [`Self::cancel_changes`].
     #[inline]
-    pub(in crate::types) fn prefetch(&self, array: usize, offsets: impl Iterator<Item = usize>) {
-        if let SketchView::Stored(entries, _) = &self.stored {
-            entries.prefetch(offsets.map(|offset| PageId::new(array, offset / PAGE_BYTES).key()));
+    pub(in crate::types) fn prepare_changes(
+        &mut self,
+        array: usize,
+        offsets: impl Iterator<Item = usize>,
+    ) -> usize {
+        let before = self.changed.len();
+        let SketchView::Stored(entries, _) = self.stored else { return before };
+        let (mut keys, mut len) = ([[0; KEY_BYTES]; PREFETCH_DISTANCE], 0);
+        for offset in offsets.take(PREFETCH_DISTANCE) {
+            let id = PageId::new(array, offset / PAGE_BYTES);
+            keys[len] = id.key();
+            len += usize::from(self.position(id).is_none());
+        }
+        self.changed.reserve(len);
+        entries.get_for_update((&keys[..len], PAGE_BYTES), |&[a, b, c, d, e, f], page| {
+            let id = PageId(u64::from_le_bytes([a, b, c, d, e, f, 0, 0]));
+            if self.changed[before..].iter().all(|other| other.id != id) {
+                self.begin_change(id, whole_page(page));
+            }
+        });
+        before
+    }
+
+    /// Drops the pages that were prepared last, and have not changed.
+    pub(in crate::types) fn cancel_changes(&mut self, before: usize) {
+        for (at, page) in (before..).zip(self.changed.drain(before..)) {
+            if let Ok(entry) = self.index.find_entry(page.id.hash(), |other| *other == at) {
+                entry.remove();
+            }
+        }
+        if before <= SCANNED_PAGES_MAX {
+            self.index.clear();
         }
     }
 
@@ -125,6 +162,7 @@ impl<'a> SparsePages<'a> {
         self.page(array, index / per_page).as_chunks().0[index % per_page]
     }
 
+    #[inline]
     pub(in crate::types) fn cell_mut<const BYTES: usize>(
         &mut self,
         array: usize,
@@ -145,14 +183,18 @@ impl<'a> SparsePages<'a> {
     }
 
     fn stored_page(&self, id: PageId) -> &'a PageBytes {
-        let page = self.stored.get(&id.0.to_le_bytes()[..KEY_BYTES]);
-        page.map_or(ZEROS, |page| page.try_into().expect("a whole page"))
+        let recent = &self.recent[(id.0 >> 16) as usize % RECENT_PAGES];
+        if let Some((_, page)) = recent.get().filter(|known| known.0 == id) {
+            return page;
+        }
+        let page = whole_page(self.stored.get(&id.0.to_le_bytes()[..KEY_BYTES]));
+        recent.set(Some((id, page)));
+        page
     }
 
     /// Adds a copy of a stored page to the changed ones, and returns its position.
     fn begin_change(&mut self, id: PageId, stored: &'a PageBytes) -> usize {
         let Self { changed, index, .. } = self;
-        changed.reserve(SCANNED_PAGES_MAX.saturating_sub(changed.len()));
         changed.push(ChangedPage { id, stored, bytes: *stored });
         if changed.len() > SCANNED_PAGES_MAX {
             let hash = |at: &usize| changed[*at].id.hash();
@@ -200,14 +242,14 @@ impl<'a> SparsePages<'a> {
 
     /// The header, if it has changed, and the pages that differ from the stored ones.
     pub(in crate::types) fn into_changes(self, header: Option<&[u8]>) -> OwnedEntries {
-        // With space for a header and a few short entries.
-        let count = self.changed.len() + 2;
-        let mut entries = OwnedEntries::with_capacity(2 * count, count * (KEY_BYTES + PAGE_BYTES));
+        let count = self.changed.len();
+        let bytes = count * (KEY_BYTES + PAGE_BYTES) + header.map_or(0, <[u8]>::len);
+        let mut entries = OwnedEntries::with_capacity(2 * count + 2, bytes);
         header.into_iter().for_each(|header| entries.extend([HEADER_KEY, header]));
         for ChangedPage { id, stored, bytes } in &self.changed {
-            if bytes != *stored {
+            if differs(bytes, stored) {
                 entries.push(&id.key());
-                entries.push(if bytes == ZEROS { &[] } else { bytes });
+                if differs(bytes, ZEROS) { entries.push(bytes) } else { entries.push(&[]) }
             }
         }
         entries
@@ -239,6 +281,18 @@ impl<'a> SparsePages<'a> {
         });
         read.ok_or(DecodeError::CONTENTS)
     }
+}
+
+#[inline]
+fn whole_page(stored: Option<&[u8]>) -> &PageBytes {
+    stored.map_or(ZEROS, |page| page.try_into().expect("a whole page"))
+}
+
+/// Unlike `memcmp`, it has no branch on the random place of the difference.
+#[inline]
+fn differs(page: &PageBytes, other: &PageBytes) -> bool {
+    let words = page.as_chunks().0.iter().zip(other.as_chunks().0);
+    words.fold(0, |bits, (a, b)| bits | (u64::from_ne_bytes(*a) ^ u64::from_ne_bytes(*b))) != 0
 }
 
 /// Skips a string of a module value. Returns a reader for it, if it has this length.

@@ -29,9 +29,9 @@ use crate::{
     },
     shard::Shard,
     types::sketch::{
-        OwnedEntries, SketchView, encode_words,
-        pages::{ADDRESSABLE_BYTES, BYTES_MAX, SparsePages, rdb_string},
-        rdb_value,
+        OwnedEntries, SketchView,
+        pages::{ADDRESSABLE_BYTES, BYTES_MAX, PAGE_BYTES, SparsePages, rdb_string},
+        rdb_value, row_cells,
     },
 };
 
@@ -131,17 +131,18 @@ impl<'a> TopKList<'a> {
     /// Counts an item. Returns the one that it expels from the heap.
     pub(super) fn add(&mut self, item: &[u8], amount: u32) -> Option<Vec<u8>> {
         let (fingerprint, mut count) = (hash32(item, FINGERPRINT_SEED), 0);
-        let indexes = (0..self.depth).map(|row| self.bucket_index(item, row));
-        self.pages.prefetch(BUCKETS, indexes.map(|index| index * COUNTER_BYTES));
-        for row in 0..self.depth {
-            let index = self.bucket_index(item, row);
-            let mut bucket = ItemCounter::decode(*self.pages.cell_mut(BUCKETS, index));
+        let indexes = row_cells(item, self.width, self.depth);
+        self.pages.prepare_changes(BUCKETS, indexes.iter().map(|index| index * COUNTER_BYTES));
+        for &index in &indexes {
+            let mut cell = self.pages.cell_mut(BUCKETS, index);
+            let mut bucket = ItemCounter::decode(*cell);
             if bucket.count == 0 || bucket.fingerprint == fingerprint {
                 bucket = ItemCounter { fingerprint, count: bucket.count.saturating_add(amount) };
             } else {
                 bucket = self.collide(bucket, ItemCounter { fingerprint, count: amount });
+                cell = self.pages.cell_mut(BUCKETS, index);
             }
-            *self.pages.cell_mut(BUCKETS, index) = bucket.encode();
+            *cell = bucket.encode();
             if bucket.fingerprint == fingerprint {
                 count = count.max(bucket.count);
             }
@@ -164,8 +165,8 @@ impl<'a> TopKList<'a> {
 
     pub(super) fn estimate(&self, item: &[u8]) -> u32 {
         let fingerprint = hash32(item, FINGERPRINT_SEED);
-        let buckets =
-            (0..self.depth).map(|row| self.counter(BUCKETS, self.bucket_index(item, row)));
+        let indexes = row_cells(item, self.width, self.depth);
+        let buckets = indexes.iter().map(|index| self.counter(BUCKETS, *index));
         let own = buckets.filter(|bucket| bucket.fingerprint == fingerprint);
         own.map(|bucket| bucket.count).max().unwrap_or(0)
     }
@@ -179,10 +180,21 @@ impl<'a> TopKList<'a> {
         if let Some(index) = &self.index {
             return index.slots(fingerprint).filter(|slot| self.item(*slot) == item).min();
         }
-        let candidates = self.used_slots().filter(|(_, used)| used.fingerprint == fingerprint);
-        let mut slots = candidates.map(|(slot, _)| slot).filter(|slot| self.item(*slot) == item);
-        // A planner must see all pages that the index is built from.
-        if self.k >= HeapIndex::K_MIN { slots.min() } else { slots.next() }
+        let (pages, mut found) =
+            (self.pages.slices(HEAP, 0, self.k as usize * COUNTER_BYTES), None);
+        for (first, page) in (0..).step_by(PAGE_BYTES / COUNTER_BYTES).zip(pages) {
+            for (slot, bytes) in (first..).zip(page.as_chunks().0) {
+                let used = ItemCounter::decode(*bytes);
+                if used.fingerprint == fingerprint && used.count > 0 && self.item(slot) == item {
+                    found = found.or(Some(slot));
+                }
+            }
+            // A planner must see all pages that the index is built from.
+            if found.is_some() && self.k < HeapIndex::K_MIN {
+                break;
+            }
+        }
+        found
     }
 
     /// The cached index, or a new one if the cache would keep it.
@@ -217,8 +229,9 @@ impl<'a> TopKList<'a> {
     pub(super) fn into_changes(mut self) -> OwnedEntries {
         self.cache_index();
         let header = [self.k, self.width, self.depth, self.decay.to_bits(), self.draws.into()];
-        let header = (self.stored_draws != Some(self.draws)).then(|| encode_words(&header));
-        let mut entries = self.pages.into_changes(header.as_deref());
+        let (header, is_new) =
+            (header.map(u64::to_le_bytes), self.stored_draws != Some(self.draws));
+        let mut entries = self.pages.into_changes(is_new.then(|| header.as_flattened()));
         for (slot, item) in &self.changed_items {
             entries.extend([&item_key(*slot)[..], item]);
         }
@@ -292,10 +305,6 @@ impl<'a> TopKList<'a> {
 
     fn counter(&self, array: usize, index: usize) -> ItemCounter {
         ItemCounter::decode(self.pages.cell(array, index))
-    }
-
-    fn bucket_index(&self, item: &[u8], row: u64) -> usize {
-        (row * self.width + u64::from(hash32(item, row as u32)) % self.width) as usize
     }
 
     fn bucket_bytes(&self) -> usize {

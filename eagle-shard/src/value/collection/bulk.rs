@@ -4,6 +4,7 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::EntryRef;
+use crate::value::packed::is_same_item;
 
 /// From so many lookups on, building the index is cheaper than scanning.
 pub(super) const BULK_ITEMS_MIN: usize = 10;
@@ -50,7 +51,7 @@ impl<'a> IndexedEntries<'a> {
         loop {
             slot &= self.slots.len() - 1;
             let index = (self.slots[slot] as usize).checked_sub(1).ok_or(slot)?;
-            if self.entries[index].0 == item {
+            if is_same_item(self.entries[index].0, item) {
                 return Ok(index);
             }
             slot += 1;

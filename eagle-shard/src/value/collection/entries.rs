@@ -21,6 +21,7 @@ use super::{
 use crate::{
     call::UnixMs,
     dash::DashCursor,
+    keyspace::prefetch::visit_prefetched,
     search::GraphView,
     value::{
         CollectionType,
@@ -36,9 +37,6 @@ use crate::{
 
 /// How many random picks may hit expired elements before falling back to a scan.
 pub(super) const RANDOM_PICKS_MAX: usize = 64;
-
-/// See [`CollectionView::prefetch`].
-const PREFETCHED_LEN_MIN: usize = 512;
 
 /// An item and its value.
 pub type EntryRef<'a> = (&'a [u8], &'a [u8]);
@@ -195,8 +193,12 @@ impl<'a> CollectionView<'a> {
         (rank, is_reverse): (usize, bool),
         mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        let mut rest =
-            entries(items.clone().skip(rank * self.items_per_entry), self.items_per_entry);
+        // `skip` would test for its first item in each step.
+        let mut rest = items.clone();
+        if rank > 0 {
+            rest.nth(rank * self.items_per_entry - 1);
+        }
+        let mut rest = entries(rest, self.items_per_entry);
         if !is_reverse {
             return rest.try_for_each(emit);
         }
@@ -382,7 +384,7 @@ impl<'a> CollectionView<'a> {
                 })
             }
             CollectionRepr::Patched(patched) => {
-                let (_, after) = patched.view().find(item, self.items_per_entry)?;
+                let (_, after) = patched.find(item, self.items_per_entry)?;
                 if self.items_per_entry > 1 { after } else { Some(&[][..]) }
             }
             CollectionRepr::Large(elements, log) => {
@@ -444,14 +446,18 @@ impl<'a> CollectionView<'a> {
         }
     }
 
-    /// Prefetches the first of these items, if the collection is too large for the CPU's cache.
+    /// As [`ElementTable::get_for_update`], for entries that have values and no expiry.
     #[inline]
-    pub(crate) fn prefetch<const LEN: usize>(&self, items: impl Iterator<Item = [u8; LEN]>) {
-        if let CollectionRepr::Large(elements, log) = self.repr
-            && elements.len() >= PREFETCHED_LEN_MIN
-        {
-            let items: SmallVec<[_; PREFETCH_DISTANCE]> = items.take(PREFETCH_DISTANCE).collect();
-            elements.prefetch(log, &mut items.iter().map(|item| &item[..]));
+    pub(crate) fn get_for_update<const LEN: usize>(
+        &self,
+        (items, value_bytes): (&[[u8; LEN]], usize),
+        mut emit: impl FnMut(&[u8; LEN], Option<&'a [u8]>),
+    ) {
+        match self.repr {
+            CollectionRepr::Large(elements, log) if self.fetcher.is_none() => {
+                elements.get_for_update(log, (items, value_bytes), emit);
+            }
+            _ => items.iter().for_each(|item| emit(item, self.get(item))),
         }
     }
 
@@ -527,9 +533,17 @@ impl<'a> CollectionView<'a> {
                 // Forwards; list items have no expiry prefix.
                 elements.for_each_from_rank(log, 0, false, |entry| emit(entry, false))
             }
-            CollectionRepr::Large(elements, log) => elements.elements(log).try_for_each(|record| {
-                emit((record.key(), record.value()), record.tag() == ElementOrder::Expiry.tag())
-            }),
+            CollectionRepr::Large(elements, log) if log.reads_from_disk() => {
+                elements.elements(log).try_for_each(|record| {
+                    emit((record.key(), record.value()), record.tag() == ElementOrder::Expiry.tag())
+                })
+            }
+            CollectionRepr::Large(elements, log) => {
+                visit_prefetched(log, elements.field_index(), |entry| {
+                    let record = ElementRef::read(log, entry);
+                    emit((record.key(), record.value()), record.tag() == ElementOrder::Expiry.tag())
+                })
+            }
         };
     }
 
@@ -655,11 +669,24 @@ impl<'a> CollectionView<'a> {
 
 /// Groups packed items into entries.
 pub(super) fn entries<'a>(
-    mut items: impl Iterator<Item = &'a [u8]>,
+    items: impl Iterator<Item = &'a [u8]>,
     items_per_entry: usize,
 ) -> impl Iterator<Item = EntryRef<'a>> {
-    std::iter::from_fn(move || {
-        let item = items.next()?;
-        Some((item, if items_per_entry > 1 { items.next()? } else { &[] }))
-    })
+    PackedEntries { items, has_values: items_per_entry > 1 }
+}
+
+/// See [`entries`].
+struct PackedEntries<I> {
+    items: I,
+    has_values: bool,
+}
+
+impl<'a, I: Iterator<Item = &'a [u8]>> Iterator for PackedEntries<I> {
+    type Item = EntryRef<'a>;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<EntryRef<'a>> {
+        let item = self.items.next()?;
+        Some((item, if self.has_values { self.items.next()? } else { &[] }))
+    }
 }

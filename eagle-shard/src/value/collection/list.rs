@@ -118,7 +118,7 @@ impl Shard {
         base: Option<FoundKey>,
         splice: &ListSplice<'_>,
     ) -> Result<(), Error> {
-        let mut editor = std::mem::take(&mut self.packed_editor);
+        let mut editor = self.packed_editor.take();
         self.load_packed(&mut editor, base);
         let expiry = base.and_then(|found| self.expiry(found));
         let done = if pack(&mut editor, splice) {

@@ -15,14 +15,16 @@ use super::{
     entries::{CollectionRepr, CollectionView, EntryRef, EntryVisitor},
     longest_item, pack_in_bulk,
 };
-use crate::keyspace::prefetch::PrefetchIter;
-use crate::value::{
-    PackedLimits,
-    elements::{ElementFetcher, ElementTable},
-    order::{ElementOrder, decode_score, score_key},
-    packed::{self, PackedEditor},
-    patch::{PatchBuilder, PatchedView},
-    tree::{TreeEntry, TreeProbe},
+use crate::{
+    keyspace::prefetch::PrefetchIter,
+    value::{
+        PackedLimits,
+        elements::{ElementFetcher, ElementTable, compare_items},
+        order::{ElementOrder, decode_score, score_key},
+        packed::{self, PackedEditor},
+        patch::{PatchBuilder, PatchedView},
+        tree::{TreeEntry, TreeProbe},
+    },
 };
 
 impl PackedLimits {
@@ -50,33 +52,29 @@ pub(super) fn packed_entry(
     if is_zero && !has_long_items { (entry.0, &[0]) } else { entry }
 }
 
-/// Whether an entry sorts before another.
-#[inline]
-fn is_before(order: ElementOrder, entry: EntryRef<'_>, other: EntryRef<'_>) -> bool {
-    let (key, other_key) = (order.rank_key(entry.0, entry.1), order.rank_key(other.0, other.1));
-    key < other_key || key == other_key && entry.0 < other.0
-}
-
-/// How many of the `len` packed items belong to entries that sort before this one.
-fn insertion_index<'a>(
+/// How many of the `len` packed items belong to entries that sort before this one. `old` is the
+/// index of the entry that it replaces.
+fn insertion_index<'a, I: Iterator<Item = &'a [u8]>>(
     order: ElementOrder,
-    mut items: impl Iterator<Item = &'a [u8]> + Clone,
-    (len, is_new): (usize, bool),
+    items: impl Fn() -> I,
+    (len, old): (usize, Option<usize>),
     entry: EntryRef<'_>,
 ) -> usize {
-    // The score of a new entry is often a time, and skipping to the last entry is cheaper than
-    // decoding them all.
-    if is_new {
-        let mut last = items.clone().skip(len.saturating_sub(2));
-        if last.next().zip(last.next()).is_none_or(|last| is_before(order, last, entry)) {
-            return len;
+    let key = order.rank_key(entry.0, entry.1);
+    let search_from = |mut index: usize| {
+        let mut items = items();
+        let mut next = items.nth(index);
+        while let Some((item, value)) = next.zip(items.next())
+            && (order.rank_key(item, value), item) < (key, entry.0)
+        {
+            (index, next) = (index + 2, items.next());
         }
-    }
-    let mut index = 0;
-    while items.next().zip(items.next()).is_some_and(|other| is_before(order, other, entry)) {
-        index += 2;
-    }
-    index
+        index
+    };
+    // Most scores grow, and that of a new entry is often a time. Skipping entries is cheaper than
+    // decoding them.
+    let guess = old.unwrap_or(len).saturating_sub(2);
+    Some(search_from(guess)).filter(|index| *index > guess).unwrap_or_else(|| search_from(0))
 }
 
 /// Adds entries to a packed collection. Returns false, leaving it in an unspecified state, if it
@@ -95,8 +93,8 @@ pub(super) fn pack<'p>(
             && pack_in_bulk(editor, (2, order), limits.entries_max, entries);
     }
     for entry in entries {
-        let old = editor.packed().find(entry.0, 2);
-        if let Some(span) = old {
+        let old = editor.packed().find_with_index(entry.0, 2);
+        if let Some((_, span)) = old {
             editor.remove(span, 2);
         }
         let packed = editor.packed();
@@ -104,7 +102,8 @@ pub(super) fn pack<'p>(
             return false;
         }
         let mut items = packed.items();
-        items.advance(insertion_index(order, items.clone(), (packed.len(), old.is_none()), entry));
+        let old = old.map(|old| old.0);
+        items.advance(insertion_index(order, || packed.items(), (packed.len(), old), entry));
         let at = items.at();
         editor.splice_items(at, 0, &[entry.0, entry.1]);
     }
@@ -125,21 +124,25 @@ pub(super) fn patch<'p>(
     }
     let before = builder.len();
     for entry in entries.map(|entry| packed_entry(order, base.has_long_items(), entry)) {
-        let old = builder.patched(base).find(entry.0, 2).map(|found| found.0);
-        if let Some(number) = old {
-            builder.splice(number, 2, &[]);
-        }
-        let patched = builder.patched(base);
-        if !limits.allows_ranked(
-            order,
-            entry,
-            patched.len(),
-            base.bytes_len() + builder.bytes_len(),
-        ) {
+        let (old, len) = (builder.find(base, entry.0, 2), builder.len());
+        let others = if old.is_some() { len - 2 } else { len };
+        if !limits.allows_ranked(order, entry, others, base.bytes_len() + builder.bytes_len()) {
             return None;
         }
-        let number = insertion_index(order, patched.items(), (patched.len(), old.is_none()), entry);
-        builder.splice(number, 0, &[entry.0, entry.1]);
+        let patched = builder.patched(base);
+        let number = insertion_index(order, || patched.items(), (len, old), entry);
+        match old {
+            Some(old) if number == old || number == old + 2 => builder.set_value(old, entry.1),
+            Some(old) => {
+                builder.splice(old, 2, &[]);
+                builder.splice(
+                    if number > old { number - 2 } else { number },
+                    0,
+                    &[entry.0, entry.1],
+                );
+            }
+            None => builder.splice(number, 0, &[entry.0, entry.1]),
+        }
         if builder.is_too_large() {
             return None;
         }
@@ -165,7 +168,10 @@ pub enum RankBound<'a> {
 impl RankBound<'_> {
     /// Whether the bound is after an entry.
     fn is_after(self, entry: EntryRef<'_>) -> bool {
-        self.is_after_scored(entry.0, decode_score(entry.1))
+        match self {
+            Self::Position(item) => compare_items(entry.0, item).is_lt(),
+            _ => self.is_after_scored(entry.0, decode_score(entry.1)),
+        }
     }
 
     /// Fetches what finding the bound in a large collection reads. Returns whether that is in
@@ -232,6 +238,13 @@ impl<'a> CollectionView<'a> {
         };
         let compare = |at| if is_before(at) { Ordering::Less } else { Ordering::Greater };
         tree.rank(TreeProbe { key, compare: &compare })
+    }
+
+    /// The key of the element that holds a rank, in a large collection that is all in memory.
+    pub(crate) fn resident_key_at(&self, rank: usize) -> Option<&'a [u8]> {
+        let CollectionRepr::Large(elements, log) = self.repr() else { return None };
+        let tree = (rank < self.len() && !log.has_cold_data()).then(|| elements.ordered_index())?;
+        Some(log.read(tree.iter_from_item(rank).1.next()?.offset()).key())
     }
 
     /// The rank of an item, and its value.

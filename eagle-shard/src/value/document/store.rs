@@ -237,7 +237,7 @@ impl Shard {
             self.put_collection_head(db, key, old, DOCUMENT.value_type, id, expiry);
             return Ok(());
         }
-        let mut editor = std::mem::take(&mut self.packed_editor);
+        let mut editor = self.packed_editor.take();
         editor.begin_items(document.raw_tokens(0..document.len()));
         let done = self.put_packed(db, key, old, DOCUMENT.value_type, &mut editor, expiry);
         self.packed_editor = editor;

@@ -16,9 +16,13 @@ use smallvec::SmallVec;
 use super::{ElementTable, PREFETCH_DISTANCE, ValueType, offset_of};
 use crate::{
     call::DbId,
-    dash::{Dash, HashedKey, LookupHint},
+    dash::{Dash, HashedKey, IndexEntry, LookupHint},
     shard::Shard,
+    value::patch::base_id,
 };
+
+/// Fewer records of the patch table stay in the CPU's cache.
+const PREFETCHED_PATCHES_MIN: usize = 256;
 
 impl ElementTable {
     /// Prefetches the next [`PREFETCH_DISTANCE`] of these fields, if there are at least two.
@@ -32,6 +36,36 @@ impl ElementTable {
         prefetch_hinted(log, &hints);
     }
 
+    /// Visits the values of fields that are about to be replaced, which have about `value_bytes`.
+    /// There are at most [`PREFETCH_DISTANCE`], and they do not share records.
+    #[inline]
+    pub(crate) fn get_for_update<'l, const LEN: usize>(
+        &self,
+        log: &'l Log,
+        (fields, value_bytes): (&[[u8; LEN]], usize),
+        mut emit: impl FnMut(&[u8; LEN], Option<&'l [u8]>),
+    ) {
+        let (mut hints, mut likely) = ([None; PREFETCH_DISTANCE], [None; PREFETCH_DISTANCE]);
+        let (table, hints) = (&self.field_index, &mut hints[..fields.len()]);
+        for (hint, field) in hints.iter_mut().zip(fields) {
+            *hint = Some(self.locate_field(field).1);
+        }
+        hints.iter().flatten().for_each(|at| table.prefetch_entries(*at));
+        for (likely, at) in likely.iter_mut().zip(hints.iter().flatten()) {
+            *likely = table.likely_match(*at).map(offset_of).inspect(|&offset| {
+                log.prefetch(offset);
+                log.prefetch_rest(offset, LEN + value_bytes);
+                log.prefetch_dead_bitmap(offset);
+            });
+        }
+        for (field, likely) in fields.iter().zip(likely) {
+            let offset = likely.filter(|offset| log.read_prefix(*offset).key() == field);
+            let offset = offset.or_else(|| self.offset(log, field));
+            emit(field, offset.map(|offset| log.read(offset).value()));
+        }
+    }
+
+    #[inline(always)]
     fn locate_field(&self, field: &[u8]) -> (&Dash, LookupHint) {
         (&self.field_index, self.field_index.locate(self.hash_field(field)))
     }
@@ -67,6 +101,14 @@ impl Shard {
             hints.extend(elements.map(|elements| elements.locate_field(element)));
         }
         prefetch_hinted(&self.log, &hints);
+    }
+
+    /// Prefetches the bodies and patches of these keys, whose records were prefetched before.
+    pub fn prefetch_patches(&self, keys: &[IndexEntry]) {
+        if self.patches.len() >= PREFETCHED_PATCHES_MIN {
+            let ids = keys.iter().filter_map(|key| base_id(self.log.try_read(offset_of(*key))?));
+            self.patches.prefetch(&self.log, ids);
+        }
     }
 
     /// The elements of the most likely match for a key, if that is a large collection.

@@ -124,7 +124,10 @@ impl<'a> ChunkedSlice<'a> {
 
     #[inline(always)]
     fn chunk(&self, index: usize) -> PatchedChunk<'a> {
-        PatchedChunk(self.levels(index).read(self.log, &[]))
+        PatchedChunk(match self.records {
+            ChunkRecords::Split(table, id) => table.cached_levels(self.log, id).read(self.log, &[]),
+            ChunkRecords::Large(string) => string.levels(index).read(self.log, &[]),
+        })
     }
 
     /// The index of each chunk, with its bytes that are in the slice. A chunk's view is too large

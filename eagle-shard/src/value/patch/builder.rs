@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use super::{
-    super::packed::{PackedItems, read_u16, write_item},
+    super::packed::{PackedItems, is_same_item, read_u16, resize_range, write_item},
     BYTES_PER_CHANGE_MIN, PatchSlot, PatchedView,
     splices::{
         HEADER_BYTES, ITEMS_AT, LevelCursor, SPLICE_HEADER_BYTES, SPLICES_AT, SpliceHeader, splices,
@@ -32,17 +32,19 @@ pub(crate) struct PatchBuilder {
     base_len: usize,
     /// The most splices that all patches may have.
     splices_max: usize,
+    /// An item that the command has searched, and the result while it holds.
+    pub(super) known_item: Vec<u8>,
+    pub(super) known_index: Option<Option<usize>>,
     /// Scratch buffers: the patch before the last change, and the items of that change.
     before: Vec<u8>,
     items: Vec<u8>,
 }
 
 impl PatchBuilder {
-    /// Begins with the changes of the levels that a patch in this slot replaces. Returns the view
-    /// without those levels.
+    /// Begins with the changes of the levels that a patch in this slot replaces, and removes those
+    /// from the view.
     #[inline]
-    pub(super) fn begin<'a>(&mut self, view: &PatchedView<'a>, slot: PatchSlot) -> PatchedView<'a> {
-        let mut view = *view;
+    pub(super) fn begin(&mut self, view: &mut PatchedView<'_>, slot: PatchSlot) {
         self.splices_max = view.estimated_bytes() / BYTES_PER_CHANGE_MIN;
         let top = std::mem::replace(&mut view.0.top, slot.level - 1);
         (self.slot, self.lower_len, self.lower_bytes) = (slot, view.len(), view.0.bytes_from(1));
@@ -56,7 +58,26 @@ impl PatchBuilder {
             self.bytes.resize(HEADER_BYTES, 0);
             write_u16(&mut self.bytes, ITEMS_AT, self.lower_len);
         }
-        view
+    }
+
+    /// The index of the entry with this first item, with this patch applied.
+    #[inline]
+    pub(crate) fn find(
+        &self,
+        lower: &PatchedView<'_>,
+        item: &[u8],
+        items_per_entry: usize,
+    ) -> Option<usize> {
+        let search = || self.patched(lower).find(item, items_per_entry).map(|found| found.0);
+        let known = self.known_index.filter(|_| is_same_item(&self.known_item, item));
+        known.inspect(|known| debug_assert_eq!(*known, search())).unwrap_or_else(search)
+    }
+
+    /// Replaces the second item of the entry at an index.
+    pub(crate) fn set_value(&mut self, index: usize, value: &[u8]) {
+        let known = self.known_index;
+        self.splice(index + 1, 1, &[value]);
+        self.known_index = known;
     }
 
     /// The levels below this patch, with it applied.
@@ -109,6 +130,7 @@ impl PatchBuilder {
     /// # Panics
     /// If the result has more items than a packed collection can have.
     pub(crate) fn splice(&mut self, at: usize, removed: usize, items: &[&[u8]]) {
+        self.known_index = None;
         let mut encoded = std::mem::take(&mut self.items);
         encoded.clear();
         for item in items {
@@ -116,8 +138,41 @@ impl PatchBuilder {
             self.slot.state.add_change(item.len());
         }
         let splice = SpliceHeader { at, removed, inserted: items.len() };
-        self.apply(std::iter::once((splice, PackedItems::from(&encoded, 0))));
+        if !self.splice_in_place(splice, &encoded) {
+            self.apply(std::iter::once((splice, PackedItems::from(&encoded, 0))));
+        }
         self.items = encoded;
+    }
+
+    /// Adds a change that only inserts or replaces among the new items of one splice, as pushes
+    /// and counters do. The other splices then stay as they are. Returns false for any other.
+    fn splice_in_place(&mut self, change: SpliceHeader, encoded: &[u8]) -> bool {
+        let (mut header_at, mut kept, mut end) = (HEADER_BYTES, 0, 0);
+        let mut all = splices(&self.bytes);
+        let (old, mut items, first) = loop {
+            let Some((splice, items)) = all.next().filter(|_| change.inserted > 0) else {
+                return false;
+            };
+            let first = end + splice.at - kept;
+            (kept, end) = (splice.at + splice.removed, first + splice.inserted);
+            if change.at < first {
+                return false;
+            } else if change.at + change.removed <= end {
+                break (splice, items, first);
+            }
+            header_at += SPLICE_HEADER_BYTES + items.bytes().len();
+        };
+        drop(all);
+        let skipped =
+            if change.at == end { items.bytes() } else { items.take_encoded(change.at - first) };
+        let start = header_at + SPLICE_HEADER_BYTES + skipped.len();
+        let replaced = start..start + items.take_encoded(change.removed).len();
+        resize_range(&mut self.bytes, replaced, encoded.len());
+        self.bytes[start..start + encoded.len()].copy_from_slice(encoded);
+        for (at, len) in [(header_at + 4, old.inserted), (ITEMS_AT, self.len())] {
+            write_u16(&mut self.bytes, at, len + change.inserted - change.removed);
+        }
+        true
     }
 
     /// Adds ascending splices of the patched base.
@@ -218,6 +273,7 @@ impl<'a> SpliceWriter<'a> {
     }
 }
 
+#[inline]
 fn write_u16(bytes: &mut [u8], at: usize, number: usize) {
     let number = u16::try_from(number).expect("items are counted in 2 bytes");
     bytes[at..at + 2].copy_from_slice(&number.to_le_bytes());

@@ -28,7 +28,7 @@ pub(super) const HEADER_BYTES: usize = 8;
 pub(super) const SPLICE_HEADER_BYTES: usize = 6;
 
 /// The index of an entry's first item, and its second item if it has two.
-type FoundEntry<'a> = (usize, Option<&'a [u8]>);
+pub(crate) type FoundEntry<'a> = (usize, Option<&'a [u8]>);
 
 /// A view of a packed collection with its patches applied.
 #[derive(Clone, Copy)]
@@ -222,13 +222,10 @@ pub(super) struct SpliceHeader {
 }
 
 impl SpliceHeader {
-    #[inline]
+    #[inline(always)]
     fn read(bytes: &[u8], at: usize) -> Self {
-        Self {
-            at: read_u16(bytes, at),
-            removed: read_u16(bytes, at + 2),
-            inserted: read_u16(bytes, at + 4),
-        }
+        let bytes = &bytes[at..][..SPLICE_HEADER_BYTES];
+        Self { at: read_u16(bytes, 0), removed: read_u16(bytes, 2), inserted: read_u16(bytes, 4) }
     }
 }
 

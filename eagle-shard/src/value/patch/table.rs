@@ -4,14 +4,15 @@
 //! level. The records of one *group* of levels have the same hash, so one lookup finds them all.
 //! Most stacks end within the first group. There is one table for the whole shard.
 
-use std::cell::Cell;
+use std::cell::{Cell, Ref, RefCell};
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordParts};
+use smallvec::SmallVec;
 
 use super::{
     super::packed::{PackedItems, PackedView, read_u16},
     LEVELS, LevelOffsets, PatchedView, base_id, level_of,
-    splices::ITEMS_AT,
+    splices::{FoundEntry, ITEMS_AT},
     split,
 };
 use crate::{
@@ -36,6 +37,9 @@ const RECENT_COUNT: usize = 16;
 /// A cursor is at a multiple of this index, so that it also serves a few pops from the tail.
 const CURSOR_STRIDE: usize = 8;
 
+/// The search for a longer item is not kept.
+const SEARCHED_BYTES_MAX: usize = 128;
+
 /// An item of a base, which never changes. Packed items can only be skipped forwards.
 #[derive(Clone, Copy)]
 struct BaseCursor {
@@ -43,6 +47,15 @@ struct BaseCursor {
     index: usize,
     /// Its offset in the base's value.
     at: usize,
+}
+
+/// The last search in a patched collection. Most writes read an entry before they change it.
+#[derive(Default)]
+struct EntrySearch {
+    /// `None` once any records have changed.
+    id: Option<CollectionId>,
+    item: Vec<u8>,
+    index: Option<usize>,
 }
 
 /// A value with an id in the table. Unlike a stack, this is cheap to copy.
@@ -77,10 +90,21 @@ impl<'a> PatchedValue<'a> {
         PackedView::new(self.base).has_integers()
     }
 
+    /// As [`PatchedView::find`]. It keeps the result for [`PatchTable::last_search`].
+    pub(crate) fn find(&self, item: &[u8], items_per_entry: usize) -> Option<FoundEntry<'a>> {
+        let found = self.view().find(item, items_per_entry);
+        if item.len() <= SEARCHED_BYTES_MAX {
+            let mut last = self.table.last_search.borrow_mut();
+            (last.id, last.index) = (Some(self.id), found.map(|found| found.0));
+            item.clone_into(&mut last.item);
+        }
+        found
+    }
+
     /// Reads the records of a collection.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn view(&self) -> PatchedView<'a> {
-        PatchedView::new(self.table.levels(self.log, self.id).read(self.log, self.base))
+        PatchedView::new(self.table.cached_levels(self.log, self.id).read(self.log, self.base))
     }
 }
 
@@ -89,14 +113,16 @@ pub(crate) struct PatchTable {
     seed: u64,
     table: Dash,
     /// The results of recent lookups, by id. One command looks its value up several times.
-    recent: [Cell<Option<(CollectionId, LevelOffsets)>>; RECENT_COUNT],
+    recent: [RefCell<(Option<CollectionId>, LevelOffsets)>; RECENT_COUNT],
+    last_search: RefCell<EntrySearch>,
     /// Where recent calls of [`Self::base_item`] have read, by id.
     cursors: [Cell<Option<BaseCursor>>; RECENT_COUNT],
 }
 
 impl PatchTable {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { seed, table: Dash::new(), recent: Default::default(), cursors: Default::default() }
+        let (recent, last_search, cursors) = Default::default();
+        Self { seed, table: Dash::new(), recent, last_search, cursors }
     }
 
     /// The number of records.
@@ -122,29 +148,40 @@ impl PatchTable {
         id: CollectionId,
         base: &'a [u8],
     ) -> PatchedValue<'a> {
-        let levels = self.levels(log, id);
+        let levels = self.cached_levels(log, id);
         let read = |offset| log.read(offset).value();
         let top = (1..LEVELS).map_while(|level| levels.get(level)).last().map_or(&[][..], read);
         PatchedValue { table: self, log, id, base: levels.get(0).map_or(base, read), top }
     }
 
     /// The records of an id.
+    #[inline]
     pub(crate) fn levels(&self, log: &Log, id: CollectionId) -> LevelOffsets {
+        *self.cached_levels(log, id)
+    }
+
+    /// The same without a copy. The result must be dropped before the next lookup.
+    #[inline]
+    pub(crate) fn cached_levels(&self, log: &Log, id: CollectionId) -> Ref<'_, LevelOffsets> {
         let recent = &self.recent[id.raw() as usize % RECENT_COUNT];
-        if let Some((known, levels)) = recent.get()
-            && known == id
-        {
-            return levels;
+        if recent.borrow().0 != Some(id) {
+            let (known, levels) = &mut *recent.borrow_mut();
+            *known = None;
+            self.find_levels(log, id, levels);
+            *known = Some(id);
         }
-        let mut levels = LevelOffsets::default();
+        Ref::map(recent.borrow(), |recent| &recent.1)
+    }
+
+    #[inline(never)]
+    fn find_levels(&self, log: &Log, id: CollectionId, levels: &mut LevelOffsets) {
+        *levels = LevelOffsets::default();
         for (group, hashed) in (1..).zip(self.groups(id)) {
-            self.find_group(log, (id, hashed), |at| Some(log.read_prefix(at)), &mut levels);
+            self.find_group(log, (id, hashed), |at| Some(log.read_prefix(at)), levels);
             if levels.get(group * GROUP_LEVELS - 1).is_none() {
                 break;
             }
         }
-        recent.set(Some((id, levels)));
-        levels
     }
 
     /// The same with the records above a missing level, which only recovery can encounter.
@@ -154,6 +191,39 @@ impl PatchTable {
         let read = |offset| log.read_candidate(offset);
         self.groups(id).for_each(|hashed| self.find_group(log, (id, hashed), read, &mut levels));
         levels
+    }
+
+    /// Prefetches the first group of each id, so that the cache misses overlap.
+    pub(crate) fn prefetch(&self, log: &Log, ids: impl Iterator<Item = CollectionId>) {
+        let mut hints = SmallVec::<[_; 32]>::new();
+        ids.for_each(|id| hints.push(self.table.locate(hashed(self.seed, id, 0))));
+        hints.iter().for_each(|at| self.table.prefetch_entries(*at));
+        for at in &hints {
+            self.table.find_at(*at, |entry| {
+                log.prefetch(offset_of(entry));
+                false
+            });
+        }
+    }
+
+    /// The result of the last search, if it was in the current state of this collection. Copies the
+    /// item that was wanted.
+    #[inline]
+    pub(super) fn last_search(
+        &self,
+        id: CollectionId,
+        item: &mut Vec<u8>,
+    ) -> Option<Option<usize>> {
+        let last = self.last_search.borrow();
+        (last.id == Some(id)).then(|| {
+            item.clone_from(&last.item);
+            last.index
+        })
+    }
+
+    fn clear_caches(&mut self) {
+        self.recent.iter_mut().for_each(|recent| recent.get_mut().0 = None);
+        self.last_search.get_mut().id = None;
     }
 
     /// The hash of each group of an id.
@@ -215,15 +285,20 @@ impl PatchTable {
         old: &LevelOffsets,
         new: &LevelOffsets,
     ) {
-        let seed = self.seed;
         for level in (0..LEVELS).filter(|level| old.0[*level] != new.0[*level]) {
-            let (old, new, key) = (old.0[level], new.0[level], hashed(seed, id, level));
-            if old == 0 {
-                let rehash =
-                    |entry| Some(hashed_record(seed, log.try_read(offset_of(entry))?).hash);
-                self.table.insert(key, IndexEntry::new(new, 0), rehash);
-                continue;
-            }
+            self.update_level(log, (id, level), old.0[level], new.0[level]);
+        }
+        *self.recent[id.raw() as usize % RECENT_COUNT].get_mut() = (Some(id), *new);
+    }
+
+    /// The same for one level, with raw offsets. The caller updates `recent`.
+    fn update_level(&mut self, log: &Log, (id, level): (CollectionId, usize), old: u64, new: u64) {
+        self.last_search.get_mut().id = None;
+        let (seed, key) = (self.seed, hashed(self.seed, id, level));
+        if old == 0 {
+            let rehash = |entry| Some(hashed_record(seed, log.try_read(offset_of(entry))?).hash);
+            self.table.insert(key, IndexEntry::new(new, 0), rehash);
+        } else if old != new {
             let pos = self.table.find(key, |entry| entry.offset() == old);
             let pos = pos.expect("the old records are in the table");
             if new == 0 {
@@ -232,7 +307,6 @@ impl PatchTable {
                 self.table.set(pos, IndexEntry::new(new, 0));
             }
         }
-        self.recent[id.raw() as usize % RECENT_COUNT].set(Some((id, *new)));
     }
 
     /// For background work: fetches all records that looking up an id may read.
@@ -252,13 +326,20 @@ impl PatchTable {
         patch: &RecordParts<'_>,
     ) -> PoolOffset {
         let id = patch.id.expect("a patch carries the id of its base");
-        let old = self.levels(log, id);
-        let offset = match old.get(level) {
+        let offset = match self.cached_levels(log, id).get(level) {
             Some(before) => log.append_or_replace(before, patch),
             None => log.append(patch),
         };
-        self.update(log, id, &old, &old.with_top(level, offset));
-        old.iter_from(level + 1).for_each(|above| log.mark_dead(above));
+        let slot = id.raw() as usize % RECENT_COUNT;
+        let old = std::mem::replace(&mut self.recent[slot].get_mut().1.0[level], offset.raw());
+        self.update_level(log, (id, level), old, offset.raw());
+        for above in level + 1..LEVELS {
+            if let Some(old) = self.recent[slot].get_mut().1.get(above) {
+                self.recent[slot].get_mut().1.0[above] = 0;
+                self.update_level(log, (id, above), old.raw(), 0);
+                log.mark_dead(old);
+            }
+        }
         offset
     }
 
@@ -288,7 +369,7 @@ impl PatchTable {
 
     /// Removes the selected records without reading them, and returns their offsets.
     pub(crate) fn remove_unread(&mut self, selects: impl Fn(PoolOffset) -> bool) -> Vec<u64> {
-        self.recent = Default::default();
+        self.clear_caches();
         // Only the counts of cluster slots depend on the hash, and this table has none.
         let (any_hash, mut removed) = (HashedKey::of_element(KeyHash::from_raw(0)), Vec::new());
         loop {
@@ -360,7 +441,7 @@ impl PatchTable {
 
     /// Rebuilds the table from the records that it points at.
     pub(crate) fn reload(&mut self, log: &Log) {
-        self.recent.iter_mut().for_each(|recent| *recent.get_mut() = None);
+        self.clear_caches();
         for (_, entry) in self.table.clear().iter() {
             let record = log.read(offset_of(entry));
             let old = self.all_levels(log, id_of(record));
@@ -388,7 +469,7 @@ impl PatchTable {
 
     /// Updates a patch whose record was relocated.
     pub(crate) fn on_moved(&mut self, pos: EntryPos, offset: PoolOffset) {
-        self.recent.iter_mut().for_each(|recent| *recent.get_mut() = None);
+        self.clear_caches();
         let entry = self.table.entry(pos);
         self.table.set(pos, entry.with_offset(offset.raw()));
     }

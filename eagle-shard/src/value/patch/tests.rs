@@ -36,7 +36,7 @@ fn view<'a>(base: PackedView<'a>, patches: &'a [Vec<u8>]) -> PatchedView<'a> {
 
 /// Begins the first patch of a base.
 fn begin(builder: &mut PatchBuilder, base: PackedView<'_>) {
-    builder.begin(&view(base, &[]), PatchSlot { level: 1, ..PatchSlot::default() });
+    builder.begin(&mut view(base, &[]), PatchSlot { level: 1, ..PatchSlot::default() });
 }
 
 /// Puts the builder's patch on top of `lower`, and begins the next one at a random level.
@@ -48,7 +48,7 @@ fn begin_any_level(
 ) {
     lower.push(builder.bytes.clone());
     let level = rng.usize(1..2 * LEVELS).min(lower.len() + 1).min(LEVELS - 1);
-    builder.begin(&view(base, lower), PatchSlot { level, ..PatchSlot::default() });
+    builder.begin(&mut view(base, lower), PatchSlot { level, ..PatchSlot::default() });
     lower.truncate(level - 1);
 }
 

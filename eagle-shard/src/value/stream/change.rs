@@ -23,7 +23,8 @@ use crate::{
     value::{
         STREAM,
         elements::{
-            ElementTable, PREFETCH_DISTANCE, element_bytes_max, sequence::REMOVAL_BYTES_MAX,
+            ElementTable, PREFETCH_DISTANCE, compare_items, element_bytes_max,
+            sequence::REMOVAL_BYTES_MAX,
         },
         large_collection_id,
         node::{self, NodeRecords, NodeWriter, SequenceEnd},
@@ -83,7 +84,7 @@ impl Shard {
                 return Ok(());
             }
         }
-        let mut editor = std::mem::take(&mut self.packed_editor);
+        let mut editor = self.packed_editor.take();
         self.load_packed(&mut editor, old);
         let expiry = old.and_then(|found| self.expiry(found));
         let bytes_max = self.packed_stream_bytes_max();
@@ -416,7 +417,7 @@ fn pack(editor: &mut PackedEditor, changes: &StreamChanges, bytes_max: usize) ->
         let exists = loop {
             at = rest.at();
             match rest.next() {
-                Some(item) if item < &key[..] => drop(rest.next()),
+                Some(item) if compare_items(item, key).is_lt() => drop(rest.next()),
                 item => break item == Some(&key[..]),
             }
         };
@@ -437,7 +438,7 @@ fn patch(
 ) -> bool {
     let (mut items, mut number, mut exists) = (builder.patched(base).items(), 0, false);
     while let (Some(item), Some(_)) = (items.next(), items.next()) {
-        if item >= &key[..] {
+        if compare_items(item, key).is_ge() {
             exists = item == &key[..];
             break;
         }

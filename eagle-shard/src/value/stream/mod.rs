@@ -24,6 +24,7 @@ use eagle_pmem::CollectionId;
 
 use super::{
     CollectionView, RankBound,
+    elements::compare_items,
     fetch::ValueFetcher,
     packed::{PackedItems, write_item},
 };
@@ -123,6 +124,12 @@ impl<'a> StreamView<'a> {
 
     /// The ranks of the items whose keys begin with `prefix`.
     fn ranks(&self, prefix: &[u8]) -> Range<usize> {
+        let start = self.count_before(prefix);
+        // Many ranges are empty, and each step of a search among these keys reads a record.
+        let first = self.entries.as_ref().and_then(|entries| entries.resident_key_at(start));
+        if first.is_some_and(|key| !key.starts_with(prefix)) {
+            return start..start;
+        }
         let mut upper = ItemKey::from_slice(prefix);
         // The first key after all of them.
         while let Some(last) = upper.pop() {
@@ -131,7 +138,7 @@ impl<'a> StreamView<'a> {
                 break;
             }
         }
-        self.count_before(prefix)..self.count_before(&upper)
+        start..self.count_before(&upper)
     }
 
     /// Visits the items from a key on, while their keys start with `prefix`.
@@ -143,9 +150,11 @@ impl<'a> StreamView<'a> {
     ) {
         if let Some(entries) = &self.entries {
             entries.for_each_from_rank(self.count_before(from), false, |(key, value)| {
-                match key.strip_prefix(prefix) {
-                    Some(rest) => emit(rest, value),
-                    None => ControlFlow::Break(()),
+                match key.split_at_checked(prefix.len()) {
+                    Some((start, rest)) if compare_items(start, prefix).is_eq() => {
+                        emit(rest, value)
+                    }
+                    _ => ControlFlow::Break(()),
                 }
             });
         }
