@@ -308,10 +308,12 @@ impl ExtentTable {
         self.next_sequence
     }
 
+    #[inline]
     pub(crate) fn get(&self, id: ExtentId) -> &Extent {
         &self.table[id.index()]
     }
 
+    #[inline]
     pub(crate) fn get_mut(&mut self, id: ExtentId) -> &mut Extent {
         &mut self.table[id.index()]
     }
@@ -332,6 +334,7 @@ impl ExtentTable {
     }
 
     /// The byte offset at which the extent starts.
+    #[inline]
     pub(crate) const fn start_offset(&self, id: ExtentId) -> u64 {
         SUPERBLOCKS_BYTES as u64 + ((id.0 as u64) << self.extent_shift)
     }

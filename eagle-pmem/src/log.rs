@@ -14,10 +14,10 @@
 //! [`RESERVE_EXTENTS`] are left for deletes and compaction, because these free space.
 //!
 //! A log may be **recoverable**: its contents can then be rebuilt by replaying its bytes. Nothing
-//! is changed in place, deletes write tombstones, groups are flagged, and moved records carry their
-//! version. Without a *backing store* (a file or persistent memory), as with `--pool none`, the log
-//! is not recoverable. A new value of the same size then overwrites the old one, and none of this
-//! has any cost.
+//! that is committed changes in place, deletes write tombstones, groups are flagged, and moved
+//! records carry their version. Without a *backing store* (a file or persistent memory), as with
+//! `--pool none`, the log is not recoverable. A new value of the same size then overwrites the old
+//! one, and none of this has any cost.
 //!
 //! Invariants: the live bytes of an extent are those of its records that were neither marked dead
 //! nor moved. A sealed extent is freed by the call that marks its last record dead.
@@ -312,6 +312,8 @@ struct OpenGroup {
     last_record: Option<PoolOffset>,
     /// The number of nested groups that have not ended.
     nested_depth: usize,
+    /// For a merged group: the offset of the append cursor when it started.
+    merged_from: Option<u64>,
 }
 
 impl OpenGroup {
@@ -322,6 +324,7 @@ impl OpenGroup {
             first_record: None,
             last_record: None,
             nested_depth: 0,
+            merged_from: None,
         }
     }
 }
@@ -363,6 +366,8 @@ pub struct Log {
     /// The record that [`Log::append_or_replace`] wrote last, and the start of its group. Cleared
     /// when the end of the log is recorded somewhere.
     replaceable: std::cell::Cell<Option<(PoolOffset, Option<LogPosition>)>>,
+    /// The last merged group, and the position at its end. It is cleared likewise.
+    resumable: Cell<Option<(OpenGroup, LogPosition)>>,
     /// Ranges written since the last commit, excluding records whose checksums are pending.
     dirty_ranges: Vec<Range<u64>>,
     /// Whether `dirty_ranges` was returned to the caller and must be cleared.
@@ -438,6 +443,7 @@ impl Log {
             held_bytes: 0,
             open_group: None,
             replaceable: None.into(),
+            resumable: None.into(),
             dirty_ranges: Vec::new(),
             are_dirty_ranges_taken: false,
             file_mapped: FileMappedExtents::new(0),
@@ -591,10 +597,10 @@ impl Log {
 
     #[inline]
     fn mark_dead_with_len(&mut self, offset: PoolOffset, len: u64) {
-        if self.is_recoverable {
-            self.account_death(offset);
-        }
         let id = self.extent_of(offset);
+        if self.is_recoverable {
+            self.account_death(offset, id, len);
+        }
         let extent = self.extents.get_mut(id);
         extent.live_bytes = extent.live_bytes.checked_sub(len).expect("a record dies once");
         self.bytes_live -= len;

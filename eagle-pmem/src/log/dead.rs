@@ -117,9 +117,8 @@ fn count_clear(bitmap: &[u64], first: usize) -> usize {
 impl Log {
     /// Sets a dead record's bits in the bitmap.
     #[inline]
-    pub(super) fn set_dead_bits(&mut self, offset: PoolOffset) {
-        let (len, is_internal) =
-            (self.stored_bytes_at(offset), self.read_prefix(offset).is_internal());
+    pub(super) fn set_dead_bits(&mut self, offset: PoolOffset, len: u64) {
+        let is_internal = self.read_prefix(offset).is_internal();
         let (extent, first) = self.bitmap_position_of(offset.byte_offset());
         // A filler for several damaged records, or a record that extends into the next extent, is
         // not marked, so every walk visits it.

@@ -10,6 +10,8 @@
 //! a single header. Others, such as the writes of a transaction, may continue in the next extent.
 //! Recovery ends the log before an incomplete group, in whichever extent that started.
 
+mod merged;
+
 use super::{AppendTarget, Log, OpenGroup};
 use crate::layout::record_header;
 use crate::offset::PoolOffset;
@@ -61,6 +63,9 @@ impl Log {
             *self.flags_mut(last) &= !record_header::MORE_IN_GROUP;
         }
         self.shorten_run();
+        if group.merged_from.is_some() {
+            self.resumable.set(Some((group, self.position)));
+        }
     }
 
     /// Frees the extents of a run that its group did not need.

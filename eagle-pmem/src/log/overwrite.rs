@@ -1,8 +1,9 @@
 //! In-place updates of records. They are allowed only if the log is purely in memory (not
 //! recoverable) and no snapshot reads the record, so that the old contents are never needed.
 //!
-//! A recoverable log can only replace its last record before the commit
-//! ([`Log::append_or_replace`]). Any prefix of the log is then still a state that existed.
+//! A recoverable log can only replace records before their commit: the last one
+//! ([`Log::append_or_replace`]), or one of a merged group ([`Log::overwrite_in_group`]). Any prefix
+//! of the log is then still a state that existed.
 
 use super::append::copy_pieces;
 use super::{AppendTarget, Log};
@@ -38,9 +39,10 @@ impl Log {
             && offset.byte_offset() + self.read(offset).stored_bytes() as u64 == cursor.next
     }
 
-    /// Prevents the replacement of the last record, because the caller records where the log ends.
+    /// Keeps the last record and group as they are, because the caller records where the log ends.
     pub fn keep_last_record(&self) {
         self.replaceable.set(None);
+        self.resumable.set(None);
     }
 
     /// The position at which the open group has started.
@@ -97,7 +99,11 @@ impl Log {
         !self.is_immutable(offset) && self.overwrite_in_place(offset, parts)
     }
 
-    fn overwrite_in_place(&mut self, offset: PoolOffset, parts: &RecordParts<'_>) -> bool {
+    pub(super) fn overwrite_in_place(
+        &mut self,
+        offset: PoolOffset,
+        parts: &RecordParts<'_>,
+    ) -> bool {
         let len = self.read(offset).stored_bytes();
         let layout = RecordLayout::of(parts, parts.value_len(), None);
         if layout.len != len {

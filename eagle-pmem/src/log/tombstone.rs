@@ -143,9 +143,8 @@ impl Log {
 
     /// Accounts for the death of a record.
     #[inline]
-    pub(super) fn account_death(&mut self, offset: PoolOffset) {
-        self.set_dead_bits(offset);
-        let id = self.extent_of(offset);
+    pub(super) fn account_death(&mut self, offset: PoolOffset, id: ExtentId, len: u64) {
+        self.set_dead_bits(offset, len);
         if self.extents.get(id).first_death_version == u64::MAX
             && needs_tombstone(self.read_prefix(offset).kind())
         {
@@ -157,7 +156,7 @@ impl Log {
     pub(super) fn account_recovered_death(&mut self, offset: PoolOffset) {
         // With tiering all recovered extents begin cold, and those have no bitmap.
         if !self.is_tiered() {
-            self.set_dead_bits(offset);
+            self.set_dead_bits(offset, self.stored_bytes_at(offset));
         }
         let record = self.read(offset);
         if !needs_tombstone(record.kind()) {

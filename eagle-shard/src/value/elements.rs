@@ -461,12 +461,18 @@ impl ElementTable {
         let value: &[&[u8]] = &[value];
         let parts = self.parts(tag, field, value);
         let entry = self.field_index.entry(pos);
+        // Nodes, their bitmaps and loose items refer to each other, so they keep their order.
+        let is_plain = tag == self.order.tag();
+        let overwrite = |log: &mut Log| {
+            log.overwrite(offset_of(entry), &parts)
+                || is_plain && log.overwrite_in_group(offset_of(entry), &parts)
+        };
         if self.order == ElementOrder::Position
             && tag != node::NODE_TAG
             && tag == log.read(offset_of(entry)).tag()
         {
             // Its place and weight in the ordered index stay the same.
-            if !log.overwrite(offset_of(entry), &parts) {
+            if !overwrite(log) {
                 if tag == node::DELETION_BITMAP_TAG {
                     let offset = log.append_or_replace(offset_of(entry), &parts);
                     self.field_index.set(pos, entry.with_offset(offset.raw()));
@@ -482,7 +488,7 @@ impl ElementTable {
             graph.before_change(log, offset_of(entry), value[0]);
         }
         self.unindex_element(log, offset_of(entry));
-        let offset = if log.overwrite(offset_of(entry), &parts) {
+        let offset = if overwrite(log) {
             offset_of(entry)
         } else {
             let offset = log.append(&parts);

@@ -67,6 +67,69 @@ fn open(file: &mut Vec<u8>) -> (Log, Vec<u8>) {
     (log, values)
 }
 
+/// Stores a value in a merged group, over `old` if that is allowed.
+fn put_merged(log: &mut Log, old: Option<PoolOffset>, value: u8) -> PoolOffset {
+    let bytes = [value; 15_000];
+    let pieces = [&bytes[..]];
+    let parts = RecordParts::new(RecordKind::String, b"key", &pieces);
+    log.begin_merged_group(parts.bytes());
+    let replaced = old.filter(|old| log.overwrite_in_group(*old, &parts));
+    let offset = replaced.unwrap_or_else(|| log.append(&parts));
+    log.end_group();
+    offset
+}
+
+#[test]
+fn a_merged_group_is_recovered_atomically() {
+    // The third command overwrites the first, so it must not survive without the second.
+    let mut file = empty_pool();
+    let (mut log, _) = open(&mut file);
+    let first = put_merged(&mut log, None, 1);
+    let second = put_merged(&mut log, None, 2);
+    let position = log.position();
+    assert_eq!(put_merged(&mut log, Some(first), 3), first);
+    assert!(log.position() > position, "its reply waits for the commit");
+    write(&mut log, &mut file);
+    assert_eq!(open(&mut file.clone()).1, [3, 2]);
+    file[second.byte_offset() as usize..].fill(0);
+    assert_eq!(open(&mut file).1, [0_u8; 0]);
+}
+
+#[test]
+fn a_command_does_not_depend_on_a_later_run() {
+    // The commit acknowledges the first command, but the run's body waits for a sync.
+    let mut file = empty_pool();
+    let (mut log, _) = open(&mut file);
+    put_merged(&mut log, None, 1);
+    log.begin_merged_group(4 * EXTENT);
+    let parts = RecordParts::new(RecordKind::String, b"key", &[]);
+    log.append_with(&parts, 3 * EXTENT, |bytes| bytes.fill(2));
+    log.end_group();
+    write(&mut log, &mut file);
+    assert_eq!(open(&mut file).1, [1]);
+}
+
+#[test]
+fn a_merged_group_keeps_the_records_that_others_rely_on() {
+    // In between is a commit, a mark, a record outside the group, or the end of the extent.
+    for case in 0..4 {
+        let mut file = empty_pool();
+        let (mut log, _) = open(&mut file);
+        let first = put_merged(&mut log, None, 1);
+        match case {
+            0 => write(&mut log, &mut file),
+            1 => _ = log.mark(),
+            2 => _ = append(&mut log, 2),
+            _ => (0..5).for_each(|_| _ = put_merged(&mut log, None, 2)),
+        }
+        let last = put_merged(&mut log, Some(first), 3);
+        put_merged(&mut log, Some(last), 4);
+        write(&mut log, &mut file);
+        let values = open(&mut file).1.into_iter().filter(|value| *value != 2);
+        assert_eq!(Vec::from_iter(values), [1, 4], "case {case}");
+    }
+}
+
 #[test]
 fn a_group_across_extents_is_recovered_atomically() {
     // The group has 12 records in four extents. The file loses all sectors from one of those

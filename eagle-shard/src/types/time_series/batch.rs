@@ -317,12 +317,9 @@ impl BatchChanges {
         }
         let new_keys = self.keys.iter().filter(|key| key.is_changed && key.id.is_none());
         let sizes = self.writes.iter().map(|(_, (at, value))| element_bytes_max(at, value));
-        let sizes = sizes.chain(new_keys.map(head_bytes_max));
-        shard.reserve_records(sizes.collect())?;
-        let is_group = self.writes.len() > 1;
-        if is_group {
-            shard.log.begin_unbounded_group();
-        }
+        let sizes: RecordSizes = sizes.chain(new_keys.map(head_bytes_max)).collect();
+        shard.reserve_records(sizes)?;
+        shard.log.begin_merged_group(sizes.bytes);
         for writes in self.writes.chunk_by(|a, b| a.0 == b.0) {
             let key = &self.keys[writes[0].0];
             let id = key.id.unwrap_or_else(|| shard.new_collection(ElementOrder::Position));
@@ -341,9 +338,7 @@ impl BatchChanges {
                 shard.index_relations(db, key.key());
             }
         }
-        if is_group {
-            shard.log.end_group();
-        }
+        shard.log.end_group();
         self.send_events(shard, db);
         shard.record_effect(std::mem::take(&mut self.effect));
         Ok(())

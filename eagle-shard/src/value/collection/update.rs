@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{EntryRef, RewriteBase};
+use super::{EntryRef, RecordSizes, RewriteBase};
 use crate::{
     call::{DbId, KeyRef},
     error::Error,
@@ -38,9 +38,10 @@ impl Shard {
         self.record_access(db, found);
         // The caller has read the old entries, so nothing is prefetched.
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
-        self.reserve_records(sizes.collect())?;
+        let sizes: RecordSizes = sizes.collect();
+        self.reserve_records(sizes)?;
         let log = &mut self.log;
-        log.begin_unbounded_group();
+        log.begin_merged_group(sizes.bytes);
         self.collections.change(id, |elements| {
             for entry in entries {
                 match entry {

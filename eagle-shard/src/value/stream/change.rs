@@ -273,8 +273,9 @@ impl Shard {
     fn change_elements(&mut self, id: CollectionId, changes: &StreamChanges) -> Result<(), Error> {
         self.delivery_index.get_mut().update(id, changes);
         self.prepare_inserts(id, changes)?;
-        self.reserve_records(change_sizes(changes))?;
-        self.log.begin_unbounded_group();
+        let sizes = change_sizes(changes);
+        self.reserve_records(sizes)?;
+        self.log.begin_merged_group(sizes.bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| change(elements, log, changes));
         self.log.end_group();

@@ -116,7 +116,7 @@ impl Shard {
             sizes = sizes.with(element_bytes_max(&key, meta)).with(element_bytes_max(&key, fields));
         }
         self.reserve_records(sizes)?;
-        self.log.begin_unbounded_group();
+        self.log.begin_merged_group(sizes.bytes);
         let log = &mut self.log;
         let loose_count = self.collections.change(stream, |elements| {
             plan.iter().for_each(|removal| elements.apply_removal(log, removal));

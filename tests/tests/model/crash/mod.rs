@@ -65,6 +65,8 @@ enum CrashWorkload {
     Ordered,
     /// Mostly changes to streams and consumer groups, including multi-key commands.
     Streams,
+    /// Mostly changes to a few sketches, time series and arrays, whose groups are merged.
+    MergedGroups,
     /// Mostly changes to JSON documents, both packed with patches and large.
     Documents,
     /// Many strings of several 64 KiB chunks, with extents that are too small or just large enough
@@ -129,6 +131,7 @@ impl CrashWorkload {
             | Self::Sets
             | Self::Ordered
             | Self::Streams
+            | Self::MergedGroups
             | Self::Documents
             | Self::FillAndFlush
             | Self::FieldExpiry
@@ -633,6 +636,13 @@ fn a_shard_recovers_its_streams() {
     // Delivered entries are pending in all streams of a command, or in none.
     run_crash_test::<FileStorage>("a file", CrashWorkload::Streams, (3, 12));
     run_crash_test::<PmemStorage>("memory", CrashWorkload::Streams, (3, 8));
+}
+
+#[test]
+fn a_shard_recovers_merged_groups() {
+    // Later commands of a commit overwrite the records of earlier ones.
+    run_crash_test::<FileStorage>("a file", CrashWorkload::MergedGroups, (2, 12));
+    run_crash_test::<PmemStorage>("memory", CrashWorkload::MergedGroups, (2, 8));
 }
 
 #[test]

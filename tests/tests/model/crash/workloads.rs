@@ -170,7 +170,26 @@ impl<K: CrashStorage> CrashFixture<K> {
         (DbId(0), line.split(' ').map(Into::into).collect(), self.now)
     }
 
+    /// A change of one of a few values. It fails if a sketch does not exist yet.
+    fn random_merged_command(&mut self) -> TimedCommand {
+        let (item, time) = (self.rng.u8(0..40), self.history.len());
+        let line = match self.rng.u8(0..20) {
+            0 => "CMS.INITBYDIM counts 200 4".to_owned(),
+            1 => "TOPK.RESERVE top 20 60 3 0.9".to_owned(),
+            2..7 => format!("CMS.INCRBY counts {item} 1"),
+            7..11 => format!("TOPK.ADD top {item}"),
+            11..15 => format!("TS.ADD series {time} {item}"),
+            15..17 => format!("XADD events MAXLEN 100 * item {item:060}"),
+            17..19 => format!("ARSET array {item}000 {time}"),
+            _ => format!("ARDEL array {item}000"),
+        };
+        (DbId(0), line.split(' ').map(Into::into).collect(), self.now)
+    }
+
     pub(super) fn random_command(&mut self) -> TimedCommand {
+        if self.workload == CrashWorkload::MergedGroups && self.rng.u8(0..12) > 0 {
+            return self.random_merged_command();
+        }
         if self.workload == CrashWorkload::SmallChanges && self.rng.u8(0..12) > 0 {
             return (DbId(0), crate::small_changes::random_change(&mut self.rng, 5), self.now);
         }
