@@ -35,6 +35,7 @@ use std::{
     },
 };
 
+use crossbeam_utils::CachePadded;
 use eagle_shard::{call::UnixMs, keyspace::relations::links::LinkFilter, search::IndexCatalog};
 
 use self::{
@@ -73,7 +74,7 @@ use crate::{
 #[derive(Debug)]
 pub struct SharedState {
     config: RcuCell<Arc<Config>>,
-    config_version: AtomicU64,
+    config_version: CachePadded<AtomicU64>,
     client_ids: AtomicU64,
     denial_ids: AtomicU64,
     /// The next entry IDs of the command logs: slow commands, large requests and large replies.
@@ -127,6 +128,10 @@ pub struct SharedState {
     pub heartbeat: CoreHeartbeats,
     /// Decides with each core's own policy whether a transaction holds cores.
     pub holds: holds::SharedHoldPolicy,
+    /// The shard of each key, once there is a core. Pools may keep another map than is configured.
+    pub(crate) colocation: OnceLock<colocation::KeyColocation>,
+    /// The shards that had no data on the disk when replayed commands last locked keys there.
+    pub(crate) shards_in_memory: CachePadded<holds::AtomicCoreSet>,
     change_counts: OnceLock<Box<[ChangeCount]>>,
     /// The shards that cannot serve their blocked clients yet.
     pub(crate) delayed_shards: holds::waiters::DelayedShards,
@@ -135,7 +140,7 @@ pub struct SharedState {
     /// Storage faults injected by tests.
     pub faults: FaultInjector,
     /// The memory of all clients.
-    pub client_memory: ClientMemory,
+    pub client_memory: CachePadded<ClientMemory>,
     /// The memory of their running commands and cursors.
     pub command_memory: CommandMemory,
     /// The keys that may have links to others.
@@ -187,7 +192,7 @@ pub struct SharedState {
     /// Until when the status page wants hot key stats, in monotonic microseconds.
     pub hot_keys_until_us: AtomicU64,
     /// The sequence counter of keyspace events.
-    event_sequence: AtomicU64,
+    event_sequence: CachePadded<AtomicU64>,
 }
 
 /// Information about the host, for `INFO`.
@@ -201,6 +206,8 @@ pub struct HostInfo {
     pub memory_bytes: u64,
     /// The memory that the process may use, in bytes, which a cgroup may restrict. 0 if unknown.
     pub usable_bytes: u64,
+    /// The CPUs that the scheduler counts on.
+    pub cpus: u16,
     /// The process supervisor: `systemd`, `upstart`, or empty for none.
     pub supervisor: &'static str,
     /// How the cores perform their I/O: `io_uring` or `epoll`.
@@ -250,7 +257,7 @@ impl SharedState {
         let mut rng = fastrand::Rng::with_seed(seed);
         Self {
             config: RcuCell::new(Arc::new(config)),
-            config_version: AtomicU64::new(0),
+            config_version: CachePadded::default(),
             client_ids: AtomicU64::new(1),
             denial_ids: AtomicU64::new(0),
             log_ids: Default::default(),
@@ -279,11 +286,13 @@ impl SharedState {
             status: status::OperatorStatus::default(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),
+            colocation: OnceLock::new(),
+            shards_in_memory: CachePadded::default(),
             change_counts: OnceLock::new(),
             delayed_shards: holds::waiters::DelayedShards::default(),
             moves: moves::ConnectionMoves::default(),
             faults: FaultInjector::default(),
-            client_memory: ClientMemory::default(),
+            client_memory: CachePadded::default(),
             command_memory: CommandMemory::default(),
             link_filter: Arc::default(),
             login_limiter: LoginLimiter::new(seed),
@@ -309,7 +318,7 @@ impl SharedState {
             cluster: ClusterState::default(),
             scrub_progress: Vec::new(),
             hot_keys_until_us: AtomicU64::new(0),
-            event_sequence: AtomicU64::new(0),
+            event_sequence: CachePadded::default(),
         }
     }
 
