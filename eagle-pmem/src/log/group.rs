@@ -10,6 +10,8 @@
 //! a single header. Others, such as the writes of a transaction, may continue in the next extent.
 //! Recovery ends the log before an incomplete group, in whichever extent that started.
 
+mod merged;
+
 use super::{AppendTarget, Log, OpenGroup};
 use crate::layout::record_header;
 use crate::offset::PoolOffset;
@@ -61,6 +63,9 @@ impl Log {
             *self.flags_mut(last) &= !record_header::MORE_IN_GROUP;
         }
         self.shorten_run();
+        if group.merged_from.is_some() {
+            self.resumable.set(Some((group, self.position)));
+        }
     }
 
     /// Frees the extents of a run that its group did not need.
@@ -88,16 +93,17 @@ impl Log {
     }
 
     /// Flags a record as part of the group, and provisionally as not its last.
-    #[cold]
+    #[inline]
     pub(super) fn add_to_group(&mut self, offset: PoolOffset) {
         *self.flags_mut(offset) |= record_header::MORE_IN_GROUP;
-        let sequence = self.extents.get(self.extent_of(offset)).sequence;
         if let Some(group) = &mut self.open_group {
             group.last_record = Some(offset);
-            group.first_record.get_or_insert((group.start_position, sequence));
+            let sequence = || self.extents.get(self.extents.id_of(offset.byte_offset())).sequence;
+            group.first_record.get_or_insert_with(|| (group.start_position, sequence()));
         }
     }
 
+    #[inline]
     pub(super) fn flags_mut(&mut self, offset: PoolOffset) -> &mut u8 {
         let at = offset.byte_offset() + record_header::FLAGS as u64;
         &mut self.mapping.bytes_mut(at..at + 1)[0]

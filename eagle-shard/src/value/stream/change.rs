@@ -23,7 +23,8 @@ use crate::{
     value::{
         STREAM,
         elements::{
-            ElementTable, PREFETCH_DISTANCE, element_bytes_max, sequence::REMOVAL_BYTES_MAX,
+            ElementTable, PREFETCH_DISTANCE, compare_items, element_bytes_max,
+            sequence::REMOVAL_BYTES_MAX,
         },
         large_collection_id,
         node::{self, NodeRecords, NodeWriter, SequenceEnd},
@@ -80,7 +81,7 @@ impl Shard {
                 return Ok(());
             }
         }
-        let mut editor = std::mem::take(&mut self.packed_editor);
+        let mut editor = self.packed_editor.take();
         self.load_packed(&mut editor, old);
         let expiry = old.and_then(|found| self.expiry(found));
         let bytes_max = self.packed_stream_bytes_max();
@@ -301,8 +302,9 @@ impl Shard {
     fn change_elements(&mut self, id: CollectionId, changes: &StreamChanges) -> Result<(), Error> {
         self.delivery_index.get_mut().update(id, changes);
         self.prepare_inserts(id, changes)?;
-        self.reserve_records(change_sizes(changes))?;
-        self.log.begin_unbounded_group();
+        let sizes = change_sizes(changes);
+        self.reserve_records(sizes)?;
+        self.log.begin_merged_group(sizes.bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| change(elements, log, changes));
         self.log.end_group();
@@ -445,7 +447,7 @@ fn pack(editor: &mut PackedEditor, changes: &StreamChanges, bytes_max: usize) ->
         let exists = loop {
             at = rest.at();
             match rest.next() {
-                Some(item) if item < &key[..] => drop(rest.next()),
+                Some(item) if compare_items(item, key).is_lt() => drop(rest.next()),
                 item => break item == Some(&key[..]),
             }
         };
@@ -466,7 +468,7 @@ fn patch(
 ) -> bool {
     let (mut items, mut number, mut exists) = (builder.patched(base).items(), 0, false);
     while let (Some(item), Some(_)) = (items.next(), items.next()) {
-        if item >= &key[..] {
+        if compare_items(item, key).is_ge() {
             exists = item == &key[..];
             break;
         }
