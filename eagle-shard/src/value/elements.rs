@@ -82,7 +82,7 @@ pub(crate) struct ElementRef<'a> {
 }
 
 impl<'a> ElementRef<'a> {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read(log: &'a Log, entry: IndexEntry) -> Self {
         Self { record: log.read(offset_of(entry)), entry }
     }
@@ -200,6 +200,7 @@ impl ElementTable {
         &self.field_index
     }
 
+    #[inline(always)]
     pub(crate) fn hash_field(&self, field: &[u8]) -> HashedKey {
         HashedKey::of_element(KeyHash::of(self.seed, field))
     }
@@ -460,12 +461,18 @@ impl ElementTable {
         let value: &[&[u8]] = &[value];
         let parts = self.parts(tag, field, value);
         let entry = self.field_index.entry(pos);
+        // Nodes, their bitmaps and loose items refer to each other, so they keep their order.
+        let is_plain = tag == self.order.tag();
+        let overwrite = |log: &mut Log| {
+            log.overwrite(offset_of(entry), &parts)
+                || is_plain && log.overwrite_in_group(offset_of(entry), &parts)
+        };
         if self.order == ElementOrder::Position
             && tag != node::NODE_TAG
             && tag == log.read(offset_of(entry)).tag()
         {
             // Its place and weight in the ordered index stay the same.
-            if !log.overwrite(offset_of(entry), &parts) {
+            if !overwrite(log) {
                 if tag == node::DELETION_BITMAP_TAG {
                     let offset = log.append_or_replace(offset_of(entry), &parts);
                     self.field_index.set(pos, entry.with_offset(offset.raw()));
@@ -481,7 +488,7 @@ impl ElementTable {
             graph.before_change(log, offset_of(entry), value[0]);
         }
         self.unindex_element(log, offset_of(entry));
-        let offset = if log.overwrite(offset_of(entry), &parts) {
+        let offset = if overwrite(log) {
             offset_of(entry)
         } else {
             let offset = log.append(&parts);
@@ -642,7 +649,7 @@ fn compare<'l>(log: &'l Log, item: &'l [u8]) -> impl Fn(PoolOffset) -> Ordering 
 /// Compares bytes. Items that tie in their rank keys mostly share a long prefix, but are too short
 /// for a call of `memcmp` to pay.
 #[inline]
-fn compare_items(mut one: &[u8], mut other: &[u8]) -> Ordering {
+pub(super) fn compare_items(mut one: &[u8], mut other: &[u8]) -> Ordering {
     while let (Some((word, rest)), Some((other_word, other_rest))) =
         (one.split_first_chunk(), other.split_first_chunk())
     {

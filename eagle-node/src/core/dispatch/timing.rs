@@ -17,7 +17,7 @@ use crate::{
             call_times::CallTimer,
             hot_keys::HotKeys,
             slowlog::{self, CommandLogEntry, CommandLogKind},
-            timing::{CommandCost, SlowlogPart, is_transaction_control},
+            timing::{CommandCost, SlowlogPart, uses_only_session},
         },
         transaction::fan_out::{FanOut, FanOutTable},
     },
@@ -266,7 +266,7 @@ impl Core {
             || session.is_preparing();
         if let Some(timer) = timer
             && (!is_finished
-                || matches!(row.spec.run, CommandRunner::Node) && !is_transaction_control(row.spec))
+                || matches!(row.spec.run, CommandRunner::Node) && !uses_only_session(row.spec))
         {
             return self.end_long_dispatch_timer(session, row, timer, is_finished);
         }
@@ -341,6 +341,21 @@ impl Core {
             let ns = self.metrics.call_times.stop(timer);
             self.ongoing.fan_outs.add_part_time(index, ns);
         }
+    }
+
+    /// Adds the duration of a sliced command to its statistics and the slow log. Its attempt in one
+    /// piece has counted as the call.
+    pub(crate) fn report_sliced_command(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        args: Args<'_>,
+        cost: (u64, usize),
+    ) {
+        if let Some(row) = self.metrics.call_times.row_of(request.meta.spec) {
+            self.metrics.stats.add_call_time(row, cost.0);
+        }
+        self.report_costly_part(from, request, args, cost);
     }
 
     /// Calls `update` with the hot key trackers and the process's user and system CPU time.

@@ -6,7 +6,10 @@ use eagle_shard::{
     call::KeyRef,
     dash::HashedKey,
     keyspace::{FoundKey, change::EventClass},
+    offload::WorkEstimate,
     shard::Shard,
+    spec::WorkBound,
+    tiering::FetchRequest,
 };
 use smallvec::SmallVec;
 
@@ -137,6 +140,23 @@ impl<'a> DirectCommand<'a> {
         self.keys().any(|(_, id, key)| core_at(self.home, id).engine.shard.has_large_value(db, key))
     }
 
+    /// Whether it should be offloaded, which takes locks.
+    pub(crate) fn is_long(&mut self) -> bool {
+        let RequestContext { meta: RequestMeta { spec, db, .. }, args, now, .. } = *self.context;
+        if self.is_nested()
+            || !matches!(spec.work, WorkBound::Offload(_))
+            || !self.has_large_value()
+        {
+            return false;
+        }
+        let (request, mut total) =
+            (FetchRequest { spec, args, db, now: now.unix }, WorkEstimate::default());
+        for (index, id, _) in self.keys() {
+            total.add(core_at(self.home, id).engine.shard.estimate_work(&request, index));
+        }
+        total.is_long(&self.home.engine.shard.slice_limits)
+    }
+
     /// Prefetches the records of its keys, in the stages of `Core::prefetch`.
     pub(crate) fn prefetch(&mut self) {
         let RequestMeta { spec, db, .. } = self.context.meta;
@@ -149,7 +169,7 @@ impl<'a> DirectCommand<'a> {
                 );
                 located.iter().for_each(|(shard, at)| shard.prefetch_entries(db, *at));
                 located.iter().for_each(|(shard, at)| match spec.writes() {
-                    true => shard.prefetch_record(db, *at),
+                    true => _ = shard.prefetch_record(db, *at),
                     false => shard.prefetch_record_for_read(db, *at),
                 });
             }

@@ -26,7 +26,7 @@ use crate::{
     call::{DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::FoundKey,
-    offload::{OffloadNeeds, OffloadedWrite},
+    offload::{OffloadNeeds, OffloadRequest, OffloadedWrite},
     shard::Shard,
     value::{
         CollectionView, DOCUMENT, collection::list::ListSplice, large_collection_id,
@@ -114,7 +114,7 @@ impl Shard {
             Some(subtree) => Ok(subtree),
             None => {
                 let steps = steps.iter().map(PathStep::clone_prefix_step).collect();
-                self.offload_request = Some(OffloadNeeds::Subtree(steps));
+                self.offload_request = Some(OffloadRequest::Document(OffloadNeeds::Subtree(steps)));
                 Err(Error::Offload)
             }
         }
@@ -237,7 +237,7 @@ impl Shard {
             self.put_collection_head(db, key, old, DOCUMENT.value_type, id, expiry);
             return Ok(());
         }
-        let mut editor = std::mem::take(&mut self.packed_editor);
+        let mut editor = self.packed_editor.take();
         editor.begin_items(document.raw_tokens(0..document.len()));
         let done = self.put_packed(db, key, old, DOCUMENT.value_type, &mut editor, expiry);
         self.packed_editor = editor;
