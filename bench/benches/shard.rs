@@ -63,7 +63,7 @@ fn prefetch(shard: &Shard, keys: &[[u8; 14]]) {
         *located = Some(shard.prefetch_bucket(DB, hashed));
     }
     located.iter().flatten().for_each(|at| shard.prefetch_entries(DB, *at));
-    located.iter().flatten().for_each(|at| shard.prefetch_record(DB, *at));
+    located.iter().flatten().for_each(|at| _ = shard.prefetch_record(DB, *at));
 }
 
 fn single(c: &mut Criterion) {

@@ -108,7 +108,7 @@ fn encode(line: &str, elements: u32, payload: &[u8]) -> Vec<u8> {
         "#" => most.as_bytes(),
         _ => word.as_bytes(),
     });
-    encode_into(&mut request, args.collect::<Vec<_>>().into_iter());
+    encode_into(&mut request, args.collect::<Vec<_>>());
     request
 }
 

@@ -231,7 +231,7 @@ impl<'a> TopKList<'a> {
         let header = [self.k, self.width, self.depth, self.decay.to_bits(), self.draws.into()];
         let (header, is_new) =
             (header.map(u64::to_le_bytes), self.stored_draws != Some(self.draws));
-        let mut entries = self.pages.into_changes(is_new.then(|| header.as_flattened()));
+        let mut entries = self.pages.into_changes(is_new.then_some(header.as_flattened()));
         for (slot, item) in &self.changed_items {
             entries.extend([&item_key(*slot)[..], item]);
         }

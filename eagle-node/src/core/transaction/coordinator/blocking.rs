@@ -80,7 +80,7 @@ fn pop_at_once(core: &mut Core, session: &mut Session, context: &RequestContext<
             session.replies.write_ready(|out| {
                 out.extend_from_slice(&reply);
                 durable_position
-            })
+            });
         }
         Err(NoReply::Truncated) => core.handle_truncated_reply(session, false),
         // Admission may have evicted the key.

@@ -97,7 +97,6 @@ impl MeasuredNode {
         if command.spec.writes() {
             command.keys.iter().for_each(|key| _ = self.unchanged.remove(&key.name));
         }
-        println!("{} {:?}: {most:?}", command.spec.name, command.keys.first().map(|it| it.group));
         (most, has_failed)
     }
 }
