@@ -1,7 +1,7 @@
 //! The memory budget: lock-free accounting of all cores' usage against `maxmemory`.
 //!
 //! While there is a limit, each core adds the change in its usage at the end of an event loop turn,
-//! once that has reached a [step](publish_step). So the total is nearly exact, and one turn late.
+//! once that has reached `publish_step`. So the total is nearly exact, and one turn late.
 //! `eagle_shard::memory::limit` defines what counts.
 //!
 //! If the limit is exceeded because it was lowered, all cores *shrink* together: each retains the

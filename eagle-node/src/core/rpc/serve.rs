@@ -1,4 +1,4 @@
-//! How a core serves the requests of other cores ([`send`](super::send) is the other side).
+//! How a core serves the requests of other cores ([`send`] is the other side).
 //!
 //! A core's requests to itself (its own parts of a fan-out) take the same path, but are served in
 //! the same turn. A response that must wait until its data is durable is held in
