@@ -51,7 +51,7 @@ const TURN_BUDGET_NS: u64 = 500_000;
 const INTERACTIVE_BYTES_MAX: usize = 512;
 /// A connection counts as pipelining if it runs more commands in a turn, or is backlogged.
 const PIPELINE_THRESHOLD: usize = 64;
-/// A connection counts as interactive if it runs at most this many commands in a turn.
+/// A connection counts as interactive if its last input had at most this many commands.
 const INTERACTIVE_COMMANDS_MAX: usize = 4;
 /// Microseconds for which a core remembers that it was crowded.
 const CROWDED_US: u64 = 10_000;
@@ -116,9 +116,10 @@ impl FairScheduler {
 
     /// Classifies a session by the commands that it executed in this turn.
     #[inline]
-    pub(crate) fn classify_session(&mut self, session: &Session) {
+    pub(crate) fn classify_session(&mut self, session: &mut Session) {
         self.pipelining.current += usize::from(session.turn.commands > PIPELINE_THRESHOLD);
         self.interactive.current += usize::from(is_interactive(session));
+        session.activity.commands_since_input += session.turn.commands;
     }
 
     /// Uses up the budget of this turn, so that its messages are posted soon.
@@ -191,7 +192,8 @@ fn migration_batch_size(requests: usize, bytes: usize) -> usize {
 }
 
 fn is_interactive(session: &Session) -> bool {
-    (1..=INTERACTIVE_COMMANDS_MAX).contains(&session.turn.commands)
+    session.turn.commands > 0
+        && session.activity.commands_since_input + session.turn.commands <= INTERACTIVE_COMMANDS_MAX
         && session.order.mixed_ahead == 0
 }
 
@@ -304,6 +306,17 @@ mod tests {
         assert!(fixture.received[0] == expected.as_bytes(), "{done} of {COMMANDS} executed");
         let pieces_max = turns / 10 + 3;
         assert!(fixture.sends[0] <= pieces_max, "{} pieces in {turns} turns", fixture.sends[0]);
+    }
+
+    #[test]
+    fn the_end_of_a_pipeline_is_not_an_interactive_client() {
+        // Otherwise a single client would make its core crowded, and get the small quota.
+        let mut fixture = FairnessFixture::new(Stopwatch::STOPPED);
+        let pipeline = "PING\r\n".repeat(QUOTA_COMMANDS + 2);
+        for _ in 0..3 {
+            let executed = [fixture.turn(PIPELINING, &pipeline), fixture.turn(PIPELINING, "")];
+            assert_eq!(executed, [QUOTA_COMMANDS as u64, 2]);
+        }
     }
 
     #[test]

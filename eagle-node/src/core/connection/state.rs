@@ -77,6 +77,8 @@ pub struct SessionActivity {
     pub created_us: u64,
     /// When it last sent or received bytes, in monotonic microseconds.
     pub active_us: u64,
+    /// The commands that earlier turns have executed since its last input.
+    pub commands_since_input: usize,
     /// Its last command.
     pub last_command: Option<&'static CommandSpec>,
     /// Commands executed for it.

@@ -53,7 +53,7 @@ impl SessionTable {
 impl CoreStats {
     fn count_input(&mut self, session: &mut Session, bytes: usize, now: TurnTime) {
         session.activity.bytes_in += bytes as u64;
-        session.activity.active_us = now.mono_us;
+        (session.activity.active_us, session.activity.commands_since_input) = (now.mono_us, 0);
         self.bytes_in += bytes as u64;
         self.reads += 1;
     }
