@@ -34,6 +34,9 @@ const LINGER_CROWDED_US: u64 = 400;
 /// The same while several replies are pending. Such a client pipelines, so the other cores have
 /// long turns, and it is unlikely to proceed with a part of the replies.
 const LINGER_PIPELINE_US: u64 = 1000;
+/// While an ordered pipeline runs and its client sends nothing, that time is renewed up to this
+/// long after its last I/O. Otherwise busy cores would send at each change of shard.
+const LINGER_BATCH_US_MAX: u64 = 50_000;
 /// Replies larger than this are sent immediately.
 const LINGER_BYTES_MAX: usize = 16 << 10;
 /// The hard cap on a connection's unexecuted input, regardless of configuration. The decoder uses
@@ -273,9 +276,17 @@ fn should_linger(
     now: TurnTime,
 ) -> bool {
     let is_pipelining = is_crowded && session.lists.is_backlogged;
-    let awaits_order = session.stop_reason == StopReason::AwaitsOrder;
+    let is_between_waits = session.lists.is_backlogged && session.order.mixed_ahead > 0;
+    let awaits_order = session.stop_reason == StopReason::AwaitsOrder || is_between_waits;
     let until_us = &mut session.output_timers.linger_until_us;
-    if !session.replies.has_pending() && !is_pipelining {
+    if (awaits_order || session.order.reads.is_some())
+        && *until_us <= now.mono_us
+        && (LINGER_PIPELINE_US..LINGER_BATCH_US_MAX)
+            .contains(&now.mono_us.saturating_sub(session.activity.active_us))
+    {
+        *until_us = 0;
+    }
+    if !session.replies.has_pending() && !is_pipelining && !is_between_waits {
         *until_us = 0;
     } else if *until_us == 0 && session.replies.unsent_bytes() < LINGER_BYTES_MAX {
         let linger_us = match session.replies.pending_count() {

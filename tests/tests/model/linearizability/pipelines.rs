@@ -388,3 +388,16 @@ fn a_pipeline_shares_its_syncs_and_its_round_trip_to_replicas() {
         }
     }
 }
+
+#[test]
+fn a_pipeline_that_waits_for_its_order_is_answered_in_few_sends() {
+    // Each wait takes several simulated milliseconds, as between saturated cores.
+    let mut recorder = start_mixed_pipeline(0, ExecutionPath::Messages, SyncMode::EverySec, false);
+    while !recorder.is_idle(0) {
+        recorder.step();
+    }
+    let stats = || recorder.sim.cores.iter().map(|core| core.stats());
+    let waits: u64 = stats().map(|it| it.pipeline_order_waits).sum();
+    let sends: u64 = stats().map(|it| it.writes).sum();
+    assert!(waits >= 10 && 2 * sends <= waits, "{sends} sends for {waits} waits");
+}
