@@ -540,6 +540,7 @@ impl CoreLoop {
     fn take_messages(&mut self, now: &mut TurnTime) -> bool {
         for from in self.mesh.take_senders() {
             while let Some(message) = self.mesh.receive(from) {
+                eagle_pmem::prefetch_slice(std::slice::from_ref(&*message));
                 self.received_messages.push((from, message));
             }
         }
@@ -547,11 +548,12 @@ impl CoreLoop {
         if any {
             *now = self.handles.clock.now();
         }
-        if self.received_messages.len() > 1 {
-            serve::prefetch_messages(&self.core, &self.received_messages);
-        }
-        for (from, message) in self.received_messages.drain(..) {
-            self.core.step(CoreEvent::Message { from, message }, *now, &mut self.actions);
+        let mut messages = self.received_messages.drain(..);
+        while !messages.as_slice().is_empty() {
+            let count = serve::prefetch_messages(&self.core, messages.as_slice());
+            for (from, message) in messages.by_ref().take(count) {
+                self.core.step(CoreEvent::Message { from, message }, *now, &mut self.actions);
+            }
         }
         // Responses that this thread produced itself are no sign that more work is coming.
         self.has_new_work |= any && !self.has_responses_from_borrowed_core;

@@ -160,6 +160,19 @@ impl PeerMessage {
             && !self.reports_sync
     }
 
+    /// Prefetches the start of its buffers, which another CPU has written.
+    pub(crate) fn prefetch(&self) {
+        fn start<T>(items: &[T]) {
+            const BYTES_MAX: usize = 1024;
+            eagle_pmem::prefetch_slice(&items[..items.len().min(BYTES_MAX / size_of::<T>())]);
+        }
+        start(&self.requests);
+        start(&self.args);
+        start(&self.bytes);
+        start(&self.responses);
+        start(&self.response_bytes);
+    }
+
     /// The arguments of a request.
     #[must_use]
     pub fn args(&self, request: &PeerRequest) -> Args<'_> {

@@ -39,7 +39,7 @@ use crate::{
         durability::{commit_gate::DurablePosition, sync_round},
         execute::{ExecOutcome, NoReply},
         lifecycle::BeginOutcome,
-        request::{PeerRequest, RequestContext, RequestId, RequestKind},
+        request::{PeerRequest, PipelineRole, RequestContext, RequestId, RequestKind},
     },
     origin::{ConnId, CoreId, TurnTime},
     table,
@@ -91,14 +91,21 @@ impl PeerLinks {
     }
 }
 
-/// Prefetches the first keys of several messages. With many cores, each has too few requests for
-/// their cache misses to overlap.
-pub(crate) fn prefetch_messages(core: &Core, messages: &[(CoreId, Box<PeerMessage>)]) {
-    let short =
-        messages.iter().filter(|(_, message)| message.requests.len() <= SHORT_MESSAGE_REQUESTS);
-    let requests = short.flat_map(|(_, message)| &message.requests);
+/// Prefetches the first messages, up to one batch of requests, and returns how many they are. With
+/// many cores, each has too few requests for their cache misses to overlap.
+pub(crate) fn prefetch_messages(core: &Core, messages: &[(CoreId, Box<PeerMessage>)]) -> usize {
+    let mut items = 0;
+    let is_full = |(_, message): &(_, Box<PeerMessage>)| {
+        message.prefetch();
+        items += message.requests.len().max(1);
+        items >= crate::core::BATCH_MAX
+    };
+    let count = messages.iter().position(is_full).map_or(messages.len(), |last| last + 1);
+    let lists = messages[..count].iter().map(|(_, message)| &message.requests);
+    let requests = lists.filter(|list| list.len() <= SHORT_MESSAGE_REQUESTS).flatten();
     let keys = requests.filter_map(|request| Some((request.meta.db, request.meta.first_key?)));
     core.prefetch(keys.take(crate::core::BATCH_MAX));
+    count
 }
 
 impl Core {
@@ -232,7 +239,9 @@ impl Core {
         now: TurnTime,
     ) -> usize {
         let (mut sampled, is_clustered) = (0, self.config.cluster.is_enabled);
-        self.metrics.timing.start_batch(requests.len());
+        // A pipeline is sampled as on one shard, however few of its requests a message has.
+        let is_pipelined = requests[0].meta.role != PipelineRole::Single;
+        self.metrics.timing.start_batch(if is_pipelined { usize::MAX } else { requests.len() });
         for (index, request) in requests.iter().enumerate() {
             let args = message.args(request);
             let before = self.peers.response_bytes(from);
