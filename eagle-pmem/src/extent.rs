@@ -38,7 +38,7 @@ use std::ops::Range;
 /// The maximum number of free extents that stay resident.
 pub(crate) const RESIDENT_FREE_MAX: usize = 4;
 /// The same limit with a backing store, where a freed extent can be reused only after two syncs. It
-/// covers what is overwritten during that time, and is also capped at half of the extents in use.
+/// covers what is overwritten during that time, and is also capped at the number of extents in use.
 const RESIDENT_FREE_MAX_PERSISTENT: usize = 32;
 
 /// The index of an extent in its pool, from 0.
@@ -505,7 +505,7 @@ impl ExtentTable {
     /// The number of free extents that may stay resident.
     fn resident_max(&self) -> usize {
         let usual = match self.backing_store {
-            Some(_) => (self.in_use / 2).clamp(RESIDENT_FREE_MAX, RESIDENT_FREE_MAX_PERSISTENT),
+            Some(_) => self.in_use.clamp(RESIDENT_FREE_MAX, RESIDENT_FREE_MAX_PERSISTENT),
             None => RESIDENT_FREE_MAX,
         };
         self.resident_limit.min(usual)
