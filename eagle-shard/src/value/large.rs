@@ -24,7 +24,7 @@
 mod change;
 mod pieces;
 
-use std::convert::Infallible;
+use std::{cell::RefCell, convert::Infallible};
 
 use eagle_pmem::{
     CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordKind, layout::record_bytes_max,
@@ -119,6 +119,8 @@ struct LargeString {
     checksum: u64,
     /// The last checkpoint that it was written into.
     last_checkpoint: u32,
+    /// The set bits of each chunk that a bitmap command has read whole since its last change.
+    bit_counts: RefCell<Vec<Option<u32>>>,
 }
 
 impl LargeString {
@@ -139,10 +141,17 @@ impl LargeString {
     }
 
     fn set(&mut self, (index, level): (usize, usize), raw_offset: u64, hash: u64) {
+        self.invalidate_bit_count(index);
         let table = self.table_mut(level);
         table.extend(index + 1);
         table.offsets[index] = raw_offset;
         self.checksum ^= hash ^ std::mem::replace(&mut table.hashes[index], hash);
+    }
+
+    fn invalidate_bit_count(&self, index: usize) {
+        if let Some(count) = self.bit_counts.borrow_mut().get_mut(index) {
+            *count = None;
+        }
     }
 
     /// The number of slots in its tables. Their headers count as slots of the same size.

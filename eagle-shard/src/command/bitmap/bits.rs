@@ -4,18 +4,21 @@
 //! words, and masks the bits of the first and last byte that are outside the range. A long string
 //! is visited in *pieces*, one per stored chunk. A *hole* is a piece of zeros that is not stored,
 //! and is never read.
+//!
+//! A chunk that was read whole keeps its population count until it changes. A count then reads only
+//! the changed chunks, and a search skips those that are empty or full.
 
 use std::ops::Range;
 
 use fearless_simd::{Level, dispatch, prelude::*, u8x32, u64x4};
 
-use crate::value::{StringRef, large::is_hole};
+use crate::value::{
+    StringRef,
+    large::{CHUNK_BYTES, is_hole},
+};
 
 /// The bytes of eight vectors, which the loops take at once.
 type VectorBlock = [[u8; 32]; 8];
-
-/// Bytes scanned between two checks for an early exit.
-const WINDOW_BYTES: usize = 64 << 10;
 
 /// Counts the set bits in the range, which must be within the string.
 pub(super) fn count(string: StringRef<'_>, range: Range<usize>) -> u64 {
@@ -23,15 +26,41 @@ pub(super) fn count(string: StringRef<'_>, range: Range<usize>) -> u64 {
         return 0;
     }
     let (first, last) = (range.start / 8, (range.end - 1) / 8);
-    let mut set = 0;
-    string.slice(first, last + 1).for_each(|piece| {
-        if !is_hole(piece) {
-            set += popcount(piece);
-        }
-    });
+    let windows = chunk_ranges(first..last + 1).map(|bytes| string.slice(bytes.start, bytes.end));
+    let set: u64 = windows.map(|window| u64::from(count_window(window))).sum();
     let before = byte_at(string, first) & !mask_from(range.start);
     let after = byte_at(string, last) & !mask_before(range.end);
     set - u64::from(before.count_ones()) - u64::from(after.count_ones())
+}
+
+/// Counts the set bits of at most one chunk.
+fn count_window(window: StringRef<'_>) -> u32 {
+    cached_count(window).unwrap_or_else(|| {
+        let mut set = 0;
+        window.for_each(|piece| {
+            if !is_hole(piece) {
+                set += popcount(piece) as u32;
+            }
+        });
+        cache_count(window, set);
+        set
+    })
+}
+
+fn cached_count(window: StringRef<'_>) -> Option<u32> {
+    if let StringRef::Chunks(slice) = window { slice.cached_bit_count() } else { None }
+}
+
+fn cache_count(window: StringRef<'_>, count: u32) {
+    if let StringRef::Chunks(slice) = window {
+        slice.cache_bit_count(count);
+    }
+}
+
+/// Splits a byte range at the boundaries of chunks.
+fn chunk_ranges(Range { start, end }: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+    (start / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES))
+        .map(move |index| start.max(index * CHUNK_BYTES)..end.min((index + 1) * CHUNK_BYTES))
 }
 
 /// Finds the first bit in the range that equals `wanted`. The range must be within the string.
@@ -72,11 +101,14 @@ fn mask_before(position: usize) -> u8 {
 
 /// The index of the first byte in the range that differs from `filler`, and the differing bits.
 fn find_byte(string: StringRef<'_>, bytes: Range<usize>, filler: u8) -> Option<(usize, u8)> {
-    let mut start = bytes.start;
-    while start < bytes.end {
-        let end = bytes.end.min(start + WINDOW_BYTES);
+    for Range { start, end } in chunk_ranges(bytes) {
+        let window = string.slice(start, end);
+        let count_if_filled = filler.count_ones() * window.len() as u32;
+        if cached_count(window) == Some(count_if_filled) {
+            continue;
+        }
         let (mut at, mut found) = (start, None);
-        string.slice(start, end).for_each(|piece| {
+        window.for_each(|piece| {
             if found.is_none() && !(filler == 0 && is_hole(piece)) {
                 found =
                     first_mismatch(piece, filler).map(|index| (at + index, piece[index] ^ filler));
@@ -86,7 +118,7 @@ fn find_byte(string: StringRef<'_>, bytes: Range<usize>, filler: u8) -> Option<(
         if found.is_some() {
             return found;
         }
-        start = end;
+        cache_count(window, count_if_filled);
     }
     None
 }
@@ -157,6 +189,36 @@ fn add_bits<S: Simd>(sum: &mut u64x4<S>, a: u64x4<S>, b: u64x4<S>) -> u64x4<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{
+        call::{DbId, UnixMs},
+        shard::{Shard, ShardConfig},
+    };
+
+    #[test]
+    fn cached_counts_follow_each_kind_of_write() {
+        // Patches, rewritten chunks and changes in place, in an empty and in a full bitmap.
+        const LEN: usize = 4 * CHUNK_BYTES;
+        for (is_memory_only, filler) in [(false, 0), (false, 0xff), (true, 0), (true, 0xff)] {
+            let config = ShardConfig { is_memory_only, ..ShardConfig::default() };
+            let (mut shard, db) = (Shard::new(config).unwrap(), DbId(0));
+            let key = shard.key(b"bits");
+            shard.set_range(db, key, None, 0, &vec![filler; LEN]).unwrap();
+            let writes = [(70_000, 1), (2 * CHUNK_BYTES - 1, 2), (140_000, 50_000)];
+            for (at, len) in writes {
+                for (byte, flipped) in [(filler, 0), (!filler, 8 * len), (filler, 0)] {
+                    let old = shard.find(db, key, UnixMs(0));
+                    shard.set_range(db, key, old, at, &vec![byte; len]).unwrap();
+                    let found = shard.find(db, key, UnixMs(0)).unwrap();
+                    let string = shard.string(found).unwrap();
+                    let first = (flipped > 0).then_some(8 * at);
+                    assert_eq!(find(string, 0..8 * LEN, filler == 0), first);
+                    let set = if filler == 0 { flipped } else { 8 * LEN - flipped };
+                    assert_eq!(count(string, 0..8 * LEN), set as u64);
+                    assert!(cached_count(string.slice(CHUNK_BYTES, 2 * CHUNK_BYTES)).is_some());
+                }
+            }
+        }
+    }
 
     /// The bits of a string, one by one.
     fn bits(bytes: &[u8]) -> Vec<bool> {

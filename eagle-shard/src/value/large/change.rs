@@ -196,7 +196,7 @@ impl Shard {
             (chunk.len_with(ranges), chunk.len(), chunk.0.is_patched());
         if let Some(current) = old.get(0).filter(|_| !is_patched) {
             if len == old_len && self.log.change_value(current, |value| apply(ranges, value)) {
-                return;
+                return self.large_strings.strings[&id].invalidate_bit_count(index);
             }
             let number = (index as u32).to_le_bytes();
             let parts =

@@ -103,6 +103,31 @@ impl<'a> ChunkedSlice<'a> {
         }
     }
 
+    /// The number from [`Self::cache_bit_count`], unless the bytes have changed since.
+    pub(crate) fn cached_bit_count(&self) -> Option<u32> {
+        let (string, index) = self.whole_chunk()?;
+        *string.bit_counts.borrow().get(index)?
+    }
+
+    /// Keeps the number of its set bits, if it is a whole chunk of a large string and no hole.
+    pub(crate) fn cache_bit_count(&self, count: u32) {
+        if let Some((string, index)) = self.whole_chunk()
+            && string.levels(index) != LevelOffsets::default()
+        {
+            let mut counts = string.bit_counts.borrow_mut();
+            if counts.len() <= index {
+                counts.resize(index + 1, None);
+            }
+            counts[index] = Some(count);
+        }
+    }
+
+    fn whole_chunk(&self) -> Option<(&'a LargeString, usize)> {
+        let ChunkRecords::Large(string) = self.records else { return None };
+        (self.start.is_multiple_of(CHUNK_BYTES) && self.len() == CHUNK_BYTES)
+            .then_some((string, self.start / CHUNK_BYTES))
+    }
+
     /// Fetches the records of the bytes of a range that are in the slice.
     pub(crate) fn fetch(&self, fetcher: &ValueFetcher<'_>, range: Range<usize>) {
         // A write beyond the end may change the last chunk.
