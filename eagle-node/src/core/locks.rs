@@ -7,6 +7,10 @@
 //!
 //! No command waits while it holds locks on a higher shard, so there is no deadlock.
 //!
+//! A reader of all keys does not hold locks while it waits for a sliced write. It unlocks what it
+//! has, waits for that shard alone, and then try-locks the others. A writer cannot do that, because
+//! the barrier of a demotion could pass it.
+//!
 //! A blocked client that is being served ([`crate::core::blocked::serving`]) already holds locks on
 //! some shards. Its command retains these, and try-locks the other shards.
 //!
@@ -36,8 +40,8 @@ use crate::{
             LockRange, PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, SlotCheck,
         },
     },
-    origin::{ConnId, CoreId, TurnTime},
-    shared::library_guard::LibraryGuard,
+    origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
+    shared::{holds::sliced_writes::YIELDS_MAX, library_guard::LibraryGuard},
 };
 
 /// The progress of lock acquisition.
@@ -52,6 +56,8 @@ enum LockStage {
     TriedAll,
     /// A try-lock has failed while the keys' slot was frozen for its migration.
     AwaitsSlot,
+    /// Only the shard at this position is requested, because it has a sliced write.
+    Alone(usize),
     /// This many shards are locked, or have a pending lock request.
     InOrder(usize),
 }
@@ -67,6 +73,8 @@ pub(crate) struct LockedKeys {
     /// Whether these keys are locked, or all keys of these shards.
     pub(crate) range: LockRange,
     stage: LockStage,
+    /// How often it has waited for one shard alone.
+    yields: u8,
     /// A key that the connection watches has changed (`WATCH`).
     pub(crate) is_watch_dirty: bool,
     /// The error reply if a shard rejects the command now.
@@ -94,6 +102,7 @@ impl LockedKeys {
             shards,
             range: LockRange::Keys,
             stage: LockStage::Initial,
+            yields: 0,
             is_watch_dirty: false,
             error_reply: None,
             is_redirect: false,
@@ -227,6 +236,14 @@ impl Core {
         let (conn, mut responses) = (fan_out.conn, std::mem::take(&mut fan_out.responses));
         (locks.meta.db, locks.meta.source) = (fan_out.meta.db, fan_out.meta.source);
         locks.record_responses(&responses);
+        if let LockStage::Alone(nth) = locks.stage {
+            if locks.is_refused_as_busy {
+                locks.shards.clear();
+                return true;
+            }
+            responses.resize(locks.shards.len(), WOULD_BLOCK.to_vec());
+            responses.swap(0, nth);
+        }
         match locks.stage {
             LockStage::InOrder(requested) if locks.is_refused_as_busy => {
                 locks.shards.truncate(requested - 1);
@@ -240,7 +257,7 @@ impl Core {
             }
             // A single shard cannot deadlock, so skip the try-lock.
             LockStage::Initial if locks.shards.len() < 2 => locks.restart_in_order(),
-            LockStage::Initial | LockStage::Partial => {
+            LockStage::Initial | LockStage::Partial | LockStage::Alone(_) => {
                 let is_missing =
                     |nth: &usize| responses.get(*nth).is_none_or(|it| it == WOULD_BLOCK);
                 let missing: Vec<usize> = (0..locks.shards.len()).filter(is_missing).collect();
@@ -270,13 +287,36 @@ impl Core {
             }
             locks.restart_in_order();
         }
+        self.lock_next_shard(index, locks, conn)
+    }
+
+    /// Requests the next lock of an ordered acquisition. Returns true if there is none.
+    fn lock_next_shard(&mut self, index: u32, locks: &mut LockedKeys, conn: ConnId) -> bool {
         let LockStage::InOrder(locked) = locks.stage else { return true };
-        let Some(nth) = (0..locks.shards.len()).nth(locked) else { return true };
+        let Some(mut nth) = (0..locks.shards.len()).nth(locked) else { return true };
+        locks.stage = LockStage::InOrder(locked + 1);
+        if let Some(slow) = self.shard_to_await_alone(locks, nth, conn) {
+            (0..locked).for_each(|held| self.unlock_shard(locks, held, conn));
+            locks.restart();
+            (nth, locks.stage, locks.yields) = (slow, LockStage::Alone(slow), locks.yields + 1);
+        }
         self.expect_responses(index, 1);
         let (to, kind) = (locks.shards[nth].0, RequestKind::Lock(locks.range));
         self.request_part(to, index, 0, conn, kind, &locks.request(nth));
-        locks.stage = LockStage::InOrder(locked + 1);
         false
+    }
+
+    /// For a reader of all keys: the first of its shards from `next` on that has a sliced write.
+    fn shard_to_await_alone(&self, locks: &LockedKeys, next: usize, conn: ConnId) -> Option<usize> {
+        // The node's own connections send barriers, which keep their place.
+        let may_yield = locks.range == LockRange::Shard
+            && !locks.meta.spec.writes()
+            && (locks.meta.source.is_client() || conn == NO_CLIENT)
+            && locks.yields < YIELDS_MAX;
+        let writes = may_yield.then(|| self.shared.sliced_writes(self.cores))?;
+        let is_slow = |nth: &usize| writes[locks.shards[*nth].0.index()].is_running();
+        // It waits for its first shard without locks anyway.
+        (next..locks.shards.len()).find(is_slow).filter(|nth| *nth > 0)
     }
 
     /// Whether a request has to wait for locked keys.

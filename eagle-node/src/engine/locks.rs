@@ -8,7 +8,8 @@
 //!
 //! - Locks are shared or exclusive. Read-only commands share a key; a writer waits.
 //! - A command can lock all keys (`FLUSHALL`, scripts). It starts once no key is locked. Later lock
-//!   requests queue after it; other commands continue until it has the lock.
+//!   requests queue after it, unless it waits for a sliced write. Other commands continue until it
+//!   has the lock.
 //! - A single-shard command that may access any key (`SCAN`, `SORT ... BY`) waits in the same way,
 //!   but locks nothing.
 //! - A request that finds a key locked waits here, or is refused if it is a try-lock
@@ -17,7 +18,10 @@
 //! Keys are locked by hash, across all databases. A hash collision only causes needless waiting.
 //! While nothing is locked, the check costs one flag read, and otherwise one table lookup.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use RequestKind::{Lock, ScriptBusy, TryLock, Unlock};
 use ahash::{AHashMap, AHashSet};
@@ -30,6 +34,7 @@ use crate::{
         request::{LockRange, PeerRequest, RequestContext, RequestKind, RequestMeta},
     },
     origin::{ClientId, ConnId, CoreId},
+    shared::holds::sliced_writes::{SlicedWrites, YIELDS_MAX},
 };
 
 /// Hashes of keys.
@@ -82,8 +87,9 @@ pub struct LockTable {
     just_dequeued: Option<(u64, (CoreId, ConnId), bool)>,
     by_key: AHashMap<u64, BTreeSet<u64>>,
     by_client: AHashMap<(CoreId, ConnId), BTreeSet<u64>>,
-    /// Requests that wait for a lock on all keys.
-    all_keys_waiters: BTreeSet<u64>,
+    /// Requests that wait for a lock on all keys, each with the sliced writes that had started.
+    all_keys_waiters: BTreeMap<u64, u64>,
+    sliced_writes: Arc<SlicedWrites>,
     /// Requests that no later lock on all keys overtakes, because its holder relies on all earlier
     /// writes being done: those that only wait for the disk, and see [`Self::prioritize_writers`].
     not_overtaken: BTreeSet<u64>,
@@ -93,6 +99,10 @@ pub struct LockTable {
 }
 
 impl LockTable {
+    pub(crate) fn new(sliced_writes: Arc<SlicedWrites>) -> Self {
+        Self { sliced_writes, ..Self::default() }
+    }
+
     /// Whether no key is locked and no request waits: the usual case.
     #[inline]
     #[must_use]
@@ -152,12 +162,25 @@ impl LockTable {
     /// Whether a request must wait regardless of its keys.
     fn blocks_all_keys(&self, kind: RequestKind, writes: bool, ticket: Option<u64>) -> bool {
         let is_locked = self.is_all_exclusive || writes && self.all_keys_readers > 0;
-        let first = self.all_keys_waiters.first().filter(|_| kind.takes_locks());
-        let is_queued = first.is_some_and(|first| ticket.is_none_or(|ticket| *first < ticket));
+        let is_queued = kind.takes_locks()
+            && self.follows_all_keys_waiter(ticket)
+            && (kind.locks_all() || !self.all_keys_waiters_yield());
         let is_taken = kind.needs_all_keys() && self.blocks_some_key(writes);
         let earlier = self.not_overtaken.first().filter(|_| kind.locks_all());
         let follows = earlier.is_some_and(|first| ticket.is_none_or(|own| *first < own));
         is_locked || is_queued || is_taken || follows
+    }
+
+    fn follows_all_keys_waiter(&self, ticket: Option<u64>) -> bool {
+        let first = self.all_keys_waiters.keys().next();
+        first.is_some_and(|first| ticket.is_none_or(|ticket| *first < ticket))
+    }
+
+    /// Whether locks on single keys may overtake those waiters, which cannot proceed anyway.
+    fn all_keys_waiters_yield(&self) -> bool {
+        let is_recent = |before: &u64| self.sliced_writes.started() - before < YIELDS_MAX.into();
+        self.sliced_writes.is_running()
+            && self.all_keys_waiters.values().next().is_some_and(is_recent)
     }
 
     /// Makes later locks on all keys wait for the writers that are queued now. A shared one would
@@ -200,7 +223,7 @@ impl LockTable {
             self.by_key.entry(*key).or_default().insert(ticket);
         }
         if waiting.request.kind.needs_all_keys() {
-            self.all_keys_waiters.insert(ticket);
+            self.all_keys_waiters.insert(ticket, self.sliced_writes.started());
         }
         self.waiting.insert(ticket, waiting);
         self.update_in_use();
@@ -277,7 +300,7 @@ impl LockTable {
             self.woken.extend(self.by_key.get(key).and_then(BTreeSet::first));
         }
         if self.locked.is_empty() || self.exclusive_count == 0 {
-            self.woken.extend(self.all_keys_waiters.first());
+            self.woken.extend(self.all_keys_waiters.keys().next());
         }
         self.update_in_use();
     }
@@ -345,7 +368,11 @@ impl LockTable {
 
     fn is_runnable(&self, ticket: u64, waiting: &LockWaiter) -> bool {
         let (kind, writes) = (waiting.request.kind, waiting.request.meta.spec.writes());
-        let kind = if waiting.request.meta.will_lock { Lock(LockRange::Keys) } else { kind };
+        let will_lock = waiting.request.meta.will_lock;
+        if will_lock && self.follows_all_keys_waiter(Some(ticket)) {
+            return false;
+        }
+        let kind = if will_lock { Lock(LockRange::Keys) } else { kind };
         let is_first = |tickets: &BTreeSet<u64>| tickets.first() == Some(&ticket);
         let is_locked =
             |key| self.locked.get(key).is_some_and(|readers| writes || *readers == EXCLUSIVE);
@@ -362,7 +389,7 @@ impl LockTable {
         for key in &waiting.keys {
             self.woken.extend(remove_from_queue(&mut self.by_key, key, ticket));
         }
-        if self.all_keys_waiters.remove(&ticket) | self.not_overtaken.remove(&ticket) {
+        if self.all_keys_waiters.remove(&ticket).is_some() | self.not_overtaken.remove(&ticket) {
             self.wake_all();
         }
         self.update_in_use();
@@ -510,6 +537,21 @@ mod tests {
             copied_values: None,
         };
         LockWaiter { from: CoreId(0), request, args: OwnedArgs::default(), keys: keys.into() }
+    }
+
+    #[test]
+    fn overlapping_sliced_writes_do_not_starve_a_command_on_all_keys() {
+        // Locks on other keys overtake it only during the first few.
+        let (mut locks, client) = (LockTable::default(), (CoreId(1), crate::origin::NO_CLIENT));
+        let overtakes =
+            |locks: &LockTable| !locks.must_wait(Lock(LockRange::Keys), true, client, [8]);
+        locks.lock(true, &[7]);
+        locks.enqueue(waiter(1, Lock(LockRange::Shard), "dbsize", &[]));
+        assert!(!overtakes(&locks));
+        for count in 1..=YIELDS_MAX {
+            let _write = locks.sliced_writes.start();
+            assert_eq!(overtakes(&locks), count < YIELDS_MAX);
+        }
     }
 
     #[test]

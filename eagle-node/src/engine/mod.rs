@@ -156,7 +156,7 @@ impl ShardEngine {
             index_saver: IndexSaver::default(),
             scrubber: Scrubber::default(),
             tail_tracker: PositionTracker::default(),
-            locks: LockTable::default(),
+            locks: LockTable::new(Arc::clone(&shared.sliced_writes(cores)[id.index()])),
             busy_script_keys: BusyKeys::default(),
             write_stall: WriteStall::default(),
             watched_keys: WatchedKeys::default(),

@@ -2,6 +2,7 @@
 //! ([`crate::scheduling`]).
 
 pub(crate) mod pin_count;
+pub(crate) mod sliced_writes;
 pub(crate) mod waiters;
 
 use std::sync::{

@@ -40,6 +40,7 @@ use eagle_shard::{call::UnixMs, keyspace::relations::links::LinkFilter, search::
 
 use self::{
     cluster::pool_positions,
+    holds::sliced_writes::SlicedWrites,
     replication::{
         backup::BackupStatus, data_set::DataSetState, key_journal::KeyJournal,
         primary_link::PrimaryLinkState, replicas::ReplicaRegistry,
@@ -138,6 +139,7 @@ pub struct SharedState {
     /// The shards that had no data on the disk when replayed commands last locked keys there.
     pub(crate) shards_in_memory: CachePadded<holds::AtomicCoreSet>,
     change_counts: OnceLock<Box<[ChangeCount]>>,
+    sliced_writes: OnceLock<Box<[Arc<SlicedWrites>]>>,
     /// The shards that cannot serve their blocked clients yet.
     pub(crate) delayed_shards: holds::waiters::DelayedShards,
     /// The connections that move between cores.
@@ -309,6 +311,7 @@ impl SharedState {
             colocation: OnceLock::new(),
             shards_in_memory: CachePadded::default(),
             change_counts: OnceLock::new(),
+            sliced_writes: OnceLock::new(),
             delayed_shards: holds::waiters::DelayedShards::default(),
             moves: moves::ConnectionMoves::default(),
             faults: FaultInjector::default(),
@@ -416,6 +419,11 @@ impl SharedState {
     #[must_use]
     pub fn client_count(&self) -> usize {
         self.client_permits.used()
+    }
+
+    /// The sliced writes on each of the node's `cores`.
+    pub(crate) fn sliced_writes(&self, cores: u16) -> &[Arc<SlicedWrites>] {
+        self.sliced_writes.get_or_init(|| (0..cores).map(|_| Arc::default()).collect())
     }
 
     /// The count of changes of each of the node's `cores`.

@@ -55,6 +55,7 @@ use crate::{
         request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope},
     },
     origin::{CoreId, NO_CLIENT, TurnTime},
+    shared::holds::sliced_writes::SlicedWriteGuard,
 };
 
 /// Arguments of at least this size are not copied: the command takes over its session's input
@@ -131,6 +132,7 @@ struct OffloadedRequest {
     /// The memory of its arguments.
     _memory: Option<MemoryReservation>,
     permit: Option<OffloadPermit>,
+    write: Option<SlicedWriteGuard>,
     /// Whether its reply will expose data that the replicas did not have when it began.
     is_unreplicated: bool,
 }
@@ -399,6 +401,7 @@ impl Core {
         };
         let queued_us = context.now.mono_us;
         let is_unreplicated = self.needs_replicas(context);
+        let writes = &self.shared.sliced_writes(self.cores)[self.id.index()];
         let request = OffloadedRequest {
             from,
             request,
@@ -406,6 +409,7 @@ impl Core {
             queued_us,
             _memory: memory,
             permit: None,
+            write: meta.spec.writes().then(|| writes.start()),
             is_unreplicated,
         };
         let index = self.ongoing.fan_outs.add(NO_CLIENT, meta);
@@ -640,7 +644,7 @@ impl Core {
         };
         *running -= usize::from(request.permit.take().is_some());
         offloads.may_start = !offloads.queued.is_empty() || !offloads.queued_cursors.is_empty();
-        offloads.writes -= usize::from(request.request.meta.spec.writes());
+        offloads.writes -= usize::from(request.write.take().is_some());
         if !request.request.meta.scope.is_locked() {
             self.engine.locks.unlock(&request.keys);
             self.engine.locks.unblock_client((request.from, request.request.conn));

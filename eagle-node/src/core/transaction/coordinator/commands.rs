@@ -29,7 +29,7 @@ use smallvec::SmallVec;
 
 use super::{
     all_shards,
-    driver::{CommandSteps, StepContext, StepsOutcome},
+    driver::{CommandSteps, StepContext, StepTransport, StepsOutcome},
     linked, offloaded,
 };
 use crate::{
@@ -193,6 +193,9 @@ pub(super) async fn rename(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
             });
         };
         next = ExportedValue::next_slice(value);
+        if let (Some(_), StepTransport::Messages(locked)) = (next, &steps.transport) {
+            locked.exchange.is_sliced.set(true);
+        }
         let rest = [&args[2], flag(replace), value, flag(is_copy), &args[1]];
         let imported = reply_integer(steps.call(1, &data::IMPORT, &rest).await);
         if imported == 0 || next.is_none() && is_copy {

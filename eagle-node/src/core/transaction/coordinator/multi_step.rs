@@ -51,7 +51,7 @@ use crate::{
         CopiedValues, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SlotCheck,
     },
     origin::{NO_CLIENT, TurnTime},
-    shared::holds::waiters::WaiterClaim,
+    shared::holds::{sliced_writes::SlicedWriteGuard, waiters::WaiterClaim},
 };
 
 /// The state of a multi-step command.
@@ -75,6 +75,8 @@ pub(crate) struct MultiStepCommand {
     /// It is a flush, after which the definitions of the search indexes are persisted.
     pub(super) stores_index_definitions: bool,
     pub(super) links: LinkLocks,
+    /// One for each of its shards, once it has turned out to be a sliced write.
+    pub(super) sliced_writes: Vec<SlicedWriteGuard>,
     /// Its reply, once it has run.
     pub(super) reply: Vec<u8>,
 }
@@ -290,8 +292,8 @@ impl Core {
             fan_out.release_responses();
             return self.retry_fetch(index, state, now);
         }
-        let is_abandoned =
-            running.is_between_slices() && !meta.spec.writes() && !self.sessions.is_open(conn);
+        let was_sliced = running.is_between_slices();
+        let is_abandoned = was_sliced && !meta.spec.writes() && !self.sessions.is_open(conn);
         let error = responses.iter().find(|response| response.first() == Some(&b'-'));
         let end = if error.is_some() || failure.is_some() || is_abandoned {
             StepsOutcome::Reply(error.cloned().unwrap_or_default())
@@ -299,6 +301,13 @@ impl Core {
             match running.resume(responses) {
                 Ok(end) => end,
                 Err(requests) => {
+                    if was_sliced && meta.spec.writes() && multi_step.sliced_writes.is_empty() {
+                        let writes = self.shared.sliced_writes(self.cores);
+                        let shards = running.context.shards.iter();
+                        multi_step
+                            .sliced_writes
+                            .extend(shards.map(|id| writes[id.index()].start()));
+                    }
                     multi_step.running = Some(running);
                     self.request_step(index, multi_step, &requests, now);
                     return self.ongoing.fan_outs.store_transaction(index, state);

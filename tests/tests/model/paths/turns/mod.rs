@@ -1,6 +1,7 @@
 //! Tests of commands on large values, which continue in slices. The limits are lowered, so that a
 //! few hundred elements are large.
 
+mod all_keys;
 mod bounds;
 mod interruptions;
 mod results;
