@@ -335,8 +335,6 @@ pub struct Shard {
     pub(crate) derived_forms: RefCell<DerivedCache>,
     /// The progress of commands that read many keys from the disk.
     pub(crate) pending_scans: RefCell<PendingScans>,
-    /// The fetched values of the keys that the patterns of the current `SORT` name.
-    pub(crate) derived_values: ahash::AHashMap<Vec<u8>, Vec<u8>>,
     /// Whether active expiry is enabled.
     pub active_expire: bool,
     /// Whether keys may be evicted.
@@ -407,7 +405,6 @@ impl Shard {
             derived_forms: RefCell::default(),
             delivery_index: RefCell::default(),
             pending_scans: RefCell::default(),
-            derived_values: ahash::AHashMap::new(),
             active_expire: true,
             eviction_enabled: true,
             is_replica: false,

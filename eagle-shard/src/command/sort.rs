@@ -3,7 +3,7 @@
 //!
 //! `BY` and `GET` name other keys by a pattern, in which an element replaces the `*`. These keys
 //! may be on any shard. The node (the server layer above the shards) then locks all shards, fetches
-//! the elements and the [`derived_keys`] keys, and runs the command on the fetched values
+//! the elements and those keys ([`for_each_derived_key`]), and runs the command on the copies
 //! ([`super::internal::sources`]). Replicas get the stored result in place of such a command
 //! (`ReplEffect::VerbatimUnless`).
 //!
@@ -20,6 +20,7 @@ use super::{
     GENERIC_DEFAULTS,
     args::{self, OptionParser, is_keyword},
     entries::OwnedItem,
+    for_each_key,
     internal::sources,
 };
 use crate::{
@@ -185,6 +186,11 @@ impl<'a> SortOptions<'a> {
         self.by.filter(|_| !self.is_unsorted)
     }
 
+    /// The patterns that name a key for each element: that of the weights first.
+    fn key_patterns(&self) -> Vec<KeyPattern<'a>> {
+        self.weights().iter().chain(&self.get).copied().filter_map(KeyPattern::parse).collect()
+    }
+
     /// The part of this many ordered elements that `LIMIT` selects.
     fn selection(&self, len: usize) -> Range<usize> {
         let (offset, count) = self.limit.unwrap_or((0, -1));
@@ -208,29 +214,32 @@ impl<'a> SortOptions<'a> {
     }
 }
 
-/// A key derived from an element by a pattern, with a hash field that is empty for a string.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DerivedKey {
-    /// The key.
-    pub key: Vec<u8>,
-    /// The field.
-    pub field: Vec<u8>,
+/// A pattern that derives a key from an element.
+#[derive(Clone, Copy, Debug)]
+struct KeyPattern<'a> {
+    prefix: &'a [u8],
+    suffix: &'a [u8],
+    /// The field of a hash; empty for a string.
+    field: &'a [u8],
 }
 
-impl DerivedKey {
-    /// Applies a pattern to an element. `None` if the pattern has no `*`.
-    fn new(pattern: &[u8], element: &[u8]) -> Option<Self> {
+impl<'a> KeyPattern<'a> {
+    /// `None` if the pattern has no `*`.
+    fn parse(pattern: &'a [u8]) -> Option<Self> {
         let star = pattern.iter().position(|byte| *byte == b'*')?;
         let (prefix, rest) = (&pattern[..star], &pattern[star + 1..]);
         let arrow = rest.windows(2).position(|pair| pair == b"->").filter(|at| at + 2 < rest.len());
         let (suffix, field) = arrow.map_or((rest, &[][..]), |at| (&rest[..at], &rest[at + 2..]));
-        Some(Self { key: [prefix, element, suffix].concat(), field: field.to_vec() })
+        Some(Self { prefix, suffix, field })
     }
 
-    /// The name under which its fetched value is stored.
-    #[must_use]
-    pub fn name(&self) -> Vec<u8> {
-        [&b"="[..], &(self.key.len() as u64).to_le_bytes(), &self.key, &self.field].concat()
+    /// The key for an element, which overwrites `buffer`.
+    fn key<'b>(&self, element: &[u8], buffer: &'b mut Vec<u8>) -> &'b [u8] {
+        buffer.clear();
+        for part in [self.prefix, element, self.suffix] {
+            buffer.extend_from_slice(part);
+        }
+        buffer
     }
 }
 
@@ -278,18 +287,23 @@ fn cluster_error(args: Args<'_>) -> Option<&'static str> {
     query.get.iter().any(|pattern| *pattern != b"#" && is_foreign(pattern)).then_some(GET)
 }
 
-/// The keys that a command reads besides those that it names. `value` is the fetched value of the
-/// sorted key.
-#[must_use]
-pub fn derived_keys(args: Args<'_>, value: &[u8]) -> Vec<DerivedKey> {
-    let Ok(mut query) = SortOptions::parse(args, true) else { return Vec::new() };
-    let elements = fetched_elements(value, &mut query).unwrap_or_default();
-    let patterns: Vec<&[u8]> =
-        query.weights().into_iter().chain(query.get.iter().copied()).collect();
-    elements
-        .iter()
-        .flat_map(|element| patterns.iter().filter_map(|pattern| DerivedKey::new(pattern, element)))
-        .collect()
+/// Visits the keys that a command reads besides those that it names, each with its hash field.
+/// `value` is the fetched value of the sorted key.
+pub fn for_each_derived_key(args: Args<'_>, value: &[u8], mut visit: impl FnMut(&[u8], &[u8])) {
+    let Ok(mut query) = SortOptions::parse(args, true) else { return };
+    let Ok(elements) = fetched_elements(value, &mut query) else { return };
+    let (patterns, mut buffer) = (query.key_patterns(), Vec::new());
+    for element in elements {
+        patterns.iter().for_each(|it| visit(it.key(element, &mut buffer), it.field));
+    }
+}
+
+/// Joins what `#values` has returned for those keys, in their order. No argument names them, so the
+/// command gets the result as the source with index 0.
+pub fn join_derived_values<'v>(values: impl Iterator<Item = &'v [u8]>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    values.for_each(|value| write_item(&mut bytes, value));
+    bytes
 }
 
 /// The order of the elements before sorting.
@@ -319,13 +333,16 @@ fn fetch_elements(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 /// The elements in a reply to `#elements`.
-fn fetched_elements(value: &[u8], query: &mut SortOptions<'_>) -> Result<Vec<OwnedItem>, Error> {
-    let Some((order, rest)) = value.split_first() else { return Ok(Vec::new()) };
+fn fetched_elements<'v>(
+    value: &'v [u8],
+    query: &mut SortOptions<'_>,
+) -> Result<PackedItems<'v>, Error> {
+    let Some((order, rest)) = value.split_first() else { return Ok(PackedItems::from(value, 0)) };
     let (len, items) = rest.split_first_chunk().ok_or(Error::WrongType)?;
     let is_ordered = *order == SourceOrder::Ordered as u8;
     let order = if is_ordered { SourceOrder::Ordered } else { SourceOrder::Unordered };
     query.adapt_to_source(order, u64::from_le_bytes(*len) as usize);
-    Ok(PackedItems::from(items, 0).map(OwnedItem::from_slice).collect())
+    Ok(PackedItems::from(items, 0))
 }
 
 /// Views a stored value as the first type that can be sorted, and that `open` accepts.
@@ -368,29 +385,74 @@ fn stored_elements<'s>(
     Ok(elements)
 }
 
-/// The value that a pattern refers to for an element.
-fn resolve_pattern(
-    shard: &mut Shard,
-    call: &Call<'_>,
-    pattern: &[u8],
-    element: &[u8],
-) -> Option<OwnedItem> {
-    if pattern == b"#" {
-        return Some(OwnedItem::from_slice(element));
+/// Reads the values that patterns name for a command's elements.
+struct PatternReader<'a> {
+    query: &'a SortOptions<'a>,
+    elements: &'a [OwnedItem],
+    patterns: Vec<KeyPattern<'a>>,
+    /// A value for each element and pattern, unless all keys are on this shard.
+    fetched: Vec<&'a [u8]>,
+    key: Vec<u8>,
+}
+
+impl<'a> PatternReader<'a> {
+    fn new(
+        query: &'a SortOptions<'a>,
+        elements: &'a [OwnedItem],
+        sources: &[KeySource<'a>],
+    ) -> Self {
+        let fetched = match sources.first() {
+            Some(KeySource::Fetched(values)) => PackedItems::from(values, 0).collect(),
+            _ => Vec::new(),
+        };
+        Self { query, elements, patterns: query.key_patterns(), fetched, key: Vec::new() }
     }
-    let derived_key = DerivedKey::new(pattern, element)?;
-    let key = shard.key(&derived_key.key);
-    let all_fetched = Some(&shard.derived_values).filter(|values| !values.is_empty());
-    let Some(fetched) = all_fetched.and_then(|values| values.get(&derived_key.name())) else {
+
+    /// The value of the `nth` of the key patterns for the element at an index.
+    fn read(
+        &mut self,
+        shard: &mut Shard,
+        call: &Call<'_>,
+        at: usize,
+        nth: usize,
+    ) -> Option<OwnedItem> {
+        let fetched = self.fetched.get(at * self.patterns.len() + nth);
+        if let Some([tag, value @ ..]) = fetched {
+            shard.record_hit();
+            return (*tag == sources::STRING_TAG).then(|| OwnedItem::from_slice(value));
+        }
+        let key = shard.key(self.patterns[nth].key(&self.elements[at], &mut self.key));
+        if fetched.is_some() {
+            shard.record_miss(call.db, key);
+            return None;
+        }
         let found = shard.find_for_read(call.db, key, call.now)?;
-        return read_derived(shard, found, &derived_key.field);
-    };
-    let value = fetched.strip_prefix(&[sources::STRING_TAG]).map(OwnedItem::from_slice);
-    match fetched.is_empty() {
-        true => shard.record_miss(call.db, key),
-        false => shard.record_hit(),
+        read_derived(shard, found, self.patterns[nth].field)
     }
-    value
+
+    /// Visits what the result has for the element at an index.
+    fn for_each_result<'c>(
+        &mut self,
+        shard: &mut Shard,
+        call: &mut Call<'c>,
+        at: usize,
+        mut visit: impl FnMut(&mut Call<'c>, Option<&[u8]>),
+    ) {
+        let (query, element) = (self.query, self.elements[at].as_slice());
+        if query.get.is_empty() {
+            visit(call, Some(element));
+        }
+        let mut nth = usize::from(query.weights().is_some());
+        for pattern in &query.get {
+            if pattern.contains(&b'*') {
+                let value = self.read(shard, call, at, nth);
+                visit(call, value.as_deref());
+                nth += 1;
+            } else {
+                visit(call, (*pattern == b"#").then_some(element));
+            }
+        }
+    }
 }
 
 /// The string or hash field under a derived key of this shard.
@@ -406,8 +468,8 @@ fn read_derived(shard: &Shard, found: FoundKey, field: &[u8]) -> Option<OwnedIte
 fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let pairs = call.args.len() / 2;
     call.reply.array(pairs);
-    for at in (1..call.args.len() - 1).step_by(2) {
-        let found = shard.find_for_read(call.db, shard.key(&call.args[at]), call.now);
+    for_each_key(shard, call.db, call.args.first(call.args.len() - 1), None, 2, |shard, at, key| {
+        let found = shard.find_for_read(call.db, key, call.now);
         match found.map(|found| read_derived(shard, found, &call.args[at + 1])) {
             Some(Some(value)) => call.reply.bulk_with(value.len() + 1, |out| {
                 out.push(sources::STRING_TAG);
@@ -416,8 +478,8 @@ fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             Some(None) => call.reply.bulk(b"?"),
             None => call.reply.null(),
         }
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 /// Parses a number as C does: leading whitespace is allowed, and an empty string is 0.
@@ -428,16 +490,16 @@ fn parse_weight(text: &[u8]) -> Result<f64, Error> {
     number.ok_or(Error::Message("ERR One or more scores can't be converted into double"))
 }
 
-/// Sorts the elements as the options require, and returns those that `LIMIT` selects.
+/// Sorts the elements as the options require, and returns the indices that `LIMIT` selects.
 fn sort_elements(
     shard: &mut Shard,
     call: &Call<'_>,
-    query: &SortOptions<'_>,
-    mut elements: Vec<OwnedItem>,
-) -> Result<Vec<OwnedItem>, Error> {
-    let weights: Option<Vec<_>> = query.weights().map(|pattern| {
-        elements.iter().map(|element| resolve_pattern(shard, call, pattern, element)).collect()
-    });
+    reader: &mut PatternReader<'_>,
+) -> Result<Vec<usize>, Error> {
+    let (query, elements) = (reader.query, reader.elements);
+    let weights: Option<Vec<_>> = query
+        .weights()
+        .map(|_| (0..elements.len()).map(|at| reader.read(shard, call, at, 0)).collect());
     let weight =
         |at: usize| weights.as_ref().map_or(Some(&*elements[at]), |all| all[at].as_deref());
     // 64 bits that sort as an element's weight does, and its index.
@@ -459,38 +521,47 @@ fn sort_elements(
         ties.sort_unstable_by(|(_, a), (_, b)| directed(text(*a).cmp(&text(*b))).then(a.cmp(b)));
     }
     let selected = &order[query.selection(order.len())];
-    Ok(selected.iter().map(|(_, at)| std::mem::take(&mut elements[*at])).collect())
+    Ok(selected.iter().map(|(_, at)| *at).collect())
 }
 
 fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut query = SortOptions::parse(call.args, call.spec.writes())?;
     let key = shard.key(call.arg(1)?);
-    let mut elements = match sources::find(shard, call, 1, key) {
+    let elements = match sources::find(shard, call, 1, key) {
         KeySource::Local | KeySource::Missing => Vec::new(),
-        KeySource::Fetched(value) => fetched_elements(value, &mut query)?,
+        KeySource::Fetched(value) => {
+            fetched_elements(value, &mut query)?.map(OwnedItem::from_slice).collect()
+        }
         KeySource::Stored(shard, found) => {
             stored_elements(|type_info| shard.entries(type_info, found), &mut query)?
         }
     };
-    if !query.is_unsorted {
-        elements = sort_elements(shard, call, &query, elements)?;
-    } else if query.is_reversed {
-        elements.reverse();
-    }
+    let mut reader = PatternReader::new(&query, &elements, call.sources);
+    let order = match (query.is_unsorted, query.is_reversed) {
+        (false, _) => sort_elements(shard, call, &mut reader)?,
+        (true, false) => (0..elements.len()).collect(),
+        (true, true) => (0..elements.len()).rev().collect(),
+    };
     if let Some(destination) = query.destination {
-        return store_result(shard, call, &query, destination, elements);
+        let mut items = Vec::new();
+        for at in order {
+            reader.for_each_result(shard, call, at, |_, value| {
+                write_item(&mut items, value.unwrap_or_default())
+            });
+        }
+        return store_result(
+            shard,
+            call,
+            destination,
+            &Vec::from_iter(PackedItems::from(&items, 0)),
+        );
     }
-    call.reply.array(elements.len() * query.get.len().max(1));
-    for element in &elements {
-        if query.get.is_empty() {
-            call.reply.bulk(element);
-        }
-        for pattern in &query.get {
-            match resolve_pattern(shard, call, pattern, element) {
-                Some(value) => call.reply.bulk(&value),
-                None => call.reply.null(),
-            }
-        }
+    call.reply.array(order.len() * query.get.len().max(1));
+    for at in order {
+        reader.for_each_result(shard, call, at, |call, value| match value {
+            Some(value) => call.reply.bulk(value),
+            None => call.reply.null(),
+        });
         if call.reply.break_if_truncated().is_break() {
             break;
         }
@@ -502,21 +573,9 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn store_result(
     shard: &mut Shard,
     call: &mut Call<'_>,
-    query: &SortOptions<'_>,
     destination: usize,
-    mut elements: Vec<OwnedItem>,
+    items: &[&[u8]],
 ) -> Result<(), Error> {
-    if !query.get.is_empty() {
-        let values = elements
-            .iter()
-            .flat_map(|element| query.get.iter().map(move |pattern| (element, *pattern)));
-        elements = values
-            .map(|(element, pattern)| {
-                resolve_pattern(shard, call, pattern, element).unwrap_or_default()
-            })
-            .collect();
-    }
-    let items: Vec<&[u8]> = elements.iter().map(OwnedItem::as_slice).collect();
     let key = shard.key(call.arg(destination)?);
     match shard.find(call.db, key, call.now) {
         Some(found) if items.is_empty() => {
@@ -524,7 +583,7 @@ fn store_result(
             shard.notify(call.db, key, KeyEvent::DEL);
         }
         old if !items.is_empty() => {
-            shard.replace_list(call.db, key, old, &items)?;
+            shard.replace_list(call.db, key, old, items)?;
             shard.notify_overwrite(call.db, key, old);
             shard.notify(call.db, key, KeyEvent::SORTSTORE);
         }
@@ -547,15 +606,17 @@ fn plan_elements(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Er
 /// Fetches the keys that the patterns name for the elements.
 fn plan_patterns(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut query = SortOptions::parse(call.args, call.spec.writes())?;
-    let patterns: Vec<_> = query.weights().into_iter().chain(query.get.iter().copied()).collect();
+    let (patterns, mut buffer) = (query.key_patterns(), Vec::new());
     let found = shard.fetch_key(call.db, shard.key(call.arg(1)?));
     let Some(found) = found.filter(|_| !patterns.is_empty()) else { return Ok(()) };
     let source = PlannedValue::new(shard, call, 1, found);
     for element in &stored_elements(|type_info| source.entries(type_info), &mut query)? {
-        for derived in patterns.iter().filter_map(|pattern| DerivedKey::new(pattern, element)) {
-            if let Some(found) = shard.fetch_key(call.db, shard.key(&derived.key)) {
+        for pattern in &patterns {
+            if let Some(found) =
+                shard.fetch_key(call.db, shard.key(pattern.key(element, &mut buffer)))
+            {
                 // A key of another type counts as missing.
-                let _ = fetch_derived(&PlannedValue::new(shard, call, 0, found), &derived.field);
+                let _ = fetch_derived(&PlannedValue::new(shard, call, 0, found), pattern.field);
             }
         }
     }
@@ -591,10 +652,10 @@ mod tests {
     fn patterns_name_keys_and_fields() {
         // The element replaces the first star. An arrow without a field is part of the key.
         let name = |pattern: &str| {
-            let derived_key = DerivedKey::new(pattern.as_bytes(), b"7")?;
+            let pattern = KeyPattern::parse(pattern.as_bytes())?;
             Some(
-                [derived_key.key, derived_key.field]
-                    .map(|text| String::from_utf8(text).expect("ASCII")),
+                [pattern.key(b"7", &mut Vec::new()), pattern.field]
+                    .map(|text| String::from_utf8(text.to_vec()).expect("ASCII")),
             )
         };
         for (pattern, expected) in [

@@ -246,18 +246,11 @@ fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let CommandRunner::Shard(run) = spec.run else { return Err(Error::Syntax) };
     let mut sources = vec![KeySource::Local; command.len()];
     for (name, value) in fetched.iter().zip(fetched.iter().skip(1)).step_by(2) {
-        // A name with `=` stands for a key that a `SORT` pattern names, and has no argument index.
-        if name.starts_with(b"=") {
-            shard.derived_values.insert(name.to_vec(), value.to_vec());
-        } else {
-            *sources.get_mut(parse_usize(name)?).ok_or(Error::Syntax)? =
-                if value.is_empty() { KeySource::Missing } else { KeySource::Fetched(value) };
-        }
+        *sources.get_mut(parse_usize(name)?).ok_or(Error::Syntax)? =
+            if value.is_empty() { KeySource::Missing } else { KeySource::Fetched(value) };
     }
     (call.spec, call.args, call.first_key_hash) = (spec, command, None);
-    let result = call.with_sources(&sources, |call| run(shard, call));
-    shard.derived_values = ahash::AHashMap::new();
-    result
+    call.with_sources(&sources, |call| run(shard, call))
 }
 
 fn estimate(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {

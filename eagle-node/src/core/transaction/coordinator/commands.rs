@@ -16,7 +16,6 @@ use eagle_shard::{
         self as data,
         effect::is_verbatim,
         list::lmove::{ListMove, moves_one_item},
-        sort::DerivedKey,
         stream::{read, wait},
     },
     keyspace::change::EventClass,
@@ -387,21 +386,29 @@ async fn sort(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -> StepsOu
     let rest: Vec<&[u8]> = args.from(1).iter().collect();
     let list = mem::take(steps.call(0, &data::sort::FETCH_SORT_ELEMENTS, &rest).await);
     let list = reply_bulk(&list).unwrap_or_default();
-    let mut by_shard: Vec<Vec<DerivedKey>> = vec![Vec::new(); locked.cores.into()];
-    for derived in data::sort::derived_keys(args, list) {
-        by_shard[locked.colocation.shard_of_key(&derived.key).index()].push(derived);
+    let (spec, mut owners) = (&data::sort::FETCH_SORT_VALUES, Vec::new());
+    let mut by_shard = vec![OwnedArgs::default(); locked.cores.into()];
+    data::sort::for_each_derived_key(args, list, |key, field| {
+        let owner = locked.colocation.shard_of_key(key);
+        let step = &mut by_shard[owner.index()];
+        if step.as_args().is_empty() {
+            step.push(spec.name.as_bytes());
+        }
+        step.extend([key, field]);
+        owners.push(owner);
+    });
+    let mut part_of = vec![0; by_shard.len()];
+    let used = (0..).map(CoreId).zip(by_shard).filter(|(_, step)| !step.as_args().is_empty());
+    for (part, (core, step)) in used.enumerate() {
+        part_of[core.index()] = part;
+        steps.send_to(core, spec, step.as_args(), &[]);
     }
-    for (core, derived) in (0..).zip(&by_shard).filter(|(_, derived)| !derived.is_empty()) {
-        let spec = &data::sort::FETCH_SORT_VALUES;
-        let mut step = OwnedArgs::from_iter([spec.name.as_bytes()]);
-        step.extend(derived.iter().flat_map(|derived| [&derived.key[..], &derived.field]));
-        steps.send_to(CoreId(core), spec, step.as_args(), &[]);
-    }
-    let mut fetched = OwnedArgs::from_iter([b"1", list]);
-    let values = steps.responses().await.iter().flat_map(|part| reply_elements(part));
-    for (derived, value) in by_shard.iter().flatten().zip(values) {
-        fetched.extend([&derived.name(), reply_bulk(value).unwrap_or_default()]);
-    }
+    let fetched = {
+        let mut parts = Vec::from_iter(steps.responses().await.iter().map(|it| reply_elements(it)));
+        let next = |owner: CoreId| parts[part_of[owner.index()]].next().and_then(reply_bulk);
+        let values = owners.into_iter().map(next).map(Option::unwrap_or_default);
+        OwnedArgs::from_iter([b"1", list, b"0", &data::sort::join_derived_values(values)])
+    };
     run_with_fetched(steps, to, None, fetched).await;
     steps.forward()
 }
