@@ -274,7 +274,12 @@ impl SlicedCommand {
                 request.value(shard, 1).into_iter().for_each(|value| plan.fetch(&value));
             }
             SliceStage::Removing(plan) => {
-                if let Some(slice) = plan.next_args(&args[1]) {
+                if let Some(ranks) = plan.next_unverified(&shard.slice_limits) {
+                    let value = request.value(shard, 1);
+                    if let Some(elements) = value.as_ref().and_then(PlannedValue::elements) {
+                        elements.ranks(ranks);
+                    }
+                } else if let Some(slice) = plan.next_args(&args[1]) {
                     shard.fetch_for_command(plan.spec, slice.as_args(), db, now);
                 }
             }
@@ -327,6 +332,9 @@ impl SlicedCommand {
                 }
             }
             SliceStage::Removing(plan) => {
+                if plan.mark_verified(&shard.slice_limits) {
+                    return Ok(SliceProgress::Continues);
+                }
                 let removes = |args| SliceProgress::Removes(plan.spec, args, plan.log_bytes);
                 return Ok(plan.next_args(&args[1]).map_or(SliceProgress::Ends, removes));
             }
@@ -407,6 +415,11 @@ impl Shard {
                 FetchOutcome::Deferred => return Ok(SliceProgress::AwaitsDisk),
                 FetchOutcome::TooLarge => return Err(Error::Message(TOO_LARGE)),
                 FetchOutcome::Failed => {
+                    if let SliceStage::Removing(plan) = &mut command.stage
+                        && plan.retries_read()
+                    {
+                        return Ok(SliceProgress::AwaitsDisk);
+                    }
                     let (db, args) = (command.request.db, command.request.args.as_args());
                     let keys = command.request.local_keys();
                     keys.for_each(|index| self.list_if_damaged(db, self.key(&args[index])));

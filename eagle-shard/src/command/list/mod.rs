@@ -481,5 +481,7 @@ fn slice_trim(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<Option<Remova
         let head = value.slices(kept.start).map(|slice| format!("{} -1", slice.len()));
         let tail = value.slices(len - kept.end).map(|slice| format!("0 -{}", slice.len() + 1));
         RemovalPlan::new(value, count, (call.spec, KeyEvent::LTRIM), head.chain(tail))
+            .with_ranks(value, 0..kept.start)
+            .with_ranks(value, kept.end..len)
     }))
 }

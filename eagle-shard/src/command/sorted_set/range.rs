@@ -638,7 +638,7 @@ fn slice_removal(
     Ok((count < set.len() && value.is_long_removal(count)).then(|| {
         let slices = value.slices(count).map(move |it| format!("{first} {}", first + it.len() - 1));
         let spec = find_spec(COMMANDS, "zremrangebyrank");
-        RemovalPlan::new(value, count, (spec, by.removal_event()), slices)
+        RemovalPlan::new(value, count, (spec, by.removal_event()), slices).with_ranks(value, ranks)
     }))
 }
 

@@ -439,9 +439,11 @@ pub(super) fn slice_trim(
     let limits = &value.shard.config().packed_limits.stream;
     let count = exact.map_or(0, |trim| trim.entries_to_trim(&stream, None, limits));
     Ok(value.is_long_removal(count).then(|| {
-        let len = stream.len();
+        let (len, first) =
+            (stream.len(), stream.ranks_between(StreamId::ZERO, StreamId::ZERO).start);
         let slices =
             value.slices(count).map(move |it| format!("MAXLEN {}", len.saturating_sub(it.end)));
         RemovalPlan::new(value, count, (call.spec, KeyEvent::XTRIM), slices)
+            .with_ranks(value, first..first + count)
     }))
 }

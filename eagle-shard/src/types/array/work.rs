@@ -53,11 +53,12 @@ pub(super) fn slice_removal(
     if value.entry_count() <= pages_max {
         return Ok(None);
     }
-    let (mut slices, mut pages) = (Vec::new(), 0);
+    let (mut slices, mut all_ranks, mut pages) = (Vec::new(), Vec::new(), 0);
     for at in (2..call.args.len()).step_by(2) {
         let [start, end] = parse_range(call, at)?;
         let (mut low, high) = (start.min(end), start.max(end));
         let ranks = array.ranks_of([low, high]);
+        all_ranks.push(ranks.clone());
         // Only the inner pages are certain to lose elements.
         pages += ranks.len().saturating_sub(2);
         for next in
@@ -70,5 +71,8 @@ pub(super) fn slice_removal(
     let slices = slices.into_iter().map(|[low, high]| format!("{low} {high}"));
     let command =
         (call.spec, KeyEvent { name: call.spec.name, class: EVENTS | EventClass::CHANGE });
-    Ok((pages > pages_max).then(|| RemovalPlan::new(value, pages, command, slices)))
+    Ok((pages > pages_max).then(|| {
+        let plan = RemovalPlan::new(value, pages, command, slices);
+        all_ranks.into_iter().fold(plan, |plan, ranks| plan.with_ranks(value, ranks))
+    }))
 }

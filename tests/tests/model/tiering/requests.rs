@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use eagle_node::{config::Config, origin::ConnId};
 use eagle_pmem::ColdStats;
 use eagle_resp::RespValue;
+use eagle_shard::offload::SliceLimits;
 use eagle_tests::{
     raw_client::encode,
     seeds,
@@ -149,6 +150,50 @@ fn a_failed_read_fails_its_command_and_nothing_else() {
         for (key, count) in keys.iter().zip(counts) {
             assert_eq!(sim.request(client, &["GET", key]), bulk(&count.to_string()));
         }
+    }
+}
+
+#[test]
+fn a_sliced_removal_is_atomic_although_reads_fail() {
+    // A damaged element far into its range fails it whole. Once it has begun, it repeats reads.
+    const CASES: [[&str; 3]; 6] = [
+        ["ZADD k # @", "ZREMRANGEBYRANK k 10 589", "ZCARD k"],
+        ["ZADD k # @", "ZPOPMAX k 580", "ZCARD k"],
+        ["RPUSH k @", "LTRIM k 10 29", "LLEN k"],
+        ["RPUSH k @", "LPOP k 580", "LLEN k"],
+        ["XADD k #-1 f @", "XTRIM k MAXLEN 20", "XLEN k"],
+        ["ARSET k #000 @", "ARDELRANGE k 10000 589000", "ARCOUNT k"],
+    ];
+    let item = |nth: usize| format!("item:{nth:0300}");
+    for ([add, remove, count], is_damaged) in
+        CASES.into_iter().flat_map(|it| [(it, true), (it, false)])
+    {
+        let mut sim = cold_node(1, 1);
+        let client = sim.connect(0);
+        let run =
+            |sim: &mut SimNode, line: &str| sim.request(client, &Vec::from_iter(line.split(' ')));
+        for nth in 1..=600 {
+            run(&mut sim, &add.replace('#', &nth.to_string()).replace('@', &item(nth)));
+        }
+        push_to_disk(&mut sim, client);
+        sim.cores[0].shard_mut().slice_limits = SliceLimits::divided_by(128);
+        if is_damaged {
+            let (image, text) = (sim.power_loss_image(0, &mut Rng::with_seed(0)), item(300));
+            let copies = image.windows(text.len()).enumerate().filter(|it| it.1 == text.as_bytes());
+            copies.for_each(|(at, _)| sim.flip_bit(0, at as u64, 1));
+        }
+        let writes = sim.cores[0].shard().stats.writes;
+        sim.clear_received(client);
+        sim.deliver_in_turn(client, format!("{remove}\r\n").as_bytes());
+        if !is_damaged {
+            assert!(sim.run_until(TURNS_MAX, |sim| sim.cores[0].shard().stats.writes > writes));
+            sim.fail_cold_reads(4);
+        }
+        assert_eq!(is_io_error(&reply_of(&mut sim, client)), is_damaged, "{remove}");
+        assert!(stats(&sim).read_errors > 0, "{remove}");
+        sim.fail_cold_reads(0);
+        let left = RespValue::Integer(if is_damaged { 600 } else { 20 });
+        assert_eq!(run(&mut sim, count), left, "{remove}");
     }
 }
 
