@@ -88,6 +88,9 @@ pub fn is_keyword(arg: &[u8], keyword: &str) -> bool {
     arg == keyword.as_bytes() || arg.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
+/// The first byte of a string in [`KeySource::Fetched`].
+pub(crate) const STRING_TAG: u8 = b's';
+
 /// Where a command finds the value of one of its keys.
 #[derive(Clone, Copy)]
 pub enum KeySource<'a> {

@@ -30,7 +30,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "mget",
-        work: WorkBound::Unbounded,
+        work: WorkBound::StringCursor,
         traits: CommandTraits::READS_SOURCES,
         syntax: "key...",
         arity: -2,

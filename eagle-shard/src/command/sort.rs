@@ -24,7 +24,7 @@ use super::{
     internal::sources,
 };
 use crate::{
-    call::{Call, KeySource},
+    call::{Call, KeySource, STRING_TAG},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     offload::{ValueWork, estimate::all_entries},
@@ -419,7 +419,7 @@ impl<'a> PatternReader<'a> {
         let fetched = self.fetched.get(at * self.patterns.len() + nth);
         if let Some([tag, value @ ..]) = fetched {
             shard.record_hit();
-            return (*tag == sources::STRING_TAG).then(|| OwnedItem::from_slice(value));
+            return (*tag == STRING_TAG).then(|| OwnedItem::from_slice(value));
         }
         let key = shard.key(self.patterns[nth].key(&self.elements[at], &mut self.key));
         if fetched.is_some() {
@@ -472,7 +472,7 @@ fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let found = shard.find_for_read(call.db, key, call.now);
         match found.map(|found| read_derived(shard, found, &call.args[at + 1])) {
             Some(Some(value)) => call.reply.bulk_with(value.len() + 1, |out| {
-                out.push(sources::STRING_TAG);
+                out.push(STRING_TAG);
                 out.extend_from_slice(&value);
             }),
             Some(None) => call.reply.bulk(b"?"),

@@ -17,7 +17,7 @@ use super::{
     discard_reply, first_key_at,
 };
 use crate::{
-    call::{Call, KeyRef, UnixMs},
+    call::{Call, KeyRef, KeySource, UnixMs},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     offload::ReadPlan,
@@ -77,7 +77,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getset",
-        work: WorkBound::Unbounded,
+        work: WorkBound::StringCursor,
         repl_effect: ReplEffect::SetStrings,
         syntax: "key value",
         arity: 3,
@@ -151,7 +151,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getdel",
-        work: WorkBound::Unbounded,
+        work: WorkBound::StringCursor,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key",
         arity: 2,
@@ -166,7 +166,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getex",
-        work: WorkBound::Unbounded,
+        work: WorkBound::StringCursor,
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key [expiration: EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
                  unix-time-milliseconds | PERSIST]",
@@ -345,6 +345,8 @@ fn reply_old_value(
 ) -> Result<Option<FoundKey>, Error> {
     let found = shard.find_for_read(call.db, key, call.now);
     match found {
+        // A sliced command has already copied it, and replaces this.
+        Some(_) if matches!(call.sources, [_, KeySource::Fetched(_), ..]) => call.reply.bulk(b""),
         Some(found) => shard.string(found)?.write_bulk(&mut call.reply),
         None => call.reply.null(),
     }

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `sliced` | the state of such a command, which the shard's owner advances |
 //! | `read` | a cursor that writes a long reply |
+//! | `strings` | such cursors for the long strings in the reply of a handler |
 //! | `removal` | a long removal as a series of short ones |
 //! | `detached` | any handler on another thread, with copies of its values |
 //! | `estimate` | whether that is worth the copies |
@@ -20,6 +21,7 @@ pub(crate) mod estimate;
 mod read;
 mod removal;
 mod sliced;
+mod strings;
 
 use eagle_pmem::RecordKind;
 
@@ -126,6 +128,9 @@ impl Shard {
             WorkBound::ReadCursor(_) if matches!(spec.group, CommandGroup::String) => {
                 self.has_large_strings()
             }
+            WorkBound::StringCursor => {
+                self.large_strings.len_max() > self.slice_limits.string_bytes
+            }
             // A pop or a random pick without a count.
             WorkBound::RemovalCursor(_) if argc <= 2 => false,
             WorkBound::Offload(_)
@@ -211,6 +216,9 @@ impl Shard {
         match call.spec.work {
             WorkBound::ReadCursor(planner) => {
                 self.plan_cursor(call, planner).is_some_and(|plan| plan.is_long(&self.slice_limits))
+            }
+            WorkBound::StringCursor => {
+                strings::StringCopies::plan(self, call, usize::MAX).is_some()
             }
             WorkBound::RemovalCursor(planner) => {
                 self.plan_cursor(call, planner).flatten().is_some()

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!  planning ─┬─▶ reading ─────────────────────────────────┬─▶ `Shard::end_sliced`
+//!            ├─▶ copying strings ─────────────────────────┤
 //!            ├─▶ removing ────────────────────────────────┤
 //!            ├─▶ exporting ─▶ on a thread ─▶ importing ───┤
 //!            └─▶ in one piece ────────────────────────────┘
@@ -23,6 +24,7 @@ use super::{
     CopiedValue, REPLY_PIECE_BYTES, ReadPlan, RemovalPlan,
     detached::{DetachedInput, DetachedOutput},
     document::write_error,
+    strings::StringCopies,
 };
 use crate::{
     ExportCursor, ExportedValue,
@@ -92,6 +94,7 @@ pub struct SlicedCommand {
 enum SliceStage {
     Planning,
     Reading(ReadPlan),
+    CopyingStrings(StringCopies),
     Removing(RemovalPlan),
     /// The value with this index is at the cursor. The earlier ones are complete.
     Exporting(Vec<CopiedValue>, usize, ExportCursor),
@@ -122,7 +125,7 @@ impl SlicedRequest {
     }
 
     /// The argument indices of its keys on this shard.
-    fn local_keys(&self) -> impl Iterator<Item = usize> {
+    pub(super) fn local_keys(&self) -> impl Iterator<Item = usize> {
         let all = self.spec.key_indices(self.args.as_args());
         all.filter(|index| !self.is_step || Some(*index) == self.destination())
     }
@@ -133,7 +136,7 @@ impl SlicedRequest {
         found.filter(|found| self.options.is_replicated || !shard.has_expired(*found, self.now))
     }
 
-    fn value<'s>(&self, shard: &'s Shard, index: usize) -> Option<PlannedValue<'s>> {
+    pub(super) fn value<'s>(&self, shard: &'s Shard, index: usize) -> Option<PlannedValue<'s>> {
         let found = self.find(shard, index)?;
         Some(PlannedValue::new(shard, &self.call(&mut Vec::new(), 0), index, found))
     }
@@ -145,6 +148,9 @@ impl SlicedRequest {
         let stage = match self.spec.work {
             WorkBound::ReadCursor(planner) => {
                 shard.plan_cursor(&call, planner).map(SliceStage::Reading)
+            }
+            WorkBound::StringCursor => {
+                StringCopies::plan(shard, &call, self.reply_limit).map(SliceStage::CopyingStrings)
             }
             WorkBound::RemovalCursor(planner) => {
                 shard.plan_cursor(&call, planner).flatten().map(SliceStage::Removing)
@@ -187,8 +193,8 @@ impl SlicedCommand {
 
     /// Whether [`Shard::end_sliced`] will run its handler.
     #[must_use]
-    pub fn is_in_one_piece(&self) -> bool {
-        matches!(self.stage, SliceStage::InOnePiece)
+    pub fn ends_with_handler(&self) -> bool {
+        matches!(self.stage, SliceStage::InOnePiece | SliceStage::CopyingStrings(_))
     }
 
     /// Makes it end with an error.
@@ -263,13 +269,14 @@ impl SlicedCommand {
     fn fetch(&self, shard: &Shard) {
         let (request, args) = (&self.request, self.request.args.as_args());
         let SlicedRequest { spec, db, now, .. } = *request;
-        if self.is_in_one_piece() {
+        if matches!(self.stage, SliceStage::InOnePiece) {
             return shard.fetch_for_command(spec, args, db, now);
         }
         shard.make_fetch_mandatory();
         request.local_keys().for_each(|index| _ = request.find(shard, index));
         match &self.stage {
             SliceStage::Planning => _ = request.plan(shard),
+            SliceStage::CopyingStrings(copies) => copies.fetch(shard, request),
             SliceStage::Reading(plan) => {
                 request.value(shard, 1).into_iter().for_each(|value| plan.fetch(&value));
             }
@@ -300,6 +307,7 @@ impl SlicedCommand {
     fn is_value_unchanged(&mut self, shard: &Shard) -> bool {
         let index = match &self.stage {
             SliceStage::Reading(_) => 1,
+            SliceStage::CopyingStrings(copies) => return copies.all_exist(shard, &self.request),
             SliceStage::Exporting(values, nth, _) if *nth < values.len() => values[*nth].key_index,
             _ => return true,
         };
@@ -328,6 +336,11 @@ impl SlicedCommand {
                 let is_finished = plan.is_finished();
                 self.add_piece(piece);
                 if is_finished || self.reply.is_none() {
+                    return Ok(SliceProgress::Ends);
+                }
+            }
+            SliceStage::CopyingStrings(copies) => {
+                if !copies.advance(shard, request)? {
                     return Ok(SliceProgress::Ends);
                 }
             }
@@ -480,8 +493,17 @@ impl Shard {
         self.publish_large_change();
     }
 
-    fn apply_sliced(&mut self, call: &mut Call<'_>, command: &SlicedCommand) -> Result<(), Error> {
-        match &command.stage {
+    fn apply_sliced(
+        &mut self,
+        call: &mut Call<'_>,
+        command: &mut SlicedCommand,
+    ) -> Result<(), Error> {
+        match &mut command.stage {
+            SliceStage::CopyingStrings(copies) => {
+                let pieces = copies.run_handler(self, call);
+                pieces.into_iter().for_each(|piece| command.add_piece(piece));
+                return Ok(());
+            }
             SliceStage::InOnePiece => {
                 self.execute_with(call, self.exec_options);
                 return Ok(());

@@ -22,6 +22,8 @@ pub enum WorkBound {
     Arguments,
     /// A long reply is written in slices.
     ReadCursor(WorkPlanner<ReadPlan>),
+    /// The long strings that it returns are copied in slices, and then its handler runs.
+    StringCursor,
     /// Many entries are removed in slices. The plan is `None` for few.
     RemovalCursor(WorkPlanner<Option<RemovalPlan>>),
     /// It runs on another thread, with copies of its values, if the estimate is long.
@@ -38,6 +40,6 @@ impl WorkBound {
     /// Whether a long command works on its value in place, without a copy or a thread.
     #[must_use]
     pub const fn is_cursor(self) -> bool {
-        matches!(self, Self::ReadCursor(_) | Self::RemovalCursor(_))
+        matches!(self, Self::ReadCursor(_) | Self::StringCursor | Self::RemovalCursor(_))
     }
 }

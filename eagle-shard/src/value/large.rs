@@ -188,6 +188,8 @@ pub(crate) struct LargeStrings {
     strings: IdMap<LargeString>,
     /// The number of table slots of all strings.
     slots: usize,
+    /// The most slots that one string has had since there were none.
+    slots_max: usize,
     /// The number of strings without a head record yet: see [`super::incoming`].
     pub(crate) incoming_count: usize,
     /// Dead chunks whose space is kept for reuse: see [`super::spare`].
@@ -203,6 +205,11 @@ impl LargeStrings {
     pub(crate) fn bytes(&self) -> usize {
         let entry = size_of::<(CollectionId, LargeString)>() + 1;
         self.strings.capacity() * entry + self.slots * 2 * size_of::<u64>()
+    }
+
+    /// An upper bound on the length of each string.
+    pub(crate) fn len_max(&self) -> usize {
+        self.slots_max.min(self.slots) * CHUNK_BYTES
     }
 
     /// Whether there are no large strings.
@@ -257,6 +264,7 @@ impl LargeStrings {
         let string = self.strings.get_mut(&id).expect("a live record has a string");
         let before = string.slots();
         let changed = change(string);
+        self.slots_max = string.slots().max(if self.slots == 0 { 0 } else { self.slots_max });
         self.slots = self.slots + string.slots() - before;
         changed
     }

@@ -223,7 +223,7 @@ impl Core {
         // The lock of a reader must not keep that reader from removing expired keys.
         let is_plain_read = meta.scope.may_wait() && !meta.spec.writes();
         let context = if is_plain_read { context.started() } else { context };
-        self.engine.replication.prepared_effect = effect.filter(|_| !command.is_in_one_piece());
+        self.engine.replication.prepared_effect = effect.filter(|_| !command.ends_with_handler());
         let end = |shard: &mut Shard, call: &mut Call<'_>, options: ExecOptions| {
             shard.end_sliced(call, ExecOptions { may_offload: false, ..options }, &mut command);
             None
@@ -232,7 +232,7 @@ impl Core {
         let executed = self.execute_admitted(Some(client), &context, &mut reply, None, end);
         self.engine.replication.prepared_effect = None;
         if matches!(executed, Err(NoReply::Stalled)) {
-            // Its handler has run in one piece, and lacks space.
+            // Its handler has run, and lacks space.
             command.request.args = args;
             let work =
                 Box::new(SlicedWork { command, effect: None, transaction: None, started_us });

@@ -24,7 +24,7 @@ use std::ops::Range;
 use eagle_resp::Args;
 
 use crate::{
-    call::{Call, DbId, KeyRef, KeySource, UnixMs},
+    call::{Call, DbId, KeyRef, KeySource, STRING_TAG, UnixMs},
     command::{GENERIC_DEFAULTS, all_commands, args, first_key_at, set, sorted_set},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
@@ -168,8 +168,6 @@ static STORE_EVENTS: [(KeyEvent, &CollectionType); 9] = [
     (KeyEvent::GEOSEARCHSTORE, &value::SORTED_SET),
 ];
 
-/// The type tag of a string.
-pub(crate) const STRING_TAG: u8 = b's';
 /// The type tag of a registered type. Its name and its entries follow, as packed items.
 const ENTRIES_TAG: u8 = b'e';
 

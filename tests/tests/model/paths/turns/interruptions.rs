@@ -24,7 +24,7 @@ const LEN: usize = 600;
 const TURNS_MAX: u64 = 50_000;
 
 /// A write for each way in which slices change the log.
-const WRITES: [(&str, CommandGroup); 12] = [
+const WRITES: [(&str, CommandGroup); 13] = [
     ("ZREMRANGEBYSCORE A (1 #9", CommandGroup::SortedSet),
     ("ZPOPMAX A #10", CommandGroup::SortedSet),
     ("LTRIM A #4 #5", CommandGroup::List),
@@ -37,6 +37,7 @@ const WRITES: [(&str, CommandGroup); 12] = [
     ("BITOP XOR D A B", CommandGroup::String),
     ("COPY A D REPLACE", CommandGroup::String),
     ("RENAME A D", CommandGroup::String),
+    ("GETSET A new", CommandGroup::String),
 ];
 
 fn config() -> Config {

@@ -26,7 +26,10 @@ fn sliced_commands_agree_with_those_in_one_piece() {
     let is_sliced = |work| {
         matches!(
             work,
-            WorkBound::ReadCursor(_) | WorkBound::RemovalCursor(_) | WorkBound::Offload(_)
+            WorkBound::ReadCursor(_)
+                | WorkBound::StringCursor
+                | WorkBound::RemovalCursor(_)
+                | WorkBound::Offload(_)
         )
     };
     let (lines, specs) =
