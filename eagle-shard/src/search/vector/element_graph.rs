@@ -32,6 +32,8 @@ use crate::{
 
 /// The CPU's own prefetcher follows a longer vector.
 const PREFETCHED_BYTES_MAX: usize = 1024;
+/// About how many times more a node costs in a filtered search than in a scan of all elements.
+const SEARCH_COST_FACTOR: usize = 8;
 /// The nodes that are compared and sorted together.
 const BATCH_NODES: usize = 256;
 /// The memory of an entry in a B-tree of offsets. They ascend, which leaves its nodes half full.
@@ -478,9 +480,15 @@ impl<'a> GraphView<'a> {
         let graph = &self.graph.nodes.graph;
         let mut search = graph.start_search(ef, None, None)?;
         let work = steps_max.saturating_mul(graph.degree * self.reader.distance_work());
+        // A filter that few pass would lead it through the whole graph. With tiering, a scan may
+        // need more records than fit in the cache.
+        let scan_work = self.graph.len() * self.reader.distance_work();
+        let may_scan = steps_max < usize::MAX && work >= scan_work && !self.graph.keeps_copies;
+        let work = if may_scan { scan_work / SEARCH_COST_FACTOR } else { work };
         let accepts = |node| (0, accepts(node));
         match graph.continue_search(&mut search, (self.reader, target), accepts, work).1 {
             HnswOutcome::UseBruteForce => None,
+            HnswOutcome::InProgress if may_scan => None,
             HnswOutcome::InProgress | HnswOutcome::Complete => Some(graph.results(search)),
         }
     }

@@ -92,6 +92,28 @@ fn filter_ef_limits_a_search_without_a_graph() {
 }
 
 #[test]
+fn a_filter_that_few_pass_turns_a_search_into_a_scan() {
+    // The graph is left early, unless the effort is too low to reach all elements.
+    let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
+    for n in 0..2200_u16 {
+        let (sin, cos) = (f32::from(n) / 400.0).sin_cos();
+        run(&mut shard, &format!("vadd s VALUES 2 {sin} {cos} {n} NOQUANT M 4 EF 9"));
+    }
+    let found = shard.find(DbId(0), shard.key(b"s"), UnixMs(1));
+    let set = open(&shard, found).ok().flatten().expect("a set");
+    let (graph, target) =
+        (set.entries.graph().expect("a graph"), set.get(b"0").expect("it is in it").0);
+    let tested = std::cell::Cell::new(0);
+    let rejects = |_| {
+        tested.set(tested.get() + 1);
+        false
+    };
+    assert!(graph.search(target.0, (10, 10_000), rejects).is_none() && tested.get() < 400);
+    assert!(graph.search(target.0, (10, 100), rejects).is_some());
+    assert!(graph.search(target.0, (10, 10_000), |_| true).is_some());
+}
+
+#[test]
 fn projections_agree_with_their_matrix_and_are_inverted() {
     // For all small sizes, most of which are no powers of two.
     let mut rng = Rng::with_seed(1);
