@@ -320,6 +320,16 @@ impl CommandPipeline {
         written.map_err(PipelineError::Write)
     }
 
+    /// Frees its large buffers. All requests must have succeeded.
+    pub(crate) fn release_large_buffers(&mut self) {
+        let is_small = |bytes: &Vec<u8>| bytes.capacity() <= 2 * BATCH_BYTES;
+        self.awaiting_replies.retain(|(_, bytes)| is_small(bytes));
+        self.spare_buffers.retain(is_small);
+        if !is_small(&self.out) {
+            self.out.shrink_to_fit();
+        }
+    }
+
     /// The number of requests that have been applied, or the first error.
     pub(crate) fn poll_completed(&self) -> Result<u64, PipelineError> {
         let state = self.replies.lock();

@@ -42,6 +42,13 @@ impl IdleState {
     }
 }
 
+impl Core {
+    /// Its share of the physical budget for each kind of buffer that it reuses.
+    pub(crate) fn buffer_bytes_max(&self) -> u64 {
+        self.shared.physical_budget(&self.config).core_buffer_bytes(self.cores)
+    }
+}
+
 /// What the runtime does after a tick.
 pub(crate) struct IdleDecision {
     pub(crate) may_skip_ticks: bool,
@@ -71,6 +78,7 @@ pub(crate) fn update(
     if is_node_active {
         shared.heartbeat.active_us.store(now.mono_us, Ordering::Relaxed);
     }
+    outbox::limit_spares(core.buffer_bytes_max());
     // Buffers are released twice, because other cores free the messages that this one allocated.
     let unused_us = now.mono_us.saturating_sub(work_us.max(core.idle.changed_us));
     let periods = (unused_us / IDLE_AFTER_US).min(2);

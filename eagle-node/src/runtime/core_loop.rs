@@ -226,7 +226,7 @@ impl CoreLoop {
                 (storage, checkpoint)
             })
             .unzip();
-        let ring = Ring::new(parts.handles.io_backend)?;
+        let ring = Ring::with_input_limit(parts.handles.io_backend, parts.core.buffer_bytes_max())?;
         let mut core_loop = Self {
             core: parts.core,
             actions: CoreActions::default(),

@@ -43,6 +43,8 @@ pub(crate) use self::uring::{LOCKED_MEMORY_BYTES, probe_io_uring};
 
 /// The number of input buffers, a power of two.
 pub(super) const INPUT_BUFFER_COUNT: u16 = 256;
+/// How many of them are used under the smallest memory budget.
+const INPUT_BUFFER_COUNT_MIN: u16 = 64;
 /// The size of an input buffer.
 pub(super) const INPUT_BUFFER_BYTES: usize = 16 << 10;
 /// The total size of a ring's buffers, which become resident as input arrives.
@@ -198,18 +200,33 @@ macro_rules! dispatch {
 }
 
 impl Ring {
-    /// Creates a ring on this thread.
+    #[cfg(test)]
+    pub(crate) fn new(backend: IoBackend) -> io::Result<Self> {
+        Self::with_input_limit(backend, u64::MAX)
+    }
+
+    /// Creates a ring on this thread. io_uring fills all of its input buffers in turn, so it gets
+    /// only about `input_bytes` of them. The other backend reuses the most recent ones anyway.
     ///
     /// # Errors
     /// The system lacks the backend, or refuses memory, a descriptor or a thread.
     /// [`crate::server::preflight`] checks for that beforehand.
-    pub(crate) fn new(backend: IoBackend) -> io::Result<Self> {
+    pub(crate) fn with_input_limit(backend: IoBackend, input_bytes: u64) -> io::Result<Self> {
+        let count = (input_bytes / INPUT_BUFFER_BYTES as u64)
+            .clamp(INPUT_BUFFER_COUNT_MIN.into(), INPUT_BUFFER_COUNT.into());
         Ok(Self(match backend {
-            IoBackend::IoUring => RingBackend::IoUring(UringBackend::new()?),
+            IoBackend::IoUring => RingBackend::IoUring(UringBackend::new(count as u16)?),
             IoBackend::Epoll { file_threads } => {
                 RingBackend::Epoll(EpollBackend::new(file_threads)?)
             }
         }))
+    }
+
+    pub(super) fn input_buffer_count(&self) -> u16 {
+        match &self.0 {
+            RingBackend::IoUring(backend) => backend.input_buffer_count(),
+            RingBackend::Epoll(_) => INPUT_BUFFER_COUNT,
+        }
     }
 
     /// Starts a multishot accept on a listener.

@@ -17,7 +17,10 @@
 //! Invariant: messages are sent in FIFO order. So only one message is posted at a time, because the
 //! ring buffer between the cores might reject one and accept the next.
 
-use std::{cell::RefCell, collections::VecDeque};
+use std::{
+    cell::{Cell, RefCell},
+    collections::VecDeque,
+};
 
 use super::message::{PeerMessage, PeerResponse};
 use crate::{
@@ -43,6 +46,12 @@ struct SpareMessages {
 thread_local! {
     /// They belong to the thread, whose CPU has the last ones in its cache, whichever core it runs.
     static SPARES: RefCell<SpareMessages> = RefCell::default();
+    static SPARE_LIMIT: Cell<usize> = const { Cell::new(SPARE_BYTES_MAX) };
+}
+
+/// Sets how much this thread retains from now on, up to the usual maximum.
+pub(crate) fn limit_spares(bytes: u64) {
+    SPARE_LIMIT.set(bytes.min(SPARE_BYTES_MAX as u64) as usize);
 }
 
 /// Retains a consumed message, to reuse its buffers.
@@ -50,7 +59,7 @@ pub(crate) fn recycle(mut message: Box<PeerMessage>) {
     message.clear();
     SPARES.with_borrow_mut(|spares| {
         let bytes = spares.bytes + message.memory();
-        if bytes <= SPARE_BYTES_MAX {
+        if bytes <= SPARE_LIMIT.get() {
             spares.bytes = bytes;
             spares.messages.push(message);
         }

@@ -16,12 +16,14 @@ pub(super) struct BatchApplier {
     pipelines: Vec<Option<CommandPipeline>>,
     /// Each batch in flight: its core, and the number of its last request there.
     in_flight: VecDeque<(usize, u64)>,
+    /// The core of the last batch. Only its connection keeps large buffers.
+    last_core: usize,
 }
 
 impl BatchApplier {
     pub(super) fn new(listeners: Arc<LoopbackListeners>) -> Self {
         let pipelines = (0..listeners.cores()).map(|_| None).collect();
-        Self { listeners, pipelines, in_flight: VecDeque::new() }
+        Self { listeners, pipelines, in_flight: VecDeque::new(), last_core: 0 }
     }
 
     /// Sends a batch. With `skips_unknown`, commands that this node lacks are skipped.
@@ -30,6 +32,10 @@ impl BatchApplier {
         batch: &RequestBatch,
         skips_unknown: bool,
     ) -> Result<(), PipelineError> {
+        let last = std::mem::replace(&mut self.last_core, batch.core);
+        if last != batch.core && self.in_flight.is_empty() {
+            self.pipelines[last].iter_mut().for_each(CommandPipeline::release_large_buffers);
+        }
         let pipeline = match &mut self.pipelines[batch.core] {
             Some(pipeline) => pipeline,
             none => none.insert(CommandPipeline::open_without_reader(&self.listeners, batch.core)?),

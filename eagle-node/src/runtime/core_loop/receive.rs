@@ -177,7 +177,7 @@ impl CoreLoop {
     /// Rearms connections that found no buffer, in order and no more than there are buffers. If
     /// thousands retried at once, most would keep finding none.
     pub(super) fn rearm_awaiting_buffer(&mut self) {
-        for _ in 0..self.awaiting_buffer.len().min(ring::INPUT_BUFFER_COUNT.into()) {
+        for _ in 0..self.awaiting_buffer.len().min(self.ring.input_buffer_count().into()) {
             if let Some(conn) = self.awaiting_buffer.pop_front() {
                 self.arm_receive(conn);
             }

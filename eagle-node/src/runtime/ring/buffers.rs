@@ -6,7 +6,7 @@ use std::{
     ptr::{self, NonNull},
 };
 
-use super::{INPUT_BUFFER_BYTES, INPUT_BUFFER_COUNT, InputChunk};
+use super::{INPUT_BUFFER_BYTES, InputChunk};
 
 /// The distance between buffers. The extra 64 bytes keep their starts from all mapping to the same
 /// few CPU cache sets.
@@ -16,13 +16,17 @@ pub(super) const INPUT_BUFFER_STRIDE: usize = INPUT_BUFFER_BYTES + 64;
 pub(super) struct InputMemory(AnonMapping);
 
 impl InputMemory {
-    pub(super) fn new() -> io::Result<Self> {
-        AnonMapping::new(usize::from(INPUT_BUFFER_COUNT) * INPUT_BUFFER_STRIDE).map(Self)
+    pub(super) fn new(count: u16) -> io::Result<Self> {
+        AnonMapping::new(usize::from(count) * INPUT_BUFFER_STRIDE).map(Self)
+    }
+
+    pub(super) fn count(&self) -> u16 {
+        (self.0.len / INPUT_BUFFER_STRIDE) as u16
     }
 
     /// The start of a buffer, which has [`INPUT_BUFFER_BYTES`] bytes.
     pub(super) fn start_of(&self, buffer: u16) -> *mut u8 {
-        assert!(buffer < INPUT_BUFFER_COUNT, "no such input buffer");
+        assert!(buffer < self.count(), "no such input buffer");
         // SAFETY: the assertion keeps this within the mapping.
         unsafe { self.0.start.add(usize::from(buffer) * INPUT_BUFFER_STRIDE).as_ptr() }
     }
@@ -30,7 +34,7 @@ impl InputMemory {
     /// Returns the pages to the system, if `unused` has all buffers. The kernel must not be able to
     /// receive into those.
     pub(super) fn release_if_unused(&mut self, unused: &[u16]) {
-        if unused.len() == usize::from(INPUT_BUFFER_COUNT) {
+        if unused.len() == usize::from(self.count()) {
             // SAFETY: the range is this mapping, and no reference into it exists.
             unsafe { libc::madvise(self.0.start.as_ptr().cast(), self.0.len, libc::MADV_DONTNEED) };
         }

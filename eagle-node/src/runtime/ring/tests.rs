@@ -99,12 +99,13 @@ fn releasing_the_input_memory_loses_no_input(backend: IoBackend) {
 
 fn without_buffers_a_receive_ends_and_loses_nothing(backend: IoBackend) {
     // Input that exceeds all buffers stays in the socket, and arrives after buffers are
-    // returned.
-    let mut ring = Ring::new(backend).expect("a ring");
+    // returned. A memory limit leaves io_uring fewer of them.
+    let mut ring =
+        Ring::with_input_limit(backend, 100 * INPUT_BUFFER_BYTES as u64).expect("a ring");
+    let count = if matches!(backend, IoBackend::IoUring) { 100 } else { INPUT_BUFFER_COUNT };
     let (local, mut peer) = UnixStream::pair().expect("a pair");
-    let sent: Vec<u8> =
-        (0..u32::from(INPUT_BUFFER_COUNT) + 44).flat_map(u32::to_le_bytes).collect();
-    let (one_each, beyond) = sent.split_at(4 * usize::from(INPUT_BUFFER_COUNT));
+    let sent: Vec<u8> = (0..u32::from(count) + 44).flat_map(u32::to_le_bytes).collect();
+    let (one_each, beyond) = sent.split_at(4 * usize::from(count));
     let (mut received, mut held) = (Vec::new(), Vec::new());
     ring.receive(CONN, local.as_fd());
     for chunk in one_each.chunks(4) {

@@ -117,9 +117,9 @@ pub(super) struct UringBackend {
 }
 
 impl UringBackend {
-    pub(super) fn new() -> io::Result<Self> {
+    pub(super) fn new(buffer_count: u16) -> io::Result<Self> {
         let ring = create_ring(SQ_ENTRIES, CQ_ENTRIES)?;
-        let buffers = ProvidedBuffers::new(&ring)?;
+        let buffers = ProvidedBuffers::new(&ring, buffer_count)?;
         Ok(Self {
             ring,
             buffers,
@@ -243,6 +243,10 @@ impl UringBackend {
         self.buffers.put(buffer);
     }
 
+    pub(super) fn input_buffer_count(&self) -> u16 {
+        self.buffers.memory.count()
+    }
+
     /// The kernel may fill a provided buffer at any moment. So this first takes all of them back,
     /// by receiving one byte into each.
     pub(super) fn release_input_memory(&mut self) {
@@ -255,11 +259,10 @@ impl UringBackend {
         }
         let receive = opcode::Recv::new(Fd(socket.as_raw_fd()), ptr::null_mut(), 1);
         let entry = receive.buf_group(BUFFER_GROUP).build().flags(squeue::Flags::BUFFER_SELECT);
-        (0..INPUT_BUFFER_COUNT)
-            .for_each(|_| self.push(entry.clone().user_data(user_data(RECLAIM, 0))));
+        let pending = self.input_buffer_count();
+        (0..pending).for_each(|_| self.push(entry.clone().user_data(user_data(RECLAIM, 0))));
         self.buffers.uses = 0;
-        self.reclaim =
-            Some(BufferReclaim { _socket: socket, pending: INPUT_BUFFER_COUNT, taken: Vec::new() });
+        self.reclaim = Some(BufferReclaim { _socket: socket, pending, taken: Vec::new() });
     }
 
     #[cold]
@@ -438,10 +441,10 @@ struct ProvidedBuffers {
 }
 
 impl ProvidedBuffers {
-    fn new(ring: &IoUring) -> io::Result<Self> {
+    fn new(ring: &IoUring, count: u16) -> io::Result<Self> {
         let entries =
             AnonMapping::new(usize::from(INPUT_BUFFER_COUNT) * size_of::<BufRingEntry>())?;
-        let memory = InputMemory::new()?;
+        let memory = InputMemory::new(count)?;
         // SAFETY: `entries` is page-aligned, has `INPUT_BUFFER_COUNT` entries, and lives as long as
         // the ring that it is registered with.
         unsafe {
@@ -453,7 +456,7 @@ impl ProvidedBuffers {
             )?;
         };
         let mut buffers = Self { entries, memory, tail: 0, uses: 0 };
-        (0..INPUT_BUFFER_COUNT).for_each(|buffer| buffers.put(buffer));
+        (0..count).for_each(|buffer| buffers.put(buffer));
         Ok(buffers)
     }
 

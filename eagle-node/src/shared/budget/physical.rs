@@ -35,6 +35,8 @@ const SOFT_SURPLUS_BYTES_MIN: u64 = 8 << 20;
 /// A buffer may take this fraction of what the data leaves of the budget, and at least these bytes.
 const BUFFER_DIVISOR: u64 = 8;
 const BUFFER_BYTES_MIN: u64 = 2 << 20;
+/// Each kind of buffer that the cores keep for reuse takes at most this fraction of the budget.
+const CORE_BUFFERS_DIVISOR: u64 = 64;
 
 /// The inputs of the budget that several threads provide, in bytes.
 #[derive(Debug, Default)]
@@ -145,6 +147,11 @@ impl PhysicalBudget {
             let planned = if self.maxmemory < limit { self.maxmemory } else { 0 };
             BUFFER_BYTES_MIN.max((limit - planned.max(self.footprint.live)) / BUFFER_DIVISOR)
         })
+    }
+
+    /// What each of the `cores` may keep of input buffers, and again of empty messages.
+    pub(crate) fn core_buffer_bytes(&self, cores: u16) -> u64 {
+        self.limit().unwrap_or(u64::MAX) / CORE_BUFFERS_DIVISOR / u64::from(cores)
     }
 
     /// By how much the live data may grow within the cgroup. `None` if it has no limit, or if

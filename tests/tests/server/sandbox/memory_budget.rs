@@ -64,12 +64,14 @@ fn the_stream_of_a_slow_replica_waits_on_the_disk() {
 #[ignore = "long: needs a mount namespace, and writes gigabytes"]
 fn no_role_exceeds_a_cgroup_with_maxmemory_at_four_fifths() {
     // Keys are overwritten during a backup, a full sync, and a snapshot of each server.
-    const KEYS: u32 = 45_000;
+    // In the last case they do not fit, so the primary is a full cache.
     let program = RestrictedServer::new(SHOW_CGROUP);
     if program.run(&["--version"]).1 != Some(0) {
         return println!("skipped: this user cannot create a mount namespace");
     }
-    for shards in ["1", "4"] {
+    let cases =
+        [("1", 45_000, "noeviction"), ("4", 45_000, "noeviction"), ("4", 70_000, "allkeys-lru")];
+    for (shards, keys, policy) in cases {
         let backup = tempfile::tempdir().expect("a folder");
         let url = format!("file://{}", backup.path().display());
         let args = ["--shards", shards, "--maxmemory", "204mb", "--enable-debug-command", "yes"];
@@ -77,8 +79,9 @@ fn no_role_exceeds_a_cgroup_with_maxmemory_at_four_fifths() {
             .map(|more| ServerProcess::start(&program.path(), &[&args, more].concat()));
         let scenario = || {
             let mut rng = fastrand::Rng::with_seed(1);
-            let mut overwrite = || write(&primary, (0..KEYS / 2).map(|_| rng.u32(..KEYS)));
-            write(&primary, 0..KEYS);
+            let mut overwrite = || write(&primary, (0..keys / 2).map(|_| rng.u32(..keys)));
+            call(&primary, &format!("CONFIG SET maxmemory-policy {policy}"));
+            write(&primary, 0..keys);
             call(&replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port()));
             overwrite();
             wait_until("the link", || info(&replica, "master_link_status") == "up");
@@ -102,7 +105,7 @@ fn no_role_exceeds_a_cgroup_with_maxmemory_at_four_fifths() {
                 thread::sleep(Duration::from_millis(5));
             }
         });
-        println!("{shards} shards: {peaks:?} MiB");
-        assert!(peaks.iter().all(|mib| *mib < 256), "{shards} shards: {peaks:?} MiB");
+        println!("{shards} shards, {policy}: {peaks:?} MiB");
+        assert!(peaks.iter().all(|mib| *mib < 256), "{shards} shards, {policy}: {peaks:?} MiB");
     }
 }

@@ -65,7 +65,7 @@ impl SocketTable {
             epoll: epoll::create(CreateFlags::CLOEXEC)?,
             connections: Vec::new(),
             listeners: Vec::new(),
-            memory: InputMemory::new()?,
+            memory: InputMemory::new(INPUT_BUFFER_COUNT)?,
             free_buffers: (0..INPUT_BUFFER_COUNT).rev().collect(),
         })
     }
