@@ -17,6 +17,9 @@ const RECEIVED_BYTES_MIN: usize = 8 << 10;
 const RESERVE_FACTOR: usize = 32;
 /// The cap on that reservation, unless more bytes than this have already arrived.
 const RESERVE_BYTES_MAX: usize = 4 << 20;
+/// The cap from then on. The allocator gives a buffer of this size its own mapping, which grows
+/// without a copy. A smaller one would grow within a heap, and be copied in one turn at its end.
+const MAPPED_BYTES: usize = 64 << 20;
 /// The minimum size of a request whose rest is received in place. Smaller ones arrive in few
 /// pieces.
 const IN_PLACE_BYTES_MIN: usize = 64 << 10;
@@ -135,11 +138,11 @@ impl InputBuffer {
             && spare < received_len.min(RECEIVE_BYTES_MAX)
             && received_len >= RECEIVED_BYTES_MIN
         {
+            let cap =
+                if received_len < RESERVE_BYTES_MAX { RESERVE_BYTES_MAX } else { MAPPED_BYTES };
             // Above that cap the buffer doubles, so that few bytes are moved.
-            let additional = self
-                .bytes_needed
-                .min(RESERVE_FACTOR * received_len)
-                .min(RESERVE_BYTES_MAX.max(received_len));
+            let additional =
+                self.bytes_needed.min(RESERVE_FACTOR * received_len).min(cap.max(received_len));
             if self.consumed == 0 {
                 self.bytes.reserve_exact(additional);
             } else {
@@ -219,6 +222,17 @@ mod tests {
     fn receive(bytes: &mut Vec<u8>, count: usize) {
         assert!(bytes.capacity() - bytes.len() >= count, "the bytes do not move");
         bytes.resize(bytes.len() + count, b'x');
+    }
+
+    #[test]
+    fn a_huge_request_leaves_the_heap_while_it_is_short() {
+        // Its buffer never grows from a size at which a copy would take long.
+        let mut input = InputBuffer::default();
+        input.set_needed(100 << 20);
+        while input.len() < 2 * RESERVE_BYTES_MAX {
+            input.extend(&[0; 16 << 10]);
+        }
+        assert!((MAPPED_BYTES..100 << 20).contains(&input.memory()));
     }
 
     #[test]
