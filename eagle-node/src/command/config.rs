@@ -97,14 +97,13 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     // latest version.
     let is_local = call.session.peer.is_local();
     let differs = Cell::new(false);
-    let changed = core.shared().change_config::<Option<ConfigSetError>>(|current| {
-        let next = current.with_changes(&pairs, is_local).map_err(Some)?;
-        let mut rows = pairs.iter().filter_map(|(name, _)| table::find(name));
-        differs.set(rows.any(|row| row.get(current) != row.get(&next)));
-        // An equal configuration is not published. The cores still load the latest one.
-        if next == *current { Err(None) } else { Ok(next) }
+    let changed = core.shared().change_config(|current| {
+        current.with_changes(&pairs, is_local).inspect(|next| {
+            let mut rows = pairs.iter().filter_map(|(name, _)| table::find(name));
+            differs.set(rows.any(|row| row.get(current) != row.get(next)));
+        })
     });
-    if let Err(Some(error)) = changed {
+    if let Err(error) = changed {
         call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
