@@ -546,7 +546,7 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let mut items = Vec::new();
         for at in order {
             reader.for_each_result(shard, call, at, |_, value| {
-                write_item(&mut items, value.unwrap_or_default())
+                write_item(&mut items, value.unwrap_or_default());
             });
         }
         return store_result(

@@ -88,7 +88,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         time_class: TimeClass::Constant,
         summary: "Stores a string, and returns the one that it replaces.",
         deprecated: Some(DeprecationInfo { since: "6.2.0", replaced_by: "`SET key value GET`" }),
-        traits: CommandTraits::STORES_LAST_ARG,
         run: CommandRunner::Shard(getset),
         ..STRING_DEFAULTS
     },

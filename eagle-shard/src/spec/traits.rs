@@ -24,7 +24,7 @@ bitflags::bitflags! {
         /// from the shard's log to the socket.
         const REPLY_IS_STORED_STRING = 1 << 6;
         /// Stores its last required argument under its key, as a string (`SET`). So a long one may
-        /// be received straight into the shard's log.
+        /// be received straight into the shard's log. Such a command must not run in slices.
         const STORES_LAST_ARG = 1 << 7;
         /// Need not be split by shard, because it can read other shards in place (`MGET`).
         const READS_SOURCES = 1 << 8;

@@ -6,6 +6,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use eagle_shard::spec::{CommandTraits, WorkBound};
+
 use crate::{
     config::Config,
     core::{
@@ -281,4 +283,13 @@ fn a_client_that_sends_all_before_it_reads_does_not_wait_for_its_socket() {
     (0..3).for_each(|_| fixture.core.end_turn(fixture.now, &mut CoreActions::default()));
     let session = fixture.core.sessions().find(|session| session.conn == CLIENT).unwrap();
     assert!(session.activity.commands > 2, "{}", session.activity.commands);
+}
+
+#[test]
+fn a_command_with_a_streamed_value_runs_in_one_piece() {
+    // Its arguments have only the first chunk, and the others are dropped after the first turn.
+    let specs = crate::table::all_rows().map(|row| row.spec);
+    for spec in specs.filter(|spec| spec.traits.contains(CommandTraits::STORES_LAST_ARG)) {
+        assert!(matches!(spec.work, WorkBound::Arguments), "{}", spec.name);
+    }
 }
