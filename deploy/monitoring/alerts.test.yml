@@ -389,6 +389,15 @@ tests:
         values: '90x40'
       - series: 'eagle_log_max_bytes{shard="0",instance="a:9121"}'
         values: '100x40'
+      # One shard has all data, and may also use the space of the other.
+      - series: 'eagle_log_live_bytes{shard="0",instance="b:9121"}'
+        values: '80x40'
+      - series: 'eagle_log_max_bytes{shard="0",instance="b:9121"}'
+        values: '90x40'
+      - series: 'eagle_log_live_bytes{shard="1",instance="b:9121"}'
+        values: '0x40'
+      - series: 'eagle_log_max_bytes{shard="1",instance="b:9121"}'
+        values: '10x40'
     alert_rule_test:
       - eval_time: 4m
         alertname: EagleLogNearlyFull
@@ -396,10 +405,10 @@ tests:
       - eval_time: 6m
         alertname: EagleLogNearlyFull
         exp_alerts:
-          - exp_labels: {severity: "warning", shard: "0", instance: "a:9121"}
+          - exp_labels: {severity: "warning", instance: "a:9121"}
             exp_annotations:
-              summary: "Live records take 90% of what shard 0 of a:9121 may have"
-              action: "Raise pool-size-max, add shards, or let keys expire."
+              summary: "Live records take 90% of what a:9121 may have"
+              action: "Raise pool-size-max, delete keys, or let keys expire."
   - name: EagleConnectionsHigh
     interval: 1m
     input_series:

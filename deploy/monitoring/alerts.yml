@@ -145,12 +145,12 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of maxmemory"
           action: "Beyond it writes are refused: raise it, delete keys, or set a maxmemory-policy that evicts."
       - alert: EagleLogNearlyFull
-        expr: eagle_log_live_bytes / (eagle_log_max_bytes > 0) > 0.85
+        expr: sum without (shard) (eagle_log_live_bytes) / (sum without (shard) (eagle_log_max_bytes) > 0) > 0.85
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Live records take {{ $value | humanizePercentage }} of what shard {{ $labels.shard }} of {{ $labels.instance }} may have"
-          action: "Raise pool-size-max, add shards, or let keys expire."
+          summary: "Live records take {{ $value | humanizePercentage }} of what {{ $labels.instance }} may have"
+          action: "Raise pool-size-max, delete keys, or let keys expire."
       - alert: EagleConnectionsHigh
         expr: redis_connected_clients / redis_config_maxclients > 0.9
         for: 5m
