@@ -64,6 +64,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "restore-asking",
         work: WorkBound::OffloadOnRequest,
+        traits: CommandTraits::REPLACES_ON_REQUEST,
         repl_effect: ReplEffect::RestorePayload,
         syntax: RESTORE_SYNTAX,
         arity: -4,

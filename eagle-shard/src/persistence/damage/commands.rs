@@ -155,3 +155,24 @@ impl Shard {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use eagle_resp::OwnedArgs;
+
+    use super::*;
+
+    #[test]
+    fn each_form_of_restore_replaces_its_key_on_request() {
+        // `MIGRATE` sends `RESTORE-ASKING` in a cluster.
+        for name in ["restore", "restore-asking"] {
+            let spec = crate::command::all_commands().find(|spec| spec.name == name).unwrap();
+            let replaces = ["REPLACE", "ABSTTL"].map(|option| {
+                let args: OwnedArgs =
+                    [name, "key", "0", "payload", option].into_iter().map(str::as_bytes).collect();
+                replaces_keys(spec, args.as_args())
+            });
+            assert_eq!(replaces, [true, false], "{name}");
+        }
+    }
+}
