@@ -284,6 +284,12 @@ fn ready_only_while_writes_are_accepted() {
     assert_eq!(get(admin, "/live").status, 200);
     assert_eq!(conn.call(&["DEBUG", "STORAGE", "OFF"]), RespValue::Simple(b"OK".to_vec()));
     wait_until("there is space again", || ready(admin).0 == 200);
+    // Each pool retries its growth by itself, and a refused write would cause no sync.
+    wait_until("all pools have grown", || {
+        (0..20).all(|key| {
+            matches!(conn.call(&["SET", &format!("key{key}"), "w"]), RespValue::Simple(_))
+        })
+    });
     assert_eq!(
         conn.call(&["DEBUG", "STORAGE", "FAIL-SYNC", "5", "1"]),
         RespValue::Simple(b"OK".to_vec())
