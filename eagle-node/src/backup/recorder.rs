@@ -426,7 +426,12 @@ impl BackupRecorder {
         } else {
             let id = TimelineId { group, start_ms: unix_ms + 1, random: entropy() as u32 };
             tracing::info!("The backup begins the timeline {id}");
-            self.spool.begin_claim(id, TimelineOrigin::Snapshot, self.shared.data_set.id())?;
+            if self.is_closed(id) {
+                // The node has become foreign since it requested the snapshot.
+                self.spool.discard(id, 0)?;
+            } else {
+                self.spool.begin_claim(id, TimelineOrigin::Snapshot, self.shared.data_set.id())?;
+            }
             self.open_timeline(TimelineProgress { unix_ms, ..TimelineProgress::new(id) }, at);
             id.first_snapshot()
         };

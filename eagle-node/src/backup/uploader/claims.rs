@@ -96,8 +96,11 @@ impl SpoolUploader {
             return Ok(self.spool.finish_claim(timeline)?);
         }
         let config = self.shared.config().1;
+        let foreign = self.state().foreign;
         let verdict = match term {
             Some(term) => self.judge(store, &history, term)?,
+            // A copy began this timeline with the original's ID, before it knew that it is a copy.
+            None if foreign.is_some() => foreign.map(Err),
             None => {
                 let candidate = ClaimCandidate { data_set, ..self.candidate(&config, &history) };
                 Some(candidate.check_identity(&history).map(|()| ClaimKind::Late))

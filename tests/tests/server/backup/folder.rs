@@ -249,3 +249,27 @@ fn a_snapshot_that_does_not_fit_the_spool_is_streamed() {
     store.assert_restores(&point);
     store.lines("verify", &[]);
 }
+
+#[test]
+fn an_old_copy_uploads_none_of_the_timelines_that_it_began_in_an_outage() {
+    // Its first claim shows that it is a copy. The second still has the ID of the original.
+    let store = TestStore::new();
+    let (dir, copy) = (stop(store.start(&new_dir(), "", "ok"), "KILL"), new_dir());
+    copy_dir(dir.path(), copy.path());
+    stop(store.start(&dir, "", "ok"), "TERM");
+    let snapshots = store.objects("rdb").len();
+    let spooled = || {
+        let files = fs::read_dir(copy.path().join("backup-spool")).expect("a spool").flatten();
+        files.filter(|file| file.path().extension().is_some_and(|it| it == "rdb")).count()
+    };
+    store.set_reachable(false);
+    for count in 1..=2 {
+        let server = store.start(&copy, "", "failing");
+        wait_until("a snapshot", || spooled() == count);
+        stop(server, "KILL");
+    }
+    store.set_reachable(true);
+    let _server = store.start(&copy, "", "foreign");
+    wait_until("an empty spool", || spooled() == 0);
+    assert_eq!(store.objects("rdb").len(), snapshots);
+}
