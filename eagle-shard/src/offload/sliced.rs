@@ -173,8 +173,6 @@ impl SlicedCommand {
     #[must_use]
     pub fn new(mut request: SlicedRequest, values: Vec<CopiedValue>) -> Self {
         request.options.may_offload = false;
-        // The shards that exported the values have counted them.
-        request.options.counts_lookups &= !request.is_step;
         let stage = match (request.is_step, values.len()) {
             (true, count) => SliceStage::Exporting(values, count, ExportCursor::START),
             (false, _) => SliceStage::Planning,

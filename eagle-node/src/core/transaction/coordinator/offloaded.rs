@@ -63,9 +63,9 @@ pub(super) async fn run_if_long(
 async fn export(steps: &mut CommandSteps<'_, '_>, nth: usize, key: &[u8]) -> Vec<ExportedValue> {
     let (mut slices, mut next) = (Vec::new(), Some(ExportCursor::START));
     while let Some(cursor) = next {
-        // 1: it counts as a read.
+        // 2: an access that is neither a hit nor a miss.
         let cursor = cursor.raw().to_string();
-        let response = steps.call(nth, &data::EXPORT, &[key, cursor.as_bytes(), b"1"]).await;
+        let response = steps.call(nth, &data::EXPORT, &[key, cursor.as_bytes(), b"2"]).await;
         let Some(slice) = reply_bulk(response) else { return Vec::new() };
         next = ExportedValue::next_slice(slice);
         slices.push(ExportedValue::from_bytes(slice.to_vec()).expect("a shard exported it"));
