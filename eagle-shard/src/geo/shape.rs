@@ -12,6 +12,8 @@ use super::geohash::{GeoBand, GeoCell, GeoPoint, STEPS};
 
 /// The earth's radius in meters.
 const RADIUS_M: f64 = 6_372_797.560_856;
+/// Covers the rounding of any distance.
+const MARGIN_M: f64 = 1.0;
 /// Half of the map's width in meters, at the equator.
 const MERCATOR_MAX_M: f64 = 20_037_726.37;
 /// Beyond each of these latitudes, a cell counts as half as wide.
@@ -101,26 +103,31 @@ impl SearchArea {
         Self { center, size: ShapeSize::Polygon(vertices), unit_m: 1.0 }
     }
 
-    /// The distance in meters from the center to a point, if the shape contains it.
-    pub(crate) fn distance_if_inside(&self, point: GeoPoint) -> Option<f64> {
-        match self.size {
-            ShapeSize::Polygon(ref vertices) => {
-                polygon_contains(vertices, point).then(|| distance_m(self.center, point))
-            }
-            // This needs no trigonometry. The meter covers all rounding.
-            ShapeSize::Circle(radius)
-                if latitude_distance_m(self.center, point) > radius * self.unit_m + 1.0 =>
-            {
-                None
-            }
-            ShapeSize::Circle(radius) => {
-                let distance = distance_m(self.center, point);
-                (distance <= radius * self.unit_m).then_some(distance)
-            }
+    /// A test for whether the shape contains a point. Bounds on the distance decide without
+    /// trigonometry, except near the border.
+    pub(crate) fn contains(&self) -> impl Fn(GeoPoint) -> bool {
+        let (center, [reach_east_m, reach_north_m]) = match self.size {
+            ShapeSize::Circle(radius) => (self.center, [radius * self.unit_m; 2]),
             ShapeSize::Box(width, height) => {
-                let is_in = latitude_distance_m(point, self.center) <= height * self.unit_m / 2.0
-                    && distance_m(point, [self.center[0], point[1]]) <= width * self.unit_m / 2.0;
-                is_in.then(|| distance_m(self.center, point))
+                (self.center, [width, height].map(|side| side * self.unit_m / 2.0))
+            }
+            ShapeSize::Polygon(_) => (self.center, [0.0; 2]),
+        };
+        let bounds = DistanceBounds::new(center[1], reach_north_m + MARGIN_M);
+        let is_within = move |from: GeoPoint, to: GeoPoint| {
+            bounds
+                .compare(from, to, reach_east_m)
+                .unwrap_or_else(|| distance_m(from, to) <= reach_east_m)
+        };
+        move |point| match &self.size {
+            ShapeSize::Polygon(vertices) => polygon_contains(vertices, point),
+            ShapeSize::Circle(_) => {
+                latitude_distance_m(center, point) <= reach_north_m + MARGIN_M
+                    && is_within(center, point)
+            }
+            ShapeSize::Box(..) => {
+                latitude_distance_m(point, center) <= reach_north_m
+                    && is_within(point, [center[0], point[1]])
             }
         }
     }
@@ -180,6 +187,36 @@ impl SearchArea {
     }
 }
 
+/// Bounds on the distances between the points of a band of latitudes.
+#[derive(Clone, Copy)]
+struct DistanceBounds {
+    /// The lowest and the highest cosine of these latitudes.
+    cosines: [f64; 2],
+}
+
+impl DistanceBounds {
+    /// For the band that reaches this far north and south of a latitude.
+    fn new(latitude: f64, reach_m: f64) -> Self {
+        let (middle, arc) = (latitude.abs().to_radians(), reach_m / RADIUS_M);
+        Self { cosines: [middle + arc, middle - arc].map(|edge| edge.clamp(0.0, PI / 2.0).cos()) }
+    }
+
+    /// Whether [`distance_m`] is at most `limit_m`, if the bounds show that.
+    fn compare(self, a: GeoPoint, b: GeoPoint, limit_m: f64) -> Option<bool> {
+        let [east, north] = [0, 1].map(|axis| (b[axis] - a[axis]).to_radians());
+        let [low, high] = self.cosines.map(|cosine| cosine * east);
+        let squared_arc = |meters: f64| (meters.max(0.0) / RADIUS_M).powi(2);
+        // The shortest path is no longer than the one that is straight on the map. And it is no
+        // shorter than the chord, for which sin(x) >= x - x^3 / 6.
+        let chord = |angle: f64, scaled: f64| scaled * (1.0 - angle * angle / 24.0).max(0.0);
+        if north * north + high * high < squared_arc(limit_m - MARGIN_M) {
+            return Some(true);
+        }
+        let squared_chord = chord(north, north).powi(2) + chord(east, low).powi(2);
+        (squared_chord > squared_arc(limit_m + MARGIN_M)).then_some(false)
+    }
+}
+
 /// A box and a circle that enclose a shape.
 struct ShapeExtent {
     /// West, south, east and north, in degrees.
@@ -222,6 +259,30 @@ mod tests {
     }
 
     #[test]
+    fn bounds_never_contradict_the_distance() {
+        // For shapes from a meter to the whole earth, and points on both sides of their borders.
+        let (mut rng, mut inside) = (fastrand::Rng::with_seed(7), 0);
+        for _ in 0..20_000 {
+            let mut point = || [rng.f64() * 360.0 - 180.0, rng.f64() * 170.0 - 85.0];
+            let (center, far) = (point(), point());
+            let share = 10_f64.powf(-7.0 * rng.f64().powi(3));
+            let point = [0, 1].map(|axis| center[axis] + share * (far[axis] - center[axis]));
+            let factor = 1.0 + (rng.f64() - 0.5) * 10_f64.powf(-6.0 * rng.f64());
+            let across_m = distance_m(point, [center[0], point[1]]);
+            let height_m = 2.0 * latitude_distance_m(point, center) * (1.0 + rng.f64());
+            let radius_m = distance_m(center, point) * factor;
+            for size in
+                [ShapeSize::Circle(radius_m), ShapeSize::Box(2.0 * across_m * factor, height_m)]
+            {
+                let shape = SearchArea { center, size, unit_m: 1.0 };
+                assert_eq!(shape.contains()(point), factor >= 1.0, "{shape:?} {point:?}");
+                inside += usize::from(factor >= 1.0);
+            }
+        }
+        assert!(inside > 10_000);
+    }
+
+    #[test]
     fn cells_cover_their_shape() {
         // Every point of a shape is in one of its cells, also near the equator, the poles and the
         // date line.
@@ -251,7 +312,7 @@ mod tests {
             for _ in 0..50 {
                 let point = [west + rng.f64() * (east - west), south + rng.f64() * (north - south)];
                 let is_on_map = point[0].abs() < 180.0 && point[1].abs() < 85.0;
-                if is_on_map && shape.distance_if_inside(point).is_some() {
+                if is_on_map && shape.contains()(point) {
                     let score = GeoCell::containing(point, STEPS).score();
                     assert!(
                         cells.iter().any(|cell| cell.score_range().contains(&score)),

@@ -21,7 +21,7 @@ use crate::{
     error::Error,
     geo::{
         geohash::{GeoCell, GeoPoint},
-        shape::{SearchArea, ShapeSize},
+        shape::{SearchArea, ShapeSize, distance_m},
     },
     keyspace::change::KeyEvent,
     offload::{ValueWork, estimate::INSERT_NS},
@@ -250,6 +250,7 @@ struct GeoHit {
     member: OwnedItem,
     score: f64,
     point: GeoPoint,
+    /// 0 if the query does not need it.
     distance_m: f64,
 }
 
@@ -437,6 +438,12 @@ impl GeoQuery {
     fn find(&self, set: &ZsetSource<'_>) -> Vec<GeoHit> {
         let mut hits = Vec::new();
         let limit = if self.any { self.count } else { None }.unwrap_or(usize::MAX);
+        // `COUNT` without `ANY` means the nearest members.
+        let order = self
+            .order
+            .or((self.count.is_some() && !self.any).then_some(DistanceOrder::NearestFirst));
+        let needs_distances = order.is_some() || self.with_distance || self.stores_distance;
+        let contains = self.shape.contains();
         for cell in self.shape.cells() {
             let scores = cell.score_range();
             let first = set.count_before(RankBound::Score(scores.start));
@@ -449,7 +456,9 @@ impl GeoQuery {
                     return ControlFlow::Break(());
                 }
                 let point = GeoCell::from_score(score).center();
-                if let Some(distance_m) = self.shape.distance_if_inside(point) {
+                if contains(point) {
+                    let distance_m =
+                        if needs_distances { distance_m(self.shape.center, point) } else { 0.0 };
                     hits.push(GeoHit {
                         member: OwnedItem::from_slice(member),
                         score,
@@ -460,10 +469,6 @@ impl GeoQuery {
                 ControlFlow::Continue(())
             });
         }
-        // `COUNT` without `ANY` means the nearest members.
-        let order = self
-            .order
-            .or((self.count.is_some() && !self.any).then_some(DistanceOrder::NearestFirst));
         match order {
             Some(DistanceOrder::NearestFirst) => {
                 hits.sort_by(|a, b| a.distance_m.total_cmp(&b.distance_m));
