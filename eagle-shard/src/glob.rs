@@ -71,6 +71,11 @@ pub fn matches(pattern: &[u8], text: &[u8], case: MatchCase) -> bool {
     }
 }
 
+/// The bytes with which each case-sensitive match begins.
+pub(crate) fn literal_prefix(pattern: &[u8]) -> &[u8] {
+    &pattern[..pattern.iter().take_while(|byte| !b"*?[\\".contains(byte)).count()]
+}
+
 /// Whether the first element of `pattern` (not a star) matches `byte`, and the element's length.
 fn match_element(pattern: &[u8], byte: u8, case: MatchCase) -> (bool, usize) {
     match pattern {

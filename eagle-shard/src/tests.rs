@@ -188,7 +188,7 @@ impl KeyspaceModelTest {
         }
         let mut listed = 0;
         for db in (0..DATABASES).map(DbId) {
-            self.shard.for_each_key(db, now, |_, _| {
+            self.shard.for_each_key((db, b""), now, |_| {
                 listed += 1;
                 ControlFlow::Continue(())
             });

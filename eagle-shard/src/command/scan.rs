@@ -96,8 +96,9 @@ fn keys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let filter = ScanFilter { pattern: pattern(call.arg(1)?), ..ScanFilter::default() };
     let reply = &mut call.reply;
     let (header, mut count) = (reply.defer_header(), 0);
-    shard.for_each_key(call.db, call.now, |key, kind| {
-        if filter.matches_key(key, kind) {
+    let prefix = filter.pattern.map_or(&[][..], glob::literal_prefix);
+    shard.for_each_key((call.db, prefix), call.now, |key| {
+        if filter.matches_name(key) {
             reply.bulk(key);
             count += 1;
         }

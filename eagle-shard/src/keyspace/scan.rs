@@ -13,13 +13,14 @@ use crate::{
     dash::{DashCursor, IndexEntry},
     keyspace::{
         FoundKey, offset_of,
-        prefetch::{PrefetchIter, scan_prefetched},
+        prefetch::{scan_prefetched, visit_prefetched},
     },
     shard::Shard,
     slot::{SlotBits, SlotId},
     value::{
         ValueType,
         fetch::{ValueFetcher, is_bucket_in_memory},
+        packed::is_same_item,
     },
 };
 
@@ -132,23 +133,22 @@ impl Shard {
         })
     }
 
-    /// Passes every key of the database, with its type, to `emit`, until that breaks.
+    /// Passes every key of the database that begins with `prefix` to `emit`, until that breaks.
     pub fn for_each_key(
         &self,
-        db: DbId,
+        (db, prefix): (DbId, &[u8]),
         now: UnixMs,
-        mut emit: impl FnMut(&[u8], &'static str) -> ControlFlow<()>,
+        mut emit: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) {
-        let mut flow = ControlFlow::Continue(());
-        let entries = self.databases[usize::from(db.0)].key_index.iter().map(|(_, entry)| entry);
-        for entry in PrefetchIter::new(&self.log, entries, offset_of) {
-            self.emit_unexpired(entry, now, &mut |key: &[u8], type_name| {
-                flow = emit(key, type_name);
-            });
-            if flow.is_break() {
-                return;
+        _ = visit_prefetched(&self.log, &self.databases[usize::from(db.0)].key_index, |entry| {
+            let record = self.log.read(offset_of(entry));
+            let head = record.key().get(..prefix.len());
+            match head.is_some_and(|head| is_same_item(head, prefix)) && self.is_listed(record, now)
+            {
+                true => emit(record.key()),
+                false => ControlFlow::Continue(()),
             }
-        }
+        });
     }
 
     /// Estimates the average TTL of the database's volatile keys, in milliseconds; `None` if the

@@ -199,7 +199,7 @@ mod tests {
         }
         let visible = |shard: &Shard| {
             let mut names = BTreeSet::new();
-            shard.for_each_key(DB, UnixMs(1), |key, _| {
+            shard.for_each_key((DB, b""), UnixMs(1), |key| {
                 names.insert(String::from_utf8_lossy(key).into_owned());
                 std::ops::ControlFlow::Continue(())
             });
