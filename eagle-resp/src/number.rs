@@ -12,6 +12,7 @@ mod long_double;
 mod shortest;
 
 pub use long_double::LongDouble;
+pub(crate) use shortest::format_f64_bytes;
 pub use shortest::{F64_TEXT_MAX, format_f64};
 
 /// Reads a signed integer: decimal digits with an optional `-`. No `+`, spaces, leading zeros or

@@ -21,7 +21,7 @@
 
 use std::{fmt, iter, ops::ControlFlow};
 
-use crate::number::{F64_TEXT_MAX, LongDouble, format_f64};
+use crate::number::{F64_TEXT_MAX, LongDouble, format_f64_bytes};
 
 /// The protocol version of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -174,42 +174,18 @@ impl<'a> Reply<'a> {
     }
 
     /// A bulk string.
+    #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
-        let len = bytes.len();
-        if len > SHORT_LEN_MAX {
-            return self.long_bulk(bytes);
-        }
-        if self.fits(len) {
-            match len as u8 {
-                ones @ ..10 => self.short_line([b'$', b'0' + ones, b'\r', b'\n'], bytes),
-                n => self.short_line([b'$', b'0' + n / 10, b'0' + n % 10, b'\r', b'\n'], bytes),
-            }
+        if bytes.len() <= SHORT_LEN_MAX && self.out.len() + bytes.len() < self.end {
+            push_short_bulk(self.out, bytes);
+        } else {
+            self.long_bulk(bytes);
         }
     }
 
     #[inline(never)]
     fn long_bulk(&mut self, bytes: &[u8]) {
         self.bulk_with(bytes.len(), |out| out.extend_from_slice(bytes));
-    }
-
-    /// Appends a prefix, a short text and a line ending, with one check of the capacity and no
-    /// call of `memcpy`. These would take longer than the copy.
-    #[inline(always)]
-    fn short_line<const N: usize>(&mut self, prefix: [u8; N], text: &[u8]) {
-        let (start, len) = (self.out.len(), text.len());
-        self.out.extend_from_slice(&[0; SHORT_LEN_MAX + 8]);
-        let (head, rest) = self.out[start..start + SHORT_LEN_MAX + 8].split_at_mut(N);
-        head.copy_from_slice(&prefix);
-        match len {
-            16.. => copy_ends::<16>(text, rest),
-            8..16 => copy_ends::<8>(text, rest),
-            4..8 => copy_ends::<4>(text, rest),
-            2..4 => copy_ends::<2>(text, rest),
-            1 => rest[0] = text[0],
-            0 => {}
-        }
-        rest[len..len + 2].copy_from_slice(b"\r\n");
-        self.out.truncate(start + N + len + 2);
     }
 
     /// A bulk string of `len` bytes, which `write` appends if they fit. Panics if it appends
@@ -370,10 +346,10 @@ impl<'a> Reply<'a> {
         self.insert_at(position, |reply| reply.set_header(n));
     }
 
-    /// A floating point number, in the digits of [`format_f64`].
+    /// A floating point number, in the digits of [`crate::number::format_f64`].
     pub fn double(&mut self, n: f64) {
         let mut text = [0; F64_TEXT_MAX];
-        self.double_text(format_f64(n, &mut text).as_bytes());
+        self.double_text(format_f64_bytes(n, &mut text));
     }
 
     /// A floating point number that is already formatted.
@@ -452,7 +428,7 @@ impl<'a> Reply<'a> {
             return;
         }
         if text.len() <= SHORT_LEN_MAX {
-            return self.short_line([kind], text);
+            return push_short_line(self.out, [kind], text);
         }
         self.out.reserve(text.len() + 3);
         self.out.push(kind);
@@ -494,14 +470,61 @@ const HEADER_LEN_MAX: usize = 23;
 const REPLY_LEN_MIN: u8 = 3;
 /// The longest text that is copied without `memcpy`.
 const SHORT_LEN_MAX: usize = 32;
+/// Enough for such a text with its header and line ending.
+const SHORT_LINE_BYTES: usize = SHORT_LEN_MAX + 8;
 
-/// Copies `N` to 2 `N` bytes as their first and their last `N`.
-#[inline(always)]
-fn copy_ends<const N: usize>(from: &[u8], to: &mut [u8]) {
-    if let (Some(first), Some(last)) = (from.first_chunk::<N>(), from.last_chunk::<N>()) {
-        to[..N].copy_from_slice(first);
-        to[from.len() - N..from.len()].copy_from_slice(last);
+/// Appends a bulk string of up to [`SHORT_LEN_MAX`] bytes.
+///
+/// As a parameter, `out` is known not to alias its contents, so its fields are loaded only once.
+#[inline(never)]
+fn push_short_bulk(out: &mut Vec<u8>, text: &[u8]) {
+    if out.capacity() - out.len() < SHORT_LINE_BYTES {
+        return grow_and_push_short_bulk(out, text);
     }
+    let n = text.len() as u8;
+    match text.len() {
+        ..10 => push_short_line(out, [b'$', b'0' + n, b'\r', b'\n'], text),
+        10..16 => push_short_line(out, [b'$', b'1', b'0' + n - 10, b'\r', b'\n'], text),
+        _ => push_short_line(out, [b'$', b'0' + n / 10, b'0' + n % 10, b'\r', b'\n'], text),
+    }
+}
+
+/// Called last, so that its caller saves no registers.
+#[cold]
+#[inline(never)]
+fn grow_and_push_short_bulk(out: &mut Vec<u8>, text: &[u8]) {
+    out.reserve(SHORT_LINE_BYTES);
+    push_short_bulk(out, text);
+}
+
+/// Appends a prefix, a short text and a line ending, with one check of the capacity and no call of
+/// `memcpy`. These would take longer than the copy.
+#[inline(always)]
+fn push_short_line<const P: usize>(out: &mut Vec<u8>, prefix: [u8; P], text: &[u8]) {
+    match text.len() {
+        16.. => push_ends::<P, 16>(out, prefix, text),
+        8..16 => push_ends::<P, 8>(out, prefix, text),
+        4..8 => push_ends::<P, 4>(out, prefix, text),
+        2..4 => push_ends::<P, 2>(out, prefix, text),
+        1 => push_ends::<P, 1>(out, prefix, text),
+        0 => push_ends::<P, 0>(out, prefix, text),
+    }
+}
+
+/// Appends a line whose text of `N` to 2 `N` bytes is copied as its first and its last `N`.
+#[inline(always)]
+fn push_ends<const P: usize, const N: usize>(out: &mut Vec<u8>, prefix: [u8; P], text: &[u8]) {
+    let (Some(&first), Some(&last)) = (text.first_chunk::<N>(), text.last_chunk::<N>()) else {
+        unreachable!("the text has at least N bytes")
+    };
+    let (start, end) = (out.len(), P + text.len().min(2 * N));
+    out.extend_from_slice(&[0; SHORT_LINE_BYTES][..2 * N + 8]);
+    let line = &mut out[start..];
+    line[..P].copy_from_slice(&prefix);
+    line[P..P + N].copy_from_slice(&first);
+    line[end - N..end].copy_from_slice(&last);
+    line[end..end + 2].copy_from_slice(b"\r\n");
+    out.truncate(start + end + 2);
 }
 
 /// The bytes of `parts` after the first `sent`.

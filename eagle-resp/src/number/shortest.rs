@@ -22,6 +22,11 @@ const FRACTION_BITS_MAX: i32 = 60;
 
 /// Formats `n` as in a Redis 7.2 reply: `3`, `0.1`, `1e+30`, `-0`, `inf`, `-inf`, `nan`.
 pub fn format_f64(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &str {
+    std::str::from_utf8(format_f64_bytes(n, text)).expect("digits are ASCII")
+}
+
+/// Like [`format_f64`], without the cost of validating UTF-8.
+pub(crate) fn format_f64_bytes(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &[u8] {
     let mut text = TextBuffer { bytes: text, len: 0 };
     if n.is_nan() {
         text.push(b"nan");
@@ -35,11 +40,36 @@ pub fn format_f64(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &str {
         } else if n <= INTEGER_MAX && (n as i64) as f64 == n {
             text.push(itoa::Buffer::new().format(n as u64).as_bytes());
         } else {
-            let (significand, power) = RoundingInterval::around(n).shortest_decimal();
+            let (significand, power) =
+                short_decimal(n).unwrap_or_else(|| RoundingInterval::around(n).shortest_decimal());
             text.push_decimal(significand, power);
         }
     }
-    text.finish()
+    &text.bytes[..text.len]
+}
+
+/// The result of [`RoundingInterval::shortest_decimal`] for most fractions with up to seven decimal
+/// places, such as prices and coordinates, at the cost of one multiplication.
+fn short_decimal(n: f64) -> Option<(u64, i32)> {
+    const PLACES: u32 = 7;
+    const SCALE: u64 = 10_u64.pow(PLACES);
+    // Half a unit in the last place, less twice the error of a `RoundingInterval`.
+    const TOLERANCE: u64 = SCALE / 2 - SCALE / 256;
+    // No two decimals of up to 15 digits round to the same number, so there is no shorter one.
+    if !(1e-3..1e8).contains(&n) {
+        return None;
+    }
+    // `n` is `ulps` / 2^`point`.
+    let (ulps, point) = (n.to_bits() % (1 << 52) + (1 << 52), (1075 - (n.to_bits() >> 52)) % 64);
+    let high = u128::from(ulps) * u128::from(SCALE) + u128::from(TOLERANCE);
+    if high as u64 % (1 << point) > 2 * TOLERANCE {
+        return None;
+    }
+    let (mut significand, mut power) = ((high >> point) as u64, -(PLACES as i32));
+    while significand.is_multiple_of(10) {
+        (significand, power) = (significand / 10, power + 1);
+    }
+    Some((significand, power))
 }
 
 /// A number and the bounds of the reals that round to it, times 10^`scale`, in fixed point.
@@ -128,7 +158,7 @@ struct TextBuffer<'a> {
     len: usize,
 }
 
-impl<'a> TextBuffer<'a> {
+impl TextBuffer<'_> {
     fn push(&mut self, more: &[u8]) {
         self.bytes[self.len..self.len + more.len()].copy_from_slice(more);
         self.len += more.len();
@@ -161,10 +191,6 @@ impl<'a> TextBuffer<'a> {
 
     fn zeros(&mut self, n: usize) {
         (0..n).for_each(|_| self.push(b"0"));
-    }
-
-    fn finish(self) -> &'a str {
-        std::str::from_utf8(&self.bytes[..self.len]).expect("digits are ASCII")
     }
 }
 
@@ -250,6 +276,22 @@ mod tests {
                 assert_eq!(text.parse::<f64>().map(f64::to_bits), Ok(n.to_bits()), "{text}");
             }
         }
+    }
+
+    #[test]
+    fn short_decimals_agree_with_the_interval() {
+        // Decimals of few places and their neighbours get the same digits by both methods.
+        let (mut random, mut count) = (crate::test_random(), 0);
+        for _ in 0..100_000 {
+            let digits = random.u32(1..17);
+            let n = random.u64(1..10_u64.pow(digits)) as f64 / 10f64.powi(random.i32(1..9));
+            for n in [n.next_down(), n, n.next_up()] {
+                let Some(decimal) = short_decimal(n) else { continue };
+                assert_eq!(decimal, RoundingInterval::around(n).shortest_decimal(), "{n}");
+                count += 1;
+            }
+        }
+        assert!(count > 30_000, "only {count} short decimals");
     }
 
     #[test]
