@@ -154,8 +154,9 @@ impl<'a> Record<'a> {
                 assert!(len <= available, "a record lies within the pool");
                 (lens[0], lens[1])
             };
-            let len =
-                (key_at + key_len as usize + value_len as usize).next_multiple_of(RECORD_ALIGN);
+            // `next_multiple_of` compiles to twice as many instructions.
+            let end = key_at + key_len as usize + value_len as usize;
+            let len = (end + RECORD_ALIGN - 1) & !(RECORD_ALIGN - 1);
             let bytes = std::slice::from_raw_parts(start, len);
             Self { bytes, key_at: key_at as u32, key_len, value_len }
         }

@@ -314,12 +314,12 @@ impl Dash {
         entries.skip(skipped)
     }
 
-    /// Visits the entries in the order of [`Self::iter`], a few dozen at a time.
+    /// Visits the entries in the order of [`Self::iter`], a few hundred at a time.
     pub(crate) fn try_for_each_batch(
         &self,
         emit: &mut dyn FnMut(&[IndexEntry]) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        const BATCH_LEN_MIN: usize = 32;
+        const BATCH_LEN_MIN: usize = 256;
         let (mut batch, mut len) = ([IndexEntry::new(1, 0); BATCH_LEN_MIN + BUCKET_ENTRIES], 0);
         for bucket in self.segments.iter().flat_map(Segment::buckets) {
             for index in bucket.occupied() {

@@ -12,6 +12,10 @@ use crate::dash::{Dash, DashCursor, IndexEntry};
 /// Items of the first batch. Many iterations end after one or a few.
 const BATCH_LEN_MIN: usize = 4;
 const BATCH_LEN_MAX: usize = 32;
+/// How many entries lie between the prefetch of a record and its visit.
+const PREFETCH_DISTANCE: usize = 24;
+/// The records of a smaller table are likely to be in the CPU's cache.
+const LOOKAHEAD_TABLE_LEN_MIN: usize = 8192;
 
 /// Yields the items of an iterator, whose records it prefetches in batches.
 pub(crate) struct PrefetchIter<'l, I: Iterator, F> {
@@ -59,8 +63,12 @@ pub(crate) fn visit_prefetched(
     mut emit: impl FnMut(IndexEntry) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     table.try_for_each_batch(&mut |batch| {
-        batch.iter().for_each(|entry| log.prefetch(offset_of(*entry)));
-        for entry in batch {
+        batch.iter().take(PREFETCH_DISTANCE).for_each(|entry| log.prefetch(offset_of(*entry)));
+        for (index, entry) in batch.iter().enumerate() {
+            // A burst of prefetches would stall once the CPU's miss buffers are full.
+            if let Some(ahead) = batch.get(index + PREFETCH_DISTANCE) {
+                log.prefetch(offset_of(*ahead));
+            }
             emit(*entry)?;
         }
         ControlFlow::Continue(())
@@ -68,17 +76,29 @@ pub(crate) fn visit_prefetched(
 }
 
 /// Like [`Dash::scan`], but it prefetches all records of the bucket before it visits the first.
+/// In a large table, the visits overlap with the cache misses of the next bucket.
 pub(crate) fn scan_prefetched(
     log: &Log,
     table: &Dash,
     cursor: DashCursor,
-    emit: impl FnMut(IndexEntry),
+    mut emit: impl FnMut(IndexEntry),
 ) -> DashCursor {
-    let mut entries = SmallVec::<[IndexEntry; 2 * BATCH_LEN_MAX]>::new();
+    let mut entries = SmallVec::<[IndexEntry; 4 * BATCH_LEN_MAX]>::new();
     let next = table.scan(cursor, |entry, _| {
         log.prefetch(offset_of(entry));
         entries.push(entry);
     });
-    entries.iter().copied().for_each(emit);
+    let len = entries.len();
+    if next != DashCursor::START && table.len() >= LOOKAHEAD_TABLE_LEN_MIN {
+        table.scan(next, |entry, _| entries.push(entry));
+    }
+    let (current, upcoming) = entries.split_at(len);
+    for (index, entry) in current.iter().enumerate() {
+        if let Some(ahead) = upcoming.get(index) {
+            log.prefetch(offset_of(*ahead));
+        }
+        emit(*entry);
+    }
+    upcoming.iter().skip(len).for_each(|entry| log.prefetch(offset_of(*entry)));
     next
 }
