@@ -247,6 +247,19 @@ impl<'a> NodeView<'a> {
         })
     }
 
+    /// A bit for each live item of a list, which is set if the item equals `wanted`.
+    pub(crate) fn matches(self, wanted: &[u8]) -> u64 {
+        let mut items = PackedItems::from(self.value, HEADER_BYTES);
+        let (mut index, mut matches) = (0, 0);
+        while let Some(skipped) = items.seek_item(wanted) {
+            let bit = 1 << (index + skipped);
+            matches |= (bit & !self.deleted_bits) >> (self.deleted_bits & (bit - 1)).count_ones();
+            items.advance(1);
+            index += skipped + 1;
+        }
+        matches
+    }
+
     /// The item of a list that has this bit in a bitmap, and where it begins. The search starts at
     /// `known` unless that is a later item.
     #[inline]

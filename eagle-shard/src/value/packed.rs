@@ -21,7 +21,8 @@
 
 use std::ops::Range;
 
-use eagle_pmem::RecordKind;
+use eagle_pmem::{RecordKind, prefetch_slice};
+use fearless_simd::{Level, dispatch, prelude::*, u8x64};
 
 use super::{
     integer::PackedInt,
@@ -62,6 +63,9 @@ const INTEGERS_FLAG: usize = 1 << 15;
 
 /// So many items of one length are skipped together.
 const BLOCK_ITEMS: usize = 8;
+
+/// So many bytes of tiny items are compared together.
+const VECTOR_BYTES: usize = 64;
 
 /// The filler for spare bytes.
 static SPARE_ZEROS: [u8; SPARE_BYTES_MAX] = [0; SPARE_BYTES_MAX];
@@ -174,27 +178,17 @@ impl<'a> PackedView<'a> {
 
     #[inline]
     fn find_field(self, wanted: &[u8]) -> Option<(usize, ItemSpan)> {
+        prefetch_items(self.bytes);
         let mut items = self.items();
         let index = items.seek_field(wanted)?;
         Some((index, span(self.bytes, items.next)))
     }
 
+    #[inline]
     fn find_member(self, wanted: &[u8]) -> Option<(usize, ItemSpan)> {
-        let (mut next, mut index) = (ITEMS_AT, 0);
-        loop {
-            while let Some(block) =
-                uniform_block(self.bytes, next).filter(|block| !may_contain(block, wanted))
-            {
-                (next, index) = (next + block.len(), index + BLOCK_ITEMS);
-            }
-            for _ in 0..2 * BLOCK_ITEMS {
-                let span = (next < self.bytes.len()).then(|| span(self.bytes, next))?;
-                if is_same_item(self.item(span), wanted) {
-                    return Some((index, span));
-                }
-                (next, index) = (span.end, index + 1);
-            }
-        }
+        let mut items = self.items();
+        let index = items.seek_item(wanted)?;
+        Some((index, span(self.bytes, items.next)))
     }
 
     /// The item at a span.
@@ -246,21 +240,25 @@ impl<'a> PackedItems<'a> {
         if count < 2 * BLOCK_ITEMS {
             self.advance_singly(count);
         } else {
-            self.advance_by_blocks(count);
+            self.next = Self::skip_blocks(self.bytes, self.next, count);
         }
     }
 
-    fn advance_by_blocks(&mut self, mut count: usize) {
-        while count > 0 && self.next < self.bytes.len() {
+    /// The offset after up to `count` items. With `&mut self`, the loops of all callers would keep
+    /// their iterator in memory.
+    fn skip_blocks(bytes: &'a [u8], next: usize, mut count: usize) -> usize {
+        let mut items = Self { bytes, next };
+        while count > 0 && items.next < bytes.len() {
             while count >= BLOCK_ITEMS
-                && let Some(block) = uniform_block(self.bytes, self.next)
+                && let Some(block) = uniform_block(bytes, items.next)
             {
-                (self.next, count) = (self.next + block.len(), count - BLOCK_ITEMS);
+                (items.next, count) = (items.next + block.len(), count - BLOCK_ITEMS);
             }
             let step = count.min(4 * BLOCK_ITEMS);
-            self.advance_singly(step);
+            items.advance_singly(step);
             count -= step;
         }
+        items.next
     }
 
     #[inline]
@@ -274,6 +272,26 @@ impl<'a> PackedItems<'a> {
             };
         }
         self.next = next;
+    }
+
+    /// Advances to the next item that equals `wanted`. Returns the number of skipped items.
+    #[inline]
+    pub(crate) fn seek_item(&mut self, wanted: &[u8]) -> Option<usize> {
+        let (bytes, mut next, mut index) = (self.bytes, self.next, 0);
+        loop {
+            if bytes.len() - next >= VECTOR_BYTES && uniform_block(bytes, next).is_some() {
+                let (count, len) = uniform_items_without(&bytes[next..], wanted);
+                (next, index) = (next + len, index + count);
+            }
+            for _ in 0..2 * BLOCK_ITEMS {
+                let item = (next < bytes.len()).then(|| span(bytes, next))?;
+                if is_same_item(&bytes[item.bytes()], wanted) {
+                    self.next = next;
+                    return Some(index);
+                }
+                (next, index) = (item.end, index + 1);
+            }
+        }
     }
 
     /// Advances over pairs of items to the one that begins with `wanted`. Returns the number of
@@ -291,7 +309,7 @@ impl<'a> PackedItems<'a> {
                 next = (field.end < bytes.len()).then(|| span(bytes, field.end))?.end;
                 index += 2;
             }
-            let (pairs, len) = uniform_pairs_without(&bytes[next..], wanted);
+            let (pairs, len) = uniform_entries_without::<2>(&bytes[next..], wanted);
             (next, index) = (next + len, index + 2 * pairs);
         }
     }
@@ -349,12 +367,59 @@ fn has_same_ends<const LEN: usize>(item: &[u8], other: &[u8]) -> bool {
         && item.first_chunk::<LEN>() == other.first_chunk()
 }
 
-/// The number and the size of some leading pairs that have the lengths of the first, and do not
-/// begin with `wanted`. With a fixed stride, no load waits for the one before it.
-fn uniform_pairs_without(bytes: &[u8], wanted: &[u8]) -> (usize, usize) {
+/// Prefetches the first items. A walk learns each address from the item before it, so its cache
+/// misses would not overlap.
+#[inline]
+pub(crate) fn prefetch_items(bytes: &[u8]) {
+    const PREFETCHED_BYTES: usize = 1 << 10;
+    prefetch_slice(&bytes[..bytes.len().min(PREFETCHED_BYTES)]);
+}
+
+/// As [`uniform_entries_without`], for single items.
+fn uniform_items_without(bytes: &[u8], wanted: &[u8]) -> (usize, usize) {
+    match bytes[0] {
+        1 => dispatch!(Level::new(), simd => tiny_items_without::<_, 1>(simd, bytes, wanted)),
+        2 => dispatch!(Level::new(), simd => tiny_items_without::<_, 2>(simd, bytes, wanted)),
+        3 => dispatch!(Level::new(), simd => tiny_items_without::<_, 3>(simd, bytes, wanted)),
+        4 => dispatch!(Level::new(), simd => tiny_items_without::<_, 4>(simd, bytes, wanted)),
+        _ => uniform_entries_without::<1>(bytes, wanted),
+    }
+}
+
+/// The same for items of `LEN` bytes, such as integers. Each mask has a bit per byte of a vector.
+#[inline(always)]
+fn tiny_items_without<S: Simd, const LEN: usize>(
+    simd: S,
+    bytes: &[u8],
+    wanted: &[u8],
+) -> (usize, usize) {
+    let (stride, mut end) = (1 + LEN, 0);
+    let starts = (0..VECTOR_BYTES / stride).fold(0_u64, |mask, nth| mask | 1 << (nth * stride));
+    while let Some(window) = bytes.get(end..end + VECTOR_BYTES) {
+        let window = u8x64::from_slice(simd, window);
+        let mut matches = 0;
+        if wanted.len() == LEN {
+            matches = starts;
+            for (at, byte) in wanted.iter().enumerate() {
+                matches &= window.simd_eq(*byte).to_bitmask() >> (1 + at);
+            }
+        }
+        let stops = matches | starts & !window.simd_eq(LEN as u8).to_bitmask();
+        if stops != 0 {
+            end += stops.trailing_zeros() as usize;
+            break;
+        }
+        end += VECTOR_BYTES / stride * stride;
+    }
+    (end / stride, end)
+}
+
+/// The number and the size of some leading entries of one or two items that have the lengths of the
+/// first, and do not begin with `wanted`. With a fixed stride, no load waits for the one before it.
+fn uniform_entries_without<const ITEMS: usize>(bytes: &[u8], wanted: &[u8]) -> (usize, usize) {
     let short_len = |at: usize| bytes.get(at).copied().filter(|len| *len != LONG_LENGTH_MARKER);
     let Some(field_len) = short_len(0) else { return (0, 0) };
-    let value_at = 1 + usize::from(field_len);
+    let value_at = if ITEMS == 2 { 1 + usize::from(field_len) } else { 0 };
     let Some(value_len) = short_len(value_at) else { return (0, 0) };
     let stride = value_at + 1 + usize::from(value_len);
     // One word has the last 8 bytes of a field, or all of a shorter one.
@@ -367,16 +432,17 @@ fn uniform_pairs_without(bytes: &[u8], wanted: &[u8]) -> (usize, usize) {
     };
     let (word_at, word, mask) =
         if wanted.len() == usize::from(field_len) { (word_at, word, mask) } else { (0, 1, 0) };
-    let (mut rest, mut pairs) = (bytes, 0);
+    let (mut rest, mut count) = (bytes, 0);
     // A window of constant length needs no further bounds checks.
-    while let Some(pair) = rest.get(..stride + 8)
-        && pair[0] == field_len
-        && pair[value_at] == value_len
-        && pair[word_at..].first_chunk().is_some_and(|it| u64::from_le_bytes(*it) & mask != word)
+    while let Some(entry) = rest.get(..stride + 8)
+        && entry[0] == field_len
+        && entry[value_at] == value_len
+        && (entry[word_at..].first_chunk().is_some_and(|it| u64::from_le_bytes(*it) & mask != word)
+            || wanted.first_chunk::<8>().is_some_and(|head| !entry[1..].starts_with(head)))
     {
-        (rest, pairs) = (&rest[stride..], pairs + 1);
+        (rest, count) = (&rest[stride..], count + 1);
     }
-    (pairs, pairs * stride)
+    (count, count * stride)
 }
 
 /// The bytes of the next [`BLOCK_ITEMS`] items, if they have one length, as IDs and integers often
@@ -387,18 +453,6 @@ fn uniform_block(bytes: &[u8], begin: usize) -> Option<&[u8]> {
     let stride = 1 + usize::from(len);
     let block = bytes[begin..].get(..BLOCK_ITEMS * stride)?;
     ((1..BLOCK_ITEMS).fold(0, |bits, nth| bits | (block[nth * stride] ^ len)) == 0).then_some(block)
-}
-
-/// Whether an item of such a block has the length and both ends of `wanted`.
-#[inline]
-fn may_contain(block: &[u8], wanted: &[u8]) -> bool {
-    let (Some(first), Some(last), len) = (wanted.first(), wanted.last(), wanted.len()) else {
-        return true;
-    };
-    block.len() == BLOCK_ITEMS * (1 + len)
-        && (0..BLOCK_ITEMS)
-            .map(|nth| nth * (1 + len))
-            .any(|at| (block[at + 1] ^ first) | (block[at + len] ^ last) == 0)
 }
 
 /// The span of the item that begins at `begin`.

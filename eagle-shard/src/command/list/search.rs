@@ -14,7 +14,7 @@ use crate::{
     shard::Shard,
     spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ValueReads, WorkBound},
     tiering::PlannedValue,
-    value::{self, CollectionView, collection::list::list_item, packed::is_same_item},
+    value::{self, CollectionView},
 };
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
@@ -61,34 +61,11 @@ const NEGATIVE_LEN: Error = Error::Message("ERR MAXLEN can't be negative");
 /// The index of the first item equal to `wanted`.
 pub(super) fn find_item(list: CollectionView<'_>, wanted: &[u8]) -> Option<usize> {
     let mut found = None;
-    for_each_match(list, wanted, false, usize::MAX, &mut |index| {
+    list.for_each_match(wanted, false, usize::MAX, &mut |index| {
         found = Some(index);
         ControlFlow::Break(())
     });
     found
-}
-
-/// Visits the indices of matching items among the first `limit` from one end.
-fn for_each_match(
-    list: CollectionView<'_>,
-    wanted: &[u8],
-    is_reverse: bool,
-    limit: usize,
-    emit: &mut dyn FnMut(usize) -> ControlFlow<()>,
-) {
-    let (len, is_large) = (list.len(), list.is_multi_record());
-    let mut visited = 0;
-    list.for_each_from_rank_inlined(
-        if is_reverse { len - 1 } else { 0 },
-        is_reverse,
-        move |entry| {
-            visited += 1;
-            if is_same_item(list_item(entry, is_large), wanted) {
-                emit(if is_reverse { len - visited } else { visited - 1 })?;
-            }
-            if visited == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        },
-    );
 }
 
 /// The options of `LPOS`.
@@ -133,8 +110,7 @@ impl PositionOptions {
     fn find(self, list: CollectionView<'_>, wanted: &[u8]) -> Vec<usize> {
         let Self { rank, count, limit } = self;
         let (mut matches, mut skipped) = (Vec::new(), rank.unsigned_abs() - 1);
-        for_each_match(
-            list,
+        list.for_each_match(
             wanted,
             rank < 0,
             if limit == 0 { usize::MAX } else { limit },
@@ -202,7 +178,7 @@ fn lrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// The ascending ranges of the items that `LREM` removes.
 fn matching_ranges(list: CollectionView<'_>, wanted: &[u8], count: i64) -> Vec<Range<usize>> {
     let (limit, mut matches) = (count.unsigned_abs(), Vec::new());
-    for_each_match(list, wanted, count < 0, usize::MAX, &mut |index| {
+    list.for_each_match(wanted, count < 0, usize::MAX, &mut |index| {
         matches.push(index);
         if matches.len() as u64 == limit {
             ControlFlow::Break(())

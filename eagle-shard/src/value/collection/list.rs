@@ -254,6 +254,34 @@ impl CollectionView<'_> {
         self.for_each_from_rank(index, is_reverse, |entry| emit(list_item(entry, is_large)));
     }
 
+    /// Visits the indices of a list's matching items among the first `limit` from one end.
+    pub(crate) fn for_each_match(
+        &self,
+        wanted: &[u8],
+        is_reverse: bool,
+        limit: usize,
+        emit: &mut dyn FnMut(usize) -> ControlFlow<()>,
+    ) {
+        let Some(last) = self.len().checked_sub(1) else { return };
+        let index = move |distance: usize| if is_reverse { last - distance } else { distance };
+        if let CollectionRepr::Large(elements, log) = self.repr()
+            && elements.order() == ElementOrder::Position
+            && self.element_fetcher().is_none()
+        {
+            let emit = |distance| emit(index(distance));
+            let _ = elements.for_each_match(log, wanted, (is_reverse, limit), emit);
+            return;
+        }
+        let (is_large, mut visited) = (self.is_multi_record(), 0);
+        self.for_each_from_rank_inlined(index(0), is_reverse, move |entry| {
+            if packed::is_same_item(list_item(entry, is_large), wanted) {
+                emit(index(visited))?;
+            }
+            visited += 1;
+            if visited == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+    }
+
     /// The log space for the existing items that a push or a pop may rewrite.
     fn repack_bytes_max(&self, items: &[&[u8]]) -> usize {
         match self.repr() {

@@ -37,6 +37,7 @@ use crate::{
             WATERMARK_TAG,
         },
         order::ElementOrder,
+        packed::is_same_item,
         tree::{TreeEntry, TreeProbe},
     },
 };
@@ -183,6 +184,39 @@ impl ElementTable {
             Some(node) => node.visit_forward(std::mem::take(&mut within), &mut emit),
             None => emit(single(entry)),
         })
+    }
+
+    /// Searches the first `limit` items from one end of a list, a node at a time. `emit` gets the
+    /// distance of each match from that end.
+    pub(crate) fn for_each_match(
+        &self,
+        log: &Log,
+        wanted: &[u8],
+        (is_reverse, limit): (bool, usize),
+        mut emit: impl FnMut(usize) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        let mut visited = 0;
+        let search = |entry: TreeEntry| {
+            let record = log.read(entry.offset());
+            let mut matches = match self.node_in(log, entry, record) {
+                Some(node) => node.matches(wanted),
+                None => is_same_item(record.value(), wanted).into(),
+            };
+            if is_reverse {
+                matches = matches.reverse_bits() >> (node::ITEMS_MAX - entry.weight());
+            }
+            while matches != 0 && (matches.trailing_zeros() as usize) < limit - visited {
+                emit(visited + matches.trailing_zeros() as usize)?;
+                matches &= matches - 1;
+            }
+            visited += entry.weight();
+            if visited < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        if is_reverse {
+            self.ordered_index().rev_iter_from_item(self.len() - 1).1.try_for_each(search)
+        } else {
+            self.ordered_index().iter_from_item(0).1.try_for_each(search)
+        }
     }
 
     /// Plans the removal of these ascending ranges of items, per element.

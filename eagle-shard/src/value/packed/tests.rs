@@ -51,6 +51,27 @@ fn blocks_of_one_length_hide_no_item() {
 }
 
 #[test]
+fn seeking_finds_each_equal_item() {
+    // Runs of short items consist of bytes that could also be lengths, and have many duplicates.
+    let mut rng = fastrand::Rng::with_seed(2);
+    for _ in 0..500 {
+        let (mut items, mut bytes, mut len) = (Vec::new(), Vec::new(), rng.usize(..11));
+        for _ in 0..rng.usize(1..300) {
+            len = if rng.u8(..50) == 0 { rng.usize(..11) } else { len };
+            items.push((0..len).map(|_| rng.u8(..6)).collect::<Vec<u8>>());
+        }
+        items.iter().for_each(|item| write_item(&mut bytes, item));
+        let wanted = &items[rng.usize(..items.len())];
+        let (mut packed, mut model) = (PackedItems::from(&bytes, 0), items.iter());
+        while let Some(skipped) = model.position(|item| item == wanted) {
+            assert_eq!(packed.seek_item(wanted), Some(skipped));
+            assert_eq!(packed.next(), Some(&wanted[..]));
+        }
+        assert_eq!(packed.seek_item(wanted), None);
+    }
+}
+
+#[test]
 fn only_every_step_is_searched() {
     // A value that equals a field name is not matched.
     let mut editor = PackedEditor::default();

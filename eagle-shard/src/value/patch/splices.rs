@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use super::{PatchStack, policy::DEPTH_MIN};
 use crate::value::{
     integer::PackedInt,
-    packed::{PackedItems, PackedView, is_same_item, items_end, read_u16},
+    packed::{PackedItems, PackedView, items_end, read_u16},
 };
 
 pub(super) const ITEMS_AT: usize = 4;
@@ -199,7 +199,7 @@ fn find_inserted<'a>(
         let first = passed + splice.at - kept;
         (kept, passed) = (splice.at + splice.removed, first + splice.inserted);
         if items_per_entry == 1 {
-            if let Some(nth) = inserted.position(|item| is_same_item(item, wanted)) {
+            if let Some(nth) = inserted.seek_item(wanted) {
                 return Some((first + nth, None));
             }
             continue;

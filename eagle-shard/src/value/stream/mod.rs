@@ -26,7 +26,7 @@ use super::{
     CollectionView, RankBound,
     elements::compare_items,
     fetch::ValueFetcher,
-    packed::{PackedItems, write_item},
+    packed::{PackedItems, prefetch_items, write_item},
 };
 
 mod change;
@@ -272,6 +272,7 @@ impl<'a> StreamView<'a> {
     ) {
         if let Some(entries) = &self.entries {
             entries.for_each_from_rank(self.first_entry_rank() + index, false, |(key, value)| {
+                prefetch_items(value);
                 emit(StreamId::from_bytes(key), EntryFields(Cow::Borrowed(value)))
             });
         }
