@@ -145,24 +145,35 @@ impl PatchBuilder {
     }
 
     /// Adds a change that only inserts or replaces among the new items of one splice, as pushes
-    /// and counters do. The other splices then stay as they are. Returns false for any other.
+    /// and counters do, or that touches no splice. The other splices then stay as they are. Returns
+    /// false for any other.
     fn splice_in_place(&mut self, change: SpliceHeader, encoded: &[u8]) -> bool {
+        if change.inserted == 0 {
+            return false;
+        }
         let (mut header_at, mut kept, mut end) = (HEADER_BYTES, 0, 0);
-        let mut all = splices(&self.bytes);
-        let (old, mut items, first) = loop {
-            let Some((splice, items)) = all.next().filter(|_| change.inserted > 0) else {
-                return false;
-            };
+        let mut touched = None;
+        for (splice, items) in splices(&self.bytes) {
             let first = end + splice.at - kept;
+            if change.at + change.removed < first {
+                break;
+            }
             (kept, end) = (splice.at + splice.removed, first + splice.inserted);
-            if change.at < first {
-                return false;
-            } else if change.at + change.removed <= end {
-                break (splice, items, first);
+            if change.at <= end {
+                touched = Some((splice, items, first));
+                break;
             }
             header_at += SPLICE_HEADER_BYTES + items.bytes().len();
+        }
+        let Some((old, mut items, first)) = touched else {
+            assert!(change.at + change.removed <= self.len(), "a change is within bounds");
+            let splice = SpliceHeader { at: kept + change.at - end, ..change };
+            self.insert_splice(header_at, splice, encoded);
+            return true;
         };
-        drop(all);
+        if change.at < first || change.at + change.removed > end {
+            return false;
+        }
         let skipped =
             if change.at == end { items.bytes() } else { items.take_encoded(change.at - first) };
         let start = header_at + SPLICE_HEADER_BYTES + skipped.len();
@@ -173,6 +184,21 @@ impl PatchBuilder {
             write_u16(&mut self.bytes, at, len + change.inserted - change.removed);
         }
         true
+    }
+
+    /// Inserts a splice of the level below at an offset of the patch.
+    fn insert_splice(&mut self, offset: usize, splice: SpliceHeader, encoded: &[u8]) {
+        resize_range(&mut self.bytes, offset..offset, SPLICE_HEADER_BYTES + encoded.len());
+        self.bytes[offset + SPLICE_HEADER_BYTES..][..encoded.len()].copy_from_slice(encoded);
+        for (at, number) in [
+            (offset, splice.at),
+            (offset + 2, splice.removed),
+            (offset + 4, splice.inserted),
+            (ITEMS_AT, self.len() + splice.inserted - splice.removed),
+            (SPLICES_AT, read_u16(&self.bytes, SPLICES_AT) + 1),
+        ] {
+            write_u16(&mut self.bytes, at, number);
+        }
     }
 
     /// Adds ascending splices of the patched base.
