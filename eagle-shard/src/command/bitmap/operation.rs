@@ -8,7 +8,7 @@
 //!
 //! A large result that replaces a similar one is written as the ranges that differ.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use fearless_simd::{Level, dispatch};
 use smallvec::SmallVec;
@@ -144,15 +144,17 @@ impl BitOperation {
         sources[1..].compact_sort_by_key(|source| std::cmp::Reverse(source.len()));
         for start in (0..len).step_by(BLOCK_BYTES) {
             let (end, kept) = (len.min(start + BLOCK_BYTES), result.len());
-            // These start from the first source, which saves a pass over the block.
-            let copied = usize::from(matches!(self, Self::And | Self::Or | Self::Xor));
-            for first in &sources[..copied] {
-                first.slice(start.min(first.len()), end.min(first.len())).append_to(result);
-            }
+            // These start from the first sources, which saves passes over the block.
+            let used = match self {
+                Self::And => begin_block(result, &sources, start..end, |one, other| one & other),
+                Self::Or => begin_block(result, &sources, start..end, |one, other| one | other),
+                Self::Xor => begin_block(result, &sources, start..end, |one, other| one ^ other),
+                _ => 0,
+            };
             result.resize(kept + end - start, 0);
             // One of the others that have ended supplies the zero padding for all of them.
             sources.truncate(2 + sources[1..].partition_point(|source| source.len() > start));
-            self.combine_block(&sources[copied..], start, &mut result[kept..]);
+            self.combine_block(&sources[used..], start, &mut result[kept..]);
             visit(start, result)?;
         }
         ControlFlow::Continue(())
@@ -204,6 +206,31 @@ fn push_changed_lines(lines: &mut Vec<ChangedLine>, at: usize, old: &[u8], new: 
     let half = new.len() / 2;
     push_changed_lines(lines, at, &old[..half], &new[..half]);
     push_changed_lines(lines, at + half, &old[half..], &new[half..]);
+}
+
+/// Appends a range of the first source, combined with the second if both have all of it. Their
+/// cache misses then overlap. Returns the number of sources used.
+fn begin_block(
+    result: &mut Vec<u8>,
+    sources: &[StringRef<'_>],
+    Range { mut start, end }: Range<usize>,
+    combine: impl Fn(u8, u8) -> u8,
+) -> usize {
+    let len = sources[0].len();
+    let first = sources[0].slice(start.min(len), end.min(len));
+    let Some(second) = sources.get(1).filter(|second| second.len().min(len) >= end) else {
+        first.append_to(result);
+        return 1;
+    };
+    first.for_each(|mut rest| {
+        let others = second.slice(start, start + rest.len());
+        start += rest.len();
+        others.for_each(|piece| {
+            result.extend(rest.iter().zip(piece).map(|(one, other)| combine(*one, *other)));
+            rest = &rest[piece.len()..];
+        });
+    });
+    2
 }
 
 /// Combines a block with the bytes of each source from `start` on, with the vector instructions

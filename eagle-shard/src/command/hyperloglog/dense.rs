@@ -3,7 +3,7 @@
 //! Three bytes of the dense encoding hold four registers. A vector takes eight such groups, each in
 //! a lane of 32 bits, where shifts move the registers to or from a byte each.
 
-use fearless_simd::{Level, dispatch, prelude::*, u8x32, u32x8};
+use fearless_simd::{Level, dispatch, prelude::*, u8x32, u16x16, u32x8};
 
 use super::estimate::{REGISTERS, RegisterHistogram};
 
@@ -22,14 +22,15 @@ fn merge_with<S: Simd>(simd: S, sketch: &[u8], registers: &mut [u8; REGISTERS]) 
     // Each load ends with its groups, so the first begins in the sketch's header.
     const SKIPPED: usize = LANES - PACKED_BYTES;
     let start = sketch.len() - REGISTERS / LANES * PACKED_BYTES - SKIPPED;
-    let to_lanes = u8x32::from_fn(simd, |at| (SKIPPED + at / 4 * 3 + at % 4 % 3) as u8);
+    // Each half of a lane gets two registers. A multiplication moves both pairs to the top bits.
+    let to_lanes = u8x32::from_fn(simd, |at| (SKIPPED + at / 4 * 3 + (at % 4).div_ceil(2)) as u8);
+    let factors = u16x16::from_fn(simd, |at| if at % 2 == 0 { 16 } else { 1 });
+    let packed = &sketch[start..][..SKIPPED + REGISTERS / LANES * PACKED_BYTES];
     for (nth, registers) in registers.as_chunks_mut::<LANES>().0.iter_mut().enumerate() {
-        let bytes = u8x32::from_slice(simd, &sketch[start + nth * PACKED_BYTES..][..LANES]);
-        let groups: u32x8<S> = bytes.swizzle_dyn(to_lanes).bitcast();
-        let mut spread = groups & REGISTER_MASK;
-        for place in 1..4 {
-            spread |= (groups << (2 * place)) & (REGISTER_MASK << (8 * place));
-        }
+        let bytes = u8x32::from_slice(simd, &packed[nth * PACKED_BYTES..][..LANES]);
+        let pairs: u16x16<S> = bytes.swizzle_dyn(to_lanes).bitcast();
+        let (pairs, mask) = (pairs * factors, REGISTER_MASK as u16);
+        let spread = (pairs >> 4) & mask | (pairs >> 2) & (mask << 8);
         let spread: u8x32<S> = spread.bitcast();
         spread.max(u8x32::from_slice(simd, registers)).store_slice(registers);
     }

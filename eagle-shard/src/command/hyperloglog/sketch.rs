@@ -166,21 +166,26 @@ impl HllSketch {
     /// both are dense and few ranges differ.
     pub(super) fn changes_since(&self, old: &[u8]) -> Option<Vec<(usize, &[u8])>> {
         const WORD_BYTES: usize = 8;
+        const BLOCK_BYTES: usize = 64 * WORD_BYTES;
         const CHANGES_MAX: usize = 128;
         if !is_dense(old) || !is_dense(&self.0) {
             return None;
         }
-        let words = self
-            .0
-            .as_chunks::<WORD_BYTES>()
-            .0
-            .iter()
-            .zip(old.as_chunks::<WORD_BYTES>().0)
-            .enumerate();
-        let changed = words.filter(|(nth, (new, old))| new != old || nth * WORD_BYTES == ESTIMATE);
-        let changes: Vec<_> =
-            changed.map(|(nth, (new, _))| (nth * WORD_BYTES, &new[..])).take(CHANGES_MAX).collect();
-        (changes.len() < CHANGES_MAX).then_some(changes)
+        let mut changes = Vec::new();
+        let blocks = self.0.chunks(BLOCK_BYTES).zip(old.chunks(BLOCK_BYTES)).enumerate();
+        for (block, (new, old)) in blocks.filter(|(nth, (new, old))| *nth == 0 || new != old) {
+            let words = new.as_chunks::<WORD_BYTES>().0.iter().zip(old.as_chunks::<WORD_BYTES>().0);
+            for (nth, (new, old)) in words.enumerate() {
+                let at = block * BLOCK_BYTES + nth * WORD_BYTES;
+                if new != old || at == ESTIMATE {
+                    changes.push((at, &new[..]));
+                }
+            }
+            if changes.len() >= CHANGES_MAX {
+                return None;
+            }
+        }
+        Some(changes)
     }
 
     pub(super) fn invalidate_cache(&mut self) {
