@@ -45,7 +45,14 @@ impl GeoBand {
     #[inline]
     fn center(self) -> f64 {
         let Range { start, end } = self.range();
-        f64::midpoint(start, end).min(self.limit)
+        (start * 0.5 + end * 0.5).min(self.limit)
+    }
+
+    /// The degrees from a coordinate to its nearest point on the map, the shorter way around.
+    /// Negative inside the band.
+    pub(super) fn degrees_from(self, coordinate: f64) -> f64 {
+        let (Range { start, end }, to_center) = (self.range(), (self.center() - coordinate).abs());
+        to_center.min(360.0 - to_center) - (end - start) / 2.0
     }
 
     /// The bands below and above it. They wrap around at the edges of the map.
@@ -94,6 +101,19 @@ impl GeoCell {
     #[inline]
     pub(crate) fn center(self) -> GeoPoint {
         [self.0[0].center(), self.0[1].center()]
+    }
+
+    /// Its four quarters in the order of their scores, unless they would be smallest cells. At the
+    /// upper limits of the map, the score ranges of those are not exact.
+    pub(super) fn quarters(self) -> Option<[Self; 4]> {
+        let half = |band: GeoBand, upper| GeoBand {
+            index: 2 * band.index + upper,
+            steps: band.steps + 1,
+            ..band
+        };
+        let [column, row] = self.0;
+        (column.steps + 1 < STEPS)
+            .then(|| [0, 1, 2, 3].map(|nth| Self([half(column, nth / 2), half(row, nth % 2)])))
     }
 
     fn geohash(self) -> u64 {

@@ -6,7 +6,7 @@
 //! Distances match those of Redis 7.2 in every digit. So does the order of unsorted results, which
 //! depends on the size and order of the cells. Polygons follow the Valkey 9 manual.
 
-use std::f64::consts::PI;
+use std::{f64::consts::PI, ops::Range};
 
 use super::geohash::{GeoBand, GeoCell, GeoPoint, STEPS};
 
@@ -132,6 +132,39 @@ impl SearchArea {
         }
     }
 
+    /// The ascending score ranges of the parts of a cell that the shape may reach. The cell is
+    /// quartered up to `splits` times.
+    pub(crate) fn score_ranges(&self, cell: GeoCell, splits: u32) -> ScoreRanges {
+        let mut ranges = ScoreRanges::new();
+        if splits == 0 {
+            ranges.push(cell.score_range());
+        } else {
+            self.enclosing_box().collect_ranges(cell, splits, &mut ranges);
+        }
+        ranges
+    }
+
+    /// Unlike the bounds of [`Self::extent`], it encloses a shape of any size.
+    fn enclosing_box(&self) -> EnclosingBox {
+        let half_sides = match self.size {
+            ShapeSize::Circle(radius) => [radius; 2],
+            ShapeSize::Box(width, height) => [width / 2.0, height / 2.0],
+            ShapeSize::Polygon(ref vertices) => {
+                let [west, south, east, north] = bounds(vertices);
+                let margin = degrees(MARGIN_M / RADIUS_M);
+                return EnclosingBox {
+                    center: [west.midpoint(east), south.midpoint(north)],
+                    reach: [east - west, north - south].map(|side| side / 2.0 + margin),
+                };
+            }
+        };
+        let [east_m, north_m] = half_sides.map(|length| length * self.unit_m + MARGIN_M);
+        // No distance is below the chord between its two meridians on the shortest parallel.
+        let diameter_m = 2.0 * RADIUS_M * DistanceBounds::new(self.center[1], north_m).cosines[0];
+        let east = 2.0 * (east_m / diameter_m).min(1.0).asin();
+        EnclosingBox { center: self.center, reach: [east, north_m / RADIUS_M].map(degrees) }
+    }
+
     /// The cells that cover the shape, in the order of unsorted results.
     pub(crate) fn cells(&self) -> Vec<GeoCell> {
         let ShapeExtent { bounds: [west, south, east, north], radius_m } = self.extent();
@@ -184,6 +217,36 @@ impl SearchArea {
         let shortest_parallel = (y.abs() + degrees(arc_y)).to_radians().cos();
         let [dx, dy] = [arc_x / shortest_parallel, arc_y].map(degrees);
         ShapeExtent { bounds: [x - dx, y - dy, x + dx, y + dy], radius_m: radius * self.unit_m }
+    }
+}
+
+type ScoreRanges = smallvec::SmallVec<[Range<f64>; 8]>;
+
+/// A box around a shape. It may cross the date line.
+struct EnclosingBox {
+    center: GeoPoint,
+    /// Half of its width and height, in degrees.
+    reach: [f64; 2],
+}
+
+impl EnclosingBox {
+    fn collect_ranges(&self, cell: GeoCell, splits: u32, ranges: &mut ScoreRanges) {
+        if (0..2).any(|axis| cell.0[axis].degrees_from(self.center[axis]) > self.reach[axis]) {
+            return;
+        }
+        if splits > 0
+            && let Some(quarters) = cell.quarters()
+        {
+            for quarter in quarters {
+                self.collect_ranges(quarter, splits - 1, ranges);
+            }
+            return;
+        }
+        let scores = cell.score_range();
+        match ranges.last_mut() {
+            Some(last) if last.end >= scores.start => last.end = scores.end,
+            _ => ranges.push(scores),
+        }
     }
 }
 
@@ -280,6 +343,42 @@ mod tests {
             }
         }
         assert!(inside > 10_000);
+    }
+
+    #[test]
+    fn score_ranges_skip_only_points_outside_the_shape() {
+        // For shapes from a meter to the whole earth, also at the edges of the map.
+        let (mut rng, mut inside, mut skipped) = (fastrand::Rng::with_seed(7), 0, 0);
+        for _ in 0..3000 {
+            let mut point = || {
+                [180.0, 85.051_128_78].map(|limit| limit * (rng.f64() * 2.2 - 1.1).clamp(-1.0, 1.0))
+            };
+            let (center, vertices) = (point(), vec![point(), point(), point()]);
+            let km = 10_f64.powf(rng.f64() * 8.0 - 3.0);
+            let shape = match rng.u8(0..3) {
+                0 => SearchArea { center, size: ShapeSize::Circle(km), unit_m: 1e3 },
+                1 => SearchArea {
+                    center,
+                    size: ShapeSize::Box(km, 2.0 * km * rng.f64()),
+                    unit_m: 1e3,
+                },
+                _ => SearchArea::polygon(vertices),
+            };
+            let contains = shape.contains();
+            for cell in shape.cells() {
+                let (all, parts) = (cell.score_range(), shape.score_ranges(cell, rng.u32(1..5)));
+                assert!(parts.is_sorted_by(|a, b| a.end < b.start));
+                let scores = (0..20).map(|_| all.start + rng.f64() * (all.end - all.start));
+                for score in scores.filter(|score| all.contains(score)) {
+                    let is_kept = parts.iter().any(|part| part.contains(&score));
+                    let is_inside = contains(GeoCell::from_score(score).center());
+                    assert!(is_kept || !is_inside, "{shape:?} {score}");
+                    inside += usize::from(is_inside);
+                    skipped += usize::from(!is_kept);
+                }
+            }
+        }
+        assert!(inside > 10_000 && skipped > 10_000);
     }
 
     #[test]

@@ -444,8 +444,8 @@ impl GeoQuery {
             .or((self.count.is_some() && !self.any).then_some(DistanceOrder::NearestFirst));
         let needs_distances = order.is_some() || self.with_distance || self.stores_distance;
         let contains = self.shape.contains();
-        for cell in self.shape.cells() {
-            let scores = cell.score_range();
+        let parts = |cell| self.shape.score_ranges(cell, split_count(set, cell, limit));
+        for scores in self.shape.cells().into_iter().flat_map(parts) {
             let first = set.count_before(RankBound::Score(scores.start));
             if first == set.len() || hits.len() >= limit {
                 continue;
@@ -505,6 +505,20 @@ impl GeoQuery {
             }
         }
     }
+}
+
+/// How often to quarter a cell, to skip its members far from the shape. Each part may cost a search
+/// of the ordered index, so it should have enough members, of which `limit` are wanted.
+fn split_count(set: &ZsetSource<'_>, cell: GeoCell, limit: usize) -> u32 {
+    const SET_LEN_MIN: usize = 512;
+    const PART_LEN_MIN: usize = 16;
+    const SPLITS_MAX: u32 = 4;
+    if set.len().min(limit) < SET_LEN_MIN {
+        return 0;
+    }
+    let (scores, rank) = (cell.score_range(), |score| set.count_before(RankBound::Score(score)));
+    let members = rank(scores.end).saturating_sub(rank(scores.start));
+    (members / PART_LEN_MIN).max(1).ilog(4).min(SPLITS_MAX)
 }
 
 /// The coordinates of the member that an argument names.
