@@ -18,7 +18,7 @@
 
 use std::{cmp::Ordering, ops::Range};
 
-use eagle_pmem::PoolOffset;
+use eagle_pmem::{PoolOffset, prefetch_slice};
 
 mod image;
 mod path;
@@ -286,7 +286,7 @@ impl LeafArena {
     }
 
     /// The child that covers a position: the last one that does not start after it.
-    fn choose(&self, children: &[TreeChild], probe: TreeProbe<'_>) -> usize {
+    fn choose(&self, children: &[TreeChild], probe: &TreeProbe<'_>) -> usize {
         let is_before = |child: &TreeChild| match child.first.cmp(&probe.key) {
             Ordering::Equal => probe.order(self.first_of(&child.node)) != Ordering::Greater,
             order => order == Ordering::Less,
@@ -364,7 +364,7 @@ impl RankTree {
 
     /// Inserts an entry at the path to its position, which must be free.
     pub(crate) fn insert(&mut self, path: TreePath, entry: TreeEntry) {
-        let place = (&path.children[..], path.index.into());
+        let place = (&path.children()[..], path.index());
         if let Some(right) = insert(&mut self.leaves, &mut self.root, place, entry) {
             let left = std::mem::replace(&mut self.root, TreeNode::Branch(Vec::with_capacity(4)));
             let first = self.leaves.first_of(&left).key;
@@ -392,7 +392,7 @@ impl RankTree {
 
     /// Removes up to `count` entries of one leaf, and returns their total weight.
     fn remove_in_leaf(&mut self, path: TreePath, count: usize) -> usize {
-        let place = (&path.children[..], path.index.into());
+        let place = (&path.children()[..], path.index());
         let removed = remove(&mut self.leaves, &mut self.root, place, count);
         self.len -= removed;
         while let TreeNode::Branch(children) = &mut self.root
@@ -406,7 +406,7 @@ impl RankTree {
     /// Updates the offset of an entry.
     pub(crate) fn on_moved(&mut self, path: TreePath, offset: PoolOffset) {
         let leaf = self.leaf_at(&path).expect("the path is current");
-        self.set_offset(LeafPos { leaf, index: path.index.into() }, offset);
+        self.set_offset(LeafPos { leaf, index: path.index() }, offset);
     }
 
     /// Sets the weight of the entry at a position.
@@ -431,7 +431,7 @@ impl RankTree {
         self.len = change(self.len);
         let mut node = &mut self.root;
         while let TreeNode::Branch(children) = node {
-            let child = self.leaves.choose(children, probe);
+            let child = self.leaves.choose(children, &probe);
             children[child].len = change(children[child].len);
             node = &mut children[child].node;
         }
@@ -453,13 +453,15 @@ impl RankTree {
             match node {
                 TreeNode::Leaf(leaf) => {
                     let entries = &self.leaves.get(*leaf).entries;
+                    // Each step of the binary search would wait for its own cache miss.
+                    prefetch_slice(entries);
                     let at = probe.position(entries);
                     let is_plain = len == entries.len();
                     let before = if is_plain { at } else { weight_of(&entries[..at]) };
                     return (rank + before, (at < entries.len()).then_some((*leaf, at)));
                 }
                 TreeNode::Branch(children) => {
-                    let at = self.leaves.choose(children, probe);
+                    let at = self.leaves.choose(children, &probe);
                     rank += children[..at].iter().map(|child| child.len).sum::<usize>();
                     (node, len) = (&children[at].node, children[at].len);
                 }
@@ -470,7 +472,7 @@ impl RankTree {
     /// Locates a rank: its leaf, the entry's index in the leaf, and the item's index in the entry.
     fn locate_rank(&self, rank: usize) -> (u32, usize, usize) {
         let (path, leaf, within) = self.find_rank(rank);
-        (leaf, path.index.into(), within)
+        (leaf, path.index(), within)
     }
 
     /// Iterates forwards from the entry that holds this rank.

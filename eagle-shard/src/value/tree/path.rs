@@ -17,12 +17,42 @@ const DEPTH_MAX: usize = 15;
 const FINGERS_MAX: usize = 6;
 
 /// The place of an entry, or of a new one. Valid until the tree changes.
+///
+/// From the highest byte down, it has the index of the child in each branch, and the lowest byte is
+/// the index in the leaf. Copying an array would stall on the stores of its single bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TreePath {
-    /// The index of the child in each branch from the root down.
-    pub(super) children: [u8; DEPTH_MAX],
+pub(crate) struct TreePath(u128);
+
+impl TreePath {
+    /// The index of the child in the branch at this depth.
+    #[inline]
+    pub(super) fn child(self, depth: usize) -> usize {
+        usize::from(self.0.to_be_bytes()[depth])
+    }
+
+    /// The indices of all children. Leaves are in the order of these.
+    #[inline]
+    pub(super) fn children(self) -> [u8; DEPTH_MAX + 1] {
+        self.with_index(0).0.to_be_bytes()
+    }
+
     /// The index in the leaf.
-    pub(super) index: u8,
+    #[inline]
+    pub(super) fn index(self) -> usize {
+        usize::from(self.0 as u8)
+    }
+
+    /// Extends a path that ends at this depth.
+    #[inline]
+    fn with_child(self, depth: usize, child: usize) -> Self {
+        assert!(depth < DEPTH_MAX, "no tree is that deep");
+        Self(self.0 | u128::from(child as u8) << (8 * (DEPTH_MAX - depth)))
+    }
+
+    #[inline]
+    fn with_index(self, index: usize) -> Self {
+        Self(self.0 & !0xFF | u128::from(index as u8))
+    }
 }
 
 /// The path of a recent change, and its rank key.
@@ -32,7 +62,7 @@ impl RankTree {
     /// The path to a position.
     pub(crate) fn find(&self, probe: TreeProbe<'_>) -> TreePath {
         let (path, leaf) = self.find_leaf(probe);
-        TreePath { index: probe.position(&self.leaves.get(leaf).entries) as u8, ..path }
+        path.with_index(probe.position(&self.leaves.get(leaf).entries))
     }
 
     /// The same for a position that is free. It may compare other records than [`Self::find`], so
@@ -72,17 +102,17 @@ impl RankTree {
             let (path, key) = self.fingers[at];
             if key == probe.key
                 && let Some(leaf) = self.leaf_at(&path)
-                && let Some(index) = near_finger(self, self.leaves.get(leaf), path.index.into())
+                && let Some(index) = near_finger(self, self.leaves.get(leaf), path.index())
             {
-                let path = TreePath { index: index as u8, ..path };
+                let path = path.with_index(index);
                 self.fingers.copy_within(..at, 1);
                 self.fingers[0] = (path, key);
                 return Some(path);
             }
         }
-        let (mut path, leaf) = self.find_leaf(probe);
+        let (path, leaf) = self.find_leaf(probe);
         let leaf = self.leaves.get(leaf);
-        path.index = in_leaf(leaf)? as u8;
+        let path = path.with_index(in_leaf(leaf)?);
         let starts_with_ties =
             leaf.entries.first_chunk().is_some_and(|[a, b]| [a.key, b.key] == [probe.key; 2]);
         if starts_with_ties {
@@ -93,15 +123,15 @@ impl RankTree {
     }
 
     /// The leaf that covers a position, and the path to its first entry.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find_leaf(&self, probe: TreeProbe<'_>) -> (TreePath, u32) {
         let (mut node, mut path, mut depth) = (&self.root, TreePath::default(), 0);
         loop {
             match node {
                 TreeNode::Leaf(leaf) => return (path, *leaf),
                 TreeNode::Branch(children) => {
-                    let at = self.leaves.choose(children, probe);
-                    path.children[depth] = at as u8;
+                    let at = self.leaves.choose(children, &probe);
+                    path = path.with_child(depth, at);
                     (node, depth) = (&children[at].node, depth + 1);
                 }
             }
@@ -121,11 +151,11 @@ impl RankTree {
                         true => (rank, 0),
                         false => locate(entries, len, rank, |entry| entry.weight()),
                     };
-                    return (TreePath { index: at as u8, ..path }, *leaf, within);
+                    return (path.with_index(at), *leaf, within);
                 }
                 TreeNode::Branch(children) => {
                     let (at, within) = locate(children, len, rank, |child| child.len);
-                    path.children[depth] = at as u8;
+                    path = path.with_child(depth, at);
                     (node, len, rank) = (&children[at].node, children[at].len, within);
                     depth += 1;
                 }
@@ -136,7 +166,8 @@ impl RankTree {
     /// The leaf at the end of a path. A stale path may have none.
     #[inline]
     pub(super) fn leaf_at(&self, path: &TreePath) -> Option<u32> {
-        let (mut node, mut steps) = (&self.root, path.children.iter());
+        let children = path.children();
+        let (mut node, mut steps) = (&self.root, children.iter());
         loop {
             match node {
                 TreeNode::Leaf(leaf) => return Some(*leaf),

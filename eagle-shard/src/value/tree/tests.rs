@@ -25,7 +25,7 @@ pub(super) fn remove(tree: &mut RankTree, entry: TreeEntry) -> Option<TreeEntry>
 }
 
 fn place(tree: &RankTree, path: TreePath) -> (u32, usize) {
-    (tree.leaf_at(&path).unwrap(), path.index.into())
+    (tree.leaf_at(&path).unwrap(), path.index())
 }
 
 fn check(tree: &RankTree, expected: &[TreeEntry]) {

@@ -66,7 +66,7 @@ impl RankTree {
         let mut keys: Vec<u64> = operations.iter().map(|traced| traced.key).collect();
         keys.sort_unstable();
         keys.dedup();
-        operations.sort_unstable_by_key(|traced| traced.path.children);
+        operations.sort_unstable_by_key(|traced| traced.path.children());
         let removals = count(&operations, TreeOperation::Remove);
         let by_leaf = || operations.chunk_by(|a, b| a.leaf == b.leaf);
         let has_inserts = count(&operations, TreeOperation::Insert) > 0;
@@ -80,7 +80,7 @@ impl RankTree {
                 _ if count(group, TreeOperation::Search) == group.len() => {}
                 // The entry before a removed one may become the last of its rank key.
                 [only] => {
-                    let index = usize::from(only.path.index);
+                    let index = only.path.index();
                     visitor.visit(&entries[index.saturating_sub(1)..index]);
                 }
                 _ => visitor.visit(entries),
@@ -98,7 +98,7 @@ impl RankTree {
                     <= MERGED_LEN_MAX + removals
         };
         let changes_first = |traced: &TracedOperation| {
-            traced.operation != TreeOperation::Search && traced.path.index == 0
+            traced.operation != TreeOperation::Search && traced.path.index() == 0
         };
         entries.len() + count(group, TreeOperation::Insert) > LEAF_MAX
             || group.iter().any(changes_first)
@@ -130,8 +130,8 @@ impl TieVisitor<'_> {
             TreeNode::Branch(children) => children,
         };
         self.visit_first_entries(children);
-        for group in operations.chunk_by(|a, b| a.path.children[depth] == b.path.children[depth]) {
-            let at = usize::from(group[0].path.children[depth]);
+        for group in operations.chunk_by(|a, b| a.path.child(depth) == b.path.child(depth)) {
+            let at = group[0].path.child(depth);
             let (child, before, after) = (&children[at].node, &children[..at], &children[at + 1..]);
             self.visit_subtree(child, group, depth + 1);
             before.last().into_iter().for_each(|left| self.visit_edge(&left.node, true));
@@ -172,7 +172,7 @@ impl TieVisitor<'_> {
             return;
         }
         // Once its first entry is gone, a position before the second belongs to the previous leaf.
-        if self.has_inserts && operations.iter().any(|traced| traced.path.index == 0) {
+        if self.has_inserts && operations.iter().any(|traced| traced.path.index() == 0) {
             let other = if own.prev == NO_LEAF { own.next } else { own.prev };
             if other != NO_LEAF {
                 self.visit(&leaves.get(other).entries);
