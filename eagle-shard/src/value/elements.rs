@@ -33,6 +33,7 @@ use eagle_pmem::{
 use std::{
     cell::{Cell, OnceCell},
     cmp::Ordering,
+    ops::ControlFlow,
 };
 
 mod background;
@@ -380,6 +381,35 @@ impl ElementTable {
         let entry = self.random_entry(&mut rng);
         self.random_state.set(rng.get_seed());
         ElementRef::read(log, entry)
+    }
+
+    /// Visits the first `count` distinct picks of [`Self::random`], until `emit` breaks. There must
+    /// be that many elements.
+    pub(crate) fn sample<'l>(
+        &self,
+        log: &'l Log,
+        count: usize,
+        mut emit: impl FnMut(ElementRef<'l>) -> ControlFlow<()>,
+    ) {
+        let mut rng = fastrand::Rng::with_seed(self.random_state.get());
+        let mut seen = ahash::AHashSet::with_capacity(count);
+        let mut batch = smallvec::SmallVec::<[IndexEntry; PREFETCH_DISTANCE]>::new();
+        while seen.len() < count {
+            for _ in 0..PREFETCH_DISTANCE.min(count - seen.len()) {
+                let entry = self.random_entry(&mut rng);
+                log.prefetch(offset_of(entry));
+                batch.push(entry);
+            }
+            self.random_state.set(rng.get_seed());
+            for entry in &batch {
+                // The stamp tells the members of a shared record apart.
+                let id = entry.offset() | u64::from(entry.access_stamp()) << PoolOffset::BITS;
+                if seen.insert(id) && emit(ElementRef::read(log, *entry)).is_break() {
+                    return;
+                }
+            }
+            batch.clear();
+        }
     }
 
     fn random_entry(&self, rng: &mut fastrand::Rng) -> IndexEntry {

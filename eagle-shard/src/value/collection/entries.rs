@@ -638,6 +638,11 @@ impl<'a> CollectionView<'a> {
     ) {
         let len = self.len();
         if self.is_multi_record() && count < len / 3 {
+            if let CollectionRepr::Large(elements, log) = self.repr
+                && self.visible_at.is_none()
+            {
+                return elements.sample(log, count, |it| emit((it.key(), it.value())));
+            }
             let mut seen = AHashSet::with_capacity(count);
             while seen.len() < count {
                 let entry = self.random_entry(rng);
