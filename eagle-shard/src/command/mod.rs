@@ -230,7 +230,23 @@ pub(crate) fn discard_reply(call: &mut Call<'_>, reply_start: usize, error: Erro
 }
 
 /// The number of keys that are prefetched together.
-const PREFETCH_BATCH: usize = 16;
+const PREFETCH_BATCH: usize = 32;
+
+/// Prefetches for lookups of these keys. Each stage is a short loop, so that its misses overlap.
+#[inline]
+fn prefetch_keys(
+    shard: &Shard,
+    db: DbId,
+    keys: &[HashedKey],
+    prefetch_record: impl Fn(LookupHint),
+) {
+    let mut hints = SmallVec::<[LookupHint; PREFETCH_BATCH]>::new();
+    for key in keys {
+        hints.push(shard.prefetch_bucket(db, *key));
+    }
+    hints.iter().for_each(|at| shard.prefetch_entries(db, *at));
+    hints.iter().copied().for_each(prefetch_record);
+}
 
 /// Calls `visit` with the index and the key of arguments 1, 1 + `step`, and so on. Prefetches each
 /// batch of keys before its first lookup. Stops at the first error.
@@ -256,20 +272,13 @@ fn for_each_key<'a>(
     }
     let (mut first_key_hash, mut next) = (first_key_hash, 1);
     while next < args.len() {
-        let (first, mut batch) =
-            (next, SmallVec::<[(HashedKey, LookupHint); PREFETCH_BATCH]>::new());
+        let (first, mut batch) = (next, SmallVec::<[HashedKey; PREFETCH_BATCH]>::new());
         while next < args.len() && batch.len() < PREFETCH_BATCH {
-            let hashed = first_key_hash.take().unwrap_or_else(|| shard.key(&args[next]).hashed);
-            batch.push((hashed, shard.prefetch_bucket(db, hashed)));
+            batch.push(first_key_hash.take().unwrap_or_else(|| shard.key(&args[next]).hashed));
             next += step;
         }
-        for (_, at) in &batch {
-            shard.prefetch_entries(db, *at);
-        }
-        for (_, at) in &batch {
-            shard.prefetch_record(db, *at);
-        }
-        for (nth, (hashed, _)) in batch.iter().enumerate() {
+        prefetch_keys(shard, db, &batch, |at| _ = shard.prefetch_record(db, at));
+        for (nth, hashed) in batch.iter().enumerate() {
             let index = first + nth * step;
             visit(
                 shard,

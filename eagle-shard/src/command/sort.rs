@@ -17,14 +17,16 @@ use std::{
 use eagle_resp::{Args, number::parse_f64};
 
 use super::{
-    GENERIC_DEFAULTS,
+    GENERIC_DEFAULTS, PREFETCH_BATCH,
     args::{self, OptionParser, is_keyword},
-    entries::OwnedItem,
     for_each_key,
     internal::sources,
+    prefetch_keys,
+    set::distinct::ItemList,
 };
 use crate::{
-    call::{Call, KeySource, STRING_TAG},
+    call::{Call, KeyRef, KeySource, STRING_TAG},
+    dash::HashedKey,
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     offload::{ValueWork, estimate::all_entries},
@@ -361,16 +363,16 @@ fn open_source<'s>(
 fn stored_elements<'s>(
     open: impl Fn(&'static CollectionType) -> Result<CollectionView<'s>, Error>,
     query: &mut SortOptions<'_>,
-) -> Result<Vec<OwnedItem>, Error> {
+) -> Result<ItemList, Error> {
     let (source, order) = open_source(&open)?;
     let (list, set) =
         (open(&value::LIST).ok(), (order == SourceOrder::Unordered).then_some(source));
     let ranks = query.adapt_to_source(order, source.len());
-    let mut elements = Vec::with_capacity(ranks.len());
+    let mut elements = ItemList::with_capacity(ranks.len());
     let mut rank = if set.is_some() { 0 } else { ranks.start };
     let mut visit = |item: &[u8]| {
         if ranks.contains(&rank) {
-            elements.push(OwnedItem::from_slice(item));
+            elements.push(item);
         }
         rank += 1;
         if rank < ranks.end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -385,95 +387,171 @@ fn stored_elements<'s>(
     Ok(elements)
 }
 
+/// A batch with a longer key derives its keys one at a time, which bounds its memory.
+const BATCHED_KEY_BYTES_MAX: usize = 256;
+
 /// Reads the values that patterns name for a command's elements.
 struct PatternReader<'a> {
     query: &'a SortOptions<'a>,
-    elements: &'a [OwnedItem],
+    elements: &'a ItemList,
     patterns: Vec<KeyPattern<'a>>,
     /// A value for each element and pattern, unless all keys are on this shard.
     fetched: Vec<&'a [u8]>,
-    key: Vec<u8>,
+    /// The keys of the current batch in the order of their reads, their hashes, and the next one.
+    keys: ItemList,
+    hashes: Vec<HashedKey>,
+    next_key: usize,
+    /// For a key outside a batch, or a string that is stored in pieces.
+    buffer: Vec<u8>,
 }
 
 impl<'a> PatternReader<'a> {
-    fn new(
-        query: &'a SortOptions<'a>,
-        elements: &'a [OwnedItem],
-        sources: &[KeySource<'a>],
-    ) -> Self {
+    fn new(query: &'a SortOptions<'a>, elements: &'a ItemList, sources: &[KeySource<'a>]) -> Self {
         let fetched = match sources.first() {
             Some(KeySource::Fetched(values)) => PackedItems::from(values, 0).collect(),
             _ => Vec::new(),
         };
-        Self { query, elements, patterns: query.key_patterns(), fetched, key: Vec::new() }
+        Self {
+            query,
+            elements,
+            patterns: query.key_patterns(),
+            fetched,
+            keys: ItemList::default(),
+            hashes: Vec::new(),
+            next_key: 0,
+            buffer: Vec::new(),
+        }
     }
 
-    /// The value of the `nth` of the key patterns for the element at an index.
-    fn read(
+    /// Derives and prefetches the keys that a range of the patterns name for a batch of elements.
+    fn begin_batch(
         &mut self,
-        shard: &mut Shard,
+        shard: &Shard,
+        call: &Call<'_>,
+        indices: impl Iterator<Item = usize>,
+        patterns: Range<usize>,
+    ) {
+        if !self.fetched.is_empty() {
+            return;
+        }
+        self.keys.clear();
+        self.hashes.clear();
+        self.next_key = 0;
+        for at in indices {
+            for pattern in &self.patterns[patterns.clone()] {
+                let parts = [pattern.prefix, self.elements.get(at), pattern.suffix];
+                if parts.iter().map(|part| part.len()).sum::<usize>() > BATCHED_KEY_BYTES_MAX {
+                    return;
+                }
+                self.keys.push_joined(parts);
+            }
+        }
+        self.hashes.extend(self.keys.iter().map(|key| shard.key(key).hashed));
+        prefetch_keys(shard, call.db, &self.hashes, |at| {
+            shard.prefetch_record_for_read(call.db, at);
+        });
+    }
+
+    /// The value of the `nth` of the key patterns for the element at an index. It must be the next
+    /// one of the batch.
+    fn read<'r>(
+        &'r mut self,
+        shard: &'r mut Shard,
         call: &Call<'_>,
         at: usize,
         nth: usize,
-    ) -> Option<OwnedItem> {
+    ) -> Option<&'r [u8]> {
         let fetched = self.fetched.get(at * self.patterns.len() + nth);
         if let Some([tag, value @ ..]) = fetched {
             shard.record_hit();
-            return (*tag == STRING_TAG).then(|| OwnedItem::from_slice(value));
+            return (*tag == STRING_TAG).then_some(value);
         }
-        let key = shard.key(self.patterns[nth].key(&self.elements[at], &mut self.key));
+        let key = match self.hashes.get(self.next_key) {
+            Some(&hashed) => KeyRef { bytes: self.keys.get(self.next_key), hashed },
+            None => shard.key(self.patterns[nth].key(self.elements.get(at), &mut self.buffer)),
+        };
+        self.next_key += 1;
         if fetched.is_some() {
             shard.record_miss(call.db, key);
             return None;
         }
         let found = shard.find_for_read(call.db, key, call.now)?;
-        read_derived(shard, found, self.patterns[nth].field)
+        read_derived(shard, found, self.patterns[nth].field, &mut self.buffer)
     }
 
-    /// Visits what the result has for the element at an index.
+    /// The weight of each element, and whether it exists.
+    fn read_weights(&mut self, shard: &mut Shard, call: &Call<'_>) -> (ItemList, Vec<bool>) {
+        let len = self.elements.len();
+        let (mut weights, mut exists) = (ItemList::with_capacity(len), Vec::with_capacity(len));
+        for at in 0..len {
+            if at % PREFETCH_BATCH == 0 {
+                self.begin_batch(shard, call, at..len.min(at + PREFETCH_BATCH), 0..1);
+            }
+            let weight = self.read(shard, call, at, 0);
+            weights.push(weight.unwrap_or_default());
+            exists.push(weight.is_some());
+        }
+        (weights, exists)
+    }
+
+    /// Visits what the result has for the elements at these indices, until `is_done` after one.
     fn for_each_result<'c>(
         &mut self,
         shard: &mut Shard,
         call: &mut Call<'c>,
-        at: usize,
+        order: &[usize],
         mut visit: impl FnMut(&mut Call<'c>, Option<&[u8]>),
+        is_done: impl Fn(&mut Call<'c>) -> bool,
     ) {
-        let (query, element) = (self.query, self.elements[at].as_slice());
-        if query.get.is_empty() {
-            visit(call, Some(element));
-        }
-        let mut nth = usize::from(query.weights().is_some());
-        for pattern in &query.get {
-            if pattern.contains(&b'*') {
-                let value = self.read(shard, call, at, nth);
-                visit(call, value.as_deref());
-                nth += 1;
-            } else {
-                visit(call, (*pattern == b"#").then_some(element));
+        let (query, elements) = (self.query, self.elements);
+        let patterns = usize::from(query.weights().is_some())..self.patterns.len();
+        for batch in order.chunks(PREFETCH_BATCH.div_ceil(patterns.len().max(1))) {
+            self.begin_batch(shard, call, batch.iter().copied(), patterns.clone());
+            for &at in batch {
+                if query.get.is_empty() {
+                    visit(call, Some(elements.get(at)));
+                }
+                let mut nth = patterns.start;
+                for pattern in &query.get {
+                    if pattern.contains(&b'*') {
+                        let value = self.read(shard, call, at, nth);
+                        visit(call, value);
+                        nth += 1;
+                    } else {
+                        visit(call, (*pattern == b"#").then(|| elements.get(at)));
+                    }
+                }
+                if is_done(call) {
+                    return;
+                }
             }
         }
     }
 }
 
-/// The string or hash field under a derived key of this shard.
-fn read_derived(shard: &Shard, found: FoundKey, field: &[u8]) -> Option<OwnedItem> {
+/// The string or hash field under a derived key of this shard. It may overwrite `buffer`.
+#[inline]
+fn read_derived<'s>(
+    shard: &'s Shard,
+    found: FoundKey,
+    field: &[u8],
+    buffer: &'s mut Vec<u8>,
+) -> Option<&'s [u8]> {
     if field.is_empty() {
-        let mut bytes = OwnedItem::new();
-        shard.string(found).ok()?.for_each(|piece| bytes.extend_from_slice(piece));
-        return Some(bytes);
+        return Some(shard.string(found).ok()?.as_contiguous(buffer));
     }
-    shard.entries(&value::HASH, found).ok()?.get(field).map(OwnedItem::from_slice)
+    shard.entries(&value::HASH, found).ok()?.get(field)
 }
 
 fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let pairs = call.args.len() / 2;
+    let (pairs, mut buffer) = (call.args.len() / 2, Vec::new());
     call.reply.array(pairs);
     for_each_key(shard, call.db, call.args.first(call.args.len() - 1), None, 2, |shard, at, key| {
         let found = shard.find_for_read(call.db, key, call.now);
-        match found.map(|found| read_derived(shard, found, &call.args[at + 1])) {
+        match found.map(|found| read_derived(shard, found, &call.args[at + 1], &mut buffer)) {
             Some(Some(value)) => call.reply.bulk_with(value.len() + 1, |out| {
                 out.push(STRING_TAG);
-                out.extend_from_slice(&value);
+                out.extend_from_slice(value);
             }),
             Some(None) => call.reply.bulk(b"?"),
             None => call.reply.null(),
@@ -484,6 +562,9 @@ fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 /// Parses a number as C does: leading whitespace is allowed, and an empty string is 0.
 fn parse_weight(text: &[u8]) -> Result<f64, Error> {
+    if let Some(integer) = eagle_resp::parse_i64(text) {
+        return Ok(integer as f64);
+    }
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     let number = if text.is_empty() { Some(0.0) } else { parse_f64(text.trim_ascii_start()) };
     let number = number.filter(|number| !number.is_nan());
@@ -497,11 +578,11 @@ fn sort_elements(
     reader: &mut PatternReader<'_>,
 ) -> Result<Vec<usize>, Error> {
     let (query, elements) = (reader.query, reader.elements);
-    let weights: Option<Vec<_>> = query
-        .weights()
-        .map(|_| (0..elements.len()).map(|at| reader.read(shard, call, at, 0)).collect());
-    let weight =
-        |at: usize| weights.as_ref().map_or(Some(&*elements[at]), |all| all[at].as_deref());
+    let weights = query.weights().map(|_| reader.read_weights(shard, call));
+    let weight = |at: usize| match &weights {
+        Some((weights, exists)) => exists[at].then(|| weights.get(at)),
+        None => Some(elements.get(at)),
+    };
     // 64 bits that sort as an element's weight does, and its index.
     let mut order = Vec::with_capacity(elements.len());
     for at in 0..elements.len() {
@@ -516,7 +597,7 @@ fn sort_elements(
     }
     order.sort_unstable_by_key(|(key, _)| *key);
     let directed = |order: Ordering| if query.is_reversed { order.reverse() } else { order };
-    let text = |at: usize| if query.is_alpha { weight(at) } else { Some(&*elements[at]) };
+    let text = |at: usize| if query.is_alpha { weight(at) } else { Some(elements.get(at)) };
     for ties in order.chunk_by_mut(|a, b| a.0 == b.0) {
         ties.sort_unstable_by(|(_, a), (_, b)| directed(text(*a).cmp(&text(*b))).then(a.cmp(b)));
     }
@@ -528,9 +609,11 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut query = SortOptions::parse(call.args, call.spec.writes())?;
     let key = shard.key(call.arg(1)?);
     let elements = match sources::find(shard, call, 1, key) {
-        KeySource::Local | KeySource::Missing => Vec::new(),
+        KeySource::Local | KeySource::Missing => ItemList::default(),
         KeySource::Fetched(value) => {
-            fetched_elements(value, &mut query)?.map(OwnedItem::from_slice).collect()
+            let mut elements = ItemList::default();
+            fetched_elements(value, &mut query)?.for_each(|item| elements.push(item));
+            elements
         }
         KeySource::Stored(shard, found) => {
             stored_elements(|type_info| shard.entries(type_info, found), &mut query)?
@@ -544,11 +627,10 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     };
     if let Some(destination) = query.destination {
         let mut items = Vec::new();
-        for at in order {
-            reader.for_each_result(shard, call, at, |_, value| {
-                write_item(&mut items, value.unwrap_or_default());
-            });
-        }
+        let write = |_: &mut Call<'_>, value: Option<&[u8]>| {
+            write_item(&mut items, value.unwrap_or_default());
+        };
+        reader.for_each_result(shard, call, &order, write, |_| false);
         return store_result(
             shard,
             call,
@@ -557,15 +639,13 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         );
     }
     call.reply.array(order.len() * query.get.len().max(1));
-    for at in order {
-        reader.for_each_result(shard, call, at, |call, value| match value {
-            Some(value) => call.reply.bulk(value),
-            None => call.reply.null(),
-        });
-        if call.reply.break_if_truncated().is_break() {
-            break;
-        }
-    }
+    let write = |call: &mut Call<'_>, value: Option<&[u8]>| match value {
+        Some(value) => call.reply.bulk(value),
+        None => call.reply.null(),
+    };
+    reader.for_each_result(shard, call, &order, write, |call| {
+        call.reply.break_if_truncated().is_break()
+    });
     Ok(())
 }
 
@@ -610,7 +690,7 @@ fn plan_patterns(shard: &Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let found = shard.fetch_key(call.db, shard.key(call.arg(1)?));
     let Some(found) = found.filter(|_| !patterns.is_empty()) else { return Ok(()) };
     let source = PlannedValue::new(shard, call, 1, found);
-    for element in &stored_elements(|type_info| source.entries(type_info), &mut query)? {
+    for element in stored_elements(|type_info| source.entries(type_info), &mut query)?.iter() {
         for pattern in &patterns {
             if let Some(found) =
                 shard.fetch_key(call.db, shard.key(pattern.key(element, &mut buffer)))

@@ -266,7 +266,9 @@ fn compute(
         }),
         SetOperation::Union => {
             let largest = sets.iter().flatten().map(SetSource::len).max();
-            result.reserve(largest.unwrap_or(0).min(members_max));
+            let total: usize = sets.iter().flatten().map(SetSource::len).sum();
+            // Growing the table would hash each member again.
+            result.reserve(total.min(2 * largest.unwrap_or(0)).min(members_max));
             for set in sets.iter().flatten() {
                 if check_limit(&result).is_break() {
                     break;

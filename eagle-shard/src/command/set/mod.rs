@@ -25,7 +25,7 @@ use crate::{
 };
 
 pub mod algebra;
-mod distinct;
+pub(super) mod distinct;
 pub mod scan;
 pub mod smove;
 pub(super) mod source;

@@ -5,9 +5,8 @@
 //!
 //! The sets may be on several shards (`internal::sources`).
 
-use std::{collections::HashMap, ops::ControlFlow};
+use std::ops::ControlFlow;
 
-use ahash::RandomState;
 use eagle_resp::{Protocol, number::parse_f64};
 
 use super::{
@@ -19,9 +18,10 @@ use crate::{
     call::Call,
     command::args::{self, OptionParser, is_keyword},
     command::entries::{
-        OwnedItem, estimate_difference, estimate_intersection, estimate_union, plan_difference,
+        estimate_difference, estimate_intersection, estimate_union, plan_difference,
         plan_intersection,
     },
+    command::set::distinct::{ItemList, MemberSet},
     compact_sort::CompactSort,
     error::Error,
     keyspace::change::KeyEvent,
@@ -245,7 +245,36 @@ impl ZsetOpOptions {
     }
 }
 
-type MemberScores = Vec<(OwnedItem, f64)>;
+/// The result of an operation, in any order.
+#[derive(Default)]
+struct MemberScores {
+    members: ItemList,
+    scores: Vec<f64>,
+}
+
+impl MemberScores {
+    fn len(&self) -> usize {
+        self.scores.len()
+    }
+
+    fn push(&mut self, member: &[u8], score: f64) {
+        self.members.push(member);
+        self.scores.push(score);
+    }
+
+    /// In the order of [`f64::total_cmp`], and then of the members. Integers sort without branches.
+    fn sorted(&self) -> impl Iterator<Item = (&[u8], f64)> {
+        let key = |score: &f64| {
+            if score.is_sign_negative() { !score.to_bits() } else { score.to_bits() | 1 << 63 }
+        };
+        let mut order: Vec<(u64, usize)> = self.scores.iter().map(key).zip(0..).collect();
+        order.sort_unstable_by_key(|(key, _)| *key);
+        for ties in order.chunk_by_mut(|a, b| a.0 == b.0) {
+            ties.sort_unstable_by_key(|(_, at)| self.members.get(*at));
+        }
+        order.into_iter().map(|(_, at)| (self.members.get(at), self.scores[at]))
+    }
+}
 
 fn run_operation(
     shard: &mut Shard,
@@ -268,12 +297,11 @@ fn run_operation(
     let sets = open_sorted_sets(shard, call, first..first + keys, true)?;
     let parsed =
         ZsetOpOptions::parse(OptionParser::new(call.args, first + keys), keys, operation, output)?;
-    let mut members = match operation {
+    let members = match operation {
         SortedSetOperation::Union => union_of(&sets, &parsed, seed),
         SortedSetOperation::Inter => intersect(sets, &parsed, seed),
         SortedSetOperation::Diff => subtract(&sets, seed),
     };
-    sort_members(&mut members, output);
     match output {
         OutputMode::Count => call.reply.integer(members.len() as i64),
         OutputMode::Store => {
@@ -282,9 +310,8 @@ fn run_operation(
                 SortedSetOperation::Union => KeyEvent::ZUNIONSTORE,
                 SortedSetOperation::Diff => KeyEvent::ZDIFFSTORE,
             };
-            let members = members.iter().map(|(member, score)| (&**member, *score));
             // The destination is argument 1.
-            store_members(shard, call, 1, members, event)?;
+            store_members(shard, call, 1, members.sorted(), event)?;
         }
         OutputMode::Reply => {
             let reply = &mut call.reply;
@@ -292,8 +319,8 @@ fn run_operation(
             reply.array(if is_flat { 2 * members.len() } else { members.len() });
             // Stops at the client's output limit. The sender of the reply detects that it was
             // truncated.
-            let _ = members.iter().try_for_each(|(member, score)| {
-                write_member(member, *score, parsed.with_scores, reply);
+            let _ = members.sorted().try_for_each(|(member, score)| {
+                write_member(member, score, parsed.with_scores, reply);
                 reply.break_if_truncated()
             });
         }
@@ -301,52 +328,45 @@ fn run_operation(
     Ok(())
 }
 
-/// Sorts members by score, unless they are only counted.
-fn sort_members(members: &mut MemberScores, output: OutputMode) {
-    if output != OutputMode::Count {
-        members.sort_unstable_by(|(a, a_score), (b, b_score)| {
-            a_score.total_cmp(b_score).then_with(|| a.cmp(b))
-        });
-    }
-}
-
 fn union_of(sets: &[Option<ZsetSource<'_>>], parsed: &ZsetOpOptions, seed: u64) -> MemberScores {
     let mut sets: Vec<(usize, &ZsetSource<'_>)> = existing_sets(sets).collect();
     sets.compact_sort_by_key(|(_, set)| set.len());
     let capacity = sets.iter().rev().take(2).map(|(_, set)| set.len()).sum();
-    let mut all: HashMap<OwnedItem, f64, RandomState> =
-        HashMap::with_capacity_and_hasher(capacity, RandomState::with_seeds(seed, !seed, 1, 2));
+    let (mut all, mut scores) = (MemberSet::new(seed), Vec::with_capacity(capacity));
+    all.reserve(capacity);
     for (number, set) in sets {
         set.for_each(|member, score| {
             let score = parsed.apply_weight(number, score);
-            match all.get_mut(member) {
+            match scores.get_mut(all.insert(member)) {
                 Some(sum) => *sum = parsed.aggregate.combine(*sum, score),
-                None => drop(all.insert(OwnedItem::from_slice(member), score)),
+                None => scores.push(score),
             }
         });
     }
-    all.into_iter().collect()
+    MemberScores { members: all.into_list(), scores }
 }
 
 fn intersect(sets: Vec<Option<ZsetSource<'_>>>, parsed: &ZsetOpOptions, seed: u64) -> MemberScores {
     // If any set is missing, the intersection is empty.
     let Some(sets) = sets.into_iter().collect::<Option<Vec<_>>>() else {
-        return Vec::new();
+        return MemberScores::default();
     };
     let mut sets: Vec<(usize, ZsetSource<'_>)> = sets.into_iter().enumerate().collect();
     sets.compact_sort_by_key(|(_, set)| set.len());
     let Some(((smallest_number, smallest), others)) = sets.split_first() else {
-        return Vec::new();
+        return MemberScores::default();
     };
     let others: Vec<(usize, ScoreLookup<'_>)> =
         others.iter().map(|(number, set)| (*number, set.score_lookup(seed))).collect();
-    let mut common = Vec::new();
+    let mut common = MemberScores::default();
     smallest.try_for_each(|member, score| {
         let first = Some(parsed.apply_weight(*smallest_number, score));
         let sum = others.iter().fold(first, |sum, (number, scores)| {
             Some(parsed.aggregate.combine(sum?, parsed.apply_weight(*number, scores.get(member)?)))
         });
-        common.extend(sum.map(|sum| (OwnedItem::from_slice(member), sum)));
+        if let Some(sum) = sum {
+            common.push(member, sum);
+        }
         let is_enough = parsed.limit > 0 && common.len() == parsed.limit;
         if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
@@ -356,14 +376,14 @@ fn intersect(sets: Vec<Option<ZsetSource<'_>>>, parsed: &ZsetOpOptions, seed: u6
 /// The members of the first set that are in no other.
 fn subtract(sets: &[Option<ZsetSource<'_>>], seed: u64) -> MemberScores {
     let Some((Some(first), others)) = sets.split_first() else {
-        return Vec::new();
+        return MemberScores::default();
     };
     let others: Vec<ScoreLookup<'_>> =
         others.iter().flatten().map(|set| set.score_lookup(seed)).collect();
-    let mut left = Vec::new();
+    let mut left = MemberScores::default();
     first.for_each(|member, score| {
         if others.iter().all(|scores| scores.get(member).is_none()) {
-            left.push((OwnedItem::from_slice(member), score));
+            left.push(member, score);
         }
     });
     left
