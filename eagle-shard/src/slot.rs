@@ -14,7 +14,8 @@ pub const SLOT_COUNT: usize = 16384;
 
 /// The number of a slot, always below [`SLOT_COUNT`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SlotId(u16);
+// Copies of a narrower field are reloaded with their padding, which stalls each key lookup.
+pub struct SlotId(u32);
 
 impl SlotId {
     /// Slot 0.
@@ -22,13 +23,13 @@ impl SlotId {
 
     /// The slot with this number. `None` from 16384 on.
     pub const fn new(number: u16) -> Option<SlotId> {
-        if (number as usize) < SLOT_COUNT { Some(SlotId(number)) } else { None }
+        if (number as usize) < SLOT_COUNT { Some(SlotId(number as u32)) } else { None }
     }
 
     /// The slot of a key: that of its hash tag, or else of the whole key.
     #[inline]
     pub fn of(key: &[u8]) -> SlotId {
-        SlotId(crc16(hashed_part(key)) % SLOT_COUNT as u16)
+        SlotId(u32::from(crc16(hashed_part(key))) % SLOT_COUNT as u32)
     }
 
     /// The slot of all keys that match a glob pattern. `None` if they may be in several.
@@ -43,7 +44,7 @@ impl SlotId {
     /// Its number, 0..16384.
     #[inline]
     pub const fn get(self) -> u16 {
-        self.0
+        self.0 as u16
     }
 
     /// Its number, as an index into an array of [`SLOT_COUNT`].

@@ -91,7 +91,7 @@ impl Dash {
         segment.entries_of_home(home, |(bucket, entry_index), entry| {
             emit(
                 entry,
-                EntryPos { segment: id, bucket: bucket as u32, entry_index: entry_index as u8 },
+                EntryPos { segment: id, bucket: bucket as u32, entry_index: entry_index as u32 },
             );
         });
         segment.end_of_home(home).map(|end| DashCursor(end.0 >> (u64::BITS - CURSOR_BITS)))

@@ -59,7 +59,7 @@ const RANDOM_TRIES: usize = 32;
 pub struct EntryPos {
     segment: u32,
     bucket: u32,
-    entry_index: u8,
+    entry_index: u32,
 }
 
 /// The expected location of a key, passed between the stages of a prefetching lookup.
@@ -234,7 +234,7 @@ impl Dash {
     pub fn find_at(&self, at: LookupHint, eq: impl FnMut(IndexEntry) -> bool) -> Option<EntryPos> {
         let (id, segment) = self.segment_at(at)?;
         let (bucket, entry_index) = segment.find(at.position, at.fingerprint, eq)?;
-        Some(EntryPos { segment: id, bucket: bucket as u32, entry_index: entry_index as u8 })
+        Some(EntryPos { segment: id, bucket: bucket as u32, entry_index: entry_index as u32 })
     }
 
     /// The entry at a location.
@@ -276,7 +276,11 @@ impl Dash {
             if let Some((bucket, entry_index)) =
                 self.segments[segment as usize].insert(position, fingerprint, entry)
             {
-                return EntryPos { segment, bucket: bucket as u32, entry_index: entry_index as u8 };
+                return EntryPos {
+                    segment,
+                    bucket: bucket as u32,
+                    entry_index: entry_index as u32,
+                };
             }
             self.grow_or_split(segment, &mut |entry| rehash(entry).into());
         }
@@ -344,7 +348,7 @@ impl Dash {
                 EntryPos {
                     segment: segment.0,
                     bucket: bucket as u32,
-                    entry_index: entry_index as u8,
+                    entry_index: entry_index as u32,
                 },
                 entry,
             )
@@ -377,7 +381,7 @@ impl Dash {
                 return Some(EntryPos {
                     segment: segment as u32,
                     bucket: bucket as u32,
-                    entry_index: entry_index as u8,
+                    entry_index: entry_index as u32,
                 });
             }
         }
@@ -414,7 +418,7 @@ impl Dash {
             let pos = move |entry_index| EntryPos {
                 segment: segment as u32,
                 bucket: at as u32,
-                entry_index: entry_index as u8,
+                entry_index: entry_index as u32,
             };
             bucket.occupied().map(move |entry_index| (pos(entry_index), bucket.entry(entry_index)))
         })
@@ -424,8 +428,8 @@ impl Dash {
     /// empty.
     pub fn try_entry(&self, pos: EntryPos) -> Option<IndexEntry> {
         let bucket = self.segments.get(pos.segment as usize)?.buckets().get(pos.bucket as usize)?;
-        (bucket.fingerprint(usize::from(pos.entry_index)) != 0)
-            .then(|| bucket.entry(usize::from(pos.entry_index)))
+        (bucket.fingerprint(pos.entry_index as usize) != 0)
+            .then(|| bucket.entry(pos.entry_index as usize))
     }
 
     #[inline]
@@ -464,13 +468,13 @@ impl<'a, B: Iterator<Item = (u32, u32, &'a Bucket)>> Iterator for EntryIter<'a, 
             self.rest = self.current.2.occupied();
         }
         let ((segment, bucket, entries), index) = (self.current, self.rest.next()?);
-        Some((EntryPos { segment, bucket, entry_index: index as u8 }, entries.entry(index)))
+        Some((EntryPos { segment, bucket, entry_index: index as u32 }, entries.entry(index)))
     }
 }
 
 impl EntryPos {
     #[inline]
     fn in_segment(self) -> (usize, usize) {
-        (self.bucket as usize, usize::from(self.entry_index))
+        (self.bucket as usize, self.entry_index as usize)
     }
 }

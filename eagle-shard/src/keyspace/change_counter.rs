@@ -50,6 +50,14 @@ impl ChangeCounter {
         }
     }
 
+    /// Prefetches the entry of the key with this hash.
+    #[inline]
+    pub(crate) fn prefetch(&self, hash: u64) {
+        if let Some(entry) = self.entries.get(hash as usize % ENTRIES) {
+            eagle_pmem::prefetch_slice(std::slice::from_ref(entry));
+        }
+    }
+
     /// Counts a change of all keys.
     pub(crate) fn record_all(&mut self) {
         self.count = self.count.wrapping_add(1);

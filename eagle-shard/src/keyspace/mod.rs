@@ -430,7 +430,7 @@ impl Shard {
     }
 
     /// The key's entry, expired or not.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn find_even_if_expired(&self, db: DbId, key: KeyRef<'_>) -> Option<FoundKey> {
         let key_index = &self.databases[usize::from(db.0)].key_index;
         let pos = key_index.find(key.hashed, |entry| {
