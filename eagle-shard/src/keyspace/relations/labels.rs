@@ -28,13 +28,12 @@ pub(crate) trait LabelQuery: Debug + Send + Sync {
     /// Whether its user needs read access to the keys.
     fn reads_values(&self) -> bool;
 
-    /// The result for a key unless it is gone, and the number of records that it took. A result
-    /// may be cut off above `bytes_max`.
+    /// The result for a key unless it is gone, and the number of records that it took.
     fn read(
         &self,
         keys: KeyReader<'_, '_>,
         key: &[u8],
-        bytes_max: usize,
+        limits: ResultLimits,
     ) -> Result<Option<(Vec<u8>, usize)>, Error>;
 
     /// Begins the reply for the results, which are sorted by key.
@@ -43,6 +42,15 @@ pub(crate) trait LabelQuery: Debug + Send + Sync {
         results: &[KeyResult],
         reply: &mut Reply<'_>,
     ) -> Box<dyn LabelReply>;
+}
+
+/// The limits on the result for one key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ResultLimits {
+    /// It may be cut off above this size.
+    pub(crate) bytes_max: usize,
+    /// The work on more records than this may be left to [`LabelReply::write_slice`].
+    pub(crate) inline_records: usize,
 }
 
 /// A key and its result.

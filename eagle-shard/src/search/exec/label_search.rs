@@ -19,7 +19,7 @@ use crate::{
     call::DbId,
     error::Error,
     keyspace::relations::{
-        labels::{KeyResult, LabelQuery, LabelReply},
+        labels::{KeyResult, LabelQuery, LabelReply, ResultLimits},
         links::{KeyReader, LinkScope},
     },
     search::error::SearchError,
@@ -50,6 +50,8 @@ pub struct LabelRequest {
     summaries: BytesByKey,
     /// It only asks for those summaries.
     wants_summaries: bool,
+    /// Its coordinator is in this process. That of an earlier release expects finished results.
+    is_local: bool,
 }
 
 impl LabelRequest {
@@ -59,7 +61,8 @@ impl LabelRequest {
         let relations = owner.and_then(|data_type| data_type.relations).ok_or(Error::Syntax);
         let query = relations.and_then(|relations| (relations.parse_query)(command.as_args()));
         let (query, command) = (query.map_err(search_error)?.into(), Arc::new(command));
-        Ok(Self { command, query, db, from, summaries: BTreeMap::new(), wants_summaries: false })
+        let (summaries, wants_summaries, is_local) = Default::default();
+        Ok(Self { command, query, db, from, summaries, wants_summaries, is_local })
     }
 
     /// Asks for a retry until the shard has indexed all keys.
@@ -95,6 +98,11 @@ impl LabelRequest {
         let (matches, mut next) =
             shard.relations.labels.find(stored_db, self.query.filter(), slice);
         let (mut results, mut records, mut bytes, mut first_left) = (Vec::new(), 0, 0, None);
+        let inline_records = match self.is_local && !shard.has_cold_data() {
+            true => shard.slice_limits.slice_entries.div_ceil(4),
+            false => usize::MAX,
+        };
+        let limits = ResultLimits { bytes_max: shard.search.memory.limit, inline_records };
         for key in matches.into_iter().filter(|key| !shard.is_foreign_key(key)) {
             let fetched = if is_planner { shard.log.fetched_bytes() as usize } else { 0 };
             if records >= SLICE_RECORDS || bytes.max(fetched) >= SLICE_BYTES {
@@ -103,7 +111,7 @@ impl LabelRequest {
             }
             let fetches = shard.has_cold_data().then_some(fetcher);
             let keys = KeyReader { shard, db, now, fetcher: fetches, scope: &mut scope };
-            let read = self.query.read(keys, key, shard.search.memory.limit);
+            let read = self.query.read(keys, key, limits);
             if let Ok(Some((result, count))) = &read {
                 (records, bytes) = (records + count, bytes + result.len());
             }
@@ -166,7 +174,10 @@ impl LabelSearch {
         targets: &SearchTargets,
     ) -> Result<Self, SearchError> {
         let command = [name.as_bytes()].into_iter().chain(args.from(1)).collect();
-        let first = LabelRequest::parse(command, targets.db, Vec::new())?;
+        let first = LabelRequest {
+            is_local: true,
+            ..LabelRequest::parse(command, targets.db, Vec::new())?
+        };
         let slices = targets.shards.iter().map(|shard| (*shard, first.clone())).collect();
         let (results, summaries, memory_bytes, has_asked_for_summaries) = Default::default();
         Ok(Self {

@@ -1,7 +1,8 @@
 //! The commands that select series by their labels. A shard's result for a series is its labels,
-//! if they are needed, and its rows. The client's core forms the groups.
+//! if they are needed, and its rows or [`windows`]. The client's core forms the groups.
 
 mod reply;
+mod windows;
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::{
     call::is_keyword,
     error::Error,
     keyspace::relations::{
-        labels::{KeyResult, LabelMatcher, LabelQuery, LabelReply},
+        labels::{KeyResult, LabelMatcher, LabelQuery, LabelReply, ResultLimits},
         links::KeyReader,
     },
     search::exec::encoding::WireWriter,
@@ -139,7 +140,7 @@ impl LabelQuery for SeriesQuery {
         &self,
         keys: KeyReader<'_, '_>,
         key: &[u8],
-        bytes_max: usize,
+        ResultLimits { bytes_max, inline_records }: ResultLimits,
     ) -> Result<Option<(Vec<u8>, usize)>, Error> {
         if !self.reads_values {
             return Ok(keys.find(keys.shard.key(key)).map(|_| (Vec::new(), 1)));
@@ -152,6 +153,14 @@ impl LabelQuery for SeriesQuery {
         let has_labels =
             self.has_all_labels || !self.selected_labels.is_empty() || self.grouping.is_some();
         result.text(if has_labels { series.get(LABELS) } else { &[] });
+        if let Some(range) = &self.range
+            && series.total > inline_records as u64
+            && range.is_divisible()
+            && series.chunks(range.bounds(), false).nth(inline_records).is_some()
+        {
+            windows::write(range, series, &mut result);
+            return Ok(Some((result.0, inline_records)));
+        }
         result.0.extend(match &self.range {
             Some(range) => range.run(&mut batch, bytes_max)?,
             None => last_row(&mut batch, self.is_latest)?,

@@ -154,8 +154,59 @@ impl RangeQuery {
         batch.get(FIRST)?;
         let latest = self.is_latest.then(|| batch.latest_bucket(FIRST)).flatten();
         let input = FilteredSeries { query: self, series: &batch[FIRST], latest };
-        let count = self.count.min(bytes_max / self.row_bytes() + 1);
-        let (mut from, mut to) = (self.from, self.to);
+        self.rows(&input, self.bounds(), self.count.min(bytes_max / self.row_bytes() + 1))
+    }
+
+    pub(super) fn bounds(&self) -> RangeInclusive<u64> {
+        self.from..=self.to
+    }
+
+    /// Whether each sample is a row. Then the range can be divided into [windows](Self::windows),
+    /// whose chunks take no more memory than their rows.
+    pub(super) fn is_divisible(&self) -> bool {
+        self.count == usize::MAX
+            && self.times.is_none()
+            && self.values.is_none()
+            && !self.is_latest
+            && self.aggregators.is_empty()
+    }
+
+    /// Divides the range into parts of so many chunks, in the order of the rows.
+    pub(super) fn windows(
+        &self,
+        series: &TimeSeries<'_>,
+        chunks: usize,
+    ) -> Vec<RangeInclusive<u64>> {
+        let (mut windows, mut from) = (Vec::new(), self.from);
+        for start in series.chunks(self.bounds(), false).step_by(chunks) {
+            if start > from {
+                windows.push(std::mem::replace(&mut from, start)..=start - 1);
+            }
+        }
+        windows.push(from..=self.to);
+        if self.is_reverse {
+            windows.reverse();
+        }
+        windows
+    }
+
+    /// The rows of a window.
+    pub(super) fn run_window(
+        &self,
+        series: &TimeSeries<'_>,
+        window: RangeInclusive<u64>,
+    ) -> Vec<u8> {
+        let input = FilteredSeries { query: self, series, latest: None };
+        self.rows(&input, window, usize::MAX).expect("only empty buckets have a limit")
+    }
+
+    fn rows(
+        &self,
+        input: &FilteredSeries<'_>,
+        range: RangeInclusive<u64>,
+        count: usize,
+    ) -> Result<Vec<u8>, Error> {
+        let (mut from, mut to) = range.into_inner();
         let mut rows = WireWriter(Vec::with_capacity(16 * self.row_bytes()));
         if self.aggregators.is_empty() {
             let samples = input.samples(from..=to, self.is_reverse).take(count);

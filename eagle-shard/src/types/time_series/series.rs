@@ -159,6 +159,24 @@ impl<'a> TimeSeries<'a> {
         wire.0
     }
 
+    /// Writes a copy with only the chunks that may have samples of a range.
+    pub(super) fn write_copy(&self, range: RangeInclusive<u64>, wire: &mut WireWriter) {
+        wire.text(&self.encode_settings()).text(&self.encode_head());
+        for position in self.chunks(range, false).chain([BODY]) {
+            wire.number(position).text(self.get(position));
+        }
+    }
+
+    /// Reads the result of [`Self::write_copy`].
+    pub(super) fn parse_copy(copy: &[u8]) -> Option<Self> {
+        let mut wire = WireReader(copy);
+        let mut series = Self::parse(None, wire.text()?, wire.text()?)?;
+        while let Some(position) = wire.number() {
+            series.set(position, wire.text()?.to_vec());
+        }
+        Some(series)
+    }
+
     /// Takes the changed elements.
     pub(super) fn take_writes(&mut self, mut emit: impl FnMut(ElementWrite)) {
         if self.has_new_settings {

@@ -18,6 +18,7 @@ use super::{
         read::{begin_entry, begin_named, write_labels, write_row},
     },
     SeriesQuery,
+    windows::WindowReader,
 };
 use crate::{
     keyspace::relations::labels::{KeyResult, LabelReply, label_pairs},
@@ -34,6 +35,7 @@ const DISCARDED_BYTES_MIN: usize = 64 << 10;
 #[derive(Debug)]
 pub(super) struct SeriesReply {
     query: Arc<SeriesQuery>,
+    windows: WindowReader,
     /// The number of the next result, without `GROUPBY`.
     next: usize,
     /// With it, the label value of each further group, and the numbers of its results.
@@ -54,6 +56,11 @@ impl LabelReply for SeriesReply {
         reply: &mut Reply<'_>,
     ) -> bool {
         let (query, end, mut merged) = (Arc::clone(&self.query), reply.out.len() + SLICE_BYTES, 0);
+        if let Some(range) = &query.range
+            && self.windows.advance(range, results, memory_bytes)
+        {
+            return false;
+        }
         while reply.out.len() + merged < end {
             match (&query.range, &query.grouping) {
                 (Some(range), Some((_, reducer))) if !self.heads.is_empty() => {
@@ -105,7 +112,8 @@ impl SeriesReply {
             reply.set(results.len());
         }
         let groups = groups.into_iter().map(|(value, members)| (value.to_vec(), members)).collect();
-        Self { query, next: 0, groups, heads: BinaryHeap::new(), rows: Vec::new(), at: 0 }
+        let (windows, heads, rows) = Default::default();
+        Self { query, windows, next: 0, groups, heads, rows, at: 0 }
     }
 
     fn begin_series(&mut self, (key, result): &mut KeyResult, reply: &mut Reply<'_>) {
@@ -209,7 +217,7 @@ impl SeriesQuery {
 }
 
 /// The labels and the rows of a result.
-fn split_result(result: &[u8]) -> (&[u8], &[u8]) {
+pub(super) fn split_result(result: &[u8]) -> (&[u8], &[u8]) {
     let mut wire = WireReader(result);
     (wire.text().unwrap_or_default(), wire.0)
 }
