@@ -385,16 +385,16 @@ tests:
   - name: EagleLogNearlyFull
     interval: 1m
     input_series:
-      - series: 'eagle_log_live_bytes{shard="0",instance="a:9121"}'
+      - series: 'eagle_log_data_bytes{shard="0",instance="a:9121"}'
         values: '90x40'
       - series: 'eagle_log_max_bytes{shard="0",instance="a:9121"}'
         values: '100x40'
       # One shard has all data, and may also use the space of the other.
-      - series: 'eagle_log_live_bytes{shard="0",instance="b:9121"}'
+      - series: 'eagle_log_data_bytes{shard="0",instance="b:9121"}'
         values: '80x40'
       - series: 'eagle_log_max_bytes{shard="0",instance="b:9121"}'
         values: '90x40'
-      - series: 'eagle_log_live_bytes{shard="1",instance="b:9121"}'
+      - series: 'eagle_log_data_bytes{shard="1",instance="b:9121"}'
         values: '0x40'
       - series: 'eagle_log_max_bytes{shard="1",instance="b:9121"}'
         values: '10x40'

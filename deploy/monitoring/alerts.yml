@@ -145,7 +145,7 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of maxmemory"
           action: "Beyond it writes are refused: raise it, delete keys, or set a maxmemory-policy that evicts."
       - alert: EagleLogNearlyFull
-        expr: sum without (shard) (eagle_log_live_bytes) / (sum without (shard) (eagle_log_max_bytes) > 0) > 0.85
+        expr: sum without (shard) (eagle_log_data_bytes) / (sum without (shard) (eagle_log_max_bytes) > 0) > 0.85
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -185,6 +185,8 @@ pub struct ShardUsage {
     pub log_free_bytes: u64,
     /// Live records, in bytes.
     pub log_live_bytes: u64,
+    /// What counts towards `pool-size-max`: those, and the unusable ends of extents.
+    pub log_data_bytes: u64,
     /// Dead records, in bytes.
     pub log_dead_bytes: u64,
     /// The limit on `log_bytes`.
@@ -546,6 +548,7 @@ impl Shard {
     /// Changes nothing. Leave some tens of nanoseconds between the stages.
     #[inline]
     pub fn prefetch_bucket(&self, db: DbId, hashed: HashedKey) -> LookupHint {
+        self.change_counter.prefetch(hashed.hash.raw());
         self.databases[usize::from(db.0)].key_index.locate(hashed)
     }
 
@@ -623,6 +626,7 @@ impl Shard {
             log_bytes: log.bytes,
             log_free_bytes: log.extents_free_resident as u64 * self.config.extent_size as u64,
             log_live_bytes: log.bytes_live,
+            log_data_bytes: self.log.data_bytes(),
             log_dead_bytes: log.bytes_dead,
             log_bytes_max: self.log_bytes_max(),
         }

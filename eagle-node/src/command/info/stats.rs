@@ -177,6 +177,8 @@ stat_table! {
     LOG_LIVE_BYTES = stat(|s| s.usage.log_live_bytes).info("log_live_bytes")
         .health(&["pool.log_live_bytes"]).core_health("log_live_bytes")
         .shard_gauge("eagle_log_live_bytes", "Bytes of live records.");
+    LOG_DATA_BYTES = stat(|s| s.usage.log_data_bytes).info("log_data_bytes")
+        .shard_gauge("eagle_log_data_bytes", "Bytes that count towards pool-size-max.");
     LOG_DEAD_BYTES = stat(|s| s.usage.log_dead_bytes).info("log_dead_bytes")
         .health(&["pool.log_dead_bytes"]).core_health("log_dead_bytes")
         .shard_gauge("eagle_log_dead_bytes", "Bytes of dead records, which compaction will free.");

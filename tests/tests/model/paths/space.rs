@@ -208,6 +208,8 @@ fn fill_and_empty(seed: u64, pool_size_max: u64) {
     node.fill(&tag);
     let peak = node.live_bytes();
     assert!(peak > LIMIT / 2 && peak > pool_size_max / 10 * 9, "{}: {peak} bytes fit", node.case);
+    let counted = node.sim.cores.iter().map(|core| core.shard().usage().log_data_bytes);
+    assert!(counted.sum::<u64>() >= pool_size_max / 100 * 98, "{}: the metric is low", node.case);
     for _ in 0..rounds(60, 300) {
         node.write_any(&mut sampler, &tag);
         if pool_size_max == 0 {
