@@ -176,7 +176,7 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if parsed.access_info.is_none() && rdb::is_document(call.arg(3)?) {
         shard.offload_if_long_text(call.arg(3)?, false)?;
     } else {
-        shard.offload_if_long(call.spec, call.arg(3)?.len() * byte_ns)?;
+        shard.offload_if_long(call.arg(3)?.len() * byte_ns)?;
     }
     let value = rdb::load(call.arg(3)?).map_err(|error| match error {
         PayloadError::Checksum => Error::Message("ERR DUMP payload version or checksum are wrong"),

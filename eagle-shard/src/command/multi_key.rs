@@ -30,7 +30,7 @@ use crate::{
 pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "mget",
-        work: WorkBound::StringCursor,
+        work: WorkBound::StringCursor(|_| true),
         traits: CommandTraits::READS_SOURCES,
         syntax: "key...",
         arity: -2,

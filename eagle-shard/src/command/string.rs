@@ -48,7 +48,10 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "set",
-        work: WorkBound::Arguments,
+        work: WorkBound::StringCursor(|args| {
+            SetOptions::parse(OptionParser::new(args, 3))
+                .is_ok_and(|it| it.get && !matches!(it.condition, SetCondition::If(_)))
+        }),
         repl_effect: ReplEffect::SetStrings,
         variable_flags: Some(access::set_key_flags),
         syntax: "key value [condition@2.6.12: NX | XX | IFEQ@8.4.0 ifeq-value | IFNE@8.4.0 \
@@ -77,7 +80,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getset",
-        work: WorkBound::StringCursor,
+        work: WorkBound::StringCursor(|_| true),
         repl_effect: ReplEffect::SetStrings,
         syntax: "key value",
         arity: 3,
@@ -150,7 +153,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getdel",
-        work: WorkBound::StringCursor,
+        work: WorkBound::StringCursor(|_| true),
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key",
         arity: 2,
@@ -165,7 +168,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "getex",
-        work: WorkBound::StringCursor,
+        work: WorkBound::StringCursor(|_| true),
         repl_effect: ReplEffect::ExpiryOrDelete,
         syntax: "key [expiration: EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
                  unix-time-milliseconds | PERSIST]",

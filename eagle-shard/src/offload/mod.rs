@@ -128,7 +128,7 @@ impl Shard {
             WorkBound::ReadCursor(_) if matches!(spec.group, CommandGroup::String) => {
                 self.has_large_strings()
             }
-            WorkBound::StringCursor => {
+            WorkBound::StringCursor(_) => {
                 self.large_strings.len_max() > self.slice_limits.string_bytes
             }
             // A pop or a random pick without a count.
@@ -145,16 +145,22 @@ impl Shard {
         }
     }
 
-    /// Whether the current command may become a [`SlicedCommand`]. A replayed write would only
-    /// delay its stream, and only a handler knows what to do with a damaged key.
-    fn may_slice(&self, spec: &CommandSpec) -> bool {
-        let is_replayed_write = self.exec_options.ignores_limits && spec.writes();
-        self.exec_options.may_offload && !is_replayed_write && !self.log.has_damage()
+    /// Whether the current command may become a [`SlicedCommand`]. Only a handler knows what to do
+    /// with a damaged key. The arguments lack most of a string that was streamed into the log.
+    fn may_offload(&self) -> bool {
+        self.exec_options.may_offload && !self.log.has_damage() && !self.has_incoming_string()
     }
 
-    /// Fails with an offload request if a handler expects to take long. It must not read a value.
-    pub(crate) fn offload_if_long(&mut self, spec: &CommandSpec, ns: usize) -> Result<(), Error> {
-        let is_long = ns > self.slice_limits.inline_ns && self.may_slice(spec);
+    /// The same because of its values. A replayed write would only delay its stream.
+    fn may_slice(&self, spec: &CommandSpec) -> bool {
+        self.may_offload() && !(self.exec_options.ignores_limits && spec.writes())
+    }
+
+    /// Fails with an offload request if a handler expects its arguments to take long. It must not
+    /// read a value. This also applies to a replayed write: a slot migration sends some types in
+    /// one piece, and its target serves clients meanwhile.
+    pub(crate) fn offload_if_long(&mut self, ns: usize) -> Result<(), Error> {
+        let is_long = ns > self.slice_limits.inline_ns && self.may_offload();
         if is_long { Err(self.request_slices()) } else { Ok(()) }
     }
 
@@ -217,8 +223,8 @@ impl Shard {
             WorkBound::ReadCursor(planner) => {
                 self.plan_cursor(call, planner).is_some_and(|plan| plan.is_long(&self.slice_limits))
             }
-            WorkBound::StringCursor => {
-                strings::StringCopies::plan(self, call, usize::MAX).is_some()
+            WorkBound::StringCursor(applies) => {
+                applies(call.args) && strings::StringCopies::plan(self, call, usize::MAX).is_some()
             }
             WorkBound::RemovalCursor(planner) => {
                 self.plan_cursor(call, planner).flatten().is_some()

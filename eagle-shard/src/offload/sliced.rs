@@ -149,7 +149,7 @@ impl SlicedRequest {
             WorkBound::ReadCursor(planner) => {
                 shard.plan_cursor(&call, planner).map(SliceStage::Reading)
             }
-            WorkBound::StringCursor => {
+            WorkBound::StringCursor(_) => {
                 StringCopies::plan(shard, &call, self.reply_limit).map(SliceStage::CopyingStrings)
             }
             WorkBound::RemovalCursor(planner) => {

@@ -3,6 +3,8 @@
 //! The functions stand next to their handlers, as planners do. After an error in one of them the
 //! handler runs in one piece, and reports that error.
 
+use eagle_resp::Args;
+
 use crate::{
     call::Call,
     error::Error,
@@ -22,8 +24,9 @@ pub enum WorkBound {
     Arguments,
     /// A long reply is written in slices.
     ReadCursor(WorkPlanner<ReadPlan>),
-    /// The long strings that it returns are copied in slices, and then its handler runs.
-    StringCursor,
+    /// The long strings that it returns are copied in slices, and then its handler runs. The
+    /// function says whether a request returns its strings, and reads them for nothing else.
+    StringCursor(fn(Args<'_>) -> bool),
     /// Many entries are removed in slices. The plan is `None` for few.
     RemovalCursor(WorkPlanner<Option<RemovalPlan>>),
     /// It runs on another thread, with copies of its values, if the estimate is long.
@@ -40,6 +43,6 @@ impl WorkBound {
     /// Whether a long command works on its value in place, without a copy or a thread.
     #[must_use]
     pub const fn is_cursor(self) -> bool {
-        matches!(self, Self::ReadCursor(_) | Self::StringCursor | Self::RemovalCursor(_))
+        matches!(self, Self::ReadCursor(_) | Self::StringCursor(_) | Self::RemovalCursor(_))
     }
 }

@@ -238,7 +238,7 @@ impl Core {
             return DispatchFlow::Next;
         }
         if owner != self.id {
-            if !self.has_credit(owner, session) {
+            if !self.has_credit_for(owner, session, context.args.len()) {
                 return DispatchFlow::Wait;
             }
             if hold::pipeline::run(self, session, &context, owner) {

@@ -92,8 +92,9 @@ impl Core {
         if work.started_us.is_none() {
             work.started_us = Some(now.mono_us);
             // The commands before it in the queue may have used up the memory.
-            if let Err(line) =
-                self.engine.admit_command(meta.spec.flags, meta.source, RequestScope::Command)
+            if !meta.source.is_replayed()
+                && let Err(line) =
+                    self.engine.admit_command(meta.spec.flags, meta.source, RequestScope::Command)
             {
                 work.command.fail(Error::Message(line));
             }

@@ -22,6 +22,11 @@ use crate::{
 /// Ordinary commands send no more requests to a core once this many bytes are in flight. A single
 /// larger command is still sent.
 pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+/// The same for the arguments of requests that each have more than [`MANY_ARGS`], and only for
+/// further such requests. A shard serves them in order, at up to 2 us for each argument, so other
+/// requests wait for some milliseconds at most.
+const IN_FLIGHT_ARGS_MAX: usize = 4096;
+pub(crate) const MANY_ARGS: usize = 64;
 
 /// A core's side of its link to another core.
 #[derive(Debug)]
@@ -32,6 +37,8 @@ pub(crate) struct PeerLink {
     pub outstanding: u32,
     /// Bytes of their arguments.
     pub outstanding_bytes: usize,
+    /// Those with more than [`MANY_ARGS`], and how many they have.
+    pub outstanding_args: Vec<(RequestId, usize)>,
     /// Connections that wait for credit: until fewer requests are in flight.
     pub credit_waiters: VecDeque<ConnId>,
     /// The unlock requests that this core has sent to the other, and has served for it. Comparing
@@ -116,6 +123,7 @@ impl PeerLink {
             outbox: PeerOutbox::new(message_bytes_max),
             outstanding: 0,
             outstanding_bytes: 0,
+            outstanding_args: Vec::new(),
             credit_waiters: VecDeque::new(),
             unlocks_sent: UnlockCounts::default(),
             unlocks_served: UnlockCounts::default(),
@@ -128,11 +136,17 @@ impl PeerLink {
         self.outstanding < credit && self.outstanding_bytes < IN_FLIGHT_BYTES_MAX
     }
 
+    /// The same for a request with more than [`MANY_ARGS`].
+    pub(crate) fn has_credit_for_args(&self) -> bool {
+        self.outstanding_args.iter().map(|(_, args)| args).sum::<usize>() < IN_FLIGHT_ARGS_MAX
+    }
+
     /// Counts the response to a request.
     #[inline]
     pub(crate) fn return_credit(&mut self, response: &PeerResponse) {
         self.outstanding -= u32::from(!response.is_after_offload);
         self.outstanding_bytes -= response.request_bytes;
+        self.outstanding_args.retain(|(id, _)| *id != response.request_id);
     }
 
     /// Counts a request of this size that will get a response.

@@ -6,10 +6,10 @@
 //! **Credit.** A request of an ordinary command takes one of the sender's credits for that core,
 //! and the response returns it. Without credit, only that connection stops before the command. A
 //! transaction needs no credit, because the requests that used it up may be waiting for the
-//! transaction's locks. So the requests in flight between two cores are bounded in number and
-//! bytes, and no core ever blocks. If the *ring*, the queue to the other core, is full, the message
-//! stays in the outbox until the next turn. A core's requests to itself are bounded likewise,
-//! because they may wait for locks.
+//! transaction's locks. So the requests in flight between two cores are bounded in number,
+//! bytes and arguments, and no core ever blocks. If the *ring*, the queue to the other core, is
+//! full, the message stays in the outbox until the next turn. A core's requests to itself are
+//! bounded likewise, because they may wait for locks.
 
 use std::sync::LazyLock;
 
@@ -23,7 +23,7 @@ use crate::{
         event::CoreActions,
         order,
         rpc::{
-            link::IN_FLIGHT_BYTES_MAX,
+            link::{IN_FLIGHT_BYTES_MAX, MANY_ARGS},
             message::{PeerMessage, PeerResponse, RequestOutcome},
         },
     },
@@ -63,6 +63,16 @@ impl Core {
     /// Whether a session's ordinary command may send a request to `to`. If not, the session stops
     /// until credit returns.
     pub(crate) fn has_credit(&mut self, to: CoreId, session: &mut Session) -> bool {
+        self.has_credit_for(to, session, 0)
+    }
+
+    /// The same for a request with so many arguments.
+    pub(crate) fn has_credit_for(
+        &mut self,
+        to: CoreId,
+        session: &mut Session,
+        args: usize,
+    ) -> bool {
         if session.keys_are_locked() {
             // The requests that used up the credit may be waiting for its keys.
             return true;
@@ -70,7 +80,9 @@ impl Core {
         let link = &mut self.peers.links[to.index()];
         // Unlock requests have no response, so the size of the outbox bounds them.
         let has_capacity = to == self.id || link.outbox.request_bytes() < IN_FLIGHT_BYTES_MAX;
-        let is_allowed = has_capacity && link.has_credit(self.peers.credit);
+        let is_allowed = has_capacity
+            && link.has_credit(self.peers.credit)
+            && (args <= MANY_ARGS || link.has_credit_for_args());
         if !is_allowed {
             link.credit_waiters.push_back(session.conn);
             session.stop_reason = StopReason::AwaitsCredit;
@@ -94,6 +106,9 @@ impl Core {
         let link = &mut self.peers.links[to.index()];
         if kind.has_response() {
             link.expect_response(context.args.bytes_len());
+            if context.args.len() > MANY_ARGS && kind == RequestKind::Run {
+                link.outstanding_args.push((request_id, context.args.len()));
+            }
         }
         link.outbox.add_request(request_id, conn, kind, context);
     }

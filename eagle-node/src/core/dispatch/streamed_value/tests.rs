@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use eagle_shard::spec::{CommandTraits, WorkBound};
+use eagle_shard::offload::SliceLimits;
 
 use crate::{
     config::Config,
@@ -288,8 +288,12 @@ fn a_client_that_sends_all_before_it_reads_does_not_wait_for_its_socket() {
 #[test]
 fn a_command_with_a_streamed_value_runs_in_one_piece() {
     // Its arguments have only the first chunk, and the others are dropped after the first turn.
-    let specs = crate::table::all_rows().map(|row| row.spec);
-    for spec in specs.filter(|spec| spec.traits.contains(CommandTraits::STORES_LAST_ARG)) {
-        assert!(matches!(spec.work, WorkBound::Arguments), "{}", spec.name);
-    }
+    let (mut fixture, [old, new]) = (StreamingFixture::new(1), [1, 2].map(|it| vec![it; 500_000]));
+    fixture.core.shard_mut().slice_limits = SliceLimits::divided_by(4096);
+    fixture.round_trip(&encode(&[b"SET", b"key", &old]));
+    fixture.core.set_socket_io(Some(Box::new(fixture.socket.clone())));
+    fixture.socket.0.lock().unwrap().pending.extend(encode(&[b"SET", b"key", &new, b"GET"]));
+    (0..10_000).for_each(|_| fixture.receive());
+    let expected = [b"$500000\r\n", &old[..], b"\r\n:500000\r\n"].concat();
+    assert!(fixture.round_trip(b"STRLEN key\r\n") == expected);
 }

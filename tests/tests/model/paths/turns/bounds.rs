@@ -21,7 +21,7 @@ use crate::paths::{
     SHARDS,
     commands::{CommandSampler, DrawnCommand, data_specs, shard_tags},
     compare::show,
-    node::{SimClient, call, encode_all, sim_params},
+    node::{SimClient, call, encode_all, receive, sim_params},
     words,
 };
 
@@ -179,6 +179,25 @@ fn a_connection_follows_a_huge_payload() {
         assert!(!has_error(&call(&mut sim, client, &[command.args])[0]));
         assert_eq!(sim.move_count(), shard as u64);
     }
+}
+
+#[test]
+fn a_shard_gets_few_requests_with_many_arguments_at_a_time() {
+    // It serves them in order, so other requests from that core would wait for all. Here the shard
+    // serves none, because a sliced write has locked their key.
+    let MeasuredNode { mut sim, client, .. } = MeasuredNode::new();
+    sim.force_path(ExecutionPath::Messages);
+    let (key, writer) = (&shard_tags()[1], sim.connect(1));
+    call(&mut sim, writer, &create_large(CommandGroup::Set, key, 0, 4 * LEN));
+    set_limits(&mut sim, LOW_LIMITS);
+    sim.deliver_in_turn(writer, &encode_all(&[words(&format!("SPOP {key} {}", 3 * LEN))]));
+    let (add, sent) =
+        (create_large(CommandGroup::Set, key, 0, 1000).remove(0), sim.work().messages);
+    sim.deliver_in_turn(client, &encode_all(&vec![add; 30]));
+    sim.run_until(60, |_| false);
+    assert!(sim.connection(writer).received.is_empty());
+    assert_eq!(sim.work().messages - sent, 5);
+    receive(&mut sim, client, 30);
 }
 
 #[test]

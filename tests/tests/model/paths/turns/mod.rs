@@ -5,6 +5,7 @@ mod all_keys;
 mod bounds;
 mod interruptions;
 mod results;
+mod series;
 
 use eagle_resp::{OwnedArgs, RespValue};
 use eagle_shard::{
@@ -28,7 +29,7 @@ use super::{
 /// Commands that use most of a value. `A` and `B` are large values of the command's type, and `D`
 /// is a destination. `#n` is n tenths of their length.
 const LONG_COMMANDS: &str = "GET A;GETRANGE A 7 -9;SUBSTR A 0 -1;BITOP XOR D A B;BITOP NOT A A;\
-    GETDEL A;GETEX A EX 900;GETSET A new;MGET A D B A;\
+    GETDEL A;GETEX A EX 900;GETSET A new;SET A new GET EX 900;SET A new NX GET;MGET A D B A;\
     HGETALL A;HKEYS A;HVALS A;HRANDFIELD A #9 WITHVALUES;\
     LRANGE A 3 -2;LTRIM A #4 #5;LPOP A #9;RPOP A #20;SORT A DESC STORE D;SORT_RO A LIMIT 5 9;\
     SMEMBERS A;SPOP A #9;SRANDMEMBER A #9;SINTER A B;SINTERCARD 2 A B;SINTERSTORE D A B;\

@@ -27,7 +27,7 @@ fn sliced_commands_agree_with_those_in_one_piece() {
         matches!(
             work,
             WorkBound::ReadCursor(_)
-                | WorkBound::StringCursor
+                | WorkBound::StringCursor(_)
                 | WorkBound::RemovalCursor(_)
                 | WorkBound::Offload(_)
         )
