@@ -41,7 +41,7 @@ use crate::{
         },
     },
     origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
-    shared::{holds::sliced_writes::YIELDS_MAX, library_guard::LibraryGuard},
+    shared::holds::{pin_count::PinGuard, sliced_writes::YIELDS_MAX},
 };
 
 /// The progress of lock acquisition.
@@ -89,9 +89,9 @@ pub(crate) struct LockedKeys {
     refusal: Option<WriteRefusal>,
     pub(crate) script_refusal: Option<WriteRefusal>,
     /// The function libraries change under these locks.
-    pub(crate) library_change: Option<LibraryGuard>,
+    pub(crate) library_change: Option<PinGuard>,
     /// They must not change until the keys are locked.
-    pub(crate) library_pin: Option<LibraryGuard>,
+    pub(crate) library_pin: Option<PinGuard>,
 }
 
 impl LockedKeys {

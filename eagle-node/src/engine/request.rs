@@ -17,7 +17,7 @@ use crate::{
     engine::durability::commit_gate::DurabilityLevel,
     origin::{ConnId, PeerAddr, TurnTime},
     script::{ScriptFlags, ScriptJob},
-    shared::library_guard::LibraryGuard,
+    shared::holds::pin_count::PinGuard,
     table::CommandRow,
 };
 
@@ -472,8 +472,9 @@ pub struct ShippedTransaction {
     /// The client's command.
     pub(crate) row: &'static CommandRow,
     pub(crate) work: ShippedWork,
-    /// The client's user, and what identifies it in the slow log and the ACL log.
-    pub(crate) user: Arc<AclUser>,
+    /// The client's user, and what identifies it in the slow log and the ACL log. The outer
+    /// reference count belongs to the client's core, because all cores would write the inner one.
+    pub(crate) user: Arc<Arc<AclUser>>,
     pub(crate) client_id: u64,
     pub(crate) client_name: Vec<u8>,
     pub(crate) peer: PeerAddr,
@@ -485,7 +486,7 @@ pub(crate) enum ShippedWork {
     /// So many queued requests.
     Exec { count: usize },
     /// The pin keeps a function from being replaced before it starts.
-    Script { script: ResolvedScript, _library_pin: Option<LibraryGuard> },
+    Script { script: ResolvedScript, _library_pin: Option<PinGuard> },
 }
 
 /// The script that a command runs.

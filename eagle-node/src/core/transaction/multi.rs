@@ -64,7 +64,7 @@ use crate::{
         durability::commit_gate::DurablePosition, lifecycle::WriteRefusal, request::RequestMeta,
     },
     origin::{ConnId, TurnTime},
-    shared::library_guard::LibraryGuard,
+    shared::holds::pin_count::PinGuard,
     table::CommandRow,
 };
 
@@ -394,7 +394,7 @@ impl Core {
             && source == ScriptSource::Function
         {
             // A function that replaces it may write.
-            library_pin = self.shared.library_guards.try_pin();
+            library_pin = self.shared.library_guards.try_pin(self.id);
             transaction.contents.write_command = library_pin.is_none().then_some(DEL);
         }
         let plan = transaction.plan(self, session);
@@ -406,7 +406,7 @@ impl Core {
         &mut self,
         session: &mut Session,
         (row, mut transaction): (&'static CommandRow, Box<MultiState>),
-        (plan, library_pin): (&TransactionPlan, Option<LibraryGuard>),
+        (plan, library_pin): (&TransactionPlan, Option<PinGuard>),
         now: TurnTime,
     ) -> DispatchFlow {
         let keys = transaction.contents.keys.as_args();
@@ -414,7 +414,7 @@ impl Core {
         locks.library_pin = library_pin;
         locks.library_change = plan
             .needs(TransactionNeeds::LIBRARIES)
-            .then(|| self.shared.library_guards.announce_change());
+            .then(|| self.shared.library_guards.announce_change(self.id));
         self.metrics.stats.all_shards_locks += u64::from(
             plan.scope() == KeyScope::All && self.cores > 1 && !transaction.is_stream_batch(),
         );

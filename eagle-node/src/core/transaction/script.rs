@@ -332,7 +332,7 @@ impl Core {
         let mut path = choose_path(self, session, &plan);
         if let TransactionPath::Shipped(target) = path {
             let is_function = command.script.job.is_function();
-            let pin = is_function.then(|| self.shared.library_guards.try_pin()).flatten();
+            let pin = is_function.then(|| self.shared.library_guards.try_pin(self.id)).flatten();
             if is_function && pin.is_none() {
                 path = TransactionPath::Locks(None);
             } else if shipping::must_wait(self, session, target, now) {

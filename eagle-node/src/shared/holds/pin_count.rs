@@ -10,13 +10,19 @@ use crossbeam_utils::CachePadded;
 use crate::origin::CoreId;
 
 /// The count is divided among cache lines, so that few cores write to the same one.
-#[derive(Debug, Default)]
-pub(crate) struct PinCount([Arc<CachePadded<AtomicUsize>>; 32]);
+#[derive(Debug)]
+pub(crate) struct PinCount<const LINES: usize = 32>([Arc<CachePadded<AtomicUsize>>; LINES]);
 
-impl PinCount {
+impl<const LINES: usize> Default for PinCount<LINES> {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| Arc::default()))
+    }
+}
+
+impl<const LINES: usize> PinCount<LINES> {
     /// Takes a pin for a core.
     pub(crate) fn pin(&self, core: CoreId) -> PinGuard {
-        let count = &self.0[core.index() % self.0.len()];
+        let count = &self.0[core.index() % LINES];
         count.fetch_add(1, SeqCst);
         PinGuard(Arc::clone(count))
     }

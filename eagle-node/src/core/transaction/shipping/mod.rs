@@ -90,10 +90,12 @@ pub(super) fn send(
         write_estimate: plan.write_size_on(target),
         ..RequestMeta::plain(spec, session.db, session.protocol)
     };
+    let last_user = &mut home.ongoing.proxies.shipped_user;
+    last_user.take_if(|user| !Arc::ptr_eq(&**user, &session.user));
     let shipped = Some(Arc::new(ShippedTransaction {
         row,
         work,
-        user: session.user.clone(),
+        user: Arc::clone(last_user.get_or_insert_with(|| Arc::new(session.user.clone()))),
         client_id: session.id,
         client_name: session.identity.name.clone(),
         peer: session.peer.clone(),

@@ -5,9 +5,12 @@
 //! keys. Its proxy then stays in the session table, and the client's later requests to this shard
 //! wait until it has finished.
 
+use std::sync::Arc;
+
 use slab::Slab;
 
 use crate::{
+    acl::AclUser,
     config::SyncMode,
     core::{
         Core,
@@ -43,6 +46,8 @@ pub(crate) struct ProxyTable {
     has_deferred: bool,
     /// They can start in the next turn of the core's own thread.
     needs_turn: bool,
+    /// The user of the last transaction that this core has shipped.
+    pub(super) shipped_user: Option<Arc<Arc<AclUser>>>,
 }
 
 /// A request that a proxy serves.
@@ -153,7 +158,7 @@ fn take_proxy(
     proxy.lists.is_backlogged = false;
     proxy.peer.clone_from(&shipped.peer);
     proxy.identity.name.clone_from(&shipped.client_name);
-    if !proxy.is_authenticated() || !std::sync::Arc::ptr_eq(&proxy.user, &shipped.user) {
+    if !proxy.is_authenticated() || !Arc::ptr_eq(&proxy.user, &*shipped.user) {
         proxy.log_in(&shipped.user);
     }
     proxy.access.needs_checks |= home.slot_view.is_some();
