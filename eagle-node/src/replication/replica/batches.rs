@@ -54,8 +54,9 @@ const PARALLEL_BATCH_BYTES: usize = 768 << 10;
 const MULTI_KEY_COST: usize = 64;
 /// Fewer consecutive independent commands are not worth grouping by shard.
 const GROUPED_COMMANDS_MIN: usize = 64;
-/// A smaller batch keeps growing until the one before it has been applied.
-const PIPELINED_BYTES_MIN: usize = 16 << 10;
+/// Below its maximum size divided by this, a batch keeps growing until the one before it has been
+/// applied. One thread runs a small batch, in the time that many shards take for a large one.
+const PIPELINED_DIVISOR: usize = 4;
 /// A mark only knows of errors in its own batch and the one before it.
 const IN_FLIGHT_MAX: usize = 2;
 /// The position is saved again after this many bytes without a write, such as Pub/Sub messages.
@@ -488,7 +489,8 @@ impl StreamBatcher {
         while let Some(next) = self.waiting.front() {
             let is_recorded = self.mode.records_position && !next.traits.is_unrecordable;
             let changes_recording = is_recorded != self.recorded_offset.is_some();
-            let is_growing = self.waiting.len() == 1 && next.bytes.len() < PIPELINED_BYTES_MIN;
+            let is_growing = self.waiting.len() == 1
+                && next.bytes.len() < self.bytes_max(next) / PIPELINED_DIVISOR;
             if !self.in_flight.is_empty()
                 && (changes_recording || is_growing || self.in_flight.len() >= IN_FLIGHT_MAX)
             {
