@@ -176,7 +176,6 @@ pub(super) fn end_borrowed_turn(
     core.notify_auto_removals();
     core.commit_and_flush(now, actions);
     !core.has_work()
-        && !core.has_lingering_replies()
         && core.next_deadline_us().unwrap_or(u64::MAX) >= due_us.unwrap_or(u64::MAX)
         && !actions.need_own_thread()
 }

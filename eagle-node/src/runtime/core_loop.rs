@@ -408,6 +408,12 @@ impl CoreLoop {
             any = true;
             self.has_new_work |=
                 !matches!(completion, RingCompletion::Send { .. } | RingCompletion::Wakeup);
+            if matches!(
+                completion,
+                RingCompletion::Accept { .. } | RingCompletion::Receive { result: Ok(0), .. }
+            ) {
+                self.spin_policy.record_connection(now.mono_us);
+            }
             match completion {
                 RingCompletion::Receive { tag, result, input, more } => {
                     // A cluster primary only serves while its lease lasts.
@@ -614,7 +620,7 @@ impl CoreLoop {
             let _ =
                 self.publish_sender.as_ref().map(|publish_sender| publish_sender.send(commands));
         }
-        self.post_messages();
+        self.post_messages(now);
         let mut actions = mem::take(&mut self.actions);
         actions.move_in.drain(..).for_each(|(conn, socket)| self.move_in(conn, socket));
         actions.close.drain(..).for_each(|conn| self.connections.close(conn));
@@ -692,7 +698,7 @@ impl CoreLoop {
 
     /// Posts messages. Cheap ones for sleeping cores are served on this thread, while the other
     /// cores work.
-    fn post_messages(&mut self) {
+    fn post_messages(&mut self, now: TurnTime) {
         (self.is_peer_queue_full, self.has_responses_from_borrowed_core) = (false, false);
         if self.actions.messages.is_empty() {
             return;
@@ -706,21 +712,34 @@ impl CoreLoop {
             {
                 inline_messages.push((to, message));
             } else {
-                self.post_to(to, message);
+                self.post_to(to, message, now);
             }
         }
         self.mesh.wake_receivers();
-        for (to, message) in inline_messages.drain(..) {
-            match self.lender.borrow_and_serve(to, message, &mut self.mesh, &self.handles) {
-                Ok(()) => self.has_responses_from_borrowed_core = true,
-                Err(message) => self.post_to(to, message),
+        // A core that another thread has borrowed is likely to be free again after the others.
+        for _ in 0..2 {
+            mem::swap(&mut outgoing, &mut inline_messages);
+            for (to, message) in outgoing.drain(..) {
+                // Messages to one core stay in order.
+                let served = match inline_messages.iter().any(|(id, _)| *id == to) {
+                    true => Err(message),
+                    false => {
+                        self.lender.borrow_and_serve(to, message, &mut self.mesh, &self.handles)
+                    }
+                };
+                self.has_responses_from_borrowed_core |= served.is_ok();
+                inline_messages.extend(served.err().map(|message| (to, message)));
             }
         }
+        inline_messages.drain(..).for_each(|(to, message)| self.post_to(to, message, now));
         self.mesh.wake_receivers();
         (self.actions.messages, self.inline_messages) = (outgoing, inline_messages);
     }
 
-    fn post_to(&mut self, to: CoreId, message: Box<PeerMessage>) {
+    fn post_to(&mut self, to: CoreId, message: Box<PeerMessage>, now: TurnTime) {
+        if !message.requests.is_empty() && self.lender.cpus >= self.handles.cores {
+            self.spin_policy.record_request(now.mono_us);
+        }
         if let Err(message) = self.mesh.post(to, message) {
             self.is_peer_queue_full = true;
             self.core.requeue_message(to, message);

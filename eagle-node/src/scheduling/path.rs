@@ -8,7 +8,7 @@
 //! and a contended key would never return to holds. While all retry instead, the lock table drains.
 //! If it does not, the locks have another cause, and all cores queue for [`QUEUEING_US`].
 
-use super::load::{NodeLoad, PARALLEL_LOAD};
+use super::load::{BUSY_LOAD, NodeLoad, PARALLEL_LOAD};
 
 /// The maximum size of a direct transaction's requests. Larger ones are worth the messages, and
 /// must not stop several cores.
@@ -45,6 +45,8 @@ pub(crate) enum WorkKind {
 pub(crate) enum PreferredPath {
     /// Hold the cores until the turn ends.
     Hold,
+    /// Hold the core for this command, if it is free. Other threads can then use it too.
+    HoldOnce,
     /// Run all of it on the core of its keys.
     Ship,
     /// Send requests. A transaction locks its keys.
@@ -64,7 +66,12 @@ pub(crate) fn choose(load: &NodeLoad, work: WorkKind, is_contended: bool) -> Pre
             PreferredPath::Ship
         }
         _ if is_contended => PreferredPath::Messages,
-        WorkKind::Command if !load.serves_node => PreferredPath::Messages,
+        WorkKind::Command if load.serves_node => PreferredPath::Hold,
+        // A busy thread's messages have many requests each, and are cheaper.
+        WorkKind::Command if load.host.is_large() && load.own < BUSY_LOAD => {
+            PreferredPath::HoldOnce
+        }
+        WorkKind::Command => PreferredPath::Messages,
         // Several holders would wait for each other, even if each held a core for one command.
         WorkKind::MixedCommand if load.host.is_large() && others() >= PARALLEL_LOAD => {
             PreferredPath::Messages
@@ -93,8 +100,8 @@ mod tests {
     fn the_host_and_its_load_decide_on_a_path() {
         // Each row has the CPUs of four cores, their total load, and whether they are contended.
         for (cpus, total, is_contended, paths) in [
-            (4, 30, false, [Messages, Hold, Hold, Hold, Hold]),
-            (4, 200, false, [Messages, Messages, Ship, Hold, Hold]),
+            (4, 30, false, [HoldOnce, Hold, Hold, Hold, Hold]),
+            (4, 200, false, [HoldOnce, Messages, Ship, Hold, Hold]),
             (4, 400, true, [Messages, Messages, Ship, Messages, Hold]),
             (2, 100, false, [Hold; 5]),
         ] {
@@ -102,6 +109,8 @@ mod tests {
             load.update(30, total, || true);
             let kinds = [Command, MixedCommand, OneShard, Transaction, AnyKey];
             assert_eq!(kinds.map(|work| choose(&load, work, is_contended)), paths, "{total} %");
+            load.update(90, total, || true);
+            assert_eq!(choose(&load, Command, is_contended), Messages, "a busy thread");
         }
     }
 }

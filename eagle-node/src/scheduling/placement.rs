@@ -15,8 +15,8 @@
 //!
 //! A saturated thread *sheds* the connections that placement has brought or kept there, to threads
 //! that are less than half as busy; those that use single keys of many shards go to any thread that
-//! is not saturated. It keeps those whose requests may use any key, because these run one at a time
-//! wherever they are.
+//! is not saturated. If the kernel has put them there, they only go to a nearly idle one. It keeps
+//! those whose requests may use any key, because these run one at a time wherever they are.
 //!
 //! A connection does not flap: the thresholds for joining and shedding are far apart, and each
 //! move quadruples the time until the next.
@@ -203,7 +203,9 @@ impl ConnectionPlacement {
         }
         let is_saturated = |id| node.load(id) >= SATURATED_LOAD;
         let to = node.shed_candidate().filter(|to| is_saturated(home) && !is_saturated(*to))?;
-        (self.moves > 0).then_some(MoveDecision { to, is_shed: true })
+        // The kernel may have given one core several of a few busy connections.
+        (self.moves > 0 || node.load(to) < REJOIN_LOAD)
+            .then_some(MoveDecision { to, is_shed: true })
     }
 
     fn choose(&self, majority: RequestReach, node: &impl NodeView) -> Option<MoveDecision> {
@@ -302,12 +304,13 @@ mod tests {
     #[test]
     fn scattered_requests_gather_only_on_few_cpus_and_below_half_load() {
         // Two shards with a tenth of multi-shard requests are no majority. A saturated thread keeps
-        // a connection that has never moved.
+        // a connection that has never moved, unless another is nearly idle.
         let mut rng = fastrand::Rng::with_seed(1);
         let mut next = || if rng.u8(..10) == 0 { Several } else { Shard(CoreId(rng.u16(..2))) };
         assert_eq!(moves(&[0, 0], &mut next).first(), Some(&(60, 0)));
         assert_eq!(moves(&[50, 0], &mut next), []);
-        assert_eq!(moves(&[0, 100, 0, 0], &mut next), []);
+        assert_eq!(moves(&[0, 100, 0, 30], &mut next), []);
+        assert_eq!(moves(&[0, 100, 0, 0], &mut next).first(), Some(&(60, 3)));
     }
 
     #[test]

@@ -7,8 +7,10 @@
 //!
 //! Spinning only pays while the core has the CPU to itself. A busy process on the same CPU takes a
 //! time slice of several milliseconds on each `sched_yield`, whereas the scheduler runs a sleeper
-//! as soon as it wakes. So after a slow `sched_yield` the core sleeps instead of spinning, for a
-//! few seconds.
+//! as soon as it wakes. So after a slow `sched_yield` the core sleeps instead of spinning, for up to
+//! a few seconds.
+
+use std::ops::RangeInclusive;
 
 /// How long the loop spins for a commit (a write or sync of the log) to finish, in microseconds, if
 /// spinning is enabled.
@@ -16,8 +18,10 @@ pub(crate) const SPIN_COMMIT_US: u64 = 250;
 /// A `sched_yield` of at least this many microseconds means that a busy process had the CPU. It is
 /// less than a scheduler time slice, and more than a client needs to send its next request.
 const SLOW_YIELD_US: u64 = 500;
-/// How long a core does not spin after it has met a busy process, in microseconds.
-const SPIN_PAUSE_US: u64 = 5_000_000;
+/// How long a core does not spin after a slow yield, in microseconds. The pause grows by this
+/// factor while they recur, because a single one may be due to the kernel or a hypervisor.
+const SPIN_PAUSE_US: RangeInclusive<u64> = 20_000..=5_000_000;
+const PAUSE_FACTOR: u64 = 16;
 
 /// Decides whether a core should spin.
 #[derive(Debug, Default)]
@@ -28,6 +32,9 @@ pub(crate) struct SpinPolicy {
     is_worthwhile: bool,
     /// Until when the CPU counts as shared.
     paused_until_us: u64,
+    pause_us: u64,
+    /// When it last sent a request to a thread that has a CPU of its own.
+    request_us: u64,
 }
 
 impl SpinPolicy {
@@ -38,16 +45,32 @@ impl SpinPolicy {
         self.last_work_us = now_us;
     }
 
-    pub(crate) fn should_spin(&self, now_us: u64, spin_us: u64) -> bool {
-        self.is_worthwhile
-            && now_us.saturating_sub(self.last_work_us) < spin_us
+    /// Records that a client has connected or left. Such clients take far longer for their
+    /// connections than a wake-up does.
+    pub(crate) fn record_connection(&mut self, now_us: u64) {
+        self.paused_until_us = self.paused_until_us.max(now_us + SLOW_YIELD_US);
+    }
+
+    /// Records a request to a thread that has a CPU of its own, and so responds soon.
+    pub(crate) fn record_request(&mut self, now_us: u64) {
+        self.request_us = now_us;
+    }
+
+    /// `lingers`: replies are held back for a response, whose thread may need this CPU.
+    pub(crate) fn should_spin(&self, now_us: u64, spin_us: u64, lingers: bool) -> bool {
+        let is_recent = |us: u64| now_us.saturating_sub(us) < spin_us;
+        (self.is_worthwhile && !lingers && is_recent(self.last_work_us)
+            || is_recent(self.request_us))
             && now_us >= self.paused_until_us
     }
 
     /// Records how long a yield took.
     pub(crate) fn record_yield(&mut self, now_us: u64, took_us: u64) {
         if took_us >= SLOW_YIELD_US {
-            self.paused_until_us = now_us + SPIN_PAUSE_US;
+            let recurs = now_us < self.paused_until_us + self.pause_us;
+            self.pause_us = (u64::from(recurs) * PAUSE_FACTOR * self.pause_us)
+                .clamp(*SPIN_PAUSE_US.start(), *SPIN_PAUSE_US.end());
+            self.paused_until_us = now_us + self.pause_us;
         }
     }
 }
@@ -63,26 +86,46 @@ mod tests {
         // Not after a pause, not beyond the limit, and never when it is disabled.
         let mut policy = SpinPolicy::default();
         policy.record_work(1_000_000, SPIN_US);
-        assert!(!policy.should_spin(1_000_000, SPIN_US), "the first request after a pause");
+        assert!(!policy.should_spin(1_000_000, SPIN_US, false), "the first request after a pause");
         policy.record_work(1_000_050, SPIN_US);
-        assert!(policy.should_spin(1_000_149, SPIN_US) && !policy.should_spin(1_000_150, SPIN_US));
-        assert!(!policy.should_spin(1_000_060, 0), "spin-us 0");
+        assert!(
+            policy.should_spin(1_000_149, SPIN_US, false)
+                && !policy.should_spin(1_000_150, SPIN_US, false)
+        );
+        assert!(!policy.should_spin(1_000_060, 0, false), "spin-us 0");
     }
 
     #[test]
     fn a_core_that_shares_its_cpu_sleeps() {
-        // A client that responds in 90 us is not a busy process. One time slice of a busy process
-        // stops spinning for a few seconds.
+        // A client that responds in 90 us is not a busy process. One slow yield stops spinning
+        // briefly, and three in a row for seconds.
         let mut policy = SpinPolicy::default();
         let soon = |policy: &mut SpinPolicy, at_us: u64| {
             policy.record_work(at_us, SPIN_US);
             policy.record_work(at_us + 10, SPIN_US);
-            policy.should_spin(at_us + 20, SPIN_US)
+            policy.should_spin(at_us + 20, SPIN_US, false)
         };
         policy.record_yield(1_000, 90);
         assert!(soon(&mut policy, 1_000_000));
-        policy.record_yield(1_004_000, 3_000);
-        assert!(!soon(&mut policy, 1_010_000) && !soon(&mut policy, 4_000_000));
-        assert!(soon(&mut policy, 1_004_000 + SPIN_PAUSE_US));
+        let mut at_us = 1_004_000;
+        for pause_us in [20_000, 320_000, 5_000_000, 5_000_000] {
+            policy.record_yield(at_us, 3_000);
+            at_us += pause_us;
+            assert!(!soon(&mut policy, at_us - 100) && soon(&mut policy, at_us));
+        }
+        policy.record_connection(at_us);
+        assert!(!soon(&mut policy, at_us + 100) && soon(&mut policy, at_us + SLOW_YIELD_US));
+    }
+
+    #[test]
+    fn a_core_spins_for_a_response_from_another_cpu() {
+        // Without such a request, lingering replies make it sleep.
+        let mut policy = SpinPolicy::default();
+        (0..2).for_each(|_| policy.record_work(1_000, SPIN_US));
+        assert!(!policy.should_spin(1_000, SPIN_US, true));
+        policy.record_request(1_000);
+        assert!(
+            policy.should_spin(1_099, SPIN_US, true) && !policy.should_spin(1_100, SPIN_US, true)
+        );
     }
 }

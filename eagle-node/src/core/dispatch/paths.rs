@@ -62,7 +62,7 @@ impl ExecutionPath {
             Hold | HoldForStream if engine.storage_error().is_some() => "disk",
             Hold | HoldForStream if engine.stall_deadline_us().is_some() => "space",
             Lend if core.is_promotion_pending() => "cluster",
-            Lend if core.has_lingering_replies() || core.has_work() => "busy_cores",
+            Lend if core.has_work() => "busy_cores",
             StreamValue if engine.replication.is_on() => "replicas",
             StreamValue if !engine.locks.is_empty() => "locked_keys",
             StreamValue if tiering::is_active(core) => "cold_keys",

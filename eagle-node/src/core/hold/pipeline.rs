@@ -4,6 +4,7 @@
 //!   ([`crate::core::order`]).
 //! - While one thread is enough for a node with few CPUs, it runs all short commands of its
 //!   clients. That saves copying them, and a turn on each side.
+//! - On a large host, so does each thread that is less than half busy, one command at a time.
 //!
 //! On a held core a command is applied at once. It is no transaction: it runs as it would after a
 //! message, and is sent as one if it would have to wait there.
@@ -39,11 +40,16 @@ use crate::{
     shared::holds::CoreSet,
 };
 
+#[inline]
+fn preferred_path(home: &Core, role: PipelineRole) -> PreferredPath {
+    let work = if role == PipelineRole::Mixed { WorkKind::MixedCommand } else { WorkKind::Command };
+    path::choose(&home.hold.load, work, false)
+}
+
 /// Whether a command with this role tries to hold its core.
 #[inline]
 pub(crate) fn applies(home: &Core, role: PipelineRole) -> bool {
-    let work = if role == PipelineRole::Mixed { WorkKind::MixedCommand } else { WorkKind::Command };
-    path::choose(&home.hold.load, work, false) == PreferredPath::Hold
+    preferred_path(home, role) != PreferredPath::Messages
 }
 
 /// Acquires a core if it is idle. Never waits.
@@ -70,7 +76,8 @@ pub(crate) fn prefetch(
         request.spec().is_some_and(|spec| matches!(spec.run, CommandRunner::Shard(_)))
     };
     for &DecodedRequest { key, owner, role, .. } in batch.iter().filter(is_data) {
-        if let Some(key) = key.filter(|_| applies(home, role) && owner != home.id) {
+        let keeps_core = preferred_path(home, role) == PreferredPath::Hold;
+        if let Some(key) = key.filter(|_| keeps_core && owner != home.id) {
             if !try_hold(home, owner, now) {
                 break;
             }
@@ -129,9 +136,21 @@ pub(crate) fn run(
     context: &RequestContext<'_>,
     to: CoreId,
 ) -> bool {
-    if !is_ready(home, session, context, to) {
-        return false;
+    let was_holding = home.hold.is_holding();
+    let has_run = is_ready(home, session, context, to) && execute(home, session, context, to);
+    if !was_holding && preferred_path(home, context.meta.role) == PreferredPath::HoldOnce {
+        super::release(home, context.now);
     }
+    has_run
+}
+
+#[inline]
+fn execute(
+    home: &mut Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+    to: CoreId,
+) -> bool {
     let (from, conn, mut reply) = (home.id, session.conn, std::mem::take(&mut home.reply_scratch));
     reply.clear();
     let core = core_at(home, to);

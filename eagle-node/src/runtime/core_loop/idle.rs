@@ -36,9 +36,11 @@ impl CoreLoop {
             self.sleep(PEER_QUEUE_FULL_SLEEP);
         } else if work_left {
             self.offer_while((false, CoreSet::default()), Ring::submit);
-        } else if !self.core.has_lingering_replies()
-            && self.spin_policy.should_spin(now.mono_us, self.spin_us())
-        {
+        } else if self.spin_policy.should_spin(
+            now.mono_us,
+            self.spin_us(),
+            self.core.has_lingering_replies(),
+        ) {
             let ended_us = self.spin();
             if !worked {
                 self.load.idle_spin_us += ended_us.saturating_sub(now.mono_us);
