@@ -33,6 +33,8 @@ pub(crate) struct SpinPolicy {
     /// Until when the CPU counts as shared.
     paused_until_us: u64,
     pause_us: u64,
+    /// Until when clients count as busy with their connections.
+    connecting_until_us: u64,
     /// When it last sent a request to a thread that has a CPU of its own.
     request_us: u64,
 }
@@ -48,7 +50,7 @@ impl SpinPolicy {
     /// Records that a client has connected or left. Such clients take far longer for their
     /// connections than a wake-up does.
     pub(crate) fn record_connection(&mut self, now_us: u64) {
-        self.paused_until_us = self.paused_until_us.max(now_us + SLOW_YIELD_US);
+        self.connecting_until_us = now_us + SLOW_YIELD_US;
     }
 
     /// Records a request to a thread that has a CPU of its own, and so responds soon.
@@ -61,7 +63,7 @@ impl SpinPolicy {
         let is_recent = |us: u64| now_us.saturating_sub(us) < spin_us;
         (self.is_worthwhile && !lingers && is_recent(self.last_work_us)
             || is_recent(self.request_us))
-            && now_us >= self.paused_until_us
+            && now_us >= self.paused_until_us.max(self.connecting_until_us)
     }
 
     /// Records how long a yield took.

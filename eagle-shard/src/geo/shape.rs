@@ -57,7 +57,7 @@ pub(crate) fn distance_m(a: GeoPoint, b: GeoPoint) -> f64 {
     let (from, to) = (a[1].to_radians(), b[1].to_radians());
     let half_north = ((to - from) / 2.0).sin();
     let chord = half_north * half_north + from.cos() * to.cos() * half_east * half_east;
-    2.0 * RADIUS_M * chord.sqrt().asin()
+    2.0 * RADIUS_M * chord.sqrt().min(1.0).asin()
 }
 
 /// Whether a polygon contains a point: a ray from the point to the east crosses an odd number of
