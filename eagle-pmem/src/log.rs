@@ -678,8 +678,10 @@ pub fn prefetch_slice<T>(slice: &[T]) {
     (0..size_of_val(slice)).step_by(64).for_each(|at| prefetch_line(start.wrapping_add(at)));
 }
 
+/// Prefetches the cache line at any address into all cache levels.
 #[inline(always)]
-fn prefetch_line(line: *const u8) {
+#[allow(clippy::not_unsafe_ptr_arg_deref, reason = "a prefetch does not dereference")]
+pub fn prefetch_line(line: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};

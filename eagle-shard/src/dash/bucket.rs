@@ -22,7 +22,7 @@
 //! displaced from here. *stashed* counts this home's entries in the segment's stash, and saturates
 //! at 7. If both are zero, a lookup ends in its home bucket.
 //!
-//! All fingerprints are compared at once with SSE2, which every x86-64 has. Other targets use a
+//! All fingerprints are compared at once with SSE2 on x86-64 and NEON on arm64. Other CPUs use a
 //! scalar version, and a test checks that the two agree. Buckets have the same layout in a
 //! checkpoint as in memory, so they are served from the mapping until their segment changes. This
 //! is the only file of the crate with `unsafe` code.
@@ -220,7 +220,9 @@ impl Bucket {
     fn matching(&self, fingerprint: u8) -> u32 {
         #[cfg(target_arch = "x86_64")]
         return self.matching_sse2(fingerprint);
-        #[cfg(not(target_arch = "x86_64"))]
+        #[cfg(target_arch = "aarch64")]
+        return self.matching_neon(fingerprint);
+        #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
         return self.matching_scalar(fingerprint);
     }
 
@@ -243,7 +245,31 @@ impl Bucket {
         mask & ENTRY_MASK
     }
 
-    #[cfg(any(test, not(target_arch = "x86_64")))]
+    /// NEON cannot gather one bit of each byte. So each match keeps the bit of its position, and
+    /// three pairwise additions sum each eight bytes into one.
+    #[cfg(target_arch = "aarch64")]
+    #[inline]
+    fn matching_neon(&self, fingerprint: u8) -> u32 {
+        use std::arch::aarch64::{
+            vandq_u8, vceqq_u8, vdupq_n_u8, vdupq_n_u64, vgetq_lane_u32, vld1q_u8, vpaddq_u8,
+            vreinterpretq_u8_u64, vreinterpretq_u32_u8,
+        };
+        let bytes = std::ptr::from_ref(self).cast::<u8>();
+        // SAFETY: fingerprints and meta fill the first 32 bytes of a bucket without padding
+        // (asserted above), so both loads read initialised bytes. NEON is part of arm64.
+        let mask = unsafe {
+            let wanted = vdupq_n_u8(fingerprint);
+            let bits = vreinterpretq_u8_u64(vdupq_n_u64(0x8040_2010_0804_0201));
+            let low = vandq_u8(vceqq_u8(vld1q_u8(bytes), wanted), bits);
+            let high = vandq_u8(vceqq_u8(vld1q_u8(bytes.add(16)), wanted), bits);
+            let twos = vpaddq_u8(low, high);
+            let fours = vpaddq_u8(twos, twos);
+            vgetq_lane_u32::<0>(vreinterpretq_u32_u8(vpaddq_u8(fours, fours)))
+        };
+        mask & ENTRY_MASK
+    }
+
+    #[cfg(any(test, not(any(target_arch = "x86_64", target_arch = "aarch64"))))]
     fn matching_scalar(&self, fingerprint: u8) -> u32 {
         let bits = self.fingerprints.iter().enumerate();
         bits.fold(0, |mask, (entry_index, found)| {
@@ -363,15 +389,7 @@ impl DerefMut for BucketArray {
 /// Prefetches the cache line at `at` into all cache levels.
 #[inline]
 pub(super) fn prefetch<T>(at: *const T) {
-    #[cfg(target_arch = "x86_64")]
-    // SAFETY: a prefetch is a hint; it neither faults nor reads in the sense of the language,
-    // whatever the address.
-    unsafe {
-        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        _mm_prefetch::<_MM_HINT_T0>(at.cast::<i8>());
-    }
-    #[cfg(not(target_arch = "x86_64"))]
-    let _ = at;
+    eagle_pmem::prefetch_line(at.cast());
 }
 
 #[cfg(test)]
