@@ -48,7 +48,7 @@ fn os_description() -> String {
         names.assume_init()
     };
     let text = |name: &[libc::c_char]| {
-        let bytes: Vec<u8> = name.iter().map(|byte| *byte as u8).collect();
+        let bytes: Vec<u8> = name.iter().map(|byte| byte.to_ne_bytes()[0]).collect();
         CStr::from_bytes_until_nul(&bytes)
             .map_or_else(|_| String::new(), |name| name.to_string_lossy().into_owned())
     };
