@@ -71,7 +71,7 @@ impl SnapshotState {
         let number = self.begin_for_full_sync()?;
         // A snapshot that a client has requested does not replace a scheduled final one.
         self.is_scheduled
-            .fetch_and(self.is_final_scheduled.load(Ordering::Relaxed), Ordering::Relaxed);
+            .fetch_and(self.is_final_scheduled.load(Ordering::Acquire), Ordering::Relaxed);
         self.start_ms.store(now_ms, Ordering::Relaxed);
         self.writes_at_start.store(self.writes.load(Ordering::Relaxed), Ordering::Relaxed);
         self.pinned_peak.store(0, Ordering::Relaxed);
@@ -96,7 +96,7 @@ impl SnapshotState {
     /// Cancels the snapshot in progress before any shard has fixed its point in time (the *cut*).
     pub fn cancel_before_cut(&self) {
         self.is_shutting_down
-            .store(self.is_final_scheduled.load(Ordering::Relaxed), Ordering::Relaxed);
+            .store(self.is_final_scheduled.load(Ordering::Acquire), Ordering::Relaxed);
         self.is_writing_final.store(false, Ordering::Release);
         self.end_for_full_sync();
     }
@@ -130,7 +130,7 @@ impl SnapshotState {
             self.saves.fetch_add(1, Ordering::Relaxed);
             self.writes_saved
                 .store(self.writes_at_start.load(Ordering::Relaxed), Ordering::Relaxed);
-        } else if !self.is_final_scheduled.load(Ordering::Relaxed) {
+        } else if !self.is_final_scheduled.load(Ordering::Acquire) {
             // If this was the final snapshot, the node keeps running.
             self.is_shutting_down.store(false, Ordering::Relaxed);
         }
@@ -152,13 +152,14 @@ impl SnapshotState {
 
     /// Schedules a snapshot for when none is in progress.
     pub fn schedule(&self) {
-        self.is_scheduled.store(true, Ordering::Relaxed);
+        // Whoever starts the snapshot must also see whether it is the final one.
+        self.is_scheduled.store(true, Ordering::Release);
     }
 
     /// Schedules the final snapshot, after which the node shuts down.
     pub fn schedule_final(&self) {
         self.is_shutting_down.store(true, Ordering::Relaxed);
-        self.is_final_scheduled.store(true, Ordering::Relaxed);
+        self.is_final_scheduled.store(true, Ordering::Release);
         self.schedule();
     }
 
@@ -185,7 +186,7 @@ impl SnapshotState {
     pub fn awaits_final(&self) -> bool {
         let is_wanted =
             self.pause_holder().is_some_and(|pause_holder| pause_holder != Self::NODE_HOLDER);
-        is_wanted || self.is_writing_final() || self.is_final_scheduled.load(Ordering::Relaxed)
+        is_wanted || self.is_writing_final() || self.is_final_scheduled.load(Ordering::Acquire)
     }
 
     /// Cancels the shutdown.
@@ -235,7 +236,7 @@ impl SnapshotState {
 
     /// Whether the snapshot that starts now is the scheduled final one. Returns true only once.
     pub fn take_final(&self) -> bool {
-        let is_final_scheduled = self.is_final_scheduled.swap(false, Ordering::Relaxed);
+        let is_final_scheduled = self.is_final_scheduled.swap(false, Ordering::AcqRel);
         if is_final_scheduled {
             self.is_scheduled.store(false, Ordering::Relaxed);
         }
@@ -301,7 +302,7 @@ impl SnapshotState {
         if self.in_progress().is_some() {
             return false;
         }
-        if self.is_scheduled.load(Ordering::Relaxed) {
+        if self.is_scheduled.load(Ordering::Acquire) {
             return true;
         }
         let since = |ms: u64| now_ms.saturating_sub(ms);

@@ -184,6 +184,9 @@ impl CoreJournal<'_> {
             return false;
         }
         let mut position = self.end();
+        // Pairs with the fence in `visit_keys`: a reader that sees a word of this entry also sees
+        // the end before it, and so knows what may be overwritten.
+        fence(Ordering::Release);
         let mut put = |word: u64| {
             self.word(position).store(word, Ordering::Relaxed);
             position += 1;
