@@ -8,6 +8,9 @@
 # tests by name. After the build, a step that fails does not stop the others; the exit code is 1 if
 # any failed. The last lines name the tests that took most time, and count all.
 #
+# deploy/qualify.sh divides a run with --steps=source,epoll,tests,package,rust-version (any of
+# them), and with nextest's --filterset=SET and --partition=hash:M/N.
+#
 # deploy/peers.sh fetches what the tests compare with, and names the variables by which they find it. Besides,
 #   EAGLE_NODE_BIN      is the server under test: built as the tests are, with debug assertions and overflow checks
 #   EAGLE_PREVIOUS_BIN  is the previous release, which --long builds from git unless this is set
@@ -17,21 +20,30 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 cd "$top"
 
-long=
+long='' steps='' filterset='' partition=''
 filters=()
 for argument in "$@"; do
   case "$argument" in
     --long) long=1 ;;
+    --steps=*) steps=${argument#*=} ;;
+    --filterset=*) filterset=${argument#*=} ;;
+    --partition=*) partition=$argument ;;
     -h | --help) show_usage ;;
     -*) fail "unknown option '$argument': this script knows --long and test names" ;;
     *) filters+=("$argument") ;;
   esac
 done
+for name in ${steps//,/ }; do
+  [[ $name =~ ^(source|epoll|tests|package|rust-version)$ ]] || fail "unknown step '$name'"
+done
+is_selected() { [[ -z $steps || ,$steps, = *,$1,* ]]; }
 
 if [ -n "$long" ]; then export EAGLE_LONG=${EAGLE_LONG:-1}; else unset EAGLE_LONG; fi
 
 install_packages "${build_packages[@]}"
 need_cargo
+[ -z "$steps$filterset$partition" ] || cargo nextest --version >/dev/null 2>&1 ||
+  fail "a part of a run needs nextest (cargo install cargo-nextest --locked)"
 
 # What the tests compare with comes while the server is compiled.
 peers=$(mktemp)
@@ -109,7 +121,8 @@ run_tests() {
   local none=fail status=0
   [ "${#filters[@]}" -eq 0 ] || none=pass
   cargo nextest run --binaries-metadata "$logs/programs.json" --profile "$profile" --no-tests "$none" \
-    --test-threads "$threads" --status-level pass -E "$2" -- ${selection[@]+"${selection[@]}"} 2>&1 |
+    --test-threads "$threads" --status-level pass ${partition:+"$partition"} \
+    -E "$2${filterset:+ & ($filterset)}" -- ${selection[@]+"${selection[@]}"} 2>&1 |
     tee "$logs/$1.log" | sed -uE '/^ +PASS /{/[05]0\/[0-9]+\)/!d}' || status=$?
   cp "$top/target/nextest/$profile/junit.xml" "$logs/$1.xml" 2>/dev/null || true
   return "$status"
@@ -119,6 +132,7 @@ run_tests_without_nextest() {
     ${selection[@]+"${selection[@]}"} 2>&1 | tee "$logs/tests.log"
 }
 check_source() {
+  is_selected source || return 0
   step format cargo fmt --all --check
   step lints cargo clippy --workspace --all-targets --locked -- -D warnings
   step documentation env RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked
@@ -140,10 +154,12 @@ if cargo nextest --version >/dev/null 2>&1; then
   step list list_programs
   check_source >"$logs/checks" 2>&1 &
   checks_job=$!
-  EAGLE_CONF_DEFAULT_IO_BACKEND=epoll step epoll run_tests epoll "$processes & ($epoll_part)"
-  step tests run_tests tests 'all()'
+  ! is_selected epoll ||
+    EAGLE_CONF_DEFAULT_IO_BACKEND=epoll step epoll run_tests epoll "$processes & ($epoll_part)"
+  ! is_selected tests || step tests run_tests tests 'all()'
   # The random tests within a crate have one seed, which is 1 by default.
   for seed in $(seq 2 "${EAGLE_LONG:-1}"); do
+    is_selected tests || break
     EAGLE_SEED=$seed step "seed-$seed" run_tests "seed-$seed" 'not package(eagle-tests)'
   done
   wait "$checks_job" || echo "FAILED: the checks of the source were interrupted" >>"$results"
@@ -152,9 +168,10 @@ if cargo nextest --version >/dev/null 2>&1; then
   slowest=$(sed -n 's/.*<testcase name="\([^"]*\)" classname="\([^"]*\)".* time="\([0-9.]*\)".*/\3 s  \2 \1/p' \
     "$logs/tests.xml" 2>/dev/null | sort -rn | head -n 10 || true)
   # Each run has a line such as "Summary [ 12.3s] 9 tests run: 7 passed (1 slow), 2 failed, 3 skipped".
-  closing=$(cat "$logs"/*.log | sed -n 's/([^)]*)//g; s/^ *Summary \[[^]]*\] *//p' | tr ':,' '\n\n' | awk '
+  closing=$(cat "$logs"/*.log 2>/dev/null | sed -n 's/([^)]*)//g; s/^ *Summary \[[^]]*\] *//p' | tr ':,' '\n\n' | awk '
     $2 ~ /^test/ { run += $1 } $2 == "passed" { passed += $1 } $2 == "failed" || $2 == "timed" { failed += $1 }
-    END { printf "%d tests run: %d passed, %d failed", run, passed, failed; exit !run }') || echo "FAILED: no test ran" >>"$results"
+    END { printf "%d tests run: %d passed, %d failed", run, passed, failed; exit !run }') ||
+    if is_selected tests || is_selected epoll; then echo "FAILED: no test ran" >>"$results"; fi
 else
   echo "skipped: the run with epoll, and time limits (cargo install cargo-nextest --locked)" >>"$results"
   check_source
@@ -163,8 +180,8 @@ else
 fi
 
 if [ -n "$long" ] && [ "${#filters[@]}" -eq 0 ]; then
-  step package optional deploy/package-test.sh --binary "$EAGLE_NODE_BIN"
-  step rust-version optional deploy/check-rust-version.sh
+  ! is_selected package || step package optional deploy/package-test.sh --binary "$EAGLE_NODE_BIN"
+  ! is_selected rust-version || step rust-version optional deploy/check-rust-version.sh
 fi
 
 put_into_cache || say "the compiled dependencies could not be kept"

@@ -1,0 +1,132 @@
+#!/usr/bin/env bash
+# Qualifies a release. Run it as root, one part at a time in each clone.
+#
+#   deploy/qualify.sh            runs each part that has not passed on this commit
+#   deploy/qualify.sh PART...    runs these parts
+#   deploy/qualify.sh --summary  runs nothing
+#
+# Each ends with a summary of all parts. The exit code is 0 only if all have passed on a clean tree,
+# and skipped nothing. Results and logs are in qualify/COMMIT of the target folder.
+set -euo pipefail
+. "$(dirname "${BASH_SOURCE[0]}")/install.sh"
+cd "$top"
+
+parts=(source tests-{1..4} epoll-{1..3} planted upgrade group-faults-{1..4} cluster-faults-{1..4}
+  package tarball cargo-install image chart arm64)
+planted='test(/^planted::/)'
+upgrade='test(/^(upgrade|migration::previous_release)::/)'
+others="not ($planted | $upgrade)"
+
+# These would narrow what the tests do.
+unset EAGLE_SEED EAGLE_ROUNDS EAGLE_KINDS EAGLE_PLANTED EAGLE_BLESS EAGLE_CONF_DEFAULT_IO_BACKEND
+# A test that skips its work passes, and says so only in its output.
+export NEXTEST_SUCCESS_OUTPUT=immediate CARGO_TERM_COLOR=never
+
+# The commit, with a hash of what is not committed.
+tree_id() {
+  local changes
+  changes=$(git diff --binary HEAD && git ls-files -oz --exclude-standard | xargs -0r sha256sum)
+  echo "$(git rev-parse HEAD)${changes:+-dirty-$(sha256sum <<<"$changes" | cut -c1-8)}"
+}
+
+long() { EAGLE_LONG=1 deploy/test.sh --long "$@"; }
+
+# inject_faults N TEST: the Nth quarter of 1,000 faults, with its own seeds. A round is one fault.
+inject_faults() {
+  EAGLE_SEED=${1}00 EAGLE_ROUNDS=250 long --steps=tests --filterset="test(/^$2/)" |
+    tee "$work/output"
+  # A cluster leaves out the faults that this machine cannot inject.
+  grep -qx ' *250 faults' "$work/output" || fail "the test did not count 250 faults"
+}
+
+# check_serves PROGRAM: it stores a key in the current folder, and stops without an error.
+check_serves() {
+  install_packages redis-tools
+  local cli=(timeout 60 redis-cli -s "$PWD/socket")
+  mkdir data
+  timeout -k 10 300 "$1" --port 0 --admin-port 0 --unixsocket "$PWD/socket" --dir data &
+  until [ "$("${cli[@]}" SET key value 2>&1)" = OK ]; do
+    kill -0 $! || fail "$1 did not serve"
+    sleep 0.2
+  done
+  [ "$("${cli[@]}" GET key)" = value ] || fail "$1 lost a key"
+  "${cli[@]}" SHUTDOWN
+  wait $!
+}
+
+run_part() (
+  set -e
+  number=${1##*-} server=$CARGO_TARGET_DIR/release/eagle-node work=$(mktemp -d)
+  trap 'jobs -pr | xargs -r kill; rm -rf "$work"' EXIT
+  case "$1" in
+    source) long --steps=source,rust-version ;;
+    tests-*) long --steps=tests --filterset="$others" --partition="hash:$number/4" ;;
+    epoll-*) long --steps=epoll --filterset="$others" --partition="hash:$number/3" ;;
+    planted) long --steps=tests --filterset="$planted" ;;
+    upgrade) long --steps=tests,epoll --filterset="$upgrade" ;;
+    group-faults-*) inject_faults "$number" failover_group::mixed::mixed_faults ;;
+    cluster-faults-*) inject_faults "$number" cluster_faults::no_acknowledged_write ;;
+    package) long --steps=package ;;
+    tarball)
+      build_server
+      tar -xf "$(deploy/package.sh --only tarball --binary "$server")" -C "$work"
+      cd "$work"
+      check_serves eagledb-*/bin/eagle-node
+      ;;
+    cargo-install)
+      install_packages "${build_packages[@]}"
+      need_cargo
+      cd "$work"
+      LIBS=-U_GNU_SOURCE cargo install --locked --git "file://$top" --rev "${id%%-*}" \
+        --root "$work" --target-dir "$CARGO_TARGET_DIR/cargo-install" eagle-node
+      check_serves bin/eagle-node
+      ;;
+    *)
+      build_server
+      "tests/deployments/$1.sh" --binary "$server"
+      ;;
+  esac
+)
+
+record_part() {
+  local start=$SECONDS log=$results/$1.log status result=FAILED notes
+  say "part $1"
+  echo unfinished >"$results/$1"
+  # Not with `||`, which would turn off `set -e` within the part.
+  set +e
+  run_part "$1" 2>&1 | tee "$log"
+  status=$?
+  set -e
+  notes=$(sed -nE 's/^( *| *test .* \.\.\. )(skipped: )/    \2/p' "$log" | sort -u)
+  case "$status" in
+    0) if [ -z "$notes" ]; then result=passed; else result=incomplete; fi ;;
+    77) result=skipped notes="    $(tail -n 1 "$log")" ;;
+  esac
+  [ "$(tree_id)" = "$id" ] || result=FAILED notes="    the source changed during the run"
+  echo "$result $((SECONDS - start))s${notes:+$'\n'$notes}" >"$results/$1"
+}
+
+has_passed() { grep -qs '^passed ' "$results/$1"; }
+
+id=$(tree_id)
+results=$CARGO_TARGET_DIR/qualify/$id
+case "$*" in
+  -h | --help) show_usage ;;
+  --summary) set -- ;;
+  '') for part in "${parts[@]}"; do has_passed "$part" || set -- "$@" "$part"; done ;;
+esac
+for part; do
+  [[ " ${parts[*]} " = *" $part "* ]] || fail "unknown part '$part': the parts are ${parts[*]}"
+done
+mkdir -p "$results"
+for part; do record_part "$part"; done
+
+echo "commit $id"
+passed=0
+for part in "${parts[@]}"; do
+  printf '%-18s%s\n' "$part" "$(cat "$results/$part" 2>/dev/null || echo 'not run')"
+  if has_passed "$part"; then passed=$((passed + 1)); fi
+done
+echo "$passed of ${#parts[@]} parts passed; the logs are in $results"
+[[ $id != *-dirty-* ]] || fail "the tree has changes that are not committed"
+[ "$passed" -eq "${#parts[@]}" ]
