@@ -80,7 +80,7 @@ pub(crate) fn run(arguments: &CacheArgs) -> Result<()> {
     let mut programs = arguments.setup.programs()?;
     programs[0] = arguments.setup.eagledb(arguments.shards)?;
     report.print_paragraph(&format!(
-        "{} EagleDB has {} shards and its pool is `{}`. {} rounds, values of {} B, {} connections \
+        "{} EagleDB has shards={} and its pool is `{}`. {} rounds, values of {} B, {} connections \
          with {} requests in flight, seed {}. `+` marks a round that had not ended after {} s.",
         arguments.setup.describe(&programs),
         arguments.shards,

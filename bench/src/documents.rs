@@ -2,8 +2,9 @@
 //! array, the memory per document, and the latency of other clients during commands on a very large
 //! document.
 //!
-//! The peer is a Redis with RedisJSON.
+//! The peer is a Redis with RedisJSON, if `--json-module` names that module.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -14,13 +15,13 @@ use serde_json::json;
 use crate::client::Reply;
 use crate::generator::{LoadGenerator, StopCondition};
 use crate::measure::{LoadMeasurement, measure};
-use crate::peers::PeerServer;
+use crate::peers::redis_with_json;
 use crate::pinger::{LatencyProbe, PingLatencies};
 use crate::replies::ExpectedReply;
 use crate::report::{BenchReport, ReportTable};
 use crate::requests::{RequestList, shuffled};
 use crate::server::ServerProgram;
-use crate::setup::{self, SetupArgs};
+use crate::setup::SetupArgs;
 
 /// Bytes of a member of a document, and of its value.
 const MEMBER_BYTES: usize = 50;
@@ -36,6 +37,9 @@ const BYTES_PER_LIST: usize = 32 << 20;
 pub(crate) struct DocumentsArgs {
     #[command(flatten)]
     setup: SetupArgs,
+    /// A RedisJSON module to compare with, which the Redis from the PATH loads
+    #[arg(long, value_name = "FILE")]
+    json_module: Option<PathBuf>,
     /// Bytes of a document
     #[arg(long, value_delimiter = ',', default_value = "200,2000,200000")]
     bytes: Vec<usize>,
@@ -56,14 +60,13 @@ pub(crate) struct DocumentsArgs {
     seconds: f64,
 }
 
-/// Measures all sizes on both servers.
+/// Measures all sizes on each server.
 pub(crate) fn run(arguments: &DocumentsArgs) -> Result<()> {
     let mut report = BenchReport::new("JSON documents", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let mut programs = vec![arguments.setup.eagledb(1)?];
-    match PeerServer::RedisJson.program(&setup::peers_dir(arguments.setup.peers_dir())?) {
-        Ok(program) => programs.push(program),
-        Err(error) => eprintln!("left out: {error}"),
+    if let Some(module) = &arguments.json_module {
+        programs.push(redis_with_json(module)?);
     }
     report.print_paragraph(&format!(
         "{} {} MB of documents of each size. {} connections, pipeline {}.",

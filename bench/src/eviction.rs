@@ -69,7 +69,7 @@ pub(crate) fn run(arguments: &EvictionArgs) -> Result<()> {
     let mut programs = arguments.setup.programs()?;
     programs[0] = arguments.setup.eagledb(arguments.shards)?;
     report.print_paragraph(&format!(
-        "{} EagleDB has {} shards. Bound: maxmemory {} MiB, {} times as much written in values of \
+        "{} EagleDB has shards={}. Bound: maxmemory {} MiB, {} times as much written in values of \
          {} B within 25 %. Hits: maxmemory {} MiB, {} of {} keys asked for, zipf {}.",
         arguments.setup.describe(&programs),
         arguments.shards,

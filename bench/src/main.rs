@@ -133,8 +133,7 @@ enum BenchCommand {
     Security(security::SecurityArgs),
     /// The main comparisons in less than ten minutes, as a page with charts
     Report(summary::SummaryArgs),
-    /// Fetches Valkey 9.1.0 and Redis 8.8.0 with micromamba, and Valkey 8.1.8 and RedisJSON 2.8.3
-    /// with pip
+    /// Fetches Valkey 9.1.0 and Redis 8.8.0 with micromamba
     Peers {
         /// The directory to fetch into [default: peers in cargo's target directory]
         #[arg(long, value_name = "DIR")]

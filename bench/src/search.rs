@@ -66,7 +66,7 @@ pub(crate) fn run(arguments: &SearchArgs) -> Result<()> {
     arguments.setup.pin_generator()?;
     let program = arguments.setup.eagledb(usize::from(arguments.shards))?;
     report.print_paragraph(&format!(
-        "{} The server has {} shards. {} vectors of {} numbers (FLOAT32, cosine, M 16, \
+        "{} The server has shards={}. {} vectors of {} numbers (FLOAT32, cosine, M 16, \
          EF_CONSTRUCTION 200) are written: the last {} at {} a second. Another client sends a GET \
          every 0.5 ms. Recall is that of the {NEAREST} nearest.",
         arguments.setup.describe(std::slice::from_ref(&program)),
