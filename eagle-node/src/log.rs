@@ -245,6 +245,13 @@ fn level(level: LogLevel) -> LevelFilter {
     }
 }
 
+/// A number and a noun with a regular plural: "1 shard", "2 shards".
+pub(crate) fn pluralize(count: impl fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    let suffix = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

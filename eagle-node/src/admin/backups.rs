@@ -34,6 +34,7 @@ pub(super) fn health(view: &AdminView) -> Value {
         },
         "backup": {
             "state": backup.state.name(),
+            "from_unix_ms": known(backup.from_ms),
             "until_unix_ms": known(backup.until_ms),
             "age_s": known(backup.until_ms).map(age_s),
             "snapshot_age_s": known(backup.snapshot_ms).map(age_s),

@@ -89,6 +89,7 @@ fn node_json(view: &AdminView) -> Value {
         "started_unix_ms": shared.started_unix_ms,
         "uptime_s": seconds_since(shared.started_mono_us, view.now),
         "port": config.port,
+        "role": state::role(view),
         "shards": view.cores.len(),
         "sync": config.sync().name(),
         "advice": view.advice.text(),

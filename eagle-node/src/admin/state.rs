@@ -117,19 +117,29 @@ pub(super) fn reasons_against_primary(view: Option<&AdminView>) -> Vec<String> {
     let (state, reasons) = state(view);
     let is_serving = matches!(state, ReadinessState::Ready | ReadinessState::RefusingWrites);
     let Some(view) = view.filter(|_| is_serving) else { return reasons };
-    let is_replica = view.shared.cluster.view().is_some_and(|cluster| {
-        cluster.topology.group_of(cluster.me).is_none_or(|group| group.primary != cluster.me)
-    });
-    if view.config.cluster.is_witness {
-        vec!["this node is a witness".to_owned()]
-    } else if is_replica || !view.config.replica.primary.is_empty() {
-        vec!["this node is a replica".to_owned()]
+    let role = role(view);
+    if role != "primary" {
+        vec![format!("this node is a {role}")]
     } else if cluster_availability(view) != ClusterAvailability::Up
         || view.shared.failover_group().is_some_and(|group| !group.is_serving)
     {
         vec!["a majority of the nodes has not confirmed this node as the primary".to_owned()]
     } else {
         Vec::new()
+    }
+}
+
+/// `primary`, `replica` or `witness`, whether or not the node serves.
+pub(super) fn role(view: &AdminView) -> &'static str {
+    let is_replica = view.shared.cluster.view().is_some_and(|cluster| {
+        cluster.topology.group_of(cluster.me).is_none_or(|group| group.primary != cluster.me)
+    });
+    if view.config.cluster.is_witness {
+        "witness"
+    } else if is_replica || !view.config.replica.primary.is_empty() {
+        "replica"
+    } else {
+        "primary"
     }
 }
 

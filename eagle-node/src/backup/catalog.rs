@@ -228,6 +228,17 @@ impl BackupCatalog {
         ranges
     }
 
+    /// The earliest time that a claim's data set can be restored to without these snapshots, or 0.
+    pub(super) fn earliest_ms(&self, claim: &BackupClaim, expired: &[String]) -> u64 {
+        self.of_group(claim.group)
+            .filter(|timeline| timeline.data_set.is_none_or(|id| id == claim.data_set))
+            .flat_map(|timeline| self.chains(timeline))
+            .filter(|chain| !expired.contains(&chain.snapshot.name.to_string()))
+            .map(|chain| chain.first().name.unix_ms)
+            .min()
+            .unwrap_or(0)
+    }
+
     /// A timeline's segments from its oldest chain on. Retention is about to delete any others.
     pub(crate) fn needed_segments<'c>(&self, of: &'c StoredTimeline) -> &'c [StoredObject] {
         self.first_sequence(of).map_or(&[], |sequence| of.segments_from(sequence))

@@ -591,6 +591,7 @@ impl BackupRecorder {
             state,
             until_ms: uploads.until_ms,
             period_ms: period_s * 1000,
+            from_ms: uploads.audit.from_ms,
             snapshot_ms: uploads.snapshot_ms,
             spool_bytes: self.spool.bytes(),
             error: if state == BackupState::Standby { String::new() } else { errors.join(". ") },

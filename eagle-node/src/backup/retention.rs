@@ -144,6 +144,20 @@ mod tests {
     }
 
     #[test]
+    fn the_earliest_time_moves_on_when_snapshots_expire() {
+        // One timeline has two snapshots, of which none, the first, or both have expired.
+        let id = TimelineId { group: None, start_ms: 10, random: 1 };
+        let names =
+            [id.object(ObjectKind::Snapshot, 0, 10), id.object(ObjectKind::Snapshot, 1, 20)];
+        let objects = names.map(|name| StoredObject { name, bytes: 1, stored_ms: name.unix_ms });
+        let catalog = BackupCatalog::new(objects.to_vec(), Vec::new());
+        let expired = names.map(|name| name.to_string());
+        let earliest =
+            |count: usize| catalog.earliest_ms(&BackupClaim::default(), &expired[..count]);
+        assert_eq!([0, 1, 2].map(earliest), [10, 20, 0]);
+    }
+
+    #[test]
     fn only_the_owner_deletes_and_only_its_data_set() {
         // Everything is old. After a transfer, the unclaimed timeline is another's too.
         let (objects, mut claims) = random_backup(&mut fastrand::Rng::with_seed(2));

@@ -10,7 +10,7 @@
 //! `EAGLE_CONF_DEFAULT_` plus a directive sets a default, for authors of container images. It
 //! applies unless the file, another variable or a flag sets the directive.
 
-use std::{collections::BTreeMap, io::Read};
+use std::{collections::BTreeMap, io::Read, path::Path};
 
 /// The prefix of environment variables that set directives.
 const ENV_PREFIX: &str = "EAGLE_CONF_";
@@ -131,6 +131,10 @@ impl Config {
             Some("-v" | "--version") => return Ok(StartupAction::Print(version())),
             Some("-h") => return Ok(StartupAction::Print(short_help())),
             Some("--help") => return Ok(StartupAction::Print(help())),
+            // A configuration file of that name comes first.
+            Some(word @ ("help" | "version")) if !Path::new(word).is_file() => {
+                return Ok(StartupAction::Print(if word == "help" { help() } else { version() }));
+            }
             Some("topology") => {
                 return match Self::from_args(&args[1..], environment)? {
                     StartupAction::Serve { config, .. } => Ok(StartupAction::Topology(config)),

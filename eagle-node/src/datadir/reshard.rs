@@ -35,7 +35,7 @@ use super::{
     search_indexes::index_path,
     transactions::UnresolvedTransactions,
 };
-use crate::{os::start_error::StartError, shared::colocation::KeyColocation};
+use crate::{log::pluralize, os::start_error::StartError, shared::colocation::KeyColocation};
 
 /// The marker that exists once the new pools are complete.
 const MARKER_FILE: &str = "eagle.dealt";
@@ -131,7 +131,10 @@ impl ReshardJob<'_> {
     pub(super) fn run(self) -> Result<(), StartError> {
         let started = Instant::now();
         let (from, to) = (self.old_paths.len(), self.new_paths.len());
-        tracing::warn!("Moving the keys of {from} shards to {to}. Clients are served after that");
+        tracing::warn!(
+            "Moving the keys of {} to {to}. Clients are served after that",
+            pluralize(from, "shard")
+        );
         let mut targets = (0..)
             .zip(&self.new_paths)
             .map(|(shard, path)| self.create_target(shard, path))
@@ -141,7 +144,11 @@ impl ReshardJob<'_> {
         let mut keys = 0;
         for path in &self.old_paths {
             keys += self.redistribute(path, &mut transactions, &mut targets)?;
-            tracing::info!("Moved {keys} keys, read {} of {from} pools", path.display());
+            tracing::info!(
+                "Moved {} so far, after reading {}",
+                pluralize(keys, "key"),
+                path.display()
+            );
         }
         for (targets, path) in targets.iter_mut().zip(&self.new_paths) {
             targets.finish().map_err(|error| file_error(&temp_path(path), &error))?;
@@ -158,7 +165,9 @@ impl ReshardJob<'_> {
         write_marker(self.dir, &text)?;
         install_new_pools(self.dir, text.lines().map(PathBuf::from).collect())?;
         tracing::warn!(
-            "Moved {keys} keys to {to} shards in {:.1} s",
+            "Moved {} to {} in {:.1} s",
+            pluralize(keys, "key"),
+            pluralize(to, "shard"),
             started.elapsed().as_secs_f64()
         );
         Ok(())

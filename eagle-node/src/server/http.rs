@@ -258,8 +258,8 @@ fn listen(
         tracing::info!("Status page, metrics and health: http://{address}/");
         if !address.ip().is_loopback() {
             tracing::warn!(
-                "http://{address}/ has no password: everybody who reaches it can read the metrics. \
-                 Limit admin-bind or the network"
+                "http://{address}/ has no password: everybody who reaches it can read the metrics, \
+                 and key names at /keys. Limit admin-bind or the network"
             );
         }
     }

@@ -84,6 +84,7 @@ use crate::{
     discovery::DiscoveryServer,
     engine::durability::commit_gate::CommitMode,
     import::files::ImportPlan,
+    log::pluralize,
     origin::{CoreId, monotonic_ns},
     os::{
         address_space::SHARD_BYTES_MAX,
@@ -541,7 +542,11 @@ fn core_config(
 fn log_pools(config: &Config) {
     match config.pool {
         PoolMode::None => tracing::info!("Pools: none. Data is in memory only"),
-        _ => tracing::info!("Pools: {} shards, sync {}", config.shards, config.sync().name()),
+        _ => tracing::info!(
+            "Pools: {}, sync {}",
+            pluralize(config.shards, "shard"),
+            config.sync().name()
+        ),
     }
 }
 

@@ -66,7 +66,10 @@ impl DefaultShards {
         let limits = limits.into_iter().filter_map(|(count, reason)| Some((count?, reason)));
         match limits.min_by_key(|(count, _)| *count).expect("the cores are a limit") {
             // Half of all commands would cross to the other core.
-            (2, _) => Self { count: 1, reason: "since only two fit, and would not be faster" },
+            (2, _) => Self {
+                count: 1,
+                reason: "because two would be no faster, and three need more CPUs, memory or disk",
+            },
             (count, reason) => Self { count: count.clamp(1, u16::MAX.into()) as u16, reason },
         }
     }

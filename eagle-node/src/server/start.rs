@@ -37,6 +37,7 @@ use crate::{
         files::{ImportPlan, TARGET_FILE},
         sync_files::remove_sync_snapshot,
     },
+    log::pluralize,
     origin::{CoreId, TurnTime},
     os::{
         address_space,
@@ -132,7 +133,7 @@ pub(super) fn plan_resources(
     let mut count = config.shards;
     if is_default {
         let default = DefaultShards::for_this_system(config, cpus);
-        tracing::info!("Shards: {}, {}", default.count, default.reason);
+        tracing::info!("Using {}, {}", pluralize(default.count, "shard"), default.reason);
         count = default.count;
     }
     let plan = ResourcePlan::for_this_system(config, WantedShards { count, is_default }, 0)?;
@@ -155,9 +156,9 @@ fn log_cpu_restrictions(config: &Config, cpus: &CpuPlacement) {
         tracing::warn!("server-cpulist names no CPU that this process may use, and is ignored");
     } else if cpus.is_from_list() && usize::from(config.shards) > cpus.count() {
         tracing::warn!(
-            "{} shards share the {} CPUs of server-cpulist",
+            "{} shards share the {} of server-cpulist",
             config.shards,
-            cpus.count()
+            pluralize(cpus.count(), "CPU")
         );
     }
     if let Err(error) = cpus::check_pinning() {

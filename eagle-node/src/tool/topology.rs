@@ -18,6 +18,7 @@ use crate::{
         pool_dirs::{self, DirChoice},
         pools,
     },
+    log::pluralize,
     os::{
         cpus::{self, CpuPlacement},
         device::BlockDevice,
@@ -41,11 +42,10 @@ pub fn describe(config: &Config) -> Result<String, StartError> {
     // Writing to a string cannot fail.
     let _ = writeln!(
         text,
-        "machine: this process may use {} CPUs on {} physical cores of {} NUMA {}",
-        cpus.count(),
-        cpus.physical_cores(),
-        cpus.numa_node_count(),
-        if cpus.numa_node_count() == 1 { "node" } else { "nodes" }
+        "machine: this process may use {} on {} of {}",
+        pluralize(cpus.count(), "CPU"),
+        pluralize(cpus.physical_cores(), "physical core"),
+        pluralize(cpus.numa_node_count(), "NUMA node")
     );
     if let Some(quota) = cpus::cpu_quota() {
         let _ = writeln!(text, "quota:   its control group grants the time of {quota:.1} CPUs");
@@ -88,11 +88,14 @@ fn shards(config: &Config, cpus: &CpuPlacement, found: &[(u16, PathBuf)]) -> (u1
         .map(|file| file.superblock().shards);
     match (in_pools, config.shards) {
         (Some(shards), configured) if configured == 0 || configured == shards => {
-            (shards, "as many as the pools are of".to_owned())
+            (shards, "as in the existing pools".to_owned())
         }
         (Some(shards), configured) => (
             configured,
-            format!("as 'shards' says; a start first deals out to them the keys of {shards}"),
+            format!(
+                "as 'shards' says; a start first moves the keys of {}",
+                pluralize(shards, "shard")
+            ),
         ),
         (None, 0) => {
             let DefaultShards { count, reason } = DefaultShards::for_this_system(config, cpus);

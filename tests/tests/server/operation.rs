@@ -59,6 +59,22 @@ fn the_log_begins_with_version_process_and_configuration() {
 }
 
 #[test]
+fn help_and_version_need_no_dashes() {
+    // A file of that name is still read as the configuration, as the error about its line shows.
+    let dir = tempfile::tempdir().expect("a directory");
+    let run = |word: &str| {
+        Command::new(eagledb_path()).arg(word).current_dir(dir.path()).output().expect("it runs")
+    };
+    for (word, flag) in [("help", "--help"), ("version", "--version")] {
+        assert_eq!(run(word), run(flag));
+        fs::write(dir.path().join(word), "no-such-directive 1\n").expect("written");
+        let output = run(word);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains("no-such-directive"), "{error}");
+    }
+}
+
+#[test]
 fn files_may_have_relative_names() {
     // The log, ACL file and certificates are relative to `dir`, and the configuration to the
     // working directory. Each can be rewritten, and no temporary file is left.

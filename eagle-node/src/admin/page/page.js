@@ -62,8 +62,8 @@ function show(h) {
   samples.push(h);
   if (samples.length > WINDOW + 1 || samples[0].run_id !== h.run_id) samples.shift();
   showNow(h, samples[0]);
-  showCluster(h.cluster);
-  showReplicas(h.replicas);
+  showCluster(h.cluster, h.replicas);
+  showReplicas(otherReplicas(h));
   showBackups(h);
   showEvents(h.events);
   showCores(h.cores);
@@ -88,12 +88,14 @@ function showState(h) {
   document.title = "EagleDB " + (h.port ? ":" + h.port + " " : "") + state.textContent;
   const facts = [["version", h.version], ["Redis version", h.redis_version], ["pid", h.pid]];
   if (h.uptime_s != null) {
+    facts.unshift(["role", h.role]);
     facts.push(["up", span(h.uptime_s)], ["port", h.port || "none"]);
     facts.push(["shards", h.shards], ["sync", h.sync]);
     const pending = h.feature_version < h.feature_version_max ? ", upgrade not finalized" : "";
     facts.push(["feature version", h.feature_version + pending]);
   }
   if (h.pool) facts.push(["pool", h.pool.mode]);
+  while (box.children.length > facts.length) box.lastChild.remove();
   facts.forEach(([name, value], nth) => {
     if (!box.children[nth]) {
       const fact = box.appendChild(document.createElement("span"));
@@ -153,7 +155,18 @@ const role = ({ primary, slots, is_in_sync: inSync, is_witness: isWitness }, gro
   return inSync ? text : { text: text + ", not in sync", className: "bad" };
 };
 
-function showCluster(c) {
+const isNode = (replica, node) => replica.host === node.host && replica.port === node.port;
+
+/* A node may announce another address than it connects from, such as a host name. So replicas are
+   only listed if there are more of them than the table of nodes shows. */
+function otherReplicas({ replicas, cluster }) {
+  const nodes = cluster?.nodes ?? [], me = nodes.find(node => node.is_this_node);
+  const members = nodes.filter(node => node.primary === me?.id && node.is_linked);
+  return replicas.length > members.length
+    ? replicas.filter(one => !nodes.some(node => isNode(one, node))) : [];
+}
+
+function showCluster(c, replicas) {
   $("cluster").hidden = !c;
   if (!c) return;
   const group = c.failover_group, slots = cell => group ? [] : [cell];
@@ -161,18 +174,24 @@ function showCluster(c) {
   explain($("cluster-title"), group ? "failover group" : "cluster");
   const subject = group || count(c.slots_assigned) + " of 16384 slots have an owner";
   text("cluster-sub", list(subject, "term " + c.term, c.leader ? "" : "no leader", ...c.warnings));
+  const link = node => {
+    const own = replicas.find(one => isNode(one, node));
+    const problem = !node.is_linked ? unreachable(node)
+      : own && own.state !== "online" ? "full sync" : "";
+    return [marked(problem || "ok", problem), lag(own ?? node)];
+  };
   const head = ["node", "address", "role", ...slots("slots"), "Raft role", "link", "lag"];
   table("nodes", head, c.nodes.map(node => [
     node.id.slice(0, 8) + (node.is_this_node ? " (this)" : ""), node.host + ":" + node.port,
     role(node, group), ...slots(count(node.slots)),
     node.is_leader ? "leader" : node.votes ? "voter" : "learner",
-    node.is_linked ? "ok" : { text: unreachable(node), className: "bad" }, lag(node),
+    ...link(node),
   ]));
 }
 
 const lag = ({ lag_bytes: size }) => size == null ? "–" : bytes(size);
 
-/* The replicas that are connected to this server. */
+/* The replicas of this server that the table of nodes does not show. */
 function showReplicas(replicas) {
   $("replication").hidden = !replicas.length;
   const head = ["replica", "link", "offset", "lag", "last acknowledgement"];
@@ -194,6 +213,7 @@ function showBackups({ snapshot: s, backup: b, disks }) {
     ...failure("snapshot error", s.error),
     ["backup", marked(list(b.state, ago("up to ", b.age_s), ago("snapshot ", b.snapshot_age_s),
       b.spool_bytes && bytes(b.spool_bytes) + " to upload"), b.error)],
+    ...b.from_unix_ms ? [["earliest restore", new Date(b.from_unix_ms).toISOString()]] : [],
     ...failure("backup error", b.error),
     ...disks.map(({ path, free_bytes: free, total_bytes: all }) => ["free in " + path, marked(
       list(bytes(free), percent(free, all) + " of " + bytes(all)), free < FREE_SHARE_MIN * all)]),

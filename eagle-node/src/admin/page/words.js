@@ -29,9 +29,9 @@ const WORDS = {
   "failures": "How often a document was left out because a field had an invalid value.",
   "cluster": "The nodes that share the data. Each key belongs to one of 16384 slots.",
   "failover group": "A primary and its replicas, which look like standalone servers to clients.",
-  "replicas": "The replicas that are connected to this server.",
+  "replicas": "The replicas of this server, except those in the table of nodes.",
   "lag": "Bytes of the primary's writes that the replica has not applied. In the table of nodes it "
-    + "is an estimate from their heartbeats, which are up to a second old.",
+    + "may be an estimate from their heartbeats, which are up to a second old.",
   "role": "A primary accepts writes. An in-sync replica has every acknowledged write, and "
     + "can take over.",
   "Raft role": "The leader orders cluster changes. Voters elect it. Learners do not vote.",
@@ -42,6 +42,7 @@ const WORDS = {
   "without TTL": "Share of these keys that never expire.",
   "last snapshot": "The newest file of SAVE, BGSAVE or a schedule, on this server's disk.",
   "backup": "The backup to backup-url, and the latest time that it can restore.",
+  "earliest restore": "How far back the backup reaches. eagle-node backup list shows any gaps.",
   "events": "Flushes, failovers and restarts of this server, the newest first. Times are in UTC.",
   "pools": "Each core appends its data to a log of records, kept in a pool.",
   "live records": "Records that hold current data.",

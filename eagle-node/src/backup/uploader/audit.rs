@@ -31,6 +31,8 @@ pub(crate) struct AuditState {
     /// The uploads that call for an audit, by [`ObjectKind`].
     requests: [Option<ObjectName>; 2],
     pub(crate) restorable: Option<RestorableTimeline>,
+    /// The earliest time that can be restored, or 0.
+    pub(crate) from_ms: u64,
     /// A timeline that lacks objects, and must end.
     pub(crate) broken: Option<TimelineId>,
     pub(crate) retention_error: Option<String>,
@@ -66,7 +68,9 @@ impl SpoolUploader {
             let id = held.claim.timeline.expect("a server claims a timeline");
             let segment = segment.filter(|name| name.timeline == id);
             let base = catalog.base_of(id, segment.map_or(0, |name| name.sequence + 1));
+            let from_ms = catalog.earliest_ms(&held.claim, &[]);
             let mut state = self.state();
+            state.audit.from_ms = from_ms;
             if let Some(snapshot) = base {
                 let audited_at = Instant::now();
                 state.audit.restorable = Some(RestorableTimeline { id, snapshot, audited_at });
@@ -101,8 +105,9 @@ impl SpoolUploader {
         let [start_ms, stored_start_ms] =
             [snapshot.unix_ms, stored_ms].map(|now_ms| now_ms.saturating_sub(held.retention_ms()));
         let window = RetentionWindow { start_ms, stored_start_ms };
-        expired_objects(catalog, &held.claim, window)
-            .iter()
-            .try_for_each(|names| store.delete(names))
+        let expired = expired_objects(catalog, &held.claim, window);
+        let from_ms = catalog.earliest_ms(&held.claim, &expired[ObjectKind::Snapshot as usize]);
+        self.state().audit.from_ms = from_ms;
+        expired.iter().try_for_each(|names| store.delete(names))
     }
 }

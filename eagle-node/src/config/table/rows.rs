@@ -83,7 +83,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Words(field!(admin_bind)),
         "addresses for admin-port, which has no password")
         .long("The addresses on which admin-port listens. It has no password. List only addresses \
-               whose users may read the metrics."),
+               whose users may read the metrics and key names."),
     fixed("unixsocket", ValueFormat::Text, "", ConfigField::Text(field!(unixsocket)),
         "path of a Unix socket for clients, \"\" for none")
         .long("The path of a Unix socket for clients on this machine. \"\" opens none."),

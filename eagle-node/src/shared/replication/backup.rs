@@ -39,6 +39,8 @@ impl BackupState {
 pub struct BackupStatus {
     /// What the backup is doing.
     pub state: BackupState,
+    /// The earliest time that can be restored, as of the last listing of the store.
+    pub from_ms: u64,
     /// The latest time that can be restored from this node's uploads.
     pub until_ms: u64,
     /// The longest planned time between two advances of `until_ms`, in milliseconds.

@@ -4,6 +4,7 @@
 use std::io;
 
 use super::{DoctorFinding, preflight::parse_kernel_version};
+use crate::log::pluralize;
 
 /// Reads a file of `/proc` or `/sys`.
 pub(super) type ReadFileFn<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -47,7 +48,12 @@ pub(super) fn cpus(
     physical: usize,
     quota: Option<f64>,
 ) -> DoctorFinding {
-    let found = format!("{shards} shards, {count} CPUs on {physical} physical cores");
+    let found = format!(
+        "{}, {} on {}",
+        pluralize(shards, "shard"),
+        pluralize(count, "CPU"),
+        pluralize(physical, "physical core")
+    );
     let wanted = usize::from(shards);
     match quota {
         Some(quota) if f64::from(shards) > quota.max(1.0) => DoctorFinding::advice(

@@ -160,7 +160,7 @@ fn check_numa_distance(
     let known = nodes.iter().any(Option::is_some);
     (known && far > 0).then(|| {
         let found =
-            format!("{far} of {shards} shards have no folder on a device of their NUMA node");
+            format!("shards with no folder on a device of their NUMA node: {far} of {shards}");
         DoctorFinding::advice(
             "distance",
             found,

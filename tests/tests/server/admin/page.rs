@@ -70,6 +70,7 @@ fn the_page_shows_the_node_in_a_browser() {
     };
     assert!(refreshes(&idle) >= 3, "{idle}");
     assert_eq!(element_text(&idle, "keys"), "0");
+    assert!(idle.contains("<b>primary</b>"), "{idle}");
     let stop = Arc::new(AtomicBool::new(false));
     let load = thread::spawn({
         let (stop, address) = (Arc::clone(&stop), node.address());

@@ -69,6 +69,8 @@ fn the_backup_its_age_and_its_failure_are_shown() {
             let backup = &get_json(admin, "/health")["backup"];
             backup["state"] == state && !backup[field].is_null()
         });
+        let backup = &get_json(admin, "/health")["backup"];
+        assert_eq!(backup["from_unix_ms"].is_u64(), state == "ok", "{backup}");
         let series = format!("eagle_backup_state{{state=\"{state}\"}}");
         assert_eq!(metric_value(&metrics(admin), &series), Some(1.0));
     }

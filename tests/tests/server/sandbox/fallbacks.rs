@@ -230,7 +230,7 @@ fn sixteen_cores_serve_with_little_locked_memory() {
         let uses_epoll = server_info(&server, "multiplexing_api") == "epoll";
         assert_eq!(uses_epoll, report.contains("KiB of locked memory"), "{report}");
         assert!(uses_epoll || limit_bytes == 8 << 20);
-        assert!(report.contains(&format!(" {} shards,", server_info(&server, "shards"))));
+        assert!(report.contains(&super::doctor_shards(server_info(&server, "shards"))));
     }
 }
 
@@ -271,7 +271,7 @@ fn the_server_adapts_to_few_threads() {
             assert!(code == Some(1) && output.contains("ulimit -"), "{threads} threads: {output}");
             continue;
         };
-        assert!(report.contains(&format!(" {shards} shards,")), "{threads} threads: {report}");
+        assert!(report.contains(&super::doctor_shards(shards)), "{threads} threads: {report}");
         assert_eq!(report.contains("the server uses epoll"), backend == "epoll", "{report}");
         if threads == 8 {
             assert!(node.check_serving(&[]).1.contains("the number of shards is 1, not 3"));

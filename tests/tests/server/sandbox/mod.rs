@@ -48,3 +48,8 @@ impl RestrictedServer {
         (String::from_utf8_lossy(&text).into_owned(), output.status.code())
     }
 }
+
+/// How the report of `doctor` gives a number of shards.
+fn doctor_shards(count: impl std::fmt::Display) -> String {
+    format!(" {count} shards, ").replace(" 1 shards", " 1 shard")
+}

@@ -58,7 +58,7 @@ fn default_shards_follow_the_limits_and_the_doctor_agrees() {
         assert_eq!(default_shards(&server, options), shards, "{options}");
         let line = format!("doctor --port 0 --pool none {options}");
         let (report, _) = server.run(&line.split(' ').collect::<Vec<_>>());
-        assert!(report.contains(&format!(" {shards} shards, ")), "{options}: {report}");
+        assert!(report.contains(&super::doctor_shards(shards)), "{options}: {report}");
     }
     let options = ["--shards", "0", "--pool", "file", "--maxmemory", "100mb"];
     let small = ServerProcess::start(&server.path(), &options);
