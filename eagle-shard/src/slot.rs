@@ -223,12 +223,12 @@ mod tests {
         // A brace is found at every offset, in keys below and above the fast path's length limit.
         for len in 0..80 {
             let plain = vec![b'z'; len];
-            assert_eq!(SlotId::of(&plain).0, crc16_bitwise(&plain) % 16384);
+            assert_eq!(SlotId::of(&plain).get(), crc16_bitwise(&plain) % 16384);
             for open in 0..len.saturating_sub(2) {
                 let mut key = plain.clone();
                 (key[open], key[open + 2]) = (b'{', b'}');
                 assert_eq!(
-                    SlotId::of(&key).0,
+                    SlotId::of(&key).get(),
                     crc16_bitwise(b"z") % 16384,
                     "length {len}, at {open}"
                 );

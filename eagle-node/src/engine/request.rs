@@ -472,9 +472,8 @@ pub struct ShippedTransaction {
     /// The client's command.
     pub(crate) row: &'static CommandRow,
     pub(crate) work: ShippedWork,
-    /// The client's user, and what identifies it in the slow log and the ACL log. The outer
-    /// reference count belongs to the client's core, because all cores would write the inner one.
-    pub(crate) user: Arc<Arc<AclUser>>,
+    /// The client's user, and what identifies it in the slow log and the ACL log.
+    pub(crate) user: Arc<CoreUser>,
     pub(crate) client_id: u64,
     pub(crate) client_name: Vec<u8>,
     pub(crate) peer: PeerAddr,
@@ -529,3 +528,7 @@ impl PeerRequest {
         }
     }
 }
+
+/// One core's reference to a user. All cores would write the reference count of the user itself.
+#[derive(Debug)]
+pub(crate) struct CoreUser(pub(crate) Arc<AclUser>);

@@ -7,8 +7,8 @@
 //!
 //! Spinning only pays while the core has the CPU to itself. A busy process on the same CPU takes a
 //! time slice of several milliseconds on each `sched_yield`, whereas the scheduler runs a sleeper
-//! as soon as it wakes. So after a slow `sched_yield` the core sleeps instead of spinning, for up to
-//! a few seconds.
+//! as soon as it wakes. So after a slow `sched_yield` the core sleeps instead of spinning, for up
+//! to a few seconds.
 
 use std::ops::RangeInclusive;
 

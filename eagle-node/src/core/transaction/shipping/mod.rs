@@ -32,8 +32,8 @@ use crate::{
         transaction::plan::TransactionPlan,
     },
     engine::request::{
-        PeerRequest, PipelineRole, RequestId, RequestKind, RequestMeta, ShippedTransaction,
-        ShippedWork,
+        CoreUser, PeerRequest, PipelineRole, RequestId, RequestKind, RequestMeta,
+        ShippedTransaction, ShippedWork,
     },
     origin::{CoreId, TurnTime},
     table::{self, CommandRow},
@@ -91,11 +91,11 @@ pub(super) fn send(
         ..RequestMeta::plain(spec, session.db, session.protocol)
     };
     let last_user = &mut home.ongoing.proxies.shipped_user;
-    last_user.take_if(|user| !Arc::ptr_eq(&**user, &session.user));
+    last_user.take_if(|user| !Arc::ptr_eq(&user.0, &session.user));
     let shipped = Some(Arc::new(ShippedTransaction {
         row,
         work,
-        user: Arc::clone(last_user.get_or_insert_with(|| Arc::new(session.user.clone()))),
+        user: Arc::clone(last_user.get_or_insert_with(|| Arc::new(CoreUser(session.user.clone())))),
         client_id: session.id,
         client_name: session.identity.name.clone(),
         peer: session.peer.clone(),

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use slab::Slab;
 
 use crate::{
-    acl::AclUser,
     config::SyncMode,
     core::{
         Core,
@@ -26,7 +25,8 @@ use crate::{
     engine::{
         durability::commit_gate::DurabilityLevel,
         request::{
-            PeerRequest, PipelineRole, RequestContext, RequestId, ShippedTransaction, ShippedWork,
+            CoreUser, PeerRequest, PipelineRole, RequestContext, RequestId, ShippedTransaction,
+            ShippedWork,
         },
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -47,7 +47,7 @@ pub(crate) struct ProxyTable {
     /// They can start in the next turn of the core's own thread.
     needs_turn: bool,
     /// The user of the last transaction that this core has shipped.
-    pub(super) shipped_user: Option<Arc<Arc<AclUser>>>,
+    pub(super) shipped_user: Option<Arc<CoreUser>>,
 }
 
 /// A request that a proxy serves.
@@ -158,8 +158,8 @@ fn take_proxy(
     proxy.lists.is_backlogged = false;
     proxy.peer.clone_from(&shipped.peer);
     proxy.identity.name.clone_from(&shipped.client_name);
-    if !proxy.is_authenticated() || !Arc::ptr_eq(&proxy.user, &*shipped.user) {
-        proxy.log_in(&shipped.user);
+    if !proxy.is_authenticated() || !Arc::ptr_eq(&proxy.user, &shipped.user.0) {
+        proxy.log_in(&shipped.user.0);
     }
     proxy.access.needs_checks |= home.slot_view.is_some();
     proxy.options.no_touch = meta.no_touch;
