@@ -68,6 +68,11 @@ fn a_replica_backs_off_while_full_syncs_fail() {
     send_command(&mut conn, "SELECT 5");
     send_command(&mut conn, "SET key value");
     replicaof(&replica, primary.port());
+    // INFO reads its clock first, so it may report more than the whole delay.
+    for seconds in [1, 2, 4] {
+        let line = format!("syncs again in {seconds} s");
+        wait_until(&line, || replica.log().contains(&line));
+    }
     wait_until("the back-off has grown", || {
         field(&replica, "eagle_link_backoff_ms").parse::<u64>().expect("a number") > 2000
     });
