@@ -11,6 +11,8 @@ mod cluster_clients;
 mod cluster_replicas;
 mod configuration;
 mod configuration_files;
+// Elsewhere, Redis adds floats with another precision.
+#[cfg(target_arch = "x86_64")]
 mod differential;
 mod differential_acl;
 mod differential_node;

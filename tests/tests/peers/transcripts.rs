@@ -172,7 +172,8 @@ fn valkey_answers_the_same() {
 }
 
 fn check_or_bless(binary: Option<PathBuf>, oracle: OracleServer) {
-    let Some(binary) = binary else { return };
+    // The transcripts have the float precision and the conversions of Redis on x86-64.
+    let Some(binary) = binary.filter(|_| cfg!(target_arch = "x86_64")) else { return };
     let mut files = transcripts();
     files.retain(|(_, transcript)| transcript.oracle() == oracle);
     let start = |_, variables: &[(&str, &str)]| ServerProcess::oracle(&binary, variables);
