@@ -1,6 +1,6 @@
 # Tests every push and pull request. For a tag such as v0.2.0, it also builds the tarball, the Debian
 # package and the image, and attaches them to a draft release. The long tests run once a week, and
-# on request.
+# on request. All of this is done for x86-64 and for arm64.
 name: CI
 
 on:
@@ -21,7 +21,11 @@ defaults:
 
 jobs:
   test:
-    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 360
     env:
       IS_LONG: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
@@ -52,17 +56,6 @@ jobs:
           EAGLE_LONG: 10
         run: deploy/test.sh --long
 
-  arm64:
-    runs-on: ubuntu-24.04-arm
-    timeout-minutes: 60
-    container: rust:1.90-bookworm
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: deploy/package.sh --only tarball
-      - run: target/release/eagle-node --version
-
   dependencies:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
@@ -77,7 +70,11 @@ jobs:
 
   packages:
     if: github.ref_type == 'tag'
-    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     # The binary needs the glibc of the system that builds it, so this is not the runner's newer one.
     container: rust:1.90-bookworm
@@ -88,7 +85,7 @@ jobs:
       - run: deploy/package.sh --version "${GITHUB_REF_NAME#v}"
       - uses: actions/upload-artifact@v6
         with:
-          name: packages
+          name: packages-${{ runner.arch }}
           path: |
             target/*.deb
             target/*.tar.gz
@@ -96,7 +93,11 @@ jobs:
 
   image:
     if: github.ref_type == 'tag'
-    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
@@ -131,7 +132,7 @@ jobs:
         run: docker logs eagledb
       - uses: actions/upload-artifact@v6
         with:
-          name: image
+          name: image-${{ runner.arch }}
           path: eagledb-*-image-*.tar.gz
           if-no-files-found: error
 
