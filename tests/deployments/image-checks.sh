@@ -239,6 +239,8 @@ LIMITS
   kill "$writer"
   await 2 info eagle_replicas_in_sync -h "$primary"
   expect $((full_syncs + 1)) info sync_full -h "$primary"
+  # The last requests of the writer would change the digest.
+  await '!(*cmd=set *)' cli -h "$primary" CLIENT LIST TYPE normal
   digest=$(cli -h "$primary" -e DEBUG DIGEST)
   expect "$digest" cli -h "$(address $c)" DEBUG DIGEST
   for node in $a $b $c; do expect 0 inspect .RestartCount "$node"; done

@@ -103,7 +103,7 @@ STAGES
 # with the kernel's panic when init exits.
 run_guest() {
   local boot='root=/dev/nvme0n1 rootwait rw init=/init console=ttyS0 quiet panic=-1 mitigations=off'
-  TMPDIR=$work timeout 3000 qemu-system-x86_64 -nodefaults -nic none -display none -no-reboot \
+  TMPDIR=$work timeout 3h qemu-system-x86_64 -nodefaults -nic none -display none -no-reboot \
     -accel tcg -icount shift=0 -cpu Nehalem -m 2G -kernel "$guest/vmlinuz" \
     -append "$boot tsc=reliable tsc_early_khz=1000000 no_timer_check -- ${checks[*]}" \
     -drive "file=$guest/disk,format=raw,if=none,id=root,snapshot=on" \
@@ -130,7 +130,7 @@ clean_up() {
 
 cache=$CARGO_TARGET_DIR/image-test
 mkdir -p "$cache"
-work=$(mktemp --directory "$cache/run.XXXXXX")
+work=$(mktemp --directory --tmpdir="$cache")
 trap clean_up EXIT
 shopt -s inherit_errexit
 if [[ -z $binary ]]; then
