@@ -30,6 +30,11 @@ spec:
   podManagementPolicy: Parallel
   {{- else }}
   replicas: 1
+  {{- /* The policy is immutable, so it is set only if Helm can see what is installed. */}}
+  {{- if or $installed (lookup "apps/v1" "StatefulSet" .Release.Namespace "") }}
+  # With OrderedReady, a rollback never replaces a pod that fails to start.
+  podManagementPolicy: {{ dig "spec" "podManagementPolicy" "Parallel" $installed }}
+  {{- end }}
   {{- end }}
   selector:
     matchLabels: {{ include "eagledb.selector" . }}
