@@ -4,14 +4,12 @@
 //! | --- | --- |
 //! | `api_server` | applies them to a real API server, which runs no pods |
 //! | `chart` | lints, schemas, and what the values render |
-//! | `lifecycle` | installs, rolling upgrades and lost pods |
-//! | `pods` | runs the pods of a manifest as processes |
 //! | `roles` | the script of the Job that forms a cluster |
+//!
+//! `tests/deployments/chart.sh` runs their pods.
 
 mod api_server;
 mod chart;
-mod lifecycle;
-mod pods;
 mod roles;
 
 use std::{
@@ -90,10 +88,6 @@ impl KubernetesManifest {
     /// The first object of a kind, or null.
     fn object(&self, kind: &str) -> &Json {
         self.0.iter().find(|object| object["kind"] == kind).unwrap_or(&Json::Null)
-    }
-
-    fn name(&self) -> &str {
-        string(&self.object("StatefulSet")["metadata"]["name"])
     }
 
     fn config(&self) -> &str {
