@@ -158,13 +158,8 @@ impl Config {
             settings.set_config_file(path);
         }
         if line.stdin {
-            let mut text = Vec::new();
-            std::io::stdin().read_to_end(&mut text).map_err(|error| ConfigError {
-                source: None,
-                reason: format!("cannot read the configuration from standard input: {error}"),
-            })?;
             // The last argument, here and below, is the `include` depth.
-            settings.read_text(&text, "-", 0)?;
+            settings.read_text(&read_stdin()?, "-", 0)?;
         }
         for (variable, name) in variables {
             settings.read_variable(variable, name)?;
@@ -196,6 +191,15 @@ impl Config {
             && config.save.is_empty();
         Ok(StartupAction::Serve { config: Box::new(config), startup_messages, sources })
     }
+}
+
+fn read_stdin() -> Result<Vec<u8>, ConfigError> {
+    let mut text = Vec::new();
+    std::io::stdin().read_to_end(&mut text).map_err(|error| ConfigError {
+        source: None,
+        reason: format!("cannot read the configuration from standard input: {error}"),
+    })?;
+    Ok(text)
 }
 
 /// A file that cannot be read may be a mistyped subcommand.
