@@ -311,6 +311,7 @@ fi
 case ${1-} in
   # These read no configuration.
   backup | check | generate | snapshot | -h | --help | -v | --version) exec "$server" "$@" ;;
+  help | version) [[ -f $1 ]] || exec "$server" "$@" ;;
 esac
 
 apply_password
