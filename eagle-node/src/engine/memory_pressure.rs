@@ -18,7 +18,7 @@ const CHECK_BYTES: u64 = 128 << 10;
 const CHECK_US: u64 = 2_000;
 /// Compaction hurries from this percentage of the allowance.
 const URGENT_PERCENT: u64 = 80;
-/// Queues are limited from this percentage of the budget.
+/// Queues are limited from this percentage of each limit.
 const QUEUES_PERCENT: u64 = 70;
 /// The least that writers may add after a timeout.
 const TOLERATED_BYTES_MIN: u64 = 4 << 20;
@@ -117,7 +117,9 @@ impl ShardEngine {
         pressure.is_soft_limit_waived &= surplus > soft;
         let excess = if pressure.is_soft_limit_waived { 0 } else { surplus.saturating_sub(soft) };
         pressure.soft.set(excess + queued);
-        pressure.hard.set(surplus.saturating_sub(hard));
+        // The short waits of the soft limit would let a stalled queue reach the hard one.
+        let queued = if budget.reaches_hard(QUEUES_PERCENT) { queued } else { 0 };
+        pressure.hard.set(surplus.saturating_sub(hard) + queued);
         let may_refuse = self.config.cgroup_oom_guard && self.config.replica.is_primary();
         pressure.growth_bytes_max = budget.growth_bytes_max().filter(|_| may_refuse);
         pressure.step_bytes = publish_step(budget.limit().unwrap_or(u64::MAX), self.cores);

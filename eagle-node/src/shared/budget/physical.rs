@@ -49,7 +49,7 @@ pub struct PhysicalMemory {
     /// The cgroup's limit; 0 for none.
     pub cgroup_limit: AtomicU64,
     /// The part of the replication stream that waits for the backup's spool or the backlog's spill.
-    pub(crate) unwritten_stream: AtomicU64,
+    pub unwritten_stream: AtomicU64,
     shards: AtomicU64,
     /// The dead space that no shard can avoid, in its open extents.
     open_extents: AtomicU64,
@@ -118,6 +118,11 @@ impl PhysicalBudget {
     /// Whether this percentage of the lower limit is used.
     pub(crate) fn reaches(&self, percent: u64) -> bool {
         self.limit().is_some_and(|limit| self.used() >= limit / 100 * percent)
+    }
+
+    /// The same for the hard limit.
+    pub(crate) fn reaches_hard(&self, percent: u64) -> bool {
+        Self { soft: None, ..*self }.reaches(percent)
     }
 
     /// What a limit leaves for the surplus.

@@ -46,6 +46,20 @@ fn dead_space_stays_within_the_cgroup() {
 }
 
 #[test]
+fn a_stalled_stream_gets_the_long_wait_near_the_cgroup() {
+    // Each timeout doubles the queue, so the soft limit's waits would soon fill the cgroup.
+    let mut sim = node_in_cgroup(2);
+    let (client, value) = (sim.connect(0), "v".repeat(VALUE_BYTES));
+    let memory = &sim.cores[0].shared().physical_memory;
+    memory.overhead.store(LIMIT / 4 * 3, Relaxed);
+    memory.unwritten_stream.store(LIMIT / 3, Relaxed);
+    let started_us = sim.now().mono_us;
+    (0..40).for_each(|key| _ = request(&mut sim, client, &["SET", &key.to_string(), &value]));
+    let waited_us = sim.now().mono_us - started_us;
+    assert!((5_000_000..8_000_000).contains(&waited_us), "{waited_us} us");
+}
+
+#[test]
 fn a_primary_refuses_data_that_would_fill_the_cgroup() {
     // So do commands on several shards and scripts. The directive and deletes end that.
     for seed in first_seeds(2, 0..16) {
