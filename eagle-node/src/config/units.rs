@@ -23,13 +23,16 @@ pub(super) fn parse_memory(text: &[u8]) -> Option<i128> {
     scale(number, base.pow("kmgt".find(prefix)? as u32 + 1))
 }
 
-/// Parses a duration into seconds: `90`, `90s`, `1.5h`, `1h30m`, `7d` or `2w`.
+/// Parses a duration into seconds: `90`, `90s`, `1.5h`, `1h30m`, `7d` or `2w`. Units may be
+/// capitals, except `M`: a retention that was meant in months must not end after minutes.
 pub(crate) fn parse_duration_s(text: &str) -> Option<u64> {
-    const UNITS: [(char, i128); 5] =
-        [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400), ('w', 604_800)];
+    const UNITS: [(&str, i128); 5] =
+        [("sS", 1), ("m", 60), ("hH", 3600), ("dD", 86_400), ("wW", 604_800)];
     let mut total = None;
     for part in text.split_inclusive(char::is_alphabetic) {
-        let with_unit = UNITS.iter().find_map(|(unit, s)| Some((part.strip_suffix(*unit)?, *s)));
+        let with_unit = UNITS
+            .iter()
+            .find_map(|(letters, s)| Some((part.strip_suffix(|c: char| letters.contains(c))?, *s)));
         let (number, unit) = with_unit.or((part == text).then_some((part, 1)))?;
         let seconds = scale(number, unit).filter(|_| !number.is_empty())?;
         total = Some(seconds.saturating_add(total.unwrap_or(0)));
@@ -80,7 +83,9 @@ mod tests {
         // Milliseconds and months are refused, and not taken for minutes.
         let valid = ["90", "90s", "1.5m", "1h30m", "7d", "2w"].map(parse_duration_s);
         assert_eq!(valid, [90, 90, 90, 5400, 604_800, 1_209_600].map(Some));
-        for text in ["", "d", "-1", "1.5", "1h30", "5ms", "1M", "7 d", "1é"] {
+        let capitals = ["90S", "12H", "1H30m", "7D", "2W"].map(parse_duration_s);
+        assert_eq!(capitals, [90, 43_200, 5400, 604_800, 1_209_600].map(Some));
+        for text in ["", "d", "-1", "1.5", "1h30", "5ms", "5mS", "1M", "7 d", "1é"] {
             assert_eq!(parse_duration_s(text), None, "{text}");
         }
     }
