@@ -206,7 +206,10 @@ impl ShardEngine {
             result if state.has_indexes => self.on_index_save_done(now, result),
             Ok(bytes) => {
                 let ms = now.mono_us.saturating_sub(state.start_us) / 1000;
-                tracing::info!("Core {} wrote a checkpoint of {bytes} bytes in {ms} ms", self.id.0);
+                tracing::debug!(
+                    "Core {} wrote a checkpoint of {bytes} bytes in {ms} ms",
+                    self.id.0
+                );
                 self.shard.end_checkpoint();
             }
             Err(error) => {
