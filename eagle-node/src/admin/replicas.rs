@@ -52,6 +52,7 @@ pub(super) fn health(view: &AdminView) -> Value {
     let replica = |replica: &ReplicaStatus| {
         let silence_ms = view.now.unix.0.saturating_sub(replica.last_ack_ms);
         json!({
+            "node": replica.node.map(|node| node.to_string()),
             "host": replica.ip,
             "port": replica.port,
             "state": replica.state,

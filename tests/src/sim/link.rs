@@ -219,6 +219,7 @@ impl SimReplication {
         if have_enough {
             let replica = ReplicaStatus {
                 client: 0,
+                node: None,
                 ip: "10.0.0.2".to_owned(),
                 port: 6379,
                 state: "online",

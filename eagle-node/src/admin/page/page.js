@@ -63,7 +63,7 @@ function show(h) {
   if (samples.length > WINDOW + 1 || samples[0].run_id !== h.run_id) samples.shift();
   showNow(h, samples[0]);
   showCluster(h.cluster, h.replicas);
-  showReplicas(otherReplicas(h));
+  showReplicas(h.replicas.filter(one => !h.cluster?.nodes.some(node => node.id === one.node)));
   showBackups(h);
   showEvents(h.events);
   showCores(h.cores);
@@ -155,17 +155,6 @@ const role = ({ primary, slots, is_in_sync: inSync, is_witness: isWitness }, gro
   return inSync ? text : { text: text + ", not in sync", className: "bad" };
 };
 
-const isNode = (replica, node) => replica.host === node.host && replica.port === node.port;
-
-/* A node may announce another address than it connects from, such as a host name. So replicas are
-   only listed if there are more of them than the table of nodes shows. */
-function otherReplicas({ replicas, cluster }) {
-  const nodes = cluster?.nodes ?? [], me = nodes.find(node => node.is_this_node);
-  const members = nodes.filter(node => node.primary === me?.id && node.is_linked);
-  return replicas.length > members.length
-    ? replicas.filter(one => !nodes.some(node => isNode(one, node))) : [];
-}
-
 function showCluster(c, replicas) {
   $("cluster").hidden = !c;
   if (!c) return;
@@ -175,7 +164,7 @@ function showCluster(c, replicas) {
   const subject = group || count(c.slots_assigned) + " of 16384 slots have an owner";
   text("cluster-sub", list(subject, "term " + c.term, c.leader ? "" : "no leader", ...c.warnings));
   const link = node => {
-    const own = replicas.find(one => isNode(one, node));
+    const own = replicas.find(one => one.node === node.id);
     const problem = !node.is_linked ? unreachable(node)
       : own && own.state !== "online" ? "full sync" : "";
     return [marked(problem || "ok", problem), lag(own ?? node)];

@@ -666,6 +666,7 @@ impl ReplicationSource {
         };
         let replica = |link: &ReplicaLink| ReplicaStatus {
             client: link.sync_request.client,
+            node: link.sync_request.handshake.node,
             ip: link.sync_request.ip.clone(),
             port: link.sync_request.handshake.port,
             state: link.state_name(),

@@ -18,7 +18,9 @@ use std::sync::{
 use crossbeam_utils::CachePadded;
 use eagle_shard::slot::SlotBits;
 
-use crate::{origin::CoreId, release::FeatureVersion, shared::published::RcuCell};
+use crate::{
+    origin::CoreId, release::FeatureVersion, shared::published::RcuCell, topology::NodeId,
+};
 
 bitflags::bitflags! {
     /// The kinds of full sync snapshots: their contents and format.
@@ -57,6 +59,8 @@ pub const QUEUED_BYTES_MAX: u64 = 256 << 20;
 pub struct ReplicaStatus {
     /// Its client ID.
     pub client: u64,
+    /// Its node ID, if it is a member of the cluster or failover group.
+    pub node: Option<NodeId>,
     /// Its address.
     pub ip: String,
     /// Its listening port; 0 if it has not sent one.

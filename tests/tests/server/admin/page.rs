@@ -13,7 +13,10 @@ use std::{
     time::Duration,
 };
 
-use eagle_tests::{is_long, raw_client::RawClient, wait::wait_for};
+use eagle_tests::{
+    cluster::LONG_TIMEOUT, group_ports::GroupWithPorts, is_long, process::ServerProcess,
+    raw_client::RawClient, wait::wait_for,
+};
 use serde_json::Value;
 
 use super::{get, node, optional_path, send_traffic, wait_until};
@@ -98,6 +101,32 @@ fn the_page_shows_the_node_in_a_browser() {
             && busy.contains("<path class=\"line\""),
         "{busy}"
     );
+}
+
+#[test]
+fn each_replica_is_listed_once() {
+    // The members announce a host name, but connect from an IP address. One replica is no member.
+    let Some(browser) = optional_path("EAGLE_CHROMIUM", "browser") else { return };
+    let arguments = [LONG_TIMEOUT, ["--cluster-announce-ip", "localhost"]].concat();
+    let group = GroupWithPorts::start(&arguments);
+    let primary = &group.nodes[group.wait_until_in_sync()];
+    let outside = ServerProcess::eagledb(&["--pool", "none"]);
+    let port = primary.process.port().to_string();
+    RawClient::connect(outside.address()).call(&["REPLICAOF", "127.0.0.1", &port]);
+    wait_until("all replicas are connected", || {
+        let health: Value =
+            serde_json::from_str(&get(primary.admin, "/health").body).expect("JSON");
+        health["replicas"][2].is_object()
+    });
+    let page = wait_for_page(&browser, primary.admin, |_| true);
+    let table = |id: &str| {
+        let (_, rest) = page.split_once(&format!("<table id=\"{id}\"")).expect("a table");
+        rest.split_once("</table>").expect("its end").0.to_owned()
+    };
+    let (nodes, replicas) = (table("nodes"), table("replicas"));
+    assert_eq!(nodes.matches(">localhost:").count(), 3, "{nodes}");
+    assert_eq!(replicas.matches("data-name=\"replica\"").count(), 1, "{replicas}");
+    assert!(replicas.contains(&format!(":{}<", outside.port())), "{replicas}");
 }
 
 /// Shows the page in a frame of a given width with canned responses, and lists each element that
