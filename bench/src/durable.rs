@@ -5,13 +5,9 @@
 //! measured in turn, round after round. The peers do not rewrite their logs meanwhile (EagleDB
 //! compacts its own as usual). *Floor* is a bare loop of pwrite and fdatasync, one record of the
 //! same size at a time, into a prewritten file like a pool: the lower bound for one connection that
-//! waits for each reply. Then [`disk`] measures bytes written per command. `--minutes` runs
-//! [`overwrites`] instead, and `--late-ms` runs [`slow`].
+//! waits for each reply.
 
-mod disk;
 mod floor;
-mod overwrites;
-mod slow;
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -69,21 +65,6 @@ pub(crate) struct DurableArgs {
     /// Another EagleDB build to measure in each of these modes; can be repeated
     #[arg(long, value_name = "PATH")]
     baseline: Vec<PathBuf>,
-    /// Skip measuring the bytes written per command
-    #[arg(long)]
-    without_bytes: bool,
-    /// Instead, overwrite at random for this many minutes, with `maxmemory` filled to 80 %
-    #[arg(long, value_name = "MINUTES")]
-    minutes: Option<f64>,
-    /// Instead, delay every sync by this many milliseconds, and measure which clients wait
-    #[arg(long, value_name = "MS", conflicts_with = "minutes")]
-    late_ms: Option<u32>,
-    /// Percentage of that time spent writing, in bursts of 50 ms with pauses between
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
-    duty: u32,
-    /// `maxmemory` for that test, in MiB
-    #[arg(long, default_value_t = 512)]
-    limit_mib: u64,
 }
 
 impl DurableArgs {
@@ -98,7 +79,7 @@ impl DurableArgs {
 
 /// When writes are synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum DurabilityMode {
+enum DurabilityMode {
     /// No persistence.
     None,
     /// Within a second.
@@ -118,7 +99,7 @@ impl DurabilityMode {
     }
 
     /// The program in this mode.
-    pub(super) fn configure(self, program: &ServerProgram) -> ServerProgram {
+    fn configure(self, program: &ServerProgram) -> ServerProgram {
         let arguments: &[&str] = match (program.dialect, self) {
             (_, Self::None) => &[],
             (FlagDialect::Eagle { .. }, _) => &["--pool", "file", "--sync", self.name()],
@@ -198,12 +179,6 @@ impl DurableRound {
 /// Runs the comparison.
 pub(crate) fn run(arguments: &DurableArgs) -> Result<()> {
     arguments.setup.pin_generator()?;
-    if let Some(minutes) = arguments.minutes {
-        return overwrites::run(arguments, minutes);
-    }
-    if let Some(late_ms) = arguments.late_ms {
-        return slow::run(arguments, late_ms);
-    }
     let mut report = BenchReport::new("What durability costs", arguments.setup.json.as_deref());
     let (mut programs, parent) = (arguments.setup.programs()?, arguments.parent()?);
     for path in arguments.baseline.iter().rev() {
@@ -230,9 +205,6 @@ pub(crate) fn run(arguments: &DurableArgs) -> Result<()> {
         }
     }
     throughput(arguments, &mut report, &subjects, &parent)?;
-    if !arguments.without_bytes {
-        disk::measure_all(arguments, &mut report, &subjects)?;
-    }
     report.finish()
 }
 

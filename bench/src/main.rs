@@ -6,7 +6,7 @@
 //! does not slow the server.
 //!
 //! ```text
-//! compare  memory  elements  large  messages  eviction  cache  restart    ...
+//! compare  memory  replicas  large  failover  eviction  moves  restart    ...
 //!    └────────┴───────┴───────┴──────┬─┴─────────┴────────┴────────┘      one benchmark each
 //!    setup ─▶ server ─▶ process     start, pin, CPU time, memory   (peers: where their binaries are)
 //!    requests ─▶ generator, paced ─▶ replies                       the load
@@ -19,15 +19,12 @@
 #![allow(clippy::print_stdout, reason = "the report is this program's output")]
 #![allow(clippy::print_stderr, reason = "progress goes beside the report")]
 
-mod cache;
 mod client;
 mod compare;
 mod cores;
-mod cpu_hogs;
 mod deadlines;
 mod documents;
 mod durable;
-mod elements;
 mod eviction;
 mod footprint;
 mod generator;
@@ -37,14 +34,11 @@ mod hostile;
 mod large;
 mod measure;
 mod memory;
-mod messages;
-mod million;
 mod moves;
 mod paced;
 mod peers;
 mod pinger;
 mod process;
-mod quiet;
 mod reader;
 mod redis_benchmark;
 mod replicas;
@@ -52,12 +46,10 @@ mod replies;
 mod report;
 mod requests;
 mod restart;
-mod resync;
 mod search;
 mod security;
 mod server;
 mod setup;
-mod shards;
 mod summary;
 mod tiering;
 mod workloads;
@@ -81,35 +73,23 @@ enum BenchCommand {
     Compare(compare::CompareArgs),
     /// Bytes of memory per key
     Memory(memory::MemoryArgs),
-    /// Bytes of memory per field of a hash
-    Elements(elements::ElementsArgs),
     /// Commands on very large values, and how long other clients wait
     Large(large::LargeArgs),
-    /// Single commands on collections of a million elements
-    Million(million::MillionArgs),
     /// JSON documents: reading and setting fields, appending to arrays, and memory
     Documents(documents::DocumentsArgs),
-    /// Pub/Sub: throughput, CPU time per message, and bytes per subscription
-    Messages(messages::MessagesArgs),
     /// CPU time and written bytes of many commands and sizes, compared with Redis and Valkey
     Workloads(workloads::WorkloadsArgs),
-    /// Scripts by the number of shards: BullMQ, throughput, and the latency of other clients
-    Shards(shards::ShardsArgs),
     /// Throughput with 4, 16 and 64 CPUs: real ones if the host has them, or else simulated
     Cores(cores::CoresArgs),
     /// Memory and hit ratio of a cache at its limit
     Eviction(eviction::EvictionArgs),
-    /// Key churn under `maxmemory`: keys held, writes rejected, and the latency of other clients
-    Cache(cache::CacheArgs),
-    /// Latency of a client that pauses, and CPU time of an idle server
-    Quiet(quiet::QuietArgs),
     /// Memory, disk space, CPU time and disk traffic of an empty, idle or lightly used server
     Footprint(footprint::FootprintArgs),
     /// Wake-ups, timeouts and elections, each against its time limit
     Deadlines(setup::SetupArgs),
     /// Misbehaving clients, and their effect on other clients
     Hostile(hostile::HostileArgs),
-    /// The cost of durability: throughput, latency, CPU time and bytes written in each mode
+    /// The cost of durability: throughput, latency and CPU time in each mode
     Durable(durable::DurableArgs),
     /// How long a server takes to stop, and to start again with its keys
     Restart(restart::RestartArgs),
@@ -125,8 +105,6 @@ enum BenchCommand {
     Replicas(replicas::ReplicasArgs),
     /// How long a failover group accepts no writes after its primary stops or is killed
     Failover(handover::group::FailoverArgs),
-    /// How long a killed replica or primary takes to be in sync again
-    Resync(resync::ResyncArgs),
     /// Slot migration: megabytes per second and client latency, compared with Valkey
     Moves(moves::MovesArgs),
     /// The cost of access control and TLS: CPU time per request
@@ -148,17 +126,11 @@ fn main() -> Result<()> {
     match BenchArgs::parse().command {
         BenchCommand::Compare(arguments) => compare::run(&arguments),
         BenchCommand::Memory(arguments) => memory::run(&arguments),
-        BenchCommand::Elements(arguments) => elements::run(&arguments),
         BenchCommand::Large(arguments) => large::run(&arguments),
-        BenchCommand::Million(arguments) => million::run(&arguments),
         BenchCommand::Documents(arguments) => documents::run(&arguments),
-        BenchCommand::Messages(arguments) => messages::run(&arguments),
         BenchCommand::Workloads(arguments) => workloads::run(&arguments),
-        BenchCommand::Shards(arguments) => shards::run(&arguments),
         BenchCommand::Cores(arguments) => cores::run(&arguments),
         BenchCommand::Eviction(arguments) => eviction::run(&arguments),
-        BenchCommand::Cache(arguments) => cache::run(&arguments),
-        BenchCommand::Quiet(arguments) => quiet::run(&arguments),
         BenchCommand::Footprint(arguments) => footprint::run(&arguments),
         BenchCommand::Deadlines(setup) => deadlines::run(&setup),
         BenchCommand::Hostile(arguments) => hostile::run(&arguments),
@@ -170,7 +142,6 @@ fn main() -> Result<()> {
         BenchCommand::Text(arguments) => search::text::run(&arguments),
         BenchCommand::Replicas(arguments) => replicas::run(&arguments),
         BenchCommand::Failover(arguments) => handover::group::run(&arguments),
-        BenchCommand::Resync(arguments) => resync::run(&arguments),
         BenchCommand::Moves(arguments) => moves::run(&arguments),
         BenchCommand::Security(arguments) => security::run(&arguments),
         BenchCommand::Report(arguments) => summary::run(&arguments),

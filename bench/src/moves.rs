@@ -6,16 +6,10 @@
 //! ```
 //!
 //! Each client counts its own writes, so the program fails if a write is lost or duplicated.
-//!
-//! `--large` migrates one large value ([`large`]). `--kills` kills nodes during migrations
-//! ([`kills`]).
 
 mod clients;
 mod data;
-mod kills;
-mod large;
 mod nodes;
-mod write_history;
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -24,9 +18,7 @@ use anyhow::{Result, bail, ensure};
 
 use self::{
     clients::{RedirectingClient, TrafficStats, with_traffic},
-    data::{KeyType, MigrationDataset},
-    kills::KillArgs,
-    large::LargeValueArgs,
+    data::MigrationDataset,
     nodes::{BenchNode, retry_until_ok},
 };
 use crate::client::{BlockingClient, Reply};
@@ -68,21 +60,17 @@ pub(crate) struct MovesArgs {
     /// The core that the target runs on [default: the core of the load]
     #[arg(long)]
     target_core: Option<CpuId>,
-    #[command(flatten)]
-    large: LargeValueArgs,
-    #[command(flatten)]
-    kills: KillArgs,
 }
 
 impl MovesArgs {
     /// Starts source and target, each on its core.
     fn start_pair(&self, program: &ServerProgram) -> Result<Vec<BenchNode>> {
         let target = self.target_core.unwrap_or(self.setup.generator_core);
-        nodes::start(program, &[&[self.setup.server_core], &[target]])
+        nodes::start(program, [self.setup.server_core, target])
     }
 
-    fn data(&self, kinds: &'static [KeyType]) -> MigrationDataset {
-        MigrationDataset::new(self.slots, kinds, (self.gigabytes * 1e9) as usize, self.value_bytes)
+    fn data(&self) -> MigrationDataset {
+        MigrationDataset::new(self.slots, (self.gigabytes * 1e9) as usize, self.value_bytes)
     }
 }
 
@@ -97,17 +85,9 @@ struct NodePair {
 pub(crate) fn run(arguments: &MovesArgs) -> Result<()> {
     let setup = &arguments.setup;
     let mut report = BenchReport::new("Slots that move", setup.json.as_deref());
-    if arguments.kills.are_on {
-        kills::run(arguments, &mut report)?;
-        return report.finish();
-    }
     setup.pin_generator()?;
     let programs = setup.programs()?;
     report.print_paragraph(&setup.describe(&programs));
-    if !arguments.large.types.is_empty() {
-        report.table("large", &large::measure(arguments, &programs)?);
-        return report.finish();
-    }
     let mut table = ReportTable::new(&[
         "server", "way", "moves", "MB/s", "p50 ms", "p99 ms", "longest", "sent on",
     ]);
@@ -143,7 +123,7 @@ fn row(name: &str, method: &str, rates: &[f64], stats: &TrafficStats) -> Vec<Str
 
 impl NodePair {
     fn start(arguments: &MovesArgs, program: &ServerProgram) -> Result<Self> {
-        let (nodes, data) = (arguments.start_pair(program)?, arguments.data(&KeyType::COMPARED));
+        let (nodes, data) = (arguments.start_pair(program)?, arguments.data());
         fill(&mut nodes[0].server.client()?, &data)?;
         let addresses = [nodes[0].server.address, nodes[1].server.address];
         let clients =

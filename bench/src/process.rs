@@ -3,7 +3,7 @@
 //! `/proc/PID/stat` covers the whole process, including its io_uring worker threads. Memory comes
 //! from `smaps_rollup`, which is exact, whereas the counters of `statm` lag by some pages per core.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path};
+use std::fs;
 
 use anyhow::{Context, Result, bail};
 use rustix::thread::CpuSet;
@@ -45,15 +45,6 @@ pub(crate) fn run_seconds(pid: u32) -> Result<f64> {
         nanoseconds += run.with_context(|| format!("{} reads: {text}", path.display()))?;
     }
     Ok(nanoseconds as f64 / 1e9)
-}
-
-/// The iowait time in seconds, summed over all CPUs.
-pub(crate) fn iowait_seconds() -> Result<f64> {
-    let stat = fs::read_to_string("/proc/stat")?;
-    // Of the first line: `cpu`, user, nice, system, idle, iowait.
-    let ticks = stat.split_ascii_whitespace().nth(5).and_then(|ticks| ticks.parse::<u64>().ok());
-    Ok(ticks.context("/proc/stat has no iowait")? as f64
-        / rustix::param::clock_ticks_per_second() as f64)
 }
 
 /// User and system time of this process, with the children that it has waited for, in seconds.
@@ -123,19 +114,6 @@ fn parse_kilobytes(text: &str, name: &str) -> Option<u64> {
     Some(kilobytes * 1024)
 }
 
-/// The bytes that all processes have written to the block device of a directory. `None` if it has
-/// no such device.
-pub(crate) fn device_written_bytes(dir: &Path) -> Result<Option<u64>> {
-    let device = fs::metadata(dir)?.dev();
-    let path =
-        format!("/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device));
-    let Ok(stat) = fs::read_to_string(&path) else { return Ok(None) };
-    // The seventh field: sectors of 512 bytes written.
-    let sectors =
-        stat.split_ascii_whitespace().nth(6).and_then(|sectors| sectors.parse::<u64>().ok());
-    Ok(Some(sectors.with_context(|| format!("{path} reads: {stat}"))? * 512))
-}
-
 /// The bytes that a process has read from disks, and written or left for the kernel to write.
 pub(crate) struct DiskBytes {
     pub(crate) read: u64,
@@ -185,7 +163,7 @@ mod tests {
         while cpu_seconds(pid).unwrap() < before + 0.02 {
             sum = (0..100_000_u64).fold(sum, |sum, n| std::hint::black_box(sum ^ n));
         }
-        assert!(run_seconds(pid).unwrap() >= 0.02 && iowait_seconds().unwrap() >= 0.0);
+        assert!(run_seconds(pid).unwrap() >= 0.02);
         assert!(resident_bytes(pid).unwrap() > 100_000);
         assert!(peak_resident_bytes(pid).unwrap() >= 100_000);
     }

@@ -5,7 +5,6 @@
 //! truth comes from the same server, with a query that forces a brute-force search.
 
 pub(crate) mod text;
-mod text_restart;
 pub(crate) mod vector_sets;
 
 use std::time::{Duration, Instant};

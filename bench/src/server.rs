@@ -151,17 +151,7 @@ impl BenchServer {
         cores: &[CpuId],
         dir: Rc<TempDir>,
     ) -> Result<Self> {
-        Self::launch_at(program, cores, dir, free_port()?)
-    }
-
-    /// The same on a given port.
-    pub(crate) fn launch_at(
-        program: &ServerProgram,
-        cores: &[CpuId],
-        dir: Rc<TempDir>,
-        port: u16,
-    ) -> Result<Self> {
-        let address = SocketAddr::from((program.host.address, port));
+        let address = SocketAddr::from((program.host.address, free_port()?));
         let output = File::create(dir.path().join("output"))?;
         let child = program.spawn(address, dir.path(), cores, output)?;
         Ok(Self { name: program.name.clone(), address, child, dir })
@@ -260,11 +250,6 @@ impl BenchServer {
     /// The current resident memory in bytes.
     pub(crate) fn resident_bytes(&self) -> Result<u64> {
         process::resident_bytes(self.child.id())
-    }
-
-    /// The approximate resident memory in bytes, read without stalling the server.
-    pub(crate) fn resident_bytes_roughly(&self) -> Result<u64> {
-        process::resident_bytes_roughly(self.child.id())
     }
 
     /// The peak resident memory in bytes.

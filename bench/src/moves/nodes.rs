@@ -1,4 +1,4 @@
-//! The cluster for migration benchmarks: two primaries, optionally with a replica each.
+//! The cluster for migration benchmarks: two primaries.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,25 +14,23 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The range for cluster bus ports. The default, 10000 above the client port, may exceed 65535.
 const BUS_PORTS: std::ops::Range<u16> = 15_000..30_000;
 
-/// A node of the cluster, and how to restart it.
+/// A node of the cluster.
 pub(super) struct BenchNode {
     pub(super) server: BenchServer,
-    pub(super) program: ServerProgram,
-    pub(super) cores: Vec<CpuId>,
     /// Its cluster bus port.
-    pub(super) bus: String,
+    bus: String,
     /// Its node ID.
     pub(super) id: String,
 }
 
 impl BenchNode {
-    fn start(program: &ServerProgram, cores: &[CpuId]) -> Result<Self> {
+    fn start(program: &ServerProgram, core: CpuId) -> Result<Self> {
         let (mut program, bus) = (program.clone(), fastrand::u16(BUS_PORTS).to_string());
         let args = ["--cluster-enabled", "yes", "--cluster-port", &bus];
         program.arguments.extend(args.map(str::to_owned));
-        let server = BenchServer::start(&program, cores)?;
+        let server = BenchServer::start(&program, &[core])?;
         let id = server.client()?.call(&["CLUSTER", "MYID"])?.text()?;
-        Ok(Self { server, program, cores: cores.to_vec(), bus, id })
+        Ok(Self { server, bus, id })
     }
 
     /// Whether the node serves a key.
@@ -47,25 +45,17 @@ impl BenchNode {
     }
 }
 
-/// Starts a node on each set of cores, and forms a cluster. The first two nodes get half of the
-/// slots each. A third node replicates the first, and a fourth the second.
-pub(super) fn start(program: &ServerProgram, cores: &[&[CpuId]]) -> Result<Vec<BenchNode>> {
-    let nodes = cores.iter().map(|cores| BenchNode::start(program, cores));
+/// Starts a node on each core, and forms a cluster in which each has half of the slots.
+pub(super) fn start(program: &ServerProgram, cores: [CpuId; 2]) -> Result<Vec<BenchNode>> {
+    let nodes = cores.into_iter().map(|core| BenchNode::start(program, core));
     let nodes: Vec<BenchNode> = nodes.collect::<Result<_>>()?;
     let first = nodes[0].server.address;
     let (host, port) = (first.ip().to_string(), first.port().to_string());
-    for (at, node) in nodes.iter().enumerate() {
-        let mut client = node.server.client()?;
-        if let Some([first, last]) = [["0", "8191"], ["8192", "16383"]].get(at) {
-            client.expect_ok(&["CLUSTER", "ADDSLOTSRANGE", first, last])?;
-        }
-        if at > 0 {
-            retry_until_ok(&mut client, &["CLUSTER", "MEET", &host, &port, &nodes[0].bus])?;
-        }
-        if at > 1 {
-            retry_until_ok(&mut client, &["CLUSTER", "REPLICATE", &nodes[at - 2].id])?;
-        }
+    for (node, [first, last]) in nodes.iter().zip([["0", "8191"], ["8192", "16383"]]) {
+        node.server.client()?.expect_ok(&["CLUSTER", "ADDSLOTSRANGE", first, last])?;
     }
+    let meet = ["CLUSTER", "MEET", &host, &port, &nodes[0].bus];
+    retry_until_ok(&mut nodes[1].server.client()?, &meet)?;
     let (until, known) = (Instant::now() + CLUSTER_TIMEOUT, format!("known_nodes:{}", nodes.len()));
     for node in &nodes {
         let mut client = node.server.client()?;

@@ -46,9 +46,6 @@ pub(crate) struct TextArgs {
     /// Queries that are sent together
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pipeline: u16,
-    /// Measure restarts instead of queries
-    #[arg(long)]
-    restart: bool,
     /// The program that bench/tantivy builds
     #[arg(long, value_name = "PATH")]
     tantivy: Option<PathBuf>,
@@ -61,9 +58,9 @@ pub(crate) struct TextArgs {
 }
 
 /// Words and texts.
-pub(super) struct TextCorpus {
+struct TextCorpus {
     /// By falling frequency.
-    pub(super) words: Vec<String>,
+    words: Vec<String>,
     texts: Vec<String>,
 }
 
@@ -113,7 +110,7 @@ impl TextCorpus {
     }
 
     /// Writes a hash for each text.
-    pub(super) fn write(&self, client: &mut BlockingClient) -> Result<()> {
+    fn write(&self, client: &mut BlockingClient) -> Result<()> {
         let mut rng = fastrand::Rng::with_seed(3);
         for (first, texts) in (0..).step_by(PIPELINED).zip(self.texts.chunks(PIPELINED)) {
             let mut request = Vec::new();
@@ -200,7 +197,7 @@ impl IndexedServer {
 }
 
 /// Creates the index `i`, and waits until it is built.
-pub(super) fn create_index(client: &mut BlockingClient) -> Result<()> {
+fn create_index(client: &mut BlockingClient) -> Result<()> {
     let create = "FT.CREATE i SCHEMA body TEXT n NUMERIC SORTABLE";
     client.expect_ok(&create.split(' ').collect::<Vec<_>>())?;
     while is_indexing(client)? {
@@ -319,10 +316,6 @@ fn measure_kind(
 pub(crate) fn run(arguments: &TextArgs) -> Result<()> {
     let mut report = BenchReport::new("Full-text search", arguments.setup.json.as_deref());
     let corpus = TextCorpus::new(arguments);
-    if arguments.restart {
-        super::text_restart::measure(&arguments.setup, &corpus, arguments.rounds, &mut report)?;
-        return report.finish();
-    }
     // tantivy inherits the servers' core.
     process::pin_this_thread(&[arguments.setup.server_core])?;
     let start = |program| TantivyProcess::start(program, &corpus);

@@ -14,6 +14,7 @@
 mod cgroup;
 mod disk;
 mod loads;
+mod ping_thread;
 mod session;
 
 use std::path::PathBuf;

@@ -12,8 +12,8 @@ use rustix::process::Signal;
 
 use super::cgroup::MemoryCgroup;
 use super::loads::{RandomValues, ZipfKeys};
+use super::ping_thread::PingThread;
 use super::{TieringArgs, TieringRow, disk};
-use crate::cache::ping_thread::PingThread;
 use crate::client::{Reply, info_field};
 use crate::generator::{LoadGenerator, RunTotals, StopCondition};
 use crate::process;

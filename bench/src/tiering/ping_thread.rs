@@ -14,14 +14,14 @@ use crate::pinger::{LatencyProbe, PingLatencies};
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// A client that sends PINGs until it is stopped.
-pub(crate) struct PingThread {
+pub(super) struct PingThread {
     thread: JoinHandle<Result<PingLatencies>>,
     should_stop: Arc<AtomicBool>,
 }
 
 impl PingThread {
     /// Starts sending PINGs.
-    pub(crate) fn start(address: SocketAddr) -> Result<Self> {
+    pub(super) fn start(address: SocketAddr) -> Result<Self> {
         let mut pinger = LatencyProbe::connect(address)?;
         let should_stop = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&should_stop);
@@ -36,7 +36,7 @@ impl PingThread {
     }
 
     /// Stops the thread, and returns the latencies of its PINGs.
-    pub(crate) fn stop(self) -> Result<PingLatencies> {
+    pub(super) fn stop(self) -> Result<PingLatencies> {
         self.should_stop.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow!("the pinger panicked"))?
     }
