@@ -207,7 +207,7 @@ fn prepare(
         }
         match arguments.generator {
             GeneratorKind::Own => {
-                subject.generator.run(&[&fill], FILL_PIPELINE, StopCondition::Once)?
+                subject.generator.run(&fill, FILL_PIPELINE, StopCondition::Once)?
             }
             GeneratorKind::RedisBenchmark => redis_benchmark::run_requests(
                 subject.server.address,
@@ -258,7 +258,7 @@ fn measure_once(
     let mut load = |duration: Duration| -> Result<RunTotals> {
         match arguments.generator {
             GeneratorKind::Own => {
-                subject.generator.run(&[requests], pipeline, StopCondition::For(duration))
+                subject.generator.run(requests, pipeline, StopCondition::For(duration))
             }
             GeneratorKind::RedisBenchmark => {
                 redis_benchmark::run(address, workload, pipeline, &arguments.load, duration)

@@ -149,7 +149,7 @@ fn measure_size(
 ) -> Result<(f64, Vec<(&'static str, LoadMeasurement)>)> {
     let server = arguments.setup.start(program)?;
     let mut generator = LoadGenerator::connect(server.address, arguments.connections)?;
-    generator.run(&[&RequestList::ping(100_000)], 64, StopCondition::Once)?;
+    generator.run(&RequestList::ping(100_000), 64, StopCondition::Once)?;
     let empty = server.resident_bytes()?;
     let count = (arguments.megabytes * 1_000_000 / bytes).max(1) as u32;
     fill(&mut generator, count, bytes)?;
@@ -168,7 +168,7 @@ fn measure_size(
     let mut measures = Vec::new();
     for (name, expect, command_args) in loads {
         let requests = RequestList::on_documents(expect, &order, command_args);
-        let load = || generator.run(&[&requests], arguments.pipeline, goal);
+        let load = || generator.run(&requests, arguments.pipeline, goal);
         measures.push((name, measure(&server, load)?));
     }
     Ok((memory, measures))
@@ -181,7 +181,7 @@ fn fill(generator: &mut LoadGenerator, count: u32, bytes: usize) -> Result<()> {
     for numbers in numbers.chunks((BYTES_PER_LIST / bytes).max(1)) {
         let command_args = ["JSON.SET", ".", &text];
         generator.run(
-            &[&RequestList::on_documents(ExpectedReply::simple("OK"), numbers, &command_args)],
+            &RequestList::on_documents(ExpectedReply::simple("OK"), numbers, &command_args),
             1,
             StopCondition::Once,
         )?;

@@ -219,7 +219,7 @@ fn throughput(
     for subject in subjects {
         eprintln!("filling {}", subject.server.name);
         LoadGenerator::connect(subject.server.address, 50)?.run(
-            &[&fill],
+            &fill,
             FILL_PIPELINE,
             StopCondition::Once,
         )?;
@@ -273,10 +273,9 @@ fn measure_once(
     requests: &RequestList,
 ) -> Result<DurableRound> {
     let mut generator = LoadGenerator::connect(subject.server.address, case.connections)?;
-    generator.run(&[requests], case.pipeline, StopCondition::For(WARM_UP))?;
+    generator.run(requests, case.pipeline, StopCondition::For(WARM_UP))?;
     generator.take_latencies();
-    let load =
-        || generator.run(&[requests], case.pipeline, StopCondition::For(arguments.duration()));
+    let load = || generator.run(requests, case.pipeline, StopCondition::For(arguments.duration()));
     let measure = measure(&subject.server, load)?;
     Ok(DurableRound::new(measure, &generator.take_latencies()))
 }

@@ -153,7 +153,7 @@ fn measure_policy(
 /// Writes this many bytes in distinct keys, and reports the peak resident memory.
 fn bound(arguments: &EvictionArgs, server: &BenchServer, bytes: u64) -> Result<MemoryBound> {
     let mut generator = LoadGenerator::connect(server.address, CONNECTIONS)?;
-    generator.run(&[&RequestList::ping(100_000)], PIPELINE, StopCondition::Once)?;
+    generator.run(&RequestList::ping(100_000), PIPELINE, StopCondition::Once)?;
     let empty = server.resident_bytes()?;
     let keys =
         u32::try_from(bytes / arguments.value_bytes as u64).context("fewer keys than 2^32")?;

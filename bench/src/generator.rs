@@ -34,9 +34,9 @@ const SILENCE_MAX: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
 /// When a run ends.
 #[derive(Clone, Copy)]
 pub(crate) enum StopCondition {
-    /// When every request of every list has been sent once, in order, and has its reply.
+    /// When every request of the list has been sent once, in order, and has its reply.
     Once,
-    /// After this time. Each batch starts at a random request of its list.
+    /// After this time. Each batch starts at a random request of the list.
     For(Duration),
 }
 
@@ -69,8 +69,6 @@ pub(crate) struct LoadGenerator {
 
 struct LoadConnection {
     stream: LoadStream,
-    /// The index of the list that its requests come from.
-    list: usize,
     /// Bytes of the list that are not sent yet.
     unsent: Range<usize>,
     /// Requests without a reply.
@@ -86,36 +84,25 @@ struct LoadConnection {
 impl LoadGenerator {
     /// Opens this many connections to a port of this machine.
     pub(crate) fn connect(address: SocketAddr, connections: usize) -> Result<Self> {
-        let streams = (0..connections).map(|_| connect(address)).collect::<Result<_>>()?;
-        Self::from_streams(streams, |_| 0)
-    }
-
-    /// Uses open connections. `list` maps the index of each to the list that it sends from.
-    pub(crate) fn from_streams(
-        streams: Vec<TcpStream>,
-        list: impl Fn(usize) -> usize,
-    ) -> Result<Self> {
-        Self::from_load_streams(streams.into_iter().map(LoadStream::Plain).collect(), list)
+        let streams = (0..connections)
+            .map(|_| connect(address).map(LoadStream::Plain))
+            .collect::<Result<_>>()?;
+        Self::from_streams(streams)
     }
 
     /// Uses open connections, which may be plain or TLS.
-    pub(crate) fn from_load_streams(
-        streams: Vec<LoadStream>,
-        list: impl Fn(usize) -> usize,
-    ) -> Result<Self> {
+    pub(crate) fn from_streams(streams: Vec<LoadStream>) -> Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let mut connections = Vec::with_capacity(streams.len());
         for (number, stream) in streams.into_iter().enumerate() {
             stream.socket().set_nonblocking(true)?;
             let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::ET;
             epoll::add(&epoll, stream.socket(), epoll::EventData::new_u64(number as u64), flags)?;
-            let (list, batch_start) = (list(number), Instant::now());
             connections.push(LoadConnection {
                 stream,
-                list,
                 unsent: 0..0,
                 awaiting: 0,
-                batch_start,
+                batch_start: Instant::now(),
                 carry: Vec::new(),
                 skipping: 0,
             });
@@ -140,19 +127,19 @@ impl LoadGenerator {
         std::mem::replace(&mut self.latencies, latency_histogram())
     }
 
-    /// Sends requests from the lists, `pipeline` at a time on each connection, and waits for every
+    /// Sends requests from the list, `pipeline` at a time on each connection, and waits for every
     /// reply.
     ///
     /// # Errors
     /// An unexpected reply, a closed connection, or silence of all connections for 30 s.
     pub(crate) fn run(
         &mut self,
-        lists: &[&RequestList],
+        list: &RequestList,
         pipeline: usize,
         stop: StopCondition,
     ) -> Result<RunTotals> {
         let started = Instant::now();
-        let mut batches = BatchSource::new(lists, pipeline, stop, self.seed);
+        let mut batches = BatchSource::new(list, pipeline, stop, self.seed);
         let mut busy = 0;
         for connection in &mut self.connections {
             busy += usize::from(connection.send_next_batch(&mut batches)?);
@@ -170,11 +157,10 @@ impl LoadGenerator {
             }
             for event in events.drain(..) {
                 let connection = &mut self.connections[event.data.u64() as usize];
-                connection.flush(batches.lists[connection.list])?;
+                connection.flush(list)?;
                 if connection.awaiting == 0 {
                     continue;
                 }
-                let list = batches.lists[connection.list];
                 requests += connection.receive(list, &mut self.incoming)?;
                 if connection.awaiting == 0 {
                     self.latencies
@@ -235,15 +221,15 @@ pub(crate) fn latency_histogram() -> Histogram<u64> {
 }
 
 impl LoadConnection {
-    /// Sends the next batch of its list. Returns false if there is none.
+    /// Sends the next batch of the list. Returns false if there is none.
     fn send_next_batch(&mut self, batches: &mut BatchSource<'_>) -> Result<bool> {
-        let Some((range, count)) = batches.next(self.list) else {
+        let Some((range, count)) = batches.next() else {
             return Ok(false);
         };
         self.unsent = range;
         self.awaiting = count;
         self.batch_start = Instant::now();
-        self.flush(batches.lists[self.list])?;
+        self.flush(batches.list)?;
         Ok(true)
     }
 
@@ -312,36 +298,29 @@ impl LoadConnection {
     }
 }
 
-/// Hands out batches: from each list in order, or from random positions until the time is up.
+/// Hands out batches: from the list in order, or from random positions until the time is up.
 struct BatchSource<'a> {
-    lists: &'a [&'a RequestList],
+    list: &'a RequestList,
     pipeline: usize,
     stop: StopCondition,
-    next: Vec<usize>,
+    next: usize,
     is_expired: bool,
     rng: Rng,
 }
 
 impl<'a> BatchSource<'a> {
-    fn new(lists: &'a [&'a RequestList], pipeline: usize, stop: StopCondition, seed: u64) -> Self {
-        Self {
-            lists,
-            pipeline,
-            stop,
-            next: vec![0; lists.len()],
-            is_expired: false,
-            rng: Rng::with_seed(seed),
-        }
+    fn new(list: &'a RequestList, pipeline: usize, stop: StopCondition, seed: u64) -> Self {
+        Self { list, pipeline, stop, next: 0, is_expired: false, rng: Rng::with_seed(seed) }
     }
 
-    /// The byte range of the next batch of a list, and its number of requests.
-    fn next(&mut self, list: usize) -> Option<(Range<usize>, usize)> {
-        let requests = self.lists[list];
+    /// The byte range of the next batch, and its number of requests.
+    fn next(&mut self) -> Option<(Range<usize>, usize)> {
+        let requests = self.list;
         let (first, count) = match self.stop {
             StopCondition::Once => {
-                let first = self.next[list];
+                let first = self.next;
                 let count = self.pipeline.min(requests.len() - first);
-                self.next[list] += count;
+                self.next += count;
                 (first, count)
             }
             StopCondition::For(_) if self.is_expired => return None,
@@ -364,10 +343,9 @@ mod tests {
     fn once_sends_each_request_once_at_any_pipeline_depth() {
         // Each request of a pass is sent exactly once, across all connections.
         let requests = RequestList::ping(10);
-        let lists = [&requests];
-        let mut batches = BatchSource::new(&lists, 4, StopCondition::Once, 0);
+        let mut batches = BatchSource::new(&requests, 4, StopCondition::Once, 0);
         let counts: Vec<usize> =
-            std::iter::from_fn(|| batches.next(0)).map(|(_, count)| count).collect();
+            std::iter::from_fn(|| batches.next()).map(|(_, count)| count).collect();
         assert_eq!(counts, [4, 4, 2]);
     }
 
@@ -377,7 +355,7 @@ mod tests {
         let address = serve(|request_count| "+PONG\r\n".repeat(request_count).into_bytes());
         let mut generator = LoadGenerator::connect(address, 3).unwrap();
         let requests = RequestList::ping(1000);
-        let tally = generator.run(&[&requests], 7, StopCondition::Once).unwrap();
+        let tally = generator.run(&requests, 7, StopCondition::Once).unwrap();
         assert_eq!(tally.requests, 1000);
     }
 
@@ -391,7 +369,7 @@ mod tests {
         let mut generator = LoadGenerator::connect(address, 2).unwrap();
         let mut requests = RequestList::ping(6);
         requests.expect = ExpectedReply::bulk(VALUE);
-        let tally = generator.run(&[&requests], 3, StopCondition::Once).unwrap();
+        let tally = generator.run(&requests, 3, StopCondition::Once).unwrap();
         assert_eq!(tally.requests, 6);
     }
 
@@ -399,7 +377,7 @@ mod tests {
     fn an_error_reply_ends_the_run_with_its_text() {
         let address = serve(|_| b"-OOM out of memory\r\n".to_vec());
         let mut generator = LoadGenerator::connect(address, 1).unwrap();
-        let error = generator.run(&[&RequestList::ping(1)], 1, StopCondition::Once).unwrap_err();
+        let error = generator.run(&RequestList::ping(1), 1, StopCondition::Once).unwrap_err();
         assert_eq!(error.to_string(), "unexpected reply: -OOM out of memory");
     }
 

@@ -55,7 +55,7 @@ pub(crate) fn write_keys(
     let mut total = RunTotals::default();
     for keys in order.chunks(KEYS_PER_LIST) {
         let requests = RequestList::set(keys, &size, expiry_s);
-        let totals = generator.run(&[&requests], pipeline, StopCondition::Once)?;
+        let totals = generator.run(&requests, pipeline, StopCondition::Once)?;
         total.requests += totals.requests;
         total.seconds += totals.seconds;
     }

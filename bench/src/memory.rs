@@ -163,7 +163,7 @@ fn measure_case(
 ) -> Result<Vec<KeyOverhead>> {
     let server = arguments.setup.start(program)?;
     let mut generator = LoadGenerator::connect(server.address, CONNECTIONS)?;
-    generator.run(&[&RequestList::ping(100_000)], FILL_PIPELINE, StopCondition::Once)?;
+    generator.run(&RequestList::ping(100_000), FILL_PIPELINE, StopCondition::Once)?;
     let empty = server.resident_bytes()?;
 
     let mut rng = Rng::with_seed(1);

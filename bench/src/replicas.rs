@@ -146,7 +146,7 @@ fn measure_writes(
     let mut one = LoadGenerator::connect(server.address, 1)?;
     let (mut p50, mut p99) = (Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
-        one.run(&[&requests], 1, goal)?;
+        one.run(&requests, 1, goal)?;
         let delays = one.take_latencies();
         p50.push(delays.value_at_quantile(0.5) as f64 / 1000.0);
         p99.push(delays.value_at_quantile(0.99) as f64 / 1000.0);
@@ -159,8 +159,7 @@ fn measure_writes(
         cpu_us.clear();
         for _ in 0..arguments.rounds {
             let (before, mut count) = (replica_seconds()?, 0);
-            let load =
-                || many.run(&[&requests], pipeline, goal).inspect(|run| count = run.requests);
+            let load = || many.run(&requests, pipeline, goal).inspect(|run| count = run.requests);
             let measured = measure(server, load)?;
             // Replicas that no reply has waited for may lag.
             let mut client = server.client()?;

@@ -98,8 +98,7 @@ pub(crate) fn run(arguments: &SecurityArgs) -> Result<()> {
             let mut measures: [Vec<LoadMeasurement>; KINDS.len()] = Default::default();
             for _ in 0..arguments.rounds {
                 for (generator, measures) in generators.iter_mut().zip(&mut measures) {
-                    measures
-                        .push(measure(&server, || generator.run(&[&requests], pipeline, goal))?);
+                    measures.push(measure(&server, || generator.run(&requests, pipeline, goal))?);
                 }
             }
             let name = format!("{} at pipeline {pipeline}", workload.name());
@@ -174,7 +173,7 @@ impl TlsSetup {
         client.expect_ok(&[&["ACL", "SETUSER", "some"], &rules[..]].concat())?;
         let streams = |make: &dyn Fn() -> Result<LoadStream>| {
             let streams = (0..connections).map(|_| make()).collect::<Result<_>>()?;
-            LoadGenerator::from_load_streams(streams, |_| 0)
+            LoadGenerator::from_streams(streams)
         };
         let user = |name: &str| {
             let mut client = BlockingClient::connect(server.address)?;

@@ -64,14 +64,14 @@ fn measure(
     client.expect_ok(&["CONFIG", "SET", "client-output-buffer-limit", "replica 0 0 0"])?;
     client.expect_ok(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"])?;
     let mut generator = LoadGenerator::connect(primary.address, CONNECTIONS)?;
-    generator.run(&[requests], PIPELINE, StopCondition::Once)?;
+    generator.run(requests, PIPELINE, StopCondition::Once)?;
     let (mut row, mut replica_peak) = (vec![program.name.clone()], 0);
     let mut phase = |is_done: &dyn Fn() -> Result<bool>| {
         let (started, mut peak, mut count) = (Instant::now(), 0, 0);
         while started.elapsed() < PHASE_MIN || !is_done()? {
             ensure!(started.elapsed() < PHASE_MAX, "a phase of {} did not end", program.name);
             count +=
-                generator.run(&[requests], PIPELINE, StopCondition::For(SAMPLE_INTERVAL))?.requests;
+                generator.run(requests, PIPELINE, StopCondition::For(SAMPLE_INTERVAL))?.requests;
             let copied = match program.dialect {
                 FlagDialect::Redis => info(&primary, "current_cow_size")?.parse()?,
                 _ => 0,

@@ -35,7 +35,7 @@ pub(super) fn measure_all(run: &SummaryRun<'_>, page: &mut ReportPage) -> Result
         run.programs.iter().map(|program| run.setup.start(program)).collect::<Result<Vec<_>>>()?;
     for server in &servers {
         LoadGenerator::connect(server.address, 4)?.run(
-            &[&lists[0]],
+            &lists[0],
             FILL_PIPELINE,
             StopCondition::Once,
         )?;

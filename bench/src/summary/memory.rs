@@ -43,7 +43,7 @@ fn measure(run: &SummaryRun<'_>, program: &ServerProgram) -> Result<Vec<f64>> {
     for kind in DataType::ALL {
         let server = run.setup.start(program)?;
         let mut generator = LoadGenerator::connect(server.address, 1)?;
-        generator.run(&[&RequestList::ping(100_000)], PIPELINE, StopCondition::Once)?;
+        generator.run(&RequestList::ping(100_000), PIPELINE, StopCondition::Once)?;
         let empty = server.resident_bytes()?;
         fill(&mut generator, kind)?;
         filled.push((server, generator, empty));
@@ -56,7 +56,7 @@ fn fill(generator: &mut LoadGenerator, kind: DataType) -> Result<()> {
     let numbers: Vec<u32> = (0..KEYS * ELEMENTS).collect();
     for numbers in numbers.chunks(REQUESTS_PER_LIST) {
         let requests = RequestList::add(kind, numbers, ELEMENTS, ELEMENT_BYTES);
-        generator.run(&[&requests], PIPELINE, StopCondition::Once)?;
+        generator.run(&requests, PIPELINE, StopCondition::Once)?;
     }
     Ok(())
 }

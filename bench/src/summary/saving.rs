@@ -79,7 +79,7 @@ fn measure(
 ) -> Result<SaveTimeline> {
     let server = run.setup.start(program)?;
     LoadGenerator::connect(server.address, 4)?.run(
-        &[&lists[0]],
+        &lists[0],
         FILL_PIPELINE,
         StopCondition::Once,
     )?;

@@ -58,11 +58,7 @@ pub(super) fn measure_all(run: &SummaryRun<'_>, page: &mut ReportPage) -> Result
         let fill = WorkloadKind::Set.requests(keys, bytes, &mut rng);
         for server in &servers {
             let pipeline = 64.min(IN_FLIGHT_MAX / bytes / 4);
-            LoadGenerator::connect(server.address, 4)?.run(
-                &[&fill],
-                pipeline,
-                StopCondition::Once,
-            )?;
+            LoadGenerator::connect(server.address, 4)?.run(&fill, pipeline, StopCondition::Once)?;
         }
         drop(fill);
         for workload in WORKLOADS {
@@ -92,7 +88,7 @@ fn measure_in_turn(
         for (server, rounds) in servers.iter().zip(&mut rounds) {
             let mut generator = LoadGenerator::connect(server.address, connections)?;
             let mut load =
-                |time: Duration| generator.run(&[requests], pipeline, StopCondition::For(time));
+                |time: Duration| generator.run(requests, pipeline, StopCondition::For(time));
             load(time / 5)?;
             rounds.push(measure(server, || load(time))?);
         }

@@ -167,13 +167,13 @@ impl<'a> TieringSession<'a> {
         let gets = RequestList::get(&keys, self.arguments.value_bytes as usize);
         let mut generator = self.connect()?;
         if row == TieringRow::Hot {
-            generator.run(&[&gets], 1, StopCondition::Once)?;
+            generator.run(&gets, 1, StopCondition::Once)?;
         }
         let duration = self.arguments.duration();
         let mut run = |duration| {
             // With the same seed, a run would repeat the keys of the last, which are cached.
             generator.next_seed();
-            generator.run(&[&gets], 1, StopCondition::For(duration))
+            generator.run(&gets, 1, StopCondition::For(duration))
         };
         run(duration / 2)?;
         let mut measurement = self.measure(row, |_| run(duration))?;
@@ -297,7 +297,7 @@ impl<'a> TieringSession<'a> {
         let mut totals = RunTotals::default();
         while let Some(requests) = next(self, totals) {
             self.check_interrupt()?;
-            let batch = generator.run(&[&requests], 1, StopCondition::Once)?;
+            let batch = generator.run(&requests, 1, StopCondition::Once)?;
             totals.requests += batch.requests;
             totals.seconds += batch.seconds;
         }
