@@ -76,7 +76,7 @@ use crate::{
     engine::durability::StorageOp,
     origin::{ConnId, CoreId, TurnTime},
     os::ring_mesh::CoreMesh,
-    scheduling::spin::SpinPolicy,
+    scheduling::{path::BORROWED_TURNS_MAX, spin::SpinPolicy},
 };
 
 pub(crate) use self::linger::{LINGER_BYTES_MAX, LINGERING_MAX};
@@ -706,8 +706,9 @@ impl CoreLoop {
         let (mut outgoing, mut inline_messages) =
             (mem::take(&mut self.actions.messages), mem::take(&mut self.inline_messages));
         let can_run_in_parallel = outgoing.len() > 1 && self.lender.cpus >= self.handles.cores;
+        let is_wide = outgoing.len() > BORROWED_TURNS_MAX;
         for (to, message) in outgoing.drain(..) {
-            if !(can_run_in_parallel && message.outlasts_a_wakeup())
+            if !(can_run_in_parallel && (is_wide || message.outlasts_a_wakeup()))
                 && self.lender.may_borrow(to, &message)
             {
                 inline_messages.push((to, message));

@@ -15,6 +15,9 @@ use super::load::{BUSY_LOAD, NodeLoad, PARALLEL_LOAD};
 pub(crate) const DIRECT_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of its commands, or of the keys of one command.
 pub(crate) const DIRECT_ITEMS_MAX: usize = 256;
+/// A thread with messages for more cores wakes them. Borrowed turns run one after the other, and
+/// would make each step of a transaction on all shards slower on a larger host.
+pub(crate) const BORROWED_TURNS_MAX: usize = 16;
 /// How long a transaction retries while its keys are locked, in microseconds.
 const CONFLICT_WAIT_US_MAX: u64 = 20_000;
 /// The minimum interval of the retries. It grows with the time waited.

@@ -49,7 +49,7 @@ const SYNCED_BATCH_BYTES: usize = 512 << 10;
 /// The same for each shard, and at most, if the shards apply the batch in parallel. It only gets
 /// that large while the replica lags.
 const PARALLEL_BYTES_PER_SHARD: usize = 64 << 10;
-const PARALLEL_BATCH_BYTES: usize = 768 << 10;
+const PARALLEL_BATCH_BYTES: usize = 1536 << 10;
 /// There, a command on several keys waits for messages, and takes as long as this many others.
 const MULTI_KEY_COST: usize = 64;
 /// Fewer consecutive independent commands are not worth grouping by shard.

@@ -54,7 +54,7 @@ const COMMANDS_PER_CORE_MIN: u64 = 4;
 pub(crate) const UNESTIMATED_BYTES_MAX: usize = 96 << 10;
 
 /// Each shard reserves space for a whole batch whose keys are unknown, up to this size.
-const UNPARSED_BYTES_MAX: usize = 1 << 20;
+const UNPARSED_BYTES_MAX: usize = 2 << 20;
 
 /// Turns encoded requests into one `#batch`.
 pub(crate) fn wrap(requests: &mut Vec<u8>, count: usize, parts: &PartList) {
