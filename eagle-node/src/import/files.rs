@@ -29,6 +29,7 @@ use super::{
 use crate::{
     client::{LoopbackListeners, sharded_loader::ShardedLoader},
     config::Config,
+    log::pluralize,
     shared::{SharedState, loading::LoadingProgress, replication::data_set},
 };
 
@@ -222,12 +223,13 @@ impl ImportPlan {
         }
     }
 
+    /// Returns the number of replayed commands, and the totals of the snapshots.
     fn load(
         &self,
         config: &Config,
         loading: &LoadingProgress,
         loader: Option<&mut ShardedLoader>,
-    ) -> Result<LoadSummary, ImportError> {
+    ) -> Result<(u64, LoadSummary), ImportError> {
         let options = LoadOptions {
             skips_unknown: config.import.skips_unknown,
             ignores_checksums: !config.rdbchecksum,
@@ -237,15 +239,12 @@ impl ImportPlan {
             buffer_bytes: u64::MAX,
         };
         match &self.source {
-            ImportSource::Missing(_) => Ok(LoadSummary::default()),
+            ImportSource::Missing(_) => Ok((0, LoadSummary::default())),
             ImportSource::Snapshot(path) | ImportSource::Rewind(path) => {
-                rdb::load_or_verify(path, loader, options)
+                Ok((0, rdb::load_or_verify(path, loader, options)?))
             }
-            ImportSource::Aof(files, path) => {
-                let (commands, loaded) =
-                    aof::load(files, loader, options, config.import.allows_truncated)?;
-                tracing::info!("Loaded {commands} commands of the log '{}'", path.display());
-                Ok(loaded)
+            ImportSource::Aof(files, _) => {
+                aof::load(files, loader, options, config.import.allows_truncated)
             }
         }
     }
@@ -277,7 +276,7 @@ impl ImportPlan {
             }
         }
         let path = self.source.path().display();
-        let loaded = self.load(&config, &shared.loading, Some(&mut loader))?;
+        let (commands, loaded) = self.load(&config, &shared.loading, Some(&mut loader))?;
         if self.has_persistence {
             loader.wait_until_durable()?;
         }
@@ -291,9 +290,13 @@ impl ImportPlan {
             remove_import_marker(Path::new(&config.dir))?;
         }
         let (keys, expired) = (loaded.keys, loaded.expired_keys);
-        tracing::info!(
-            "Imported '{path}': {keys} keys in its snapshot; {expired} had expired and are left out"
-        );
+        let rest = match self.source {
+            ImportSource::Aof(..) => {
+                format!(", then {} of its log", pluralize(commands, "command"))
+            }
+            _ => format!("; {expired} had expired and are left out"),
+        };
+        tracing::info!("Imported '{path}': {} in its snapshot{rest}", pluralize(keys, "key"));
         shared.loading.end_import(keys, unix_ms());
         Ok(())
     }

@@ -18,7 +18,7 @@ use std::{
 };
 
 use clap::{Args, Parser};
-use eagle_shard::compact_sort::CompactSort;
+use eagle_shard::{compact_sort::CompactSort, rdb::snapshot::RdbItem};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
@@ -265,17 +265,20 @@ fn verify(
     let snapshots: Vec<_> =
         catalog.timelines.iter().flat_map(|of| &of.snapshots).copied().collect();
     terminal.expect(&snapshots);
-    let mut writes = 0_u64;
+    let (mut writes, mut keys) = (0_u64, 0_u64);
     scan_writes(reader, catalog, 0, terminal, |_, _| {
         writes += 1;
         Ok(())
     })?;
     for snapshot in &snapshots {
-        terminal.report_damage(reader.read_snapshot(*snapshot, &mut io::sink(), |_| Ok(())))?;
+        terminal.report_damage(reader.read_snapshot(*snapshot, &mut io::sink(), |item| {
+            keys += u64::from(matches!(item, RdbItem::Key(_)));
+            Ok(())
+        }))?;
     }
     if !terminal.has_problems.get() {
         terminal.print(&format!(
-            "The backup is sound. Snapshots: {}, writes: {writes}",
+            "The backup is sound. Snapshots: {}, writes: {writes}, keys in all snapshots: {keys}",
             snapshots.len()
         ))?;
     }
@@ -312,12 +315,15 @@ fn describe_write(unix_ms: u64, write: &RecordedWrite<'_>) -> String {
     words.extend(args.map(|(index, arg)| match index {
         0 => arg.to_ascii_uppercase().escape_ascii().to_string(),
         SHOWN_ARGS_MAX => "...".to_owned(),
-        _ if arg.len() > SHOWN_BYTES_MAX => {
-            format!("\"{}\"...", arg[..SHOWN_BYTES_MAX].escape_ascii())
-        }
-        _ => format!("\"{}\"", arg.escape_ascii()),
+        _ => quote_argument(arg),
     }));
     words.join(" ")
+}
+
+/// Escapes and shortens a key or other argument for a terminal.
+fn quote_argument(arg: &[u8]) -> String {
+    let rest = if arg.len() > SHOWN_BYTES_MAX { "..." } else { "" };
+    format!("\"{}\"{rest}", arg[..arg.len().min(SHOWN_BYTES_MAX)].escape_ascii())
 }
 
 fn time_argument(text: &str) -> Result<u64, &'static str> {

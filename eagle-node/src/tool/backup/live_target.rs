@@ -17,7 +17,7 @@ use eagle_shard::{
     slot::SlotId,
 };
 
-use super::ToolOutput;
+use super::{ToolOutput, quote_argument};
 use crate::{
     backup::error::BackupError,
     client::{
@@ -34,6 +34,8 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 /// How long a reply may take, and how long a pipeline is repeated.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How many of the kept keys the report names.
+const SHOWN_KEYS_MAX: usize = 10;
 
 #[derive(Args)]
 pub(super) struct TargetArgs {
@@ -107,6 +109,8 @@ pub(super) struct LiveTarget<'a> {
     batch_bytes: usize,
     restored: u64,
     existing: u64,
+    /// The first of those keys, quoted, each with its database.
+    first_existing: Vec<(String, u64)>,
     /// By error reply: how often it came, and for what first.
     refused: BTreeMap<String, (u64, String)>,
 }
@@ -123,6 +127,7 @@ impl<'a> LiveTarget<'a> {
             batch_bytes: 0,
             restored: 0,
             existing: 0,
+            first_existing: Vec::new(),
             refused: BTreeMap::new(),
         };
         target.find_primary()?;
@@ -224,6 +229,9 @@ impl<'a> LiveTarget<'a> {
             terminal.has_problems.set(true);
             terminal.warn(&format!("Refused: {count}, such as \"{first}\": {line}"));
         }
+        for (key, db) in &self.first_existing {
+            terminal.warn(&format!("Kept {key} in database {db}"));
+        }
         let Self { restored, existing, .. } = self;
         // The exit code must show refusals even if the output is closed.
         let _ = terminal.print(&format!("Keys restored: {restored}, kept as they are: {existing}"));
@@ -267,7 +275,12 @@ impl<'a> LiveTarget<'a> {
             _ => address.to_owned(),
         };
         match line.split(' ').collect::<Vec<_>>()[..] {
-            ["BUSYKEY", ..] => self.existing += 1,
+            ["BUSYKEY", ..] => {
+                self.existing += 1;
+                if self.first_existing.len() < SHOWN_KEYS_MAX {
+                    self.first_existing.push((quote_argument(&request.key), self.db));
+                }
+            }
             ["MOVED", _, address] => {
                 self.owners.insert(SlotId::of(&request.key), resolve(address));
                 self.batch.push(request);

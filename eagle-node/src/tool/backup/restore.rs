@@ -23,6 +23,7 @@ use crate::{
         reader::BackupReader,
         restore::{GroupRestore, RestoreSummary, STAGING_PREFIX, plan_deployment, restore},
     },
+    log::pluralize,
     topology::GroupId,
 };
 
@@ -147,7 +148,8 @@ fn report(
         terminal.warn(&format!("Timelines overlap. '--timeline {rival}' restores the other one"));
     }
     let [snapshot, until] = [snapshot_ms, until_ms].map(format_time);
-    let line = format!("Restored until {until}: the snapshot of {snapshot}, and {writes} writes");
+    let writes = pluralize(writes, "write");
+    let line = format!("Restored until {until}: the snapshot of {snapshot}, and {writes}");
     // A closed pipe must not end the restore of further groups.
     let _ = terminal.print(&line);
 }

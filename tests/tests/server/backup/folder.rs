@@ -56,6 +56,23 @@ fn a_time_under_load_has_the_acknowledged_transactions() {
 }
 
 #[test]
+fn the_tools_and_the_first_start_count_keys_and_writes() {
+    // The backup begins with two keys, and one write follows.
+    let store = TestStore::new();
+    let server = ServerProcess::start_in(&eagledb_path(), &new_dir(), &["--shards", "2"]);
+    run(server.address(), "SET a 1; SET b 2");
+    let server = store.start(&stop(server, "TERM"), "", "ok");
+    run(server.address(), "SET c 3");
+    stop(server, "TERM");
+    let verified = store.lines("verify", &[]).concat();
+    assert!(verified.ends_with("writes: 1, keys in all snapshots: 2"), "{verified}");
+    let (dir, summary) = store.restore_dir(&[]);
+    assert!(summary.ends_with("and 1 write"), "{summary}");
+    let restored = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2"]);
+    assert!(restored.wait_for_log("2 keys in its snapshot, then 1 command "), "{}", restored.log());
+}
+
+#[test]
 fn a_clean_restart_continues_the_timeline_unless_the_folder_is_an_old_copy() {
     // The first shutdown is during an outage, and a key expires while the server is down. The copy
     // would reuse the numbers of segments that the original has uploaded since, so it needs a

@@ -36,7 +36,12 @@ fn a_flush_is_undone_in_the_live_server() {
             code == 0 && printed.contains(&format!("{restored}, kept as they are: {kept}")),
             "{printed}"
         );
+        assert_eq!(printed.matches("Kept \"").count(), kept, "{printed}");
         assert_eq!(call(address, "GET order:1"), value);
+    }
+    let (_, printed) = restore(&server, "");
+    for line in [r#"Kept "\x00\n\xff" in database 0"#, r#"Kept "order:2" in database 3"#] {
+        assert!(printed.contains(line), "{printed}");
     }
     assert_eq!(call(address, "DEBUG DIGEST"), digest);
     assert_eq!(call(address, "PEXPIRETIME order:1"), "Integer(9000000000000)");
