@@ -120,6 +120,8 @@ pub enum StoreError {
     InUse(PathBuf),
     /// The file cannot be opened.
     Open(PathBuf, io::Error),
+    /// Redis or Valkey has written the file.
+    RedisFormat(PathBuf),
     /// The file is not a database.
     OpenDatabase(PathBuf, Box<redb::DatabaseError>),
     /// Its contents cannot be read or decoded.
@@ -141,6 +143,12 @@ impl fmt::Display for StoreError {
                 path.display()
             ),
             Self::Open(path, error) => write!(f, "'{}' cannot be opened: {error}", path.display()),
+            Self::RedisFormat(path) => write!(
+                f,
+                "'{}' is a file of Redis or Valkey, whose cluster EagleDB cannot join. Move it \
+                 away, start again, and give this node its slots with CLUSTER ADDSLOTSRANGE",
+                path.display()
+            ),
             Self::OpenDatabase(path, error) => {
                 write!(f, "'{}' cannot be opened: {error}", path.display())
             }

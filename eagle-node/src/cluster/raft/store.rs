@@ -49,8 +49,15 @@ fn open(path: &Path, has_sync_failed: &Arc<AtomicBool>) -> Result<Database, Stor
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).create_with_backend(backend).map_err(|error| match error {
         DatabaseError::DatabaseAlreadyOpen => StoreError::InUse(path.to_path_buf()),
+        _ if has_redis_format(path) => StoreError::RedisFormat(path.to_path_buf()),
         error => StoreError::OpenDatabase(path.to_path_buf(), Box::new(error)),
     })
+}
+
+/// Recognizes Redis' text, so that nobody is told to remove a damaged file with a node's votes.
+fn has_redis_format(path: &Path) -> bool {
+    path.is_file()
+        && std::fs::read_to_string(path).is_ok_and(|text| text.contains("vars currentEpoch "))
 }
 
 /// Checks that a node could open this file. That writes to it, so a copy is opened.
@@ -263,10 +270,13 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("nodes.conf");
         std::fs::write(&path, "vars currentEpoch 0 lastVoteEpoch 0\n".repeat(200)).expect("a file");
-        assert!(ClusterStore::open(&path).is_err());
+        let refusal = || ClusterStore::open(&path).map(drop).expect_err("refused").to_string();
+        assert!(refusal().contains("Move it away"));
         assert!(
             std::fs::read_to_string(&path).expect("text").starts_with("vars"),
             "and it is left alone"
         );
+        std::fs::write(&path, "damaged").expect("a file");
+        assert!(refusal().contains("cannot be opened"));
     }
 }
