@@ -12,7 +12,7 @@
 use super::CoreView;
 
 /// The approximate cost that each further shard adds to a script or transaction that locks all
-/// shards. From `bench/results/shards.md`, "Scripts and several shards".
+/// shards.
 const OVERHEAD_PER_SHARD_NS: u64 = 10_000;
 /// Length of an evaluation window.
 const MINUTE_US: u64 = 60_000_000;

@@ -597,7 +597,7 @@ fn primary_link_lines(node: &InfoContext<'_>, host: &str, port: &str, text: &mut
     if !link.is_up {
         write_field(text, "master_link_down_since_seconds", seconds_since(link.down_unix_ms));
     }
-    write_field(text, "slave_priority", node.config.value("replica-priority"));
+    write_field(text, "slave_priority", replica.priority);
     write_field(text, "slave_read_only", u8::from(replica.is_read_only));
     write_field(text, "replica_announced", u8::from(replica.is_announced));
     write_stat(text, &link, &stats::LINK_LAG_BYTES);

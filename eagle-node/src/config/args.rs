@@ -88,7 +88,8 @@ pub const SUBCOMMANDS: &[CliSubcommand] = &[
         name: "backup",
         arguments: "list|verify URL | find URL NAME | restore URL DIR | transfer URL ID",
         description: "Lists the times that a backup covers, checks it, finds commands in it, or \
-                      restores it. Exit code 0: done, 1: damaged or not covered, 2: unreachable.",
+                      restores it. With --into HOST:PORT in place of DIR, it restores into a live \
+                      server. Exit code 0: done, 1: damaged or not covered, 2: unreachable.",
     },
     CliSubcommand {
         name: "generate",
@@ -553,8 +554,21 @@ mod tests {
         for row in TABLE.iter() {
             assert!(help.contains(row.name), "{}", row.name);
         }
+        assert!(help.contains("--into"));
         let Ok(StartupAction::Print(version)) = start(&["-v"]) else { panic!("no version") };
         assert!(version.contains(crate::VERSION));
+    }
+
+    #[test]
+    fn the_replica_priority_causes_no_warning() {
+        // It has an effect, because Sentinel reads it in INFO.
+        let Ok(StartupAction::Serve { config, startup_messages, .. }) =
+            start(&["--slave-priority", "7"])
+        else {
+            panic!("does not start")
+        };
+        assert_eq!([Config::default().replica.priority, config.replica.priority], [100, 7]);
+        assert!(startup_messages.is_empty(), "{startup_messages:?}");
     }
 
     #[test]

@@ -23,6 +23,8 @@ pub struct ReplicaSettings {
     pub announced_port: u16,
     /// Whether Sentinel lists this replica to clients.
     pub is_announced: bool,
+    /// Sentinel promotes the replica with the lowest value, but none with 0.
+    pub priority: u32,
     /// The password for the primary, empty for none.
     pub password: String,
     /// The user for the primary, empty for the default user.

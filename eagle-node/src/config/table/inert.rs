@@ -150,7 +150,6 @@ pub(super) const INERT: &[DirectiveSpec] = &[
     inert("replica-full-sync-buffer-limit", ValueFormat::Memory(0, MAX), "0"),
     inert("replica-ignore-disk-write-errors", ValueFormat::Flag, "no"),
     inert("replica-lazy-flush", ValueFormat::Flag, "no").alias("slave-lazy-flush"),
-    inert("replica-priority", ValueFormat::Integer(0, I32), "100").alias("slave-priority"),
     inert("sanitize-dump-payload", ValueFormat::Choice(&["no", "yes", "clients"]), "no"),
     inert("set-proc-title", ValueFormat::Flag, "yes").startup_only(),
     inert("shutdown-on-sigint", ValueFormat::Custom(CustomSyntax::ShutdownOptions), "default"),

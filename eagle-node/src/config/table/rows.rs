@@ -77,8 +77,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("admin-port", ValueFormat::Integer(0, 65535), "9121", ConfigField::AdminPort,
         "TCP port of status page and metrics, 0 for none")
         .long("The TCP port of the status page, of the metrics (/metrics) and of the health checks \
-               (/health, /ready, /serving, /started, /live). 0 opens none. If it is not set and \
-               another process has port 9121, the server takes the next free port."),
+               (/health, /ready, /serving, /started, /live, /primary). 0 opens none. If it is not \
+               set and another process has port 9121, the server takes the next free port."),
     fixed("admin-bind", ValueFormat::Addresses, "127.0.0.1 -::1",
         ConfigField::Words(field!(admin_bind)),
         "addresses for admin-port, which has no password")
@@ -204,11 +204,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Flag(field!(moves_connections)),
         "move connections to the cores that suit their requests")
         .long("A connection that mostly uses one shard moves to the core of that shard. \
-               Connections that mostly use several shards at once gather on one core. With 'no', \
-               each connection stays on its core."),
+               With fewer than 4 CPUs or shards, connections that use several shards gather on \
+               one core. With 'no', each connection stays on its core."),
     fixed("scheduler-cpus", ValueFormat::Integer(0, 1024), "0",
         ConfigField::U16(field!(scheduler_cpus)), "CPUs to schedule for, 0 for the usable ones")
-        .long("Tests set it to get the scheduling of a larger host. It only affects speed."),
+        .long("The number of CPUs that the server assumes when it spreads work over its threads. \
+               0 is the number that it may use. It only affects speed, and is meant for tests."),
     fixed("redis-version", ValueFormat::Custom(CustomSyntax::Version), crate::REDIS_VERSION,
         ConfigField::Text(field!(redis_version)), "version of Redis that clients are told")
         .long("The version of Redis in INFO, HELLO and scripts. Some clients use newer commands \
@@ -454,7 +455,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "microseconds from which SLOWLOG records a command")
         .alias("commandlog-execution-slower-than")
         .long("SLOWLOG records commands that take at least this many microseconds. -1 records \
-               none. Below 1000, each command takes 30 ns longer."),
+               none. Below 1000, each command takes slightly longer."),
     live("slowlog-max-len", ValueFormat::Integer(0, MAX), "128",
         ConfigField::U64(field!(slowlog_max_len)),
         "commands that SLOWLOG keeps").alias("commandlog-slow-execution-max-len")
@@ -471,7 +472,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::I64(field!(log_requests_from_bytes)),
         "bytes of a request from which COMMANDLOG records it")
         .long("COMMANDLOG records requests that have at least this many bytes. -1 records none. \
-               Below 65537, each command takes 30 ns longer."),
+               Below 65537, each command takes slightly longer."),
     live("commandlog-large-request-max-len", ValueFormat::Integer(0, MAX), "128",
         ConfigField::U64(field!(log_requests_max_len)),
         "large requests that COMMANDLOG keeps")
@@ -480,7 +481,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::I64(field!(log_replies_from_bytes)),
         "bytes of a reply from which COMMANDLOG records its command")
         .long("COMMANDLOG records commands whose reply has at least this many bytes. -1 records \
-               none. Below 65537, each command takes 30 ns longer."),
+               none. Below 65537, each command takes slightly longer."),
     live("commandlog-large-reply-max-len", ValueFormat::Integer(0, MAX), "128",
         ConfigField::U64(field!(log_replies_max_len)),
         "large replies that COMMANDLOG keeps")
@@ -705,6 +706,11 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "port of this replica for its primary, 0 for 'port'").alias("slave-announce-port")
         .long("The port that this replica announces to its primary. 0 is 'port', or tls-port with \
                tls-replication. A change applies to the next link."),
+    live("replica-priority", ValueFormat::Integer(0, I32), "100",
+        ConfigField::U32(field!(replica.priority)),
+        "rank for promotion by Sentinel, 0 for never").alias("slave-priority")
+        .long("Redis Sentinel promotes the replica with the lowest value, but never one with 0. \
+               Failover groups and clusters ignore it."),
     live("replica-announced", ValueFormat::Flag, "yes",
         ConfigField::Flag(field!(replica.is_announced)),
         "let Sentinel list this replica to clients")
