@@ -87,6 +87,16 @@ const STILL_REFERENCED: i64 = 2;
 
 /// Parses the reference policy and the IDs, in either order, from argument `first` on.
 pub(super) fn parse(args: Args<'_>, first: usize) -> Result<(RefPolicy, Vec<StreamId>), Error> {
+    let (policy, ids) = parse_options(args, first)?;
+    Ok((policy, parse_ids(ids)?))
+}
+
+fn parse_ids(texts: Args<'_>) -> Result<Vec<StreamId>, Error> {
+    texts.iter().map(|text| ids::parse(text, 0)).collect()
+}
+
+/// As [`parse`], without checking the IDs.
+fn parse_options(args: Args<'_>, first: usize) -> Result<(RefPolicy, Args<'_>), Error> {
     let (mut at, mut policy, mut ids) = (first, None, None);
     while let Some(option) = args.get(at) {
         at += match (RefPolicy::parse(option), args.get(at + 1)) {
@@ -100,15 +110,13 @@ pub(super) fn parse(args: Args<'_>, first: usize) -> Result<(RefPolicy, Vec<Stre
                 if count > args.len() - at - 2 {
                     return Err(TOO_FEW_IDS);
                 }
-                ids = Some(args.from(at + 2).iter().take(count));
+                ids = Some(args.from(at + 2).first(count));
                 2 + count
             }
             _ => return Err(Error::Syntax),
         };
     }
-    // As in Redis, a wrong option is reported before a wrong ID.
-    let ids = ids.ok_or(Error::Syntax)?.map(|text| ids::parse(text, 0));
-    Ok((policy.unwrap_or_default(), ids.collect::<Result<_, _>>()?))
+    Ok((policy.unwrap_or_default(), ids.ok_or(Error::Syntax)?))
 }
 
 fn xdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -119,8 +127,7 @@ fn xdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.reply.integer(0);
         return Ok(());
     }
-    let ids =
-        call.args.from(2).iter().map(|text| ids::parse(text, 0)).collect::<Result<Vec<_>, _>>()?;
+    let ids = parse_ids(call.args.from(2))?;
     let (mut meta, mut deleted) = (stream.metadata(), 0);
     for id in ids {
         if stream.remove(id) {
@@ -173,16 +180,22 @@ fn delete_all(shard: &mut Shard, call: &mut Call<'_>, group: Option<&[u8]>) -> R
     let find = if group.is_some() { Shard::find_for_read } else { Shard::find };
     let old = find(shard, call.db, key, call.now);
     let mut stream = shard.stream(old)?;
-    let (policy, ids) = parse(call.args, 2 + usize::from(group.is_some()))?;
-    let acked = group.map(|name| stream.group(name));
+    let (policy, ids) = parse_options(call.args, 2 + usize::from(group.is_some()))?;
+    let acked = group.and_then(|name| stream.group(name));
+    // As in Redis, the IDs are only checked if the stream and the group exist.
+    if old.is_none() || group.is_some() && acked.is_none() {
+        call.reply.array(ids.len());
+        ids.iter().for_each(|_| call.reply.integer(ABSENT));
+        return Ok(());
+    }
+    let ids = parse_ids(ids)?;
     let (groups, mut meta) = (stream.all_groups(), stream.metadata());
     let (mut replies, mut last_deleted) = (Vec::with_capacity(ids.len()), StreamId::ZERO);
     for id in &ids {
         let existed = stream.contains(*id);
         let reply = match acked {
-            _ if old.is_none() => ABSENT,
             None => delete_entry(&mut stream, *id, policy, &groups),
-            Some(Some(group)) if stream.pending(group, *id).is_some() => {
+            Some(group) if stream.pending(group, *id).is_some() => {
                 stream.remove_pending(group, *id);
                 // It may have been deleted before.
                 delete_entry(&mut stream, *id, policy, &groups).max(DELETED)
@@ -226,10 +239,10 @@ fn plan_delete_all(
     call: &Call<'_>,
     group: Option<&[u8]>,
 ) -> Result<(), Error> {
-    let (policy, ids) = parse(call.args, 2 + usize::from(group.is_some()))?;
+    let (policy, ids) = parse_options(call.args, 2 + usize::from(group.is_some()))?;
     let mut stream = value.stream()?;
     let (groups, acked) = (stream.all_groups(), group.and_then(|name| stream.group(name)));
-    for id in ids {
+    for id in parse_ids(ids)? {
         _ = stream.contains(id);
         acked.into_iter().for_each(|group| _ = stream.remove_pending(group, id));
         delete_entry(&mut stream, id, policy, &groups);
