@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Qualifies a release. Run it as root, one part at a time in each clone.
+# Qualifies a release. Run it as root.
 #
 #   deploy/qualify.sh            runs each part that has not passed on this commit
 #   deploy/qualify.sh PART...    runs these parts
@@ -12,7 +12,7 @@ set -euo pipefail
 cd "$top"
 
 parts=(source tests-{1..4} epoll-{1..3} planted upgrade group-faults-{1..4} cluster-faults-{1..4}
-  package tarball cargo-install image chart arm64)
+  package tarball cargo-install image chart arm64-{server,unit})
 planted='test(/^planted::/)'
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
 others="not ($planted | $upgrade)"
@@ -58,6 +58,7 @@ run_part() (
   set -e
   number=${1##*-} server=$CARGO_TARGET_DIR/release/eagle-node work=$(mktemp -d)
   trap 'jobs -pr | xargs -r kill; rm -rf "$work"' EXIT
+  export EAGLE_PART=$1
   case "$1" in
     source) long --steps=source,rust-version ;;
     tests-*) long --steps=tests --filterset="$others" --partition="hash:$number/4" ;;
@@ -81,6 +82,7 @@ run_part() (
         --root "$work" --target-dir "$CARGO_TARGET_DIR/cargo-install" eagle-node
       check_serves bin/eagle-node
       ;;
+    arm64-*) tests/deployments/arm64.sh --only "${1#*-}" ;;
     *)
       build_server
       "tests/deployments/$1.sh" --binary "$server"

@@ -9,7 +9,8 @@
 # any failed. The last lines name the tests that took most time, and count all.
 #
 # deploy/qualify.sh divides a run with --steps=source,epoll,tests,package,rust-version (any of
-# them), and with nextest's --filterset=SET and --partition=hash:M/N.
+# them), and with nextest's --filterset=SET and --partition=hash:M/N. EAGLE_PART names the
+# folder of its logs, so that parts can run at the same time.
 #
 # deploy/peers.sh fetches what the tests compare with, and names the variables by which they find it. Besides,
 #   EAGLE_NODE_BIN      is the server under test: built as the tests are, with debug assertions and overflow checks
@@ -83,7 +84,7 @@ take_from_cache
 export EAGLE_NODE_BIN=$CARGO_TARGET_DIR/debug/eagle-node
 ulimit -Sn "$(ulimit -Hn)" # tests hold thousands of connections open
 
-results=$(mktemp) logs=$CARGO_TARGET_DIR/test-logs
+results=$(mktemp) logs=$CARGO_TARGET_DIR/test-logs${EAGLE_PART:+-$EAGLE_PART}
 rm -rf "$logs" && mkdir -p "$logs"
 checks_job=
 # What runs in the background would go on when this script is interrupted.

@@ -64,7 +64,7 @@ impl VirtualHosts {
     #[expect(clippy::print_stdout, reason = "a test prints what it leaves out")]
     pub fn in_long_run(count: usize) -> Option<Self> {
         let hosts = crate::is_long().then(|| Self::new(count))?;
-        hosts.inspect_err(|cause| println!("no link is cut: {cause}")).ok()
+        hosts.inspect_err(|cause| println!("skipped: no link is cut: {cause}")).ok()
     }
 
     /// The number of hosts.

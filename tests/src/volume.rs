@@ -41,7 +41,7 @@ impl Default for TestVolume {
         if crate::is_long()
             && let Err(cause) = volume.shell(FORMAT).and_then(|()| volume.boot())
         {
-            println!("no power is cut: {cause}");
+            println!("skipped: no power is cut: {cause}");
         }
         volume
     }

@@ -39,8 +39,9 @@ use tempfile::TempDir;
 /// aligned to 16 MiB.
 const NODE_BYTES: u64 = 1 << 30;
 const PERSISTENT: &str = "memmap=512M!512M memmap=496M!1536M";
-/// The longest allowed gap in the guest's output.
-const SILENT_MAX: Duration = Duration::from_secs(120);
+/// The longest allowed gap in the guest's output. Its kernel boots silently, which takes minutes on
+/// a busy host.
+const SILENT_MAX: Duration = Duration::from_secs(1200);
 
 #[test]
 #[ignore = "long: needs a virtual machine"]
@@ -117,7 +118,7 @@ fn kernel() -> Option<PathBuf> {
         kernel => {
             let kernel = if kernel.is_none() { "EAGLE_VM_KERNEL is not set; " } else { "" };
             eprintln!(
-                "SKIPPED: no virtual machine here: {kernel}missing: {missing:?} (deploy/test.sh \
+                "skipped: no virtual machine here: {kernel}missing: {missing:?} (deploy/test.sh \
                  --long prepares all)"
             );
             None
