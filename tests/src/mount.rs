@@ -27,13 +27,13 @@ impl TmpfsMount {
             Ok(output) if output.status.success() => Some(Self(dir)),
             Ok(output) => {
                 eprintln!(
-                    "skipped, no small file system: {}",
+                    "skipped: no small file system: {}",
                     String::from_utf8_lossy(&output.stderr).trim()
                 );
                 None
             }
             Err(error) => {
-                eprintln!("skipped, no small file system: {error}");
+                eprintln!("skipped: no small file system: {error}");
                 None
             }
         }
