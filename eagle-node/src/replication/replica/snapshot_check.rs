@@ -96,7 +96,7 @@ pub(super) fn check_snapshot(
     let mut verifiers: Vec<_> = (0..readers as u64).map(new_verifier).collect();
     rdb_reader::read(file, !config.rdbchecksum, &mut verifiers, &|_| ())?;
     let Some(space) = space else { return Ok(()) };
-    let needed = verifiers.iter().map(|part| part.stored_bytes).sum();
+    let needed = verifiers.iter().map(|part| part.stored_bytes.max(0) as u64).sum();
     for (available, limit) in [(space.in_pools, "'pool-size-max'"), (space.on_disk, "the disk")] {
         if needed > available {
             return Err(LinkError::NoSpace { needed, available, limit });
@@ -113,7 +113,7 @@ struct RdbVerifier<'a> {
     bytes_per_sample: Option<u64>,
     rng: fastrand::Rng,
     scratch: Option<Shard>,
-    stored_bytes: u64,
+    stored_bytes: i64,
 }
 
 impl RdbVerifier<'_> {
@@ -122,13 +122,14 @@ impl RdbVerifier<'_> {
         let bytes: u64 = argv.iter().map(|arg| arg.len() as u64).sum();
         if let Some(stride) = self.bytes_per_sample.filter(|stride| self.rng.u64(..*stride) < bytes)
         {
-            let stored = self.measure(argv).unwrap_or(bytes);
-            self.stored_bytes += stored.saturating_mul(stride.max(bytes)) / bytes;
+            let stored = self.measure(argv).unwrap_or(bytes as i64);
+            self.stored_bytes += stored.saturating_mul(stride.max(bytes) as i64) / bytes as i64;
         }
     }
 
     /// The bytes that a command adds to a log. `None` if it needs one that was not sampled.
-    fn measure(&mut self, argv: &[&[u8]]) -> Option<u64> {
+    /// Negative if it packs earlier elements, as `XADD` does for each block of a stream.
+    fn measure(&mut self, argv: &[&[u8]]) -> Option<i64> {
         let spec = table::find_by_name(argv[0], argv.get(1).copied())?.spec;
         self.scratch.take_if(|shard| shard.usage().log_bytes > SCRATCH_BYTES_MAX);
         if self.scratch.is_none() {
@@ -163,7 +164,7 @@ impl RdbVerifier<'_> {
             sources: &[],
             reply,
         });
-        (out.first() != Some(&b'-')).then(|| shard.usage().log_live_bytes.saturating_sub(before))
+        (out.first() != Some(&b'-')).then(|| shard.usage().log_live_bytes as i64 - before as i64)
     }
 }
 

@@ -184,12 +184,12 @@ fn the_size_of_a_snapshot_is_judged_by_what_its_values_take_in_a_log() {
     // Values of each kind first fit in a replica's pool, and then take half as much again.
     let kinds: [fn(u32) -> String; 5] = [
         |n| format!("SADD large {n}"),
-        |n| format!("HSET small{} {n} {n}", n / 50),
         |n| format!("XADD events * field {n:040}"),
+        |n| format!("HSET small{} {n} {n}", n / 50),
         |n| format!("RPUSH queue {n:040}"),
         |n| format!("SET k{n} {n} EX 100000"),
     ];
-    for kind in kinds.into_iter().take(rounds(1, 5)) {
+    for kind in kinds.into_iter().take(rounds(2, 5)) {
         let (primary, mut next) = (start("--shards 1"), 0..);
         let mut conn = RawClient::connect(primary.address());
         for (bytes, fits) in [(3_500_000, true), (6_000_000, false)] {
