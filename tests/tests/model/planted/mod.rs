@@ -144,6 +144,7 @@ fn each_mutation_matches_the_source() {
         let text = fs::read_to_string(workspace_root().join(file)).expect("a file of the source");
         assert_eq!(text.matches(original).count(), 1, "{name}: {file} has once\n{original}");
         assert_ne!(original, mutated, "{name}");
+        assert!(!text.contains(&format!(".{original}")), "{name}: it is no whole expression");
         let tests =
             fs::read_to_string(workspace_root().join(found_by.file)).expect("a file of tests");
         let test = found_by.name.rsplit("::").next().expect("a name");

@@ -147,8 +147,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a replica reorders writes across a command on several keys",
         file: "eagle-node/src/replication/replica/batches.rs",
-        original: "split_mut(|(_, shard)| shard.is_none())",
-        mutated: "split_mut(|_| false)",
+        original: "shard.is_none()",
+        mutated: "false",
         found_by: DetectingTest {
             file: "tests/tests/model/linearizability/lagging_replica.rs",
             target: "--test model",
