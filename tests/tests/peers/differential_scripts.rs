@@ -14,8 +14,13 @@ const SHOW: &str = "local function show(...)
   for at = 1, select('#', ...) do
     local value, kind = all[at], type(all[at])
     if kind == 'table' then
-      local entries = {}
-      for key, element in pairs(value) do entries[#entries + 1] = show(key, element) end
+      local entries, by_address = {}, false
+      for key, element in pairs(value) do
+        entries[#entries + 1] = show(key, element)
+        by_address = by_address or type(key) == 'table' or type(key) == 'function'
+      end
+      -- The address of such a key decides the order.
+      if by_address then table.sort(entries) end
       all[at] = '{' .. table.concat(entries, '; ') .. '}'
     elseif kind == 'number' then all[at] = ('%.17g'):format(value)
     elseif kind == 'string' then all[at] = '<' .. value .. '>'
