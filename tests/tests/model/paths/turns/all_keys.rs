@@ -23,7 +23,7 @@ fn a_waiting_reader_of_all_keys_delays_no_other_client() {
     for seed in first_seeds(4, 0..64) {
         let (line, tags) = (WRITES[seed as usize % WRITES.len()], shard_tags());
         let shards = [2, 3, 3].map(|shard| (shard + seed as usize / WRITES.len()) % SHARDS);
-        let command = long_command((line, CommandGroup::SortedSet), 1500, &tags, shards);
+        let command = long_command((line, CommandGroup::SortedSet), 6000, &tags, shards);
         let mut sim = SimNode::new(sim_params(seed, SHARDS, false));
         let [writer, other] = [0, 1].map(|core| sim.connect(core));
         command.keys.iter().for_each(|key| _ = call(&mut sim, writer, &key.setup));
