@@ -114,7 +114,11 @@ fn long_commands_take_short_turns() {
     for seed in first_seeds(lines.len() as u64 / 8, 0..lines.len() as u64) {
         let line = lines[seed as usize * STRIDE % lines.len()];
         // A trim reads few records for each entry.
-        let len = if line.1 == CommandGroup::Stream { 2 * LEN } else { LEN };
+        let len = match line.1 {
+            CommandGroup::Stream => 2 * LEN,
+            CommandGroup::List => 3 * LEN,
+            _ => LEN,
+        };
         let [local, spread] = [[1; 3], [1, 2, 0]].map(|at| long_command(line, len, &tags, at));
         // The manual lists an `MGET` across shards as an exception.
         let placements = if local.spec.name == "mget" { 1 } else { local.keys.len() };
