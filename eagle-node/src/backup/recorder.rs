@@ -405,6 +405,7 @@ impl BackupRecorder {
         backlog: &SavedBacklog,
         at: ReplPosition,
     ) -> io::Result<()> {
+        self.cancel_snapshot()?;
         let BackupRole::Primary(group) = self.role else { return Ok(()) };
         let id = TimelineId { group, start_ms: unix_ms, random: entropy() as u32 };
         tracing::info!("The backup continues with the timeline {id}");

@@ -58,7 +58,8 @@ pub struct FeedResponse {
 pub enum FeedItem {
     /// The feed starts without a snapshot, at the position of the last shutdown.
     Resumed(ReplPosition),
-    /// The feed starts without a snapshot, after this stream of the former primary.
+    /// The feed starts without a snapshot, after this stream of the former primary. A requested
+    /// snapshot is cancelled.
     Promoted(Box<SavedBacklog>, ReplPosition),
     /// Whole transactions, with the database before them, and the offset and database after them.
     Commands(u64, Vec<u8>, (u64, u64)),
@@ -163,6 +164,9 @@ impl ReplicationSource {
             }
             // The sender has not seen the end yet, and will repeat the request.
             FeedRequest::Snapshot(_) if !self.backup.ready.is_empty() => {}
+            // Nor a promotion that waits for the replicas. It needs no snapshot after that.
+            FeedRequest::Snapshot(_)
+                if matches!(self.backup.pending.front(), Some((.., FeedItem::Promoted(..)))) => {}
             FeedRequest::Snapshot(format) => {
                 self.refresh_group();
                 (self.backup.awaits_cut, self.backup.format) = (true, format);
