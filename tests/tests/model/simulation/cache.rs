@@ -16,7 +16,7 @@ use fastrand::Rng;
 
 use super::{params, tag_of};
 
-/// `maxmemory`, or the size of each shard's pool.
+/// `maxmemory`, or `pool-size-max` divided by the shards.
 const LIMIT: u64 = 8 << 20;
 /// The maximum value size, which is larger than an extent.
 const VALUE_BYTES_MAX: usize = 280_000;
@@ -179,16 +179,13 @@ fn evicted(sim: &SimNode) -> Vec<u64> {
 
 /// Runs one turn, and checks that a shard evicts only if much of the cache is live data.
 fn step(sim: &mut SimNode, bound: CacheLimit, case: &str) {
-    let (evicted_before, live_before) = (evicted(sim), live_bytes(sim));
+    let (evicted_before, live) = (evicted(sim), live_bytes(sim).iter().sum::<u64>());
+    // Both limits are the node's, so a shard with few keys evicts too if they are the best victims.
+    let limit = if bound == CacheLimit::Pool { LIMIT * sim.cores.len() as u64 } else { LIMIT };
     sim.step();
     for (core, evicted) in evicted(sim).into_iter().enumerate() {
-        let live =
-            if bound == CacheLimit::Pool { live_before[core] } else { live_before.iter().sum() };
-        // In a pool of 32 extents, large values leave extents half empty and need several
-        // consecutive ones.
-        let least = if bound == CacheLimit::Pool { LIMIT / 5 } else { LIMIT / 2 };
         assert!(
-            evicted == evicted_before[core] || live > least,
+            evicted == evicted_before[core] || live > limit / 2,
             "{case}: core {core} evicts while {live} bytes are live"
         );
     }
