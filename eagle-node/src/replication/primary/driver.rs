@@ -123,6 +123,10 @@ fn run(shared: &SharedSource, events: &Receiver<ReplEvent>) {
         for event in first.into_iter().chain(events.try_iter().take(EVENTS_PER_POLL_MAX)) {
             source.handle_event(event, now);
             handled += 1;
+            // Large events would otherwise pile up in the backlog, where no writer waits for them.
+            if source.is_trim_due() {
+                break;
+            }
         }
         shared.queued.fetch_sub(handled, Ordering::AcqRel);
         source.poll(Instant::now());

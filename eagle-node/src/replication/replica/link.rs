@@ -50,6 +50,8 @@ use crate::{
 
 /// Bytes of the stream that are read at once.
 const CHUNK_BYTES: usize = 256 << 10;
+/// The most of the stream that waits for the replication thread.
+const RELAYED_BYTES_MAX: usize = 4 << 20;
 /// The most that a batch may write while the disk is nearly full.
 const LOW_DISK_WRITE_BYTES: u64 = 1 << 20;
 
@@ -71,6 +73,8 @@ pub(super) struct PrimaryLink {
     data_set: Option<DataSetId>,
     /// The stream that was buffered on disk during a full sync, until it has been read.
     spool: Option<SpoolReader>,
+    /// The bytes that it has relayed since it last waited for the replication thread.
+    relayed_bytes: usize,
     /// Tracks the synced offset, if the node has persistence.
     fsync_tracker: Option<FsyncTracker>,
     /// During `FAILOVER`: whether the new primary must still be asked to promote itself.
@@ -127,6 +131,7 @@ pub(super) fn run_link(
             connected_unix_ms: 0,
             data_set: None,
             spool: None,
+            relayed_bytes: 0,
             fsync_tracker: None,
             promotion,
             has_requested_rewind: false,
@@ -250,7 +255,7 @@ impl PrimaryLink {
                     sent.map_err(|error| self.diverge(error))?;
                 }
                 LinkAction::SavePosition(saved) => self.context.save_position(saved),
-                LinkAction::Relay(message) => (self.context.relay)(message),
+                LinkAction::Relay(message) => self.relay(message),
                 LinkAction::Acknowledge { applied } => {
                     self.report_progress();
                     self.poll_fsync()?;
@@ -262,6 +267,19 @@ impl PrimaryLink {
             }
         }
         Ok(count)
+    }
+
+    /// Sends a message to the replication thread. The queue has no limit, so the link regularly
+    /// waits until it is empty.
+    fn relay(&mut self, message: BacklogMessage) {
+        if self.relayed_bytes >= RELAYED_BYTES_MAX {
+            query_relay(&self.context.relay, BacklogMessage::EndOffset);
+            self.relayed_bytes = 0;
+        }
+        if let BacklogMessage::Chunk(chunk) = &message {
+            self.relayed_bytes += chunk.bytes.len();
+        }
+        (self.context.relay)(message);
     }
 
     /// Waits for a part of the stream, for replies of a core, or for the time to reconnect.

@@ -2,7 +2,7 @@
 //! but cannot serve is replaced, and a restart needs no full sync.
 
 mod placement;
-mod primaries;
+pub(crate) mod primaries;
 mod restarts;
 mod wanted_replicas;
 

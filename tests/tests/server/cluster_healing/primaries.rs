@@ -120,12 +120,12 @@ fn expect_rejoin(cluster: &TestCluster) {
     assert_eq!(logs(cluster).matches("becomes the primary").count(), 1, "{}", logs(cluster));
 }
 
-fn core_thread(pid: u32, name: &str) -> Pid {
+pub(crate) fn named_thread(pid: u32, name: &str) -> Pid {
     let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("a process").flatten();
     let mut named = tasks.filter(|task| {
         fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name)
     });
-    let task = named.next().expect("a thread for each core").file_name();
+    let task = named.next().expect("a thread has that name").file_name();
     Pid::from_raw(task.to_string_lossy().parse().expect("a number"))
 }
 
@@ -135,7 +135,7 @@ fn a_primary_whose_core_hangs_is_replaced() {
     // The core's thread is stopped with ptrace. That core reads the replicas' acknowledgements, so
     // they appear silent, but they must stay in sync.
     let cluster = start_group(2, &["--shards", "1"]);
-    let core = core_thread(cluster.nodes[0].process.pid(), "core-0");
+    let core = named_thread(cluster.nodes[0].process.pid(), "core-0");
     match ptrace::seize(core, ptrace::Options::empty()) {
         Err(Errno::EPERM) => return println!("skipped: this user may not use ptrace"),
         seized => seized.expect("ptrace"),

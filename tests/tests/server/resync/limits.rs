@@ -10,8 +10,13 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     cluster::text, mount::TmpfsMount, process::ServerProcess, raw_client::RawClient, rounds,
 };
+use nix::{
+    errno::Errno,
+    sys::{ptrace, wait},
+};
 
 use super::{DEBUG, assert_converges, await_offset, call, field, number, wait_until};
+use crate::cluster_healing::primaries::named_thread;
 
 /// Starts a server. Spaces separate the options, and `''` is an empty one.
 fn start(options: &str) -> ServerProcess {
@@ -212,6 +217,29 @@ fn the_size_of_a_snapshot_is_judged_by_what_its_values_take_in_a_log() {
             }
         }
     }
+}
+
+#[test]
+#[ignore = "long: needs the right to attach with ptrace"]
+fn a_replica_waits_for_the_thread_that_keeps_its_backlog() {
+    // All that it applies while that thread is stopped stays in memory.
+    let (primary, replica) = (start("--pool none"), start("--pool none"));
+    follow(&replica, &primary);
+    assert_converges(&primary, &replica, 1, "before");
+    let thread = named_thread(replica.pid(), "replicas");
+    match ptrace::seize(thread, ptrace::Options::empty()) {
+        Err(Errno::EPERM) => return println!("skipped: this user may not use ptrace"),
+        seized => seized.expect("ptrace"),
+    }
+    ptrace::interrupt(thread).expect("a seized thread can be stopped");
+    wait::waitpid(thread, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
+    let (mut conn, value) = (RawClient::connect(primary.address()), "v".repeat(100_000));
+    conn.run_pipeline((0..300).map(|key| format!("SET {key} {value}")));
+    conn.call(&["WAIT", "1", "2000"]);
+    let applied: u32 = call(&replica, "DBSIZE").parse().expect("a number");
+    ptrace::detach(thread, None).expect("it resumes");
+    assert!(applied < 60, "{applied} values wait in memory");
+    assert_converges(&primary, &replica, 1, "after");
 }
 
 #[test]
