@@ -77,6 +77,8 @@ run_part() (
     cargo-install)
       install_packages "${build_packages[@]}"
       need_cargo
+      # Otherwise cargo installs what it has built from another commit.
+      rm -rf "$CARGO_TARGET_DIR"/cargo-install/release/.fingerprint/eagle-*
       cd "$work"
       LIBS=-U_GNU_SOURCE cargo install --locked --git "file://$top" --rev "${id%%-*}" \
         --root "$work" --target-dir "$CARGO_TARGET_DIR/cargo-install" eagle-node
