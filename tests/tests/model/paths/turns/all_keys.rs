@@ -48,6 +48,7 @@ fn a_waiting_reader_of_all_keys_delays_no_other_client() {
         assert!(!replies.iter().any(has_error), "EAGLE_SEED={seed}");
         let waiting = || readers.into_iter().chain([writer]);
         assert!(waiting().all(|it| sim.connection(it).received.is_empty()), "EAGLE_SEED={seed}");
+        sim.run_until(100_000, |sim| !sim.connection(writer).received.is_empty());
         assert!(waiting().all(|it| receive(&mut sim, it, 1)[0] != b'-'), "EAGLE_SEED={seed}");
     }
 }
