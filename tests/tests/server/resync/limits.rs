@@ -236,9 +236,9 @@ fn a_replica_waits_for_the_thread_that_keeps_its_backlog() {
     let (mut conn, value) = (RawClient::connect(primary.address()), "v".repeat(100_000));
     conn.run_pipeline((0..300).map(|key| format!("SET {key} {value}")));
     conn.call(&["WAIT", "1", "2000"]);
-    let applied: u32 = call(&replica, "DBSIZE").parse().expect("a number");
+    let applied = RawClient::connect(replica.address()).call(&["DBSIZE"]);
     ptrace::detach(thread, None).expect("it resumes");
-    assert!(applied < 60, "{applied} values wait in memory");
+    assert!(matches!(applied, RespValue::Integer(..60)), "{applied:?} values wait in memory");
     assert_converges(&primary, &replica, 1, "after");
 }
 
