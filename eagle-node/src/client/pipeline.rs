@@ -8,7 +8,8 @@
 //! A pipeline without a reader thread saves a hand-off: its owner polls the socket and reads the
 //! replies.
 //!
-//! Requests are kept until they have a reply, so that an error can name its command.
+//! Requests are kept until they have a reply, so that an error can name its command. A core keeps
+//! reading while its replies wait for the disk, so the socket does not limit that memory.
 
 mod replay;
 mod search_commands;
@@ -39,6 +40,10 @@ use crate::{core::transaction::multi::stream_batch, os::poll::poll_sockets};
 
 /// Bytes that are sent in one write.
 pub(crate) const BATCH_BYTES: usize = 64 << 10;
+/// The bounds on the limit for requests that await replies. With `sync always`, the limit is about
+/// what two syncs cover.
+const AWAITING_BYTES_MIN: u64 = 512 << 10;
+const AWAITING_BYTES_MAX: u64 = 32 << 20;
 /// Maximum number of empty buffers kept for reuse.
 const SPARE_BUFFERS_MAX: usize = 4;
 /// How often a waiting thread checks for a timeout.
@@ -157,6 +162,8 @@ pub(crate) struct CommandPipeline {
     database: u64,
     /// Buffers that were sent and await replies, each with the number of its last request.
     awaiting_replies: VecDeque<(u64, Vec<u8>)>,
+    /// The most bytes in them, besides the last.
+    awaiting_bytes_max: u64,
     spare_buffers: Vec<Vec<u8>>,
     replies: Arc<SharedReplies>,
     /// The reading side, if no thread has it. The socket then does not block.
@@ -217,12 +224,18 @@ impl CommandPipeline {
             sent: 0,
             database: 0,
             awaiting_replies: VecDeque::new(),
+            awaiting_bytes_max: AWAITING_BYTES_MAX,
             spare_buffers: Vec::new(),
             replies: Arc::default(),
             reader: None,
             timeout,
             replay: ReplayState::new(skips_unknown),
         }
+    }
+
+    /// Limits the memory of the requests that await replies.
+    pub(crate) fn limit_awaiting_bytes(&mut self, bytes: u64) {
+        self.awaiting_bytes_max = bytes.clamp(AWAITING_BYTES_MIN, AWAITING_BYTES_MAX);
     }
 
     /// The socket.
@@ -302,12 +315,21 @@ impl CommandPipeline {
         self.flush()
     }
 
-    /// Sends the buffered requests. Blocks while the core is busy.
+    /// Sends the buffered requests. Blocks while the core is busy, or too many replies are missing.
     pub(crate) fn flush(&mut self) -> Result<(), PipelineError> {
         let written = self.write_requests();
         if !self.out.is_empty() {
             let next = self.spare_buffers.pop().unwrap_or_default();
             self.awaiting_replies.push_back((self.sent, std::mem::replace(&mut self.out, next)));
+        }
+        // Without a reader thread, the owner limits what it sends.
+        if written.is_ok() && self.reader.is_none() {
+            let mut bytes = 0;
+            let excess = self.awaiting_replies.iter().rev().skip(1).find(|(_, requests)| {
+                bytes += requests.len() as u64;
+                bytes > self.awaiting_bytes_max
+            });
+            excess.map_or(Ok(()), |(last, _)| self.wait_for_reply_to(*last))?;
         }
         let count = self.poll_completed()?;
         while self.awaiting_replies.front().is_some_and(|(last, _)| *last <= count) {
@@ -375,9 +397,14 @@ impl CommandPipeline {
     /// Waits until everything that was sent has been applied.
     pub(crate) fn wait_for_replies(&mut self) -> Result<(), PipelineError> {
         self.flush()?;
+        self.wait_for_reply_to(self.sent)
+    }
+
+    /// Waits until the request with this number has been applied.
+    fn wait_for_reply_to(&self, number: u64) -> Result<(), PipelineError> {
         let mut state = self.replies.lock();
         let (mut last, mut last_progress) = (state.count, Instant::now());
-        while state.count < self.sent && state.first_error.is_none() && !state.is_closed {
+        while state.count < number && state.first_error.is_none() && !state.is_closed {
             let left = self.timeout.saturating_sub(last_progress.elapsed());
             if left.is_zero() {
                 return Err(PipelineError::Timeout);
@@ -444,6 +471,23 @@ mod tests {
         );
         assert_eq!(first_error(&[ok, queued, "*1\r\n*2\r\n:1\r\n-ERR full\r\n"]), None);
         assert_eq!(first_error(&["*2\r\n:1\r\n-ERR full\r\n", "$-1\r\n"]), None);
+    }
+
+    #[test]
+    fn requests_without_replies_are_limited() {
+        // The peer reads everything and replies nothing, as a core does while its disk stalls.
+        let (own, mut peer) = std::os::unix::net::UnixStream::pair().expect("sockets");
+        let reader = thread::spawn(move || io::copy(&mut peer, &mut io::sink()));
+        let connection = ServerConnection::loopback(own);
+        let mut pipeline = CommandPipeline::from_connection(connection, false, Duration::ZERO)
+            .expect("a pipeline");
+        pipeline.limit_awaiting_bytes(3 << 20);
+        let request = encode(&[b"SET", b"key", &[b'v'; 4000]]);
+        let sent = (0..10_000).try_for_each(|_| pipeline.send(&request));
+        assert!(matches!(sent, Err(PipelineError::Timeout)), "{sent:?}");
+        drop(pipeline);
+        let bytes = reader.join().expect("no panic").expect("the peer reads");
+        assert_eq!(bytes >> 20, 3);
     }
 
     #[test]

@@ -62,6 +62,12 @@ impl ShardedLoader {
             .map(|pipeline| pipeline.get_mut().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Limits the memory of the requests that await replies, in all pipelines together.
+    pub(crate) fn limit_awaiting_bytes(&mut self, bytes: u64) {
+        let share = bytes / self.cores() as u64;
+        self.pipelines().for_each(|pipeline| pipeline.limit_awaiting_bytes(share));
+    }
+
     /// Counts of skipped commands, by name.
     pub(crate) fn skipped_counts(&mut self) -> BTreeMap<String, u64> {
         let mut all = BTreeMap::new();

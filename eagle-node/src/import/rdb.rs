@@ -37,7 +37,7 @@ pub(crate) struct LoadOptions<'a> {
     pub(crate) loading: &'a LoadingProgress,
     /// Bytes loaded before this snapshot.
     pub(crate) base_offset: u64,
-    /// The memory for the threads that read it.
+    /// The memory for the threads that read it, and again for the requests that await replies.
     pub(crate) buffer_bytes: u64,
 }
 
@@ -112,6 +112,7 @@ fn load_items(
     sharded_loader: &mut ShardedLoader,
     options: LoadOptions<'_>,
 ) -> Result<LoadSummary, SnapshotLoadError> {
+    sharded_loader.limit_awaiting_bytes(options.buffer_bytes);
     let loader = |_| ItemLoader {
         batcher: sharded_loader.batcher(),
         options,

@@ -1,6 +1,11 @@
 //! The process stays within its physical budget.
 
-use std::{fs, thread, time::Duration};
+use std::{
+    fs,
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
 
 use eagle_resp::RespValue;
 use eagle_tests::{cluster::text, process::ServerProcess, raw_client::RawClient, wait::wait_until};
@@ -58,6 +63,42 @@ fn the_stream_of_a_slow_replica_waits_on_the_disk() {
     replica.signal("CONT");
     assert_converges(&primary, &replica);
     assert_eq!(info(&primary, "sync_partial_ok"), "0");
+}
+
+#[test]
+#[ignore = "long: needs the right to attach with ptrace"]
+fn a_full_sync_to_a_slow_disk_stays_within_the_budget() {
+    // Each write to the replica's pools takes 2 s, for a while. Its replies wait for that.
+    let args = "--shards 2 --maxmemory 96mb --io-backend epoll --enable-debug-command yes";
+    let [primary, replica] =
+        [(); 2].map(|()| ServerProcess::eagledb(&Vec::from_iter(args.split(' '))));
+    // A snapshot cannot compress it.
+    let mut rng = fastrand::Rng::with_seed(1);
+    let value = String::from_iter((0..4000).map(|_| rng.alphanumeric()));
+    for keys in Vec::from_iter(0..20_000).chunks(200) {
+        let requests = keys.iter().map(|key| format!("SET {key} {value}"));
+        RawClient::connect(primary.address()).run_pipeline(requests);
+    }
+    let mut strace = Command::new("strace")
+        .args(["-f", "-qq", "-o", "/dev/null", "--trace=pwritev", "--inject=pwritev:delay_exit=2s"])
+        .arg(format!("--attach={}", replica.pid()))
+        .spawn()
+        .expect("strace is installed");
+    call(&primary, "CONFIG SET repl-diskless-sync-delay 0");
+    call(&replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port()));
+    let (mut peak, started) = (0, Instant::now());
+    while started.elapsed() < Duration::from_secs(20) {
+        peak = anonymous_mib(replica.pid()).max(peak);
+        thread::sleep(Duration::from_millis(5));
+    }
+    let has_ended = strace.try_wait().expect("a child").is_some();
+    strace.kill().and_then(|()| strace.wait()).expect("it ends");
+    if has_ended {
+        return println!("skipped: this user may not use ptrace");
+    }
+    assert_converges(&primary, &replica);
+    let budget: u64 = info(&replica, "eagle_memory_budget").parse().expect("a number");
+    assert!(peak < budget >> 20, "{peak} MiB exceed the budget of {}", budget >> 20);
 }
 
 #[test]
