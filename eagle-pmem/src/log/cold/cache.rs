@@ -126,6 +126,11 @@ impl RecordCache {
         self.block_bytes + self.entry_count * ENTRY_BYTES
     }
 
+    /// The size of all blocks but the oldest.
+    pub(super) fn bytes_after_oldest_block(&self) -> u64 {
+        self.block_bytes - self.blocks.front().map_or(0, |block| block.bytes.capacity() as u64)
+    }
+
     /// The number of the newest block. Numbers start at 1.
     pub(super) fn newest_block(&self) -> u64 {
         self.blocks_created

@@ -41,7 +41,7 @@ use crate::record::Record;
 use blocking::{BlockingReads, ViewFlags};
 use cache::RecordCache;
 use fetch::FetchScope;
-use reads::ReadQueue;
+use reads::{BACKGROUND_CACHE_BYTES, ReadQueue};
 use start::ColdStart;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -55,6 +55,7 @@ const UNTIERED_CACHE_BYTES: u64 = 32 << 20;
 const PINNED_BLOCKS_MAX: usize = 2;
 
 /// A loaded extent stays for this many calls of [`Log::age_loaded_extents`] after its last use.
+/// So do the records that background work has read.
 const KEPT_TICKS: u8 = 2;
 
 /// Where the records of an extent are.
@@ -129,6 +130,8 @@ pub(super) struct ColdState {
     eviction_queue: VecDeque<QueuedExtent>,
     /// Extents that background work is using, with their remaining ticks.
     kept: Vec<(ExtentId, u8)>,
+    /// The same for the newest blocks of the cache.
+    kept_cache_ticks: u8,
     cache: RefCell<RecordCache>,
     scope: RefCell<FetchScope>,
     reads: RefCell<ReadQueue>,
@@ -414,12 +417,15 @@ impl Log {
         self.cold.kept.iter().any(|(kept, _)| *kept == id)
     }
 
-    /// Lets extents leave that [`Log::fetch_extent`] has not asked for lately. Call it about ten
-    /// times a second.
+    /// Lets extents and records leave that background work has not asked for lately. Call it about
+    /// ten times a second.
     #[inline]
     pub fn age_loaded_extents(&mut self) {
         self.cold.kept.iter_mut().for_each(|(_, ticks)| *ticks -= 1);
         self.cold.kept.retain(|(_, ticks)| *ticks > 0);
+        if !self.cold.reads.get_mut().has_background_reads() {
+            self.cold.kept_cache_ticks = self.cold.kept_cache_ticks.saturating_sub(1);
+        }
     }
 
     /// Handles the end of loading an extent, which is still in use.
@@ -505,7 +511,11 @@ impl Log {
     fn evict_block(&mut self, newest: u64) -> bool {
         let is_bounded = self.cold.scope.get_mut().exceeds_limit();
         let blocks_max = if is_bounded { PINNED_BLOCKS_MAX } else { usize::MAX };
-        self.cold.cache.get_mut().evict_block(newest, blocks_max)
+        let cache = self.cold.cache.get_mut();
+        // Above the memory limit, background work would otherwise read the same records forever.
+        let is_kept = self.cold.kept_cache_ticks > 0
+            && cache.bytes_after_oldest_block() < BACKGROUND_CACHE_BYTES;
+        !is_kept && cache.evict_block(newest, blocks_max)
     }
 
     /// Bounds the cache of a log without tiering.

@@ -7,9 +7,9 @@
 //! An offset does not tell the record's length. So the first read takes a little more than the mean
 //! record of the extent, and a longer record is read again. Reads of neighbours are merged.
 
-use super::ExtentResidency;
 use super::cache::EntryState;
 use super::prefix::encode_prefix;
+use super::{ExtentResidency, KEPT_TICKS};
 use crate::extent::ExtentId;
 use crate::layout::PAGE_BYTES;
 use crate::log::Log;
@@ -33,8 +33,13 @@ const OTHER_QUEUE: usize = 3;
 
 /// A command's reads beyond this many go to the bulk queue, so that they delay no other command.
 const FIRST_READS: usize = 16;
-/// Background work should queue no further reads beyond this many.
+/// Background work should queue no further reads beyond this many, or this many bytes.
 const BACKGROUND_QUEUED_MAX: usize = 256;
+const BACKGROUND_QUEUED_BYTES_MAX: u64 = 256 << 10;
+/// The cache that background work needs, because it pins nothing. A record must stay while those
+/// that it refers to are read, behind all reads that are queued or in flight.
+pub(super) const BACKGROUND_CACHE_BYTES: u64 =
+    2 * BACKGROUND_QUEUED_BYTES_MAX + IN_FLIGHT_BYTES_MAX;
 /// Records that are at most this far apart share a read, up to the size below.
 const MERGED_GAP_BYTES: u64 = 2 << 10;
 const MERGED_READ_BYTES: u64 = 128 << 10;
@@ -93,16 +98,18 @@ impl RecordRead {
         Self { range, sequence, first, others: Vec::new() }
     }
 
-    /// Takes over a later read of one record, if that is cheaper than reading twice.
-    fn merge(&mut self, next: &Self) -> bool {
+    /// Takes over a later read of one record, if that is cheaper than reading twice. Returns the
+    /// bytes by which it has grown.
+    fn merge(&mut self, next: &Self) -> Option<u64> {
         let is_near = next.sequence == self.sequence
             && (self.range.start..=self.range.end + MERGED_GAP_BYTES).contains(&next.range.start)
             && next.range.end - self.range.start <= MERGED_READ_BYTES;
-        if is_near {
-            self.range.end = self.range.end.max(next.range.end);
+        is_near.then(|| {
+            let added_bytes = next.range.end.saturating_sub(self.range.end);
+            self.range.end += added_bytes;
             self.others.push(next.first);
-        }
-        is_near
+            added_bytes
+        })
     }
 
     fn offsets(&self) -> impl Iterator<Item = PoolOffset> {
@@ -133,6 +140,7 @@ impl PendingOp {
 #[derive(Default)]
 pub(super) struct ReadQueue {
     queued: [VecDeque<PendingOp>; QUEUES],
+    queued_bytes: [u64; QUEUES],
     /// By operation number: its queue, and the operation.
     in_flight: Vec<Option<(usize, PendingOp)>>,
     free_numbers: Vec<u32>,
@@ -152,12 +160,14 @@ impl ReadQueue {
         let (mut queue, mut count) = (if is_command { COMMAND_QUEUE } else { BACKGROUND_QUEUE }, 0);
         for read in reads {
             if let Some(PendingOp::Read(last)) = self.queued[queue].back_mut()
-                && last.merge(&read)
+                && let Some(added_bytes) = last.merge(&read)
             {
+                self.queued_bytes[queue] += added_bytes;
                 continue;
             }
             count += 1;
             queue = if is_command && count > FIRST_READS { BULK_QUEUE } else { queue };
+            self.queued_bytes[queue] += read.range.end - read.range.start;
             self.queued[queue].push_back(PendingOp::Read(read));
         }
     }
@@ -169,6 +179,11 @@ impl ReadQueue {
             }
             _ => self.queued[OTHER_QUEUE].push_back(PendingOp::Advice(DiskOp::DropCache(range))),
         }
+    }
+
+    /// Whether background work waits for a read.
+    pub(super) fn has_background_reads(&self) -> bool {
+        self.queued[BACKGROUND_QUEUE].len() + self.in_flight_counts[BACKGROUND_QUEUE] > 0
     }
 
     /// The first queue whose next operation can start.
@@ -236,7 +251,9 @@ impl Log {
 
     /// Whether [`Log::fetch_ahead`] may queue more reads.
     pub fn can_fetch_ahead(&self) -> bool {
-        self.cold.reads.borrow().queued[BACKGROUND_QUEUE].len() < BACKGROUND_QUEUED_MAX
+        let reads = self.cold.reads.borrow();
+        reads.queued[BACKGROUND_QUEUE].len() < BACKGROUND_QUEUED_MAX
+            && reads.queued_bytes[BACKGROUND_QUEUE] < BACKGROUND_QUEUED_BYTES_MAX
     }
 
     /// Whether [`Log::next_disk_op`] has something to do.
@@ -251,6 +268,7 @@ impl Log {
         loop {
             let queue = self.cold.reads.get_mut().startable()?;
             let pending = self.cold.reads.get_mut().queued[queue].pop_front()?;
+            self.cold.reads.get_mut().queued_bytes[queue] -= pending.buffer_bytes();
             let op = match &pending {
                 PendingOp::Read(read) if !self.is_read_needed(read) => {
                     self.finish_unneeded_read(read);
@@ -287,6 +305,9 @@ impl Log {
             }
             (queue, PendingOp::Read(read)) => {
                 read.offsets().for_each(|offset| self.cache_record(offset, &read, queue, result));
+                if queue == BACKGROUND_QUEUE {
+                    self.cold.kept_cache_ticks = KEPT_TICKS;
+                }
                 self.trim_untiered_cache();
             }
             (_, PendingOp::Load { id, sequence, range }) => {
@@ -338,7 +359,9 @@ impl Log {
                 if (read.range.end + 1..=end).contains(&(start + wanted)) =>
             {
                 let again = RecordRead::new(offset, read.sequence, start..start + wanted);
-                return self.cold.reads.get_mut().queued[queue].push_front(PendingOp::Read(again));
+                let reads = self.cold.reads.get_mut();
+                reads.queued_bytes[queue] += wanted;
+                return reads.queued[queue].push_front(PendingOp::Read(again));
             }
             Ok(Err(damage)) => Ok(damage),
             Err(code) => Err(code),

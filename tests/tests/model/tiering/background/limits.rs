@@ -74,6 +74,38 @@ fn background_loads_keep_their_rate() {
 }
 
 #[test]
+fn flushed_records_are_freed_far_above_the_memory_limit() {
+    // Each key's patches are in other extents. Only a dense extent is loaded as a whole.
+    for (value_len, others_per_key) in [(2000, 0), (15_000, 0), (15_000, 6), (60_000, 1)] {
+        let (mut host, keys) = (Host::empty(1 << 30), 200);
+        let other = |host: &mut Host, name: String| {
+            host.execute(DbId(1), &with_value(&format!("SET {name}"), 15_000));
+        };
+        for key in 0..keys {
+            host.run(&with_value(&format!("SET key:{key}"), value_len));
+            host.run(&words(&format!("APPEND key:{key} first")));
+            (0..others_per_key).for_each(|at| other(&mut host, format!("{key}:{at}")));
+        }
+        for key in 0..keys {
+            host.run(&words(&format!("APPEND key:{key} second")));
+            other(&mut host, key.to_string());
+        }
+        host.make_all_cold();
+        host.maxmemory = Some(EXTENT_BYTES as u64);
+        let others_bytes = keys * (others_per_key + 1) * 15_100;
+        host.run(&words("FLUSHDB"));
+        host.turn_until("freeing", |shard| {
+            assert!(shard.memory_bytes() < 3 * MB, "{} in memory", shard.memory_bytes());
+            shard.usage().log_live_bytes < others_bytes
+        });
+        let reads = host.shard.cold_stats().disk_reads;
+        assert!(reads < 10 * keys, "{reads} reads for values of {value_len} bytes");
+        host.turn_until("the end of the cache", |shard| shard.memory_bytes() < MB);
+        host.check();
+    }
+}
+
+#[test]
 fn a_full_pool_evicts_cold_keys_by_the_policy() {
     // Keys that expire late, or are read often, stay.
     use EvictionOrder::{Lfu, Lru, Random, Ttl};
