@@ -96,9 +96,11 @@ if [[ $only =~ ^(|server)$ ]]; then
 fi
 
 if [[ $only =~ ^(|unit)$ ]]; then
-  # qemu-user has no io_uring, and ignores MADV_POPULATE_READ.
+  # qemu-user has no io_uring, and ignores MADV_POPULATE_READ. Its /proc/self/maps lists adjacent
+  # mappings that the kernel has merged.
   unsupported=(::on_io_uring:: operations_that_overflow_the_queue_all_complete
-    populating_an_unreadable_page_is_an_error)
+    populating_an_unreadable_page_is_an_error adjacent_reused_extents_share_a_mapping
+    scattered_reuse_stays_below_the_limit_on_mappings this_machine_can_start_a_core)
   echo "not run under qemu-user: ${unsupported[*]}"
   for_arm64 "$nextest" nextest run "${selection[@]}" --lib \
     -E "not test(/$(IFS='|' && echo "${unsupported[*]}")/)" -- "${filters[@]}"
