@@ -263,6 +263,9 @@ fn check(&(name, data, lines, trigger, outcome): &MemoryCase, scale: RunScale) -
             "allkeys-lru",
             "--maxmemory-clients",
             scale.clients_limit.0,
+            // `conn` is idle while the clients are served, which can take minutes.
+            "--timeout",
+            "0",
             // Held cores would read the sets in place, without copies.
             "--lend-cores",
             if matches!(data, Sets) { "no" } else { "yes" },
