@@ -211,9 +211,14 @@ pub(crate) fn note_digest(server: SocketAddr) -> (String, String) {
 }
 
 /// Whether a data folder's spool has a complete object with this suffix, from a time on.
+///
+/// A snapshot counts only if it begins its timeline. Another one may be in the timeline of a
+/// promoted replica, which is discarded if its backlog does not reach the backup.
 pub(crate) fn has_spooled(dir: &Path, suffix: &str, since_ms: u64) -> bool {
-    let time =
-        |path: PathBuf| path.to_str()?.strip_suffix(suffix)?.rsplit('-').next()?.parse().ok();
+    let time = |path: PathBuf| {
+        let (prefix, unix_ms) = path.to_str()?.strip_suffix(suffix)?.rsplit_once('-')?;
+        unix_ms.parse().ok().filter(|_| suffix != ".rdb" || prefix.ends_with("_0000000000"))
+    };
     entries(&dir.join("backup-spool")).any(|path| time(path) >= Some(since_ms))
 }
 

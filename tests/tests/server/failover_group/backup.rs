@@ -112,7 +112,7 @@ impl BackedUpNodes {
 #[test]
 fn each_digest_under_random_faults_is_restored() {
     // Two clients write all the time, and pause only for a digest. Each one is noted once the
-    // primary has uploaded something, or has a snapshot in its spool.
+    // primary has uploaded something, or has the first snapshot of a timeline in its spool.
     use BackupFault::{Crash, Failover, Outage, Snapshots};
     for seed in first_seeds(1, 0..6) {
         let (store, mut rng) = (TestStore::new(), Rng::with_seed(seed));
