@@ -50,6 +50,8 @@ pub(super) struct UploadState {
     pub(super) foreign: Option<ForeignReason>,
     /// When it checks next whether either has changed.
     watch_at: Option<Instant>,
+    /// How many groups its cluster had before the last check.
+    watched_groups: usize,
     pub(super) audit: AuditState,
     pub(super) until_ms: u64,
     pub(super) snapshot_ms: u64,
@@ -138,10 +140,7 @@ impl SpoolUploader {
             && match task {
                 UploadTask::Snapshots => self.spool.next_upload(ObjectKind::Snapshot).is_some(),
                 UploadTask::Segments => self.spool.next_upload(ObjectKind::Segment).is_some(),
-                UploadTask::Claims => {
-                    self.spool.next_claim().is_some()
-                        || state.watch_at.is_some_and(|at| at <= Instant::now())
-                }
+                UploadTask::Claims => self.spool.next_claim().is_some() || self.is_watch_due(state),
                 UploadTask::Audits => state.audit.is_due(),
             }
     }

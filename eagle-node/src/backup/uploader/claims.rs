@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::SpoolUploader;
+use super::{SpoolUploader, UploadState};
 use crate::{
     backup::{
         claim::{BackupClaim, ClaimHistory, ClaimKind, claim_name},
@@ -64,8 +64,21 @@ impl SpoolUploader {
         self.state().held.clone().filter(|held| Some(held.term) == term)
     }
 
+    /// `redis-cli --cluster create` assigns slots before the nodes meet. Until they do, each finds
+    /// the backup of another cluster, so a foreign node checks again when its cluster changes.
+    pub(super) fn is_watch_due(&self, state: &UploadState) -> bool {
+        state.watch_at.is_some_and(|at| {
+            at <= Instant::now()
+                || state.foreign.is_some() && state.watched_groups != self.group_count()
+        })
+    }
+
+    fn group_count(&self) -> usize {
+        self.shared.cluster.view().map_or(0, |view| view.topology.groups().count())
+    }
+
     pub(super) fn maintain_claims(&self, store: &BackupStore) -> Result<(), BackupError> {
-        let term = PrimaryTerm::current(&self.shared);
+        let (term, groups) = (PrimaryTerm::current(&self.shared), self.group_count());
         match (self.spool.next_claim(), term) {
             (Some(pending), _) => self.claim_timeline(store, &pending, term)?,
             (None, Some(term)) => self.watch(store, term)?,
@@ -75,6 +88,7 @@ impl SpoolUploader {
         let interval =
             if state.foreign.is_some() { FOREIGN_WATCH_INTERVAL } else { WATCH_INTERVAL };
         state.watch_at = term.map(|_| Instant::now() + interval);
+        state.watched_groups = groups;
         Ok(())
     }
 

@@ -87,6 +87,29 @@ fn each_group_is_restored_with_its_slots_and_the_indexes() {
     assert_eq!(store.tool("verify", &[]).0, 1);
 }
 
+#[test]
+fn a_node_with_slots_is_foreign_until_it_joins_the_cluster() {
+    // This is the order of `redis-cli --cluster create`.
+    let store = TestStore::new();
+    let cluster = TestCluster::start(2, &["--backup-url", &store.url, "--shutdown-timeout", "60"]);
+    let [first, second] = [0, 1].map(|node| cluster.nodes[node].process.address());
+    run(first, "CLUSTER ADDSLOTSRANGE 0 9999");
+    await_state(first, "ok");
+    run(second, "CLUSTER ADDSLOTSRANGE 10000 16383");
+    await_state(second, "foreign");
+    cluster.meet(1, 0);
+    cluster.await_agreement();
+    await_state(second, "ok");
+    run(second, "SET a 1");
+    let group = call(second, "CLUSTER MYSHARDID");
+    for node in cluster.nodes {
+        stop(node.process, "TERM");
+    }
+    let (node, slots) = restore_group(&store, &group, &format_time(next_ms()));
+    assert_eq!((&*slots, &*call(node.address(), "DBSIZE")), ("10000 16383", "Integer(1)"));
+    store.lines("verify", &[]);
+}
+
 /// Starts nodes that name each other in `cluster-join`. None may wait for another's start.
 fn start_nodes(dirs: &[Arc<TempDir>; 2], options: &str) -> [ServerProcess; 2] {
     let ports @ [a, b] = [free_port(), free_port()];
