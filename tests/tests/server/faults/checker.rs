@@ -30,11 +30,16 @@ pub(crate) struct GroupChecker<'r> {
 
 /// Repeats an attempt, with growing pauses because it may read all data.
 fn retry<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let started = Instant::now();
+    // One attempt can take all the time on a slow machine, because it may wait for a full sync.
+    const ATTEMPTS_MIN: u32 = 3;
+    let (started, mut attempts) = (Instant::now(), 0);
     loop {
+        attempts += 1;
         match attempt() {
             Ok(result) => return result,
-            Err(error) => assert!(started.elapsed() < PATIENCE, "{error}"),
+            Err(error) => {
+                assert!(attempts < ATTEMPTS_MIN || started.elapsed() < PATIENCE, "{error}");
+            }
         }
         thread::sleep(Duration::from_millis(30) + started.elapsed() / 10);
     }
