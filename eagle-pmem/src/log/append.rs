@@ -8,9 +8,13 @@
 
 use super::{AppendCursor, AppendTarget, Log, RecordLocation};
 use crate::extent::{ExtentId, ExtentState};
-use crate::layout::{ExtentKind, RECORD_ALIGN, record_header};
+use crate::layout::{ExtentKind, RECORD_ALIGN, SEAL_BYTES, record_header};
 use crate::offset::{CollectionId, PoolOffset};
 use crate::record::{Record, RecordKind, RecordLayout, RecordParts};
+
+/// The unused end of a sealed extent stays resident up to this fraction of an extent. Less is not
+/// worth a system call.
+const UNUSED_END_DIVISOR: u64 = 16;
 
 /// The fields to change in a copy of a record. `None` leaves a field unchanged.
 #[derive(Clone, Copy, Debug, Default)]
@@ -298,6 +302,18 @@ impl Log {
         }
         if extent.live_bytes == 0 {
             self.free_extent(cursor.extent);
+        } else {
+            self.release_unused_end(cursor.extent);
+        }
+    }
+
+    /// Releases the memory after an extent's seal, which [`Log::memory_bytes`] does not count. With
+    /// long records, that is up to half of the extent.
+    fn release_unused_end(&mut self, id: ExtentId) {
+        let [start, end] = [self.extents.records_end(id), self.extents.records_limit(id)]
+            .map(|offset| offset + SEAL_BYTES as u64);
+        if end - start > self.extents.extent_bytes() / UNUSED_END_DIVISOR && !self.domain.is_dax() {
+            self.mapping.release_pages(start..end);
         }
     }
 

@@ -66,6 +66,24 @@ fn the_stream_of_a_slow_replica_waits_on_the_disk() {
 }
 
 #[test]
+fn a_cache_of_long_values_takes_little_more_than_maxmemory() {
+    // The extents have 128 KiB. These values leave a third or half of each unused, both of a new
+    // extent and of one that short values had filled.
+    for (pool, len, short_keys) in [("auto", 1 << 20, 0), ("none", 44_000, 20_000)] {
+        let args = "--shards 4 --maxmemory 60mb --maxmemory-policy allkeys-lru --pool";
+        let server = ServerProcess::eagledb(&Vec::from_iter(args.split(' ').chain([pool])));
+        let empty_mib = anonymous_mib(server.pid());
+        write(&server, 0..short_keys);
+        let (mut client, value) = (RawClient::connect(server.address()), "v".repeat(len));
+        for key in 0..(150 << 20) / len {
+            client.run_pipeline([format!("SET long:{key} {value}")]);
+        }
+        assert_ne!(info(&server, "evicted_keys"), "0");
+        wait_until("the release of memory", || anonymous_mib(server.pid()) < empty_mib + 75);
+    }
+}
+
+#[test]
 #[ignore = "long: needs the right to attach with ptrace"]
 fn a_full_sync_to_a_slow_disk_stays_within_the_budget() {
     // Each write to the replica's pools takes 2 s, for a while. Its replies wait for that.
