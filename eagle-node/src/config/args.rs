@@ -79,10 +79,10 @@ pub const SUBCOMMANDS: &[CliSubcommand] = &[
     },
     CliSubcommand {
         name: "snapshot",
-        arguments: "verify|info [--json] FILE | indexes FILE",
-        description: "Checks a snapshot of Redis, Valkey or EagleDB, shows its contents, or \
-                      prints its search indexes as commands. Exit code 0: sound, 1: damaged, 2: \
-                      unreadable.",
+        arguments: "verify|info [--json] FILE | indexes FILE | split FILE REST COMMANDS",
+        description: "Checks a snapshot of Redis, Valkey or EagleDB, shows its contents, prints \
+                      its search indexes as commands, or takes out the keys that Redis cannot \
+                      load. Exit code 0: sound, 1: damaged, 2: unreadable.",
     },
     CliSubcommand {
         name: "backup",
