@@ -124,6 +124,7 @@ impl RestoreArgs {
             },
             _ => "Without a time the groups are not compared".to_owned(),
         };
+        terminal.warn(&format!("Only group {group} of the cluster is restored"));
         terminal.warn(&format!("{reason}. Check that each slot has one group"));
         Ok(vec![alone])
     }

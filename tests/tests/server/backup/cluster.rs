@@ -81,6 +81,9 @@ fn each_group_is_restored_with_its_slots_and_the_indexes() {
         });
         assert!(call(node.address(), "FT.INFO old").contains("nknown"));
     }
+    let dir = new_dir();
+    let (_, printed) = store.tool("restore", &[dir.path().to_str().unwrap(), "--until", &deleting]);
+    assert!(printed.contains(&format!("Only group {}", groups[0])), "{printed}");
     store.lines("verify", &[]);
     std::fs::remove_dir_all(store.folder().join(&groups[1])).unwrap();
     store.assert_refuses(&["--until", &after], &groups[1]);
