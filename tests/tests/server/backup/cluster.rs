@@ -104,11 +104,11 @@ fn a_node_with_slots_is_foreign_until_it_joins_the_cluster() {
     cluster.await_agreement();
     await_state(second, "ok");
     run(second, "SET a 1");
-    let group = call(second, "CLUSTER MYSHARDID");
+    let (group, until) = (call(second, "CLUSTER MYSHARDID"), format_time(next_ms()));
     for node in cluster.nodes {
         stop(node.process, "TERM");
     }
-    let (node, slots) = restore_group(&store, &group, &format_time(next_ms()));
+    let (node, slots) = restore_group(&store, &group, &until);
     assert_eq!((&*slots, &*call(node.address(), "DBSIZE")), ("10000 16383", "Integer(1)"));
     store.lines("verify", &[]);
 }
