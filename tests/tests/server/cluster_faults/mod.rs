@@ -337,6 +337,11 @@ fn the_same_cut_loses_writes_of_valkey() {
     let findings = run_with_writers(&mut cluster, options, |cluster| {
         let (cut, primary) = (ClusterFault::Link(LinkFault::CutAll), cluster.primary(None));
         inject_and_repair(cluster, cut, primary, &mut fastrand::Rng::with_seed(0));
+        // Until it learns of its successor, it still has its writes and lists its replicas.
+        cluster.wait_until("the old primary keeps its role", || {
+            let info = cluster.request(primary, &["INFO", "replication"]);
+            info.is_some_and(|info| text(&info).contains("role:slave"))
+        });
         cluster.await_valkey_replicas();
     });
     println!("Valkey, 1 fault: {findings:?}");
