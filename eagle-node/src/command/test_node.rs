@@ -277,6 +277,13 @@ impl TestNode {
         Ok(())
     }
 
+    /// Freezes a slot, as the source of a migration does. `None` releases it.
+    pub(super) fn freeze_slot(&mut self, slot: Option<SlotId>) {
+        let slots = slot.map(|slot| Arc::new([slot].into_iter().collect()));
+        self.cores[0].shared().cluster.freeze_slots(slots.as_ref());
+        self.tick();
+    }
+
     /// Renews the lease, and confirms that all in-sync replicas have reached the offset that the
     /// node had when it was elected.
     pub(super) fn confirm_primary(&mut self) {

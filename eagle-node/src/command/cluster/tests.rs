@@ -261,6 +261,36 @@ fn a_migrating_slot_redirects_missing_keys() {
 }
 
 #[test]
+fn a_frozen_slot_redirects_only_after_its_release() {
+    // The source learns of the new owner before the target does.
+    for cores in 1..4 {
+        let mut fixture = TestNode::clustered(cores, &[]);
+        let clients = [0, 1, 2, 3, 4].map(|number| fixture.connect(number % usize::from(cores)));
+        let [blocked, early, late, queueing, subscriber] = clients;
+        assert_eq!(fixture.call(blocked, "BLPOP b 0"), "");
+        let slot = SlotId::of(b"b");
+        fixture.freeze_slot(Some(slot));
+        assert_eq!(fixture.call(early, "SET b 1"), "");
+        let slots = [slot].into_iter().collect();
+        fixture
+            .apply_entry(TopologyEntry::SlotAssign { slots, from: Some(ME), to: Some(OTHER) })
+            .expect("this node owns the slot");
+        fixture.tick();
+        let others = [("GET foo", MOVED), ("GET f", "$-1"), ("MULTI", "+OK")];
+        assert_replies(&mut fixture, queueing, &others);
+        fixture.call_nowait(late, "GET b");
+        fixture.call_nowait(queueing, "SET b 2");
+        fixture.call_nowait(subscriber, "SSUBSCRIBE b");
+        fixture.tick();
+        assert_eq!(clients.map(|client| fixture.read(client)), [""; 5]);
+        fixture.freeze_slot(None);
+        let moved = "-MOVED 3300 10.0.0.2:7000\r\n";
+        assert_eq!(clients.map(|client| fixture.read(client)), [moved; 5]);
+        assert_eq!(fixture.requests_in_flight(), 0);
+    }
+}
+
+#[test]
 fn an_importing_slot_is_served_after_asking() {
     // ASKING applies to the next command, even a refused one, or to a whole transaction.
     // RESTORE-ASKING implies it.

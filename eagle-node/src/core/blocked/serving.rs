@@ -412,7 +412,9 @@ impl Core {
         for (waiter_id, waiter) in self.ongoing.blocked_clients.all() {
             let (meta, args) = (waiter.request.meta, waiter.args.as_args());
             let keys = redirect::command_keys(meta.spec, args);
-            if let Some(reason) = self.redirect_for_keys(meta.spec, &keys, meta.slot_check) {
+            if let Some(reason) = self.redirect_for_keys(meta.spec, &keys, meta.slot_check)
+                && !self.waits_for_new_owner(&reason)
+            {
                 let durable_position = self.redirect_durable_position(&reason);
                 self.reply_to_waiter(waiter_id, encode_error(reason.to_string()), durable_position);
             }

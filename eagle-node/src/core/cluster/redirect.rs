@@ -358,6 +358,7 @@ impl Core {
             shared_scripts::adopt(self);
         }
         if are_released {
+            self.redirect_blocked_clients();
             self.ongoing.blocked_clients.requeue_deferred();
             self.resume_paused_clients();
         }
@@ -512,9 +513,8 @@ impl Core {
             return None;
         }
         drop(keys);
-        if matches!(redirect, SlotRedirect::ClusterDown | SlotRedirect::ReadOnly)
-            && self.is_promotion_pending()
-        {
+        let is_down = matches!(redirect, SlotRedirect::ClusterDown | SlotRedirect::ReadOnly);
+        if is_down && self.is_promotion_pending() || self.waits_for_new_owner(&redirect) {
             self.pause_session(session, spec);
             return Some(DispatchFlow::Wait);
         }
