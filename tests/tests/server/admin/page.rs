@@ -3,8 +3,9 @@
 use std::{
     fs,
     net::SocketAddr,
+    os::unix::process::ExitStatusExt,
     path::Path,
-    process::{Command, Stdio},
+    process::{Command, Output, Stdio},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -23,8 +24,19 @@ use super::{get, node, optional_path, send_traffic, wait_until};
 
 /// The DOM of a URL after a few seconds, from a fresh browser.
 fn browse(browser: &Path, url: &str) -> String {
+    let mut output = run_browser(browser, url);
+    // Chromium's main process crashes in rare runs. The page itself runs in another process.
+    if output.status.signal().is_some() {
+        println!("the browser has crashed: {}", output.status);
+        output = run_browser(browser, url);
+    }
+    assert!(!output.stdout.is_empty(), "{output:?}");
+    String::from_utf8(output.stdout).expect("text")
+}
+
+fn run_browser(browser: &Path, url: &str) -> Output {
     let profile = tempfile::tempdir().expect("a directory");
-    let output = Command::new(browser)
+    Command::new(browser)
         .args([
             "--headless",
             "--no-sandbox",
@@ -37,8 +49,7 @@ fn browse(browser: &Path, url: &str) -> String {
         .arg(url)
         .stdin(Stdio::null())
         .output()
-        .expect("the browser runs");
-    String::from_utf8(output.stdout).expect("text")
+        .expect("the browser runs")
 }
 
 /// Waits until the page shows a ready node with such a command rate, after some refreshes. The rate
