@@ -16,6 +16,7 @@ use crate::{
     config::Config,
     core::{
         Core, CoreConfig,
+        blocked::pause_state::PausePurpose,
         event::{CoreActions, CoreEvent},
         jobs::{BackgroundJob, ClusterChange, JobTask},
         metrics::timing::Stopwatch,
@@ -281,6 +282,14 @@ impl TestNode {
     pub(super) fn freeze_slot(&mut self, slot: Option<SlotId>) {
         let slots = slot.map(|slot| Arc::new([slot].into_iter().collect()));
         self.cores[0].shared().cluster.freeze_slots(slots.as_ref());
+        self.tick();
+    }
+
+    /// Starts or ends the write pause of a planned failover.
+    pub(super) fn pause_for_handover(&mut self, is_paused: bool) {
+        for core in 0..self.cores.len() {
+            self.step(core, CoreEvent::PauseWrites(PausePurpose::Handover, is_paused));
+        }
         self.tick();
     }
 

@@ -707,6 +707,29 @@ fn elect(fixture: &mut TestNode) {
 }
 
 #[test]
+fn an_old_primary_redirects_only_after_its_handover() {
+    // It learns of the election before the new primary does. Keys of other groups do not wait.
+    for cores in 1..4 {
+        let mut fixture = TestNode::clustered(cores, &[]);
+        let (reader, writer) = (fixture.connect(0), fixture.connect(usize::from(cores - 1)));
+        elect(&mut fixture);
+        fixture.confirm_primary();
+        fixture.pause_for_handover(true);
+        let election = TopologyEntry::ElectPrimary {
+            node: NodeId::new([3; 20]),
+            primary_epoch: fixture.primary_since(),
+            is_forced: true,
+            have_leases_ended: true,
+        };
+        fixture.apply_entry(election).expect("a valid change");
+        assert_replies(&mut fixture, reader, &[("GET foo", MOVED)]);
+        assert_eq!([fixture.call(reader, "GET b"), fixture.call(writer, "SET b 1")], [""; 2]);
+        fixture.pause_for_handover(false);
+        assert_eq!([fixture.read(reader), fixture.read(writer)], ["-MOVED 3300 :0\r\n"; 2]);
+    }
+}
+
+#[test]
 fn clients_wait_for_a_node_that_is_about_to_serve() {
     // The node was just elected and its replicas may lag. Keys of other nodes are still redirected.
     // The wait is bounded, and does not apply to a primary that was partitioned.

@@ -63,7 +63,7 @@ impl PauseState {
     }
 
     /// Whether commands are paused for this purpose.
-    pub(super) fn is_for(&self, purpose: PausePurpose) -> bool {
+    pub(crate) fn is_for(&self, purpose: PausePurpose) -> bool {
         self.pauses.iter().any(|pause| pause.0 == purpose)
     }
 

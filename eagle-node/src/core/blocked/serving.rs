@@ -34,7 +34,7 @@ use crate::{
     core::{
         Core,
         blocked::keys::{BlockedClient, DbKey},
-        cluster::redirect,
+        cluster::redirect::{self, SlotRedirect},
         locks::refusal_response,
         rpc::{link::GatedResponse, merge::encode_error},
     },
@@ -413,7 +413,8 @@ impl Core {
             let (meta, args) = (waiter.request.meta, waiter.args.as_args());
             let keys = redirect::command_keys(meta.spec, args);
             if let Some(reason) = self.redirect_for_keys(meta.spec, &keys, meta.slot_check)
-                && !self.waits_for_new_owner(&reason)
+                // Until the slot is released, its new owner might send the client back.
+                && !matches!(reason, SlotRedirect::Moved(slot, _) if self.is_slot_frozen(slot))
             {
                 let durable_position = self.redirect_durable_position(&reason);
                 self.reply_to_waiter(waiter_id, encode_error(reason.to_string()), durable_position);

@@ -38,6 +38,7 @@ use crate::{
     config::{Config, EndpointType},
     core::{
         Core,
+        blocked::pause_state::PausePurpose,
         call::NodeHandler,
         cluster::key_migration::{admit_to_import, waits_for_search, writes_interrupted_slot},
         connection::Session,
@@ -513,8 +514,7 @@ impl Core {
             return None;
         }
         drop(keys);
-        let is_down = matches!(redirect, SlotRedirect::ClusterDown | SlotRedirect::ReadOnly);
-        if is_down && self.is_promotion_pending() || self.waits_for_new_owner(&redirect) {
+        if self.waits_for_new_owner(&redirect) {
             self.pause_session(session, spec);
             return Some(DispatchFlow::Wait);
         }
@@ -529,6 +529,25 @@ impl Core {
             durable_position
         });
         Some(DispatchFlow::Next)
+    }
+
+    /// Whether a command waits instead of getting this reply, because its slot is changing owners.
+    /// A new owner that does not know of the change yet would send the client back.
+    fn waits_for_new_owner(&self, redirect: &SlotRedirect) -> bool {
+        match *redirect {
+            SlotRedirect::ClusterDown | SlotRedirect::ReadOnly => self.is_promotion_pending(),
+            SlotRedirect::Moved(slot, _) => self.is_slot_frozen(slot) || self.is_handing_over(slot),
+            _ => false,
+        }
+    }
+
+    /// Whether this node's planned failover is still in progress, and its group owns the slot.
+    fn is_handing_over(&self, slot: SlotId) -> bool {
+        self.ongoing.pause.is_for(PausePurpose::Handover)
+            && self.cluster().is_some_and(|(view, _)| {
+                let primary = view.topology.group_of(view.me).map(|group| group.primary);
+                view.topology.owner(slot) == primary
+            })
     }
 
     /// The fast path: whether a command has no key, or a single key that is served here.

@@ -18,7 +18,6 @@ use eagle_shard::{
     spec::{CommandGroup, CommandRoute, CommandSpec},
 };
 
-use super::redirect::SlotRedirect;
 use crate::{
     core::{Core, call::NodeHandler, connection::Session, search::consistency::DataPlacement},
     engine::request::SlotCheck,
@@ -161,12 +160,6 @@ impl Core {
     pub(crate) fn is_slot_frozen(&self, slot: SlotId) -> bool {
         let frozen = self.slot_view.as_ref().and_then(|it| it.migrations.frozen_slots.as_ref());
         frozen.is_some_and(|frozen| frozen.contains(slot))
-    }
-
-    /// Whether a redirect must wait for the end of the freeze. Until then the target may not know
-    /// that it owns the slot, and would send the client back.
-    pub(crate) fn waits_for_new_owner(&self, redirect: &SlotRedirect) -> bool {
-        matches!(redirect, SlotRedirect::Moved(slot, _) if self.is_slot_frozen(*slot))
     }
 
     /// Whether this node owns a slot and it is not migrating, even if the node is not serving.
