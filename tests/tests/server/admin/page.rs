@@ -27,7 +27,6 @@ fn browse(browser: &Path, url: &str) -> String {
     let mut output = run_browser(browser, url);
     // Chromium's main process crashes in rare runs. The page itself runs in another process.
     if output.status.signal().is_some() {
-        println!("the browser has crashed: {}", output.status);
         output = run_browser(browser, url);
     }
     assert!(!output.stdout.is_empty(), "{output:?}");
