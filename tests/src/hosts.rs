@@ -32,9 +32,14 @@ pub struct VirtualHosts {
 impl VirtualHosts {
     /// Creates `count` hosts.
     ///
-    /// # Errors
+    /// # Panics
     /// If the process may not create network namespaces, or iproute2 is missing.
-    pub fn new(count: usize) -> io::Result<Self> {
+    #[must_use]
+    pub fn new(count: usize) -> Self {
+        Self::create(count).expect("this test needs network namespaces and iproute2")
+    }
+
+    fn create(count: usize) -> io::Result<Self> {
         let hosts = Self {
             bridge: create_namespace()?,
             hosts: (0..count).map(|_| create_namespace()).collect::<io::Result<_>>()?,
@@ -61,10 +66,8 @@ impl VirtualHosts {
     /// Hosts for a test that also works on loopback. Only a long run creates them, so that the
     /// default run does the same for every user.
     #[must_use]
-    #[expect(clippy::print_stdout, reason = "a test prints what it leaves out")]
     pub fn in_long_run(count: usize) -> Option<Self> {
-        let hosts = crate::is_long().then(|| Self::new(count))?;
-        hosts.inspect_err(|cause| println!("skipped: no link is cut: {cause}")).ok()
+        crate::is_long().then(|| Self::new(count))
     }
 
     /// The number of hosts.

@@ -9,34 +9,20 @@ use tempfile::TempDir;
 pub struct TmpfsMount(TempDir);
 
 impl TmpfsMount {
-    /// Mounts a tmpfs of this size. Prints the reason and returns `None` if mounting is not
-    /// permitted.
+    /// Mounts a tmpfs of this size.
     ///
     /// # Panics
-    /// If the temporary directory cannot be created.
-    #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
+    /// If mounting is not permitted.
     #[must_use]
-    pub fn new(megabytes: u32) -> Option<Self> {
+    pub fn new(megabytes: u32) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let size = format!("size={megabytes}m");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
             .arg(dir.path())
-            .output();
-        match mounted {
-            Ok(output) if output.status.success() => Some(Self(dir)),
-            Ok(output) => {
-                eprintln!(
-                    "skipped: no small file system: {}",
-                    String::from_utf8_lossy(&output.stderr).trim()
-                );
-                None
-            }
-            Err(error) => {
-                eprintln!("skipped: no small file system: {error}");
-                None
-            }
-        }
+            .status();
+        assert!(mounted.expect("mount runs").success(), "this test needs the right to mount");
+        Self(dir)
     }
 
     /// The mount point.

@@ -1,57 +1,88 @@
-//! The reference servers that tests compare EagleDB with, in addition to Debian's `redis-server` on
-//! the `PATH`, and the programs that check deployment files.
+//! The other programs that tests need: reference servers, clients, and checkers of deployment files.
 //!
-//! `deploy/peers.sh` installs them from conda-forge and exports their paths. A test whose oracle is
-//! missing prints a line that starts with `skipped:`.
+//! `deploy/peers.sh` installs them and exports their paths. A test that needs one is marked
+//! `#[ignore = "needs ..."]`. Each function here panics if its program is missing, so that such a
+//! test cannot pass without it.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, process::Command};
+
+/// Debian's Redis: the oracle for everything in Redis 7.0.
+pub fn redis7() -> PathBuf {
+    with_version("redis-server".into(), "7.0")
+}
 
 /// Redis 8.8: the oracle for everything that is newer than Redis 7.0.
-pub fn redis8() -> Option<PathBuf> {
-    find_program("EAGLE_REDIS8_BIN", "Redis 8.8")
+pub fn redis8() -> PathBuf {
+    with_version(installed_path("EAGLE_REDIS8_BIN"), "8.8")
 }
 
 /// Valkey 9.1: the oracle for Valkey-only features.
-pub fn valkey9() -> Option<PathBuf> {
-    find_program("EAGLE_VALKEY9_BIN", "Valkey 9.1")
+pub fn valkey9() -> PathBuf {
+    with_version(installed_path("EAGLE_VALKEY9_BIN"), "9.1")
+}
+
+/// The three reference servers.
+pub fn servers() -> [PathBuf; 3] {
+    [redis7(), redis8(), valkey9()]
+}
+
+/// Python, with redis-py and the applications that use it.
+pub fn python() -> Command {
+    Command::new(installed_path("EAGLE_PYTHON"))
+}
+
+/// Node.js, with ioredis, node-redis and the applications that use them.
+pub fn node() -> Command {
+    let mut command = Command::new("node");
+    command.env("NODE_PATH", installed_path("EAGLE_NODE_MODULES"));
+    command
+}
+
+/// The command that runs a script of `tests/clients`.
+pub fn client_script(name: &str) -> Command {
+    let mut command = if name.ends_with(".py") { python() } else { node() };
+    command.arg(format!("{}/clients/{name}", env!("CARGO_MANIFEST_DIR")));
+    command
 }
 
 /// SeaweedFS, an S3 server for backups.
-pub fn seaweedfs() -> Option<PathBuf> {
-    find_program("EAGLE_SEAWEEDFS", "SeaweedFS")
+pub fn seaweedfs() -> PathBuf {
+    installed_path("EAGLE_SEAWEEDFS")
 }
 
 /// actionlint, which checks GitHub workflows.
-pub fn actionlint() -> Option<PathBuf> {
-    find_program("EAGLE_ACTIONLINT", "actionlint")
+pub fn actionlint() -> PathBuf {
+    installed_path("EAGLE_ACTIONLINT")
 }
 
 /// Docker Compose, which checks a file without a container engine.
-pub fn docker_compose() -> Option<PathBuf> {
-    find_program("EAGLE_COMPOSE", "docker-compose")
+pub fn docker_compose() -> PathBuf {
+    installed_path("EAGLE_COMPOSE")
 }
 
 /// Helm, which renders the chart.
-pub fn helm() -> Option<PathBuf> {
-    find_program("EAGLE_HELM", "helm")
+pub fn helm() -> PathBuf {
+    installed_path("EAGLE_HELM")
 }
 
 /// etcd, the API server of Kubernetes, and kubectl.
-pub fn kubernetes_api() -> Option<[PathBuf; 3]> {
-    Some([
-        find_program("EAGLE_ETCD", "etcd")?,
-        find_program("EAGLE_KUBE_APISERVER", "kube-apiserver")?,
-        find_program("EAGLE_KUBECTL", "kubectl")?,
-    ])
+pub fn kubernetes_api() -> [PathBuf; 3] {
+    ["EAGLE_ETCD", "EAGLE_KUBE_APISERVER", "EAGLE_KUBECTL"].map(installed_path)
 }
 
-#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-fn find_program(variable: &str, name: &str) -> Option<PathBuf> {
+/// The path in a variable that `deploy/peers.sh` exports.
+pub fn installed_path(variable: &str) -> PathBuf {
     let path = std::env::var_os(variable).map(PathBuf::from);
-    if path.is_none() {
-        eprintln!(
-            "skipped: tests that need {name}, because {variable} is not set (deploy/peers.sh)"
-        );
-    }
-    path
+    path.unwrap_or_else(|| panic!("{variable} is not set: {ADVICE}"))
+}
+
+const ADVICE: &str = "run this test with deploy/test.sh --all, or --long if its mark says so";
+
+/// Another version replies differently, which would look like a bug of ours.
+fn with_version(server: PathBuf, version: &str) -> PathBuf {
+    let output = Command::new(&server).arg("--version").output();
+    let output = output.unwrap_or_else(|error| panic!("{}: {error}: {ADVICE}", server.display()));
+    let found = String::from_utf8_lossy(&output.stdout);
+    assert!(found.contains(&format!(" v={version}.")), "the tests need {version}, not {found}");
+    server
 }

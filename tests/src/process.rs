@@ -13,10 +13,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tempfile::TempDir;
 
 use crate::{
     cluster::text,
+    oracles,
     ports::free_port,
     raw_client::{RawClient, encode},
 };
@@ -116,6 +122,9 @@ impl ServerProcess {
         variables: &[(&str, &str)],
         arguments: &[&str],
     ) -> Option<Self> {
+        // Tests hold thousands of connections open, and shells usually allow 1,024.
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("a higher limit");
         // A configuration file comes first, as with Redis.
         let file = arguments.iter().take_while(|word| !word.starts_with("--")).count();
         let mut command = Command::new(binary);
@@ -155,19 +164,19 @@ impl ServerProcess {
     /// Debian's Redis, to compare with for everything in Redis 7.0.
     #[must_use]
     pub fn redis() -> Self {
-        Self::oracle(Path::new("redis-server"), &[])
+        Self::oracle(&oracles::redis7(), &[])
     }
 
-    /// Redis 8.8, to compare with for everything newer than 7.0. `None` if it is not installed.
+    /// Redis 8.8, to compare with for everything newer than 7.0.
     #[must_use]
-    pub fn redis8() -> Option<Self> {
-        crate::oracles::redis8().map(|binary| Self::oracle(&binary, &[]))
+    pub fn redis8() -> Self {
+        Self::oracle(&oracles::redis8(), &[])
     }
 
-    /// Valkey 9.1, to compare with for Valkey-only features. `None` if it is not installed.
+    /// Valkey 9.1, to compare with for Valkey-only features.
     #[must_use]
-    pub fn valkey() -> Option<Self> {
-        crate::oracles::valkey9().map(|binary| Self::oracle(&binary, &[]))
+    pub fn valkey() -> Self {
+        Self::oracle(&oracles::valkey9(), &[])
     }
 
     /// Starts a Redis or a Valkey without persistence, with environment variables.
@@ -233,10 +242,8 @@ impl ServerProcess {
     /// # Panics
     /// If `kill` fails.
     pub fn signal(&self, name: &str) {
+        send_signal(self.pid(), name);
         let pid = self.pid().to_string();
-        let status =
-            Command::new("kill").args([&format!("-{name}"), &pid]).status().expect("kill runs");
-        assert!(status.success(), "kill -{name} {pid}");
         // On a busy machine its threads keep running briefly.
         let deadline = Instant::now() + START_TIMEOUT;
         while name == "STOP" && !is_stopped(&pid) {
@@ -268,6 +275,15 @@ impl ServerProcess {
         }
         None
     }
+}
+
+/// Sends a signal to a process by name, such as `TERM`.
+///
+/// # Panics
+/// If there is no such signal or process.
+pub fn send_signal(pid: u32, name: &str) {
+    let signal: Signal = format!("SIG{name}").parse().expect("the name of a signal");
+    kill(Pid::from_raw(pid.cast_signed()), signal).expect("the process exists");
 }
 
 /// How often a core of the server has blocked on a record that was not in memory.
@@ -321,27 +337,18 @@ pub fn run_eagledb(arguments: &[&str]) -> (i32, String) {
     (output.status.code().unwrap_or(-1), text)
 }
 
-/// The program under test: `EAGLE_NODE_BIN`, or else the newest build in this workspace.
+/// The program under test: `EAGLE_NODE_BIN`, or else the one that cargo has built with this test.
 ///
 /// # Panics
-/// If there is none.
+/// If the test does not run from cargo's target directory.
 #[must_use]
 pub fn eagledb_path() -> PathBuf {
     if let Some(path) = std::env::var_os("EAGLE_NODE_BIN") {
         return PathBuf::from(path);
     }
     let test = std::env::current_exe().expect("a test knows its file");
-    let target = test
-        .ancestors()
-        .find(|dir| dir.join("CACHEDIR.TAG").exists())
-        .expect("tests run from a target directory");
-    ["release", "debug"]
-        .iter()
-        .map(|profile| target.join(profile).join("eagle-node"))
-        .filter_map(|path| Some((path.metadata().ok()?.modified().ok()?, path)))
-        .max()
-        .map(|(_, path)| path)
-        .expect("build the server first: cargo build -p eagle-node")
+    // Cargo gives `CARGO_BIN_EXE_*` to the test programs, but not to this library.
+    test.ancestors().nth(2).expect("a test is in PROFILE/deps").join("eagle-node-tested")
 }
 
 /// The program of the previous release: `EAGLE_PREVIOUS_BIN`.

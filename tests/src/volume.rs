@@ -34,14 +34,11 @@ pub struct TestVolume {
 }
 
 impl Default for TestVolume {
-    #[expect(clippy::print_stdout, reason = "a test prints what it leaves out")]
     fn default() -> Self {
         let mut volume = Self { namespace: None, dir: TempDir::new().expect("a directory") };
         fs::create_dir_all(volume.data_dir()).expect("a directory");
-        if crate::is_long()
-            && let Err(cause) = volume.shell(FORMAT).and_then(|()| volume.boot())
-        {
-            println!("skipped: no power is cut: {cause}");
+        if crate::is_long() {
+            volume.shell(FORMAT).and_then(|()| volume.boot()).expect("the right to mount");
         }
         volume
     }

@@ -1,7 +1,7 @@
 //! Runs unmodified third-party applications and libraries against a node with two shards.
 //!
 //! Each program in `tests/programs/` uses one of them and checks that no message, job or
-//! invalidation is lost. `deploy/test.sh` installs the packages.
+//! invalidation is lost. `deploy/test.sh --all` installs the packages.
 
 use std::{
     env,
@@ -10,18 +10,11 @@ use std::{
     process::{Command, Output},
 };
 
-use eagle_tests::process::ServerProcess;
+use eagle_tests::{oracles, process::ServerProcess};
 
 /// A program that runs longer is waiting for something that was lost. It is killed with its child
 /// processes, and its output is shown.
 const SECONDS_MAX: &str = "120";
-
-/// The value of a variable that `deploy/test.sh` sets.
-fn required_env(variable: &str) -> OsString {
-    env::var_os(variable).unwrap_or_else(|| {
-        panic!("{variable} is not set: deploy/test.sh installs the applications and sets it")
-    })
-}
 
 /// Runs a program with the port of a new node.
 fn run(name: &str) {
@@ -34,9 +27,9 @@ fn run_with(name: &str, arguments: &[&str]) {
     let mut command = Command::new("timeout");
     command.args(["--signal=KILL", SECONDS_MAX]);
     if name.ends_with(".py") {
-        command.arg(required_env("EAGLE_PYTHON")).arg("-u");
+        command.arg(oracles::installed_path("EAGLE_PYTHON")).arg("-u");
     } else {
-        command.env("NODE_PATH", required_env("EAGLE_NODE_MODULES")).arg("node");
+        command.env("NODE_PATH", oracles::installed_path("EAGLE_NODE_MODULES")).arg("node");
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs").join(name);
     command.arg(script).arg(node.port().to_string());
@@ -45,11 +38,11 @@ fn run_with(name: &str, arguments: &[&str]) {
     let output = String::from_utf8_lossy(&output);
     let is_missing =
         ["ModuleNotFoundError", "Cannot find module"].iter().any(|e| output.contains(e));
-    assert!(!is_missing, "a package is missing, deploy/test.sh installs it:\n{output}");
+    assert!(!is_missing, "a package is missing, deploy/test.sh --all installs it:\n{output}");
     assert!(status.success(), "{name}, {SECONDS_MAX} s at most: {status}\n{output}");
 }
 
-/// `deploy/test.sh applications` selects tests by module name.
+/// `deploy/test.sh --all applications` selects tests by module name.
 mod programs {
     use super::{run, run_with};
 

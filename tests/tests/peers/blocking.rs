@@ -224,7 +224,7 @@ fn text(words: &[Vec<u8>]) -> String {
 fn blocked_clients_are_served_as_by_redis() {
     // Six clients repeatedly block on keys of all types while others run commands, transactions and
     // scripts. At each step the same clients must get the same replies.
-    let Some(oracle) = ServerProcess::redis8() else { return };
+    let oracle = ServerProcess::redis8();
     for shards in ["1", "2", "5"] {
         let node = ServerProcess::eagledb(&["--pool", "none", "--shards", shards]);
         for seed in first_seeds(3, 0..4) {

@@ -94,7 +94,8 @@ fn the_largest_clients_are_evicted_first() {
     // Clients have incomplete arguments of 16, 4, 1 and 1 MB, and one with NO-EVICT has 8 MB. The
     // largest is evicted first, then the next, then all but the protected one, although it alone
     // exceeds the limit. A percentage without maxmemory is no limit.
-    let redis = run_scenario(&ServerProcess::start("redis-server".as_ref(), &["--save", ""]));
+    let redis =
+        run_scenario(&ServerProcess::start(&eagle_tests::oracles::redis7(), &["--save", ""]));
     let [no, yes] = [false, true];
     assert_eq!(redis[3].0, [no, no, yes, no, no]);
     assert_eq!(redis[4].0, [no, yes, yes, no, no]);

@@ -1,8 +1,5 @@
 //! Tests common clients against the binary: redis-py, ioredis, the `redis` crate, redis-cli and
 //! redis-benchmark.
-//!
-//! `deploy/test.sh` installs missing clients and exports their paths (`EAGLE_PYTHON`,
-//! `EAGLE_NODE_MODULES`). A test whose client is not installed prints that it is skipped.
 
 use std::{
     collections::BTreeMap,
@@ -13,28 +10,12 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-use eagle_tests::process::ServerProcess;
+use eagle_tests::{oracles, process::ServerProcess};
 use redis::{Commands, ConnectionLike};
 
 /// A node with one shard, and a node with two.
 fn nodes() -> [ServerProcess; 2] {
     ["1", "2"].map(|shards| ServerProcess::eagledb(&["--shards", shards]))
-}
-
-/// Reads a variable that `deploy/test.sh` sets. Prints a skip message if it is unset.
-#[expect(clippy::print_stdout, reason = "a skipped test says so")]
-fn optional_env(variable: &str, what: &str) -> Option<OsString> {
-    let value = env::var_os(variable);
-    if value.is_none() {
-        println!(
-            "skipped: {what} is not installed ({variable} is not set; deploy/test.sh sets it)"
-        );
-    }
-    value
-}
-
-fn script(name: &str) -> OsString {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name).into_os_string()
 }
 
 /// Runs a command and returns its stdout. Panics with all output if it fails.
@@ -50,22 +31,16 @@ fn run(command: &mut Command) -> String {
 #[test]
 fn redis_py_works_unmodified() {
     // Strings, keys, pipelines, errors and the server's own commands, on RESP2 and RESP3.
-    let Some(python) = optional_env("EAGLE_PYTHON", "redis-py") else { return };
     for node in nodes() {
-        run(Command::new(&python).arg(script("basic.py")).arg(node.port().to_string()));
+        run(oracles::client_script("basic.py").arg(node.port().to_string()));
     }
 }
 
 #[test]
 fn ioredis_works_without_changes() {
     // The same, with scan streams and automatic pipelines.
-    let Some(modules) = optional_env("EAGLE_NODE_MODULES", "ioredis") else { return };
     for node in nodes() {
-        let mut command = Command::new("node");
-        run(command
-            .env("NODE_PATH", &modules)
-            .arg(script("basic.js"))
-            .arg(node.port().to_string()));
+        run(oracles::client_script("basic.js").arg(node.port().to_string()));
     }
 }
 
@@ -230,10 +205,9 @@ impl Drop for RunningCli {
 #[test]
 fn redis_cli_shows_hints() {
     // In a terminal, it hints the missing arguments, using the server's command docs.
-    let Some(python) = optional_env("EAGLE_PYTHON", "Python") else { return };
     for node in nodes() {
         let port = node.port().to_string();
-        run(Command::new(&python).arg(script("hints.py")).arg(&port));
+        run(oracles::client_script("hints.py").arg(&port));
         let stats = run(Command::new("redis-cli").args(["-p", &port, "info", "commandstats"]));
         assert!(stats.contains("cmdstat_command|docs:calls=1,"), "{stats}");
     }

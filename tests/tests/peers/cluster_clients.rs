@@ -1,8 +1,6 @@
 //! Tests Redis Cluster clients and tools against real nodes: redis-cli creates the cluster and
 //! migrates slots, client libraries use it, and no acknowledged write is lost during migration.
 
-#![expect(clippy::print_stdout, reason = "a test that is skipped says why")]
-
 use std::{
     collections::BTreeMap,
     env,
@@ -17,6 +15,7 @@ use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, ClusterClient, ClusterNode, TestCluster, text},
+    oracles,
     ports::free_ports,
     rounds,
     wait::wait_until,
@@ -126,24 +125,10 @@ fn clients_use_a_cluster() {
             cluster.nodes.push(ClusterNode::start(&args));
         }
         cluster.create(3);
-        let script = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name);
         let port = cluster.port(0).to_string();
-        let mut commands = Vec::new();
-        match env::var_os("EAGLE_PYTHON") {
-            Some(python) => {
-                let mut command = Command::new(python);
-                command.arg(script("cluster.py")).arg(&port);
-                commands.push(command);
-            }
-            None => println!("skipped: redis-py is not installed (EAGLE_PYTHON is not set)"),
-        }
-        match env::var_os("EAGLE_NODE_MODULES") {
-            Some(modules) => {
-                let mut command = Command::new("node");
-                command.env("NODE_PATH", modules).arg(script("cluster.js")).arg(&port);
-                commands.push(command);
-            }
-            None => println!("skipped: ioredis is not installed (EAGLE_NODE_MODULES is not set)"),
+        let mut commands = Vec::from(["cluster.py", "cluster.js"].map(oracles::client_script));
+        for command in &mut commands {
+            command.arg(&port);
         }
         let mut benchmark = Command::new("redis-benchmark");
         benchmark.args([
@@ -168,25 +153,13 @@ fn clients_use_a_cluster() {
     }
 }
 
-/// A program for each installed client library, which appends to a list in slot 3300.
+/// A program for each client library, which appends to a list in slot 3300.
 fn appenders() -> Vec<Command> {
-    let script = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name);
-    let mut commands = Vec::new();
-    match env::var_os("EAGLE_PYTHON") {
-        Some(python) => {
-            let mut command = Command::new(python);
-            command.arg(script("moves.py"));
-            commands.push(command);
-        }
-        None => println!("skipped: redis-py is not installed (EAGLE_PYTHON is not set)"),
-    }
-    match env::var_os("EAGLE_NODE_MODULES") {
-        Some(modules) => commands.extend(["ioredis", "redis"].map(|library| {
-            let mut command = Command::new("node");
-            command.env("NODE_PATH", &modules).arg(script("moves.js")).arg(library);
-            command
-        })),
-        None => println!("skipped: ioredis and node-redis (EAGLE_NODE_MODULES is not set)"),
+    let mut commands = vec![oracles::client_script("moves.py")];
+    for library in ["ioredis", "redis"] {
+        let mut command = oracles::client_script("moves.js");
+        command.arg(library);
+        commands.push(command);
     }
     commands
 }

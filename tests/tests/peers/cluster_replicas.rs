@@ -12,7 +12,7 @@ use std::{
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, ClusterClient, ClusterNode, TestCluster, text},
-    documents,
+    documents, oracles,
     process::ServerProcess,
     raw_client::RawClient,
 };
@@ -32,23 +32,9 @@ fn redis_cli_makes_replicas_and_clients_read_from_them() {
     let mut cluster = TestCluster::start(6, &["--pool", "none", "--shards", "1"]);
     cluster.create_with_replicas(1);
     wait_until("replicas are connected", || (3..6).all(|node| cluster.is_link_up(node)));
-    let script = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name);
     let port = cluster.port(0).to_string();
-    let mut commands = Vec::new();
-    match env::var_os("EAGLE_PYTHON") {
-        Some(python) => commands.push((Command::new(python), script("replicas.py"))),
-        None => println!("skipped: redis-py is not installed (EAGLE_PYTHON is not set)"),
-    }
-    match env::var_os("EAGLE_NODE_MODULES") {
-        Some(modules) => {
-            let mut command = Command::new("node");
-            command.env("NODE_PATH", modules);
-            commands.push((command, script("replicas.js")));
-        }
-        None => println!("skipped: ioredis is not installed (EAGLE_NODE_MODULES is not set)"),
-    }
-    for (mut command, script) in commands {
-        let output = command.arg(script).arg(&port).output().expect("it runs");
+    for mut command in ["replicas.py", "replicas.js"].map(oracles::client_script) {
+        let output = command.arg(&port).output().expect("it runs");
         let printed = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{command:?}: {printed}");
         let reads: Vec<String> =

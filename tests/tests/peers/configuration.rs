@@ -10,6 +10,7 @@ use std::{
 
 use eagle_resp::RespValue;
 use eagle_tests::{
+    oracles,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
 };
@@ -72,8 +73,8 @@ fn every_directive_of_redis_and_valkey_is_known() {
     let mut ours = connected(&node);
     let shown = config_get(&mut ours, "*");
     let mut unknown = BTreeSet::new();
-    let peers = [Some(ServerProcess::redis()), ServerProcess::redis8(), ServerProcess::valkey()];
-    for peer in peers.into_iter().flatten() {
+    let peers = [ServerProcess::redis(), ServerProcess::redis8(), ServerProcess::valkey()];
+    for peer in peers {
         let names = config_get(&mut connected(&peer), "*").into_keys();
         unknown.extend(names.filter(|name| !shown.contains_key(name)));
     }
@@ -91,10 +92,8 @@ fn every_directive_of_redis_and_valkey_is_known() {
 fn defaults_are_those_of_redis() {
     // Covers all directives of Redis 7.0 except the listed ones, and checks that the list is not
     // stale.
-    let (node, redis) = (
-        ServerProcess::eagledb(&["--shards", "1"]),
-        ServerProcess::start(Path::new("redis-server"), &[]),
-    );
+    let (node, redis) =
+        (ServerProcess::eagledb(&["--shards", "1"]), ServerProcess::start(&oracles::redis7(), &[]));
     let (mut ours, mut theirs) = (connected(&node), connected(&redis));
     let theirs = config_get(&mut theirs, "*");
     let mut differs = |name: &str, value: &str| {
@@ -285,9 +284,8 @@ fn a_file_is_rewritten_to_the_lines_that_redis_writes() {
         (before.to_owned(), added.map(str::to_owned).collect::<BTreeSet<_>>())
     };
     let ours = rewritten("ours.conf", ServerProcess::eagledb);
-    let theirs = rewritten("theirs.conf", |arguments| {
-        ServerProcess::start(Path::new("redis-server"), arguments)
-    });
+    let theirs =
+        rewritten("theirs.conf", |arguments| ServerProcess::start(&oracles::redis7(), arguments));
     assert_eq!(ours.0, theirs.0);
     assert_eq!(ours.1, theirs.1);
 }
@@ -335,7 +333,7 @@ fn repeated_and_empty_directives_behave_as_in_redis() {
         };
         let (ours, again) = value("ours.conf", &ServerProcess::eagledb);
         let (theirs, _) = value("theirs.conf", &|arguments| {
-            ServerProcess::start_in(Path::new("redis-server"), &home, arguments)
+            ServerProcess::start_in(&oracles::redis7(), &home, arguments)
         });
         assert_eq!((&ours, &again), (&theirs, &ours), "{lines}");
     }

@@ -19,7 +19,7 @@ use eagle_tests::{
 const SMALL: [&str; 4] = ["--shards", "1", "--pool", "none"];
 
 fn peers() -> impl Iterator<Item = PathBuf> {
-    [oracles::redis8(), oracles::valkey9()].into_iter().flatten()
+    [oracles::redis8(), oracles::valkey9()].into_iter()
 }
 
 /// The strings and integers of a reply, in order.
@@ -52,7 +52,7 @@ fn read_line(line: &str) -> Result<(), String> {
 fn the_shipped_file_of_redis_starts_with_its_modules() {
     // It is included as by redis-full.conf. Each example in its comments is accepted too, unless it
     // asks for a protection that is refused.
-    let Some(binary) = oracles::redis8() else { return };
+    let binary = oracles::redis8();
     let shipped = binary.parent().expect("a folder").join("../etc/redis.conf");
     let dir = tempfile::tempdir().expect("a directory");
     let mut full = format!("include {}\n", shipped.display());
@@ -62,7 +62,7 @@ fn the_shipped_file_of_redis_starts_with_its_modules() {
     let node = ServerProcess::eagledb(&[&write(dir.path(), "full.conf", &full), "--shards", "1"]);
     assert_eq!(call(&node, "JSON.SET a $ 1"), ["OK"]);
     assert_eq!(call(&node, "TS.CREATE b"), ["OK"]);
-    let redis = ServerProcess::redis8().expect("installed");
+    let redis = ServerProcess::redis8();
     let text = fs::read_to_string(shipped).expect("readable");
     let mut examples = 0;
     for line in text.lines().filter_map(|line| line.strip_prefix("# ")) {
@@ -155,7 +155,7 @@ fn rules_for_all_commands_and_categories_of_a_peer_load_and_are_saved() {
         let text = format!("# The shop\r\n{}\r\n  # The end\r\n", lines.join("\r\n"));
         let acl_file = write(dir.path(), "users.acl", &text);
         let config_file = write(dir.path(), "users.conf", &text);
-        if Some(&binary) == oracles::redis8().as_ref() {
+        if binary == oracles::redis8() {
             let redis = ServerProcess::start(&binary, &["--save", "", "--aclfile", &acl_file]);
             assert_eq!(listed(&redis), listed(&peer));
         }
@@ -174,7 +174,7 @@ fn rules_for_all_commands_and_categories_of_a_peer_load_and_are_saved() {
 #[test]
 fn common_command_lines_give_the_values_of_redis() {
     // `|` separates the arguments. Compared are the directives that the flags name.
-    let Some(binary) = oracles::redis8() else { return };
+    let binary = oracles::redis8();
     let dir = tempfile::tempdir().expect("a directory");
     let file = write(dir.path(), "redis.conf", "save 900 1\nmaxmemory 1GB\n");
     for line in [
@@ -219,7 +219,7 @@ fn a_password_that_users_override_is_reported() {
 #[test]
 fn stream_and_slow_log_directives_act_as_in_redis() {
     // New streams get the configured limits, and older ones keep theirs.
-    let Some(redis) = ServerProcess::redis8() else { return };
+    let redis = ServerProcess::redis8();
     let transcript = |server: &ServerProcess| {
         for line in [
             "XADD old 1-1 f v",

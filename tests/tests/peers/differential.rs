@@ -381,21 +381,20 @@ fn run(binary: &Path, label: &str, version: &str) {
 #[test]
 fn replies_are_those_of_redis_7_0() {
     // Commands that Redis 7.0 has, against Debian's redis-server.
-    run(Path::new("redis-server"), "redis 7.0", "7.1");
+    run(&oracles::redis7(), "redis 7.0", "7.1");
 }
 
 #[test]
 fn replies_are_those_of_redis_8_8() {
     // Everything that is newer than Redis 7.0.
-    let Some(redis) = oracles::redis8() else { return };
+    let redis = oracles::redis8();
     run(&redis, "redis 8.8", "8.9");
 }
 
 #[test]
 fn replies_with_cold_records_are_those_of_redis() {
     // Each command waits for its records, and no core for the disk.
-    let (binary, version) =
-        oracles::redis8().map_or(("redis-server".into(), "7.1"), |redis| (redis, "8.9"));
+    let (binary, version) = (oracles::redis8(), "8.9");
     let clock = TestClock::new();
     let theirs = ServerProcess::oracle(&binary, &clock.variables());
     let servers = ["1", "2"].map(|shards| {

@@ -252,7 +252,7 @@ fn run(oracle: AclOracle, theirs: &ServerProcess, label: &str) {
 #[test]
 fn acl_replies_match_redis_8_8() {
     // Every reply, and how users are described.
-    let Some(redis) = ServerProcess::redis8() else { return };
+    let redis = ServerProcess::redis8();
     run(AclOracle::Redis88, &redis, "redis 8.8");
 }
 

@@ -717,6 +717,6 @@ fn clients_and_configuration_are_those_of_redis_7_0() {
 #[test]
 fn clients_and_configuration_are_those_of_valkey() {
     // With what Redis 7.2 added, and the filters and directives that only Valkey has.
-    let Some(valkey) = ServerProcess::valkey() else { return };
+    let valkey = ServerProcess::valkey();
     run(&valkey, "valkey 9.1", true);
 }

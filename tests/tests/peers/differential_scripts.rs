@@ -57,7 +57,7 @@ impl ScriptGrammar {
 #[test]
 fn generated_scripts_get_the_replies_of_redis() {
     // The seeds alternate between the protocols. Errors are compared too, but most scripts succeed.
-    let Some(redis) = ServerProcess::redis8() else { return };
+    let redis = ServerProcess::redis8();
     let eagle = ServerProcess::eagledb(&["--shards", "2", "--pool", "none"]);
     let grammar = ScriptGrammar::parse(include_str!("differential_scripts.txt"));
     for seed in first_seeds(4, 0..100) {

@@ -8,30 +8,20 @@ use std::{
     sync::Arc,
 };
 
-use eagle_tests::process::{ServerProcess, eagledb_path};
+use eagle_tests::{
+    oracles,
+    process::{ServerProcess, eagledb_path},
+};
 use tempfile::TempDir;
 
 /// The number of changes before each kill.
 const CHANGES: usize = 60;
 
-/// A command that runs a redis-py script. Prints a skip message and returns `None` if redis-py is
-/// not installed.
-#[expect(clippy::print_stdout, reason = "a skipped test says so")]
-fn script(name: &str) -> Option<Command> {
-    let Some(python) = env::var_os("EAGLE_PYTHON") else {
-        println!("skipped: redis-py is not installed (EAGLE_PYTHON is not set)");
-        return None;
-    };
-    let mut command = Command::new(python);
-    command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name));
-    Some(command)
-}
-
 #[test]
 fn the_json_client_of_redis_py_works_unchanged() {
     // Each of its calls, with both protocols, on one shard and on two.
     for shards in ["1", "2"] {
-        let Some(mut command) = script("documents.py") else { return };
+        let mut command = oracles::client_script("documents.py");
         let node = ServerProcess::eagledb(&["--shards", shards]);
         let output = command.arg(node.port().to_string()).output().expect("Python");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -41,7 +31,7 @@ fn the_json_client_of_redis_py_works_unchanged() {
 #[test]
 fn redis_py_uses_sketches() {
     // The script also checks the accuracy of estimates, and that `RESTORE` keeps all state.
-    let Some(mut command) = script("sketches.py") else { return };
+    let mut command = oracles::client_script("sketches.py");
     let node = ServerProcess::eagledb(&["--shards", "2", "--enable-debug-command", "yes"]);
     let output = command.arg(node.port().to_string()).output().expect("Python");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -50,7 +40,7 @@ fn redis_py_uses_sketches() {
 #[test]
 fn redis_py_uses_time_series() {
     // The client parses the replies of both protocols.
-    let Some(mut command) = script("time_series.py") else { return };
+    let mut command = oracles::client_script("time_series.py");
     let node = ServerProcess::eagledb(&["--shards", "2"]);
     let output = command.arg(node.port().to_string()).output().expect("Python");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -59,7 +49,7 @@ fn redis_py_uses_time_series() {
 #[test]
 fn redis_py_uses_arrays() {
     // Each command, with both protocols.
-    let Some(mut command) = script("arrays.py") else { return };
+    let mut command = oracles::client_script("arrays.py");
     let node = ServerProcess::eagledb(&["--shards", "2"]);
     let output = command.arg(node.port().to_string()).output().expect("Python");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -79,7 +69,7 @@ fn documents_survive_a_killed_server() {
                 &dir,
                 &["--pool", "file", "--shards", shards],
             );
-            let Some(mut command) = script("documents_kept.py") else { return };
+            let mut command = oracles::client_script("documents_kept.py");
             // In the last round the application finishes normally.
             let count = if round == kills { CHANGES } else { 1_000_000 };
             command.arg(node.port().to_string()).arg(&account).arg(count.to_string());
@@ -99,7 +89,7 @@ fn documents_survive_a_killed_server() {
 #[test]
 fn redis_py_uses_vector_sets() {
     // Each command that it has, with both protocols.
-    let Some(mut command) = script("vector_sets.py") else { return };
+    let mut command = oracles::client_script("vector_sets.py");
     let node = ServerProcess::eagledb(&["--shards", "2"]);
     let output = command.arg(node.port().to_string()).output().expect("Python");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -13,6 +13,7 @@ use std::{
 
 use eagle_resp::RespValue;
 use eagle_tests::{
+    oracles,
     process::{ServerProcess, eagledb_path},
     raw_client::{RawClient, encode},
     rounds,
@@ -25,25 +26,15 @@ fn eagledb(arguments: &[&str]) -> ServerProcess {
     ServerProcess::eagledb(&[&["--shards", "2", "--pool", "none"], &DEBUG[..], arguments].concat())
 }
 
-/// The environment variables with the paths of Valkey and Redis 8.
-const VALKEYS: [&str; 1] = ["EAGLE_VALKEY9_BIN"];
-const REDIS_8: &str = "EAGLE_REDIS8_BIN";
-
-/// The server binaries that these variables name.
-fn binaries_from_env(variables: &[&str]) -> Vec<PathBuf> {
-    variables.iter().filter_map(std::env::var_os).map(PathBuf::from).collect()
-}
-
-/// The binaries of all installed servers, including EagleDB.
+/// The binaries of all servers, including EagleDB.
 fn replica_binaries() -> Vec<PathBuf> {
-    let own = vec![PathBuf::from("redis-server"), eagledb_path()];
-    [own, binaries_from_env(&VALKEYS), binaries_from_env(&[REDIS_8])].concat()
+    vec![oracles::redis7(), eagledb_path(), oracles::valkey9(), oracles::redis8()]
 }
 
 fn start_replica(binary: &Path, of: &ServerProcess) -> ServerProcess {
     let own: &[&str] = if binary == eagledb_path() {
         &["--shards", "2"]
-    } else if binaries_from_env(&VALKEYS).iter().any(|valkey| valkey == binary) {
+    } else if binary == oracles::valkey9() {
         // It requests a dual-channel full sync, and falls back to a single connection.
         &["--save", "", "--dual-channel-replication-enabled", "yes"]
     } else {
@@ -249,9 +240,7 @@ fn field_expiries_sync_only_to_servers_that_support_them() {
     set_fields(&mut conn, "hash");
     send_command(&mut other, "SET own text");
     send_command(&mut other, &format!("REPLICAOF 127.0.0.1 {}", primary.port()));
-    let binaries =
-        [vec![eagledb_path()], binaries_from_env(&["EAGLE_VALKEY9_BIN", REDIS_8])].concat();
-    for binary in binaries {
+    for binary in [eagledb_path(), oracles::valkey9(), oracles::redis8()] {
         let replica = start_replica(&binary, &primary);
         wait_for_catch_up(&primary, &replica);
         let mut conn = RawClient::connect(replica.address());
@@ -277,7 +266,7 @@ fn servers_that_do_not_know_fields_that_expire_lose_no_transaction() {
     // Redis 7.0 gets everything but the expiry time, and deletes the field when it expires on the
     // primary.
     let primary = eagledb(&[]);
-    let replicas = [PathBuf::from("redis-server"), eagledb_path()];
+    let replicas = [oracles::redis7(), eagledb_path()];
     let replicas = replicas.map(|binary| start_replica(&binary, &primary));
     let mut conns =
         [&replicas[0], &replicas[1]].map(|replica| RawClient::connect(replica.address()));
@@ -330,7 +319,7 @@ fn pops_of_blocked_clients_are_propagated() {
     for shards in ["1", "2"] {
         let primary =
             ServerProcess::eagledb(&[&["--shards", shards, "--pool", "none"][..], &DEBUG].concat());
-        let replica = start_replica(Path::new("redis-server"), &primary);
+        let replica = start_replica(&oracles::redis7(), &primary);
         let mut conn = RawClient::connect(primary.address());
         wait_until("the link is up", || field(&mut conn, "slave0").contains("state=online"));
         for key in 0..8 {
@@ -424,11 +413,8 @@ fn redis_cli_takes_a_snapshot() {
         .output()
         .expect("redis-cli runs");
     assert!(output.status.success(), "{output:?}");
-    let other = ServerProcess::start_in(
-        Path::new("redis-server"),
-        &dir,
-        &[&["--save", ""], &DEBUG[..]].concat(),
-    );
+    let other =
+        ServerProcess::start_in(&oracles::redis7(), &dir, &[&["--save", ""], &DEBUG[..]].concat());
     wait_for_same_keys(&primary, &other);
 
     // With only functions requested, Redis loads them and no key.
@@ -437,7 +423,7 @@ fn redis_cli_takes_a_snapshot() {
     let mut command = Command::new("redis-cli");
     let output = command.args(["-p", &port, "--functions-rdb"]).arg(&file).output();
     assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
-    let other = ServerProcess::start_in(Path::new("redis-server"), &dir, &["--save", ""]);
+    let other = ServerProcess::start_in(&oracles::redis7(), &dir, &["--save", ""]);
     let mut other = RawClient::connect(other.address());
     assert_eq!(send_command(&mut other, "FCALL seven 0"), RespValue::Integer(7));
     assert_eq!(send_command(&mut other, "DBSIZE"), RespValue::Integer(0));
@@ -448,7 +434,7 @@ fn a_live_migration_to_redis_loses_no_acknowledged_write() {
     // Clients increment counters. Writes are paused, Redis catches up and takes over, and the
     // clients continue there.
     let primary = eagledb(&[]);
-    let replica = start_replica(Path::new("redis-server"), &primary);
+    let replica = start_replica(&oracles::redis7(), &primary);
     let mut other = RawClient::connect(replica.address());
     wait_until("the link is up", || field(&mut other, "master_link_status") == "up");
     let counts = thread::scope(|scope| {
@@ -498,7 +484,7 @@ fn clients_see_the_attached_replicas() {
     let mut conn = RawClient::connect(primary.address());
     let refused = RespValue::Error(b"NOREPLICAS Not enough good replicas to write.".to_vec());
     assert_eq!(send_command(&mut conn, "SET key value"), refused);
-    let replica = start_replica(Path::new("redis-server"), &primary);
+    let replica = start_replica(&oracles::redis7(), &primary);
     wait_until("writes are taken", || send_command(&mut conn, "SET key value") != refused);
     let port = replica.port();
     let shown = field(&mut conn, "slave0");
@@ -528,7 +514,7 @@ fn clients_wait_for_replicas() {
     // WAIT returns the number of replicas that have the client's writes, on any shard. A stopped
     // replica does not count, and blocks no other client.
     let primary = eagledb(&[]);
-    let replicas: Vec<ServerProcess> = [PathBuf::from("redis-server"), eagledb_path()]
+    let replicas: Vec<ServerProcess> = [oracles::redis7(), eagledb_path()]
         .iter()
         .map(|binary| start_replica(binary, &primary))
         .collect();
@@ -602,9 +588,7 @@ fn clients_wait_for_the_logs_of_replicas() {
     // with an AOF. A replica without persistence never counts.
     let primary = eagledb(&[]);
     let mut replicas = vec![ServerProcess::eagledb(&["--shards", "2"])];
-    if let Some(valkey) = std::env::var_os("EAGLE_VALKEY9_BIN") {
-        replicas.push(ServerProcess::start(Path::new(&valkey), &["--appendonly", "yes"]));
-    }
+    replicas.push(ServerProcess::start(&oracles::valkey9(), &["--appendonly", "yes"]));
     let logs = replicas.len();
     replicas.push(eagledb(&[]));
     let mut conn = RawClient::connect(primary.address());

@@ -51,8 +51,8 @@ fn descriptions(server: &ServerProcess) -> BTreeSet<String> {
 fn no_description_equals_one_of_redis_or_valkey() {
     // Covers summaries, complexities, history, deprecations, notes on keys and lines of HELP.
     let ours = descriptions(&start_node());
-    let oracles = [Some(ServerProcess::redis()), ServerProcess::redis8(), ServerProcess::valkey()];
-    for theirs in oracles.iter().flatten().map(descriptions) {
+    let oracles = [ServerProcess::redis(), ServerProcess::redis8(), ServerProcess::valkey()];
+    for theirs in oracles.iter().map(descriptions) {
         assert!(ours.len() > 300 && theirs.len() > 300, "{} and {}", ours.len(), theirs.len());
         let equal: Vec<_> = ours.intersection(&theirs).collect();
         assert!(equal.is_empty(), "{equal:#?}");
@@ -78,7 +78,7 @@ fn help_shows_the_same_syntax_as_redis() {
 #[test]
 fn command_docs_has_the_same_structure_as_in_redis() {
     // The reply for GET differs only in the value of its first field, the summary.
-    let Some(redis) = ServerProcess::redis8() else { return };
+    let redis = ServerProcess::redis8();
     let [ours, theirs] = [start_node(), redis].map(|server| {
         let reply = RawClient::connect(server.address()).call(&["COMMAND", "DOCS", "get"]);
         let RespValue::Array(mut pair) = reply else { panic!("{reply:?}") };

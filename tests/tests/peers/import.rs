@@ -15,6 +15,7 @@ use std::{
 use eagle_resp::RespValue;
 use eagle_tests::{
     clock::TestClock,
+    oracles,
     ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
@@ -24,17 +25,6 @@ use tempfile::TempDir;
 /// The timeout for conditions that normally hold quickly.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
-
-/// The installed third-party servers: Redis 7.0, Valkey 9 and Redis 8.
-fn other_servers() -> Vec<PathBuf> {
-    let configured = binaries_from_env(&["EAGLE_VALKEY9_BIN", "EAGLE_REDIS8_BIN"]);
-    [vec![PathBuf::from("redis-server")], configured].concat()
-}
-
-/// The server binaries that these variables name.
-fn binaries_from_env(variables: &[&str]) -> Vec<PathBuf> {
-    variables.iter().filter_map(std::env::var_os).map(PathBuf::from).collect()
-}
 
 fn send_command(conn: &mut RawClient, line: &str) -> RespValue {
     conn.call(&line.split(' ').collect::<Vec<_>>())
@@ -169,7 +159,7 @@ fn copy_dir(from: &Path, to: &Path) {
 fn snapshots_and_logs_of_real_servers_are_loaded_whole() {
     // An empty node imports the files of each server from its directory. A restart does not import
     // them again.
-    for binary in other_servers() {
+    for binary in oracles::servers() {
         let arguments = [&["--save", "", "--appendonly", "yes"], &DEBUG[..]].concat();
         let other = ServerProcess::start(&binary, &arguments);
         let mut conn = RawClient::connect(other.address());
@@ -296,7 +286,7 @@ fn wait_until(what: &str, node: &ServerProcess, mut condition: impl FnMut() -> b
 fn a_server_is_replicated_and_replaced_without_a_lost_write() {
     // Clients write throughout, and the link breaks once. In the end both have the same data, and
     // EagleDB accepts writes.
-    for binary in other_servers() {
+    for binary in oracles::servers() {
         let delay = ["--save", "", "--repl-diskless-sync-delay", "0"];
         let other = ServerProcess::start(&binary, &[&delay[..], &DEBUG[..]].concat());
         let mut remote = RawClient::connect(other.address());
@@ -354,7 +344,7 @@ fn a_server_is_replicated_and_replaced_without_a_lost_write() {
 #[test]
 fn fields_that_expire_come_with_their_times() {
     // From Valkey 9 and Redis 8, by full sync, by the replication stream and by DUMP.
-    for binary in binaries_from_env(&["EAGLE_VALKEY9_BIN", "EAGLE_REDIS8_BIN"]) {
+    for binary in [oracles::valkey9(), oracles::redis8()] {
         let clock = TestClock::new();
         let other = ServerProcess::oracle(&binary, &clock.variables());
         let node = ServerProcess::eagledb_with(&clock.variables(), &[]);
@@ -404,7 +394,7 @@ fn keys_migrate_both_ways() {
     let clocks = [TestClock::new(), TestClock::new()];
     clocks[1].advance(Duration::from_secs(7));
     let node = ServerProcess::eagledb_with(&clocks[0].variables(), &[]);
-    let other = ServerProcess::oracle(Path::new("redis-server"), &clocks[1].variables());
+    let other = ServerProcess::oracle(&oracles::redis7(), &clocks[1].variables());
     let (mut remote, mut local) =
         (RawClient::connect(other.address()), RawClient::connect(node.address()));
     expect_ok(&mut local, &["MSET", "a", "1", "b", "2", "c", "3"]);

@@ -97,7 +97,7 @@ fn all_fields_of_redis_are_there_in_its_order() {
 fn fields_of_redis_8_are_present_or_listed() {
     // The missing fields concern Redis' own threads and allocator, or are newer than the version
     // that we report.
-    let Some(redis) = ServerProcess::redis8() else { return };
+    let redis = ServerProcess::redis8();
     let node = ServerProcess::eagledb(&["--shards", "1"]);
     let (ours, theirs) = (fields(&mut warmed_up(&node)), fields(&mut warmed_up(&redis)));
     let mut missing: Vec<&str> = Vec::new();

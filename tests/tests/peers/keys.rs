@@ -36,7 +36,7 @@ fn is_comparison(word: &[u8]) -> bool {
 fn keys_of_random_commands_are_those_that_redis_finds() {
     // Covers valid and corrupted commands. If both servers return an error, its text is not
     // compared.
-    let Some(redis) = ServerProcess::redis8() else { return };
+    let redis = ServerProcess::redis8();
     let node = ServerProcess::eagledb(&["--shards", "1"]);
     let (mut ours, mut theirs) =
         (RawClient::connect(node.address()), RawClient::connect(redis.address()));

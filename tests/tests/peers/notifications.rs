@@ -94,7 +94,7 @@ fn notifications_are_those_of_redis() {
     // The same requests must give the same events in the same order. The fence only works if no
     // event overtakes an earlier one from another core.
     let clock = TestClock::new();
-    let redis = ServerProcess::oracle("redis-server".as_ref(), &clock.variables());
+    let redis = ServerProcess::oracle(&eagle_tests::oracles::redis7(), &clock.variables());
     for shards in ["1", "2"] {
         let node = start_node(&clock, shards);
         let [mut own, mut oracle] = [&node, &redis].map(EventProbe::new);

@@ -118,10 +118,7 @@ fn transfer_all(from: &ServerProcess, to: &ServerProcess) {
 fn dump_payloads_restore_in_both_directions() {
     // With Redis 7.0, and with newer servers, which pack sets too.
     let ours = ServerProcess::eagledb(&["--shards", "2", "--enable-debug-command", "yes"]);
-    for theirs in [Some(ServerProcess::redis()), ServerProcess::redis8(), ServerProcess::valkey()]
-        .into_iter()
-        .flatten()
-    {
+    for theirs in [ServerProcess::redis(), ServerProcess::redis8(), ServerProcess::valkey()] {
         transfer_all(&theirs, &ours);
         transfer_all(&ours, &theirs);
     }

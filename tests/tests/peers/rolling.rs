@@ -7,19 +7,14 @@ use std::{
     process::{Command, Stdio},
 };
 
-use eagle_tests::{cluster::TestCluster, wait::wait_until};
+use eagle_tests::{cluster::TestCluster, oracles, wait::wait_until};
 
 #[test]
 fn a_rolling_restart_loses_no_write() {
     // No acknowledged write is lost. A command fails only while the node of its key is down.
-    let Some(python) = env::var_os("EAGLE_PYTHON") else {
-        return println!("skipped: redis-py is not installed (EAGLE_PYTHON is not set)");
-    };
     let mut cluster = TestCluster::start(3, &["--shards", "2"]);
     cluster.create(3);
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/rolling.py");
-    let mut client = Command::new(python)
-        .arg(script)
+    let mut client = oracles::client_script("rolling.py")
         .arg(cluster.port(0).to_string())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

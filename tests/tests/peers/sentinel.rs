@@ -17,6 +17,7 @@ use std::{
 use eagle_resp::RespValue;
 use eagle_tests::{
     cluster::text,
+    oracles,
     process::{ServerProcess, eagledb_path},
     raw_client::{RawClient, encode},
     wait::{TIMEOUT, wait_for, wait_until},
@@ -76,11 +77,7 @@ fn sentinel(primary: u16) -> ServerProcess {
          sentinel failover-timeout main 4000\nsentinel parallel-syncs main 2\n"
     );
     fs::write(&file, lines).expect("a file");
-    ServerProcess::start_in(
-        Path::new("redis-server"),
-        &dir,
-        &[file.to_str().expect("text"), "--sentinel"],
-    )
+    ServerProcess::start_in(&oracles::redis7(), &dir, &[file.to_str().expect("text"), "--sentinel"])
 }
 
 /// Waits until each Sentinel could lead a failover: all name one primary, and know each other and
@@ -193,15 +190,10 @@ fn sentinels_fail_over_to_a_replica() {
         text(&found[1]).parse::<u16>().expect("a port")
     };
     await_healthy_group(&sentinels);
-    let mut clients = Vec::new();
-    if let Some(python) = env::var_os("EAGLE_PYTHON") {
-        clients.push(SentinelClient::start(Command::new(python), "sentinel.py", &ports));
-    }
-    if let Some(modules) = env::var_os("EAGLE_NODE_MODULES") {
-        let mut command = Command::new("node");
-        command.env("NODE_PATH", modules);
-        clients.push(SentinelClient::start(command, "sentinel.js", &ports));
-    }
+    let clients = [
+        SentinelClient::start(oracles::python(), "sentinel.py", &ports),
+        SentinelClient::start(oracles::node(), "sentinel.js", &ports),
+    ];
     clients.iter().for_each(SentinelClient::assert_progress);
     let at = |servers: &[ServerProcess; 3], port| {
         servers.iter().position(|server| server.port() == port).expect("one of them")

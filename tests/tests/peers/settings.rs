@@ -32,7 +32,7 @@ impl ConfiguredServer {
             ServerProcess::eagledb(&[&["--shards", shards][..], &protected].concat())
         });
         let redis = ServerProcess::start(
-            "redis-server".as_ref(),
+            &eagle_tests::oracles::redis7(),
             &[&["--save", ""][..], &protected].concat(),
         );
         [redis].into_iter().chain(ours).map(Self::new).collect()

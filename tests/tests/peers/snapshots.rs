@@ -137,8 +137,7 @@ fn fill(conn: &mut RawClient) {
 fn other_servers_load_all_types() {
     // From nodes with and without a pool: the digest of all keys is the same, and so are expiries
     // and consumers.
-    let readers = [Some("redis-server".into()), oracles::redis8(), oracles::valkey9()];
-    let readers: Vec<_> = readers.into_iter().flatten().collect();
+    let readers = oracles::servers();
     for pool in ["file", "none"] {
         let node = ServerProcess::eagledb(&[
             "--pool",
@@ -207,7 +206,7 @@ fn a_snapshot_preserves_stream_idempotency_state() {
     for (stream, id) in ["short", "long"].into_iter().zip(ids) {
         assert_eq!(resend(&mut conn, stream), id, "{stream}");
     }
-    let (_start_reader, mut other) = start_reader(Path::new("redis-server"), &snapshot);
+    let (_start_reader, mut other) = start_reader(&oracles::redis7(), &snapshot);
     for (stream, entries) in [("short", 2), ("long", 301)] {
         assert_eq!(other.call(&["XLEN", stream]), RespValue::Integer(entries));
         assert!(matches!(other.call(&["TTL", stream]), RespValue::Integer(1..)));
@@ -305,7 +304,7 @@ fn a_snapshot_under_load_is_point_in_time() {
                     sent.iter().map(|number| number.load(Ordering::SeqCst)).collect();
                 assert!(wait_for_snapshot(&mut conn), "{}", node.log());
                 let (_start_reader, mut other) =
-                    start_reader(Path::new("redis-server"), &snapshot_of(&node));
+                    start_reader(&oracles::redis7(), &snapshot_of(&node));
                 for pair in 0..PAIRS {
                     let number = |value: RespValue| {
                         if value == RespValue::Null {
@@ -351,8 +350,7 @@ fn a_crash_leaves_a_whole_snapshot() {
         let data_dir = node.dir_handle();
         node.signal("KILL");
         node.wait(TIMEOUT).expect("it ends");
-        let (_start_reader, mut other) =
-            start_reader(Path::new("redis-server"), &snapshot_of(&node));
+        let (_start_reader, mut other) = start_reader(&oracles::redis7(), &snapshot_of(&node));
         let saved: u64 = text(&other.call(&["GET", "round"])).parse().expect("a number");
         assert!((least..=round).contains(&saved), "{least} <= {saved} <= {round}");
         least = saved;
@@ -370,7 +368,7 @@ fn a_crash_leaves_a_whole_snapshot() {
 fn a_full_disk_fails_the_snapshot_and_nothing_else() {
     // The old file stays, the reason is logged, writes continue, and the next snapshot succeeds
     // once there is space.
-    let Some(mount) = TmpfsMount::new(8) else { return };
+    let mount = TmpfsMount::new(8);
     let data_dir = mount.path().to_str().expect("text");
     let node = ServerProcess::eagledb(&[
         "--pool",
@@ -444,8 +442,7 @@ fn snapshots_are_taken_as_configured() {
     assert_eq!(conn.call(&["SET", "key", "last"]), ok());
     conn.write(b"SHUTDOWN SAVE\r\n").expect("the server reads");
     assert!(node.wait(TIMEOUT).expect("it ends").success());
-    let (_start_reader, mut other) =
-        start_reader(Path::new("redis-server"), &data_dir.join("mine.rdb"));
+    let (_start_reader, mut other) = start_reader(&oracles::redis7(), &data_dir.join("mine.rdb"));
     assert_eq!(text(&other.call(&["GET", "key"])), "last");
     let checked =
         Command::new("redis-check-rdb").arg(data_dir.join("mine.rdb")).output().expect("it runs");

@@ -153,30 +153,33 @@ fn a_node_whose_records_are_cold_answers_the_same() {
     }
 }
 
+#[cfg(target_arch = "x86_64")]
 #[test]
 fn a_real_redis_answers_the_same() {
     // Debian's redis-server is the oracle, unless a transcript names another.
-    check_or_bless(Some("redis-server".into()), OracleServer::Redis7);
+    check_or_bless(&oracles::redis7(), OracleServer::Redis7);
 }
 
+#[cfg(target_arch = "x86_64")]
 #[test]
 fn redis_8_answers_the_same() {
     // Features newer than Redis 7.0.
-    check_or_bless(oracles::redis8(), OracleServer::Redis8);
+    check_or_bless(&oracles::redis8(), OracleServer::Redis8);
 }
 
+#[cfg(target_arch = "x86_64")]
 #[test]
 fn valkey_answers_the_same() {
     // Features that only Valkey has.
-    check_or_bless(oracles::valkey9(), OracleServer::Valkey);
+    check_or_bless(&oracles::valkey9(), OracleServer::Valkey);
 }
 
-fn check_or_bless(binary: Option<PathBuf>, oracle: OracleServer) {
-    // The transcripts have the float precision and the conversions of Redis on x86-64.
-    let Some(binary) = binary.filter(|_| cfg!(target_arch = "x86_64")) else { return };
+/// The transcripts have the float precision and the conversions of Redis on x86-64.
+#[cfg(target_arch = "x86_64")]
+fn check_or_bless(binary: &Path, oracle: OracleServer) {
     let mut files = transcripts();
     files.retain(|(_, transcript)| transcript.oracle() == oracle);
-    let start = |_, variables: &[(&str, &str)]| ServerProcess::oracle(&binary, variables);
+    let start = |_, variables: &[(&str, &str)]| ServerProcess::oracle(binary, variables);
     if std::env::var("EAGLE_BLESS").is_err() {
         return check_servers(&files, start, mismatches);
     }

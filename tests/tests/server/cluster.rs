@@ -350,9 +350,6 @@ fn nodes_without_a_majority_recover_with_their_keys_and_slots() {
 #[ignore = "long: needs the right to attach with ptrace"]
 fn a_node_whose_disk_fails_rejects_changes_until_restarted() {
     // One sync of its file fails. That all later ones succeed proves nothing.
-    if std::process::Command::new("strace").arg("-V").output().is_err() {
-        return println!("skipped: strace is not here");
-    }
     let dir = Arc::new(TempDir::new().expect("a directory"));
     let program = dir.path().join("program");
     let fault = "-e trace=fdatasync -e inject=fdatasync:error=EIO:when=7";

@@ -405,7 +405,7 @@ fn an_empty_node_does_not_replace_the_last_node_in_sync() {
 #[test]
 fn del_node_removes_a_lost_node() {
     // Only valkey-cli looks for a node that it cannot connect to.
-    let Some(server) = oracles::valkey9() else { return };
+    let server = oracles::valkey9();
     let mut cluster = pair_and_voter(&[]);
     let lost = cluster.id(0);
     cluster.set_node_timeout(TIMEOUT_MS);

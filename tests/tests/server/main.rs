@@ -61,4 +61,5 @@ mod transactions;
 mod transfers;
 mod types;
 mod upgrade;
+#[cfg(target_arch = "x86_64")]
 mod vm;

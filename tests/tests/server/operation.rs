@@ -11,7 +11,7 @@ use std::{
 
 use eagle_resp::RespValue;
 use eagle_tests::{
-    is_long,
+    is_long, oracles,
     process::{NO_ADMIN_PORT, ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
     wait::wait_until,
@@ -168,7 +168,7 @@ fn the_oom_score_is_adjusted_as_in_redis() {
     // At startup and at run time, relative and absolute, and back.
     let start = ["--oom-score-adj", "yes", "--oom-score-adj-values", "50", "100", "200"];
     let ours = ServerProcess::eagledb(&[&["--pool", "none", "--shards", "1"][..], &start].concat());
-    let theirs = ServerProcess::start(Path::new("redis-server"), &start);
+    let theirs = ServerProcess::start(&oracles::redis7(), &start);
     let seen = |process: &ServerProcess| {
         let mut conn = RawClient::connect(process.address());
         let score = || {
@@ -238,8 +238,8 @@ fn dumped_kib(smaps: &str) -> u64 {
     sum
 }
 
-/// Runs `doctor` under strace with injected system call failures. Returns `None` without strace.
-fn doctor_with_faults(fails: &[&str], arguments: &[&str]) -> Option<String> {
+/// Runs `doctor` under strace with injected system call failures.
+fn doctor_with_faults(fails: &[&str], arguments: &[&str]) -> String {
     let output = Command::new("strace")
         .args(["-f", "-qqq", "-o", "/dev/null"])
         .args(fails)
@@ -248,7 +248,7 @@ fn doctor_with_faults(fails: &[&str], arguments: &[&str]) -> Option<String> {
         .args(arguments)
         .stdin(Stdio::null())
         .output();
-    Some(String::from_utf8(output.ok()?.stdout).expect("text"))
+    String::from_utf8(output.expect("strace is installed").stdout).expect("text")
 }
 
 #[test]
@@ -258,14 +258,9 @@ fn a_profile_that_hides_io_uring_is_not_called_an_old_kernel() {
     // kernel built without io_uring.
     let fails = "--inject=io_uring_setup:error=ENOSYS";
     let auto = ["--io-backend", "auto"];
-    let Some(filtered) =
-        doctor_with_faults(&["--seccomp-bpf", "--trace=io_uring_setup", fails], &auto)
-    else {
-        return;
-    };
+    let filtered = doctor_with_faults(&["--seccomp-bpf", "--trace=io_uring_setup", fails], &auto);
     assert!(filtered.contains("advice   io_uring       io_uring is forbidden here"), "{filtered}");
-    let lacking =
-        doctor_with_faults(&["--trace=io_uring_setup", fails], &auto).expect("strace is there");
+    let lacking = doctor_with_faults(&["--trace=io_uring_setup", fails], &auto);
     assert!(lacking.contains("advice   io_uring       This kernel, Linux "), "{lacking}");
 }
 
@@ -276,7 +271,7 @@ fn directories_without_o_tmpfile_are_accepted() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().to_str().expect("text");
     let fails = ["--trace-path", path, "--trace=openat", "--inject=openat:error=EOPNOTSUPP:when=1"];
-    let Some(printed) = doctor_with_faults(&fails, &["--dir", path]) else { return };
+    let printed = doctor_with_faults(&fails, &["--dir", path]);
     assert!(
         !printed.contains("no file can be made there") && printed.contains("  folder "),
         "{printed}"

@@ -31,8 +31,8 @@ struct NamespacedCluster {
 
 impl NamespacedCluster {
     /// Fails if network namespaces are unavailable.
-    fn start() -> io::Result<Self> {
-        let hosts = VirtualHosts::new(3)?;
+    fn start() -> Self {
+        let hosts = VirtualHosts::new(3);
         let dirs = std::array::from_fn(|_| Arc::new(TempDir::new().expect("a directory")));
         let mut cluster = Self { hosts, dirs, nodes: [None, None, None] };
         (0..3).for_each(|node| cluster.start_node(node));
@@ -45,7 +45,7 @@ impl NamespacedCluster {
                 "OK"
             );
         }
-        Ok(cluster)
+        cluster
     }
 
     fn start_node(&mut self, node: usize) {
@@ -121,10 +121,7 @@ const KEYS: [&str; 3] = ["b", "c", "a"];
 #[ignore = "long: needs network namespaces"]
 fn nodes_continue_without_a_partitioned_node() {
     // First a Raft follower, whose return must cause no election, then the leader.
-    let cluster = match NamespacedCluster::start() {
-        Ok(cluster) => cluster,
-        Err(reason) => return println!("skipped: {reason}"),
-    };
+    let cluster = NamespacedCluster::start();
     for (node, key) in KEYS.iter().enumerate() {
         cluster.wait_for(node, &["SET", key, "1"], "OK");
     }
@@ -180,10 +177,7 @@ fn cut_off_and_reconnect(cluster: &NamespacedCluster, is_leader: bool) {
 fn nodes_continue_when_the_link_between_two_breaks() {
     // The link between the leader and another node fails. The third relays their messages, so all
     // know the leader, serve their keys and can change the cluster.
-    let cluster = match NamespacedCluster::start() {
-        Ok(cluster) => cluster,
-        Err(reason) => return println!("skipped: {reason}"),
-    };
+    let cluster = NamespacedCluster::start();
     let leader = cluster.await_leader();
     let other = (leader + 1) % 3;
     cluster.hosts.set_link([leader, other], false);
@@ -202,10 +196,7 @@ fn nodes_continue_when_the_link_between_two_breaks() {
 #[ignore = "long: needs network namespaces"]
 fn nodes_continue_when_their_leader_dies_stops_or_exits() {
     // Each time the leader is replaced, and comes back with its keys.
-    let mut cluster = match NamespacedCluster::start() {
-        Ok(cluster) => cluster,
-        Err(reason) => return println!("skipped: {reason}"),
-    };
+    let mut cluster = NamespacedCluster::start();
     for (node, key) in KEYS.iter().enumerate() {
         cluster.wait_for(node, &["SET", key, "1"], "OK");
     }
@@ -228,10 +219,7 @@ fn nodes_continue_when_their_leader_dies_stops_or_exits() {
 fn both_ends_give_up_a_replication_link_that_loses_its_packets() {
     // No timeout of the protocol ends. First the replica waits for a reply with nothing to send,
     // then both ends retransmit.
-    let hosts = match VirtualHosts::new(2) {
-        Ok(hosts) => hosts,
-        Err(reason) => return println!("skipped: {reason}"),
-    };
+    let hosts = VirtualHosts::new(2);
     let servers = [0, 1].map(|host| {
         let (dir, own) = (Arc::new(TempDir::new().expect("a directory")), hosts.address(host));
         let args = format!("--protected-mode no --repl-timeout 86400 --bind 127.0.0.1 {own}");

@@ -303,10 +303,7 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 #[ignore = "long: needs a network namespace"]
 fn a_cluster_of_a_released_version_serves_all_its_keys() {
     // Its ports are fixed, so it gets a network namespace of its own.
-    let hosts = match VirtualHosts::new(1) {
-        Ok(hosts) => hosts,
-        Err(reason) => return println!("skipped: {reason}"),
-    };
+    let hosts = VirtualHosts::new(1);
     for archive in archives("cluster.tar.xz") {
         hosts.run_on(0, || {
             let nodes =
@@ -330,10 +327,7 @@ fn a_cluster_of_a_released_version_serves_all_its_keys() {
 #[test]
 #[ignore = "long: needs a network namespace"]
 fn a_group_of_a_released_version_serves_its_keys_users_and_scripts() {
-    let hosts = match VirtualHosts::new(1) {
-        Ok(hosts) => hosts,
-        Err(reason) => return println!("skipped: {reason}"),
-    };
+    let hosts = VirtualHosts::new(1);
     let options = "--failover-group main --tiering yes --maxmemory 64mb \
                    --cluster-join 127.0.0.1:7421 127.0.0.1:7422 127.0.0.1:7423";
     for archive in archives("group.tar.xz") {

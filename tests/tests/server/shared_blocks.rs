@@ -1,10 +1,7 @@
 //! Tests full disks on copy-on-write file systems, where overwrites need new space: always on
 //! btrfs, and on XFS for reflinked files.
 //!
-//! Each test creates a small file system in an image file. If that is not permitted or its tools
-//! are missing, it prints a skip message and passes.
-
-#![allow(clippy::print_stderr, reason = "a skipped test prints the reason")]
+//! Each test creates a small file system in an image file.
 
 use std::{
     fs::{self, File},
@@ -32,8 +29,7 @@ struct LoopDisk {
 }
 
 impl LoopDisk {
-    /// Prints the reason and returns `None` if it cannot be created.
-    fn new(make: &[&str]) -> Option<Self> {
+    fn new(make: &[&str]) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let image = dir.path().join("image");
         File::create(&image).and_then(|file| file.set_len(400 << 20)).expect("a file of nothing");
@@ -41,13 +37,8 @@ impl LoopDisk {
         fs::create_dir(&disk).expect("a directory");
         let made = run(Command::new(make[0]).args(&make[1..]).arg(&image))
             .and_then(|()| run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&disk)));
-        match made {
-            Ok(()) => Some(Self { dir }),
-            Err(error) => {
-                eprintln!("skipped: no {}: {error}", make[0]);
-                None
-            }
-        }
+        made.unwrap_or_else(|error| panic!("this test needs root and {}: {error}", make[0]));
+        Self { dir }
     }
 
     fn path(&self) -> PathBuf {
@@ -100,7 +91,7 @@ fn start(pools: &Path) -> (ServerProcess, RawClient) {
 /// A node's directory is reflink-copied and its disk then fills up. Writes are rejected, reads are
 /// served, and everything resumes once there is space. All acknowledged writes survive kill -9.
 fn outlives_a_full_disk(make: &[&str]) {
-    let Some(disk) = LoopDisk::new(make) else { return };
+    let disk = LoopDisk::new(make);
     let pools = disk.path().join("pools");
     fs::create_dir(&pools).expect("a directory");
     let (mut node, mut conn) = start(&pools);

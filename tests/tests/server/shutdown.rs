@@ -14,6 +14,7 @@ use std::{
 use eagle_resp::RespValue;
 use eagle_tests::{
     cluster::text,
+    oracles,
     process::{ServerProcess, eagledb_path},
     raw_client::{RawClient, encode},
     rounds,
@@ -63,7 +64,7 @@ fn start_saving_node(arguments: &[&str]) -> (ServerProcess, RawClient, PathBuf) 
 /// How many of these keys a snapshot has.
 fn keys_in(snapshot: &Path, keys: &str) -> RespValue {
     let dir = snapshot.parent().expect("a directory").to_str().expect("text");
-    let reader = ServerProcess::start(Path::new("redis-server"), &["--save", "", "--dir", dir]);
+    let reader = ServerProcess::start(&oracles::redis7(), &["--save", "", "--dir", dir]);
     send_command(&mut RawClient::connect(reader.address()), &format!("EXISTS {keys}"))
 }
 
@@ -145,7 +146,7 @@ fn without_a_pool_the_last_snapshot_has_all_that_was_acknowledged() {
             clients.map(|client| client.join().expect("it counts"))
         });
         let dir = data_dir.to_str().expect("text");
-        let reader = ServerProcess::start(Path::new("redis-server"), &["--save", "", "--dir", dir]);
+        let reader = ServerProcess::start(&oracles::redis7(), &["--save", "", "--dir", dir]);
         let found = send_command(
             &mut RawClient::connect(reader.address()),
             "MGET count:0 count:1 count:2 count:3",
@@ -168,7 +169,7 @@ fn without_a_pool_the_last_snapshot_has_all_that_was_acknowledged() {
 /// A primary and a suspended Redis replica.
 fn start_lagging_pair(timeout_s: &str) -> (ServerProcess, ServerProcess) {
     let primary = ServerProcess::eagledb(&["--shards", "2", "--shutdown-timeout", timeout_s]);
-    let replica = ServerProcess::start(Path::new("redis-server"), &["--save", ""]);
+    let replica = ServerProcess::start(&oracles::redis7(), &["--save", ""]);
     let mut other = RawClient::connect(replica.address());
     send_command(&mut other, &format!("REPLICAOF 127.0.0.1 {}", primary.port()));
     wait_until("the link is up", || info_has(&mut other, "master_link_status:up"));

@@ -434,7 +434,7 @@ fn a_checkpoint_that_cannot_be_written_harms_nobody() {
 #[ignore = "long: needs root, to mount a file system"]
 fn a_full_disk_refuses_writers_and_nobody_else() {
     // The pool fails to grow with ENOSPC.
-    let Some(mount) = TmpfsMount::new(24) else { return };
+    let mount = TmpfsMount::new(24);
     let pools = mount.path().join("pools");
     std::fs::create_dir(&pools).expect("a directory");
     check_full_storage(|| node(&["--shards", "1", "--dir", pools.to_str().expect("text")]));
@@ -488,7 +488,7 @@ fn check_full_storage(start: impl Fn() -> (ServerProcess, RawClient)) {
 fn deletes_work_after_each_start_on_a_full_disk() {
     // Each delete spans both shards. Each start leaves half-empty extents, which could use up the
     // space reserved for deletes. After a kill it may take a sync or two until there is space.
-    let Some(mount) = TmpfsMount::new(40) else { return };
+    let mount = TmpfsMount::new(40);
     let pools = mount.path().join("pools");
     std::fs::create_dir(&pools).expect("a directory");
     let dir = pools.to_str().expect("text").to_owned();

@@ -141,13 +141,7 @@ fn one_hung_core_stops_the_pings() {
     let probe = |path: &str| get(admin, path).expect("an answer").status;
     wait_until("it is ready", || ["/ready", "/serving", "/live"].map(probe) == [200; 3]);
     let thread = thread_of(node.pid(), "core-1").expect("a thread a core");
-    match ptrace::seize(thread, ptrace::Options::empty()) {
-        Ok(()) => {}
-        Err(Errno::EPERM) => {
-            return print_skipped("this user may not stop a thread of another process (ptrace)");
-        }
-        Err(error) => panic!("ptrace: {error}"),
-    }
+    ptrace::seize(thread, ptrace::Options::empty()).expect("the right to use ptrace");
     ptrace::interrupt(thread).expect("a seized thread can be stopped");
     wait::waitpid(thread, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
     // Discard the pings that are queued. Allow for one in flight, and one more for a tick between
@@ -203,9 +197,7 @@ fn a_core_that_missed_a_wake_up_recovers() {
     let mut conns: Vec<RawClient> = (0..32).map(|_| RawClient::connect(node.address())).collect();
     let thread = thread_of(node.pid(), "core-1").expect("a thread a core");
     let started_at = Instant::now();
-    if !lose_wake_up(thread) {
-        return print_skipped("this user may not stop a thread of another process (ptrace)");
-    }
+    assert!(lose_wake_up(thread), "this test needs the right to use ptrace");
     for conn in &mut conns {
         assert_eq!(conn.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
     }
@@ -250,9 +242,4 @@ fn thread_of(pid: u32, name: &str) -> Option<Pid> {
         |path: &Path| fs::read_to_string(path.join("comm")).is_ok_and(|comm| comm.trim() == name);
     let task = tasks.map(|task| task.expect("a thread").path()).find(|path| is(path))?;
     Some(Pid::from_raw(task.file_name()?.to_str()?.parse().ok()?))
-}
-
-#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-fn print_skipped(cause: &str) {
-    eprintln!("passed over: {cause}");
 }

@@ -1,8 +1,7 @@
 //! Tests TLS against the binary: requests of all sizes on one and two shards, client certificates,
 //! certificate rotation, and common client libraries with ACL users.
 //!
-//! Each test generates its certificates. redis-py and ioredis are skipped unless `deploy/test.sh`
-//! has installed them.
+//! Each test generates its certificates.
 
 use std::{
     env,
@@ -17,6 +16,7 @@ use std::{
 
 use eagle_resp::RespValue;
 use eagle_tests::{
+    oracles,
     ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::{RawClient, encode},
@@ -317,10 +317,6 @@ fn unusable_tls_files_are_rejected_at_startup() {
     }
 }
 
-fn script(name: &str) -> OsString {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name).into_os_string()
-}
-
 fn run(command: &mut Command) -> String {
     let output = command.output().expect("it runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -366,20 +362,8 @@ fn clients_of_applications_use_tls_and_users() {
             "app"
         );
         let arguments = [&port, &files[0], &files[1], &files[2]];
-        match env::var_os("EAGLE_PYTHON") {
-            Some(python) => {
-                drop(run(Command::new(python).arg(script("secure.py")).args(arguments)));
-            }
-            None => eprintln!("skipped: redis-py is not installed (EAGLE_PYTHON is not set)"),
-        }
-        match env::var_os("EAGLE_NODE_MODULES") {
-            Some(modules) => {
-                drop(run(Command::new("node")
-                    .env("NODE_PATH", modules)
-                    .arg(script("secure.js"))
-                    .args(arguments)));
-            }
-            None => eprintln!("skipped: ioredis is not installed (EAGLE_NODE_MODULES is not set)"),
+        for script in ["secure.py", "secure.js"] {
+            run(oracles::client_script(script).args(arguments));
         }
     }
 }
@@ -417,7 +401,7 @@ fn servers_replicate_over_tls() {
     let authority = TestAuthority::new();
     let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     authority.sign_for("server", usages);
-    let (redis, eagledb) = (Path::new("redis-server"), eagledb_path());
+    let (redis, eagledb) = (&oracles::redis7(), eagledb_path());
     for [first, second] in [[&*eagledb, redis], [redis, &*eagledb], [&*eagledb, &*eagledb]] {
         let ((primary, port), (replica, back)) =
             (start_tls_server(&authority, first), start_tls_server(&authority, second));

@@ -12,8 +12,8 @@
 //! but counts no persistent memory pages.
 //!
 //! `deploy/test.sh --long` installs the prerequisites and sets `EAGLE_VM_KERNEL` to a directory
-//! with a kernel (`boot/vmlinuz-*`, `lib/modules`). Without it, the test prints a skip message and
-//! passes. The boots alternate between the I/O backends, unless the harness selects one.
+//! with a kernel (`boot/vmlinuz-*`, `lib/modules`). The boots alternate between the I/O backends,
+//! unless the harness selects one.
 
 #![allow(
     clippy::print_stderr,
@@ -30,6 +30,7 @@ use std::{
 };
 
 use eagle_tests::{
+    oracles,
     process::{IO_BACKEND, eagledb_path},
     rounds, seeds,
 };
@@ -49,7 +50,7 @@ fn nothing_acknowledged_is_lost_when_power_fails() {
     // Power is cut repeatedly while four connections write to two shards. After each boot all
     // acknowledged commands are present, on DAX, with each pool on its core's node. It takes
     // minutes, because qemu boots repeatedly without hardware acceleration.
-    let Some(kernel) = kernel() else { return };
+    let kernel = oracles::installed_path("EAGLE_VM_KERNEL");
     let both = || vec!["io_uring".to_owned(), "epoll".to_owned()];
     let backends = env::var(IO_BACKEND).map_or_else(|_| both(), |selected| vec![selected]);
     let backend_of = |boot: usize| backends[boot % backends.len()].as_str();
@@ -108,24 +109,6 @@ fn acks(text: &str) -> impl Iterator<Item = u64> {
     whole.lines().filter_map(|line| line.strip_prefix("ACKED ")?.parse().ok())
 }
 
-/// The directory of the kernel to boot. Prints a skip message if a prerequisite is missing.
-fn kernel() -> Option<PathBuf> {
-    let tools = ["qemu-system-x86_64", "busybox", "cpio", "mkfs.ext4"];
-    let missing: Vec<&str> =
-        tools.into_iter().filter(|tool| find_program(tool).is_none()).collect();
-    match env::var_os("EAGLE_VM_KERNEL") {
-        Some(kernel) if missing.is_empty() && cfg!(target_arch = "x86_64") => Some(kernel.into()),
-        kernel => {
-            let kernel = if kernel.is_none() { "EAGLE_VM_KERNEL is not set; " } else { "" };
-            eprintln!(
-                "skipped: no virtual machine here: {kernel}missing: {missing:?} (deploy/test.sh \
-                 --long prepares all)"
-            );
-            None
-        }
-    }
-}
-
 /// Finds a program on the `PATH` or in the sbin directories.
 fn find_program(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
@@ -151,8 +134,7 @@ impl VirtualMachine {
             fs::create_dir_all(root.join(data_dir)).expect("a directory");
         }
         let guest = PathBuf::from(env!("CARGO_BIN_EXE_vm-guest"));
-        let programs =
-            [eagledb_path(), guest, find_program("mkfs.ext4").expect("looked for before")];
+        let programs = [eagledb_path(), guest, find_program("mkfs.ext4").expect("installed")];
         for (program, name) in programs.iter().zip(["eagle-node", "vm-guest", "mkfs.ext4"]) {
             fs::copy(program, root.join("bin").join(name)).expect("a program");
         }
@@ -163,7 +145,7 @@ impl VirtualMachine {
             let name = library.file_name().expect("a library has a name");
             fs::copy(&library, root.join(data_dir).join(name)).expect("a library");
         }
-        let busybox = find_program("busybox").expect("looked for before");
+        let busybox = find_program("busybox").expect("installed");
         fs::copy(&busybox, root.join("bin/busybox")).expect("a program");
         for applet in
             run(Command::new(&busybox).arg("--list")).lines().filter(|applet| *applet != "busybox")

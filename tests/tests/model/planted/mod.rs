@@ -102,6 +102,11 @@ fn copy_tree(from: &Path, to: &Path) {
             assert_eq!(text.matches(version).count(), 1, "all crates have one version");
             bytes = text.replace(version, "\nversion = \"999.").into_bytes();
         }
+        if relative == Path::new("tests/Cargo.toml") {
+            // The copy's server must not replace the one that other tests are starting.
+            let text = String::from_utf8(bytes).expect("text");
+            bytes = text.replace("eagle-node-tested", "eagle-node-planted").into_bytes();
+        }
         if fs::read(to.join(name)).ok().as_ref() != Some(&bytes) {
             fs::write(to.join(name), bytes).expect("a file of the copy");
         }
@@ -114,11 +119,12 @@ fn test_passes(tree: &Path, planted: &str, test: &DetectingTest, is_long: bool) 
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let mut cargo = Command::new(env!("CARGO"));
     cargo.current_dir(tree).args(["test", "--quiet"]).args(test.target.split(' '));
+    cargo.env("RUSTC_WORKSPACE_WRAPPER", workspace_root().join("deploy/test-rustc.sh"));
     if test.target.ends_with("--lib") {
         // Optimizing a crate takes far longer than one of its unit tests.
         cargo.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0");
     }
-    cargo.args(["--", "--exact", test.name]);
+    cargo.args(["--", "--include-ignored", "--exact", test.name]).env("EAGLE_ALL", "1");
     cargo.env("CARGO_TARGET_DIR", target.parent().expect("the target folder"));
     cargo.env("EAGLE_PLANTED", planted).env_remove("EAGLE_LONG").env_remove("EAGLE_SEED");
     if is_long {

@@ -47,21 +47,21 @@ struct Application {
 impl Application {
     /// `mode` is `sentinel` or `plain`.
     fn start(name: &'static str, mode: &str, ports: &[u16]) -> Self {
-        let variable = |name| env::var_os(name).expect("deploy/test.sh installs the applications");
         let mut command = match name.split_once('.') {
-            Some((_, "py")) => Command::new(variable("EAGLE_PYTHON")),
+            Some((_, "py")) => oracles::python(),
             Some((_, "rb")) => Command::new("ruby"),
             Some((_, "go")) => {
                 let mut go = Command::new("go");
-                go.arg("run").env("GO111MODULE", "off").env("GOPATH", variable("EAGLE_GOPATH"));
+                go.arg("run")
+                    .env("GO111MODULE", "off")
+                    .env("GOPATH", oracles::installed_path("EAGLE_GOPATH"));
                 go
             }
-            _ => Command::new("node"),
+            _ => oracles::node(),
         };
         let dir = TempDir::new().expect("a directory");
         let file = |name| File::create(dir.path().join(name)).expect("a file");
         command
-            .env("NODE_PATH", variable("EAGLE_NODE_MODULES"))
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("programs/failover").join(name))
             .arg(mode)
             .args(ports.iter().map(u16::to_string))
@@ -154,7 +154,7 @@ fn run_across_faults(
     let mut random = fastrand::Rng::with_seed(fault_seed(0));
     let mut faults = vec![ServerFault::PlannedFailover, ServerFault::KillPrimary];
     faults.resize_with(rounds(2, 10), || ServerFault::random(&mut random));
-    let installed = LONG_PROGRAMS.iter().filter(|_| env::var_os("EAGLE_GOPATH").is_some());
+    let installed = LONG_PROGRAMS.iter().filter(|_| eagle_tests::is_long());
     let mut applications: Vec<Application> = PROGRAMS
         .iter()
         .chain(installed)
@@ -206,7 +206,7 @@ fn plain_clients_of_primary_port_lose_nothing() {
 fn the_same_faults_lose_writes_with_redis_and_sentinel() {
     // This shows that the checks can fail. An old primary acknowledges writes until Sentinel makes
     // it a replica, some seconds after a failover.
-    let Some(redis) = oracles::redis8() else { return };
+    let redis = oracles::redis8();
     let mut servers = RedisWithSentinels::start(&redis);
     servers.speed_up_failovers();
     let ports = servers.sentinels.each_ref().map(|sentinel| sentinel.port());

@@ -60,7 +60,7 @@ fn shape(reply: &str) -> Vec<String> {
 #[test]
 fn replies_are_those_of_a_real_sentinel() {
     // On a busy machine either side may briefly report a node as down, so they are asked again.
-    let Some(redis) = oracles::redis8() else { return };
+    let redis = oracles::redis8();
     let (theirs, ours) = std::thread::scope(|scope| {
         let theirs = scope.spawn(|| RedisWithSentinels::start(&redis));
         let ours = GroupWithPorts::start(&["--shards", "1"]);

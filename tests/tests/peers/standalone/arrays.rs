@@ -72,17 +72,17 @@ fn compare(conns: &mut [RawClient; 2], line: &str) -> RespValue {
     one
 }
 
-fn start_both() -> Option<[ServerProcess; 2]> {
+fn start_both() -> [ServerProcess; 2] {
     let debug = ["--enable-debug-command", "yes"];
     let options = ["--save", "", "--repl-diskless-sync-delay", "0", "--rdbcompression", "no"];
-    let redis = ServerProcess::start(&oracles::redis8()?, &[&options[..], &debug].concat());
-    Some([eagledb(&debug), redis])
+    let redis = ServerProcess::start(&oracles::redis8(), &[&options[..], &debug].concat());
+    [eagledb(&debug), redis]
 }
 
 #[test]
 fn large_arrays_reply_and_dump_as_in_redis() {
     // Pages are split and removed, and rings are resized. The payloads are equal byte for byte.
-    let Some(servers) = start_both() else { return };
+    let servers = start_both();
     let mut conns = servers.each_ref().map(connect);
     for seed in first_seeds(4, 0..40) {
         println!("EAGLE_SEED={seed}");
@@ -103,7 +103,7 @@ fn large_arrays_reply_and_dump_as_in_redis() {
 #[test]
 fn random_patterns_match_as_in_redis() {
     // Also fuzzes the parser: many of them are invalid.
-    let Some(servers) = start_both() else { return };
+    let servers = start_both();
     let mut conns = servers.each_ref().map(connect);
     compare(&mut conns, "ARSET texts 0 a b ab aab Ab a\nb a-b 12 a1 \\ ] a) , \u{e9} ");
     // Redis errs if the members of a negated class overlap.
@@ -128,7 +128,7 @@ fn arrays_replicate_from_and_to_redis() {
     // By a full sync, in which one is too large for a single payload, and then by the stream.
     let mut rng = Rng::with_seed(1);
     for is_import in [true, false] {
-        let Some(servers) = start_both() else { return };
+        let servers = start_both();
         let (primary, replica) =
             (&servers[usize::from(is_import)], &servers[usize::from(!is_import)]);
         let mut conns = [primary, replica].map(connect);
@@ -167,7 +167,7 @@ fn a_snapshot_has_version_14_only_while_an_array_exists() {
 #[test]
 fn arrays_are_withheld_from_older_servers() {
     // In the stream and in the full sync after it. No module could give them the type.
-    for program in [Some("redis-server".into()), oracles::valkey9()].into_iter().flatten() {
+    for program in [oracles::redis7(), oracles::valkey9()] {
         let (primary, replica) =
             (eagledb(&["--replicas-have-modules", "yes"]), start_other(&program));
         request(&primary, "SET before 1");

@@ -220,7 +220,7 @@ fn a_transaction_ends_the_pause_around_a_failover() {
 #[test]
 fn sentinel_of_valkey_coordinates_a_failover() {
     // The old primary becomes a replica without a full sync.
-    let Some(valkey) = oracles::valkey9() else { return };
+    let valkey = oracles::valkey9();
     let (primary, replica) = (eagledb(&[]), eagledb(&[]));
     replicate(&replica, &primary);
     let dir = Arc::new(TempDir::new().expect("a directory"));

@@ -32,8 +32,7 @@ fn eagledb(arguments: &[&str]) -> ServerProcess {
 
 /// Debian's Redis, Redis 8 and Valkey 9. None has modules for JSON or Bloom filters.
 fn other_programs() -> Vec<PathBuf> {
-    let programs = [Some(PathBuf::from("redis-server")), oracles::redis8(), oracles::valkey9()];
-    programs.into_iter().flatten().collect()
+    oracles::servers().into()
 }
 
 fn start_other(program: &Path) -> ServerProcess {

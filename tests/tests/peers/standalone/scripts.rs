@@ -53,7 +53,7 @@ fn replies(server: &ServerProcess, silent: u16) -> Vec<String> {
 #[test]
 fn scripts_are_refused_as_by_redis() {
     // Scripts with flags are rejected before they start, and others at their first write.
-    let Some(redis) = oracles::redis8() else { return };
+    let redis = oracles::redis8();
     let (_listener, silent) = silent_port();
     let expected = replies(&start_other(&redis), silent);
     for shards in ["1", "8"] {

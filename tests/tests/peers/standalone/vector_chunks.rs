@@ -19,9 +19,9 @@ const SETS: [(&str, &str, &str); 3] =
     [("q8", "REDUCE 20", ""), ("f32", "", "NOQUANT M 5"), ("bin", "", "BIN")];
 const ELEMENTS: usize = 400;
 
-fn start_redis() -> Option<ServerProcess> {
+fn start_redis() -> ServerProcess {
     let options = ["--save", "", "--repl-diskless-sync-delay", "0"];
-    Some(ServerProcess::start(&oracles::redis8()?, &options))
+    ServerProcess::start(&oracles::redis8(), &options)
 }
 
 /// Each set takes about 400 KB, mostly for the attributes of every other element.
@@ -50,7 +50,7 @@ fn dump(conn: &mut RawClient, key: &str) -> Vec<u8> {
 #[test]
 fn large_vector_sets_move_in_and_out_in_chunks() {
     // From Redis to a replica, from that to another, and back to Redis by a split snapshot.
-    let Some(redis) = start_redis() else { return };
+    let redis = start_redis();
     let [whole, first, second] = ["1", "2", "3"].map(|shards| eagledb(&["--shards", shards]));
     let (mut source, mut restored) = (connect(&redis), connect(&whole));
     fill(&mut source, &SETS);
@@ -123,7 +123,7 @@ fn chunks_are_short_and_end_at_damage() {
 #[test]
 fn a_chunk_is_replicated_only_to_eagledb() {
     // As at the target of a slot migration. Redis has the other commands, and would skip this one.
-    let Some(redis) = start_redis() else { return };
+    let redis = start_redis();
     let (primary, replica) = (eagledb(&[]), eagledb(&[]));
     replicate(&redis, &primary);
     replicate(&replica, &primary);

@@ -135,16 +135,16 @@ fn compare_within(conns: &mut [RawClient; 2], line: &str, tolerance: f64) -> boo
     !matches!(replies[0], RespValue::Error(_))
 }
 
-fn start_both() -> Option<[ServerProcess; 2]> {
+fn start_both() -> [ServerProcess; 2] {
     let options = ["--save", "", "--repl-diskless-sync-delay", "0"];
-    let redis = ServerProcess::start(&oracles::redis8()?, &options);
-    Some([eagledb(&[]), redis])
+    let redis = ServerProcess::start(&oracles::redis8(), &options);
+    [eagledb(&[]), redis]
 }
 
 #[test]
 fn random_vector_set_commands_reply_as_in_redis() {
     // With both protocols. Some commands have a wrong argument, or are for another set.
-    let Some(servers) = start_both() else { return };
+    let servers = start_both();
     let mut conns = servers.each_ref().map(connect);
     for seed in first_seeds(2, 0..40) {
         println!("EAGLE_SEED={seed}");
@@ -195,7 +195,7 @@ fn compare_sets(conns: &mut [RawClient; 2], rng: &mut Rng) {
 #[test]
 fn vector_sets_move_in_by_snapshot_payload_and_stream() {
     // The stream goes on with the sets of the snapshot, so their projections must agree.
-    let Some(servers) = start_both() else { return };
+    let servers = start_both();
     let (mut conns, mut rng) = (servers.each_ref().map(connect), Rng::with_seed(1));
     write_randomly(&mut conns[1], &mut rng);
     replicate(&servers[0], &servers[1]);
@@ -214,7 +214,7 @@ fn vector_sets_move_in_by_snapshot_payload_and_stream() {
 #[test]
 fn vector_sets_move_out_by_a_split_snapshot() {
     // Redis loads the other keys as a file, and the sets as commands. It refuses their payloads.
-    let Some(binary) = oracles::redis8() else { return };
+    let binary = oracles::redis8();
     let (server, mut rng) = (eagledb(&[]), Rng::with_seed(2));
     let mut conn = connect(&server);
     call(&mut conn, "SELECT 3");

@@ -2,8 +2,7 @@
 //! Prometheus and a real browser.
 //!
 //! `EAGLE_PROMETHEUS` names a directory with `prometheus` and `promtool`, and `EAGLE_CHROMIUM` a
-//! browser. `deploy/test.sh` sets both. Without them, the tests that need them print a skip message
-//! and pass.
+//! browser. `deploy/test.sh --all` sets both.
 
 mod page;
 mod status;
@@ -24,6 +23,7 @@ use std::{
 use eagle_resp::RespValue;
 use eagle_tests::{
     http::{self, send_raw},
+    oracles,
     ports::free_port,
     process::{NO_ADMIN_PORT, ServerProcess, run_eagledb},
     raw_client::{RawClient, encode},
@@ -575,16 +575,6 @@ fn a_used_admin_port_gives_a_one_line_error() {
     );
 }
 
-/// The path in an environment variable. Prints a skip message if it is unset.
-#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-fn optional_path(variable: &str, what: &str) -> Option<PathBuf> {
-    let found = std::env::var_os(variable).map(PathBuf::from);
-    if found.is_none() {
-        eprintln!("passed over: {variable} names no {what}");
-    }
-    found
-}
-
 /// A child process that is killed on drop.
 struct ChildGuard(Child);
 
@@ -602,7 +592,7 @@ impl Drop for ChildGuard {
 fn promtool_reads_the_metrics() {
     // The format parses. The only lint warnings are about names that others chose (redis_exporter,
     // and eagle_keys_total).
-    let Some(data_dir) = optional_path("EAGLE_PROMETHEUS", "folder with promtool") else { return };
+    let data_dir = oracles::installed_path("EAGLE_PROMETHEUS");
     let (node, admin) = node(&["--shards", "2"]);
     let text = metrics_after_traffic(&mut RawClient::connect(node.address()), admin);
     let mut promtool = Command::new(data_dir.join("promtool"))
@@ -631,9 +621,7 @@ fn promtool_reads_the_metrics() {
 #[test]
 fn prometheus_scrapes_and_answers_the_queries_of_dashboards() {
     // A real Prometheus scrapes every second under traffic, and each query returns a number.
-    let Some(data_dir) = optional_path("EAGLE_PROMETHEUS", "folder with prometheus") else {
-        return;
-    };
+    let data_dir = oracles::installed_path("EAGLE_PROMETHEUS");
     let (node, admin) = node(&["--shards", "2", "--maxmemory", "1gb"]);
     let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("prometheus.yml");

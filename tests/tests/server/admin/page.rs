@@ -15,12 +15,12 @@ use std::{
 };
 
 use eagle_tests::{
-    cluster::LONG_TIMEOUT, group_ports::GroupWithPorts, is_long, process::ServerProcess,
+    cluster::LONG_TIMEOUT, group_ports::GroupWithPorts, is_long, oracles, process::ServerProcess,
     raw_client::RawClient, wait::wait_for,
 };
 use serde_json::Value;
 
-use super::{get, node, optional_path, send_traffic, wait_until};
+use super::{get, node, send_traffic, wait_until};
 
 /// The DOM of a URL after a few seconds, from a fresh browser.
 fn browse(browser: &Path, url: &str) -> String {
@@ -71,7 +71,7 @@ fn element_text<'a>(page: &'a str, id: &str) -> &'a str {
 #[test]
 fn the_page_shows_the_node_in_a_browser() {
     // First idle, then under load: the page refreshes itself and shows the node's current state.
-    let Some(browser) = optional_path("EAGLE_CHROMIUM", "browser") else { return };
+    let browser = oracles::installed_path("EAGLE_CHROMIUM");
     let (node, admin) = node(&["--shards", "2"]);
     // The readiness PING affects the rate for a while.
     let health = || serde_json::from_str::<Value>(&get(admin, "/health").body).expect("JSON");
@@ -116,7 +116,7 @@ fn the_page_shows_the_node_in_a_browser() {
 #[test]
 fn each_replica_is_listed_once() {
     // The members announce a host name, but connect from an IP address. One replica is no member.
-    let Some(browser) = optional_path("EAGLE_CHROMIUM", "browser") else { return };
+    let browser = oracles::installed_path("EAGLE_CHROMIUM");
     let arguments = [LONG_TIMEOUT, ["--cluster-announce-ip", "localhost"]].concat();
     let group = GroupWithPorts::start(&arguments);
     let primary = &group.nodes[group.wait_until_in_sync()];
@@ -167,7 +167,7 @@ fn enlarge(value: &mut Value) {
 #[test]
 fn everything_fits_into_its_card() {
     // At laptop and phone widths, with the largest stats, and in a long run also with this node's.
-    let Some(browser) = optional_path("EAGLE_CHROMIUM", "browser") else { return };
+    let browser = oracles::installed_path("EAGLE_CHROMIUM");
     let (node, admin) = node(&["--shards", "2"]);
     let mut conn = RawClient::connect(node.address());
     send_traffic(&mut conn);

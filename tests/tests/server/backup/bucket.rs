@@ -89,7 +89,7 @@ pub(super) fn bucket_at(port: u16, changes: &[(&str, &str)]) -> TestStore {
 fn a_bucket_loses_nothing_through_a_hang_and_crashes() {
     // The store hangs during an upload, and is then killed, as is the server. The next snapshot
     // takes several parts. Then come a clean restart, other servers, and retention.
-    let Some(program) = oracles::seaweedfs() else { return };
+    let program = oracles::seaweedfs();
     let (volume, port) = (new_dir(), free_ports(8));
     let seaweed = SeaweedServer::start(&program, volume.path(), port);
     let store = bucket_at(port, &[]);

@@ -218,7 +218,7 @@ fn an_invalid_url_is_refused_and_not_repeated() {
 #[ignore = "long: mounts a file system, which needs root"]
 fn a_full_spool_ends_the_timeline_and_loses_nothing_that_it_has() {
     // Clients keep writing. The snapshots are on another file system, and may be streamed.
-    let Some(disk) = TmpfsMount::new(40) else { return };
+    let disk = TmpfsMount::new(40);
     let (store, dir) = (TestStore::new(), new_dir());
     std::os::unix::fs::symlink(disk.path(), dir.path().join("backup-spool")).unwrap();
     let server = store.start(&dir, "", "ok");
@@ -245,7 +245,7 @@ fn a_full_spool_ends_the_timeline_and_loses_nothing_that_it_has() {
 #[ignore = "long: mounts a file system, which needs root"]
 fn a_snapshot_that_does_not_fit_the_spool_is_streamed() {
     // It takes two parts. The first attempt meets an outage.
-    let Some(disk) = TmpfsMount::new(8) else { return };
+    let disk = TmpfsMount::new(8);
     let (store, dir) = (TestStore::new(), new_dir());
     let server = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2"]);
     call(server.address(), "DBSIZE");

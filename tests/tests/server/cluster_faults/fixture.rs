@@ -21,6 +21,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, raft_status, text},
     hosts::VirtualHosts,
+    oracles,
     ports::free_port,
     process::{ServerProcess, eagledb_path},
     volume::TestVolume,
@@ -72,13 +73,12 @@ impl FaultCluster {
         cluster
     }
 
-    /// The same with Valkey. Returns `None` if it is not installed.
-    pub(super) fn valkey() -> Option<Self> {
-        env::var_os("EAGLE_VALKEY9_BIN")?;
+    /// The same with Valkey.
+    pub(super) fn valkey() -> Self {
         let cluster = Self::launch(ServerKind::Valkey, vec![Vec::new(); GROUP + 2]);
         cluster.form();
         cluster.await_valkey_replicas();
-        Some(cluster)
+        cluster
     }
 
     /// Starts two primaries with half of the slots each. The nodes 2 and 3 are their replicas.
@@ -140,7 +140,7 @@ impl FaultCluster {
                 // Replicas stay in their group, and start a full sync immediately.
                 args.extend(["--cluster-allow-replica-migration", "no"]);
                 args.extend(["--repl-diskless-sync-delay", "0"]);
-                PathBuf::from(env::var_os("EAGLE_VALKEY9_BIN").expect("checked earlier"))
+                oracles::valkey9()
             }
         };
         let args = args.into_iter().map(str::to_owned).chain(self.options[node].clone());

@@ -330,9 +330,8 @@ fn no_acknowledged_write_is_lost_with_a_node() {
 fn the_same_cut_loses_writes_of_valkey() {
     // A partitioned primary keeps acknowledging writes for a while. The replica that takes over
     // never gets them.
-    let Some(mut cluster) = FaultCluster::valkey().filter(FaultCluster::can_partition) else {
-        return println!("skipped: no Valkey (EAGLE_VALKEY9_BIN), or no hosts");
-    };
+    let mut cluster = FaultCluster::valkey();
+    assert!(cluster.can_partition(), "this test needs EAGLE_LONG");
     let options = WriterOptions { transaction: ["MULTI", "EXEC"], is_synced: false };
     let findings = run_with_writers(&mut cluster, options, |cluster| {
         let (cut, primary) = (ClusterFault::Link(LinkFault::CutAll), cluster.primary(None));

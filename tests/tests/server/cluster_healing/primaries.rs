@@ -136,10 +136,7 @@ fn a_primary_whose_core_hangs_is_replaced() {
     // they appear silent, but they must stay in sync.
     let cluster = start_group(2, &["--shards", "1"]);
     let core = named_thread(cluster.nodes[0].process.pid(), "core-0");
-    match ptrace::seize(core, ptrace::Options::empty()) {
-        Err(Errno::EPERM) => return println!("skipped: this user may not use ptrace"),
-        seized => seized.expect("ptrace"),
-    }
+    ptrace::seize(core, ptrace::Options::empty()).expect("the right to use ptrace");
     let stop = || {
         ptrace::interrupt(core).expect("a seized thread can be stopped");
         wait::waitpid(core, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
@@ -189,10 +186,8 @@ fn a_primary_whose_cluster_port_is_blocked_is_replaced() {
     // still sent.
     let nft =
         |rules: &str| Command::new("nft").arg(rules).output().map(|output| output.status.success());
-    let hosts = match VirtualHosts::new(1) {
-        Ok(hosts) if hosts.run_on(0, || nft("add table inet test").unwrap_or(false)) => hosts,
-        _ => return println!("skipped: this user may not make a network with nftables"),
-    };
+    let hosts = VirtualHosts::new(1);
+    assert!(hosts.run_on(0, || nft("add table inet test").expect("nft is installed")));
     hosts.run_on(0, || {
         let cluster = start_group(2, &["--shards", "1"]);
         let port = cluster.nodes[0].bus_port;

@@ -168,11 +168,10 @@ fn run_chain(
 }
 
 #[test]
+#[ignore = "needs a file system that overwrites in place, such as ext4"]
 fn a_rewind_undoes_every_command_with_keys() {
     // After each failover both servers take writes. Then the former primary becomes the replica.
-    if !crate::resync::rewind::can_keep_journal() {
-        return;
-    }
+    assert!(crate::resync::rewind::can_keep_journal());
     let sink = eagledb(1, "none");
     for seed in seeds(0..1) {
         let servers = [2, 3].map(|shards| eagledb(1 + (seed + shards) % 3, "file"));
@@ -242,7 +241,7 @@ fn a_backup_restores_every_command() {
 fn replicas_of_redis_converge_with_its_own_replica() {
     // Redis 8.8 propagates many commands verbatim, and some effects not at all, such as the
     // consumer of an XCLAIM that claims nothing. Its own replica is therefore the reference.
-    let Some(binary) = oracles::redis8() else { return };
+    let binary = oracles::redis8();
     let sink = eagledb(1, "none");
     for seed in first_seeds(1, 0..2) {
         let (primary, reference) = (redis(&binary), redis(&binary));

@@ -51,13 +51,9 @@ fn instruction_words(keyword: &str) -> Vec<String> {
     serde_json::from_str(&instruction(keyword)).expect("a list of strings")
 }
 
-/// Creates hosts for containers. Returns `None` without the right to create namespaces and change
-/// users.
-#[expect(clippy::print_stdout, reason = "a skipped test prints the reason")]
-pub(super) fn network(hosts: usize) -> Option<Arc<VirtualHosts>> {
-    let folder = TempDir::new().expect("a folder");
-    let hosts = chown(&folder, Some(IMAGE_USER), None).and_then(|()| VirtualHosts::new(hosts));
-    hosts.inspect_err(|cause| println!("skipped: {cause}")).ok().map(Arc::new)
+/// Creates hosts for containers.
+pub(super) fn network(hosts: usize) -> Arc<VirtualHosts> {
+    Arc::new(VirtualHosts::new(hosts))
 }
 
 /// The installed image with its volume, on a host of a network. Host 0 is another container.
@@ -79,9 +75,8 @@ pub(super) struct InstalledImage {
 }
 
 impl InstalledImage {
-    /// Returns `None` if [`network`] does.
-    pub(super) fn new() -> Option<Self> {
-        Some(Self::on_host(network(2)?, 1))
+    pub(super) fn new() -> Self {
+        Self::on_host(network(2), 1)
     }
 
     pub(super) fn on_host(hosts: Arc<VirtualHosts>, host: usize) -> Self {

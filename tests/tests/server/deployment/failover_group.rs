@@ -35,7 +35,7 @@ pub(super) fn assert_forms_group(arguments: &[&str]) {
 #[test]
 fn the_compose_file_demands_its_secrets_and_forms_a_group() {
     // Each service has its own volume, and publishes its `primary-port` only on loopback.
-    let Some(compose) = oracles::docker_compose() else { return };
+    let compose = oracles::docker_compose();
     let config = |secret: &str| {
         let mut command = Command::new(&compose);
         command.arg("--file").arg(deploy().join("compose-group.yaml"));

@@ -40,7 +40,7 @@ fn assert_backend(client: &mut RawClient, backend: &str) {
 fn data_survives_restarts_under_the_default_profile() {
     // With the two usual limits of locked memory. One container is stopped, and the next killed.
     for memlock in [64 << 10, 8 << 20] {
-        let Some(mut image) = InstalledImage::new() else { return };
+        let mut image = InstalledImage::new();
         image.memlock = memlock;
         assert!(!image.check_health(&[]).0);
         let value = |round: usize, key: usize| format!("{round}:{key};").repeat(1 + key * key);
@@ -72,7 +72,7 @@ fn data_survives_restarts_under_the_default_profile() {
 #[test]
 #[ignore = "long: needs root and network namespaces"]
 fn the_optional_profile_allows_io_uring() {
-    let Some(mut image) = InstalledImage::new() else { return };
+    let mut image = InstalledImage::new();
     image.profile = deploy().join("docker/seccomp.json");
     let _container = image.start(&[], &["--shards", "1"]);
     assert_backend(&mut image.connect(), "io_uring");
@@ -83,7 +83,7 @@ fn the_optional_profile_allows_io_uring() {
 fn each_form_of_command_starts_the_server() {
     // The variables apply to all of them, even to those that bypass the entry point. A file need
     // not end with .conf, and may be executable or have the name of a program.
-    let Some(image) = InstalledImage::new() else { return };
+    let image = InstalledImage::new();
     let conf = image.mount("redis.conf", "timeout 77\nrequirepass of-the-file\n", 0o644);
     let executable = image.mount("settings", "timeout 77\n", 0o755);
     image.mount("data/test", "timeout 77\n", 0o644);
@@ -113,7 +113,7 @@ fn each_form_of_command_starts_the_server() {
 #[ignore = "long: needs root and network namespaces"]
 fn the_health_check_follows_the_ports_of_the_server() {
     // They come from flags, variables or an included file. It fails once the server has stopped.
-    let Some(mut image) = InstalledImage::new() else { return };
+    let mut image = InstalledImage::new();
     image.is_read_only = true;
     image.mount("ports.conf", "Admin-Port 0\r\n  port \"7000\"\r\nrequirepass 'a b'", 0o644);
     image.mount("redis.conf", "port 1\ninclude /ports.conf\n# port 2\n", 0o644);
@@ -148,7 +148,7 @@ fn the_health_check_follows_the_ports_of_the_server() {
 #[ignore = "long: needs root and network namespaces"]
 fn tools_and_other_programs_run() {
     // REDIS_ARGS reaches only the subcommands that read a configuration.
-    let Some(image) = InstalledImage::new() else { return };
+    let image = InstalledImage::new();
     let variables = [("REDIS_ARGS", "--shards 1")];
     let script = image.mount("start.sh", "#!/bin/sh\necho \"$# $1\"\n", 0o755);
     assert_eq!(image.run(&variables, &[&script, "a b"]), (true, "1 a b\n".to_owned()));
@@ -171,7 +171,7 @@ fn tools_and_other_programs_run() {
 #[ignore = "long: needs root and network namespaces"]
 fn passwords_arrive_unchanged_and_are_not_shown() {
     // Neither `ps` nor the log shows one, whichever way it is given.
-    let Some(image) = InstalledImage::new() else { return };
+    let image = InstalledImage::new();
     let file = image.mount("secret", &format!("{PASSWORD}\r\n"), 0o644);
     let flag = format!("--requirepass={PASSWORD}");
     let escaped = PASSWORD.replace('\\', "\\\\").replace('"', "\\\"");
@@ -206,7 +206,7 @@ fn passwords_arrive_unchanged_and_are_not_shown() {
 #[ignore = "long: needs root and network namespaces"]
 fn an_overridden_or_empty_password_is_reported() {
     // There is no warning if a flag repeats the password of the variable.
-    let Some(image) = InstalledImage::new() else { return };
+    let image = InstalledImage::new();
     let first = ("REDIS_PASSWORD", "first");
     for (variables, arguments, password, warning) in [
         (&[first, ("EAGLE_CONF_REQUIREPASS", "second")][..], &[][..], "second", "overrides REDIS_"),
@@ -228,7 +228,7 @@ fn an_overridden_or_empty_password_is_reported() {
 #[ignore = "long: needs root and network namespaces"]
 fn a_password_that_the_users_override_is_reported() {
     // As in Redis, an ACL file or a `user default` line wins over `requirepass`.
-    let Some(image) = InstalledImage::new() else { return };
+    let image = InstalledImage::new();
     let acl = image.mount("users.acl", "user app on >a +@all\n", 0o644);
     let conf = image.mount("redis.conf", "user default on nopass +@all\n", 0o644);
     for arguments in [&["--aclfile", &acl][..], &[&conf]] {
@@ -242,7 +242,7 @@ fn a_password_that_the_users_override_is_reported() {
 #[ignore = "long: needs root and network namespaces"]
 fn an_unsupported_variable_never_leaves_the_server_open_in_silence() {
     // The log names the variable but not its value, and other hosts are refused.
-    let Some(image) = InstalledImage::new() else { return };
+    let image = InstalledImage::new();
     for variable in [
         ("REDIS_PASS", "Sesame"),
         ("VALKEY_ACLFILE", "/users.acl"),
@@ -283,7 +283,7 @@ fn an_unsupported_variable_never_leaves_the_server_open_in_silence() {
 #[ignore = "long: needs root and network namespaces"]
 fn wrong_variables_and_arguments_stop_the_container() {
     // The message names the mistake and no password, and the volume stays empty.
-    let Some(mut image) = InstalledImage::new() else { return };
+    let mut image = InstalledImage::new();
     image.user = [IMAGE_USER; 2];
     let (empty, private) = (image.mount("empty", "\n", 0o644), image.mount("private", "a", 0o600));
     let both = [("REDIS_PASSWORD", "Sesame"), ("VALKEY_PASSWORD", "Sesame 2")];

@@ -1,17 +1,5 @@
 //! Checks the files in `deploy/`: generated files are up to date, queries use existing metrics,
 //! alerts fire, and the systemd unit and seccomp profile allow what the node does.
-//!
-//! A test prints a skip message if its tool is missing: systemd-analyze, promtool
-//! (`EAGLE_PROMETHEUS`), strace or groff.
-//!
-//! | module | contents |
-//! | --- | --- |
-//! | `container` | runs the commands of the image without a container engine |
-//! | `failover_group` | the compose file and the script that start a failover group |
-//! | `image` | the image's entry point, variables and health checks |
-//! | `kubernetes` | the Helm chart and the manifests |
-//! | `release` | the tarball, the workflow and `compose.yaml` |
-//! | `services` | the image in place of that of Redis: volumes, users and capabilities |
 
 mod container;
 mod failover_group;
@@ -31,7 +19,7 @@ use std::{
 
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, ClusterClient, LONG_TIMEOUT, text as reply},
-    http,
+    http, oracles,
     ports::{free_port, free_ports},
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
@@ -60,24 +48,9 @@ fn stdout_of(command: &mut Command) -> String {
 
 /// The command that runs a Python script of `tests/container`.
 fn container_script(name: &str) -> Command {
-    let mut command = Command::new(std::env::var_os("EAGLE_PYTHON").unwrap_or("python3".into()));
+    let mut command = oracles::python();
     command.arg(deploy().join("../tests/container").join(name));
     command
-}
-
-/// Whether a program is installed. Prints a skip message if not.
-#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-fn is_installed(program: &str) -> bool {
-    let is_found = Command::new(program)
-        .arg("--version")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status()
-        .is_ok();
-    if !is_found {
-        eprintln!("passed over: {program} is not here");
-    }
-    is_found
 }
 
 /// A node with an admin port.
@@ -187,20 +160,17 @@ fn the_shipped_configuration_is_current_and_starts_a_node() {
 
 #[test]
 fn the_man_page_is_clean_and_shells_take_the_completions() {
-    // groff has no warnings, bash completes a value, and zsh and fish parse their scripts if they
-    // are installed.
+    // groff has no warnings, bash completes a value, and zsh and fish parse their scripts.
     let dir = tempfile::tempdir().expect("a directory");
     for what in ["man", "bash", "zsh", "fish"] {
         fs::write(dir.path().join(what), run_eagledb(&["generate", what]).1).expect("written");
     }
     let file = |what: &str| dir.path().join(what).display().to_string();
-    if is_installed("groff") {
-        let output = Command::new("groff")
-            .args(["-man", "-Tutf8", "-ww", "-z", &file("man")])
-            .output()
-            .expect("groff runs");
-        assert_eq!(output_text(&output), "");
-    }
+    let output = Command::new("groff")
+        .args(["-man", "-Tutf8", "-ww", "-z", &file("man")])
+        .output()
+        .expect("groff runs");
+    assert_eq!(output_text(&output), "");
     let script = format!(
         "source {}; COMP_WORDS=(eagle-node --maxmemory-policy allkeys-l); COMP_CWORD=2; \
          _eagle__node eagle-node allkeys-l --maxmemory-policy; echo \"${{COMPREPLY[*]}}\"",
@@ -209,10 +179,8 @@ fn the_man_page_is_clean_and_shells_take_the_completions() {
     let output = Command::new("bash").args(["-c", &script]).output().expect("bash runs");
     assert_eq!(output_text(&output).trim(), "allkeys-lru allkeys-lfu allkeys-lrm");
     for shell in ["zsh", "fish"] {
-        if is_installed(shell) {
-            let output = Command::new(shell).args(["-n", &file(shell)]).output().expect("it runs");
-            assert!(output.status.success(), "{shell}: {}", output_text(&output));
-        }
+        let output = Command::new(shell).args(["-n", &file(shell)]).output().expect("it runs");
+        assert!(output.status.success(), "{shell}: {}", output_text(&output));
     }
 }
 
@@ -257,10 +225,7 @@ fn alerts_fire_when_they_should() {
     for name in alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(cases.contains(&format!("alertname: {name}\n")), "{name} has no case");
     }
-    let Some(data_dir) = std::env::var_os("EAGLE_PROMETHEUS").map(PathBuf::from) else {
-        eprintln!("passed over: no promtool (EAGLE_PROMETHEUS)");
-        return;
-    };
+    let data_dir = oracles::installed_path("EAGLE_PROMETHEUS");
     for args in [&["check", "config", "prometheus.yml"][..], &["test", "rules", "alerts.test.yml"]]
     {
         let mut command = Command::new(data_dir.join("promtool"));
@@ -317,9 +282,6 @@ fn the_script_serves_a_cluster_with_replicas() {
 #[test]
 fn the_unit_is_sound_and_its_sandbox_tight() {
     // systemd-analyze finds nothing wrong with it, and an exposure of at most 2.0 of 10.
-    if !is_installed("systemd-analyze") {
-        return;
-    }
     let dir = tempfile::tempdir().expect("a directory");
     let unit = dir.path().join("eagledb.service");
     // The binary is not installed, so adjust its path.
@@ -371,9 +333,6 @@ fn profiles_allow_every_system_call_of_a_node() {
         "reboot",
     ] {
         assert!(!allowed.contains(forbidden), "{forbidden}");
-    }
-    if !is_installed("strace") {
-        return;
     }
     for called in traced_syscalls() {
         assert!(allowed.contains(called.as_str()), "{called} is not in docker/seccomp.json");

@@ -10,14 +10,11 @@ use eagle_tests::{
 };
 use serde_json::Value as Json;
 
-use super::{deploy, is_installed, output_text, read_deploy_file, stdout_of};
+use super::{deploy, output_text, read_deploy_file, stdout_of};
 
 #[test]
 fn the_tarball_serves_wherever_it_is_unpacked() {
     // The binary has no symbols, and loads the libhwloc that lies beside it.
-    if !is_installed("patchelf") {
-        return;
-    }
     let dir = tempfile::tempdir().expect("a folder");
     let mut package = Command::new(deploy().join("package.sh"));
     package.args(["--only", "tarball", "--version", "1.2.3", "--binary"]).arg(eagledb_path());
@@ -76,7 +73,7 @@ fn the_dockerfile_needs_no_buildkit() {
 
 #[test]
 fn the_workflow_passes_actionlint() {
-    let Some(actionlint) = oracles::actionlint() else { return };
+    let actionlint = oracles::actionlint();
     let workflow = "../.github/workflows/ci.yml";
     assert_eq!(stdout_of(Command::new(actionlint).arg(deploy().join(workflow))), "");
     assert!(read_deploy_file(workflow).contains("run: .ci/run\n"));
@@ -85,7 +82,7 @@ fn the_workflow_passes_actionlint() {
 #[test]
 fn the_compose_file_is_valid_and_demands_a_password() {
     // It needs no security option and no limit, and publishes its port only on loopback.
-    let Some(compose) = oracles::docker_compose() else { return };
+    let compose = oracles::docker_compose();
     let mut config = Command::new(compose);
     config.arg("--file").arg(deploy().join("compose.yaml")).args(["config", "--format", "json"]);
     let refused = config.env("REDIS_PASSWORD", "").output().expect("it runs");

@@ -117,8 +117,8 @@ fn stopped_redis() -> ServerProcess {
     redis
 }
 
-fn install(shape: &ServiceShape, redis: &ServerProcess) -> Option<InstalledImage> {
-    let mut image = InstalledImage::new()?;
+fn install(shape: &ServiceShape, redis: &ServerProcess) -> InstalledImage {
+    let mut image = InstalledImage::new();
     (image.user, image.capabilities, image.is_read_only) = (shape.user, shape.capabilities, true);
     image.mount("/secret", "secret", 0o600);
     image.mount("/etc/redis.conf", "save 900 1\ndir /var/lib/redis\n", 0o644);
@@ -136,7 +136,7 @@ fn install(shape: &ServiceShape, redis: &ServerProcess) -> Option<InstalledImage
             }
         }
     }
-    Some(image)
+    image
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn each_shape_of_service_keeps_its_data() {
     let redis = stopped_redis();
     for shape in SHAPES {
         println!("{shape:?}");
-        let Some(image) = install(shape, &redis) else { return };
+        let image = install(shape, &redis);
         let is_persistent = shape.volume != DataVolume::ReadOnly;
         for is_restart in [false, true] {
             let mut container = image.start(shape.variables, shape.command);
@@ -179,7 +179,7 @@ fn each_shape_of_service_keeps_its_data() {
 fn only_the_files_of_the_server_change_their_owner() {
     // Not other subfolders, not the targets of links, and nothing with SKIP_FIX_PERMS. The server
     // keeps the groups of the container, except that of root.
-    let Some(mut image) = InstalledImage::new() else { return };
+    let mut image = InstalledImage::new();
     image.groups = vec![0, 2000];
     for folder in ["/data", "/data/other", "/data/snapshots"] {
         image.create_folder(folder, 0, 0o755);
@@ -204,7 +204,7 @@ fn only_the_files_of_the_server_change_their_owner() {
 #[ignore = "long: needs root and network namespaces"]
 fn a_container_that_cannot_use_its_volume_names_the_owner() {
     // Neither another user nor a root without capabilities can become that owner.
-    let Some(mut image) = InstalledImage::new() else { return };
+    let mut image = InstalledImage::new();
     image.create_folder("/data", 999, 0o750);
     chown(image.volume(), None, Some(1000)).expect("a group");
     for user in [0, 1234] {
@@ -218,7 +218,7 @@ fn a_container_that_cannot_use_its_volume_names_the_owner() {
 #[ignore = "long: needs root and network namespaces"]
 fn a_server_keeps_the_user_of_its_last_start() {
     // The folder of a new volume belongs to another user.
-    let Some(mut image) = InstalledImage::new() else { return };
+    let mut image = InstalledImage::new();
     for user in [[1000, 1000], [0, 0]] {
         image.user = user;
         let mut container = image.start(&[], &[]);

@@ -104,13 +104,12 @@ struct ForwardingHosts {
 }
 
 impl ForwardingHosts {
-    #[expect(clippy::print_stdout, reason = "a skipped test prints the reason")]
-    fn start() -> Option<Self> {
-        let hosts = VirtualHosts::new(3).inspect_err(|cause| println!("skipped: {cause}")).ok()?;
+    fn start() -> Self {
+        let hosts = VirtualHosts::new(3);
         let nodes = [0, 1].map(|host| start_on(&hosts, host));
         let (primary, in_sync) = (nodes[0].address(), "eagle_replicas_in_sync:1");
         hosts.run_on(0, || wait_for_reply(primary, "INFO replication", in_sync));
-        Some(Self { nodes, hosts })
+        Self { nodes, hosts }
     }
 
     fn primary_port(&self, host: usize) -> SocketAddr {
@@ -127,7 +126,7 @@ impl ForwardingHosts {
 #[ignore = "long: needs network namespaces"]
 fn a_request_is_not_delivered_after_its_connection_has_closed() {
     // First the client gives up during a partition, and then the forwarding node is killed in one.
-    let Some(group) = ForwardingHosts::start() else { return };
+    let group = ForwardingHosts::start();
     let mut primary = group.connect(0);
     for is_killed in [false, true] {
         let mut client = named(group.connect(1));
@@ -149,7 +148,7 @@ fn a_request_is_not_delivered_after_its_connection_has_closed() {
 #[ignore = "long: needs network namespaces"]
 fn both_ends_close_a_blocked_client_of_a_node_that_is_cut_off() {
     // Neither receives anything from the other.
-    let Some(group) = ForwardingHosts::start() else { return };
+    let group = ForwardingHosts::start();
     let (mut primary, mut worker) = (group.connect(0), named(group.connect(1)));
     // The reply acknowledges both requests, so the connection is idle afterwards.
     worker.write(b"PING\r\nBLPOP jobs 0\r\n").expect("it is sent");
@@ -170,7 +169,7 @@ fn both_ends_close_a_blocked_client_of_a_node_that_is_cut_off() {
 #[ignore = "long: needs network namespaces"]
 fn short_connections_do_not_use_up_the_ports_of_a_forwarder() {
     // It serves five times as many connections as it has ports.
-    let Some(group) = ForwardingHosts::start() else { return };
+    let group = ForwardingHosts::start();
     let limit = || fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40299");
     group.hosts.run_on(1, limit).expect("the namespace has its own range");
     let address = group.primary_port(1);

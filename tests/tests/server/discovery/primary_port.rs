@@ -170,9 +170,7 @@ pub(super) fn start_on(hosts: &VirtualHosts, host: usize) -> ServerProcess {
 #[ignore = "long: needs network namespaces"]
 fn a_forwarded_client_does_not_pass_for_a_local_one() {
     // Host 0 is the primary, host 1 forwards, and host 2 has only clients.
-    let Ok(hosts) = VirtualHosts::new(3).inspect_err(|cause| println!("skipped: {cause}")) else {
-        return;
-    };
+    let hosts = VirtualHosts::new(3);
     let nodes = [0, 1].map(|host| start_on(&hosts, host));
     let connect = |from: usize, to: usize, port: u16| {
         let ip = if from == to { "127.0.0.1".to_owned() } else { hosts.address(to) };

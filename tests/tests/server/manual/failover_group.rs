@@ -15,7 +15,7 @@ pub(super) const PROCEDURE: [BlockName; 3] = [
 #[ignore = "long: needs network namespaces"]
 fn one_server_with_data_becomes_a_group() {
     // Its keys are found through each host, also after a failover and without the first one.
-    let Some(mut site) = ManualSite::new(3, &PROCEDURE) else { return };
+    let mut site = ManualSite::new(3, &PROCEDURE);
     let ([start, look_up, fail_over], cli) = (PROCEDURE, format!("{CLI} -p 6380 -n 3"));
     site.serve(0, "eagle-node --dir /var/lib/eagledb");
     write_keys(&mut site, 0, "redis-cli -n 3");

@@ -142,7 +142,7 @@ fn each_block_belongs_to_a_procedure() {
 #[ignore = "long: needs network namespaces"]
 fn a_cluster_is_created_and_grows_and_shrinks() {
     // The fourth node gets a share of the keys, and gives it back.
-    let Some(mut site) = ManualSite::new(4, &CREATE_AND_RESIZE) else { return };
+    let mut site = ManualSite::new(4, &CREATE_AND_RESIZE);
     let ([create, grow, shrink], cli) = (CREATE_AND_RESIZE, format!("{CLI} -c"));
     configure_cluster(&site, 4);
     site.run(&[0, 1, 2], create);
@@ -165,7 +165,7 @@ fn a_cluster_is_created_and_grows_and_shrinks() {
 #[ignore = "long: needs network namespaces"]
 fn a_cluster_forms_by_itself_and_is_recovered_without_a_majority() {
     // Three of five nodes are lost, one of them with slots. The two others keep their keys.
-    let Some(mut site) = ManualSite::new(5, &JOIN_AND_RECOVER) else { return };
+    let mut site = ManualSite::new(5, &JOIN_AND_RECOVER);
     let ([join, recover, meet], cli) = (JOIN_AND_RECOVER, format!("{CLI} -c"));
     configure_cluster(&site, 5);
     site.run(&[0, 1, 2, 3, 4], join);
@@ -190,7 +190,7 @@ fn a_cluster_forms_by_itself_and_is_recovered_without_a_majority() {
 #[ignore = "long: needs network namespaces"]
 fn one_server_gets_replicas() {
     // They have the keys. Then one of them tries each subcommand, and so leaves the cluster.
-    let Some(mut site) = ManualSite::new(3, &ADD_REPLICAS) else { return };
+    let mut site = ManualSite::new(3, &ADD_REPLICAS);
     let [first, add, subcommands] = ADD_REPLICAS;
     configure_cluster(&site, 3);
     site.run(&[0, 1, 2], first);
@@ -209,7 +209,7 @@ fn one_server_gets_replicas() {
 #[ignore = "long: needs network namespaces"]
 fn sentinel_fails_over_to_a_replica() {
     // The old primary replicates the new one, which has the keys.
-    let Some(mut site) = ManualSite::new(1, &RUN_SENTINEL) else { return };
+    let mut site = ManualSite::new(1, &RUN_SENTINEL);
     let [servers, replicas, sentinels, failover] = RUN_SENTINEL;
     site.run(&[0], servers);
     for port in 7001..=7003 {
@@ -230,7 +230,7 @@ fn sentinel_fails_over_to_a_replica() {
 #[ignore = "long: needs network namespaces"]
 fn a_planned_failover_swaps_the_roles() {
     // The old primary replicates the new one, which has the keys.
-    let Some(mut site) = ManualSite::new(1, &FAIL_OVER) else { return };
+    let mut site = ManualSite::new(1, &FAIL_OVER);
     let [servers, replicas, failover] = FAIL_OVER;
     site.run(&[0], servers);
     for port in 7001..=7003 {
@@ -249,7 +249,7 @@ fn a_planned_failover_swaps_the_roles() {
 #[ignore = "long: needs network namespaces"]
 fn a_backup_is_checked_and_restored() {
     // The backup is a copy of a stopped server's directory.
-    let Some(mut site) = ManualSite::new(1, &RESTORE) else { return };
+    let mut site = ManualSite::new(1, &RESTORE);
     site.serve(0, "eagle-node --dir /var/lib/eagledb");
     write_keys(&mut site, 0, "redis-cli");
     site.shell(0, "redis-cli SHUTDOWN");
@@ -266,7 +266,7 @@ fn a_backup_is_checked_and_restored() {
 #[ignore = "long: needs network namespaces"]
 fn the_files_of_redis_are_imported() {
     // Its snapshot passes the check, too.
-    let Some(mut site) = ManualSite::new(1, &IMPORT_FILES) else { return };
+    let mut site = ManualSite::new(1, &IMPORT_FILES);
     let [import, verify] = IMPORT_FILES;
     site.serve(0, "redis-server --dir /var/lib/redis");
     write_keys(&mut site, 0, "redis-cli");
@@ -290,7 +290,7 @@ fn start_redis(site: &mut ManualSite) {
 #[ignore = "long: needs network namespaces"]
 fn a_running_redis_is_replaced() {
     // EagleDB has its keys, and takes writes.
-    let Some(mut site) = ManualSite::new(2, &MOVE_IN) else { return };
+    let mut site = ManualSite::new(2, &MOVE_IN);
     start_redis(&mut site);
     write_keys(&mut site, 1, CLI);
     site.serve(0, "eagle-node --port 7000 --dir /var/lib/eagledb");
@@ -304,7 +304,7 @@ fn a_running_redis_is_replaced() {
 #[ignore = "long: needs network namespaces"]
 fn redis_replaces_a_running_server() {
     // Redis has the keys, and takes writes.
-    let Some(mut site) = ManualSite::new(2, &MOVE_OUT) else { return };
+    let mut site = ManualSite::new(2, &MOVE_OUT);
     start_redis(&mut site);
     site.serve(0, "eagle-node --dir /var/lib/eagledb --requirepass \"$PASSWORD\"");
     write_keys(&mut site, 0, CLI);

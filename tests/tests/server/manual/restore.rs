@@ -29,7 +29,7 @@ fn wait_for_replicas(site: &mut ManualSite) {
 #[ignore = "long: needs network namespaces"]
 fn a_node_and_then_its_group_are_restored() {
     // The keys are removed after the backup. One restored node does not bring them back.
-    let Some(mut site) = ManualSite::new(3, &PROCEDURE) else { return };
+    let mut site = ManualSite::new(3, &PROCEDURE);
     let ([restore, take_over], cli) = (PROCEDURE, format!("{CLI} -c"));
     configure_cluster(&site, 3);
     site.run(&[0, 1, 2], ADD_REPLICAS[0]);

@@ -50,12 +50,9 @@ pub(super) struct ManualSite {
 }
 
 impl ManualSite {
-    /// Creates `count` hosts for a procedure with these blocks. Returns `None` if network
-    /// namespaces are unavailable.
-    #[expect(clippy::print_stdout, reason = "a skipped test prints the reason")]
-    pub(super) fn new(count: usize, blocks: &[BlockName]) -> Option<Self> {
-        let hosts =
-            VirtualHosts::new(count).inspect_err(|cause| println!("skipped: {cause}")).ok()?;
+    /// Creates `count` hosts for a procedure with these blocks.
+    pub(super) fn new(count: usize, blocks: &[BlockName]) -> Self {
+        let hosts = VirtualHosts::new(count);
         let dir = TempDir::new().expect("a directory");
         let programs = dir.path().join("bin");
         fs::create_dir(&programs).expect("a directory");
@@ -80,7 +77,7 @@ impl ManualSite {
                 fs::create_dir_all(site.home(host).join(dir)).expect("a directory");
             }
         }
-        Some(site)
+        site
     }
 
     /// Sets the value of a placeholder.

@@ -78,7 +78,7 @@ fn an_equal_replica_holds_all_of_a_full_primary() {
 #[ignore = "long: mounts file systems"]
 fn a_replica_with_an_equal_disk_holds_all_of_a_full_primary() {
     // The primary leaves a part of its disk free.
-    let [Some(first), Some(second)] = [(); 2].map(|()| TmpfsMount::new(120)) else { return };
+    let [first, second] = [(); 2].map(|()| TmpfsMount::new(120));
     let options = |disk: &TmpfsMount| format!("--shards 2 --dir {}", disk.path().display());
     let (primary, replica, mut conn) = start_pair(&options(&first), &options(&second));
     fill(&mut conn, "k");
@@ -227,10 +227,7 @@ fn a_replica_waits_for_the_thread_that_keeps_its_backlog() {
     follow(&replica, &primary);
     assert_converges(&primary, &replica, 1, "before");
     let thread = named_thread(replica.pid(), "replicas");
-    match ptrace::seize(thread, ptrace::Options::empty()) {
-        Err(Errno::EPERM) => return println!("skipped: this user may not use ptrace"),
-        seized => seized.expect("ptrace"),
-    }
+    ptrace::seize(thread, ptrace::Options::empty()).expect("the right to use ptrace");
     ptrace::interrupt(thread).expect("a seized thread can be stopped");
     wait::waitpid(thread, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
     let (mut conn, value) = (RawClient::connect(primary.address()), "v".repeat(100_000));

@@ -106,12 +106,11 @@ fn await_idle(server: &ServerProcess) {
 }
 
 #[test]
+#[ignore = "needs a file system that overwrites in place, such as ext4"]
 fn a_killed_primary_is_rewound_under_load() {
     // The two servers swap roles twice. The primary is killed with or without writes that only it
     // has. It restarts as a primary and takes another write, and rejoins while its successor works.
-    if !can_keep_journal() {
-        return;
-    }
+    assert!(can_keep_journal());
     for seed in seeds(0..3) {
         let (mut rng, case) = (Rng::with_seed(seed), format!("EAGLE_SEED={seed}"));
         let shards = [["2", "1"], ["8", "2"], ["1", "3"]][seed as usize % 3];
@@ -145,11 +144,10 @@ fn a_killed_primary_is_rewound_under_load() {
 }
 
 #[test]
+#[ignore = "needs a file system that overwrites in place, such as ext4"]
 fn a_read_that_began_before_a_rewind_sees_no_part_of_it() {
     // A rewind deletes the changed keys shard by shard, while MGETs are on their way to the shards.
-    if !can_keep_journal() {
-        return;
-    }
+    assert!(can_keep_journal());
     let keys: Vec<String> = (0..32).map(|key| format!("key{key}")).collect();
     let mset = |value: usize| format!("MSET {} {value}", keys.join(&format!(" {value} ")));
     let mget: Vec<&str> = ["MGET"].into_iter().chain(keys.iter().map(String::as_str)).collect();
@@ -180,12 +178,11 @@ fn a_read_that_began_before_a_rewind_sees_no_part_of_it() {
 }
 
 #[test]
+#[ignore = "needs a file system that overwrites in place, such as ext4"]
 fn a_rewind_replaces_what_has_changed_in_any_way() {
     // Each case has a write on the deposed primary, one on its successor, and whether these allow a
     // rewind. The primary does not crash.
-    if !can_keep_journal() {
-        return;
-    }
+    assert!(can_keep_journal());
     let library = |name| {
         format!(
             "FUNCTION LOAD #!lua\u{a0}name={name}\nredis.register_function('{name}',function()end)"
@@ -236,11 +233,10 @@ fn a_rewind_replaces_what_has_changed_in_any_way() {
 }
 
 #[test]
+#[ignore = "needs a file system that overwrites in place, such as ext4"]
 fn a_journal_is_not_trusted_after_a_pool_was_replaced() {
     // The copy lacks nothing, but that is not known.
-    if !can_keep_journal() {
-        return;
-    }
+    assert!(can_keep_journal());
     let (primary, replica) = start_primary_and_replica(["2", "2"]);
     assert_eq!(call(&replica, "REPLICAOF NO ONE"), "OK");
     assert_eq!(call(&primary, "SET own 1"), "OK");
@@ -254,11 +250,10 @@ fn a_journal_is_not_trusted_after_a_pool_was_replaced() {
 }
 
 #[test]
+#[ignore = "needs a file system that overwrites in place, such as ext4"]
 fn a_rewind_that_is_interrupted_is_finished_by_the_next_start() {
     // The successor is gone too. The stream since its promotion is longer than the backlog.
-    if !can_keep_journal() {
-        return;
-    }
+    assert!(can_keep_journal());
     let (primary, replica) = start_primary_and_replica(["2", "2"]);
     assert_eq!(call(&primary, "MSET kept 1 old 1"), "OK");
     await_journal(&primary, &replica);
@@ -281,11 +276,10 @@ fn a_rewind_that_is_interrupted_is_finished_by_the_next_start() {
 }
 
 #[test]
+#[ignore = "needs a file system that overwrites in place, such as ext4"]
 fn a_killed_cluster_primary_rejoins_without_a_full_sync() {
     // It is killed under load and restarts at once, so another node is elected without a timeout.
-    if !can_keep_journal() {
-        return;
-    }
+    assert!(can_keep_journal());
     let mut cluster = start_cluster();
     let mut rng = Rng::with_seed(4);
     cluster.await_voters(3);

@@ -14,9 +14,7 @@ mount --bind /dev/null /proc/sys/kernel/random/boot_id || exit 1"#;
 fn acknowledged_writes_survive_a_kill_without_a_boot_id() {
     // A stage (the file that takes commits before the pool does) is only trusted within one boot.
     let restricted = RestrictedServer::new(HIDE_BOOT_ID);
-    if restricted.run(&["--version"]).1 != Some(0) {
-        return println!("skipped: this user cannot create a mount namespace");
-    }
+    assert_eq!(restricted.run(&["--version"]).1, Some(0), "this test needs a mount namespace");
     let server = ServerProcess::start(&restricted.path(), &["--shards", "2"]);
     assert!(server.wait_for_log("Replies wait for writes"), "{}", server.log());
     let mut client = RawClient::connect(server.address());

@@ -1,8 +1,6 @@
 //! Starts without io_uring, on an old kernel, without pinning or `/sys`, and with little locked
 //! memory or few threads. Each time, `doctor` must predict what the server does.
 
-#![allow(clippy::print_stdout, reason = "a skipped test prints the reason")]
-
 use std::{
     fs,
     os::unix::fs::PermissionsExt,
@@ -111,16 +109,13 @@ fn server_info(server: &ServerProcess, field: &str) -> String {
     value.expect("a field of INFO").to_owned()
 }
 
-/// A user without processes, because the limits on threads and locked memory are per user. Prints
-/// a skip message unless this process may change users.
-fn unused_user() -> Option<u32> {
+/// A user without processes, because the limits on threads and locked memory are per user.
+fn unused_user() -> u32 {
     static USED: AtomicU32 = AtomicU32::new(0);
     let user = (1 << 28) + 16 * std::process::id() + USED.fetch_add(1, Ordering::Relaxed);
     let (output, code) = SandboxedNode::as_user(user, 1, "--core=0").program.run(&["--version"]);
-    if code != Some(0) {
-        println!("skipped: this process cannot change users: {output}");
-    }
-    (code == Some(0)).then_some(user)
+    assert_eq!(code, Some(0), "this test needs the right to change users: {output}");
+    user
 }
 
 /// Whether a test may demand a backend. Only a long run depends on io_uring: a host may forbid it,
@@ -208,9 +203,7 @@ fn the_server_does_not_need_sysfs() {
         "[ -n \"$HIDDEN\" ] || HIDDEN=1 exec unshare -rm \"$0\" \"$@\"\n\
          mount -t tmpfs none /sys || exit 1",
     );
-    if node.program.run(&["--version"]).1 != Some(0) {
-        return println!("skipped: this user cannot create a mount namespace");
-    }
+    assert_eq!(node.program.run(&["--version"]).1, Some(0), "this test needs a mount namespace");
     let report = node.doctor(&[]);
     assert!(report.contains("advice   /sys"), "{report}");
     assert_eq!(node.run(&["topology"], &[]).1, Some(0));
@@ -222,7 +215,7 @@ fn the_server_does_not_need_sysfs() {
 #[ignore = "long: needs root, to run the server as another user"]
 fn sixteen_cores_serve_with_little_locked_memory() {
     // Whether 8 MiB are enough for io_uring depends on the kernel.
-    let Some(user) = unused_user() else { return };
+    let user = unused_user();
     for limit_bytes in [8 << 20, 64 << 10] {
         let node = SandboxedNode::as_user(user, 16, &format!("--memlock={limit_bytes}"));
         let report = node.doctor(&["--pool", "none"]);
@@ -238,7 +231,7 @@ fn sixteen_cores_serve_with_little_locked_memory() {
 #[ignore = "long: needs root, to run the server as another user"]
 fn servers_of_one_user_share_its_locked_memory() {
     // The limit is enough for the rings of either, but not of both.
-    let Some(user) = unused_user() else { return };
+    let user = unused_user();
     let nodes = [(); 2].map(|()| SandboxedNode::as_user(user, 3, "--memlock=2097152"));
     let options = ["--pool", "none", "--shards", "3"];
     let first = nodes[0].start(&options);
@@ -252,7 +245,7 @@ fn servers_of_one_user_share_its_locked_memory() {
 #[ignore = "long: needs root, to run the server as another user"]
 fn the_server_adapts_to_few_threads() {
     // The limits are at the edges of the table in the manual, for three shards.
-    let Some(user) = unused_user() else { return };
+    let user = unused_user();
     let expected = [
         (1, None),
         (2, None),

@@ -64,7 +64,7 @@ fn files_grow_with_use_and_dead_space_goes_in_a_pause() {
 fn unused_pools_on_a_full_disk_refuse_only_writes() {
     // Another program fills the disk at once while one of four pools has a key. The others have no
     // reserve for deletes yet, so they take no data.
-    let Some(mount) = TmpfsMount::new(300) else { return };
+    let mount = TmpfsMount::new(300);
     let (dir, filler) = (mount.path().to_str().expect("text"), mount.path().join("filler"));
     let server = ServerProcess::eagledb(&["--pool", "file", "--shards", "4", "--dir", dir]);
     let (mut client, ok) =
@@ -85,7 +85,7 @@ fn unused_pools_on_a_full_disk_refuse_only_writes() {
 #[ignore = "long: needs root, to mount a file system"]
 fn unused_pools_get_their_reserve_when_the_disk_begins_to_fill() {
     // No client writes.
-    let Some(mount) = TmpfsMount::new(300) else { return };
+    let mount = TmpfsMount::new(300);
     let dir = mount.path().to_str().expect("text");
     let server = ServerProcess::eagledb(&["--pool", "file", "--shards", "4", "--dir", dir]);
     let mut client = RawClient::connect(server.address());

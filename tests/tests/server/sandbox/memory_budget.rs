@@ -111,9 +111,7 @@ fn a_full_sync_to_a_slow_disk_stays_within_the_budget() {
     }
     let has_ended = strace.try_wait().expect("a child").is_some();
     strace.kill().and_then(|()| strace.wait()).expect("it ends");
-    if has_ended {
-        return println!("skipped: this user may not use ptrace");
-    }
+    assert!(!has_ended, "this test needs the right to use ptrace");
     assert_converges(&primary, &replica);
     let budget: u64 = info(&replica, "eagle_memory_budget").parse().expect("a number");
     assert!(peak < budget >> 20, "{peak} MiB exceed the budget of {}", budget >> 20);
@@ -125,9 +123,7 @@ fn no_role_exceeds_a_cgroup_with_maxmemory_at_four_fifths() {
     // Keys are overwritten during a backup, a full sync, and a snapshot of each server.
     // In the last case they do not fit, so the primary is a full cache.
     let program = RestrictedServer::new(SHOW_CGROUP);
-    if program.run(&["--version"]).1 != Some(0) {
-        return println!("skipped: this user cannot create a mount namespace");
-    }
+    assert_eq!(program.run(&["--version"]).1, Some(0), "this test needs a mount namespace");
     let cases =
         [("1", 45_000, "noeviction"), ("4", 45_000, "noeviction"), ("4", 70_000, "allkeys-lru")];
     for (shards, keys, policy) in cases {

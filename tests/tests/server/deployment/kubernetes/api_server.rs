@@ -26,9 +26,9 @@ struct ApiServer {
 }
 
 impl ApiServer {
-    fn start() -> Option<Self> {
-        let ([etcd, api_server, kubectl], helm) = (oracles::kubernetes_api()?, oracles::helm()?);
-        let (hosts, dir) = (network(1)?, TempDir::new().expect("a folder"));
+    fn start() -> Self {
+        let ([etcd, api_server, kubectl], helm) = (oracles::kubernetes_api(), oracles::helm());
+        let (hosts, dir) = (network(1), TempDir::new().expect("a folder"));
         let tls = rcgen::generate_simple_self_signed(["127.0.0.1".into()]).expect("a certificate");
         let cluster = json!({"server": "https://127.0.0.1:6443", "certificate-authority": "cert"});
         let config = json!({
@@ -68,7 +68,7 @@ impl ApiServer {
                 server.kubectl(command).map_err(|error| log() + &error)
             });
         }
-        Some(server)
+        server
     }
 
     fn run(&self, command: &mut Command) -> Result<String, String> {
@@ -110,7 +110,7 @@ impl Drop for ApiServer {
 #[ignore = "long: needs root and network namespaces"]
 fn manifests_apply_over_earlier_ones_and_remove_no_nodes() {
     // After scaling up, they are refused. `kubectl scale` still removes pods.
-    let Some(server) = ApiServer::start() else { return };
+    let server = ApiServer::start();
     for (file, name) in PLAIN_MANIFESTS {
         let apply = format!("apply --filename {file}");
         for version in manifest_versions(file) {
@@ -135,7 +135,7 @@ fn manifests_apply_over_earlier_ones_and_remove_no_nodes() {
 #[ignore = "long: needs root and network namespaces"]
 fn helm_upgrades_remove_no_nodes_and_keep_the_mode() {
     // Neither does a rollback with the policy. A new image changes the immutable Job.
-    let Some(server) = ApiServer::start() else { return };
+    let server = ApiServer::start();
     for mode in ["standalone", "group", "cluster"] {
         let mut values = all_options(mode);
         values["serviceMonitor"]["enabled"] = false.into();

@@ -41,7 +41,6 @@ fn the_plain_manifests_are_current() {
     // The chart also has the version of the server.
     let version = format!("appVersion: {}\n", env!("CARGO_PKG_VERSION"));
     assert!(read_deploy_file("helm/Chart.yaml").contains(&version));
-    let Some(_) = oracles::helm() else { return };
     let dir = tempfile::tempdir().expect("a folder");
     stdout_of(Command::new(deploy().join("kubernetes/generate.sh")).arg(dir.path()));
     for (file, _) in PLAIN_MANIFESTS {
@@ -74,12 +73,12 @@ fn the_plain_manifests_meet_the_restricted_security_standard() {
 #[test]
 fn each_mode_is_valid_with_all_options() {
     // The group is rendered for a Kubernetes whose pods do not know their zones.
-    let Some(helm) = oracles::helm() else { return };
+    let helm = oracles::helm();
     for (mode, version) in [("standalone", "1.37"), ("group", "1.30"), ("cluster", "1.37")] {
         let values = all_options(mode);
         let file = temporary_file(&values.to_string());
         stdout_of(&mut helm_command(&helm, &["lint", "--strict"], &file));
-        let manifest = KubernetesManifest::render(&values, Some(version)).expect("Helm");
+        let manifest = KubernetesManifest::render(&values, Some(version));
         let source = |name: &str| &named(&manifest.container()["env"], name)["valueFrom"];
         let password = json!({"name": "logins", "key": "redis-password"});
         assert_eq!(source("EAGLE_CONF_REQUIREPASS")["secretKeyRef"], password);
@@ -115,7 +114,7 @@ fn each_mode_is_valid_with_all_options() {
 #[test]
 fn wrong_values_are_refused_by_name() {
     // An empty list of peers would open a port to everybody.
-    let Some(helm) = oracles::helm() else { return };
+    let helm = oracles::helm();
     for (values, message) in [
         ("mode: sentinel", "/mode"),
         ("replicaCount: 3", "replicaCount"),
@@ -140,13 +139,13 @@ fn wrong_values_are_refused_by_name() {
 fn a_change_of_the_configuration_changes_the_pod_template() {
     // That starts a rollout. Each type of YAML becomes a valid directive.
     let mut values = json!({"resources": {"limits": {"memory": "1.5Gi"}}});
-    let Some(before) = KubernetesManifest::render(&values, None) else { return };
+    let before = KubernetesManifest::render(&values, None);
     assert!(before.config().contains("\nmaxmemory 1228mb\n"), "{}", before.config());
     values["config"] = json!({
         "maxmemory": 1_000_000_000, "tiering": false, "save": "", "timeout": 0,
         "rename-command": ["KEYS ''", "DEBUG ''"],
     });
-    let after = KubernetesManifest::render(&values, None).expect("Helm");
+    let after = KubernetesManifest::render(&values, None);
     let expected = "maxmemory 1000000000\nmaxmemory-policy noeviction\nrename-command KEYS ''\n\
         rename-command DEBUG ''\nsave \"\"\nshutdown-timeout 60\ntiering no\ntimeout 0\n";
     assert!(after.config().ends_with(expected), "{}", after.config());

@@ -77,12 +77,12 @@ impl KubernetesManifest {
         Self(serde_json::from_str(&objects).expect("JSON"))
     }
 
-    /// Renders the release `shop`. Returns `None` without Helm.
-    fn render(values: &Json, version: Option<&str>) -> Option<Self> {
+    /// Renders the release `shop`.
+    fn render(values: &Json, version: Option<&str>) -> Self {
         let values = temporary_file(&values.to_string());
         let arguments = ["template", "--kube-version", version.unwrap_or("1.35"), "shop"];
-        let text = stdout_of(&mut helm_command(&oracles::helm()?, &arguments, &values));
-        Some(Self::read(temporary_file(&text).path(), version))
+        let text = stdout_of(&mut helm_command(&oracles::helm(), &arguments, &values));
+        Self::read(temporary_file(&text).path(), version)
     }
 
     /// The first object of a kind, or null.
