@@ -6,7 +6,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 case "${1-}" in -h | --help) show_usage ;; esac
 
-release=0.1.0 commit=b34fd1a8a7c6a22987de3c03731f075f70db0f61
+release=0.2.0 commit=2d49046e641cedd656c80ab7c57057b527bec26d
 folder=$CARGO_TARGET_DIR/release-$release
 
 if [ ! -x "$folder/eagle-node" ]; then

@@ -132,7 +132,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: eagledb-cluster}
       containers:
         - name: eagledb
-          image: "eagledb:0.2.0"
+          image: "eagledb:0.3.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -211,7 +211,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: eagledb-cluster-roles-9162df24
+  name: eagledb-cluster-roles-d2a1ee31
   labels: {app.kubernetes.io/name: eagledb-cluster-roles}
 spec:
   backoffLimit: 20
@@ -232,7 +232,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: roles
-          image: "eagledb:0.2.0"
+          image: "eagledb:0.3.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

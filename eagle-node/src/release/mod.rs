@@ -53,6 +53,10 @@ pub const RELEASES: &[ReleaseSpec] = &[
         number: "0.2.0",
         formats: FormatVersions { pool: 10, indexes: 3, backup: 2, stream: 2, cluster: 2 },
     },
+    ReleaseSpec {
+        number: "0.3.0",
+        formats: FormatVersions { pool: 10, indexes: 3, backup: 2, stream: 2, cluster: 2 },
+    },
 ];
 
 /// See the [module](self). The default is that of 0.1.0, which neither stores nor sends one.

@@ -343,7 +343,11 @@ fn a_group_of_a_released_version_serves_its_keys_users_and_scripts() {
                 let primary = nodes.iter().find(is_complete).ok_or("the replicas are in sync")?;
                 Ok(RawClient::connect(primary.address()))
             });
-            assert!(text(&conn.call(&["INFO", "server"])).contains("eagle_feature_version:1\r"));
+            let stored =
+                std::fs::read_to_string(unpack(&archive).path().join("7421/eagle.features"));
+            let version =
+                format!("eagle_feature_version:{}\r", stored.as_deref().unwrap_or("1").trim());
+            assert!(text(&conn.call(&["INFO", "server"])).contains(&version));
             conn.call(&["SELECT", "3"]);
             for number in 0..2000 {
                 let value = conn.call_when_ready(&["GET", &format!("k:{number}")]);

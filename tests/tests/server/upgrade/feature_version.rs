@@ -132,7 +132,7 @@ fn a_group_agrees_on_its_version_once_all_nodes_respond() {
 #[test]
 fn files_have_the_formats_of_the_feature_version() {
     // After each write command has succeeded. This fails if a newer format is written too early.
-    for version in [previous_version(), NEWEST] {
+    for version in [FeatureVersion::FIRST, previous_version(), NEWEST] {
         let (dir, store, formats) = (new_dir(Some(version)), TestStore::new(), version.formats());
         let options = ["--shards", "1", "--backup-url", &store.url];
         let mut server = ServerProcess::start_in(&eagledb_path(), &dir, &options);

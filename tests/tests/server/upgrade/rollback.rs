@@ -74,8 +74,6 @@ impl RollingRestart {
     fn data_of(&self, node: usize) -> VisibleData {
         let mut data = state::read(self.nodes.network.nodes[node], true);
         data.retain(|name, _| !name.contains("steady:"));
-        // In 0.1.0, a script can create a key in the slot of another node.
-        data.retain(|name, value| name.contains(TAG) || !value.starts_with("MOVED "));
         data
     }
 
@@ -191,7 +189,7 @@ fn upgrade_and_roll_back(kind: DeploymentKind) {
     if is_member {
         test.nodes.stop(replica, "TERM");
         assert!(!test.nodes.start(replica, &old));
-        assert!(test.nodes.log(replica).contains("of a newer release"));
+        assert!(test.nodes.log(replica).contains("start a newer release"));
     }
 }
 
