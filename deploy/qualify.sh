@@ -19,7 +19,7 @@ others="not ($planted | $upgrade)"
 
 # These would narrow what the tests do.
 unset EAGLE_SEED EAGLE_ROUNDS EAGLE_KINDS EAGLE_PLANTED EAGLE_BLESS EAGLE_CONF_DEFAULT_IO_BACKEND
-# A test that skips its work passes, and says so only in its output.
+# The fault tests print their totals, which `inject_faults` checks.
 export NEXTEST_SUCCESS_OUTPUT=immediate CARGO_TERM_COLOR=never
 
 # The commit, with a hash of what is not committed.

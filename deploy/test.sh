@@ -1,19 +1,22 @@
 #!/usr/bin/env bash
-# Checks everything: format, lints, documentation, every test. Installs what the tests need first.
+# Builds and runs the tests. It installs the packages that they need first.
 #
-#   deploy/test.sh [--long] [FILTER]...
+#   deploy/test.sh [--all | --long] [FILTER]...
 #
-# --long adds more seeds and rounds, the tests that need root or a virtual machine, the Debian package
-# and the oldest supported Rust. EAGLE_LONG=10 multiplies its seeds and rounds by ten. FILTERs choose
-# tests by name. After the build, a step that fails does not stop the others; the exit code is 1 if
-# any failed. The last lines name the tests that took most time, and count all.
+# Without an option, it runs the tests of `cargo test`, which need only the packages of the build.
+# --all adds format, lints, documentation, the tests with other programs, the slow tests, epoll and
+# all seeds of the simulators. It needs cargo-nextest and micromamba.
+# --long also adds more seeds and rounds, the tests that need root or a virtual machine, the Debian
+# package and the oldest supported Rust. EAGLE_LONG=10 multiplies its seeds and rounds by ten.
+#
+# With a FILTER, it only builds and runs the tests whose names contain it. After the build, a step
+# that fails does not stop the others; the exit code is 1 if any failed.
 #
 # deploy/qualify.sh divides a run with --steps=source,epoll,tests,package,rust-version (any of
 # them), and with nextest's --filterset=SET and --partition=hash:M/N. EAGLE_PART names the
 # folder of its logs, so that parts can run at the same time.
 #
 # deploy/peers.sh fetches what the tests compare with, and names the variables by which they find it. Besides,
-#   EAGLE_NODE_BIN      is the server under test: built as the tests are, with debug assertions and overflow checks
 #   EAGLE_PREVIOUS_BIN  is the previous release, which --long builds from git unless this is set
 #   EAGLE_CACHE         is a folder for compiled dependencies, so that a new clone need not compile them again. By default
 #                       it is eagledb in the user's cache folder, if there is one. Empty: no such folder
@@ -21,42 +24,66 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 cd "$top"
 
-long='' steps='' filterset='' partition=''
+all='' long='' steps='' filterset='' partition=''
 filters=()
 for argument in "$@"; do
   case "$argument" in
-    --long) long=1 ;;
+    --all) all=1 ;;
+    --long) all=1 long=1 ;;
     --steps=*) steps=${argument#*=} ;;
     --filterset=*) filterset=${argument#*=} ;;
     --partition=*) partition=$argument ;;
     -h | --help) show_usage ;;
-    -*) fail "unknown option '$argument': this script knows --long and test names" ;;
+    -*) fail "unknown option '$argument': this script knows --all, --long and test names" ;;
     *) filters+=("$argument") ;;
   esac
 done
 for name in ${steps//,/ }; do
   [[ $name =~ ^(source|epoll|tests|package|rust-version)$ ]] || fail "unknown step '$name'"
 done
+if [ -z "$all" ] || [ "${#filters[@]}" -gt 0 ]; then steps=${steps:-tests}; fi
 is_selected() { [[ -z $steps || ,$steps, = *,$1,* ]]; }
 
+if [ -n "$all" ]; then export EAGLE_ALL=1; else unset EAGLE_ALL; fi
 if [ -n "$long" ]; then export EAGLE_LONG=${EAGLE_LONG:-1}; else unset EAGLE_LONG; fi
+unset EAGLE_NODE_BIN
 
-install_packages "${build_packages[@]}"
+# need ADVICE COMMAND...: ends the script unless the command succeeds.
+need() { "${@:2}" >/dev/null 2>&1 || fail "this run needs $1"; }
 need_cargo
-[ -z "$steps$filterset$partition" ] || cargo nextest --version >/dev/null 2>&1 ||
-  fail "a part of a run needs nextest (cargo install cargo-nextest --locked)"
+[ -z "$long" ] || need "root, for namespaces and mounts" test "$(id -u)" -eq 0
+[ -z "$all$filterset$partition" ] ||
+  need "nextest: cargo install cargo-nextest --locked" cargo nextest --version
+if is_selected source; then
+  need "rustfmt: rustup component add rustfmt" cargo fmt --version
+  need "clippy: rustup component add clippy" cargo clippy --version
+fi
+install_packages "${build_packages[@]}"
+if [ -n "$all" ]; then
+  peers=$(deploy/peers.sh ${long:+--long})
+  eval "$peers"
+fi
 
-# What the tests compare with comes while the server is compiled.
-peers=$(mktemp)
-deploy/peers.sh ${long:+--long} >"$peers" &
-peers_job=$!
-trap 'rm -f "$peers"' EXIT
-
-# Compiling takes most of the time. Each codegen unit compiles again what it inlines, and a panic
-# names its line without debug information too.
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 CARGO_PROFILE_DEV_DEBUG=false
-export RUSTC_WORKSPACE_WRAPPER=$top/deploy/test-rustc.sh
-# All steps choose the whole workspace: for one package, cargo would compile its dependencies again with fewer features.
+# may_match FILTER FOLDER...: whether the source there has the modules and the name of the filter.
+may_match() {
+  local filter=$1
+  while [[ $filter = *::* ]]; do
+    grep -rqE --include='*.rs' "mod \w*${filter%%::*}\b" "${@:2}" || return 1
+    filter=${filter#*::}
+  done
+  grep -rqF --include='*.rs' -e "$filter" "${@:2}"
+}
+# Cargo would build each test program, whatever the filter.
+declare -A targets=()
+for filter in ${filters[@]+"${filters[@]}"}; do
+  if may_match "$filter" ./*/src; then targets[--lib]=1 targets[--bins]=1; fi
+  for path in ./*/tests/*.rs tests/tests/*/; do
+    if may_match "$filter" "$path"; then targets[--test=$(basename "$path" .rs)]=1; fi
+  done
+done
+[ "${#targets[@]}" -gt 0 ] || targets[--tests]=1
+# For one package, cargo would compile its dependencies again with fewer features.
+build=(--workspace --locked "${!targets[@]}")
 
 # The cache has what cargo built of others' crates. Cargo itself sees whether that still fits.
 cache=${EAGLE_CACHE-$(d=${XDG_CACHE_HOME:-$HOME/.cache} && [ -d "$d" ] && echo "$d/eagledb" || true)}
@@ -81,16 +108,13 @@ put_into_cache() {
 }
 take_from_cache
 
-export EAGLE_NODE_BIN=$CARGO_TARGET_DIR/debug/eagle-node
-ulimit -Sn "$(ulimit -Hn)" # tests hold thousands of connections open
-
 results=$(mktemp) logs=$CARGO_TARGET_DIR/test-logs${EAGLE_PART:+-$EAGLE_PART}
 rm -rf "$logs" && mkdir -p "$logs"
 checks_job=
 # What runs in the background would go on when this script is interrupted.
 clean_up() {
   [ -z "$checks_job" ] || pkill -P "$checks_job" || true
-  rm -f "$peers" "$results"
+  rm -f "$results"
 }
 trap clean_up EXIT
 # step NAME COMMAND...: runs it and notes how it went.
@@ -105,8 +129,14 @@ step() {
 # Process tests often wait, so there are more tests at a time than CPUs.
 threads=$(($(nproc) < 8 ? 3 * $(nproc) : 24))
 profile=${long:+long} profile=${profile:-default}
-# The tests of --long are marked as ignored. So is `record_facts`, which rewrites a fixture.
-selection=(${long:+--include-ignored --skip record_facts} ${filters[@]+"${filters[@]}"})
+# The tests of --all and --long are marked as ignored. So is `record_facts`, which writes a fixture.
+selection=(${all:+--include-ignored --skip record_facts} ${filters[@]+"${filters[@]}"})
+if [ -n "$all" ] && [ -z "$long" ]; then
+  # Test runners cannot select by the reason of a mark. `tidy::` checks that these names are unique.
+  for name in $(grep -rhA1 '^#\[ignore = "long:' tests/tests | sed -n 's/^fn \(\w*\).*/\1/p'); do
+    selection+=(--skip "$name")
+  done
+fi
 processes='(binary_id(eagle-tests::server) | binary_id(eagle-tests::peers))'
 # What the epoll backend could get wrong: sockets, wake-ups, and the files of a pool.
 epoll_part='test(/^(kill|large|lending|process|replicas|runtime|scrub|storage|tls)::/) - test(/clients_of_applications|memory_stays/)'
@@ -114,7 +144,7 @@ epoll_part='test(/^(kill|large|lending|process|replicas|runtime|scrub|storage|tl
 
 # With the list of programs, nextest does not wait for the cargo that runs the lints.
 list_programs() {
-  cargo nextest list --workspace --locked --list-type binaries-only --message-format json >"$logs/programs.json"
+  cargo nextest list "${build[@]}" --list-type binaries-only --message-format json >"$logs/programs.json"
 }
 # run_tests LOG FILTERSET: runs those of the selected tests that are in the set. Of those that pass,
 # it shows every fiftieth with its number.
@@ -129,7 +159,7 @@ run_tests() {
   return "$status"
 }
 run_tests_without_nextest() {
-  cargo test --workspace --lib --bins --tests --locked --no-fail-fast -- --test-threads "$threads" \
+  cargo test "${build[@]}" --no-fail-fast -- --test-threads "$threads" \
     ${selection[@]+"${selection[@]}"} 2>&1 | tee "$logs/tests.log"
 }
 check_source() {
@@ -142,9 +172,7 @@ check_source() {
 # optional COMMAND...: exit code 77 means that this machine cannot, and the command has said why.
 optional() { "$@" || { [ $? -eq 77 ] && echo "skipped: $1" >>"$results"; }; }
 
-step build cargo build --workspace --locked --bin eagle-node --tests
-wait "$peers_job" || fail "what the tests compare with could not be fetched: see above"
-. "$peers"
+step build cargo test --no-run "${build[@]}"
 ! grep -q ^FAILED "$results" || fail "the build has failed: see above"
 if [ -n "$long" ] && [ -z "${EAGLE_PREVIOUS_BIN-}" ]; then
   EAGLE_PREVIOUS_BIN=$(deploy/previous-release.sh) || echo "FAILED: the build of the previous release" >>"$results"
@@ -174,37 +202,22 @@ if cargo nextest --version >/dev/null 2>&1; then
     END { printf "%d tests run: %d passed, %d failed", run, passed, failed; exit !run }') ||
     if is_selected tests || is_selected epoll; then echo "FAILED: no test ran" >>"$results"; fi
 else
-  echo "skipped: the run with epoll, and time limits (cargo install cargo-nextest --locked)" >>"$results"
-  check_source
   step tests run_tests_without_nextest
-  closing=$(awk '/^test result:/ { p += $4; f += $6 } END { if (p + f) print p " passed, " f " failed" }' "$logs/tests.log")
+  closing=$(awk '/^test result:/ { p += $4; f += $6 } END { print p + 0 " passed, " f + 0 " failed"; exit !(p + f) }' \
+    "$logs/tests.log") || echo "FAILED: no test ran" >>"$results"
 fi
 
-if [ -n "$long" ] && [ "${#filters[@]}" -eq 0 ]; then
-  ! is_selected package || step package optional deploy/package-test.sh --binary "$EAGLE_NODE_BIN"
+if [ -n "$long" ]; then
+  ! is_selected package ||
+    step package optional deploy/package-test.sh --binary "$CARGO_TARGET_DIR/debug/eagle-node-tested"
   ! is_selected rust-version || step rust-version optional deploy/check-rust-version.sh
 fi
 
-put_into_cache || say "the compiled dependencies could not be kept"
-
-# report_skipped VARIABLE WHAT: names what the tests could not do without it.
-report_skipped() { [ -n "${!1-}" ] || echo "skipped: $2" >>"$results"; }
-report_skipped EAGLE_REDIS8_BIN "comparisons and replication with Redis 8.8 (install micromamba)"
-report_skipped EAGLE_VALKEY9_BIN "comparisons and replication with Valkey 9.1 (install micromamba)"
-report_skipped EAGLE_PROMETHEUS "checks of metrics and alerts by Prometheus"
-report_skipped EAGLE_CHROMIUM "the status page in a browser"
-report_skipped EAGLE_SEAWEEDFS "the backup to an S3 server (install micromamba)"
-report_skipped EAGLE_ACTIONLINT "the check of the workflow by actionlint (install micromamba)"
-report_skipped EAGLE_COMPOSE "the check of compose.yaml (install micromamba)"
-report_skipped EAGLE_HELM "the checks of the Helm chart (install micromamba)"
-if [ -n "$long" ]; then
-  report_skipped EAGLE_KUBE_APISERVER "the chart and the manifests in an API server (install micromamba)"
-  report_skipped EAGLE_GOPATH "clients for Go and Ruby across failovers"
-  report_skipped EAGLE_VM_KERNEL "power cuts of a virtual machine"
-  [ "$(id -u)" -eq 0 ] || echo "skipped: tests that need root, for namespaces and mounts" >>"$results"
-fi
+[ "${#filters[@]}" -gt 0 ] || put_into_cache || say "the compiled dependencies could not be kept"
 
 [ -z "${slowest-}" ] || say "the tests that took most:"$'\n'"$slowest"
 say "steps:"$'\n'"$(cat "$results")"
+[ -n "$all" ] || say "deploy/test.sh --all adds the lints, the comparisons with Redis and Valkey, client libraries and
+    applications, the slow tests, epoll, and ten times the seeds of each simulator"
 echo "$closing"
 ! grep -q '^FAILED' "$results"

@@ -75,8 +75,8 @@ install_tools() {
 # for_arm64 COMMAND...: runs it with the cross toolchain.
 for_arm64() {
   local prefix=CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU
-  env -u RUSTC_WORKSPACE_WRAPPER PATH="$rust/bin:$PATH" CARGO_TARGET_DIR="$cross/target" \
-    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false PKG_CONFIG_ALLOW_CROSS=1 \
+  env RUSTC_WORKSPACE_WRAPPER= PATH="$rust/bin:$PATH" CARGO_TARGET_DIR="$cross/target" \
+    CARGO_INCREMENTAL=0 PKG_CONFIG_ALLOW_CROSS=1 \
     "${prefix}_LINKER=aarch64-linux-gnu-gcc" "${prefix}_RUNNER=${qemu[*]}" \
     "${prefix}_RUSTFLAGS=-L $libraries -C link-arg=-Wl,-rpath-link,$libraries" "$@"
 }

@@ -468,7 +468,7 @@ fn format_command(row: &CommandRow) -> String {
 
 #[test]
 fn the_readme_shows_the_table() {
-    // Run with UPDATE=1 to update the README.
+    // With `EAGLE_BLESS`, it writes the table into the page.
     const BEGIN: &str = "<!-- compatibility:begin -->\n";
     const END: &str = "<!-- compatibility:end -->";
     let path = repository_path("deploy/manual/commands.md");
@@ -476,10 +476,10 @@ fn the_readme_shows_the_table() {
     let begin = readme.find(BEGIN).expect("the page has the mark") + BEGIN.len();
     let end = begin + readme[begin..].find(END).expect("the page has both marks");
     let table = compatibility_table() + "\n";
-    if std::env::var_os("UPDATE").is_some() {
+    if std::env::var_os("EAGLE_BLESS").is_some() {
         std::fs::write(&path, [&readme[..begin], &table, &readme[end..]].concat()).unwrap();
     } else {
-        assert_eq!(&readme[begin..end], table, "run this test with UPDATE=1");
+        assert_eq!(&readme[begin..end], table, "run deploy/generate.sh");
     }
 }
 

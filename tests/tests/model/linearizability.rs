@@ -420,9 +420,9 @@ fn operations_have_an_order_that_explains_all_replies() {
         assert!(is_linearizable(&history), "EAGLE_SEED={seed}: no order explains {history:#?}");
         interrupted += history.iter().filter(|invocation| invocation.reply.is_none()).count();
     }
-    let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
+    let is_sample = !eagle_tests::runs_all_seeds();
     assert!(
-        is_repeated || interrupted > histories / 5,
+        is_sample || interrupted > histories / 5,
         "crashes interrupted {interrupted} operations"
     );
 }

@@ -39,8 +39,7 @@ fn all_pairs_of_features_work_together() {
             Err(reason) => panic!("{}\nEAGLE_SEED={seed}: {reason}", watchdog.log_excerpt(60)),
         }
     }
-    let is_chosen =
-        ["EAGLE_SEED", "EAGLE_FEATURES"].iter().any(|name| std::env::var_os(name).is_some());
+    let is_chosen = !eagle_tests::runs_all_seeds() || std::env::var_os("EAGLE_FEATURES").is_some();
     assert!(
         is_chosen || ordered > 0 && keys > 0,
         "{ordered} of {count} histories were ordered, and {keys} keys compared"

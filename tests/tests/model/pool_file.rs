@@ -2,8 +2,8 @@
 //! `eagle-node check` and the quarantine must report corruption accurately.
 //!
 //! `tests/fixtures/pool-v*.jsonl` are pools in the quarantine format, with zeros omitted. A change
-//! that can no longer read them needs a new format version. `EAGLE_BLESS=1 cargo nextest run -p
-//! eagle-tests pool_file::` writes the fixture of the current version if it is missing.
+//! that can no longer read them needs a new format version. `deploy/generate.sh` writes the
+//! fixture of the current version if it is missing.
 
 mod types;
 

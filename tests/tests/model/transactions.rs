@@ -360,9 +360,9 @@ fn whole_transactions_survive_crashes() {
         }
         (done, moved) = (done + fixture.done, moved + fixture.moved);
     }
-    let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
+    let is_sample = !eagle_tests::runs_all_seeds();
     assert!(
-        is_repeated || done > 80 * nodes && moved > 80 * nodes as u64,
+        is_sample || done > 80 * nodes && moved > 80 * nodes as u64,
         "{done} requests were answered, {moved} records moved"
     );
 }
@@ -382,7 +382,7 @@ fn whole_direct_transactions_survive_crashes() {
         }
         direct += fixture.direct;
     }
-    assert!(direct > 0 || std::env::var_os("EAGLE_SEED").is_some(), "some were direct");
+    assert!(direct > 0 || !eagle_tests::runs_all_seeds(), "some were direct");
 }
 
 #[test]
@@ -402,7 +402,7 @@ fn whole_shipped_transactions_survive_crashes() {
         }
         shipped += fixture.shipped;
     }
-    assert!(shipped > 0 || std::env::var_os("EAGLE_SEED").is_some(), "some were shipped");
+    assert!(shipped > 0 || !eagle_tests::runs_all_seeds(), "some were shipped");
 }
 
 #[test]
@@ -421,7 +421,7 @@ fn whole_transactions_survive_crashes_while_they_wait_for_reads() {
         }
         done += fixture.done;
     }
-    assert!(done > 100 || std::env::var_os("EAGLE_SEED").is_some(), "{done} were answered");
+    assert!(done > 100 || !eagle_tests::runs_all_seeds(), "{done} were answered");
 }
 
 #[test]

@@ -5,7 +5,6 @@
 
 use std::{
     env,
-    ffi::OsString,
     path::Path,
     process::{Command, Output},
 };

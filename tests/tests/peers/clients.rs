@@ -3,10 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    env,
-    ffi::OsString,
     io::{BufRead, BufReader},
-    path::Path,
     process::{Command, Output, Stdio},
 };
 

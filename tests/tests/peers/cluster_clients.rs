@@ -3,8 +3,6 @@
 
 use std::{
     collections::BTreeMap,
-    env,
-    path::Path,
     process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     thread,

@@ -2,9 +2,6 @@
 //! libraries read from them.
 
 use std::{
-    env,
-    path::Path,
-    process::Command,
     thread,
     time::{Duration, Instant},
 };

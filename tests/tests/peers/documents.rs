@@ -1,10 +1,8 @@
 //! Tests JSON documents through the JSON client of redis-py.
 
 use std::{
-    env,
     io::{BufRead, BufReader},
-    path::Path,
-    process::{Command, Stdio},
+    process::Stdio,
     sync::Arc,
 };
 

@@ -1,10 +1,8 @@
 //! Tests a rolling restart of a cluster, as in an upgrade, while a client library writes.
 
 use std::{
-    env,
     io::{BufRead, BufReader, Write},
-    path::Path,
-    process::{Command, Stdio},
+    process::Stdio,
 };
 
 use eagle_tests::{cluster::TestCluster, oracles, wait::wait_until};

@@ -2,7 +2,6 @@
 //! continue, and the cluster recovers afterwards.
 
 use std::{
-    io,
     sync::Arc,
     thread,
     time::{Duration, Instant},

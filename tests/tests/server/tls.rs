@@ -4,8 +4,6 @@
 //! Each test generates its certificates.
 
 use std::{
-    env,
-    ffi::OsString,
     io::{Read, Write},
     net::TcpStream,
     path::Path,

@@ -60,7 +60,7 @@ fn a_cold_recovery_keeps_all_values_and_no_orphans() {
         CrashWorkload::LongChanges,
     ];
     let searches: u32 = workloads.into_iter().map(|workload| run_cold(workload, 2)).sum();
-    assert!(searches > 0 || std::env::var_os("EAGLE_SEED").is_some(), "no head was stale");
+    assert!(searches > 0 || !eagle_tests::runs_all_seeds(), "no head was stale");
 }
 
 #[test]

@@ -542,9 +542,9 @@ fn run_crash_test<K: CrashStorage>(
         CrashWorkload::LargeStrings => exceeds(100, 2),
         _ => true,
     };
-    let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
+    let is_sample = !eagle_tests::runs_all_seeds();
     assert!(
-        is_repeated || checkpoints > seen && incremental_checkpoints > 0 && are_patched,
+        is_sample || checkpoints > seen && incremental_checkpoints > 0 && are_patched,
         "the workload exercises enough paths"
     );
     (punches / seen, fills as f32 / seen as f32)
@@ -563,9 +563,9 @@ fn a_shard_recovers_after_hole_punching() {
     // Holes are alternately punched and filled again.
     let (punches, fills) =
         run_crash_test::<FileStorage>("a file", CrashWorkload::FillAndFlush, (8, 24));
-    let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
+    let is_sample = !eagle_tests::runs_all_seeds();
     assert!(
-        is_repeated || punches >= 4 && fills > 1.2,
+        is_sample || punches >= 4 && fills > 1.2,
         "holes punched and filled: {punches} and {fills} times"
     );
 }
@@ -687,7 +687,7 @@ fn mset_of_large_strings_is_crash_atomic() {
         }
         outcomes[fixture.history.len()] += 1;
     }
-    if std::env::var_os("EAGLE_SEED").is_none() {
+    if eagle_tests::runs_all_seeds() {
         assert!(outcomes[0] > 0 && outcomes[1] > 0, "{outcomes:?}");
     }
 }

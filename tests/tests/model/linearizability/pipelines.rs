@@ -240,8 +240,8 @@ fn pipelines_take_effect_in_order() {
     let is_covered = coverage.len() == 9 && coverage.values().all(|times| *times > 0);
     let is_frequent = |name| coverage.get(name).is_some_and(|times| *times >= 50);
     let frequent = ["waits", "repeated reads", "holds for commands", "states seen on replicas"];
-    let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
-    assert!(is_repeated || is_covered && frequent.into_iter().all(is_frequent), "{coverage:?}");
+    let is_sample = !eagle_tests::runs_all_seeds();
+    assert!(is_sample || is_covered && frequent.into_iter().all(is_frequent), "{coverage:?}");
 }
 
 #[test]

@@ -39,8 +39,16 @@ fn the_table_has_this_release_and_is_in_the_manual() {
     let minor = |version: &'static str| version.rsplit_once('.').expect("three numbers").0;
     assert_eq!(minor(RELEASES[RELEASES.len() - 1].number), minor(env!("CARGO_PKG_VERSION")));
     assert_eq!(FeatureVersion::NEWEST.formats().pool, eagle_pmem::FORMAT_VERSION);
-    let page = fs::read_to_string(root().join("deploy/manual/upgrade.md")).expect("a page");
-    assert!(page.contains(&format_table()), "copy 'eagle-node upgrade formats' into upgrade.md");
+    let path = root().join("deploy/manual/upgrade.md");
+    let mut page = fs::read_to_string(&path).expect("a page");
+    let start = page.find("| release | feature version |").expect("the table");
+    let table = start..start + page[start..].find("```").expect("the end of its block");
+    if std::env::var_os("EAGLE_BLESS").is_some() {
+        page.replace_range(table, &format_table());
+        fs::write(path, page).expect("the page is written");
+    } else {
+        assert_eq!(page[table], format_table(), "run deploy/generate.sh");
+    }
 }
 
 #[test]

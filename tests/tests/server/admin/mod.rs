@@ -12,7 +12,6 @@ use std::{
     fs,
     io::{Read, Write},
     net::{SocketAddr, TcpStream},
-    path::PathBuf,
     process::{Child, Command, Stdio},
     sync::Arc,
     sync::atomic::{AtomicBool, Ordering},

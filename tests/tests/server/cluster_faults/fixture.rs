@@ -9,9 +9,7 @@
 //! ```
 
 use std::{
-    env,
     net::SocketAddr,
-    path::PathBuf,
     sync::Arc,
     thread,
     time::{Duration, Instant},

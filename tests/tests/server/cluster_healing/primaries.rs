@@ -23,7 +23,6 @@ use eagle_tests::{
     raw_client::{RawClient, encode},
 };
 use nix::{
-    errno::Errno,
     sys::{ptrace, wait},
     unistd::Pid,
 };

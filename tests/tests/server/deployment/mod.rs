@@ -1,5 +1,14 @@
 //! Checks the files in `deploy/`: generated files are up to date, queries use existing metrics,
 //! alerts fire, and the systemd unit and seccomp profile allow what the node does.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `container` | runs the commands of the image without a container engine |
+//! | `failover_group` | the compose file and the script that start a failover group |
+//! | `image` | the image's entry point, variables and health checks |
+//! | `kubernetes` | the Helm chart and the manifests |
+//! | `release` | the tarball, the workflow and `compose.yaml` |
+//! | `services` | the image in place of that of Redis: volumes, users and capabilities |
 
 mod container;
 mod failover_group;
@@ -144,14 +153,10 @@ fn collect_strings<'a>(json: &'a Json, key: &str, found: &mut Vec<&'a str>) {
 
 #[test]
 fn the_shipped_configuration_is_current_and_starts_a_node() {
-    // If this fails: eagle-node generate config >deploy/eagledb.conf. The node reads it as its
-    // configuration file.
+    // The node also reads it as its configuration file.
     let (code, generated) = run_eagledb(&["generate", "config"]);
     assert_eq!(code, 0);
-    assert!(
-        read_deploy_file("eagledb.conf") == generated,
-        "eagle-node generate config >deploy/eagledb.conf"
-    );
+    assert!(read_deploy_file("eagledb.conf") == generated, "run deploy/generate.sh");
     let path = deploy().join("eagledb.conf");
     let node =
         ServerProcess::eagledb(&[path.to_str().expect("text"), "--pool", "none", "--shards", "1"]);

@@ -10,10 +10,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     cluster::text, mount::TmpfsMount, process::ServerProcess, raw_client::RawClient, rounds,
 };
-use nix::{
-    errno::Errno,
-    sys::{ptrace, wait},
-};
+use nix::sys::{ptrace, wait};
 
 use super::{DEBUG, assert_converges, await_offset, call, field, number, wait_until};
 use crate::cluster_healing::primaries::named_thread;

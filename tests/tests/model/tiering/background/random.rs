@@ -263,7 +263,7 @@ fn background_work_on_cold_extents_never_stalls_and_survives_crashes() {
         walk_crashes += fixture.walk_crashes;
     }
     assert!(loads > 10 && moved > 100, "{loads} extents were loaded, and {moved} records moved");
-    assert!(walk_crashes > 0 || std::env::var_os("EAGLE_SEED").is_some(), "no crash hit a walk");
+    assert!(walk_crashes > 0 || !eagle_tests::runs_all_seeds(), "no crash hit a walk");
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn the_plain_manifests_are_current() {
     for (file, _) in PLAIN_MANIFESTS {
         let generated = fs::read_to_string(dir.path().join(file)).expect("a manifest");
         let is_current = generated == read_deploy_file(&format!("kubernetes/{file}"));
-        assert!(is_current, "run deploy/kubernetes/generate.sh");
+        assert!(is_current, "run deploy/generate.sh");
     }
 }
 
