@@ -82,7 +82,8 @@ apt_install() {
 }
 
 # What the build links: a C compiler, and hwloc, through which the server asks for the machine's cores and nodes.
-build_packages=(build-essential pkg-config libhwloc-dev libudev-dev)
+# Cargo and the S3 client need the certificates of authorities.
+build_packages=(build-essential ca-certificates pkg-config libhwloc-dev libudev-dev)
 # glommio's build script calls git, and fails without.
 command -v git >/dev/null 2>&1 || build_packages+=(git)
 

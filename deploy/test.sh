@@ -46,6 +46,7 @@ is_selected() { [[ -z $steps || ,$steps, = *,$1,* ]]; }
 
 if [ -n "$all" ]; then export EAGLE_ALL=1; else unset EAGLE_ALL; fi
 if [ -n "$long" ]; then export EAGLE_LONG=${EAGLE_LONG:-1}; else unset EAGLE_LONG; fi
+if [ -n "$all" ] && [ "${#filters[@]}" -eq 0 ]; then export EAGLE_TEST_OPT_LEVEL=1; fi
 unset EAGLE_NODE_BIN
 
 # need ADVICE COMMAND...: ends the script unless the command succeeds.

@@ -387,6 +387,7 @@ fn brief(value: &Option<ModelString>) -> Option<(usize, Option<UnixMs>, StringEn
 }
 
 #[test]
+#[ignore = "slow"]
 fn overwriting_for_ever_takes_bounded_memory() {
     // A 10 MB keyspace is overwritten a hundred times with values of other lengths, on both kinds
     // of log, with background slices too small to keep up on their own. Memory stays within the
@@ -438,6 +439,7 @@ fn overwriting_for_ever_takes_bounded_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deleting_for_ever_takes_bounded_memory() {
     // A persistent log keeps a tombstone for each deleted key, and drops it when the deleted record
     // is gone. Setting and deleting fifty times the memory in use, among keys that stay, does not
@@ -487,6 +489,7 @@ fn small_config(is_memory_only: bool, capacity_max: u64) -> ShardConfig {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keyspace_is_a_map_while_memory_is_plenty() {
     // First a few frequently changed keys, then enough keys to split the index, on both kinds of
     // log.

@@ -1,4 +1,4 @@
-//! The other programs that tests need: reference servers, clients, and checkers of deployment files.
+//! Other programs that tests need: reference servers, clients, and checkers of deployment files.
 //!
 //! `deploy/peers.sh` installs them and exports their paths. A test that needs one is marked
 //! `#[ignore = "needs ..."]`. Each function here panics if its program is missing, so that such a

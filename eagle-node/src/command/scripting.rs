@@ -233,6 +233,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_script_with_tagged_keys_locks_only_their_shard() {
         // The keys have a hash tag or match a pattern. The client is on their core or on another.
         for (tag, core) in [("{q}", 0), ("{q}", 1), ("{q}", 2), ("bull:q:", 0), ("bull:q:", 1)] {

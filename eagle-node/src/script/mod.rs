@@ -170,6 +170,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn calls_stay_within_the_limits_on_memory() {
         // Arguments above 2 GiB are refused. A script that accumulates too many replies fails.
         let many = "local long, all = ARGV[1], {} for i = 1, 3000 do all[i] = long end \

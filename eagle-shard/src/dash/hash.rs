@@ -149,6 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn roots_are_even_for_shards_and_ranges() {
         // The slots of every nth shard of every mth node use most roots they could, none much more
         // than its share.

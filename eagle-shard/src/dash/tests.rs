@@ -129,18 +129,21 @@ fn agrees_with_a_map_on_uniform_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn agrees_with_a_map_in_one_slot() {
     // The same when a single directory takes everything, deep enough to renew the windows of words.
     agrees_with_a_map(one_slot, 400_000, 500_000);
 }
 
 #[test]
+#[ignore = "slow"]
 fn agrees_with_a_map_on_colliding_hashes() {
     // The same when 2000 keys at a time have one hash.
     agrees_with_a_map(colliding, 10_000, 10_000);
 }
 
 #[test]
+#[ignore = "slow"]
 fn equal_hashes_end_in_a_larger_stash() {
     // 10,000 keys with one hash are all inserted and found, with memory proportional to their
     // number.
@@ -159,6 +162,7 @@ fn equal_hashes_end_in_a_larger_stash() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scan_visits_every_stable_element() {
     // A scan visits every key that stays, while bursts of inserts and removals split and merge
     // segments.
@@ -322,6 +326,7 @@ fn a_reserved_table_is_not_rebuilt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_entries_are_spread() {
     // Sparse or dense, no entry is drawn far more often than its share, and an empty index has
     // none.
@@ -418,6 +423,7 @@ fn segments_are_full_before_they_split() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn index_bytes_per_key_are_bounded() {
     // The index takes at most 13.7 bytes per key on average and 17.6 at worst, at sizes spread over
     // a doubling.

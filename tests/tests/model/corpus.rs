@@ -63,6 +63,7 @@ fn dictionary() -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_command_corpus_replays_cleanly() {
     // A node survives every saved input, and random invocations of each command.
     let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz");

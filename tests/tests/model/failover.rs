@@ -117,6 +117,7 @@ fn no_acknowledged_write_dies_with_a_node_whose_records_are_cold() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn group_runs_with_one_seed_are_deterministic() {
     // Otherwise failures could not be reproduced.
     assert_eq!(run(1), run(1));

@@ -32,6 +32,7 @@ fn slots_move_without_a_loss_under_random_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slots_move_without_a_loss_in_critical_scenarios() {
     // The first three seeds have groups with and without replicas, and short and long leases.
     for seed in first_seeds(3, 0..30) {

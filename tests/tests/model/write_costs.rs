@@ -251,6 +251,7 @@ fn number(nth: usize) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_small_change_logs_little_at_any_size() {
     // The limits include the rewrites that merge patches.
     let (mut fixture, mut failures) = (CostFixture::new(), Vec::new());

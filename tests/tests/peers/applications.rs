@@ -46,66 +46,77 @@ mod programs {
     use super::{run, run_with};
 
     #[test]
+    #[ignore = "needs Node.js"]
     fn socket_io_delivers_all_messages() {
         // Two server processes deliver all messages, in order, to each other's clients.
         run("socket_io.js");
     }
 
     #[test]
+    #[ignore = "needs Node.js"]
     fn bullmq_runs_each_job_once() {
         // Each job runs once: immediate, delayed, prioritized, retried, or in a flow.
         run("bullmq.js");
     }
 
     #[test]
+    #[ignore = "needs Node.js"]
     fn bullmq_works_on_one_shard() {
         // The same when its scripts lock only the shard of its keys. Flows need a common tag.
         run_with("bullmq.js", &["--together", "bull:", "--script-keys-share-tag", "yes"]);
     }
 
     #[test]
+    #[ignore = "needs Node.js"]
     fn node_redis_cache_is_invalidated() {
         // The client-side cache answers reads, and never keeps a value that another client changed.
         run("cache.js");
     }
 
     #[test]
+    #[ignore = "needs Node.js"]
     fn redlock_grants_exclusive_locks() {
         // Only one client at a time holds a lock on several resources.
         run("redlock.js");
     }
 
     #[test]
+    #[ignore = "needs Node.js"]
     fn ioredis_transactions_lose_nothing() {
         // Clients move money between accounts under WATCH and MULTI, and none is lost.
         run("transactions.js");
     }
 
     #[test]
+    #[ignore = "needs Python"]
     fn celery_tasks_return_their_results() {
         // Tasks, retries, a countdown and a chord give their results. Each task is an event.
         run("celery_tasks.py");
     }
 
     #[test]
+    #[ignore = "needs Python"]
     fn rq_runs_each_job() {
         // Each job runs: immediate, delayed, dependent or retried.
         run("rq_jobs.py");
     }
 
     #[test]
+    #[ignore = "needs Python"]
     fn redis_py_cache_is_invalidated() {
         // The client-side cache answers reads, and never keeps a value that another client changed.
         run("cache.py");
     }
 
     #[test]
+    #[ignore = "needs Python"]
     fn redis_py_lock_is_exclusive() {
         // Only one client at a time holds a lock.
         run("lock.py");
     }
 
     #[test]
+    #[ignore = "needs Python"]
     fn a_rate_limiter_script_is_exact() {
         // A script admits exactly as many requests as its sliding window allows, across all
         // clients.

@@ -221,6 +221,7 @@ fn text(words: &[Vec<u8>]) -> String {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn blocked_clients_are_served_as_by_redis() {
     // Six clients repeatedly block on keys of all types while others run commands, transactions and
     // scripts. At each step the same clients must get the same replies.

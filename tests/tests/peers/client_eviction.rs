@@ -90,6 +90,7 @@ fn run_scenario(process: &ServerProcess) -> Vec<(Vec<bool>, String)> {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn the_largest_clients_are_evicted_first() {
     // Clients have incomplete arguments of 16, 4, 1 and 1 MB, and one with NO-EVICT has 8 MB. The
     // largest is evicted first, then the next, then all but the protected one, although it alone

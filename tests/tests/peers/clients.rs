@@ -26,6 +26,7 @@ fn run(command: &mut Command) -> String {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn redis_py_works_unmodified() {
     // Strings, keys, pipelines, errors and the server's own commands, on RESP2 and RESP3.
     for node in nodes() {
@@ -34,6 +35,7 @@ fn redis_py_works_unmodified() {
 }
 
 #[test]
+#[ignore = "needs Node.js"]
 fn ioredis_works_without_changes() {
     // The same, with scan streams and automatic pipelines.
     for node in nodes() {
@@ -84,6 +86,7 @@ fn the_redis_crate_works_unmodified() -> redis::RedisResult<()> {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_cli_works_unmodified() {
     // Covers plain mode, stdin as the last argument, scanning and key statistics.
     for node in nodes() {
@@ -135,6 +138,7 @@ fn redis_cli_works_unmodified() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_cli_continuous_modes_work() {
     // Covers the continuous modes: statistics, latency history and MONITOR.
     for node in nodes() {
@@ -200,6 +204,7 @@ impl Drop for RunningCli {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn redis_cli_shows_hints() {
     // In a terminal, it hints the missing arguments, using the server's command docs.
     for node in nodes() {
@@ -227,6 +232,7 @@ fn rates(csv: &str) -> Vec<(String, f64)> {
 }
 
 #[test]
+#[ignore = "needs redis-benchmark"]
 fn redis_benchmark_runs_all_tests() {
     // Every listed test completes, with and without pipelining, and prints nothing to stderr.
     let requests = if eagle_tests::is_long() { "20000" } else { "2400" };

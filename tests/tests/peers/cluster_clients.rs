@@ -20,6 +20,7 @@ use eagle_tests::{
 };
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_cli_creates_and_changes_a_cluster() {
     // The keys stay available through create, reshard, add-node, fix, check and del-node. They are
     // in the lowest slots, which redis-cli migrates first.
@@ -112,6 +113,7 @@ fn a_node_rejoins_its_cluster_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn clients_use_a_cluster() {
     // redis-py, ioredis and redis-benchmark discover the slots, also with one port per shard.
     for shard_ports in [false, true] {
@@ -163,6 +165,7 @@ fn appenders() -> Vec<Command> {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn client_libraries_are_redirected_once_by_an_atomic_migration() {
     // redis-py, ioredis and node-redis append to a list while its slot migrates, and check each
     // length. The nodes count exactly one error reply, a MOVED. There is no third node, because it
@@ -210,6 +213,7 @@ fn client_libraries_are_redirected_once_by_an_atomic_migration() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn no_write_is_lost_while_slots_move() {
     // Slots migrate back and forth, key by key, while clients write and delete. Each key has one
     // writer, which always knows its value. It goes on until a client has got an ASK.

@@ -23,6 +23,7 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_cli_makes_replicas_and_clients_read_from_them() {
     // create, add-node, rebalance, check and del-node. redis-py and ioredis find the replicas by
     // themselves, and read there.
@@ -90,6 +91,7 @@ fn a_replica_resumes_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn documents_and_filters_move_while_they_change() {
     // Randomly changes JSON documents and Bloom filters while their slots migrate between three
     // primaries with a replica each. Every reply, and the final data on primaries and replicas,

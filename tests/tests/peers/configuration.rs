@@ -67,6 +67,7 @@ fn connected(process: &ServerProcess) -> RawClient {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn every_directive_of_redis_and_valkey_is_known() {
     // Their files and tools must not fail on a name, and patterns must match the same directives.
     let node = ServerProcess::eagledb(&["--shards", "1"]);
@@ -89,6 +90,7 @@ fn every_directive_of_redis_and_valkey_is_known() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn defaults_are_those_of_redis() {
     // Covers all directives of Redis 7.0 except the listed ones, and checks that the list is not
     // stale.
@@ -109,6 +111,7 @@ fn defaults_are_those_of_redis() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn invalid_values_get_the_errors_of_redis() {
     // Sets each directive of Redis 7.0 to mostly invalid values. Both servers accept it, or return
     // the same error.
@@ -228,6 +231,7 @@ fn the_environment_is_a_source() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_file_is_rewritten_to_the_lines_that_redis_writes() {
     // With the same file and changes, existing lines keep their position and spelling. Added lines
     // match, apart from their order and server-specific directives.
@@ -291,6 +295,7 @@ fn a_file_is_rewritten_to_the_lines_that_redis_writes() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn repeated_and_empty_directives_behave_as_in_redis() {
     // The same file gives the same value, also after a rewrite.
     let dir = tempfile::tempdir().expect("a directory");

@@ -49,6 +49,7 @@ fn read_line(line: &str) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn the_shipped_file_of_redis_starts_with_its_modules() {
     // It is included as by redis-full.conf. Each example in its comments is accepted too, unless it
     // asks for a protection that is refused.
@@ -84,6 +85,7 @@ fn the_shipped_file_of_redis_starts_with_its_modules() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_file_with_every_directive_of_a_peer_gives_the_same_values() {
     // The peer writes all its directives, including hidden ones.
     for binary in peers() {
@@ -103,6 +105,7 @@ fn a_file_with_every_directive_of_a_peer_gives_the_same_values() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn every_keyword_and_bound_of_a_peer_is_accepted() {
     // The peer's error for an invalid value lists them.
     for binary in peers() {
@@ -132,6 +135,7 @@ fn every_keyword_and_bound_of_a_peer_is_accepted() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn rules_for_all_commands_and_categories_of_a_peer_load_and_are_saved() {
     // The file has a comment and CRLF. The rules are listed as the peer lists them, also after they
     // were saved to the ACL file or to the configuration file and read again.
@@ -172,6 +176,7 @@ fn rules_for_all_commands_and_categories_of_a_peer_load_and_are_saved() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn common_command_lines_give_the_values_of_redis() {
     // `|` separates the arguments. Compared are the directives that the flags name.
     let binary = oracles::redis8();
@@ -217,6 +222,7 @@ fn a_password_that_users_override_is_reported() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn stream_and_slow_log_directives_act_as_in_redis() {
     // New streams get the configured limits, and older ones keep theirs.
     let redis = ServerProcess::redis8();

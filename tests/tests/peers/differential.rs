@@ -379,12 +379,14 @@ fn run(binary: &Path, label: &str, version: &str) {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn replies_are_those_of_redis_7_0() {
     // Commands that Redis 7.0 has, against Debian's redis-server.
     run(&oracles::redis7(), "redis 7.0", "7.1");
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn replies_are_those_of_redis_8_8() {
     // Everything that is newer than Redis 7.0.
     let redis = oracles::redis8();
@@ -392,6 +394,7 @@ fn replies_are_those_of_redis_8_8() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn replies_with_cold_records_are_those_of_redis() {
     // Each command waits for its records, and no core for the disk.
     let (binary, version) = (oracles::redis8(), "8.9");

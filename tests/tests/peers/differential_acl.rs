@@ -250,6 +250,7 @@ fn run(oracle: AclOracle, theirs: &ServerProcess, label: &str) {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn acl_replies_match_redis_8_8() {
     // Every reply, and how users are described.
     let redis = ServerProcess::redis8();
@@ -257,6 +258,7 @@ fn acl_replies_match_redis_8_8() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn permissions_match_redis_7_0() {
     // Only permissions and rule errors.
     run(AclOracle::Redis70, &ServerProcess::redis(), "redis 7.0");

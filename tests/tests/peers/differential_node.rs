@@ -709,12 +709,14 @@ fn run(theirs: &ServerProcess, label: &str, is_new: bool) {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn clients_and_configuration_are_those_of_redis_7_0() {
     // What Redis 7.0 knows, against Debian's redis-server.
     run(&ServerProcess::redis(), "redis 7.0", false);
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn clients_and_configuration_are_those_of_valkey() {
     // With what Redis 7.2 added, and the filters and directives that only Valkey has.
     let valkey = ServerProcess::valkey();

@@ -55,6 +55,7 @@ impl ScriptGrammar {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn generated_scripts_get_the_replies_of_redis() {
     // The seeds alternate between the protocols. Errors are compared too, but most scripts succeed.
     let redis = ServerProcess::redis8();

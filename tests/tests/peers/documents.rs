@@ -16,6 +16,7 @@ use tempfile::TempDir;
 const CHANGES: usize = 60;
 
 #[test]
+#[ignore = "needs Python"]
 fn the_json_client_of_redis_py_works_unchanged() {
     // Each of its calls, with both protocols, on one shard and on two.
     for shards in ["1", "2"] {
@@ -27,6 +28,7 @@ fn the_json_client_of_redis_py_works_unchanged() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn redis_py_uses_sketches() {
     // The script also checks the accuracy of estimates, and that `RESTORE` keeps all state.
     let mut command = oracles::client_script("sketches.py");
@@ -36,6 +38,7 @@ fn redis_py_uses_sketches() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn redis_py_uses_time_series() {
     // The client parses the replies of both protocols.
     let mut command = oracles::client_script("time_series.py");
@@ -45,6 +48,7 @@ fn redis_py_uses_time_series() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn redis_py_uses_arrays() {
     // Each command, with both protocols.
     let mut command = oracles::client_script("arrays.py");
@@ -54,6 +58,7 @@ fn redis_py_uses_arrays() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn documents_survive_a_killed_server() {
     // An application updates documents while the server is killed. Every acknowledged change
     // survives, and the last one is atomic, even across two keys.
@@ -85,6 +90,7 @@ fn documents_survive_a_killed_server() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn redis_py_uses_vector_sets() {
     // Each command that it has, with both protocols.
     let mut command = oracles::client_script("vector_sets.py");

@@ -175,9 +175,11 @@ fn a_replica_keeps_deleted_entries_pending_as_its_primary_does() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn other_servers_replicate_while_clients_write() {
     // They attach during the writes, and all end up with the same data. A broken link resumes
     // without another full sync.
+    let binaries = replica_binaries();
     let primary = eagledb(&["--repl-backlog-size", "256mb"]);
     let mut conn = RawClient::connect(primary.address());
     send_command(&mut conn, "XGROUP CREATE stream readers $ MKSTREAM");
@@ -198,7 +200,7 @@ fn other_servers_replicate_while_clients_write() {
             });
         }
         let replicas: Vec<ServerProcess> =
-            replica_binaries().iter().map(|binary| start_replica(binary, &primary)).collect();
+            binaries.iter().map(|binary| start_replica(binary, &primary)).collect();
         for replica in &replicas {
             let mut conn = RawClient::connect(replica.address());
             wait_until("the link is up", || field(&mut conn, "master_link_status") == "up");
@@ -229,6 +231,7 @@ fn set_fields(conn: &mut RawClient, key: &str) {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn field_expiries_sync_only_to_servers_that_support_them() {
     // Other servers are rejected before they flush their data. They get a full sync once no such
     // field is left, for whatever reason.
@@ -262,6 +265,7 @@ fn field_expiries_sync_only_to_servers_that_support_them() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn servers_that_do_not_know_fields_that_expire_lose_no_transaction() {
     // Redis 7.0 gets everything but the expiry time, and deletes the field when it expires on the
     // primary.
@@ -313,6 +317,7 @@ fn servers_that_do_not_know_fields_that_expire_lose_no_transaction() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn pops_of_blocked_clients_are_propagated() {
     // The element may be pushed by a command, a transaction or a script, on any core.
     let script = "redis.call('RPUSH', KEYS[1], 'one', 'two')";
@@ -398,6 +403,7 @@ fn a_replica_that_never_reads_is_closed() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_cli_takes_a_snapshot() {
     // redis-server loads the file.
     let primary = eagledb(&[]);
@@ -430,6 +436,7 @@ fn redis_cli_takes_a_snapshot() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_live_migration_to_redis_loses_no_acknowledged_write() {
     // Clients increment counters. Writes are paused, Redis catches up and takes over, and the
     // clients continue there.
@@ -478,6 +485,7 @@ fn a_live_migration_to_redis_loses_no_acknowledged_write() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn clients_see_the_attached_replicas() {
     // Covers ROLE, INFO, CLIENT LIST and min-replicas-to-write.
     let primary = eagledb(&["--min-replicas-to-write", "1"]);
@@ -510,6 +518,7 @@ fn clients_see_the_attached_replicas() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn clients_wait_for_replicas() {
     // WAIT returns the number of replicas that have the client's writes, on any shard. A stopped
     // replica does not count, and blocks no other client.
@@ -583,6 +592,7 @@ fn wait_asks_replicas_for_their_offset() {
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn clients_wait_for_the_logs_of_replicas() {
     // WAITAOF counts a replica once it has synced the writes: an EagleDB with pools, or a Valkey
     // with an AOF. A replica without persistence never counts.

@@ -48,6 +48,7 @@ fn descriptions(server: &ServerProcess) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn no_description_equals_one_of_redis_or_valkey() {
     // Covers summaries, complexities, history, deprecations, notes on keys and lines of HELP.
     let ours = descriptions(&start_node());
@@ -60,6 +61,7 @@ fn no_description_equals_one_of_redis_or_valkey() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn help_shows_the_same_syntax_as_redis() {
     // These commands have exactly the subcommands of Redis 7.0.
     let servers = [start_node(), ServerProcess::redis()];
@@ -76,6 +78,7 @@ fn help_shows_the_same_syntax_as_redis() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn command_docs_has_the_same_structure_as_in_redis() {
     // The reply for GET differs only in the value of its first field, the summary.
     let redis = ServerProcess::redis8();

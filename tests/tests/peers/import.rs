@@ -156,6 +156,7 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn snapshots_and_logs_of_real_servers_are_loaded_whole() {
     // An empty node imports the files of each server from its directory. A restart does not import
     // them again.
@@ -204,6 +205,7 @@ fn snapshots_and_logs_of_real_servers_are_loaded_whole() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_corrupt_snapshot_is_rejected_with_its_offset() {
     // The node refuses to start and reports the offset. It loads an intact replacement.
     let other = ServerProcess::redis();
@@ -233,6 +235,7 @@ fn a_corrupt_snapshot_is_rejected_with_its_offset() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn an_interrupted_import_starts_over() {
     // The node is killed at various points. It serves nothing until the import is complete.
     let other = ServerProcess::redis();
@@ -283,6 +286,7 @@ fn wait_until(what: &str, node: &ServerProcess, mut condition: impl FnMut() -> b
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_server_is_replicated_and_replaced_without_a_lost_write() {
     // Clients write throughout, and the link breaks once. In the end both have the same data, and
     // EagleDB accepts writes.
@@ -342,6 +346,7 @@ fn a_server_is_replicated_and_replaced_without_a_lost_write() {
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn fields_that_expire_come_with_their_times() {
     // From Valkey 9 and Redis 8, by full sync, by the replication stream and by DUMP.
     for binary in [oracles::valkey9(), oracles::redis8()] {
@@ -388,6 +393,7 @@ fn fields_that_expire_come_with_their_times() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn keys_migrate_both_ways() {
     // From EagleDB to Redis and back. Missing keys are reported, and existing ones are only
     // overwritten with REPLACE.

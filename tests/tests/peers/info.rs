@@ -74,6 +74,7 @@ fn warmed_up(process: &ServerProcess) -> RawClient {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn all_fields_of_redis_are_there_in_its_order() {
     // Every field of Redis 7.0 is in the same section, in the same relative order.
     let (node, redis) = (ServerProcess::eagledb(&["--shards", "2"]), ServerProcess::redis());
@@ -94,6 +95,7 @@ fn all_fields_of_redis_are_there_in_its_order() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn fields_of_redis_8_are_present_or_listed() {
     // The missing fields concern Redis' own threads and allocator, or are newer than the version
     // that we report.
@@ -184,6 +186,7 @@ const FAILING_SCRIPTS: [&str; 20] = [
 ];
 
 #[test]
+#[ignore = "needs Redis"]
 fn errors_of_scripts_are_counted_as_in_redis() {
     // After each script, the error counts and the rejected and failed calls match. Also covers
     // transactions and read-only scripts.

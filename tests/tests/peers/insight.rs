@@ -174,6 +174,7 @@ fn bulk(value: &RespValue) -> String {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn insight_requests_get_replies_shaped_like_redis() {
     // Compares one and two shards with redis-server 7.0: types, lengths, exact errors, and values
     // that come from the data.
@@ -255,6 +256,7 @@ fn read_monitor(conn: &mut RawClient, count: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn the_insight_profiler_sees_what_redis_shows() {
     // MONITOR shows the same lines whichever shard has the key, and no admin commands, rejected
     // commands or passwords.

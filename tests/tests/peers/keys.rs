@@ -33,6 +33,7 @@ fn is_comparison(word: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn keys_of_random_commands_are_those_that_redis_finds() {
     // Covers valid and corrupted commands. If both servers return an error, its text is not
     // compared.

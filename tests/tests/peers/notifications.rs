@@ -90,6 +90,7 @@ impl EventProbe {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn notifications_are_those_of_redis() {
     // The same requests must give the same events in the same order. The fence only works if no
     // event overtakes an earlier one from another core.
@@ -248,6 +249,7 @@ const NOT_COMPARED: [&str; 4] = [
 ];
 
 #[test]
+#[ignore = "needs Redis"]
 fn random_commands_emit_the_events_of_redis() {
     // Every command of Redis 7.0 with random arguments, on keys of all types. The clock runs, for
     // the timeouts of blocking commands. Generated expiries are far from now.
@@ -475,6 +477,7 @@ fn client_caches_are_eventually_invalidated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_changed_key_is_reported() {
     // Runs random commands on one shard. Every key whose value or expiry changed must be reported,
     // and new keys must be reported as new.

@@ -115,6 +115,7 @@ fn transfer_all(from: &ServerProcess, to: &ServerProcess) {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn dump_payloads_restore_in_both_directions() {
     // With Redis 7.0, and with newer servers, which pack sets too.
     let ours = ServerProcess::eagledb(&["--shards", "2", "--enable-debug-command", "yes"]);

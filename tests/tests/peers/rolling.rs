@@ -8,6 +8,7 @@ use std::{
 use eagle_tests::{cluster::TestCluster, oracles, wait::wait_until};
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_rolling_restart_loses_no_write() {
     // No acknowledged write is lost. A command fails only while the node of its key is down.
     let mut cluster = TestCluster::start(3, &["--shards", "2"]);

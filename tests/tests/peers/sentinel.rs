@@ -171,6 +171,7 @@ impl Drop for SentinelClient {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn sentinels_fail_over_to_a_replica() {
     // The primary is killed, suspended and restarted while redis-py and ioredis write. Its replicas
     // continue without a full sync, and all end up with the same data.

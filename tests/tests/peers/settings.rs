@@ -70,6 +70,7 @@ fn is_serving(port: u16) -> bool {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn ports_and_addresses_change_while_serving() {
     // Tries a used port, foreign addresses, an invalid name and too many addresses, then another
     // port, no port, all addresses and none. Replies and open ports match Redis, a multi-pair SET
@@ -159,6 +160,7 @@ fn every_core_accepts_on_a_new_port() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn the_working_directory_changes_while_serving() {
     // CONFIG GET and the kernel agree. An invalid directory, or another invalid pair in the same
     // command, changes nothing.
@@ -225,6 +227,7 @@ fn is_kept_alive(client: &RawClient) -> bool {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn keepalive_applies_to_new_connections() {
     // Off, on, and above the Linux maximum. A change applies only to new connections.
     for mut server in ConfiguredServer::all().into_iter().skip(1) {
@@ -247,6 +250,7 @@ $restrict true 2>/dev/null || restrict=
 exec $restrict "$@""#;
 
 #[test]
+#[ignore = "needs Redis"]
 fn more_clients_than_files_are_refused() {
     // The error matches Redis and suggests a number that works. The rejected command changes
     // nothing.

@@ -134,6 +134,7 @@ fn fill(conn: &mut RawClient) {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn other_servers_load_all_types() {
     // From nodes with and without a pool: the digest of all keys is the same, and so are expiries
     // and consumers.
@@ -176,6 +177,7 @@ fn other_servers_load_all_types() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_snapshot_preserves_stream_idempotency_state() {
     // Another node loads a short and a long stream, and still deduplicates a resent entry. Redis
     // can read the file too.
@@ -250,11 +252,14 @@ fn deleted_entries_stay_pending_in_a_snapshot() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_snapshot_under_load_is_point_in_time() {
     // Clients increment pairs of keys on different shards, each pair in a transaction, and grow
     // large values. In the snapshot each pair is equal, at least what was acknowledged before
     // BGSAVE, and at most what was sent before its reply.
     const PAIRS: usize = 6;
+    // A later panic would wait for the clients for ever.
+    oracles::redis7();
     for pool in ["file", "none"] {
         let node = ServerProcess::eagledb(&[
             "--pool",
@@ -334,6 +339,7 @@ fn a_snapshot_under_load_is_point_in_time() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_crash_leaves_a_whole_snapshot() {
     // The node is killed at various points of the next snapshot. The file is the old or the new
     // one, and always loads.
@@ -404,6 +410,7 @@ fn a_full_disk_fails_the_snapshot_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn snapshots_are_taken_as_configured() {
     // Covers save points, an interval and SHUTDOWN, and keeps the configured number of old
     // snapshots.
@@ -450,6 +457,7 @@ fn snapshots_are_taken_as_configured() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_of_many_blocks_is_loaded_whole() {
     // Several threads read its blocks. A changed byte in any of them is detected, and the error
     // names the offset.

@@ -155,6 +155,7 @@ fn a_node_whose_records_are_cold_answers_the_same() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
+#[ignore = "needs Redis"]
 fn a_real_redis_answers_the_same() {
     // Debian's redis-server is the oracle, unless a transcript names another.
     check_or_bless(&oracles::redis7(), OracleServer::Redis7);
@@ -162,6 +163,7 @@ fn a_real_redis_answers_the_same() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
+#[ignore = "needs Redis"]
 fn redis_8_answers_the_same() {
     // Features newer than Redis 7.0.
     check_or_bless(&oracles::redis8(), OracleServer::Redis8);
@@ -169,6 +171,7 @@ fn redis_8_answers_the_same() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
+#[ignore = "needs Valkey"]
 fn valkey_answers_the_same() {
     // Features that only Valkey has.
     check_or_bless(&oracles::valkey9(), OracleServer::Valkey);

@@ -162,6 +162,7 @@ impl CacheCase {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cache_holds_as_many_keys_after_any_round_and_refuses_none() {
     // Each round writes more new keys than fit, and a mixed workload follows. Nothing is rejected,
     // and a flush releases all memory.
@@ -204,6 +205,7 @@ fn a_cache_holds_as_many_keys_after_any_round_and_refuses_none() {
 const SET_BY_SCRIPT: &[u8] = b"return redis.call('SET', KEYS[1], ARGV[1])";
 
 #[test]
+#[ignore = "slow"]
 fn a_full_pool_is_no_reason_to_refuse() {
     // The pool fills long before memory does. Every write succeeds: single and cross-shard
     // commands, transactions, scripts, and values larger than an extent.

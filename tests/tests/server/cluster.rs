@@ -303,6 +303,7 @@ fn a_node_leaves_and_another_is_made_leader() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn nodes_without_a_majority_recover_with_their_keys_and_slots() {
     // One of three nodes is lost. Recovery of another is rejected while the third runs. Once both
     // have recovered, they meet again and take over the lost node's slots.

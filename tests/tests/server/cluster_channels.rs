@@ -35,6 +35,7 @@ fn message(conn: &mut RawClient) -> String {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_message_reaches_the_clients_of_all_nodes() {
     // Clients of all nodes publish concurrently. Each subscriber gets all messages, in order per
     // publisher. The replies count the subscribers on the publisher's node.
@@ -76,6 +77,7 @@ fn a_message_reaches_the_clients_of_all_nodes() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_node_that_does_not_read_holds_up_nobody() {
     // One node is suspended while more is published than its link may buffer. The others receive
     // everything, and the suspended node recovers when it resumes.
@@ -138,6 +140,7 @@ fn a_node_that_was_reset_publishes_under_its_new_id() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_shard_channel_moves_with_its_slot() {
     // The old owner unsubscribes its clients, which then subscribe at the new owner.
     let cluster = TestCluster::start(3, &SETTINGS);

@@ -307,6 +307,7 @@ fn a_sole_voter_serves_without_the_other_node_after_a_takeover() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ordinary_restarts_of_all_nodes_need_no_operator() {
     // Also twice without a write in between, and without pools.
     for (pool, kept) in [("file", KEYS), ("none", 0)] {
@@ -403,6 +404,7 @@ fn an_empty_node_does_not_replace_the_last_node_in_sync() {
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn del_node_removes_a_lost_node() {
     // Only valkey-cli looks for a node that it cannot connect to.
     let server = oracles::valkey9();

@@ -79,6 +79,7 @@ fn functions_outlive_a_crash() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn libraries_cross_between_servers() {
     // By FUNCTION DUMP and RESTORE, both ways.
     let (node, redis) = (ServerProcess::eagledb(&["--shards", "2"]), ServerProcess::redis());

@@ -202,6 +202,7 @@ fn cjson_and_cmsgpack_check_their_input() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn encoders_obey_the_memory_limit() {
     // Each result would be 2,000 MiB, built from one string of 1 MiB.
     for call in [

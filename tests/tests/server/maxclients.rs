@@ -68,6 +68,7 @@ fn a_full_group_fails_over_and_gets_its_replicas_back() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn slots_migrate_between_full_nodes() {
     // The key `b` is in slot 3300, and the function has to follow it.
     let cluster = TestCluster::start(3, &["--shards", "1"]);

@@ -175,6 +175,7 @@ fn slot_counts(cluster: &TestCluster) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn new_nodes_take_their_shares_by_themselves() {
     // Two nodes start at the same time, and take their shares one after the other.
     let mut cluster = TestCluster::start(3, &["--pool", "none", "--shards", "2"]);
@@ -204,6 +205,7 @@ fn run_cluster_tool(cluster: &TestCluster, args: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_cluster_tool_rebalances_and_drains() {
     // Rebalancing by memory gives each node about the same number of slots if there is little data.
     let cluster = TestCluster::start(3, &["--pool", "none", "--shards", "1"]);
@@ -236,6 +238,7 @@ fn deletions(cluster: &TestCluster) -> Vec<RawClient> {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn clients_are_redirected_once_per_migration() {
     // Values of all types migrate back and forth while clients write. There is no other error, and
     // no key is left behind or visible too early. Removing migrated keys emits no deletion events.
@@ -404,6 +407,7 @@ fn kill_during_migration(cluster: &mut TestCluster, rng: &mut fastrand::Rng, vic
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_write_is_lost_or_doubled_when_a_node_dies_while_slots_move() {
     // Source, target and their replicas, each once at a random step.
     let mut rng = fastrand::Rng::with_seed(fault_seed(1));

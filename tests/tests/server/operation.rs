@@ -164,6 +164,7 @@ fn a_second_server_does_not_take_a_live_unix_socket() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn the_oom_score_is_adjusted_as_in_redis() {
     // At startup and at run time, relative and absolute, and back.
     let start = ["--oom-score-adj", "yes", "--oom-score-adj-values", "50", "100", "200"];

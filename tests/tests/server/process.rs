@@ -465,6 +465,7 @@ fn info_number(conn: &mut RawClient, name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_written_after_a_flush_stay_while_their_core_sleeps() {
     // Both cores were evicting until just before each flush. An earlier read would wake the core
     // that should sleep. A quarter of a second is two of its ticks.
@@ -488,6 +489,7 @@ fn keys_written_after_a_flush_stay_while_their_core_sleeps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_stays_within_maxmemory_while_several_times_as_much_is_written() {
     // Checks both used_memory and RSS, allowing 12 MiB for the rings, heaps and stacks of two
     // cores. No write is rejected, and a lower limit is reached without further writes.

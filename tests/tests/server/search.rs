@@ -140,6 +140,7 @@ fn wait_for_count(conn: &mut RawClient, query: &[&str], count: i64) {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_search_in_a_cluster_finds_all_documents() {
     // Each node returns the same scores as a standalone node. A node that joins later gets the
     // index too. If a node does not respond, the search fails.

@@ -196,6 +196,7 @@ fn definitions_of_earlier_releases_open() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_cluster_takes_a_long_filter_and_refuses_what_no_frame_holds() {
     // All nodes index with the filter, including one that replays it from its log.
     let mut cluster = TestCluster::start(3, &["--shards", "1", "--pool", "none"]);

@@ -294,6 +294,7 @@ fn a_changed_definition_and_a_full_sync_outdate_the_file() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_cluster_node_loads_its_saved_indexes() {
     // Its definitions come from the topology. The key belongs to the first node.
     let mut cluster = TestCluster::start(3, &[&OPTIONS[..], &["--shards", "1"]].concat());

@@ -69,6 +69,7 @@ fn keys_in(snapshot: &Path, keys: &str) -> RespValue {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn shutdown_aborts_a_running_snapshot() {
     // Its partial file is removed, and the previous snapshot stays. That file is a pipe, so the
     // snapshot advances only as far as the test reads.
@@ -90,6 +91,7 @@ fn shutdown_aborts_a_running_snapshot() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_final_snapshot_replaces_the_running_one() {
     // It includes all later writes. It is taken on SHUTDOWN SAVE, and on a signal if save points
     // are set.
@@ -107,6 +109,7 @@ fn a_final_snapshot_replaces_the_running_one() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn without_a_pool_the_last_snapshot_has_all_that_was_acknowledged() {
     // Clients increment counters while it is written. Further shutdown requests do not interrupt
     // it, and the next start loads it.
@@ -187,6 +190,7 @@ fn await_write_pause(conn: &mut RawClient) {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn shutdown_waits_for_lagging_replicas() {
     // Reads continue and writes wait. The shutdown can be aborted. Once the replica has caught up
     // the node exits, without acknowledging the paused writes.
@@ -232,6 +236,7 @@ fn shutdown_waits_for_lagging_replicas() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn shutdown_waits_for_replicas_only_until_the_timeout() {
     // SHUTDOWN NOW does not wait at all.
     for (request, timeout_s) in [("SHUTDOWN", "1"), ("SHUTDOWN NOW", "600")] {

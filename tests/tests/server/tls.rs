@@ -324,6 +324,7 @@ fn run(command: &mut Command) -> String {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn clients_of_applications_use_tls_and_users() {
     // redis-cli, redis-py and ioredis connect with a certificate as restricted users.
     let authority = TestAuthority::new();
@@ -393,6 +394,7 @@ fn text(conn: &mut RawClient, line: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn servers_replicate_over_tls() {
     // Redis replicates EagleDB, EagleDB replicates Redis, and EagleDB replicates EagleDB. A large
     // value passes in the full sync and in the stream. A broken link reconnects, and keys migrate.
@@ -442,6 +444,7 @@ fn self_sign(authority: &TestAuthority, name: &str, last_year: i32) -> String {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_certificate_that_is_its_own_authority_is_trusted() {
     // It is trusted by replicas and primaries, and from clients, if it is in the CA file. An
     // expired or unlisted one is not.

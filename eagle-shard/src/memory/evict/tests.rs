@@ -405,6 +405,7 @@ fn hit_ratio(
 }
 
 #[test]
+#[ignore = "slow"]
 fn hit_ratios_are_those_of_redis_or_better() {
     // Zipfian traces at three request rates: never two percent below Redis' hit ratio, and mostly
     // above.

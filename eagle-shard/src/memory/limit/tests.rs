@@ -85,6 +85,7 @@ const ORDERS: [EvictionOrder; 4] =
     [EvictionOrder::Lru, EvictionOrder::Lfu, EvictionOrder::Random, EvictionOrder::Ttl];
 
 #[test]
+#[ignore = "slow"]
 fn only_keys_evicted_by_the_policy_are_lost() {
     // Random writes of ten times the limit. Every missing key is counted as evicted, and under a
     // volatile policy had an expiry. All others have their last value.
@@ -256,6 +257,7 @@ fn large_value_evicts_until_it_fits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn removed_keys_free_their_memory() {
     // Over several rounds, many times more keys than fit are expired, deleted or evicted. Each
     // round finds as much space as the first, and almost no memory is used at the end.

@@ -204,6 +204,7 @@ fn compare(in_place: bool, seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn snapshot_equals_the_state_at_the_cut() {
     // Values of all types are changed, moved, flushed and swapped while the index is written, with
     // and without a pool.
@@ -287,6 +288,7 @@ fn aborted_snapshot_leaks_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_pinned_by_a_snapshot_are_not_compacted() {
     // Their space is not free before the snapshot ends, so copies would only take more memory.
     for in_place in [true, false] {

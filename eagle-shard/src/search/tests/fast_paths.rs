@@ -215,6 +215,7 @@ fn seeded_rng() -> Rng {
 }
 
 #[test]
+#[ignore = "slow"]
 fn searches_give_the_results_of_a_plain_scan() {
     // Totals, order and all bits of the scores are equal, while documents come, change and go.
     let mut rng = seeded_rng();

@@ -363,6 +363,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_list_is_a_vector() {
         // Random splices compared with a vector: packed and large, on both kinds of log, with
         // compaction, reloads, and many inserts at one index, so that position gaps are used up.

@@ -462,6 +462,7 @@ impl CollectionModelTest {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_collection_is_a_map_while_memory_is_plenty() {
     // First few fields, so that most hashes stay packed; then thousands, in tables that split,
     // merge and are freed in slices. On both kinds of log, with constant compaction.
@@ -482,6 +483,7 @@ fn a_collection_is_a_map_while_memory_is_plenty() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_patched_collection_is_a_map() {
     // Hashes of several KiB that are patched, merged and sometimes made large; both with plenty of
     // memory and with so few extents that records move constantly.
@@ -528,6 +530,7 @@ fn a_patched_collection_is_a_map() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_collection_is_a_map_while_memory_is_short() {
     // Writes succeed or are rejected. Nothing is lost or half done, and deletes free space.
     let seed = seed();
@@ -563,6 +566,7 @@ impl CollectionModelTest {
 }
 
 #[test]
+#[ignore = "slow"]
 fn elements_take_few_bytes() {
     // Hashes of 100 fields (4 + 16 bytes) and of 1000 (5 + 16), built interleaved. Measures live
     // bytes per element, including its share of key and index.

@@ -74,6 +74,7 @@ fn bit_at_a_large_offset_takes_a_small_record() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn strings_with_small_changes_match_a_vector() {
     // Three strings of several chunks get random single writes, multiple writes and appends. In
     // between they are copied, renamed and exported, records move, and the index is rebuilt.

@@ -110,6 +110,7 @@ impl PoolFixture {
 }
 
 #[test]
+#[ignore = "slow"]
 fn list_of_nodes_matches_a_vector_across_restarts() {
     // Queues, stacks, changes in the middle, and items that are too long for a node.
     let mut rng = fastrand::Rng::with_seed(3);
@@ -163,6 +164,7 @@ fn list_of_nodes_matches_a_vector_across_restarts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stream_of_nodes_matches_a_map_across_restarts() {
     // Entries are appended and deleted anywhere, with shared and with own field names.
     let mut rng = fastrand::Rng::with_seed(4);

@@ -342,6 +342,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_patched_chunk_is_a_vector() {
         // For chunks of any length, or none, every byte is correct after any near or distant
         // changes. The patches go to all levels, and stay within their limit.

@@ -41,6 +41,7 @@ fn read_items(shard: &Shard, found: FoundKey) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stream_is_an_ordered_map() {
     // Random changes compared with a map: packed and large, on both kinds of log, with compaction
     // and reloads.
@@ -205,6 +206,7 @@ fn removing_a_consumer_removes_its_pending_entries() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_oldest_pending_entries_are_those_that_a_full_scan_finds() {
     // Random deliveries at any time, acknowledgements, and entries that are deleted and added
     // again.

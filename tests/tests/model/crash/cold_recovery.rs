@@ -50,6 +50,7 @@ fn run_cold(workload: CrashWorkload, seed_count: u64) -> u32 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cold_recovery_keeps_all_values_and_no_orphans() {
     // Heads and patch bases are moved, replaced and deleted, and their extents are reused.
     let workloads = [
@@ -64,6 +65,7 @@ fn a_cold_recovery_keeps_all_values_and_no_orphans() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cold_recovery_keeps_the_order_of_elements() {
     // The numbers of unpacked items come from the checkpoint, and replay maintains them.
     for workload in [CrashWorkload::Ordered, CrashWorkload::Streams, CrashWorkload::Documents] {
@@ -72,6 +74,7 @@ fn a_cold_recovery_keeps_the_order_of_elements() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cold_recovery_keeps_large_strings_and_no_removed_keys() {
     // Flushes and shared tombstones remove keys of the checkpoint, and chunks are stale.
     let removing = [CrashWorkload::FillAndFlush, CrashWorkload::Sessions];

@@ -571,6 +571,7 @@ fn a_shard_recovers_after_hole_punching() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_shard_recovers_without_expired_keys() {
     // Keys expire and are set again. No older value reappears, wherever the records are.
     run_crash_test::<FileStorage>("a file", CrashWorkload::Sessions, (2, 12));
@@ -625,6 +626,7 @@ fn a_shard_recovers_its_sets() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_shard_recovers_sorted_sets_and_lists() {
     // Their order is loaded from the checkpoint, or rebuilt.
     run_crash_test::<FileStorage>("a file", CrashWorkload::Ordered, (2, 12));
@@ -646,6 +648,7 @@ fn a_shard_recovers_merged_groups() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_shard_recovers_json_documents() {
     // Each document matches its state after some command, wherever its patch or nodes were torn.
     run_crash_test::<FileStorage>("a file", CrashWorkload::Documents, (3, 12));
@@ -653,6 +656,7 @@ fn a_shard_recovers_json_documents() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_shard_recovers_large_strings() {
     // Strings of up to 300 KiB, whose chunks span runs or fill an extent, are written fully and
     // partly, patched, folded, overwritten and deleted.

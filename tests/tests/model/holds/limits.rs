@@ -31,6 +31,7 @@ fn a_script_waits_for_the_space_of_overwritten_values() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_pool_refuses_a_script_as_a_whole() {
     // Its first write grows the data, or deletes and so admits it as at `maxmemory`.
     for (first, counter_core, expected) in

@@ -245,6 +245,7 @@ fn pipelines_take_effect_in_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn weaker_settings_fail_the_checks_of_a_strict_order() {
     // So the checks work, and a run is really executed in parallel.
     for order in [PipelineOrder::Shard, PipelineOrder::Runs] {

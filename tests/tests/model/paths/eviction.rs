@@ -69,6 +69,7 @@ impl CacheNode {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_best_victims_of_the_node_go_first() {
     // One shard has a third of the memory: a large hash and a tenant's keys, which are in use. The
     // stale keys of two other shards make room for new ones.
@@ -110,6 +111,7 @@ fn a_large_queue_does_not_make_its_shard_lose_more_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_value_that_moves_to_another_shard_counts_once() {
     // The cache has no room for a second copy. Afterwards its limit holds as before.
     let tags = shard_tags();

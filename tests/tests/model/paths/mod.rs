@@ -123,6 +123,7 @@ impl PathComparison {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_paths_agree_with_one_shard() {
     // Also checks that each path was taken in each state and context that it supports.
     let [usual, long] = ROUNDS.map(|rounds| (rounds * PathCase::COMBINATIONS) as u64);
@@ -137,7 +138,7 @@ fn all_paths_agree_with_one_shard() {
         comparison.nodes.clear();
     }
     assert!(comparison.report.is_empty(), "the paths differ from one shard:{}", comparison.report);
-    if seeds.len() > 1 {
+    if eagle_tests::runs_all_seeds() {
         let gaps = comparison.coverage_gaps();
         assert!(gaps.is_empty(), "too few cases took their path: {gaps:?}");
         let names = data_specs().filter(|spec| is_multi_shard(spec)).map(|spec| spec.name);

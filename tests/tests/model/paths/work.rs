@@ -222,6 +222,7 @@ fn faster_growing(
 }
 
 #[test]
+#[ignore = "slow"]
 fn work_grows_with_elements_and_keys_as_on_one_shard() {
     // Each command runs alone and in `EXEC`. An exception that no longer is one fails the test too.
     let found = faster_growing(SIZES, |node, len| {
@@ -258,6 +259,7 @@ fn each_command_on_several_shards_has_its_work_compared() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_job_costs_the_same_however_many_workers_wait() {
     // They wait on three shards. A transaction adds a job to each queue, and each wakes one worker.
     for (wait, add) in [

@@ -122,7 +122,7 @@ fn test_passes(tree: &Path, planted: &str, test: &DetectingTest, is_long: bool) 
     cargo.env("RUSTC_WORKSPACE_WRAPPER", workspace_root().join("deploy/test-rustc.sh"));
     if test.target.ends_with("--lib") {
         // Optimizing a crate takes far longer than one of its unit tests.
-        cargo.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0");
+        cargo.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0").env_remove("EAGLE_TEST_OPT_LEVEL");
     }
     cargo.args(["--", "--include-ignored", "--exact", test.name]).env("EAGLE_ALL", "1");
     cargo.env("CARGO_TARGET_DIR", target.parent().expect("the target folder"));

@@ -235,6 +235,7 @@ fn overfill(seed: u64, bound: CacheLimit) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cache_at_maxmemory_refuses_no_write() {
     // Commands, transactions and scripts of all sizes, on all shards or on one, beside flushes and
     // snapshots.
@@ -242,6 +243,7 @@ fn a_cache_at_maxmemory_refuses_no_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cache_with_a_full_pool_refuses_no_write() {
     // The same with the pool as the limit, where space is reclaimed only after syncs and epochs.
     first_seeds(2, 0..30).for_each(|seed| overfill(seed, CacheLimit::Pool));

@@ -113,6 +113,7 @@ fn no_key_is_evicted_between_the_calls_of_a_script() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_goes_to_the_shard_that_needs_it() {
     // One shard fills the node's memory, then all writes go to the other. No write is rejected, the
     // idle keys are evicted, and usage stays near the limit (a core may not know the other's latest

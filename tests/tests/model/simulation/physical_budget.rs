@@ -26,6 +26,7 @@ fn is_refusal(reply: &RespValue) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dead_space_stays_within_the_cgroup() {
     // The data takes about two thirds, and buffers a sixth. Nothing is refused or evicted.
     for seed in first_seeds(4, 0..16) {
@@ -60,6 +61,7 @@ fn a_stalled_stream_gets_the_long_wait_near_the_cgroup() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_primary_refuses_data_that_would_fill_the_cgroup() {
     // So do commands on several shards and scripts. The directive and deletes end that.
     for seed in first_seeds(2, 0..16) {

@@ -154,6 +154,7 @@ fn a_failed_read_fails_its_command_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sliced_removal_is_atomic_although_reads_fail() {
     // A damaged element far into its range fails it whole. Once it has begun, it repeats reads.
     const CASES: [[&str; 3]; 6] = [

@@ -187,6 +187,7 @@ fn assert_nothing_is_lost(mode: &str, ports_of: impl Fn(&GroupWithPorts) -> Vec<
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn sentinel_clients_lose_nothing() {
     assert_nothing_is_lost("sentinel", |group| {
         group.nodes.iter().map(|node| node.sentinel.port()).collect()

@@ -58,6 +58,7 @@ fn shape(reply: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn replies_are_those_of_a_real_sentinel() {
     // On a busy machine either side may briefly report a node as down, so they are asked again.
     let redis = oracles::redis8();

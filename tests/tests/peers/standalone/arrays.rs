@@ -80,6 +80,7 @@ fn start_both() -> [ServerProcess; 2] {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn large_arrays_reply_and_dump_as_in_redis() {
     // Pages are split and removed, and rings are resized. The payloads are equal byte for byte.
     let servers = start_both();
@@ -101,6 +102,7 @@ fn large_arrays_reply_and_dump_as_in_redis() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn random_patterns_match_as_in_redis() {
     // Also fuzzes the parser: many of them are invalid.
     let servers = start_both();
@@ -124,6 +126,7 @@ fn random_patterns_match_as_in_redis() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn arrays_replicate_from_and_to_redis() {
     // By a full sync, in which one is too large for a single payload, and then by the stream.
     let mut rng = Rng::with_seed(1);
@@ -165,6 +168,7 @@ fn a_snapshot_has_version_14_only_while_an_array_exists() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn arrays_are_withheld_from_older_servers() {
     // In the stream and in the full sync after it. No module could give them the type.
     for program in [oracles::redis7(), oracles::valkey9()] {

@@ -77,6 +77,7 @@ fn eagledbs_swap_roles_without_a_full_sync() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn redis_and_valkey_hand_over_and_take_back() {
     // EagleDB is the target of their FAILOVER, and they are the target of its own.
     for program in other_programs() {
@@ -218,6 +219,7 @@ fn a_transaction_ends_the_pause_around_a_failover() {
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn sentinel_of_valkey_coordinates_a_failover() {
     // The old primary becomes a replica without a full sync.
     let valkey = oracles::valkey9();

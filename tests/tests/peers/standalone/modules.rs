@@ -15,6 +15,7 @@ use super::{
 };
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_full_sync_is_refused_to_a_replica_that_could_not_load_it() {
     // The replica stays up, keeps its data and gets the reason. It syncs once the key is deleted.
     let cases = [
@@ -40,6 +41,7 @@ fn a_full_sync_is_refused_to_a_replica_that_could_not_load_it() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_replica_is_disconnected_before_a_command_that_it_lacks() {
     // It has everything before that transaction, does not count for WAIT, and later resyncs
     // completely.

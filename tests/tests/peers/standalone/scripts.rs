@@ -51,6 +51,7 @@ fn replies(server: &ServerProcess, silent: u16) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn scripts_are_refused_as_by_redis() {
     // Scripts with flags are rejected before they start, and others at their first write.
     let redis = oracles::redis8();

@@ -48,6 +48,7 @@ fn dump(conn: &mut RawClient, key: &str) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn large_vector_sets_move_in_and_out_in_chunks() {
     // From Redis to a replica, from that to another, and back to Redis by a split snapshot.
     let redis = start_redis();
@@ -121,6 +122,7 @@ fn chunks_are_short_and_end_at_damage() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_chunk_is_replicated_only_to_eagledb() {
     // As at the target of a slot migration. Redis has the other commands, and would skip this one.
     let redis = start_redis();

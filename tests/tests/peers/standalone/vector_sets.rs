@@ -142,6 +142,7 @@ fn start_both() -> [ServerProcess; 2] {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn random_vector_set_commands_reply_as_in_redis() {
     // With both protocols. Some commands have a wrong argument, or are for another set.
     let servers = start_both();
@@ -193,6 +194,7 @@ fn compare_sets(conns: &mut [RawClient; 2], rng: &mut Rng) {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn vector_sets_move_in_by_snapshot_payload_and_stream() {
     // The stream goes on with the sets of the snapshot, so their projections must agree.
     let servers = start_both();
@@ -212,6 +214,7 @@ fn vector_sets_move_in_by_snapshot_payload_and_stream() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn vector_sets_move_out_by_a_split_snapshot() {
     // Redis loads the other keys as a file, and the sets as commands. It refuses their payloads.
     let binary = oracles::redis8();

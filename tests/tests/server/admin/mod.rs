@@ -588,6 +588,7 @@ impl Drop for ChildGuard {
 }
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn promtool_reads_the_metrics() {
     // The format parses. The only lint warnings are about names that others chose (redis_exporter,
     // and eagle_keys_total).
@@ -618,6 +619,7 @@ fn promtool_reads_the_metrics() {
 }
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn prometheus_scrapes_and_answers_the_queries_of_dashboards() {
     // A real Prometheus scrapes every second under traffic, and each query returns a number.
     let data_dir = oracles::installed_path("EAGLE_PROMETHEUS");

@@ -69,6 +69,7 @@ fn element_text<'a>(page: &'a str, id: &str) -> &'a str {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_shows_the_node_in_a_browser() {
     // First idle, then under load: the page refreshes itself and shows the node's current state.
     let browser = oracles::installed_path("EAGLE_CHROMIUM");
@@ -114,6 +115,7 @@ fn the_page_shows_the_node_in_a_browser() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn each_replica_is_listed_once() {
     // The members announce a host name, but connect from an IP address. One replica is no member.
     let browser = oracles::installed_path("EAGLE_CHROMIUM");
@@ -165,6 +167,7 @@ fn enlarge(value: &mut Value) {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn everything_fits_into_its_card() {
     // At laptop and phone widths, with the largest stats, and in a long run also with this node's.
     let browser = oracles::installed_path("EAGLE_CHROMIUM");

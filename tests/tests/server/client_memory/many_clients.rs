@@ -332,18 +332,21 @@ fn check_all(cases: &[MemoryCase], usual: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unread_replies_stay_within_the_limits() {
     // Replies from the client's shard, from another one and from several, and pushed messages.
     check_all(REPLIES, &["GET", "MGET", "ZRANGE", "PUBLISH"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_in_progress_stay_within_the_limits() {
     // They copy values between shards, into Lua, to other threads, and into results and cursors.
     check_all(COPIES, &["SINTERCARD", "EVAL", "FT.SEARCH"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_state_of_clients_stays_within_the_limits() {
     // State that the server retains after a command, or while it is blocked.
     check_all(STATE, &["MULTI", "WATCH"]);

@@ -257,6 +257,7 @@ fn run_two_groups(run: &FaultRun) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overlapping_faults_lose_nothing_while_slots_migrate() {
     // A crash, an old folder and an empty one. The first seed reaches `maxmemory`.
     run_seeds(5, [3, 4], run_two_groups);

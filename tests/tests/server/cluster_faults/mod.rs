@@ -320,6 +320,7 @@ fn run_one_group(run: &FaultRun) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_acknowledged_write_is_lost_with_a_node() {
     // Each seed has each fault once. The first seed evicts from a full pool.
     run_seeds(2, [6, FAULTS.len()], run_one_group);

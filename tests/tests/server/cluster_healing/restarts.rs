@@ -50,6 +50,7 @@ fn restart_each(cluster: &mut TestCluster, acknowledged: &AtomicU64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restart_under_load_needs_no_full_sync() {
     // Covers primaries and replicas, with and without waiting for replicas. The backlog shrinks
     // again afterwards.

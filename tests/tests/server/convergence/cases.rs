@@ -195,6 +195,7 @@ const TRANSFER: [&str; 6] = [
 ];
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_transaction_with_a_field_ttl_is_one_step_on_a_replica() {
     // Also if the replica is far behind, and if the primary splits it for Redis 7.0.
     for has_old_replica in [false, true] {

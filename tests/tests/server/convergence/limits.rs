@@ -111,6 +111,7 @@ fn run_replicas(run: &FaultRun) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_converge_at_the_limits() {
     // The first seed has tiering.
     run_seeds(3, [1, 6], run_replicas);

@@ -238,6 +238,7 @@ fn a_backup_restores_every_command() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn replicas_of_redis_converge_with_its_own_replica() {
     // Redis 8.8 propagates many commands verbatim, and some effects not at all, such as the
     // consumer of an XCLAIM that claims nothing. Its own replica is therefore the reference.

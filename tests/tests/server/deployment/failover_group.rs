@@ -33,6 +33,7 @@ pub(super) fn assert_forms_group(arguments: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs Docker Compose"]
 fn the_compose_file_demands_its_secrets_and_forms_a_group() {
     // Each service has its own volume, and publishes its `primary-port` only on loopback.
     let compose = oracles::docker_compose();

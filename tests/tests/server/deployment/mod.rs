@@ -164,6 +164,7 @@ fn the_shipped_configuration_is_current_and_starts_a_node() {
 }
 
 #[test]
+#[ignore = "needs groff, zsh and fish"]
 fn the_man_page_is_clean_and_shells_take_the_completions() {
     // groff has no warnings, bash completes a value, and zsh and fish parse their scripts.
     let dir = tempfile::tempdir().expect("a directory");
@@ -222,6 +223,7 @@ fn dashboard_and_alerts_use_existing_metrics() {
 }
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn alerts_fire_when_they_should() {
     // promtool replays series for each kind of problem, before and after the alert's delay. Every
     // alert has a test case.
@@ -248,8 +250,10 @@ struct ScriptGuard(std::process::Child);
 
 impl Drop for ScriptGuard {
     fn drop(&mut self) {
-        let ends = Command::new("kill").arg(self.0.id().to_string()).status();
-        let _ = ends.and_then(|_| self.0.wait());
+        if let Ok(None) = self.0.try_wait() {
+            eagle_tests::process::send_signal(self.0.id(), "TERM");
+            let _ = self.0.wait();
+        }
     }
 }
 
@@ -285,6 +289,7 @@ fn the_script_serves_a_cluster_with_replicas() {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn the_unit_is_sound_and_its_sandbox_tight() {
     // systemd-analyze finds nothing wrong with it, and an exposure of at most 2.0 of 10.
     let dir = tempfile::tempdir().expect("a directory");
@@ -309,6 +314,7 @@ fn the_unit_is_sound_and_its_sandbox_tight() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn profiles_allow_every_system_call_of_a_node() {
     // Under strace, a node loads, serves, commits, scrubs, checkpoints and shuts down. All its
     // system calls are in the container's profile.

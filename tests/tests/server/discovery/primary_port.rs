@@ -103,6 +103,7 @@ fn a_client_that_arrives_during_a_failover_waits_for_the_new_primary() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn both_ports_take_tls_and_demand_its_certificates() {
     // Plain clients work too, because `port` is set. Each gets the primary's port of its own kind.
     let dir = tempfile::tempdir().expect("a directory");

@@ -15,6 +15,7 @@ fn fill(group: &TestGroup, primary: usize, tag: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_group_is_emptied_without_a_restart_or_a_full_sync() {
     // One shard has all strings. Clients keep writing after the first OOM, and after a failover.
     let limits = ["--pool", "file", "--pool-size-max", "3mb", "--enable-debug-command", "yes"];

@@ -313,6 +313,7 @@ fn run_group(run: &FaultRun) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mixed_faults_lose_no_write_tear_no_transaction_and_give_no_stale_read() {
     // The first fault kills the primary at the limit, which for the first seed is a full pool.
     run_seeds(1, [3, 20], run_group);

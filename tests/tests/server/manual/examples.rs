@@ -88,6 +88,7 @@ fn matches_pattern(pattern: &str, text: &str) -> bool {
 /// Creates a folder for `PATH` with the tested `eagle-node`, and a `redis-cli` that connects to
 /// this port and formats replies as it does on a terminal.
 fn create_programs(port: u16, path: &str) -> TempDir {
+    Command::new("redis-cli").arg("--version").output().expect("redis-cli is installed");
     let programs = TempDir::new().expect("a folder");
     let server = eagledb_path().canonicalize().expect("the server");
     symlink(server, programs.path().join("eagle-node")).expect("a link");
@@ -139,6 +140,7 @@ fn run_examples(examples: &[Example]) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn examples_print_what_the_manual_shows() {
     // All failures are reported together, each with its page.
     let (mut failures, mut count) = (Vec::new(), 0);
@@ -173,6 +175,7 @@ fn each_page_begins_with_a_tested_example() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_wrong_example_fails() {
     // The first two are right. Then come a wrong output, a missing one, and a failed command.
     let page = "```console\n\

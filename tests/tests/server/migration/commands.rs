@@ -59,6 +59,7 @@ fn scan(
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_scan_of_the_cluster_takes_few_calls() {
     // Each key is returned once. A pattern with a hash tag visits one slot. No key is missed when a
     // node's range grows during its scan.

@@ -95,6 +95,7 @@ fn the_slow_log_has_one_entry_for_migrate() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn failovers_of_both_sides_lose_no_write() {
     // Migrated keys were written or deleted on the target. Another key is on both nodes, as after
     // an interrupted MIGRATE, and is deleted after the failover.
@@ -130,6 +131,7 @@ fn failovers_of_both_sides_lose_no_write() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn a_deleted_key_stays_deleted_after_a_restart_of_the_source() {
     // The source has no replica, and the target has a copy of the key.
     let mut cluster = TestCluster::start(3, &["--shards", "2"]);

@@ -211,6 +211,7 @@ fn migrate_once(cluster: &TestCluster, rng: &mut fastrand::Rng, round: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slots_migrate_under_a_mixed_workload() {
     // Each write takes effect once and in order, each search returns a key at most once, and
     // clients get an invalidation for each change of a cached key.

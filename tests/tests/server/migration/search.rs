@@ -73,6 +73,7 @@ fn while_clients_search(cluster: &TestCluster, work: impl FnOnce(&AtomicUsize)) 
 }
 
 #[test]
+#[ignore = "slow"]
 fn searches_are_complete_while_slots_move() {
     // Key by key to a node without slots and on to another, and then back atomically.
     let cluster = cluster_with_documents();

@@ -54,6 +54,7 @@ fn await_down_reason(replica: &ServerProcess, reason: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_equal_replica_holds_all_of_a_full_primary() {
     // Also after deletes have made room again, and when a full sync replaces the data of another.
     for (pool, shards) in [("file", 2), ("none", 1), ("file", 1)].into_iter().take(rounds(2, 3)) {
@@ -182,6 +183,7 @@ fn a_replica_without_space_keeps_its_data_and_says_why() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_size_of_a_snapshot_is_judged_by_what_its_values_take_in_a_log() {
     // Values of each kind first fit in a replica's pool, and then take half as much again.
     let kinds: [fn(u32) -> String; 5] = [

@@ -125,6 +125,7 @@ fn can_demand(backend: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn a_forbidden_io_uring_falls_back_to_epoll() {
     // Docker's profile answers EPERM, Podman's ENOSYS, and a profile may forbid just one call. The
     // server only reaches the last two calls on a host where it can create a ring.
@@ -164,6 +165,7 @@ fn the_backend_can_be_chosen() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn the_system_calls_of_linux_4_18_are_enough() {
     // `rseq` is its last system call, and `MADV_KEEPONFORK` its last advice. `setarch` makes the
     // kernel report an old version. Some sandboxes also lack `pwritev2`.
@@ -181,6 +183,7 @@ fn the_system_calls_of_linux_4_18_are_enough() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn cores_run_unpinned_where_pinning_is_forbidden() {
     // Also if the affinity mask cannot even be read.
     let both = [libc::SYS_sched_setaffinity, libc::SYS_sched_getaffinity]

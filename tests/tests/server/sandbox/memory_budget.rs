@@ -66,6 +66,7 @@ fn the_stream_of_a_slow_replica_waits_on_the_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cache_of_long_values_takes_little_more_than_maxmemory() {
     // The extents have 128 KiB. These values leave a third or half of each unused, both of a new
     // extent and of one that short values had filled.

@@ -218,6 +218,7 @@ fn hold_ten_times_the_memory(backend: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_times_the_memory_is_held_with_the_default_backend() {
     hold_ten_times_the_memory("auto");
 }

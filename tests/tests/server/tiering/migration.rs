@@ -33,6 +33,7 @@ fn digests(cluster: &TestCluster, node: usize, tag: &str) -> Vec<RespValue> {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn slots_migrate_with_their_cold_keys() {
     // Both ways of migrating leave the digests of all values unchanged.
     let cluster = TestCluster::start(3, &split(TIERING_OPTIONS));

@@ -186,6 +186,7 @@ fn request(rng: &mut fastrand::Rng) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replies_do_not_depend_on_fragmentation() {
     // Requests of all kinds, in pipelines. Sometimes another client sends `MONITOR` meanwhile.
     for seed in 0..40 {

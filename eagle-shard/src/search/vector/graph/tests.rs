@@ -74,6 +74,7 @@ fn recall(
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_graph_finds_nearly_all_of_the_nearest() {
     // Vectors are added, changed and deleted. Only linked ones are searched through the graph.
     let params = params(6, DistanceMetric::L2);

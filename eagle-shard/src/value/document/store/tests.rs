@@ -56,6 +56,7 @@ fn edits(rng: &mut Rng, document: &JsonDocument) -> JsonEdits {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stored_document_equals_the_in_memory_one() {
     // Random changes of packed and large documents, on logs of both kinds, with compaction and
     // reloads.
@@ -93,6 +94,7 @@ fn stored_document_equals_the_in_memory_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_part_of_a_document_is_as_good_as_the_whole() {
     // For paths with one, several or no matches, early or late in the document, the subtree that is
     // read gives the same matches as the whole. Editing the subtree edits the whole.
@@ -193,6 +195,7 @@ fn a_small_change_writes_little() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_document_needs_no_contiguous_free_extents() {
     // Every other extent is free. A document that cannot fit at all is rejected, and the key is
     // unchanged.

@@ -138,6 +138,7 @@ fn long_commands_take_short_turns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_other_commands_take_short_turns() {
     // Their arguments are drawn from their syntax, and all of their keys are large.
     let (mut node, mut sampler, mut wrong) =

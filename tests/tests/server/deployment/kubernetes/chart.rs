@@ -37,6 +37,7 @@ pub(super) fn all_options(mode: &str) -> Json {
 }
 
 #[test]
+#[ignore = "needs Helm"]
 fn the_plain_manifests_are_current() {
     // The chart also has the version of the server.
     let version = format!("appVersion: {}\n", env!("CARGO_PKG_VERSION"));
@@ -51,6 +52,7 @@ fn the_plain_manifests_are_current() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn the_plain_manifests_meet_the_restricted_security_standard() {
     // They match the oldest supported schemas. Nothing that the standard restricts occurs at all.
     const RESTRICTED: &str = "hostNetwork hostPID hostIPC hostPort hostPath privileged procMount \
@@ -71,6 +73,7 @@ fn the_plain_manifests_meet_the_restricted_security_standard() {
 }
 
 #[test]
+#[ignore = "needs Helm"]
 fn each_mode_is_valid_with_all_options() {
     // The group is rendered for a Kubernetes whose pods do not know their zones.
     let helm = oracles::helm();
@@ -112,6 +115,7 @@ fn each_mode_is_valid_with_all_options() {
 }
 
 #[test]
+#[ignore = "needs Helm"]
 fn wrong_values_are_refused_by_name() {
     // An empty list of peers would open a port to everybody.
     let helm = oracles::helm();
@@ -136,6 +140,7 @@ fn wrong_values_are_refused_by_name() {
 }
 
 #[test]
+#[ignore = "needs Helm"]
 fn a_change_of_the_configuration_changes_the_pod_template() {
     // That starts a rollout. Each type of YAML becomes a valid directive.
     let mut values = json!({"resources": {"limits": {"memory": "1.5Gi"}}});
@@ -155,6 +160,7 @@ fn a_change_of_the_configuration_changes_the_pod_template() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn the_service_of_a_group_leads_to_the_primary() {
     // Its ports are those of the configuration, which names all pods and forms a group.
     let manifest = KubernetesManifest::read(&deploy().join("kubernetes/failover-group.yaml"), None);

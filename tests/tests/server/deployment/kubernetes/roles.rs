@@ -11,6 +11,7 @@ use super::{KubernetesManifest, items, string};
 use crate::deployment::{deploy, output_text};
 
 #[test]
+#[ignore = "needs Python"]
 fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
     // Attempts break off at a node that is down, among the replicas, and among the slots. The next
     // one completes the cluster, and another changes nothing.
