@@ -16,7 +16,6 @@ mod search_commands;
 
 use std::{
     collections::VecDeque,
-    fmt,
     io::{self, Write},
     os::fd::{AsRawFd, RawFd},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
@@ -50,39 +49,24 @@ const SPARE_BUFFERS_MAX: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a pipeline has failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum PipelineError {
-    Connect {
-        core: usize,
-        error: io::Error,
-    },
+    #[error("no way to core {core}: {error}")]
+    Connect { core: usize, error: io::Error },
+    #[error("a core reads no more: {0}")]
     Write(io::Error),
     /// A command got an error reply. `command` is its name and first argument, or the key of a
     /// `RESTORE`.
-    Rejected {
-        command: Option<Vec<u8>>,
-        reply: String,
-    },
+    #[error(
+        "{}{reply}",
+        .command.as_ref().map(|it| format!("'{}': ", it.escape_ascii())).unwrap_or_default()
+    )]
+    Rejected { command: Option<Vec<u8>>, reply: String },
+    #[error("the node ends")]
     Closed,
+    #[error("it gives no answer")]
     Timeout,
 }
-
-impl fmt::Display for PipelineError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Connect { core, error } => write!(f, "no way to core {core}: {error}"),
-            Self::Write(error) => write!(f, "a core reads no more: {error}"),
-            Self::Rejected { command: Some(command), reply } => {
-                write!(f, "'{}': {reply}", command.escape_ascii())
-            }
-            Self::Rejected { command: None, reply } => f.write_str(reply),
-            Self::Closed => f.write_str("the node ends"),
-            Self::Timeout => f.write_str("it gives no answer"),
-        }
-    }
-}
-
-impl std::error::Error for PipelineError {}
 
 /// The replies received from a core so far.
 #[derive(Debug, Default)]

@@ -1,7 +1,5 @@
 //! An incremental parser for the commands in another server's AOF or replication stream.
 
-use std::fmt;
-
 /// Precedes the commands of a transaction that a primary has split up because some replicas may not
 /// know all of them. To Redis and Valkey it is just a `PING`.
 pub(crate) const SPLIT_MULTI_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-multi\r\n";
@@ -10,16 +8,9 @@ pub(crate) const SPLIT_MULTI_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-m
 pub(crate) const SPLIT_MULTI_END: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 
 /// The bytes are not a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("what is there is no command")]
 pub(crate) struct InvalidRequest;
-
-impl fmt::Display for InvalidRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("what is there is no command")
-    }
-}
-
-impl std::error::Error for InvalidRequest {}
 
 /// A buffer of received bytes, and the parse position in it.
 #[derive(Debug, Default)]
