@@ -150,7 +150,7 @@ hide_passwords() {
   while (($#)); do
     flag=$1 name=${1%%[= ]*}
     shift
-    if [[ ! ${name,,} =~ $secret ]]; then
+    if [[ ! ${name,,} =~ $secret ]] || is_login "$flag" "$@"; then
       arguments+=("$flag")
       continue
     fi
@@ -160,6 +160,8 @@ hide_passwords() {
       append_quoted "${flag#*=}"
     fi
     while (($#)) && [[ $1 != --* ]]; do
+      # After the first value, these are the options with which a tool names its server.
+      [[ $line != *' '* || $1 != -[hpsua] ]] || break
       append_quoted "$1"
       shift
     done
@@ -169,6 +171,13 @@ hide_passwords() {
     exec {pipe}<<<"$line"
     arguments+=(--include "/dev/fd/$pipe")
   done
+}
+
+# Whether the words begin with a tool's `--user NAME`, which has no rules, unlike the directive.
+is_login() {
+  [[ ${arguments[0]-} =~ ^(cluster|upgrade)$ && $1 =~ ^--user(=|$) ]] || return 1
+  [[ $1 == *=* ]] || shift
+  [[ ${2---} =~ ^(--.*|-[hpsua]|[[:xdigit:]]{40})$ || -f $2 ]]
 }
 
 report_overridden_password() {

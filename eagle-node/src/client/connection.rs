@@ -8,7 +8,6 @@
 //!   flag while it waits.
 
 use std::{
-    fmt,
     io::{self, Read, Write},
     net::{SocketAddr, TcpStream, ToSocketAddrs},
     os::{
@@ -46,57 +45,30 @@ const INFO_BYTES_MAX: usize = 1 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Why a connection to a server has failed. The texts call the server "it".
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
-    Io(io::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
     /// The TLS handshake failed.
+    #[error("no TLS (tls-replication): {0}")]
     Tls(io::Error),
-    /// The server rejected the password of `masterauth`.
-    AuthRejected {
-        reply: String,
-    },
-    /// The server requires a password.
-    AuthRequired {
-        reply: String,
-    },
-    UnexpectedReply {
-        reply: String,
-    },
+    #[error("it says '{reply}' to the password of masterauth")]
+    AuthRejected { reply: String },
+    #[error("it says '{reply}': set masterauth")]
+    AuthRequired { reply: String },
+    #[error("it says '{reply}'")]
+    UnexpectedReply { reply: String },
+    #[error("it says nothing")]
     Timeout,
+    #[error("it closed the connection")]
     Closed,
+    #[error("its reply is no line")]
     LineTooLong,
-    InfoTooLong {
-        bytes: usize,
-    },
+    #[error("its reply to INFO has {bytes} bytes")]
+    InfoTooLong { bytes: usize },
     /// The stop flag was set.
+    #[error("it was ended")]
     Stopped,
-}
-
-impl fmt::Display for ConnectionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io(error) => error.fmt(f),
-            Self::Tls(error) => write!(f, "no TLS (tls-replication): {error}"),
-            Self::AuthRejected { reply } => {
-                write!(f, "it says '{reply}' to the password of masterauth")
-            }
-            Self::AuthRequired { reply } => write!(f, "it says '{reply}': set masterauth"),
-            Self::UnexpectedReply { reply } => write!(f, "it says '{reply}'"),
-            Self::Timeout => f.write_str("it says nothing"),
-            Self::Closed => f.write_str("it closed the connection"),
-            Self::LineTooLong => f.write_str("its reply is no line"),
-            Self::InfoTooLong { bytes } => write!(f, "its reply to INFO has {bytes} bytes"),
-            Self::Stopped => f.write_str("it was ended"),
-        }
-    }
-}
-
-impl std::error::Error for ConnectionError {}
-
-impl From<io::Error> for ConnectionError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
 }
 
 /// What is needed to start TLS on a new connection.
@@ -174,7 +146,7 @@ impl ServerConnection {
     /// Connects to the first address of a host. `timeout` applies to connecting, and to each read
     /// and write.
     pub(crate) fn connect_with_timeout(
-        server: (&str, u16),
+        server: impl ToSocketAddrs,
         timeout: Duration,
         tls: Option<TlsOptions<'_>>,
     ) -> Result<Self, ConnectionError> {
@@ -185,14 +157,6 @@ impl ServerConnection {
         connection.stream.set_read_timeout(Some(timeout))?;
         connection.stream.set_write_timeout(Some(timeout))?;
         Ok(connection)
-    }
-
-    /// Connects to `host:port` without TLS, as the command-line tools do.
-    pub(crate) fn connect_plain(address: &str, reply_timeout: Duration) -> io::Result<Self> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(reply_timeout))?;
-        let peer = PeerAddr::Tcp { remote: stream.peer_addr()?, local: stream.local_addr()? };
-        Ok(Self::new(stream.into(), peer))
     }
 
     fn from_tcp(

@@ -36,6 +36,8 @@ pub enum ConnectionPurpose {
     Replicate,
     /// Migrating keys to it.
     Migrate,
+    /// Running a subcommand on it.
+    Tool,
 }
 
 /// Starts TLS on a connection to the named server. Returns the plaintext end.

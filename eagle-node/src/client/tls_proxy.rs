@@ -46,6 +46,7 @@ pub(crate) fn connect(
     let directive = match purpose {
         ConnectionPurpose::Replicate => certificates::TLS_REPLICATION_DIRECTIVE,
         ConnectionPurpose::Migrate => certificates::TLS_CLUSTER_DIRECTIVE,
+        ConnectionPurpose::Tool => certificates::TLS_TOOL_OPTION,
     };
     let client_config = certificates::client_config(&config.tls, directive)
         .map_err(|error| io::Error::other(error.to_string()))?;

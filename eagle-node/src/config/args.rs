@@ -5,12 +5,12 @@
 //! input. Environment variables override the file and standard input: `EAGLE_CONF_` plus the
 //! directive in upper case, with `_` for `-` (`EAGLE_CONF_MAXMEMORY_POLICY=allkeys-lru`). The long
 //! prefix avoids clashes with orchestrators: Kubernetes sets variables like `EAGLE_PORT` for a
-//! service. Flags are applied last. The help is generated from the directive table.
+//! service. Flags are applied last.
 //!
 //! `EAGLE_CONF_DEFAULT_` plus a directive sets a default, for authors of container images. It
 //! applies unless the file, another variable or a flag sets the directive.
 
-use std::{collections::BTreeMap, io::Read, path::Path};
+use std::{collections::BTreeMap, io::Read};
 
 /// The prefix of environment variables that set directives.
 const ENV_PREFIX: &str = "EAGLE_CONF_";
@@ -22,99 +22,30 @@ use super::{
     file::{ConfigBuilder, SettingSource},
     format::ValueFormat,
     hints,
-    table::{ConfigField, TABLE, find},
+    table::find,
     users,
 };
 
 /// Where each directive was last set, by name.
 pub type DirectiveSources = BTreeMap<&'static str, SettingSource>;
 
-/// A first argument that runs a tool instead of the server.
-#[derive(Clone, Copy, Debug)]
-pub struct CliSubcommand {
-    /// Its name.
-    pub name: &'static str,
-    /// Its argument synopsis.
-    pub arguments: &'static str,
-    /// Its description in the help.
-    pub description: &'static str,
+/// What the arguments, the configuration file and the environment have set.
+#[derive(Debug)]
+pub struct StartupConfig {
+    /// The configuration.
+    pub config: Config,
+    /// Messages to log at startup.
+    pub startup_messages: Vec<String>,
+    /// Where each directive was set.
+    pub sources: DirectiveSources,
 }
 
-/// All subcommands.
-pub const SUBCOMMANDS: &[CliSubcommand] = &[
-    CliSubcommand {
-        name: "topology",
-        arguments: "[FILE] [--DIRECTIVE VALUE...]...",
-        description: "Shows the cores, NUMA nodes and directories that a server with these options \
-                      would use, and why.",
-    },
-    CliSubcommand {
-        name: "doctor",
-        arguments: "[--json] [FILE] [--DIRECTIVE VALUE...]...",
-        description: "Checks whether this machine suits a server with these options, and says what \
-                      to change. Exit code 0: nothing, 1: something, 2: the server would not \
-                      start.",
-    },
-    CliSubcommand {
-        name: "check",
-        arguments: "--dir DIR [--json] [--DIRECTIVE VALUE...]...",
-        description: "Reads a data folder as a start would, and changes nothing. Exit code 0: \
-                      sound, 1: damaged, 2: refused or without data.",
-    },
-    CliSubcommand {
-        name: "cluster",
-        arguments: "status|rebalance|drain|leave|transfer|recover|detach [FILE] \
-                    [--DIRECTIVE VALUE...]...",
-        description: "Shows the cluster of a running node, moves slots, takes the node out of it, \
-                      or lets another node lead. 'recover' makes a stopped node a cluster of its \
-                      own, and 'detach' a copy of one. Exit code 0: done, 1: refused, 2: no \
-                      answer.",
-    },
-    CliSubcommand {
-        name: "upgrade",
-        arguments: "status|finalize [FILE] [--DIRECTIVE VALUE...]... | formats",
-        description: "Shows the feature version of a running server, raises it once all nodes are \
-                      upgraded, or lists the formats of each release. Exit code 0: done, 1: \
-                      refused, 2: no answer.",
-    },
-    CliSubcommand {
-        name: "snapshot",
-        arguments: "verify|info [--json] FILE | indexes FILE | split FILE REST COMMANDS",
-        description: "Checks a snapshot of Redis, Valkey or EagleDB, shows its contents, prints \
-                      its search indexes as commands, or takes out the keys that Redis cannot \
-                      load. Exit code 0: sound, 1: damaged, 2: unreadable.",
-    },
-    CliSubcommand {
-        name: "backup",
-        arguments: "list|verify URL | find URL NAME | restore URL DIR | transfer URL ID",
-        description: "Lists the times that a backup covers, checks it, finds commands in it, or \
-                      restores it. With --into HOST:PORT in place of DIR, it restores into a live \
-                      server. Exit code 0: done, 1: damaged or not covered, 2: unreachable.",
-    },
-    CliSubcommand {
-        name: "generate",
-        arguments: "config|man|bash|zsh|fish",
-        description: "Prints the annotated default configuration, the man page, or the completions \
-                      of a shell.",
-    },
-];
-
-/// The action that the command line selects.
-#[derive(Debug)]
-pub enum StartupAction {
-    /// Run the server.
-    Serve {
-        /// The configuration.
-        config: Box<Config>,
-        /// Messages to log at startup.
-        startup_messages: Vec<String>,
-        /// Where each directive was set.
-        sources: DirectiveSources,
-    },
-    /// Print the machine resources that a node with this configuration would use, and exit.
-    Topology(Box<Config>),
-    /// Print this text and exit.
-    Print(String),
+impl SettingSource {
+    /// Whether it is a variable that only replaces the built-in default.
+    pub(crate) fn is_default(&self) -> bool {
+        let prefix = [ENV_PREFIX, ENV_DEFAULT_PREFIX].concat();
+        matches!(self, Self::Variable(name) if name.starts_with(&prefix))
+    }
 }
 
 impl Config {
@@ -127,23 +58,7 @@ impl Config {
     pub fn from_args(
         args: &[String],
         environment: &[(String, String)],
-    ) -> Result<StartupAction, ConfigError> {
-        match args.first().map(String::as_str) {
-            Some("-v" | "--version") => return Ok(StartupAction::Print(version())),
-            Some("-h") => return Ok(StartupAction::Print(short_help())),
-            Some("--help") => return Ok(StartupAction::Print(help())),
-            // A configuration file of that name comes first.
-            Some(word @ ("help" | "version")) if !Path::new(word).is_file() => {
-                return Ok(StartupAction::Print(if word == "help" { help() } else { version() }));
-            }
-            Some("topology") => {
-                return match Self::from_args(&args[1..], environment)? {
-                    StartupAction::Serve { config, .. } => Ok(StartupAction::Topology(config)),
-                    other => Ok(other),
-                };
-            }
-            _ => {}
-        }
+    ) -> Result<StartupConfig, ConfigError> {
         let line = CommandLine::parse(args)?;
         let mut settings = ConfigBuilder::default();
         let variables = environment
@@ -155,7 +70,7 @@ impl Config {
             settings.read_variable(variable, &name[ENV_DEFAULT_PREFIX.len()..])?;
         }
         if let Some(path) = line.file {
-            settings.read_file(path).map_err(|error| with_subcommand_hint(error, path))?;
+            settings.read_file(path)?;
             settings.set_config_file(path);
         }
         if line.stdin {
@@ -190,7 +105,7 @@ impl Config {
         config.declines_persistence = config.appendonly == Some(false)
             && sources.contains_key("save")
             && config.save.is_empty();
-        Ok(StartupAction::Serve { config: Box::new(config), startup_messages, sources })
+        Ok(StartupConfig { config, startup_messages, sources })
     }
 }
 
@@ -201,15 +116,6 @@ fn read_stdin() -> Result<Vec<u8>, ConfigError> {
         reason: format!("cannot read the configuration from standard input: {error}"),
     })?;
     Ok(text)
-}
-
-/// A file that cannot be read may be a mistyped subcommand.
-fn with_subcommand_hint(mut error: ConfigError, path: &str) -> ConfigError {
-    let closest = hints::closest(path, SUBCOMMANDS.iter().map(|subcommand| subcommand.name));
-    if let (None, Some(name)) = (&error.source, closest) {
-        error.reason += &format!(", or did you mean 'eagle-node {name}'?");
-    }
-    error
 }
 
 /// A smaller `maxmemory` is accepted, but is probably a mistake.
@@ -297,112 +203,15 @@ fn split_flag(flag: &str) -> Option<FlagArgs> {
     if words.is_empty() { Some((Vec::new(), words)) } else { Some((words.remove(0), words)) }
 }
 
-/// The version line, in the format that tools expect from `redis-server --version`.
-fn version() -> String {
-    format!("EagleDB server v={} (as Redis {})\n", crate::VERSION, crate::REDIS_VERSION)
-}
-
-/// The width of the help, in columns.
-const WIDTH: usize = 100;
-
-/// The start of the help.
-const USAGE: &str = "\
-Usage: eagle-node [FILE] [--DIRECTIVE VALUE...]... [-]
-
-Serves clients of Redis. FILE is a configuration like redis.conf, and - reads it
-from standard input. Each directive is also a variable and a flag. Flags win
-over variables, and variables over the file:
-
-  EAGLE_CONF_MAXMEMORY=1gb eagle-node --port 7000 --dir /tmp
-
-  -h                  prints a summary
-  --help              prints all commands and directives
-  -v, --version       prints the version
-";
-
-/// The directives that `-h` shows.
-const COMMON_DIRECTIVES: [&str; 9] = [
-    "port",
-    "bind",
-    "requirepass",
-    "dir",
-    "sync",
-    "maxmemory",
-    "maxmemory-policy",
-    "shards",
-    "replicaof",
-];
-
-/// The help for a terminal of 80 columns and 24 lines.
-fn short_help() -> String {
-    let mut text = USAGE.to_owned();
-    for row in COMMON_DIRECTIVES.iter().filter_map(|name| find(name.as_bytes())) {
-        text.push_str(&format!("  --{:<17} {}\n", row.name, row.doc));
-    }
-    let names: Vec<_> = SUBCOMMANDS.iter().map(|subcommand| subcommand.name).collect();
-    format!("{text}\nOther commands:\n  {}\n", names.join(", "))
-}
-
-fn help() -> String {
-    let mut text = format!("{USAGE}\nOther commands:\n\n");
-    for CliSubcommand { name, arguments, description } in SUBCOMMANDS {
-        text.push_str(&format!("  eagle-node {name} {arguments}\n"));
-        text.push_str(&wrap(description.split(' '), 6));
-    }
-    text.push_str(
-        "\nDirectives, with their defaults. A star: only at start. `eagle-node generate config` \
-         explains them:\n\n",
-    );
-    for row in TABLE.iter().filter(|row| row.has_effect()) {
-        let name = format!("{}{}", row.name, if row.is_mutable { "" } else { " *" });
-        let default = if row.default.is_empty() { "\"\"" } else { row.default };
-        text.push_str(&format!("  {name:<34} {} [{default}]\n", row.doc));
-        if let ValueFormat::Choice(words) = row.format {
-            text.push_str(&format!("{:36} {}\n", "", words.join("|")));
-        }
-    }
-    text.push_str("\nEagleDB does not have these features yet:\n\n");
-    for row in TABLE.iter() {
-        if let ConfigField::Unsupported(reason) = row.field {
-            text.push_str(&format!("  {:<34} {reason}\n", row.name));
-        }
-    }
-    text.push_str("\nThese directives of Redis and Valkey are accepted and do nothing:\n\n");
-    let names =
-        TABLE.iter().filter(|row| matches!(row.field, ConfigField::Inert)).map(|row| row.name);
-    text.push_str(&wrap(names, 2));
-    text
-}
-
-/// Wraps words into indented lines.
-fn wrap<'a>(words: impl Iterator<Item = &'a str>, indent: usize) -> String {
-    let mut text = String::new();
-    let mut column = WIDTH;
-    for word in words {
-        if column + 1 + word.len() > WIDTH {
-            text.push_str(if text.is_empty() { "" } else { "\n" });
-            text.push_str(&" ".repeat(indent));
-            column = indent;
-        } else {
-            text.push(' ');
-            column += 1;
-        }
-        text.push_str(word);
-        column += word.len();
-    }
-    text.push('\n');
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn start(args: &[&str]) -> Result<StartupAction, ConfigError> {
+    fn start(args: &[&str]) -> Result<StartupConfig, ConfigError> {
         start_in(args, &[])
     }
 
-    fn start_in(args: &[&str], environment: &[(&str, &str)]) -> Result<StartupAction, ConfigError> {
+    fn start_in(args: &[&str], environment: &[(&str, &str)]) -> Result<StartupConfig, ConfigError> {
         let args: Vec<_> = args.iter().map(|&arg| arg.to_owned()).collect();
         let environment: Vec<_> =
             environment.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
@@ -410,10 +219,7 @@ mod tests {
     }
 
     fn config(args: &[&str]) -> Config {
-        match start(args).unwrap() {
-            StartupAction::Serve { config, .. } => *config,
-            other => panic!("expected Serve, got {other:?}"),
-        }
+        start(args).unwrap().config
     }
 
     #[test]
@@ -460,7 +266,7 @@ mod tests {
         let started = start_in(&[file.to_str().unwrap(), "--port", "3"], &environment);
         let flagged = start(&["--port", "9", "--include", file.to_str().unwrap()]);
         std::fs::remove_file(&file).unwrap();
-        let Ok(StartupAction::Serve { config, .. }) = started else { panic!("{started:?}") };
+        let StartupConfig { config, .. } = started.unwrap();
         assert_eq!((config.port, config.maxclients, config.timeout), (3, 8, 5));
         assert_eq!(config.bind, ["127.0.0.1", "::1"]);
         assert_eq!(config.requirepass.0, b"pass word");
@@ -473,10 +279,7 @@ mod tests {
         );
         let image =
             [("EAGLE_CONF_DEFAULT_TIMEOUT", "1"), ("EAGLE_CONF_DEFAULT_PROTECTED_MODE", "no")];
-        let Ok(StartupAction::Serve { config, .. }) = start_in(&["--maxmemory", "1gb"], &image)
-        else {
-            panic!("it serves")
-        };
+        let StartupConfig { config, .. } = start_in(&["--maxmemory", "1gb"], &image).unwrap();
         assert!(
             config.timeout == 1 && !config.protected_mode,
             "a flag leaves the image's other defaults"
@@ -485,9 +288,9 @@ mod tests {
         std::fs::write(&conf, "timeout 2\nprotected-mode yes\n").unwrap();
         let started = start_in(&[conf.to_str().unwrap()], &image);
         std::fs::remove_file(&conf).unwrap();
-        let Ok(StartupAction::Serve { config, .. }) = started else { panic!("{started:?}") };
+        let StartupConfig { config, .. } = started.unwrap();
         assert!(config.timeout == 2 && config.protected_mode, "the file wins over them");
-        let Ok(StartupAction::Serve { config, .. }) = flagged else { panic!("{flagged:?}") };
+        let StartupConfig { config, .. } = flagged.unwrap();
         assert_eq!(
             (config.port, config.maxclients),
             (1, 7),
@@ -526,12 +329,6 @@ mod tests {
                 "command line: 'requirepass': wrong number of arguments; for example: requirepass \
                  \"text in quotes\"",
             ),
-            (
-                &["docter"],
-                "cannot read the configuration file 'docter': No such file or directory (os error \
-                 2); name one that is there and that this user may read, or did you mean \
-                 'eagle-node doctor'?",
-            ),
             (&["--"], "command line: '': no such directive; --help lists all"),
             (
                 &["-p", "1"],
@@ -548,25 +345,10 @@ mod tests {
     }
 
     #[test]
-    fn help_and_version_are_printed() {
-        // The help names every directive of the table.
-        let Ok(StartupAction::Print(help)) = start(&["--help"]) else { panic!("no help") };
-        for row in TABLE.iter() {
-            assert!(help.contains(row.name), "{}", row.name);
-        }
-        assert!(help.contains("--into"));
-        let Ok(StartupAction::Print(version)) = start(&["-v"]) else { panic!("no version") };
-        assert!(version.contains(crate::VERSION));
-    }
-
-    #[test]
     fn the_replica_priority_causes_no_warning() {
         // It has an effect, because Sentinel reads it in INFO.
-        let Ok(StartupAction::Serve { config, startup_messages, .. }) =
-            start(&["--slave-priority", "7"])
-        else {
-            panic!("does not start")
-        };
+        let StartupConfig { config, startup_messages, .. } =
+            start(&["--slave-priority", "7"]).unwrap();
         assert_eq!([Config::default().replica.priority, config.replica.priority], [100, 7]);
         assert!(startup_messages.is_empty(), "{startup_messages:?}");
     }
@@ -574,10 +356,7 @@ mod tests {
     #[test]
     fn a_tiny_maxmemory_causes_a_warning() {
         // The warning matches Redis. There is none for 1 MB or for no limit.
-        let startup_messages = |text| match start(&["--maxmemory", text]) {
-            Ok(StartupAction::Serve { startup_messages, .. }) => startup_messages,
-            _ => panic!("does not start"),
-        };
+        let startup_messages = |text| start(&["--maxmemory", text]).unwrap().startup_messages;
         assert!(startup_messages("1mb").is_empty() && startup_messages("0").is_empty());
         let startup_messages = startup_messages("1000");
         assert!(startup_messages[0].starts_with("WARNING: maxmemory is only"));

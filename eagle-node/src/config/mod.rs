@@ -39,7 +39,7 @@ use std::{
     sync::Arc,
 };
 
-pub use args::StartupAction;
+pub use args::StartupConfig;
 pub use file::ConfigError;
 pub use grammar::NotifyFlags;
 pub use value::{

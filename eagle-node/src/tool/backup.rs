@@ -1,11 +1,5 @@
 //! `eagle-node backup list`, `find`, `verify`, `restore` and `transfer`: work on a backup
-//! ([`crate::backup`]). Results go to standard output, and errors and progress to standard error.
-//!
-//! | code | meaning |
-//! | --- | --- |
-//! | 0 | done |
-//! | 1 | the backup is damaged, or does not cover what was asked for |
-//! | 2 | the store or the folder cannot be used, or an argument is wrong |
+//! ([`crate::backup`]).
 
 mod live_target;
 mod replay;
@@ -17,12 +11,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::{Args, Parser};
+use clap::{Args, Subcommand};
 use eagle_shard::{compact_sort::CompactSort, rdb::snapshot::RdbItem};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
 use self::restore::RestoreArgs;
+use super::{ToolError, ToolResult, print_diagnostic};
 use crate::{
     backup::{
         catalog::{BackupCatalog, RestoreTarget},
@@ -48,10 +43,12 @@ const SHOWN_BYTES_MAX: usize = 64;
 /// How often progress is printed if there is no terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Reads a backup. A bucket's endpoint and credentials are in the AWS_* environment variables.
-#[derive(Parser)]
-#[command(name = "eagle-node backup")]
-enum BackupAction {
+pub(super) const HELP_NOTES: &str = "\
+A bucket's endpoint and credentials are in the AWS_* environment variables.
+Exit code 0: done, 1: damaged or not covered, 2: the store, folder or server cannot be used.";
+
+#[derive(Subcommand)]
+pub(super) enum BackupAction {
     /// Lists the times that can be restored, oldest first.
     List {
         #[command(flatten)]
@@ -95,7 +92,7 @@ enum BackupAction {
 }
 
 #[derive(Args)]
-struct SourceArgs {
+pub(super) struct SourceArgs {
     /// The server's backup-url.
     url: String,
     /// One replication group of a cluster.
@@ -119,28 +116,18 @@ struct ListedRange {
     superseded: bool,
 }
 
-/// Runs the subcommand with the arguments after its name. Returns the exit code.
-#[must_use]
-pub fn run(arguments: &[String]) -> u8 {
-    let argv = std::iter::once("eagle-node backup").chain(arguments.iter().map(String::as_str));
-    let action = match BackupAction::try_parse_from(argv) {
-        Ok(action) => action,
-        Err(error) => return if error.print().is_err() || error.use_stderr() { 2 } else { 0 },
-    };
+pub(super) fn run(action: &BackupAction) -> ToolResult {
     let terminal = ToolOutput::new();
-    match execute(&action, &terminal) {
+    let code = match execute(action, &terminal) {
         Ok(()) => u8::from(terminal.has_problems.get()),
         // The reader of the output, such as `head`, has enough.
         Err(BackupError::Local(error)) if error.kind() == io::ErrorKind::BrokenPipe => 0,
-        Err(error) => {
-            terminal.warn(&error.to_string());
-            if matches!(error, BackupError::Damaged(..) | BackupError::NotCovered(_)) {
-                1
-            } else {
-                2
-            }
+        Err(error @ (BackupError::Damaged(..) | BackupError::NotCovered(_))) => {
+            return Err(ToolError::refused(error));
         }
-    }
+        Err(error) => return Err(error.into()),
+    };
+    Ok((String::new(), code))
 }
 
 fn execute(action: &BackupAction, terminal: &ToolOutput) -> Result<(), BackupError> {
@@ -354,8 +341,7 @@ impl ToolOutput {
     }
 
     fn warn(&self, line: &str) {
-        // There is nowhere else to report to.
-        let _ = self.bar.suspend(|| writeln!(io::stderr(), "{line}"));
+        self.bar.suspend(|| print_diagnostic(line));
     }
 
     /// Reports the failures of a request, and repeats it for this long.

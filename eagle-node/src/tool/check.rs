@@ -20,14 +20,13 @@
 //! is replaced or deleted, and *torn* if recovery drops it from the incomplete end of the log.
 
 use std::{
-    fmt::{self, Write as _},
+    fmt::Write as _,
     fs::File,
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
-use clap::Parser;
 use eagle_pmem::{
     ExtentKind, MappedCheckpoint, PoolError, PoolFile, RecordKind, RecoveryReport,
     SUPERBLOCK_BYTES, Superblock, SuperblockError, stage,
@@ -40,9 +39,10 @@ use eagle_shard::{
 };
 use serde::Serialize;
 
+use super::{ToolResult, arguments::DirectiveArgs, print_diagnostic};
 use crate::{
     cluster::{failover::position_file, verify_state_file},
-    config::{Config, PoolMode, StartupAction},
+    config::{Config, PoolMode},
     datadir::{
         contents::{StartupPlan, inspect},
         pools::{self, boot_id, checkpoint_path, lock_shared},
@@ -56,20 +56,16 @@ use crate::{
 /// Records read between two progress checks.
 const RECORDS_PER_LOAD_CALL: usize = 1 << 16;
 
-/// Reads a directory as a start would, without changing it: exit code 0 if it is sound, 1 if a pool
-/// is damaged, 2 if a start would refuse it or find no data.
-#[derive(Parser)]
-#[command(name = "eagle-node check")]
-struct CheckArgs {
-    /// The data directory.
-    #[arg(long)]
-    dir: String,
+#[derive(clap::Args)]
+pub(super) struct CheckArgs {
+    /// The data directory. It overrides a later --dir among the server's arguments.
+    #[arg(long, required = true, value_hint = clap::ValueHint::DirPath)]
+    dir: Vec<String>,
     /// Prints JSON.
     #[arg(long)]
     json: bool,
-    /// Directives of the server that say where its files are, such as --pool-dirs.
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-    directives: Vec<String>,
+    #[command(flatten)]
+    directives: DirectiveArgs,
 }
 
 /// A pool's condition. The value is the exit code.
@@ -182,52 +178,26 @@ struct DamagedBytes {
 }
 
 /// Why a pool cannot be checked.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum PoolCheckError {
+    #[error("cannot be read: {0}")]
     Unreadable(io::Error),
-    Pool(PoolError),
+    #[error(transparent)]
+    Pool(#[from] PoolError),
 }
 
-impl fmt::Display for PoolCheckError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreadable(error) => write!(f, "cannot be read: {error}"),
-            Self::Pool(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for PoolCheckError {}
-
-impl From<PoolError> for PoolCheckError {
-    fn from(error: PoolError) -> Self {
-        Self::Pool(error)
-    }
-}
-
-/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
-#[must_use]
-pub fn run(arguments: &[String]) -> (String, u8) {
-    let argv = std::iter::once("eagle-node check").chain(arguments.iter().map(String::as_str));
-    let arguments = match CheckArgs::try_parse_from(argv) {
-        Ok(arguments) => arguments,
-        Err(error) => return (error.to_string(), if error.use_stderr() { 2 } else { 0 }),
-    };
-    let (json, mut directives): (Vec<_>, Vec<_>) =
-        arguments.directives.into_iter().partition(|word| word == "--json");
-    directives.extend(["--dir".to_owned(), arguments.dir]);
+pub(super) fn run(CheckArgs { dir, json, mut directives }: CheckArgs) -> ToolResult {
+    directives.words.push(format!("--dir={}", dir[0]));
     // The environment describes the server of this machine, not the directory.
-    let mut config = match Config::from_args(&directives, &[]) {
-        Ok(StartupAction::Serve { config, .. } | StartupAction::Topology(config)) => config,
-        Ok(StartupAction::Print(text)) => return (text, 0),
-        Err(error) => return (format!("{error}\n"), PoolCondition::Unreadable as u8),
-    };
+    let mut config = Config::from_args(&directives.words, &[])?.config;
     let mut report = CheckReport::default();
     if let Err(error) = check(&mut config, &mut report) {
         (report.condition, report.error) = (PoolCondition::Unreadable, Some(error.to_string()));
     }
-    let text = if arguments.json || !json.is_empty() { to_json(&report) } else { to_text(&report) };
-    (text, report.condition as u8)
+    if let (Some(error), false) = (&report.error, json) {
+        print_diagnostic(error);
+    }
+    Ok((if json { to_json(&report) } else { to_text(&report) }, report.condition as u8))
 }
 
 fn check(config: &mut Config, report: &mut CheckReport) -> Result<(), StartError> {
@@ -460,7 +430,7 @@ fn to_text(findings: &CheckReport) -> String {
     if let Some(path) = &findings.import {
         let _ = writeln!(text, "{path}: sound, and a start imports it");
     }
-    for line in findings.warnings.iter().chain(&findings.error) {
+    for line in &findings.warnings {
         let _ = writeln!(text, "{line}");
     }
     text

@@ -2,197 +2,174 @@
 //! the cluster port of the node with these options. `eagle-node cluster recover` and `detach`
 //! rewrite the files of a stopped node.
 //!
-//! | code | meaning |
-//! | --- | --- |
-//! | 0 | success |
-//! | 1 | the node rejects the request, or the cluster has no leader |
-//! | 2 | the node does not respond, or the arguments are invalid |
-//!
 //! The nodes form a Raft group, whose *leader* decides members and slots. A node either *votes* or
 //! only *learns* the log. The *bus* is the protocol of the cluster port.
 
 use std::{
     collections::BTreeMap,
-    fmt::{self, Write as _},
+    fmt::Write as _,
     io,
-    path::{Path, PathBuf},
+    path::{self, Path},
     thread,
     time::{Duration, Instant},
 };
 
-use super::rebalance::{BalanceMetric, take_metric};
+use eagle_resp::RespValue;
+use tokio::runtime::Runtime;
+
+use super::{
+    ToolError, ToolResult,
+    arguments::DirectiveArgs,
+    print_diagnostic,
+    rebalance::BalanceMetric,
+    target::{ServerArgs, TargetServer, config_value, local_host},
+};
 use crate::{
     backup::BackupService,
     cluster::{
-        ClusterRecoveryError, ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress,
-        RpcError,
-        driver::{BusOptions, BusPortOverflow, bus_options, bus_port_of, detach, recover},
+        ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress,
+        driver::{self, BusOptions, bus_options, bus_port_of},
         upgrade::request_releases,
     },
-    config::{Config, ConfigError, StartupAction},
+    config::{Config, file::SettingSource},
     datadir::pools,
-    os::start_error::StartError,
     release::{FeatureVersion, NodeRelease},
     topology::{NodeId, TopologyNode},
 };
 
-const USAGE: &str = "\
-Usage: eagle-node cluster status [--json] [FILE] [--DIRECTIVE VALUE]...
-       eagle-node cluster rebalance [--by keys | --by memory] [FILE] [--DIRECTIVE VALUE]...
-       eagle-node cluster drain NODE [FILE] [--DIRECTIVE VALUE]...
-       eagle-node cluster leave [FILE] [--DIRECTIVE VALUE]...
-       eagle-node cluster transfer [NODE] [FILE] [--DIRECTIVE VALUE]...
-       eagle-node cluster recover [FILE] [--DIRECTIVE VALUE]...
-       eagle-node cluster detach [FILE] [--DIRECTIVE VALUE]...
-
-  status    Shows the leader, the nodes with their slots and releases, and unreachable nodes.
-  rebalance Spreads the slots evenly over all primaries, or their keys or memory.
-  drain     Moves all slots of the primary NODE to the others.
-  leave     Takes the node out of its cluster. Move its slots to other nodes first.
-  transfer  Lets NODE lead, or any other node.
-  recover   Makes a stopped node a cluster of its own, with its keys and slots.
-            Use it only if a majority of the nodes is lost for good.
-  detach    Makes a copy of any server's folder a deployment of its own, which can neither
-            join the original nor continue its backup.
-
-FILE and the directives are those with which the node was started. Slots keep moving if
-'rebalance' or 'drain' is interrupted. The same command shows how far they are, and ends the work.
-";
 /// How long a transfer of leadership may take.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESUME_NOTE: &str = "Slots keep moving if you interrupt it. Repeat it to finish the work.";
 
-/// Why the subcommand has failed.
-#[derive(Debug)]
-pub(super) enum ClusterToolError {
-    Config(ConfigError),
-    /// The options ask for this text, such as the help, in place of naming a node.
-    PrintRequested(String),
-    BusOptions(StartError),
-    BusPort(BusPortOverflow),
-    /// The async runtime cannot be created.
-    Runtime(io::Error),
-    NoResponse(RpcError),
-    NoStatus(NodeAddress),
-    UnexpectedMoveResponse,
-    NoSlotStats {
-        address: String,
-        error: io::Error,
+#[derive(clap::Args)]
+pub(super) struct ClusterArgs {
+    #[command(subcommand)]
+    action: ClusterAction,
+    /// Makes 'status' print JSON.
+    #[arg(long, global = true, display_order = 100)]
+    json: bool,
+}
+
+#[derive(clap::Subcommand)]
+enum ClusterAction {
+    /// Shows the leader, the nodes with their slots and releases, and unreachable nodes.
+    Status(ServerArgs),
+    /// Spreads the slots evenly over all primaries, or their keys or memory.
+    #[command(after_help = RESUME_NOTE)]
+    Rebalance {
+        /// What to balance.
+        #[arg(long, default_value = "slots")]
+        by: BalanceMetric,
+        #[command(flatten)]
+        server: ServerArgs,
     },
-    Recovery(ClusterRecoveryError),
-    Folder(StartError),
+    /// Moves all slots of a primary to the others.
+    #[command(after_help = RESUME_NOTE)]
+    Drain {
+        /// The ID of that primary.
+        node: NodeId,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+    /// Takes the node out of its cluster. Move its slots to other nodes first.
+    Leave(ServerArgs),
+    /// Lets the node with the ID NODE lead, or any other node.
+    #[command(override_usage = "eagle-node cluster transfer [OPTIONS] [NODE] [CONFIG]...")]
+    Transfer(ServerArgs),
+    /// Makes a stopped node a cluster of its own, with its keys and slots.
+    #[command(after_help = "Use it only if a majority of the nodes is lost for good.")]
+    Recover(DirectiveArgs),
+    /// Makes a copy of any server's folder a deployment of its own.
+    #[command(after_help = "The copy can neither join the original nor continue its backup.")]
+    Detach(DirectiveArgs),
 }
-
-impl fmt::Display for ClusterToolError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Config(error) => error.fmt(f),
-            Self::PrintRequested(text) => f.write_str(text),
-            Self::BusOptions(error) | Self::Folder(error) => error.fmt(f),
-            Self::BusPort(error) => error.fmt(f),
-            Self::Runtime(error) => error.fmt(f),
-            Self::NoResponse(error) => f.write_str(&error.reason),
-            Self::NoStatus(at) => write!(f, "Node {at} did not report its status"),
-            Self::UnexpectedMoveResponse => f.write_str("The node does not say whether slots move"),
-            Self::NoSlotStats { address, error } => {
-                write!(f, "{address} did not report its key counts: {error}")
-            }
-            Self::Recovery(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for ClusterToolError {}
 
 /// A client for a node's cluster port.
 pub(super) struct NodeClient {
     bus: BusOptions,
     pub(super) address: NodeAddress,
-    /// The node's cluster state file.
-    file: PathBuf,
-    config: Box<Config>,
-    /// The user name and password that nodes use with each other.
-    pub(super) credentials: [Vec<u8>; 2],
-    runtime: tokio::runtime::Runtime,
+    /// The node's client port, and the login for all nodes.
+    pub(super) server: TargetServer,
+    runtime: Runtime,
 }
 
-/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
-#[must_use]
-pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
-    let Some((action, rest)) = args.split_first() else { return (USAGE.to_owned(), 2) };
-    let (json, mut rest): (Vec<String>, Vec<String>) =
-        rest.iter().cloned().partition(|arg| arg == "--json");
-    let takes_node_arg = ["transfer", "drain"].contains(&&**action);
-    let to: Option<NodeId> =
-        rest.first().filter(|_| takes_node_arg).and_then(|arg| arg.parse().ok());
-    if to.is_some() {
-        rest.remove(0);
+pub(super) fn run(ClusterArgs { action, json }: ClusterArgs) -> ToolResult {
+    match action {
+        ClusterAction::Status(server) => {
+            let (client, status) = NodeClient::connect(&server)?;
+            Ok(format_status(&status, &client.releases(&status), json))
+        }
+        ClusterAction::Rebalance { by, server } => {
+            NodeClient::for_change(&server)?.rebalance(by, None)
+        }
+        ClusterAction::Drain { node, server } => {
+            NodeClient::for_change(&server)?.rebalance(BalanceMetric::Slots, Some(node))
+        }
+        ClusterAction::Leave(server) => NodeClient::for_change(&server)?.leave(),
+        ClusterAction::Transfer(mut server) => {
+            // Only its form distinguishes the optional ID from a configuration file.
+            let words = &mut server.directives.words;
+            let to: Option<NodeId> = words.first().and_then(|word| word.parse().ok());
+            words.drain(..usize::from(to.is_some()));
+            NodeClient::for_change(&server)?.transfer(to)
+        }
+        ClusterAction::Recover(directives) => recover(&directives.load()?.config),
+        ClusterAction::Detach(directives) => detach(&directives.load()?.config),
     }
-    let metric = match take_metric(&mut rest) {
-        Some(metric) if action == "rebalance" || metric == BalanceMetric::Slots => metric,
-        _ => return (USAGE.to_owned(), 2),
-    };
-    let result = match action.as_str() {
-        "drain" if to.is_none() => return (USAGE.to_owned(), 2),
-        "status" | "leave" | "transfer" | "recover" | "detach" | "rebalance" | "drain" => {
-            NodeClient::new(&rest, environment)
-        }
-        "-h" | "--help" => return (USAGE.to_owned(), 0),
-        _ => return (USAGE.to_owned(), 2),
-    };
-    let result = result.and_then(|client| match action.as_str() {
-        "status" => {
-            let status = client.status(&client.address)?;
-            Ok(format_status(&status, &client.releases(&status), !json.is_empty()))
-        }
-        "leave" => client.leave(),
-        "rebalance" | "drain" => client.rebalance(metric, to),
-        "recover" => client.recover(),
-        "detach" => client.detach(),
-        _ => client.transfer(to),
-    });
-    result
-        .unwrap_or_else(|error| (format!("{}\n", error.to_string().trim_start_matches("ERR ")), 2))
-}
-
-/// The host at which a tool reaches the server of this machine.
-pub(super) fn local_host(config: &Config) -> &str {
-    let mut hosts = config.bind.iter().map(|arg| arg.trim_start_matches('-'));
-    hosts.find(|arg| !matches!(*arg, "*" | "0.0.0.0" | "::" | "::*")).unwrap_or("127.0.0.1")
 }
 
 impl NodeClient {
-    fn new(options: &[String], environment: &[(String, String)]) -> Result<Self, ClusterToolError> {
-        let mut config = match Config::from_args(options, environment) {
-            Ok(StartupAction::Serve { config, .. } | StartupAction::Topology(config)) => config,
-            Ok(StartupAction::Print(text)) => return Err(ClusterToolError::PrintRequested(text)),
-            Err(error) => return Err(ClusterToolError::Config(error)),
-        };
-        let host = local_host(&config).to_owned();
-        let bus = bus_options(&config, None).map_err(ClusterToolError::BusOptions)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(ClusterToolError::Runtime)?;
-        let file = Path::new(&config.dir).join(&config.cluster.file);
+    fn connect(args: &ServerArgs) -> Result<(Self, ClusterStatus), ToolError> {
+        let mut server = args.resolve()?;
         // The node is in a cluster, even if these options do not say so.
-        config.cluster.is_enabled = true;
-        let credentials = config.node_credentials().map(<[u8]>::to_vec);
-        let port = bus_port_of(&config).map_err(ClusterToolError::BusPort)?;
-        let address = NodeAddress { host, port };
-        Ok(Self { bus, address, file, config, credentials, runtime })
+        server.config.cluster.is_enabled = true;
+        let named = server.has_address_option().then(|| discover_bus(&mut server)).transpose();
+        let named = named.map_err(|error| server.error(error))?.flatten();
+        let (bus, port) = (bus_options(&server.config, None)?, bus_port_of(&server.config)?);
+        let address = NodeAddress { host: server.address.host.clone(), port };
+        let client = Self { bus, address, server, runtime: new_runtime()? };
+        let status = client.status(&client.address)?;
+        if named.is_some_and(|node| node != status.node) {
+            let reason = format!("{port} is another node's cluster port. Give its --cluster-port.");
+            return Err(client.server.error(reason));
+        }
+        Ok((client, status))
+    }
+
+    /// Also checks that the node is the one that was named, and prints it.
+    fn for_change(args: &ServerArgs) -> Result<Self, ToolError> {
+        let (mut client, status) = Self::connect(args)?;
+        // The cluster port has selected the node, so `port` may be that of another server.
+        let announced = &client.server.config.cluster.announced;
+        if let Some(node) = status.topology.node(status.node)
+            && !client.server.has_address_option()
+            && (announced.port, announced.tls_port) == (0, 0)
+        {
+            (client.server.address.port, client.server.uses_tls) = client.client_port(node);
+        }
+        client.server.verify()?;
+        print_diagnostic(&format!("Server: {}", client.server));
+        Ok(client)
+    }
+
+    /// The port at which this tool reaches a node as a client, and whether that needs TLS.
+    pub(super) fn client_port(&self, TopologyNode { addresses, .. }: &TopologyNode) -> (u16, bool) {
+        let uses_tls = self.server.uses_tls || addresses.port == 0;
+        (if uses_tls { addresses.tls_port } else { addresses.port }, uses_tls)
     }
 
     pub(super) fn call(
         &self,
         at: &NodeAddress,
         request: ClusterRequest,
-    ) -> Result<ClusterResponse, ClusterToolError> {
-        let response = self.runtime.block_on(self.bus.call(at, request));
-        response.map(|(response, _)| response).map_err(ClusterToolError::NoResponse)
+    ) -> Result<ClusterResponse, ToolError> {
+        Ok(self.runtime.block_on(self.bus.call(at, request)).map_err(|error| error.reason)?.0)
     }
 
-    pub(super) fn status(&self, at: &NodeAddress) -> Result<ClusterStatus, ClusterToolError> {
+    pub(super) fn status(&self, at: &NodeAddress) -> Result<ClusterStatus, ToolError> {
         match self.call(at, ClusterRequest::Status)? {
             ClusterResponse::Status(status) => Ok(status),
-            _ => Err(ClusterToolError::NoStatus(at.clone())),
+            _ => Err(format!("Node {at} did not report its status").into()),
         }
     }
 
@@ -209,7 +186,7 @@ impl NodeClient {
         releases.into_iter().filter_map(|(node, release)| Some((node, release.ok()?))).collect()
     }
 
-    fn leave(&self) -> Result<(String, u8), ClusterToolError> {
+    fn leave(&self) -> ToolResult {
         let status = self.status(&self.address)?;
         let slots = status.topology.slots_of(status.node);
         if status.topology.nodes().count() == 1 {
@@ -217,62 +194,30 @@ impl NodeClient {
         }
         let own = status.topology.node(status.node).map(|node| &node.addresses);
         if !slots.is_empty() && own.is_some_and(|own| !own.failover_group.is_empty()) {
-            return Ok(("The node is the primary: send FAILOVER to it first.\n".to_owned(), 1));
+            return Err(ToolError::refused("The node is the primary: send FAILOVER to it first."));
         }
         if !slots.is_empty() {
-            return Ok((
-                format!("The node owns the slots {slots}: move them to other nodes first.\n"),
-                1,
-            ));
+            let reason =
+                format!("The node owns the slots {slots}: move them to other nodes first.");
+            return Err(ToolError::refused(reason));
         }
-        Ok(match self.call(&self.address, ClusterRequest::Leave)? {
-            ClusterResponse::Done => ("The node is alone now.\n".to_owned(), 0),
-            ClusterResponse::Rejected(reason) => {
-                (format!("{}\n", reason.trim_start_matches("ERR ")), 1)
-            }
-            _ => ("The node is busy with joining or leaving a cluster: try again.\n".to_owned(), 1),
-        })
-    }
-
-    fn recover(&self) -> Result<(String, u8), ClusterToolError> {
-        let recovered = self.runtime.block_on(recover(&self.file, &self.bus));
-        // The inner error lists the voters that still respond, if they are a majority with this
-        // node.
-        Ok(match recovered.map_err(ClusterToolError::Recovery)? {
-            Ok(slots) if slots.is_empty() => {
-                ("The node is a cluster of its own now, without slots.\n".to_owned(), 0)
-            }
-            Ok(slots) => {
-                (format!("The node is a cluster of its own now, with the slots {slots}.\n"), 0)
-            }
-            Err(alive) => {
-                let alive: String = alive.iter().map(|node| format!(" {node}")).collect();
-                let text = "The cluster has a majority as soon as this node is started, with the \
-                            nodes that answer:";
-                (format!("{text}{alive}\n"), 1)
-            }
-        })
-    }
-
-    fn detach(&self) -> Result<(String, u8), ClusterToolError> {
-        let dir = Path::new(&self.config.dir);
-        let _lock = pools::lock_shared(dir).map_err(ClusterToolError::Folder)?;
-        if self.file.exists() {
-            detach(&self.file).map_err(ClusterToolError::Recovery)?;
+        match self.call(&self.address, ClusterRequest::Leave)? {
+            ClusterResponse::Done => Ok(("The node is alone now.\n".to_owned(), 0)),
+            ClusterResponse::Rejected(reason) => Err(ToolError::refused(reason)),
+            _ => Err(ToolError::refused(
+                "The node is busy with joining or leaving a cluster: try again.",
+            )),
         }
-        BackupService::detach(&self.config)
-            .map_err(|error| ClusterToolError::Folder(pools::file_error(dir, &error)))?;
-        Ok((format!("'{}' is a deployment of its own now.\n", dir.display()), 0))
     }
 
     /// Asks the leader to transfer leadership, and waits until it has.
-    fn transfer(&self, to: Option<NodeId>) -> Result<(String, u8), ClusterToolError> {
+    fn transfer(&self, to: Option<NodeId>) -> ToolResult {
         let status = self.status(&self.address)?;
         let Some(leader) = status.leader.and_then(|leader| status.topology.node(leader)) else {
-            return Ok(("The cluster has no leader.\n".to_owned(), 1));
+            return Err(ToolError::refused("The cluster has no leader."));
         };
         if to.is_some_and(|to| !status.voters.contains(&to)) {
-            return Ok(("That node does not vote, so it cannot lead.\n".to_owned(), 1));
+            return Err(ToolError::refused("That node does not vote, so it cannot lead."));
         }
         let at = match leader.id == status.node {
             true => self.address.clone(),
@@ -291,8 +236,73 @@ impl NodeClient {
             self.call(&at, ClusterRequest::TransferLeadership { to })?;
             thread::sleep(Duration::from_millis(200));
         }
-        Ok((format!("Node {} still leads: no other voter has the whole log.\n", leader.id), 1))
+        let reason = format!("Node {} still leads: no other voter has the whole log.", leader.id);
+        Err(ToolError::refused(reason))
     }
+}
+
+/// Asks a server that was named by its client address how to reach its cluster port. Returns its
+/// ID, which only a node in cluster mode reveals.
+fn discover_bus(server: &mut TargetServer) -> io::Result<Option<NodeId>> {
+    let mut connection = server.connect()?;
+    let names = ["port", "tls-port", "cluster-port"];
+    let [port, tls_port, bus_port] =
+        names.map(|name| config_value(&mut connection, name)?.parse::<u16>().ok());
+    // Behind a port mapping, the server's own numbers may lead to another node.
+    let is_direct =
+        server.socket.is_some() || [port, tls_port].contains(&Some(server.address.port));
+    if server.source("cluster-port") != Some(&SettingSource::Flag) {
+        let (Some(port), Some(tls_port), Some(bus_port), true) =
+            (port, tls_port, bus_port, is_direct)
+        else {
+            return Err(io::Error::other("its cluster port is unknown. Give its --cluster-port."));
+        };
+        let config = &mut server.config;
+        (config.port, config.tls.port, config.cluster.port) = (port, tls_port, bus_port);
+    }
+    let uses_tls = config_value(&mut connection, "tls-cluster").is_some_and(|it| it == "yes");
+    server.config.cluster.uses_tls |= uses_tls;
+    if server.socket.is_some()
+        && let Some(bind) = config_value(&mut connection, "bind")
+    {
+        let bind: Vec<String> = bind.split_whitespace().map(str::to_owned).collect();
+        local_host(&bind).clone_into(&mut server.address.host);
+    }
+    let RespValue::Bulk(id) = connection.call(&[b"CLUSTER", b"MYID"])? else { return Ok(None) };
+    Ok(String::from_utf8_lossy(&id).parse().ok())
+}
+
+fn new_runtime() -> io::Result<Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}
+
+fn recover(config: &Config) -> ToolResult {
+    let (dir, bus) = (Path::new(&config.dir), bus_options(config, None)?);
+    print_diagnostic(&format!("Folder: {}", path::absolute(dir)?.display()));
+    let slots = match new_runtime()?
+        .block_on(driver::recover(&dir.join(&config.cluster.file), &bus))?
+    {
+        Ok(slots) if slots.is_empty() => "without slots".to_owned(),
+        Ok(slots) => format!("with the slots {slots}"),
+        Err(alive) => {
+            let alive: String = alive.iter().map(|node| format!(" {node}")).collect();
+            return Err(ToolError::refused(format!(
+                "The cluster has a majority as soon as this node is started, with the nodes that \
+                 answer:{alive}"
+            )));
+        }
+    };
+    Ok((format!("The node is a cluster of its own now, {slots}.\n"), 0))
+}
+
+fn detach(config: &Config) -> ToolResult {
+    let dir = Path::new(&config.dir);
+    let (_lock, file) = (pools::lock_shared(dir)?, dir.join(&config.cluster.file));
+    if file.exists() {
+        driver::detach(&file)?;
+    }
+    BackupService::detach(config).map_err(|error| pools::file_error(dir, &error))?;
+    Ok((format!("'{}' is a deployment of its own now.\n", dir.display()), 0))
 }
 
 /// The output of `status --json`.

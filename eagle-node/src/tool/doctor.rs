@@ -23,8 +23,9 @@ use std::{fmt::Write as _, fs, path::Path};
 
 use serde::Serialize;
 
+use super::arguments::DirectiveArgs;
 use crate::{
-    config::{Config, PoolMode, StartupAction},
+    config::{Config, PoolMode},
     datadir::pools,
     os::{
         address_space,
@@ -97,15 +98,19 @@ struct DoctorReport {
     findings: Vec<DoctorFinding>,
 }
 
-/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
-#[must_use]
-pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
-    let is_json = args.iter().any(|arg| arg == "--json");
-    let options: Vec<String> = args.iter().filter(|arg| *arg != "--json").cloned().collect();
-    let findings = match Config::from_args(&options, environment) {
-        Ok(StartupAction::Serve { config, .. }) => run_checks(*config),
-        Ok(StartupAction::Topology(config)) => run_checks(*config),
-        Ok(StartupAction::Print(text)) => return (text, 0),
+#[derive(clap::Args)]
+pub(super) struct DoctorArgs {
+    /// Prints JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    directives: DirectiveArgs,
+}
+
+/// Returns the report and the exit code.
+pub(super) fn run(args: &DoctorArgs) -> (String, u8) {
+    let findings = match args.directives.load() {
+        Ok(startup) => run_checks(startup.config),
         Err(error) => {
             let mut findings = vec![DoctorFinding::failure(
                 "configuration",
@@ -119,7 +124,7 @@ pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
     let verdict =
         findings.iter().map(|finding| finding.verdict).max().unwrap_or(FindingSeverity::Good);
     let report = DoctorReport { verdict, findings };
-    (if is_json { to_json(&report) } else { to_text(&report) }, verdict as u8)
+    (if args.json { to_json(&report) } else { to_text(&report) }, verdict as u8)
 }
 
 fn to_json(report: &DoctorReport) -> String {
@@ -310,11 +315,13 @@ mod tests {
     fn this_machine_is_examined_and_a_wrong_configuration_is_a_failure() {
         // Each check runs once, each finding that is not good has a remedy, and the exit code is
         // the worst of all.
-        let args = |args: &[&str]| args.iter().map(|&arg| arg.to_owned()).collect::<Vec<_>>();
+        let run = |args: &[&str]| {
+            let words: Vec<_> = ["doctor"].iter().chain(args).map(|&arg| arg.to_owned()).collect();
+            crate::tool::execute(&words).unwrap()
+        };
         let dir = std::env::temp_dir().join(format!("eagle-doctor-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
-        let (text, code) =
-            run(&args(&["--json", "--shards", "1", "--dir", dir.to_str().unwrap()]), &[]);
+        let (text, code) = run(&["--json", "--shards", "1", "--dir", dir.to_str().unwrap()]);
         let json: serde_json::Value = serde_json::from_str(&text).unwrap();
         let findings = json["findings"].as_array().unwrap();
         let checks: Vec<&str> = findings.iter().map(|one| one["check"].as_str().unwrap()).collect();
@@ -346,13 +353,12 @@ mod tests {
             ["--bind", "192.0.2.1"],
             ["--admin-bind", "no-such-host.invalid"],
         ] {
-            let (text, code) =
-                run(&args(&[&wrong[..], &["--dir", dir.to_str().unwrap()]].concat()), &[]);
+            let (text, code) = run(&[&wrong[..], &["--dir", dir.to_str().unwrap()]].concat());
             assert!(code == 2 && text.contains("cannot serve: 1 to correct"), "{wrong:?}: {text}");
         }
-        let (text, code) = run(&args(&["--port", "x"]), &[]);
+        let (text, code) = run(&["--port", "x"]);
         assert!(code == 2 && text.contains("'port'"), "{text}");
-        let (text, code) = run(&args(&["--dir", "/nowhere/at/all"]), &[]);
+        let (text, code) = run(&["--dir", "/nowhere/at/all"]);
         assert!(code == 2 && text.contains("/nowhere/at/all"), "{text}");
         std::fs::remove_dir(&dir).unwrap();
     }

@@ -1,108 +1,63 @@
-//! `eagle-node generate WHAT`: prints a file generated from the table of directives: the annotated
-//! configuration, the man page, or shell completions.
-//!
-//! The table and [`SUBCOMMANDS`] are described to clap only for its generators. clap does not parse
-//! the command line, because flags follow Redis' grammar, in which a flag takes all arguments up to
-//! the next one (`config::args`).
+//! `eagle-node generate WHAT`: prints a file generated from the clap tree and the table of
+//! directives: the annotated configuration, the man page, or shell completions.
 
-use clap::{Arg, ArgAction, Command, builder::PossibleValuesParser};
+use clap::{Arg, Command, CommandFactory, ValueEnum, builder::PossibleValuesParser};
 use clap_complete::Shell;
 use clap_mangen::{
     Man,
     roff::{Roff, bold, roman},
 };
 
+use super::{ToolCommand, arguments::takes_directives};
 use crate::config::{
-    args::SUBCOMMANDS,
     format::ValueFormat,
     sample,
     table::{ConfigField, DirectiveSpec, TABLE},
 };
 
-/// The outputs that can be generated.
-pub const TARGETS: [&str; 5] = ["config", "man", "bash", "zsh", "fish"];
-
-/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
-#[must_use]
-pub fn run(args: &[String]) -> (String, u8) {
-    let shell = |shell| (completions(shell), 0);
-    match args {
-        [target] => match target.as_str() {
-            "config" => (sample::annotated_config(), 0),
-            "man" => (man(), 0),
-            "bash" => shell(Shell::Bash),
-            "zsh" => shell(Shell::Zsh),
-            "fish" => shell(Shell::Fish),
-            "-h" | "--help" => (usage(), 0),
-            _ => (usage(), 2),
-        },
-        _ => (usage(), 2),
-    }
+#[derive(Clone, Copy, ValueEnum)]
+pub(super) enum GeneratedFile {
+    Config,
+    Man,
+    Bash,
+    Zsh,
+    Fish,
 }
 
-fn usage() -> String {
-    format!("Usage: eagle-node generate {}\n", TARGETS.join("|"))
+pub(super) fn run(file: GeneratedFile) -> String {
+    match file {
+        GeneratedFile::Config => sample::annotated_config(),
+        GeneratedFile::Man => man(),
+        GeneratedFile::Bash => completions(Shell::Bash),
+        GeneratedFile::Zsh => completions(Shell::Zsh),
+        GeneratedFile::Fish => completions(Shell::Fish),
+    }
 }
 
 fn completions(shell: Shell) -> String {
     let mut text = Vec::new();
     clap_complete::generate(shell, &mut command(), "eagle-node", &mut text);
-    String::from_utf8(text).expect("completions are text")
+    // For bash, clap spells the hyphen of the name in two ways, so no subcommand would match.
+    String::from_utf8_lossy(&text).replace("eagle__subcmd__node", "eagle__node")
 }
 
-/// The command line, as far as clap can describe it.
+/// The clap tree with the server's arguments, and with a flag for each directive.
 fn command() -> Command {
-    let mut command = Command::new("eagle-node")
-        .version(crate::VERSION)
-        .about("Redis-compatible key-value server, one shard a core")
-        .disable_help_subcommand(true)
-        .arg(
-            Arg::new("FILE")
-                .help("Configuration in the grammar of redis.conf; - reads it from standard input")
-                .value_hint(clap::ValueHint::FilePath),
-        )
-        .args(flags());
-    for info in SUBCOMMANDS {
-        let mut subcommand =
-            Command::new(info.name).about(info.description).disable_help_flag(true);
-        subcommand = match info.name {
-            "generate" => subcommand.arg(Arg::new("WHAT").value_parser(TARGETS)),
-            "snapshot" => subcommand
-                .arg(Arg::new("WHAT").value_parser(["verify", "info", "indexes"]))
-                .arg(json())
-                .arg(snapshot()),
-            "backup" => subcommand
-                .arg(
-                    Arg::new("WHAT")
-                        .value_parser(["list", "find", "verify", "restore", "transfer"]),
-                )
-                .arg(Arg::new("URL").help("The backup-url")),
-            "upgrade" => subcommand
-                .arg(Arg::new("WHAT").value_parser(["status", "finalize", "formats"]))
-                .args(flags()),
-            "check" => subcommand.arg(directory()).arg(json()),
-            "doctor" => subcommand.arg(json()).args(flags()),
-            _ => subcommand.args(flags()),
-        };
-        command = command.subcommand(subcommand);
+    let file = Arg::new("FILE")
+        .help("Configuration in the grammar of redis.conf; - reads it from standard input")
+        .value_hint(clap::ValueHint::FilePath);
+    let version = Arg::new("version").short('v').long("version").help("Print the version");
+    let version = version.action(clap::ArgAction::SetTrue);
+    with_directive_flags(ToolCommand::command()).args([file, version]).args(flags())
+}
+
+fn with_directive_flags(command: Command) -> Command {
+    if !takes_directives(&command) {
+        return command.mut_subcommands(with_directive_flags);
     }
-    command
-}
-
-fn json() -> Arg {
-    Arg::new("json").long("json").help("Print JSON").action(ArgAction::SetTrue)
-}
-
-fn directory() -> Arg {
-    Arg::new("dir")
-        .long("dir")
-        .value_name("dir")
-        .help("The directory of the pools")
-        .value_hint(clap::ValueHint::DirPath)
-}
-
-fn snapshot() -> Arg {
-    Arg::new("SNAPSHOT").help("The file").value_hint(clap::ValueHint::FilePath)
+    let is_new = |flag: &Arg| command.get_arguments().all(|own| own.get_id() != flag.get_id());
+    let flags: Vec<Arg> = flags().filter(is_new).collect();
+    command.args(flags)
 }
 
 fn flags() -> impl Iterator<Item = Arg> {
@@ -167,24 +122,37 @@ fn man() -> String {
 fn synopsis(page: &mut Roff) {
     page.control("SH", ["SYNOPSIS"]);
     page.text([bold("eagle-node"), roman(" [FILE] [--DIRECTIVE VALUE...]... [-]")]);
-    for info in SUBCOMMANDS {
-        page.control("br", []);
-        page.text([
-            bold(format!("eagle-node {}", info.name)),
-            roman(format!(" {}", info.arguments)),
-        ]);
-    }
+    page.control("br", []).text([bold("eagle-node"), roman(" COMMAND [ARGUMENT]...")]);
     page.control("SH", ["COMMANDS"]);
     page.text([roman(
         "Without a command it serves clients. SIGTERM or SIGINT stops it in an orderly way. \
          SIGINT during that shutdown stops it at once. FILE is a configuration like redis.conf. \
          Each of its directives is also an option.",
     )]);
-    for info in SUBCOMMANDS {
-        page.control("TP", []);
-        page.text([bold(info.name)]);
-        page.text([roman(info.description)]);
+    let mut root = ToolCommand::command().disable_help_subcommand(true);
+    root.build();
+    root.get_subcommands_mut().for_each(|command| describe_command(page, command));
+}
+
+fn describe_command(page: &mut Roff, command: &mut Command) {
+    let usage = command.render_usage().to_string();
+    page.control("TP", []).text([bold(usage.trim_start_matches("Usage: "))]);
+    for text in [command.get_about(), command.get_after_help()].into_iter().flatten() {
+        page.text([roman(format!("{}.", text.to_string().trim_end_matches('.')))]);
     }
+    page.control("RS", []);
+    for arg in command.get_arguments().filter(|arg| arg.get_id() != "help") {
+        let short = arg.get_long().and(arg.get_short()).map(|short| format!("-{short}, "));
+        page.control("TP", []).text([bold(format!("{}{arg}", short.unwrap_or_default()))]);
+        page.text([roman(arg.get_help().unwrap_or_default().to_string())]);
+        let choices = arg.get_possible_values();
+        let choices: Vec<&str> = choices.iter().map(|value| value.get_name()).collect();
+        if !choices.is_empty() {
+            page.text([roman(format!("({})", choices.join(", ")))]);
+        }
+    }
+    page.control("RE", []);
+    command.get_subcommands_mut().for_each(|command| describe_command(page, command));
 }
 
 fn operation_sections(page: &mut Roff) {
@@ -221,8 +189,7 @@ fn operation_sections(page: &mut Roff) {
     page.control("SH", ["EXIT STATUS"]);
     page.text([roman(
         "0 after an orderly stop. 1 if the server cannot start or go on: the last line on the \
-         standard error then names the directive, its place, and what to do. check and doctor: 0 \
-         nothing to do, 1 damaged, or something to change, 2 unreadable, or no start.",
+         standard error then names the directive, its place, and what to do.",
     )]);
 }
 
@@ -248,15 +215,13 @@ mod tests {
     use super::*;
 
     fn generated(target: &str) -> String {
-        let (text, code) = run(&[target.to_owned()]);
-        assert_eq!(code, 0, "{target}");
-        text
+        run(GeneratedFile::from_str(target, false).unwrap())
     }
 
     #[test]
     fn every_output_lists_every_effective_directive() {
-        // In all five outputs. An unknown argument prints the usage.
-        for target in TARGETS {
+        // In all five outputs.
+        for target in ["config", "man", "bash", "zsh", "fish"] {
             let text = generated(target).replace("\\-", "-");
             for directive in
                 TABLE.iter().filter(|directive| directive.has_effect() && !directive.hidden)
@@ -264,11 +229,6 @@ mod tests {
                 assert!(text.contains(directive.name), "{target}: {}", directive.name);
             }
         }
-        assert_eq!(
-            run(&["nonsense".to_owned()]),
-            ("Usage: eagle-node generate config|man|bash|zsh|fish\n".to_owned(), 2)
-        );
-        assert_eq!(run(&[]).1, 2);
     }
 
     #[test]

@@ -1,14 +1,13 @@
 //! Fetches the weights of slots for rebalancing from their primaries: key counts or memory usage.
 
-use std::{io, time::Duration};
+use std::io;
 
 use eagle_resp::{RespValue, encode};
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
 
+use super::target::check_reply;
 use crate::client::connection::ServerConnection;
 
-/// The response timeout.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The base weight of a slot in bytes, so that slots are spread evenly while there is little data.
 const SLOT_BASE_BYTES: u64 = 4096;
 /// Maximum number of keys per slot whose memory usage is sampled. The others count with the
@@ -19,26 +18,15 @@ const BATCH_SLOTS: usize = 100;
 
 /// A client that queries a node's slot statistics.
 pub(super) struct SlotStatsClient {
-    connection: ServerConnection,
+    pub(super) connection: ServerConnection,
 }
 
 impl SlotStatsClient {
-    /// Connects to a node, and authenticates if there is a password.
-    pub(super) fn connect(address: &str, [user, password]: &[Vec<u8>; 2]) -> io::Result<Self> {
-        let mut connection = ServerConnection::connect_plain(address, REPLY_TIMEOUT)?;
-        if !password.is_empty() {
-            // A node without a password rejects this. One with another password rejects the next
-            // request.
-            connection.log_in(&[&user[..], password][usize::from(user.is_empty())..])?;
-        }
-        Ok(Self { connection })
-    }
-
     /// The node's slots, each with its number of keys.
     pub(super) fn key_counts(&mut self) -> io::Result<Vec<(SlotId, u64)>> {
         let last = (SLOT_COUNT - 1).to_string();
         let argv = [&b"CLUSTER"[..], b"SLOT-STATS", b"SLOTSRANGE", b"0", last.as_bytes()];
-        let RespValue::Array(counts) = self.call(&argv)? else {
+        let RespValue::Array(counts) = check_reply(self.connection.call(&argv)?)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
         let count = |entry: &RespValue| {
@@ -79,14 +67,5 @@ impl SlotStatsClient {
             }
         }
         Ok(slots)
-    }
-
-    fn call(&mut self, argv: &[&[u8]]) -> io::Result<RespValue> {
-        match self.connection.call(argv)? {
-            RespValue::Error(line) => {
-                Err(io::Error::other(String::from_utf8_lossy(&line).into_owned()))
-            }
-            reply => Ok(reply),
-        }
     }
 }

@@ -10,15 +10,21 @@
 mod indexes;
 mod split;
 
-use std::{collections::BTreeMap, fmt::Write as _, fs::File, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    fmt::Write as _,
+    fs::File,
+    path::{Path, PathBuf},
+};
 
-use clap::{Parser, Subcommand};
+use clap::Subcommand;
 use eagle_shard::rdb::{
     self, DecodeError,
     snapshot::{KeyContent, RdbError, RdbErrorKind, RdbItem, RdbParser},
 };
 use serde::Serialize;
 
+use super::ToolResult;
 use crate::{
     config::Config,
     core::metrics::prefixes::{PrefixRow, PrefixTable, PrefixUsage},
@@ -26,23 +32,13 @@ use crate::{
     script::library::LibrarySet,
 };
 
-/// Inspects a snapshot of Redis, Valkey or EagleDB.
-#[derive(Parser)]
-#[command(name = "eagle-node snapshot")]
-struct SnapshotArgs {
-    #[command(subcommand)]
-    wanted: SnapshotAction,
-}
-
 #[derive(Subcommand)]
-enum SnapshotAction {
-    /// Checks whether the file is sound: exit code 0 if it is, 1 if it is damaged, 2 if it is not a
-    /// snapshot. Lists all data that would stop an import.
+pub(super) enum SnapshotAction {
+    /// Checks whether the file is sound, and lists all data that would stop an import.
     Verify(FileArgs),
     /// Shows what the file contains.
     Info(FileArgs),
-    /// Prints the commands that create the file's search indexes, aliases, synonyms and
-    /// dictionaries, for redis-cli.
+    /// Prints the search indexes, aliases, synonyms and dictionaries as commands for redis-cli.
     Indexes {
         /// The snapshot.
         file: PathBuf,
@@ -59,7 +55,7 @@ enum SnapshotAction {
 }
 
 #[derive(clap::Args)]
-struct FileArgs {
+pub(super) struct FileArgs {
     /// The snapshot.
     file: PathBuf,
     /// Prints JSON.
@@ -104,26 +100,16 @@ struct SnapshotDamage {
     what: String,
 }
 
-/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
-#[must_use]
-pub fn run(arguments: &[String]) -> (String, u8) {
-    let argv = std::iter::once("eagle-node snapshot").chain(arguments.iter().map(String::as_str));
-    let arguments = match SnapshotArgs::try_parse_from(argv) {
-        Ok(arguments) => arguments,
-        Err(error) => return (error.to_string(), if error.use_stderr() { 2 } else { 0 }),
-    };
-    let file_args = match &arguments.wanted {
+pub(super) fn run(action: &SnapshotAction) -> ToolResult {
+    let file_args = match action {
         SnapshotAction::Verify(file_args) | SnapshotAction::Info(file_args) => file_args,
         SnapshotAction::Indexes { file } => return indexes::run(file),
         SnapshotAction::Split { file, rest, commands } => return split::run(file, rest, commands),
     };
     let path = file_args.file.display();
-    let file = match File::open(&file_args.file) {
-        Ok(file) => file,
-        Err(error) => return (format!("'{path}' cannot be read: {error}\n"), 2),
-    };
+    let file = open(&file_args.file)?;
     let mut report = SnapshotReport::default();
-    let is_info = matches!(arguments.wanted, SnapshotAction::Info(_));
+    let is_info = matches!(action, SnapshotAction::Info(_));
     let mut prefixes = PrefixTable::default();
     let damage = scan(file, &mut report, is_info.then_some(&mut prefixes)).err();
     report.prefixes = prefixes.into_rows();
@@ -133,9 +119,10 @@ pub fn run(arguments: &[String]) -> (String, u8) {
         .map(|damage| SnapshotDamage { offset: damage.offset, what: damage.to_string() });
     if file_args.json {
         let text = serde_json::to_string_pretty(&report).expect("plain data");
-        return (text + "\n", code);
+        return Ok((text + "\n", code));
     }
     let mut text = match (&damage, report.has_checksum) {
+        (Some(damage), _) if code == 2 => return Err(format!("'{path}': {damage}").into()),
         (Some(damage), _) => format!("'{path}': {damage}\n"),
         (None, true) => {
             format!("'{path}' is sound: all of it was read, and its checksum is right\n")
@@ -148,7 +135,11 @@ pub fn run(arguments: &[String]) -> (String, u8) {
     if is_info {
         describe(&report, &mut text);
     }
-    (text, code)
+    Ok((text, code))
+}
+
+fn open(path: &Path) -> Result<File, String> {
+    File::open(path).map_err(|error| format!("'{}' cannot be read: {error}", path.display()))
 }
 
 fn exit_code(error: &RdbError) -> u8 {
@@ -264,7 +255,7 @@ fn describe(report: &SnapshotReport, text: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::tool::execute;
 
     #[test]
     fn a_file_is_described_and_its_damage_is_located() {
@@ -275,14 +266,14 @@ mod tests {
         let bytes = b"REDIS0011\xfe\x00\x00\x01a\x01b\xfe\x03\xfc\x00\x01\x02\x03\x04\x05\x00\x00\x01\x01l\x01\x01x\xff\0\0\0\0\0\0\0\0";
         let run_on = |bytes: &[u8], command: &str| {
             std::fs::write(&path, bytes).expect("written");
-            run(&[command.to_owned(), path.display().to_string()])
+            execute(&["snapshot".to_owned(), command.to_owned(), path.display().to_string()])
         };
-        let (text, code) = run_on(bytes, "info");
+        let (text, code) = run_on(bytes, "info").unwrap();
         assert_eq!(code, 0, "{text}");
         assert!(text.contains("       0  string             1            0"), "{text}");
         assert!(text.contains("       3  list               1            1"), "{text}");
-        let (text, code) = run_on(&bytes[..30], "verify");
+        let (text, code) = run_on(&bytes[..30], "verify").unwrap();
         assert!(code == 1 && text.contains("(at byte 30)"), "{code} {text}");
-        assert_eq!(run_on(b"hello", "verify").1, 2);
+        assert_eq!(run_on(b"hello", "verify").unwrap_err().code, 2);
     }
 }

@@ -31,7 +31,7 @@ use crate::{
 ///
 /// # Errors
 /// The configured directories cannot be read.
-pub fn describe(config: &Config) -> Result<String, StartError> {
+pub(super) fn describe(config: &Config) -> Result<String, StartError> {
     let config = &mut config.clone();
     preflight::drop_unwritable_pools(config);
     let mut cpus = CpuPlacement::of_this_process(config);

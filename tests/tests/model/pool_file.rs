@@ -14,7 +14,6 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use eagle_node::tool::check;
 use eagle_pmem::{
     DamageKind, FORMAT_VERSION, FORMAT_VERSION_BASE, PoolFile, SlotMap, Superblock, TransactionId,
     TransactionMark, TransactionStep, read_quarantine,
@@ -27,6 +26,7 @@ use eagle_shard::{
     shard::{Shard, ShardConfig},
     value::EncodingLimits,
 };
+use eagle_tests::process::run_eagledb;
 
 const NOW: UnixMs = UnixMs(1_700_000_000_000);
 const EXTENT: u64 = 64 << 10;
@@ -508,10 +508,10 @@ fn a_pool_gets_a_version_with_the_first_record_that_needs_it() {
 }
 
 /// Runs the `check` subcommand on a directory.
-fn run_check(dir: &Path, argv: &[&str]) -> (String, u8) {
-    let mut all = vec!["--dir".to_owned(), dir.display().to_string()];
-    all.extend(argv.iter().map(ToString::to_string));
-    check::run(&all)
+fn run_check(dir: &Path, argv: &[&str]) -> (String, i32) {
+    let (code, text) =
+        run_eagledb(&[&["check", "--dir", dir.to_str().expect("text")], argv].concat());
+    (text, code)
 }
 
 #[test]
@@ -570,7 +570,7 @@ fn check_classifies_pools_without_changing_them() {
     let lock = fs::File::create(dir.path().join("eagle.lock")).expect("a file");
     lock.try_lock().expect("a lock");
     assert_eq!(run_check(dir.path(), &[]).1, 2, "the directory is locked");
-    assert_eq!(check::run(&["--nonsense".to_owned()]).1, 2);
+    assert_eq!(run_eagledb(&["check", "--nonsense"]).0, 2);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use eagle_node::config::{Config, StartupAction, file::ConfigBuilder, table};
+use eagle_node::config::{Config, StartupConfig, file::ConfigBuilder, table};
 use eagle_resp::RespValue;
 use eagle_tests::{
     oracles,
@@ -191,7 +191,7 @@ fn common_command_lines_give_the_values_of_redis() {
     ] {
         let arguments: Vec<String> =
             line.split('|').map(|arg| arg.replace("FILE", &file)).collect();
-        let Ok(StartupAction::Serve { config, .. }) = Config::from_args(&arguments, &[]) else {
+        let Ok(StartupConfig { config, .. }) = Config::from_args(&arguments, &[]) else {
             panic!("{line}: {:?}", Config::from_args(&arguments, &[]))
         };
         let redis = ServerProcess::start(

@@ -286,9 +286,12 @@ fn a_node_leaves_and_another_is_made_leader() {
         (0, text) => Ok(text),
         (_, text) => Err(text),
     });
-    assert_eq!(text, format!("Node {next} leads now.\n"));
+    assert_eq!(text, format!("Node {next} leads now.\nServer: {}\n", first.process.address()));
     let (code, text) = third.run_cli(&["leave"], SECRET);
-    assert_eq!((code, &*text), (0, "The node is alone now.\n"));
+    assert_eq!(
+        (code, text),
+        (0, format!("The node is alone now.\nServer: {}\n", third.process.address()))
+    );
     let status = third.status();
     assert_eq!(
         status["topology"]["nodes"].as_object().map(serde_json::Map::len),
@@ -334,7 +337,8 @@ fn nodes_without_a_majority_recover_with_their_keys_and_slots() {
     stop(&mut cluster.nodes[1].process);
     for (node, slots) in ["0-5460", "5461-10922"].into_iter().enumerate() {
         let output = format!("The node is a cluster of its own now, with the slots {slots}.\n");
-        assert_eq!(recover(&cluster, node), (0, output));
+        let dir = cluster.nodes[node].process.dir().display();
+        assert_eq!(recover(&cluster, node), (0, format!("{output}Folder: {dir}\n")));
     }
     cluster.nodes.iter_mut().for_each(eagle_tests::cluster::ClusterNode::start_again);
     cluster.meet(0, 1);

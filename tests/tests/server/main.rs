@@ -16,6 +16,7 @@ mod cluster_healing;
 mod cluster_operation;
 mod cluster_restore;
 mod cold_start;
+mod command_line;
 mod command_stats;
 mod convergence;
 mod damage;

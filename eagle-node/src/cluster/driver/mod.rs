@@ -58,7 +58,7 @@ use self::{
 };
 pub(crate) use self::{
     recover_command::{detach, recover},
-    setup::{BusPortOverflow, bus_options, bus_port_of},
+    setup::{bus_options, bus_port_of},
 };
 pub(crate) use super::bus::{
     connection::{BusOptions, BusSocket},

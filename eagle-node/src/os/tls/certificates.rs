@@ -69,6 +69,8 @@ pub(crate) fn tls_port_config(config: &Config) -> Result<Option<Arc<ServerConfig
 pub(crate) const TLS_CLUSTER_DIRECTIVE: &str = "tls-cluster";
 /// The directive that enables TLS to this node's primary.
 pub(crate) const TLS_REPLICATION_DIRECTIVE: &str = "tls-replication";
+/// The option that enables TLS for a subcommand, which needs no certificate of its own.
+pub(crate) const TLS_TOOL_OPTION: &str = "--tls";
 
 /// The server and client configurations for connections between cluster nodes.
 ///
@@ -105,7 +107,9 @@ pub(crate) fn client_config(
     tls: &TlsSettings,
     enabled_by: &'static str,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    require_certificate(tls, enabled_by)?;
+    if enabled_by != TLS_TOOL_OPTION {
+        require_certificate(tls, enabled_by)?;
+    }
     let (files, roots, trusted) = roots(tls)?;
     if files.is_empty() {
         let message = "Servers check each other's certificates: set tls-ca-cert-file or \
@@ -121,12 +125,16 @@ pub(crate) fn client_config(
     let inner = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
     let inner =
         inner.map_err(|error| tls_error(files[0].0, format!("It cannot be used: {error}.")))?;
-    let built = ClientConfig::builder_with_provider(provider)
+    let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&tls.protocols)?)
         .map_err(|error| tls_error(PROTOCOLS, format!("It cannot be used: {error}.")))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyHostVerifier { inner, trusted }))
-        .with_client_auth_cert(certificates(cert.0, cert.1)?, private_key(key.0, key.1)?);
+        .with_custom_certificate_verifier(Arc::new(AnyHostVerifier { inner, trusted }));
+    if cert.1.is_empty() {
+        return Ok(Arc::new(builder.with_no_client_auth()));
+    }
+    let built =
+        builder.with_client_auth_cert(certificates(cert.0, cert.1)?, private_key(key.0, key.1)?);
     Ok(Arc::new(built.map_err(|error| key_pair_error(cert, key, &error))?))
 }
 

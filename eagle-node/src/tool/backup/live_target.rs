@@ -1,14 +1,14 @@
 //! `backup restore --into`: sends `RESTORE` commands to a live server, failover group or cluster.
-//! It follows redirects, and waits for a failover.
+//! It follows redirects, and waits for a failover. A dry run sends `EXISTS` instead.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     ffi::OsString,
     io, thread,
     time::{Duration, Instant},
 };
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use eagle_resp::{OwnedArgs, RespValue, encode};
 use eagle_shard::{
     command::args::is_keyword,
@@ -20,27 +20,24 @@ use eagle_shard::{
 use super::{ToolOutput, quote_argument};
 use crate::{
     backup::error::BackupError,
-    client::{
-        ConnectionPurpose,
-        connection::{ServerConnection, TlsOptions},
-        tls_proxy,
-    },
-    config::Config,
+    client::connection::ServerConnection,
+    tool::target::{ConnectionArgs, TIMEOUT, TargetServer, check_reply, parse_address},
 };
 
+/// The options that name a server in place of `--into`.
+const ADDRESS_OPTIONS: [&str; 4] = ["host", "client_port", "socket", "uri"];
 /// The limits of a pipeline.
 const BATCH_REQUESTS_MAX: usize = 500;
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// How long a reply may take, and how long a pipeline is repeated.
-const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How many of the kept keys the report names.
 const SHOWN_KEYS_MAX: usize = 10;
 
 #[derive(Args)]
+#[command(group = ArgGroup::new("server").arg("into").args(ADDRESS_OPTIONS).multiple(true))]
 pub(super) struct TargetArgs {
-    /// Puts the keys into this live server, or into its failover group or cluster.
-    #[arg(long, value_name = "HOST:PORT")]
+    /// Puts the keys into this live server, group or cluster, as -h, -p, -s and -u do.
+    #[arg(long, value_name = "HOST:PORT|URL", conflicts_with_all = ADDRESS_OPTIONS)]
     into: Option<String>,
     /// Only the keys that match this glob pattern, and no functions or indexes.
     #[arg(long = "match")]
@@ -48,43 +45,20 @@ pub(super) struct TargetArgs {
     /// Replaces the keys and functions that exist there.
     #[arg(long)]
     replace: bool,
-    /// The user for --into.
-    #[arg(long, default_value = "default")]
-    user: String,
-    /// Its password.
-    #[arg(long, env = "REDISCLI_AUTH", hide_env_values = true)]
-    password: Option<String>,
-    /// Uses TLS for --into, with these files.
-    #[arg(long, num_args = 3, value_names = ["CA", "CERT", "KEY"])]
-    tls: Vec<String>,
+    /// Counts the keys that would be restored, replaced and kept, and changes nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Options for the temporary server in TMPDIR, such as '--tiering yes --maxmemory 1gb'.
     #[arg(long, value_name = "OPTIONS", default_value = "", allow_hyphen_values = true)]
     pub(super) server_options: String,
+    #[command(flatten)]
+    connection: ConnectionArgs,
 }
 
 impl TargetArgs {
     pub(super) fn matches(&self, key: &[u8]) -> bool {
         let pattern = self.pattern.as_ref();
         pattern.is_none_or(|it| glob::matches(it.as_encoded_bytes(), key, MatchCase::Sensitive))
-    }
-
-    fn connect(&self, address: &str) -> io::Result<ServerConnection> {
-        let parsed =
-            address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-        let (host, port) = parsed.ok_or_else(|| io::Error::other("it is not HOST:PORT"))?;
-        let (host, mut config) = (host.trim_matches(['[', ']']), Config::default());
-        let files =
-            [&mut config.tls.ca_cert_file, &mut config.tls.cert_file, &mut config.tls.key_file];
-        files.into_iter().zip(&self.tls).for_each(|(file, path)| file.clone_from(path));
-        let purpose = ConnectionPurpose::Migrate;
-        let tls = TlsOptions { connect: tls_proxy::connect, config: &config, purpose, host };
-        let tls = (!self.tls.is_empty()).then_some(tls);
-        let mut connection = ServerConnection::connect_with_timeout((host, port), TIMEOUT, tls)
-            .map_err(io::Error::other)?;
-        if let Some(password) = &self.password {
-            check_reply(connection.log_in(&[self.user.as_bytes(), password.as_bytes()])?)?;
-        }
-        Ok(connection)
     }
 }
 
@@ -99,6 +73,10 @@ struct KeyRequest {
 /// See the [module](self).
 pub(super) struct LiveTarget<'a> {
     pub(super) args: &'a TargetArgs,
+    server: TargetServer,
+    terminal: &'a ToolOutput,
+    /// The nodes that the output has named.
+    announced: BTreeSet<String>,
     /// The node for slots whose owner is unknown.
     primary: String,
     owners: BTreeMap<SlotId, String>,
@@ -108,6 +86,8 @@ pub(super) struct LiveTarget<'a> {
     batch: Vec<KeyRequest>,
     batch_bytes: usize,
     restored: u64,
+    /// Only a dry run learns how many of the restored keys exist.
+    replaced: u64,
     existing: u64,
     /// The first of those keys, quoted, each with its database.
     first_existing: Vec<(String, u64)>,
@@ -116,9 +96,18 @@ pub(super) struct LiveTarget<'a> {
 }
 
 impl<'a> LiveTarget<'a> {
-    pub(super) fn connect(args: &'a TargetArgs) -> Result<Self, BackupError> {
+    pub(super) fn connect(
+        args: &'a TargetArgs,
+        terminal: &'a ToolOutput,
+    ) -> Result<Self, BackupError> {
+        let mut connection = args.connection.clone();
+        connection.uri = args.into.clone().or(connection.uri);
+        let server = TargetServer::new(connection, None);
         let mut target = Self {
             args,
+            server: server.map_err(|reason| BackupError::Target(reason.to_owned()))?,
+            terminal,
+            announced: BTreeSet::new(),
             primary: String::new(),
             owners: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -126,11 +115,13 @@ impl<'a> LiveTarget<'a> {
             batch: Vec::new(),
             batch_bytes: 0,
             restored: 0,
+            replaced: 0,
             existing: 0,
             first_existing: Vec::new(),
             refused: BTreeMap::new(),
         };
         target.find_primary()?;
+        target.announce(&target.primary.clone());
         Ok(target)
     }
 
@@ -143,7 +134,10 @@ impl<'a> LiveTarget<'a> {
             let expiry = key.expiry.map_or(0, |at| at.0.max(1)).to_string();
             let argv =
                 [b"RESTORE", &key.name[..], expiry.as_bytes(), payload, b"ABSTTL", b"REPLACE"];
-            let bytes = encode(&argv[..5 + usize::from(self.args.replace)]);
+            let bytes = match self.args.dry_run {
+                true => encode(&[b"EXISTS", &key.name]),
+                false => encode(&argv[..5 + usize::from(self.args.replace)]),
+            };
             self.batch_bytes += bytes.len();
             self.batch.push(KeyRequest { key: key.name.to_vec(), bytes, importer: None });
         }
@@ -153,7 +147,7 @@ impl<'a> LiveTarget<'a> {
 
     /// Creates the indexes that are missing. One that exists keeps its aliases and synonyms.
     pub(super) fn add_definitions(&mut self, commands: &[OwnedArgs]) -> Result<(), BackupError> {
-        if self.args.pattern.is_some() {
+        if self.args.pattern.is_some() || self.args.dry_run {
             return Ok(());
         }
         self.select(0)?;
@@ -179,7 +173,7 @@ impl<'a> LiveTarget<'a> {
 
     /// Loads a library into each primary.
     pub(super) fn add_library(&mut self, code: &[u8]) -> Result<(), BackupError> {
-        if self.args.pattern.is_some() {
+        if self.args.pattern.is_some() || self.args.dry_run {
             return Ok(());
         }
         let mut primaries = vec![self.primary.clone()];
@@ -224,17 +218,42 @@ impl<'a> LiveTarget<'a> {
         Ok(())
     }
 
-    pub(super) fn report(&self, terminal: &ToolOutput) {
+    pub(super) fn report(&self) {
+        let Self { terminal, restored, replaced, existing, .. } = self;
         for (line, (count, first)) in &self.refused {
             terminal.has_problems.set(true);
             terminal.warn(&format!("Refused: {count}, such as \"{first}\": {line}"));
         }
+        let verb = if self.args.dry_run { "Would keep" } else { "Kept" };
         for (key, db) in &self.first_existing {
-            terminal.warn(&format!("Kept {key} in database {db}"));
+            terminal.warn(&format!("{verb} {key} in database {db}"));
         }
-        let Self { restored, existing, .. } = self;
+        if let Some(pattern) = &self.args.pattern
+            && restored + existing == 0
+            && self.refused.is_empty()
+        {
+            let pattern = quote_argument(pattern.as_encoded_bytes());
+            terminal.warn(&format!("No key of the backup matches {pattern} at that time"));
+        }
+        let added = restored - replaced;
         // The exit code must show refusals even if the output is closed.
-        let _ = terminal.print(&format!("Keys restored: {restored}, kept as they are: {existing}"));
+        let _ = terminal.print(&match self.args.dry_run {
+            true => format!("Dry run. Keys to add: {added}, replace: {replaced}, keep: {existing}"),
+            false => format!("Keys restored: {restored}, kept as they are: {existing}"),
+        });
+    }
+
+    fn announce(&mut self, node: &str) {
+        if self.announced.insert(node.to_owned()) {
+            self.terminal.warn(&format!("Server: {node}"));
+        }
+    }
+
+    fn record_existing(&mut self, key: &[u8]) {
+        self.existing += 1;
+        if self.first_existing.len() < SHOWN_KEYS_MAX {
+            self.first_existing.push((quote_argument(key), self.db));
+        }
     }
 
     /// Puts the keys that need another attempt back into the batch.
@@ -257,7 +276,14 @@ impl<'a> LiveTarget<'a> {
                         &String::from_utf8_lossy(&line),
                     ));
                 }
-                Some(_) => self.restored += 1,
+                Some(RespValue::Integer(1)) if !self.args.replace => {
+                    self.record_existing(&request.key)
+                }
+                Some(reply) => {
+                    self.announce(node);
+                    self.restored += 1;
+                    self.replaced += u64::from(matches!(reply, RespValue::Integer(1)));
+                }
             }
         }
         result
@@ -272,15 +298,13 @@ impl<'a> LiveTarget<'a> {
         // A redirect without a host means that of its sender.
         let resolve = |address: &str| match node.rsplit_once(':') {
             Some((host, _)) if address.rfind(':') == Some(0) => format!("{host}{address}"),
+            None if address.rfind(':') == Some(0) => {
+                format!("{}{address}", self.server.address.host)
+            }
             _ => address.to_owned(),
         };
         match line.split(' ').collect::<Vec<_>>()[..] {
-            ["BUSYKEY", ..] => {
-                self.existing += 1;
-                if self.first_existing.len() < SHOWN_KEYS_MAX {
-                    self.first_existing.push((quote_argument(&request.key), self.db));
-                }
-            }
+            ["BUSYKEY", ..] => self.record_existing(&request.key),
             ["MOVED", _, address] => {
                 self.owners.insert(SlotId::of(&request.key), resolve(address));
                 self.batch.push(request);
@@ -303,7 +327,10 @@ impl<'a> LiveTarget<'a> {
 
     /// Sends a definition. Returns false if it exists or is refused.
     fn define(&mut self, node: &str, argv: &[&[u8]]) -> Result<bool, BackupError> {
-        let Err(error) = check_reply(self.call(node, argv)?) else { return Ok(true) };
+        let Err(error) = check_reply(self.call(node, argv)?) else {
+            self.announce(node);
+            return Ok(true);
+        };
         if !error.to_string().contains("already exists") {
             self.record_refusal(&error.to_string(), &argv[..2].join(&b' '));
         }
@@ -312,7 +339,7 @@ impl<'a> LiveTarget<'a> {
 
     /// The named server may be a replica.
     fn find_primary(&mut self) -> Result<(), BackupError> {
-        let named = self.args.into.clone().unwrap_or_default();
+        let named = self.server.to_string();
         let role = self.call(&named, &[b"ROLE"])?;
         // The primary of a plain replica may be a server that the operator does not mean.
         let name = match self.call(&named, &[b"CONFIG", b"GET", b"failover-group"])? {
@@ -331,11 +358,6 @@ impl<'a> LiveTarget<'a> {
                 }
                 _ => named,
             },
-            RespValue::Error(line)
-                if line.starts_with(b"NOAUTH") || line.starts_with(b"DENIED") =>
-            {
-                return Err(BackupError::Target(String::from_utf8_lossy(&line).into_owned()));
-            }
             _ => named,
         };
         Ok(())
@@ -354,7 +376,13 @@ impl<'a> LiveTarget<'a> {
         let mut exchange = || {
             let (connection, db) = match self.connections.entry(node.to_owned()) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert((self.args.connect(node)?, 0)),
+                Entry::Vacant(entry) if node == self.server.to_string() => {
+                    entry.insert((self.server.connect()?, 0))
+                }
+                Entry::Vacant(entry) => {
+                    let address = parse_address(node).ok_or(io::ErrorKind::InvalidData)?;
+                    entry.insert((self.server.connect_to(&address, self.server.uses_tls)?, 0))
+                }
             };
             if *db != self.db {
                 match connection.call(&[b"SELECT", self.db.to_string().as_bytes()])? {
@@ -369,9 +397,4 @@ impl<'a> LiveTarget<'a> {
             BackupError::Target(format!("{node}: {error}"))
         })
     }
-}
-
-fn check_reply(reply: RespValue) -> io::Result<()> {
-    let RespValue::Error(line) = reply else { return Ok(()) };
-    Err(io::Error::other(String::from_utf8_lossy(&line)))
 }

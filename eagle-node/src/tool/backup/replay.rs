@@ -25,6 +25,7 @@ use eagle_shard::{
 use super::live_target::LiveTarget;
 use crate::{
     backup::error::BackupError, client::connection::ServerConnection, import::source::RESTORED_DIR,
+    tool::target::check_reply,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -70,10 +71,7 @@ impl Drop for TemporaryServer {
 pub(super) fn copy_data(dir: &Path, target: &mut LiveTarget<'_>) -> Result<(), BackupError> {
     let (_server, mut source) = TemporaryServer::start(dir, &target.args.server_options)?;
     fs::remove_dir_all(dir.join(RESTORED_DIR))?;
-    let mut call = |argv: &[&[u8]]| match source.call(argv).map_err(io::Error::other)? {
-        RespValue::Error(line) => Err(io::Error::other(String::from_utf8_lossy(&line))),
-        reply => Ok(reply),
-    };
+    let mut call = |argv: &[&[u8]]| check_reply(source.call(argv).map_err(io::Error::other)?);
     call(&[b"SAVE"])?;
     let unreadable = |error: RdbError| io::Error::other(error.to_string());
     let mut parser =

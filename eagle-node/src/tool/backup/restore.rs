@@ -28,9 +28,10 @@ use crate::{
 };
 
 #[derive(Args)]
-pub(super) struct RestoreArgs {
+pub(in crate::tool) struct RestoreArgs {
     /// The new data folder. The groups of a cluster go to DIR/0, DIR/1 and so on.
-    #[arg(required_unless_present = "into", conflicts_with_all = ["into", "pattern", "replace"])]
+    #[arg(required_unless_present = "server")]
+    #[arg(conflicts_with_all = ["server", "pattern", "replace", "dry_run"])]
     dir: Option<PathBuf>,
     /// Restores the writes before this time or position of 'find'. By default, all.
     #[arg(long, value_name = "TIME|POSITION", value_parser = target_argument)]
@@ -57,13 +58,13 @@ impl RestoreArgs {
                 .inspect(|summary| report(summary, part.target, catalog, terminal))
         };
         let Some(dir) = &self.dir else {
-            let mut target = LiveTarget::connect(&self.live)?;
+            let mut target = LiveTarget::connect(&self.live, terminal)?;
             for part in &plan {
                 let dir = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir()?;
                 restore_part(part, dir.path())?;
                 copy_data(dir.path(), &mut target)?;
             }
-            target.report(terminal);
+            target.report();
             return Ok(());
         };
         fs::create_dir_all(dir)?;

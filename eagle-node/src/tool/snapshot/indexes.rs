@@ -16,20 +16,22 @@ use eagle_shard::{
     search::IndexCatalog,
 };
 
+use crate::tool::{ToolError, ToolResult, print_diagnostic};
+
 /// Options of `FT.CREATE` that are followed by one value, and by a counted list.
 const VALUE_OPTIONS: &str =
     "ON FILTER LANGUAGE LANGUAGE_FIELD SCORE SCORE_FIELD PAYLOAD_FIELD INDEXALL TEMPORARY";
 const LIST_OPTIONS: &str = "PREFIX STOPWORDS";
 
 /// Returns the output and the exit code, which is 1 if the commands are incomplete.
-pub(super) fn run(path: &Path) -> (String, u8) {
-    let name = path.display();
-    match File::open(path).map(index_commands) {
-        Ok(Ok((lines, refused))) if refused.is_empty() => (lines, 0),
-        Ok(Ok((lines, refused))) => (format!("{lines}# Left out: {}\n", refused.join(", ")), 1),
-        Ok(Err(damage)) => (format!("'{name}': {damage}\n"), super::exit_code(&damage)),
-        Err(error) => (format!("'{name}' cannot be read: {error}\n"), 2),
+pub(super) fn run(path: &Path) -> ToolResult {
+    let (lines, refused) = index_commands(super::open(path)?).map_err(|damage| {
+        ToolError::new(super::exit_code(&damage), format!("'{}': {damage}", path.display()))
+    })?;
+    if !refused.is_empty() {
+        print_diagnostic(&format!("# Left out: {}", refused.join(", ")));
     }
+    Ok((lines, u8::from(!refused.is_empty())))
 }
 
 /// The lines that recreate the indexes of a snapshot, and the indexes that are left out.

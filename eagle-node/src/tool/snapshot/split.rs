@@ -18,19 +18,20 @@ use eagle_shard::{
     types::TYPES,
 };
 
+use crate::tool::{ToolError, ToolResult};
+
 /// The end of an RDB file that has no checksum.
 const END: &[u8] = b"\xff\0\0\0\0\0\0\0\0";
 
-/// Returns the output and the exit code.
-pub(super) fn run(file: &Path, rest: &Path, commands: &Path) -> (String, u8) {
+pub(super) fn run(file: &Path, rest: &Path, commands: &Path) -> ToolResult {
     let mut created = Vec::new();
     match split(file, [rest, commands], &mut created) {
-        Ok(keys) => (format!("'{}' creates {keys} keys\n", commands.display()), 0),
+        Ok(keys) => Ok((format!("'{}' creates {keys} keys\n", commands.display()), 0)),
         Err(error) => {
             // Redis would accept the first part of the commands.
             created.into_iter().for_each(|path| drop(fs::remove_file(path)));
             let code = error.downcast_ref().map_or(2, super::exit_code);
-            (format!("'{}' was not split: {error}\n", file.display()), code)
+            Err(ToolError::new(code, format!("'{}' was not split: {error}", file.display())))
         }
     }
 }

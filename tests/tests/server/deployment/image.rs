@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use eagle_node::config::args::SUBCOMMANDS;
+use eagle_node::tool::subcommand_names;
 use eagle_resp::RespValue;
 use eagle_tests::{cluster::text, process::run_eagledb, raw_client::RawClient};
 
@@ -158,7 +158,7 @@ fn tools_and_other_programs_run() {
         assert_eq!(image.run(&variables, words), (true, run_eagledb(words).1));
     }
     // The name of a subcommand is never taken for a program.
-    for subcommand in SUBCOMMANDS.iter().map(|subcommand| subcommand.name) {
+    for subcommand in subcommand_names().iter().map(String::as_str) {
         image.mount(&format!("usr/local/bin/{subcommand}"), "#!/bin/sh\n", 0o755);
         let words = [subcommand, "--help"];
         assert_eq!(image.run(&[], &words).1, run_eagledb(&words).1, "{subcommand}");

@@ -184,6 +184,13 @@ fn the_man_page_is_clean_and_shells_take_the_completions() {
     );
     let output = Command::new("bash").args(["-c", &script]).output().expect("bash runs");
     assert_eq!(output_text(&output).trim(), "allkeys-lru allkeys-lfu allkeys-lrm");
+    let script = format!(
+        "source {}; COMP_WORDS=(eagle-node backup restore --dr); COMP_CWORD=3; \
+         _eagle__node eagle-node --dr restore; echo \"${{COMPREPLY[*]}}\"",
+        file("bash")
+    );
+    let output = Command::new("bash").args(["-c", &script]).output().expect("bash runs");
+    assert_eq!(output_text(&output).trim(), "--dry-run");
     for shell in ["zsh", "fish"] {
         let output = Command::new(shell).args(["-n", &file(shell)]).output().expect("it runs");
         assert!(output.status.success(), "{shell}: {}", output_text(&output));

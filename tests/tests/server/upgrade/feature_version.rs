@@ -66,7 +66,7 @@ fn the_tool_logs_in_with_the_options_of_the_server() {
     let (code, text) = tool("status", &[&[&*port], &options[..]].concat());
     assert!(code == 0 && text.contains(&format!("raises it to {NEWEST}")), "{text}");
     let (code, text) = tool("finalize", &[&["0"], &options[..]].concat());
-    assert!(code == 0 && text.ends_with(&format!("feature version  {NEWEST}\n")), "{text}");
+    assert!(code == 0 && text.contains(&format!("feature version  {NEWEST}\nServer: ")), "{text}");
 }
 
 /// A deployment with the previous version, which a node keeps even if it has lost its directory.

@@ -1,0 +1,50 @@
+//! `eagle-node` without a subcommand: starts the log and the server. An error is one sentence on
+//! standard error, with exit code 1.
+
+use std::fmt::Display;
+
+use super::{ToolError, ToolResult, arguments::DirectiveArgs, subcommand_names};
+use crate::{
+    config::{StartupConfig, hints},
+    log, server,
+};
+
+pub(super) fn run(directives: &DirectiveArgs) -> ToolResult {
+    let StartupConfig { config, startup_messages, sources } = load(directives)?;
+    // Adds the directive that an error concerns, and where that was set.
+    let explain = |directive: Option<&str>, error: &dyn Display| {
+        ToolError::refused(match directive.map(|name| (name, sources.get(name))) {
+            Some((name, Some(source))) => format!("{source}: '{name}': {error}"),
+            Some((name, None)) => format!("by default: '{name}': {error}"),
+            None => error.to_string(),
+        })
+    };
+    // This must happen before the log thread is spawned.
+    server::block_shutdown_signals();
+    server::preflight::check_first_thread().map_err(ToolError::refused)?;
+    log::start(&config).map_err(|error| explain(Some(error.directive()), &error))?;
+    log::log_banner(&config);
+    for message in startup_messages {
+        tracing::warn!("{message}");
+    }
+    let has_file = !config.logfile.is_empty();
+    let result = server::run(config).map_err(|error| explain(error.directive(), &error));
+    if let (Err(error), true) = (&result, has_file) {
+        // Also write it to the log file, where an operator may look.
+        tracing::error!("{}", error.message);
+    }
+    log::flush_at_exit();
+    result.map(|()| (String::new(), 0))
+}
+
+/// A file that cannot be read may be a mistyped subcommand.
+fn load(directives: &DirectiveArgs) -> Result<StartupConfig, ToolError> {
+    directives.load().map_err(|mut error| {
+        if let (None, Some(word)) = (&error.source, directives.words.first())
+            && let Some(name) = hints::closest(word, subcommand_names().iter().map(String::as_str))
+        {
+            error.reason += &format!(", or did you mean 'eagle-node {name}'?");
+        }
+        ToolError::refused(error)
+    })
+}
