@@ -103,6 +103,7 @@ if [[ $only =~ ^(|unit)$ ]]; then
     scattered_reuse_stays_below_the_limit_on_mappings this_machine_can_start_a_core)
   echo "not run under qemu-user: ${unsupported[*]}"
   for_arm64 "$nextest" nextest run "${selection[@]}" --lib \
-    -E "not test(/$(IFS='|' && echo "${unsupported[*]}")/)" -- "${filters[@]}"
+    -E "not test(/$(IFS='|' && echo "${unsupported[*]}")/)" \
+    -- --include-ignored --skip record_facts "${filters[@]}"
   echo "passed: the unit tests on arm64${filters[*]:+ that match ${filters[*]}}"
 fi
