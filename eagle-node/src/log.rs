@@ -55,40 +55,24 @@ struct LoggerState {
 static LOG: OnceLock<LoggerState> = OnceLock::new();
 
 /// Why logging could not be started.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The file at this path cannot be opened for appending.
+    #[error("cannot write the log file '{0}': {1}; see directive logfile")]
     File(String, io::Error),
     /// The log's directory does not exist.
+    #[error("cannot write the log in '{0}': {1}; make the folder, or correct --dir")]
     Directory(String, io::Error),
     /// Logging was already started in this process.
+    #[error("the log was started before")]
     AlreadyStarted,
 }
-
-impl std::error::Error for LogError {}
 
 impl LogError {
     /// The directive whose value caused the error.
     #[must_use]
     pub fn directive(&self) -> &'static str {
         if matches!(self, Self::Directory(..)) { "dir" } else { "logfile" }
-    }
-}
-
-impl fmt::Display for LogError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File(path, error) => {
-                write!(f, "cannot write the log file '{path}': {error}; see directive logfile")
-            }
-            Self::Directory(dir, error) => {
-                write!(
-                    f,
-                    "cannot write the log in '{dir}': {error}; make the folder, or correct --dir"
-                )
-            }
-            Self::AlreadyStarted => f.write_str("the log was started before"),
-        }
     }
 }
 

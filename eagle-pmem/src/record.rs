@@ -87,9 +87,10 @@ pub struct Record<'a> {
 }
 
 /// Why bytes are not a valid record.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
     /// There are fewer bytes than the header needs or declares.
+    #[error("record of {wanted} bytes where only {found} are")]
     Short {
         /// The bytes that the record would need.
         wanted: u64,
@@ -97,12 +98,16 @@ pub enum RecordError {
         found: u64,
     },
     /// An unknown kind. It is 0 where nothing was ever written.
+    #[error("unknown record kind {0}")]
     RecordKind(u8),
     /// Unknown flags.
+    #[error("unknown record flags {0:#010b}")]
     Flags(u8),
     /// Long lengths (4 bytes each) are used where the short form (1 and 2 bytes) would fit.
+    #[error("record lengths are not in their shortest form")]
     Lengths,
     /// The checksum is wrong.
+    #[error("record checksum {found:#010x}, computed {computed:#010x}")]
     Checksum {
         /// The checksum in the record.
         found: u32,
@@ -110,24 +115,6 @@ pub enum RecordError {
         computed: u32,
     },
 }
-
-impl fmt::Display for RecordError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Short { wanted, found } => {
-                write!(f, "record of {wanted} bytes where only {found} are")
-            }
-            Self::RecordKind(kind) => write!(f, "unknown record kind {kind}"),
-            Self::Flags(flags) => write!(f, "unknown record flags {flags:#010b}"),
-            Self::Lengths => write!(f, "record lengths are not in their shortest form"),
-            Self::Checksum { found, computed } => {
-                write!(f, "record checksum {found:#010x}, computed {computed:#010x}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for RecordError {}
 
 impl<'a> Record<'a> {
     /// The record that starts at `start`, unchecked.

@@ -13,7 +13,6 @@
 //! are zeros, the file was never finished, and no write to it was acknowledged.
 
 use crate::layout::{EXTENT_BYTES_MAX, EXTENT_BYTES_MIN, SUPERBLOCKS_BYTES};
-use std::fmt;
 
 /// The size of one copy: a page, because disks write whole pages.
 pub const SUPERBLOCK_BYTES: usize = SUPERBLOCKS_BYTES / 2;
@@ -130,15 +129,19 @@ pub struct Superblock {
 }
 
 /// Why bytes are not a valid superblock.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SuperblockError {
     /// Nothing but zeros: the pool was never finished.
+    #[error("its superblock was never written")]
     Blank,
     /// They do not start with "EAGLEPOL", so this is not a pool.
+    #[error("it begins with {:?}, not EAGLEPOL", .0.to_le_bytes().escape_ascii().to_string())]
     Magic(u64),
     /// A format version that this program does not support.
+    #[error("its format is version {0}, this program knows 1 to {FORMAT_VERSION}")]
     Version(u32),
     /// The checksum is wrong.
+    #[error("its superblock has checksum {found:#010x}, computed {computed:#010x}")]
     Checksum {
         /// The checksum in the copy.
         found: u32,
@@ -146,32 +149,9 @@ pub enum SuperblockError {
         computed: u32,
     },
     /// The checksum is right, but the field of this name has an impossible value.
+    #[error("its superblock has an impossible {0}")]
     Field(&'static str),
 }
-
-impl fmt::Display for SuperblockError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Blank => write!(f, "its superblock was never written"),
-            Self::Magic(found) => {
-                write!(
-                    f,
-                    "it begins with {:?}, not EAGLEPOL",
-                    found.to_le_bytes().escape_ascii().to_string()
-                )
-            }
-            Self::Version(found) => {
-                write!(f, "its format is version {found}, this program knows 1 to {FORMAT_VERSION}")
-            }
-            Self::Checksum { found, computed } => {
-                write!(f, "its superblock has checksum {found:#010x}, computed {computed:#010x}")
-            }
-            Self::Field(name) => write!(f, "its superblock has an impossible {name}"),
-        }
-    }
-}
-
-impl std::error::Error for SuperblockError {}
 
 impl Superblock {
     /// The copy as written to disk.

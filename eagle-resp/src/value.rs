@@ -10,8 +10,6 @@
 //!
 //! Source: RESP3 specification, without streamed values, which Redis does not send.
 
-use std::fmt;
-
 use memchr::memchr;
 
 use crate::number::parse_i64;
@@ -60,30 +58,21 @@ pub enum RespValue {
 }
 
 /// Why bytes are not a valid reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RespValueError {
     /// No reply begins with this byte.
+    #[error("no reply begins with '{}'", .0.escape_ascii())]
     UnknownType(u8),
     /// The line of a header or a short value is invalid for its type, or is unterminated.
+    #[error("malformed line in a reply")]
     InvalidLine,
     /// A bulk is not followed by a line end.
+    #[error("a bulk string is not followed by a line end")]
     BulkEnd,
     /// Nested deeper than [`DEPTH_MAX`].
+    #[error("a reply is nested deeper than {DEPTH_MAX}")]
     TooDeep,
 }
-
-impl fmt::Display for RespValueError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UnknownType(byte) => write!(f, "no reply begins with '{}'", byte.escape_ascii()),
-            Self::InvalidLine => write!(f, "malformed line in a reply"),
-            Self::BulkEnd => write!(f, "a bulk string is not followed by a line end"),
-            Self::TooDeep => write!(f, "a reply is nested deeper than {DEPTH_MAX}"),
-        }
-    }
-}
-
-impl std::error::Error for RespValueError {}
 
 impl RespValue {
     /// Reads the reply at the start of `bytes`, and its length. `None` if it is incomplete.

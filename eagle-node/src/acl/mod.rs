@@ -22,7 +22,7 @@ pub mod selector;
 mod unavailable;
 pub mod user;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 pub use self::{
     selector::{AclDenial, ChannelDefault},
@@ -37,48 +37,38 @@ pub const DEFAULT_USER: &[u8] = b"default";
 pub const NODE_USER: &[u8] = b"cluster node";
 
 /// Why a rule cannot be applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
     /// No command or category of this name.
+    #[error("Unknown command or category name in ACL")]
     UnknownCommand,
     /// The rule is malformed.
+    #[error("Syntax error")]
     Syntax,
     /// A key pattern after `allkeys`.
+    #[error(
+        "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not \
+         have any effect. Try 'resetkeys' to start with an empty list of patterns"
+    )]
     AllKeys,
     /// A channel pattern after `allchannels`.
+    #[error(
+        "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does \
+         not have any effect. Try 'resetchannels' to start with an empty list of channels"
+    )]
     AllChannels,
     /// The password to remove does not exist.
+    #[error("The password you are trying to remove from the user does not exist")]
     NoPassword,
     /// The password hash is malformed.
+    #[error(
+        "The password hash must be exactly 64 characters and contain only lowercase hexadecimal \
+         characters"
+    )]
     InvalidHash,
     /// A first-argument rule on a subcommand.
+    #[error("Allowing first-arg of a subcommand is not supported")]
     FirstArgument,
-}
-
-impl fmt::Display for RuleError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::UnknownCommand => "Unknown command or category name in ACL",
-            Self::Syntax => "Syntax error",
-            Self::AllKeys => {
-                "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and \
-                 does not have any effect. Try 'resetkeys' to start with an empty list of patterns"
-            }
-            Self::AllChannels => {
-                "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and \
-                 does not have any effect. Try 'resetchannels' to start with an empty list of \
-                 channels"
-            }
-            Self::NoPassword => {
-                "The password you are trying to remove from the user does not exist"
-            }
-            Self::InvalidHash => {
-                "The password hash must be exactly 64 characters and contain only lowercase \
-                 hexadecimal characters"
-            }
-            Self::FirstArgument => "Allowing first-arg of a subcommand is not supported",
-        })
-    }
 }
 
 /// Why a user cannot be changed.

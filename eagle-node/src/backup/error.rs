@@ -1,44 +1,28 @@
 //! Why an operation on a backup has failed. No message contains a credential.
 
-use std::{fmt, io};
+use std::io;
 
 use super::name::ObjectName;
 
 /// An error of the backup or of its tool.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
     /// The store refuses a request, or its folder is missing.
+    #[error("The store cannot be used: {0}")]
     Store(String),
     /// The store cannot be reached or is overloaded, which may pass.
+    #[error("The store cannot be used: {0}")]
     Unavailable(String),
     /// An object has wrong contents.
+    #[error("{0} is damaged: {1}")]
     Damaged(ObjectName, String),
     /// The backup lacks what was asked for.
+    #[error("{0}")]
     NotCovered(String),
     /// The live server of a restore cannot be used.
+    #[error("The server of --into cannot be used: {0}")]
     Target(String),
     /// A local file cannot be read or written.
-    Local(io::Error),
+    #[error("A local file cannot be used: {0}")]
+    Local(#[from] io::Error),
 }
-
-impl From<io::Error> for BackupError {
-    fn from(error: io::Error) -> Self {
-        Self::Local(error)
-    }
-}
-
-impl fmt::Display for BackupError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Store(reason) | Self::Unavailable(reason) => {
-                write!(f, "The store cannot be used: {reason}")
-            }
-            Self::Damaged(name, reason) => write!(f, "{name} is damaged: {reason}"),
-            Self::NotCovered(reason) => f.write_str(reason),
-            Self::Target(reason) => write!(f, "The server of --into cannot be used: {reason}"),
-            Self::Local(error) => write!(f, "A local file cannot be used: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for BackupError {}

@@ -13,7 +13,6 @@
 use std::{
     collections::BTreeSet,
     convert::Infallible,
-    fmt,
     sync::{Arc, Mutex, PoisonError, mpsc},
     thread,
     time::{Duration, Instant},
@@ -43,33 +42,21 @@ const PROPAGATION_TIMEOUT_MS: u64 = 1_000;
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why users or scripts were not changed. The text is the error reply for the client.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum SharingError {
+    #[error("{}", String::from_utf8_lossy(&.0.error_line()))]
     Rule(SetUserError),
     /// The ACL file cannot be loaded, with the message from the `config` module.
+    #[error("ERR {0}")]
     File(String),
     /// This node may run a release that cannot read the change.
+    #[error("ERR Node {0} does not share users. Start all nodes with cluster-share-users yes")]
     NodeDoesNotShare(NodeId),
+    #[error("MASTERDOWN The failover group has not formed yet")]
     NotFormed,
+    #[error("{0}")]
     Proposal(ClusterChangeError),
 }
-
-impl fmt::Display for SharingError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Rule(error) => f.write_str(&String::from_utf8_lossy(&error.error_line())),
-            Self::File(message) => write!(f, "ERR {message}"),
-            Self::NodeDoesNotShare(node) => write!(
-                f,
-                "ERR Node {node} does not share users. Start all nodes with cluster-share-users yes"
-            ),
-            Self::NotFormed => f.write_str("MASTERDOWN The failover group has not formed yet"),
-            Self::Proposal(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for SharingError {}
 
 /// Applies a client's change through Raft. All reachable nodes know it afterwards. Returns the
 /// number of users that it has deleted.

@@ -3,8 +3,6 @@
 //!
 //! The messages of [`DirectiveError`] are those of Redis 7.2, so that clients see the same errors.
 
-use std::fmt;
-
 use super::{
     OutputLimit, OutputLimits,
     grammar::CustomSyntax,
@@ -85,75 +83,59 @@ impl OutputClass {
 }
 
 /// Why a directive's value is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DirectiveError {
     /// Not `yes` or `no`.
+    #[error("argument must be 'yes' or 'no'")]
     NotFlag,
     /// Not an integer.
+    #[error("argument couldn't be parsed into an integer")]
     NotInteger,
     /// Not a number of bytes.
+    #[error("argument must be a memory value")]
     NotMemory,
     /// Neither bytes nor a percentage.
+    #[error("argument must be a memory or percent value")]
     NotMemoryOrPercent,
     /// Not an octal number.
+    #[error("argument couldn't be parsed as an octal number")]
     NotOctal,
     /// An octal number above this maximum.
+    #[error("argument must be between 0 and {0:o} inclusive")]
     OctalAbove(u32),
     /// Outside these bounds.
+    #[error("argument must be between {0} and {1} inclusive")]
     OutOfRange(i64, i64),
     /// More than 100 %.
+    #[error("percentage argument must be less or equal to 100")]
     PercentAbove,
     /// Not one of these keywords.
+    #[error("argument(s) must be one of the following: {}", .0.join(", "))]
     NotOneOf(&'static [&'static str]),
     /// Not UTF-8, in a path or name.
+    #[error("argument must be UTF-8")]
     NotUtf8,
     /// An output limit has the wrong number of arguments.
+    #[error("Wrong number of arguments in buffer limit configuration.")]
     LimitArgCount,
     /// An unknown client class.
+    #[error("Invalid client class specified in buffer limit configuration.")]
     LimitClass,
     /// An output limit is not a number.
+    #[error("Error in hard, soft or soft_seconds setting in buffer limit configuration.")]
     LimitValue,
     /// Not exactly one argument.
+    #[error("wrong number of arguments")]
     ArgCount,
     /// Too many addresses.
+    #[error("Too many bind addresses specified.")]
     TooManyAddresses,
     /// Violates a directive-specific syntax, with this message.
+    #[error("{0}")]
     CustomSyntax(&'static str),
     /// Requests an unsupported feature. The message says which values are allowed.
+    #[error("{0}")]
     NotAvailable(&'static str),
-}
-
-impl fmt::Display for DirectiveError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotFlag => f.write_str("argument must be 'yes' or 'no'"),
-            Self::NotInteger => f.write_str("argument couldn't be parsed into an integer"),
-            Self::NotMemory => f.write_str("argument must be a memory value"),
-            Self::NotMemoryOrPercent => f.write_str("argument must be a memory or percent value"),
-            Self::NotOctal => f.write_str("argument couldn't be parsed as an octal number"),
-            Self::OctalAbove(max) => write!(f, "argument must be between 0 and {max:o} inclusive"),
-            Self::OutOfRange(min, max) => {
-                write!(f, "argument must be between {min} and {max} inclusive")
-            }
-            Self::PercentAbove => f.write_str("percentage argument must be less or equal to 100"),
-            Self::NotOneOf(names) => {
-                write!(f, "argument(s) must be one of the following: {}", names.join(", "))
-            }
-            Self::NotUtf8 => f.write_str("argument must be UTF-8"),
-            Self::LimitArgCount => {
-                f.write_str("Wrong number of arguments in buffer limit configuration.")
-            }
-            Self::LimitClass => {
-                f.write_str("Invalid client class specified in buffer limit configuration.")
-            }
-            Self::LimitValue => f.write_str(
-                "Error in hard, soft or soft_seconds setting in buffer limit configuration.",
-            ),
-            Self::ArgCount => f.write_str("wrong number of arguments"),
-            Self::TooManyAddresses => f.write_str("Too many bind addresses specified."),
-            Self::CustomSyntax(text) | Self::NotAvailable(text) => f.write_str(text),
-        }
-    }
 }
 
 impl ValueFormat {

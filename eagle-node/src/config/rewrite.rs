@@ -15,7 +15,6 @@
 //! A *row* is a directive's entry in the directive table.
 
 use std::{
-    fmt,
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
@@ -84,23 +83,14 @@ pub fn rewrite_text(old: &[u8], config: &Config) -> Vec<u8> {
 }
 
 /// Why the configuration file cannot be rewritten.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum RewriteError {
     /// The file system reports an error.
+    #[error("{}", os_error_text(.0))]
     Io(io::Error),
     /// The old file is damaged.
+    #[error("line {line}: {0}", line = .0.line)]
     Damaged(ZeroByte),
-}
-
-impl std::error::Error for RewriteError {}
-
-impl fmt::Display for RewriteError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io(error) => f.write_str(&os_error_text(error)),
-            Self::Damaged(error) => write!(f, "line {}: {error}", error.line),
-        }
-    }
 }
 
 /// The message of an OS error without its number, as Redis prints it.

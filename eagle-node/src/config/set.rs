@@ -4,7 +4,7 @@
 //! This module is pure: the command handler passes in the arguments and publishes the result. Error
 //! messages follow Redis 7.2.
 
-use std::{fmt, io};
+use std::io;
 
 use eagle_shard::glob;
 
@@ -15,80 +15,60 @@ use super::{
 };
 
 /// Why `CONFIG SET` failed. It displays as the error line after `ERR `.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigSetError {
     /// No directive has this name.
+    #[error(
+        "Unknown option or number of arguments for CONFIG SET - '{}'",
+        String::from_utf8_lossy(.0)
+    )]
     Unknown(Vec<u8>),
     /// The directive (named as given) rejected its value.
+    #[error(
+        "CONFIG SET failed (possibly related to argument '{name}') - {1}",
+        name = String::from_utf8_lossy(.0)
+    )]
     Rejected(Vec<u8>, SetFailure),
 }
 
 /// Why a directive rejected its value.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetFailure {
     /// It can only be set at startup.
+    #[error("can't set immutable config")]
     Immutable,
     /// This client may not set it.
+    #[error("can't set protected config")]
     Protected,
     /// It is given twice.
+    #[error("duplicate parameter")]
     Duplicate,
     /// The value is invalid.
+    #[error("{0}")]
     InvalidValue(DirectiveError),
     /// Listening on this port failed.
+    #[error("Unable to listen on this port. Check server logs.")]
     Port,
     /// Binding to these addresses failed.
+    #[error("Failed to bind to specified addresses.")]
     Bind,
     /// The TLS configuration is invalid.
+    #[error("Unable to update TLS configuration. Check server logs.")]
     Tls,
     /// The TLS configuration for outgoing connections is invalid, with the reason.
+    #[error("{0}")]
     OutgoingTls(String),
     /// That many clients would exceed the open file limit. Holds the possible maximum.
+    #[error(
+        "The operating system is not able to handle the specified number of clients, try with {0}"
+    )]
     MaxClients(u32),
     /// The system rejected the OOM score.
+    #[error("Failed to apply new oom_score_adj configuration, check server logs.")]
     OomScore,
     /// A system call failed with this error number.
+    #[error("{}", super::rewrite::os_error_text(&io::Error::from_raw_os_error(*.0)))]
     System(i32),
-}
-
-impl fmt::Display for ConfigSetError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unknown(name) => {
-                let name = String::from_utf8_lossy(name);
-                write!(f, "Unknown option or number of arguments for CONFIG SET - '{name}'")
-            }
-            Self::Rejected(name, failure) => {
-                let name = String::from_utf8_lossy(name);
-                write!(f, "CONFIG SET failed (possibly related to argument '{name}') - ")?;
-                match failure {
-                    SetFailure::Immutable => f.write_str("can't set immutable config"),
-                    SetFailure::Protected => f.write_str("can't set protected config"),
-                    SetFailure::Duplicate => f.write_str("duplicate parameter"),
-                    SetFailure::InvalidValue(error) => write!(f, "{error}"),
-                    SetFailure::Port => {
-                        f.write_str("Unable to listen on this port. Check server logs.")
-                    }
-                    SetFailure::Bind => f.write_str("Failed to bind to specified addresses."),
-                    SetFailure::Tls => {
-                        f.write_str("Unable to update TLS configuration. Check server logs.")
-                    }
-                    SetFailure::OutgoingTls(reason) => f.write_str(reason),
-                    SetFailure::MaxClients(possible) => write!(
-                        f,
-                        "The operating system is not able to handle the specified number of \
-                         clients, try with {possible}"
-                    ),
-                    SetFailure::OomScore => f.write_str(
-                        "Failed to apply new oom_score_adj configuration, check server logs.",
-                    ),
-                    SetFailure::System(code) => {
-                        let error = io::Error::from_raw_os_error(*code);
-                        f.write_str(&super::rewrite::os_error_text(&error))
-                    }
-                }
-            }
-        }
-    }
 }
 
 impl Config {

@@ -1,6 +1,6 @@
 //! Loads and saves the ACL file (`aclfile`).
 
-use std::{fmt, fs, io, path::Path};
+use std::{fs, io, path::Path};
 
 use super::{
     Config,
@@ -10,31 +10,20 @@ use super::{
 use crate::acl::file::{self, AclFileError, NO_CHANGE_WARNING};
 
 /// Why the ACL file cannot be loaded. The messages are those of Redis.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum AclLoadError {
     /// The file at this path cannot be read.
+    #[error(
+        "Error loading ACLs, opening file '{0}': {reason}",
+        reason = rewrite::os_error_text(.1)
+    )]
     Unreadable(String, io::Error),
     /// The file at this path is damaged.
+    #[error("{0}:{line}: {1}. {NO_CHANGE_WARNING}", line = .1.line)]
     Damaged(String, ZeroByte),
     /// The file has invalid lines.
+    #[error("{0}")]
     Invalid(AclFileError),
-}
-
-impl std::error::Error for AclLoadError {}
-
-impl fmt::Display for AclLoadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreadable(path, error) => {
-                let error = rewrite::os_error_text(error);
-                write!(f, "Error loading ACLs, opening file '{path}': {error}")
-            }
-            Self::Damaged(path, error) => {
-                write!(f, "{path}:{}: {error}. {NO_CHANGE_WARNING}", error.line)
-            }
-            Self::Invalid(error) => write!(f, "{error}"),
-        }
-    }
 }
 
 /// Returns the configuration with the users from its ACL file.

@@ -4,7 +4,7 @@
 //! background job, before any core (the thread of a shard) applies the change. A node without
 //! persistence has no such file.
 
-use std::{fmt, io, path::Path, sync::Arc};
+use std::{io, path::Path, sync::Arc};
 
 use super::pools::{file_error, read_if_present};
 use crate::{
@@ -18,25 +18,14 @@ use crate::{
 pub(super) const FILE_NAME: &str = "eagle.functions";
 
 /// Why the libraries were not changed. The text is the error reply for the client.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum LibraryChangeError {
     /// [`LibrarySet::apply_change`] rejected the change, with this message.
+    #[error("ERR {0}")]
     Invalid(String),
+    #[error("MISCONF The libraries of functions could not be written. See the log.")]
     NotStored,
 }
-
-impl fmt::Display for LibraryChangeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Invalid(message) => write!(f, "ERR {message}"),
-            Self::NotStored => {
-                f.write_str("MISCONF The libraries of functions could not be written. See the log.")
-            }
-        }
-    }
-}
-
-impl std::error::Error for LibraryChangeError {}
 
 /// Changes the libraries, stores them, and publishes them.
 pub(crate) fn change(

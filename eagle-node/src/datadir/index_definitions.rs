@@ -11,7 +11,7 @@
 
 use std::{
     convert::Infallible,
-    fmt, io,
+    io,
     path::Path,
     sync::{Arc, OnceLock, mpsc},
 };
@@ -33,50 +33,21 @@ use crate::{
 pub(super) const FILE_NAME: &str = "eagle.search";
 
 /// Why the definitions were not changed. The text is the error reply for the client.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum DefinitionChangeError {
     /// The command's error reply, from the catalog here or from another node.
+    #[error("{0}")]
     Rejected(String),
+    #[error("MISCONF The definitions of indexes could not be written. See the log.")]
     NotStored,
+    #[error("CLUSTERDOWN The cluster is down")]
     ClusterDown,
-    TooLarge(DefinitionsTooLarge),
-    Proposal(ClusterChangeError),
-    NodeQuery(NodeQueryError),
-}
-
-impl fmt::Display for DefinitionChangeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Rejected(reply) => f.write_str(reply),
-            Self::NotStored => {
-                f.write_str("MISCONF The definitions of indexes could not be written. See the log.")
-            }
-            Self::ClusterDown => f.write_str("CLUSTERDOWN The cluster is down"),
-            Self::TooLarge(error) => error.fmt(f),
-            Self::Proposal(error) => error.fmt(f),
-            Self::NodeQuery(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for DefinitionChangeError {}
-
-impl From<DefinitionsTooLarge> for DefinitionChangeError {
-    fn from(error: DefinitionsTooLarge) -> Self {
-        Self::TooLarge(error)
-    }
-}
-
-impl From<ClusterChangeError> for DefinitionChangeError {
-    fn from(error: ClusterChangeError) -> Self {
-        Self::Proposal(error)
-    }
-}
-
-impl From<NodeQueryError> for DefinitionChangeError {
-    fn from(error: NodeQueryError) -> Self {
-        Self::NodeQuery(error)
-    }
+    #[error("{0}")]
+    TooLarge(#[from] DefinitionsTooLarge),
+    #[error("{0}")]
+    Proposal(#[from] ClusterChangeError),
+    #[error("{0}")]
+    NodeQuery(#[from] NodeQueryError),
 }
 
 fn store(shared: &SharedState, catalog: &IndexCatalog) -> Result<(), DefinitionChangeError> {

@@ -15,7 +15,7 @@
 //! A sandbox may hide the topology, or forbid pinning. Then each CPU counts as a physical core, and
 //! the scheduler places the threads.
 
-use std::{fmt, fs, io, path::Path, sync::Arc, thread};
+use std::{fs, io, path::Path, sync::Arc, thread};
 
 use eagle_shard::compact_sort::CompactSort;
 use hwlocality::{
@@ -59,24 +59,15 @@ pub struct CpuPlacement {
 type PhysicalCore = (Option<usize>, Vec<CpuNumber>);
 
 /// Why a thread's memory was not bound to a NUMA node.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum BindMemoryError {
     /// The node number is out of range.
+    #[error("there is no node {0}")]
     NoSuchNode(usize),
     /// hwloc's error.
+    #[error("{0}")]
     Refused(Box<dyn std::error::Error>),
 }
-
-impl fmt::Display for BindMemoryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoSuchNode(node) => write!(f, "there is no node {node}"),
-            Self::Refused(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for BindMemoryError {}
 
 impl CpuPlacement {
     /// Reads the machine's topology from hwloc, and this thread's affinity mask. Takes only the

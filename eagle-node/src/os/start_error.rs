@@ -2,14 +2,17 @@
 //!
 //! A *core* is a thread that serves one shard, and a *ring* is its io_uring.
 
-use std::{fmt, io, net::SocketAddr, path::PathBuf};
+use std::{io, net::SocketAddr, path::PathBuf};
 
 use super::tls::certificates::TlsError;
 
 /// The reason why a node cannot start, and the remedy.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The working directory cannot be entered.
+    #[error(
+        "Can't chdir to '{dir}': {error}: create the directory or set --dir to one that exists."
+    )]
     NoDirectory {
         /// The directory.
         dir: PathBuf,
@@ -17,20 +20,40 @@ pub enum StartError {
         error: io::Error,
     },
     /// The working directory is not writable.
+    #[error(
+        "The directory '{dir}' is not writable for this user: change its owner or set --dir to one \
+         that is."
+    )]
     NotWritable {
         /// The directory.
         dir: PathBuf,
     },
     /// `kernel.io_uring_disabled` has this value.
+    #[error("{}", io_uring_disabled_text(*.0))]
     IoUringDisabled(u8),
     /// A security profile forbids io_uring.
+    #[error(
+        "io_uring is forbidden here, most likely by a seccomp profile as the default ones of \
+         Docker and Podman: allow io_uring_setup, io_uring_enter and io_uring_register in it, as \
+         EagleDB's seccomp.json does."
+    )]
     IoUringForbidden,
     /// This kernel lacks io_uring, or features of it that the server needs.
+    #[error(
+        "Linux 6.1 or newer is needed for its io_uring, and this is {release}: use a newer kernel."
+    )]
     KernelTooOld {
         /// Its release.
         release: String,
     },
     /// The rings exceed the limit of locked memory.
+    #[error(
+        "io_uring needs {} KiB of locked memory, and all processes of this user share a limit of \
+         {} KiB: run `ulimit -l unlimited`, set LimitMEMLOCK=infinity in the unit, or use fewer \
+         --shards.",
+        .needed_bytes.div_ceil(1024),
+        .limit_bytes / 1024
+    )]
     LockedMemory {
         /// The bytes that all cores need.
         needed_bytes: u64,
@@ -38,6 +61,10 @@ pub enum StartError {
         limit_bytes: u64,
     },
     /// The limit of open files is too low even for a single client.
+    #[error(
+        "{needed} open files are needed even for a single client and the limit is {limit}: raise \
+         `ulimit -n`, or LimitNOFILE= in the unit."
+    )]
     OpenFiles {
         /// The number needed.
         needed: u64,
@@ -45,24 +72,37 @@ pub enum StartError {
         limit: u64,
     },
     /// Too few threads are allowed.
+    #[error(
+        "Too few threads are allowed, at least {missing} more must be: {}, or use fewer --shards.",
+        Self::MORE_THREADS
+    )]
     Threads {
         /// How many more are needed at least.
         missing: usize,
     },
     /// Too few threads are allowed for io_uring, which needs more than epoll.
+    #[error("io_uring needs more threads than are allowed: {}.", Self::MORE_THREADS)]
     ThreadsForIoUring,
     /// This kernel was built without io_uring.
+    #[error("This kernel, {release}, was built without io_uring: use one with CONFIG_IO_URING=y.")]
     KernelWithoutIoUring {
         /// Its release.
         release: String,
     },
     /// Another process listens on this address.
+    #[error("Somebody already listens on {0}: stop that server or choose another --port.")]
     PortTaken(SocketAddr),
     /// Another process listens on this Unix socket.
+    #[error("Somebody already listens on '{0}': stop that server or choose another --unixsocket.")]
     SocketTaken(PathBuf),
     /// Another process listens on the admin port.
+    #[error(
+        "Somebody already listens on {0}, where metrics and health are to be: give each node of a \
+         host its own --admin-port, or --admin-port 0 for none."
+    )]
     AdminPortTaken(SocketAddr),
     /// The admin port cannot be listened on.
+    #[error("Can't listen on {address}: {error}: correct --admin-bind or --admin-port.")]
     AdminListen {
         /// The address.
         address: String,
@@ -70,11 +110,16 @@ pub enum StartError {
         error: io::Error,
     },
     /// No address in `bind` belongs to this machine.
+    #[error(
+        "None of the addresses of --bind is of this machine, so nobody could reach port {port}: \
+         correct --bind."
+    )]
     NoAddress {
         /// The port.
         port: u16,
     },
     /// An address cannot be listened on.
+    #[error("Can't listen on {address}: {error}: correct --bind, --port or --unixsocket.")]
     Listen {
         /// The address.
         address: String,
@@ -82,6 +127,10 @@ pub enum StartError {
         error: io::Error,
     },
     /// Another process has locked the directory.
+    #[error(
+        "The pools in '{dir}' are in use by {}: stop it or choose another --dir.",
+        .pid.map_or("another process".to_owned(), |pid| format!("process {pid}"))
+    )]
     Locked {
         /// The directory.
         dir: PathBuf,
@@ -89,23 +138,35 @@ pub enum StartError {
         pid: Option<u32>,
     },
     /// The ACL file is unusable, for this reason.
+    #[error("Aborting startup because of ACL errors: {0}")]
     Users(String),
     /// A directive of the backup is invalid, or its restore has failed, for this reason.
+    #[error("{1}")]
     Backup(&'static str, String),
     /// The TLS configuration is invalid.
+    #[error("{}", .0.message)]
     Tls(TlsError),
     /// The pools (the shards' log files) are unusable, with a one-sentence message.
+    #[error("{0}")]
     Pools(String),
     /// Another server's files cannot be imported. The message has the problem and the remedy.
+    #[error("Nothing was imported, and this node does not start: {0}")]
     Import(String),
     /// Cluster mode cannot start: the directive to correct, and a message.
+    #[error("{1}")]
     Cluster(&'static str, String),
     /// `pool-size-max` leaves a core less than it needs.
+    #[error(
+        "The pools of all cores need {} MiB at least: raise it, set it to 0 for no bound, or use \
+         fewer --shards.",
+        .needed_bytes.div_ceil(1 << 20)
+    )]
     PoolSize {
         /// The minimum for all cores, in bytes.
         needed_bytes: u64,
     },
     /// A core could not start.
+    #[error("Core {core} can't start: {reason}.")]
     Core {
         /// The core's index.
         core: u16,
@@ -113,6 +174,7 @@ pub enum StartError {
         reason: String,
     },
     /// The system refused a thread, an eventfd or a ring.
+    #[error("Can't {operation}: {error}: check this user's limits (`ulimit -a`).")]
     System {
         /// The attempted operation.
         operation: &'static str,
@@ -120,8 +182,6 @@ pub enum StartError {
         error: io::Error,
     },
 }
-
-impl std::error::Error for StartError {}
 
 impl StartError {
     /// The remedy for a lack of threads.
@@ -166,151 +226,17 @@ impl StartError {
     }
 }
 
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoDirectory { dir, error } => {
-                write!(
-                    f,
-                    "Can't chdir to '{}': {error}: create the directory or set --dir to one \
-                           that exists.",
-                    dir.display()
-                )
-            }
-            Self::NotWritable { dir } => write!(
-                f,
-                "The directory '{}' is not writable for this user: change its owner or set --dir \
-                 to one that is.",
-                dir.display()
-            ),
-            Self::IoUringDisabled(1) => f.write_str(
-                "io_uring is only for a group here (kernel.io_uring_disabled = 1): add this user \
-                 to the group of kernel.io_uring_group, or run `sysctl kernel.io_uring_disabled=0` \
-                 as root.",
-            ),
-            Self::IoUringDisabled(value) => write!(
-                f,
-                "io_uring is switched off on this machine (kernel.io_uring_disabled = {value}): \
-                 run `sysctl kernel.io_uring_disabled=0` as root."
-            ),
-            Self::IoUringForbidden => f.write_str(
-                "io_uring is forbidden here, most likely by a seccomp profile as the default ones \
-                 of Docker and Podman: allow io_uring_setup, io_uring_enter and io_uring_register \
-                 in it, as EagleDB's seccomp.json does.",
-            ),
-            Self::KernelWithoutIoUring { release } => {
-                write!(
-                    f,
-                    "This kernel, {release}, was built without io_uring: use one with \
-                           CONFIG_IO_URING=y."
-                )
-            }
-            Self::KernelTooOld { release } => {
-                write!(
-                    f,
-                    "Linux 6.1 or newer is needed for its io_uring, and this is {release}: \
-                           use a newer kernel."
-                )
-            }
-            Self::LockedMemory { needed_bytes, limit_bytes } => write!(
-                f,
-                "io_uring needs {} KiB of locked memory, and all processes of this user share a \
-                 limit of {} KiB: run `ulimit -l unlimited`, set LimitMEMLOCK=infinity in the \
-                 unit, or use fewer --shards.",
-                needed_bytes.div_ceil(1024),
-                limit_bytes / 1024
-            ),
-            Self::Threads { missing } => write!(
-                f,
-                "Too few threads are allowed, at least {missing} more must be: {}, or use fewer \
-                 --shards.",
-                Self::MORE_THREADS
-            ),
-            Self::ThreadsForIoUring => {
-                write!(f, "io_uring needs more threads than are allowed: {}.", Self::MORE_THREADS)
-            }
-            Self::OpenFiles { needed, limit } => write!(
-                f,
-                "{needed} open files are needed even for a single client and the limit is {limit}: \
-                 raise `ulimit -n`, or LimitNOFILE= in the unit."
-            ),
-            Self::PortTaken(address) => {
-                write!(
-                    f,
-                    "Somebody already listens on {address}: stop that server or choose \
-                           another --port."
-                )
-            }
-            Self::SocketTaken(path) => {
-                let path = path.display();
-                write!(
-                    f,
-                    "Somebody already listens on '{path}': stop that server or choose \
-                           another --unixsocket."
-                )
-            }
-            Self::AdminPortTaken(address) => write!(
-                f,
-                "Somebody already listens on {address}, where metrics and health are to be: give \
-                 each node of a host its own --admin-port, or --admin-port 0 for none."
-            ),
-            Self::AdminListen { address, error } => {
-                write!(
-                    f,
-                    "Can't listen on {address}: {error}: correct --admin-bind or \
-                           --admin-port."
-                )
-            }
-            Self::NoAddress { port } => {
-                write!(
-                    f,
-                    "None of the addresses of --bind is of this machine, so nobody could \
-                           reach port {port}: correct --bind."
-                )
-            }
-            Self::Listen { address, error } => {
-                write!(
-                    f,
-                    "Can't listen on {address}: {error}: correct --bind, --port or \
-                           --unixsocket."
-                )
-            }
-            Self::Locked { dir, pid } => {
-                let owner =
-                    pid.map_or("another process".to_owned(), |pid| format!("process {pid}"));
-                write!(
-                    f,
-                    "The pools in '{}' are in use by {owner}: stop it or choose another --dir.",
-                    dir.display()
-                )
-            }
-            Self::Users(problem) => write!(
-                f,
-                "Aborting startup because of ACL errors: \
-                                                 {problem}"
-            ),
-            Self::Tls(error) => f.write_str(&error.message),
-            Self::Cluster(_, message) => f.write_str(message),
-            Self::PoolSize { needed_bytes } => write!(
-                f,
-                "The pools of all cores need {} MiB at least: raise it, set it to 0 for no bound, \
-                 or use fewer --shards.",
-                needed_bytes.div_ceil(1 << 20)
-            ),
-            Self::Backup(_, reason) => f.write_str(reason),
-            Self::Pools(message) => f.write_str(message),
-            Self::Import(message) => write!(
-                f,
-                "Nothing was imported, and this node does not \
-                                                 start: {message}"
-            ),
-            Self::Core { core, reason } => write!(f, "Core {core} can't start: {reason}."),
-            Self::System { operation, error } => write!(
-                f,
-                "Can't {operation}: {error}: check this user's \
-                                                       limits (`ulimit -a`)."
-            ),
-        }
+/// Explains a value of `kernel.io_uring_disabled`.
+fn io_uring_disabled_text(value: u8) -> String {
+    match value {
+        1 => "io_uring is only for a group here (kernel.io_uring_disabled = 1): add this user to \
+              the group of kernel.io_uring_group, or run `sysctl kernel.io_uring_disabled=0` as \
+              root."
+            .to_owned(),
+        _ => format!(
+            "io_uring is switched off on this machine (kernel.io_uring_disabled = {value}): run \
+             `sysctl kernel.io_uring_disabled=0` as root."
+        ),
     }
 }
 

@@ -5,8 +5,6 @@
 //! `prelude.lua` is our own Lua code, which builds the scripts' environment. An error is *counted*
 //! once it is in the error statistics of `INFO`.
 
-use std::fmt;
-
 use mlua::{Error, Lua, Table, Value};
 
 use super::ScriptStep;
@@ -16,7 +14,8 @@ use super::ScriptStep;
 pub(super) const IS_COUNTED_FIELD: &str = "ignore_error_stats_update";
 
 /// An error line, such as the reply to a command that a script has called.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{}", String::from_utf8_lossy(&.line))]
 struct ErrorLine {
     line: Vec<u8>,
     is_counted: bool,
@@ -31,14 +30,6 @@ pub(super) fn error_line(line: Vec<u8>, is_counted: bool) -> Error {
 pub(super) fn unlocated_failure(line: &str) -> ScriptStep {
     ScriptStep::Failed { line: line.as_bytes().to_vec(), line_number: 1, is_counted: false }
 }
-
-impl fmt::Display for ErrorLine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&String::from_utf8_lossy(&self.line))
-    }
-}
-
-impl std::error::Error for ErrorLine {}
 
 /// Whether a Lua source location is in the user's code.
 fn is_user_location(location: &str) -> bool {

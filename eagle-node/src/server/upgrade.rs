@@ -1,6 +1,6 @@
 //! The job of `UPGRADE FINALIZE`: raises the feature version, once no node is older.
 
-use std::{fmt, io};
+use std::io;
 
 use crate::{
     cluster::{ClusterChangeError, RpcError, driver::ClusterHandle, upgrade::request_releases},
@@ -11,32 +11,19 @@ use crate::{
 };
 
 /// Why the feature version was not raised. The text is the error reply.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum FinalizeError {
+    #[error("ERR A replica has its primary's feature version: finalize there")]
     IsReplica,
     /// The addresses of the nodes that run an older release.
+    #[error("ERR An older release runs on {}: upgrade it first", .0.join(", "))]
     OlderNodes(Vec<String>),
+    #[error("ERR {}. Its release is unknown: start it, or remove it first", .0.reason)]
     Unreachable(RpcError),
+    #[error("{0}")]
     Cluster(ClusterChangeError),
+    #[error("ERR The upgrade was not finalized: {0}")]
     Io(io::Error),
-}
-
-impl fmt::Display for FinalizeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::IsReplica => {
-                f.write_str("ERR A replica has its primary's feature version: finalize there")
-            }
-            Self::OlderNodes(nodes) => {
-                write!(f, "ERR An older release runs on {}: upgrade it first", nodes.join(", "))
-            }
-            Self::Unreachable(RpcError { reason, .. }) => {
-                write!(f, "ERR {reason}. Its release is unknown: start it, or remove it first")
-            }
-            Self::Cluster(error) => error.fmt(f),
-            Self::Io(error) => write!(f, "ERR The upgrade was not finalized: {error}"),
-        }
-    }
 }
 
 /// Puts the newest feature version into effect, for the whole deployment.

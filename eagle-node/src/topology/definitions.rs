@@ -2,10 +2,7 @@
 //! (the cluster's nodes, slots and roles, replicated by Raft). They are stored as the commands that
 //! create them, which only the shards interpret.
 
-use std::{
-    fmt,
-    hash::{DefaultHasher, Hash, Hasher},
-};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use eagle_resp::OwnedArgs;
 use serde::{Deserialize, Serialize};
@@ -26,19 +23,9 @@ pub struct IndexDefinitions {
 }
 
 /// The definitions exceed the size limit. The text is the error reply for the client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("ERR The indexes and dictionaries of a cluster are limited to {ENCODED_BYTES_MAX} bytes")]
 pub struct DefinitionsTooLarge;
-
-impl fmt::Display for DefinitionsTooLarge {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "ERR The indexes and dictionaries of a cluster are limited to {ENCODED_BYTES_MAX} bytes"
-        )
-    }
-}
-
-impl std::error::Error for DefinitionsTooLarge {}
 
 fn encoded_bytes(commands: &[Vec<String>]) -> usize {
     serde_json::to_vec(commands).map_or(usize::MAX, |json| json.len())

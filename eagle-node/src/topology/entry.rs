@@ -5,8 +5,6 @@
 //! acknowledged writes. An *epoch* is Redis Cluster's config epoch. A *lease* is a primary's
 //! time-limited right to serve.
 
-use std::fmt;
-
 use eagle_shard::slot::SlotId;
 use serde::{Deserialize, Serialize};
 
@@ -257,80 +255,62 @@ impl From<SlotNumber> for u16 {
 }
 
 /// The reason why an entry was rejected.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Its text is the error reply for clients, that of Redis Cluster where there is one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TopologyError {
     /// No node has this ID.
+    #[error("ERR Unknown node {0}")]
     UnknownNode(NodeId),
     /// The node still owns slots.
+    #[error("ERR Node {0} owns slots: move them to other nodes first")]
     OwnsSlots(NodeId),
     /// The slot has an owner.
     #[serde(rename = "Busy")]
+    #[error("ERR Slot {0} is already busy")]
     SlotBusy(u16),
     /// The slot is unassigned.
     #[serde(rename = "Unassigned")]
+    #[error("ERR Slot {0} is already unassigned")]
     SlotUnassigned(u16),
     /// The slot's owner is not the one that the proposer knew.
     #[serde(rename = "Moved")]
+    #[error("ERR I'm not the owner of hash slot {0}")]
     NotOwner(u16),
     /// The last node cannot be forgotten.
+    #[error("ERR I tried hard but I can't forget myself...")]
     LastNode,
     /// Another group has this epoch.
+    #[error("ERR Epoch {0} belongs to another node")]
     EpochTaken(u64),
     /// A slot cannot move to its owner, and no node replicates itself.
+    #[error("ERR Source and target are the same node")]
     SameNode,
     /// The node is a replica itself.
+    #[error("ERR I can only replicate a master, not a replica.")]
     NotPrimary(NodeId),
     /// The node has replicas.
+    #[error("ERR Node {0} has replicas: let them follow other nodes first")]
     HasReplicas(NodeId),
     /// No other node has all acknowledged writes.
+    #[error("ERR Only node {0} has all keys of its group")]
     LastInSync(NodeId),
     /// The node may lack acknowledged writes.
+    #[error("ERR Node {0} is not in sync")]
     NotInSync(NodeId),
     /// The group has changed since the proposer read it.
+    #[error("ERR The group has changed meanwhile: try again")]
     Outdated,
     /// The index definitions have changed since the proposer read them.
     #[serde(rename = "Redefined")]
+    #[error("ERR The indexes have changed meanwhile: try again")]
     DefinitionsChanged,
     /// The users, a script or the index definitions exceed their size limit.
+    #[error(
+        "ERR Too large to share between the nodes: the limits are 4 MB for users, 8 MB for a \
+         script, and 14 MB with all indexes"
+    )]
     TooLargeToShare,
     /// The joining node's release does not support this feature version.
+    #[error("ERR The other nodes have feature version {0}: a new node needs their release")]
     OlderRelease(FeatureVersion),
-}
-
-impl fmt::Display for TopologyError {
-    /// The error reply for clients, with Redis Cluster's text where there is one.
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UnknownNode(node) => write!(out, "ERR Unknown node {node}"),
-            Self::OwnsSlots(node) => {
-                write!(out, "ERR Node {node} owns slots: move them to other nodes first")
-            }
-            Self::SlotBusy(slot) => write!(out, "ERR Slot {slot} is already busy"),
-            Self::SlotUnassigned(slot) => write!(out, "ERR Slot {slot} is already unassigned"),
-            Self::NotOwner(slot) => write!(out, "ERR I'm not the owner of hash slot {slot}"),
-            Self::LastNode => write!(out, "ERR I tried hard but I can't forget myself..."),
-            Self::EpochTaken(epoch) => write!(out, "ERR Epoch {epoch} belongs to another node"),
-            Self::SameNode => write!(out, "ERR Source and target are the same node"),
-            Self::NotPrimary(_) => write!(out, "ERR I can only replicate a master, not a replica."),
-            Self::HasReplicas(node) => {
-                write!(out, "ERR Node {node} has replicas: let them follow other nodes first")
-            }
-            Self::LastInSync(node) => {
-                write!(out, "ERR Only node {node} has all keys of its group")
-            }
-            Self::NotInSync(node) => write!(out, "ERR Node {node} is not in sync"),
-            Self::Outdated => write!(out, "ERR The group has changed meanwhile: try again"),
-            Self::TooLargeToShare => out.write_str(
-                "ERR Too large to share between the nodes: the limits are 4 MB for users, 8 MB \
-                 for a script, and 14 MB with all indexes",
-            ),
-            Self::OlderRelease(version) => write!(
-                out,
-                "ERR The other nodes have feature version {version}: a new node needs their release"
-            ),
-            Self::DefinitionsChanged => {
-                write!(out, "ERR The indexes have changed meanwhile: try again")
-            }
-        }
-    }
 }

@@ -9,18 +9,24 @@ use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{ExtentHeader, ExtentHeaderError, extent_header};
 use crate::offset::PoolOffset;
 use crate::record::{Record, RecordError};
-use std::fmt;
 
 /// The first inconsistency found in a log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LogCheckError {
     /// An extent's header is damaged.
+    #[error("extent {id}: header damaged: {1:?}", id = .0.raw())]
     Header(ExtentId, ExtentHeaderError),
     /// An extent's header belongs to another extent, or is outdated.
+    #[error("extent {}: header does not belong here", .0.raw())]
     HeaderStale(ExtentId),
     /// A record is damaged.
+    #[error("record at {offset:#x}: {1}", offset = .0.byte_offset())]
     Record(PoolOffset, RecordError),
     /// A tracked counter differs from the recounted value.
+    #[error(
+        "{}: {counter} kept as {tracked}, counted {counted}",
+        .extent.map_or("log".to_owned(), |id| format!("extent {}", id.raw()))
+    )]
     Accounting {
         /// The name of the counter.
         counter: &'static str,
@@ -32,24 +38,6 @@ pub enum LogCheckError {
         counted: u64,
     },
 }
-
-impl fmt::Display for LogCheckError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Header(id, error) => write!(f, "extent {}: header damaged: {error:?}", id.raw()),
-            Self::HeaderStale(id) => write!(f, "extent {}: header does not belong here", id.raw()),
-            Self::Record(offset, error) => {
-                write!(f, "record at {:#x}: {error}", offset.byte_offset())
-            }
-            Self::Accounting { counter, extent, tracked, counted } => {
-                let location = extent.map_or("log".to_owned(), |id| format!("extent {}", id.raw()));
-                write!(f, "{location}: {counter} kept as {tracked}, counted {counted}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for LogCheckError {}
 
 impl Log {
     /// Verifies the record at an offset, for the scrub or for a reader that suspects damage. If its

@@ -133,11 +133,17 @@ struct ReplayedRecord {
 }
 
 /// Why a pool cannot be used.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
     /// Durable data is corrupt, and accepting damage was not enabled.
+    #[error(
+        "{} damaged places, the first {}",
+        .0.damage.len(),
+        .0.damage.first().map(ToString::to_string).unwrap_or_default()
+    )]
     Damaged(Box<RecoveryReport>),
     /// The pool has keys in a database that is not configured.
+    #[error("it has keys in database {number}, and only {databases} are configured (databases)")]
     Database {
         /// Its number.
         number: u16,
@@ -145,6 +151,7 @@ pub enum ReplayError {
         databases: u16,
     },
     /// A record has contents that no shard would write.
+    #[error("the record at byte {byte:#x} has {reason}")]
     Record {
         /// Its byte offset in the pool.
         byte: u64,
@@ -152,42 +159,11 @@ pub enum ReplayError {
         reason: &'static str,
     },
     /// Damage was accepted, but the corrupt data cannot be copied to the quarantine file.
-    Quarantine(io::Error),
+    #[error("the damaged data cannot be copied to a quarantine file: {0}")]
+    Quarantine(#[source] io::Error),
     /// The pool has an older format and cannot be upgraded.
-    Upgrade(PoolError),
-}
-
-impl std::fmt::Display for ReplayError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Damaged(report) => {
-                let first = report.damage.first().map(ToString::to_string).unwrap_or_default();
-                write!(f, "{} damaged places, the first {first}", report.damage.len())
-            }
-            Self::Database { number, databases } => {
-                write!(
-                    f,
-                    "it has keys in database {number}, and only {databases} are configured \
-                     (databases)"
-                )
-            }
-            Self::Quarantine(error) => {
-                write!(f, "the damaged data cannot be copied to a quarantine file: {error}")
-            }
-            Self::Upgrade(error) => write!(f, "its format cannot be upgraded: {error}"),
-            Self::Record { byte, reason } => write!(f, "the record at byte {byte:#x} has {reason}"),
-        }
-    }
-}
-
-impl std::error::Error for ReplayError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Quarantine(error) => Some(error),
-            Self::Upgrade(error) => Some(error),
-            _ => None,
-        }
-    }
+    #[error("its format cannot be upgraded: {0}")]
+    Upgrade(#[source] PoolError),
 }
 
 impl Shard {

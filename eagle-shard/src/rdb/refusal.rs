@@ -5,35 +5,28 @@ use std::fmt;
 use crate::value::document::read::JsonError;
 
 /// The reason for which a decoder refuses a value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// It belongs to a module that is not built in.
+    #[error("EagleDB has no type for it")]
     UnknownType,
     /// Its type is known, but not this encoding version.
+    #[error("its encoding version {0} is not supported")]
     Version(u64),
     /// These parts of it are malformed or out of range.
+    #[error("its {0} are malformed or out of range")]
     Invalid(&'static str),
     /// The text of a document is malformed, or exceeds a limit.
+    #[error("{0}")]
     Json(JsonError),
     /// It is beyond the limits of the previous release, and the upgrade is not finalized.
+    #[error("its size needs 'eagle-node upgrade finalize'")]
     Oversized,
 }
 
 impl DecodeError {
     pub(crate) const PARAMETERS: Self = Self::Invalid("parameters");
     pub(crate) const CONTENTS: Self = Self::Invalid("contents");
-}
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UnknownType => f.write_str("EagleDB has no type for it"),
-            Self::Version(version) => write!(f, "its encoding version {version} is not supported"),
-            Self::Invalid(parts) => write!(f, "its {parts} are malformed or out of range"),
-            Self::Json(error) => error.fmt(f),
-            Self::Oversized => f.write_str("its size needs 'eagle-node upgrade finalize'"),
-        }
-    }
 }
 
 /// A key whose value cannot be loaded.

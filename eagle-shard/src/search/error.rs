@@ -14,18 +14,28 @@ pub const SEARCH_OUT_OF_MEMORY: &str =
 pub(crate) const UNKNOWN_INDEX: &str = "Unknown index name";
 
 /// Any error of a search command.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum SearchError {
+    #[error("{0}")]
     Argument(ArgumentError),
+    #[error("{0}")]
     Schema(SchemaError),
+    #[error("{0}")]
     VectorParams(VectorParamsError),
+    #[error("{0}")]
     Catalog(CatalogError),
+    #[error("{0}")]
     Option(OptionError),
+    #[error("{0}")]
     Query(QueryError),
+    #[error("{0}")]
     Expression(ExpressionError),
+    #[error("{0}")]
     Stage(StageError),
+    #[error("{0}")]
     Execution(ExecutionError),
     /// The error line that a shard of this or another node has sent.
+    #[error("{0}")]
     FromShard(String),
 }
 
@@ -33,23 +43,6 @@ impl SearchError {
     /// Writes the error reply.
     pub(crate) fn write(&self, reply: &mut Reply<'_>) {
         reply.error_line(&self.to_string());
-    }
-}
-
-impl Display for SearchError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Argument(error) => error.fmt(f),
-            Self::Schema(error) => error.fmt(f),
-            Self::VectorParams(error) => error.fmt(f),
-            Self::Catalog(error) => error.fmt(f),
-            Self::Option(error) => error.fmt(f),
-            Self::Query(error) => error.fmt(f),
-            Self::Expression(error) => error.fmt(f),
-            Self::Stage(error) => error.fmt(f),
-            Self::Execution(error) => error.fmt(f),
-            Self::FromShard(line) => f.write_str(line),
-        }
     }
 }
 
@@ -83,400 +76,236 @@ convert_to_search_error! {
 }
 
 /// An argument of any search command is missing or malformed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ArgumentError {
+    #[error("ERR syntax error")]
     Syntax,
+    #[error("ERR Unknown argument `{}`", .argument.escape_ascii())]
     Unknown { argument: Vec<u8> },
+    #[error("ERR {keyword} is expected")]
     MissingKeyword { keyword: &'static str },
+    #[error("ERR Bad arguments for {option}: a value is missing")]
     MissingValue { option: &'static str },
+    #[error("ERR Bad arguments for {option}: expected {count} values")]
     TooFewValues { option: &'static str, count: usize },
+    #[error("ERR Bad arguments for {option}: pairs are expected")]
     UnpairedValues { option: &'static str },
+    #[error("ERR Bad arguments for {option}: could not convert `{}`", .value.escape_ascii())]
     NotANumber { option: &'static str, value: Vec<u8> },
+    #[error("ERR Invalid value for {}: {}", .option.escape_ascii(), .value.escape_ascii())]
     InvalidValue { option: Vec<u8>, value: Vec<u8> },
+    #[error("ERR Unknown argument `{}` in {clause}", .argument.escape_ascii())]
     UnknownInClause { argument: Vec<u8>, clause: &'static str },
+    #[error("ERR Duplicate {} argument", .option.escape_ascii())]
     Duplicate { option: Vec<u8> },
+    #[error("ERR {option} {} is not supported", .value.escape_ascii())]
     Unsupported { option: &'static str, value: Vec<u8> },
 }
 
-impl Display for ArgumentError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Syntax => f.write_str("ERR syntax error"),
-            Self::Unknown { argument } => {
-                write!(f, "ERR Unknown argument `{}`", argument.escape_ascii())
-            }
-            Self::UnknownInClause { argument, clause } => {
-                write!(f, "ERR Unknown argument `{}` in {clause}", argument.escape_ascii())
-            }
-            Self::Duplicate { option } => {
-                write!(f, "ERR Duplicate {} argument", option.escape_ascii())
-            }
-            Self::Unsupported { option, value } => {
-                write!(f, "ERR {option} {} is not supported", value.escape_ascii())
-            }
-            Self::MissingKeyword { keyword } => write!(f, "ERR {keyword} is expected"),
-            Self::MissingValue { option } => {
-                write!(f, "ERR Bad arguments for {option}: a value is missing")
-            }
-            Self::TooFewValues { option, count } => {
-                write!(f, "ERR Bad arguments for {option}: expected {count} values")
-            }
-            Self::UnpairedValues { option } => {
-                write!(f, "ERR Bad arguments for {option}: pairs are expected")
-            }
-            Self::NotANumber { option, value } => write!(
-                f,
-                "ERR Bad arguments for {option}: could not convert `{}`",
-                value.escape_ascii()
-            ),
-            Self::InvalidValue { option, value } => write!(
-                f,
-                "ERR Invalid value for {}: {}",
-                option.escape_ascii(),
-                value.escape_ascii()
-            ),
-        }
-    }
-}
-
 /// An invalid index definition in `FT.CREATE` or `FT.ALTER`.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum SchemaError {
+    #[error("ERR No schema found")]
     MissingSchema,
+    #[error("ERR Fields arguments are missing")]
     MissingFields,
+    #[error("ERR ALTER must be followed by SCHEMA ADD")]
     MissingSchemaAdd,
+    #[error("ERR No fields provided")]
     NoFieldsToAdd,
+    #[error("ERR Invalid rule type: {}", .name.escape_ascii())]
     InvalidKeyType { name: Vec<u8> },
+    #[error("ERR Invalid language")]
     InvalidLanguage,
+    #[error("ERR Invalid score")]
     InvalidScore,
+    #[error("ERR Invalid JSONPath `{}`", .path.escape_ascii())]
     InvalidJsonPath { path: Vec<u8> },
+    #[error("ERR Duplicate field in schema - {}", .field.escape_ascii())]
     DuplicateField { field: Vec<u8> },
+    #[error("ERR Invalid field type for field `{}`", .field.escape_ascii())]
     InvalidFieldType { field: Vec<u8> },
+    #[error("ERR Vector field `{}` cannot be SORTABLE", .field.escape_ascii())]
     SortableVector { field: Vec<u8> },
+    #[error("ERR Tag separator must be a single character")]
     InvalidSeparator,
+    #[error(
+        "ERR Schema is limited to {texts_max} TEXT fields without MAXTEXTFIELDS. Schema is limited \
+         to {fields_max} fields"
+    )]
     TooManyFields { texts_max: usize, fields_max: usize },
+    #[error("ERR An argument of the index has more than {max} bytes")]
     ArgumentTooLong { max: usize },
+    #[error("ERR The index definition cannot be stored")]
     NotStorable,
 }
 
-impl Display for SchemaError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::MissingSchema => f.write_str("ERR No schema found"),
-            Self::MissingFields => f.write_str("ERR Fields arguments are missing"),
-            Self::MissingSchemaAdd => f.write_str("ERR ALTER must be followed by SCHEMA ADD"),
-            Self::NoFieldsToAdd => f.write_str("ERR No fields provided"),
-            Self::InvalidKeyType { name } => {
-                write!(f, "ERR Invalid rule type: {}", name.escape_ascii())
-            }
-            Self::InvalidLanguage => f.write_str("ERR Invalid language"),
-            Self::InvalidScore => f.write_str("ERR Invalid score"),
-            Self::InvalidJsonPath { path } => {
-                write!(f, "ERR Invalid JSONPath `{}`", path.escape_ascii())
-            }
-            Self::DuplicateField { field } => {
-                write!(f, "ERR Duplicate field in schema - {}", field.escape_ascii())
-            }
-            Self::InvalidFieldType { field } => {
-                write!(f, "ERR Invalid field type for field `{}`", field.escape_ascii())
-            }
-            Self::SortableVector { field } => {
-                write!(f, "ERR Vector field `{}` cannot be SORTABLE", field.escape_ascii())
-            }
-            Self::InvalidSeparator => f.write_str("ERR Tag separator must be a single character"),
-            Self::TooManyFields { texts_max, fields_max } => write!(
-                f,
-                "ERR Schema is limited to {texts_max} TEXT fields without MAXTEXTFIELDS. Schema is \
-                 limited to {fields_max} fields"
-            ),
-            Self::ArgumentTooLong { max } => {
-                write!(f, "ERR An argument of the index has more than {max} bytes")
-            }
-            Self::NotStorable => f.write_str("ERR The index definition cannot be stored"),
-        }
-    }
-}
-
 /// Invalid parameters of a `VECTOR` field.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum VectorParamsError {
+    #[error("ERR Bad arguments for vector similarity algorithm: use FLAT or HNSW")]
     UnknownAlgorithm,
+    #[error("ERR Bad number of arguments for vector similarity index")]
     UnpairedValues,
+    #[error(
+        "ERR Bad arguments for vector similarity {}: {}",
+        .name.escape_ascii(),
+        .value.escape_ascii()
+    )]
     InvalidValue { name: Vec<u8>, value: Vec<u8> },
+    #[error("ERR Missing mandatory parameter: cannot create {algorithm} index without {name}")]
     Missing { algorithm: &'static str, name: &'static str },
-}
-
-impl Display for VectorParamsError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UnknownAlgorithm => {
-                f.write_str("ERR Bad arguments for vector similarity algorithm: use FLAT or HNSW")
-            }
-            Self::UnpairedValues => {
-                f.write_str("ERR Bad number of arguments for vector similarity index")
-            }
-            Self::InvalidValue { name, value } => write!(
-                f,
-                "ERR Bad arguments for vector similarity {}: {}",
-                name.escape_ascii(),
-                value.escape_ascii()
-            ),
-            Self::Missing { algorithm, name } => write!(
-                f,
-                "ERR Missing mandatory parameter: cannot create {algorithm} index without \
-                 {name}"
-            ),
-        }
-    }
 }
 
 /// A name or setting that the catalog (the node's index definitions and settings) lacks, has
 /// already, or rejects.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum CatalogError {
+    #[error("Unknown index name (or name is an alias itself)")]
     InvalidAliasTarget,
+    #[error("{UNKNOWN_INDEX}")]
     UnknownIndex,
     /// Queries report an unknown index with its name.
-    NoSuchIndex {
-        name: Vec<u8>,
-    },
+    #[error("ERR {}: no such index", .name.escape_ascii())]
+    NoSuchIndex { name: Vec<u8> },
+    #[error("Index already exists")]
     IndexExists,
+    #[error("ERR An alias of this name exists already")]
     NameIsAlias,
+    #[error("Alias already exists")]
     AliasExists,
+    #[error("Alias does not exist")]
     UnknownAlias,
+    #[error("ERR No such option")]
     UnknownSetting,
-    InvalidChoice {
-        setting: &'static str,
-        words: &'static [&'static str],
-    },
-    UnknownDictionary {
-        name: Vec<u8>,
-    },
+    #[error("ERR Invalid {setting} value: use {}", .words.join(" or "))]
+    InvalidChoice { setting: &'static str, words: &'static [&'static str] },
+    #[error("ERR Dict does not exist: {}", .name.escape_ascii())]
+    UnknownDictionary { name: Vec<u8> },
+    #[error("ERR Default dialect version must be between 1 and 4")]
     InvalidDialect,
     /// A stored catalog is corrupted. The text follows the name of the file, and is no reply.
+    #[error("its checksum does not match")]
     ChecksumMismatch,
 }
 
-impl Display for CatalogError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InvalidAliasTarget => {
-                f.write_str("Unknown index name (or name is an alias itself)")
-            }
-            Self::UnknownIndex => f.write_str(UNKNOWN_INDEX),
-            Self::NoSuchIndex { name } => write!(f, "ERR {}: no such index", name.escape_ascii()),
-            Self::IndexExists => f.write_str("Index already exists"),
-            Self::NameIsAlias => f.write_str("ERR An alias of this name exists already"),
-            Self::AliasExists => f.write_str("Alias already exists"),
-            Self::UnknownAlias => f.write_str("Alias does not exist"),
-            Self::UnknownSetting => f.write_str("ERR No such option"),
-            Self::InvalidChoice { setting, words } => {
-                write!(f, "ERR Invalid {setting} value: use {}", words.join(" or "))
-            }
-            Self::UnknownDictionary { name } => {
-                write!(f, "ERR Dict does not exist: {}", name.escape_ascii())
-            }
-            Self::InvalidDialect => {
-                f.write_str("ERR Default dialect version must be between 1 and 4")
-            }
-            Self::ChecksumMismatch => f.write_str("its checksum does not match"),
-        }
-    }
-}
-
 /// An invalid option of a command that reads an index.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum OptionError {
+    #[error("ERR Parameters must be specified in PARAM VALUE pairs")]
     UnpairedParameters,
+    #[error("ERR No such scorer {}", .name.escape_ascii())]
     UnknownScorer { name: Vec<u8> },
+    #[error("ERR No such language")]
     UnknownLanguage,
+    #[error("ERR DIALECT requires a non negative integer >=1 and <= 4")]
     InvalidDialect,
+    #[error("ERR BM25STD_TANH_FACTOR must be between 1 and {max} inclusive")]
     InvalidTanhFactor { max: u32 },
+    #[error("ERR Bad range for FILTER")]
     InvalidFilterRange,
+    #[error("ERR Unknown field for {option}: {}", .field.escape_ascii())]
     UnknownFilterField { option: &'static str, field: Vec<u8> },
+    #[error("ERR LIMIT exceeds maximum of {max}")]
     LimitTooLarge { max: usize },
+    #[error("ERR OFFSET exceeds maximum of {max}")]
     OffsetTooLarge { max: usize },
+    #[error("ERR The `offset` of the LIMIT must be 0 when `num` is 0")]
     OffsetWithoutCount,
+    #[error("ERR Need an argument for DIALECT")]
     MissingDialect,
+    #[error("ERR Duplicate parameter `{}`", .name.escape_ascii())]
     DuplicateParameter { name: Vec<u8> },
+    #[error("ERR Multiple SORTBY steps are not allowed")]
     MultipleSorts,
+    #[error("ERR Property `{}` not loaded nor in schema", .name.escape_ascii())]
     UnknownSortField { name: Vec<u8> },
+    #[error("ERR RETURN path AS name - must be accompanied with NAME")]
     MissingReturnName,
+    #[error("ERR Property `{}` is not in schema", .name.escape_ascii())]
     UnknownSnippetField { name: Vec<u8> },
+    #[error(
+        "ERR HIGHLIGHT/SUMMARIZE is not supported with JSON indexes, unless RETURN names the \
+         attributes"
+    )]
     SnippetsOfJsonRoot,
+    #[error("ERR HIGHLIGHT/SUMMARIZE is limited to {max} prefixes, wildcards and fuzzy terms")]
     TooManySnippetPatterns { max: usize },
+    #[error("ERR Cannot use highlight/summarize because NOOFSETS was specified at index level")]
     SnippetsWithoutOffsets,
+    #[error("ERR EXPLAINSCORE must be accompanied with WITHSCORES")]
     ExplainWithoutScores,
+    #[error("ERR Unknown COMBINE method `{}`", .name.escape_ascii())]
     UnknownFusionMethod { name: Vec<u8> },
+    #[error("ERR The QUERY keyword is expected")]
     MissingProfileQuery,
+    #[error("ERR Bad cursor ID")]
     InvalidCursorId,
+    #[error("ERR invalid distance given, distance must be a natural number between 1 to 4")]
     InvalidEditDistance,
+    #[error("ERR bad format, exclude/include operation was not given")]
     MissingIncludeOrExclude,
 }
 
-impl Display for OptionError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UnpairedParameters => {
-                f.write_str("ERR Parameters must be specified in PARAM VALUE pairs")
-            }
-            Self::UnknownScorer { name } => write!(f, "ERR No such scorer {}", name.escape_ascii()),
-            Self::UnknownLanguage => f.write_str("ERR No such language"),
-            Self::InvalidDialect => {
-                f.write_str("ERR DIALECT requires a non negative integer >=1 and <= 4")
-            }
-            Self::InvalidTanhFactor { max } => {
-                write!(f, "ERR BM25STD_TANH_FACTOR must be between 1 and {max} inclusive")
-            }
-            Self::InvalidFilterRange => f.write_str("ERR Bad range for FILTER"),
-            Self::UnknownFilterField { option, field } => {
-                write!(f, "ERR Unknown field for {option}: {}", field.escape_ascii())
-            }
-            Self::LimitTooLarge { max } => write!(f, "ERR LIMIT exceeds maximum of {max}"),
-            Self::OffsetTooLarge { max } => write!(f, "ERR OFFSET exceeds maximum of {max}"),
-            Self::OffsetWithoutCount => {
-                f.write_str("ERR The `offset` of the LIMIT must be 0 when `num` is 0")
-            }
-            Self::MissingDialect => f.write_str("ERR Need an argument for DIALECT"),
-            Self::DuplicateParameter { name } => {
-                write!(f, "ERR Duplicate parameter `{}`", name.escape_ascii())
-            }
-            Self::MultipleSorts => f.write_str("ERR Multiple SORTBY steps are not allowed"),
-            Self::UnknownSortField { name } => {
-                write!(f, "ERR Property `{}` not loaded nor in schema", name.escape_ascii())
-            }
-            Self::MissingReturnName => {
-                f.write_str("ERR RETURN path AS name - must be accompanied with NAME")
-            }
-            Self::UnknownSnippetField { name } => {
-                write!(f, "ERR Property `{}` is not in schema", name.escape_ascii())
-            }
-            Self::SnippetsOfJsonRoot => f.write_str(
-                "ERR HIGHLIGHT/SUMMARIZE is not supported with JSON indexes, unless RETURN names \
-                 the attributes",
-            ),
-            Self::TooManySnippetPatterns { max } => write!(
-                f,
-                "ERR HIGHLIGHT/SUMMARIZE is limited to {max} prefixes, wildcards and fuzzy terms"
-            ),
-            Self::SnippetsWithoutOffsets => f.write_str(
-                "ERR Cannot use highlight/summarize because NOOFSETS was specified at index \
-                 level",
-            ),
-            Self::ExplainWithoutScores => {
-                f.write_str("ERR EXPLAINSCORE must be accompanied with WITHSCORES")
-            }
-            Self::UnknownFusionMethod { name } => {
-                write!(f, "ERR Unknown COMBINE method `{}`", name.escape_ascii())
-            }
-            Self::MissingProfileQuery => f.write_str("ERR The QUERY keyword is expected"),
-            Self::InvalidCursorId => f.write_str("ERR Bad cursor ID"),
-            Self::InvalidEditDistance => f.write_str(
-                "ERR invalid distance given, distance must be a natural number between 1 to 4",
-            ),
-            Self::MissingIncludeOrExclude => {
-                f.write_str("ERR bad format, exclude/include operation was not given")
-            }
-        }
-    }
-}
-
 /// An invalid query.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum QueryError {
+    #[error(
+        "ERR Syntax error at offset {offset} near {near}{}",
+        .hint.map(|hint| format!(": {hint}")).unwrap_or_default()
+    )]
     Syntax { offset: usize, near: String, hint: Option<SyntaxHint> },
+    #[error("ERR The query has more than {max} terms")]
     TooManyTerms { max: usize },
+    #[error("ERR The query has more than {max} bytes with its parameters")]
     TooLong { max: usize },
+    #[error("ERR The query is nested too deeply")]
     TooDeep,
+    #[error("ERR No such parameter `{}`", .name.escape_ascii())]
     UnknownParameter { name: Vec<u8> },
+    #[error("ERR Unknown field at offset {offset} near {}", .field.escape_ascii())]
     UnknownField { offset: usize, field: Vec<u8> },
+    #[error(
+        "ERR '{function}' requires field '{}' to be defined with '{option}'",
+        .field.escape_ascii()
+    )]
     MissingFieldOption { function: &'static str, field: Vec<u8>, option: &'static str },
+    #[error("ERR Invalid GeoFilter unit: {}", .unit.escape_ascii())]
     InvalidGeoUnit { unit: Vec<u8> },
+    #[error("ERR Invalid GeoFilter {part}")]
     InvalidGeoFilter { part: &'static str },
+    #[error("ERR Invalid radius: it must not be negative")]
     NegativeRadius,
+    #[error("ERR field does not support phonetics")]
     NoPhonetics,
+    #[error(
+        "ERR Invalid option `{}` (Error parsing vector similarity parameters)",
+        .option.escape_ascii()
+    )]
     UnknownVectorOption { option: Vec<u8> },
+    #[error("ERR Field was specified twice: {}", .option.escape_ascii())]
     DuplicateVectorOption { option: Vec<u8> },
+    #[error("ERR Property `{}` already exists in schema", .name.escape_ascii())]
     DistanceNameInSchema { name: Vec<u8> },
+    #[error("ERR Property `{}` specified more than once", .name.escape_ascii())]
     DuplicateDistanceName { name: Vec<u8> },
+    #[error("ERR Error parsing shape: {}", .text.escape_ascii())]
     InvalidShape { text: Vec<u8> },
+    #[error("ERR Expected a VECTOR field: {}", .field.escape_ascii())]
     NotAVectorField { field: Vec<u8> },
+    #[error(
+        "ERR Error parsing vector similarity query: query vector blob size ({actual}) does not \
+         match index's expected size ({expected})."
+    )]
     WrongVectorSize { actual: usize, expected: usize },
+    #[error("ERR Invalid K: it must be a non-negative integer")]
     InvalidKnnCount,
+    #[error("ERR Invalid value for `{}`: {}", .option.escape_ascii(), .value.escape_ascii())]
     InvalidKnnOption { option: Vec<u8>, value: Vec<u8> },
+    #[error("ERR Invalid attribute {name}")]
     InvalidAttribute { name: String },
+    #[error("ERR Invalid value for `{name}`: {}", .value.escape_ascii())]
     InvalidAttributeValue { name: String, value: Vec<u8> },
-}
-
-impl Display for QueryError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Syntax { offset, near, hint } => {
-                write!(f, "ERR Syntax error at offset {offset} near {near}")?;
-                hint.map_or(Ok(()), |hint| write!(f, ": {hint}"))
-            }
-            Self::TooManyTerms { max } => write!(f, "ERR The query has more than {max} terms"),
-            Self::TooLong { max } => {
-                write!(f, "ERR The query has more than {max} bytes with its parameters")
-            }
-            Self::TooDeep => f.write_str("ERR The query is nested too deeply"),
-            Self::UnknownParameter { name } => {
-                write!(f, "ERR No such parameter `{}`", name.escape_ascii())
-            }
-            Self::UnknownField { offset, field } => {
-                write!(f, "ERR Unknown field at offset {offset} near {}", field.escape_ascii())
-            }
-            Self::MissingFieldOption { function, field, option } => write!(
-                f,
-                "ERR '{function}' requires field '{}' to be defined with '{option}'",
-                field.escape_ascii()
-            ),
-            Self::InvalidGeoUnit { unit } => {
-                write!(f, "ERR Invalid GeoFilter unit: {}", unit.escape_ascii())
-            }
-            Self::InvalidGeoFilter { part } => write!(f, "ERR Invalid GeoFilter {part}"),
-            Self::NoPhonetics => f.write_str("ERR field does not support phonetics"),
-            Self::UnknownVectorOption { option } => write!(
-                f,
-                "ERR Invalid option `{}` (Error parsing vector similarity parameters)",
-                option.escape_ascii()
-            ),
-            Self::DuplicateVectorOption { option } => {
-                write!(f, "ERR Field was specified twice: {}", option.escape_ascii())
-            }
-            Self::DistanceNameInSchema { name } => {
-                write!(f, "ERR Property `{}` already exists in schema", name.escape_ascii())
-            }
-            Self::DuplicateDistanceName { name } => {
-                write!(f, "ERR Property `{}` specified more than once", name.escape_ascii())
-            }
-            Self::NegativeRadius => f.write_str("ERR Invalid radius: it must not be negative"),
-            Self::InvalidShape { text } => {
-                write!(f, "ERR Error parsing shape: {}", text.escape_ascii())
-            }
-            Self::NotAVectorField { field } => {
-                write!(f, "ERR Expected a VECTOR field: {}", field.escape_ascii())
-            }
-            Self::WrongVectorSize { actual, expected } => write!(
-                f,
-                "ERR Error parsing vector similarity query: query vector blob size ({actual}) \
-                 does not match index's expected size ({expected})."
-            ),
-            Self::InvalidKnnCount => {
-                f.write_str("ERR Invalid K: it must be a non-negative integer")
-            }
-            Self::InvalidKnnOption { option, value } => write!(
-                f,
-                "ERR Invalid value for `{}`: {}",
-                option.escape_ascii(),
-                value.escape_ascii()
-            ),
-            Self::InvalidAttribute { name } => write!(f, "ERR Invalid attribute {name}"),
-            Self::InvalidAttributeValue { name, value } => {
-                write!(f, "ERR Invalid value for `{name}`: {}", value.escape_ascii())
-            }
-        }
-    }
 }
 
 /// What a query lacks at the position of a syntax error.
@@ -507,157 +336,129 @@ impl Display for SyntaxHint {
 }
 
 /// An invalid expression of `APPLY` or `FILTER`.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ExpressionError {
+    #[error("ERR Syntax error at offset {offset} near '{near}'")]
     Syntax { offset: usize, near: String },
+    #[error("ERR The expressions have more than {max} bytes")]
     TooLong { max: usize },
+    #[error("ERR The expression is nested too deeply")]
     TooDeep,
+    #[error("ERR Unknown function name '{name}'")]
     UnknownFunction { name: String },
+    #[error("ERR Function '{name}' is not supported")]
     UnsupportedFunction { name: &'static str },
+    #[error("ERR Function '{name}' expects {} arguments, but got {count}", arity_text(*.arity))]
     WrongArity { name: String, arity: [usize; 2], count: usize },
 }
 
-impl Display for ExpressionError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Syntax { offset, near } => {
-                write!(f, "ERR Syntax error at offset {offset} near '{near}'")
-            }
-            Self::TooLong { max } => write!(f, "ERR The expressions have more than {max} bytes"),
-            Self::TooDeep => f.write_str("ERR The expression is nested too deeply"),
-            Self::UnknownFunction { name } => write!(f, "ERR Unknown function name '{name}'"),
-            Self::UnsupportedFunction { name } => {
-                write!(f, "ERR Function '{name}' is not supported")
-            }
-            Self::WrongArity { name, arity: [min, max], count } if min == max => {
-                write!(f, "ERR Function '{name}' expects {min} arguments, but got {count}")
-            }
-            Self::WrongArity { name, arity: [min, max], count } => write!(
-                f,
-                "ERR Function '{name}' expects between {min} and {max} arguments, but got {count}"
-            ),
-        }
-    }
+fn arity_text([min, max]: [usize; 2]) -> String {
+    if min == max { min.to_string() } else { format!("between {min} and {max}") }
 }
 
 /// An invalid stage of an aggregation pipeline.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum StageError {
+    #[error("ERR AS needs argument")]
     MissingApplyName,
+    #[error(
+        "ERR MISSING ASC or DESC after sort field ({}): a property begins with @",
+        .key.escape_ascii()
+    )]
     InvalidSortKey { key: Vec<u8> },
+    #[error(
+        "ERR The pipeline is limited to {stages_max} steps, of which {groupings_max} may be \
+         GROUPBY"
+    )]
     TooMany { stages_max: usize, groupings_max: usize },
+    #[error("ERR No such reducer: {}", .name.escape_ascii())]
     UnknownReducer { name: Vec<u8> },
+    #[error("ERR Bad arguments for {}", .name.escape_ascii())]
     InvalidReducerArguments { name: Vec<u8> },
+    #[error("ERR Count accepts 0 values only")]
     CountWithArguments,
+    #[error("ERR Percentage must be between 0.0 and 1.0")]
     InvalidQuantile,
+    #[error("ERR Invalid resolution")]
     InvalidResolution,
+    #[error("ERR Sample size too large")]
     SampleTooLarge,
+    #[error("ERR Multiple SORTBY steps are not allowed. Sort multiple fields in a single step")]
     RepeatedSort,
+    #[error("ERR Bad arguments for {option}: Value is outside acceptable bounds")]
     ZeroValue { option: &'static str },
+    #[error("ERR LOAD cannot be applied after projectors or reducers")]
     LoadAfterGroup,
+    #[error("ERR Bad arguments for LOAD: Expected number of fields or `*`")]
     InvalidLoadCount,
+    #[error(
+        "{}",
+        match .is_alias {
+            true => "ERR Alias for LOAD cannot be `AS`",
+            false => "ERR LOAD path AS name - must be accompanied with NAME",
+        }
+    )]
     InvalidLoadAlias { is_alias: bool },
+    #[error("ERR Property `{}` specified more than once", .name.escape_ascii())]
     DuplicateProperty { name: Vec<u8> },
+    #[error("ERR No such property `{}`", .name.escape_ascii())]
     UnknownGroupKey { name: Vec<u8> },
+    #[error("ERR Property is not loaded: '{}'", .name.escape_ascii())]
     UnknownReducerInput { name: Vec<u8> },
+    #[error("ERR Property `{}` not loaded nor in schema", .name.escape_ascii())]
     UnknownSortKey { name: Vec<u8> },
+    #[error("ERR Property `{}` not loaded nor in pipeline", .name.escape_ascii())]
     UnknownOperand { name: Vec<u8> },
 }
 
-impl Display for StageError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::MissingApplyName => f.write_str("ERR AS needs argument"),
-            Self::InvalidSortKey { key } => write!(
-                f,
-                "ERR MISSING ASC or DESC after sort field ({}): a property begins with @",
-                key.escape_ascii()
-            ),
-            Self::TooMany { stages_max, groupings_max } => write!(
-                f,
-                "ERR The pipeline is limited to {stages_max} steps, of which {groupings_max} \
-                 may be GROUPBY"
-            ),
-            Self::UnknownReducer { name } => {
-                write!(f, "ERR No such reducer: {}", name.escape_ascii())
-            }
-            Self::InvalidReducerArguments { name } => {
-                write!(f, "ERR Bad arguments for {}", name.escape_ascii())
-            }
-            Self::CountWithArguments => f.write_str("ERR Count accepts 0 values only"),
-            Self::InvalidQuantile => f.write_str("ERR Percentage must be between 0.0 and 1.0"),
-            Self::InvalidResolution => f.write_str("ERR Invalid resolution"),
-            Self::SampleTooLarge => f.write_str("ERR Sample size too large"),
-            Self::RepeatedSort => f.write_str(
-                "ERR Multiple SORTBY steps are not allowed. Sort multiple fields in a single step",
-            ),
-            Self::ZeroValue { option } => {
-                write!(f, "ERR Bad arguments for {option}: Value is outside acceptable bounds")
-            }
-            Self::LoadAfterGroup => {
-                f.write_str("ERR LOAD cannot be applied after projectors or reducers")
-            }
-            Self::InvalidLoadCount => {
-                f.write_str("ERR Bad arguments for LOAD: Expected number of fields or `*`")
-            }
-            Self::InvalidLoadAlias { is_alias } => f.write_str(match is_alias {
-                true => "ERR Alias for LOAD cannot be `AS`",
-                false => "ERR LOAD path AS name - must be accompanied with NAME",
-            }),
-            Self::DuplicateProperty { name } => {
-                write!(f, "ERR Property `{}` specified more than once", name.escape_ascii())
-            }
-            Self::UnknownGroupKey { name } => {
-                write!(f, "ERR No such property `{}`", name.escape_ascii())
-            }
-            Self::UnknownReducerInput { name } => {
-                write!(f, "ERR Property is not loaded: '{}'", name.escape_ascii())
-            }
-            Self::UnknownSortKey { name } => {
-                write!(f, "ERR Property `{}` not loaded nor in schema", name.escape_ascii())
-            }
-            Self::UnknownOperand { name } => {
-                write!(f, "ERR Property `{}` not loaded nor in pipeline", name.escape_ascii())
-            }
-        }
-    }
-}
-
 /// A valid request that fails while it runs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum ExecutionError {
+    #[error("{SEARCH_OUT_OF_MEMORY}")]
     OutOfMemory,
+    #[error("OOM open cursors would take more than half of 'maxmemory-clients'")]
     CursorsOutOfMemory,
+    #[error("ERR too many open cursors")]
     TooManyCursors,
-    FormatTooLarge {
-        max: usize,
-    },
+    #[error("ERR The arguments of function 'format' have more than {max} bytes")]
+    FormatTooLarge { max: usize },
+    #[error("ERR Timeout limit was reached")]
     TimedOut,
     /// The shard has dropped its part of a search, such as when its next step was not requested in
     /// time.
+    #[error("ERR The search was given up")]
     UnknownTask,
+    #[error("ERR The index was dropped")]
     IndexDropped,
+    #[error("ERR No such field")]
     UnknownField,
+    #[error("ERR Not a tag field")]
     NotATagField,
+    #[error("ERR Cursor not found")]
     NoCursorToRead,
+    #[error("ERR Cursor does not exist")]
     NoCursorToDelete,
+    #[error("ERR A shard has sent a malformed result")]
     MalformedResponse,
-    TooManyCombinations {
-        max: usize,
-    },
-    MissingValue {
-        name: Vec<u8>,
-    },
+    #[error("ERR The arrays of a row have more than {max} combinations for GROUPBY")]
+    TooManyCombinations { max: usize },
+    #[error(
+        "ERR Could not find the value for a parameter name, consider using EXISTS if applicable \
+         for {}",
+        .name.escape_ascii()
+    )]
+    MissingValue { name: Vec<u8> },
+    #[error("ERR Could not convert value to a number")]
     NonNumericOperand,
-    NotANumber {
-        text: Vec<u8>,
-    },
-    NotAText {
-        function: &'static str,
-        position: usize,
-    },
+    #[error("ERR Error converting string '{}' to number", .text.escape_ascii())]
+    NotANumber { text: Vec<u8> },
+    #[error("ERR Invalid type for argument {position} in function '{function}': expected a string")]
+    NotAText { function: &'static str, position: usize },
+    #[error("ERR Bad format string!")]
     UnfinishedFormat,
+    #[error("ERR Unknown format specifier passed")]
     UnknownFormatSpecifier,
+    #[error("ERR Not enough arguments for format")]
     TooFewFormatArguments,
 }
 
@@ -665,50 +466,6 @@ impl ExecutionError {
     /// The error for a text that is no number. It quotes only the start of a long one.
     pub(crate) fn not_a_number(text: &[u8]) -> Self {
         Self::NotANumber { text: text[..text.len().min(100)].to_vec() }
-    }
-}
-
-impl Display for ExecutionError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::OutOfMemory => f.write_str(SEARCH_OUT_OF_MEMORY),
-            Self::CursorsOutOfMemory => {
-                f.write_str("OOM open cursors would take more than half of 'maxmemory-clients'")
-            }
-            Self::TooManyCursors => f.write_str("ERR too many open cursors"),
-            Self::FormatTooLarge { max } => {
-                write!(f, "ERR The arguments of function 'format' have more than {max} bytes")
-            }
-            Self::TimedOut => f.write_str("ERR Timeout limit was reached"),
-            Self::UnknownTask => f.write_str("ERR The search was given up"),
-            Self::IndexDropped => f.write_str("ERR The index was dropped"),
-            Self::UnknownField => f.write_str("ERR No such field"),
-            Self::NotATagField => f.write_str("ERR Not a tag field"),
-            Self::NoCursorToRead => f.write_str("ERR Cursor not found"),
-            Self::NoCursorToDelete => f.write_str("ERR Cursor does not exist"),
-            Self::MalformedResponse => f.write_str("ERR A shard has sent a malformed result"),
-            Self::TooManyCombinations { max } => {
-                write!(f, "ERR The arrays of a row have more than {max} combinations for GROUPBY")
-            }
-            Self::MissingValue { name } => write!(
-                f,
-                "ERR Could not find the value for a parameter name, consider using EXISTS if \
-                 applicable for {}",
-                name.escape_ascii()
-            ),
-            Self::NonNumericOperand => f.write_str("ERR Could not convert value to a number"),
-            Self::NotANumber { text } => {
-                write!(f, "ERR Error converting string '{}' to number", text.escape_ascii())
-            }
-            Self::NotAText { function, position } => write!(
-                f,
-                "ERR Invalid type for argument {position} in function '{function}': expected a \
-                 string"
-            ),
-            Self::UnfinishedFormat => f.write_str("ERR Bad format string!"),
-            Self::UnknownFormatSpecifier => f.write_str("ERR Unknown format specifier passed"),
-            Self::TooFewFormatArguments => f.write_str("ERR Not enough arguments for format"),
-        }
     }
 }
 

@@ -18,7 +18,7 @@
 //! a reset, both ends send keep-alive probes, and each closes when it no longer hears the other
 //! node (`ClusterView::has_lost_contact`).
 
-use std::{fmt, io, net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr, time::Duration};
 
 use socket2::{SockRef, TcpKeepalive};
 
@@ -41,30 +41,17 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_retries(3);
 
 /// Why a client was not forwarded.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ForwardingError {
     /// The connection failed.
-    Io(io::Error),
+    #[error("{0}")]
+    Io(#[from] io::Error),
     /// The node is not the primary, or does not know that yet.
+    #[error("the node is not the primary")]
     NotPrimary,
     /// The primary accepts no forwarded clients. This is the error reply for the client.
+    #[error("{0}")]
     Rejected(String),
-}
-
-impl From<io::Error> for ForwardingError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-impl fmt::Display for ForwardingError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io(error) => error.fmt(out),
-            Self::NotPrimary => out.write_str("the node is not the primary"),
-            Self::Rejected(line) => out.write_str(line),
-        }
-    }
 }
 
 impl BusOptions {

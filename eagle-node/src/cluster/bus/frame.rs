@@ -12,8 +12,6 @@
 //! A link can outlive the membership of its two nodes, so Raft and heartbeat frames carry the
 //! sender's cluster ID, which the receiver checks. It is 0 in other frames.
 
-use std::fmt;
-
 use eagle_resp::value::frame_len;
 
 use crate::{
@@ -82,27 +80,20 @@ pub enum BusFrame {
 }
 
 /// The reason why a frame is rejected. The connection is then closed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The payload length exceeds the limit.
+    #[error("a frame of {0} bytes is too long")]
     TooLong(u32),
     /// The frame was corrupted in transit.
+    #[error("the checksum of a frame is wrong")]
     Checksum,
     /// The frame kind is from a newer release.
+    #[error("frames of kind {0} are unknown")]
     UnknownKind(u8),
     /// The payload cannot be parsed.
+    #[error("a frame cannot be read: {0}")]
     Payload(String),
-}
-
-impl fmt::Display for FrameError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooLong(bytes) => write!(out, "a frame of {bytes} bytes is too long"),
-            Self::Checksum => write!(out, "the checksum of a frame is wrong"),
-            Self::UnknownKind(kind) => write!(out, "frames of kind {kind} are unknown"),
-            Self::Payload(error) => write!(out, "a frame cannot be read: {error}"),
-        }
-    }
 }
 
 /// The kind of an encoded frame.

@@ -10,7 +10,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
+    io,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -33,38 +33,20 @@ use crate::{
 const IDLE_CONNECTIONS_MAX: usize = 16;
 
 /// Why a node has not responded to a search. The text is the error reply for the client.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum NodeQueryError {
+    #[error("ERR Node {0} has left")]
     NodeLeft(NodeId),
-    Io {
-        address: NodeAddress,
-        error: io::Error,
-    },
-    Timeout {
-        address: NodeAddress,
-    },
+    #[error("ERR Node {address} did not answer the search: {error}")]
+    Io { address: NodeAddress, error: io::Error },
+    #[error("ERR Node {address} did not answer the search: no answer in time")]
+    Timeout { address: NodeAddress },
     /// The task that sends the request was cancelled.
+    #[error("ERR {0}")]
     Task(tokio::task::JoinError),
+    #[error("ERR The node ends")]
     ShuttingDown,
 }
-
-impl fmt::Display for NodeQueryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NodeLeft(node) => write!(f, "ERR Node {node} has left"),
-            Self::Io { address, error } => {
-                write!(f, "ERR Node {address} did not answer the search: {error}")
-            }
-            Self::Timeout { address } => {
-                write!(f, "ERR Node {address} did not answer the search: no answer in time")
-            }
-            Self::Task(error) => write!(f, "ERR {error}"),
-            Self::ShuttingDown => f.write_str("ERR The node ends"),
-        }
-    }
-}
-
-impl std::error::Error for NodeQueryError {}
 
 /// Called when all nodes have responded, or with the error of one that has not.
 pub(crate) type SearchCallback = Box<dyn FnOnce(Result<(), NodeQueryError>) + Send>;

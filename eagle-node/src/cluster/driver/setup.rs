@@ -31,19 +31,11 @@ use crate::{
 const BUS_PORT_OFFSET: u16 = 10_000;
 
 /// The client port is too high to derive a cluster port from it.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("It would be {client_port} and 10000, which is no port: set it to one that is free.")]
 pub(crate) struct BusPortOverflow {
     client_port: u16,
 }
-
-impl fmt::Display for BusPortOverflow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let port = self.client_port;
-        write!(f, "It would be {port} and 10000, which is no port: set it to one that is free.")
-    }
-}
-
-impl std::error::Error for BusPortOverflow {}
 
 /// The cluster port of a configuration.
 pub(crate) fn bus_port_of(config: &Config) -> Result<u16, BusPortOverflow> {

@@ -20,7 +20,7 @@
 //! all acknowledged writes. A core is *quiescent* once it has paused writes and has none in
 //! progress. A *lease* is a primary's time-limited right to serve.
 
-use std::{collections::VecDeque, fmt};
+use std::collections::VecDeque;
 
 use crate::{
     cluster::ClusterChangeError,
@@ -38,37 +38,24 @@ const CANDIDATE_TIMEOUT_MS: u64 = 10_000;
 const FIRST_COMMAND_TIMEOUT_MS: u64 = 200;
 
 /// Why a handover has failed. The text is the error reply for the client.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum HandoverError {
     /// Another one is running.
+    #[error("ERR Another failover is under way")]
     InProgress,
     /// Writes in progress have not finished in time.
+    #[error("ERR Some writes take too long. Try again, or add FORCE")]
     WritesTimedOut,
     /// No replica can take over, or this node is not the primary.
+    #[error("ERR No replica is in sync")]
     NoReplica,
     /// No replica has the requested address.
+    #[error("ERR FAILOVER target HOST and PORT is not a replica.")]
     UnknownTarget,
     /// The election was rejected, or is not decided in time.
+    #[error("{0}")]
     Election(ClusterChangeError),
 }
-
-impl fmt::Display for HandoverError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InProgress => f.write_str("ERR Another failover is under way"),
-            Self::WritesTimedOut => {
-                f.write_str("ERR Some writes take too long. Try again, or add FORCE")
-            }
-            Self::NoReplica => f.write_str("ERR No replica is in sync"),
-            Self::UnknownTarget => {
-                f.write_str("ERR FAILOVER target HOST and PORT is not a replica.")
-            }
-            Self::Election(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for HandoverError {}
 
 /// The parameters of a handover.
 #[derive(Clone, Copy, Debug)]

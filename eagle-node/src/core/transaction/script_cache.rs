@@ -5,7 +5,7 @@
 //! runs. Scripts that only came from `EVAL` are evicted when there are too many or they are too
 //! large. Those from `SCRIPT LOAD` stay, and further ones are refused when the cache is full.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use ahash::AHashMap;
 use eagle_resp::OwnedArgs;
@@ -133,21 +133,14 @@ pub struct RunningScript {
 }
 
 /// Why the source of a script is invalid.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ScriptSyntaxError {
     /// Its `#!` line is invalid, for this reason.
+    #[error("{0}")]
     Shebang(ShebangError),
     /// It does not compile. Holds Lua's message.
+    #[error("Error compiling script (new function): {0}")]
     Lua(EngineError),
-}
-
-impl fmt::Display for ScriptSyntaxError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Shebang(reason) => reason.fmt(f),
-            Self::Lua(message) => write!(f, "Error compiling script (new function): {message}"),
-        }
-    }
 }
 
 impl ScriptCache {

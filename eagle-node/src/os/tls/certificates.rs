@@ -4,7 +4,7 @@
 //! The crypto provider is ring, which only needs a C compiler. Cipher suites and key exchange are
 //! the rustls defaults.
 
-use std::{fmt, fs, io, path::Path, sync::Arc};
+use std::{fs, io, path::Path, sync::Arc};
 
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
@@ -38,18 +38,13 @@ const AUTH_CLIENTS_NO: u8 = 0;
 const AUTH_CLIENTS_OPTIONAL: u8 = 2;
 
 /// A TLS configuration error.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{directive}: {message}")]
 pub struct TlsError {
     /// The directive to correct.
     pub directive: &'static str,
     /// The problem and its remedy.
     pub message: String,
-}
-
-impl fmt::Display for TlsError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.directive, self.message)
-    }
 }
 
 /// An error about a directive.

@@ -12,12 +12,9 @@
 //! reads the backlog ahead of what the link sends, so it also covers partial resyncs and streams
 //! that this node relays from its own primary, and costs nothing without such a replica.
 
-use std::{
-    fmt,
-    sync::{
-        Arc, LazyLock,
-        mpsc::{self, Receiver, TryRecvError},
-    },
+use std::sync::{
+    Arc, LazyLock,
+    mpsc::{self, Receiver, TryRecvError},
 };
 
 use ahash::AHashMap;
@@ -54,50 +51,31 @@ pub(super) enum CompatibilityVerdict {
 }
 
 /// Why a replica cannot load some data.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum IncompatibleReplica {
+    #[error("The replica lacks {}", describe(*.0))]
     MissingModules(ModuleSet),
     /// It is an EagleDB without these types.
+    #[error(
+        "The replica's EagleDB has no {}. Upgrade it",
+        .0.types().map(|data_type| data_type.title).collect::<Vec<_>>().join(" and no ")
+    )]
     OlderRelease(ModuleSet),
-    TooFewDatabases {
-        needed: u64,
-    },
+    #[error("The replica needs 'databases {needed}' or more")]
+    TooFewDatabases { needed: u64 },
     /// It is unknown whether the replica has these modules.
-    ProbeFailed {
-        needed: ModuleSet,
-        error: Arc<ProbeError>,
-    },
+    #[error(
+        "The replica needs {}, and could not be asked for it ({error}). If it has that, set \
+         'replicas-have-modules yes' on the primary",
+        describe(*.needed)
+    )]
+    ProbeFailed { needed: ModuleSet, error: Arc<ProbeError> },
     /// Its RDB format has no expiring hash fields.
+    #[error("{FIELD_EXPIRY_ERROR}")]
     FieldExpiry,
+    #[error("No command begins at its offset")]
     InvalidOffset,
 }
-
-impl fmt::Display for IncompatibleReplica {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::MissingModules(modules) => {
-                write!(f, "The replica lacks {}", describe(*modules))
-            }
-            Self::OlderRelease(modules) => {
-                let titles: Vec<_> = modules.types().map(|data_type| data_type.title).collect();
-                write!(f, "The replica's EagleDB has no {}. Upgrade it", titles.join(" and no "))
-            }
-            Self::TooFewDatabases { needed } => {
-                write!(f, "The replica needs 'databases {needed}' or more")
-            }
-            Self::ProbeFailed { needed, error } => write!(
-                f,
-                "The replica needs {}, and could not be asked for it ({error}). \
-                 If it has that, set 'replicas-have-modules yes' on the primary",
-                describe(*needed)
-            ),
-            Self::FieldExpiry => f.write_str(FIELD_EXPIRY_ERROR),
-            Self::InvalidOffset => f.write_str("No command begins at its offset"),
-        }
-    }
-}
-
-impl std::error::Error for IncompatibleReplica {}
 
 #[derive(Debug)]
 enum ProbeState {

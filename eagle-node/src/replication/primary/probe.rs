@@ -1,7 +1,7 @@
 //! Finds out which modules and databases a replica has. The replication handshake does not report
 //! them, so the primary connects to the replica as a client.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use eagle_shard::{
     spec::{DataType, RedisSupport, ValkeySupport},
@@ -73,31 +73,16 @@ pub struct ReplicaFeatures {
 }
 
 /// Why a probe has failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ProbeError {
-    Connection(ConnectionError),
+    #[error("{0}")]
+    Connection(#[from] ConnectionError),
+    #[error("the server at its address is no replica")]
     NotReplica,
+    #[error("it refuses INFO")]
     InfoRefused,
+    #[error("no thread for it")]
     NoThread,
-}
-
-impl fmt::Display for ProbeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Connection(error) => error.fmt(f),
-            Self::NotReplica => f.write_str("the server at its address is no replica"),
-            Self::InfoRefused => f.write_str("it refuses INFO"),
-            Self::NoThread => f.write_str("no thread for it"),
-        }
-    }
-}
-
-impl std::error::Error for ProbeError {}
-
-impl From<ConnectionError> for ProbeError {
-    fn from(error: ConnectionError) -> Self {
-        Self::Connection(error)
-    }
 }
 
 /// Probes the replica at this host and port, which is logged in here as `user`.

@@ -12,7 +12,7 @@
 //! - A full sync costs the primary a snapshot, so the link backs off exponentially after a failed
 //!   full sync, and after a command that could not be applied.
 
-use std::{collections::VecDeque, fmt, sync::Arc};
+use std::{collections::VecDeque, sync::Arc};
 
 pub use super::batches::{ApplyMode, RequestBatch};
 use super::{
@@ -128,27 +128,18 @@ pub enum SyncFailure {
 }
 
 /// Why the driver must close the connection. The texts call the primary "it".
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ProtocolError {
     /// The primary sent this reply to `PSYNC`.
+    #[error("it says '{0}' to PSYNC")]
     SyncRejected(String),
     /// The stream contains something other than commands.
+    #[error("{InvalidRequest}")]
     InvalidStream,
     /// The primary has been silent for too long.
+    #[error("it says nothing")]
     Timeout,
 }
-
-impl fmt::Display for ProtocolError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::SyncRejected(reply) => write!(f, "it says '{reply}' to PSYNC"),
-            Self::InvalidStream => InvalidRequest.fmt(f),
-            Self::Timeout => f.write_str("it says nothing"),
-        }
-    }
-}
-
-impl std::error::Error for ProtocolError {}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum LinkPhase {

@@ -7,7 +7,7 @@
 
 use std::{
     convert::Infallible,
-    fmt, fs, io,
+    fs, io,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
@@ -39,20 +39,12 @@ impl SavedRole {
 }
 
 /// The role file cannot be read or removed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: {error}. Remove the file to start in the role that 'replicaof' names")]
 pub(crate) struct RoleFileError {
     path: PathBuf,
     error: io::Error,
 }
-
-impl fmt::Display for RoleFileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (path, error) = (self.path.display(), &self.error);
-        write!(f, "{path}: {error}. Remove the file to start in the role that 'replicaof' names")
-    }
-}
-
-impl std::error::Error for RoleFileError {}
 
 fn path_in(config: &Config) -> PathBuf {
     Path::new(&config.dir).join(FILE_NAME)

@@ -3,7 +3,6 @@
 //! replication thread, which must not be delayed.
 
 use std::{
-    fmt,
     ops::Range,
     sync::{Arc, mpsc},
     thread,
@@ -44,30 +43,23 @@ pub struct RewindJob {
 }
 
 /// Why a former primary needs a full sync.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum RewindError {
     /// Its request is malformed.
+    #[error("its request is invalid")]
     InvalidRequest,
     /// Its search indexes differ from the snapshot's.
+    #[error("it has other search indexes")]
     OtherIndexes,
     /// The stream since the branch is not available.
+    #[error("the backlog does not reach back to the failover")]
     BacklogLost,
     /// The keys would take too much memory.
+    #[error("too many keys have changed since the failover")]
     TooManyKeys,
     /// The stream has this command, which may change any key.
+    #[error("{0} has run since the failover")]
     KeylessCommand(String),
-}
-
-impl fmt::Display for RewindError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InvalidRequest => f.write_str("its request is invalid"),
-            Self::OtherIndexes => f.write_str("it has other search indexes"),
-            Self::BacklogLost => f.write_str("the backlog does not reach back to the failover"),
-            Self::TooManyKeys => f.write_str("too many keys have changed since the failover"),
-            Self::KeylessCommand(name) => write!(f, "{name} has run since the failover"),
-        }
-    }
 }
 
 /// A set of keys with their databases.

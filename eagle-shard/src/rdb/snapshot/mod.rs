@@ -20,7 +20,7 @@ mod source;
 
 pub(super) use large::CommandSink;
 
-use std::{fmt, io::Read};
+use std::io::Read;
 
 pub use self::large::STRING_PIECE_BYTES;
 use self::source::RdbSource;
@@ -40,58 +40,43 @@ const SMALL_VALUE_BYTES: usize = 256 << 10;
 const PAYLOAD_BYTES_MAX: usize = 3 << 30;
 
 /// Why a file is rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RdbErrorKind {
     /// It cannot be read.
+    #[error("it cannot be read: {0}")]
     Unreadable(String),
     /// It is truncated.
+    #[error("it ends too early: the copy is not whole")]
     Truncated,
     /// It is not an RDB file.
+    #[error("it is no snapshot of Redis or Valkey")]
     NotRdb,
     /// Its version is not known.
+    #[error("its version {0} is none of those that are known")]
     Version(u32),
     /// Its contents are malformed.
+    #[error("it is damaged")]
     Malformed,
     /// It has a value of this unknown type, which cannot be skipped.
+    #[error("it has a value of the unknown type {0}")]
     UnknownType(u8),
     /// The file's checksum does not match.
+    #[error("it was changed: its checksum does not match")]
     Checksum,
     /// The checksum of a block of this many bytes does not match.
+    #[error("a block of {0} bytes was changed: its checksum does not match")]
     BlockChecksum(u64),
 }
 
 /// Why a file is rejected, and at which offset.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason} (at byte {offset})")]
 pub struct RdbError {
     /// The offset of the error in the file.
     pub offset: u64,
     /// What is wrong there.
     pub reason: RdbErrorKind,
 }
-
-impl fmt::Display for RdbError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.reason {
-            RdbErrorKind::Unreadable(error) => write!(out, "it cannot be read: {error}"),
-            RdbErrorKind::Truncated => write!(out, "it ends too early: the copy is not whole"),
-            RdbErrorKind::NotRdb => write!(out, "it is no snapshot of Redis or Valkey"),
-            RdbErrorKind::Version(version) => {
-                write!(out, "its version {version} is none of those that are known")
-            }
-            RdbErrorKind::Malformed => write!(out, "it is damaged"),
-            RdbErrorKind::UnknownType(kind) => {
-                write!(out, "it has a value of the unknown type {kind}")
-            }
-            RdbErrorKind::BlockChecksum(bytes) => {
-                write!(out, "a block of {bytes} bytes was changed: its checksum does not match")
-            }
-            RdbErrorKind::Checksum => write!(out, "it was changed: its checksum does not match"),
-        }?;
-        write!(out, " (at byte {})", self.offset)
-    }
-}
-
-impl std::error::Error for RdbError {}
 
 /// An item of an RDB file.
 #[derive(Debug, PartialEq)]

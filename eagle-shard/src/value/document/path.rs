@@ -19,8 +19,6 @@
 //!
 //! Syntax and results are those in the documentation and the tests of RedisJSON.
 
-use std::fmt;
-
 use regex::bytes::Regex;
 
 use super::{JsonRef, filter::FilterExpr};
@@ -135,7 +133,8 @@ pub struct JsonPath {
 }
 
 /// A syntax error in a path, with its position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("Error occurred at position {at}, expected {expected}")]
 pub struct PathError {
     at: usize,
     expected: &'static str,
@@ -146,12 +145,6 @@ impl PathError {
     #[must_use]
     pub fn is_too_long(&self) -> bool {
         self.expected == FEWER_ITEMS
-    }
-}
-
-impl fmt::Display for PathError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Error occurred at position {}, expected {}", self.at, self.expected)
     }
 }
 
