@@ -15,8 +15,8 @@ use std::{
     time::SystemTime,
 };
 
+use chrono::{DateTime, Utc};
 use eagle_shard::compact_sort::CompactSort;
-use time::OffsetDateTime;
 
 use super::{free_and_reserved_bytes, with_path};
 use crate::{
@@ -201,14 +201,7 @@ fn older_snapshots(directory: &Path, final_path: &Path) -> io::Result<Vec<PathBu
 
 /// A time in UTC, as `20260131T235959Z`.
 fn time_text(time: SystemTime) -> String {
-    let time = OffsetDateTime::from(time);
-    let (year, month, day) = (time.year(), u8::from(time.month()), time.day());
-    format!(
-        "{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z",
-        time.hour(),
-        time.minute(),
-        time.second()
-    )
+    DateTime::<Utc>::from(time).format("%Y%m%dT%H%M%SZ").to_string()
 }
 
 #[cfg(test)]

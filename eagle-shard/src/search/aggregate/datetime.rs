@@ -1,9 +1,16 @@
 //! Converts between Unix timestamps and UTC dates, for the time functions of expressions.
 //!
-//! From: Howard Hinnant, "chrono-Compatible Low-Level Date Algorithms" (public domain).
+//! chrono knows the calendar, but only up to the year 262,142. The calendar repeats every 400
+//! years, so chrono gets the same date in another cycle. Parsing is done here, because `strptime`
+//! accepts what chrono refuses: missing or repeated fields, and dates such as February 31.
 
-/// Seconds per day.
+use chrono::{DateTime, Datelike, NaiveDate, NaiveTime, Utc};
+
 const SECONDS_PER_DAY: i64 = 86_400;
+const YEARS_PER_CYCLE: i64 = 400;
+const SECONDS_PER_CYCLE: i64 = 146_097 * SECONDS_PER_DAY;
+/// The conversions that do not depend on the cycle, and that chrono formats as `strftime` does.
+const CHRONO_CONVERSIONS: &str = "aAbBdehHIjklmMpPSuUVwWzZ%";
 
 const MONTHS: [&str; 12] = [
     "January",
@@ -34,15 +41,9 @@ pub(super) struct UtcDate {
     pub(super) second_of_day: i64,
 }
 
-/// Days from the Unix epoch to a date.
-fn days_from_epoch(year: i64, month: i64, day: i64) -> i64 {
-    // Years begin in March, so that the leap day is the last.
-    let year = if month > 2 { year } else { year - 1 };
-    let (era, month) = (year.div_euclid(400), (month + 9) % 12);
-    let year_of_era = year.rem_euclid(400);
-    let day_of_year = (153 * month + 2) / 5 + day - 1;
-    let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year;
-    era * 146_097 + day_of_era - 719_468
+/// The same date and time in the cycle that begins in 1970.
+fn in_first_cycle(seconds: i64) -> DateTime<Utc> {
+    DateTime::from_timestamp(seconds.rem_euclid(SECONDS_PER_CYCLE), 0).expect("before 2370")
 }
 
 /// The format that a conversion such as `%F` stands for, in the C locale.
@@ -78,47 +79,39 @@ impl UtcDate {
     }
 
     fn from_unix(seconds: i64) -> Self {
-        let shifted = seconds.div_euclid(SECONDS_PER_DAY) + 719_468;
-        let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
-        let leaps = day_of_era / 1460 - day_of_era / 36_524 + day_of_era / 146_096;
-        let year_of_era = (day_of_era - leaps) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let month = (5 * day_of_year + 2) / 153;
-        let day = day_of_year - (153 * month + 2) / 5 + 1;
-        let month = if month < 10 { month + 3 } else { month - 9 };
-        let year = year_of_era + era * 400 + i64::from(month <= 2);
-        Self { year, month, day, second_of_day: seconds.rem_euclid(SECONDS_PER_DAY) }
+        let date = in_first_cycle(seconds);
+        Self {
+            year: i64::from(date.year()) + seconds.div_euclid(SECONDS_PER_CYCLE) * YEARS_PER_CYCLE,
+            month: date.month().into(),
+            day: date.day().into(),
+            second_of_day: seconds.rem_euclid(SECONDS_PER_DAY),
+        }
     }
 
+    /// Days beyond the end of the month continue into the next months.
     pub(super) fn unix_seconds(self) -> i64 {
-        days_from_epoch(self.year, self.month, self.day) * SECONDS_PER_DAY + self.second_of_day
+        let year = self.year.rem_euclid(YEARS_PER_CYCLE) as i32;
+        let month = NaiveDate::from_ymd_opt(year, self.month as u32, 1).expect("a valid month");
+        self.year.div_euclid(YEARS_PER_CYCLE) * SECONDS_PER_CYCLE
+            + month.and_time(NaiveTime::MIN).and_utc().timestamp()
+            + (self.day - 1) * SECONDS_PER_DAY
+            + self.second_of_day
     }
 
     /// Zero-based, starting on Sunday.
     pub(super) fn weekday(self) -> i64 {
-        (days_from_epoch(self.year, self.month, self.day) + 4).rem_euclid(7)
+        in_first_cycle(self.unix_seconds()).weekday().num_days_from_sunday().into()
     }
 
     /// Zero-based.
     pub(super) fn day_of_year(self) -> i64 {
-        days_from_epoch(self.year, self.month, self.day) - days_from_epoch(self.year, 1, 1)
-    }
-
-    /// The Thursday of its week, which decides the year and number of the week in ISO 8601.
-    fn thursday(self) -> Self {
-        Self::from_unix(self.unix_seconds() + (3 - (self.weekday() + 6) % 7) * SECONDS_PER_DAY)
-    }
-
-    /// The number of its week, if the first week of the year starts on this weekday.
-    fn week(self, first_weekday: i64) -> i64 {
-        (self.day_of_year() + 7 - (self.weekday() + 7 - first_weekday) % 7) / 7
+        in_first_cycle(self.unix_seconds()).ordinal0().into()
     }
 
     /// Formats the date like `strftime`.
     pub(super) fn format(self, format: &str) -> String {
-        let (hour, minute, second) =
-            (self.second_of_day / 3600, self.second_of_day / 60 % 60, self.second_of_day % 60);
-        let (month, weekday) = (MONTHS[self.month as usize - 1], WEEKDAYS[self.weekday() as usize]);
+        let date = in_first_cycle(self.unix_seconds());
+        let iso_year = self.year + i64::from(date.iso_week().year() - date.year());
         let (mut text, mut letters) = (String::new(), format.chars());
         while let Some(letter) = letters.next() {
             if letter != '%' {
@@ -128,34 +121,13 @@ impl UtcDate {
             text += &match letters.next() {
                 Some('Y') => format!("{:04}", self.year),
                 Some('y') => format!("{:02}", self.year % 100),
-                Some('m') => format!("{:02}", self.month),
-                Some('d') => format!("{:02}", self.day),
-                Some('e') => format!("{:2}", self.day),
-                Some('H') => format!("{hour:02}"),
-                Some('I') => format!("{:02}", (hour + 11) % 12 + 1),
-                Some('M') => format!("{minute:02}"),
-                Some('S') => format!("{second:02}"),
-                Some('p') => if hour < 12 { "AM" } else { "PM" }.to_owned(),
-                Some('j') => format!("{:03}", self.day_of_year() + 1),
                 Some('C') => format!("{:02}", self.year / 100),
-                Some('k') => format!("{hour:2}"),
-                Some('l') => format!("{:2}", (hour + 11) % 12 + 1),
-                Some('P') => self.format("%p").to_lowercase(),
-                Some('w') => self.weekday().to_string(),
-                Some('u') => ((self.weekday() + 6) % 7 + 1).to_string(),
-                Some('U') => format!("{:02}", self.week(0)),
-                Some('W') => format!("{:02}", self.week(1)),
-                Some('V') => format!("{:02}", self.thursday().day_of_year() / 7 + 1),
-                Some('G') => self.thursday().format("%Y"),
-                Some('g') => self.thursday().format("%y"),
+                Some('G') => format!("{iso_year:04}"),
+                Some('g') => format!("{:02}", iso_year % 100),
                 Some('s') => self.unix_seconds().to_string(),
-                Some('a') => weekday[..3].to_owned(),
-                Some('A') => weekday.to_owned(),
-                Some('b' | 'h') => month[..3].to_owned(),
-                Some('B') => month.to_owned(),
-                Some('Z') => "UTC".to_owned(),
-                Some('z') => "+0000".to_owned(),
-                Some('%') => "%".to_owned(),
+                Some(other) if CHRONO_CONVERSIONS.contains(other) => {
+                    date.format(&format!("%{other}")).to_string()
+                }
                 Some(other) => {
                     expansion(other).map_or_else(|| format!("%{other}"), |long| self.format(long))
                 }
@@ -259,5 +231,28 @@ mod tests {
             assert_eq!(UtcDate::parse(&text[..20], "%Y-%m-%dT%H:%M:%SZ"), Some(date));
         }
         assert_eq!(UtcDate::parse("2000-13-01", "%F"), None);
+    }
+
+    #[test]
+    fn dates_of_any_cycle_are_formatted() {
+        // The texts are those of GNU date. The first two weeks belong to another ISO year.
+        let format = "%Y %C %y %G %g %V %U %W %j %u %w %A %h %e %k %l %I %P %z %Z %%";
+        for (seconds, text) in [
+            (
+                1_609_459_200,
+                "2021 20 21 2020 20 53 00 00 001 5 5 Friday Jan  1  0 12 12 am +0000 UTC %",
+            ),
+            (
+                -30_610_227_600,
+                "0999 09 99 1000 00 01 52 52 365 2 2 Tuesday Dec 31 23 11 11 pm +0000 UTC %",
+            ),
+            (
+                9_999_999_999_999_998,
+                "316889355 3168893 55 316889355 55 04 03 03 025 6 6 Saturday Jan 25 17  5 05 pm +0000 UTC %",
+            ),
+        ] {
+            let date = UtcDate::from_unix(seconds);
+            assert_eq!((date.format(format).as_str(), date.unix_seconds()), (text, seconds));
+        }
     }
 }
