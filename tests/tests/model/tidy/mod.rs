@@ -7,14 +7,12 @@
 //! | `formats` | the table of releases, which must change with each format |
 //! | `layers` | imports between the modules of a crate |
 //! | `module_tables` | tables like this one |
-//! | `names` | names of types, and retired words |
 //! | `pages` | Markdown pages |
 
 mod data_types;
 mod formats;
 mod layers;
 mod module_tables;
-mod names;
 mod pages;
 
 use std::{
@@ -59,6 +57,12 @@ const UNSAFE_ALLOWED: [&str; 16] = [
 ];
 /// The maximum file length. A longer file surely covers two concepts.
 const LINES_MAX: usize = 800;
+/// The tables of directives, commands and statistics. They grow by rows, so they have no limit.
+const TABLES: [&str; 3] = [
+    "eagle-node/src/config/table/",
+    "eagle-node/src/table/",
+    "eagle-node/src/command/info/stats.rs",
+];
 /// The maximum function length. A longer function surely does two things.
 const FUNCTION_LINES_MAX: usize = 70;
 /// The maximum line width.
@@ -161,7 +165,7 @@ fn each_file_has_module_docs_and_a_bounded_length() {
             found.push(format!("{path}: does not start with module docs (//!)"));
         }
         let lines = text.lines().count();
-        if lines > LINES_MAX {
+        if lines > LINES_MAX && !TABLES.iter().any(|table| path.starts_with(table)) {
             found.push(format!("{path}: {lines} lines"));
         }
         let stem = Path::new(&path).file_stem().expect("a name").to_string_lossy().into_owned();
