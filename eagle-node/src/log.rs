@@ -21,12 +21,16 @@
 //! name.
 
 use std::{
+    ffi::CString,
     fmt,
     fs::{self, File, OpenOptions},
     io::{self, Write},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::{Mutex, OnceLock, PoisonError},
+    sync::{
+        Mutex, OnceLock, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use tracing::{Level, span::EnteredSpan};
@@ -49,6 +53,15 @@ struct LoggerState {
     dropped: ErrorCounter,
     /// Keeps the writer thread running. Dropped at exit, which flushes the queue.
     guard: Mutex<Option<WorkerGuard>>,
+    destination: LogDestination,
+    logs_crashes: AtomicBool,
+}
+
+/// Where and how lines are written, for the crash reporter, which bypasses the queue.
+pub(crate) struct LogDestination {
+    /// The absolute path. `None` for standard output.
+    pub(crate) file: Option<CString>,
+    pub(crate) is_json: bool,
 }
 
 /// Set once, by [`start`].
@@ -82,11 +95,13 @@ impl LogError {
 ///
 /// The file cannot be opened, or this is not the first call.
 pub fn start(config: &Config) -> Result<(), LogError> {
+    let mut destination = LogDestination { file: None, is_json: config.log_json };
     let sink: Box<dyn Write + Send> = match config.logfile.as_str() {
         "" => Box::new(io::stdout()),
         name => {
             let path =
                 path(config).map_err(|error| LogError::Directory(config.dir.clone(), error))?;
+            destination.file = CString::new(path.as_os_str().as_encoded_bytes()).ok();
             Box::new(LogFile::open(&path).map_err(|error| LogError::File(name.to_owned(), error))?)
         }
     };
@@ -106,7 +121,8 @@ pub fn start(config: &Config) -> Result<(), LogError> {
     );
     let subscriber = tracing_subscriber::registry().with(filter).with(lines).with(targets);
     tracing::subscriber::set_global_default(subscriber).map_err(|_| LogError::AlreadyStarted)?;
-    LOG.set(LoggerState { level: handle, dropped, guard: Mutex::new(Some(guard)) })
+    let (guard, logs_crashes) = (Mutex::new(Some(guard)), config.crash_log_enabled.into());
+    LOG.set(LoggerState { level: handle, dropped, guard, destination, logs_crashes })
         .map_err(|_| LogError::AlreadyStarted)
 }
 
@@ -136,13 +152,26 @@ pub fn log_banner(config: &Config) {
     }
 }
 
-/// Changes the log level. Has no effect before [`start`], as in a simulation.
-pub fn set_level(new_level: LogLevel) {
-    // Setting it visits every place that logs.
-    if let Some(log) = LOG.get().filter(|log| log.level.clone_current() != Some(level(new_level))) {
+/// Applies the settings that can change at run time. Has no effect before [`start`], as in a
+/// simulation.
+pub fn reconfigure(config: &Config) {
+    let Some(log) = LOG.get() else { return };
+    log.logs_crashes.store(config.crash_log_enabled, Ordering::Relaxed);
+    // Setting the level visits every place that logs.
+    if log.level.clone_current() != Some(level(config.loglevel)) {
         // Fails only if the subscriber is gone, and then nothing is logged at all.
-        let _ = log.level.modify(|filter| *filter = level(new_level));
+        let _ = log.level.modify(|filter| *filter = level(config.loglevel));
     }
+}
+
+/// `None` before [`start`].
+pub(crate) fn destination() -> Option<&'static LogDestination> {
+    LOG.get().map(|log| &log.destination)
+}
+
+/// Whether a crash is reported.
+pub(crate) fn logs_crashes() -> bool {
+    LOG.get().is_none_or(|log| log.logs_crashes.load(Ordering::Relaxed))
 }
 
 /// Lines that were dropped because the log is slow.
@@ -253,7 +282,7 @@ mod tests {
         start(&config).unwrap();
         tracing::debug!("one");
         tracing::info!("two");
-        set_level(LogLevel::Verbose);
+        reconfigure(&Config { loglevel: LogLevel::Verbose, ..Config::default() });
         {
             let _connection_span = connection_span(7, "1.2.3.4:5");
             tracing::debug!("three");

@@ -4,7 +4,7 @@
 //! command's shard) computes the hash of the first key, because routing, prefetching and executing
 //! all need it.
 
-use std::fmt;
+use std::{cell::Cell, fmt};
 
 use eagle_resp::{Args, Reply};
 
@@ -107,5 +107,39 @@ pub enum KeySource<'a> {
 impl fmt::Debug for KeySource<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         std::mem::discriminant(self).fmt(f)
+    }
+}
+
+thread_local! {
+    static RUNNING_COMMAND: Cell<Option<&'static CommandSpec>> = const { Cell::new(None) };
+}
+
+/// Notes which command this thread runs until it is dropped, for a crash report. That costs one
+/// load and two stores.
+#[derive(Debug)]
+#[must_use]
+pub struct RunningCommand {
+    /// The command that has called it, such as a script.
+    outer: Option<&'static CommandSpec>,
+}
+
+impl RunningCommand {
+    /// Notes that this thread begins or continues a command.
+    #[inline]
+    pub fn enter(spec: &'static CommandSpec) -> Self {
+        Self { outer: RUNNING_COMMAND.replace(Some(spec)) }
+    }
+
+    /// The name of this thread's innermost command. A signal handler may call this.
+    #[must_use]
+    pub fn name() -> Option<&'static str> {
+        RUNNING_COMMAND.get().map(|spec| spec.name)
+    }
+}
+
+impl Drop for RunningCommand {
+    #[inline]
+    fn drop(&mut self) {
+        RUNNING_COMMAND.with(|running| running.set(self.outer));
     }
 }

@@ -27,7 +27,7 @@ use eagle_pmem::{
 
 use crate::{
     background::AgingPass,
-    call::{Call, DbId, KeyRef, UnixMs},
+    call::{Call, DbId, KeyRef, RunningCommand, UnixMs},
     dash::{DashCursor, HashedKey, IndexEntry, LookupHint},
     error::Error,
     keyspace::{
@@ -477,6 +477,7 @@ impl Shard {
     /// reply.
     #[inline]
     pub fn execute_with(&mut self, call: &mut Call<'_>, exec_options: ExecOptions) -> Option<u64> {
+        let _running = RunningCommand::enter(call.spec);
         let CommandRunner::Shard(run) = call.spec.run else {
             panic!("{} is not a shard command", call.spec.name)
         };

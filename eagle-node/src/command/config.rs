@@ -1,6 +1,6 @@
 //! The CONFIG command: reads and changes the configuration at runtime, and resets the statistics.
 
-use std::{cell::Cell, sync::Arc};
+use std::cell::Cell;
 
 use eagle_resp::Args;
 use eagle_shard::{error::Error, shard::ShardStats};
@@ -116,7 +116,7 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
 
 fn set_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.reload_config();
-    log::set_level(Arc::clone(core.config()).loglevel);
+    log::reconfigure(core.config());
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 

@@ -71,6 +71,8 @@ const HELP: &[&str] = &[
     "    Like RELOAD, because the log takes the place of the AOF.",
     "OBJECT <key>",
     "    Describes how a value is stored.",
+    "PANIC [<message>]",
+    "    Crashes the server, which logs a crash report.",
     "PAUSE-CRON <0|1>",
     "    With 1, periodic work stops: expired keys and idle clients stay.",
     "POPULATE <count> [<prefix>] [<size>]",
@@ -212,6 +214,9 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
         Some(DebugTask::Digest | DebugTask::ValueDigests) => Ok(fan_out_atomically(call.session)),
         Some(DebugTask::RewriteFile) => config::rewrite(core, true),
         Some(_) => Ok(StartOutcome::FanOut),
+        None if call.args.len() <= 3 && is_keyword(&call.args[1], "PANIC") => {
+            panic!("DEBUG PANIC {}", call.args.iter().nth(2).unwrap_or_default().escape_ascii())
+        }
         None => run_locally(core, call).map(|()| StartOutcome::Replied),
     }
 }

@@ -171,6 +171,8 @@ pub struct Config {
     pub logfile: String,
     /// Whether the log is written as JSON lines.
     pub log_json: bool,
+    /// Whether a crash is reported in the log.
+    pub crash_log_enabled: bool,
     /// The process supervisor.
     pub supervised: SupervisorMode,
     /// Maximum size of a string or of one argument, in bytes.
@@ -614,6 +616,7 @@ fn blank_config() -> Config {
         loglevel: LogLevel::Notice,
         logfile: String::new(),
         log_json: false,
+        crash_log_enabled: false,
         supervised: SupervisorMode::No,
         proto_max_bulk_len: 0,
         proto_max_multibulk_len: 0,

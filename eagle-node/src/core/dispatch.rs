@@ -25,7 +25,7 @@ mod timing;
 
 use eagle_resp::{Args, ArgsBatch, Decoder, Protocol};
 use eagle_shard::{
-    call::{DbId, KeyRef, UnixMs},
+    call::{DbId, KeyRef, RunningCommand, UnixMs},
     command::{SHARD_SEARCH, request_check},
     dash::HashedKey,
     error::Error,
@@ -458,6 +458,7 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) -> DispatchFlow {
+        let _running = RunningCommand::enter(row.spec);
         // This thread may have to release the other cores that it holds.
         if (self.hold.is_holding() || self.hold.in_transaction())
             && !hold::direct::before_command(self, session, row, (resolved.owner, args), now)

@@ -1,6 +1,9 @@
 //! The `status` thread, which does the disk I/O for the admin port ([`crate::shared::status`]).
 //! Once a second it reads the free space and the time of the newest snapshot, and saves new events
 //! in `eagle.events`, as JSON. A node without pools has no such file.
+//!
+//! The saved events also show whether the last stop was clean. So a node without an admin port,
+//! which has no such thread, still saves them when it starts and stops.
 
 use std::{
     convert::Infallible,
@@ -32,63 +35,82 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for the last events to be saved.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The handle of the thread, which ends when this is dropped.
+/// Saves the events. Its thread ends when this is dropped.
 #[derive(Debug)]
-pub(crate) struct StatusThread {
-    shared: Arc<SharedState>,
-    stop: Sender<()>,
-    stopped: Receiver<()>,
+pub(crate) struct StatusRecorder {
+    file: EventsFile,
+    /// The request that the thread stop, and its confirmation.
+    thread: Option<(Sender<()>, Receiver<()>)>,
 }
 
-impl StatusThread {
+impl StatusRecorder {
     /// Restores the events of earlier processes, records this start, and starts the thread.
-    pub(crate) fn start(shared: Arc<SharedState>) -> io::Result<Self> {
+    pub(crate) fn start(shared: Arc<SharedState>, has_admin_port: bool) -> io::Result<Self> {
         let config = shared.config().1;
-        let file =
+        let path =
             (config.pool != PoolMode::None).then(|| Path::new(&config.dir).join(EVENTS_FILE));
-        let bytes = file.as_ref().and_then(|file| fs::read(file).ok()).unwrap_or_default();
-        let earlier: Vec<RecentEvent> = serde_json::from_slice(&bytes).unwrap_or_default();
+        let bytes = path.as_ref().and_then(|path| fs::read(path).ok()).unwrap_or_default();
+        let saved: Vec<RecentEvent> = serde_json::from_slice(&bytes).unwrap_or_default();
         let events = &shared.status.events;
-        earlier.iter().for_each(|event| events.record(event.kind, event.unix_ms, &event.text));
-        let has_crashed = earlier.last().is_some_and(|event| event.kind != EventKind::Stop);
+        saved.iter().for_each(|event| events.record(event.kind, event.unix_ms, &event.text));
+        let last = |kind| saved.iter().rposition(|event| event.kind == kind);
+        let has_crashed = last(EventKind::Start) > last(EventKind::Stop);
+        if has_crashed {
+            tracing::warn!(
+                "The last stop was unclean: the server failed, was killed or lost power, or this \
+                 folder was copied while it ran"
+            );
+        }
         let cause = if has_crashed { " after an unclean stop" } else { "" };
         let text = format!("Version {} started{cause}", crate::VERSION);
         events.record(EventKind::Start, shared.started_unix_ms, &text);
-        refresh_disks(&shared);
-        let ((stop, stop_receiver), (stopped_sender, stopped)) = (mpsc::channel(), mpsc::channel());
-        let node = Arc::clone(&shared);
-        spawn_named("status", move || {
-            run(&node, file.as_deref(), &stop_receiver);
-            let _ = stopped_sender.send(());
-        })?;
-        Ok(Self { shared, stop, stopped })
+        let mut file = EventsFile { shared, path, saved };
+        file.save();
+        let thread = has_admin_port.then(|| spawn(file.clone())).transpose()?;
+        Ok(Self { file, thread })
     }
 
     /// Records a clean shutdown, and ends the thread.
-    pub(crate) fn record_stop(&self) {
-        self.shared.status.events.record(EventKind::Stop, unix_ms(), "Shut down");
-        let _ = self.stop.send(());
-        let _ = self.stopped.recv_timeout(STOP_TIMEOUT);
+    pub(crate) fn record_stop(&mut self) {
+        self.file.shared.status.events.record(EventKind::Stop, unix_ms(), "Shut down");
+        let Some((stop, stopped)) = &self.thread else { return self.file.save() };
+        let _ = stop.send(());
+        let _ = stopped.recv_timeout(STOP_TIMEOUT);
     }
 }
 
-fn run(shared: &SharedState, file: Option<&Path>, stop: &Receiver<()>) {
-    let mut saved = Vec::new();
-    let mut save_events = || {
-        let events = shared.status.events.to_vec();
+#[derive(Clone, Debug)]
+struct EventsFile {
+    shared: Arc<SharedState>,
+    path: Option<PathBuf>,
+    saved: Vec<RecentEvent>,
+}
+
+impl EventsFile {
+    fn save(&mut self) {
+        let events = self.shared.status.events.to_vec();
         // A failure is retried. The log has the events too.
-        if let Some(file) = file.filter(|_| events != saved)
-            && replace_file(file, &serde_json::to_vec(&events).expect("plain data")).is_ok()
+        if let Some(path) = self.path.as_ref().filter(|_| events != self.saved)
+            && replace_file(path, &serde_json::to_vec(&events).expect("plain data")).is_ok()
         {
-            saved = events;
+            self.saved = events;
         }
-    };
-    save_events();
-    while stop.recv_timeout(REFRESH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        save_events();
-        refresh_disks(shared);
     }
-    save_events();
+}
+
+fn spawn(mut file: EventsFile) -> io::Result<(Sender<()>, Receiver<()>)> {
+    refresh_disks(&file.shared);
+    let ((stop, stop_receiver), (stopped_sender, stopped)) =
+        (mpsc::channel::<()>(), mpsc::channel());
+    spawn_named("status", move || {
+        while stop_receiver.recv_timeout(REFRESH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            file.save();
+            refresh_disks(&file.shared);
+        }
+        file.save();
+        let _ = stopped_sender.send(());
+    })?;
+    Ok((stop, stopped))
 }
 
 fn refresh_disks(shared: &SharedState) {

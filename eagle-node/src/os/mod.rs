@@ -1,10 +1,11 @@
 //! Operating system services: clocks, signals, CPUs, threads, devices, listening sockets, TLS, the
-//! service supervisor, and the queues and eventfds between threads.
+//! service supervisor, crash reports, and the queues and eventfds between threads.
 
 pub(crate) mod address_space;
 pub(crate) mod allocator;
 pub mod clock;
 pub mod cpus;
+pub mod crash;
 pub mod device;
 pub(crate) mod entropy;
 pub(crate) mod host;
@@ -13,7 +14,6 @@ pub(crate) mod listener;
 pub(crate) mod mapped_words;
 pub(crate) mod poll;
 pub mod ring_mesh;
-pub(crate) mod sigbus;
 pub mod signal;
 pub mod start_error;
 pub(crate) mod supervisor;

@@ -79,7 +79,7 @@ use crate::{
         pools::{NewPoolParams, Pool, PoolSet},
         resume,
         snapshot::{self, SnapshotSender},
-        status::StatusThread,
+        status::StatusRecorder,
     },
     discovery::DiscoveryServer,
     engine::durability::commit_gate::CommitMode,
@@ -95,7 +95,7 @@ use crate::{
         host,
         listener::ListenConfig,
         ring_mesh::{self, CoreMesh, CoreWaker},
-        sigbus, signal,
+        signal,
         supervisor::ServiceNotifier,
         threads::spawn_named,
     },
@@ -138,8 +138,6 @@ pub fn run(config: Config) -> Result<(), StartError> {
     };
     signal::spawn_signal_thread(on_signal)
         .map_err(|error| StartError::System { operation: "start a thread", error })?;
-    sigbus::install_handler()
-        .map_err(|error| StartError::System { operation: "handle SIGBUS", error })?;
     ServerNode::start_with_channel(config, sender, receiver)?.wait()
 }
 
@@ -155,8 +153,8 @@ pub struct ServerNode {
     cores: usize,
     /// Metrics and health.
     admin: Option<AdminServer>,
-    /// Does the disk I/O for those.
-    status_thread: Option<StatusThread>,
+    /// Does the disk I/O for those, and records the start and the stop.
+    status_recorder: Option<StatusRecorder>,
     /// `sentinel-port` and `primary-port`.
     discovery: Option<DiscoveryServer>,
     backup: Option<BackupService>,
@@ -303,7 +301,7 @@ impl ServerNode {
             receiver,
             cores: 0,
             admin,
-            status_thread: None,
+            status_recorder: None,
             discovery: None,
             backup: None,
             pools: pool_set,
@@ -329,10 +327,10 @@ impl ServerNode {
     ) -> Result<(), StartError> {
         if let Some(admin) = &self.admin {
             admin.attach_node(StatsSource::new(&self.handles, self.waker.clone()));
-            let started = StatusThread::start(self.handles.shared.clone());
-            let failed = |error| StartError::System { operation: "start a thread", error };
-            self.status_thread = Some(started.map_err(failed)?);
         }
+        let started = StatusRecorder::start(self.handles.shared.clone(), self.admin.is_some());
+        let failed = |error| StartError::System { operation: "start a thread", error };
+        self.status_recorder = Some(started.map_err(failed)?);
         let JobContext { loopback: own_cores, cluster, .. } = &self.job_context;
         self.discovery = DiscoveryServer::start(&self.handles, own_cores, cluster.as_ref())?;
         let NodeHandles { shared, replicas, clock, .. } = &self.handles;

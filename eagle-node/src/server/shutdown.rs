@@ -198,8 +198,8 @@ impl ServerNode {
         }
         self.remove_unfinished_snapshot();
         self.handles.listeners.load().remove_unix_socket();
-        if let Some(thread) = &self.status_thread {
-            thread.record_stop();
+        if let Some(recorder) = &mut self.status_recorder {
+            recorder.record_stop();
         }
         tracing::warn!("EagleDB has stopped.");
     }

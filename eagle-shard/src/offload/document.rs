@@ -31,7 +31,7 @@ use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use super::{OffloadRequest, split_reply};
 use crate::{
-    call::{Call, DbId, KeyRef, UnixMs},
+    call::{Call, DbId, KeyRef, RunningCommand, UnixMs},
     error::Error,
     keyspace::{
         FoundKey,
@@ -225,6 +225,7 @@ impl OffloadedCommand {
     /// Runs the command to completion, which may take long.
     #[must_use]
     pub fn run(mut self) -> OffloadedResult {
+        let _running = RunningCommand::enter(self.spec);
         let (mut out, copy) = (Vec::new(), mem::take(&mut self.copy));
         (self.copy.stored, self.copy.expiry) = (copy.stored, copy.expiry);
         let mut result = OffloadedResult {
@@ -518,6 +519,7 @@ impl Shard {
     /// Copies one slice of the value of a command's key. Returns whether more remains. The slice
     /// ends early at a record that is only on disk.
     pub fn copy_offload_slice(&self, command: &mut OffloadedCommand) -> bool {
+        let _running = RunningCommand::enter(command.spec);
         let fetcher = ValueFetcher::for_background(&self.log);
         let has_more =
             !self.fetch_offloaded_key(command, &fetcher) || self.copy_fetched(command, &fetcher);
@@ -566,6 +568,7 @@ impl Shard {
     /// Out of memory. The call can be retried if memory may be freed later. Otherwise
     /// [`Self::abort_offload`] must follow.
     pub fn write_offload_slice(&mut self, result: &mut OffloadedResult) -> Result<bool, Error> {
+        let _running = RunningCommand::enter(result.command.spec);
         if self.write_document_slice(result)? {
             return Ok(true);
         }
@@ -624,6 +627,7 @@ impl Shard {
         options: ExecOptions,
         result: &mut OffloadedResult,
     ) {
+        let _running = RunningCommand::enter(call.spec);
         self.set_time(call.now);
         self.exec_options = options;
         self.begin_write_command(call.spec);

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     ExportCursor, ExportedValue,
-    call::{Call, DbId, UnixMs},
+    call::{Call, DbId, RunningCommand, UnixMs},
     error::Error,
     keyspace::FoundKey,
     shard::{ExecOptions, Shard},
@@ -203,6 +203,7 @@ impl SlicedCommand {
     /// Runs its handler, which takes long. If that writes, `on_change` gets the temporary shard,
     /// its database and the reply.
     pub fn run_detached(&mut self, on_change: impl FnOnce(&SlicedRequest, &Shard, DbId, &[u8])) {
+        let _running = RunningCommand::enter(self.request.spec);
         let request = &self.request;
         if let SliceStage::Detached(input) = mem::replace(&mut self.stage, SliceStage::Planning)
             && let Some(mut output) =
@@ -411,6 +412,7 @@ impl Shard {
     /// The disk cannot be read, or space is short. The call can be retried if space may be freed.
     /// Otherwise [`SlicedCommand::fail`] must follow.
     pub fn run_slice(&mut self, command: &mut SlicedCommand) -> Result<SliceProgress, Error> {
+        let _running = RunningCommand::enter(command.request.spec);
         if command.error_reply.is_some() {
             command.pins.take().into_iter().for_each(|pins| self.unpin_records(pins));
             return Ok(SliceProgress::Ends);
@@ -467,6 +469,7 @@ impl Shard {
         options: ExecOptions,
         command: &mut SlicedCommand,
     ) {
+        let _running = RunningCommand::enter(call.spec);
         self.set_time(call.now);
         self.exec_options = options;
         if command.error_reply.is_none()

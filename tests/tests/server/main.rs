@@ -19,6 +19,7 @@ mod cold_start;
 mod command_line;
 mod command_stats;
 mod convergence;
+mod crash_report;
 mod damage;
 mod data_folder;
 mod deployment;

@@ -78,7 +78,6 @@ pub(super) const INERT: &[DirectiveSpec] = &[
         .hidden(),
     inert("cluster-slot-migration-write-pause-timeout", ValueFormat::Integer(0, MAX), "10000"),
     inert("cluster-slot-stats-enabled", ValueFormat::Custom(CustomSyntax::SlotStats), "no"),
-    inert("crash-log-enabled", ValueFormat::Flag, "yes"),
     inert("crash-memcheck-enabled", ValueFormat::Flag, "yes"),
     inert("daemonize", ValueFormat::Flag, "no").startup_only(),
     inert("debug-context", ValueFormat::Text, "").hidden(),

@@ -277,6 +277,10 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("log-json", ValueFormat::Flag, "no", ConfigField::Flag(field!(log_json)),
         "log lines of JSON")
         .long("Write each line of the log as JSON."),
+    live("crash-log-enabled", ValueFormat::Flag, "yes",
+        ConfigField::Flag(field!(crash_log_enabled)), "log a report if the server crashes")
+        .long("Log the cause and the stack if the server crashes, at any 'loglevel'. The report \
+               has no keys or values."),
     fixed("supervised", ValueFormat::Choice(SupervisorMode::NAMES), "no", ConfigField::Supervision,
         "service manager that is notified when the server is ready")
         .long("The service manager that is notified when the server is ready, alive and stopping: \

@@ -9,7 +9,10 @@
 //! one waits for memory or log space. A *busy* script has exceeded `busy-reply-threshold`.
 
 use eagle_resp::{Args, Reply};
-use eagle_shard::{call::Call, shard::Shard};
+use eagle_shard::{
+    call::{Call, RunningCommand},
+    shard::Shard,
+};
 
 use crate::{
     core::{
@@ -388,6 +391,7 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) {
+        let _running = RunningCommand::enter(request.meta.spec);
         let run = self.handler_of(table::row(request.meta.spec));
         let Some(
             NodeHandler::AllCores { per_core, .. } | NodeHandler::AllCoresPlanned { per_core, .. },

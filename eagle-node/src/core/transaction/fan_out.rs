@@ -15,6 +15,7 @@ use std::ops::{Deref, DerefMut};
 
 use eagle_resp::{OwnedArgs, Reply};
 use eagle_shard::{
+    call::RunningCommand,
     compact_sort::CompactSort,
     memory::reservation::MemoryReservation,
     spec::{CommandFlags, CommandRoute, CommandSpec, IndexAccess, ReplyMerge},
@@ -588,6 +589,7 @@ impl Core {
                 return None;
             }
         }
+        let _running = RunningCommand::enter(fan_out.meta.spec);
         let delay = match self.handler_of(table::row(fan_out.meta.spec)) {
             Some(NodeHandler::AllCores { merge, .. }) => {
                 merge(self, &call, reports, &mut reply);

@@ -24,7 +24,7 @@ use std::{
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
-    call::{DbId, UnixMs},
+    call::{DbId, RunningCommand, UnixMs},
     command::args::integer,
     memory::reservation::MemoryReservation,
     slot::SlotId,
@@ -547,6 +547,7 @@ impl Core {
 
     /// Runs a script until it finishes, waits for the reply to a call, or yields.
     fn run_script(&mut self, session: &mut Session, reply: Option<Vec<u8>>, now: TurnTime) {
+        let _running = session.script.as_ref().map(|script| RunningCommand::enter(script.row.spec));
         self.run_script_steps(session, reply, now);
         if let Some(script) = &mut session.script {
             let bytes = script.values_bytes().max(SUSPENDED_SCRIPT_BYTES_MIN);
