@@ -4,7 +4,7 @@
 #   deploy/package.sh [--only deb|tarball] [--binary PATH] [--version VERSION]
 #
 #   eagledb_VERSION_ARCH.deb              the server with its systemd service
-#   eagledb-dbgsym_VERSION_ARCH.deb       its symbols, for the backtrace of a crash
+#   eagledb-dbgsym_VERSION_ARCH.deb       its line tables, for debuggers and profilers
 #   eagledb-VERSION-linux-MACHINE.tar.gz  the server and libhwloc, which any user can unpack and run
 #
 # --only tarball prints the path of the tarball, and does not need Debian. --binary takes a server that is already built. The default
@@ -71,7 +71,7 @@ made() {
 put_documents() {
   local page
   for page in "$top"/{,eagle-node/,eagle-pmem/,deploy/,bench/}README.md "$top"/{deploy/manual,bench/results,tests}/*.md \
-    "$top"/deploy/manual/*.{png,svg} "$top"/deploy/{eagledb.conf,LICENSE}; do
+    "$top"/deploy/manual/*.{png,svg} "$top"/deploy/{eagledb.conf,LICENSE} "$top"/.github/{,*/}*.md; do
     put 644 "$page" "$1/${page#"$top"/}"
   done
   put 644 "$top/deploy/debian/copyright" "$1/copyright"
@@ -84,7 +84,8 @@ build_tarball() {
   name=eagledb-$version-linux-$(uname -m)
   root=$work/$name tarball=$CARGO_TARGET_DIR/$name.tar.gz
   put 755 "$binary" bin/eagle-node
-  strip --strip-unneeded "$root/bin/eagle-node"
+  # A crash report needs the names of functions.
+  strip --strip-debug "$root/bin/eagle-node"
   # shellcheck disable=SC2016 # The dynamic linker expands it.
   patchelf --set-rpath '$ORIGIN/../lib' "$root/bin/eagle-node"
   hwloc=$(ldd "$binary" | awk '$1 ~ /^libhwloc/ { print $3 }')
@@ -111,7 +112,7 @@ fi
 say "putting eagledb $version together"
 root=$work/root
 put 755 "$binary" usr/bin/eagle-node
-strip --strip-unneeded "$root/usr/bin/eagle-node"
+strip --strip-debug "$root/usr/bin/eagle-node"
 put 644 "$top/deploy/systemd/eagledb.service" lib/systemd/system/eagledb.service
 put 644 "$top/deploy/systemd/eagledb.sysusers" usr/lib/sysusers.d/eagledb.conf
 put 644 "$top/deploy/systemd/eagledb.tmpfiles" usr/lib/tmpfiles.d/eagledb.conf

@@ -15,7 +15,7 @@ pub(super) const IS_COUNTED_FIELD: &str = "ignore_error_stats_update";
 
 /// An error line, such as the reply to a command that a script has called.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", String::from_utf8_lossy(&.line))]
+#[error("{}", String::from_utf8_lossy(.line))]
 struct ErrorLine {
     line: Vec<u8>,
     is_counted: bool,

@@ -277,7 +277,7 @@ impl<'a> LiveTarget<'a> {
                     ));
                 }
                 Some(RespValue::Integer(1)) if !self.args.replace => {
-                    self.record_existing(&request.key)
+                    self.record_existing(&request.key);
                 }
                 Some(reply) => {
                     self.announce(node);

@@ -15,7 +15,7 @@ use super::{deploy, output_text, read_deploy_file, stdout_of};
 #[test]
 #[ignore = "needs patchelf"]
 fn the_tarball_serves_wherever_it_is_unpacked() {
-    // The binary has no symbols, and loads the libhwloc that lies beside it.
+    // The binary has the symbols that a crash report needs, and loads the libhwloc beside it.
     let dir = tempfile::tempdir().expect("a folder");
     let mut package = Command::new(deploy().join("package.sh"));
     package.args(["--only", "tarball", "--version", "1.2.3", "--binary"]).arg(eagledb_path());
@@ -27,7 +27,7 @@ fn the_tarball_serves_wherever_it_is_unpacked() {
 
     let binary = unpacked.join("bin/eagle-node");
     let sections = stdout_of(Command::new("readelf").args(["--sections", "--wide"]).arg(&binary));
-    assert!(!sections.contains(".symtab") && !sections.contains(".debug_info"), "{sections}");
+    assert!(sections.contains(".symtab") && !sections.contains(".debug_info"), "{sections}");
     let conf = unpacked.join("eagledb.conf").display().to_string();
     let server = ServerProcess::start(&binary, &[&conf, "--shards", "1"]);
     assert_eq!(text(&RawClient::connect(server.address()).call(&["SET", "a", "1"])), "OK");
