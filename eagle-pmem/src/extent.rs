@@ -648,13 +648,6 @@ impl ExtentTable {
             - self.partly_released_bytes
     }
 
-    /// The part of those bytes that is due to be released.
-    #[inline]
-    pub(crate) fn bytes_free_surplus(&self) -> u64 {
-        let surplus = self.free_resident.len().saturating_sub(self.resident_max());
-        (surplus as u64 * self.extent_bytes()).saturating_sub(self.partly_released_bytes)
-    }
-
     /// Sets how many free extents may stay resident.
     pub(crate) fn set_resident_limit(&mut self, extents: usize) {
         self.resident_limit = extents;

@@ -191,8 +191,7 @@ pub struct LogUsage {
     pub extents_free: usize,
     /// Free extents that are still resident.
     pub extents_free_resident: usize,
-    /// The size of the extents in use, including headers and unused tails. It counts towards
-    /// `maxmemory`.
+    /// The size of the extents in use, including headers and unused tails.
     pub bytes: u64,
     /// Bytes of records, live or dead.
     pub bytes_used: u64,

@@ -112,7 +112,7 @@ impl Shard {
         // Verifies some checksums. True if the scrub's next step is already due.
         let is_behind = self.scrub_slice(now);
         let has_more = self.release_free_memory(left);
-        self.update_flush_state(has_more);
+        self.update_flush_state();
         self.update_free_space();
         let has_more_work = left == 0
             || cold_work > 0

@@ -76,7 +76,7 @@ pub(super) struct MemoryFootprint {
     pub(super) allocated: u64,
     /// The part of `allocated` that is not records.
     pub(super) overhead: u64,
-    /// `allocated` plus the free space in extents that are in use.
+    /// `allocated` plus the dead and free space in extents that are in use.
     pub(super) active: u64,
     /// `active` plus the free extents that keep their pages.
     pub(super) resident: u64,
@@ -96,7 +96,7 @@ impl MemoryFootprint {
         }
     }
 
-    /// The size of all records, including dead ones.
+    /// The size of the records that count.
     pub(super) fn dataset(&self) -> u64 {
         self.allocated.saturating_sub(self.overhead)
     }
@@ -244,7 +244,8 @@ fn diagnose(node: &NodeMemory, maxmemory: u64) -> String {
     let unused = node.resident.saturating_sub(node.used);
     if node.resident * 10 > node.used * 14 && unused > DOCTOR_WASTE_BYTES_MIN {
         issues += " * High total RSS: The process occupies over 40% more memory than it uses. Try \
-                   MEMORY PURGE. What remains is in the heap of the C library.\n\n";
+                   MEMORY PURGE. What remains is dead records, or in the heap of the C \
+                   library.\n\n";
     }
     let (dead, live) = (node.usage.log_dead_bytes, node.usage.log_live_bytes);
     if dead * 2 > live + dead && dead > DOCTOR_WASTE_BYTES_MIN {

@@ -5,9 +5,9 @@
 //! the core may have slept, it rereads the budget before a turn's first allocating command, and
 //! before background eviction.
 //!
-//! The program's own memory also counts, up to 1% of the limit. Unexecuted requests and unread
-//! replies do not: they have a separate limit ([`crate::core::connection::client_eviction`]), so no
-//! client can cause the eviction of other clients' keys.
+//! Unexecuted requests and unread replies do not count: they have a separate limit
+//! ([`crate::core::connection::client_eviction`]), so no client can cause the eviction of other
+//! clients' keys. The program's own memory counts only with tiering, up to 1% of the limit.
 //!
 //! Each core only evicts keys of its own shard, and only while it has the node's best victims.
 //! Otherwise it wakes the other cores. If the limit was lowered, they shrink in rounds
@@ -67,15 +67,15 @@ impl ShardEngine {
         }
         let reads =
             if is_tiered { tiering_reserve::read_bytes(maxmemory, self.cores.into()) } else { 0 };
-        let limit = self.shared.data_memory_limit(maxmemory) - reads;
+        let limit = self.data_limit(maxmemory) - reads;
         // These only displace data that can move to the disk. The index's limit stays the same.
         let transfers = if is_tiered { tiering_reserve::transfer_bytes(self, limit) } else { 0 };
         self.shard.rate_victims();
         let reclaimable = self.shard.evict_ability(limit);
         let overhead = if is_tiered { self.shard.tiering_overhead_bytes() } else { 0 };
+        let data = self.shard.memory_bytes().saturating_sub(self.shard.transit_bytes());
         let usage = CoreUsage {
-            bytes: self.shard.memory_bytes() + overhead + self.memory.sessions_bytes,
-            pending_free_bytes: self.shard.bytes_counted_as_free(),
+            bytes: data + overhead + self.memory.sessions_bytes,
             index_bytes: if is_tiered { self.shard.untierable_bytes() } else { 0 },
             can_free: self.shard.can_free_memory(),
             // During shutdown, a core does no background work.
@@ -90,8 +90,7 @@ impl ShardEngine {
         let (others_can_free, is_sweeping) =
             (budget.can_free_elsewhere(usage), budget.is_any_freeing_flushed());
         let others_can_evict = budget.evict_ability_elsewhere(usage);
-        let shard_allowance =
-            self.join_shrink_round(usage, limit, free_bytes + usage.pending_free_bytes as i64);
+        let shard_allowance = self.join_shrink_round(usage, limit, free_bytes);
         self.shard.set_memory_budget(Some(MemoryBudget {
             limit,
             free_bytes,
@@ -106,17 +105,18 @@ impl ShardEngine {
         }
     }
 
+    /// The part of `maxmemory` for data. With tiering, no physical budget covers the program.
+    fn data_limit(&self, maxmemory: u64) -> u64 {
+        if self.shard.is_tiered() { self.shared.data_memory_limit(maxmemory) } else { maxmemory }
+    }
+
     /// Publishes this core's usage if that is due. Returns the node's free bytes.
     fn publish_usage(&mut self, usage: CoreUsage, limit: u64) -> i64 {
         let (budget, published) = (&self.shared.budget, &mut self.memory.published);
         let others = budget.used_bytes() as i64 - published.bytes as i64;
-        // Pending frees are log space that the next sync releases. Exclude this shard's, which the
-        // shard itself knows best.
-        let free_bytes = limit as i64 - others - usage.bytes as i64
-            + budget.pending_free_elsewhere(*published) as i64;
+        let free_bytes = limit as i64 - others - usage.bytes as i64;
         // At the limit, all cores must agree on whether writes are refused.
-        let is_at_limit =
-            free_bytes + (usage.pending_free_bytes as i64) < publish_step(limit, 1) as i64;
+        let is_at_limit = free_bytes < publish_step(limit, 1) as i64;
         let step = if is_at_limit { 0 } else { publish_step(limit, self.cores) };
         if !usage.is_close_to(*published, step) {
             budget.replace(std::mem::replace(published, usage), usage);
@@ -133,14 +133,12 @@ impl ShardEngine {
             budget.start_shrink_round(self.cores, limit.saturating_add_signed(-headroom), limit);
         }
         let round = budget.shrink_round();
-        // Pending bytes are an estimate, which may exceed the usage of a nearly empty shard.
-        let bytes = usage.bytes.saturating_sub(usage.pending_free_bytes);
         if round.number != memory.shrink_round {
             (memory.shrink_round, memory.is_shrinking) = (round.number, true);
-            memory.shrink_target_bytes = round.target_for(bytes);
+            memory.shrink_target_bytes = round.target_for(usage.bytes);
         }
         if memory.is_shrinking {
-            let is_done = headroom >= 0 || bytes <= memory.shrink_target_bytes;
+            let is_done = headroom >= 0 || usage.bytes <= memory.shrink_target_bytes;
             if is_done || !usage.can_free || self.shard.defers_eviction() {
                 memory.is_shrinking = false;
                 budget.finish_shrinking();
@@ -174,9 +172,7 @@ impl ShardEngine {
             self.request_remote_eviction();
         }
         self.memory.is_headroom_fresh = false;
-        self.shared
-            .budget
-            .record_excess(self.shared.data_memory_limit(self.config.memory_limit()), now.mono_us);
+        self.shared.budget.record_excess(self.data_limit(self.config.memory_limit()), now.mono_us);
         self.background_due |= self.shard.should_free_memory();
         std::mem::take(&mut self.memory.needs_remote_eviction)
             && !self.draining

@@ -9,7 +9,7 @@
 //! | --- | --- | --- |
 //! | disk space | the pool has grown, or dead space is compacted and synced | 60 s, in case the disk or a transaction hangs |
 //! | space that a snapshot pins | the snapshot ends | 5 s, or 1 s if the data fills half of the pool; then the snapshot fails |
-//! | memory, or `pool-size-max` | other shards have evicted, or dead records can be compacted | 1 s; then they proceed anyway |
+//! | memory, or `pool-size-max` | other shards have evicted | 1 s; then they proceed anyway |
 //! | the physical budget | the node is within it | 1 s, or 5 s at the hard limit (`engine::memory_pressure`) |
 //! | with tiering: memory, or compaction | data has moved to the disk, or compaction has caught up | 1 s; the same |
 //!
@@ -124,7 +124,7 @@ impl ShardEngine {
         waits
     }
 
-    /// Starts a stall when compaction is far behind. Ends it when there is space again, or none
+    /// Starts a stall when tiering is far behind. Ends it when there is space again, or none
     /// can be freed, and returns true then. `is_quiescent`: the client pause is acknowledged.
     pub(crate) fn update_write_stall(
         &mut self,
@@ -136,13 +136,13 @@ impl ShardEngine {
         let is_stuck = self.draining || self.storage_error().is_some();
         (self.write_stall.has_timed_out, self.write_stall.last_verdict) = (false, None);
         let Some(since_us) = self.write_stall.since_us else {
-            self.stall_writers_if(!is_stuck && self.shard.has_compaction_backlog(), now);
+            self.stall_writers_if(!is_stuck && self.shard.has_tiering_backlog(), now);
             return false;
         };
         let waited_us = now.mono_us.saturating_sub(since_us);
         self.refresh_headroom();
         let verdict = self.shard.awaited_verdict();
-        let lacks_memory = self.shard.awaits_memory() || self.shard.has_compaction_backlog();
+        let lacks_memory = self.shard.awaits_memory() || self.shard.has_tiering_backlog();
         let waits = verdict == SpaceVerdict::Waits
             && may_wait_longer_for_space(&self.shard, waited_us)
             || lacks_memory && waited_us < MEMORY_WAIT_US_MAX

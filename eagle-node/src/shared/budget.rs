@@ -39,8 +39,6 @@ pub(crate) fn publish_step(limit: u64, cores: u16) -> u64 {
 pub struct NodeMemoryBudget {
     /// The total, in bytes.
     used_bytes: AtomicU64,
-    /// Bytes of the total that will be freed automatically, once storage is written or synced.
-    pending_free_bytes: AtomicU64,
     /// With tiering, bytes of the total that cannot move to the disk.
     index_bytes: AtomicU64,
     /// The number of cores that can free memory.
@@ -97,8 +95,6 @@ impl ShrinkRound {
 pub struct CoreUsage {
     /// The bytes in use.
     pub bytes: u64,
-    /// Bytes that will be freed once its storage is written and synced.
-    pub pending_free_bytes: u64,
     /// With tiering, the bytes that cannot move to the disk.
     pub index_bytes: u64,
     /// Whether it can free memory.
@@ -112,11 +108,10 @@ pub struct CoreUsage {
 impl CoreUsage {
     /// Whether only their sizes differ, by at most `step` bytes.
     pub(crate) fn is_close_to(self, other: Self, step: u64) -> bool {
-        let Self { bytes, pending_free_bytes, index_bytes, .. } = other;
+        let Self { bytes, index_bytes, .. } = other;
         self.bytes.abs_diff(bytes) <= step
-            && self.pending_free_bytes.abs_diff(pending_free_bytes) <= step
             && self.index_bytes.abs_diff(index_bytes) <= step
-            && Self { bytes, pending_free_bytes, index_bytes, ..self } == other
+            && Self { bytes, index_bytes, ..self } == other
     }
 }
 
@@ -132,12 +127,6 @@ impl NodeMemoryBudget {
         count(&self.cores_freeing_flushed, before.is_freeing_flushed, usage.is_freeing_flushed);
         for (cores, level) in self.evictors.iter().zip(EVICT_LEVELS) {
             count(cores, before.evict_ability >= level, usage.evict_ability >= level);
-        }
-        if before.pending_free_bytes != usage.pending_free_bytes {
-            self.pending_free_bytes.fetch_add(
-                usage.pending_free_bytes.wrapping_sub(before.pending_free_bytes),
-                Ordering::Relaxed,
-            );
         }
         if before.index_bytes != usage.index_bytes {
             let change = usage.index_bytes.wrapping_sub(before.index_bytes);
@@ -225,12 +214,6 @@ impl NodeMemoryBudget {
         self.index_bytes.load(Ordering::Relaxed)
     }
 
-    /// The bytes that will be freed automatically on cores other than the one that published
-    /// `usage`.
-    pub fn pending_free_elsewhere(&self, usage: CoreUsage) -> u64 {
-        self.pending_free_bytes.load(Ordering::Relaxed).saturating_sub(usage.pending_free_bytes)
-    }
-
     /// Whether a core other than the one that published `usage` can free memory.
     pub fn can_free_elsewhere(&self, usage: CoreUsage) -> bool {
         self.freeing_cores.load(Ordering::Relaxed) > u32::from(usage.can_free)
@@ -289,10 +272,9 @@ mod tests {
             [(0, 100, true), (1, 50, false), (0, 10, true), (1, 0, true), (0, 7, false)]
         {
             let evict_ability = if can_free { EvictAbility::Now } else { EvictAbility::Later };
-            let (pending_free_bytes, is_freeing_flushed) = (bytes / 3, bytes == 0);
+            let is_freeing_flushed = bytes == 0;
             let usage = CoreUsage {
                 bytes,
-                pending_free_bytes,
                 index_bytes: bytes / 2,
                 can_free,
                 evict_ability,
@@ -301,7 +283,6 @@ mod tests {
             budget.replace(std::mem::replace(&mut usages[core], usage), usage);
             assert_eq!(budget.used_bytes(), usages[0].bytes + usages[1].bytes);
             assert_eq!(budget.index_bytes(), usages[0].index_bytes + usages[1].index_bytes);
-            assert_eq!(budget.pending_free_elsewhere(usages[0]), usages[1].pending_free_bytes);
             assert_eq!(budget.can_free_elsewhere(usages[0]), usages[1].can_free);
             assert_eq!(budget.can_free_elsewhere(usages[1]), usages[0].can_free);
             assert_eq!(budget.evict_ability_elsewhere(usages[0]), usages[1].evict_ability);

@@ -21,13 +21,6 @@ impl Log {
         self.bytes_dead_pending() + self.bytes_unreleased()
     }
 
-    /// Without a backing store: bytes of free extents that [`Log::release_memory`] will release.
-    /// The end of a snapshot frees all extents that it has pinned at once.
-    #[inline]
-    pub fn bytes_release_due(&self) -> u64 {
-        if self.durability.is_none() { self.extents.bytes_free_surplus() } else { 0 }
-    }
-
     /// Bytes of dead records that cannot be compacted yet.
     #[inline]
     pub fn bytes_dead_pending(&self) -> u64 {

@@ -436,8 +436,8 @@ mod tests {
     }
 
     #[test]
-    fn unpinned_extents_count_as_free_until_they_are_released() {
-        // Otherwise the end of a snapshot would make other shards evict keys.
+    fn the_memory_of_unpinned_extents_is_released() {
+        // It counts from the end of the snapshot until then.
         let mut log = log(64);
         log.set_resident_limit(0);
         let offsets: Vec<PoolOffset> = (0..2000).map(|number| put(&mut log, number)).collect();
@@ -447,10 +447,8 @@ mod tests {
         let needed = log.memory_bytes();
         drop(guard);
         log.commit();
-        assert!(log.bytes_release_due() > 20 * EXTENT as u64);
-        while log.release_memory() {
-            assert_eq!(log.memory_bytes() - log.bytes_release_due(), needed);
-        }
+        assert!(log.memory_bytes() > needed + 20 * EXTENT as u64);
+        while log.release_memory() {}
         assert_eq!(log.memory_bytes(), needed);
     }
 

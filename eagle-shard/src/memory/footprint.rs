@@ -1,11 +1,11 @@
 //! A shard's part in the node's physical memory budget, which evicts and refuses nothing.
 //!
 //! Its *footprint* is the memory that its live data needs, and a *surplus* that can be freed: dead
-//! records, free *extents* (the log's units of allocation), what a snapshot pins, copies of the
-//! index, and derived forms. The node gives each shard a target for the surplus. While the node is
-//! short of memory, background work gets there, by the cheapest means first.
+//! records, tombstones, free *extents* (the log's units of allocation), what a snapshot pins,
+//! copies of the index, and derived forms. The node gives each shard a target for the surplus.
+//! While the node is short of memory, background work gets there, by the cheapest means first.
 
-use eagle_pmem::CompactionPolicy;
+use eagle_pmem::{CompactionPolicy, ExtentId};
 
 use crate::{
     persistence::compact::{DEAD_PERCENT_MAX_EAGER, DEAD_PERCENT_MIN, ReclaimUrgency},
@@ -17,11 +17,14 @@ const SLICE_RECORDS_MIN: usize = 512;
 const STEP_RECORDS: usize = 64;
 /// Free extents, derived forms and unsynced dead records may each take the target divided by this.
 const PART_DIVISOR: u64 = 4;
+/// The same for tombstones. Dropping them may take a pass over the whole log, so that begins before
+/// memory is short.
+const TOMBSTONES_DIVISOR: u64 = 2;
 
 /// The memory of a shard, or of all, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryFootprint {
-    /// Live records and all indexes.
+    /// The records of its data, and all indexes.
     pub live: u64,
     /// What can be freed without removing a key.
     pub surplus: u64,
@@ -61,7 +64,7 @@ impl Shard {
             true => (0, 0),
             false => (
                 self.log.memory_bytes() + self.log.bytes_pinned_in_memory(),
-                self.log.usage().bytes_live,
+                self.data_record_bytes(),
             ),
         };
         let copies = self.index_copy_bytes() + self.derived_forms.borrow().bytes();
@@ -70,6 +73,20 @@ impl Shard {
             live: live.min(log) + (self.index_bytes() + self.other_bytes()) as u64,
             surplus: log.saturating_sub(live) + copies as u64,
         }
+    }
+
+    /// The size of the records that hold keys and values.
+    #[inline]
+    pub(super) fn data_record_bytes(&self) -> u64 {
+        let usage = self.log.usage();
+        let removed = self.large_strings.spare_bytes() + self.lazy_free.cold.estimated_bytes();
+        usage.bytes_live.saturating_sub(usage.bytes_tombstones + removed)
+    }
+
+    /// Whether tombstones take more than their part of the target.
+    pub(crate) fn exceeds_tombstone_target(&self) -> bool {
+        self.log.usage().bytes_tombstones > self.memory_limit.surplus.bytes / TOMBSTONES_DIVISOR
+            && !self.log.domain().is_dax()
     }
 
     /// Whether a checkpoint or a snapshot is in progress, so that even a short write may copy a
@@ -94,9 +111,11 @@ impl Shard {
         target.is_urgent && self.footprint().surplus > target.bytes
     }
 
-    /// Aborts a snapshot that keeps the surplus in memory, because there is no file to read from.
+    /// Aborts a snapshot that keeps the surplus in memory: there is no file to read from, or the
+    /// records that it pins keep too many tombstones needed.
     pub fn abort_snapshot_for_memory(&self) {
-        if self.log.file().is_none() && self.exceeds_surplus_target() {
+        let keeps_tombstones = self.log.usage().bytes_tombstones > self.memory_limit.surplus.bytes;
+        if (self.log.file().is_none() || keeps_tombstones) && self.exceeds_surplus_target() {
             self.log.recall_guards();
         }
     }
@@ -107,6 +126,7 @@ impl Shard {
         while done < records.max(SLICE_RECORDS_MIN)
             && self.exceeds_surplus_target()
             && (self.log.release_memory()
+                || self.drop_spare_chunks() > 0
                 || self.log.move_pinned_to_disk()
                 || self.compact_for_memory())
         {
@@ -123,14 +143,23 @@ impl Shard {
         if !self.compactor.is_compacting() && self.lazy_free.is_empty() {
             // If no extent comes near the dead space that the target allows, the surplus waits for
             // a sync or a snapshot, and copies would be wasted.
-            let (target, live) = (self.memory_limit.surplus.bytes, self.log.usage().bytes_live);
+            let (target, live) = (self.memory_limit.surplus.bytes, self.data_record_bytes());
             let percent = (target * 75 / (live + target).max(1))
                 .clamp(DEAD_PERCENT_MIN.into(), DEAD_PERCENT_MAX_EAGER);
-            match self.log.pick_victim(CompactionPolicy::GreedyForMemory, percent as u8) {
+            let victim = self.log.pick_victim(CompactionPolicy::GreedyForMemory, percent as u8);
+            match victim.or_else(|| self.victim_for_tombstones()) {
                 Some(victim) => self.start_walk(victim),
                 None => return false,
             };
         }
         self.reclaim(STEP_RECORDS, ReclaimUrgency::Background).is_some()
+    }
+
+    /// The extent that keeps too many tombstones needed, however little of it is dead.
+    fn victim_for_tombstones(&mut self) -> Option<ExtentId> {
+        let is_due = self.exceeds_tombstone_target()
+            && !self.log.compaction_skips_pinned()
+            && self.log.unblock_tombstones();
+        if is_due { self.log.extent_blocking_tombstones() } else { None }
     }
 }

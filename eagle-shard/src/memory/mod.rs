@@ -7,6 +7,7 @@ pub(crate) mod expire;
 pub mod footprint;
 pub mod free_space;
 pub(crate) mod limit;
+mod pool_eviction;
 pub mod pool_limit;
 pub mod reservation;
 mod tiered;

@@ -16,7 +16,7 @@
 
 use eagle_pmem::Stage;
 
-use super::limit::{EvictAbility, MemoryBudget};
+use super::limit::{EvictAbility, HEADROOM_BYTES_MAX, MemoryBudget};
 use crate::{error::Error, shard::Shard};
 
 const INDEX_PERCENT_MAX: u64 = 80;
@@ -153,7 +153,7 @@ impl Shard {
                 && self.memory_bytes() < self.share_of(budget.limit) / 100 * SURPLUS_PERCENT
                 && !self.is_far_over(budget)
         };
-        self.tiered_free_bytes(budget) < budget.headroom() && self.has_tierable_data() && !defers()
+        self.tiered_free_bytes(budget) < headroom(budget) && self.has_tierable_data() && !defers()
     }
 
     /// With tiering, frees memory while the node is short of it. No command may be between
@@ -196,7 +196,7 @@ impl Shard {
     pub(super) fn needs_others_to_move_data(&self) -> bool {
         self.memory_limit.tiered.budget.is_some_and(|budget| {
             budget.others_can_evict >= EvictAbility::Now
-                && self.tiered_free_bytes(budget) < budget.headroom() / 2
+                && self.tiered_free_bytes(budget) < headroom(budget) / 2
                 && (self.memory_limit.tiered.is_blocked || !self.must_move_data(budget))
         })
     }
@@ -229,9 +229,12 @@ impl Shard {
 
     /// Whether all writes should wait, also those of a primary: this shard cannot keep up by
     /// itself.
-    pub(super) fn has_tiering_backlog(&self) -> bool {
-        self.memory_limit.tiered.is_blocked && self.awaits_tiering()
-            || self.is_cold_compaction_behind()
+    #[inline]
+    #[must_use]
+    pub fn has_tiering_backlog(&self) -> bool {
+        self.log.is_tiered()
+            && (self.memory_limit.tiered.is_blocked && self.awaits_tiering()
+                || self.is_cold_compaction_behind())
     }
 
     /// Whether the node's index has reached its limit.
@@ -257,7 +260,7 @@ impl Shard {
     pub(super) fn evict_for_index(&mut self, records: usize) -> usize {
         let mut done = 0;
         while done < records && self.keys_to_evict() > 0 {
-            let Some((_, work)) = self.evict_step() else { break };
+            let Some(work) = self.evict_step() else { break };
             done += work;
         }
         done
@@ -269,4 +272,10 @@ impl Shard {
         self.evict_for_index(WRITER_WORK_MAX);
         if self.can_evict_later() { Ok(()) } else { Err(Error::OutOfMemory) }
     }
+}
+
+/// The bytes kept free ahead of writers and reads.
+fn headroom(budget: MemoryBudget) -> i64 {
+    const HEADROOM_DIVISOR: u64 = 64;
+    (budget.limit / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX) as i64
 }

@@ -1,8 +1,7 @@
 //! Values that `RENAME` moves to another shard. Such a value exists twice until its source has
 //! freed it, but counts once towards the node's limits: the source reports its copy as free.
 
-use super::free_space::RECORDS_PER_RECLAIM_CALL;
-use crate::{keyspace::FoundKey, persistence::compact::ReclaimUrgency, shard::Shard};
+use crate::{keyspace::FoundKey, shard::Shard};
 
 /// A smaller value counts twice for a moment, like one that is overwritten.
 const VALUE_BYTES_MIN: usize = 64 << 10;
@@ -12,7 +11,7 @@ const VALUE_BYTES_MIN: usize = 64 << 10;
 pub(crate) struct TransitState {
     /// The keys and sizes of those that are still locked.
     moving: Vec<(Box<[u8]>, u64)>,
-    /// The size of these, and of those whose memory is being freed.
+    /// The size of these, and of those whose records still count as live.
     pub(super) bytes: u64,
 }
 
@@ -25,6 +24,17 @@ impl Shard {
             self.space.transit.moving.push((key.into(), bytes as u64));
             self.space.transit.bytes += bytes as u64;
         }
+    }
+
+    /// The part of [`Shard::memory_bytes`] that another shard counts. With tiering both do.
+    #[must_use]
+    pub fn transit_bytes(&self) -> u64 {
+        if self.log.is_tiered() { 0 } else { self.space.transit.bytes }
+    }
+
+    /// Whether a value still counts as free although its transfer has ended.
+    pub(super) fn has_ended_transits(&self) -> bool {
+        self.space.transit.moving.iter().any(|(key, _)| !self.is_exempt_from_eviction(key))
     }
 
     /// What of them `pool-size-max` would count: live records, and the unused ends of extents.
@@ -43,22 +53,10 @@ impl Shard {
         moving.retain(|(key, _)| self.is_exempt_from_eviction(key));
         let moving_bytes: u64 = moving.iter().map(|(_, bytes)| bytes).sum();
         self.space.transit.moving = moving;
-        let mut done = 0;
-        while self.space.transit.bytes > moving_bytes && done < records {
-            done += RECORDS_PER_RECLAIM_CALL;
-            if self.log.release_memory() {
-                continue;
-            }
-            if self.lazy_free.is_empty() {
-                let is_much = self.has_much_dead_space() || self.has_much_pending_dead_space();
-                let dead = if is_much { self.log.usage().bytes_dead } else { 0 };
-                self.space.transit.bytes = self.space.transit.bytes.min(moving_bytes + dead);
-            }
-            if self.space.transit.bytes == moving_bytes
-                || self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::MemoryLimit).is_none()
-            {
-                return done - RECORDS_PER_RECLAIM_CALL;
-            }
+        let has_ended = self.space.transit.bytes > moving_bytes;
+        let done = if has_ended { self.sweep_lazy_free(records) } else { 0 };
+        if self.lazy_free.is_empty() {
+            self.space.transit.bytes = moving_bytes;
         }
         done
     }

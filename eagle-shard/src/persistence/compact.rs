@@ -12,8 +12,8 @@
 //! of the *slice*, one step of background work: for each byte appended since the last slice it
 //! skips [`PACE_PERCENT`] of a dead byte, up to [`PACED_BYTES_PER_SLICE_MAX`]. That is more than
 //! one event-loop turn appends with 50 connections and pipelines of 32 (110 KB), so the bound also
-//! holds on a saturated core. Near the memory limit, writers reclaim their own space
-//! ([`crate::memory::limit`]) at any load.
+//! holds on a saturated core. At the physical budget, writers wait for compaction
+//! ([`crate::memory::footprint`]).
 //!
 //! Thresholds:
 //!
@@ -46,7 +46,7 @@ use self::{relocate::MoveBlocked, write_load::WriteLoad};
 use crate::{
     call::UnixMs,
     dash::{HashedKey, LookupHint},
-    memory::{evict::EvictThreshold, limit::DEAD_PERCENT_TOLERATED},
+    memory::evict::EvictThreshold,
     shard::Shard,
 };
 use smallvec::SmallVec;
@@ -61,7 +61,7 @@ const DEAD_PERCENT_MAX_BUSY_ON_DISK: u64 = 50;
 /// The same if neither the core nor the disk is busy. Uniform overwrites then cost about 0.6 copied
 /// bytes per byte, and at the next bound 2.
 const DEAD_PERCENT_MAX_IDLE_ON_DISK: u64 = 35;
-/// The same when memory is short, or the core is idle and nothing is written to disk.
+/// The same when the pool is low on space, or the core is idle and nothing is written to disk.
 pub(crate) const DEAD_PERCENT_MAX_EAGER: u64 = 18;
 /// The same on an idle core without recent appends. Copying then delays no client and causes no
 /// wear in memory. The last bytes reclaimed cost about fifty copied bytes each, once.
@@ -125,9 +125,9 @@ pub(crate) enum ReclaimUrgency {
     ForDelete,
     /// A writer is waiting.
     ForWrite,
-    /// A writer is waiting at the memory limit: open extents may be *sealed* (closed for appends)
-    /// and compacted.
-    MemoryLimit,
+    /// Keys would be evicted for disk space: open extents may be *sealed* (closed for appends) and
+    /// compacted.
+    BeforeEviction,
     /// To keep dead space within its bound.
     Background,
     /// Keys may be evicted.
@@ -267,7 +267,7 @@ impl Shard {
     /// Whether dead space is above its bound.
     pub(crate) fn wants_compaction(&self, is_idle: bool) -> bool {
         let usage = self.log.usage();
-        let is_short = self.is_log_space_low() || self.is_memory_short();
+        let is_short = self.is_log_space_low();
         let tiered_percent = self.tiered_dead_percent_max();
         let percent = match tiered_percent {
             // The threshold below which writes are rejected.
@@ -275,7 +275,7 @@ impl Shard {
             Some(percent) => percent,
             None if is_idle && self.affords_quiet_bound() => self.quiet_dead_percent_max(),
             None if is_short || is_idle && self.config.is_memory_only => DEAD_PERCENT_MAX_EAGER,
-            None => return self.exceeds_relaxed_bound(is_idle),
+            None => return self.exceeds_relaxed_bound(is_idle) || self.exceeds_tombstone_target(),
         };
         let has_dead =
             usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
@@ -323,7 +323,8 @@ impl Shard {
     pub(crate) fn has_many_tombstones(&self) -> bool {
         let usage = self.log.usage();
         usage.extents as u64 > EXTENTS_MIN
-            && usage.bytes_tombstones * 100 > usage.bytes_used * TOMBSTONE_PERCENT
+            && (usage.bytes_tombstones * 100 > usage.bytes_used * TOMBSTONE_PERCENT
+                || self.exceeds_tombstone_target())
     }
 
     /// Whether urgent compaction has an extent to free, now or after a sync.
@@ -571,7 +572,12 @@ impl Shard {
             ReclaimUrgency::ForWrite => {
                 self.log.pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT_MIN)
             }
-            ReclaimUrgency::MemoryLimit => self.victim_at_memory_limit(),
+            ReclaimUrgency::BeforeEviction => {
+                self.log.pick_victim(CompactionPolicy::Greedy, DEAD_PERCENT_MIN).or_else(|| {
+                    self.log.seal_if_mostly_dead(DEAD_PERCENT_MIN);
+                    self.log.pick_victim(CompactionPolicy::Greedy, DEAD_PERCENT_MIN)
+                })
+            }
             ReclaimUrgency::Background if !self.may_start_background_walk() => return None,
             ReclaimUrgency::Background
                 if self.log.compaction_skips_pinned() && !self.space.needs_compaction() =>
@@ -609,19 +615,6 @@ impl Shard {
         self.compactor.last_processed = None;
         self.compactor.tombstone_floor = self.log.tombstone_floor(extent);
         *self.compactor.walk.insert(self.log.start_walk(extent))
-    }
-
-    /// The extent that frees the most memory at the memory limit. Seals an open one if there is no
-    /// other.
-    fn victim_at_memory_limit(&mut self) -> Option<ExtentId> {
-        let log = &mut self.log;
-        let found = log.pick_victim(CompactionPolicy::CostBenefit, DEAD_PERCENT_TOLERATED as u8);
-        found.or_else(|| log.pick_victim(CompactionPolicy::Greedy, DEAD_PERCENT_MIN)).or_else(
-            || {
-                log.seal_if_mostly_dead(DEAD_PERCENT_MIN);
-                log.pick_victim(CompactionPolicy::Greedy, DEAD_PERCENT_MIN)
-            },
-        )
     }
 
     fn end_walk(&mut self, mut walk: ExtentWalk) {

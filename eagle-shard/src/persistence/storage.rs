@@ -181,13 +181,6 @@ impl Shard {
         self.log.awaits_delete_reserve()
     }
 
-    /// Bytes that count as used ([`Shard::memory_bytes`]) but are freed by the next sync or two,
-    /// or are being released.
-    #[must_use]
-    pub fn memory_pending_free(&self) -> u64 {
-        self.log.bytes_reclaim_pending() + self.log.bytes_release_due()
-    }
-
     /// As [`eagle_pmem::Log::read_count`].
     #[must_use]
     pub fn read_count(&self) -> u64 {

@@ -28,6 +28,12 @@ pub(crate) struct SpareChunk {
 }
 
 impl LargeStrings {
+    /// The size of the spare chunks, which the log counts as live.
+    #[inline]
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        self.spare_chunks.iter().map(|spare| spare.len as u64).sum()
+    }
+
     /// Removes a chunk from the spare list, and returns whether it was on it.
     pub(crate) fn take_spare(&mut self, offset: PoolOffset) -> bool {
         let at = self.spare_chunks.iter().position(|spare| spare.offset == offset);

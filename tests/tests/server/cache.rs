@@ -88,8 +88,10 @@ impl CacheServer {
     /// Waits until the database is empty and its memory has been released.
     fn assert_empty(&mut self, case: &str) {
         wait_for(|| {
-            let (keys, used) =
-                (self.keys(), used_memory(&mut self.conn).saturating_sub(self.fresh));
+            // `used_memory` includes neither tombstones nor dead records.
+            let parts = ["used_memory:", "log_live_bytes:", "log_dead_bytes:"];
+            let used: u64 = parts.iter().map(|part| memory_field(&mut self.conn, part)).sum();
+            let (keys, used) = (self.keys(), used.saturating_sub(self.fresh));
             if keys == 0 && used <= EMPTY_MAX {
                 return Ok(());
             }
@@ -99,10 +101,14 @@ impl CacheServer {
 }
 
 fn used_memory(conn: &mut RawClient) -> u64 {
+    memory_field(conn, "used_memory:")
+}
+
+fn memory_field(conn: &mut RawClient, prefix: &str) -> u64 {
     let RespValue::Bulk(text) = conn.call(&["INFO", "memory"]) else { panic!("INFO is text") };
     let text = String::from_utf8(text).expect("text");
-    let line = text.lines().find_map(|line| line.strip_prefix("used_memory:"));
-    line.and_then(|line| line.parse().ok()).expect("used_memory is a number")
+    let line = text.lines().find_map(|line| line.strip_prefix(prefix));
+    line.and_then(|line| line.parse().ok()).expect("a number")
 }
 
 fn key(number: usize) -> Vec<u8> {

@@ -1,5 +1,5 @@
 //! The physical budget: how much memory the whole process may take, in any role. `maxmemory` only
-//! says when to evict.
+//! counts the live data, and says when to evict.
 //!
 //! ```text
 //!  0                                                                            limit

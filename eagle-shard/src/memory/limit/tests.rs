@@ -1,5 +1,5 @@
 //! Tests of shards near the memory limit: usage stays within it, only keys that the policy allows
-//! are lost, and dead records are reclaimed before keys are evicted.
+//! are lost, and dead records cause no eviction.
 
 #![allow(clippy::print_stderr, reason = "a random test names its seed")]
 
@@ -188,7 +188,7 @@ fn noeviction_rejects_writes_but_reuses_dead_space() {
 }
 
 #[test]
-fn dead_records_are_reclaimed_before_eviction() {
+fn dead_records_cause_no_eviction() {
     // A keyspace that fits the limit is overwritten ten times with values of other sizes: no key is
     // evicted.
     for in_place in [true, false] {
@@ -311,11 +311,8 @@ fn removed_keys_free_their_memory() {
             fixture.shard.run_background(fixture.now, WorkBudget { records: 512, is_idle: true });
             fixture.turn(false);
         }
-        assert!(
-            fixture.shard.memory_bytes() < 150_000,
-            "{name}: {} bytes are left",
-            fixture.shard.memory_bytes()
-        );
+        let left = fixture.shard.footprint();
+        assert!(left.live + left.surplus < 150_000, "{name}: {left:?}");
         fixture.shard.check().expect("the log's accounts");
     }
 }

@@ -598,7 +598,8 @@ fn elements_take_few_bytes() {
         let usage = shard.usage();
         let bytes = usage.log_live_bytes as usize + usage.index_bytes + usage.other_bytes;
         let per_element = bytes as f64 / f64::from(hashes * fields);
-        let in_all = usage.memory as f64 / f64::from(hashes * fields);
+        let footprint = shard.footprint();
+        let in_all = (footprint.live + footprint.surplus) as f64 / f64::from(hashes * fields);
         eprintln!(
             "{fields} fields: {per_element:.1} B an element, {in_all:.1} with what is dead and \
              extents not full"

@@ -193,7 +193,7 @@ fn step(sim: &mut SimNode, bound: CacheLimit, case: &str) {
         return;
     }
     let shards = sim.cores.iter().map(eagle_node::core::Core::shard);
-    let taken: u64 = shards.map(|shard| shard.memory_bytes() - shard.memory_pending_free()).sum();
+    let taken: u64 = shards.map(eagle_shard::shard::Shard::memory_bytes).sum();
     assert!(taken < LIMIT * 3 / 2, "{case}: {taken} bytes are taken");
 }
 

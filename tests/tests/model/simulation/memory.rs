@@ -117,7 +117,7 @@ fn no_key_is_evicted_between_the_calls_of_a_script() {
 fn memory_goes_to_the_shard_that_needs_it() {
     // One shard fills the node's memory, then all writes go to the other. No write is rejected, the
     // idle keys are evicted, and usage stays near the limit (a core may not know the other's latest
-    // turn, and dead data may wait for a sync).
+    // turn).
     const LIMIT: u64 = 3 << 20;
     for seed in first_seeds(5, 0..12) {
         let mut sim = SimNode::new(SimParams { cores: 2, delay_max: 2, ..params(seed) });
@@ -140,8 +140,7 @@ fn memory_goes_to_the_shard_that_needs_it() {
                     RespValue::Simple(b"OK".to_vec()),
                     "seed {seed}"
                 );
-                let taken =
-                    |core: &Core| core.shard().memory_bytes() - core.shard().memory_pending_free();
+                let taken = |core: &Core| core.shard().memory_bytes();
                 let taken: u64 = sim.cores.iter().map(taken).sum();
                 assert!(taken < LIMIT * 103 / 100, "seed {seed} round {round}: {taken} taken");
             }

@@ -21,6 +21,11 @@ fn node_in_cgroup(seed: u64) -> SimNode {
     sim
 }
 
+/// The memory of all shards, with their dead space.
+pub(super) fn footprint_bytes(sim: &SimNode) -> u64 {
+    sim.cores.iter().map(|core| core.shard().footprint()).map(|it| it.live + it.surplus).sum()
+}
+
 fn is_refusal(reply: &RespValue) -> bool {
     matches!(reply, RespValue::Error(line) if String::from_utf8_lossy(line).contains("cgroup"))
 }
@@ -39,7 +44,7 @@ fn dead_space_stays_within_the_cgroup() {
             let value = "v".repeat(VALUE_BYTES - sim.rng.usize(..500));
             let reply = request(&mut sim, client, &["SET", &key, &value]);
             assert_eq!(reply, RespValue::Simple(b"OK".to_vec()), "seed {seed}");
-            let used: u64 = sim.cores.iter().map(|core| core.shard().memory_bytes()).sum();
+            let used = footprint_bytes(&sim);
             assert!(used + LIMIT / 6 < LIMIT, "seed {seed}: {used} bytes after {nth} writes");
         }
         assert_eq!(request(&mut sim, client, &["DBSIZE"]), RespValue::Integer(keys));

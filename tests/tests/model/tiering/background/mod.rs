@@ -237,7 +237,7 @@ impl Host {
 
     /// Lets writers wait as a core does.
     fn wait_for_admission(&mut self) {
-        let must_wait = |shard: &Shard| shard.awaits_memory() || shard.has_compaction_backlog();
+        let must_wait = |shard: &Shard| shard.awaits_memory() || shard.has_tiering_backlog();
         let verdict = self.shard.admit_to_pool(WriteSize::short(SpaceClass::Grows));
         if must_wait(&self.shard) || verdict == SpaceVerdict::Waits {
             self.shard.set_writers_waiting(true);
