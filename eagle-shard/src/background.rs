@@ -1,12 +1,18 @@
 //! Background work of a shard, done in short time slices when the core has time.
 //!
-//! In this order, until the budget is spent: count flushed records as dead; remove expired keys;
-//! continue a checkpoint; near the memory limit, free space ahead of writers; compact dead space
-//! down to its bound (and, beyond the budget, in step with appends); save and build search
-//! indexes, link vectors and free dropped indexes; age the keys' LRU/LFU access stamps; return the
-//! memory of free extents to the OS (all of it when the shard is idle). A slice of 100 records
-//! takes about 10 to 50 us. Nothing here waits for a record that is only on disk
-//! ([`crate::tiering::walker`]).
+//! The tasks share the budget of a slice round-robin: if one uses it up, the next slice begins with
+//! the task after it. A slice of 100 records takes about 10 to 50 us. Nothing here waits for a
+//! record that is only on disk ([`crate::tiering::walker`]).
+//!
+//! A saturated core runs thousands of writes between two slices. So while work is left over, each
+//! write adds to the *debt* of the tasks that it makes work for, which the next slice pays beyond
+//! its budget:
+//!
+//! ```text
+//!  an expiry that is set    removal of expired keys or fields
+//!  an appended record       the sweep of deleted values
+//!  appended bytes           the checkpoint, and compaction (`persistence::compact`)
+//! ```
 //!
 //! A shard's data are *records* in an append-only log, which is allocated in fixed-size *extents*.
 //! A record is *dead* once it is replaced or deleted, and compaction reclaims its space. A
@@ -46,6 +52,52 @@ pub(crate) const ENTRIES_PER_RECORD: usize = 32;
 /// Budget cost, in records, of releasing one slice of memory.
 const RECORDS_PER_MEMORY_RELEASE: usize = 64;
 
+/// The debt for an expiry, in records. A removal costs less once more than a sixteenth of the keys
+/// that a sweep reads have expired.
+const DEBT_PER_EXPIRY: u64 = 3;
+/// The debt for an appended record, which may have to be swept together with its indexes.
+const DEBT_PER_APPEND: u64 = 2;
+/// Appended bytes for a debt of one record, for which a checkpoint writes 1 KiB. So it ends long
+/// before the size of the index is appended, when the next may be due.
+const BYTES_PER_CHECKPOINT_DEBT: u64 = 256;
+/// A task's share of the budget covers a smaller debt. The maximum takes a few milliseconds.
+const DEBT_MIN: u64 = 16;
+const DEBT_MAX: u64 = 1 << 15;
+
+/// Each task returns the budget used. It is also called with none, to update its state.
+const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 15] = [
+    |shard, budget| shard.sweep_lazy_free(budget.records),
+    |shard, budget| shard.field_expiries.free_flushed(budget.records),
+    |shard, budget| shard.expire_keys_if_active(budget.records),
+    |shard, budget| shard.expire_fields_if_active(budget.records),
+    |shard, budget| shard.continue_checkpoint(budget.records),
+    |shard, budget| shard.free_memory_ahead(budget.records),
+    |shard, budget| shard.reduce_surplus(budget.records),
+    Shard::compact_and_shrink,
+    |shard, budget| shard.continue_index_save(budget.records),
+    |shard, budget| shard.build_indexes(budget.records),
+    |shard, budget| shard.build_relation_index(budget.records),
+    |shard, budget| shard.insert_pending_vectors(budget.records),
+    |shard, budget| shard.free_dropped_indexes(budget.records),
+    |shard, budget| shard.age_access_stamps(budget.records),
+    |shard, budget| shard.search_orphans(budget.records),
+];
+
+/// What one slice leaves for the next.
+#[derive(Default)]
+pub(crate) struct TaskScheduler {
+    /// The task that begins.
+    first_task: usize,
+    /// Whether the budget was used up. Otherwise the writes until the next slice owe nothing.
+    is_behind: bool,
+    /// The expiries that were set since.
+    pub(crate) key_expiries: u64,
+    pub(crate) field_expiries: u64,
+    /// The records and bytes that had been appended when it began.
+    appended_records: u64,
+    appended_bytes: u64,
+}
+
 /// Progress of the pass that ages access stamps.
 #[derive(Default)]
 pub(crate) struct AgingPass {
@@ -77,44 +129,20 @@ impl Shard {
         self.log.load_cold_extents();
         self.log.poll_deferred_growth();
         let is_verifying = self.verify_and_repair(budget.records);
-        let mut left = budget.records;
-        if !self.lazy_free.is_empty() {
-            left = left.saturating_sub(self.sweep_lazy_free(left));
-        }
-        left -= self.field_expiries.free_flushed(left);
-        // Work that may wait for the disk for minutes takes at most half of what is left.
-        let cold_work = self.run_cold_work(now, left.div_ceil(2));
-        left = left.saturating_sub(cold_work);
-        if self.active_expire {
-            left = left.saturating_sub(self.sweep_expired(now, left));
-            left = left.saturating_sub(self.expire_fields(now, left));
-        }
-        left = left.saturating_sub(self.continue_checkpoint(left));
-        left = left.saturating_sub(self.free_memory_ahead(left));
-        left = left.saturating_sub(self.reduce_surplus(left));
-        left = left.saturating_sub(self.compact(left, budget.is_idle));
-        if budget.is_idle && self.is_quiet() && left > 0 {
-            // Gives up the space that was kept for the next large string.
-            self.drop_spare_chunks();
-            self.shrink_empty_shard();
-            left -= self.compact_idle_log(left);
-            if self.is_purge_due() {
-                self.log.start_memory_purge();
-            }
-        }
-        left = left.saturating_sub(self.continue_index_save(left));
-        left = left.saturating_sub(self.build_indexes(left));
-        left = left.saturating_sub(self.build_relation_index(left));
-        left = left.saturating_sub(self.insert_pending_vectors(left));
-        left = left.saturating_sub(self.free_dropped_indexes(left));
-        left = left.saturating_sub(self.age_access_stamps(left));
-        left = left.saturating_sub(self.search_orphans(left));
+        self.pay_debts();
+        // Work that may wait for the disk for minutes takes at most half of the budget.
+        let cold_work = self.run_cold_work(now, budget.records.div_ceil(2));
+        let records = budget.records - cold_work.min(budget.records / 2);
+        // A task may wait for an earlier one, so only a slice in order shows that all are done.
+        let is_rotated = self.scheduler.first_task > 0;
+        let left = self.run_tasks(WorkBudget { records, ..budget });
         // Verifies some checksums. True if the scrub's next step is already due.
         let is_behind = self.scrub_slice(now);
         let has_more = self.release_free_memory(left);
         self.update_flush_state();
         self.update_free_space();
         let has_more_work = left == 0
+            || is_rotated
             || cold_work > 0
             || has_more
             || is_behind
@@ -126,6 +154,65 @@ impl Shard {
             || !self.relations.is_complete() && self.replay.is_none()
             || self.has_dropped_indexes();
         WorkProgress { records: budget.records - left, has_more_work }
+    }
+
+    /// Does the work that the writes since the last slice owe.
+    fn pay_debts(&mut self) {
+        let next = TaskScheduler {
+            first_task: self.scheduler.first_task,
+            appended_records: self.log.latest_version(),
+            appended_bytes: self.log.position().raw(),
+            ..TaskScheduler::default()
+        };
+        let records = next.appended_records.saturating_sub(self.scheduler.appended_records);
+        let bytes = next.appended_bytes.saturating_sub(self.scheduler.appended_bytes);
+        let last = std::mem::replace(&mut self.scheduler, next);
+        let mut pay = |task: fn(&mut Self, usize) -> usize, debt: u64| {
+            if last.is_behind && debt >= DEBT_MIN {
+                task(self, debt.min(DEBT_MAX) as usize);
+            }
+        };
+        pay(Self::expire_keys_if_active, last.key_expiries * DEBT_PER_EXPIRY);
+        pay(Self::expire_fields_if_active, last.field_expiries * DEBT_PER_EXPIRY);
+        // A checkpoint begins only when nothing is left to sweep.
+        pay(Self::sweep_lazy_free, records.saturating_mul(DEBT_PER_APPEND));
+        pay(Self::continue_checkpoint, bytes / BYTES_PER_CHECKPOINT_DEBT);
+    }
+
+    /// Runs each task once. Returns the budget that is left.
+    fn run_tasks(&mut self, mut budget: WorkBudget) -> usize {
+        let first = std::mem::take(&mut self.scheduler.first_task);
+        for nth in (first..TASKS.len()).chain(0..first) {
+            let used = TASKS[nth](self, budget);
+            if (1..=used).contains(&budget.records) {
+                self.scheduler.first_task = (nth + 1) % TASKS.len();
+            }
+            budget.records = budget.records.saturating_sub(used);
+        }
+        self.scheduler.is_behind = budget.records == 0;
+        budget.records
+    }
+
+    fn expire_keys_if_active(&mut self, records: usize) -> usize {
+        if self.active_expire { self.sweep_expired(self.now, records) } else { 0 }
+    }
+
+    fn expire_fields_if_active(&mut self, records: usize) -> usize {
+        if self.active_expire { self.expire_fields(self.now, records) } else { 0 }
+    }
+
+    /// Compacts. In a pause of the writes, also frees the space that was kept for the next ones.
+    fn compact_and_shrink(&mut self, budget: WorkBudget) -> usize {
+        let mut used = self.compact(budget.records, budget.is_idle);
+        if budget.is_idle && self.is_quiet() && used < budget.records {
+            self.drop_spare_chunks();
+            self.shrink_empty_shard();
+            used += self.compact_idle_log(budget.records - used);
+            if self.is_purge_due() {
+                self.log.start_memory_purge();
+            }
+        }
+        used
     }
 
     /// Whether a key or a hash field in memory may expire by this time.

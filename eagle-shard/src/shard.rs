@@ -26,7 +26,7 @@ use eagle_pmem::{
 };
 
 use crate::{
-    background::AgingPass,
+    background::{AgingPass, TaskScheduler},
     call::{Call, DbId, KeyRef, RunningCommand, UnixMs},
     dash::{DashCursor, HashedKey, IndexEntry, LookupHint},
     error::Error,
@@ -255,6 +255,7 @@ pub struct Shard {
     pub(crate) compactor: LogCompactor,
     pub(crate) expiry_sweeper: ExpirySweeper,
     pub(crate) access_aging: AgingPass,
+    pub(crate) scheduler: TaskScheduler,
     pub(crate) memory_limit: MemoryLimit,
     pub(crate) changes: ChangeList,
     /// Which keys have changed lately.
@@ -377,6 +378,7 @@ impl Shard {
             compactor: LogCompactor::default(),
             expiry_sweeper: ExpirySweeper::default(),
             access_aging: AgingPass::default(),
+            scheduler: TaskScheduler::default(),
             memory_limit: MemoryLimit::default(),
             changes: ChangeList::default(),
             change_counter: ChangeCounter::new(config.shard_count > 1),

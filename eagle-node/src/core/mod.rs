@@ -694,14 +694,8 @@ impl Core {
         if self.config.latency_threshold_ms > 0 {
             self.metrics.timing.start_batch(1);
         }
-        // A later command in the AOF may extend a TTL that has expired by this clock.
-        let was_expiring = self.engine.shard.active_expire;
-        self.engine.shard.active_expire &= !self.engine.is_node_loading();
-        let progress = self
-            .engine
-            .shard
-            .run_background(now.unix, WorkBudget { records: units as usize, is_idle: idle });
-        self.engine.shard.active_expire = was_expiring;
+        let budget = WorkBudget { records: units as usize, is_idle: idle };
+        let progress = self.engine.run_removals(|shard| shard.run_background(now.unix, budget));
         let event = match (
             self.engine.shard.stats.expired > before.0,
             self.engine.shard.stats.evicted > before.1,

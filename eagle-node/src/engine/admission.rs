@@ -26,6 +26,7 @@ use eagle_shard::{
         free_space::SpaceVerdict,
         write_size::{SpaceClass, WriteSize},
     },
+    shard::Shard,
     spec::CommandFlags,
 };
 
@@ -120,9 +121,19 @@ impl ShardEngine {
         }
         // The shard must not evict locked keys while it frees space.
         self.protect_locked_keys();
-        let admitted = self.shard.admit_write(bytes);
+        let admitted = self.run_removals(|shard| shard.admit_write(bytes));
         self.request_remote_eviction();
         if source.is_replayed() { Ok(()) } else { admitted.or(Err(WriteRefusal::Memory)) }
+    }
+
+    /// Runs work that may remove expired keys. It keeps them while the node loads, because a later
+    /// command in the AOF may extend a TTL that has expired by this clock.
+    pub(crate) fn run_removals<T>(&mut self, work: impl FnOnce(&mut Shard) -> T) -> T {
+        let was_expiring = self.shard.active_expire;
+        self.shard.active_expire &= !self.is_node_loading();
+        let result = work(&mut self.shard);
+        self.shard.active_expire = was_expiring;
+        result
     }
 
     /// Whether a write is larger than `maxmemory`, so that it would evict all keys and then itself.

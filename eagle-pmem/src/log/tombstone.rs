@@ -170,7 +170,7 @@ impl Log {
     }
 
     /// The version of the record appended last.
-    pub(super) fn latest_version(&self) -> u64 {
+    pub fn latest_version(&self) -> u64 {
         let open = &self.append_cursors[AppendTarget::Appended as usize];
         let next = if open.is_closed() {
             self.next_version

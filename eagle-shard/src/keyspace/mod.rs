@@ -400,6 +400,7 @@ impl Shard {
             && self.log.set_expiry(found.offset(), at.0)
         {
             self.databases[usize::from(db.0)].key_index.record_expiry(found.pos, at.0);
+            self.scheduler.key_expiries += 1;
             return Ok(());
         }
         let (record, is_merged) = (self.record(found), self.needs_merge_to_move(found, key));
@@ -549,6 +550,7 @@ impl Shard {
         if let Some(at) = expiry {
             database.expiring_keys += 1;
             database.key_index.record_expiry(pos, at.0);
+            self.scheduler.key_expiries += 1;
         }
         self.notify(db, key, KeyEvent::NEW);
     }
@@ -582,6 +584,7 @@ impl Shard {
         database.expiring_keys -= usize::from(found.entry.has_expiry());
         if let Some(at) = expiry {
             database.key_index.record_expiry(found.pos, at.0);
+            self.scheduler.key_expiries += 1;
         }
     }
 

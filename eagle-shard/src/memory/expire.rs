@@ -6,6 +6,8 @@
 //! every [`EXPIRY_ROUND_MS`], so on a mostly idle core an expired key is removed within twice that
 //! time. Reads never return an expired key, swept or not ([`Shard::find`]).
 //!
+//! A shard that lacks memory starts a round early, before it evicts a key or refuses a write.
+//!
 //! Keys that are only on disk are left to [`crate::tiering::walker`].
 
 use std::sync::Arc;
@@ -24,6 +26,10 @@ use crate::{
 
 /// Interval between the starts of two rounds, in milliseconds.
 pub const EXPIRY_ROUND_MS: u64 = 40;
+
+/// An early round follows the last by a millisecond, and one more per this many bytes of the index,
+/// because even a round that finds nothing visits all segments.
+const INDEX_BYTES_PER_EARLY_MS: usize = 8 << 20;
 
 /// When a damaged key, whose expiry is unknown, is read again, in milliseconds.
 const DAMAGED_RETRY_MS: u64 = 60_000;
@@ -44,6 +50,28 @@ pub(crate) struct ExpirySweeper {
 }
 
 impl Shard {
+    /// Removes expired keys and fields because space is needed, with a budget of about `budget`
+    /// records. Returns the budget used, and whether any was removed. `None` if nothing is due.
+    pub(super) fn expire_for_space(&mut self, budget: usize) -> Option<(usize, bool)> {
+        if !self.active_expire || self.eviction_exempt_keys.covers_all() {
+            return None;
+        }
+        // As in background work.
+        self.exec_options.is_replicated = false;
+        let before = (self.stats.expired, self.data_record_bytes());
+        let mut used = self.sweep_expired(self.now, budget);
+        if !self.expiry_sweeper.is_running {
+            let started_ms = self.expiry_sweeper.next_round.0.saturating_sub(EXPIRY_ROUND_MS);
+            let pause_ms = (self.index_bytes() / INDEX_BYTES_PER_EARLY_MS) as u64;
+            if self.idle_clock.0 > started_ms + pause_ms {
+                self.expiry_sweeper.next_round = self.idle_clock;
+                used += self.sweep_expired(self.now, budget);
+            }
+        }
+        used += self.expire_fields(self.now, budget);
+        (used > 0).then(|| (used, before != (self.stats.expired, self.data_record_bytes())))
+    }
+
     /// Removes expired keys, with a budget of about `budget` records read or removed. Returns the
     /// budget used.
     pub(crate) fn sweep_expired(&mut self, now: UnixMs, budget: usize) -> usize {

@@ -404,10 +404,17 @@ impl Shard {
             || budget.others_can_free && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
     }
 
-    /// Sweeps or evicts some data. Returns the budget used; `None` if nothing can be done.
+    /// Frees deleted data, or else expired data, or else evicts. Returns the budget used; `None` if
+    /// nothing can be done.
     fn free_memory_step(&mut self) -> Option<usize> {
         if !self.lazy_free.is_empty() {
             return Some(self.sweep_lazy_free(RECORDS_PER_RECLAIM_CALL).max(1));
+        }
+        // A search that finds nothing must not let the node grow far beyond its limit.
+        if let Some((work, has_removed)) = self.expire_for_space(RECORDS_PER_RECLAIM_CALL)
+            && (has_removed || self.exceeds_by_less_than(EXCESS_DIVISOR))
+        {
+            return Some(work);
         }
         self.rate_victims();
         if self.may_evict() { self.evict_step() } else { None }

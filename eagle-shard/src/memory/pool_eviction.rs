@@ -58,7 +58,10 @@ impl Shard {
         }
         match self.defragment() {
             Some(has_worked) => has_worked.then_some(RECORDS_PER_RECLAIM_CALL),
-            None => self.evict_step(),
+            None => match self.expire_for_space(RECORDS_PER_RECLAIM_CALL) {
+                Some((work, true)) => Some(work),
+                _ => self.evict_step(),
+            },
         }
     }
 

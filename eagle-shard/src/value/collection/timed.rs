@@ -242,7 +242,7 @@ impl Shard {
         key: KeyRef<'_>,
         times: impl Iterator<Item = UnixMs>,
     ) {
-        if let Some(first) = times.min() {
+        if let Some(first) = times.inspect(|_| self.scheduler.field_expiries += 1).min() {
             self.field_expiries.schedule(first, db, key.hashed);
         }
     }

@@ -1,5 +1,6 @@
 //! Tests of complete nodes in the simulator. `EAGLE_SEED=n` reruns the seed that a failure printed.
 
+mod background;
 mod cache;
 mod flush;
 mod full_sync;
