@@ -9,6 +9,7 @@ mod memory;
 mod offload;
 mod physical_budget;
 mod scan;
+mod steady_state;
 mod time_series;
 
 use eagle_node::engine::durability::StorageOpKind;
