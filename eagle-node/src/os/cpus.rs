@@ -279,7 +279,8 @@ pub fn cpu_quota() -> Option<f64> {
     quota_of(&read(Path::new("/proc/self/cgroup"))?, read)
 }
 
-/// The cgroup memory limit of this process in bytes, if it has one.
+/// The cgroup memory limit of this process in bytes, if it has one. `memory.high` is one too: above
+/// it, a kernel without swap all but stops the process.
 #[must_use]
 pub fn memory_limit() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).ok();
@@ -289,10 +290,14 @@ pub fn memory_limit() -> Option<u64> {
 fn memory_limit_of(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     // cgroup v1 reports no limit as the largest possible number of pages.
     const UNLIMITED: u64 = 1 << 62;
-    let number = |text: String| text.trim().parse::<u64>().ok().filter(|&bytes| bytes < UNLIMITED);
+    let number = |text: &str| text.trim().parse::<u64>().ok().filter(|&bytes| bytes < UNLIMITED);
     let at = |group: &Path| {
-        let files = ["memory.max", "memory.limit_in_bytes"].into_iter();
-        files.filter_map(|file| number(read(&group.join(file))?)).min()
+        let files = ["memory.max", "memory.high", "memory.limit_in_bytes"].into_iter();
+        // In cgroup v1, this has the limits of the parents that a container cannot see.
+        let stat = read(&group.join("memory.stat")).unwrap_or_default();
+        let inherited =
+            stat.lines().find_map(|line| number(line.strip_prefix("hierarchical_memory_limit ")?));
+        files.filter_map(|file| number(&read(&group.join(file))?)).chain(inherited).min()
     };
     min_over_cgroups(groups, "memory", &["/sys/fs/cgroup/memory"], u64::min, at)
 }
@@ -412,6 +417,10 @@ mod tests {
         let files = |path: &Path| {
             let text = match path.to_str()? {
                 "/sys/fs/cgroup/a/b/memory.max" => "max\n",
+                "/sys/fs/cgroup/a/high/memory.high" => "2147483648\n",
+                "/sys/fs/cgroup/memory/task/memory.stat" => {
+                    "rss 1\nhierarchical_memory_limit 4096\n"
+                }
                 "/sys/fs/cgroup/a/memory.max" => "4294967296\n",
                 "/sys/fs/cgroup/memory/old/memory.limit_in_bytes" => "1073741824\n",
                 "/sys/fs/cgroup/memory/memory.limit_in_bytes" => "9223372036854771712\n",
@@ -421,6 +430,8 @@ mod tests {
         };
         assert_eq!(memory_limit_of("0::/a/b\n", files), Some(4 << 30));
         assert_eq!(memory_limit_of("5:memory:/old\n3:cpu:/a\n", files), Some(1 << 30));
+        assert_eq!(memory_limit_of("0::/a/high/b\n", files), Some(2 << 30));
+        assert_eq!(memory_limit_of("5:memory:/task\n", files), Some(4096));
         assert_eq!(memory_limit_of("5:memory:/\n0::/c\n", files), None);
     }
 

@@ -16,7 +16,8 @@ const WATCHED_PERCENT: u64 = 50;
 const WATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// How long after the last change that goes on.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
-/// How often the cgroup's limit is read below that percentage, and from it.
+/// How often the cgroup's limit is read: while the shards stay the same below that percentage, and
+/// otherwise.
 const LIMIT_INTERVALS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(1)];
 /// A measurement lowers the overhead by at most this fraction, because buffers come and go.
 const DECAY_DIVISOR: u64 = 32;
@@ -35,7 +36,9 @@ const TRIM_PAUSE_FACTOR: u32 = 50;
 pub(crate) struct MemoryMonitor {
     used: u64,
     watched_until: Instant,
+    /// When the cgroup's limit was read, and the memory of the shards then.
     limit_read_at: Instant,
+    counted_at_read: u64,
     next_trim: Instant,
     /// The least overhead since the last trim.
     overhead_min: u64,
@@ -43,7 +46,14 @@ pub(crate) struct MemoryMonitor {
 
 impl MemoryMonitor {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { used: 0, watched_until: now, limit_read_at: now, next_trim: now, overhead_min: 0 }
+        Self {
+            used: 0,
+            watched_until: now,
+            limit_read_at: now,
+            counted_at_read: 0,
+            next_trim: now,
+            overhead_min: 0,
+        }
     }
 
     /// Measures, and returns the longest time until the next call.
@@ -59,8 +69,9 @@ impl MemoryMonitor {
         let config = shared.config().1;
         let budget = shared.physical_budget(&config);
         let is_near = budget.reaches(WATCHED_PERCENT) || budget.growth_bytes_max() == Some(0);
-        if now - self.limit_read_at >= LIMIT_INTERVALS[usize::from(is_near)] {
-            self.limit_read_at = now;
+        let is_changing = counted != self.counted_at_read;
+        if now - self.limit_read_at >= LIMIT_INTERVALS[usize::from(is_near || is_changing)] {
+            (self.limit_read_at, self.counted_at_read) = (now, counted);
             read_cgroup_limit(shared);
         }
         if std::mem::replace(&mut self.used, budget.used()) != budget.used() && is_near {
