@@ -21,7 +21,10 @@
 //! cores. Each request to a shard is a numbered *part* of it.
 
 use eagle_resp::{Args, OwnedArgs};
-use eagle_shard::{memory::write_size::WriteSize, spec::CommandSpec};
+use eagle_shard::{
+    memory::{admission::WriteRefusal, write_size::WriteSize},
+    spec::CommandSpec,
+};
 
 use crate::{
     core::{
@@ -35,7 +38,6 @@ use crate::{
     },
     engine::{
         ShardEngine,
-        lifecycle::WriteRefusal,
         request::{
             LockRange, PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, SlotCheck,
         },

@@ -21,9 +21,9 @@
 //!   on other shards make it wait instead (`engine::write_stall`).
 
 use eagle_shard::{
-    error::{OUT_OF_MEMORY, POOL_FULL},
+    error::OUT_OF_MEMORY,
     memory::{
-        free_space::SpaceVerdict,
+        admission::{Admission, WriteRefusal},
         write_size::{SpaceClass, WriteSize},
     },
     shard::Shard,
@@ -32,7 +32,6 @@ use eagle_shard::{
 
 use crate::engine::{
     ShardEngine,
-    lifecycle::WriteRefusal,
     request::{RequestContext, RequestMeta, RequestScope, RequestSource},
 };
 
@@ -44,21 +43,12 @@ pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to wri
 /// The error for a write on a replica, also if the server became one while it waited.
 pub(crate) const READ_ONLY_REPLICA: &str = "READONLY You can't write against a read only replica.";
 
-/// Whether a command runs now.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Admission {
-    Runs,
-    /// It is retried when the shard's writers resume.
-    Waits,
-    Refused(&'static str),
-}
-
 impl ShardEngine {
     /// Decides whether a command runs on this shard, and frees memory for it.
     #[inline(always)]
     pub(crate) fn admit(&mut self, context: &RequestContext<'_>) -> Admission {
         let RequestMeta { spec, source, scope, .. } = context.meta;
-        if let Some(reason) = self.storage_error()
+        if let Some(reason) = self.storage_refusal()
             && (spec.writes() || self.read_durable_position(context).is_some())
         {
             return Admission::Refused(reason);
@@ -66,7 +56,7 @@ impl ShardEngine {
         if spec.flags.contains(CommandFlags::DENYOOM) {
             match self.admit_write(context.args.bytes_len(), source) {
                 _ if !scope.may_wait() => {}
-                Err(error) => return Admission::Refused(error.line()),
+                Err(error) => return Admission::Refused(error),
                 Ok(()) if self.waits_for_memory(context.now) => return Admission::Waits,
                 Ok(()) => {}
             }
@@ -75,11 +65,7 @@ impl ShardEngine {
             return Admission::Runs;
         }
         // Its size only matters once a reservation fails, because it may store nothing.
-        match self.admit_to_pool(WriteSize::short(SpaceClass::of(spec)), context.now) {
-            SpaceVerdict::Runs => Admission::Runs,
-            SpaceVerdict::Waits => Admission::Waits,
-            SpaceVerdict::Refused => Admission::Refused(POOL_FULL),
-        }
+        self.admit_to_pool(WriteSize::short(SpaceClass::of(spec)), context.now)
     }
 
     /// Frees space for a write of about `bytes` on this core's shard. Its *headroom* is the memory

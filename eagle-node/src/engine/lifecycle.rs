@@ -4,12 +4,9 @@
 //! and markers. Otherwise one shard could refuse its part after others have done theirs.
 //! [`ShardEngine::finish`] makes the part visible, and releases the rest of that space.
 
-use eagle_shard::{
-    error::{OUT_OF_MEMORY, POOL_FULL},
-    memory::{
-        free_space::SpaceVerdict,
-        write_size::{SpaceClass, WriteSize},
-    },
+use eagle_shard::memory::{
+    admission::{Admission, WriteRefusal},
+    write_size::{SpaceClass, WriteSize},
 };
 
 use crate::{
@@ -20,113 +17,24 @@ use crate::{
     origin::{ClientId, TurnTime},
 };
 
-/// Why a shard takes no writes. If several shards refuse, the last of these is reported.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum WriteRefusal {
-    /// `maxmemory`.
-    Memory,
-    /// The memory limit of the cgroup.
-    Cgroup,
-    /// `pool-size-max`, or the disk.
-    Space,
-    /// The disk is so full that the shard only admits removals.
-    SpaceForScripts,
-    /// Not even the markers fit. Compaction frees space soon.
-    SpaceForMarkers,
-    /// A write has failed for lack of space.
-    DiskFull,
-    DiskError,
-    /// An earlier transaction has outgrown the disk.
-    Aborted,
-}
-
-impl WriteRefusal {
-    /// All of them, by their numbers.
-    pub(crate) const ALL: [Self; 8] = [
-        Self::Memory,
-        Self::Cgroup,
-        Self::Space,
-        Self::SpaceForScripts,
-        Self::SpaceForMarkers,
-        Self::DiskFull,
-        Self::DiskError,
-        Self::Aborted,
-    ];
-
-    /// The error line for clients.
-    pub(crate) fn line(self) -> &'static str {
-        match self {
-            Self::Memory => OUT_OF_MEMORY,
-            Self::Cgroup => {
-                "OOM command not allowed when the data fills the cgroup's memory limit. Raise that \
-                 limit, or set 'maxmemory' to 80% of it and a 'maxmemory-policy'."
-            }
-            Self::Space => POOL_FULL,
-            Self::SpaceForScripts => {
-                "OOM command not allowed when the disk or 'pool-size-max' is full. Deletes work \
-                 outside scripts."
-            }
-            Self::SpaceForMarkers => {
-                "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon."
-            }
-            Self::DiskFull => {
-                "MISCONF The disk is full. Writes, and reads of data that was not saved, are \
-                 refused until there is space."
-            }
-            Self::DiskError => {
-                "MISCONF The disk has reported an error. Writes, and reads of data that was not \
-                 saved, are refused until the server is restarted. See its log."
-            }
-            Self::Aborted => {
-                "MISCONF A transaction did not fit on the disk. Writes, and reads of data that was \
-                 not saved, are refused until the server is restarted."
-            }
-        }
-    }
-
-    /// Whether it applies to the first write of a script. A shard whose disk has failed refuses
-    /// its own commands, and a script that has locked it may not need it.
-    pub(crate) fn stops_script(self, grows_data: bool) -> bool {
-        match self {
-            Self::Memory | Self::Cgroup | Self::Space => grows_data,
-            Self::SpaceForScripts | Self::SpaceForMarkers => true,
-            Self::DiskFull | Self::DiskError | Self::Aborted => false,
-        }
-    }
-}
-
-/// The result of [`ShardEngine::begin`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BeginOutcome {
-    Begun,
-    /// It must not write, but a script may still read. So it needs its [`ShardEngine::finish`] too.
-    Refused(WriteRefusal),
-    /// Nothing has begun. It is retried when the shard's writers resume.
-    Waits,
-}
-
-impl BeginOutcome {
-    /// Why it was refused, if it was.
-    pub(crate) fn refusal(self) -> Option<WriteRefusal> {
-        if let Self::Refused(refusal) = self { Some(refusal) } else { None }
-    }
-}
-
 impl ShardEngine {
     /// Admits this shard's part of a client's transaction, whose keys are not locked yet. A part of
     /// no size never waits. The caller distributes the `changes`, which are evictions.
+    ///
+    /// A refused part must not write, but a script may still read, so it needs its
+    /// [`Self::finish`] too. One that waits has not begun.
     pub(crate) fn begin(
         &mut self,
         client: ClientId,
         size: WriteSize,
         source: RequestSource,
         now: TurnTime,
-    ) -> BeginOutcome {
+    ) -> Admission {
         if self.shard.config().is_memory_only
             && self.config.memory_limit() == 0
             && self.config.pool_size_max == 0
         {
-            return self.storage_refusal().map_or(BeginOutcome::Begun, BeginOutcome::Refused);
+            return self.storage_refusal().map_or(Admission::Runs, Admission::Refused);
         }
         let mut refusal = None;
         if size.class == SpaceClass::Grows || size.is_estimate {
@@ -138,16 +46,14 @@ impl ShardEngine {
                 self.collect_changes(None, None);
             }
             if refusal.is_none() && self.waits_for_memory(now) {
-                return BeginOutcome::Waits;
+                return Admission::Waits;
             }
         }
         // The node's limits apply to what a script really writes first.
         refusal = refusal.filter(|_| !size.is_estimate);
-        if refusal.is_none()
-            && size.bytes > 0
-            && self.admit_to_pool(size, now) == SpaceVerdict::Waits
+        if refusal.is_none() && size.bytes > 0 && self.admit_to_pool(size, now) == Admission::Waits
         {
-            return BeginOutcome::Waits;
+            return Admission::Waits;
         }
         refusal = refusal.or_else(|| self.space_refusal(size));
         let promised = if refusal.is_none() { size } else { WriteSize::default() };
@@ -158,7 +64,7 @@ impl ShardEngine {
             let lasting = refusal.filter(|it| !size.is_estimate || it.stops_script(false));
             refusal = lasting.or(Some(WriteRefusal::SpaceForMarkers));
         }
-        self.storage_refusal().or(refusal).map_or(BeginOutcome::Begun, BeginOutcome::Refused)
+        self.storage_refusal().or(refusal).map_or(Admission::Runs, Admission::Refused)
     }
 
     /// Ends the part that [`Self::begin`] has begun or refused, once all shards have prepared. The

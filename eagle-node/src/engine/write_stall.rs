@@ -19,7 +19,7 @@
 use eagle_shard::{
     error::Error,
     memory::{
-        free_space::SpaceVerdict,
+        admission::{Admission, WriteRefusal},
         write_size::{SpaceClass, WriteSize},
     },
     shard::Shard,
@@ -44,7 +44,7 @@ pub(crate) struct WriteStall {
     since_us: Option<u64>,
     /// What held for the waiting write when a stall ended in this event loop turn. `Waits` means
     /// that it has timed out.
-    last_verdict: Option<SpaceVerdict>,
+    last_verdict: Option<Admission>,
     /// The stall for memory has timed out, so writers proceed in this event loop turn.
     has_timed_out: bool,
     /// The time of the next poll during a stall.
@@ -68,9 +68,10 @@ impl ShardEngine {
     /// Whether a command that has lacked this space should wait for it. If so, stalls all writers.
     pub(super) fn waits_for_space(&mut self, write: WriteSize, now: TurnTime) -> bool {
         // A failed attempt leaves dead records, for which it must not wait again and again.
-        let was_refused = self.write_stall.last_verdict == Some(SpaceVerdict::Refused);
+        let was_refused =
+            self.write_stall.last_verdict == Some(Admission::Refused(WriteRefusal::Space));
         (write.class == SpaceClass::Removes || !was_refused)
-            && self.admit_to_pool(write, now) == SpaceVerdict::Waits
+            && self.admit_to_pool(write, now) == Admission::Waits
     }
 
     /// The same for a slice of an offloaded command that has failed with this error.
@@ -80,18 +81,18 @@ impl ShardEngine {
     }
 
     /// Decides whether the pool has space for a write. If it has to wait, stalls all writers.
-    pub(crate) fn admit_to_pool(&mut self, write: WriteSize, now: TurnTime) -> SpaceVerdict {
-        if self.write_stall.last_verdict == Some(SpaceVerdict::Waits)
+    pub(crate) fn admit_to_pool(&mut self, write: WriteSize, now: TurnTime) -> Admission {
+        if self.write_stall.last_verdict == Some(Admission::Waits)
             || self.shard.has_incoming_string()
         {
             return if self.shard.has_space_for(write) {
-                SpaceVerdict::Runs
+                Admission::Runs
             } else {
-                SpaceVerdict::Refused
+                Admission::Refused(WriteRefusal::Space)
             };
         }
         let verdict = self.shard.admit_to_pool(write);
-        self.stall_writers_if(verdict == SpaceVerdict::Waits, now);
+        self.stall_writers_if(verdict == Admission::Waits, now);
         verdict
     }
 
@@ -143,7 +144,7 @@ impl ShardEngine {
         self.refresh_headroom();
         let verdict = self.shard.awaited_verdict();
         let lacks_memory = self.shard.awaits_memory() || self.shard.has_tiering_backlog();
-        let waits = verdict == SpaceVerdict::Waits
+        let waits = verdict == Admission::Waits
             && may_wait_longer_for_space(&self.shard, waited_us)
             || lacks_memory && waited_us < MEMORY_WAIT_US_MAX
             || self.awaits_physical_memory(waited_us);

@@ -21,6 +21,7 @@
 use eagle_pmem::{DefragmentStep, RESERVE_EXTENTS, RecordSizes};
 
 use super::{
+    admission::{Admission, WriteRefusal},
     pool_limit::PoolLimit,
     transit::TransitState,
     write_size::{SpaceClass, WriteSize, saturate},
@@ -39,17 +40,6 @@ const STEP_DIVISOR: usize = 16;
 const RECLAIMABLE_DIVISOR: u64 = 32;
 /// Records that the compactor examines between two checks of free space.
 pub(super) const RECORDS_PER_RECLAIM_CALL: usize = 64;
-
-/// The decision on a write.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SpaceVerdict {
-    /// It may begin.
-    Runs,
-    /// It is retried when [`Shard::awaited_verdict`] changes.
-    Waits,
-    /// It lacks space, and none will become free.
-    Refused,
-}
 
 /// A shard's state of free space.
 #[derive(Default)]
@@ -208,9 +198,9 @@ impl Shard {
     }
 
     /// Decides on a write. If it waits, background work frees space for it.
-    pub fn admit_to_pool(&mut self, write: WriteSize) -> SpaceVerdict {
+    pub fn admit_to_pool(&mut self, write: WriteSize) -> Admission {
         if self.is_ample(write.bytes) {
-            return SpaceVerdict::Runs;
+            return Admission::Runs;
         }
         let count = self.extents_for(write);
         self.log.verify_assumed_space(count);
@@ -231,15 +221,15 @@ impl Shard {
         if waits {
             self.space.awaited = Some(write);
             self.update_free_space();
-            return SpaceVerdict::Waits;
+            return Admission::Waits;
         }
         self.space.is_refusing |= !fits;
-        if fits || removes { SpaceVerdict::Runs } else { SpaceVerdict::Refused }
+        if fits || removes { Admission::Runs } else { Admission::Refused(WriteRefusal::Space) }
     }
 
     /// Decides again on the write that waits.
-    pub fn awaited_verdict(&mut self) -> SpaceVerdict {
-        self.space.awaited.take().map_or(SpaceVerdict::Runs, |write| self.admit_to_pool(write))
+    pub fn awaited_verdict(&mut self) -> Admission {
+        self.space.awaited.take().map_or(Admission::Runs, |write| self.admit_to_pool(write))
     }
 
     /// Whether extents will become free without another removal.

@@ -1,6 +1,7 @@
 //! Memory management of a shard: `maxmemory`, free space in the log, eviction and expiry.
 
 pub(crate) mod access_time;
+pub mod admission;
 mod appends;
 pub(crate) mod evict;
 pub(crate) mod expire;

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use eagle_resp::{OwnedArgs, number::parse_u64};
 use eagle_shard::{
     command::{list::lmove, stream::wait},
-    memory::write_size::WriteSize,
+    memory::{admission::Admission, write_size::WriteSize},
     spec::{CommandRoute, MultiKeyPlan},
 };
 
@@ -41,7 +41,6 @@ use crate::{
     engine::{
         durability::commit_gate::DurablePosition,
         execute::{ExecOutcome, NoReply},
-        lifecycle::BeginOutcome,
         locks::KeyHashes,
         request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, WakeReason},
     },
@@ -311,7 +310,7 @@ impl Core {
         let outcome =
             writes.then(|| self.engine.begin(client, size, context.meta.source, context.now));
         let lock_response =
-            outcome.and_then(BeginOutcome::refusal).map(refusal_response).unwrap_or_default();
+            outcome.and_then(Admission::refusal).map(refusal_response).unwrap_or_default();
         let mut payload = vec![&lock_response[..]];
         if waiter.request.kind == RequestKind::RunBlocking {
             payload.extend(waiter.args.as_args());

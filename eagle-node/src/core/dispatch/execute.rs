@@ -3,7 +3,7 @@
 use eagle_resp::{Reply, ReplySink};
 use eagle_shard::{
     call::Call,
-    memory::write_size::WriteSize,
+    memory::{admission::Admission, write_size::WriteSize},
     shard::{ExecOptions, Shard},
 };
 
@@ -13,10 +13,8 @@ use crate::{
         connection::{Session, replies::MuteMode},
     },
     engine::{
-        admission::Admission,
         execute::{ExecOutcome, NoReply},
         latency_events::LatencyEvent,
-        lifecycle::BeginOutcome,
         request::{RequestContext, RequestId, RequestKind, RequestSource},
     },
     origin::{ClientId, TurnTime},
@@ -118,8 +116,8 @@ impl Core {
         match admission {
             Admission::Runs => self.execute_admitted(client, context, out, sink, run),
             Admission::Waits => Err(NoReply::Stalled),
-            Admission::Refused(line) => {
-                Reply::new(out, context.meta.protocol).error_line(line);
+            Admission::Refused(refusal) => {
+                Reply::new(out, context.meta.protocol).error_line(refusal.line());
                 Ok(ExecOutcome::default())
             }
         }
@@ -168,7 +166,7 @@ impl Core {
         size: WriteSize,
         source: RequestSource,
         now: TurnTime,
-    ) -> BeginOutcome {
+    ) -> Admission {
         let outcome = self.engine.begin(client, size, source, now);
         if !self.engine.changes.is_empty() {
             self.ongoing.keyspace_events.current_client = None;

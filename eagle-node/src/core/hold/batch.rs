@@ -21,7 +21,7 @@
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
     dash::HashedKey,
-    memory::write_size::WriteSize,
+    memory::{admission::Admission, write_size::WriteSize},
     spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan, WorkBound},
 };
 
@@ -42,7 +42,6 @@ use crate::{
             plan::{TransactionKind, TransactionNeeds, TransactionPlan},
         },
     },
-    engine::lifecycle::BeginOutcome,
     origin::{ConnId, CoreId, TurnTime},
     shared::holds::CoreSet,
     table::CommandRow,
@@ -161,7 +160,7 @@ pub(super) fn join(
             // Each member checks that there is ample space for its own writes.
             let (client, source) = ((home.id, conn), session.options.source);
             let outcome = core_at(home, id).engine.begin(client, WriteSize::default(), source, now);
-            debug_assert_eq!(outcome, BeginOutcome::Begun);
+            debug_assert_eq!(outcome, Admission::Runs);
         }
         let batch = &mut home.hold.batch;
         batch.reserved = batch.reserved.union(cores);

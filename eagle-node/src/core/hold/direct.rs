@@ -31,6 +31,7 @@ use eagle_shard::{
     call::{DbId, KeySource},
     dash::HashedKey,
     keyspace::FoundKey,
+    memory::admission::Admission,
     spec::{
         ChannelArgs, CommandFlags, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan, TimeClass,
     },
@@ -56,7 +57,6 @@ use crate::{
             sync_round,
         },
         execute::{NoReply, batch_for_read},
-        lifecycle::BeginOutcome,
         request::{LockRange, RequestContext, RequestKind, RequestMeta, RequestScope},
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -301,13 +301,13 @@ fn begin_parts(home: &mut Core, session: &Session, plan: &TransactionPlan, now: 
         let position = core.engine.shard.log_position();
         // A full pool evicts during the writes, and needs to know which keys are locked.
         let outcome = match core.engine.shard.must_evict_for_pool() {
-            true => BeginOutcome::Waits,
+            true => Admission::Waits,
             false => core.begin_part(client, size, session.options.source, now),
         };
-        if outcome != BeginOutcome::Waits {
+        if outcome != Admission::Waits {
             reserved.insert(id);
         }
-        is_admitted = outcome == BeginOutcome::Begun;
+        is_admitted = outcome == Admission::Runs;
         if !is_admitted
             || core.config.memory_limit() > 0
             || core.engine.shard.log_position() != position

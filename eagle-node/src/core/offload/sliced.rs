@@ -11,7 +11,10 @@ use eagle_shard::{
     call::Call,
     command::effect::{EffectBuffer, ExecutedCommand, is_verbatim},
     error::Error,
-    memory::write_size::{SpaceClass, WriteSize},
+    memory::{
+        admission::Admission,
+        write_size::{SpaceClass, WriteSize},
+    },
     offload::{SliceProgress, SlicedCommand, SlicedRequest},
     shard::{ExecOptions, Shard},
     spec::CommandSpec,
@@ -23,7 +26,6 @@ use crate::{
     engine::{
         ShardEngine,
         execute::NoReply,
-        lifecycle::BeginOutcome,
         request::{PeerRequest, RequestContext, RequestMeta, RequestScope},
     },
     origin::{ClientId, ConnId, NO_CLIENT, TurnTime},
@@ -152,8 +154,8 @@ impl Core {
         let client = (self.id, ConnId { generation: index, ..NO_CLIENT });
         let size = WriteSize { bytes, ..WriteSize::short(SpaceClass::Removes) };
         match self.begin_part(client, size, meta.source, now) {
-            BeginOutcome::Waits => return WakeOn::Space,
-            BeginOutcome::Begun if !self.engine.shard.is_pool_low() => {
+            Admission::Waits => return WakeOn::Space,
+            Admission::Runs if !self.engine.shard.is_pool_low() => {
                 self.engine.coordinate(client.1);
                 self.engine.enlist(client.1, self.id);
                 (work.transaction, work.effect) = (Some(client), Some(EffectBuffer::default()));

@@ -11,6 +11,7 @@
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
     call::{Call, RunningCommand},
+    memory::admission::Admission,
     shard::Shard,
 };
 
@@ -41,7 +42,6 @@ use crate::{
     engine::{
         durability::{commit_gate::DurablePosition, sync_round},
         execute::{ExecOutcome, NoReply},
-        lifecycle::BeginOutcome,
         request::{PeerRequest, PipelineRole, RequestContext, RequestId, RequestKind},
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -444,9 +444,9 @@ impl Core {
         let (meta, client) = (&request.meta, (from, request.conn));
         let outcome = match meta.spec.writes() {
             true => self.begin_part(client, meta.write_estimate, meta.source, context.now),
-            false => BeginOutcome::Begun,
+            false => Admission::Runs,
         };
-        if outcome == BeginOutcome::Waits {
+        if outcome == Admission::Waits {
             return self.queue_for_locks(from, request, context);
         }
         self.engine.grant_locks(request.kind, context);

@@ -2,11 +2,13 @@
 //! core (`home`), and are not locked. Nothing else runs between its commands, so it needs neither
 //! locks nor two-phase commit, unless it has to wait.
 
-use eagle_shard::memory::write_size::WriteSize;
+use eagle_shard::memory::{
+    admission::{Admission, WriteRefusal},
+    write_size::WriteSize,
+};
 
 use crate::{
     core::{Core, connection::Session},
-    engine::lifecycle::{BeginOutcome, WriteRefusal},
     origin::TurnTime,
 };
 
@@ -21,11 +23,11 @@ pub(super) fn run(
 ) -> bool {
     let (conn, source) = (session.conn, session.options.source);
     let outcome = write_size.map(|size| home.begin_part((home.id, conn), size, source, now));
-    if outcome == Some(BeginOutcome::Waits) {
+    if outcome == Some(Admission::Waits) {
         return false;
     }
     let opened_group = outcome.is_some() && home.engine.begin_atomic_group();
-    work(home, session, outcome.and_then(BeginOutcome::refusal));
+    work(home, session, outcome.and_then(Admission::refusal));
     let is_finished = !session.is_in_transaction();
     if opened_group {
         home.engine.end_atomic_group(conn, is_finished);

@@ -31,6 +31,7 @@ use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
     call::UnixMs,
     command::DEL,
+    memory::admission::WriteRefusal,
     spec::{CommandFlags, CommandGroup, CommandSpec},
 };
 
@@ -60,9 +61,7 @@ use crate::{
             shipping,
         },
     },
-    engine::{
-        durability::commit_gate::DurablePosition, lifecycle::WriteRefusal, request::RequestMeta,
-    },
+    engine::{durability::commit_gate::DurablePosition, request::RequestMeta},
     origin::{ConnId, TurnTime},
     shared::holds::pin_count::PinGuard,
     table::CommandRow,

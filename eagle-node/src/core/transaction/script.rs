@@ -26,7 +26,7 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::{DbId, RunningCommand, UnixMs},
     command::args::integer,
-    memory::reservation::MemoryReservation,
+    memory::{admission::WriteRefusal, reservation::MemoryReservation},
     slot::SlotId,
 };
 
@@ -59,7 +59,6 @@ use crate::{
     },
     engine::{
         durability::commit_gate::DurablePosition,
-        lifecycle::WriteRefusal,
         request::{ReplyUse, RequestKind, ResolvedScript, ShippedWork},
     },
     origin::{CoreId, NO_CLIENT, TurnTime},

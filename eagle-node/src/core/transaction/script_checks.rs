@@ -9,11 +9,14 @@
 //! The errors match those of Redis 7.2.
 
 use eagle_resp::Args;
-use eagle_shard::spec::{CommandFlags, CommandGroup, CommandSpec};
+use eagle_shard::{
+    memory::admission::WriteRefusal,
+    spec::{CommandFlags, CommandGroup, CommandSpec},
+};
 
 use crate::{
     core::{Core, call::NodeHandler, connection::Session, transaction::script_cache::ScriptSource},
-    engine::{admission::NO_REPLICAS, lifecycle::WriteRefusal},
+    engine::admission::NO_REPLICAS,
     script::{ScriptFlags, parse_shebang_flags},
     table,
 };

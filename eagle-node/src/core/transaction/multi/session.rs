@@ -3,6 +3,7 @@
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     call::UnixMs,
+    memory::admission::WriteRefusal,
     spec::{CommandFlags, CommandSpec, CommandTraits},
 };
 
@@ -10,10 +11,7 @@ use super::{ExecStage, MultiState};
 use crate::{
     acl::log::DenialContext,
     core::{connection::Session, locks::LockedKeys, transaction::key_analysis::KeyScope},
-    engine::{
-        lifecycle::WriteRefusal,
-        request::{ReplyUse, RequestScope},
-    },
+    engine::request::{ReplyUse, RequestScope},
     origin::TurnTime,
 };
 

@@ -2,7 +2,7 @@
 //! sends it, and how the core of its keys runs it. `home` is the core that does either.
 
 use eagle_resp::OwnedArgs;
-use eagle_shard::command::DEL;
+use eagle_shard::{command::DEL, memory::admission::WriteRefusal};
 
 use super::{ExecStage, MultiState};
 use crate::{
@@ -13,10 +13,7 @@ use crate::{
         metrics::{call_times::CallTimer, errors::EXEC_ABORTED},
         transaction::{plan::TransactionPlan, shipping},
     },
-    engine::{
-        lifecycle::WriteRefusal,
-        request::{RequestContext, ShippedWork},
-    },
+    engine::request::{RequestContext, ShippedWork},
     origin::TurnTime,
     table::CommandRow,
 };

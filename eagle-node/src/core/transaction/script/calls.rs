@@ -2,6 +2,7 @@
 
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
+    memory::admission::WriteRefusal,
     search::IndexCatalog,
     slot::SlotId,
     spec::{ChannelArgs, CommandFlags, CommandSpec},
@@ -21,7 +22,6 @@ use crate::{
             script::ScriptRun,
         },
     },
-    engine::lifecycle::WriteRefusal,
     origin::TurnTime,
     script::{ACL_CHECK_COMMAND, CallArgs},
     table::{self, FoundCommand},

@@ -13,7 +13,7 @@ use eagle_shard::{
     call::{Call, DbId, UnixMs},
     command::{self, lookup::SpecLookup, request_check},
     memory::{
-        free_space::SpaceVerdict,
+        admission::Admission,
         write_size::{SpaceClass, WriteSize},
     },
     shard::{Shard, ShardConfig},
@@ -239,10 +239,10 @@ impl Host {
     fn wait_for_admission(&mut self) {
         let must_wait = |shard: &Shard| shard.awaits_memory() || shard.has_tiering_backlog();
         let verdict = self.shard.admit_to_pool(WriteSize::short(SpaceClass::Grows));
-        if must_wait(&self.shard) || verdict == SpaceVerdict::Waits {
+        if must_wait(&self.shard) || verdict == Admission::Waits {
             self.shard.set_writers_waiting(true);
             self.turn_until("admission", |shard| {
-                !must_wait(shard) && shard.awaited_verdict() != SpaceVerdict::Waits
+                !must_wait(shard) && shard.awaited_verdict() != Admission::Waits
             });
             self.shard.set_writers_waiting(false);
         }

@@ -1,0 +1,100 @@
+//! The decision on a write, whichever limit it comes from: it runs, waits or is refused.
+
+use crate::error::{OUT_OF_MEMORY, POOL_FULL};
+
+/// Whether a command, or a shard's part of a transaction, runs now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// It may begin.
+    Runs,
+    /// It is retried when the shard's writers resume.
+    Waits,
+    /// Waiting would not help.
+    Refused(WriteRefusal),
+}
+
+impl Admission {
+    /// Why it was refused, if it was.
+    #[must_use]
+    pub fn refusal(self) -> Option<WriteRefusal> {
+        if let Self::Refused(refusal) = self { Some(refusal) } else { None }
+    }
+}
+
+/// Why a shard takes no writes. If several shards refuse, the last of these is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WriteRefusal {
+    /// `maxmemory`.
+    Memory,
+    /// The memory limit of the cgroup.
+    Cgroup,
+    /// `pool-size-max`, or the disk.
+    Space,
+    /// The disk is so full that the shard only admits removals.
+    SpaceForScripts,
+    /// Not even the markers fit. Compaction frees space soon.
+    SpaceForMarkers,
+    /// A write has failed for lack of space.
+    DiskFull,
+    /// The disk has reported an error.
+    DiskError,
+    /// An earlier transaction has outgrown the disk.
+    Aborted,
+}
+
+impl WriteRefusal {
+    /// All of them, by their numbers.
+    pub const ALL: [Self; 8] = [
+        Self::Memory,
+        Self::Cgroup,
+        Self::Space,
+        Self::SpaceForScripts,
+        Self::SpaceForMarkers,
+        Self::DiskFull,
+        Self::DiskError,
+        Self::Aborted,
+    ];
+
+    /// The error line for clients.
+    #[must_use]
+    pub fn line(self) -> &'static str {
+        match self {
+            Self::Memory => OUT_OF_MEMORY,
+            Self::Cgroup => {
+                "OOM command not allowed when the data fills the cgroup's memory limit. Raise that \
+                 limit, or set 'maxmemory' to 80% of it and a 'maxmemory-policy'."
+            }
+            Self::Space => POOL_FULL,
+            Self::SpaceForScripts => {
+                "OOM command not allowed when the disk or 'pool-size-max' is full. Deletes work \
+                 outside scripts."
+            }
+            Self::SpaceForMarkers => {
+                "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon."
+            }
+            Self::DiskFull => {
+                "MISCONF The disk is full. Writes, and reads of data that was not saved, are \
+                 refused until there is space."
+            }
+            Self::DiskError => {
+                "MISCONF The disk has reported an error. Writes, and reads of data that was not \
+                 saved, are refused until the server is restarted. See its log."
+            }
+            Self::Aborted => {
+                "MISCONF A transaction did not fit on the disk. Writes, and reads of data that was \
+                 not saved, are refused until the server is restarted."
+            }
+        }
+    }
+
+    /// Whether it applies to the first write of a script. A shard whose disk has failed refuses
+    /// its own commands, and a script that has locked it may not need it.
+    #[must_use]
+    pub fn stops_script(self, grows_data: bool) -> bool {
+        match self {
+            Self::Memory | Self::Cgroup | Self::Space => grows_data,
+            Self::SpaceForScripts | Self::SpaceForMarkers => true,
+            Self::DiskFull | Self::DiskError | Self::Aborted => false,
+        }
+    }
+}
