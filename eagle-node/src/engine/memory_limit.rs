@@ -107,7 +107,13 @@ impl ShardEngine {
 
     /// The part of `maxmemory` for data. With tiering, no physical budget covers the program.
     fn data_limit(&self, maxmemory: u64) -> u64 {
-        if self.shard.is_tiered() { self.shared.data_memory_limit(maxmemory) } else { maxmemory }
+        if self.shard.is_tiered() {
+            self.shared.data_memory_limit(maxmemory)
+        } else if self.shard.evicts_all_keys() {
+            maxmemory.saturating_sub(self.pressure.displaced_bytes)
+        } else {
+            maxmemory
+        }
     }
 
     /// Publishes this core's usage if that is due. Returns the node's free bytes.

@@ -64,6 +64,8 @@ pub(super) struct MemoryPressure {
     is_soft_limit_waived: bool,
     /// Writes of at least this size are refused.
     growth_bytes_max: Option<u64>,
+    /// The part of `maxmemory` that a cache leaves to the overhead.
+    pub(super) displaced_bytes: u64,
 }
 
 impl MemoryPressure {
@@ -122,6 +124,7 @@ impl ShardEngine {
         pressure.hard.set(surplus.saturating_sub(hard) + queued);
         let may_refuse = self.config.cgroup_oom_guard && self.config.replica.is_primary();
         pressure.growth_bytes_max = budget.growth_bytes_max().filter(|_| may_refuse);
+        pressure.displaced_bytes = budget.displaced_bytes(shared.client_memory.bytes());
         pressure.step_bytes = publish_step(budget.limit().unwrap_or(u64::MAX), self.cores);
 
         // Shares follow the data, which gives all shards the same percentage of dead space. A small

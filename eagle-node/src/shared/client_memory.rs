@@ -49,6 +49,11 @@ impl ClientMemory {
         }
     }
 
+    /// The memory of all clients.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
     /// Whether the clients use `limit` bytes or more.
     pub fn exceeds(&self, limit: u64) -> bool {
         self.bytes.load(Ordering::Relaxed) >= limit

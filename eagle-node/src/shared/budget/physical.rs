@@ -32,6 +32,8 @@ const SOFT_SURPLUS_DIVISOR: u64 = 16;
 const HARD_SURPLUS_DIVISOR: u64 = 32;
 /// The same in bytes, under the soft limit. Less would only cause more syncs.
 const SOFT_SURPLUS_BYTES_MIN: u64 = 8 << 20;
+/// The overhead displaces at most this fraction of a cache.
+const DISPLACED_DIVISOR: u64 = 8;
 /// A buffer may take this fraction of what the data leaves of the budget, and at least these bytes.
 const BUFFER_DIVISOR: u64 = 8;
 const BUFFER_BYTES_MIN: u64 = 2 << 20;
@@ -127,8 +129,7 @@ impl PhysicalBudget {
 
     /// What a limit leaves for the surplus.
     fn left_of(&self, limit: u64) -> u64 {
-        let margin = limit / MARGIN_DIVISOR + MARGIN_BYTES.min(limit / MARGIN_DIVISOR * 2);
-        (limit - margin).saturating_sub(self.footprint.live + self.overhead)
+        without_margin(limit).saturating_sub(self.footprint.live + self.overhead)
     }
 
     /// The allowance under the soft limit. However large the clients' buffers are, the shards may
@@ -143,6 +144,24 @@ impl PhysicalBudget {
     pub(crate) fn hard_allowance(&self) -> u64 {
         let least = self.footprint.live / HARD_SURPLUS_DIVISOR + self.open_extents;
         self.hard.map_or(u64::MAX, |limit| self.left_of(limit).max(least))
+    }
+
+    /// The part of `maxmemory` that a cache leaves unused, because the server's own overhead takes
+    /// most of the fifth that a small cgroup has for it. A cache is always full, so it would have
+    /// no margin, and compaction would copy most of the data again and again.
+    pub(crate) fn displaced_bytes(&self, clients_bytes: u64) -> u64 {
+        if !self.fits_cgroup() {
+            return 0;
+        }
+        // No client may cause the eviction of other clients' keys.
+        let overhead = self.overhead.saturating_sub(clients_bytes);
+        let needed = self.maxmemory + self.maxmemory / SOFT_SURPLUS_DIVISOR + overhead;
+        needed.saturating_sub(without_margin(self.cgroup)).min(self.maxmemory / DISPLACED_DIVISOR)
+    }
+
+    /// Whether `maxmemory` is set, to at most four fifths of the cgroup's limit.
+    fn fits_cgroup(&self) -> bool {
+        (1..=self.cgroup - self.cgroup / 5).contains(&self.maxmemory)
     }
 
     /// The size of a buffer that could also be on disk, or wait: the backlog of slow replicas, the
@@ -164,8 +183,8 @@ impl PhysicalBudget {
     /// otherwise refuse writes for good before it evicts.
     pub(crate) fn growth_bytes_max(&self) -> Option<u64> {
         let live = self.footprint.live;
-        let is_planned = (1..=self.cgroup - self.cgroup / 5).contains(&self.maxmemory)
-            || self.evicts && (1..self.cgroup).contains(&self.maxmemory);
+        let is_planned =
+            self.fits_cgroup() || self.evicts && (1..self.cgroup).contains(&self.maxmemory);
         (self.cgroup > 0 && !is_planned).then(|| {
             // Twice the least allowance, so that a replica with more overhead has room too.
             let surplus = 2 * live / HARD_SURPLUS_DIVISOR + self.open_extents;
@@ -174,6 +193,10 @@ impl PhysicalBudget {
             self.left_of(self.cgroup).saturating_sub(surplus).max(certain)
         })
     }
+}
+
+fn without_margin(limit: u64) -> u64 {
+    limit - limit / MARGIN_DIVISOR - MARGIN_BYTES.min(limit / MARGIN_DIVISOR * 2)
 }
 
 #[cfg(test)]

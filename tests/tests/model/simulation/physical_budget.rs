@@ -8,7 +8,7 @@ use eagle_tests::{
     sim::{SimNode, SimParams},
 };
 
-use super::{params, request};
+use super::{background::run_pipeline, params, request};
 
 const LIMIT: u64 = 12 << 20;
 const VALUE_BYTES: usize = 8000;
@@ -89,5 +89,22 @@ fn a_primary_refuses_data_that_would_fill_the_cgroup() {
         assert_eq!(call(&["EXISTS", "a", "b", "c"]), RespValue::Integer(0));
         assert!((0..300).all(|key| call(&["DEL", &key.to_string()]) == RespValue::Integer(1)));
         assert_eq!(writes.map(|args| is_refusal(&call(args))), [false; 3], "seed {seed}");
+    }
+}
+
+#[test]
+fn only_a_cache_makes_room_for_the_overhead() {
+    // The data takes 96 % of `maxmemory`, and the overhead nearly all the rest of the cgroup.
+    for (policy, percents) in [("allkeys-lru", 85..89), ("volatile-lru", 95..99)] {
+        let (mut sim, value, maxmemory) =
+            (node_in_cgroup(3), "v".repeat(VALUE_BYTES), LIMIT / 5 * 4);
+        sim.cores[0].shared().physical_memory.overhead.store(LIMIT / 6, Relaxed);
+        let client = sim.connect(0);
+        let limit = format!("CONFIG SET maxmemory {maxmemory} maxmemory-policy {policy}");
+        run_pipeline(&mut sim, client, &[limit]);
+        (0..1200).for_each(|key| run_pipeline(&mut sim, client, &[format!("SET {key} {value}")]));
+        sim.run_until(100, |_| false);
+        let percent = sim.cores[0].shard().memory_bytes() * 100 / maxmemory;
+        assert!(percents.contains(&percent), "{policy}: {percent} %");
     }
 }
