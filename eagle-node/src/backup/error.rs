@@ -20,7 +20,7 @@ pub(crate) enum BackupError {
     #[error("{0}")]
     NotCovered(String),
     /// The live server of a restore cannot be used.
-    #[error("The server of --into cannot be used: {0}")]
+    #[error("The target server cannot be used: {0}")]
     Target(String),
     /// A local file cannot be read or written.
     #[error("A local file cannot be used: {0}")]

@@ -145,6 +145,14 @@ impl TargetServer {
         }
         let (mut config, sources) =
             startup.map(|it| (it.config, Some(it.sources))).unwrap_or_default();
+        // `bind` takes all words that follow it, so a file or an option there would be ignored.
+        let is_misplaced = |word: &String| {
+            let is_option = ["-h", "-p", "-s", "-u"].iter().any(|it| word.starts_with(it));
+            is_option || word.contains('/') || Path::new(word).is_file()
+        };
+        if config.bind.iter().any(is_misplaced) {
+            return Err("Only addresses may follow --bind. Put the file first, and write -p PORT");
+        }
         let tls = &mut config.tls;
         for (path, option) in [
             (&mut tls.ca_cert_file, &args.cacert),
@@ -253,9 +261,12 @@ impl TargetServer {
             self.has_address_option() || sources.contains(&Some(&SettingSource::Flag));
         let has_address = is_explicit || sources != [None; 3];
         let Config { dir, config_file, .. } = &self.config;
-        // A relative `dir` in a file depends on where the server was started.
-        let names_dir =
-            self.source("dir").is_some_and(|it| *it == SettingSource::Flag || dir.starts_with('/'));
+        // A relative `dir` depends on where the server was started, so its file says more.
+        let names_dir = self.source("dir").is_some_and(|it| {
+            *it == SettingSource::Flag
+                || dir.starts_with('/')
+                || config_file.is_empty() && !has_address
+        });
         if !names_dir && (config_file.is_empty() || is_explicit) {
             return Ok(());
         }
@@ -287,6 +298,31 @@ impl TargetServer {
         let named = if names_dir { dir } else { config_file };
         Err(format!("The server at {self} {verb} '{named}'. Name the right one with --port.")
             .into())
+    }
+
+    /// Fails if the tool has used the default port, and the server there lacks a socket or another
+    /// port that was named.
+    pub(super) fn verify_listeners(
+        &self,
+        connection: &mut ServerConnection,
+    ) -> Result<(), ToolError> {
+        if self.args.port.is_some() || self.socket.is_some() || self.source("port").is_some() {
+            return Ok(());
+        }
+        for (name, named) in [
+            ("unixsocket", self.config.unixsocket.clone()),
+            ("tls-port", self.config.tls.port.to_string()),
+            ("cluster-port", self.config.cluster.port.to_string()),
+        ] {
+            if self.source(name).is_some()
+                && config_value(connection, name).is_some_and(|own| own != named)
+            {
+                let reason =
+                    format!("its {name} is not {named}. Name the right one with -p or -s.");
+                return Err(self.error(reason));
+            }
+        }
+        Ok(())
     }
 
     /// Adds the server's address to an error of its connection.

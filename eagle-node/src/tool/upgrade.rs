@@ -31,6 +31,7 @@ pub(super) fn run(action: &UpgradeAction) -> ToolResult {
         return Err(ToolError::refused("The server is no EagleDB, or this user may not run INFO."));
     };
     server.verify()?;
+    server.verify_listeners(&mut connection)?;
     let [mut version, newest] = ["eagle_feature_version", "eagle_feature_version_max"]
         .map(|name| info.number(name).unwrap_or(1));
     if let UpgradeAction::Finalize(_) = action {

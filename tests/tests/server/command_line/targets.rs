@@ -55,6 +55,25 @@ fn finalize_changes_only_the_server_of_the_folder_or_file() {
 }
 
 #[test]
+fn finalize_ignores_no_argument_that_names_another_server() {
+    // None of these gives a client port, and another server has the default one.
+    let other = start("");
+    let (tool, port) = (ToolRunner::new(other.port()), free_port());
+    tool.write("relative.conf", "dir .\n");
+    for (line, reason) in [
+        ("--unixsocket named.sock", "Name the right one"),
+        (&format!("--tls-port {port}"), "Name the right one"),
+        (&format!("--cluster-port {port}"), "Name the right one"),
+        ("--include relative.conf", "Name the right one"),
+        ("--bind 127.0.0.1 relative.conf", "Only addresses"),
+        (&format!("--bind 127.0.0.1 -p{port}"), "Only addresses"),
+    ] {
+        tool.assert_fails(&format!("upgrade finalize {line}"), 2, reason);
+    }
+    assert!(!is_finalized(&other));
+}
+
+#[test]
 fn a_cluster_is_changed_only_through_the_named_node() {
     // Another node has the default ports.
     let [named, other] = [(); 2].map(|()| ClusterNode::start(&["--shards", "1"]));
