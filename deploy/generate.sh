@@ -4,7 +4,7 @@
 #   deploy/generate.sh
 #
 # These are eagledb.conf, the manual's tables of commands and formats, the Kubernetes manifests, the
-# replies of Redis and Valkey in the transcripts, the seeds for fuzzing, and the fixtures of new
+# replies of Redis and Valkey in the transcripts, and the fixtures of new
 # formats. The fixtures of a released format stay. It needs what `deploy/test.sh --all` needs.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
@@ -19,7 +19,7 @@ peers=$(deploy/peers.sh)
 eval "$peers"
 deploy/kubernetes/generate.sh
 # With EAGLE_BLESS, these tests write the files that they otherwise check.
-EAGLE_BLESS=1 deploy/test.sh --all the_readme_shows_the_table tidy::formats:: corpus:: pool_file:: \
+EAGLE_BLESS=1 deploy/test.sh --all the_readme_shows_the_table tidy::formats:: pool_file:: \
   backup::stored:: transcripts::{a_real_redis,redis_8,valkey}_answers
 config=$("$CARGO_TARGET_DIR/debug/eagle-node-tested" generate config)
 printf '%s\n' "$config" >deploy/eagledb.conf

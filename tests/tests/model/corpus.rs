@@ -24,7 +24,7 @@ fn replay(name: &str, count_min: usize, target: fn(&[u8])) {
 }
 
 /// The seed corpus of the `command` target: one input of random commands per command.
-/// `deploy/generate.sh` writes it, and the dictionary.
+/// `EAGLE_BLESS=1 deploy/test.sh --all corpus::` writes it, and the dictionary.
 fn command_seeds() -> Vec<(String, Vec<u8>)> {
     let rows =
         || table::all_rows().map(|row| row.spec).filter(|spec| !spec.name.starts_with("shutdown"));
