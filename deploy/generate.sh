@@ -4,8 +4,8 @@
 #   deploy/generate.sh
 #
 # These are eagledb.conf, the manual's tables of commands and formats, the Kubernetes manifests, the
-# replies of Redis and Valkey in the transcripts, and the fixtures of new
-# formats. The fixtures of a released format stay. It needs what `deploy/test.sh --all` needs.
+# replies of Redis and Valkey in the transcripts, and the fixtures of new formats. The fixtures of
+# a released format stay. It needs what `deploy/test.sh --all` needs.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 cd "$top"
