@@ -31,12 +31,18 @@ impl InputMemory {
         unsafe { self.0.start.add(usize::from(buffer) * INPUT_BUFFER_STRIDE).as_ptr() }
     }
 
-    /// Returns the pages to the system, if `unused` has all buffers. The kernel must not be able to
-    /// receive into those.
-    pub(super) fn release_if_unused(&mut self, unused: &[u16]) {
-        if unused.len() == usize::from(self.count()) {
-            // SAFETY: the range is this mapping, and no reference into it exists.
-            unsafe { libc::madvise(self.0.start.as_ptr().cast(), self.0.len, libc::MADV_DONTNEED) };
+    /// Returns the pages of the buffers from `first` on to the system, if `unused` has all of them.
+    /// The kernel must not be able to receive into those.
+    pub(super) fn release_if_unused(&mut self, first: u16, unused: &[u16]) {
+        let count = unused.iter().filter(|buffer| **buffer >= first).count();
+        let start = usize::from(first) * INPUT_BUFFER_STRIDE;
+        let start = start.next_multiple_of(rustix::param::page_size());
+        if count == usize::from(self.count() - first) && start < self.0.len {
+            // SAFETY: the range is the end of this mapping, and no reference into it exists.
+            unsafe {
+                let address = self.0.start.add(start).as_ptr().cast();
+                libc::madvise(address, self.0.len - start, libc::MADV_DONTNEED);
+            }
         }
     }
 

@@ -111,7 +111,13 @@ fn without_buffers_a_receive_ends_and_loses_nothing(backend: IoBackend) {
     for chunk in one_each.chunks(4) {
         // Each chunk arrives before the next is sent, so it takes its own buffer.
         peer.write_all(chunk).expect("room");
-        let RingCompletion::Receive { input: Some(input), .. } = await_next(&mut ring) else {
+        let mut next = await_next(&mut ring);
+        if let RingCompletion::Receive { result: Err(libc::ENOBUFS), .. } = next {
+            // io_uring gets most of its buffers only now.
+            ring.receive(CONN, local.as_fd());
+            next = await_next(&mut ring);
+        }
+        let RingCompletion::Receive { input: Some(input), .. } = next else {
             panic!("a piece comes")
         };
         received.extend_from_slice(ring.input_bytes(&input));

@@ -44,6 +44,11 @@ pub(super) const SQ_ENTRIES: u32 = 512;
 const CQ_ENTRIES: u32 = 8192;
 /// The memory of the input buffers is worth releasing after this many uses.
 const RELEASE_AFTER_USES: u64 = 16;
+/// The kernel uses its buffers in turn, so all become resident. It gets twice as many as the
+/// largest batch of completions had within so many uses, and at least so many. If they run out, it
+/// gets all.
+const SIZING_USES: u64 = 2048;
+const PROVIDED_BUFFERS_MIN: u16 = 32;
 /// The ID of the only buffer group.
 const BUFFER_GROUP: u16 = 0;
 /// The locked memory of one ring and its queues, measured on Linux 6.18 and rounded up.
@@ -219,7 +224,9 @@ impl UringBackend {
     }
 
     pub(super) fn queued_completions(&mut self) -> usize {
-        self.ring.completion().len()
+        let count = self.ring.completion().len();
+        self.buffers.batch_max = self.buffers.batch_max.max(count);
+        count
     }
 
     pub(super) fn next_in_batch(&mut self, batch: &mut usize) -> Option<RingCompletion> {
@@ -229,6 +236,10 @@ impl UringBackend {
             if entry.user_data() >> KIND_SHIFT == RECLAIM {
                 self.on_reclaimed(cqueue::buffer_select(entry.flags()));
             } else if let Some(completion) = decode_completion(&entry) {
+                if entry.result() == -libc::ENOBUFS && self.reclaim.is_none() {
+                    self.buffers.batch_max = INPUT_BUFFER_COUNT.into();
+                    self.buffers.resize();
+                }
                 return Some(completion);
             }
         }
@@ -240,7 +251,11 @@ impl UringBackend {
 
     pub(super) fn return_buffer(&mut self, buffer: u16) {
         self.buffers.uses += 1;
-        self.buffers.put(buffer);
+        self.buffers.provide(buffer);
+        if self.buffers.uses.is_multiple_of(SIZING_USES) {
+            self.buffers.resize();
+            self.buffers.batch_max = 0;
+        }
     }
 
     pub(super) fn input_buffer_count(&self) -> u16 {
@@ -259,7 +274,7 @@ impl UringBackend {
         }
         let receive = opcode::Recv::new(Fd(socket.as_raw_fd()), ptr::null_mut(), 1);
         let entry = receive.buf_group(BUFFER_GROUP).build().flags(squeue::Flags::BUFFER_SELECT);
-        let pending = self.input_buffer_count();
+        let pending = self.input_buffer_count() - self.buffers.spare.len() as u16;
         (0..pending).for_each(|_| self.push(entry.clone().user_data(user_data(RECLAIM, 0))));
         self.buffers.uses = 0;
         self.reclaim = Some(BufferReclaim { _socket: socket, pending, taken: Vec::new() });
@@ -271,8 +286,10 @@ impl UringBackend {
         reclaim.pending -= 1;
         reclaim.taken.extend(buffer);
         if let Some(reclaim) = self.reclaim.take_if(|reclaim| reclaim.pending == 0) {
-            self.buffers.memory.release_if_unused(&reclaim.taken);
-            reclaim.taken.into_iter().for_each(|buffer| self.buffers.put(buffer));
+            self.buffers.spare.extend(reclaim.taken);
+            self.buffers.memory.release_if_unused(0, &self.buffers.spare);
+            self.buffers.batch_max = 0;
+            self.buffers.resize();
         }
     }
 
@@ -436,6 +453,11 @@ struct ProvidedBuffers {
     entries: AnonMapping,
     memory: InputMemory,
     tail: u16,
+    /// The buffers from this number on are kept in `spare` when they are returned.
+    wanted: u16,
+    spare: Vec<u16>,
+    /// The largest recent batch of completions.
+    batch_max: usize,
     /// How many were returned since their memory was released.
     uses: u64,
 }
@@ -455,9 +477,29 @@ impl ProvidedBuffers {
                 0,
             )?;
         };
-        let mut buffers = Self { entries, memory, tail: 0, uses: 0 };
-        (0..count).for_each(|buffer| buffers.put(buffer));
+        let spare = (0..count).collect();
+        let mut buffers =
+            Self { entries, memory, tail: 0, wanted: 0, spare, batch_max: 0, uses: 0 };
+        buffers.resize();
         Ok(buffers)
+    }
+
+    /// Sets how many buffers the kernel gets.
+    #[cold]
+    fn resize(&mut self) {
+        let needed = (2 * self.batch_max).next_power_of_two().max(PROVIDED_BUFFERS_MIN.into());
+        self.wanted = needed.min(self.memory.count().into()) as u16;
+        let wanted = Vec::from_iter(self.spare.extract_if(.., |buffer| *buffer < self.wanted));
+        wanted.into_iter().for_each(|buffer| self.put(buffer));
+    }
+
+    /// Gives a buffer back to the kernel, if it is still wanted.
+    fn provide(&mut self, buffer: u16) {
+        if buffer < self.wanted {
+            return self.put(buffer);
+        }
+        self.spare.push(buffer);
+        self.memory.release_if_unused(self.wanted, &self.spare);
     }
 
     fn put(&mut self, buffer: u16) {

@@ -33,8 +33,13 @@ use crate::{
 
 /// Budget cost, in records, of writing a segment: a copy and checksum of 16 KiB, about 4 us.
 const RECORDS_PER_SEGMENT: usize = 16;
-/// Background work pauses while more than this many bytes wait to be taken.
+/// Background work pauses while more than this many bytes wait to be taken. The heap retains
+/// those buffers, so the limit begins at the size of one write, and grows with the index.
+const BUFFERED_BYTES_MIN: usize = 256 << 10;
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
+const INDEX_BYTES_DIVISOR: usize = 16;
+/// The segments between two checks of that limit.
+const SEGMENTS_PER_STEP_MAX: usize = 4;
 
 /// Identifies the data that belongs to the checkpoint in progress.
 #[derive(Clone, Copy, Debug)]
@@ -153,8 +158,12 @@ impl Shard {
     pub(crate) fn checkpoint_has_more(&self) -> bool {
         // The work that a requested checkpoint waits for either uses up a slice's budget or is
         // blocked.
-        let mut started = [&self.snapshot_job, &self.checkpoint_job].into_iter().flatten();
-        started.any(|job| !job.is_complete && job.blocks.len() < BUFFERED_BYTES_MAX)
+        let has_more = |job: &CheckpointJob, limit| !job.is_complete && job.blocks.len() < limit;
+        self.snapshot_job.as_ref().is_some_and(|job| has_more(job, BUFFERED_BYTES_MAX))
+            || self.checkpoint_job.as_ref().is_some_and(|job| {
+                let limit = (self.index_bytes() + self.other_bytes()) / INDEX_BYTES_DIVISOR;
+                has_more(job, limit.clamp(BUFFERED_BYTES_MIN, BUFFERED_BYTES_MAX))
+            })
     }
 
     /// Does a slice of the current checkpoint, or of the work that a requested one waits for.
@@ -178,8 +187,9 @@ impl Shard {
             }
         }
         while done < records && self.checkpoint_has_more() {
-            done += RECORDS_PER_SEGMENT
-                * self.write_next_image((records - done).div_ceil(RECORDS_PER_SEGMENT)).max(1);
+            let segments =
+                (records - done).div_ceil(RECORDS_PER_SEGMENT).min(SEGMENTS_PER_STEP_MAX);
+            done += RECORDS_PER_SEGMENT * self.write_next_image(segments).max(1);
         }
         done.min(records)
     }

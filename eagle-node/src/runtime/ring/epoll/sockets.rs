@@ -79,7 +79,7 @@ impl SocketTable {
     }
 
     pub(super) fn release_input_memory(&mut self) {
-        self.memory.release_if_unused(&self.free_buffers);
+        self.memory.release_if_unused(0, &self.free_buffers);
     }
 
     pub(super) fn return_buffer(&mut self, buffer: u16) {
