@@ -50,6 +50,7 @@ mod search;
 mod security;
 mod server;
 mod setup;
+mod steady;
 mod summary;
 mod tiering;
 mod workloads;
@@ -73,6 +74,8 @@ enum BenchCommand {
     Compare(compare::CompareArgs),
     /// Bytes of memory per key
     Memory(memory::MemoryArgs),
+    /// Memory, disk writes and CPU time once the data has been overwritten, compared with Valkey
+    Steady(steady::SteadyArgs),
     /// Commands on very large values, and how long other clients wait
     Large(large::LargeArgs),
     /// JSON documents: reading and setting fields, appending to arrays, and memory
@@ -126,6 +129,7 @@ fn main() -> Result<()> {
     match BenchArgs::parse().command {
         BenchCommand::Compare(arguments) => compare::run(&arguments),
         BenchCommand::Memory(arguments) => memory::run(&arguments),
+        BenchCommand::Steady(arguments) => steady::run(&arguments),
         BenchCommand::Large(arguments) => large::run(&arguments),
         BenchCommand::Documents(arguments) => documents::run(&arguments),
         BenchCommand::Workloads(arguments) => workloads::run(&arguments),

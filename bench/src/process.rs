@@ -49,7 +49,12 @@ pub(crate) fn run_seconds(pid: u32) -> Result<f64> {
 
 /// User and system time of this process, with the children that it has waited for, in seconds.
 pub(crate) fn own_cpu_seconds() -> Result<f64> {
-    let times = cpu_times("/proc/self/stat")?;
+    cpu_seconds_with_children(std::process::id())
+}
+
+/// The same for another process.
+pub(crate) fn cpu_seconds_with_children(pid: u32) -> Result<f64> {
+    let times = cpu_times(&format!("/proc/{pid}/stat"))?;
     Ok(times.own + times.children)
 }
 
