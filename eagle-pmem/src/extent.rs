@@ -28,7 +28,7 @@ use crate::checksum::ExtentSeed;
 use crate::layout::{
     EXTENT_OVERHEAD, ExtentHeader, ExtentKind, SEAL_BYTES, SUPERBLOCKS_BYTES, extent_header,
 };
-use crate::log::RESERVE_EXTENTS;
+use crate::log::{FirstDeath, RESERVE_EXTENTS};
 use crate::sync::SyncPoint;
 use defragment::PlannedGap;
 use holes::HoleTracker;
@@ -38,7 +38,7 @@ use std::ops::Range;
 /// The maximum number of free extents that stay resident.
 pub(crate) const RESIDENT_FREE_MAX: usize = 4;
 /// The same limit with a backing store, where a freed extent can be reused only after two syncs. It
-/// covers what is overwritten during that time, and is also capped at the number of extents in use.
+/// is also capped at the number of extents in use, and by the owner at what it writes in that time.
 const RESIDENT_FREE_MAX_PERSISTENT: usize = 32;
 
 /// The index of an extent in its pool, from 0.
@@ -86,9 +86,11 @@ pub struct Extent {
     /// A lower bound on the log's version when the first record in this extent died. `u64::MAX` if
     /// none is dead, or the log is not recoverable.
     pub(crate) first_death_version: u64,
+    /// The same for the records whose keys are not in the filter of `filter_generation`.
+    pub(crate) first_unfiltered_death: u64,
+    /// For its dead records and tombstones, the sum of size × the log's `bytes_died` at the time.
+    pub(crate) death_time_sum: f64,
     pub(crate) sequence: u64,
-    /// The *version* (number in the order of appends) of its first record.
-    pub(crate) version_base: u64,
     pub(crate) used_bytes: u64,
     pub(crate) record_count: u64,
     /// At the head, the number of extents in the run. In the body, the distance back to the head.
@@ -96,6 +98,14 @@ pub struct Extent {
     pub(crate) kind: ExtentKind,
     pub(crate) state: ExtentState,
     pub(crate) seed: ExtentSeed,
+    /// The *version* (number in the order of appends) of its first record.
+    pub(crate) version_base: u64,
+    /// The filter of dead keys that it was last added to, or 0.
+    pub(crate) filter_generation: u64,
+    /// The generation of a filter, and the size of the tombstones here whose keys it has.
+    pub(crate) needed_tombstones: (u64, u64),
+    /// The bytes by which its live records have grown when they were first moved.
+    pub(crate) version_bytes: u64,
     /// The size of its live tombstones, and the highest version that any of them had.
     pub(crate) tombstone_bytes: u64,
     pub(crate) tombstone_version_max: u64,
@@ -123,6 +133,11 @@ impl Extent {
         tombstone_bytes: 0,
         tombstone_version_max: 0,
         first_death_version: u64::MAX,
+        first_unfiltered_death: u64::MAX,
+        death_time_sum: 0.0,
+        filter_generation: 0,
+        needed_tombstones: (0, 0),
+        version_bytes: 0,
         run_len: 1,
         kind: ExtentKind::Appended,
         state: ExtentState::Free,
@@ -132,6 +147,14 @@ impl Extent {
         index_size_hint: 0,
         is_underfilled: false,
     };
+
+    pub(crate) const fn first_death(&self) -> FirstDeath {
+        FirstDeath {
+            any: self.first_death_version,
+            unfiltered: self.first_unfiltered_death,
+            filter_generation: self.filter_generation,
+        }
+    }
 
     /// Its current state.
     pub const fn state(&self) -> ExtentState {

@@ -49,7 +49,7 @@ pub use append::RecordEdit;
 pub use check::LogCheckError;
 pub use cold::{ColdStats, DiskOp, FetchOutcome, ReadFailure, RecordPins};
 pub use commit::{DeferredCommit, LogCommit};
-pub use compact::{CompactionPolicy, DefragmentStep, ExtentWalk, WalkedRecord};
+pub use compact::{CompactionPolicy, CopyPrices, DefragmentStep, ExtentWalk, WalkedRecord};
 pub use file_scrub::FileScrubCursor;
 pub use pin::{PinGuard, ReadPlan, RecallSignal};
 pub use recover::{
@@ -61,6 +61,8 @@ pub(crate) use sequence_mark::SequenceMark;
 pub use space::RecordSizes;
 pub use state::{LogState, StaleExtents};
 pub use tail::{LogMark, LogTail, RecoveredTail};
+pub(crate) use tombstone::FirstDeath;
+pub use tombstone::{KeyHasher, TombstoneBounds, TombstoneNeed};
 pub use transaction::mark_bytes_max;
 
 use crate::checksum::{ExtentSeed, RecordHasher};
@@ -85,6 +87,7 @@ use pin::PinState;
 use std::cell::Cell;
 use std::ops::Range;
 use superblock_state::SuperblockState;
+use tombstone::DeadKeyFilter;
 use transaction::UnstableTransactions;
 use verify::VerifyState;
 
@@ -201,6 +204,8 @@ pub struct LogUsage {
     pub bytes_dead: u64,
     /// Bytes of live tombstones.
     pub bytes_tombstones: u64,
+    /// The bytes by which live records have grown when compaction first moved them.
+    pub bytes_versions: u64,
     /// The configured capacity.
     pub bytes_max: u64,
 }
@@ -345,6 +350,12 @@ pub struct Log {
     bytes_used: u64,
     bytes_live: u64,
     bytes_tombstones: u64,
+    bytes_versions: u64,
+    /// The total size of the records that were replaced or deleted. It is the clock of compaction.
+    bytes_died: u64,
+    dead_keys: Option<Box<DeadKeyFilter>>,
+    /// How many of those filters were created.
+    dead_key_filters: u64,
     /// The unused bytes of the extents that earlier processes left less than half full.
     bytes_underfilled: u64,
     /// The version of the next extent's first record.
@@ -431,6 +442,10 @@ impl Log {
             bytes_used: 0,
             bytes_live: 0,
             bytes_tombstones: 0,
+            bytes_versions: 0,
+            bytes_died: 0,
+            dead_keys: None,
+            dead_key_filters: 0,
             bytes_underfilled: 0,
             next_version: 1,
             recovered_tail: RecoveredTail::default(),
@@ -491,6 +506,7 @@ impl Log {
             bytes_live: self.bytes_live,
             bytes_dead: self.bytes_used - self.bytes_live,
             bytes_tombstones: self.bytes_tombstones,
+            bytes_versions: self.bytes_versions,
             bytes_max: self.capacity_extents as u64 * self.extents.extent_bytes(),
         }
     }
@@ -504,6 +520,7 @@ impl Log {
         self.without_cold_bytes(self.bytes_used)
             + headers
             + self.dead_bitmaps.bytes()
+            + self.dead_key_filter_bytes()
             + self.extents.bytes_free_resident()
             + self.bytes_unreleased()
             + self.bytes_freed_resident()
@@ -595,7 +612,9 @@ impl Log {
     /// This writes nothing. In a recoverable log, a newer record must supersede this one.
     #[inline]
     pub fn mark_dead(&mut self, offset: PoolOffset) {
-        self.mark_dead_with_len(offset, self.stored_bytes_at(offset));
+        let len = self.stored_bytes_at(offset);
+        self.bytes_died += len;
+        self.mark_dead_with_len(offset, len);
     }
 
     #[inline]
@@ -606,6 +625,7 @@ impl Log {
         }
         let extent = self.extents.get_mut(id);
         extent.live_bytes = extent.live_bytes.checked_sub(len).expect("a record dies once");
+        extent.death_time_sum += len as i64 as f64 * self.bytes_died as i64 as f64;
         self.bytes_live -= len;
         let is_empty = extent.live_bytes == 0 && extent.state == ExtentState::Sealed;
         let (sequence, kind) = (extent.sequence, extent.kind);
@@ -656,6 +676,7 @@ impl Log {
             self.make_cold(id);
         }
         self.bytes_used -= extent.used_bytes;
+        self.bytes_versions -= extent.version_bytes;
         self.bytes_underfilled -= self.bytes_unused(&extent);
         let freed = self.extents.free(id);
         self.dead_bitmaps.clear_extents(freed.clone());

@@ -357,6 +357,17 @@ impl<'a> Record<'a> {
             .then(|| read_le(self.bytes, header::version_at(flags), header::VERSION_BYTES))
     }
 
+    /// The bytes by which an explicit version has made a record longer, unless it is a tombstone.
+    #[inline]
+    pub(crate) fn version_bytes(&self) -> u64 {
+        let end = self.key_at as usize + self.key_len as usize + self.value_len as usize;
+        // The version fits into 7 bytes of padding.
+        let has_grown = self.flags() & header::VERSION != 0
+            && !end.is_multiple_of(RECORD_ALIGN)
+            && self.bytes[header::KIND] != RecordKind::Tombstone as u8;
+        u64::from(has_grown) * RECORD_ALIGN as u64
+    }
+
     /// The key or field.
     #[inline(always)]
     pub fn key(&self) -> &'a [u8] {

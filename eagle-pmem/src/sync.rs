@@ -293,8 +293,10 @@ impl LogSyncState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::FirstDeath;
 
     const EXTENT: u64 = 64 << 10;
+    const DEATH: FirstDeath = FirstDeath { any: 3, unfiltered: 3, filter_generation: 0 };
 
     fn release_all(sync: &mut LogSyncState) {
         while sync.next_to_release(EXTENT, EXTENT / 4).is_some() {}
@@ -306,7 +308,7 @@ mod tests {
         // synced. Each sync must start after its write.
         let at = LogPosition::from_raw;
         let mut sync = LogSyncState::default();
-        sync.freed_extents.enqueue(7, None, 3, at(10));
+        sync.freed_extents.enqueue(7, None, DEATH, at(10));
         sync.written(at(9));
         assert!(sync.next_to_release(EXTENT, EXTENT).is_none(), "its successor is not written");
         let early = sync.begin_sync();
@@ -320,10 +322,10 @@ mod tests {
         let early = sync.begin_sync();
         sync.written(at(20));
         assert!(sync.end_sync(early).is_empty());
-        assert_eq!(sync.freed_extents.first_death_version(), 3);
+        assert_eq!(sync.freed_extents.first_deaths().next(), Some(DEATH));
         let second = sync.begin_sync();
         assert_eq!(sync.end_sync(second), [7]);
-        assert_eq!(sync.freed_extents.first_death_version(), u64::MAX);
+        assert_eq!(sync.freed_extents.first_deaths().next(), None);
         assert!(!sync.freed_extents.wants_sync());
     }
 
@@ -333,8 +335,8 @@ mod tests {
         // gets its header, and only then is the head free.
         let mut sync = LogSyncState::default();
         let mut position = 10;
-        sync.freed_extents.enqueue(7, None, 3, LogPosition::from_raw(1));
-        sync.freed_extents.enqueue(8, Some(7), 3, LogPosition::from_raw(1));
+        sync.freed_extents.enqueue(7, None, DEATH, LogPosition::from_raw(1));
+        sync.freed_extents.enqueue(8, Some(7), DEATH, LogPosition::from_raw(1));
         let mut clean = Vec::new();
         for round in 0..12 {
             sync.written(LogPosition::from_raw(position));
@@ -350,7 +352,7 @@ mod tests {
         }
         clean.sort_unstable();
         assert_eq!(clean, [7, 8]);
-        assert_eq!(sync.freed_extents.first_death_version(), u64::MAX);
+        assert_eq!(sync.freed_extents.first_deaths().next(), None);
     }
 
     #[test]

@@ -65,7 +65,7 @@ const DEBT_MIN: u64 = 16;
 const DEBT_MAX: u64 = 1 << 15;
 
 /// Each task returns the budget used. It is also called with none, to update its state.
-const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 15] = [
+const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 16] = [
     |shard, budget| shard.sweep_lazy_free(budget.records),
     |shard, budget| shard.field_expiries.free_flushed(budget.records),
     |shard, budget| shard.expire_keys_if_active(budget.records),
@@ -73,6 +73,7 @@ const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 15] = [
     |shard, budget| shard.continue_checkpoint(budget.records),
     |shard, budget| shard.free_memory_ahead(budget.records),
     |shard, budget| shard.reduce_surplus(budget.records),
+    |shard, budget| if budget.records > 0 { shard.update_dead_key_filter() } else { 0 },
     Shard::compact_and_shrink,
     |shard, budget| shard.continue_index_save(budget.records),
     |shard, budget| shard.build_indexes(budget.records),

@@ -189,6 +189,8 @@ pub struct ShardUsage {
     pub log_data_bytes: u64,
     /// Dead records, in bytes.
     pub log_dead_bytes: u64,
+    /// The tombstones among the live records, in bytes.
+    pub log_tombstone_bytes: u64,
     /// The limit on `log_bytes`.
     pub log_bytes_max: u64,
 }
@@ -631,6 +633,7 @@ impl Shard {
             log_live_bytes: log.bytes_live,
             log_data_bytes: self.log.data_bytes(),
             log_dead_bytes: log.bytes_dead,
+            log_tombstone_bytes: log.bytes_tombstones,
             log_bytes_max: self.log_bytes_max(),
         }
     }

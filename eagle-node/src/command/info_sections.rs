@@ -242,6 +242,7 @@ fn memory(node: &InfoContext<'_>, text: &mut String) {
     write_stat(text, metrics, &stats::LOG_LIVE_BYTES);
     write_stat(text, metrics, &stats::LOG_DATA_BYTES);
     write_stat(text, metrics, &stats::LOG_DEAD_BYTES);
+    write_stat(text, metrics, &stats::LOG_TOMBSTONE_BYTES);
     let budget = node.shared.physical_budget(config);
     write_field(text, "eagle_memory_budget", budget.limit().unwrap_or(0));
     write_field(text, "eagle_memory_budget_used", budget.used());

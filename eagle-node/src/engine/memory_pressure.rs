@@ -133,7 +133,10 @@ impl ShardEngine {
         let base = 1 + target / cores;
         let share = (own.live + base) as f64 / (all.live + base * cores) as f64;
         let (bytes, is_urgent) = ((target as f64 * share) as u64, surplus > target);
-        self.shard.set_surplus_target(SurplusTarget { bytes, is_urgent });
+        // A cache would fill that memory with more keys, and have less for dead space.
+        let versions = if self.shard.evicts_all_keys() { 0 } else { budget.version_bytes_max() };
+        let version_bytes_max = (versions as f64 * share) as u64;
+        self.shard.set_surplus_target(SurplusTarget { bytes, is_urgent, version_bytes_max });
         is_urgent
     }
 

@@ -16,7 +16,7 @@
 //! A large pool may have hundreds of thousands of extents. Searches then examine a
 //! *sample*, every nth extent, and the next sample only if they find nothing.
 
-use super::tombstone::TombstoneFloors;
+use super::tombstone::{TombstoneFloors, needs_tombstone};
 use super::{AppendTarget, Log, RecordSizes};
 use crate::error::LogFull;
 use crate::extent::{Extent, ExtentId, ExtentState};
@@ -27,6 +27,9 @@ use std::cell::Cell;
 
 /// The minimum size of a sample, in extents.
 const SAMPLE_EXTENTS: usize = 1024;
+
+/// However long they have been dead, fewer bytes of an extent are not worth its copies.
+const OVERDUE_DEAD_PERCENT_MIN: u8 = 10;
 
 /// The state of the searches that examine samples.
 #[derive(Default)]
@@ -41,8 +44,9 @@ pub(super) struct ExtentSampler {
 /// How to choose among the extents that have enough dead bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CompactionPolicy {
-    /// Maximizes age times dead bytes per live byte to copy, because records in old extents rarely
-    /// die by themselves.
+    /// Maximizes the *waste*: dead bytes times the mean time since they died, per live byte to
+    /// copy. Where records have been dead for long, the others rarely die by themselves. Time is
+    /// measured in the bytes that have died in the whole log.
     CostBenefit,
     /// Maximizes dead bytes, for when space is needed at once.
     Greedy,
@@ -51,6 +55,16 @@ pub enum CompactionPolicy {
     GreedyUnpinned,
     /// The same, for memory: skips pinned extents unless [`Log::move_pinned_to_disk`] can follow.
     GreedyForMemory,
+}
+
+/// The waste ([`CompactionPolicy::CostBenefit`]) from which an extent is worth its copies.
+#[derive(Clone, Copy, Debug)]
+pub struct CopyPrices {
+    /// For any extent.
+    pub usual: f64,
+    /// For one with four dead bytes for each of data. Its tombstones may take as much as the dead
+    /// bytes: they wait for similar extents, so waiting for them would delay all.
+    pub nearly_dead: f64,
 }
 
 /// The position of a walk over an extent's records. It pins nothing: if the extent is freed
@@ -155,7 +169,30 @@ impl Log {
     /// ([`Log::compaction_skips_pinned`]). Their space stays in use, so the copies would only add
     /// to it.
     pub fn pick_victim(&self, policy: CompactionPolicy, dead_percent_min: u8) -> Option<ExtentId> {
-        let next_sequence = self.extents.next_sequence();
+        let prices = CopyPrices { usual: 0.0, nearly_dead: 0.0 };
+        self.search_victim(policy, dead_percent_min, prices, self.sample_count())
+    }
+
+    /// The same by [`CompactionPolicy::CostBenefit`], among those whose waste exceeds their price.
+    /// It examines only one sample, because usually there is none.
+    pub fn pick_overdue(&self, prices: CopyPrices) -> Option<ExtentId> {
+        self.search_victim(CompactionPolicy::CostBenefit, OVERDUE_DEAD_PERCENT_MIN, prices, 1)
+    }
+
+    /// A number that changes when a failed search for a victim is worth repeating.
+    #[inline]
+    pub fn victim_stamp(&self) -> u64 {
+        let synced = self.durability.as_ref().map_or(0, |sync| sync.synced.next_sequence);
+        (self.bytes_died >> (self.extents.extent_bytes() / 4).ilog2()) + synced
+    }
+
+    fn search_victim(
+        &self,
+        policy: CompactionPolicy,
+        dead_percent_min: u8,
+        prices: CopyPrices,
+        samples: usize,
+    ) -> Option<ExtentId> {
         // For each extent, the version below which its tombstones are no longer needed.
         let floors = self.tombstone_floors();
         let skips_pinned = match policy {
@@ -164,30 +201,34 @@ impl Log {
             CompactionPolicy::GreedyUnpinned => self.has_guard_with_deferred_recall(),
             CompactionPolicy::GreedyForMemory => self.file.is_none() || self.is_nearly_full(),
         };
-        let score = |id: ExtentId, extent: &Extent| {
+        let rate = |(id, extent): (ExtentId, &Extent)| {
             let dead = floors.bytes_dead(id, extent);
             let (live, dead) = (extent.used_bytes - dead, dead + self.bytes_unused(extent));
-            match policy {
+            if dead == 0 || dead * 100 < (live + dead) * u64::from(dead_percent_min) {
+                return None;
+            }
+            let score = match policy {
                 CompactionPolicy::CostBenefit => {
-                    let age = (next_sequence - extent.sequence) as f64;
-                    age * dead as f64 / live.max(1) as f64
+                    self.mean_time_dead(extent) * dead as f64 / live.max(1) as f64
                 }
                 _ => dead as f64,
-            }
+            };
+            let data = extent.live_bytes - extent.tombstone_bytes;
+            let price = if dead >= live.max(4 * data) { prices.nearly_dead } else { prices.usual };
+            let is_candidate =
+                score >= price && !(skips_pinned && self.is_extent_pinned(id)) && self.can_walk(id);
+            is_candidate.then_some((id, score))
         };
-        let is_candidate = |id: ExtentId, extent: &Extent| {
-            let unused = self.bytes_unused(extent);
-            let dead = floors.bytes_dead(id, extent) + unused;
-            !(skips_pinned && self.is_extent_pinned(id))
-                && dead > 0
-                && dead * 100 >= (extent.used_bytes + unused) * u64::from(dead_percent_min)
-                && self.can_walk(id)
-        };
-        (0..self.sample_count()).find_map(|_| {
-            let sample = self.next_sample(&self.sampler.victim_round);
-            let candidates = sample.filter(|(id, extent)| is_candidate(*id, extent));
-            candidates.max_by(|a, b| score(a.0, a.1).total_cmp(&score(b.0, b.1))).map(|(id, _)| id)
+        (0..samples).find_map(|_| {
+            let candidates = self.next_sample(&self.sampler.victim_round).filter_map(rate);
+            candidates.max_by(|a, b| a.1.total_cmp(&b.1)).map(|(id, _)| id)
         })
+    }
+
+    /// The mean time since an extent's records died and its tombstones were written; at least 1.
+    fn mean_time_dead(&self, extent: &Extent) -> f64 {
+        let bytes = extent.used_bytes - extent.live_bytes + extent.tombstone_bytes;
+        (self.bytes_died as f64 - extent.death_time_sum / bytes.max(1) as f64).max(1.0)
     }
 
     /// Whether an extent may be compacted, and that can finish.
@@ -342,20 +383,51 @@ impl Log {
             self.checksum_all();
         }
         let record = self.read(offset);
-        let len = record.stored_bytes();
         let moved =
             if self.is_recoverable && (record.version().is_none() || record.has_more_in_group()) {
-                self.move_versioned(offset, version)?
+                self.move_versioned(offset, version, None)?
             } else {
-                self.move_verbatim(offset, len)?
+                self.move_verbatim(offset, record.stored_bytes())?
             };
-        if self.is_recoverable && self.read(offset).kind() == RecordKind::Tombstone {
-            self.uncount_tombstone(offset, len as u64);
-            let moved_len = self.read(moved).stored_bytes();
-            self.count_tombstone(&self.location_of(moved), moved_len, Some(version));
-        }
-        self.mark_dead_with_len(offset, len as u64);
+        self.account_move(offset, moved, version);
         Ok(moved)
+    }
+
+    /// The same for a tombstone in a sealed extent, of which only `value` is still needed.
+    ///
+    /// # Errors
+    /// As [`Log::relocate`].
+    pub fn relocate_tombstone(
+        &mut self,
+        offset: PoolOffset,
+        version: u64,
+        value: &[u8],
+    ) -> Result<PoolOffset, LogFull> {
+        let moved = self.move_versioned(offset, version, Some(value))?;
+        self.account_move(offset, moved, version);
+        Ok(moved)
+    }
+
+    #[inline]
+    fn account_move(&mut self, from: PoolOffset, to: PoolOffset, version: u64) {
+        let len = self.read(from).stored_bytes() as u64;
+        if self.is_recoverable {
+            let copy = self.read(to);
+            let (kind, copy_len, grown) = (copy.kind(), copy.stored_bytes(), copy.version_bytes());
+            let (source, target) = (self.extent_of(from), self.extent_of(to));
+            self.extents.get_mut(target).version_bytes += grown;
+            self.bytes_versions += grown;
+            if kind == RecordKind::Tombstone {
+                self.uncount_tombstone(from, len);
+                self.count_tombstone(&self.location_of(to), copy_len, Some(version));
+            } else if needs_tombstone(kind)
+                && self.extents.get(source).first_unfiltered_death == u64::MAX
+            {
+                // The extent is gone soon, so its live keys should not fill the filter.
+                self.note_death(source, false);
+            }
+        }
+        self.mark_dead_with_len(from, len);
     }
 
     /// Copies a record byte for byte; only the checksum's seed changes.
@@ -371,16 +443,23 @@ impl Log {
         Ok(location.offset)
     }
 
-    /// Re-encodes a record with an explicit version, and as the last of its atomic group.
-    fn move_versioned(&mut self, offset: PoolOffset, version: u64) -> Result<PoolOffset, LogFull> {
+    /// Re-encodes a record with an explicit version, and as the last of its atomic group. It gets
+    /// `value` if that is given.
+    fn move_versioned(
+        &mut self,
+        offset: PoolOffset,
+        version: u64,
+        value: Option<&[u8]>,
+    ) -> Result<PoolOffset, LogFull> {
         let old_seed = self.location_of(offset).seed;
         let record = self.read(offset);
         let damage = record.checksum_error_bits(&self.hasher, old_seed, offset);
-        let layout = RecordLayout::of(&record.parts(), record.value().len(), Some(version));
+        let value_len = value.unwrap_or(record.value()).len();
+        let layout = RecordLayout::of(&record.parts(), value_len, Some(version));
         self.reserve_to_move(layout.len)?;
         let location = self.allocate_record(AppendTarget::Compacted, layout.len);
         let (record, bytes) = self.record_and_buffer(offset, location.offset, layout.len);
-        layout.write(&record.parts(), bytes).copy_from_slice(record.value());
+        layout.write(&record.parts(), bytes).copy_from_slice(value.unwrap_or(record.value()));
         self.write_checksum(location, layout.len);
         let at = location.offset.byte_offset() + record_header::CRC as u64;
         for (byte, error_bits) in

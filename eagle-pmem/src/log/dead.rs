@@ -13,7 +13,8 @@
 //! Invariant: a marked record is dead, and its bits give its length. An unmarked record may also be
 //! dead: one that died before the pool was opened, an element of a deleted collection, one that is
 //! longer than its extent, or an internal record (the log's own metadata). The bitmap takes 1/64 of
-//! each extent that has dead records, and is freed with it, or when the extent leaves memory.
+//! each extent that has dead records, and is freed with it, or when the extent leaves memory. An
+//! extent of long records has none.
 
 use super::{ExtentWalk, Log, prefetch_line};
 use crate::layout::{RECORD_ALIGN, record_header};
@@ -22,6 +23,8 @@ use std::ops::Range;
 
 /// The bytes that one bit represents.
 const BYTES_PER_BIT: u64 = RECORD_ALIGN as u64;
+/// From this mean size of an extent's records, their lookups cost too little to be worth a bitmap.
+const LONG_RECORD_BYTES: u64 = 512;
 /// Bits per word.
 const WORD_BITS: usize = u64::BITS as usize;
 /// Every record spans at least two bits: one that is set when it dies, and one that is not.
@@ -125,12 +128,20 @@ impl Log {
         if is_internal || first as u64 * BYTES_PER_BIT + len > self.extents.extent_bytes() {
             return;
         }
+        let counts = self.extents.get(crate::ExtentId::from_index(extent as u32));
         let bitmap = match self.dead_bitmaps.extents.get_mut(extent) {
             Some(Some(bitmap)) => bitmap,
+            _ if counts.used_bytes / LONG_RECORD_BYTES > counts.record_count => return,
             _ if self.cold.is_on_disk(extent as u32) => return,
             _ => self.dead_bitmaps.allocate(extent),
         };
         set_bits(bitmap, first, (len / BYTES_PER_BIT) as usize - 1);
+    }
+
+    /// Whether a record is marked dead.
+    pub(super) fn is_marked_dead(&self, offset: PoolOffset) -> bool {
+        let (bitmap, bit) = self.bitmap_at(offset.byte_offset());
+        bitmap.get(bit / WORD_BITS).is_some_and(|word| word >> (bit % WORD_BITS) & 1 == 1)
     }
 
     /// Advances a walk past up to `records_max` records that are marked dead. Returns their count

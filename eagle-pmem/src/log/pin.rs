@@ -191,11 +191,10 @@ impl PinState {
         self.in_memory.push((freed, extent));
     }
 
-    /// The earliest `first_death_version` of the waiting extents: a lower bound on when a record
-    /// died in them, which decides how long tombstones are needed.
-    pub(super) fn first_death_version(&self) -> u64 {
+    /// The first deaths of the waiting extents, which decide how long tombstones are needed.
+    pub(super) fn first_deaths(&self) -> impl Iterator<Item = super::FirstDeath> {
         let held = self.in_memory.runs.iter().chain(&self.on_disk.runs);
-        held.map(|(_, extent)| extent.first_death_version).min().unwrap_or(u64::MAX)
+        held.map(|(_, extent)| extent.first_death())
     }
 
     /// Pins all extents below a sequence.

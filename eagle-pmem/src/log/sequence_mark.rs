@@ -82,7 +82,8 @@ impl Log {
                 self.position.advance(RECORD_ALIGN as u64);
                 // Queued like a freed extent, so that its header is written and synced first. It is
                 // no part of a multi-extent run (`None`), and no record died in it (`u64::MAX`).
-                sync.freed_extents.enqueue(index, None, u64::MAX, self.position);
+                let no_death = crate::Extent::FREE.first_death();
+                sync.freed_extents.enqueue(index, None, no_death, self.position);
             }
             _ => self.extents.finish_growth(),
         }

@@ -343,15 +343,6 @@ impl Log {
         extent.state == ExtentState::Sealed && is_synced && is_stable
     }
 
-    /// The earliest `first_death_version` (a lower bound on when a record died) of the extents that
-    /// were freed but are not reusable yet.
-    pub(super) fn first_death_of_freed(&self) -> u64 {
-        self.durability
-            .as_ref()
-            .map_or(u64::MAX, |sync| sync.freed_extents.first_death_version())
-            .min(self.pins.first_death_version())
-    }
-
     /// The memory of freed extents that stay resident while they are not reusable yet, in bytes.
     pub(super) fn bytes_freed_resident(&self) -> u64 {
         self.durability
@@ -372,7 +363,7 @@ impl Log {
     /// unwritten bytes are part of the next commit, so it waits for a position beyond the current
     /// one.
     pub(super) fn queue_freed(&mut self, freed: Range<u32>, extent: &Extent) {
-        let &Extent { sequence, kind, first_death_version, used_bytes: bytes_used, .. } = extent;
+        let &Extent { sequence, kind, used_bytes: bytes_used, .. } = extent;
         if let Some(pending) = self.pending_dead_counter(sequence, kind) {
             *pending = pending.saturating_sub(bytes_used);
         }
@@ -381,7 +372,7 @@ impl Log {
             let head = freed.start;
             for index in freed {
                 let body_of = (index != head).then_some(head);
-                sync.freed_extents.enqueue(index, body_of, first_death_version, self.position);
+                sync.freed_extents.enqueue(index, body_of, extent.first_death(), self.position);
                 if sync.synced.covers(sequence) {
                     sync.freed_extents.allow_early_release();
                 }

@@ -16,29 +16,88 @@
 //! extent's first record, is then used as a lower bound. In a persistent pool, a freed extent
 //! counts until it is reusable ([`crate::sync`]).
 //!
+//! One dead record in a cold extent would keep the floor low for ever. So a tombstone can also be
+//! dropped if a [`filter`] of dead keys lacks its key, and it is below the *filtered floor*: the
+//! earliest death that the filter does not cover.
+//!
 //! An extent whose only live records are obsolete tombstones is freed without a walk
 //! ([`Log::free_obsolete_tombstones`]).
 
+mod filter;
+
+pub(super) use filter::DeadKeyFilter;
+pub use filter::KeyHasher;
+
 use super::{AppendTarget, Log, RecordLocation};
 use crate::extent::{Extent, ExtentId};
+use crate::layout::ExtentKind;
 use crate::offset::PoolOffset;
 use crate::record::RecordKind;
+
+/// The first deaths of an extent, as its fields describe them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct FirstDeath {
+    pub(crate) any: u64,
+    pub(crate) unfiltered: u64,
+    pub(crate) filter_generation: u64,
+}
+
+/// The two floors for the tombstones of a sealed extent. They stay valid, as it gets no others.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TombstoneBounds {
+    floor: u64,
+    filtered_floor: u64,
+    filter_generation: Option<u64>,
+}
+
+/// Whether a tombstone is needed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TombstoneNeed {
+    /// No record that it deletes is left.
+    Obsolete,
+    /// Only for the keys that the filter has ([`Log::may_have_dead_key`]).
+    IfInFilter,
+    /// Any of its keys may have a dead record.
+    Needed,
+}
 
 impl Log {
     /// The earliest first death in any other extent. Tombstones with lower versions may be dropped
     /// from `except`.
     pub fn tombstone_floor(&self, except: ExtentId) -> u64 {
-        if self.sample_count() > 1 {
-            // An extent that is walked gets no further tombstones.
-            let has_tombstones = self.extents.get(except).tombstone_bytes > 0;
-            return if has_tombstones { self.tombstone_floors().excluding(except) } else { 0 };
+        self.tombstone_bounds(except).floor
+    }
+
+    /// What a walk over a sealed extent needs for [`Log::tombstone_need`].
+    pub fn tombstone_bounds(&self, id: ExtentId) -> TombstoneBounds {
+        let floors = self.tombstone_floors();
+        TombstoneBounds {
+            floor: floors.plain.excluding(id),
+            filtered_floor: floors.filtered.excluding(id),
+            filter_generation: floors.filter_generation,
         }
-        let others = self.extents.iter().filter(|(id, _)| *id != except);
-        others
-            .map(|(_, extent)| extent.first_death_version)
-            .min()
-            .unwrap_or(u64::MAX)
-            .min(self.first_death_of_freed())
+    }
+
+    /// Whether a tombstone that a walk has found is needed.
+    pub fn tombstone_need(&self, bounds: &TombstoneBounds, version: u64) -> TombstoneNeed {
+        if version < bounds.floor {
+            TombstoneNeed::Obsolete
+        } else if version < bounds.filtered_floor
+            && bounds.filter_generation == self.filter_generation()
+        {
+            TombstoneNeed::IfInFilter
+        } else {
+            TombstoneNeed::Needed
+        }
+    }
+
+    /// Notes that a tombstone was moved here because the filter has its key, so that it is not
+    /// taken for dead space again.
+    pub fn note_needed_tombstone(&mut self, offset: PoolOffset) {
+        let (id, len) = (self.extent_of(offset), self.stored_bytes_at(offset));
+        let generation = self.dead_key_filters;
+        let needed = &mut self.extents.get_mut(id).needed_tombstones;
+        *needed = (generation, len + if needed.0 == generation { needed.1 } else { 0 });
     }
 
     /// The extent with the earliest first death, if it can be walked. It must be compacted before
@@ -86,6 +145,7 @@ impl Log {
         let extent = self.extents.get_mut(id);
         let version = version.unwrap_or(extent.version_base + extent.record_count - 1);
         extent.tombstone_bytes += len as u64;
+        extent.death_time_sum += len as f64 * self.bytes_died as f64;
         extent.tombstone_version_max = extent.tombstone_version_max.max(version);
         self.bytes_tombstones += len as u64;
     }
@@ -109,7 +169,7 @@ impl Log {
             extent.live_bytes > 0
                 && extent.live_bytes == extent.tombstone_bytes
                 && self.is_sealed_and_durable(extent)
-                && extent.tombstone_version_max < floors.excluding(*id)
+                && extent.tombstone_version_max < floors.plain.excluding(*id)
         };
         let sample = self.next_sample(&self.sampler.tombstone_round);
         let obsolete: Vec<ExtentId> = sample.filter(is_obsolete).map(|(id, _)| id).collect();
@@ -145,10 +205,29 @@ impl Log {
     #[inline]
     pub(super) fn account_death(&mut self, offset: PoolOffset, id: ExtentId, len: u64) {
         self.set_dead_bits(offset, len);
-        if self.extents.get(id).first_death_version == u64::MAX
+        if self.extents.get(id).kind == ExtentKind::Compacted {
+            let grown = self.read_prefix(offset).version_bytes();
+            let extent = self.extents.get_mut(id);
+            let grown = grown.min(extent.version_bytes);
+            extent.version_bytes -= grown;
+            self.bytes_versions -= grown;
+        }
+        if self.extents.get(id).first_unfiltered_death == u64::MAX
             && needs_tombstone(self.read_prefix(offset).kind())
         {
-            self.extents.get_mut(id).first_death_version = self.latest_version();
+            let is_filtered = self.filter_death(id, offset);
+            self.note_death(id, is_filtered);
+        }
+    }
+
+    /// Notes that a record which needs a tombstone dies now.
+    #[inline(never)]
+    pub(super) fn note_death(&mut self, id: ExtentId, is_filtered: bool) {
+        let now = self.latest_version();
+        let extent = self.extents.get_mut(id);
+        extent.first_death_version = extent.first_death_version.min(now);
+        if !is_filtered {
+            extent.first_unfiltered_death = extent.first_unfiltered_death.min(now);
         }
     }
 
@@ -181,8 +260,7 @@ impl Log {
         next - 1
     }
 
-    /// The two lowest first deaths of all extents, with the extent of the lower one. This gives the
-    /// floor for every extent at once.
+    /// The floors for every extent at once.
     ///
     /// Where searches examine samples, they are computed once per round of samples. No record dies
     /// before the present, so floors that are capped there stay valid, and are merely too low.
@@ -191,64 +269,87 @@ impl Log {
         if count == 1 || self.bytes_tombstones == 0 || !self.is_recovered() {
             return self.current_floors();
         }
-        let (floors, uses) = cached.filter(|(_, uses)| *uses > 0).unwrap_or_else(|| {
-            let (floors, now) = (self.current_floors(), self.latest_version());
-            let (lowest, second) = (floors.lowest.min(now), floors.second.min(now));
-            (TombstoneFloors { lowest, second, ..floors }, count)
+        let is_usable = |(floors, uses): &(TombstoneFloors, usize)| {
+            *uses > 0 && floors.filter_generation == self.filter_generation()
+        };
+        let (floors, uses) = cached.filter(is_usable).unwrap_or_else(|| {
+            let (mut floors, now) = (self.current_floors(), self.latest_version());
+            floors.add(None, FirstDeath { any: now, unfiltered: now, filter_generation: 0 });
+            (floors, count)
         });
         self.sampler.floors.set(Some((floors, uses - 1)));
         floors
     }
 
     fn current_floors(&self) -> TombstoneFloors {
-        let mut floors =
-            TombstoneFloors { holder: None, lowest: self.first_death_of_freed(), second: u64::MAX };
-        if self.bytes_tombstones == 0 {
-            return floors;
-        }
-        for (id, extent) in self.extents.iter() {
-            let version = extent.first_death_version;
-            if version < floors.lowest {
-                floors =
-                    TombstoneFloors { holder: Some(id), lowest: version, second: floors.lowest };
-            } else {
-                floors.second = floors.second.min(version);
-            }
+        let none = Floor { holder: None, lowest: u64::MAX, second: u64::MAX };
+        let filter_generation = self.filter_generation();
+        let mut floors = TombstoneFloors { plain: none, filtered: none, filter_generation };
+        if self.bytes_tombstones > 0 {
+            let freed = self.durability.iter().flat_map(|sync| sync.freed_extents.first_deaths());
+            freed.chain(self.pins.first_deaths()).for_each(|death| floors.add(None, death));
+            self.extents.iter().for_each(|(id, extent)| floors.add(Some(id), extent.first_death()));
         }
         floors
     }
 }
 
-/// See [`Log::tombstone_floors`].
+/// The two lowest of some first deaths, with the extent of the lower one.
 #[derive(Clone, Copy)]
-pub(super) struct TombstoneFloors {
+struct Floor {
     holder: Option<ExtentId>,
     lowest: u64,
     second: u64,
 }
 
-impl TombstoneFloors {
-    /// The bytes of an extent that a walk would find dead: dead records, plus its tombstones if all
-    /// of them are obsolete.
-    pub(super) fn bytes_dead(&self, id: ExtentId, extent: &Extent) -> u64 {
-        let droppable = if extent.tombstone_version_max < self.excluding(id) {
-            extent.tombstone_bytes
+impl Floor {
+    fn add(&mut self, holder: Option<ExtentId>, version: u64) {
+        if version < self.lowest {
+            *self = Self { holder, lowest: version, second: self.lowest };
         } else {
-            0
-        };
-        extent.used_bytes - extent.live_bytes + droppable
+            self.second = self.second.min(version);
+        }
     }
 
-    /// The earliest first death in any other extent.
+    /// The earliest in any other extent.
     fn excluding(&self, id: ExtentId) -> u64 {
         if self.holder == Some(id) { self.second } else { self.lowest }
+    }
+}
+
+/// See [`Log::tombstone_floors`]. Without a filter, the two are equal.
+#[derive(Clone, Copy)]
+pub(super) struct TombstoneFloors {
+    plain: Floor,
+    filtered: Floor,
+    filter_generation: Option<u64>,
+}
+
+impl TombstoneFloors {
+    fn add(&mut self, holder: Option<ExtentId>, death: FirstDeath) {
+        let is_filtered = Some(death.filter_generation) == self.filter_generation;
+        self.plain.add(holder, death.any);
+        self.filtered.add(holder, if is_filtered { death.unfiltered } else { death.any });
+    }
+
+    /// The bytes of an extent that a walk would find dead: dead records, plus its tombstones if all
+    /// of them are below a floor. The filter is expected to lack the keys that were not looked up.
+    pub(super) fn bytes_dead(&self, id: ExtentId, extent: &Extent) -> u64 {
+        let (generation, needed) = extent.needed_tombstones;
+        let kept = match extent.tombstone_version_max {
+            version if version < self.plain.excluding(id) => 0,
+            version if version >= self.filtered.excluding(id) => extent.tombstone_bytes,
+            _ if Some(generation) == self.filter_generation => needed,
+            _ => 0,
+        };
+        extent.used_bytes - extent.live_bytes + extent.tombstone_bytes.saturating_sub(kept)
     }
 }
 
 /// Whether a record of this kind can reappear without a tombstone. Chunks (pieces of a large
 /// string) and patches (changes to a value) die with their key's record, and the other kinds with
 /// the next one.
-const fn needs_tombstone(kind: RecordKind) -> bool {
+pub(super) const fn needs_tombstone(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::String | RecordKind::Packed | RecordKind::Head | RecordKind::Element)
 }
 

@@ -184,8 +184,11 @@ impl Log {
         ));
         let (offset, len) = (self.append(parts), parts.bytes() as u64);
         let id = self.extent_of(offset);
-        self.extents.get_mut(id).live_bytes -= len;
+        let extent = self.extents.get_mut(id);
+        extent.live_bytes -= len;
+        extent.death_time_sum += len as f64 * self.bytes_died as f64;
         self.bytes_live -= len;
+        self.bytes_died += len;
         offset
     }
 }

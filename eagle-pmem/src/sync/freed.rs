@@ -21,6 +21,7 @@
 
 use std::{collections::VecDeque, ops::Range};
 
+use crate::log::FirstDeath;
 use crate::offset::LogPosition;
 
 /// The step that a freed extent is waiting for.
@@ -52,9 +53,8 @@ struct FreedExtent {
     index: u32,
     /// For a body extent, the head of its run.
     run_head: Option<u32>,
-    /// A lower bound on the log's version (its count of appended records) when any of its records
-    /// died. It decides how long tombstones are needed.
-    first_death_version: u64,
+    /// It decides how long tombstones are needed.
+    first_death: FirstDeath,
     /// The log's position when it was freed.
     freed_at: LogPosition,
     /// The position or sync number that its step waits for; 0 if it waits for something else.
@@ -103,13 +103,13 @@ impl FreedExtents {
         &mut self,
         index: u32,
         run_head: Option<u32>,
-        first_death_version: u64,
+        first_death: FirstDeath,
         position: LogPosition,
     ) {
         let extent = FreedExtent {
             index,
             run_head,
-            first_death_version,
+            first_death,
             freed_at: position,
             until: 0,
             is_released: false,
@@ -302,9 +302,9 @@ impl FreedExtents {
         self.partly_released_bytes
     }
 
-    /// The earliest `first_death_version` of the extents that recovery may still read.
-    pub(crate) fn first_death_version(&self) -> u64 {
+    /// The first deaths of the extents that recovery may still read.
+    pub(crate) fn first_deaths(&self) -> impl Iterator<Item = FirstDeath> {
         let readable = self.steps[..FreeStep::AwaitRunBodies as usize].iter().flatten();
-        readable.map(|extent| extent.first_death_version).min().unwrap_or(u64::MAX)
+        readable.map(|extent| extent.first_death)
     }
 }

@@ -403,7 +403,9 @@ impl Shard {
             self.scheduler.key_expiries += 1;
             return Ok(());
         }
-        let (record, is_merged) = (self.record(found), self.needs_merge_to_move(found, key));
+        let record = self.record(found);
+        let is_merged = self.needs_merge_to_move(found, key)
+            || self.should_split_renewed((key, found), record.value().len(), expiry);
         let bytes = match is_merged {
             true => self.merged_bytes_max(found, key),
             false => eagle_pmem::layout::record_bytes_max(record.key().len(), record.value().len()),

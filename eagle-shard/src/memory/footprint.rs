@@ -20,6 +20,8 @@ const PART_DIVISOR: u64 = 4;
 /// The same for tombstones. Dropping them may take a pass over the whole log, so that begins before
 /// memory is short.
 const TOMBSTONES_DIVISOR: u64 = 2;
+/// Free extents stay resident up to this fraction of the shard's share of `maxmemory`.
+const RESIDENT_FREE_DIVISOR: u64 = 64;
 
 /// The memory of a shard, or of all, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,11 +39,14 @@ pub struct SurplusTarget {
     pub bytes: u64,
     /// The node is short of memory, so the shard must not exceed it.
     pub is_urgent: bool,
+    /// A record grows by its version when compaction first moves it. So many of those bytes do not
+    /// count towards `maxmemory`, or overwrites of equal size would fill it.
+    pub version_bytes_max: u64,
 }
 
 impl Default for SurplusTarget {
     fn default() -> Self {
-        Self { bytes: u64::MAX, is_urgent: false }
+        Self { bytes: u64::MAX, is_urgent: false, version_bytes_max: 0 }
     }
 }
 
@@ -81,6 +86,18 @@ impl Shard {
         let usage = self.log.usage();
         let removed = self.large_strings.spare_bytes() + self.lazy_free.cold.estimated_bytes();
         usage.bytes_live.saturating_sub(usage.bytes_tombstones + removed)
+    }
+
+    /// Whether the footprint exceeds the shard's share of `maxmemory`.
+    pub(crate) fn exceeds_memory_share(&self) -> bool {
+        let MemoryFootprint { live, surplus } = self.footprint();
+        self.memory_limit.share.is_some_and(|share| live + surplus > share)
+    }
+
+    /// The most memory that free extents may keep for their reuse.
+    pub(crate) fn resident_free_bytes_max(&self) -> u64 {
+        let share = self.memory_limit.share.unwrap_or(u64::MAX);
+        (share / RESIDENT_FREE_DIVISOR).min(self.memory_limit.surplus.part_bytes())
     }
 
     /// Whether tombstones take more than their part of the target.

@@ -6,7 +6,7 @@
 //! Memory that counts as used, here and in `used_memory` of `INFO`:
 //!
 //! ```text
-//!  log      live records, except tombstones
+//!  log      live records, except tombstones and `SurplusTarget::version_bytes_max`
 //!  index    of all databases, and of flushed ones that are not swept yet
 //!  other    tables of large values and of collections
 //!  clients  sessions (the core adds them); their buffers count in `used_memory` only
@@ -38,10 +38,6 @@
 use super::{footprint::SurplusTarget, free_space::RECORDS_PER_RECLAIM_CALL, tiered::TieredLimit};
 use crate::{error::Error, persistence::compact::ReclaimUrgency, shard::Shard};
 
-/// One free extent keeps its memory for reuse per this many extents of the shard's share of the
-/// limit.
-const EXTENTS_PER_FREE_EXTENT: u64 = 64;
-
 /// The limit may be exceeded by the limit divided by this while memory is being freed.
 const EXCESS_DIVISOR: u64 = 128;
 /// The same while another shard or the lazy-free sweep frees memory, which may lag. Only beyond it
@@ -51,6 +47,8 @@ const LAG_EXCESS_DIVISOR: u64 = 8;
 /// of 99 % of the limit stays below it.
 const HEADROOM_DIVISOR: u64 = 128;
 pub(super) const HEADROOM_BYTES_MAX: u64 = 16 << 20;
+/// Memory is spare while more than the limit divided by this is free.
+const SPARE_DIVISOR: u64 = 8;
 
 /// Bytes that the log of an empty shard may keep permanently.
 const EMPTY_LOG_BYTES_MAX: u64 = 64 << 10;
@@ -74,6 +72,8 @@ const EVICTION_WORK: usize = 8;
 pub(crate) struct MemoryLimit {
     /// `None` with tiering.
     budget: Option<MemoryBudget>,
+    /// The node's limit divided by its shards, with tiering too.
+    pub(super) share: Option<u64>,
     pub(super) tiered: TieredLimit,
     pub(super) surplus: SurplusTarget,
     /// The log's size, and [`Shard::transit_bytes`], when the budget was reported.
@@ -130,18 +130,16 @@ impl Shard {
 
     /// Reports the node's free memory to the shard; `None` if there is no limit.
     pub fn set_memory_budget(&mut self, budget: Option<MemoryBudget>) {
-        let part =
-            budget.map_or(u64::MAX, |budget| budget.limit / u64::from(self.config.shard_count));
-        let resident = (part / EXTENTS_PER_FREE_EXTENT).min(self.memory_limit.surplus.part_bytes());
-        self.log.set_resident_limit((resident >> self.config.extent_size.ilog2()) as usize);
         let is_tiered = self.log.is_tiered();
         self.set_tiered_budget(budget.filter(|_| is_tiered));
         self.memory_limit = MemoryLimit {
             budget: budget.filter(|_| !is_tiered),
+            share: budget.map(|budget| budget.limit / u64::from(self.config.shard_count)),
             log_bytes: self.log_bytes(),
             transit_bytes: self.transit_bytes(),
             ..self.memory_limit
         };
+        self.limit_resident_free();
     }
 
     /// The node's free bytes as far as this shard knows; negative above the limit.
@@ -156,6 +154,13 @@ impl Shard {
     /// The node's memory limit in bytes, if all data must fit in it.
     pub(crate) fn data_bytes_max(&self) -> Option<u64> {
         self.memory_limit.budget.map(|budget| budget.limit)
+    }
+
+    /// Whether a value may take a form that is larger but cheaper to change. That must not cause
+    /// a refusal, or the first eviction.
+    pub(crate) fn has_spare_memory(&self) -> bool {
+        let is_spare = |limit| self.free_memory_bytes() > (limit / SPARE_DIVISOR) as i64;
+        self.data_bytes_max().is_none_or(is_spare) || self.stats.evicted > 0
     }
 
     /// Adjusts a reported number of free bytes for the log's changes since the report.
@@ -447,7 +452,12 @@ impl Shard {
     /// The part of the log that counts.
     #[inline]
     fn log_bytes(&self) -> u64 {
-        if self.log.is_tiered() { self.log.memory_bytes() } else { self.data_record_bytes() }
+        if self.log.is_tiered() {
+            return self.log.memory_bytes();
+        }
+        let versions = self.log.usage().bytes_versions;
+        self.data_record_bytes()
+            .saturating_sub(versions.min(self.memory_limit.surplus.version_bytes_max))
     }
 }
 

@@ -15,23 +15,22 @@
 //! holds on a saturated core. At the physical budget, writers wait for compaction
 //! ([`crate::memory::footprint`]).
 //!
-//! Thresholds:
+//! Usually each extent is judged by its [`price`]. In these cases, the whole log also has a bound:
 //!
 //! ```text
-//!  free space                   dead space allowed            victim extent
-//!  plenty, core busy            busy_dead_percent_max         cost-benefit by age
-//!  plenty, core idle, on disk   DEAD_PERCENT_MAX_IDLE_ON_DISK cost-benefit by age
-//!  a quarter, or core idle      DEAD_PERCENT_MAX_EAGER        cost-benefit by age
-//!  and nothing appended lately  quiet_dead_percent_max        cost-benefit by age
-//!  and for seconds (`idle`)     a fifth, with open extents    greedy
-//!  a snapshot is written        the busy limit, per extent    one that the snapshot does not pin
-//!  near the physical budget     what is left of it            greedy (`memory::footprint`)
-//!  a few extents                DEAD_PERCENT_MIN              greedy
+//!  when                            dead space allowed           victim extent
+//!  a quarter of the pool is free,  DEAD_PERCENT_MAX_EAGER       cost-benefit
+//!    or idle without a pool
+//!  nothing was appended lately     quiet_dead_percent_max       cost-benefit
+//!  nor for seconds (`idle`)        a fifth, with open extents   greedy
+//!  near the physical budget        what is left of it           greedy (`memory::footprint`)
+//!  a few extents are free          DEAD_PERCENT_MIN             greedy
 //! ```
 //!
 //! Extents that are only on disk have other thresholds ([`crate::tiering::walker`]).
 
 mod idle;
+mod price;
 mod relocate;
 mod write_load;
 
@@ -39,7 +38,7 @@ use std::ops::ControlFlow;
 
 use eagle_pmem::{
     CollectionId, CompactionPolicy, ExtentId, ExtentWalk, Log, PoolOffset, Record, RecordKind,
-    WalkedRecord as Scanned,
+    TombstoneBounds, WalkedRecord as Scanned,
 };
 
 use self::{relocate::MoveBlocked, write_load::WriteLoad};
@@ -51,23 +50,16 @@ use crate::{
 };
 use smallvec::SmallVec;
 
-/// Percentage of dead bytes in the used bytes above which compaction runs when memory is plentiful
-/// and the core is busy.
-const DEAD_PERCENT_MAX_BUSY: u64 = 35;
-/// The same when copies are also written to disk, where space is cheaper than memory. Overwriting
-/// one of 300,000 keys, in pipelines of 32 with `sync everysec`, takes 0.72 us of CPU time instead
-/// of 0.82.
-const DEAD_PERCENT_MAX_BUSY_ON_DISK: u64 = 50;
-/// The same if neither the core nor the disk is busy. Uniform overwrites then cost about 0.6 copied
-/// bytes per byte, and at the next bound 2.
-const DEAD_PERCENT_MAX_IDLE_ON_DISK: u64 = 35;
-/// The same when the pool is low on space, or the core is idle and nothing is written to disk.
+/// Percentage of dead bytes in the used bytes above which compaction runs when the pool is low on
+/// space, or the core is idle and nothing is written to disk.
 pub(crate) const DEAD_PERCENT_MAX_EAGER: u64 = 18;
 /// The same on an idle core without recent appends. Copying then delays no client and causes no
 /// wear in memory. The last bytes reclaimed cost about fifty copied bytes each, once.
 const DEAD_PERCENT_MAX_QUIET: u64 = 2;
 /// The same when copies are written to disk.
 const DEAD_PERCENT_MAX_QUIET_ON_DISK: u64 = 8;
+/// Percentage of an extent that must be dead for such a bound to compact it during a snapshot.
+const SNAPSHOT_DEAD_PERCENT: u8 = 50;
 /// Time without appends after which the shard counts as quiet, in milliseconds.
 const QUIET_MS: u64 = 200;
 /// The same before the memory of free extents is released. The next burst would fault it in again.
@@ -83,12 +75,11 @@ const TOMBSTONE_PERCENT: u64 = 5;
 /// Extents in use below which dead space does not matter: one open, one being emptied, one to move
 /// to.
 const EXTENTS_MIN: u64 = 4;
-/// Dead space that is not worth a write to the disk while clients write, in extents and at most in
-/// bytes. In a small log, most records would be copied just before they die.
-const TOLERATED_EXTENTS: u64 = 8;
-const TOLERATED_BYTES_MAX: u64 = 8 << 20;
-/// It is also at most the capacity divided by this.
-const TOLERATED_CAPACITY_DIVISOR: u64 = 64;
+/// A freed extent is reusable after two syncs. So the extents that are written in this time stay
+/// resident, in milliseconds, beyond so many bytes a second. Faulting those in again takes less
+/// than a percent of a core.
+const RESIDENT_FREE_MS: u64 = 250;
+const FAULTED_BYTES_PER_SECOND: u64 = 8 << 20;
 /// An extent is only compacted when at least this percentage of it is dead. Below that, writes are
 /// rejected rather than copying fifty bytes for each byte reclaimed.
 pub(crate) const DEAD_PERCENT_MIN: u8 = 2;
@@ -142,8 +133,12 @@ pub(crate) struct LogCompactor {
     last_processed: Option<PoolOffset>,
     /// A walk was given up halfway, because its extent could no longer be read.
     has_abandoned_walk: bool,
-    /// Tombstones below this *version* (number in the order of appends) may be dropped on the walk.
-    tombstone_floor: u64,
+    /// Which tombstones the walk may drop.
+    tombstone_bounds: TombstoneBounds,
+    /// The walk goes on although the log is within its bounds, because an extent is overdue.
+    is_overdue: bool,
+    /// [`Log::victim_stamp`] when no extent was overdue, on a busy and on an idle core.
+    failed_searches: [Option<u64>; 2],
     /// Selects the keys to evict while the walk frees space.
     evict_threshold: Option<EvictThreshold>,
     /// The most recently sampled threshold.
@@ -264,8 +259,13 @@ impl LogCompactor {
 }
 
 impl Shard {
+    /// Whether background work has to compact.
+    fn wants_compaction(&mut self, is_idle: bool) -> bool {
+        self.has_overdue_walk(is_idle) || self.exceeds_dead_bound(is_idle)
+    }
+
     /// Whether dead space is above its bound.
-    pub(crate) fn wants_compaction(&self, is_idle: bool) -> bool {
+    fn exceeds_dead_bound(&self, is_idle: bool) -> bool {
         let usage = self.log.usage();
         let is_short = self.is_log_space_low();
         let tiered_percent = self.tiered_dead_percent_max();
@@ -275,7 +275,9 @@ impl Shard {
             Some(percent) => percent,
             None if is_idle && self.affords_quiet_bound() => self.quiet_dead_percent_max(),
             None if is_short || is_idle && self.config.is_memory_only => DEAD_PERCENT_MAX_EAGER,
-            None => return self.exceeds_relaxed_bound(is_idle) || self.exceeds_tombstone_target(),
+            // With a low bound on tombstones, a queue would be copied often while it is emptied.
+            None if self.is_quiet() && self.has_many_tombstones() => return true,
+            None => return self.exceeds_tombstone_target(),
         };
         let has_dead =
             usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
@@ -285,27 +287,6 @@ impl Shard {
             || tiered_percent.is_some() && self.compactor.is_compacting()
             || self.has_many_tombstones()
             || self.space.is_low && self.log.has_underfilled_extents()
-    }
-
-    /// The same while clients write and space is plentiful. Tombstones then count as dead space.
-    /// With a bound of their own, a queue would be copied several times while it is emptied.
-    fn exceeds_relaxed_bound(&self, is_idle: bool) -> bool {
-        let usage = self.log.usage();
-        let percent = match is_idle && !self.compactor.write_load.is_heavy() {
-            true => DEAD_PERCENT_MAX_IDLE_ON_DISK,
-            false => self.busy_dead_percent_max(),
-        };
-        let tombstones = if self.has_many_tombstones() { usage.bytes_tombstones } else { 0 };
-        // These cannot be compacted before a sync. Fuller extents would be in their place.
-        let pending = self.log.bytes_dead_pending().min(usage.bytes_dead);
-        let dead = usage.bytes_dead - pending + tombstones;
-        let tolerated = match self.config.is_memory_only || self.is_quiet() {
-            true => 0,
-            false => TOLERATED_BYTES_MAX.min(TOLERATED_EXTENTS * self.config.extent_size as u64),
-        };
-        let tolerated = tolerated.min(self.log_bytes_max() / TOLERATED_CAPACITY_DIVISOR);
-        let bound = tolerated.max((usage.bytes - pending) * percent / 100);
-        usage.extents as u64 > EXTENTS_MIN && dead > bound || tombstones > 0 && self.is_quiet()
     }
 
     /// Whether the log is low on capacity. A pool also reserves space for a snapshot, during which
@@ -357,8 +338,8 @@ impl Shard {
         let keeps_pace = |shard: &Self, to_pay| to_pay > 0 && shard.stats.moved_bytes < moved_max;
         while (done < records || keeps_pace(self, to_pay))
             && self.lazy_free.is_empty()
-            && self.wants_compaction(is_idle)
             && !self.is_compaction_paused()
+            && self.wants_compaction(is_idle)
         {
             let Some(reclaimed) =
                 self.reclaim(RECORDS_PER_RECLAIM_CALL, ReclaimUrgency::Background)
@@ -368,7 +349,9 @@ impl Shard {
             done += RECORDS_PER_RECLAIM_CALL;
             to_pay = to_pay.saturating_sub(reclaimed as u64);
         }
-        if self.wants_compaction(is_idle) {
+        if self.compactor.is_overdue && self.compactor.is_compacting()
+            || self.exceeds_dead_bound(is_idle)
+        {
             self.compactor.debt =
                 (debt.saturating_sub(PACED_BYTES_PER_SLICE_MAX) + to_pay) * 100 / PACE_PERCENT;
         }
@@ -409,20 +392,28 @@ impl Shard {
         compactor.pause_ms = now.0 - compactor.appended_at.0;
         let totals = (self.log.position().raw(), self.stats.moved_bytes);
         compactor.write_load.update(now, totals, self.log.usage().bytes_used);
+        self.limit_resident_free();
+    }
+
+    /// Sets how many free extents keep their memory for reuse.
+    pub(crate) fn limit_resident_free(&mut self) {
+        let needed = match self.config.is_memory_only {
+            true => u64::MAX,
+            false => {
+                self.compactor.write_load.rate().saturating_sub(FAULTED_BYTES_PER_SECOND)
+                    * RESIDENT_FREE_MS
+                    / 1000
+            }
+        };
+        let extent = self.config.extent_size as u64;
+        let resident = needed.max(extent).min(self.resident_free_bytes_max());
+        self.log.set_resident_limit((resident >> extent.ilog2()) as usize);
     }
 
     /// Whether the shard is quiet, and the copies for its lowest bound are worth their writes.
     fn affords_quiet_bound(&self) -> bool {
         let is_cheap = self.config.is_memory_only || self.compactor.write_load.has_copy_credit();
         self.compactor.pause_ms >= if is_cheap { QUIET_MS } else { LONG_PAUSE_MS }
-    }
-
-    fn busy_dead_percent_max(&self) -> u64 {
-        if self.config.is_memory_only {
-            DEAD_PERCENT_MAX_BUSY
-        } else {
-            DEAD_PERCENT_MAX_BUSY_ON_DISK
-        }
     }
 
     fn quiet_dead_percent_max(&self) -> u64 {
@@ -557,11 +548,11 @@ impl Shard {
             return None;
         }
         let percent = if self.is_log_space_low() {
-            DEAD_PERCENT_MAX_EAGER
+            DEAD_PERCENT_MAX_EAGER as u8
         } else {
-            self.busy_dead_percent_max()
+            SNAPSHOT_DEAD_PERCENT
         };
-        let victim = self.log.pick_victim(CompactionPolicy::CostBenefit, percent as u8)?;
+        let victim = self.log.pick_victim(CompactionPolicy::CostBenefit, percent)?;
         self.compactor.dead_extents_at_last_search = None;
         Some(victim)
     }
@@ -613,7 +604,8 @@ impl Shard {
 
     pub(crate) fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
         self.compactor.last_processed = None;
-        self.compactor.tombstone_floor = self.log.tombstone_floor(extent);
+        self.compactor.is_overdue = false;
+        self.compactor.tombstone_bounds = self.log.tombstone_bounds(extent);
         *self.compactor.walk.insert(self.log.start_walk(extent))
     }
 

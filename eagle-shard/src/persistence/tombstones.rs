@@ -23,7 +23,9 @@
 //! `DEL` still writes tombstones with the full key, so that an acknowledged delete never depends on
 //! a hash.
 
-use eagle_pmem::{PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
+use eagle_pmem::{
+    LogFull, PoolOffset, RecordKind, RecordParts, TombstoneNeed, layout::record_bytes_max,
+};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::replay::{LogReplay, is_tombstone};
@@ -124,6 +126,45 @@ impl Shard {
         });
         value.clear();
         self.pending_tombstone.value = value;
+    }
+
+    /// For compaction: moves what is needed of a tombstone, and returns whether anything is.
+    pub(super) fn move_tombstone(
+        &mut self,
+        (offset, version): (PoolOffset, u64),
+        need: TombstoneNeed,
+    ) -> Result<bool, LogFull> {
+        let (log, tombstone) = (&self.log, self.log.read(offset));
+        let needed_value = match need {
+            TombstoneNeed::Needed => return self.log.relocate(offset, version).map(|_| true),
+            TombstoneNeed::Obsolete => None,
+            // A flipped bit may have changed a key.
+            _ if log.verify(offset).is_err() => Some(tombstone.value().to_vec()),
+            _ if tombstone.tag() == SHARED_TAG => {
+                let mut keys = tombstone.value().as_chunks().0.to_vec();
+                keys.retain(|key| {
+                    log.may_have_dead_key(KeySignature::parse(key).hashed.hash.raw())
+                });
+                (!keys.is_empty()).then(|| keys.into_flattened())
+            }
+            TombstoneNeed::IfInFilter => {
+                self.log.is_needed_by_filter(offset, version).then(Vec::new)
+            }
+        };
+        let Some(value) = needed_value else {
+            self.log.drop_tombstone(offset);
+            return Ok(false);
+        };
+        let moved = self.log.relocate_tombstone(offset, version, &value)?;
+        self.log.note_needed_tombstone(moved);
+        Ok(true)
+    }
+
+    /// Does a step of work on the log's filter of dead keys. Returns the budget used.
+    pub(crate) fn update_dead_key_filter(&mut self) -> usize {
+        // The hash is the one in shared tombstones.
+        let hash = |seed, key: &[u8]| KeyHash::of(seed, key).raw();
+        self.log.update_dead_key_filter((self.config.seed, hash))
     }
 
     /// Removes the keys of shared tombstones from the index that replay has built, except those

@@ -709,7 +709,10 @@ impl Shard {
         editor.set_spare(spare);
         let value: &[&[u8]] = &[&editor.bytes, &SPARE_ZEROS[..spare]];
         let was_split = changed.is_some_and(|found| is_split(self.record(found)));
-        let splits = self.should_split(key, len, was_split);
+        let splits = self.should_split(key, len, was_split)
+            || was_split
+                && changed
+                    .is_some_and(|found| self.should_split_renewed((key, found), len, expiry));
         // With an id, later changes are written as patches that refer to it.
         let id = (!splits && changed.is_some() && self.can_be_base(len))
             .then(|| self.new_collection_id());

@@ -23,7 +23,7 @@ use super::{
     patch::{
         edits::StringDiff,
         ranges::{PatchedChunk, apply, copy_available},
-        split::SPLIT_BYTES_MIN,
+        split::{RENEWED_BYTES_MIN, SPLIT_BYTES_MIN},
     },
 };
 use crate::{
@@ -298,6 +298,15 @@ impl Shard {
         let pieces = [value];
         let new = NewValue::string(&pieces, expiry, encoding);
         match value.len() {
+            // The next renewal would write the value again.
+            len @ RENEWED_BYTES_MIN..SPLIT_BYTES_MIN
+                if old.is_some_and(|old| {
+                    old.value_type() == ValueType::SplitString
+                        && self.should_split_renewed((key, old), len, expiry)
+                }) =>
+            {
+                self.put_split((db, key), old, new)
+            }
             ..SPLIT_BYTES_MIN => self.put(db, key, old, new),
             SPLIT_BYTES_MIN..ONE_RECORD_BYTES_MAX => self.put_unchunked((db, key), old, new, false),
             _ => self.put_long_string(db, key, old, value, expiry, encoding),

@@ -55,6 +55,7 @@ mod search_limits;
 mod search_restart;
 mod shared_blocks;
 mod shutdown;
+mod steady_state;
 mod storage;
 mod supervision;
 mod tiering;

@@ -182,6 +182,8 @@ stat_table! {
     LOG_DEAD_BYTES = stat(|s| s.usage.log_dead_bytes).info("log_dead_bytes")
         .health(&["pool.log_dead_bytes"]).core_health("log_dead_bytes")
         .shard_gauge("eagle_log_dead_bytes", "Bytes of dead records, which compaction will free.");
+    LOG_TOMBSTONE_BYTES = stat(|s| s.usage.log_tombstone_bytes).info("log_tombstone_bytes")
+        .shard_gauge("eagle_log_tombstone_bytes", "Bytes of live records that mark deletions.");
     LOG_FREE_BYTES = stat(|s| s.usage.log_free_bytes).health(&["pool.log_free_bytes"]);
     LOG_MAX_BYTES = stat(|s| s.usage.log_bytes_max)
         .shard_gauge("eagle_log_max_bytes", "Maximum size of the log.");

@@ -612,7 +612,7 @@ fn add_shard(sum: &mut ShardStats, other: &ShardStats) {
 
 fn add_usage(sum: &mut ShardUsage, other: &ShardUsage) {
     add_fields!(sum, other; keys expires index_bytes other_bytes memory log_bytes log_free_bytes
-        log_live_bytes log_data_bytes log_dead_bytes log_bytes_max);
+        log_live_bytes log_data_bytes log_dead_bytes log_tombstone_bytes log_bytes_max);
 }
 
 /// The script stats for `INFO`.

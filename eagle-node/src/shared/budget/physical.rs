@@ -34,6 +34,10 @@ const HARD_SURPLUS_DIVISOR: u64 = 32;
 const SOFT_SURPLUS_BYTES_MIN: u64 = 8 << 20;
 /// The overhead displaces at most this fraction of a cache.
 const DISPLACED_DIVISOR: u64 = 8;
+/// The versions of moved records may exceed `maxmemory` by this fraction, which suffices for
+/// records from 48 bytes. In a cgroup, they leave so many bytes for the overhead.
+const VERSIONS_DIVISOR: u64 = 10;
+const VERSIONS_OVERHEAD_BYTES: u64 = 32 << 20;
 /// A buffer may take this fraction of what the data leaves of the budget, and at least these bytes.
 const BUFFER_DIVISOR: u64 = 8;
 const BUFFER_BYTES_MIN: u64 = 2 << 20;
@@ -78,7 +82,8 @@ impl PhysicalMemory {
     pub(crate) fn budget(&self, maxmemory: u64, machine: u64, evicts: bool) -> PhysicalBudget {
         let (footprint, cgroup) = (self.footprint(), self.cgroup_limit.load(Relaxed));
         // A replica may have more data than its `maxmemory`.
-        let planned = maxmemory.max(footprint.live);
+        let is_within = footprint.live <= maxmemory.saturating_add(maxmemory / VERSIONS_DIVISOR);
+        let planned = if is_within { maxmemory } else { footprint.live };
         let slack_min = SLACK_BYTES_MIN.max(SLACK_BYTES_PER_SHARD * self.shards.load(Relaxed));
         PhysicalBudget {
             footprint,
@@ -157,6 +162,15 @@ impl PhysicalBudget {
         let overhead = self.overhead.saturating_sub(clients_bytes);
         let needed = self.maxmemory + self.maxmemory / SOFT_SURPLUS_DIVISOR + overhead;
         needed.saturating_sub(without_margin(self.cgroup)).min(self.maxmemory / DISPLACED_DIVISOR)
+    }
+
+    /// How many bytes of versions, which compaction adds to records, fit beside `maxmemory`. The
+    /// measured overhead has no part in this, because `used_memory` would vary with it.
+    pub(crate) fn version_bytes_max(&self) -> u64 {
+        let needed = self.maxmemory / SOFT_SURPLUS_DIVISOR + VERSIONS_OVERHEAD_BYTES;
+        let limit = self.hard.map_or(u64::MAX, without_margin);
+        let left = limit.saturating_sub(self.maxmemory).saturating_sub(needed + self.open_extents);
+        left.min(self.maxmemory / VERSIONS_DIVISOR)
     }
 
     /// Whether `maxmemory` is set, to at most four fifths of the cgroup's limit.

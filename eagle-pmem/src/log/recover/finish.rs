@@ -72,10 +72,19 @@ impl Log {
             if extent.is_underfilled {
                 self.bytes_underfilled += payload - extent.used_bytes;
             }
+            if extent.kind == ExtentKind::Compacted {
+                // An estimate, because a checkpoint does not have the number of live records.
+                let data = extent.live_bytes.saturating_sub(extent.tombstone_bytes);
+                let records = extent.record_count.saturating_mul(data) / extent.used_bytes.max(1);
+                extent.version_bytes = records.saturating_mul(RECORD_ALIGN as u64).min(data);
+                self.bytes_versions += extent.version_bytes;
+            }
             if extent.live_bytes == 0 && !scan.unsealed_extents.contains(&id) {
                 self.free_extent(id);
             }
         }
+        // The least mean time since the records have died.
+        self.bytes_died += self.bytes_used.saturating_sub(self.bytes_live) / 2;
         if was_unmapping {
             self.unmap_unchanged_extents();
         }

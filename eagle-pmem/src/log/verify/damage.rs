@@ -206,6 +206,8 @@ impl Log {
         // During a recovery the log has no version yet.
         extent.first_death_version =
             extent.first_death_version.min(version.max(extent.version_base));
+        // Its key is not known.
+        extent.filter_generation = 0;
         self.advance_damage_generation();
     }
 

@@ -71,11 +71,10 @@ impl Shard {
                 self.swap_record = Some(self.log.relocate(offset, version)?);
                 Ok(true)
             }
-            RecordKind::Tombstone if version < self.compactor.tombstone_floor => {
-                self.log.drop_tombstone(offset);
-                Ok(false)
+            RecordKind::Tombstone => {
+                let need = self.log.tombstone_need(&self.compactor.tombstone_bounds, version);
+                Ok(self.move_tombstone((offset, version), need)?)
             }
-            RecordKind::Tombstone => Ok(self.log.relocate(offset, version).map(|_| true)?),
             // Records that the log itself manages.
             RecordKind::Meta | RecordKind::Prepare | RecordKind::Commit => Ok(false),
             _ => unreachable!("the shard wrote a record of another kind"),

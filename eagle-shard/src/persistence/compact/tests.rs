@@ -50,7 +50,7 @@ fn idle_shard_keeps_little_dead_space_and_no_free_extents() {
     // which is lower in memory, and the memory of free extents is released too.
     for (in_place, idle_percent, percent) in [
         (true, DEAD_PERCENT_MAX_EAGER, DEAD_PERCENT_MAX_QUIET),
-        (false, DEAD_PERCENT_MAX_IDLE_ON_DISK, DEAD_PERCENT_MAX_QUIET_ON_DISK),
+        (false, 35, DEAD_PERCENT_MAX_QUIET_ON_DISK),
     ] {
         let now = UnixMs(1_700_000_000_000);
         let mut shard = shard_with_dead_records(in_place, now);
@@ -77,7 +77,7 @@ fn an_idle_core_copies_less_than_clients_write() {
     // pause then removes most of the dead space.
     const KEYS: u64 = 4000;
     const VALUE: [u8; 4000] = [b'v'; 4000];
-    for (pause_ms, copied_percent_max) in [(2, 35), (100, 75), (2000, 105)] {
+    for (pause_ms, copied_percent_max) in [(2, 35), (100, 100), (2000, 105)] {
         let (mut shard, mut now) = (shard(false), UnixMs(1_700_000_000_000));
         let (mut rng, mut copied_before) = (fastrand::Rng::with_seed(1), 0);
         for step in 0..8 * KEYS {

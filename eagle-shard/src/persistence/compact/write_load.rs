@@ -2,9 +2,6 @@
 
 use crate::call::UnixMs;
 
-/// The log is under heavy load while this many bytes are appended in a period. The disk may then be
-/// busy although the core is not.
-const HEAVY_BYTES: u64 = 16 << 20;
 const PERIOD_MS: u64 = 1000;
 /// A slice may overdraw the credit. Copies beyond this had other reasons, and are not paid back.
 const OVERDRAFT_BYTES_MAX: i64 = 4 << 20;
@@ -38,8 +35,9 @@ impl WriteLoad {
         self.appended[1] += appended;
     }
 
-    pub(super) fn is_heavy(&self) -> bool {
-        self.appended.iter().any(|bytes| *bytes >= HEAVY_BYTES)
+    /// The recent rate of appends without copies, in bytes a second.
+    pub(super) fn rate(&self) -> u64 {
+        self.appended[0].max(self.appended[1]) * 1000 / PERIOD_MS
     }
 
     /// Whether compaction has copied less than was appended.

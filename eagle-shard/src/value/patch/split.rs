@@ -4,7 +4,8 @@
 //!
 //! A read needs one more lookup. So a value is split when it is written only from
 //! [`SPLIT_BYTES_MIN`] on, and a shorter one when its key first gets another expiry or name. A
-//! string is also split by its first small change.
+//! string is also split by its first small change. A value that is too short for patches is split
+//! when its expiry is *renewed* (replaced by another), as that of a session is at each request.
 //!
 //! The value of a head is empty. After a rename it is the link to the newest patch, and the next
 //! change rewrites the base. Otherwise corruption could show a state of one name under the other.
@@ -24,6 +25,9 @@ use crate::{
 
 /// The size from which a lookup is negligible next to copying the value.
 pub(crate) const SPLIT_BYTES_MIN: usize = 8 << 10;
+
+/// The size from which a renewal splits a value. That takes about 35 more bytes of memory.
+pub(crate) const RENEWED_BYTES_MIN: usize = 128;
 
 /// Whether a key's record is the head of a split value. Any packed collection is longer.
 #[inline]
@@ -50,6 +54,22 @@ impl Shard {
         (is_wanted || len >= SPLIT_BYTES_MIN && !self.is_tiered())
             && self.can_be_base(len)
             && split_bytes_max(key, len) <= self.log.single_extent_record_bytes_max()
+    }
+
+    /// Whether a value of `len` bytes is written split, because `expiry` renews that of its key.
+    #[inline]
+    pub(crate) fn should_split_renewed(
+        &self,
+        (key, found): (KeyRef<'_>, FoundKey),
+        len: usize,
+        expiry: Option<UnixMs>,
+    ) -> bool {
+        len >= RENEWED_BYTES_MIN
+            && expiry.is_some()
+            && found.entry.has_expiry()
+            && matches!(self.record(found).kind(), RecordKind::String | RecordKind::Packed)
+            && self.should_split(key, len.max(SPLIT_BYTES_MIN), false)
+            && (is_split(self.record(found)) || self.has_spare_memory())
     }
 
     /// Like [`Shard::put`], for a value that [`Shard::should_split`].
@@ -126,7 +146,9 @@ impl Shard {
         };
         let (kind, tag) = (self.record(found).kind(), self.record(found).tag());
         let new = NewValue { value_type, kind, tag, expiry, id: None, value: &[&value] };
-        if self.should_split(key, value.len(), true) {
+        if self.should_split(key, value.len(), true)
+            || self.should_split_renewed((key, found), value.len(), expiry)
+        {
             return self.append_split((db, key), new);
         }
         (self.log.append(&self.record_parts(db, key, new)), value_type)

@@ -18,6 +18,7 @@
 
 mod cold_recovery;
 mod incoming_strings;
+mod tombstones;
 mod workloads;
 
 use eagle_pmem::{CheckpointWriter, GROWTH_BYTES_MIN, LogPosition, MappedCheckpoint};
@@ -79,6 +80,8 @@ enum CrashWorkload {
     FieldExpiry,
     /// Keys that expire soon, many at a time, and are set again with and without an expiry.
     Sessions,
+    /// Short-lived keys beside cold data, of which a little is replaced and removed.
+    BesideColdData,
 }
 
 struct CrashFixture<K> {
@@ -135,6 +138,7 @@ impl CrashWorkload {
             | Self::Documents
             | Self::FillAndFlush
             | Self::FieldExpiry
+            | Self::BesideColdData
             | Self::Sessions => (64 << 10, 6 << 20),
         };
         let growth_bytes_min =
@@ -462,6 +466,32 @@ impl<K: CrashStorage> CrashFixture<K> {
         }
     }
 
+    /// Does the work between two commits. Returns whether to crash after the next one.
+    fn run_background(&mut self) -> Result<bool, String> {
+        let budget = WorkBudget { records: self.rng.usize(0..300), is_idle: self.rng.bool() };
+        self.shard.run_background(self.now, budget);
+        self.shard.complete_reads();
+        let must_crash = !self.advance_checkpoint();
+        if let Some(ranges) = self.shard.next_punch() {
+            self.storage.zero(&ranges);
+            self.shard.on_punched(self.rng.u8(0..50) > 0);
+            self.punches += 1;
+        }
+        if let Some(ranges) = self.shard.next_growth() {
+            if self.rng.u8(0..10) == 0 {
+                self.shard.on_growth_failed();
+            } else {
+                // Growth by new extents starts at an extent boundary, and is already zero.
+                if !(ranges[0].start - 8192).is_multiple_of(64 << 10) {
+                    self.storage.zero(&ranges);
+                    self.fills += 1;
+                }
+                self.shard.on_grown().map_err(|error| error.to_string())?;
+            }
+        }
+        Ok(must_crash)
+    }
+
     fn run(&mut self, steps: usize) -> Result<(), String> {
         for _ in 0..steps {
             // Sessions are small, so it takes many of them to reuse extents.
@@ -469,27 +499,7 @@ impl<K: CrashStorage> CrashFixture<K> {
             for _ in 0..self.rng.u8(0..most) {
                 self.execute_random();
             }
-            let budget = WorkBudget { records: self.rng.usize(0..300), is_idle: self.rng.bool() };
-            self.shard.run_background(self.now, budget);
-            self.shard.complete_reads();
-            let must_crash = !self.advance_checkpoint();
-            if let Some(ranges) = self.shard.next_punch() {
-                self.storage.zero(&ranges);
-                self.shard.on_punched(self.rng.u8(0..50) > 0);
-                self.punches += 1;
-            }
-            if let Some(ranges) = self.shard.next_growth() {
-                if self.rng.u8(0..10) == 0 {
-                    self.shard.on_growth_failed();
-                } else {
-                    // Growth by new extents starts at an extent boundary, and is already zero.
-                    if !(ranges[0].start - 8192).is_multiple_of(64 << 10) {
-                        self.storage.zero(&ranges);
-                        self.fills += 1;
-                    }
-                    self.shard.on_grown().map_err(|error| error.to_string())?;
-                }
-            }
+            let must_crash = self.run_background()?;
             let survived = match self.rng.u8(0..30) {
                 0 => self.take_checkpoint(),
                 // Crash without committing the latest commands.

@@ -187,6 +187,9 @@ impl<K: CrashStorage> CrashFixture<K> {
     }
 
     pub(super) fn random_command(&mut self) -> TimedCommand {
+        if self.workload == CrashWorkload::BesideColdData {
+            return self.random_command_beside_cold_data();
+        }
         if self.workload == CrashWorkload::MergedGroups && self.rng.u8(0..12) > 0 {
             return self.random_merged_command();
         }

@@ -20,6 +20,7 @@ mod replicas;
 mod rewind;
 mod shards;
 mod tiering;
+mod tombstones;
 
 use std::{
     fs,
@@ -58,6 +59,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(rewind::MUTATIONS)
         .chain(shards::MUTATIONS)
         .chain(tiering::MUTATIONS)
+        .chain(tombstones::MUTATIONS)
 }
 
 fn workspace_root() -> &'static Path {

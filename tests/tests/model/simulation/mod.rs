@@ -2,6 +2,7 @@
 
 mod background;
 mod cache;
+mod compaction;
 mod flush;
 mod full_sync;
 mod links;

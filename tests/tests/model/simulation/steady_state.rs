@@ -5,42 +5,14 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use eagle_tests::{
+    churn::{ITEMS, LOADS, VALUE_BYTES, commands},
     first_seeds,
     sim::{SimNode, SimParams},
 };
 
 use super::{background::run_pipeline, params, physical_budget::footprint_bytes};
 
-const ITEMS: usize = 1000;
-const VALUE_BYTES: usize = 4000;
 const ITEMS_PER_PIPELINE: usize = 8;
-
-/// The commands that add an item, and those that replace one. `#` is its number, `%` that of its
-/// collection, `@` its new value and `!` its old one.
-const LOADS: [(&str, &str); 9] = [
-    ("SET # @", "SET # @"),
-    ("SET # @ EX 100000", "DEL #;SET # @ EX 100000"),
-    // Locks with long names leave tombstones, while the other data hardly changes.
-    ("MSET # @ count:# 0", "SET @ 1 NX EX 30;DEL @;SET count:# 1"),
-    ("HSET % # @", "HDEL % #;HSET % # @"),
-    ("SADD % @", "SREM % !;SADD % @"),
-    ("ZADD % # @", "ZREM % !;ZADD % # @"),
-    ("RPUSH % @", "LPOP %;RPUSH % @"),
-    ("XADD % * field @", "XADD % MAXLEN 250 * field @"),
-    ("JSON.SET # $ {\"a\":\"@\"}", "JSON.SET # $ {\"a\":\"@\"}"),
-];
-
-fn commands(pattern: &str, item: usize, generation: usize) -> Vec<String> {
-    let value =
-        |generation: usize| format!("{item:04}{generation:04}") + &"v".repeat(VALUE_BYTES - 8);
-    let word = |word: &str| match word {
-        "%" => format!("collection:{}", item % 4),
-        "!" => value(generation - 1),
-        _ if word.contains('@') => word.replace('@', &value(generation)),
-        _ => word.replace('#', &item.to_string()),
-    };
-    pattern.split(';').map(|line| Vec::from_iter(line.split(' ').map(word)).join(" ")).collect()
-}
 
 fn moved_bytes(sim: &SimNode) -> u64 {
     sim.cores.iter().map(|core| core.shard().stats.moved_bytes).sum()
@@ -54,10 +26,12 @@ fn churn(seed: u64) {
     let (client, case) = (sim.connect(0), format!("EAGLE_SEED={seed}, {replace}"));
     (0..ITEMS).for_each(|item| run_pipeline(&mut sim, client, &commands(add, item, 0)));
 
-    // A record grows by its version when it is first moved.
+    // A record grows by its version when it is first moved. So small a cgroup has no room for
+    // that beside `maxmemory`.
     let data: u64 = sim.cores.iter().map(|core| core.shard().memory_bytes()).sum();
     let records = add.matches('#').count().max(1) * ITEMS;
-    let maxmemory = (data + 8 * records as u64) * 100 / 99;
+    let locks = replace.matches(" NX ").count() * usize::from(cores) * VALUE_BYTES;
+    let maxmemory = (data + (8 * records + locks) as u64) * 100 / 99;
     let (cgroup, policy) =
         (maxmemory * 5 / 4 + 4, ["noeviction", "allkeys-lru"][seed as usize % 2]);
     sim.cores[0].shared().physical_memory.cgroup_limit.store(cgroup, Relaxed);
@@ -91,4 +65,23 @@ fn churn(seed: u64) {
 fn dead_space_causes_no_refusal_and_no_eviction() {
     // The first seeds run each load without a pool, which is cheaper, and the next ones with.
     first_seeds(12, 0..108).for_each(churn);
+}
+
+#[test]
+fn moving_small_records_does_not_fill_maxmemory() {
+    // Compaction adds 8 bytes to most of these records, which is several times the free memory.
+    const KEYS: usize = 80_000;
+    let mut sim = SimNode::new(SimParams { cores: 1, is_durable: true, delay_max: 0, ..params(0) });
+    let (client, set) = (sim.connect(0), |key: usize| format!("SET key:{key:010} {key:064}"));
+    for first in (0..KEYS).step_by(100) {
+        run_pipeline(&mut sim, client, &Vec::from_iter((first..first + 100).map(set)));
+    }
+    let data = sim.cores[0].shard().memory_bytes();
+    run_pipeline(&mut sim, client, &[format!("CONFIG SET maxmemory {}", data * 100 / 99)]);
+    while moved_bytes(&sim) < data / 2 {
+        let lines = Vec::from_iter((0..100).map(|_| set(sim.rng.usize(..KEYS))));
+        run_pipeline(&mut sim, client, &lines);
+    }
+    let shard = sim.cores[0].shard();
+    assert!(shard.footprint().live > data * 100 / 99 && shard.memory_bytes() <= data);
 }

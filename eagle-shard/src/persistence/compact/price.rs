@@ -1,0 +1,108 @@
+//! When an extent is worth compacting, while space is not short.
+//!
+//! Keeping an *extent* (the log's unit of allocation) wastes memory, and compacting it costs the
+//! copies of its live records. It is *overdue* when the first has exceeded the second:
+//!
+//! ```text
+//!  dead bytes × the mean time since they died  ≥  price × live bytes
+//! ```
+//!
+//! Time is in *turnovers*: one has passed when as many bytes have died as the log has live ones. So
+//! the extents of a few hot keys go almost at once, however much cold data there is. Cold extents
+//! go at a small share of dead bytes, but rarely. The head of a queue dies before it is overdue.
+//!
+//! Uniform overwrites are the worst case:
+//!
+//! ```text
+//!  price   dead share of a victim   of the log   bytes written for one
+//!  0.17    39 %                     21 %         2.6
+//!  0.4     50 %                     28 %         2
+//!  1       63 %                     37 %         1.6
+//!  4       80 %                     50 %         1.25
+//! ```
+
+use eagle_pmem::{CopyPrices, ExtentId};
+
+use crate::shard::Shard;
+
+/// The price while the core and the disk have time.
+const PRICE_USUAL: f64 = 0.4;
+/// The same once dead space takes the shard beyond its share of `maxmemory`.
+const PRICE_MIN: f64 = 0.17;
+/// The price of an extent that is nearly dead, under any load. It only spares those that are dying.
+const PRICE_NEARLY_DEAD: f64 = 0.05;
+/// The price on a busy core. With a pool, overwriting one of 300,000 keys in pipelines of 32 takes
+/// 0.72 us of CPU time at the second, and 0.82 at the first.
+const PRICE_BUSY_IN_MEMORY: f64 = 1.0;
+const PRICE_MAX: f64 = 4.0;
+/// Above this rate of the node's writes, in bytes a second, the price rises with its square. The
+/// copies then take about the same bandwidth at any rate, and leave the rest to clients.
+const MODERATE_WRITE_RATE: f64 = (16 << 20) as f64;
+/// A turnover is so many extents longer. In a small log, most records would be copied just before
+/// they die, to save a few megabytes.
+const TURNOVER_EXTENTS_MIN: u64 = 4;
+
+/// Percentage of tombstones in the log from which the extents that keep them needed are compacted
+/// at any price. That may copy all data. A busy core allows twice as many.
+const TOMBSTONE_PERCENT_MAX: u64 = 25;
+
+impl Shard {
+    /// Whether a walk is in progress for an overdue extent. Starts one if there is such an extent.
+    pub(super) fn has_overdue_walk(&mut self, is_idle: bool) -> bool {
+        if self.compactor.is_overdue && self.compactor.is_compacting() {
+            return true;
+        }
+        // A search visits many extents, so a failed one waits for a change.
+        let stamp = Some(self.log.victim_stamp());
+        if self.compactor.failed_searches[usize::from(is_idle)] == stamp
+            || self.tiered_dead_percent_max().is_some()
+            || !self.may_start_background_walk()
+        {
+            return false;
+        }
+        let Some(victim) = self.overdue_extent(is_idle) else {
+            self.compactor.failed_searches[usize::from(is_idle)] = stamp;
+            return false;
+        };
+        // An earlier walk has to end first.
+        if !self.compactor.is_compacting() {
+            self.start_walk(victim);
+        }
+        self.compactor.is_overdue = true;
+        true
+    }
+
+    fn overdue_extent(&self, is_idle: bool) -> Option<ExtentId> {
+        let usage = self.log.usage();
+        if usage.extents as u64 <= super::EXTENTS_MIN {
+            return None;
+        }
+        let small = TURNOVER_EXTENTS_MIN * self.config.extent_size as u64;
+        let turnover = (usage.bytes_live - usage.bytes_tombstones + small) as f64;
+        let prices = CopyPrices {
+            usual: self.copy_price(is_idle) * turnover,
+            nearly_dead: PRICE_NEARLY_DEAD * turnover,
+        };
+        self.log.pick_overdue(prices).or_else(|| {
+            let percent = TOMBSTONE_PERCENT_MAX * if is_idle { 1 } else { 2 };
+            let is_due = usage.bytes_tombstones > (2 * small).max(usage.bytes_used * percent / 100)
+                && !self.log.compaction_skips_pinned();
+            is_due.then(|| self.log.extent_blocking_tombstones())?
+        })
+    }
+
+    fn copy_price(&self, is_idle: bool) -> f64 {
+        match (is_idle, self.config.is_memory_only) {
+            (true, true) => PRICE_MIN,
+            (false, true) => PRICE_BUSY_IN_MEMORY,
+            (false, false) => PRICE_MAX,
+            (true, false) => {
+                // The shards share a disk.
+                let rate = self.compactor.write_load.rate() * u64::from(self.config.shard_count);
+                let load = (rate as f64 / MODERATE_WRITE_RATE).max(1.0);
+                let price = if self.exceeds_memory_share() { PRICE_MIN } else { PRICE_USUAL };
+                PRICE_MAX.min(price * load * load)
+            }
+        }
+    }
+}
