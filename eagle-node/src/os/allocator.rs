@@ -92,35 +92,93 @@ pub(crate) fn trim_own_heap() {
     }
 }
 
-/// Trims the heaps after a load. Trimming blocks allocations, so it waits for a pause, and is only
-/// repeated once the process has grown.
+/// When the heaps are trimmed. Trimming blocks allocations, so each rule applies again only after
+/// further growth, and a busy server trims only for a large gain.
+const TRIM_RULES: [TrimRule; 3] = [
+    // A load has left buffers behind.
+    TrimRule { measure: |it| it.resident, divisor: 16, needs_idle: true, seconds: 8 },
+    // Removals have shrunk the indexes. The process may be smaller than ever since the last trim.
+    TrimRule { measure: |it| it.overhead, divisor: 16, needs_idle: true, seconds: 8 },
+    TrimRule { measure: |it| it.overhead, divisor: 4, needs_idle: false, seconds: 30 },
+];
+
+/// It applies once its measure has grown by the resident memory over `divisor`, for `seconds`. By
+/// then the cores have freed their buffers.
+struct TrimRule {
+    measure: fn(MemorySample) -> u64,
+    divisor: u64,
+    needs_idle: bool,
+    seconds: u64,
+}
+
+/// The process during one second.
+#[derive(Clone, Copy)]
+struct MemorySample {
+    resident: u64,
+    /// The resident bytes that no shard accounts for.
+    overhead: u64,
+    is_idle: bool,
+}
+
+/// Trims the heaps by [`TRIM_RULES`].
 #[derive(Debug, Default)]
 pub(crate) struct HeapTrimmer {
     cpu_us: u64,
-    idle_seconds: u64,
-    /// The least resident memory since the last trim.
-    resident_bytes_min: u64,
+    /// For each rule: its least measure since it last applied, and the seconds of growth.
+    states: [(u64, u64); TRIM_RULES.len()],
 }
 
 impl HeapTrimmer {
     /// A second with less CPU time counts as idle.
     const IDLE_CPU_US: u64 = 100_000;
-    /// By then the cores have freed their buffers.
-    const IDLE_SECONDS: u64 = 8;
 
     /// Call it once a second, after [`super::host::refresh`].
     pub(crate) fn poll(&mut self, shared: &SharedState) {
         let [user_us, system_us, resident] =
             [&shared.cpu_user_us, &shared.cpu_system_us, &shared.rss_bytes]
                 .map(|counter| counter.load(Ordering::Relaxed));
+        let overhead = shared.physical_memory.overhead.load(Ordering::Relaxed);
         let before_us = std::mem::replace(&mut self.cpu_us, user_us + system_us);
         let is_idle = self.cpu_us < before_us + Self::IDLE_CPU_US;
-        self.resident_bytes_min = self.resident_bytes_min.min(resident);
-        let has_grown = resident - self.resident_bytes_min > resident / 16;
-        self.idle_seconds = if is_idle && has_grown { self.idle_seconds + 1 } else { 0 };
-        if self.idle_seconds == Self::IDLE_SECONDS {
+        if self.is_due(MemorySample { resident, overhead, is_idle }) {
             trim_heaps();
-            self.resident_bytes_min = resident;
+        }
+    }
+
+    fn is_due(&mut self, sample: MemorySample) -> bool {
+        let mut is_due = false;
+        for (rule, (least, seconds)) in TRIM_RULES.iter().zip(&mut self.states) {
+            let bytes = (rule.measure)(sample);
+            *least = bytes.min(*least);
+            let has_grown = bytes - *least > sample.resident / rule.divisor;
+            let counts = has_grown && (sample.is_idle || !rule.needs_idle);
+            *seconds = if counts { *seconds + 1 } else { 0 };
+            if *seconds == rule.seconds {
+                (*least, *seconds, is_due) = (bytes, 0, true);
+            }
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heaps_are_trimmed_once_after_growth_or_removals() {
+        // Each phase lasts 100 seconds. A trim that gains nothing is not repeated.
+        let mut trimmer = HeapTrimmer::default();
+        for (phase, resident, overhead, is_idle, trims) in [
+            ("a load", 400, 10, false, 0),
+            ("a pause", 400, 10, true, 1),
+            ("some removals", 350, 40, false, 0),
+            ("another pause", 350, 40, true, 1),
+            ("many removals", 130, 70, false, 1),
+            ("a pause after their trim", 70, 10, true, 0),
+        ] {
+            let sample = MemorySample { resident, overhead, is_idle };
+            assert_eq!((0..100).filter(|_| trimmer.is_due(sample)).count(), trims, "{phase}");
         }
     }
 }
