@@ -47,8 +47,8 @@ impl ExtentSeed {
         RecordHasher::new().checksum(bytes, self.for_record_at(offset))
     }
 
-    /// Recovers the extent sequence for which `seed` is valid at `offset`, assuming that it is
-    /// within 2^32 of `near`.
+    /// Recovers the extent sequence for which `seed` is valid at `offset`, assuming that it has
+    /// the upper 32 bits of `near`.
     pub(crate) const fn sequence_of(pool_id: u64, seed: u32, offset: PoolOffset, near: u64) -> u64 {
         let high = mix(pool_id ^ mix(near >> 32)) as u32;
         let low = (seed ^ offset.raw() as u32 ^ high).wrapping_mul(INVERSE);

@@ -11,6 +11,9 @@
 //!                                        └────────── only in the last Prepare ────────────┘
 //! ```
 //!
+//! An epoch that exceeds its 4 bytes has the excess in the record's key, in 8 bytes. Releases
+//! before 0.3.0 ignore the key, and their own epochs stop at that limit.
+//!
 //! - A *Prepare* ends a piece, which is an atomic group of records, and identifies its transaction.
 //!   A shard's last one also lists all shards that have written.
 //! - A transaction is *complete* if each of these shards has its last Prepare.
@@ -22,7 +25,7 @@ use crate::record::{Record, RecordKind};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TransactionId {
     /// Increases periodically, and at each startup.
-    pub epoch: u32,
+    pub epoch: u64,
     /// The core that coordinates the transaction.
     pub coordinator: u16,
     /// Distinguishes it from other transactions of that core.
@@ -97,10 +100,16 @@ pub struct TransactionMark {
 }
 
 impl TransactionMark {
+    /// The key of its record, unless that is empty.
+    pub(crate) fn record_key(&self) -> Option<[u8; 8]> {
+        let excess = self.id.epoch.saturating_sub(u32::MAX.into());
+        (excess > 0).then_some(excess.to_le_bytes())
+    }
+
     /// The kind, tag and value of its record.
     pub(crate) fn to_record(&self) -> (RecordKind, u8, Vec<u8>) {
         let mut value = Vec::with_capacity(ID_BYTES + SET_BYTES_MIN);
-        value.extend_from_slice(&self.id.epoch.to_le_bytes());
+        value.extend_from_slice(&u32::try_from(self.id.epoch).unwrap_or(u32::MAX).to_le_bytes());
         value.extend_from_slice(&self.id.coordinator.to_le_bytes());
         value.extend_from_slice(&self.id.number.to_le_bytes());
         match &self.step {
@@ -118,8 +127,11 @@ impl TransactionMark {
     pub(crate) fn from_record(record: Record<'_>) -> Option<Self> {
         let is_mark = matches!(record.kind(), RecordKind::Prepare | RecordKind::Commit);
         let (bytes, rest) = record.value().split_at_checked(ID_BYTES).filter(|_| is_mark)?;
+        let excess = record.key().try_into().map_or(0, u64::from_le_bytes);
         let id = TransactionId {
-            epoch: u32::from_le_bytes(bytes[..4].try_into().ok()?),
+            // The limit leaves room for later epochs, whatever the record says.
+            epoch: u64::from(u32::from_le_bytes(bytes[..4].try_into().ok()?))
+                + excess.min(u64::MAX / 2),
             coordinator: u16::from_le_bytes(bytes[4..6].try_into().ok()?),
             number: u32::from_le_bytes(bytes[6..].try_into().ok()?),
         };

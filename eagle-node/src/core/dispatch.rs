@@ -599,7 +599,7 @@ impl Core {
             },
             durability: self.engine.durability_level(session.options.durability),
             slot_check: session.slot_check,
-            acl_version: self.config_version as u32,
+            acl_version: self.config_version,
             write_estimate: WriteSize::default(),
         }
     }

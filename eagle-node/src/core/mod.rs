@@ -595,9 +595,7 @@ impl Core {
         (self.config_version, self.config) = self.shared.config();
         self.engine.configure(&self.config);
         let have_users_changed = !Arc::ptr_eq(&before.acl, &self.config.acl);
-        self.ongoing
-            .blocked_clients
-            .update_acl_version(self.config_version as u32, have_users_changed);
+        self.ongoing.blocked_clients.update_acl_version(self.config_version, have_users_changed);
         if have_users_changed {
             users::refresh_session_users(self);
         }

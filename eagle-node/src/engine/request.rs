@@ -154,7 +154,7 @@ pub struct RequestMeta {
     /// Whether the core that owns the keys checks that the node serves their slot.
     pub slot_check: SlotCheck,
     /// The configuration version under which its permissions were checked.
-    pub acl_version: u32,
+    pub acl_version: u64,
     /// For a lock request: an estimate of what the command will write on that shard.
     pub write_estimate: WriteSize,
 }

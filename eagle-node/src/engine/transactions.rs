@@ -65,7 +65,7 @@ impl TransactionTable {
     /// The lowest *epoch* (round in which all cores sync their logs) of the transactions that this
     /// core coordinates.
     pub(crate) fn oldest_epoch(&self) -> Option<u64> {
-        self.coordinated.values().map(|coordinated| u64::from(coordinated.id.epoch)).min()
+        self.coordinated.values().map(|coordinated| coordinated.id.epoch).min()
     }
 }
 
@@ -78,7 +78,7 @@ impl ShardEngine {
     /// The ID of a new transaction that this core coordinates.
     pub(crate) fn next_transaction_id(&mut self) -> TransactionId {
         self.transactions.last_number = self.transactions.last_number.wrapping_add(1);
-        let epoch = u32::try_from(self.shared.epochs.current()).unwrap_or(u32::MAX);
+        let epoch = self.shared.epochs.current();
         TransactionId { epoch, coordinator: self.id.0, number: self.transactions.last_number }
     }
 

@@ -56,7 +56,7 @@ impl EpochTracker {
     }
 
     /// Raises the epoch of new transactions to at least this.
-    pub(crate) fn raise_epoch(&self, epoch: u64) {
+    pub fn raise_epoch(&self, epoch: u64) {
         self.epoch.fetch_max(epoch, Ordering::AcqRel);
     }
 

@@ -9,7 +9,7 @@
 
 use super::{
     GroupId, KeyMigration, NodeId, RECENT_RESULTS_MAX, ReplicaGroup, SlotNumber, SlotSet, Topology,
-    TopologyEntry, TopologyError, TopologyNode, TopologyProposal,
+    TopologyEntry, TopologyError, TopologyNode, TopologyProposal, slots::UNASSIGNED,
 };
 use crate::release::FeatureVersion;
 
@@ -200,9 +200,12 @@ impl Topology {
         if let Some(slot) = slots.iter().find(|slot| self.slots.of(*slot).is_some()) {
             return Err(TopologyError::SlotBusy(slot.get()));
         }
+        // Each join takes a number, so those of removed groups are used again in the end.
+        let mut numbers = (self.next_group_number..UNASSIGNED).chain(0..self.next_group_number);
+        let number = numbers.find(|number| !self.groups.contains_key(number));
+        let number = number.expect("a cluster has far fewer groups than numbers");
+        self.next_group_number = number + 1;
         self.nodes.insert(node.id, node.clone());
-        let number = self.next_group_number;
-        self.next_group_number += 1;
         self.epoch = self.epoch.saturating_add(1);
         self.groups.insert(number, ReplicaGroup::new(group, node.id, self.epoch));
         slots.iter().for_each(|slot| self.slots.set(slot, Some(number)));

@@ -98,7 +98,7 @@ impl fmt::Display for SlotSet {
 pub(super) struct SlotOwners(Box<[u16]>);
 
 /// The slot is unassigned.
-const UNASSIGNED: u16 = u16::MAX;
+pub(super) const UNASSIGNED: u16 = u16::MAX;
 
 impl SlotOwners {
     pub(super) fn of(&self, slot: SlotId) -> Option<u16> {

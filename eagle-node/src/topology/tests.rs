@@ -167,3 +167,17 @@ fn a_stored_topology_comes_back_equal() {
     assert!(text.len() < 2000, "{text}");
     assert_eq!(serde_json::from_str::<Topology>(&text).expect("a topology"), topology);
 }
+
+#[test]
+fn group_numbers_wrap_around_those_in_use() {
+    // The topology is stored and loaded after each join, as for a restart.
+    let mut topology = Topology::default();
+    apply(&mut topology, [joins(1, slots([1]))]);
+    topology.next_group_number = u16::MAX - 2;
+    for node in 2..8 {
+        assert_eq!(apply(&mut topology, [joins(node, slots([node.into()]))]), [Ok(())]);
+        let stored = serde_json::to_vec(&topology).expect("plain data");
+        topology = serde_json::from_slice(&stored).expect("a topology");
+    }
+    (1..8).for_each(|node| assert_eq!(topology.slots_of(id(node)), slots([node.into()])));
+}

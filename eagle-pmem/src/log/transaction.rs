@@ -33,7 +33,7 @@ struct UnstableStart {
     /// The sequence of its extent.
     sequence: u64,
     /// The highest epoch among their transactions.
-    epoch: u32,
+    epoch: u64,
 }
 
 /// Transactions that are not known to be stable, in log order.
@@ -52,7 +52,7 @@ impl UnstableTransactions {
 
     /// Drops the transactions of lower epochs, which are now stable.
     fn drop_stable(&mut self, epoch: u64) {
-        while self.starts.front().is_some_and(|start| u64::from(start.epoch) < epoch) {
+        while self.starts.front().is_some_and(|start| start.epoch < epoch) {
             self.starts.pop_front();
         }
     }
@@ -117,7 +117,7 @@ impl Log {
     }
 
     /// Registers the transaction records that recovery found, starting in this extent.
-    pub(super) fn add_recovered_unstable(&mut self, sequence: u64, epoch: u32) {
+    pub(super) fn add_recovered_unstable(&mut self, sequence: u64, epoch: u64) {
         self.add_unstable(UnstableStart { position: LogPosition::default(), sequence, epoch });
     }
 
@@ -172,7 +172,9 @@ impl Log {
     fn append_mark(&mut self, mark: &TransactionMark) -> PoolOffset {
         let (kind, tag, value) = mark.to_record();
         let pieces: &[&[u8]] = &[&value];
-        let parts = RecordParts { tag, ..RecordParts::new(kind, &[], pieces) };
+        let key = mark.record_key();
+        let key = key.as_slice().as_flattened();
+        let parts = RecordParts { tag, ..RecordParts::new(kind, key, pieces) };
         self.append_internal(&parts)
     }
 
@@ -195,5 +197,6 @@ impl Log {
 
 /// The maximum size of a transaction mark in a node with this many shards.
 pub const fn mark_bytes_max(shards: usize) -> usize {
+    // The header fields that a mark lacks cover its key.
     record_bytes_max(0, 14 + shards / 8)
 }

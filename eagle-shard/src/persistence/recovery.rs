@@ -54,7 +54,7 @@ impl MarkerTable {
 
     /// Whether every shard that wrote has its last piece before its log's end.
     fn is_complete(&self, transaction: TransactionId, ends: &[usize]) -> bool {
-        if u64::from(transaction.epoch) < self.stable_epoch {
+        if transaction.epoch < self.stable_epoch {
             return true;
         }
         let found = &self.found[&transaction];

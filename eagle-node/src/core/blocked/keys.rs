@@ -141,7 +141,7 @@ pub(crate) struct BlockedClients {
     pub(crate) is_delayed: bool,
     /// The configuration version that last changed the ACL. Clients that blocked earlier have their
     /// permissions checked again.
-    acl_version: u32,
+    acl_version: u64,
     /// The ACL change may belong to the next version: a core can see a configuration before its
     /// version number.
     acl_may_be_newer: bool,
@@ -167,7 +167,7 @@ impl BlockedClients {
     }
 
     /// Records the configuration version, and whether the ACL has changed.
-    pub(crate) fn update_acl_version(&mut self, version: u32, have_changed: bool) {
+    pub(crate) fn update_acl_version(&mut self, version: u64, have_changed: bool) {
         if have_changed || self.acl_may_be_newer && version > self.acl_version {
             (self.acl_version, self.acl_may_be_newer) = (version, have_changed);
         }

@@ -131,6 +131,7 @@ impl Core {
 
 /// Decodes the arguments of a coordinator's `BeginTransaction`.
 pub(crate) fn id_from_args(coordinator: CoreId, args: Args<'_>) -> TransactionId {
-    let [epoch, number] = [0, 1].map(|at| u32::from_le_bytes(args[at].as_chunks().0[0]));
+    let epoch = u64::from_le_bytes(args[0].as_chunks().0[0]);
+    let number = u32::from_le_bytes(args[1].as_chunks().0[0]);
     TransactionId { epoch, coordinator: coordinator.0, number }
 }

@@ -165,8 +165,7 @@ impl ShardEngine {
             return false;
         };
         let stable_epoch = found.iter().map(|found| found.stable_epoch).max().unwrap_or_default();
-        let epochs =
-            found.iter().flat_map(|found| &found.marks).map(|mark| u64::from(mark.id.epoch));
+        let epochs = found.iter().flat_map(|found| &found.marks).map(|mark| mark.id.epoch);
         self.shared.epochs.raise_epoch(epochs.max().unwrap_or_default().max(stable_epoch) + 1);
         let marks: Vec<Vec<TransactionMark>> = found.into_iter().map(|found| found.marks).collect();
         let verdicts = recovery::decide_transactions(stable_epoch, &marks);

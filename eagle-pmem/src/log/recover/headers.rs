@@ -215,7 +215,8 @@ impl Log {
         let headerless = blank.into_iter().map(|id| {
             let has_trace = looks_like_header(self.header_bytes(id), pool_id);
             let trace = if has_trace { HeaderTrace::Damaged } else { HeaderTrace::Absent };
-            HeaderlessExtent { id, sequence: self.sequence_by_records(id, highest), trace }
+            let known = (highest, latest_sequence[id.index()]);
+            HeaderlessExtent { id, sequence: self.sequence_by_records(id, known), trace }
         });
         let headerless = headerless.filter(|headerless| {
             headerless.trace == HeaderTrace::Damaged || headerless.sequence.is_some()
@@ -246,7 +247,7 @@ impl Log {
     }
 
     /// Infers an extent's sequence from two consecutive records that agree on it.
-    fn sequence_by_records(&self, id: ExtentId, highest: u64) -> Option<u64> {
+    fn sequence_by_records(&self, id: ExtentId, known: (u64, u64)) -> Option<u64> {
         let end = self.extents.start_offset(id) + self.extents.extent_bytes();
         let mut at = self.extents.records_start(id);
         // Records fill an extent from its start, so if that is empty, it never had any.
@@ -256,10 +257,10 @@ impl Log {
         }
         let mut budget = CHECKSUM_BUDGET_EXTENTS * self.extents.extent_bytes();
         while at < end {
-            let first = self.implied_sequence(at, highest, &mut budget);
+            let first = self.implied_sequence(at, known, &mut budget);
             if let Some((sequence, next)) = first
                 && self
-                    .implied_sequence(next, highest, &mut budget)
+                    .implied_sequence(next, known, &mut budget)
                     .is_some_and(|(other, _)| other == sequence)
             {
                 return Some(sequence);
@@ -270,13 +271,32 @@ impl Log {
     }
 
     /// The sequence under which the bytes at `at` would be a valid record, and that record's end.
-    fn implied_sequence(&self, at: u64, highest: u64, budget: &mut u64) -> Option<(u64, u64)> {
+    /// `highest` is the highest sequence of all headers, and `latest` of those that cover `at`.
+    fn implied_sequence(
+        &self,
+        at: u64,
+        (highest, latest): (u64, u64),
+        budget: &mut u64,
+    ) -> Option<(u64, u64)> {
         let end = self.backing_bytes();
         let record = Record::parse_unverified(self.mapping.bytes(at.min(end)..end)).ok()?;
         let len = record.stored_bytes() as u64;
         *budget = budget.checked_sub(len)?;
         let (seed, offset) = (record.implied_seed(&self.hasher), PoolOffset::from_byte_offset(at));
-        let sequence = ExtentSeed::sequence_of(self.extents.pool_id(), seed, offset, highest);
+        let near = |other| ExtentSeed::sequence_of(self.extents.pool_id(), seed, offset, other);
+        // A seed has only 32 bits, and a multiple of 2^32 may lie between the sequences.
+        let is_close = |sequence: &u64| {
+            [highest, latest]
+                .iter()
+                .any(|it| *it > 0 && it.abs_diff(*sequence) <= SEQUENCE_LEAD_MAX)
+        };
+        let guesses = [
+            highest,
+            highest + SEQUENCE_LEAD_MAX,
+            highest.saturating_sub(SEQUENCE_LEAD_MAX),
+            latest,
+        ];
+        let sequence = guesses.into_iter().map(near).find(is_close).unwrap_or(near(highest));
         (1..=highest + SEQUENCE_LEAD_MAX).contains(&sequence).then_some((sequence, at + len))
     }
 

@@ -204,8 +204,7 @@ impl Log {
         // Transactions of lower epochs are durable on all shards, and need no decision.
         let stable_epoch = self.recorded_stable_epoch();
         let is_before_end = |found: &FoundMark| end.is_none_or(|end| end.is_after(found.at));
-        tail.marks
-            .retain(|found| u64::from(found.mark.id.epoch) >= stable_epoch && is_before_end(found));
+        tail.marks.retain(|found| found.mark.id.epoch >= stable_epoch && is_before_end(found));
         tail.end = end;
         self.check_headerless(&tail.headers, tail.sync_marker, scan);
         tail

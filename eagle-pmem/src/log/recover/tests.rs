@@ -292,3 +292,22 @@ fn compaction_skips_unstable_transactions() {
     settle(&mut log, &mut file);
     assert!(extents.iter().all(|extent| log.is_compactable(*extent)));
 }
+
+#[test]
+fn a_torn_extent_is_no_damage_where_sequences_exceed_32_bits() {
+    // A power loss keeps the records of a new extent, but not its header.
+    for first in (1 << 32) - 2..=1 << 32 {
+        let mut file = empty_pool();
+        let (mut log, _) = open(&mut file);
+        log.extents.skip_sequences(first);
+        (1..=4).for_each(|value| _ = append(&mut log, value));
+        settle(&mut log, &mut file);
+        let extent = [5, 6].map(|value| append(&mut log, value)).map(|at| log.extent_of(at))[0];
+        assert_eq!(log.extent(extent).sequence(), first + 1);
+        write(&mut log, &mut file);
+        assert_eq!(open(&mut file.clone()).1, [1, 2, 3, 4, 5, 6]);
+        let header = log.extents.start_offset(extent)..log.extents.records_start(extent);
+        file[header.start as usize..header.end as usize].fill(0);
+        assert_eq!(open(&mut file).1, [1, 2, 3, 4]);
+    }
+}

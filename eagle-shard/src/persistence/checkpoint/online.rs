@@ -218,7 +218,8 @@ impl Shard {
 
     /// Starts an image of all tables in their current state, appended to `blocks`.
     pub(crate) fn start_images(&mut self, mut blocks: CheckpointBlocks) -> CheckpointJob {
-        self.checkpoint_number += 1;
+        // Tables that no checkpoint has written have the number 0.
+        self.checkpoint_number = self.checkpoint_number.wrapping_add(1).max(1);
         let cut = CheckpointCut {
             number: self.checkpoint_number,
             collection_id_max: self.collection_id_max,

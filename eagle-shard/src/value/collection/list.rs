@@ -448,6 +448,28 @@ mod tests {
     }
 
     #[test]
+    fn an_old_queue_takes_its_last_positions_in_small_steps() {
+        // Both ends have room for 600 pushes, and would have had for 75 with the first gap.
+        let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
+        let (key, now, mut model) = (shard.key(b"list"), UnixMs(1), vec![b"old".to_vec(); 2]);
+        shard.reserve_space(1000).expect("room");
+        let id = shard.new_collection(ElementOrder::Position);
+        for position in [600 << 9, u64::MAX - (600 << 9)].map(u64::to_be_bytes) {
+            shard.collections.change(id, |list| list.put(&mut shard.log, &position, b"old"));
+        }
+        shard.put_collection_head(DB, key, None, LIST.value_type, id, None);
+        for step in 0..1200 {
+            let at = [0, model.len(), model.len() / 3 + 1][step % 3];
+            let (old, item) = (shard.find(DB, key, now), format!("item {step}").into_bytes());
+            shard.splice_list(DB, key, old, at..at, &[&item]).expect("room");
+            model.insert(at, item);
+        }
+        shard.reload();
+        let found = shard.find(DB, key, now).expect("a list");
+        assert!(read_items(&shard, found) == model);
+    }
+
+    #[test]
     fn listpacks_are_as_long_as_those_of_redis() {
         // The encodings of the listpack format: integers of several sizes, short and long texts.
         for (item, bytes) in [

@@ -40,9 +40,12 @@ use crate::{
 
 /// The position of the first element.
 const FIRST_POSITION: u64 = 1 << 63;
-/// The gap between positions at the ends. Both ends can grow by a million items a second for 70
-/// years.
+/// The gap between positions at the ends.
 const POSITION_GAP: u64 = 1 << 12;
+/// The gap between pushed items from this distance to the first position on. A queue that never
+/// empties can then take 28 million items a second for 20 years.
+const FAR_POSITION_GAP: u64 = 1 << 9;
+const FAR_DISTANCE: u64 = 1 << 52;
 /// The minimum gap between elements that get new positions.
 const POSITION_GAP_MIN: u64 = 1 << 8;
 /// Minimum number of elements on each side that are rewritten when a gap is used up.
@@ -156,7 +159,7 @@ impl Shard {
             // No node changes.
             elements.pop_cursor = pop_cursor;
             let mut put = |nth: usize, item: &[u8]| {
-                let step = nth as u64 * POSITION_GAP;
+                let step = nth as u64 * push_gap(position);
                 let position =
                     if end == SequenceEnd::Last { position + step } else { position - step };
                 elements.push_loose(log, end, &position.to_be_bytes(), item);
@@ -349,6 +352,11 @@ fn packed_positions(end: SequenceEnd, begin: u64, nodes: usize, positions: &[u64
     }
 }
 
+/// The gap between pushed items at a position.
+const fn push_gap(position: u64) -> u64 {
+    if position.abs_diff(FIRST_POSITION) < FAR_DISTANCE { POSITION_GAP } else { FAR_POSITION_GAP }
+}
+
 /// The position of the next element at an end.
 fn next_position(elements: &ElementTable, log: &eagle_pmem::Log, end: SequenceEnd) -> u64 {
     // Loose items are beyond the watermark.
@@ -356,11 +364,13 @@ fn next_position(elements: &ElementTable, log: &eagle_pmem::Log, end: SequenceEn
     let (tree, limit) = (elements.ordered_index(), watermark.map(parse_position));
     if end == SequenceEnd::First {
         let first = tree.iter_from(0).next().map_or(FIRST_POSITION, |entry| entry.key);
-        limit.map_or(first, |limit| limit.min(first)) - POSITION_GAP
+        let first = limit.map_or(first, |limit| limit.min(first));
+        first - push_gap(first)
     } else {
         let last = tree.len().checked_sub(1).and_then(|last| tree.rev_iter_from(last).next());
         let last = last.map_or(FIRST_POSITION, |entry| entry.key);
-        limit.map_or(last, |limit| limit.max(last)) + POSITION_GAP
+        let last = limit.map_or(last, |limit| limit.max(last));
+        last + push_gap(last)
     }
 }
 

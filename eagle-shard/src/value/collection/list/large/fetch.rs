@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use eagle_pmem::CollectionId;
 
-use super::{NEIGHBOURS_MIN, POSITION_GAP, new_positions, next_position, region};
+use super::{NEIGHBOURS_MIN, POSITION_GAP, new_positions, next_position, push_gap, region};
 use crate::{
     shard::Shard,
     value::{
@@ -46,7 +46,7 @@ fn fetch_push(elements: ElementFetcher<'_>, end: SequenceEnd, items: &[&[u8]]) {
     }
     if table.loose_count(end) > 0 || fetcher.has_all(|| elements.watermark(end)) {
         let first = next_position(table, fetcher.log(), end);
-        fetch_positions(elements, end, first, items.len());
+        fetch_positions(elements, end, (first, push_gap(first)), items.len());
     }
 }
 
@@ -71,12 +71,17 @@ fn fetch_packing(elements: ElementFetcher<'_>, end: SequenceEnd, items: &[&[u8]]
     // A node ends when it has half of the most items or is nearly full, or next to a long item.
     let nodes_max = 2 + count / (node::ITEMS_MAX / 2) + bytes / (node::ITEM_BYTES_MAX / 2);
     let first = innermost.unwrap_or_else(|| next_position(table, log, end));
-    fetch_positions(elements, end, first, nodes_max.min(count));
+    fetch_positions(elements, end, (first, POSITION_GAP), nodes_max.min(count));
 }
 
 /// Fetches for writing `count` elements from a position outwards.
-fn fetch_positions(elements: ElementFetcher<'_>, end: SequenceEnd, first: u64, count: usize) {
-    for step in (0..count as u64).map(|nth| nth * POSITION_GAP) {
+fn fetch_positions(
+    elements: ElementFetcher<'_>,
+    end: SequenceEnd,
+    (first, gap): (u64, u64),
+    count: usize,
+) {
+    for step in (0..count as u64).map(|nth| nth * gap) {
         let position = if end == SequenceEnd::Last { first + step } else { first - step };
         elements.field_with_bitmap(&position.to_be_bytes());
     }
