@@ -34,7 +34,8 @@ pub(crate) const SUPERBLOCK_MAGIC: u64 = u64::from_le_bytes(*b"EAGLEPOL");
 /// Members of a large set also share records, which version 8 rejects as damaged.
 /// It also rejects patches above level 3, those that insert into a string, and sketches other than
 /// Bloom filters. Version 10: arrays, vector sets and time series, which version 9 rejects.
-pub const FORMAT_VERSION: u32 = 10;
+/// Version 11: collection IDs of more than 40 bits, and lists with integers in binary form.
+pub const FORMAT_VERSION: u32 = 11;
 /// The version of pools that need no higher one. An older pool is upgraded to it at its first
 /// startup.
 pub const FORMAT_VERSION_BASE: u32 = 6;

@@ -26,6 +26,7 @@ use eagle_pmem::{
 };
 
 use crate::{
+    FormatLimit,
     background::{AgingPass, TaskScheduler},
     call::{Call, DbId, KeyRef, RunningCommand, UnixMs},
     dash::{DashCursor, HashedKey, IndexEntry, LookupHint},
@@ -89,6 +90,8 @@ pub struct ShardConfig {
     /// Whether the log is only in memory and is never recovered. Records may then be overwritten in
     /// place, and deletes need no tombstone.
     pub is_memory_only: bool,
+    /// The newest pool format that it may write.
+    pub format_limit: FormatLimit,
     /// The longest string, in bytes (`proto-max-bulk-len`).
     pub string_len_max: usize,
     /// Whether the log may use transparent huge pages. They make random access to 100 MB of records
@@ -125,6 +128,7 @@ impl Default for ShardConfig {
             extent_size: 8 << 20,
             capacity_max: 64 << 30,
             is_memory_only: true,
+            format_limit: FormatLimit::default(),
             string_len_max: 512 << 20,
             huge_pages: false,
             growth_bytes_min: eagle_pmem::GROWTH_BYTES_MIN,

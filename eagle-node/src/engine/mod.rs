@@ -136,6 +136,7 @@ impl ShardEngine {
         if let Some(progress) = shared.scrub_progress.get(id.index()) {
             shard.resume_scrub(*progress.lock().expect("a panic aborts"));
         }
+        shard.set_format_limit(shared.features.pool_format.clone());
         shared.physical_memory.add_shard(shard.config().extent_size);
         let (position, config) = (shard.log_position(), shared.config().1);
         Self {

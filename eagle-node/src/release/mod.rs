@@ -55,7 +55,7 @@ pub const RELEASES: &[ReleaseSpec] = &[
     },
     ReleaseSpec {
         number: "0.3.0",
-        formats: FormatVersions { pool: 10, indexes: 3, backup: 2, stream: 2, cluster: 2 },
+        formats: FormatVersions { pool: 11, indexes: 3, backup: 2, stream: 2, cluster: 2 },
     },
 ];
 

@@ -10,6 +10,8 @@ use std::{
     },
 };
 
+use eagle_shard::FormatLimit;
+
 use super::FeatureVersion;
 use crate::config::rewrite::replace_file;
 
@@ -19,6 +21,8 @@ pub(crate) const FILE_NAME: &str = "eagle.features";
 #[derive(Debug)]
 pub struct FeatureState {
     version: AtomicU32,
+    /// The pool format of that version, for the shards.
+    pub(crate) pool_format: FormatLimit,
     /// `None` if the node keeps no data on disk. The lock serializes changes.
     file: Mutex<Option<PathBuf>>,
 }
@@ -49,15 +53,19 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Option<FeatureVersion>> {
 impl Default for FeatureState {
     /// The state of a new node that keeps nothing on disk.
     fn default() -> Self {
-        Self { version: FeatureVersion::NEWEST.0.into(), file: Mutex::new(None) }
+        Self::new(FeatureVersion::NEWEST, None)
     }
 }
 
 impl FeatureState {
+    fn new(version: FeatureVersion, file: Option<PathBuf>) -> Self {
+        let pool_format = FormatLimit::new(version.formats().pool);
+        Self { version: version.0.into(), pool_format, file: Mutex::new(file) }
+    }
+
     /// The state for a directory whose data has the `stored` version. `None` is a new deployment.
     pub(crate) fn in_dir(dir: &Path, stored: Option<FeatureVersion>) -> Self {
-        let file = Mutex::new(Some(dir.join(FILE_NAME)));
-        let state = Self { version: stored.unwrap_or(FeatureVersion::NEWEST).0.into(), file };
+        let state = Self::new(stored.unwrap_or(FeatureVersion::NEWEST), Some(dir.join(FILE_NAME)));
         if stored.is_none() {
             state.set_or_warn(FeatureVersion::NEWEST);
         }
@@ -76,7 +84,7 @@ impl FeatureState {
         if let Some(path) = &*file {
             replace_file(path, format!("{version}\n").as_bytes())?;
         }
-        self.version.store(version.0, Ordering::Release);
+        self.apply(version);
         Ok(())
     }
 
@@ -89,11 +97,16 @@ impl FeatureState {
         }
     }
 
+    fn apply(&self, version: FeatureVersion) {
+        self.pool_format.set(version.formats().pool);
+        self.version.store(version.0, Ordering::Release);
+    }
+
     /// A full disk must stop neither a start nor replication.
     fn set_or_warn(&self, version: FeatureVersion) {
         if let Err(error) = self.set(version) {
             tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
-            self.version.store(version.0, Ordering::Release);
+            self.apply(version);
         }
     }
 }

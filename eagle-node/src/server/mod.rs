@@ -519,6 +519,7 @@ fn core_config(
             PoolMode::File => MapMode::File,
             PoolMode::Auto | PoolMode::None => MapMode::Auto,
         },
+        ..ShardConfig::default()
     };
     CoreConfig {
         id,

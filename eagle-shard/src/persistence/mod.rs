@@ -5,6 +5,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod compact;
 pub(crate) mod damage;
 pub(crate) mod file_order;
+pub(crate) mod format_limit;
 pub mod recovery;
 mod reload;
 pub(crate) mod replay;
