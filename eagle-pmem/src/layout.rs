@@ -64,6 +64,9 @@
 //! A key above 255 bytes or a value above 65535 bytes sets *long*. Then both short lengths are 0,
 //! and the long ones are valid. A record with 14 bytes of key and 64 of value takes 88 bytes, and
 //! 96 with an expiry.
+//!
+//! A *wide* ID, of more than 40 bits, also sets *long*. Its upper 16 bits take the place of the
+//! short value length.
 
 /// Every record starts at a multiple of this.
 pub const RECORD_ALIGN: usize = 8;
@@ -167,7 +170,7 @@ pub mod record_header {
     pub const TAG: usize = FLAGS + 1;
     /// `u8`: length of the key, or 0 if long lengths follow.
     pub const KEY_LEN: usize = TAG + 1;
-    /// `u16`: length of the value, or 0 if long lengths follow.
+    /// `u16`: length of the value. If long lengths follow, the upper bits of the ID, or 0.
     pub const VALUE_LEN: usize = KEY_LEN + 1;
     /// Size of the part that every record has. The optional fields follow.
     pub const BYTES: usize = VALUE_LEN + 2;

@@ -71,7 +71,7 @@ impl LogPosition {
     }
 }
 
-/// The 40-bit ID of a collection that is stored as several records. Its elements carry the ID
+/// The 56-bit ID of a collection that is stored as several records. Its elements carry the ID
 /// instead of its key. It is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
@@ -79,16 +79,24 @@ pub struct CollectionId(u64);
 
 impl CollectionId {
     /// The width of a collection ID in bits.
-    pub const BITS: u32 = 40;
+    pub const BITS: u32 = 56;
+    /// The bits that fit into a record's ID field. An ID with more is *wide* ([`crate::layout`]).
+    pub const NARROW_BITS: u32 = 40;
 
-    /// Creates an ID from its raw value, which must be below 2^40.
+    /// Creates an ID from its raw value, which must be below 2^56.
     ///
     /// # Panics
-    /// If the value does not fit: a shard that has created 2^40 collections must not wrap around.
+    /// If the value does not fit.
     #[inline]
     pub const fn from_raw(raw: u64) -> Self {
-        assert!(raw >> Self::BITS == 0, "a collection id has 40 bits");
+        assert!(raw >> Self::BITS == 0, "a collection id has 56 bits");
         Self(raw)
+    }
+
+    /// The bits above the narrow ones.
+    #[inline(always)]
+    pub const fn high_bits(self) -> u16 {
+        (self.0 >> Self::NARROW_BITS) as u16
     }
 
     /// The raw value.

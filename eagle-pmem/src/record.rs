@@ -192,8 +192,10 @@ impl<'a> Record<'a> {
         } else {
             let long = header::long_lengths_at(flags);
             let lens = (read_le(bytes, long, 4) as u32, read_le(bytes, long + 4, 4) as u32);
-            let needed = lens.0 > u32::from(u8::MAX) || lens.1 > u32::from(u16::MAX);
-            if short_lens != (0, 0)
+            let has_wide_id = short_lens.1 != 0;
+            let needed = has_wide_id || lens.0 > u32::from(u8::MAX) || lens.1 > u32::from(u16::MAX);
+            if short_lens.0 != 0
+                || has_wide_id && flags & header::ID == 0
                 || !needed
                 || lens.0.max(lens.1) as usize > KEY_OR_VALUE_BYTES_MAX
             {
@@ -335,7 +337,11 @@ impl<'a> Record<'a> {
     pub fn id(&self) -> Option<CollectionId> {
         let flags = self.flags();
         (flags & header::ID != 0).then(|| {
-            CollectionId::from_raw(read_le(self.bytes, header::id_at(flags), header::ID_BYTES))
+            let mut raw = read_le(self.bytes, header::id_at(flags), header::ID_BYTES);
+            if self.has_long_lengths() {
+                raw |= read_le(self.bytes, header::VALUE_LEN, 2) << CollectionId::NARROW_BITS;
+            }
+            CollectionId::from_raw(raw)
         })
     }
 

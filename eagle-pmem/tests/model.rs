@@ -90,7 +90,7 @@ impl LogFixture {
             tag: self.rng.u8(..),
             db: if self.rng.bool() { self.rng.u16(..) } else { 0 },
             expiry: self.rng.bool().then(|| self.rng.u64(..=EXPIRY_MS_MAX)),
-            id: self.rng.bool().then(|| CollectionId::from_raw(self.rng.u64(..1 << 40))),
+            id: self.rng.bool().then(|| CollectionId::from_raw(self.rng.u64(..1 << 41))),
             value: std::iter::repeat_with(|| self.rng.u8(..)).take(len).collect(),
         }
     }

@@ -21,8 +21,8 @@ use std::{
 };
 
 use eagle_pmem::{
-    CollectionId, DeferredCommit, Log, LogCheckError, LogCommit, LogPosition, MapMode, PoolError,
-    PoolOffset, Record, RecoveryReport, SlotMap,
+    DeferredCommit, Log, LogCheckError, LogCommit, LogPosition, MapMode, PoolError, PoolOffset,
+    Record, RecoveryReport, SlotMap,
 };
 
 use crate::{
@@ -701,12 +701,6 @@ impl Shard {
     pub fn set_value_defaults(&mut self, defaults: ValueDefaults) {
         self.value_defaults = defaults;
         self.report_unknown_links();
-    }
-
-    /// Allocates an id for a collection, a large string or a patch base.
-    pub(crate) fn new_collection_id(&mut self) -> CollectionId {
-        self.collection_id_max += 1;
-        CollectionId::from_raw(self.collection_id_max)
     }
 
     /// The number of records that the patch table has for a key's record.

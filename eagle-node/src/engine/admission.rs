@@ -82,6 +82,9 @@ impl ShardEngine {
         if self.shard.exceeds_pool_limit(bytes) {
             return Err(WriteRefusal::Space);
         }
+        if self.shard.needs_wide_ids() && !source.is_replayed() {
+            return Err(WriteRefusal::Ids);
+        }
         if self.fills_cgroup(bytes) && !source.is_replayed() {
             // Keys may have been deleted since.
             self.update_memory_pressure();

@@ -49,6 +49,11 @@ impl<'a> RecordParts<'a> {
     pub fn bytes(&self) -> usize {
         RecordLayout::of(self, self.value_len(), None).len
     }
+
+    #[inline(always)]
+    fn id_high_bits(&self) -> u16 {
+        self.id.map_or(0, CollectionId::high_bits)
+    }
 }
 
 /// The field offsets and size of a record to be written.
@@ -69,7 +74,9 @@ impl RecordLayout {
     #[inline(always)]
     pub(crate) fn of(parts: &RecordParts<'_>, value_len: usize, version: Option<u64>) -> Self {
         let key_len = parts.key.len();
-        let long = key_len > usize::from(u8::MAX) || value_len > usize::from(u16::MAX);
+        let long = key_len > usize::from(u8::MAX)
+            || value_len > usize::from(u16::MAX)
+            || parts.id_high_bits() != 0;
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
         let flags = flag(parts.expiry.is_some(), header::EXPIRY)
             | flag(long, header::LONG_LENGTHS)
@@ -100,7 +107,7 @@ impl RecordLayout {
         bytes[header::TAG] = parts.tag;
         let long = flags & header::LONG_LENGTHS != 0;
         bytes[header::KEY_LEN] = if long { 0 } else { self.key_len as u8 };
-        let value_len = if long { 0 } else { self.value_len as u16 };
+        let value_len = if long { parts.id_high_bits() } else { self.value_len as u16 };
         bytes[header::VALUE_LEN..header::BYTES].copy_from_slice(&value_len.to_le_bytes());
         if flags != 0 {
             self.write_fields(parts, flags, bytes);

@@ -32,7 +32,7 @@ fn random_parts<'a>(rng: &mut Rng, key: &'a [u8], value: &'a [&'a [u8]]) -> Reco
         tag: rng.u8(..),
         db: if rng.bool() { rng.u16(..) } else { 0 },
         expiry: rng.bool().then(|| rng.u64(..=EXPIRY_MS_MAX)),
-        id: rng.bool().then(|| CollectionId::from_raw(rng.u64(..1 << 40))),
+        id: rng.bool().then(|| CollectionId::from_raw(rng.u64(..1 << 56) >> rng.u8(..32))),
         key,
         value,
     }

@@ -28,6 +28,8 @@ pub enum WriteRefusal {
     Memory,
     /// The memory limit of the cgroup.
     Cgroup,
+    /// The previous release's pool format has no more collection ids.
+    Ids,
     /// `pool-size-max`, or the disk.
     Space,
     /// The disk is so full that the shard only admits removals.
@@ -44,9 +46,10 @@ pub enum WriteRefusal {
 
 impl WriteRefusal {
     /// All of them, by their numbers.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Memory,
         Self::Cgroup,
+        Self::Ids,
         Self::Space,
         Self::SpaceForScripts,
         Self::SpaceForMarkers,
@@ -63,6 +66,10 @@ impl WriteRefusal {
             Self::Cgroup => {
                 "OOM command not allowed when the data fills the cgroup's memory limit. Raise that \
                  limit, or set 'maxmemory' to 80% of it and a 'maxmemory-policy'."
+            }
+            Self::Ids => {
+                "OOM command not allowed when the pool has used up its IDs. Run 'eagle-node \
+                 upgrade finalize'."
             }
             Self::Space => POOL_FULL,
             Self::SpaceForScripts => {
@@ -92,7 +99,7 @@ impl WriteRefusal {
     #[must_use]
     pub fn stops_script(self, grows_data: bool) -> bool {
         match self {
-            Self::Memory | Self::Cgroup | Self::Space => grows_data,
+            Self::Memory | Self::Cgroup | Self::Ids | Self::Space => grows_data,
             Self::SpaceForScripts | Self::SpaceForMarkers => true,
             Self::DiskFull | Self::DiskError | Self::Aborted => false,
         }

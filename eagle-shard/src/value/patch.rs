@@ -74,10 +74,6 @@ const TIERED_BASE_BYTES_MIN: usize = 2 << 10;
 /// Patches may have one range or splice for so many bytes of the value, since each slows reads.
 const BYTES_PER_CHANGE_MIN: usize = 64;
 
-/// Higher ids are reserved for large collections and strings. Bases use one id per merge, and
-/// without one they are written whole.
-const BASE_ID_MAX: u64 = 3 << (CollectionId::BITS - 2);
-
 /// The size of `state`, and of a link.
 const LINK_BYTES: usize = 4;
 
@@ -238,7 +234,7 @@ impl Shard {
     /// Whether a value of this size can get an id in the patch table.
     #[inline]
     pub(crate) fn can_be_base(&self, bytes: usize) -> bool {
-        self.is_patchable(bytes) && self.collection_id_max < BASE_ID_MAX
+        self.is_patchable(bytes) && self.has_base_ids()
     }
 
     /// The base and the patches of a key that is not a large string or a large collection.

@@ -21,6 +21,7 @@ use crate::{
     spec::DataType,
     value::{
         StringEncoding, ValueType,
+        by_id::{NARROW_ID_MAX, WIDE_ID_VERSION},
         elements::shared::{SHARED_RECORD_TAG, SHARED_RECORD_VERSION},
         is_collection_head,
         large::{self, ChunkId},
@@ -31,7 +32,7 @@ use crate::{
 };
 
 /// The highest collection id that is accepted. It leaves enough ids for a long time.
-const ID_MAX: u64 = (1 << CollectionId::BITS) - (1 << 32);
+const ID_MAX: u64 = 1 << (CollectionId::BITS - 1);
 
 /// Determines a record's owner and key hash.
 pub(super) fn classify(
@@ -101,6 +102,7 @@ pub(super) fn classify(
 /// The format version that a valid record needs.
 fn format_version(record: Record<'_>, value_type: Option<ValueType>) -> u32 {
     let of_layout = match record.kind() {
+        _ if record.id().is_some_and(|id| id.raw() > NARROW_ID_MAX) => WIDE_ID_VERSION,
         _ if is_split(record) => LEVELS_VERSION,
         RecordKind::Element if record.tag() == SHARED_RECORD_TAG => SHARED_RECORD_VERSION,
         RecordKind::Patch | RecordKind::Chunk => patch::format_version(record),

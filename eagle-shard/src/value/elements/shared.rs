@@ -43,8 +43,9 @@ const MEMBERS_MAX: usize = 4;
 const PAYLOAD_BYTES_MAX: usize = 96;
 const _: () = assert!(PAYLOAD_BYTES_MAX <= 1 << u8::BITS && PAYLOAD_BYTES_MAX < 1 << ACCESS_BITS);
 
-/// The header of an element or its tombstone, as it is appended.
-const HEADER_BYTES: usize = record_header::BYTES + record_header::ID_BYTES;
+/// The header of an element or its tombstone, as it is appended with a wide id.
+const HEADER_BYTES: usize =
+    record_header::BYTES + record_header::LONG_LENGTHS_BYTES + record_header::ID_BYTES;
 /// The most that a change of a shared record appends: a tombstone and a record.
 pub(crate) const REWRITE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 2 * (HEADER_BYTES + RECORD_ALIGN);
 

@@ -500,7 +500,9 @@ impl PatchTable {
 
 #[inline]
 fn hashed(seed: u64, id: CollectionId, level: usize) -> HashedKey {
-    let key = id.raw() | ((level / GROUP_LEVELS) as u64) << CollectionId::BITS;
+    // Checkpoints depend on these hashes, so the group stays right above a narrow id.
+    let above = u64::from(id.high_bits()) << u8::BITS | (level / GROUP_LEVELS) as u64;
+    let key = (id.raw() % (1 << CollectionId::NARROW_BITS)) | above << CollectionId::NARROW_BITS;
     HashedKey::of_element(KeyHash::of(seed, &key.to_le_bytes()))
 }
 
