@@ -53,6 +53,7 @@ pub(crate) use self::{
 use super::{
     EntryRef, ValueType,
     document::outline::DocumentOutline,
+    integer::INTEGER_LIST_VERSION,
     node,
     order::ElementOrder,
     stream::{ConsumerIndex, TrimHint},
@@ -483,6 +484,9 @@ impl ElementTable {
         field: &[u8],
         (tag, value): (u8, &[u8]),
     ) -> bool {
+        if node::has_integers(tag, value) {
+            log.require_format_version(INTEGER_LIST_VERSION);
+        }
         let hashed = self.hash_field(field);
         let Some(pos) = self.find(log, hashed, field) else {
             self.append(log, hashed, field, (tag, value));

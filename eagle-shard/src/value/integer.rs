@@ -1,9 +1,14 @@
-//! The encoding of integers in a packed set: little-endian, in as few bytes as possible.
+//! The encoding of integers in sets and lists: little-endian, in as few bytes as possible.
 //!
 //! A set whose members are all integers is packed like this until a non-integer is added. Its items
 //! are in insertion order. Readers get them as text and in ascending order, as from a Redis intset.
+//!
+//! So is a packed list, and each node of a large one. Their readers get text in the list's order.
 
 use eagle_resp::number;
+
+/// The pool format version that has lists of integers.
+pub(crate) const INTEGER_LIST_VERSION: u32 = 11;
 
 /// An integer in packed form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,10 +35,23 @@ impl PackedInt {
 /// Decodes an item. Bytes beyond the eighth are ignored.
 #[inline]
 pub(crate) fn decode(item: &[u8]) -> i64 {
-    let item = &item[..item.len().min(8)];
+    if let Some(bytes) = item.first_chunk() {
+        return i64::from_le_bytes(*bytes);
+    }
     // A copy of a variable length would be a call, and stall the load that follows.
     let word = item.iter().fold(0_u64, |word, byte| word >> 8 | u64::from(*byte) << 56);
     word.cast_signed() >> (64 - 8 * item.len().max(1))
+}
+
+/// The text of a list's item, which may be stored as an integer.
+#[inline(always)]
+pub(crate) fn text<'t>(item: &'t [u8], is_integer: bool, digits: &'t mut itoa::Buffer) -> &'t [u8] {
+    if is_integer { format(item, digits) } else { item }
+}
+
+#[inline(never)]
+fn format<'t>(item: &[u8], digits: &'t mut itoa::Buffer) -> &'t [u8] {
+    digits.format(decode(item)).as_bytes()
 }
 
 /// Decodes items, in ascending order.

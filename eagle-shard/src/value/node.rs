@@ -9,6 +9,7 @@
 //!  ├───────┼─────┬────────┬─────┬────────┬ ┄ ┬─────┬────────┐    of a list; len as in `packed`
 //!  │ count │ len │ item 0 │ len │ item 1 │   │ len │ item n │    of a stream: see `entries`
 //!  └───────┴─────┴────────┴─────┴────────┴ ┄ ┴─────┴────────┘
+//!  count: bit 7 is set if the items of a list are integers (`integer`)
 //! ```
 //!
 //! The record's key is a sort key ([`super::order`]) that the items of a list node share, or the ID
@@ -32,6 +33,7 @@ use smallvec::SmallVec;
 use super::{
     collection::EntryRef,
     elements::element_bytes_max,
+    integer::{self, PackedInt},
     order::ElementOrder,
     packed::{PackedItems, items_end, write_item},
     stream::StreamId,
@@ -46,6 +48,8 @@ const BYTES_MAX: usize = 4 << 10;
 pub(crate) const ITEM_BYTES_MAX: usize = 1 << 10;
 /// Bytes before the items.
 const HEADER_BYTES: usize = 1;
+/// The flag in `count` that means that the items are integers.
+const INTEGERS_FLAG: u8 = 1 << 7;
 
 /// The length of a position, which is the key of a list item.
 pub(crate) const POSITION_BYTES: usize = 8;
@@ -108,15 +112,28 @@ pub(crate) const fn is_too_long_for_node(item: &[u8]) -> bool {
     item.len() > ITEM_BYTES_MAX
 }
 
+/// Whether an element with this tag and value is a node of integers.
+#[inline]
+pub(crate) fn has_integers(tag: u8, value: &[u8]) -> bool {
+    tag == NODE_TAG && value.first().is_some_and(|count| count & INTEGERS_FLAG != 0)
+}
+
+/// The number of items in a node's value.
+#[inline]
+fn count_of(value: &[u8]) -> usize {
+    usize::from(value[0] & !INTEGERS_FLAG)
+}
+
 /// Whether an untrusted record is a valid positioned element, deletion bitmap or watermark.
 pub(crate) fn is_valid(element: Record<'_>) -> bool {
     let (key, value) = (element.key(), element.value());
     match element.tag() {
         NODE_TAG => {
-            let Some((count, items)) = value.split_first() else { return false };
-            let count = usize::from(*count);
+            let Some(items) = value.get(HEADER_BYTES..) else { return false };
+            let count = count_of(value);
             let are_valid = match key.len() {
                 POSITION_BYTES => items_end(items, 0, count) == Some(items.len()),
+                _ if has_integers(NODE_TAG, value) => false,
                 _ => is_stream_entry_key(key) && NodeEntries::are_valid(key, items, count),
             };
             (1..=ITEMS_MAX).contains(&count) && are_valid
@@ -182,13 +199,13 @@ impl<'a> NodeView<'a> {
     /// The number of items written, including deleted ones.
     #[inline]
     pub(crate) fn stored_count(record: Record<'_>) -> usize {
-        usize::from(record.value()[0])
+        count_of(record.value())
     }
 
     /// The number of live items.
     #[inline]
     pub(crate) fn len(self) -> usize {
-        usize::from(self.value[0]) - self.deleted_bits.count_ones() as usize
+        count_of(self.value) - self.deleted_bits.count_ones() as usize
     }
 
     /// Visits the live items from an index on, until `emit` breaks.
@@ -201,13 +218,14 @@ impl<'a> NodeView<'a> {
         if self.key.len() == POSITION_BYTES {
             let (mut items, mut live) =
                 (PackedItems::from(self.value, HEADER_BYTES), self.live_from(from));
+            let (has_integers, mut digits) = (self.has_integers(), itoa::Buffer::new());
             while live != 0 {
                 let deleted = live.trailing_zeros();
                 if deleted > 0 {
                     items.advance(deleted as usize);
                 }
                 let Some(item) = items.next() else { break };
-                emit((self.key, item))?;
+                emit((self.key, integer::text(item, has_integers, &mut digits)))?;
                 live = live >> deleted >> 1;
             }
             return ControlFlow::Continue(());
@@ -236,7 +254,10 @@ impl<'a> NodeView<'a> {
         if self.key.len() == POSITION_BYTES {
             let items: SmallVec<[&[u8]; ITEMS_MAX]> =
                 self.live_items(PackedItems::from(self.value, HEADER_BYTES)).take(count).collect();
-            return items.into_iter().rev().try_for_each(|item| emit((self.key, item)));
+            let (has_integers, mut digits) = (self.has_integers(), itoa::Buffer::new());
+            return items.into_iter().rev().try_for_each(|item| {
+                emit((self.key, integer::text(item, has_integers, &mut digits)))
+            });
         }
         let (entries, mut fields) =
             (self.live_items(self.entries()).take(count).collect::<Vec<_>>(), Vec::new());
@@ -249,6 +270,14 @@ impl<'a> NodeView<'a> {
 
     /// A bit for each live item of a list, which is set if the item equals `wanted`.
     pub(crate) fn matches(self, wanted: &[u8]) -> u64 {
+        if self.has_integers() {
+            PackedInt::parse(wanted).map_or(0, |wanted| self.matches_stored(wanted.item()))
+        } else {
+            self.matches_stored(wanted)
+        }
+    }
+
+    fn matches_stored(self, wanted: &[u8]) -> u64 {
         let mut items = PackedItems::from(self.value, HEADER_BYTES);
         let (mut index, mut matches) = (0, 0);
         while let Some(skipped) = items.seek_item(wanted) {
@@ -263,14 +292,25 @@ impl<'a> NodeView<'a> {
     /// The item of a list that has this bit in a bitmap, and where it begins. The search starts at
     /// `known` unless that is a later item.
     #[inline]
-    pub(crate) fn item_of_bit(self, bit: u64, known: Option<ItemOffset>) -> (&'a [u8], ItemOffset) {
+    pub(crate) fn item_of_bit(
+        self,
+        bit: u64,
+        known: Option<ItemOffset>,
+        digits: &'a mut itoa::Buffer,
+    ) -> (&'a [u8], ItemOffset) {
         let index = bit.trailing_zeros() as u8;
         let from = known.filter(|known| known.index <= index);
         let from = from.unwrap_or(ItemOffset { index: 0, offset: HEADER_BYTES as u32 });
         let mut items = PackedItems::from(self.value, from.offset as usize);
         items.advance(usize::from(index - from.index));
         let found = ItemOffset { index, offset: items.at() as u32 };
-        (items.next().expect("the bit is that of an item"), found)
+        let item = items.next().expect("the bit is that of an item");
+        (integer::text(item, self.has_integers(), digits), found)
+    }
+
+    #[inline]
+    fn has_integers(self) -> bool {
+        has_integers(NODE_TAG, self.value)
     }
 
     fn entries(self) -> NodeEntries<'a> {
@@ -306,7 +346,7 @@ impl<'a> NodeView<'a> {
     /// The bitmap of the live items from an index on.
     #[inline]
     fn live_from(self, index: usize) -> u64 {
-        let live = !self.deleted_bits & u64::MAX >> (ITEMS_MAX - usize::from(self.value[0]));
+        let live = !self.deleted_bits & u64::MAX >> (ITEMS_MAX - count_of(self.value));
         let first = live & live.wrapping_neg();
         if live & live.wrapping_add(first) != 0 {
             return (0..index).fold(live, |bits, _| bits & bits.wrapping_sub(1));
@@ -328,6 +368,7 @@ pub(crate) struct NodeWriter {
     ids: (StreamId, StreamId),
     /// The field names of the open node's first stream entry, which later entries may share.
     names: Vec<u8>,
+    packs_integers: bool,
 }
 
 /// The records produced by packing items.
@@ -356,7 +397,13 @@ impl NodeWriter {
             count: 0,
             ids,
             names: Vec::new(),
+            packs_integers: false,
         }
+    }
+
+    /// The same for a list. `packs_integers`: a node with only integers has them in binary form.
+    pub(crate) fn for_list(items: usize, packs_integers: bool) -> Self {
+        Self { packs_integers, ..Self::new(items) }
     }
 
     /// Adds the next item of a list.
@@ -416,11 +463,25 @@ impl NodeWriter {
             }
             count => {
                 self.bytes[begin] = count as u8;
+                if self.packs_integers {
+                    self.pack_integers(begin);
+                }
                 NODE_TAG
             }
         };
         self.records.push(NodeRecord { end: self.bytes.len(), tag, id: self.ids.0 });
         self.count = 0;
+    }
+
+    /// Converts the open node, which starts at `begin`, if all its items are integers.
+    fn pack_integers(&mut self, begin: usize) {
+        let items = PackedItems::from(&self.bytes, begin + HEADER_BYTES);
+        let integers: SmallVec<[_; ITEMS_MAX]> = items.map_while(PackedInt::parse).collect();
+        if integers.len() == self.count {
+            self.bytes[begin] |= INTEGERS_FLAG;
+            self.bytes.truncate(begin + HEADER_BYTES);
+            integers.iter().for_each(|integer| write_item(&mut self.bytes, integer.item()));
+        }
     }
 
     /// Closes the last node and returns the records.

@@ -25,7 +25,8 @@ use eagle_pmem::{RecordKind, prefetch_slice};
 use fearless_simd::{Level, dispatch, prelude::*, u8x64};
 
 use super::{
-    integer::PackedInt,
+    LIST,
+    integer::{INTEGER_LIST_VERSION, PackedInt},
     patch::{LEVELS_VERSION, PatchedView, split::is_split},
 };
 use crate::{
@@ -566,7 +567,7 @@ impl PackedEditor {
         }
     }
 
-    /// Starts an empty set of integers or of strings.
+    /// Starts an empty set or list of integers or of strings.
     pub(crate) fn begin_members(&mut self, has_integers: bool) {
         self.bytes.clear();
         self.bytes.extend_from_slice(&header(0, if has_integers { INTEGERS_FLAG } else { 0 }));
@@ -731,6 +732,9 @@ impl Shard {
         }
         if editor.packed().has_long_items() {
             self.log.require_format_version(LEVELS_VERSION);
+        }
+        if value_type == LIST.value_type && editor.packed().has_integers() {
+            self.log.require_format_version(INTEGER_LIST_VERSION);
         }
         self.stats.merged_patches += u64::from(was_patched && changed.is_some());
         Ok(())

@@ -20,11 +20,13 @@ use crate::{
     persistence::tombstones::{self, SHARED_TAG},
     spec::DataType,
     value::{
-        StringEncoding, ValueType,
+        LIST, StringEncoding, ValueType,
         by_id::{NARROW_ID_MAX, WIDE_ID_VERSION},
         elements::shared::{SHARED_RECORD_TAG, SHARED_RECORD_VERSION},
+        integer::INTEGER_LIST_VERSION,
         is_collection_head,
         large::{self, ChunkId},
+        node,
         order::ElementOrder,
         packed::PackedView,
         patch::{self, LEVELS_VERSION, split::is_split},
@@ -104,12 +106,26 @@ fn format_version(record: Record<'_>, value_type: Option<ValueType>) -> u32 {
     let of_layout = match record.kind() {
         _ if record.id().is_some_and(|id| id.raw() > NARROW_ID_MAX) => WIDE_ID_VERSION,
         _ if is_split(record) => LEVELS_VERSION,
+        _ if has_integer_items(record) => INTEGER_LIST_VERSION,
         RecordKind::Element if record.tag() == SHARED_RECORD_TAG => SHARED_RECORD_VERSION,
         RecordKind::Patch | RecordKind::Chunk => patch::format_version(record),
         RecordKind::Packed if PackedView::new(record.value()).has_long_items() => LEVELS_VERSION,
         _ => FORMAT_VERSION_BASE,
     };
     value_type.and_then(DataType::of_value).map_or(of_layout, |it| it.format_version.max(of_layout))
+}
+
+/// Whether a valid record, which is not the head of a split value, has a list's items as integers.
+fn has_integer_items(record: Record<'_>) -> bool {
+    match record.kind() {
+        RecordKind::Element => node::has_integers(record.tag(), record.value()),
+        RecordKind::Patch if patch::level_of(record) > 0 => false,
+        RecordKind::Packed | RecordKind::Patch => {
+            record.tag() == LIST.value_type.collection_tag()
+                && PackedView::new(record.value()).has_integers()
+        }
+        _ => false,
+    }
 }
 
 /// The owner and key hash of a record of this kind; for a tombstone, the kind of the deleted

@@ -6,7 +6,7 @@
 //!
 //! An entry is an item with its value, such as a hash field. For types with only items
 //! (`CollectionType::items_per_entry` is 1), values are empty. Packed integers are returned as
-//! text, in ascending order.
+//! text, those of a set in ascending order.
 
 use std::{borrow::Cow, cmp::Ordering, collections::BTreeSet, ops::ControlFlow};
 
@@ -52,6 +52,7 @@ pub(crate) type FieldValue<'a> = (&'a [u8], Option<UnixMs>);
 #[derive(Clone, Copy)]
 pub struct CollectionView<'a> {
     items_per_entry: usize,
+    order: ElementOrder,
     repr: CollectionRepr<'a>,
     /// For a hash with expiring fields: the time at which it is viewed. Expired fields and the
     /// expiry prefixes are hidden.
@@ -75,6 +76,7 @@ impl<'a> CollectionView<'a> {
     pub(crate) const fn packed(type_info: &CollectionType, packed: PackedView<'a>) -> Self {
         Self {
             items_per_entry: type_info.items_per_entry,
+            order: type_info.element_order,
             repr: CollectionRepr::Packed(packed),
             visible_at: None,
             fetcher: None,
@@ -85,6 +87,7 @@ impl<'a> CollectionView<'a> {
     pub(crate) const fn patched(type_info: &CollectionType, patched: PatchedValue<'a>) -> Self {
         Self {
             items_per_entry: type_info.items_per_entry,
+            order: type_info.element_order,
             repr: CollectionRepr::Patched(patched),
             visible_at: None,
             fetcher: None,
@@ -99,6 +102,7 @@ impl<'a> CollectionView<'a> {
     ) -> Self {
         Self {
             items_per_entry: type_info.items_per_entry,
+            order: type_info.element_order,
             repr: CollectionRepr::Large(elements, log),
             visible_at: None,
             fetcher: None,
@@ -195,7 +199,7 @@ impl<'a> CollectionView<'a> {
 
     /// Visits the entries of a packed collection from a rank, forwards or backwards, until `emit`
     /// breaks. `items` are its items.
-    pub(super) fn visit_packed(
+    fn visit_packed(
         &self,
         items: impl Iterator<Item = &'a [u8]> + Clone,
         (rank, is_reverse): (usize, bool),
@@ -478,6 +482,35 @@ impl<'a> CollectionView<'a> {
         }
     }
 
+    /// Whether it is a packed list of integers.
+    #[inline]
+    pub(super) fn is_integer_list(&self) -> bool {
+        self.order == ElementOrder::Position && self.has_integers()
+    }
+
+    /// Visits the stored entries of a packed collection from a rank, forwards or backwards.
+    pub(super) fn visit_stored(
+        &self,
+        from: (usize, bool),
+        emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        match self.repr {
+            CollectionRepr::Packed(packed) => self.visit_packed(packed.items(), from, emit),
+            CollectionRepr::Patched(patched) => {
+                self.visit_packed(patched.view().items(), from, emit)
+            }
+            CollectionRepr::Large(..) => ControlFlow::Continue(()),
+        }
+    }
+
+    /// The same with the texts of a list of integers.
+    pub(super) fn visit_integer_list(&self, from: (usize, bool), emit: EntryVisitor<'_>) {
+        let mut digits = itoa::Buffer::new();
+        let _ = self.visit_stored(from, |(item, _)| {
+            emit((digits.format(integer::decode(item)).as_bytes(), &[]))
+        });
+    }
+
     /// The items in ascending order, if they are packed as integers.
     pub(crate) fn integers(&self) -> Option<Vec<i64>> {
         match self.repr {
@@ -515,6 +548,9 @@ impl<'a> CollectionView<'a> {
     ) {
         if self.element_fetcher().is_some_and(|elements| !elements.all()) {
             return;
+        }
+        if self.is_integer_list() {
+            return self.visit_integer_list((0, false), &mut { emit });
         }
         let mut emit = |(item, value): EntryRef<'_>, has_expiry_prefix| match self
             .visible_value(value, has_expiry_prefix)

@@ -11,11 +11,13 @@
 //! ```
 //!
 //! Redis packs up to `list-max-listpack-size`, 8 KiB. Here a slightly longer list takes a third of
-//! the memory if it is packed too.
+//! the memory if it is packed too. A list that has only ever had integers is packed in binary form
+//! ([`integer`]).
 
 use std::ops::{ControlFlow, Range};
 
 use eagle_pmem::layout::record_bytes_max;
+use smallvec::SmallVec;
 
 use super::entries::{CollectionRepr, CollectionView};
 use crate::{
@@ -26,6 +28,7 @@ use crate::{
     value::{
         LIST,
         elements::{element_bytes_max, sequence::REMOVAL_BYTES_MAX},
+        integer::{self, INTEGER_LIST_VERSION, PackedInt},
         large_collection_id,
         order::ElementOrder,
         packed::{self, PackedEditor},
@@ -121,10 +124,12 @@ impl Shard {
         let mut editor = self.packed_editor.take();
         self.load_packed(&mut editor, base);
         let expiry = base.and_then(|found| self.expiry(found));
+        if base.is_none() {
+            editor.begin_members(self.allows_format(INTEGER_LIST_VERSION));
+        }
         let done = if pack(&mut editor, splice) {
             self.put_packed(db, key, old, LIST.value_type, &mut editor, expiry)
         } else {
-            self.load_packed(&mut editor, base);
             self.convert_list_to_large(&LIST, (db, key), old, expiry, editor.packed(), splice)
         };
         self.packed_editor = editor;
@@ -186,15 +191,18 @@ impl Shard {
     ) -> Result<bool, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
         let is_patch = self.load_patch(found, &mut builder).is_some_and(|base| {
-            let bytes: usize = items.iter().map(|item| item.len() + 5).sum();
-            ranges.iter().rev().all(|range| {
-                let len = builder.len() + items.len() - range.len();
-                let fits = len <= packed::ITEMS_MAX && bytes <= PACKED_BYTES_MAX;
-                if fits {
-                    builder.splice(range.start, range.len(), items);
-                }
-                fits
-            }) && (items.is_empty() || builder.is_within(&base, PACKED_BYTES_MAX))
+            let mut patch = |items: &[&[u8]]| {
+                let bytes: usize = items.iter().map(|item| item.len() + 5).sum();
+                ranges.iter().rev().all(|range| {
+                    let len = builder.len() + items.len() - range.len();
+                    let fits = len <= packed::ITEMS_MAX && bytes <= PACKED_BYTES_MAX;
+                    if fits {
+                        builder.splice(range.start, range.len(), items);
+                    }
+                    fits
+                }) && (items.is_empty() || builder.is_within(&base, PACKED_BYTES_MAX))
+            };
+            if base.has_integers() { with_integers(items, patch) } else { patch(items) }
         });
         let done = match is_patch {
             true => self.put_patch(db, key, found, &mut builder),
@@ -217,9 +225,33 @@ pub(crate) fn push_pop_bytes_max(
         + items.iter().map(each).sum::<usize>()
 }
 
-/// Splices a packed list. Returns false, leaving it in an unspecified state, if it must become
-/// large.
+/// Passes items to `store` as packed integers. Returns false if they are not all integers, or too
+/// many for a packed list.
+fn with_integers(items: &[&[u8]], store: impl FnOnce(&[&[u8]]) -> bool) -> bool {
+    let parsed = items.iter().take(PACKED_BYTES_MAX).map_while(|item| PackedInt::parse(item));
+    let integers: SmallVec<[_; 4]> = parsed.collect();
+    integers.len() == items.len()
+        && store(&integers.iter().map(PackedInt::item).collect::<SmallVec<[_; 4]>>())
+}
+
+/// Splices a packed list. Returns false if it must become large. It then has its old items as text.
 fn pack(editor: &mut PackedEditor, splice: &ListSplice<'_>) -> bool {
+    if editor.packed().has_integers() {
+        let range = splice.range.clone();
+        if with_integers(splice.items, |items| pack_stored(editor, &ListSplice { range, items })) {
+            return true;
+        }
+        let numbers: Vec<_> = editor.packed().items().map(integer::decode).collect();
+        editor.begin(None);
+        for number in numbers {
+            editor.push(itoa::Buffer::new().format(number).as_bytes());
+        }
+    }
+    pack_stored(editor, splice)
+}
+
+/// The same for items in the list's encoding.
+fn pack_stored(editor: &mut PackedEditor, splice: &ListSplice<'_>) -> bool {
     let len = editor.packed().len() + splice.items.len() - splice.range.len();
     let bytes: usize = splice.items.iter().map(|item| item.len() + 5).sum();
     if len > packed::ITEMS_MAX || editor.packed().bytes_len() + bytes > PACKED_BYTES_MAX {
@@ -273,13 +305,24 @@ impl CollectionView<'_> {
             return;
         }
         let (is_large, mut visited) = (self.is_multi_record(), 0);
-        self.for_each_from_rank_inlined(index(0), is_reverse, move |entry| {
+        let integer = self.is_integer_list().then(|| PackedInt::parse(wanted));
+        let wanted = match &integer {
+            Some(Some(integer)) => integer.item(),
+            Some(None) => return,
+            None => wanted,
+        };
+        let compare = move |entry: super::EntryRef<'_>| {
             if packed::is_same_item(list_item(entry, is_large), wanted) {
                 emit(index(visited))?;
             }
             visited += 1;
             if visited == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
+        };
+        if is_large {
+            self.for_each_from_rank(index(0), is_reverse, compare);
+        } else {
+            let _ = self.visit_stored((index(0), is_reverse), compare);
+        }
     }
 
     /// The log space for the existing items that a push or a pop may rewrite.
@@ -288,6 +331,8 @@ impl CollectionView<'_> {
             CollectionRepr::Large(elements, log) if elements.order() == ElementOrder::Position => {
                 elements.repack_bytes_max(log, items)
             }
+            // As text, an integer takes up to three times its bytes.
+            _ if self.is_integer_list() => 3 * self.packed_bytes() + self.len() + REMOVAL_BYTES_MAX,
             // A packed list is rewritten, or becomes nodes. Their overhead is at most a byte for
             // each item, and a fraction of the size of long ones.
             _ => 2 * self.packed_bytes() + self.len() + REMOVAL_BYTES_MAX,

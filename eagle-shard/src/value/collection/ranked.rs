@@ -316,12 +316,10 @@ impl<'a> CollectionView<'a> {
                         .try_for_each(emit)
                 }
             }
-            CollectionRepr::Packed(packed) => {
-                self.visit_packed(packed.items(), (rank, is_reverse), emit)
+            _ if self.is_integer_list() => {
+                return self.visit_integer_list((rank, is_reverse), &mut { emit });
             }
-            CollectionRepr::Patched(patched) => {
-                self.visit_packed(patched.view().items(), (rank, is_reverse), emit)
-            }
+            _ => self.visit_stored((rank, is_reverse), emit),
         };
     }
 }

@@ -246,6 +246,7 @@ impl ElementTable {
         &self,
         log: &'l Log,
         rank: usize,
+        digits: &'l mut itoa::Buffer,
     ) -> (&'l [u8], PlannedRemoval, Option<PopCursor>) {
         let (within, mut entries) = self.ordered_index().iter_from_item(rank);
         let entry = entries.next().expect("an item of the list");
@@ -261,7 +262,7 @@ impl ElementTable {
         let bit = node.bits(&(within..within + 1));
         let deleted = (entry.weight() > 1).then_some(node.deleted_bits | bit);
         let has_deletion_bitmap = node.deleted_bits > 0;
-        let (bytes, item) = node.item_of_bit(bit, cursor.map(|cursor| cursor.item));
+        let (bytes, item) = node.item_of_bit(bit, cursor.map(|cursor| cursor.item), digits);
         let next = |deleted_bits| PopCursor { position: entry.key, deleted_bits, item };
         let next = deleted.and_then(NonZeroU64::new).map(next);
         (bytes, PlannedRemoval { deleted, has_deletion_bitmap, ..whole }, next)

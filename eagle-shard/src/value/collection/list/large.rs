@@ -31,6 +31,7 @@ use crate::{
     value::{
         CollectionType,
         elements::{ElementTable, element_bytes_max, sequence::REMOVAL_BYTES_MAX},
+        integer::INTEGER_LIST_VERSION,
         node::{self, NodeRecords, NodeWriter, POSITION_BYTES, SequenceEnd},
         order::ElementOrder,
         packed::PackedView,
@@ -79,7 +80,7 @@ impl Shard {
         before: PackedView<'_>,
         splice: &ListSplice<'_>,
     ) -> Result<(), Error> {
-        let mut nodes = NodeWriter::new(before.len() + splice.items.len() - splice.range.len());
+        let mut nodes = self.node_writer(before.len() + splice.items.len() - splice.range.len());
         let kept = |range: Range<usize>| before.items().skip(range.start).take(range.len());
         kept(0..splice.range.start).for_each(|item| nodes.push(item));
         splice.items.iter().for_each(|item| nodes.push(item));
@@ -99,6 +100,10 @@ impl Shard {
         });
         self.put_collection_head(db, key, old, type_info.value_type, id, expiry);
         Ok(())
+    }
+
+    fn node_writer(&self, items: usize) -> NodeWriter {
+        NodeWriter::for_list(items, self.allows_format(INTEGER_LIST_VERSION))
     }
 
     /// Splices a large list that does not become empty, atomically with respect to a crash.
@@ -189,7 +194,7 @@ impl Shard {
         // The adjacent node of a short list, if it has space for the items.
         let joined = elements.joinable_node(&self.log, end, loose + items.len());
         let count = loose + joined.map_or(0, TreeEntry::weight);
-        let mut nodes = NodeWriter::new(count + items.len());
+        let mut nodes = self.node_writer(count + items.len());
         // The items of a node all have its position.
         let mut positions = Vec::with_capacity(count);
         let rank = if end == SequenceEnd::First { 0 } else { elements.len() - count };
@@ -289,7 +294,7 @@ impl Shard {
         let splits = region.positions.len() == 1
             && region.bytes > CHANGED_NODE_BYTES_MAX
             && !self.is_tiered();
-        let mut nodes = NodeWriter::new(if splits { count.div_ceil(2) } else { count });
+        let mut nodes = self.node_writer(if splits { count.div_ceil(2) } else { count });
         let mut rank = region.items.start;
         let _ = self.collections.get(id).for_each_from_rank(&self.log, rank, false, |(_, item)| {
             if rank == splice.range.start {

@@ -17,6 +17,7 @@ use crate::{
     value::{
         LIST,
         elements::sequence::{PlannedRemoval, PopCursor, REMOVAL_BYTES_MAX},
+        integer,
         packed::PackedView,
     },
 };
@@ -48,17 +49,20 @@ impl Shard {
         let (list, id) = (self.entries(&LIST, found)?, self.record(found).id());
         let (len, mut removal) = (list.len(), None);
         let index = if is_head { 0 } else { len - 1 };
+        let (mut digits, mut node_digits) = (itoa::Buffer::new(), itoa::Buffer::new());
         let item = match list.repr() {
             CollectionRepr::Packed(packed) => self.packed_item(id, packed, index),
             CollectionRepr::Patched(patched) => {
                 patched.view().item(index, |base, index| self.packed_item(id, base, index))
             }
             CollectionRepr::Large(elements, log) => {
-                let (item, planned, cursor) = elements.plan_item_removal(log, index);
+                let (item, planned, cursor) =
+                    elements.plan_item_removal(log, index, &mut node_digits);
                 removal = id.filter(|_| len > 1).map(|id| (id, planned, cursor));
                 item
             }
         };
+        let item = integer::text(item, list.is_integer_list(), &mut digits);
         let bytes_max = match list.is_multi_record() {
             true => record_bytes_max(key.bytes.len(), 0) + REMOVAL_BYTES_MAX,
             false => push_pop_bytes_max(key, Some(&list), &[item]),
