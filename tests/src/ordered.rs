@@ -7,9 +7,13 @@ pub fn change(rng: &mut Rng) -> Vec<Vec<u8>> {
     let (zset, list) = (format!("board:{}", rng.u8(0..4)), format!("list:{}", rng.u8(0..4)));
     let (other, count) = (format!("list:{}", rng.u8(0..4)), [1, 3, 20, 300][rng.usize(0..4)]);
     let number = rng.u32(0..900);
+    let has_integers = list == "list:3";
     let scored =
         (0..count).flat_map(|nth| [(nth * 7 % 50).to_string(), format!("member:{}", number + nth)]);
-    let items = (0..count).map(|nth| format!("item:{}:{:0>2$}", number, nth, number as usize % 60));
+    let items = (0..count).map(|nth| match has_integers {
+        true => (i64::from(number + nth) - 450).pow(1 + number % 6).to_string(),
+        false => format!("item:{}:{:0>2$}", number, nth, number as usize % 60),
+    });
     let args: Vec<String> = match rng.u8(0..100) {
         0..30 => ["ZADD".to_owned(), zset].into_iter().chain(scored).collect(),
         30..38 => vec!["ZINCRBY".into(), zset, "2.5".into(), format!("member:{number}")],

@@ -5,6 +5,7 @@
 //! that can no longer read them needs a new format version. `deploy/generate.sh` writes the
 //! fixture of the current version if it is missing.
 
+mod format_11;
 mod types;
 
 use std::{
@@ -421,7 +422,7 @@ fn expand(fixture: &Path, to: &Path) {
     fs::write(to, file).expect("a file");
 }
 
-/// The last format that changed existing records. Later ones add types, which [`types`] tests.
+/// The format of [`build_pool`]. [`types`] and [`format_11`] test what later ones add.
 const LAYOUT_VERSION: u32 = 9;
 
 #[test]
@@ -437,7 +438,7 @@ fn pools_of_every_format_version_load_intact() {
     let versions: Vec<u32> =
         (1..=FORMAT_VERSION).filter(|version| fixture(*version).exists()).collect();
     assert!([1, 2, 3, 5, 6, 7, 8, LAYOUT_VERSION].iter().all(|version| versions.contains(version)));
-    for version in LAYOUT_VERSION + 1..=FORMAT_VERSION {
+    for version in (LAYOUT_VERSION + 1..=FORMAT_VERSION).filter(|it| *it != format_11::VERSION) {
         assert!(eagle_shard::types::TYPES.iter().any(|it| it.format_version == version));
     }
     for version in versions {

@@ -122,6 +122,10 @@ impl TransactionFixture {
             SimNode::with_config(params, config.clone())
         };
         sim.enable_moves_by_seed();
+        if seed % 2 == 1 {
+            // The epochs soon exceed their field in the records.
+            sim.cores[0].shared().epochs.raise_epoch(u64::from(u32::MAX) - 1);
+        }
         let acknowledged = AckedState::default();
         let mut fixture = Self {
             sim,

@@ -17,6 +17,7 @@
 #![allow(clippy::print_stderr, reason = "a random test prints the seed that repeats it")]
 
 mod cold_recovery;
+mod counters;
 mod incoming_strings;
 mod tombstones;
 mod workloads;
@@ -24,7 +25,7 @@ mod workloads;
 use eagle_pmem::{CheckpointWriter, GROWTH_BYTES_MIN, LogPosition, MappedCheckpoint};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::{
-    DataDigest, WorkBudget,
+    DataDigest, FormatLimit, WorkBudget,
     call::{Call, DbId, UnixMs},
     command::{self, lookup::SpecLookup, request_check},
     shard::{ExecOptions, Shard, ShardConfig},
@@ -191,7 +192,9 @@ impl<K: CrashStorage> CrashFixture<K> {
     fn new(seed: u64, workload: CrashWorkload, bug: InjectedBug) -> Self {
         let config = workload.config(seed);
         let model = Shard::new(config.clone()).expect("a small shard");
-        let storage = K::new(config.clone(), bug);
+        // The model keeps the encodings of the first release.
+        let format_limit = FormatLimit::new(eagle_pmem::FORMAT_VERSION);
+        let storage = K::new(ShardConfig { format_limit, ..config.clone() }, bug);
         let shard = storage.open(None).expect("a small shard");
         let mut fixture = Self {
             config,

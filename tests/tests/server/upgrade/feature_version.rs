@@ -139,6 +139,7 @@ fn files_have_the_formats_of_the_feature_version() {
         await_state(server.address(), "ok");
         let mut conn = RawClient::connect(server.address());
         random_writes().run_remaining(&mut conn);
+        conn.run_pipeline(["RPUSH integers 1", &format!("RPUSH nodes{}", " 12345".repeat(9000))]);
         conn.run_pipeline(["FT.CREATE saved PREFIX 1 doc: SCHEMA text TEXT", "HSET doc:1 text a"]);
         wait_until("the index is built", || {
             call(server.address(), "FT.SEARCH saved * LIMIT 0 0").contains("(1)")
