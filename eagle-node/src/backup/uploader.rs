@@ -3,6 +3,7 @@
 
 mod audit;
 mod claims;
+mod empty_backup;
 mod stream;
 
 use std::{

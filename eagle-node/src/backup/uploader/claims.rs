@@ -206,6 +206,9 @@ impl SpoolUploader {
         if !self.await_lease(term, if is_disputed { read_us } else { 0 }) {
             return Ok(None);
         }
+        if verdict == Err(ForeignReason::OtherDataSet) && self.adopt_empty_backup(store, history)? {
+            return self.judge(store, &ClaimHistory::read(store, term.group)?, term);
+        }
         if verdict == Err(ForeignReason::Superseded) {
             tracing::warn!("Another server has continued this one's backup, so their data differ");
             self.update_data_set(term, &|record| *record = DataSetRecord::random())?;

@@ -71,6 +71,9 @@ pub(crate) struct DataSetRecord {
     pub(crate) id: DataSetId,
     /// `None` if the data has come from a primary or a restore since.
     pub(crate) last_claim: Option<OwnClaim>,
+    /// The nonce of the folder's last claim for the data that this data has replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) former_claim: Option<u64>,
     #[serde(skip)]
     pub(crate) urls: Vec<String>,
 }
@@ -138,8 +141,11 @@ impl DataSetState {
     }
 
     /// A full disk must stop neither a start nor replication. The old ID must not outlive its data.
-    pub(crate) fn replace(&self, new: DataSetRecord) {
-        let is_other = new.id != self.record().id;
+    pub(crate) fn replace(&self, mut new: DataSetRecord) {
+        let old = self.record();
+        let is_other = new.id != old.id;
+        let replaced_claim = old.last_claim.filter(|_| is_other).map(|claim| claim.nonce);
+        new.former_claim = replaced_claim.or(old.former_claim);
         if let Err(error) = self.update(|record| *record = new) {
             tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
             drop(self.path.as_ref().filter(|_| is_other).map(fs::remove_file));

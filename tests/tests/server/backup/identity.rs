@@ -188,3 +188,25 @@ fn an_empty_server_waits_for_the_store_and_prefers_its_own_backup() {
         await_upload(server.address());
     }
 }
+
+#[test]
+fn only_a_backup_without_keys_follows_its_server_to_other_data() {
+    // The server moves in by REPLICAOF, and restarts meanwhile. A key counts even if it is deleted.
+    let source = ServerProcess::eagledb(&[]);
+    run(source.address(), "SET moved in");
+    for (writes, state) in [("FLUSHALL", "ok"), ("SET own 1; DEL own", "foreign")] {
+        let store = TestStore::new();
+        let server = store.start(&new_dir(), "", "ok");
+        run(server.address(), writes);
+        await_upload(server.address());
+        run(server.address(), &format!("REPLICAOF 127.0.0.1 {}", source.port()));
+        wait_until("the sync", || call(server.address(), "INFO").contains("link_status:up"));
+        let options = format!("--replicaof 127.0.0.1 {}", source.port());
+        let server = store.start(&stop(server, "TERM"), &options, "standby");
+        wait_until("the link", || call(server.address(), "INFO").contains("link_status:up"));
+        run(server.address(), "REPLICAOF NO ONE");
+        await_state(server.address(), state);
+        let restored = store.restore_with(&[]);
+        assert_eq!(call(restored.address(), "GET moved") == "in", state == "ok");
+    }
+}
