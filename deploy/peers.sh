@@ -5,6 +5,8 @@
 #
 #   EAGLE_REDIS8_BIN    Redis 8.8, the oracle for all that is newer than Debian's redis-server
 #   EAGLE_VALKEY9_BIN   Valkey 9.1, the oracle for what only Valkey has
+#   EAGLE_REDIS6_BIN, EAGLE_REDIS86_BIN, EAGLE_VALKEY90_BIN
+#                       with --long, Redis 6.2 and 8.6 and Valkey 9.0, to move data in and out
 #   EAGLE_PYTHON        a Python that has redis-py, applications that use it, and Kubernetes schemas
 #   EAGLE_SEAWEEDFS     with --long, SeaweedFS, an S3 server for backups
 #   EAGLE_NODE_MODULES  a node_modules folder that has ioredis, node-redis and applications that use them
@@ -92,6 +94,9 @@ found EAGLE_CHROMIUM "$(command -v chromium)"
 install_packages iproute2 nftables btrfs-progs xfsprogs
 install_packages golang-go golang-gopkg-redis.v5-dev golang-github-gomodule-redigo-dev ruby ruby-redis
 found EAGLE_GOPATH /usr/share/gocode
+conda_program EAGLE_REDIS6_BIN redis-server 6.2.5
+conda_program EAGLE_REDIS86_BIN redis-server 8.6.2
+conda_program EAGLE_VALKEY90_BIN valkey-server 9.0.3
 conda_program EAGLE_SEAWEEDFS seaweedfs 4.18 weed
 conda_program EAGLE_KUBE_APISERVER kubernetes-server 1.34.3 kube-apiserver
 conda_program EAGLE_KUBECTL kubernetes-client 1.34.3 kubectl

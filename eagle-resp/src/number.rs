@@ -13,7 +13,7 @@ mod shortest;
 
 pub use long_double::LongDouble;
 pub(crate) use shortest::format_f64_bytes;
-pub use shortest::{F64_TEXT_MAX, format_f64};
+pub use shortest::{F64_TEXT_MAX, format_f64, format_f64_shortest};
 
 /// Reads a signed integer: decimal digits with an optional `-`. No `+`, spaces, leading zeros or
 /// `-0`.

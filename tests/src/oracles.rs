@@ -26,6 +26,12 @@ pub fn servers() -> [PathBuf; 3] {
     [redis7(), redis8(), valkey9()]
 }
 
+/// Older releases, whose encodings differ: Redis 6.2 and 8.6, and Valkey 9.0.
+pub fn older_servers() -> [PathBuf; 3] {
+    [("EAGLE_REDIS6_BIN", "6.2"), ("EAGLE_REDIS86_BIN", "8.6"), ("EAGLE_VALKEY90_BIN", "9.0")]
+        .map(|(variable, version)| with_version(installed_path(variable), version))
+}
+
 /// Python, with redis-py and the applications that use it.
 pub fn python() -> Command {
     Command::new(installed_path("EAGLE_PYTHON"))

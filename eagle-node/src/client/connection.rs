@@ -21,6 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_shard::rdb::{ListpackForm, RdbTarget};
 use socket2::{Domain, Socket, Type};
 
 use super::{ConnectionPurpose, TlsConnectFn};
@@ -390,6 +391,16 @@ impl InfoReply {
     /// The value of the line with this name, parsed as a number.
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         self.value(name)?.parse().ok()
+    }
+
+    /// The form that the server reads, by its section `server`.
+    pub(crate) fn listpack_form(&self) -> Option<ListpackForm> {
+        if self.value("eagledb_version").is_some() {
+            return Some(ListpackForm::New);
+        }
+        let valkey = self.value("valkey_version");
+        let target = RdbTarget::new(valkey.is_some(), valkey.or(self.value("redis_version"))?);
+        target.map(RdbTarget::listpack_form)
     }
 }
 

@@ -246,7 +246,9 @@ fn list_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     // A pseudo-session for the link to this node's primary. Only the first core has one.
     let primary = core.describe_primary_link(call.now);
     let shown = core.sessions().chain(&primary).filter(is_match);
-    let lines = shown.map(|session| (session.id, client_info(session, call.now))).collect();
+    let (_, replicas) = &*core.shared().replicas.status();
+    let lines =
+        shown.map(|session| (session.id, client_info(session, replicas, call.now))).collect();
     CoreReport { core: core.id(), payload: ReportPayload::Clients(lines) }
 }
 

@@ -159,7 +159,8 @@ fn clients(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "cluster_connections", 0);
     write_field(text, "maxclients", node.config.maxclients);
     write_field(text, "client_recent_max_input_buffer", metrics.query_bytes_max);
-    write_field(text, "client_recent_max_output_buffer", metrics.unsent_bytes_max);
+    let unsent_bytes_max = metrics.unsent_bytes_max.max(node.shared.replicas.unsent_bytes_max());
+    write_field(text, "client_recent_max_output_buffer", unsent_bytes_max);
     write_field(text, "blocked_clients", metrics.blocked_clients);
     // `tracking_counts` has the tracked keys, the (key, client) pairs and the clients.
     write_field(text, "tracking_clients", metrics.tracking_counts[2]);
@@ -232,7 +233,7 @@ fn memory(node: &InfoContext<'_>, text: &mut String) {
     let backlog = node.shared.replicas.status().0.backlog_bytes;
     write_field(text, "mem_replication_backlog", backlog);
     write_field(text, "mem_total_replication_buffers", backlog);
-    write_zeros(text, &["mem_clients_slaves"]);
+    write_field(text, "mem_clients_slaves", node.shared.replicas.unsent_bytes_max());
     write_stat(text, metrics, &stats::CLIENTS_MEMORY);
     write_zeros(text, &["mem_cluster_links", "mem_aof_buffer"]);
     write_field(text, "mem_allocator", "libc");
@@ -254,14 +255,17 @@ fn persistence(node: &InfoContext<'_>, text: &mut String) {
     snapshot_lines(node, text);
     write_field(text, "rdb_last_load_keys_loaded", loading.keys());
     // The pools (the shards' log files) play the role of the AOF, and compaction that of its
-    // rewrite, which runs continuously and never fails.
+    // rewrite, which runs continuously and never fails. Only a Redis' files are really rewritten.
+    let rewrite = &node.shared.snapshots.aof;
     let has_log = metrics.is_persistent && config.appendonly();
     write_field(text, "aof_enabled", u8::from(has_log));
-    write_zeros(text, &["aof_rewrite_in_progress", "aof_rewrite_scheduled"]);
+    write_field(text, "aof_rewrite_in_progress", u8::from(rewrite.is_pending()));
+    write_zeros(text, &["aof_rewrite_scheduled"]);
     write_field(text, "aof_last_rewrite_time_sec", -1);
     write_field(text, "aof_current_rewrite_time_sec", -1);
-    write_field(text, "aof_last_bgrewrite_status", "ok");
-    write_zeros(text, &["aof_rewrites", "aof_rewrites_consecutive_failures"]);
+    write_field(text, "aof_last_bgrewrite_status", if rewrite.has_failed() { "err" } else { "ok" });
+    write_field(text, "aof_rewrites", rewrite.count());
+    write_zeros(text, &["aof_rewrites_consecutive_failures"]);
     write_field(
         text,
         "aof_last_write_status",

@@ -160,8 +160,8 @@ fn stats(core: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &m
     bytes(reply, "peak.allocated", node.peak);
     bytes(reply, "total.allocated", node.used);
     bytes(reply, "startup.allocated", 0);
-    bytes(reply, "replication.backlog", 0);
-    bytes(reply, "clients.slaves", 0);
+    bytes(reply, "replication.backlog", core.shared().replicas.status().0.backlog_bytes);
+    bytes(reply, "clients.slaves", core.shared().replicas.unsent_bytes_max());
     bytes(reply, "clients.normal", node.clients_bytes);
     bytes(reply, "cluster.links", 0);
     bytes(reply, "aof.buffer", 0);

@@ -4,7 +4,8 @@
 //!
 //! The pools (the shards' log files) play the role of Redis' append-only file. BGREWRITEAOF
 //! compacts them now and writes a checkpoint (a copy of the index), so that the next startup has
-//! little to replay.
+//! little to replay. If the append-only files of a Redis are in the directory, it also takes a
+//! snapshot, which replaces them.
 
 use eagle_shard::{command::args::is_keyword, error::Error};
 
@@ -82,11 +83,12 @@ fn rewrite_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
 }
 
 fn rewrite_merge(
-    _: &mut Core,
+    core: &mut Core,
     _: &MergeCall<'_>,
     _: Vec<CoreReport>,
     reply: &mut eagle_resp::Reply<'_>,
 ) {
+    core.shared().snapshots.request_aof_rewrite();
     reply.simple("Background append only file rewriting started");
 }
 

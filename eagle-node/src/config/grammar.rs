@@ -1,7 +1,9 @@
 //! Value syntaxes that are specific to one directive. Each normalizes its input to the spelling
 //! that `CONFIG GET` shows. Error messages follow Redis 7.2.
 
-use eagle_shard::{keyspace::change::EventClass, spec::DirectiveRange, types::TYPES};
+use eagle_shard::{
+    keyspace::change::EventClass, rdb::RdbTarget, spec::DirectiveRange, types::TYPES,
+};
 
 use super::format::{DirectiveError, ValueFormat};
 
@@ -44,6 +46,8 @@ pub enum CustomSyntax {
     SlotStats,
     /// `redis-version`: three numbers with dots between them.
     Version,
+    /// `rdb-target`: a server and its version, or nothing.
+    RdbTarget,
 }
 
 /// Event letters in the order in which Redis prints them. `A` stands for the first eleven.
@@ -135,6 +139,7 @@ impl CustomSyntax {
             Self::SlotStats => parse_slot_stats(&words),
             Self::Title => parse_title(text),
             Self::Version => parse_version(text),
+            Self::RdbTarget => parse_rdb_target(text),
             Self::Hostname => parse_hostname(text),
             Self::NodeName if text.bytes().any(|byte| NOT_IN_NODE_NAMES.contains(&byte)) => {
                 Err(DirectiveError::CustomSyntax(
@@ -199,6 +204,7 @@ impl CustomSyntax {
             Self::Hostname => "host name",
             Self::NodeName | Self::Zone | Self::GroupName => "name",
             Self::Version => "major.minor.patch",
+            Self::RdbTarget => "server-version",
             Self::Ipv4 => "IPv4 address",
             Self::Ipv6 => "IPv6 address",
             Self::Primary => "host port",
@@ -223,6 +229,7 @@ impl CustomSyntax {
             Self::NodeName => "node-1",
             Self::Zone => "eu-west-1a",
             Self::Version => "8.0.0",
+            Self::RdbTarget => "redis-7.0",
             Self::OfType(_, example) => example,
             Self::GroupName => "main",
             Self::Ipv4 => "192.0.2.1",
@@ -351,6 +358,15 @@ fn parse_type_text(name: &str, text: &str) -> Result<String, DirectiveError> {
         _ => None,
     });
     error.map_or_else(|| Ok(text.to_owned()), |error| Err(DirectiveError::CustomSyntax(error)))
+}
+
+fn parse_rdb_target(text: &str) -> Result<String, DirectiveError> {
+    match RdbTarget::parse(&text.to_ascii_lowercase()) {
+        None if !text.is_empty() => {
+            Err(DirectiveError::CustomSyntax("argument must be like redis-7.0 or valkey-9.1"))
+        }
+        target => Ok(target.map(|target| target.to_string()).unwrap_or_default()),
+    }
 }
 
 fn parse_version(text: &str) -> Result<String, DirectiveError> {

@@ -51,6 +51,7 @@ pub use value::{
 
 use eagle_shard::{
     EvictionConfig,
+    rdb::RdbTarget,
     value::{EncodingLimits, PackedLimits, defaults::ValueDefaults},
 };
 
@@ -94,6 +95,8 @@ pub struct Config {
     pub server_cpulist: String,
     /// The Redis version that clients are told.
     pub redis_version: String,
+    /// The server that is to read snapshots and `DUMP` payloads. Empty if it is unknown.
+    pub rdb_target: String,
     /// Patterns of keys that are placed on the same shard.
     pub colocated_patterns: Vec<String>,
     /// The storage medium of the pools, which are the shards' log files.
@@ -527,7 +530,12 @@ impl Config {
                 .collect(),
             idmp_duration_s: self.stream_idmp_duration_s,
             idmp_ids_max: self.stream_idmp_ids_max,
+            rdb_target: self.rdb_target(),
         }
+    }
+
+    pub(crate) fn rdb_target(&self) -> Option<RdbTarget> {
+        RdbTarget::parse(&self.rdb_target)
     }
 
     /// The size limits of packed collections.
@@ -580,6 +588,7 @@ fn blank_config() -> Config {
         pin_cores: 0,
         server_cpulist: String::new(),
         redis_version: String::new(),
+        rdb_target: String::new(),
         colocated_patterns: Vec::new(),
         pool: PoolMode::Auto,
         sync: None,

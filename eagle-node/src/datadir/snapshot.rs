@@ -33,7 +33,7 @@ use eagle_shard::{
     FrozenShard, SnapshotCut,
     call::{DbId, UnixMs},
     rdb::{
-        RdbFormat,
+        ListpackForm, RdbFormat, RdbTarget,
         format::{RdbHeader, RdbWriter, ShardCut},
     },
     search::IndexCatalog,
@@ -43,7 +43,7 @@ use eagle_shard::{
 use crate::{
     config::Config,
     core::transaction::snapshot::{SnapshotPart, SnapshotPiece},
-    import::source::snapshot_paths,
+    import::source::{loadable_files, redis_aof, snapshot_paths},
     origin::CoreId,
     os::temp_file,
     os::{ring_mesh::CoreWaker, threads::spawn_named},
@@ -55,6 +55,7 @@ use crate::{
     shared::{SharedState, replication::replicas::SyncFormats},
 };
 
+mod aof;
 mod encode;
 mod install;
 mod rewind;
@@ -84,6 +85,7 @@ pub(crate) fn start(
     waker: CoreWaker,
     replicas: primary::ReplSender,
 ) -> io::Result<SnapshotSender> {
+    shared.snapshots.aof.set_present(redis_aof(&shared.config().1).is_some());
     let (sender, parts) = mpsc::channel();
     let writer = SnapshotWriter { cores: usize::from(cores), shared, waker, parts, replicas };
     spawn_named("snapshot", move || writer.run())?;
@@ -161,7 +163,7 @@ impl FrozenShards {
         let modules = types.iter().copied().map(ModuleSet::from);
         let used = self.db_sizes.iter().filter(|(_, keys, _)| *keys > 0);
         let databases = used.map(|(db, ..)| u64::from(db.0) + 1).max().unwrap_or(0);
-        ReplicaFeatures { modules: modules.collect(), databases }
+        ReplicaFeatures { modules: modules.collect(), databases, listpack_form: None }
     }
 }
 
@@ -169,6 +171,7 @@ impl FrozenShards {
 #[derive(Clone, Copy, Debug)]
 struct RdbContent<'t> {
     format: RdbFormat,
+    target: Option<RdbTarget>,
     types: &'t [&'static DataType],
     has_functions: bool,
     has_keys: bool,
@@ -176,6 +179,15 @@ struct RdbContent<'t> {
     is_slot_subset: bool,
     /// It is the last file made from these cuts.
     is_last: bool,
+}
+
+/// The totals of a written RDB file.
+#[derive(Clone, Copy, Debug)]
+struct RdbSummary {
+    keys: u64,
+    bytes: u64,
+    /// The form that its reader must support, if that matters.
+    listpack_form: Option<ListpackForm>,
 }
 
 impl SnapshotWriter {
@@ -225,7 +237,7 @@ impl SnapshotWriter {
                 .and_then(|gathered| self.write(snapshot_id, gathered, &config));
             let took_s = started.elapsed().unwrap_or_default().as_secs_f64();
             match &saved {
-                Ok((keys, bytes)) => {
+                Ok(RdbSummary { keys, bytes, .. }) => {
                     self.shared.snapshots.bytes.store(*bytes, Ordering::Relaxed);
                     tracing::info!("DB saved on disk: {keys} keys, {bytes} bytes in {took_s:.3} s");
                 }
@@ -281,11 +293,19 @@ impl SnapshotWriter {
             (SyncFormats::NOTHING, RdbFormat::Plain),
         ]);
         formats.retain(|(serves, _)| wanted.intersects(*serves));
+        if wanted.contains(SyncFormats::OLD_LISTPACKS) {
+            // These come last, because each replica takes the first file that serves it.
+            let old =
+                formats.clone().into_iter().filter(|(serves, _)| serves.intersects(with_keys));
+            formats
+                .extend(old.map(|(serves, format)| (serves | SyncFormats::OLD_LISTPACKS, format)));
+        }
         for (nth, (serves, format)) in (1..).zip(&formats) {
             let is_slot_subset = *serves == SyncFormats::SLOTS;
             let has_keys = is_slot_subset || serves.intersects(SyncFormats::WITH_KEYS);
             let content = RdbContent {
                 format: *format,
+                target: serves.contains(SyncFormats::OLD_LISTPACKS).then_some(RdbTarget::OLDEST),
                 types: if has_keys { &types } else { &[] },
                 has_functions: !is_slot_subset && *serves != SyncFormats::NOTHING,
                 has_keys,
@@ -293,8 +313,9 @@ impl SnapshotWriter {
                 is_last: nth == formats.len(),
             };
             let file = temp_file::create_in(create_snapshot_dir(config, true)?)?;
-            let (_, len) =
+            let RdbSummary { bytes: len, listpack_form, .. } =
                 self.write_file(snapshot_id, &mut cuts, content, config, file.try_clone()?, false)?;
+            let required_features = ReplicaFeatures { listpack_form, ..required_features };
             files.push(WrittenRdb { formats: *serves, file, len, required_features });
         }
         Ok(files)
@@ -354,27 +375,36 @@ impl SnapshotWriter {
         Ok(all.into_iter().flatten().collect())
     }
 
-    /// Writes the file and renames it into place. Returns its number of keys and bytes.
+    /// Writes the file and renames it into place.
     fn write(
         &self,
         snapshot_id: u64,
         gathered: Vec<CoreParts>,
         config: &Config,
-    ) -> io::Result<(u64, u64)> {
+    ) -> io::Result<RdbSummary> {
         let [final_path, alias] = snapshot_paths(config);
         let temp = install::temp_path(&final_path);
+        // After a move, the likely reader is the server from which the folder has come.
+        let target = config
+            .rdb_target()
+            .or_else(|| RdbTarget::of_snapshot(File::open(loadable_files(config).first()?).ok()?));
         let written = File::create(&temp).and_then(|file| {
             if let Ok(replaced) = fs::metadata(&final_path).or_else(|_| fs::metadata(alias)) {
                 // A backup job of another user may read it. Some file systems have no permissions.
                 let _ = file.set_permissions(replaced.permissions());
             }
             let mut cuts = FrozenShards::open(gathered)?;
-            let format = if cuts.has_field_expiry() { RdbFormat::Redis } else { RdbFormat::Plain };
             let (has_functions, has_keys, is_slot_subset) = (true, true, false);
             let shards = cuts.shards.iter().filter(|shard| shard.may_have_native_types());
             let types = &shards.flat_map(FrozenShard::registered_types).collect::<Vec<_>>();
+            let format = match target {
+                _ if !cuts.has_field_expiry() => RdbFormat::Plain,
+                Some(target) => target.field_expiry_format(),
+                None => RdbFormat::Redis,
+            };
             let content = RdbContent {
                 format,
+                target,
                 types,
                 has_functions,
                 has_keys,
@@ -383,7 +413,14 @@ impl SnapshotWriter {
             };
             self.write_file(snapshot_id, &mut cuts, content, config, file, true)
         });
-        let done = written.and_then(|done| install::install(&temp, config).map(|()| done));
+        if target.is_none() && written.as_ref().is_ok_and(|it| it.listpack_form.is_some()) {
+            tracing::warn!(
+                "A stream in the snapshot would crash Redis before 8.8 and Valkey before 9.1. \
+                 Set 'rdb-target' to the server that is to read it"
+            );
+        }
+        let aof = &self.shared.snapshots.aof;
+        let done = written.and_then(|done| install::install(&temp, config, aof).map(|()| done));
         if done.is_err() {
             // It is useless, and the disk may be full.
             let _ = fs::remove_file(&temp);
@@ -391,7 +428,7 @@ impl SnapshotWriter {
         done.map_err(|error| with_path(&error, "write", &final_path))
     }
 
-    /// Writes an RDB file, and syncs it if `is_durable`. Returns its number of keys and bytes.
+    /// Writes an RDB file, and syncs it if `is_durable`.
     fn write_file(
         &self,
         snapshot_id: u64,
@@ -400,7 +437,7 @@ impl SnapshotWriter {
         config: &Config,
         file: File,
         is_durable: bool,
-    ) -> io::Result<(u64, u64)> {
+    ) -> io::Result<RdbSummary> {
         let snapshots = &self.shared.snapshots;
         let db_sizes = if content.has_keys { &cuts.db_sizes[..] } else { &[] };
         snapshots
@@ -413,6 +450,7 @@ impl SnapshotWriter {
         let definitions = if has_definitions { cuts.catalog.dump() } else { Vec::new() };
         let header = RdbHeader {
             format: content.format,
+            target: content.target,
             types: content.types,
             redis_version: crate::REDIS_VERSION,
             eagle_version: crate::VERSION,
@@ -449,12 +487,13 @@ impl SnapshotWriter {
                 &snapshots.keys_done,
             );
         }
-        let (keys, before) = (file.keys(), file.len());
+        let (keys, before, listpack_form) =
+            (file.keys(), file.len(), file.required_listpack_form());
         let target = file.finish(&cuts.positions)?;
         if is_durable {
             target.file.sync_all()?;
         }
-        Ok((keys, target.file.metadata()?.len().max(before)))
+        Ok(RdbSummary { keys, bytes: target.file.metadata()?.len().max(before), listpack_form })
     }
 }
 

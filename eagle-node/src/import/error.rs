@@ -38,6 +38,12 @@ pub(crate) enum ImportError {
     MissingManifest { path: PathBuf },
     #[error("'{path}' cannot be read: it names no file")]
     EmptyManifest { path: PathBuf },
+    /// A `.dfs` file, which has the keys of one of Dragonfly's threads at most.
+    #[error(
+        "'{path}' is not loaded: it is in Dragonfly's own format. Send 'SAVE RDB' to Dragonfly, \
+         and name that file in 'load-snapshot'"
+    )]
+    DragonflySnapshot { path: PathBuf },
     /// An AOF has something other than a command at this offset.
     #[error("'{path}': {InvalidRequest} (at byte {offset})")]
     InvalidAof { path: PathBuf, offset: u64 },

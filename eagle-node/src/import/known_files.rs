@@ -69,6 +69,11 @@ impl KnownFiles {
             .is_ok_and(|found| self.text.lines().any(|line| line == found.to_string()))
     }
 
+    /// Whether none of these files has unknown data.
+    pub(crate) fn covers(&self, files: &[PathBuf]) -> bool {
+        files.iter().all(|file| is_empty_file(file) || self.contains(file))
+    }
+
     /// Durably makes these files the only known ones.
     pub(crate) fn replace(&mut self, files: &[PathBuf]) -> io::Result<()> {
         let found = files.iter().filter_map(|file| FileFingerprint::of(file).ok());
@@ -81,4 +86,8 @@ impl KnownFiles {
         }
         Ok(())
     }
+}
+
+pub(super) fn is_empty_file(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.len() == 0)
 }

@@ -9,6 +9,7 @@ use eagle_shard::{
     IDLE_SECONDS_MAX,
     rdb::{
         AUX_SEARCH,
+        format::MAGIC_BYTES,
         snapshot::{AccessInfo, KeyContent, RdbItem, RdbKey, RdbParser},
     },
     search::IndexCatalog,
@@ -112,6 +113,14 @@ fn load_items(
     sharded_loader: &mut ShardedLoader,
     options: LoadOptions<'_>,
 ) -> Result<LoadSummary, SnapshotLoadError> {
+    let header = RdbParser::new(FileRange::OnDisk(file, 0..MAGIC_BYTES as u64))?;
+    if header.has_later_version() {
+        tracing::warn!(
+            "The snapshot has RDB version {}, which is newer than this release of EagleDB. It is \
+             loaded if all of its types are known",
+            header.version()
+        );
+    }
     sharded_loader.limit_awaiting_bytes(options.buffer_bytes);
     let loader = |_| ItemLoader {
         batcher: sharded_loader.batcher(),

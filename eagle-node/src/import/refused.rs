@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use eagle_shard::rdb::snapshot::{KeyContent, RdbItem, RdbKey};
+use eagle_shard::rdb::{
+    DecodeError,
+    snapshot::{KeyContent, RdbItem, RdbKey},
+};
 
 /// So many items are named in the log, and the second number in an error.
 const LOGGED_MAX: usize = 1000;
@@ -19,7 +22,15 @@ pub(crate) fn refusals(item: &RdbItem) -> Vec<(String, String)> {
             vec![(name.clone(), format!("{name} (data of no key): EagleDB has no type for it"))]
         }
         RdbItem::Key(RdbKey { value: KeyContent::Unsupported(refused), .. }) => {
-            vec![(format!("module {}", refused.type_name), refused.to_string())]
+            let name = match refused.reason {
+                DecodeError::ExpiringMembers => "sets with expiring members".to_owned(),
+                _ => format!("module {}", refused.type_name),
+            };
+            vec![(name, refused.to_string())]
+        }
+        RdbItem::Aux { name, text } if name == b"keydb-subexpire-key" => {
+            let (name, member) = ("KeyDB's EXPIREMEMBER", text.escape_ascii());
+            vec![(name.to_owned(), format!("the expiry of member '{member}' ({name})"))]
         }
         _ => Vec::new(),
     }

@@ -16,7 +16,7 @@ use eagle_shard::compact_sort::CompactSort;
 use super::{
     aof,
     error::ImportError,
-    known_files::{FileFingerprint, KnownFiles},
+    known_files::{FileFingerprint, KnownFiles, is_empty_file},
 };
 use crate::{
     config::{Config, PoolMode},
@@ -61,6 +61,7 @@ impl ImportSource {
         Ok(Some(match path.extension().and_then(|extension| extension.to_str()) {
             Some("manifest") => Self::Aof(aof::manifest_files(&path)?, path),
             Some("aof") => Self::Aof(vec![path.clone()], path),
+            Some("dfs") => return Err(ImportError::DragonflySnapshot { path }),
             _ => Self::Snapshot(path),
         }))
     }
@@ -112,7 +113,8 @@ impl ImportSource {
     }
 
     fn fingerprints(&self) -> Vec<Option<FileFingerprint>> {
-        self.files().iter().map(|file| FileFingerprint::of(file).ok()).collect()
+        let with_data = self.files().iter().filter(|file| !is_empty_file(file));
+        with_data.map(|file| FileFingerprint::of(file).ok()).collect()
     }
 }
 
@@ -142,7 +144,7 @@ pub(super) fn unloaded_warnings(
 ) -> Vec<String> {
     let known = KnownFiles::read(config);
     let is_covered = |source: &ImportSource| {
-        pools == PoolUse::Current && source.files().iter().all(|file| known.contains(file))
+        pools == PoolUse::Current && known.covers(source.files())
             || loaded.is_some_and(|loaded| loaded.fingerprints() == source.fingerprints())
     };
     let dir = Path::new(&config.dir);
@@ -152,7 +154,10 @@ pub(super) fn unloaded_warnings(
         .filter(|path| loaded.is_none_or(|it| it.path() != path))
         .into_iter()
         .collect();
-    let mut warnings = Vec::new();
+    let is_dfs = |path: &PathBuf| path.extension().is_some_and(|end| end == "dfs");
+    let dfs = list_files(dir).unwrap_or_default().into_iter().filter(is_dfs).max();
+    let mut warnings =
+        Vec::from_iter(dfs.map(|path| ImportError::DragonflySnapshot { path }.to_string()));
     for source in all_sources(config) {
         match source {
             Ok(source) if is_covered(&source) => {}
@@ -191,6 +196,13 @@ fn all_sources(config: &Config) -> impl Iterator<Item = Result<ImportSource, Imp
 pub(crate) fn restored_aof(config: &Config) -> Option<PathBuf> {
     let dir = Path::new(&config.dir).join(RESTORED_DIR);
     dir.join(data_set::FILE_NAME).exists().then(|| dir.join(RESTORED_MANIFEST))
+}
+
+/// The files of the AOF that a Redis has left in the node's directory, and its manifest or its only
+/// file.
+pub(crate) fn redis_aof(config: &Config) -> Option<(Vec<PathBuf>, PathBuf)> {
+    let aof = find_aof(config).ok()?.filter(|_| restored_aof(config).is_none())?;
+    Some((aof.files().to_vec(), aof.path().to_owned()))
 }
 
 fn find_aof(config: &Config) -> Result<Option<ImportSource>, ImportError> {

@@ -60,6 +60,42 @@ pub struct SnapshotState {
     writes_at_start: AtomicU64,
     /// The same count when the last successful snapshot started.
     writes_saved: AtomicU64,
+    pub(crate) aof: AofRewriteState,
+}
+
+/// The state of `BGREWRITEAOF` for the append-only files of a Redis, which snapshots replace.
+#[derive(Debug, Default)]
+pub(crate) struct AofRewriteState {
+    is_present: AtomicBool,
+    /// The number of the first snapshot that can serve the last request, and of the last save.
+    requested: AtomicU64,
+    served: AtomicU64,
+    has_failed: AtomicBool,
+    count: AtomicU64,
+}
+
+impl AofRewriteState {
+    /// Records whether the node's directory has such files.
+    pub(crate) fn set_present(&self, is_present: bool) {
+        self.is_present.store(is_present, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_pending(&self) -> bool {
+        self.requested.load(Ordering::Acquire) > self.served.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_failed(&self, has_failed: bool) {
+        self.has_failed.store(has_failed, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// How many rewrites were requested.
+    pub(crate) fn count(&self) -> u64 {
+        self.count.load(Ordering::Relaxed)
+    }
 }
 
 impl SnapshotState {
@@ -134,6 +170,10 @@ impl SnapshotState {
             // If this was the final snapshot, the node keeps running.
             self.is_shutting_down.store(false, Ordering::Relaxed);
         }
+        if !is_saved && self.aof.is_pending() {
+            self.aof.set_failed(true);
+        }
+        self.aof.served.store(self.started.load(Ordering::Acquire), Ordering::Release);
         self.is_writing_final.store(false, Ordering::Release);
         self.ended.store(self.started.load(Ordering::Acquire), Ordering::Release);
     }
@@ -154,6 +194,15 @@ impl SnapshotState {
     pub fn schedule(&self) {
         // Whoever starts the snapshot must also see whether it is the final one.
         self.is_scheduled.store(true, Ordering::Release);
+    }
+
+    /// Makes a snapshot due that begins after this call, if there are append-only files.
+    pub(crate) fn request_aof_rewrite(&self) {
+        if self.aof.is_present.load(Ordering::Relaxed) {
+            let next = self.started.load(Ordering::Acquire) + 1;
+            self.aof.requested.fetch_max(next, Ordering::AcqRel);
+            self.aof.count.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Schedules the final snapshot, after which the node shuts down.
@@ -302,7 +351,7 @@ impl SnapshotState {
         if self.in_progress().is_some() {
             return false;
         }
-        if self.is_scheduled.load(Ordering::Acquire) {
+        if self.is_scheduled.load(Ordering::Acquire) || self.aof.is_pending() {
             return true;
         }
         let since = |ms: u64| now_ms.saturating_sub(ms);

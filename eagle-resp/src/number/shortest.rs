@@ -25,6 +25,20 @@ pub fn format_f64(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &str {
     std::str::from_utf8(format_f64_bytes(n, text)).expect("digits are ASCII")
 }
 
+/// Like [`format_f64`], but an integer gets the fewest digits too: `1e+8`.
+pub fn format_f64_shortest(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &str {
+    if !n.is_normal() {
+        return format_f64(n, text);
+    }
+    let mut text = TextBuffer { bytes: text, len: 0 };
+    if n < 0.0 {
+        text.push(b"-");
+    }
+    let (significand, power) = RoundingInterval::around(n.abs()).shortest_decimal();
+    text.push_decimal(significand, power);
+    std::str::from_utf8(&text.bytes[..text.len]).expect("digits are ASCII")
+}
+
 /// Like [`format_f64`], without the cost of validating UTF-8.
 pub(crate) fn format_f64_bytes(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &[u8] {
     let mut text = TextBuffer { bytes: text, len: 0 };

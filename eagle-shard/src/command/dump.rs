@@ -114,7 +114,11 @@ fn dump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             // As in Redis, the copy has no links. But they survive the `MIGRATE` of a slot.
             shard.relations.omits_links =
                 !(shard.links_by_slot() && shard.exec_options.is_replicated);
-            call.reply.bulk_owned(shard.dump(found));
+            let payload = shard.dump(found);
+            // `MIGRATE` converts for its own target.
+            let target =
+                shard.value_defaults.rdb_target.filter(|_| !shard.exec_options.is_replicated);
+            call.reply.bulk_owned(target.and_then(|it| it.convert(&payload)).unwrap_or(payload));
             shard.relations.omits_links = false;
         }
         None => call.reply.null(),

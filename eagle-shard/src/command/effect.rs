@@ -24,7 +24,7 @@
 //!
 //! The format is that of Redis' replication stream, so a Redis replica can apply the effects.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::ControlFlow};
 
 use eagle_resp::{Args, RespValue, encode_into, number::parse_u64};
 
@@ -38,7 +38,10 @@ use crate::{
     rdb::{self, RdbFormat},
     shard::Shard,
     spec::{CommandSpec, DataType, ReplEffect},
-    value::CollectionView,
+    value::{
+        CollectionView,
+        stream::{IdText, StreamId, StreamView},
+    },
 };
 
 /// The reply of the last step of a `COPY` in place of 1, if that step has propagated the new value.
@@ -82,6 +85,20 @@ impl EffectBuffer {
             let head = [b"HPEXPIREAT", key, time.as_bytes(), b"FIELDS", count.as_bytes()];
             self.add_for_newer_servers(&[&head[..], &fields[..]].concat());
         }
+    }
+
+    /// Adds commands that give an empty stream the entries and the IDs of this one.
+    fn add_stream_entries(&mut self, key: &[u8], stream: &StreamView<'_>) {
+        let text = |id: StreamId| id.write(&mut IdText::default()).to_vec();
+        stream.range(StreamId::ZERO, StreamId::MAX, false, |id, fields| {
+            let (id, fields) = (text(id), Vec::from_iter(fields.iter()));
+            self.add(&[&[b"XADD", key, &id], &fields[..]].concat());
+            ControlFlow::Continue(())
+        });
+        let meta = stream.metadata();
+        let (last, deleted) = (text(meta.last_id), text(meta.max_deleted));
+        let added = meta.entries_added.to_string().into_bytes();
+        self.add(&[b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted]);
     }
 
     /// Adds a command verbatim, under its canonical name.
@@ -240,7 +257,7 @@ impl Shard {
 
     fn propagate_restore(&self, db: DbId, args: Args<'_>, out: &mut EffectBuffer) {
         match self.peek_bytes(db, &args[1]) {
-            (_, Some(found)) if rdb::is_readable_by_redis_7_0(&args[3]) => {
+            (_, Some(found)) if rdb::is_portable(&args[3]) => {
                 let is_usage_option = |at: &usize| {
                     is_keyword(&args[*at], "IDLETIME") || is_keyword(&args[*at], "FREQ")
                 };
@@ -357,13 +374,20 @@ impl Shard {
         // every Redis since 7.0 reads.
         match self.entries(&crate::value::EXPIRING_HASH, found) {
             Ok(hash) => self.propagate_ttl_hash(found, key, hash.visible_at(UnixMs(0)), out),
-            Err(_) => self.propagate_payload(
-                found,
-                key,
-                &self.dump_as(found, RdbFormat::Plain),
-                None,
-                out,
-            ),
+            Err(_) => {
+                let payload = self.dump_as(found, RdbFormat::Plain);
+                let stripped = rdb::strip_unportable_entries(&payload);
+                self.propagate_payload(
+                    found,
+                    key,
+                    stripped.as_ref().unwrap_or(&payload),
+                    None,
+                    out,
+                );
+                if let Some(stream) = stripped.and_then(|_| self.stream(Some(found)).ok()) {
+                    out.add_stream_entries(key, &stream);
+                }
+            }
         }
     }
 

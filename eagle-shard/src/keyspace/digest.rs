@@ -3,18 +3,21 @@
 //!
 //! Ordered data is mixed (the running digest is hashed again), and unordered data is combined by
 //! XOR. The hashed bytes and their order match those of Redis, so a Redis with the same keys has
-//! the same digest. Expired keys are excluded.
+//! the same digest. Expired keys are excluded. Servers differ in the text of scores and in
+//! expiring fields, so those follow `rdb-target`.
 
 mod rounds;
 
 use std::{fmt, ops::ControlFlow};
 
+use eagle_resp::number::{F64_TEXT_MAX, format_f64_shortest};
 use sha1::{Digest as _, Sha1};
 
 pub(crate) use self::rounds::PendingDigests;
 use crate::{
     call::{DbId, UnixMs},
     keyspace::FoundKey,
+    rdb::RdbTarget,
     shard::Shard,
     spec::DataType,
     value::{
@@ -136,6 +139,7 @@ impl Shard {
     /// A digest with the type and the content of a value added.
     fn digest_content(&self, found: FoundKey, now: UnixMs, start: DataDigest) -> DataDigest {
         let mut digest = start.with_type_of(found);
+        let target = self.value_defaults.rdb_target;
         if let Ok(string) = self.string(found) {
             digest.mix(&string.to_vec());
         } else if let Ok(stream) = self.stream(Some(found)) {
@@ -146,7 +150,7 @@ impl Shard {
             });
         } else if let Some(hash) = self.hash_at(found, now) {
             hash.for_each_with_expiry(|entry, time| {
-                digest_entry(&value::HASH, entry, time.is_some(), &mut digest);
+                digest_entry(&value::HASH, entry, time.is_some(), target, &mut digest);
             });
         } else if let Some(type_info) = found.value_type().collection_type()
             && let Ok(entries) = self.entries(type_info, found)
@@ -156,7 +160,7 @@ impl Shard {
             let mut state = 0;
             entries.for_each(|(item, value)| {
                 let entry = (item, if is_item { item } else { value });
-                digest_next_entry(type_info, entry, &mut state, &mut digest);
+                digest_next_entry(type_info, entry, target, &mut state, &mut digest);
             });
         }
         digest
@@ -176,12 +180,13 @@ fn digest_stream_entry<'f>(
 fn digest_next_entry(
     type_info: &CollectionType,
     entry: EntryRef<'_>,
+    target: Option<RdbTarget>,
     state: &mut u64,
     digest: &mut DataDigest,
 ) {
     match DataType::of_value(type_info.value_type).and_then(DataType::native) {
         Some(native) => (native.digest)(entry, state, digest),
-        None => digest_entry(type_info, entry, false, digest),
+        None => digest_entry(type_info, entry, false, target, digest),
     }
 }
 
@@ -190,6 +195,7 @@ fn digest_entry(
     type_info: &CollectionType,
     (item, value): EntryRef<'_>,
     has_expiry: bool,
+    target: Option<RdbTarget>,
     digest: &mut DataDigest,
 ) {
     match (type_info.element_order, type_info.items_per_entry) {
@@ -208,10 +214,15 @@ fn digest_entry(
     let mut pair = DataDigest::default();
     pair.mix(item);
     match type_info.element_order {
-        ElementOrder::Score => pair.mix(format_17g(decode_score(value)).as_bytes()),
+        ElementOrder::Score if target.is_some_and(RdbTarget::prints_17_digits) => {
+            pair.mix(format_17g(decode_score(value)).as_bytes());
+        }
+        ElementOrder::Score => {
+            pair.mix(format_f64_shortest(decode_score(value), &mut [0; F64_TEXT_MAX]).as_bytes());
+        }
         _ => pair.mix(value),
     }
-    if has_expiry {
+    if has_expiry && !target.is_some_and(|target| target.is_valkey) {
         pair.combine(b"!!hexpire!!");
     }
     digest.combine(&pair.0);

@@ -7,9 +7,9 @@
 //! RDB files have the same records, before the databases.
 
 use super::{
-    FOOTER_BYTES, PayloadError, RdbDialect, VERSION,
+    FOOTER_BYTES, PayloadError, VERSION,
     format::{opcode, put_string},
-    payload_checksum,
+    open_payload, payload_checksum,
     read::RdbReader,
 };
 
@@ -31,16 +31,11 @@ pub fn dump_functions<'s>(sources: impl Iterator<Item = &'s [u8]>) -> Vec<u8> {
 /// # Errors
 /// The payload is invalid.
 pub fn load_functions(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
-    let (body, sum) = payload.split_last_chunk::<8>().ok_or(PayloadError::Checksum)?;
-    let (records, version) = body.split_last_chunk::<2>().ok_or(PayloadError::Checksum)?;
-    let is_known = RdbDialect::from_version(u16::from_le_bytes(*version).into()).is_some();
-    if !is_known || payload_checksum(body) != u64::from_le_bytes(*sum) {
-        return Err(PayloadError::Checksum);
-    }
+    let (records, _, error) = open_payload(payload).ok_or(PayloadError::Checksum)?;
     let (mut reader, mut sources) = (RdbReader(records), Vec::new());
     while let Some(kind) = reader.byte() {
         let source = reader.string().filter(|_| kind == opcode::FUNCTION);
-        sources.push(source.ok_or(PayloadError::Malformed)?);
+        sources.push(source.ok_or(error)?);
     }
     Ok(sources)
 }

@@ -5,10 +5,11 @@
 //! ```
 //!
 //! - `read` parses all encodings of Redis 2.8 to 8.8 and Valkey 9, including the compact ones
-//!   (`packed`), and the unchanged encodings of each one's next version;
+//!   (`packed`), also under any later version number;
 //! - `write` produces the plain encodings that Redis 7.0 and later read; a hash with expiring
 //!   fields depends on the [`RdbFormat`];
 //! - `stream` does both for streams, and `module` and `native` for the registered types;
+//! - `target` adapts values to the server that is to read them;
 //! - `functions` does both for function libraries;
 //! - `search` reads the index definitions of Redis Search;
 //! - [`format`](mod@format) writes whole RDB files;
@@ -44,13 +45,18 @@ mod refusal;
 mod search;
 pub mod snapshot;
 mod stream;
+mod target;
 mod write;
 
 pub use format::AUX_SEARCH;
 pub use functions::{dump_functions, load_functions};
 pub use items::RdbItems;
+pub use packed::ListpackForm;
 pub use refusal::{DecodeError, RefusedKey};
 pub use search::SearchDefinitions;
+pub(crate) use target::strip_unportable_entries;
+pub use target::{RdbTarget, convert_listpacks};
+
 /// The RDB version of written payloads: that of Redis 7.0.
 const VERSION: u16 = 10;
 /// The RDB version for a hash with expiring fields: that of Redis 7.4.
@@ -68,12 +74,18 @@ pub(crate) enum RdbDialect {
 }
 
 impl RdbDialect {
-    /// The family that writes this version. `None` if the version is not known.
+    /// The family that writes this version.
     fn from_version(version: u32) -> Option<Self> {
-        match version {
-            1..=15 => Some(Self::Redis),
-            80..=81 => Some(Self::Valkey),
-            _ => None,
+        let is_valkey = version >= VALKEY_VERSION.into();
+        (version > 0).then_some(if is_valkey { Self::Valkey } else { Self::Redis })
+    }
+
+    /// The last version whose types are all known. Later ones are judged by their contents, since
+    /// a new encoding gets a new type number.
+    fn known_version_max(self) -> u32 {
+        match self {
+            Self::Redis => 14,
+            Self::Valkey => VALKEY_VERSION.into(),
         }
     }
 }
@@ -134,6 +146,9 @@ mod kind {
     pub(super) const HASH_METADATA_PRE_GA: u8 = 22;
     pub(super) const HASH_LISTPACK_EX_PRE_GA: u8 = 23;
 
+    /// The container type of a quicklist node that is a single item.
+    pub(super) const PLAIN_NODE: u64 = 1;
+
     pub(super) const fn is_stream(kind: u8) -> bool {
         matches!(kind, STREAM | STREAM_2 | STREAM_3 | STREAM_4 | STREAM_5)
     }
@@ -168,7 +183,7 @@ pub enum RdbValue {
 /// Why a payload is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadError {
-    /// The checksum is wrong, or the version is too new.
+    /// The checksum is wrong, or a later version has unknown contents.
     Checksum,
     /// The value is malformed or of an unknown type.
     Malformed,
@@ -179,11 +194,20 @@ pub enum PayloadError {
 /// # Errors
 /// The payload is invalid.
 pub fn load(payload: &[u8]) -> Result<RdbValue, PayloadError> {
-    let (body, checksum) = payload.split_last_chunk::<8>().ok_or(PayloadError::Checksum)?;
-    let (value, version) = body.split_last_chunk::<2>().ok_or(PayloadError::Checksum)?;
-    let dialect = RdbDialect::from_version(u16::from_le_bytes(*version).into());
-    let dialect = dialect.filter(|_| payload_checksum(body) == u64::from_le_bytes(*checksum));
-    read::value(value, dialect.ok_or(PayloadError::Checksum)?).ok_or(PayloadError::Malformed)
+    let (value, dialect, error) = open_payload(payload).ok_or(PayloadError::Checksum)?;
+    read::value(value, dialect).ok_or(error)
+}
+
+/// Checks a payload's footer, in which a checksum of 0 means none. Returns its contents, their
+/// dialect, and the error if they cannot be parsed.
+fn open_payload(payload: &[u8]) -> Option<(&[u8], RdbDialect, PayloadError)> {
+    let (body, checksum) = payload.split_last_chunk()?;
+    let (contents, version) = body.split_last_chunk()?;
+    let (checksum, version) = (u64::from_le_bytes(*checksum), u16::from_le_bytes(*version).into());
+    let dialect = RdbDialect::from_version(version)?;
+    let is_later = version > dialect.known_version_max();
+    let error = if is_later { PayloadError::Checksum } else { PayloadError::Malformed };
+    (checksum == 0 || checksum == payload_checksum(body)).then_some((contents, dialect, error))
 }
 
 /// Appends the version and checksum to a value.
@@ -250,11 +274,13 @@ pub(crate) fn is_document(payload: &[u8]) -> bool {
     registered_type(payload).is_some_and(|data_type| data_type.name() == DOCUMENT.name)
 }
 
-/// Whether Redis 7.0 can read a payload, and therefore any server that may replicate this one.
-pub(crate) fn is_readable_by_redis_7_0(payload: &[u8]) -> bool {
+/// Whether every server that may replicate this one, from Redis 7.0 on, can read a payload.
+pub(crate) fn is_portable(payload: &[u8]) -> bool {
     let version = payload.last_chunk::<FOOTER_BYTES>().and_then(|footer| footer.first_chunk());
     payload.first().is_some_and(|kind| *kind <= kind::STREAM_2)
         && version.is_some_and(|version| u16::from_le_bytes(*version) <= VERSION)
+        && !payload.ends_with(&[0; 8])
+        && convert_listpacks(payload, ListpackForm::New).is_none()
 }
 
 /// Writes the type, name and value of a key to an RDB file.
@@ -438,7 +464,7 @@ mod tests {
     #[test]
     fn type_numbers_are_read_according_to_the_dialect() {
         // DUMP by Valkey 9.1.2 of a hash with one expiring field; the Redis 7.4 release candidate's
-        // encoding with the same type number; and an unknown version.
+        // encoding with the same type number; and an unknown type of a later version.
         let valkey =
             "16 02 01 66 01 76 00 60 22 25 aa 3f 00 00 01 67 01 77 ff ff ff ff ff ff ff ff";
         let early = "16 02 81 00 00 3f aa 25 22 60 00 01 66 01 76 00 01 67 01 77";
@@ -450,7 +476,7 @@ mod tests {
         assert_eq!(payload(valkey, 80)[28..], bytes("b3 6d 87 eb c2 92 4f bd"));
         assert_eq!(load(&payload(valkey, 80)), Ok(hash));
         assert_eq!(load(&payload(early, 12)), load(&payload(valkey, 80)));
-        assert_eq!(load(&payload(valkey, 79)), Err(PayloadError::Checksum));
+        assert_eq!(load(&payload("3f 00", 79)), Err(PayloadError::Checksum));
         let mut shard = Shard::new(crate::shard::ShardConfig::default()).expect("a shard");
         let key = shard.key(b"hash");
         let value = load(&payload(valkey, 80)).expect("a payload");
@@ -459,7 +485,7 @@ mod tests {
         let written = shard.dump_as(found, RdbFormat::Valkey);
         assert_eq!(read::value(&written, RdbDialect::Valkey), Some(value));
         let plain = shard.dump_as(found, RdbFormat::Plain);
-        assert!(is_readable_by_redis_7_0(&plain) && matches!(load(&plain), Ok(RdbValue::Hash(_))));
+        assert!(is_portable(&plain) && matches!(load(&plain), Ok(RdbValue::Hash(_))));
     }
 
     /// The node of a stream with three entries.

@@ -1,7 +1,7 @@
 //! Redis' compact encodings: listpack, ziplist, intset and zipmap. All can be read, and listpacks
 //! are written for streams.
 //!
-//! The byte formats are those that Redis 7.2 loads.
+//! The byte formats are those of Redis 2.4 to 8.8.
 
 use std::borrow::Cow;
 
@@ -9,6 +9,20 @@ use super::read::RdbReader;
 
 /// The terminator after the last item.
 const END: u8 = 255;
+/// A listpack begins with its size and its item count, which may be unknown.
+const LISTPACK_HEADER_BYTES: usize = 6;
+/// The sizes of the *boundary items*, whose trailing length depends on the [`ListpackForm`].
+pub(super) const BOUNDARY_ITEM_BYTES: [usize; 3] = [(1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1];
+
+/// How a listpack ends a string of 16,378, 2,097,146 or 268,435,450 bytes. Redis and Valkey changed
+/// that without a new RDB version, and each of their releases crashes on the other form.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ListpackForm {
+    /// Its trailing length begins with an extra zero.
+    Old,
+    /// Since Redis 8.8 and Valkey 9.1. EagleDB 0.2.0 reads only this one.
+    New,
+}
 
 fn text(number: i64) -> Vec<u8> {
     number.to_string().into_bytes()
@@ -42,12 +56,36 @@ pub(super) fn listpack_first(bytes: &[u8]) -> Option<Vec<u8>> {
     listpack_item(&mut listpack_items(bytes)?).map(Cow::into_owned)
 }
 
-/// Skips the header of a listpack: its size and its item count, which may be unknown.
+/// A listpack in this form. `None` if it has no boundary item, or is malformed.
+pub(super) fn convert_listpack(bytes: &[u8], form: ListpackForm) -> Option<Vec<u8>> {
+    let mut reader = listpack_items(bytes).filter(|_| bytes.len() > BOUNDARY_ITEM_BYTES[0])?;
+    let (mut out, mut copied) = (Vec::new(), 0);
+    while *reader.0.first()? != END {
+        let begin = bytes.len() - reader.0.len();
+        let (_, len) = sized_listpack_item(&mut reader)?;
+        if BOUNDARY_ITEM_BYTES.contains(&len) {
+            out.extend_from_slice(&bytes[copied..begin + len]);
+            push_back_len(&mut out, len, back_len(len) + usize::from(form == ListpackForm::Old));
+            copied = bytes.len() - reader.0.len();
+        }
+    }
+    let size = (out.len() + bytes.len() - copied) as u32;
+    *out.first_chunk_mut()? = size.to_le_bytes();
+    out.extend_from_slice(&bytes[copied..]);
+    Some(out)
+}
+
 fn listpack_items(bytes: &[u8]) -> Option<RdbReader<'_>> {
-    bytes.get(6..).map(RdbReader)
+    bytes.get(LISTPACK_HEADER_BYTES..).map(RdbReader)
 }
 
 fn listpack_item<'a>(reader: &mut RdbReader<'a>) -> Option<Cow<'a, [u8]>> {
+    sized_listpack_item(reader).map(|(item, _)| item)
+}
+
+/// The next item, and its encoded size without the trailing length.
+#[inline]
+fn sized_listpack_item<'a>(reader: &mut RdbReader<'a>) -> Option<(Cow<'a, [u8]>, usize)> {
     let before = reader.0.len();
     let first = reader.byte()?;
     let string = |reader: &mut RdbReader<'a>, len: usize| reader.take(len).map(Cow::Borrowed);
@@ -72,11 +110,13 @@ fn listpack_item<'a>(reader: &mut RdbReader<'a>) -> Option<Cow<'a, [u8]>> {
         _ => return None,
     };
     // Skip the item's trailing length, which is for reading backwards.
-    reader.take(back_len(before - reader.0.len()))?;
-    Some(item)
+    let len = before - reader.0.len();
+    let is_old = reader.0.first() == Some(&0) && BOUNDARY_ITEM_BYTES.contains(&len);
+    reader.take(back_len(len) + usize::from(is_old))?;
+    Some((item, len))
 }
 
-/// Size of an item's trailing length.
+/// Size of an item's trailing length in the new form.
 fn back_len(len: usize) -> usize {
     match len {
         0..=127 => 1,
@@ -84,6 +124,14 @@ fn back_len(len: usize) -> usize {
         16_384..=2_097_151 => 3,
         2_097_152..=268_435_455 => 4,
         _ => 5,
+    }
+}
+
+/// Seven bits per byte, the highest first. All but the first byte have the top bit set.
+fn push_back_len(out: &mut Vec<u8>, len: usize, bytes: usize) {
+    for at in (0..bytes).rev() {
+        let flag = if at + 1 == bytes { 0 } else { 128 };
+        out.push((len >> (7 * at) & 127) as u8 | flag);
     }
 }
 
@@ -97,12 +145,7 @@ pub(super) struct ListpackWriter {
 impl ListpackWriter {
     fn end_item(&mut self, begin: usize) {
         let len = self.items.len() - begin;
-        let bytes = back_len(len);
-        // Seven bits per byte, the highest first. All but the first byte have the top bit set.
-        for at in (0..bytes).rev() {
-            let flag = if at + 1 == bytes { 0 } else { 128 };
-            self.items.push((len >> (7 * at) & 127) as u8 | flag);
-        }
+        push_back_len(&mut self.items, len, back_len(len));
         self.count += 1;
     }
 

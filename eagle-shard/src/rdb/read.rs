@@ -75,7 +75,7 @@ impl<'a> RdbReader<'a> {
 
     /// The same without a copy of a plain one.
     #[inline]
-    fn borrowed_string(&mut self) -> Option<Cow<'a, [u8]>> {
+    pub(super) fn borrowed_string(&mut self) -> Option<Cow<'a, [u8]>> {
         let integer = |number: i64| Some(number.to_string().into_bytes().into());
         match self.read_length()? {
             RdbLength::Plain(len) => self.take(usize::try_from(len).ok()?).map(Cow::Borrowed),
@@ -284,9 +284,7 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
         kind::HASH_EXPIRING_VALKEY if dialect == RdbDialect::Valkey => {
             RdbValue::ExpiringHash(valkey_fields(&mut reader)?)
         }
-        kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX if dialect == RdbDialect::Valkey => {
-            return None;
-        }
+        kind::HASH_METADATA_PRE_GA.. if dialect == RdbDialect::Valkey => return None,
         // Their times are absolute.
         kind::HASH_METADATA_PRE_GA => RdbValue::ExpiringHash(expiring_fields(&mut reader, 1)?),
         kind::HASH_LISTPACK_EX_PRE_GA => {
@@ -316,7 +314,7 @@ pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
         }
         kind::MODULE => module::read(&mut reader).ok()?,
         _ => {
-            let codec = &native::data_type(kind).filter(|_| dialect == RdbDialect::Redis)?.rdb;
+            let codec = &native::data_type(kind)?.rdb;
             (codec.read)(&mut reader, codec.version).ok()?
         }
     };
@@ -360,12 +358,11 @@ fn is_empty(value: &RdbValue) -> bool {
 
 /// Reads a quicklist, whose nodes are either packed or a single long item.
 fn read_quicklist(reader: &mut RdbReader<'_>, kind: u8) -> Option<RdbItems> {
-    const PLAIN: u64 = 1;
     let mut items = RdbItems::default();
     for _ in 0..reader.count()? {
         if kind == kind::LIST_QUICKLIST {
             items.extend(packed::ziplist(&reader.string()?)?);
-        } else if reader.number()? == PLAIN {
+        } else if reader.number()? == kind::PLAIN_NODE {
             items.push(&reader.borrowed_string()?);
         } else {
             packed::visit_listpack(&reader.borrowed_string()?, |item| items.push(&item))?;

@@ -19,6 +19,9 @@ pub enum DecodeError {
     /// The text of a document is malformed, or exceeds a limit.
     #[error("{0}")]
     Json(JsonError),
+    /// It is a set of Dragonfly in which a member expires.
+    #[error("members of a set cannot expire in EagleDB")]
+    ExpiringMembers,
     /// It is beyond the limits of the previous release, and the upgrade is not finalized.
     #[error("its size needs 'eagle-node upgrade finalize'")]
     Oversized,

@@ -18,7 +18,7 @@ use super::{
     RdbItems,
     format::{AUX_PRODUCERS, RdbSink, put_number, put_string},
     kind,
-    packed::{ListpackWriter, listpack, listpack_first},
+    packed::{ListpackForm, ListpackWriter, convert_listpack, listpack, listpack_first},
     read::RdbReader,
     snapshot::CommandSink,
 };
@@ -461,7 +461,10 @@ pub(super) fn write(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     put_number(out, nodes);
     for_each_node(stream, |node| {
         put_string(out, &node.first.to_bytes());
-        out.put_string(&node.finish());
+        let new = node.finish();
+        let old = convert_listpack(&new, ListpackForm::Old)
+            .filter(|_| out.choose_listpack_form() == ListpackForm::Old);
+        out.put_string(&old.unwrap_or(new));
         out.control_flow()
     });
     let meta = stream.metadata();

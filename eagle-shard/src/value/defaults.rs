@@ -1,9 +1,9 @@
 //! The configurable parameters of values that a command creates without giving them.
 
 use super::stream::ProducerStats;
-use crate::spec::TypeDirective;
+use crate::{rdb::RdbTarget, spec::TypeDirective};
 
-/// The defaults for new values.
+/// The defaults for new values, and for their serialization.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValueDefaults {
     /// The directives of the registered types, by name. A missing one has its default.
@@ -14,6 +14,8 @@ pub struct ValueDefaults {
     pub idmp_duration_s: u64,
     /// Maximum idempotent IDs per producer (`stream-idmp-maxsize`).
     pub idmp_ids_max: u64,
+    /// The server that `DUMP` and `DEBUG DIGEST` must suit (`rdb-target`).
+    pub rdb_target: Option<RdbTarget>,
 }
 
 impl ValueDefaults {
@@ -23,6 +25,7 @@ impl ValueDefaults {
         texts: Vec::new(),
         idmp_duration_s: ProducerStats::DEFAULT_LIMIT,
         idmp_ids_max: ProducerStats::DEFAULT_LIMIT,
+        rdb_target: None,
     };
 
     /// The value of a type's directive.

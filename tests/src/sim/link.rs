@@ -226,6 +226,7 @@ impl SimReplication {
                 offset: applied,
                 acked_offset: Some(applied),
                 synced_offset: None,
+                unsent_bytes: 0,
                 last_ack_ms: primary.now().unix.0,
                 feature_version_max: None,
             };

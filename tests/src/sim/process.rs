@@ -255,6 +255,7 @@ impl FrozenSnapshot {
         let types: Vec<_> = self.shards.iter().flat_map(FrozenShard::registered_types).collect();
         let facts = RdbHeader {
             format: if has_times { RdbFormat::Redis } else { RdbFormat::Plain },
+            target: None,
             types: &types,
             redis_version: eagle_node::REDIS_VERSION,
             eagle_version: eagle_node::VERSION,

@@ -130,6 +130,11 @@ pub(crate) enum MigrateCommandError {
          versions do"
     )]
     NoFieldExpiry,
+    #[error(
+        "ERR The encoding of a stream depends on the version of the target instance, which \
+         refuses INFO. Set 'rdb-target'"
+    )]
+    UnknownVersion,
 }
 
 impl MigrateCommandError {

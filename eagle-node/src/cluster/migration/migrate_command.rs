@@ -17,7 +17,10 @@ use std::{
 };
 
 use eagle_resp::{Args, RespValue, number};
-use eagle_shard::{rdb::convert_for_valkey, slot::SlotId};
+use eagle_shard::{
+    rdb::{ListpackForm, RdbTarget, convert_for_valkey, convert_listpacks},
+    slot::SlotId,
+};
 
 use super::error::MigrateCommandError;
 use crate::{
@@ -108,14 +111,15 @@ pub(crate) fn migrate(
     moved: &MigratedKeys,
 ) -> Result<bool, MigrateCommandError> {
     let (options, (_, config)) = (MigrateOptions::parse(args)?, shared.config());
-    let dumped =
+    let mut dumped =
         dump_keys(listeners, database, &options.keys).map_err(MigrateCommandError::Loopback)?;
-    let Some((first, ..)) = dumped.first() else { return Ok(false) };
+    let Some(&(first, ..)) = dumped.first() else { return Ok(false) };
     let is_member = config.cluster.is_enabled && may_be_member(shared, options.port);
     let mut target = connect(&options, is_member, &config, tls_connect)?;
     if is_member {
         fence_old_connections(&mut target, shared, options.timeout)?;
     }
+    convert_streams(&mut target, &config, &mut dumped)?;
     let restore: &[u8] = if config.cluster.is_enabled { b"RESTORE-ASKING" } else { b"RESTORE" };
     let mut restored = Vec::new();
     let rejection = restore_keys(&mut target, (restore, options.replaces), &dumped, &mut restored);
@@ -162,6 +166,24 @@ fn dump_keys<'k>(
         }
     }
     Ok(dumped)
+}
+
+/// Gives streams the listpacks that the target reads. It is asked only if that matters.
+fn convert_streams(
+    target: &mut ServerConnection,
+    config: &Config,
+    keys: &mut [DumpedKey<'_>],
+) -> Result<(), MigrateCommandError> {
+    for (.., payload) in keys {
+        let Some(old) = convert_listpacks(payload, ListpackForm::Old) else { continue };
+        let info = target.request_info("server").map_err(|_| MigrateCommandError::Read)?;
+        let form = info.listpack_form().or(config.rdb_target().map(RdbTarget::listpack_form));
+        match form.ok_or(MigrateCommandError::UnknownVersion)? {
+            ListpackForm::Old => *payload = old,
+            ListpackForm::New => break,
+        }
+    }
+    Ok(())
 }
 
 /// Sends keys, and adds those that the target acknowledges to `restored`. Returns the error for the

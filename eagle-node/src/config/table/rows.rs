@@ -427,6 +427,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "end snapshots with a checksum, and check it")
         .long("End each snapshot with a checksum of the whole file, and check it when a snapshot \
                is loaded."),
+    live("rdb-target", ValueFormat::Custom(CustomSyntax::RdbTarget), "",
+        ConfigField::Text(field!(rdb_target)), "server that is to read snapshots and DUMP")
+        .long("The server that is to read snapshots and DUMP payloads, such as redis-7.0 or \
+               valkey-9.1. It matters for hash fields that expire, for stream values of a few \
+               lengths, and for DEBUG DIGEST. With \"\", a snapshot is for the same server as the \
+               file that it replaces, and all else is for Redis 8.8."),
     live("shutdown-timeout", ValueFormat::Integer(0, I32), "10",
         ConfigField::U32(field!(shutdown_timeout_s)),
         "seconds that a shutdown waits for replicas and clients")
@@ -775,7 +781,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Text(field!(import.aof_dir)),
         "folder of a Redis' append-only files to load")
         .long("The folder in 'dir' with append-only files of a Redis. A server without data loads \
-               them."),
+               them, and its snapshots then replace them."),
     fixed("appendfilename", ValueFormat::Text, "appendonly.aof",
         ConfigField::Text(field!(import.aof_name)),
         "name of these append-only files")

@@ -4,17 +4,24 @@ use super::Session;
 use crate::{
     core::{notify::tables::TrackingMode, rpc::report::SubscriptionKind},
     origin::{PeerAddr, TurnTime, local_address, remote_address, seconds_since},
+    shared::replication::replicas::ReplicaStatus,
 };
 
 /// The `CLIENT LIST` line of a client, showing its last command.
-pub(crate) fn client_info(session: &Session, now: TurnTime) -> String {
-    format_client_info(session, session.activity.last_command.map_or("NULL", |spec| spec.name), now)
+pub(crate) fn client_info(session: &Session, replicas: &[ReplicaStatus], now: TurnTime) -> String {
+    let command = session.activity.last_command.map_or("NULL", |spec| spec.name);
+    let replica = replicas.iter().find(|replica| replica.client == session.id);
+    format_line(session, command, replica.map_or(0, |replica| replica.unsent_bytes), now)
 }
 
 /// The line of a client that is executing `command`.
-/// The fields are in the order of Redis 7.4, followed by Redis 8's traffic counters. An idle
-/// connection holds no buffers, so those fields are 0.
 pub(crate) fn format_client_info(session: &Session, command: &str, now: TurnTime) -> String {
+    format_line(session, command, 0, now)
+}
+
+/// The fields are in the order of Redis 7.4, followed by Redis 8's traffic counters. An idle
+/// connection holds no buffers, so those fields are 0. `stream_bytes` wait for it in the backlog.
+fn format_line(session: &Session, command: &str, stream_bytes: u64, now: TurnTime) -> String {
     let mut line = InfoLine(String::with_capacity(400));
     line.number("id=", session.id)
         .text(" addr=", &remote_address(&session.peer))
@@ -32,8 +39,8 @@ pub(crate) fn format_client_info(session: &Session, command: &str, now: TurnTime
         .number(" watch=", session.watched_keys.len())
         .number(" qbuf=", session.query_bytes())
         .number(" qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=", session.unsent_bytes())
-        .number(" oll=0 omem=", session.unsent_bytes())
-        .number(" tot-mem=", session.total_memory())
+        .number(" oll=0 omem=", session.unsent_bytes() as u64 + stream_bytes)
+        .number(" tot-mem=", session.total_memory() as u64 + stream_bytes)
         .text(" events=r cmd=", command)
         .bytes(" user=", session.user.name())
         .number(" redir=", session.tracking_redirect_id())

@@ -3,6 +3,7 @@
 //! ```text
 //!   snapshots/dump.rdb                       the newest snapshot
 //!   dump.rdb                                 the same, where Redis has it: a hard link, or a copy
+//!   appendonlydir/*.base.rdb                 the same, if that folder was imported (`aof`)
 //!   snapshots/dump-20260131T235959Z.rdb      older ones, up to `snapshot-keep`
 //!   dump-20260131T235959Z-unloaded-CRC.rdb   in either directory: a file that this node has
 //!                                            neither loaded nor written; never deleted
@@ -18,17 +19,18 @@ use std::{
 use chrono::{DateTime, Utc};
 use eagle_shard::compact_sort::CompactSort;
 
-use super::{free_and_reserved_bytes, with_path};
+use super::{aof, free_and_reserved_bytes, with_path};
 use crate::{
     config::Config,
     import::{
         known_files::{FileFingerprint, KnownFiles},
         source::{loadable_files, may_share_dir, snapshot_paths},
     },
+    shared::snapshots::AofRewriteState,
 };
 
 /// Makes a complete and synced file the newest snapshot.
-pub(super) fn install(temp: &Path, config: &Config) -> io::Result<()> {
+pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io::Result<()> {
     let ([newest, alias], mut known) = (snapshot_paths(config), KnownFiles::read(config));
     if newest.is_file() && !known.contains(&newest) {
         preserve(&newest).map_err(|error| with_path(&error, "keep", &newest))?;
@@ -51,6 +53,7 @@ pub(super) fn install(temp: &Path, config: &Config) -> io::Result<()> {
     {
         tracing::error!("'{}' is out of date, and cannot be replaced: {error}", alias.display());
     }
+    aof::update(&newest, config, aof);
     record(None);
     Ok(())
 }
@@ -89,7 +92,7 @@ pub(crate) fn preserve(path: &Path) -> io::Result<()> {
 
 /// Makes `alias` equal to the newest snapshot. If that is impossible, it is removed: a backup job
 /// must fail rather than copy old data.
-fn update_alias(newest: &Path, alias: &Path, is_known: bool) -> io::Result<()> {
+pub(super) fn update_alias(newest: &Path, alias: &Path, is_known: bool) -> io::Result<()> {
     if fs::canonicalize(alias).ok() == Some(fs::canonicalize(newest)?) {
         return Ok(());
     }
@@ -98,8 +101,7 @@ fn update_alias(newest: &Path, alias: &Path, is_known: bool) -> io::Result<()> {
     }
     let temp = alias_temp_path(alias);
     let _ = fs::remove_file(&temp);
-    let created = fs::hard_link(newest, &temp).or_else(|_| copy(newest, &temp));
-    if let Err(error) = created.and_then(|()| fs::rename(&temp, alias)) {
+    if let Err(error) = link_or_copy(newest, &temp).and_then(|()| fs::rename(&temp, alias)) {
         let _ = fs::remove_file(&temp);
         tracing::warn!(
             "The snapshot is only in snapshot-dir, not at '{}': {error}",
@@ -111,6 +113,10 @@ fn update_alias(newest: &Path, alias: &Path, is_known: bool) -> io::Result<()> {
         fs::remove_file(alias)?;
     }
     File::open(directory_of(alias))?.sync_all()
+}
+
+pub(super) fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    fs::hard_link(from, to).or_else(|_| copy(from, to))
 }
 
 /// Durably copies a file with its modification time, if that leaves space for the pools.
@@ -126,7 +132,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
-fn directory_of(path: &Path) -> &Path {
+pub(super) fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 

@@ -23,6 +23,7 @@ impl SnapshotWriter {
         self.replicas.send(ReplEvent::SnapshotStreaming(snapshot_id, reader));
         let content = RdbContent {
             format: if cuts.has_field_expiry() { RdbFormat::Redis } else { RdbFormat::Plain },
+            target: None,
             types: &cuts.registered_types(),
             has_functions: true,
             has_keys: true,

@@ -20,7 +20,7 @@ use std::sync::{
 use ahash::AHashMap;
 use eagle_resp::number;
 use eagle_shard::{
-    rdb::registered_type,
+    rdb::{ListpackForm, registered_type},
     spec::{RedisSupport, ValkeySupport},
     types::TYPES,
 };
@@ -70,6 +70,11 @@ pub(super) enum IncompatibleReplica {
         describe(*.needed)
     )]
     ProbeFailed { needed: ModuleSet, error: Arc<ProbeError> },
+    #[error(
+        "The encoding of a stream depends on the replica's version, and it could not be asked for \
+         that. Set 'rdb-target' on the primary"
+    )]
+    UnknownVersion,
     /// Its RDB format has no expiring hash fields.
     #[error("{FIELD_EXPIRY_ERROR}")]
     FieldExpiry,
@@ -142,7 +147,9 @@ impl CompatibilityCheck {
             required.modules -= ModuleSet::possible(false);
             assumed = ModuleSet::possible(self.is_redis_8);
         }
-        if required.modules.is_empty() && required.databases <= DEFAULT_DATABASES {
+        let needs_version = required.listpack_form.is_some();
+        if required.modules.is_empty() && required.databases <= DEFAULT_DATABASES && !needs_version
+        {
             return CompatibilityVerdict::Compatible;
         }
         self.poll_probe();
@@ -159,9 +166,24 @@ impl CompatibilityCheck {
             ProbeState::Done(Err(error)) if !assumed.contains(required.modules) => {
                 IncompatibleReplica::ProbeFailed { needed: required.modules, error: error.clone() }
             }
+            ProbeState::Done(_)
+                if needs_version
+                    && self.listpack_form().is_none()
+                    && self.shared.config().1.rdb_target().is_none() =>
+            {
+                IncompatibleReplica::UnknownVersion
+            }
             ProbeState::Done(_) => return CompatibilityVerdict::Compatible,
         };
         CompatibilityVerdict::Incompatible(reason)
+    }
+
+    /// The form that the replica reads, if it has been probed.
+    pub(super) fn listpack_form(&self) -> Option<ListpackForm> {
+        match &self.probe {
+            ProbeState::Done(Ok(features)) => features.listpack_form,
+            _ => None,
+        }
     }
 
     /// Starts the probe, or collects its result.

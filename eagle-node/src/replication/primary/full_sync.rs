@@ -4,6 +4,9 @@
 //! These are methods of `ReplicationSource`, the thread that keeps the backlog and serves replicas.
 //! A `ReplicaLink` may also be a slot migration, which wants only some slots. A *legacy* replica
 //! (`NO_FIELD_EXPIRY`) may not know expiring hash fields.
+//!
+//! Only a written snapshot shows whether the form of its listpacks matters. That is rare, so a
+//! replica that needs the old form then waits for a second snapshot.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -114,7 +117,7 @@ impl FullSyncLimits {
     /// Whether a snapshot may be taken for this replica now. Rejects the replica if that would be
     /// useless.
     fn admit(&mut self, link: &mut ReplicaLink, now: Instant) -> bool {
-        let verdict = if link.rdb_format == SyncFormats::NO_FIELD_EXPIRY
+        let verdict = if link.rdb_format.contains(SyncFormats::NO_FIELD_EXPIRY)
             && now < self.field_expiry_pause_end
         {
             CompatibilityVerdict::Incompatible(IncompatibleReplica::FieldExpiry)
@@ -254,13 +257,18 @@ impl ReplicationSource {
             }
             let state = &self.full_sync;
             let is_usable = |at: &u64| {
-                link.rdb_format != SyncFormats::NO_FIELD_EXPIRY
+                !link.rdb_format.contains(SyncFormats::NO_FIELD_EXPIRY)
                     || self.merger.is_safe_for_legacy_replica(*at)
             };
             match (state.rdb_for(link), offset.filter(is_usable)) {
                 (Some(rdb), Some(offset)) => {
                     link.start_snapshot(offset);
-                    if limits.may_load(link, &rdb, now) {
+                    let may_load = limits.may_load(link, &rdb, now);
+                    if may_load && link.needs_old_listpacks(&rdb, &self.shared.config().1) {
+                        link.rdb_format |= SyncFormats::OLD_LISTPACKS;
+                        (link.state, link.offset) = (ReplicaState::WaitSnapshotStart, u64::MAX);
+                        limits.has_deferred_replica = true;
+                    } else if may_load {
                         let stats = &self.shared.replicas;
                         let count =
                             if link.awaits_rewind() { &stats.rewinds } else { &stats.full_syncs };

@@ -20,6 +20,7 @@ use std::{
     time::Instant,
 };
 
+use eagle_shard::rdb::{ListpackForm, RdbTarget};
 use socket2::SockRef;
 
 use super::{
@@ -28,7 +29,7 @@ use super::{
     probe::ReplicaFeatures,
 };
 use crate::{
-    config::OutputLimit,
+    config::{Config, OutputLimit},
     core::replication::SyncRequest,
     os::{tcp_liveness::close_if_retransmitting, threads::spawn_named},
     replication::rewind::PAYLOAD_PREFIX,
@@ -251,6 +252,16 @@ impl ReplicaLink {
             .map_or(CompatibilityVerdict::Compatible, |check| check.check_features(needs))
     }
 
+    /// Whether this RDB would crash it, or the server for which it downloads the file.
+    pub(super) fn needs_old_listpacks(&self, rdb: &SyncRdb, config: &Config) -> bool {
+        let probed = self.compatibility.as_ref().and_then(CompatibilityCheck::listpack_form);
+        rdb.required_features.listpack_form == Some(ListpackForm::New)
+            && self.is_replica()
+            && self.sync_request.handshake.eagledb_types().is_none()
+            && probed.or(config.rdb_target().map(RdbTarget::listpack_form))
+                == Some(ListpackForm::Old)
+    }
+
     /// Continues the stream from an offset.
     pub(super) fn resume_at(&mut self, offset: u64) {
         (self.state, self.offset, self.applied_offset, self.start_offset) =
@@ -354,6 +365,12 @@ impl ReplicaLink {
             self.state = ReplicaState::Rejected;
             io::Error::other(reason)
         })
+    }
+
+    /// Its output buffer, if the stream ends at this offset. What it has missed while it was away
+    /// takes no memory, and has its own limit.
+    pub(super) fn unsent_bytes(&self, end: u64) -> u64 {
+        if self.reads_spill { 0 } else { end.saturating_sub(self.offset) }
     }
 
     /// Whether this many unsent bytes exceed the output buffer limit.

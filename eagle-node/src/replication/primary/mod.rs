@@ -320,7 +320,7 @@ impl ReplicationSource {
         self.advance_backup(batch.unix_ms);
         // A *legacy* replica may not know expiring hash fields, so transactions are split for it.
         let has_legacy_replica =
-            self.links.iter().any(|link| link.rdb_format == SyncFormats::NO_FIELD_EXPIRY);
+            self.links.iter().any(|link| link.rdb_format.contains(SyncFormats::NO_FIELD_EXPIRY));
         for (event, end) in &batch.events {
             // A cut starts the stream, and commands may follow it in the same batch.
             let propagates = self.is_active && !self.is_relayed;
@@ -613,8 +613,7 @@ impl ReplicationSource {
         let (end, now) = (self.backlog.end(), self.now);
         let timeout = Duration::from_secs(u64::from(config.replica.timeout_s));
         self.links.retain_mut(|link| {
-            // What it has missed while it was away takes no memory, and has its own limit.
-            let unsent = if link.reads_spill { 0 } else { end.saturating_sub(link.offset) };
+            let unsent = link.unsent_bytes(end);
             let is_silent = match link.state {
                 ReplicaState::WaitSnapshotStart
                 | ReplicaState::WaitSnapshotEnd
@@ -673,6 +672,7 @@ impl ReplicationSource {
             offset: link.applied_offset,
             acked_offset: link.acked_offsets[0],
             synced_offset: link.acked_offsets[1],
+            unsent_bytes: link.unsent_bytes(stream.offset),
             last_ack_ms: link.last_heard_ms,
             feature_version_max: Some(&link.sync_request.handshake)
                 .filter(|handshake| handshake.is_eagledb)

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use eagle_shard::{
+    rdb::ListpackForm,
     spec::{DataType, RedisSupport, ValkeySupport},
     types::TYPES,
 };
@@ -70,6 +71,8 @@ pub struct ReplicaFeatures {
     pub modules: ModuleSet,
     /// Its number of databases.
     pub databases: u64,
+    /// The form that it reads. For data, `None` means that both are the same.
+    pub listpack_form: Option<ListpackForm>,
 }
 
 /// Why a probe has failed.
@@ -112,7 +115,11 @@ pub(crate) fn probe_replica(
         None => return Err(ProbeError::InfoRefused),
     }
     let databases = request_databases(&mut connection)?.unwrap_or(config.databases.into());
-    Ok(ReplicaFeatures { modules: modules_in(&info), databases })
+    Ok(ReplicaFeatures {
+        modules: modules_in(&info),
+        databases,
+        listpack_form: info.listpack_form(),
+    })
 }
 
 /// This user's password, if the configuration has it in plain text. The replica has logged in as

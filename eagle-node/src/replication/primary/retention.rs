@@ -138,7 +138,7 @@ impl ReplicationSource {
         let (start, end) = (self.backlog.start(), self.backlog.end());
         self.trimmed.end = end;
         // The merger forgets such a replica once the backlog has dropped this offset.
-        if self.links.iter().any(|link| link.rdb_format == SyncFormats::NO_FIELD_EXPIRY) {
+        if self.links.iter().any(|link| link.rdb_format.contains(SyncFormats::NO_FIELD_EXPIRY)) {
             self.merger.record_legacy_replica(end);
         }
         let for_backup = self.retain_for_backup(config);

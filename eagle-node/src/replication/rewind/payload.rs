@@ -54,6 +54,7 @@ impl RewindSnapshot<'_> {
         let functions: Vec<&[u8]> = libraries.iter().map(|library| &library.source[..]).collect();
         let header = RdbHeader {
             format: RdbFormat::Valkey,
+            target: None,
             types: &[],
             redis_version: crate::REDIS_VERSION,
             eagle_version: crate::VERSION,

@@ -12,7 +12,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering},
+    atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering},
 };
 
 use crossbeam_utils::CachePadded;
@@ -25,7 +25,7 @@ use crate::{
 bitflags::bitflags! {
     /// The kinds of full sync snapshots: their contents and format.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct SyncFormats: u8 {
+    pub struct SyncFormats: u16 {
         /// All keys, for a server that may not support field expiry.
         const NO_FIELD_EXPIRY = 1;
         /// All keys, for Redis 7.4 and later.
@@ -42,6 +42,8 @@ bitflags::bitflags! {
         const REWIND = 1 << 6;
         /// All keys, through a socket to the backup. It is never combined with another kind.
         const STREAMED = 1 << 7;
+        /// Added to a kind with all keys, if a stream needs another encoding for an older server.
+        const OLD_LISTPACKS = 1 << 8;
     }
 }
 
@@ -74,6 +76,8 @@ pub struct ReplicaStatus {
     pub acked_offset: Option<u64>,
     /// The replication offset that it has synced to its log, if it has one.
     pub synced_offset: Option<u64>,
+    /// The bytes of the stream that count towards its output buffer limit.
+    pub unsent_bytes: u64,
     /// When it last acknowledged, in Unix milliseconds.
     pub last_ack_ms: u64,
     /// The newest feature version that it supports, if it is an EagleDB.
@@ -102,7 +106,7 @@ pub struct ReplicaRegistry {
     streams_without_cut: AtomicBool,
     is_full_sync_requested: AtomicBool,
     /// The kinds of snapshots to produce in the next full sync.
-    sync_formats: AtomicU8,
+    sync_formats: AtomicU16,
     /// The slots that a slot migration's snapshot excludes.
     excluded_slots: RcuCell<Option<Arc<SlotBits>>>,
     /// The number of the snapshot for the full sync; 0 if there is none.
@@ -152,7 +156,7 @@ impl Default for ReplicaRegistry {
             is_streaming: AtomicBool::default(),
             streams_without_cut: AtomicBool::default(),
             is_full_sync_requested: AtomicBool::default(),
-            sync_formats: AtomicU8::default(),
+            sync_formats: AtomicU16::default(),
             excluded_slots: RcuCell::new(None),
             sync_snapshot: AtomicU64::default(),
             queued: CachePadded::default(),
@@ -471,6 +475,11 @@ impl ReplicaRegistry {
     #[must_use]
     pub fn status(&self) -> Arc<(StreamStatus, Vec<ReplicaStatus>)> {
         (*self.list.load()).clone()
+    }
+
+    /// The output buffers of all replicas. They share the stream, so it is that of the slowest.
+    pub(crate) fn unsent_bytes_max(&self) -> u64 {
+        self.status().1.iter().map(|replica| replica.unsent_bytes).max().unwrap_or(0)
     }
 
     /// Publishes the state of the stream and the replicas.

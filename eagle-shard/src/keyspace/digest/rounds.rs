@@ -211,8 +211,9 @@ impl Shard {
             }
             pending.index = entries.len() - len;
         }
+        let target = self.value_defaults.rdb_target;
         entries.with_fetcher(&peeker).for_each_from_rank(pending.index, false, |entry| {
-            digest_next_entry(type_info, entry, &mut pending.state, &mut pending.digest);
+            digest_next_entry(type_info, entry, target, &mut pending.state, &mut pending.digest);
             pending.index += 1;
             ControlFlow::Continue(())
         });
@@ -236,7 +237,7 @@ impl Shard {
         now: UnixMs,
         pending: &mut ValueDigest,
     ) -> bool {
-        let elements = self.collections.get(id);
+        let (elements, target) = (self.collections.get(id), self.value_defaults.rdb_target);
         let scan = TableScan { table: elements.field_index(), slot: None, with_patches: false };
         self.continue_scan(scan, &mut pending.cursor, |bucket| {
             for record in bucket.entries.iter().map(|at| ElementRef::read(&self.log, at.1)) {
@@ -248,7 +249,8 @@ impl Shard {
                 if expiry.is_none_or(|at| at > now)
                     && !bucket.start.has_passed(elements.hash_field(field))
                 {
-                    digest_entry(type_info, (field, value), expiry.is_some(), &mut pending.digest);
+                    let digest = &mut pending.digest;
+                    digest_entry(type_info, (field, value), expiry.is_some(), target, digest);
                 }
             }
             ControlFlow::Continue(())

@@ -146,6 +146,7 @@ fn digests_of(frozen: &mut FrozenShard, now: UnixMs) -> Vec<DataDigest> {
 fn header_of<'s>(cut: &SnapshotCut, sizes: &'s [(DbId, u64, u64)]) -> RdbHeader<'s> {
     RdbHeader {
         format: RdbFormat::Plain,
+        target: None,
         types: &[],
         redis_version: "7.2.4",
         eagle_version: "test",

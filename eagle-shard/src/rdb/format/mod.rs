@@ -93,6 +93,8 @@ pub const AUX_SEARCH: &[u8] = b"eagle-search";
 /// The auxiliary field with the state of the idempotent producers (`XADD ... IDMP`) of the next
 /// key, a stream.
 pub const AUX_PRODUCERS: &[u8] = b"eagle-producers";
+/// The auxiliary field with the [`RdbTarget`](super::RdbTarget) of the file.
+pub const AUX_TARGET: &[u8] = b"eagle-target";
 /// The auxiliary field with the records of all blocks.
 pub const AUX_BLOCKS: &[u8] = b"eagle-blocks";
 /// The auxiliary field with each shard's log position at the time of the snapshot.

@@ -14,11 +14,12 @@ use std::{
 use crc_fast::Digest;
 
 use super::{
-    AUX_BLOCK, AUX_BLOCKS, AUX_CUTS, AUX_END, AUX_SEARCH, BLOCK_BYTES, BlockRecord, CHECKSUM,
-    RdbFormat, ShardCut, lzf::LzfCompressor, opcode,
+    AUX_BLOCK, AUX_BLOCKS, AUX_CUTS, AUX_END, AUX_SEARCH, AUX_TARGET, BLOCK_BYTES, BlockRecord,
+    CHECKSUM, RdbFormat, ShardCut, lzf::LzfCompressor, opcode,
 };
 use crate::{
     call::{DbId, UnixMs},
+    rdb::{ListpackForm, RdbTarget},
     spec::DataType,
 };
 
@@ -44,6 +45,11 @@ pub trait RdbSink {
     /// Whether long strings are to be compressed. `None` leaves that to the type of the value.
     fn compresses(&self) -> Option<bool> {
         None
+    }
+
+    /// The form for the next listpack. It is called only if the forms differ.
+    fn choose_listpack_form(&mut self) -> ListpackForm {
+        ListpackForm::New
     }
 
     /// `Break` if the sink has failed, so that further writes are pointless.
@@ -87,6 +93,8 @@ pub fn put_string(out: &mut (impl RdbSink + ?Sized), bytes: &[u8]) {
 pub struct RdbHeader<'a> {
     /// The format: [`RdbFormat::Plain`], unless there are hashes with expiring fields.
     pub format: RdbFormat,
+    /// The server that is to read it, if that is known.
+    pub target: Option<RdbTarget>,
     /// The registered types of its keys, which may need a later version of Redis' format.
     pub types: &'a [&'static DataType],
     /// The Redis version that the server reports.
@@ -133,6 +141,8 @@ pub struct RdbWriter<W> {
     compressor: Option<LzfCompressor>,
     has_checksum: bool,
     format: RdbFormat,
+    listpack_form: ListpackForm,
+    has_boundary_items: bool,
     /// For a [part](Self::part_of): passes the end of a block, with its keys, to the file.
     end_shared_block: Option<fn(&mut W, u64) -> io::Result<()>>,
 }
@@ -160,6 +170,8 @@ impl<W: Write> RdbWriter<W> {
             compressor: compresses.then(LzfCompressor::new),
             has_checksum: false,
             format,
+            listpack_form: ListpackForm::New,
+            has_boundary_items: false,
             end_shared_block: None,
         }
     }
@@ -174,6 +186,10 @@ impl<W: Write> RdbWriter<W> {
         file.put_aux(b"ctime", (header.created_at.0 / 1000).to_string().as_bytes());
         file.put_aux(b"used-mem", header.memory_bytes.to_string().as_bytes());
         file.put_aux(b"eagle-ver", header.eagle_version.as_bytes());
+        if let Some(target) = header.target {
+            file.listpack_form = target.listpack_form();
+            file.put_aux(AUX_TARGET, target.to_string().as_bytes());
+        }
         if !header.definitions.is_empty() {
             file.put_aux(AUX_SEARCH, header.definitions);
         }
@@ -233,6 +249,11 @@ impl<W: Write> RdbWriter<W> {
     /// How hashes with expiring fields are written.
     pub fn format(&self) -> RdbFormat {
         self.format
+    }
+
+    /// The form that a reader must support. `None` if the keys so far are the same in both.
+    pub fn required_listpack_form(&self) -> Option<ListpackForm> {
+        self.has_boundary_items.then_some(self.listpack_form)
     }
 
     /// Bytes of the file so far.
@@ -335,6 +356,11 @@ impl<W: Write> RdbSink for RdbWriter<W> {
         Some(self.compressor.is_some())
     }
 
+    fn choose_listpack_form(&mut self) -> ListpackForm {
+        self.has_boundary_items = true;
+        self.listpack_form
+    }
+
     fn control_flow(&self) -> ControlFlow<()> {
         if self.error.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     }
@@ -382,6 +408,7 @@ mod tests {
 
     const HEADER: RdbHeader<'_> = RdbHeader {
         format: RdbFormat::Plain,
+        target: None,
         types: &[],
         redis_version: "7.2.4",
         eagle_version: "0.1.0",

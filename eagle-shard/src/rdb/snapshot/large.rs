@@ -10,7 +10,7 @@ use super::{
         read::RdbReader,
         stream::{self, StreamValue},
     },
-    RdbError, RdbErrorKind, RdbParser, SMALL_VALUE_BYTES, skip,
+    RdbError, RdbErrorKind, RdbParser, SMALL_VALUE_BYTES, dragonfly, skip,
     source::RdbSource,
 };
 use crate::{
@@ -21,8 +21,6 @@ use crate::{
 /// Approximate limits on the arguments and bytes of one command.
 const COMMAND_ARGS_MAX: usize = 512;
 const COMMAND_BYTES_MAX: usize = 64 << 10;
-/// The container type of a quicklist node that is a single item.
-const PLAIN: u64 = 1;
 /// Bytes of a string per command, so that a core handles it in under a millisecond.
 pub const STRING_PIECE_BYTES: usize = 1 << 20;
 
@@ -128,26 +126,39 @@ impl<R: Read> RdbParser<R> {
                     u64::from(emit_stream(source, (key, kind), &producers, emit)?);
                 return Ok(());
             }
-            kind::HASH_EXPIRING_VALKEY if self.dialect == RdbDialect::Valkey => {
-                return emit_expiring_hash(source, key, kind, true, emit);
-            }
-            kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX => {
-                return emit_expiring_hash(source, key, kind, false, emit);
+            kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX | dragonfly::HASH => {
+                let is_valkey = self.dialect == RdbDialect::Valkey;
+                return emit_expiring_hash(source, key, kind, is_valkey, emit);
             }
             kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
                 "RPUSH"
             }
-            kind::SET | kind::SET_INTSET | kind::SET_LISTPACK => "SADD",
+            kind::SET | kind::SET_INTSET | kind::SET_LISTPACK | dragonfly::SET => "SADD",
             kind::HASH | kind::HASH_ZIPMAP | kind::HASH_ZIPLIST | kind::HASH_LISTPACK => "HSET",
             _ => "ZADD",
         };
-        let mut batcher = ElementBatcher { name, key, items: Vec::new(), bytes: 0, emit };
+        self.emit_elements(kind, ElementBatcher { name, key, items: Vec::new(), bytes: 0, emit })
+    }
+
+    /// Emits a list, set, hash or sorted set.
+    fn emit_elements<E: From<RdbError>>(
+        &mut self,
+        kind: u8,
+        mut batcher: ElementBatcher<'_, '_, E>,
+    ) -> Result<(), E> {
+        let source = &mut self.source;
         let begin = source.offset();
         let malformed = || RdbError { offset: begin, reason: RdbErrorKind::Malformed };
         match kind {
             kind::LIST | kind::SET => {
                 for _ in 0..source.number()? {
                     batcher.push([source.string()?])?;
+                }
+            }
+            dragonfly::SET => {
+                for _ in 0..source.number()? {
+                    batcher.push([source.string()?])?;
+                    dragonfly::read_expiry(source)?;
                 }
             }
             kind::HASH => {
@@ -167,7 +178,8 @@ impl<R: Read> RdbParser<R> {
             }
             kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
                 for _ in 0..source.number()? {
-                    let is_plain = kind == kind::LIST_QUICKLIST_2 && source.number()? == PLAIN;
+                    let is_plain =
+                        kind == kind::LIST_QUICKLIST_2 && source.number()? == kind::PLAIN_NODE;
                     let node = source.string()?;
                     let items = match kind {
                         _ if is_plain => Some(vec![node]),
@@ -297,7 +309,7 @@ fn emit_expiring_hash<E: From<RdbError>>(
     };
     let is_packed =
         !is_valkey && matches!(kind, kind::HASH_LISTPACK_EX_PRE_GA | kind::HASH_LISTPACK_EX);
-    let has_first = !is_valkey && kind > kind::HASH_LISTPACK_EX_PRE_GA;
+    let has_first = matches!(kind, kind::HASH_METADATA | kind::HASH_LISTPACK_EX);
     // The earliest expiry, which the others are relative to.
     let first = if has_first { u64::from_le_bytes(source.chunk()?) } else { 1 };
     if is_packed {
@@ -310,7 +322,9 @@ fn emit_expiring_hash<E: From<RdbError>>(
         return Ok(());
     }
     for _ in 0..source.number()? {
-        if is_valkey {
+        if kind == dragonfly::HASH {
+            put(&source.string()?, &source.string()?, dragonfly::read_expiry(source)?)?;
+        } else if is_valkey {
             let (field, value) = (source.string()?, source.string()?);
             let expiry = i64::from_le_bytes(source.chunk()?);
             put(&field, &value, u64::try_from(expiry).ok())?;

@@ -11,8 +11,10 @@
 //!   bytes read.
 //! - A file written by EagleDB can be read in parallel, in [`parts`].
 //!
-//! The byte formats are those of Redis 2.8 to 8.8 and Valkey 9.
+//! The byte formats are those of Redis 2.8 to 8.8 and Valkey 9, with the additions of KeyDB and
+//! Dragonfly.
 
+mod dragonfly;
 mod large;
 pub mod parts;
 pub(super) mod skip;
@@ -31,13 +33,17 @@ use super::{
     read::RdbReader,
     stream,
 };
-use crate::call::UnixMs;
 pub use crate::memory::access_time::AccessInfo;
+use crate::{call::UnixMs, value::DOCUMENT};
 
 /// Maximum size of a value that is returned as a payload.
 const SMALL_VALUE_BYTES: usize = 256 << 10;
 /// The same for a type that has no other way. A request has offsets of 32 bits.
 const PAYLOAD_BYTES_MAX: usize = 3 << 30;
+/// Servers number their types upwards from 0, and their opcodes downwards to here.
+const OPCODE_MIN: u8 = 200;
+/// A longer name after an unknown type is taken for damage, and not shown.
+const SHOWN_KEY_BYTES_MAX: u64 = 4096;
 
 /// Why a file is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,21 +57,31 @@ pub enum RdbErrorKind {
     /// It is not an RDB file.
     #[error("it is no snapshot of Redis or Valkey")]
     NotRdb,
-    /// Its version is not known.
+    /// Its version is 0, or one of the other server family.
     #[error("its version {0} is none of those that are known")]
     Version(u32),
     /// Its contents are malformed.
     #[error("it is damaged")]
     Malformed,
-    /// It has a value of this unknown type, which cannot be skipped.
-    #[error("it has a value of the unknown type {0}")]
-    UnknownType(u8),
+    /// It has a value of this unknown type under this key, which cannot be skipped.
+    #[error("key '{}' has a value of the unknown type {}", .1.escape_ascii(), .0)]
+    UnknownType(u8, Vec<u8>),
+    /// It has this unknown opcode after this key, which is empty if there is none.
+    #[error("it has the unknown opcode {} {}", .0, describe_position(.1))]
+    UnknownOpcode(u8, Vec<u8>),
     /// The file's checksum does not match.
     #[error("it was changed: its checksum does not match")]
     Checksum,
     /// The checksum of a block of this many bytes does not match.
     #[error("a block of {0} bytes was changed: its checksum does not match")]
     BlockChecksum(u64),
+}
+
+fn describe_position(last_key: &[u8]) -> String {
+    match last_key {
+        [] => "before its first key".to_owned(),
+        key => format!("after key '{}'", key.escape_ascii()),
+    }
 }
 
 /// Why a file is rejected, and at which offset.
@@ -137,7 +153,7 @@ pub enum KeyContent {
     Payload(Vec<u8>),
     /// By [`RdbParser::emit_commands`], which must be called before [`RdbParser::next`].
     Large,
-    /// Skipped, because EagleDB cannot load this module value.
+    /// Skipped, because EagleDB cannot load this value.
     Unsupported(RefusedKey),
     /// An empty collection. Redis has written some, and skips them when it loads.
     Empty,
@@ -150,6 +166,8 @@ pub struct RdbParser<R> {
     dialect: RdbDialect,
     /// The large value that is read next: its key and type.
     pending_large_value: Option<(Vec<u8>, u8)>,
+    /// The name of the last key that was read.
+    last_key: Vec<u8>,
     /// The values of modules come as payloads, however large they are.
     pub keeps_modules_whole: bool,
     /// The state of the next stream's idempotent producers.
@@ -164,7 +182,7 @@ impl<R: Read> RdbParser<R> {
     /// Reads the file's header.
     ///
     /// # Errors
-    /// It is not an RDB file, or its version is too new.
+    /// It is not an RDB file.
     pub fn new(input: R) -> Result<Self, RdbError> {
         let mut source = RdbSource::new(input);
         let head: [u8; MAGIC_BYTES] = source.chunk().map_err(|error| match error.reason {
@@ -191,6 +209,7 @@ impl<R: Read> RdbParser<R> {
             version,
             dialect,
             pending_large_value: None,
+            last_key: Vec::new(),
             keeps_modules_whole: false,
             producers: Vec::new(),
             miscounted_streams: 0,
@@ -208,6 +227,12 @@ impl<R: Read> RdbParser<R> {
     #[must_use]
     pub fn version(&self) -> u32 {
         self.version
+    }
+
+    /// Whether its version is later than those whose types are all known.
+    #[must_use]
+    pub fn has_later_version(&self) -> bool {
+        self.version > self.dialect.known_version_max()
     }
 
     /// Bytes that were read.
@@ -233,7 +258,7 @@ impl<R: Read> RdbParser<R> {
     pub fn next(&mut self) -> Result<RdbItem, RdbError> {
         assert!(self.pending_large_value.is_none(), "a large value is read first");
         self.producers.clear();
-        let source = &mut self.source;
+        let (may_be_dragonfly, source) = (self.may_be_dragonfly(), &mut self.source);
         let (mut expiry, mut access) = (None, None);
         loop {
             let at = source.offset();
@@ -254,7 +279,10 @@ impl<R: Read> RdbParser<R> {
                         })?;
                         source.begin_block();
                     }
-                    return Ok(RdbItem::Aux { name, text });
+                    // KeyDB writes a field between a key's expiry and its type.
+                    if expiry.is_none() && access.is_none() {
+                        return Ok(RdbItem::Aux { name, text });
+                    }
                 }
                 opcode::DATABASE => return source.number().map(RdbItem::Database),
                 opcode::FUNCTION => return source.string().map(RdbItem::Library),
@@ -263,15 +291,15 @@ impl<R: Read> RdbParser<R> {
                         return Ok(item);
                     }
                 }
-                opcode::SIZES => {
-                    source.number()?;
-                    source.number()?;
-                }
+                opcode::SIZES => (0..2).try_for_each(|_| source.number().map(drop))?,
                 opcode::SLOT => (0..3).try_for_each(|_| source.number().map(drop))?,
                 opcode::KEY_META if self.dialect == RdbDialect::Redis => {
                     source.take_skipped(skip::metadata)?;
                 }
                 opcode::KEY_META => drop(source.take_skipped(skip::slot_import)?),
+                dragonfly::KEY_FLAGS if may_be_dragonfly => {
+                    source.take_skipped(dragonfly::skip_key_flags)?;
+                }
                 opcode::IDLE => access = Some(AccessInfo::IdleSeconds(source.number()?)),
                 opcode::FREQUENCY => access = Some(AccessInfo::LfuCount(source.byte()?)),
                 // -1 means that the key never expires.
@@ -309,9 +337,10 @@ impl<R: Read> RdbParser<R> {
         (expiry, access): (Option<UnixMs>, Option<AccessInfo>),
     ) -> Result<RdbKey, RdbError> {
         let Some(type_label) = self.type_name(kind) else {
-            return Err(RdbError { offset: at, reason: RdbErrorKind::UnknownType(kind) });
+            return Err(RdbError { offset: at, reason: self.unknown_item(kind) });
         };
         let name = self.source.string()?;
+        self.last_key.clone_from(&name);
         let type_label = match kind {
             kind::MODULE => RdbReader(self.source.peek(9)?).number().and_then(module::type_name),
             _ => None,
@@ -326,6 +355,16 @@ impl<R: Read> RdbParser<R> {
             (self.value(kind, &name)?, false)
         };
         Ok(RdbKey { name, expiry, kind: type_label, value, access, is_oversized })
+    }
+
+    /// The error for an unknown type or opcode that has just been read.
+    fn unknown_item(&mut self, kind: u8) -> RdbErrorKind {
+        if kind >= OPCODE_MIN {
+            return RdbErrorKind::UnknownOpcode(kind, self.last_key.clone());
+        }
+        let len = self.source.declared_len().ok().filter(|len| *len <= SHOWN_KEY_BYTES_MAX);
+        let key = len.and_then(|_| self.source.string().ok());
+        key.map_or(RdbErrorKind::Malformed, |key| RdbErrorKind::UnknownType(kind, key))
     }
 
     /// Decodes a module value, to refuse it before a part is loaded. Also returns whether it is
@@ -360,6 +399,11 @@ impl<R: Read> RdbParser<R> {
     }
 
     fn value(&mut self, kind: u8, name: &[u8]) -> Result<KeyContent, RdbError> {
+        match kind {
+            dragonfly::JSON => return self.dragonfly_document(name),
+            dragonfly::SET => return self.dragonfly_set(name),
+            _ => {}
+        }
         let ahead = self.source.peek(SMALL_VALUE_BYTES)?;
         let ahead = &ahead[..ahead.len().min(SMALL_VALUE_BYTES)];
         if let Some(len) = skip::empty_len(ahead, kind) {
@@ -411,6 +455,9 @@ impl<R: Read> RdbParser<R> {
             kind if kind > kind::STREAM_3 && self.dialect == RdbDialect::Valkey => return None,
             kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX => "hash",
             kind if kind::is_stream(kind) => "stream",
+            dragonfly::JSON if self.may_be_dragonfly() => DOCUMENT.name,
+            dragonfly::HASH if self.may_be_dragonfly() => "hash",
+            dragonfly::SET if self.may_be_dragonfly() => "set",
             _ => return None,
         })
     }
@@ -580,7 +627,7 @@ mod tests {
             changed[at] ^= 1 << rng.u8(..8);
             assert!(read(&changed).is_err(), "byte {at} changed");
         }
-        for version in ["REDIS0016", "REDIS0080", "VALKEY082", "REDISabcd", "RED"] {
+        for version in ["REDIS0000", "REDIS0080", "VALKEY011", "REDISabcd", "RED"] {
             assert!(read(version.as_bytes()).is_err_and(|error| error.offset == 0), "{version}");
         }
     }

@@ -87,15 +87,16 @@ impl<R: Read> RdbParser<R> {
     pub fn next_key_batch(&mut self) -> Result<Option<KeyBatch>, RdbError> {
         let begin = self.offset();
         let ahead = self.source.peek(2 * BATCH_BYTES)?;
-        let mut len = 0;
+        let (mut len, mut last_name) = (0, RdbReader(&[]));
         while len < BATCH_BYTES
-            && let Some(key) = skip::key_len(&ahead[len..], self.dialect)
+            && let Some((key, name)) = skip::key_len(&ahead[len..], self.dialect)
         {
-            len += key;
+            (len, last_name) = (len + key, name);
         }
         if len == 0 {
             return Ok(None);
         }
+        self.last_key = last_name.string().unwrap_or_default();
         let bytes = ahead[..len].to_vec();
         self.source.skip(len);
         Ok(Some(KeyBatch { range: begin..self.offset(), bytes }))
@@ -151,6 +152,7 @@ mod tests {
     fn sample() -> Vec<u8> {
         let header = RdbHeader {
             format: crate::rdb::RdbFormat::Plain,
+            target: None,
             types: &[],
             redis_version: "7.2.4",
             eagle_version: "1",

@@ -22,9 +22,12 @@ const EMPTY_ZIPLIST_BYTES: u64 = 11;
 const EMPTY_LISTPACK_BYTES: u64 = 7;
 /// The container type of a quicklist node that is a listpack.
 const PACKED: u64 = 2;
+/// KeyDB with `active-replica` writes this auxiliary field before each key.
+const KEYDB_TIMESTAMP: &[u8] = b"mvcc-tstamp";
 
-/// The length of a key with its prefixes and value, if the value is complete and small.
-pub(super) fn key_len(bytes: &[u8], dialect: RdbDialect) -> Option<usize> {
+/// The length of a key with its prefixes and value, if the value is complete and small. Also
+/// returns a reader at its name.
+pub(super) fn key_len(bytes: &[u8], dialect: RdbDialect) -> Option<(usize, RdbReader<'_>)> {
     let mut reader = RdbReader(bytes);
     let kind = loop {
         match reader.byte()? {
@@ -33,12 +36,17 @@ pub(super) fn key_len(bytes: &[u8], dialect: RdbDialect) -> Option<usize> {
             opcode::IDLE => drop(reader.number()?),
             opcode::FREQUENCY => drop(reader.byte()?),
             opcode::KEY_META if dialect == RdbDialect::Redis => metadata(&mut reader)?,
+            opcode::AUX => {
+                reader.borrowed_string().filter(|name| **name == *KEYDB_TIMESTAMP)?;
+                string(&mut reader)?;
+            }
             kind => break kind,
         }
     };
+    let name = reader;
     string(&mut reader)?;
     let rest = &reader.0[..reader.0.len().min(SMALL_VALUE_BYTES)];
-    Some(bytes.len() - reader.0.len() + value_len(rest, kind)?)
+    Some((bytes.len() - reader.0.len() + value_len(rest, kind)?, name))
 }
 
 /// The length of a value of this type, if it is complete, non-empty and accepted by `RESTORE`.

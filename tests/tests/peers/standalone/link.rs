@@ -85,3 +85,24 @@ fn a_replica_backs_off_while_full_syncs_fail() {
     await_link(&replica, &primary);
     await_field(&replica, "eagle_link_backoff_ms", "0");
 }
+
+#[test]
+fn the_output_buffer_of_a_stalled_replica_is_reported() {
+    // Alerts for Redis read these fields. They return to 0 once the replica reads again.
+    let [primary, replica] =
+        [(); 2].map(|()| eagledb(&["--pool", "none", "--repl-timeout", "3600"]));
+    replicate(&replica, &primary);
+    let reported = || {
+        let line = request(&primary, "CLIENT LIST TYPE replica");
+        let omem = line.split(' ').find_map(|word| word.strip_prefix("omem=")).expect("a replica");
+        [omem, &field(&primary, "mem_clients_slaves")]
+            .map(|it| it.parse::<u64>().expect("a number"))
+    };
+    replica.signal("STOP");
+    // More than the sockets take.
+    let write = format!("SET key {}", "x".repeat(1 << 20));
+    (0..48).for_each(|_| assert_eq!(request(&primary, &write), "OK"));
+    wait_until("the buffer is reported", || reported().iter().all(|bytes| *bytes > 1 << 20));
+    replica.signal("CONT");
+    wait_until("the buffer is empty", || reported() == [0, 0]);
+}

@@ -4,6 +4,7 @@ mod arrays;
 mod failover;
 mod link;
 mod modules;
+mod moving;
 mod roles;
 mod scripts;
 mod vector_chunks;

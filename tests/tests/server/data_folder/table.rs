@@ -63,7 +63,9 @@ fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Arc<TempD
             copy_files(newer.path(), "*.pool", dir);
             write("eagle.importing", b"other.rdb");
         }
-        "dump.rdb" | "snapshots/dump.rdb" | "other.rdb" => write(item, &snapshot(item)),
+        "dump.rdb" | "snapshots/dump.rdb" | "other.rdb" | "dump-summary.dfs" => {
+            write(item, &snapshot(item));
+        }
         _ => write(item.strip_prefix("damaged ").expect(item), &snapshot(item)[..24]),
     }
 }

@@ -60,19 +60,20 @@ impl<W: Write> Write for PartOutput<'_, W> {
 impl<'f, W: Write> RdbWriter<PartOutput<'f, W>> {
     /// Calls `write` with a writer whose keys are added to `file`. Its error fails the file.
     pub fn part_of(file: &'f Mutex<RdbWriter<W>>, write: impl FnOnce(&mut Self) -> io::Result<()>) {
-        let (format, compresses) = {
+        let (format, compresses, listpack_form) = {
             let file = lock(file);
-            (file.format, file.compressor.is_some())
+            (file.format, file.compressor.is_some(), file.listpack_form)
         };
         let mut part =
             Self::new(PartOutput { file, locked: None, buffer: Vec::new() }, format, compresses);
         part.end_shared_block = Some(PartOutput::end_block);
-        match write(&mut part) {
-            Ok(()) if part.keys > 0 => part.end_block(),
-            Ok(()) => {}
-            Err(error) => {
-                _ = part.out.locked.unwrap_or_else(|| lock(file)).error.get_or_insert(error);
-            }
+        part.listpack_form = listpack_form;
+        let result = write(&mut part);
+        if result.is_ok() && part.keys > 0 {
+            part.end_block();
         }
+        let mut file = part.out.locked.unwrap_or_else(|| lock(file));
+        file.has_boundary_items |= part.has_boundary_items;
+        file.error = file.error.take().or(result.err());
     }
 }

@@ -147,6 +147,7 @@ impl Host {
         let mut frozen = FrozenShard::open(*cut, &index.expect("it is whole")).expect("it fits");
         let header = RdbHeader {
             format: if frozen.has_field_expiries() { RdbFormat::Redis } else { RdbFormat::Plain },
+            target: None,
             types: &frozen.registered_types(),
             redis_version: "",
             eagle_version: "",

@@ -1,0 +1,136 @@
+//! The files that other servers leave in a folder. They are built here, byte by byte, because the
+//! tests run neither KeyDB, nor Dragonfly, nor a later Redis.
+
+use std::{fs, sync::Arc};
+
+use eagle_resp::RespValue;
+use eagle_tests::{
+    process::ServerProcess,
+    raw_client::{RawClient, encode},
+    wait::{TIMEOUT, wait_until},
+};
+use tempfile::TempDir;
+
+use super::{call, check, copy_files, files_in, new_folder, start, table::snapshot};
+
+/// A type or an opcode, followed by short strings. `#N` is the number N.
+fn item(kind: u8, words: &str) -> Vec<u8> {
+    let encoded = words.split(' ').flat_map(|word| match word.strip_prefix('#') {
+        Some(number) => vec![number.parse().expect("a number")],
+        None => [&[word.len() as u8], word.as_bytes()].concat(),
+    });
+    [kind].into_iter().chain(encoded).collect()
+}
+
+fn expiry(unix_ms: u64) -> Vec<u8> {
+    [&[252], &unix_ms.to_le_bytes()[..]].concat()
+}
+
+fn folder_with(magic: &str, items: &[Vec<u8>]) -> Arc<TempDir> {
+    let (folder, bytes) =
+        (new_folder(), [magic.as_bytes(), &items.concat(), b"\xff", &[0; 8]].concat());
+    fs::write(folder.path().join("dump.rdb"), bytes).expect("a file");
+    folder
+}
+
+fn assert_refused(folder: &TempDir, reason: &str) {
+    let (code, report) = check(folder.path(), &[]);
+    assert!(code != 0 && report.contains(reason), "{report}");
+}
+
+#[test]
+fn keys_of_keydb_keep_their_expiry() {
+    // An auxiliary field stands between the two. The expiry of a member is not dropped in silence.
+    let keys =
+        [("a", "mvcc-tstamp 1", 1 << 44), ("b", "other 1", 1 << 44), ("c", "mvcc-tstamp 1", 5)];
+    let key = |(key, aux, ms)| [expiry(ms), item(250, aux), item(0, &format!("{key} v"))].concat();
+    let mut items = keys.map(key).to_vec();
+    items.extend([item(2, "set #1 tea"), item(250, "keydb-subexpire-key tea")]);
+    let folder = folder_with("REDIS0009", &items);
+    assert_refused(&folder, "the expiry of member 'tea'");
+    let server = start(&folder, &["--skip-unknown", "yes"]);
+    let times = ["a", "b", "c", "set"].map(|key| call(&server, &format!("PEXPIRETIME {key}")));
+    assert_eq!(times, [1_i64 << 44, 1 << 44, -2, -1].map(|ms| ms.to_string()));
+}
+
+#[test]
+fn the_types_of_dragonfly_are_loaded_or_named() {
+    // A document with an expiry and both kinds of flags, expiring fields, and expiring members.
+    let items = [
+        [expiry(1 << 44), vec![220, 3, 0, 0, 0, 7, 0, 0, 0], item(30, r#"json {"n":1}"#)].concat(),
+        item(31, "hash #3 kept 1 -1 later 2 4000000000 gone 3 5"),
+        item(32, "timed #2 a 4000000000 b -1"),
+        item(32, "set #2 a -1 b -1"),
+    ];
+    let folder = folder_with("REDIS0009", &items);
+    assert_refused(&folder, "key 'timed' (set)");
+    let server = start(&folder, &["--skip-unknown", "yes"]);
+    let lines = ["JSON.GET json", "PEXPIRETIME json", "SCARD set", "EXISTS timed"];
+    assert_eq!(lines.map(|line| call(&server, line)), [r#"{"n":1}"#, "17592186044416", "2", "0"]);
+    let times = RespValue::Array([-1, 5_675_209_600, -2].map(RespValue::Integer).to_vec());
+    assert_eq!(call(&server, "HEXPIRETIME hash FIELDS 3 kept later gone"), format!("{times:?}"));
+}
+
+#[test]
+fn a_later_version_is_judged_by_its_contents() {
+    // There, the type numbers of Dragonfly may mean something else.
+    for (magic, version) in [("REDIS0017", 17), ("VALKEY085", 85)] {
+        let known = item(0, "known value");
+        let with = |unknown| folder_with(magic, &[known.clone(), unknown]);
+        assert_refused(&with(item(30, "new 1")), "key 'new' has a value of the unknown type 30");
+        assert_refused(&with(vec![240]), "unknown opcode 240 after key 'known'");
+        let server = start(&with(Vec::new()), &[]);
+        assert!(server.wait_for_log(&format!("RDB version {version}")));
+        let payload = [item(0, "value"), vec![version], vec![0; 9]].concat();
+        RawClient::connect(server.address()).command(&[b"RESTORE", b"restored", b"0", &payload]);
+        assert_eq!([call(&server, "GET known"), call(&server, "GET restored")], ["value"; 2]);
+    }
+}
+
+/// Returns whether it has succeeded.
+fn rewrite_aof(server: &ServerProcess) -> bool {
+    call(server, "BGREWRITEAOF");
+    wait_until("the rewrite", || call(server, "INFO").contains("aof_rewrite_in_progress:0"));
+    call(server, "INFO").contains("aof_last_bgrewrite_status:ok")
+}
+
+#[test]
+fn imported_append_only_files_stay_current() {
+    // A folder and a single file, also after a restart. Data that Redis has added since is kept.
+    for (name, pool) in
+        [("appendonlydir", "file"), ("appendonlydir", "none"), ("appendonly.aof", "file")]
+    {
+        let (folder, options) = (new_folder(), ["--pool", pool]);
+        let (path, is_folder) = (folder.path().join(name), name == "appendonlydir");
+        if is_folder {
+            fs::create_dir(&path).expect("a folder");
+            let manifest = path.join("appendonly.aof.manifest");
+            fs::write(manifest, "file base.rdb seq 1 type b\n").expect("a file");
+        }
+        let part = |name| if is_folder { path.join(name) } else { path.clone() };
+        fs::write(part("base.rdb"), snapshot("redis")).expect("a file");
+        let copied_value = || {
+            let copy = new_folder();
+            copy_files(folder.path(), name, copy.path());
+            call(&start(&copy, &["--pool", "none"]), "GET source")
+        };
+        let mut server = start(&folder, &options);
+        call(&server, "SET source shutdown");
+        let mut conn = RawClient::connect(server.address());
+        conn.send(&[b"SHUTDOWN", b"SAVE"]);
+        server.wait(TIMEOUT).expect("it ends");
+        assert_eq!(copied_value(), "shutdown");
+
+        let server = start(&folder, &options);
+        call(&server, "SET source rewrite");
+        assert!(rewrite_aof(&server) && !server.log().contains("not loaded"));
+        assert_eq!(copied_value(), "rewrite");
+        assert!(!is_folder || files_in(&path, "").len() == 3);
+
+        let last = part("appendonly.aof.2.incr.aof");
+        fs::remove_file(&last).expect("it exists");
+        fs::write(last, encode(&[b"SET", b"source", b"added"])).expect("a file");
+        assert!(!rewrite_aof(&server));
+        assert_eq!(copied_value(), "added");
+    }
+}
