@@ -87,28 +87,6 @@ fn a_merge_leaves_nothing_of_its_destination() {
 }
 
 #[test]
-fn bitop_leaves_nothing_of_its_destination() {
-    // The destination differs in nothing, a few bytes, many bytes, its length or its expiry.
-    let mut fixture = ShortcutFixture::new("SETRANGE a 140000 x; SETRANGE b 70000 y");
-    let changes = [
-        "EXISTS a",
-        "SETRANGE a # #; SETRANGE b # #; SETRANGE a 65534 #; SETRANGE a 139995 #",
-        "SETRANGE old # #",
-        &format!("SETRANGE old # {}", "#".repeat(40)),
-        "BITOP NOT a a",
-        "BITOP XOR a a b",
-        "APPEND old x",
-        "EXPIRE old 100",
-    ];
-    for _ in 0..80 {
-        fixture.change(&changes, 139_000);
-        fixture.run("DEL new");
-        fixture.compare("BITOP XOR @ a b; GET @; TTL @");
-    }
-    fixture.target.shard.check().expect("the shard is consistent");
-}
-
-#[test]
 fn a_write_reuses_only_a_current_search() {
     // Reads and writes of a few members alternate in a patched value. Its copy has no patches.
     let members: String = (0..100).map(|nth| format!(" {nth} member:{nth}")).collect();

@@ -303,20 +303,16 @@ fn a_long_change_is_logged_about_three_times() {
 
 #[test]
 fn a_recomputed_result_logs_only_its_changes() {
-    // The results have 200 KB and about 40 KB.
+    // The result has about 40 KB.
     let mut fixture = CostFixture::new();
-    for line in ["SETRANGE bits 200000 x", "CMS.INITBYDIM a 2000 5", "CMS.INITBYDIM sum 2000 5"] {
+    for line in ["CMS.INITBYDIM a 2000 5", "CMS.INITBYDIM sum 2000 5"] {
         fixture.run(line);
     }
     fixture.mean_bytes((0..300).map(|nth| format!("CMS.INCRBY a {nth} 1")));
-    for (change, compute) in
-        [("SETBIT bits #0 1", "BITOP NOT out bits"), ("CMS.INCRBY a # 1", "CMS.MERGE sum 1 a")]
-    {
-        assert!(fixture.run(compute) > 30_000);
-        let rounds = (0..20).map(|nth| format!("{change}; {compute}").replace('#', &number(nth)));
-        let bytes = fixture.mean_bytes(rounds);
-        assert!(bytes < 1200, "{compute}: {bytes}");
-    }
+    assert!(fixture.run("CMS.MERGE sum 1 a") > 30_000);
+    let rounds = (0..20).map(|nth| format!("CMS.INCRBY a {} 1; CMS.MERGE sum 1 a", number(nth)));
+    let bytes = fixture.mean_bytes(rounds);
+    assert!(bytes < 1200, "{bytes}");
 }
 
 #[test]

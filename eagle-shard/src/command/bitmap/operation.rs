@@ -5,13 +5,10 @@
 //! The sources may be on other shards (`internal::sources`). A long string is visited in pieces.
 //! `ReplEffect::VerbatimUnless` replicates the result in place of the newer operations, which a
 //! replica may not know.
-//!
-//! A large result that replaces a similar one is written as the ranges that differ.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 use fearless_simd::{Level, dispatch};
-use smallvec::SmallVec;
 
 use super::BITMAP_DEFAULTS;
 use crate::{
@@ -27,7 +24,7 @@ use crate::{
         ReplEffect, WorkBound,
     },
     tiering::PlannedValue,
-    value::{StringEncoding, StringRef, ValueType},
+    value::{StringEncoding, StringRef},
 };
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
@@ -50,10 +47,6 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
 
 /// Bytes of the result that are computed together, so that they stay in the CPU's cache.
 const BLOCK_BYTES: usize = 16 << 10;
-/// The unit in which a result is compared with the destination.
-const LINE_BYTES: usize = 32;
-/// If more of the lines so far differ than one in so many, the whole result is written.
-const LINES_PER_CHANGE: usize = 32;
 
 const ONE_SOURCE: Error = Error::Message("ERR BITOP NOT must be called with a single source key.");
 
@@ -103,47 +96,14 @@ impl BitOperation {
     }
 
     fn combine(self, sources: &[StringRef<'_>]) -> Vec<u8> {
-        let mut result = Vec::with_capacity(result_len(sources));
-        let _ = self.append_blocks(sources, &mut result, |_, _| ControlFlow::Continue(()));
-        result
-    }
-
-    /// The lines of the result that differ from `old`, which has its length. `None` if many do.
-    fn changed_lines(
-        self,
-        sources: &[StringRef<'_>],
-        old: StringRef<'_>,
-    ) -> Option<Vec<ChangedLine>> {
-        let mut lines = Vec::new();
-        let flow = self.append_blocks(sources, &mut Vec::new(), |start, block| {
-            let (mut at, end) = (start, start + block.len());
-            old.slice(start, end).for_each(|piece| {
-                push_changed_lines(&mut lines, at, piece, &block[at - start..][..piece.len()]);
-                at += piece.len();
-            });
-            block.clear();
-            match lines.len() * LINES_PER_CHANGE > end / LINE_BYTES {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
-            }
-        });
-        flow.is_continue().then_some(lines)
-    }
-
-    /// Appends each block of the result to a buffer, and then passes its offset and the buffer to
-    /// `visit`, which may empty it.
-    fn append_blocks(
-        self,
-        sources: &[StringRef<'_>],
-        result: &mut Vec<u8>,
-        mut visit: impl FnMut(usize, &mut Vec<u8>) -> ControlFlow<()>,
-    ) -> ControlFlow<()> {
-        let len = result_len(sources);
+        let len = sources.iter().map(StringRef::len).max().unwrap_or(0);
+        let mut bytes = Vec::with_capacity(len);
+        let result = &mut bytes;
         // Only the first source has a role of its own.
         let mut sources = sources.to_vec();
         sources[1..].compact_sort_by_key(|source| std::cmp::Reverse(source.len()));
         for start in (0..len).step_by(BLOCK_BYTES) {
-            let (end, kept) = (len.min(start + BLOCK_BYTES), result.len());
+            let end = len.min(start + BLOCK_BYTES);
             // These start from the first sources, which saves passes over the block.
             let used = match self {
                 Self::And => begin_block(result, &sources, start..end, |one, other| one & other),
@@ -151,13 +111,12 @@ impl BitOperation {
                 Self::Xor => begin_block(result, &sources, start..end, |one, other| one ^ other),
                 _ => 0,
             };
-            result.resize(kept + end - start, 0);
+            result.resize(end, 0);
             // One of the others that have ended supplies the zero padding for all of them.
             sources.truncate(2 + sources[1..].partition_point(|source| source.len() > start));
-            self.combine_block(&sources[used..], start, &mut result[kept..]);
-            visit(start, result)?;
+            self.combine_block(&sources[used..], start, &mut result[start..]);
         }
-        ControlFlow::Continue(())
+        bytes
     }
 
     /// Computes the result from `start` on, in a block of zeros or with a partial result.
@@ -186,26 +145,6 @@ impl BitOperation {
             }
         }
     }
-}
-
-/// An offset and the new bytes there.
-type ChangedLine = (usize, SmallVec<[u8; LINE_BYTES]>);
-
-fn result_len(sources: &[StringRef<'_>]) -> usize {
-    sources.iter().map(StringRef::len).max().unwrap_or(0)
-}
-
-/// Finds the lines that differ by bisection. Both slices begin at offset `at`.
-fn push_changed_lines(lines: &mut Vec<ChangedLine>, at: usize, old: &[u8], new: &[u8]) {
-    if old == new {
-        return;
-    }
-    if new.len() <= LINE_BYTES {
-        return lines.push((at, new.into()));
-    }
-    let half = new.len() / 2;
-    push_changed_lines(lines, at, &old[..half], &new[..half]);
-    push_changed_lines(lines, at + half, &old[half..], &new[half..]);
 }
 
 /// Appends a range of the first source, combined with the second if both have all of it. Their
@@ -258,31 +197,9 @@ fn fold_piece(block: &mut [u8], piece: &[u8], combine: &impl Fn(u8, u8) -> u8) {
 fn bitop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let operation = BitOperation::parse(call.arg(1)?, call.args.len() - 3)?;
     let destination = first_key_at(shard, call, 2)?;
-    let (sources, shared) = sources::find_all_and_share(shard, call, 3..call.args.len());
+    let sources = sources::find_all(shard, call, 3..call.args.len());
     let sources = sources.map(|source| Ok(source.string()?.unwrap_or(StringRef::Whole(b""))));
     let sources = sources.collect::<Result<Vec<_>, Error>>()?;
-    let len = result_len(&sources);
-    // The destination's value was not fetched, so it can only be read if nothing needs a fetch.
-    if len > BLOCK_BYTES
-        && !shared.has_cold_data()
-        && let Some(old) = shared.find_even_if_expired(call.db, destination)
-        && old.value_type() == ValueType::LargeString
-        && !old.entry.has_expiry()
-        && shared.string_len(old)? == len
-        && len <= shared.string_len_max()
-        && let Some(lines) = operation.changed_lines(&sources, shared.string(old)?)
-    {
-        let ranges: Vec<_> = lines.iter().map(|(at, line)| (*at, &line[..])).collect();
-        if ranges.is_empty() {
-            shard.record_access(call.db, old);
-        } else {
-            shard.set_ranges(call.db, destination, Some(old), &ranges)?;
-        }
-        shard.notify_overwrite(call.db, destination, Some(old));
-        shard.notify(call.db, destination, KeyEvent::STORED);
-        call.reply.integer(len as i64);
-        return Ok(());
-    }
     let result = operation.combine(&sources);
     store_result(shard, call, destination, &result)
 }

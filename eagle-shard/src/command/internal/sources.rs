@@ -332,15 +332,6 @@ pub(crate) fn find_all<'s, 'c: 's>(
     call: &Call<'c>,
     keys: Range<usize>,
 ) -> impl Iterator<Item = KeySource<'s>> + use<'s, 'c> {
-    find_all_and_share(shard, call, keys).0
-}
-
-/// Like [`find_all`], for a caller that reads more of the shard while it holds the sources.
-pub(crate) fn find_all_and_share<'s, 'c: 's>(
-    shard: &'s mut Shard,
-    call: &Call<'c>,
-    keys: Range<usize>,
-) -> (impl Iterator<Item = KeySource<'s>> + use<'s, 'c>, &'s Shard) {
     // Removing an expired key moves no record, so the earlier keys can still be read.
     let (sources, mut local) = (call.sources, Vec::with_capacity(keys.len()));
     for (index, bytes) in keys.clone().zip(call.args.from(keys.start)) {
@@ -353,11 +344,10 @@ pub(crate) fn find_all_and_share<'s, 'c: 's>(
         local.push(found);
     }
     let shard = &*shard;
-    let all = keys.zip(local).map(move |(index, found)| {
+    keys.zip(local).map(move |(index, found)| {
         let local = found.map_or(KeySource::Missing, |found| KeySource::Stored(shard, found));
         remote(sources, index).unwrap_or(local)
-    });
-    (all, shard)
+    })
 }
 
 fn parse_usize(argument: &[u8]) -> Result<usize, Error> {

@@ -186,12 +186,9 @@ fn write_filtered(
     reply: &mut Reply<'_>,
 ) {
     let owner = filter.consumer.map(|name| stream.consumer(group, name));
-    let is_none_idle = filter.idle_ms_min > 0
-        && stream.are_deliveries_after(group, now_ms.saturating_sub(filter.idle_ms_min as u64));
-    if filter.count == 0 || owner == Some(None) || is_none_idle {
+    if filter.count == 0 || owner == Some(None) {
         return reply.array(0);
     }
-    let (mut skipped, mut oldest_ms) = (0, u64::MAX);
     let (header, mut written) = (reply.defer_header(), 0);
     let consumer_names =
         if owner.is_none() { consumer_names(stream, group) } else { HashMap::new() };
@@ -201,7 +198,6 @@ fn write_filtered(
             return ControlFlow::Break(());
         }
         if filter.idle_ms_min != 0 && idle_ms < filter.idle_ms_min {
-            (skipped, oldest_ms) = (skipped + 1, oldest_ms.min(pending.delivered_ms));
             return ControlFlow::Continue(());
         }
         reply.array(4);
@@ -223,7 +219,6 @@ fn write_filtered(
         }
         None => stream.for_each_pending(group, filter.from, &mut write_entry),
     }
-    stream.note_oldest_delivery(group, skipped, oldest_ms);
     reply.set_deferred_array(header, written);
 }
 

@@ -4,14 +4,10 @@
 //! with the oldest ones, which serves further calls until it is used up. Windows are a cache in
 //! memory: they change no stored format, and streams that nobody claims from pay nothing.
 //!
-//! A scan of `XPENDING IDLE` that finds nothing leaves an empty window, which ends at the oldest
-//! delivery. Clients that poll for idle entries need no scan until that delivery is old enough.
-//!
 //! Invariant: each claimable entry that sorts before a window's `end` is in the window. The window
 //! may also have stale entries, which are dropped when they are found.
 
 use std::{
-    cell::RefCell,
     collections::{BTreeMap, BTreeSet, BinaryHeap},
     ops::ControlFlow,
 };
@@ -161,37 +157,6 @@ impl DeliveryIndex {
 }
 
 impl StreamView<'_> {
-    /// Whether it is known that all pending entries were delivered after this time.
-    #[must_use]
-    pub fn are_deliveries_after(&self, group: ConsumerGroup, ms: u64) -> bool {
-        let Some((id, index)) = self.handler_index() else { return false };
-        index.borrow().0.get(&(id, group.number)).is_some_and(|window| {
-            let oldest = window.entries.first().or(window.end.as_ref());
-            window.deleted_max == StreamId::ZERO && oldest.is_none_or(|it| it.delivered_ms > ms)
-        })
-    }
-
-    /// Notes the oldest delivery that a scan of `scanned` pending entries found, if those were all.
-    pub fn note_oldest_delivery(&self, group: ConsumerGroup, scanned: usize, delivered_ms: u64) {
-        if let Some((id, index)) = self.handler_index()
-            && scanned > WINDOW_LEN_MIN
-            && scanned == self.pending_count(group)
-        {
-            let window = DeliveryWindow {
-                entries: BTreeSet::new(),
-                capacity: WINDOW_LEN_MIN,
-                end: Some(DeliveryOrder { delivered_ms, release: 0, id: StreamId::ZERO }),
-                deleted_max: StreamId::ZERO,
-            };
-            index.borrow_mut().insert((id, group.number), window);
-        }
-    }
-
-    /// The index, except for a planner, which sees only the entries that are in memory.
-    fn handler_index(&self) -> Option<(CollectionId, &RefCell<DeliveryIndex>)> {
-        self.delivery_index.filter(|_| self.element_fetcher().is_none())
-    }
-
     /// Up to `count` pending entries that were delivered at `until_ms` or before, oldest first.
     /// Deleted entries are left out. The command must not have changed pending entries yet.
     #[must_use]
