@@ -128,47 +128,42 @@ fn remove_by_rank(
     Ok(removed)
 }
 
-/// Removes the members of a range that is not empty. Those of a large set are copied in batches,
-/// because with tiering they may not fit in memory.
+/// Removes the members of a range that is not empty.
 pub(super) fn discard_ranks(
     shard: &mut Shard,
     call: &Call<'_>,
     (key, found): (KeyRef<'_>, FoundKey),
     ranks: Range<usize>,
 ) -> Result<(), Error> {
-    const BATCH_MEMBERS: usize = 256;
-    let visit = |set: value::CollectionView<'_>, mut left: usize, emit: &mut dyn FnMut(&[u8])| {
-        set.for_each_from_rank(ranks.start, false, |(member, _)| {
-            emit(member);
-            left -= 1;
-            if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
-    };
-    let remove = |shard: &mut Shard, count: usize| {
-        let (found, mut members) = (shard.find_after_reserve(call.db, key), Vec::new());
-        let set = shard.entries(&value::SORTED_SET, found)?;
-        visit(set, count, &mut |member| members.push(member.to_vec()));
-        let members = members.iter().map(Vec::as_slice);
-        shard.remove_entries(&value::SORTED_SET, call.db, key, found, members).map(drop)
-    };
+    /// Bounds the list of their records.
+    const BATCH_MEMBERS: usize = 4096;
     let set = shard.entries(&value::SORTED_SET, found)?;
     if ranks.len() == set.len() {
         shard.remove(call.db, key, found);
         return Ok(());
     }
-    let (is_large, mut sizes) = (set.is_multi_record(), RecordSizes::default());
-    visit(set, ranks.len(), &mut |member| {
+    let id = value::large_collection_id(shard.record(found));
+    let (mut sizes, mut packed, mut left) = (RecordSizes::default(), Vec::new(), ranks.len());
+    set.for_each_from_rank(ranks.start, false, |(member, _)| {
         sizes = sizes.with(record_bytes_max(member.len(), 0));
+        packed.extend(id.is_none().then(|| OwnedItem::from_slice(member)));
+        left -= 1;
+        if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     shard.reserve_tombstones(sizes)?;
-    if !is_large {
-        return remove(shard, ranks.len());
-    }
+    let found = shard.find_after_reserve(call.db, key);
+    let Some(id) = id else {
+        let members = packed.iter().map(|member| &**member);
+        return shard.remove_entries(&value::SORTED_SET, call.db, key, found, members).map(drop);
+    };
+    shard.record_access(call.db, found);
     shard.log.begin_unbounded_group();
-    let mut starts = ranks.clone().step_by(BATCH_MEMBERS);
-    let removed = starts.try_for_each(|start| remove(shard, BATCH_MEMBERS.min(ranks.end - start)));
+    for start in ranks.clone().step_by(BATCH_MEMBERS) {
+        let batch = ranks.start..ranks.start + BATCH_MEMBERS.min(ranks.end - start);
+        shard.collections.change(id, |set| set.remove_ranks(&mut shard.log, batch));
+    }
     shard.log.end_group();
-    removed
+    Ok(())
 }
 
 /// Pops the `count` lowest or highest members. `None` if the key does not exist.
