@@ -22,6 +22,9 @@
 //! The reader of a view may announce in which *step* of its work it last reads each extent
 //! ([`ReadPlan`]). Its guard then pins only the extents that it has not passed.
 //!
+//! The views of commands are *brief* ([`Log::brief_view`]). They may overlap without end, so
+//! compaction does not wait for them, and no guard holds an extent that was freed before it.
+//!
 //! The log never waits for a guard. If space runs low, [`Log::update_pins`] *recalls* all guards:
 //! their holders must drop them soon ([`PinGuard::is_recalled`]). An owner whose writers can wait
 //! may choose that time itself ([`Log::defer_recall`]).
@@ -124,6 +127,9 @@ impl Drop for PinGuard {
 /// A guard as its log last saw it. So what is pinned does not change within a command.
 #[derive(Debug)]
 struct KnownGuard {
+    /// How many guards were taken before it.
+    number: u64,
+    is_brief: bool,
     pinned_below: u64,
     step: u64,
     flags: Arc<GuardFlags>,
@@ -137,27 +143,32 @@ impl KnownGuard {
     }
 }
 
-/// Freed extents that wait for a guard, with their former accounting.
+/// Freed extents, their former accounting, and how many guards had been taken by then.
+type HeldRun = (Range<u32>, Extent, u64);
+
+/// Freed extents that wait for a guard.
 #[derive(Debug, Default)]
 struct HeldExtents {
-    runs: VecDeque<(Range<u32>, Extent)>,
+    runs: VecDeque<HeldRun>,
     count: usize,
 }
 
 impl HeldExtents {
-    fn push(&mut self, run: (Range<u32>, Extent)) {
+    fn push(&mut self, run: HeldRun) {
         self.count += run.0.len();
         self.runs.push_back(run);
     }
 
-    fn pop(&mut self) -> Option<(Range<u32>, Extent)> {
+    fn pop(&mut self) -> Option<HeldRun> {
         self.runs.pop_front().inspect(|run| self.count -= run.0.len())
     }
 
     fn take_unpinned(&mut self, guards: &[KnownGuard]) -> Vec<(Range<u32>, Extent)> {
         let mut unpinned = Vec::new();
-        self.runs.retain(|(freed, extent)| {
-            let is_pinned = guards.iter().any(|guard| guard.pins(freed, extent.sequence));
+        self.runs.retain(|(freed, extent, taken)| {
+            let is_pinned = guards
+                .iter()
+                .any(|guard| guard.number < *taken && guard.pins(freed, extent.sequence));
             if !is_pinned {
                 self.count -= freed.len();
                 unpinned.push((freed.clone(), *extent));
@@ -172,6 +183,7 @@ impl HeldExtents {
 #[derive(Debug, Default)]
 pub(super) struct PinState {
     guards: Vec<KnownGuard>,
+    guards_taken: u64,
     /// The freed extents that keep their memory, and those that map the file.
     in_memory: HeldExtents,
     on_disk: HeldExtents,
@@ -188,19 +200,26 @@ impl PinState {
 
     /// Holds a freed extent until no guard pins it.
     pub(super) fn hold_freed(&mut self, freed: Range<u32>, extent: Extent) {
-        self.in_memory.push((freed, extent));
+        self.in_memory.push((freed, extent, self.guards_taken));
     }
 
     /// The first deaths of the waiting extents, which decide how long tombstones are needed.
     pub(super) fn first_deaths(&self) -> impl Iterator<Item = super::FirstDeath> {
         let held = self.in_memory.runs.iter().chain(&self.on_disk.runs);
-        held.map(|(_, extent)| extent.first_death())
+        held.map(|(_, extent, _)| extent.first_death())
     }
 
     /// Pins all extents below a sequence.
     fn add_guard(&mut self, pinned_below: u64) -> Arc<GuardFlags> {
         let flags = Arc::new(GuardFlags::default());
-        self.guards.push(KnownGuard { pinned_below, step: 0, flags: Arc::clone(&flags) });
+        self.guards.push(KnownGuard {
+            number: self.guards_taken,
+            is_brief: false,
+            pinned_below,
+            step: 0,
+            flags: Arc::clone(&flags),
+        });
+        self.guards_taken += 1;
         flags
     }
 }
@@ -237,6 +256,28 @@ impl Log {
     /// # Panics
     /// Within a group.
     pub fn read_only_view(&mut self) -> Self {
+        let mut view = self.pinned_view();
+        self.prepare_view(&mut view);
+        self.share_verification(&mut view);
+        view
+    }
+
+    /// The same for one command, which ignores a recall. It reads in place, without checks, so its
+    /// records must first pass [`Log::verify_records`].
+    ///
+    /// # Panics
+    /// Within a group.
+    pub fn brief_view(&mut self) -> Self {
+        let mut view = self.pinned_view();
+        self.pins.guards.last_mut().expect("the view has a guard").is_brief = true;
+        if self.has_cold_data() {
+            self.share_verification(&mut view);
+            self.share_suspect_extents(&mut view);
+        }
+        view
+    }
+
+    fn pinned_view(&mut self) -> Self {
         let config = LogConfig {
             pool_id: self.extents.pool_id(),
             extent_bytes: self.extents.extent_bytes() as usize,
@@ -252,8 +293,6 @@ impl Log {
         let mut view = Self::from_parts(config, unsafe { self.mapping.share() }, extents);
         view.pins.add_guard(u64::MAX);
         view.position = self.position;
-        self.prepare_view(&mut view);
-        self.share_verification(&mut view);
         view.view_guard = Some(self.pin_records());
         view
     }
@@ -308,7 +347,9 @@ impl Log {
     /// Releases the memory of one freed extent that is pinned, so that views read it from the file.
     /// Returns false if there is none, or the file does not have it yet.
     pub fn move_pinned_to_disk(&mut self) -> bool {
-        let Some((freed, extent)) = self.pins.in_memory.runs.front().cloned() else { return false };
+        let Some((freed, extent, _)) = self.pins.in_memory.runs.front().cloned() else {
+            return false;
+        };
         let is_released = self.release_pinned_memory(&freed, extent.sequence);
         if is_released && let Some(run) = self.pins.in_memory.pop() {
             self.pins.on_disk.push(run);
@@ -330,14 +371,17 @@ impl Log {
 
     /// Whether a guard stays until it is explicitly recalled, even if space is low.
     pub fn has_guard_with_deferred_recall(&self) -> bool {
-        let stays = |guard: &KnownGuard| !guard.flags.is_recalled.load(Ordering::Relaxed);
+        let stays = |guard: &KnownGuard| {
+            !guard.is_brief && !guard.flags.is_recalled.load(Ordering::Relaxed)
+        };
         self.pins.defers_recall && self.pins.guards.iter().any(stays)
     }
 
     /// Whether compaction skips pinned extents. It does not when space is low: the first extent
     /// that it frees then triggers the recall, before writes are rejected.
     pub fn compaction_skips_pinned(&self) -> bool {
-        self.pins.has_guards() && (self.has_guard_with_deferred_recall() || !self.is_nearly_full())
+        self.pins.guards.iter().any(|guard| !guard.is_brief)
+            && (self.has_guard_with_deferred_recall() || !self.is_nearly_full())
     }
 
     /// The size of the freed extents that are still pinned.
@@ -432,6 +476,22 @@ mod tests {
         drop(later_guard);
         log.commit();
         assert_eq!(log.bytes_pinned(), 0);
+    }
+
+    #[test]
+    fn overlapping_brief_views_hold_no_extent_for_long() {
+        // There is always a view, and the log is written several times over.
+        let mut log = log(64);
+        let mut views = VecDeque::from([log.brief_view()]);
+        for _ in 0..60 {
+            let offsets: Vec<PoolOffset> = (0..200).map(|number| put(&mut log, number)).collect();
+            views.push_back(log.brief_view());
+            offsets.iter().for_each(|offset| log.mark_dead(*offset));
+            views.pop_front();
+            log.commit();
+            assert_eq!(views[0].read(offsets[7]).value(), [7; 1000]);
+            assert!(log.bytes_pinned() <= 5 * EXTENT as u64 && !log.compaction_skips_pinned());
+        }
     }
 
     #[test]

@@ -96,6 +96,14 @@ impl Log {
         self.update_in_place_limit();
     }
 
+    /// Runs `read` on a brief view as on a log that [reads from the disk](Log::reads_from_disk).
+    pub(in crate::log) fn with_read_ahead<T>(&mut self, read: impl FnOnce(&Self) -> T) -> T {
+        self.set_blocking_reads(Some(BlockingReads::default()));
+        let result = read(self);
+        self.set_blocking_reads(None);
+        result
+    }
+
     /// Starts reading the first `record_bytes` of these records, which should be sorted. Does
     /// nothing unless [`Log::reads_from_disk`].
     pub fn read_ahead(&self, offsets: impl IntoIterator<Item = PoolOffset>, record_bytes: u64) {

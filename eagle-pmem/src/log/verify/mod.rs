@@ -51,6 +51,8 @@ pub(super) struct VerifyState {
     found_by_view: Arc<AtomicU64>,
     /// In a view, by extent index: the checksum seed, and the end of the records.
     view_extents: Vec<(ExtentSeed, u64)>,
+    /// In a brief view, by extent index: whether it was cold, unverified or damaged.
+    suspect_extents: Vec<bool>,
 }
 
 /// The verification of a whole extent.
@@ -160,6 +162,39 @@ impl Log {
         });
         view.verification.view_extents = bounds.collect();
         view.verification.found_by_view = Arc::clone(&self.verification.found_by_view);
+    }
+
+    /// Tells a new brief view which extents it cannot read without verification.
+    pub(super) fn share_suspect_extents(&self, view: &mut Self) {
+        let is_suspect = |index| {
+            let id = self.extents.id_of(self.extents.start_offset(ExtentId::from_index(index)));
+            self.is_extent_cold(id) || self.is_unverified(id) || self.is_extent_damaged(id)
+        };
+        view.verification.suspect_extents =
+            (0..self.extents.len() as u32).map(is_suspect).collect();
+        if self.is_tiered() && self.file.is_some() {
+            view.mapping.extend_file_len(self.backing_bytes());
+        }
+    }
+
+    /// In a brief view: whether these records may be read. Those that need it are verified, in file
+    /// order, which may wait for the disk.
+    pub fn verify_records(&mut self, offsets: &mut dyn Iterator<Item = PoolOffset>) -> bool {
+        const READ_AHEAD_BYTES: u64 = 4096;
+        let suspect = &self.verification.suspect_extents;
+        if !suspect.contains(&true) {
+            return true;
+        }
+        let mut offsets =
+            Vec::from_iter(offsets.filter(|at| suspect[self.extent_index(*at) as usize]));
+        offsets.sort_unstable();
+        offsets.dedup();
+        self.with_read_ahead(|log| {
+            (0..offsets.len()).all(|at| {
+                log.read_ahead_at((&offsets, at), |offset| *offset, READ_AHEAD_BYTES);
+                log.is_intact(offsets[at])
+            })
+        })
     }
 
     /// The result of [`Log::read`] for a damaged record. Only a recovery can still be abandoned.
