@@ -36,10 +36,9 @@ use crate::{
         export::PendingImport, flush::LazyFreeQueue, offset_of, relations::RelationIndex,
     },
     memory::{
-        access_time::AccessInfo, evict::KeyEvictor, expire::ExpirySweeper,
-        free_space::SpaceAccount, limit::MemoryLimit,
+        evict::KeyEvictor, expire::ExpirySweeper, free_space::SpaceAccount, limit::MemoryLimit,
     },
-    offload::{OffloadContext, OffloadRequest, SliceLimits},
+    offload::{BufferedWrite, SliceLimits},
     persistence::{
         checkpoint::CheckpointJob,
         compact::LogCompactor,
@@ -167,6 +166,12 @@ pub struct ShardStats {
     pub merged_patches: u64,
     /// Bytes of replies and exports, by which tests bound work. Only debug builds count all.
     pub output_bytes: u64,
+    /// Commands that ran on another thread.
+    pub thread_commands: u64,
+    /// The records that they read there, in debug builds.
+    pub thread_reads: u64,
+    /// The bytes of their replies and temporary records, likewise.
+    pub thread_bytes: u64,
 }
 
 /// A shard's key counts and memory usage. Cheap to compute.
@@ -323,11 +328,9 @@ pub struct Shard {
     /// From which size commands are sliced.
     pub slice_limits: SliceLimits,
     /// Set if the last command is to be offloaded.
-    pub(crate) offload_request: Option<OffloadRequest>,
-    /// The last argument of [`Shard::set_access_info`], which a temporary shard passes on.
-    pub(crate) imported_access: Option<AccessInfo>,
-    /// The input and output of an offloaded command.
-    pub(crate) offload_context: Option<Box<OffloadContext>>,
+    pub(crate) wants_offload: bool,
+    /// Set in the temporary shard of an offloaded command.
+    pub(crate) buffered_write: Option<Box<BufferedWrite>>,
     /// Bytes of documents that commands have processed.
     pub(crate) document_bytes_processed: AtomicU64,
     /// The blocking timeout that [`Shard::execute_with`] will return for the current command.
@@ -404,9 +407,8 @@ impl Shard {
             is_in_atomic_group: false,
             space: SpaceAccount::default(),
             slice_limits: SliceLimits::STANDARD,
-            offload_request: None,
-            imported_access: None,
-            offload_context: None,
+            wants_offload: false,
+            buffered_write: None,
             document_bytes_processed: AtomicU64::new(0),
             block_timeout: None,
             prefetched_keys: Vec::new(),
@@ -512,9 +514,7 @@ impl Shard {
                 call.spec.name
             );
             self.note_failure(&error);
-            if error != Error::Offload {
-                self.offload_request = None;
-            }
+            self.wants_offload &= error == Error::Offload;
             self.error_line.clear();
             error.write(&mut self.error_line);
             call.reply.error_line(&self.error_line);
@@ -548,8 +548,8 @@ impl Shard {
             self.stats.writes += 1;
             return self.reserve_for_command(call);
         }
-        self.exec_options.removes_expired &=
-            self.config.is_memory_only || self.tombstones_fit(call);
+        self.exec_options.removes_expired = self.exec_options.removes_expired
+            && (self.config.is_memory_only || self.tombstones_fit(call));
         Ok(())
     }
 

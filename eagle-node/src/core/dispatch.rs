@@ -249,7 +249,10 @@ impl Core {
                 self.end_sample(session, &sample, ended_by, now);
                 from = index + 1;
             }
-            if let Some(end) = batch_end(session, flow, index) {
+            let is_late = resolved.spec().is_some_and(|spec| spec.work.may_be_slow())
+                && !self.runs_without_quota(session)
+                && self.is_turn_over_budget();
+            if let Some(end) = batch_end(session, flow, index, is_late) {
                 result = end;
                 break;
             }
@@ -682,15 +685,17 @@ impl Core {
 }
 
 /// If the batch ends at the request with this index: how many requests were started, and why.
+/// `is_late`: that request has used up the time of the turn.
 #[inline]
 fn batch_end(
     session: &mut Session,
     flow: DispatchFlow,
     index: usize,
+    is_late: bool,
 ) -> Option<(usize, DispatchFlow)> {
     match flow {
-        DispatchFlow::Next if session.is_runnable() => (session.turn.reply_bytes
-            >= QUOTA_REPLY_BYTES)
+        DispatchFlow::Next if session.is_runnable() => (is_late
+            || session.turn.reply_bytes >= QUOTA_REPLY_BYTES)
             .then_some((index + 1, DispatchFlow::QuotaExhausted)),
         DispatchFlow::Next
         | DispatchFlow::Stop

@@ -534,7 +534,7 @@ mod tests {
             argc: 0,
             search: None,
             shipped: None,
-            copied_values: None,
+            views: None,
         };
         LockWaiter { from: CoreId(0), request, args: OwnedArgs::default(), keys: keys.into() }
     }

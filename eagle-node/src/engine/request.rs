@@ -7,7 +7,7 @@ use eagle_shard::{
     call::{DbId, UnixMs},
     dash::{HashedKey, KeyHash},
     memory::write_size::WriteSize,
-    offload::CopiedValue,
+    offload::SourceView,
     search::ShardRequest,
     spec::CommandSpec,
 };
@@ -444,16 +444,20 @@ pub struct PeerRequest {
     pub search: Option<Arc<SearchPart>>,
     /// The script or `EXEC` that its arguments belong to, if it is a shipped transaction.
     pub shipped: Option<Arc<ShippedTransaction>>,
-    /// The values with which the shard offloads it, if it is the last step of a long command.
-    pub copied_values: Option<Arc<CopiedValues>>,
+    /// The views of a long multi-shard command. `#view` adds one, and its last step takes them.
+    pub views: Option<Arc<SourceViews>>,
 }
 
-/// Values that pass from one core to another without a copy.
-#[derive(Debug)]
-pub struct CopiedValues(pub(crate) Mutex<Vec<CopiedValue>>);
+/// The views that pass from the shards of a command's sources to the one that offloads it.
+#[derive(Debug, Default)]
+pub struct SourceViews(Mutex<Vec<SourceView>>);
 
-impl CopiedValues {
-    pub(crate) fn take(&self) -> Vec<CopiedValue> {
+impl SourceViews {
+    pub(crate) fn push(&self, view: SourceView) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(view);
+    }
+
+    pub(crate) fn take(&self) -> Vec<SourceView> {
         std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -506,6 +510,12 @@ impl ShippedTransaction {
 }
 
 impl PeerRequest {
+    /// Whether it is the last step of a long multi-shard command.
+    #[inline]
+    pub(crate) fn is_offloaded_step(&self) -> bool {
+        self.views.is_some() && !std::ptr::eq(self.meta.spec, &eagle_shard::command::VIEW_KEYS)
+    }
+
     /// A request whose arguments are stored separately.
     #[inline]
     pub(crate) fn new(
@@ -524,7 +534,7 @@ impl PeerRequest {
             argc,
             search: None,
             shipped: None,
-            copied_values: None,
+            views: None,
         }
     }
 }

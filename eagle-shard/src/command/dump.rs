@@ -176,12 +176,7 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Err(Error::Message("ERR Invalid TTL value, must be >= 0"));
     }
     let byte_ns = if rdb::is_plain_string(call.arg(3)?) { BYTE_NS } else { DECODED_BYTE_NS };
-    // A document is also offloaded if it is replayed. It does not need the old value (`false`).
-    if parsed.access_info.is_none() && rdb::is_document(call.arg(3)?) {
-        shard.offload_if_long_text(call.arg(3)?, false)?;
-    } else {
-        shard.offload_if_long(call.arg(3)?.len() * byte_ns)?;
-    }
+    shard.offload_if_long(call.arg(3)?.len() * byte_ns)?;
     let value = rdb::load(call.arg(3)?).map_err(|error| match error {
         PayloadError::Checksum => Error::Message("ERR DUMP payload version or checksum are wrong"),
         PayloadError::Malformed => Error::Message("ERR Bad data format"),

@@ -132,6 +132,17 @@ pub struct ExecutedCommand<'a> {
     pub reply: &'a [u8],
 }
 
+/// Whether [`Shard::write_effect`] may read the value that the command has stored.
+#[must_use]
+pub fn reads_result(spec: &CommandSpec, args: Args<'_>) -> bool {
+    match spec.repl_effect {
+        ReplEffect::RestorePayload => {
+            !rdb::is_readable_by_redis_7_0(&args[3]) || rdb::registered_type(&args[3]).is_some()
+        }
+        _ => !is_verbatim(spec, args),
+    }
+}
+
 /// Whether the command is propagated verbatim.
 #[must_use]
 pub fn is_verbatim(spec: &CommandSpec, args: Args<'_>) -> bool {

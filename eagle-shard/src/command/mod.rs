@@ -83,7 +83,7 @@ pub mod throttle;
 pub use access::key_flags_for;
 pub use internal::sources::{
     ESTIMATE_WORK, FETCH_RESULT, FETCH_VALUE, READ_WITH_FETCHED, SOURCE_LENGTH, STORE_RESULT,
-    WRITE_WITH_FETCHED,
+    VIEW_KEYS, WRITE_WITH_FETCHED,
 };
 pub use internal::transfer::{ABORT_IMPORT, COPY, DELETE_RENAMED, EXPORT, IMPORT, START_SNAPSHOT};
 pub use json::put::CHECK_MSET as CHECK_JSON;

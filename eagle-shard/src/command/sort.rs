@@ -718,7 +718,7 @@ fn fetch_derived(value: &PlannedValue<'_>, field: &[u8]) -> Result<(), Error> {
 
 fn estimate(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<ValueWork, Error> {
     let query = SortOptions::parse(call.args, call.spec.writes())?;
-    // The keys that patterns name would not be copied.
+    // The keys that patterns name would not be in its view.
     let is_inline =
         query.is_unsorted && query.limit.is_some() || key_pattern_option(call.args).is_some();
     if is_inline { Ok(ValueWork::Adds(0)) } else { all_entries(value, call) }

@@ -34,6 +34,7 @@ use eagle_pmem::MappedCheckpoint;
 use std::mem::offset_of;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
+use std::sync::Arc;
 
 /// Entries of a bucket.
 pub(super) const BUCKET_ENTRIES: usize = 28;
@@ -297,7 +298,8 @@ pub(super) fn bytes_of(buckets: &[Bucket]) -> &[u8] {
     unsafe { std::slice::from_raw_parts(buckets.as_ptr().cast(), size_of_val(buckets)) }
 }
 
-/// The buckets of a segment: owned, or mapped from a checkpoint and copied on the first write.
+/// The buckets of a segment: owned, or else copied on the first write. Those are mapped from a
+/// checkpoint, or shared with a reader on another thread.
 pub(super) enum BucketArray {
     Owned(Box<[Bucket]>),
     Mapped(Box<MappedBuckets>),
@@ -305,16 +307,22 @@ pub(super) enum BucketArray {
 
 const _: () = assert!(size_of::<BucketArray>() == 16);
 
-/// Buckets in a checkpoint.
+/// Buckets in memory that is not written.
+#[derive(Clone)]
 pub(super) struct MappedBuckets {
     first: NonNull<Bucket>,
     count: usize,
-    /// Keeps the mapping alive.
-    _checkpoint: MappedCheckpoint,
+    owner: BucketOwner,
 }
 
-// SAFETY: the memory of a checkpoint is never written, and lives as long as any clone of the
-// checkpoint.
+/// What keeps that memory alive.
+#[derive(Clone)]
+enum BucketOwner {
+    Checkpoint { _mapping: MappedCheckpoint },
+    Shared(Arc<Vec<Bucket>>),
+}
+
+// SAFETY: the memory is never written, and lives as long as any clone of its owner.
 unsafe impl Send for MappedBuckets {}
 // SAFETY: as above.
 unsafe impl Sync for MappedBuckets {}
@@ -330,18 +338,38 @@ impl BucketArray {
         let fits =
             bytes.len().is_multiple_of(size_of::<Bucket>()) && first.is_aligned() && is_inside;
         fits.then(|| {
-            Self::Mapped(Box::new(MappedBuckets { first, count, _checkpoint: checkpoint.clone() }))
+            let owner = BucketOwner::Checkpoint { _mapping: checkpoint.clone() };
+            Self::Mapped(Box::new(MappedBuckets { first, count, owner }))
         })
     }
 
-    /// Whether they are mapped from a checkpoint.
+    /// An array with the current buckets, whatever happens to this one.
+    pub(super) fn share(&mut self) -> Self {
+        let buckets = match self {
+            Self::Owned(buckets) => Arc::new(std::mem::take(buckets).into_vec()),
+            Self::Mapped(mapped) => return Self::Mapped(mapped.clone()),
+        };
+        let (first, count) = (NonNull::from(buckets.as_slice()).cast(), buckets.len());
+        let owner = BucketOwner::Shared(buckets);
+        *self = Self::Mapped(Box::new(MappedBuckets { first, count, owner }));
+        self.share()
+    }
+
+    /// Whether they must not be written in place.
     pub(super) fn is_mapped(&self) -> bool {
         matches!(self, Self::Mapped(_))
     }
 
     #[cold]
     fn make_owned(&mut self) {
-        *self = Self::Owned(self.to_vec().into_boxed_slice());
+        if let Self::Mapped(mapped) = self
+            && let BucketOwner::Shared(shared) = &mut mapped.owner
+            && let Some(buckets) = Arc::get_mut(shared)
+        {
+            *self = std::mem::take(buckets).into();
+        } else {
+            *self = self.to_vec().into();
+        }
     }
 }
 
@@ -364,7 +392,7 @@ impl Deref for BucketArray {
     fn deref(&self) -> &[Bucket] {
         match self {
             Self::Owned(buckets) => buckets,
-            // SAFETY: the pointer is aligned and within the retained checkpoint, which is never
+            // SAFETY: the pointer is aligned and within the memory of its owner, which is never
             // written. A bucket's fields are integers, so every bit pattern is valid.
             Self::Mapped(mapped) => unsafe {
                 std::slice::from_raw_parts(mapped.first.as_ptr(), mapped.count)

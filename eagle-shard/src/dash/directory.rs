@@ -35,7 +35,7 @@ const SPARSENESS_MAX_BITS: u32 = 6;
 const UNUSED_CELLS_MIN: usize = 256;
 
 /// Segment numbers by position; see the drawing at the top.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct DirectorySet {
     directories: Vec<RootDirectory>,
     cells: Vec<u32>,

@@ -31,6 +31,7 @@ pub(crate) mod image;
 mod rebuild;
 mod resize;
 mod segment;
+mod share;
 mod slots;
 #[cfg(test)]
 mod tests;

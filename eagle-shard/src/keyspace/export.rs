@@ -38,7 +38,7 @@ use crate::{
     shard::Shard,
     tiering::PlannedValue,
     value::{
-        EntryRef, STREAM, StringEncoding, ValueType,
+        EntryRef, STREAM, StringEncoding, StringRef, ValueType,
         collection::timed::with_expiry_prefix,
         elements::{
             ElementTable, element_bytes_max,
@@ -110,9 +110,41 @@ impl ExportedValue {
         let mut bytes = vec![0; HEADER_BYTES];
         bytes[0] = value_type.number();
         bytes[ENCODING_AT] = encoding;
-        bytes[EXPIRY_AT..CURSOR_AT]
-            .copy_from_slice(&expiry.map_or(NO_EXPIRY, |at| at.0).to_le_bytes());
-        Self(bytes)
+        let mut exported = Self(bytes);
+        exported.set_expiry(expiry);
+        exported
+    }
+
+    /// The slices of a large collection with these entries, in their order.
+    pub(crate) fn from_entries(
+        value_type: ValueType,
+        entries: &mut dyn Iterator<Item = EntryRef<'_>>,
+        limits: &SliceLimits,
+    ) -> Vec<Self> {
+        let (order, mut slices) = (value_type.element_order(), Vec::new());
+        let (mut slice, mut count) = (Self::new(value_type, FIRST_SLICE, None), 0);
+        for (field, value) in entries {
+            if count == limits.slice_entries || slice.body().len() >= limits.slice_bytes {
+                // Any cursor tells an import that more follows.
+                slice.set_next(DashCursor::from_raw(1).expect("it is small"));
+                slice.0.shrink_to_fit();
+                slices.push(slice);
+                (slice, count) = (Self::new(value_type, NEXT_SLICE, None), 0);
+            }
+            slice.push(field);
+            match order {
+                ElementOrder::Position => slice.push_tagged(order.tag(), value),
+                _ => slice.push(value),
+            }
+            count += 1;
+        }
+        slices.push(slice);
+        slices
+    }
+
+    pub(crate) fn set_expiry(&mut self, expiry: Option<UnixMs>) {
+        let expiry = expiry.map_or(NO_EXPIRY, |at| at.0);
+        self.0[EXPIRY_AT..CURSOR_AT].copy_from_slice(&expiry.to_le_bytes());
     }
 
     /// Wraps bytes from [`ExportedValue::as_bytes`]; `None` if they are invalid.
@@ -199,6 +231,13 @@ impl ExportedValue {
     }
 }
 
+fn all_slices(
+    export: impl Fn(ExportCursor) -> ExportedValue,
+) -> impl Iterator<Item = ExportedValue> {
+    let first = export(ExportCursor::START);
+    std::iter::successors(Some(first), move |last| ExportedValue::next_slice(&last.0).map(&export))
+}
+
 fn read_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
 }
@@ -249,16 +288,7 @@ impl Shard {
         match value_type {
             ValueType::LargeString => {
                 let string = self.string(found).expect("its form is that of a string");
-                let Range { start, end } = self.string_slice_range(cursor);
-                let encoding = if start == 0 { FIRST_SLICE } else { NEXT_SLICE };
-                let mut exported = ExportedValue::new(value_type, encoding, expiry);
-                let slice = string.slice(start, end.min(string.len()));
-                exported.0.reserve_exact(size_of::<u64>() + slice.len());
-                exported.0.extend_from_slice(&(start as u64).to_le_bytes());
-                slice.for_each(|piece| exported.0.extend_from_slice(piece));
-                let next = DashCursor::from_raw(end as u64).filter(|_| end < string.len());
-                exported.set_next(next.unwrap_or(DashCursor::START));
-                exported
+                self.export_chunks(string, expiry, cursor)
             }
             ValueType::String | ValueType::SplitString => {
                 let mut exported = ExportedValue::new(
@@ -280,6 +310,34 @@ impl Shard {
                 Some(id) => self.export_slice(value_type, self.collections.get(id), expiry, cursor),
             },
         }
+    }
+
+    /// All slices of a key's value.
+    pub(crate) fn export_all(&self, found: FoundKey) -> impl Iterator<Item = ExportedValue> {
+        all_slices(move |cursor| self.export(found, cursor))
+    }
+
+    /// The slices of a large string with these bytes.
+    pub(crate) fn export_bytes(&self, bytes: &[u8]) -> Vec<ExportedValue> {
+        all_slices(|cursor| self.export_chunks(StringRef::Whole(bytes), None, cursor)).collect()
+    }
+
+    fn export_chunks(
+        &self,
+        string: StringRef<'_>,
+        expiry: Option<UnixMs>,
+        cursor: ExportCursor,
+    ) -> ExportedValue {
+        let Range { start, end } = self.string_slice_range(cursor);
+        let encoding = if start == 0 { FIRST_SLICE } else { NEXT_SLICE };
+        let mut exported = ExportedValue::new(ValueType::LargeString, encoding, expiry);
+        let slice = string.slice(start, end.min(string.len()));
+        exported.0.reserve_exact(size_of::<u64>() + slice.len());
+        exported.0.extend_from_slice(&(start as u64).to_le_bytes());
+        slice.for_each(|piece| exported.0.extend_from_slice(piece));
+        let next = DashCursor::from_raw(end as u64).filter(|_| end < string.len());
+        exported.set_next(next.unwrap_or(DashCursor::START));
+        exported
     }
 
     /// The bytes of a large string's slice: whole chunks. Its cursor is their offset.

@@ -238,7 +238,7 @@ impl Shard {
     /// Sets a key's idle time or LFU count as supplied by another server, if the current policy
     /// tracks it.
     pub fn set_access_info(&mut self, db: DbId, key: KeyRef<'_>, access: AccessInfo) {
-        self.imported_access = Some(access);
+        self.buffered_write.iter_mut().for_each(|write| write.access_info = Some(access));
         if let Some(stamp) = self.evictor.metric().import_stamp(access, self.idle_clock) {
             let found = self.find_after_reserve(db, key);
             let entry = found.entry.with_access_stamp(stamp);

@@ -2,7 +2,7 @@
 //!
 //! Its *footprint* is the memory that its live data needs, and a *surplus* that can be freed: dead
 //! records, tombstones, free *extents* (the log's units of allocation), what a snapshot pins,
-//! copies of the index, and derived forms. The node gives each shard a target for the surplus.
+//! copies of the index, derived forms, and unfinished results. The node sets a target for it.
 //! While the node is short of memory, background work gets there, by the cheapest means first.
 
 use eagle_pmem::{CompactionPolicy, ExtentId};
@@ -69,7 +69,7 @@ impl Shard {
             true => (0, 0),
             false => (
                 self.log.memory_bytes() + self.log.bytes_pinned_in_memory(),
-                self.data_record_bytes(),
+                self.data_record_bytes().saturating_sub(self.space.transit.unfinished_bytes),
             ),
         };
         let copies = self.index_copy_bytes() + self.derived_forms.borrow().bytes();

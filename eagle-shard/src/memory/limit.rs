@@ -167,7 +167,7 @@ impl Shard {
     #[inline]
     fn adjust_free_bytes(&self, bytes: i64) -> i64 {
         let MemoryLimit { log_bytes, transit_bytes, .. } = self.memory_limit;
-        bytes + (log_bytes + self.space.transit.bytes) as i64
+        bytes + (log_bytes + self.transit_bytes()) as i64
             - (self.log_bytes() + transit_bytes) as i64
     }
 

@@ -1,5 +1,8 @@
-//! Values that `RENAME` moves to another shard. Such a value exists twice until its source has
-//! freed it, but counts once towards the node's limits: the source reports its copy as free.
+//! Values that exist twice for a while, but count once towards the node's limits.
+//!
+//! - `RENAME` moves a value to another shard. The source reports its copy as free.
+//! - An offloaded command stores its result in slices. That counts from when its head is written,
+//!   and the value that it replaces counts until then.
 
 use crate::{keyspace::FoundKey, shard::Shard};
 
@@ -13,6 +16,8 @@ pub(crate) struct TransitState {
     moving: Vec<(Box<[u8]>, u64)>,
     /// The size of these, and of those whose records still count as live.
     pub(super) bytes: u64,
+    /// The memory of the results that have no head yet.
+    pub(super) unfinished_bytes: u64,
 }
 
 impl Shard {
@@ -26,10 +31,35 @@ impl Shard {
         }
     }
 
-    /// The part of [`Shard::memory_bytes`] that another shard counts. With tiering both do.
+    /// Runs `append`, which adds to an unfinished result. Returns by how much that has grown.
+    pub(crate) fn grow_unfinished(&mut self, append: impl FnOnce(&mut Self)) -> u64 {
+        let before = self.memory_bytes();
+        append(self);
+        let bytes = self.memory_bytes().saturating_sub(before);
+        self.space.transit.unfinished_bytes += bytes;
+        bytes
+    }
+
+    /// Counts a result of this size from now on.
+    pub(crate) fn end_unfinished(&mut self, bytes: u64) {
+        self.space.transit.unfinished_bytes -= bytes;
+    }
+
+    /// Counts the value that a result has replaced as free, while it is freed in the background.
+    /// Only one counts, so that results cannot outrun that work.
+    pub(crate) fn count_replaced_as_free(&mut self, bytes: usize) {
+        if bytes >= VALUE_BYTES_MIN && self.data_bytes_max().is_some() && !self.lazy_free.is_empty()
+        {
+            self.space.transit.bytes = self.space.transit.bytes.max(bytes as u64);
+        }
+    }
+
+    /// The part of [`Shard::memory_bytes`] that does not count. With tiering all does.
+    #[inline]
     #[must_use]
     pub fn transit_bytes(&self) -> u64 {
-        if self.log.is_tiered() { 0 } else { self.space.transit.bytes }
+        let TransitState { bytes, unfinished_bytes, .. } = self.space.transit;
+        if self.log.is_tiered() { 0 } else { bytes + unfinished_bytes }
     }
 
     /// Whether a value still counts as free although its transfer has ended.
@@ -39,7 +69,7 @@ impl Shard {
 
     /// What of them `pool-size-max` would count: live records, and the unused ends of extents.
     pub(super) fn live_transit_bytes(&self) -> u64 {
-        let TransitState { moving, bytes } = &self.space.transit;
+        let TransitState { moving, bytes, .. } = &self.space.transit;
         if *bytes == 0 || moving.is_empty() && self.lazy_free.is_empty() {
             return 0;
         }

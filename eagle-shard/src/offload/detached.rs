@@ -1,182 +1,160 @@
-//! Runs any handler on another thread, in a temporary shard with copies of its values.
+//! Runs any handler on another thread, which reads its values in place.
 //!
 //! ```text
-//!  shard   export, in slices                                      import, in slices ─▶ head, reply
-//!  thread          └─▶ import ─▶ run the handler ─▶ export the result ─┘
+//!  shard   views of its keys                      import, in slices ─▶ head, events, reply
+//!  thread          └─▶ verify ─▶ run the handler ─┘
 //! ```
 //!
-//! Values travel as they do between shards ([`crate::keyspace::export`]), so this knows no type and
-//! no command. The result is a pending import until its head is written, which makes it atomic. A
-//! command may change only one key, its destination.
+//! A read on one shard runs in its [`SourceView`]. Any other command runs in a temporary shard,
+//! with the views as its sources. It may change only one key, its destination
+//! ([`super::result`]).
 
-use std::collections::VecDeque;
-
-use super::{SliceLimits, sliced::SlicedRequest, split_reply};
+use super::{
+    SliceLimits, SourceView,
+    result::{BufferedWrite, DetachedOutput},
+    sliced::SlicedRequest,
+    split_reply,
+    view::TEMP_DB,
+};
 use crate::{
-    ExportCursor, ExportedValue,
-    call::{Call, DbId},
+    call::{Call, DbId, KeySource},
     error::Error,
-    keyspace::change::{ChangeList, EventClass, KeyEvent},
-    memory::access_time::AccessInfo,
+    keyspace::change::EventClass,
     shard::{ExecOptions, Shard, ShardConfig},
-    spec::{CommandRoute, MultiKeyPlan},
-    value::{StringEncoding, defaults::ValueDefaults},
+    spec::DataType,
+    tiering::READ_FAILED,
+    value::{DOCUMENT, StringEncoding, defaults::ValueDefaults, large_collection_id},
 };
 
-/// The only database of the temporary shard.
-const TEMP_DB: DbId = DbId(0);
-/// Its address space is this, and a multiple of its input, which may be compressed.
+/// The address space of the temporary shard is this, and a multiple of its input, which may be
+/// compressed.
 const CAPACITY_BYTES_MIN: usize = 1 << 30;
 const CAPACITY_FACTOR: usize = 16;
 
-/// A value that a command reads.
-#[derive(Debug)]
-pub struct CopiedValue {
-    /// The index of its key among the arguments.
-    pub key_index: usize,
-    /// All of its slices.
-    pub slices: Vec<ExportedValue>,
-}
-
 /// What a thread needs of the shard.
 pub(super) struct DetachedInput {
-    values: Vec<CopiedValue>,
-    /// The destination exists, but is not read.
-    overwrites: bool,
+    views: Vec<SourceView>,
+    has_destination: bool,
     config: ShardConfig,
     limits: SliceLimits,
     defaults: ValueDefaults,
     links_by_slot: bool,
-}
-
-/// What a handler has done on another thread.
-#[derive(Default)]
-pub(super) struct DetachedOutput {
-    /// `None` if it has exceeded its limit.
-    pub(super) reply: Option<Vec<Vec<u8>>>,
-    /// The slices of the destination that are not imported yet. Without any, it is deleted.
-    pub(super) slices: VecDeque<ExportedValue>,
-    changes: ChangeList,
-    access_info: Option<AccessInfo>,
-    hits_and_misses: [u64; 2],
+    splice_bytes_max: usize,
 }
 
 impl DetachedInput {
-    pub(super) fn new(
-        shard: &mut Shard,
-        request: &SlicedRequest,
-        values: Vec<CopiedValue>,
-    ) -> Self {
-        let (spec, args) = (request.spec, request.args.as_args());
-        let blind = request.destination().filter(|index| !spec.reads_value(args, *index));
-        let slices = values.iter().flat_map(|value| &value.slices);
-        let bytes = args.bytes_len() + slices.map(|slice| slice.as_bytes().len()).sum::<usize>();
+    pub(super) fn new(shard: &Shard, request: &SlicedRequest, views: Vec<SourceView>) -> Self {
+        let bytes =
+            request.args.as_args().bytes_len() + views.iter().map(|it| it.bytes).sum::<usize>();
         let capacity = (CAPACITY_BYTES_MIN + CAPACITY_FACTOR * bytes).next_power_of_two();
-        // The seed decides the order of members, and random picks.
-        let is_random = spec.route == CommandRoute::Keys(MultiKeyPlan::RandomFields);
+        let ShardConfig { extent_size, capacity_max, .. } = ShardConfig::default();
         let config = ShardConfig {
-            seed: if is_random { shard.rng.u64(..) } else { shard.config.seed },
-            databases: 1,
-            capacity_max: capacity as u64,
-            string_len_max: shard.config.string_len_max,
-            packed_limits: shard.config.packed_limits,
-            ..ShardConfig::default()
+            extent_size,
+            capacity_max: capacity_max.min(capacity as u64),
+            is_memory_only: true,
+            huge_pages: false,
+            ..shard.view_config()
         };
         Self {
-            values,
-            overwrites: blind.is_some_and(|index| request.find(shard, index).is_some()),
+            views,
+            has_destination: request.destination().and_then(|at| request.find(shard, at)).is_some(),
             config,
             limits: shard.slice_limits,
             defaults: shard.value_defaults.clone(),
             links_by_slot: shard.links_by_slot(),
+            splice_bytes_max: shard.splice_bytes_max(),
         }
     }
 
-    fn into_shard(self, request: &SlicedRequest) -> Option<Shard> {
-        let (mut shard, args) = (Shard::new(self.config).ok()?, request.args.as_args());
-        (shard.value_defaults, shard.slice_limits) = (self.defaults, self.limits);
-        shard.relations.is_copy_by_slot = self.links_by_slot;
-        if self.overwrites {
-            // The handler's events depend on it.
-            let key = shard.key(&args[request.destination()?]);
-            shard.put_string(TEMP_DB, key, None, b"", None, StringEncoding::Auto).ok()?;
-        }
-        for CopiedValue { key_index, slices } in self.values {
-            let key = shard.key(&args[key_index]);
-            for slice in slices {
-                shard.import(TEMP_DB, key, &slice, true, request.now).ok()?;
-            }
-        }
-        shard.set_recorded_events(EventClass::all().difference(EventClass::INDEXED));
-        Some(shard)
-    }
-
-    /// Runs the handler. `on_change` gets the shard and the reply if it has written. `None` if the
-    /// temporary shard lacks address space.
+    /// Runs the handler. `on_change` gets the shard and the reply if it has written. That shard has
+    /// the new value only with `builds_result`.
+    ///
+    /// # Errors
+    /// A record is damaged, or the temporary shard lacks address space.
     pub(super) fn run(
-        self,
+        mut self,
         request: &SlicedRequest,
+        builds_result: bool,
         on_change: impl FnOnce(&Shard, DbId, &[u8]),
-    ) -> Option<DetachedOutput> {
-        let (mut shard, mut reply) = (self.into_shard(request)?, Vec::new());
-        let mut call = Call { db: TEMP_DB, ..request.call(&mut reply, request.reply_limit) };
-        let removes_expired = request.spec.writes();
-        shard.execute_with(&mut call, ExecOptions { removes_expired, ..request.options });
+    ) -> Result<DetachedOutput, Error> {
+        if !self.views.iter_mut().all(SourceView::verify) {
+            return Err(Error::Message(READ_FAILED));
+        }
+        let (writes, mut reply) = (request.spec.writes(), Vec::new());
+        let (mut shard, sources) = match self.views.pop_if(|_| !writes && !request.is_step) {
+            Some(view) => (view.shard, Vec::new()),
+            None => (self.temporary_shard(request, builds_result)?, self.sources(request)),
+        };
+        shard.set_recorded_events(EventClass::all().difference(EventClass::INDEXED));
+        let call = request.call(&mut reply, request.reply_limit);
+        let mut call = Call { db: TEMP_DB, ..call };
+        let options = ExecOptions { removes_expired: writes, ..request.options };
+        call.with_sources(&sources, |call| shard.execute_with(call, options));
         let is_complete = !call.reply.is_truncated();
         if shard.take_shortage().is_some() {
-            return None;
+            return Err(Error::OutOfMemory);
         }
-        let mut output = DetachedOutput {
-            access_info: shard.imported_access,
-            hits_and_misses: [shard.stats.hits, shard.stats.misses],
-            ..DetachedOutput::default()
-        };
         if shard.changes.modified().next().is_some() {
             on_change(&shard, TEMP_DB, &reply);
-            let key = shard.key(request.args.as_args().get(request.destination()?)?);
-            let (found, mut next) =
-                (shard.find_even_if_expired(TEMP_DB, key), Some(ExportCursor::START));
-            while let Some((found, cursor)) = found.zip(next) {
-                let slice = shard.export(found, cursor);
-                next = ExportedValue::next_slice(slice.as_bytes());
-                output.slices.push_back(slice);
-            }
         }
-        shard.take_changes(&mut output.changes);
-        drop(shard);
+        let mut output = DetachedOutput::new(shard, request);
+        output.stats.thread_reads += self.views.iter().map(|it| it.shard.read_count()).sum::<u64>();
+        output.has_read_destination = self.has_destination && request.updated_key().is_some();
         // The coordinator of a multi-shard command needs the reply in one piece.
         let split = |reply| if request.is_step { vec![reply] } else { split_reply(reply) };
         output.reply = is_complete.then(|| split(reply));
-        Some(output)
+        Ok(output)
     }
-}
 
-impl DetachedOutput {
-    /// Stores the last slice, which makes the result visible, and repeats the handler's events.
-    pub(super) fn apply(&self, shard: &mut Shard, call: &Call<'_>) -> Result<(), Error> {
-        let (db, mut old) = (call.db, None);
-        if let Some(index) = self.changes.modified().next().and(call.spec.destination(call.args)) {
-            let key = shard.key(&call.args[index]);
-            old = shard.find(db, key, call.now);
-            let earlier = shard.changes_len();
-            match self.slices.front() {
-                Some(last) => _ = shard.import(db, key, last, true, call.now)?,
-                None => old.into_iter().for_each(|found| shard.remove(db, key, found)),
-            }
-            shard.changes.truncate(earlier);
-            self.access_info.into_iter().for_each(|info| shard.set_access_info(db, key, info));
+    fn source(&self, key: &[u8]) -> KeySource<'_> {
+        let mut found = self.views.iter().filter_map(|view| Some((view, view.find(key)?)));
+        found
+            .next()
+            .map_or(KeySource::Missing, |(view, found)| KeySource::Stored(&view.shard, found))
+    }
+
+    fn sources(&self, request: &SlicedRequest) -> Vec<KeySource<'_>> {
+        let (args, updated) = (request.args.as_args(), request.updated_key());
+        let mut sources = vec![KeySource::Local; args.len()];
+        for index in request.read_keys().filter(|index| Some(*index) != updated) {
+            sources[index] = self.source(&args[index]);
         }
-        for change in self.changes.iter() {
-            let key = shard.key(change.key);
-            match change.event {
-                // Only this shard knows the old type.
-                KeyEvent::OVERWRITTEN => shard.notify_overwrite(db, key, old),
-                KeyEvent::TYPE_CHANGED => {}
-                event => shard.notify(db, key, event),
+        sources
+    }
+
+    /// A shard with as much of the destination as the handler needs.
+    fn temporary_shard(
+        &mut self,
+        request: &SlicedRequest,
+        builds_result: bool,
+    ) -> Result<Box<Shard>, Error> {
+        let mut shard = Box::new(Shard::new(self.config.clone()).map_err(|_| Error::OutOfMemory)?);
+        (shard.value_defaults, shard.slice_limits) = (self.defaults.clone(), self.limits);
+        shard.relations.is_copy_by_slot = self.links_by_slot;
+        let mut write = BufferedWrite::new(builds_result, self.splice_bytes_max);
+        if let Some(index) = request.destination().filter(|_| self.has_destination) {
+            let args = request.args.as_args();
+            let key = shard.key(&args[index]);
+            match request.updated_key().map(|_| self.source(key.bytes)) {
+                Some(KeySource::Stored(view, found))
+                    if DataType::of_value(found.value_type()).map(|it| it.group)
+                        == Some(request.spec.group) =>
+                {
+                    let is_large = large_collection_id(view.record(found)).is_some();
+                    if is_large && found.value_type() == DOCUMENT.value_type {
+                        shard.put_null_document(TEMP_DB, key, view.expiry(found))?;
+                        write.document = self.views.pop().map(|view| (view.shard, found));
+                    } else {
+                        for slice in view.export_all(found) {
+                            shard.import(TEMP_DB, key, &slice, true, request.now)?;
+                        }
+                    }
+                }
+                // Its events, or its error, depend on the existence of the key.
+                _ => shard.put_string(TEMP_DB, key, None, b"", None, StringEncoding::Auto)?,
             }
         }
-        shard.stats.hits += self.hits_and_misses[0];
-        shard.stats.misses += self.hits_and_misses[1];
-        Ok(())
+        shard.buffered_write = Some(Box::new(write));
+        Ok(shard)
     }
 }

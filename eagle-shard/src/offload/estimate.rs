@@ -20,14 +20,15 @@ pub(crate) const READ_NS: usize = 150;
 pub(crate) const INSERT_NS: usize = 500;
 /// The time for each of its bytes, most of which goes to page faults.
 pub(crate) const BYTE_NS: usize = 2;
-/// A command stays in one piece if its copies would take more than this multiple of its own time.
-/// With a million entries, it then takes up to 25 ms.
-const COPY_RATIO_MAX: usize = 20;
+/// The time to share the index entries of a record with a view.
+const SHARE_NS: usize = 3;
+/// The same if records may be cold, so that the view checks each, and verifies so many bytes in a
+/// nanosecond.
+const CHECK_NS: usize = 30;
+const VERIFIED_BYTES_PER_NS: usize = 8;
 /// The size of a collection is estimated from a sample of one element for so many that are read.
 const ENTRIES_PER_SAMPLE: usize = 32;
 const SAMPLES_MAX: usize = 64;
-/// The memory of a copied element besides its contents, in bytes.
-const ELEMENT_BYTES: usize = 40;
 
 /// What one of a command's values means for its time, in nanoseconds.
 #[derive(Clone, Copy, Debug)]
@@ -44,8 +45,9 @@ pub struct WorkEstimate {
     added_ns: usize,
     limit_ns: Option<usize>,
     missing_keys: usize,
-    copy_ns: usize,
-    pub(super) copy_bytes: usize,
+    /// The time to copy the values to another shard, and to make a view of them.
+    fetch_ns: usize,
+    view_ns: usize,
 }
 
 impl WorkEstimate {
@@ -54,28 +56,30 @@ impl WorkEstimate {
         self.added_ns = self.added_ns.saturating_add(other.added_ns);
         self.limit_ns = self.limit_ns.into_iter().chain(other.limit_ns).min();
         self.missing_keys += other.missing_keys;
-        self.copy_ns += other.copy_ns;
-        self.copy_bytes = self.copy_bytes.saturating_add(other.copy_bytes);
+        self.fetch_ns += other.fetch_ns;
+        self.view_ns = self.view_ns.saturating_add(other.view_ns);
     }
 
     /// The estimate if these values must first be fetched from another shard.
     #[must_use]
     pub fn with_fetch(self) -> Self {
-        Self { added_ns: self.added_ns.saturating_add(self.copy_ns / INSERT_NS * READ_NS), ..self }
+        Self { added_ns: self.added_ns.saturating_add(self.fetch_ns), ..self }
     }
 
-    /// Whether the command should be offloaded.
+    /// Whether the command should be offloaded: it is long, and its views cost less than its work.
     #[must_use]
     pub fn is_long(&self, limits: &SliceLimits) -> bool {
-        let limit_ns = self.limit_ns.filter(|_| self.missing_keys == 0).unwrap_or(0);
-        self.added_ns.saturating_add(limit_ns) > limits.inline_ns.max(self.copy_ns / COPY_RATIO_MAX)
-            && self.copy_bytes < limits.copy_bytes
+        self.work_ns() > limits.inline_ns.max(self.view_ns)
+    }
+
+    pub(super) fn work_ns(&self) -> usize {
+        self.added_ns.saturating_add(self.limit_ns.filter(|_| self.missing_keys == 0).unwrap_or(0))
     }
 
     /// Serializes it for another core.
     pub(crate) fn to_bytes(self) -> Vec<u8> {
-        let Self { added_ns, limit_ns, missing_keys, copy_ns, copy_bytes } = self;
-        let numbers = [added_ns, missing_keys, copy_ns, copy_bytes].into_iter().chain(limit_ns);
+        let Self { added_ns, limit_ns, missing_keys, fetch_ns, view_ns } = self;
+        let numbers = [added_ns, missing_keys, fetch_ns, view_ns].into_iter().chain(limit_ns);
         numbers.flat_map(usize::to_le_bytes).collect()
     }
 
@@ -83,9 +87,9 @@ impl WorkEstimate {
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
         let mut numbers = bytes.as_chunks().0.iter().copied().map(usize::from_le_bytes);
-        let [added_ns, missing_keys, copy_ns, copy_bytes] =
+        let [added_ns, missing_keys, fetch_ns, view_ns] =
             std::array::from_fn(|_| numbers.next().unwrap_or(0));
-        Self { added_ns, limit_ns: numbers.next(), missing_keys, copy_ns, copy_bytes }
+        Self { added_ns, limit_ns: numbers.next(), missing_keys, fetch_ns, view_ns }
     }
 }
 
@@ -119,11 +123,13 @@ impl Shard {
             }
             let records = value.elements().map_or(0, |it| it.table.field_index().len());
             let bytes = value.sampled_bytes(own.added_ns / READ_NS);
-            own.copy_ns = records * INSERT_NS + bytes.unwrap_or(0) * BYTE_NS;
-            own.copy_bytes = match bytes {
+            own.fetch_ns = records * READ_NS + bytes.unwrap_or(0) * BYTE_NS / 3;
+            own.view_ns = match bytes {
+                _ if !self.has_cold_data() => records * SHARE_NS,
+                _ if self.log.has_damage() => usize::MAX,
                 // It may be far larger than the memory.
                 None if self.is_tiered() => usize::MAX,
-                _ => bytes.unwrap_or(0) + records * ELEMENT_BYTES,
+                _ => records * CHECK_NS + bytes.unwrap_or(0) / VERIFIED_BYTES_PER_NS,
             };
             total.add(own);
         }
@@ -148,18 +154,24 @@ impl PlannedValue<'_> {
         count.min(self.entry_count()) * entry_ns + self.bytes_of(count) * BYTE_NS
     }
 
+    /// Up to `count` arbitrary elements of a large collection. `None` for one that is cold.
+    pub(crate) fn sample(&self, count: usize) -> impl Iterator<Item = Option<ElementRef<'_>>> {
+        let entries = self.elements().into_iter().flat_map(|it| it.table.field_index().iter());
+        let log = &self.shard.log;
+        entries
+            .take(count)
+            .map(|(_, it)| log.try_read(offset_of(it)).map(|_| ElementRef::read(log, it)))
+    }
+
     /// The size of its contents, for a command that reads `count` entries. `None` if the sample is
     /// not in memory.
     fn sampled_bytes(&self, count: usize) -> Option<usize> {
         let Some(elements) = self.elements() else {
             return Some(self.string().map_or(0, |string| string.len()));
         };
-        let (table, log) = (elements.table.field_index(), &self.shard.log);
+        let table = elements.table.field_index();
         let samples = (1 + count / ENTRIES_PER_SAMPLE).min(SAMPLES_MAX).min(table.len());
-        let sizes = table.iter().take(samples).map(|(_, entry)| {
-            let element = log.try_read(offset_of(entry)).map(|_| ElementRef::read(log, entry))?;
-            Some(element.key().len() + element.value().len())
-        });
+        let sizes = self.sample(samples).map(|it| Some(it?.key().len() + it?.value().len()));
         Some(sizes.sum::<Option<usize>>()? * table.len() / samples.max(1))
     }
 }

@@ -11,32 +11,32 @@
 //! | `read` | a cursor that writes a long reply |
 //! | `strings` | such cursors for the long strings in the reply of a handler |
 //! | `removal` | a long removal as a series of short ones |
-//! | `detached` | any handler on another thread, with copies of its values |
-//! | `estimate` | whether that is worth the copies |
-//! | `document` | a JSON handler on another thread, with a copy of the subtree that it reads |
+//! | `detached` | any handler on another thread |
+//! | `estimate` | whether a command needs that |
+//! | `view` | the values that it reads in place |
+//! | `shared_vec` | the blocks of their indexes |
+//! | `result` | what it writes |
 
 mod detached;
-mod document;
 pub(crate) mod estimate;
 mod read;
 mod removal;
+mod result;
+mod shared_vec;
 mod sliced;
 mod strings;
+mod view;
 
 use eagle_pmem::RecordKind;
 
 pub use self::{
-    detached::CopiedValue,
-    document::{OffloadedCommand, OffloadedResult},
     estimate::{ValueWork, WorkEstimate},
     read::ReadPlan,
     removal::RemovalPlan,
     sliced::{SliceProgress, SlicedCommand, SlicedRequest},
+    view::SourceView,
 };
-pub(crate) use self::{
-    document::{OffloadContext, OffloadNeeds, OffloadedWrite},
-    read::EntryWriter,
-};
+pub(crate) use self::{read::EntryWriter, result::BufferedWrite, shared_vec::SharedVec};
 use crate::{
     call::{Call, KeyRef},
     error::Error,
@@ -56,7 +56,7 @@ const REPLY_PIECE_BYTES: usize = 256 << 10;
 const REPLY_ELEMENT_BYTES: u8 = 32;
 
 /// From which size a command is sliced, and the size of a slice. Slices take locks and turns, and
-/// perhaps copies, so a command runs in one piece up to about 10 ms. A slice takes about 1 ms.
+/// perhaps a thread, so a command runs in one piece up to about 10 ms. A slice takes about 1 ms.
 #[derive(Clone, Copy, Debug)]
 pub struct SliceLimits {
     /// The longest reply from a collection that is written in one piece.
@@ -67,8 +67,6 @@ pub struct SliceLimits {
     pub removed_entries: usize,
     /// The highest estimate of a command that is not offloaded, in nanoseconds.
     pub inline_ns: usize,
-    /// The most memory for the copies of one command.
-    pub copy_bytes: usize,
     /// The entries of a slice.
     pub slice_entries: usize,
     /// A slice also ends once it has this many bytes.
@@ -92,20 +90,10 @@ impl SliceLimits {
             string_bytes: (8 << 20) / divisor,
             removed_entries: (16 << 10) / divisor,
             inline_ns: 10_000_000 / divisor,
-            copy_bytes: usize::MAX,
             slice_entries: 1024_usize.div_ceil(divisor),
             slice_bytes: (128_usize << 10).div_ceil(divisor),
         }
     }
-}
-
-/// Why the last command has failed with [`Error::Offload`].
-#[derive(Debug)]
-pub(crate) enum OffloadRequest {
-    /// It becomes an [`OffloadedCommand`].
-    Document(OffloadNeeds),
-    /// It becomes a [`SlicedCommand`].
-    Sliced,
 }
 
 impl Shard {
@@ -113,12 +101,12 @@ impl Shard {
     /// be discarded.
     #[must_use]
     pub fn wants_offload(&self) -> bool {
-        self.offload_request.is_some()
+        self.wants_offload
     }
 
     /// Forgets that, because the command will be executed again.
     pub fn cancel_offload(&mut self) {
-        self.offload_request = None;
+        self.wants_offload = false;
     }
 
     /// A quick test that excludes most commands from [`Self::run_unless_long`].
@@ -147,7 +135,7 @@ impl Shard {
 
     /// Whether the current command may become a [`SlicedCommand`]. Only a handler knows what to do
     /// with a damaged key. The arguments lack most of a string that was streamed into the log.
-    fn may_offload(&self) -> bool {
+    pub(crate) fn may_offload(&self) -> bool {
         self.exec_options.may_offload && !self.log.has_damage() && !self.has_incoming_string()
     }
 
@@ -164,8 +152,8 @@ impl Shard {
         if is_long { Err(self.request_slices()) } else { Ok(()) }
     }
 
-    fn request_slices(&mut self) -> Error {
-        self.offload_request = Some(OffloadRequest::Sliced);
+    pub(crate) fn request_slices(&mut self) -> Error {
+        self.wants_offload = true;
         Error::Offload
     }
 
@@ -201,7 +189,7 @@ impl Shard {
     }
 
     /// Within a plan: whether a client's command will be sliced, so that each slice can fetch its
-    /// own records. With tiering, what a command returns or copies must still fit in the cache.
+    /// own records. With tiering, what a command returns or reads must still fit in the cache.
     #[must_use]
     pub fn fetches_in_slices(&self, request: &FetchRequest<'_>) -> bool {
         let (spec, mut is_long) = (request.spec, false);

@@ -5,7 +5,7 @@
 //!  planning ─┬─▶ reading ─────────────────────────────────┬─▶ `Shard::end_sliced`
 //!            ├─▶ copying strings ─────────────────────────┤
 //!            ├─▶ removing ────────────────────────────────┤
-//!            ├─▶ exporting ─▶ on a thread ─▶ importing ───┤
+//!            ├─▶ viewing ─▶ on a thread ─▶ importing ─────┤
 //!            └─▶ in one piece ────────────────────────────┘
 //! ```
 //!
@@ -16,28 +16,27 @@
 
 use std::{fmt, mem};
 
-use ahash::AHashSet;
 use eagle_pmem::{CollectionId, FetchOutcome, RecordPins};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use super::{
-    CopiedValue, REPLY_PIECE_BYTES, ReadPlan, RemovalPlan,
-    detached::{DetachedInput, DetachedOutput},
-    document::write_error,
-    strings::StringCopies,
+    REPLY_PIECE_BYTES, ReadPlan, RemovalPlan, SourceView, detached::DetachedInput,
+    estimate::BYTE_NS, result::DetachedOutput, strings::StringCopies,
 };
 use crate::{
-    ExportCursor, ExportedValue,
     call::{Call, DbId, RunningCommand, UnixMs},
     error::Error,
     keyspace::FoundKey,
     shard::{ExecOptions, Shard},
-    spec::{CommandSpec, WorkBound},
+    spec::{CommandSpec, KeyFlags, WorkBound},
     tiering::{PlannedValue, READ_FAILED, TOO_LARGE},
+    value::DOCUMENT,
 };
 
-/// The copies of its values and arguments that an offloaded command has in memory at a time.
-const COPIES_MAX: usize = 3;
+/// The memory of a handler on a thread, with its reply or result, as a multiple of its input.
+const MEMORY_FACTOR: usize = 3;
+/// What it needs besides for each token of a JSON document, in bytes.
+const TOKEN_BYTES: usize = 24;
 
 /// What the owner of the shard does after a slice.
 #[derive(Debug)]
@@ -89,6 +88,8 @@ pub struct SlicedCommand {
     reply: Option<Vec<Vec<u8>>>,
     reply_bytes: usize,
     error_reply: Option<Vec<u8>>,
+    /// The memory of the part of its result that is imported.
+    unfinished_bytes: u64,
 }
 
 enum SliceStage {
@@ -96,8 +97,8 @@ enum SliceStage {
     Reading(ReadPlan),
     CopyingStrings(StringCopies),
     Removing(RemovalPlan),
-    /// The value with this index is at the cursor. The earlier ones are complete.
-    Exporting(Vec<CopiedValue>, usize, ExportCursor),
+    /// A step has brought its views along.
+    Viewing(Vec<SourceView>),
     Detached(Box<DetachedInput>),
     Importing(Box<DetachedOutput>),
     InOnePiece,
@@ -122,6 +123,18 @@ impl SlicedRequest {
     /// The argument index of the key that it may change.
     pub(super) fn destination(&self) -> Option<usize> {
         self.spec.destination(self.args.as_args()).filter(|_| self.spec.writes())
+    }
+
+    /// The same if it changes the old value, and does not just replace it.
+    pub(super) fn updated_key(&self) -> Option<usize> {
+        self.destination()
+            .filter(|_| self.spec.keys[0].access.intersects(KeyFlags::RW | KeyFlags::RM))
+    }
+
+    /// The argument indices of the keys whose values it may read.
+    pub(super) fn read_keys(&self) -> impl Iterator<Item = usize> {
+        let args = self.args.as_args();
+        self.spec.key_indices(args).filter(move |index| self.spec.reads_value(args, *index))
     }
 
     /// The argument indices of its keys on this shard.
@@ -155,30 +168,29 @@ impl SlicedRequest {
             WorkBound::RemovalCursor(planner) => {
                 shard.plan_cursor(&call, planner).flatten().map(SliceStage::Removing)
             }
-            _ => {
-                let mut seen = AHashSet::new();
-                let read = self.local_keys().filter(|at| self.spec.reads_value(call.args, *at));
-                let values = read
-                    .filter(|at| seen.insert(&call.args[*at]))
-                    .map(|key_index| CopiedValue { key_index, slices: Vec::new() });
-                Some(SliceStage::Exporting(values.collect(), 0, ExportCursor::START))
-            }
+            _ => Some(SliceStage::Viewing(Vec::new())),
         };
         stage.unwrap_or(SliceStage::InOnePiece)
     }
 }
 
 impl SlicedCommand {
-    /// A command that has failed with [`Error::Offload`], or a step with the copies of its values.
+    /// A command that has failed with [`Error::Offload`], or a step with the views of its values.
     #[must_use]
-    pub fn new(mut request: SlicedRequest, values: Vec<CopiedValue>) -> Self {
+    pub fn new(mut request: SlicedRequest, views: Vec<SourceView>) -> Self {
         request.options.may_offload = false;
-        let stage = match (request.is_step, values.len()) {
-            (true, count) => SliceStage::Exporting(values, count, ExportCursor::START),
-            (false, _) => SliceStage::Planning,
-        };
+        let stage = if request.is_step { SliceStage::Viewing(views) } else { SliceStage::Planning };
         let (reply, error_reply) = (Some(Vec::new()), None);
-        Self { request, stage, version: None, pins: None, reply, reply_bytes: 0, error_reply }
+        Self {
+            request,
+            stage,
+            version: None,
+            pins: None,
+            reply,
+            reply_bytes: 0,
+            error_reply,
+            unfinished_bytes: 0,
+        }
     }
 
     /// Gives up slices, before anything has changed. A step cannot do that, and fails.
@@ -197,22 +209,31 @@ impl SlicedCommand {
 
     /// Makes it end with an error.
     pub fn fail(&mut self, error: Error) {
-        write_error(error, self.request.protocol, self.error_reply.insert(Vec::new()));
+        let mut line = String::new();
+        error.write(&mut line);
+        Reply::new(self.error_reply.insert(Vec::new()), self.request.protocol).error_line(&line);
     }
 
     /// Runs its handler, which takes long. If that writes, `on_change` gets the temporary shard,
-    /// its database and the reply.
-    pub fn run_detached(&mut self, on_change: impl FnOnce(&SlicedRequest, &Shard, DbId, &[u8])) {
+    /// its database and the reply. It may read the new value only with `reads_result`.
+    pub fn run_detached(
+        &mut self,
+        reads_result: bool,
+        on_change: impl FnOnce(&SlicedRequest, &Shard, DbId, &[u8]),
+    ) {
         let _running = RunningCommand::enter(self.request.spec);
-        let request = &self.request;
-        if let SliceStage::Detached(input) = mem::replace(&mut self.stage, SliceStage::Planning)
-            && let Some(mut output) =
-                input.run(request, |shard, db, reply| on_change(request, shard, db, reply))
+        let (request, stage) = (&self.request, mem::replace(&mut self.stage, SliceStage::Planning));
+        let SliceStage::Detached(input) = stage else { return self.run_in_one_piece() };
+        match input
+            .run(request, reads_result, |shard, db, reply| on_change(request, shard, db, reply))
         {
-            self.reply = output.reply.take();
-            self.stage = SliceStage::Importing(Box::new(output));
-        } else {
-            self.run_in_one_piece();
+            Ok(mut output) => {
+                self.reply = output.reply.take();
+                self.stage = SliceStage::Importing(Box::new(output));
+            }
+            Err(error) if request.is_step => self.fail(error),
+            // The handler may not need the damaged record.
+            Err(_) => self.run_in_one_piece(),
         }
     }
 
@@ -289,28 +310,23 @@ impl SlicedCommand {
                     shard.fetch_for_command(plan.spec, slice.as_args(), db, now);
                 }
             }
-            SliceStage::Exporting(values, nth, cursor) => {
-                let value = values.get(*nth).and_then(|it| request.value(shard, it.key_index));
-                value.into_iter().for_each(|value| value.fetch_export(*cursor));
-            }
-            SliceStage::Importing(output) => {
-                if let Some((slice, index)) = output.slices.front().zip(request.destination()) {
-                    shard.fetch_import(db, shard.key(&args[index]), slice.as_bytes());
-                }
-            }
-            SliceStage::Detached(_) | SliceStage::InOnePiece => {}
+            SliceStage::Importing(output) => output.fetch(shard, request),
+            SliceStage::Viewing(_) | SliceStage::Detached(_) | SliceStage::InOnePiece => {}
         }
     }
 
     /// Whether the value under the cursor is as its first slice found it.
     fn is_value_unchanged(&mut self, shard: &Shard) -> bool {
-        let index = match &self.stage {
-            SliceStage::Reading(_) => 1,
-            SliceStage::CopyingStrings(copies) => return copies.all_exist(shard, &self.request),
-            SliceStage::Exporting(values, nth, _) if *nth < values.len() => values[*nth].key_index,
+        let request = &self.request;
+        match &self.stage {
+            SliceStage::Reading(_) => {}
+            SliceStage::CopyingStrings(copies) => return copies.all_exist(shard, request),
+            SliceStage::Importing(output) if output.has_read_destination => {
+                return request.destination().and_then(|at| request.find(shard, at)).is_some();
+            }
             _ => return true,
-        };
-        let id = self.request.find(shard, index).and_then(|found| shard.record(found).id());
+        }
+        let id = request.find(shard, 1).and_then(|found| shard.record(found).id());
         let table = id.and_then(|id| shard.collections.find(id)).map(|it| it.field_index());
         let version = (id, table.map(|table| [table.len(), table.bytes()]));
         *self.version.get_or_insert(version) == version
@@ -350,21 +366,14 @@ impl SlicedCommand {
                 let removes = |args| SliceProgress::Removes(plan.spec, args, plan.log_bytes);
                 return Ok(plan.next_args(&args[1]).map_or(SliceProgress::Ends, removes));
             }
-            SliceStage::Exporting(values, nth, cursor) => {
-                let Some(value) = values.get_mut(*nth) else {
-                    let input = DetachedInput::new(shard, request, mem::take(values));
-                    self.stage = SliceStage::Detached(Box::new(input));
-                    return Ok(SliceProgress::NeedsThread);
-                };
-                let slice =
-                    request.find(shard, value.key_index).map(|it| shard.export(it, *cursor));
-                match slice.as_ref().and_then(|it| ExportedValue::next_slice(it.as_bytes())) {
-                    Some(next) => *cursor = next,
-                    None => (*nth, *cursor, self.version) = (*nth + 1, ExportCursor::START, None),
+            SliceStage::Viewing(views) => {
+                if !request.is_step && request.read_keys().next().is_some() {
+                    let keys = &mut request.read_keys().map(|index| &args[index]);
+                    views.push(shard.view_keys(request.db, keys));
                 }
-                shard.stats.output_bytes +=
-                    slice.as_ref().map_or(0, |it| it.as_bytes().len() as u64);
-                value.slices.extend(slice);
+                let input = DetachedInput::new(shard, request, mem::take(views));
+                self.stage = SliceStage::Detached(Box::new(input));
+                return Ok(SliceProgress::NeedsThread);
             }
             // No thread could be started.
             SliceStage::Detached(_) => self.run_in_one_piece(),
@@ -379,7 +388,8 @@ impl SlicedCommand {
                 if output.slices.len() == 1 {
                     return Ok(SliceProgress::Ends);
                 }
-                shard.append_import(request.db, key, slice);
+                self.unfinished_bytes +=
+                    shard.grow_unfinished(|shard| shard.append_import(request.db, key, slice));
                 output.slices.pop_front();
                 return Ok(SliceProgress::Wrote(bytes));
             }
@@ -390,20 +400,22 @@ impl SlicedCommand {
 }
 
 impl Shard {
-    /// Estimates the memory of a command's copies, in bytes.
+    /// Estimates the memory that a command needs on a thread, in bytes.
     #[must_use]
     pub fn sliced_memory(&self, command: &SlicedCommand) -> usize {
         let (request, mut unused) = (&command.request, Vec::new());
-        let call = request.call(&mut unused, 0);
-        // The size of a value that has become cold is unknown.
-        let all_bytes = self.memory_bytes() as usize;
-        let copies = match &command.stage {
-            SliceStage::Exporting(values, ..) => {
-                values.iter().flat_map(|it| &it.slices).map(|it| it.as_bytes().len()).sum()
+        let (call, mut documents, mut others) = (request.call(&mut unused, 0), 0, 0);
+        for found in request.read_keys().filter_map(|index| self.multi_record_value(&call, index)) {
+            let bytes = MEMORY_FACTOR * self.memory_usage(found);
+            match self.entries(&DOCUMENT, found) {
+                Ok(tokens) => documents += bytes + TOKEN_BYTES * tokens.len(),
+                Err(_) => others += bytes,
             }
-            _ => self.estimate_keys(&call, request.local_keys()).copy_bytes.min(all_bytes),
-        };
-        COPIES_MAX * (call.args.bytes_len() + copies)
+        }
+        // It may read only a part of them.
+        let others_max = self.estimate_keys(&call, request.read_keys()).work_ns() / BYTE_NS;
+        // Parsed arguments are about twice as large.
+        documents + others.min(others_max) + 2 * MEMORY_FACTOR * call.args.bytes_len()
     }
 
     /// Runs the next slice of a command.
@@ -472,6 +484,7 @@ impl Shard {
         let _running = RunningCommand::enter(call.spec);
         self.set_time(call.now);
         self.exec_options = options;
+        self.end_unfinished(mem::take(&mut command.unfinished_bytes));
         if command.error_reply.is_none()
             && let Err(error) = self.apply_sliced(call, command)
         {

@@ -29,7 +29,7 @@ pub enum WorkBound {
     StringCursor(fn(Args<'_>) -> bool),
     /// Many entries are removed in slices. The plan is `None` for few.
     RemovalCursor(WorkPlanner<Option<RemovalPlan>>),
-    /// It runs on another thread, with copies of its values, if the estimate is long.
+    /// It runs on another thread if the estimate is long.
     Offload(WorkPlanner<ValueWork>),
     /// The same, but its handler decides.
     OffloadOnRequest,
@@ -40,7 +40,14 @@ pub enum WorkBound {
 }
 
 impl WorkBound {
-    /// Whether a long command works on its value in place, without a copy or a thread.
+    /// Whether a short request with a short reply may take milliseconds in one piece.
+    #[inline]
+    #[must_use]
+    pub const fn may_be_slow(self) -> bool {
+        matches!(self, Self::Offload(_) | Self::OffloadOnRequest | Self::Unbounded)
+    }
+
+    /// Whether a long command needs no other thread.
     #[must_use]
     pub const fn is_cursor(self) -> bool {
         matches!(self, Self::ReadCursor(_) | Self::StringCursor(_) | Self::RemovalCursor(_))

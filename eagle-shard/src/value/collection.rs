@@ -229,6 +229,10 @@ impl Shard {
                 return Ok(0);
             }
             self.put_packed(db, key, old, type_info.value_type, &mut editor, expiry).map(|()| added)
+        } else if base.is_none() && self.buffers_value(type_info.value_type) {
+            let (all, limits) = (&mut entries.clone(), &self.slice_limits);
+            let slices = crate::ExportedValue::from_entries(type_info.value_type, all, limits);
+            self.buffer_value((db, key), old, expiry, slices).map(|()| entries.count())
         } else {
             self.load_packed(&mut editor, base);
             self.convert_to_large(type_info, (db, key), old, expiry, editor.packed(), entries)

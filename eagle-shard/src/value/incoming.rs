@@ -215,6 +215,11 @@ impl Shard {
             return self.put_incoming(db, key, old, value, expiry, string);
         }
         if value.len() > CHUNK_BYTES {
+            if self.buffers_value(super::ValueType::LargeString)
+                && value.len() <= self.string_len_max()
+            {
+                return self.buffer_value((db, key), old, expiry, self.export_bytes(value));
+            }
             return self.put_large_string(db, key, old, value, expiry);
         }
         self.put_unchunked((db, key), old, NewValue::string(&[value], expiry, encoding), false)

@@ -81,7 +81,7 @@ impl ChunkId {
 }
 
 /// The record offsets of a string's chunks, or of their patches of one level.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct ChunkTable {
     /// By chunk index; [`HOLE`] where there is none.
     offsets: Vec<u64>,
@@ -282,6 +282,12 @@ impl LargeStrings {
     pub(crate) fn records(&self) -> impl Iterator<Item = PoolOffset> {
         let owned = self.strings.values().flat_map(LargeString::records);
         owned.chain(self.spare_chunks.iter().map(|spare| spare.offset))
+    }
+
+    /// Gives a view the current offsets of the string with this head.
+    pub(crate) fn share_with(&self, view: &mut Self, head: Record<'_>) {
+        let tables = self.strings[&id_of(head)].tables.clone();
+        view.strings.insert(id_of(head), LargeString { tables, ..LargeString::default() });
     }
 
     /// How many strings should have a head.

@@ -20,9 +20,12 @@ use std::{cmp::Ordering, ops::Range};
 
 use eagle_pmem::{PoolOffset, prefetch_slice};
 
+use crate::offload::SharedVec;
+
 mod image;
 mod path;
 mod relocate;
+mod share;
 mod ties;
 
 pub(crate) use image::TreeImageLoader;
@@ -145,7 +148,7 @@ fn locate<T>(parts: &[T], len: usize, rank: usize, len_of: impl Fn(&T) -> usize)
 
 /// A run of consecutive entries.
 struct TreeLeaf {
-    entries: Vec<TreeEntry>,
+    entries: SharedVec<TreeEntry>,
     prev: u32,
     next: u32,
     /// The last *checkpoint* (saved copy of the index) that has written it, or that started before
@@ -160,6 +163,7 @@ impl TreeLeaf {
 }
 
 /// A leaf or branch, with its parent's summary of it.
+#[derive(Clone)]
 struct TreeChild {
     /// The rank key of its first entry.
     first: u64,
@@ -168,6 +172,7 @@ struct TreeChild {
     node: TreeNode,
 }
 
+#[derive(Clone)]
 enum TreeNode {
     Leaf(u32),
     Branch(Vec<TreeChild>),
@@ -207,8 +212,12 @@ impl LeafArena {
     fn add(&mut self, prev: u32, entries: Vec<TreeEntry>) -> u32 {
         self.capacity += entries.capacity();
         let right = if prev == NO_LEAF { NO_LEAF } else { self.get(prev).next };
-        let leaf =
-            TreeLeaf { entries, prev, next: right, last_checkpoint: self.current_checkpoint() };
+        let leaf = TreeLeaf {
+            entries: entries.into(),
+            prev,
+            next: right,
+            last_checkpoint: self.current_checkpoint(),
+        };
         let new = if let Some(free) = self.free.pop() {
             // The old leaf was written to the image before it was removed.
             self.all[free as usize] = leaf;
@@ -236,7 +245,7 @@ impl LeafArena {
             self.get_mut(right).prev = prev;
         }
         self.free.push(leaf);
-        let entries = std::mem::take(&mut self.get_mut(leaf).entries);
+        let entries = std::mem::take(&mut *self.get_mut(leaf).entries);
         self.capacity -= entries.capacity();
         entries
     }
@@ -259,7 +268,7 @@ impl LeafArena {
             vec![entry]
         } else if at == 0 && this.prev == NO_LEAF {
             self.capacity = self.capacity + 1 - this.entries.capacity();
-            std::mem::replace(&mut this.entries, vec![entry])
+            std::mem::replace(&mut *this.entries, vec![entry])
         } else if at <= LEAF_MAX / 2 {
             // Only the half that gets the entry has spare capacity, as more are likely to follow.
             let right = this.entries.split_off(LEAF_MAX / 2);
@@ -269,7 +278,7 @@ impl LeafArena {
             let left: Vec<_> = this.entries.drain(..LEAF_MAX / 2).collect();
             this.entries.insert(at - LEAF_MAX / 2, entry);
             self.capacity = self.capacity + left.capacity() - this.entries.capacity();
-            std::mem::replace(&mut this.entries, left)
+            std::mem::replace(&mut *this.entries, left)
         };
         let (first, len) = (right[0].key, weight_of(&right));
         Some(TreeChild { first, len, node: TreeNode::Leaf(self.add(leaf, right)) })

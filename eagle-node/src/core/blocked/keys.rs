@@ -455,7 +455,7 @@ mod tests {
             argc: args.as_args().len() as u32,
             search: None,
             shipped: None,
-            copied_values: None,
+            views: None,
         };
         BlockedClient { client_core: CoreId(0), request, args, deadline_us: u64::MAX, claim: None }
     }

@@ -12,7 +12,7 @@
 //! | searches in progress | 1/4 | long searches run one at a time; at 1 they fail |
 //! | cursors | 1/2 | further ones are refused |
 //! | running offloaded commands | 1/2 | further ones wait |
-//! | arguments of offloaded commands | 1 | further ones run in one piece; JSON is refused |
+//! | arguments of offloaded commands | 1 | further ones run in one piece |
 //! | cached scripts, tracked keys | 1/2 each | old entries are dropped |
 //!
 //! Responses below [`LARGE_BUFFER_BYTES`] are not counted, so that ordinary commands write to no
@@ -109,7 +109,6 @@ impl Core {
         let (memory, limit) = (&self.shared.command_memory, self.client_memory_limit());
         let (searches, cursors) = (memory.searches.clone(), memory.cursors.clone());
         self.engine.shard.set_search_memory(SearchMemory { searches, cursors, limit });
-        self.engine.shard.slice_limits.copy_bytes = limit / 2;
         self.ongoing.scripts.bytes_max = self.table_bytes_max();
     }
 
@@ -170,7 +169,7 @@ impl Core {
                 | CommandRoute::Broadcast(_)
                 | CommandRoute::Keys(MultiKeyPlan::RandomFields | MultiKeyPlan::Streams)
         );
-        let is_part_of_reply = is_part_of_reply || request.copied_values.is_some();
+        let is_part_of_reply = is_part_of_reply || request.is_offloaded_step();
         if std::ptr::eq(spec, &data::sort::FETCH_SORT_VALUES) {
             // A pattern can name one large value for each element.
             bytes_max

@@ -20,6 +20,7 @@ use crate::{
         hold,
         moves::steering,
         order,
+        rpc::link::weighted_args,
         tiering::{self, parked},
         transaction::coordinator::{self, linked},
     },
@@ -238,7 +239,7 @@ impl Core {
             return DispatchFlow::Next;
         }
         if owner != self.id {
-            if !self.has_credit_for(owner, session, context.args.len()) {
+            if !self.has_credit_for(owner, session, weighted_args(&context)) {
                 return DispatchFlow::Wait;
             }
             if hold::pipeline::run(self, session, &context, owner) {

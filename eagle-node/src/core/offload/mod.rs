@@ -2,17 +2,17 @@
 //! other clients.
 //!
 //! ```text
-//!  too slow to run inline ─▶ lock the key ─▶ queue ─▶ copy it ─▶ run ─────▶ write ─▶ reply, unlock
-//!                                                     slices     a thread   slices
+//!  too slow to run inline ─▶ lock its keys ─▶ queue ─▶ slices ─▶ reply, unlock
+//!                                                       ▼  ▲
+//!                                                     a thread
 //! ```
 //!
-//! [`eagle_shard::offload`] describes each step. In each event loop turn, the core copies or writes
-//! one bounded slice for each such command. The client's later commands for this shard wait, as
-//! they would for a lock. This module runs the steps of a JSON command, and `sliced` all others.
+//! [`eagle_shard::offload`] describes each step. In each event loop turn, the core runs one bounded
+//! slice of each such command (`sliced`). The client's later commands for this shard wait, as they
+//! would for a lock.
 //!
-//! A command leaves the queue when its core has a free permit and there is memory for its copy
-//! (`core::connection::command_memory`). A reader that finishes passes its permit and its copy to a
-//! queued reader of the same value.
+//! A command leaves the queue when its core has a free permit, and there is memory for its handler
+//! and its result (`core::connection::command_memory`).
 //!
 //! Each command is a *fan-out*: an entry in the core's table of commands in progress, identified by
 //! `index`. Its response is *gated* (held back) until the log is durable up to its position.
@@ -25,13 +25,7 @@ use std::{
 };
 
 use eagle_resp::{ArgRange, OwnedArgs};
-use eagle_shard::{
-    call::Call,
-    error::Error,
-    memory::reservation::MemoryReservation,
-    offload::{OffloadedCommand, OffloadedResult},
-    shard::{ExecOptions, Shard},
-};
+use eagle_shard::memory::reservation::MemoryReservation;
 
 use self::sliced::SlicedWork;
 use crate::{
@@ -71,10 +65,6 @@ const GARBAGE_BUFFERS_MAX: usize = 4;
 /// The maximum running commands of each queue. With two, a short one can overtake a long one.
 const RUNNING_MAX: usize = 2;
 
-/// The error of a command that cannot be queued.
-const QUEUE_FULL: &str =
-    "OOM queued commands on large JSON documents would take more than 'maxmemory-clients'";
-
 /// The offloaded commands of a core that have not started.
 #[derive(Debug, Default)]
 pub(crate) struct OffloadQueue {
@@ -82,7 +72,7 @@ pub(crate) struct OffloadQueue {
     queued: VecDeque<u32>,
     /// How many permits are taken.
     running: usize,
-    /// The same for cursors. They need no thread and no copy, so they wait for neither.
+    /// The same for cursors. They need no thread and little memory, so they wait for neither.
     queued_cursors: VecDeque<u32>,
     running_cursors: usize,
     /// How many writes have not replied, whether they have started or not.
@@ -103,16 +93,7 @@ impl OffloadQueue {
     }
 }
 
-/// A permit to run an offloaded command.
-#[derive(Debug)]
-struct OffloadPermit {
-    _memory: MemoryReservation,
-    /// Readers queued up to this time (monotonic microseconds) may inherit the permit. Later ones
-    /// may not, or they could starve other commands.
-    shared_until_us: Option<u64>,
-}
-
-/// A command that runs on another thread.
+/// An offloaded command.
 #[derive(Debug)]
 pub(crate) struct OffloadState {
     request: OffloadedRequest,
@@ -131,7 +112,8 @@ struct OffloadedRequest {
     queued_us: u64,
     /// The memory of its arguments.
     _memory: Option<MemoryReservation>,
-    permit: Option<OffloadPermit>,
+    /// The memory of its handler, once it has left the queue.
+    permit: Option<MemoryReservation>,
     write: Option<SlicedWriteGuard>,
     /// Whether its reply will expose data that the replicas did not have when it began.
     is_unreplicated: bool,
@@ -139,60 +121,43 @@ struct OffloadedRequest {
 
 #[derive(Debug)]
 enum OffloadStage {
-    /// There is no memory to keep its arguments.
-    Refused,
-    Queued(OffloadedCommand),
-    Copying(OffloadedCommand),
-    Running(Arc<OffloadJob>),
-    /// The next slice is written at this event.
-    Writing(OffloadedResult, WakeOn),
-    QueuedSliced(Box<SlicedWork>),
+    Queued(Box<SlicedWork>),
     /// The next slice runs at this event.
     Sliced(Box<SlicedWork>, WakeOn),
+    Running(Arc<OffloadJob>),
 }
 
 impl OffloadStage {
-    fn running(work: ThreadWork) -> Self {
+    fn running(work: Box<SlicedWork>) -> Self {
         Self::Running(Arc::new(OffloadJob(Mutex::new(Some(work)))))
     }
 }
 
+/// A command that is handed to a thread, and back.
 #[derive(Debug)]
-enum ThreadWork {
-    Command(Box<OffloadedCommand>),
-    Result(Box<OffloadedResult>),
-    Sliced(Box<SlicedWork>),
-}
-
-/// A command that is handed to a thread, and its result.
-#[derive(Debug)]
-pub struct OffloadJob(Mutex<Option<ThreadWork>>);
+pub struct OffloadJob(Mutex<Option<Box<SlicedWork>>>);
 
 impl OffloadJob {
     /// Runs the command.
     pub fn run(&self) {
-        let done = match self.replace(None) {
-            Some(ThreadWork::Command(command)) => Some(ThreadWork::Result(Box::new(command.run()))),
-            Some(ThreadWork::Sliced(mut work)) => {
-                work.run_detached();
-                Some(ThreadWork::Sliced(work))
-            }
-            other => other,
-        };
-        self.replace(done);
+        let mut work = self.replace(None);
+        work.iter_mut().for_each(|work| work.run_detached());
+        self.replace(work);
     }
 
-    fn replace(&self, work: Option<ThreadWork>) -> Option<ThreadWork> {
+    fn replace(&self, work: Option<Box<SlicedWork>>) -> Option<Box<SlicedWork>> {
         std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), work)
     }
 }
 
-/// The enqueue time and the stage of a queued fan-out.
-fn queued(fan_out: &mut FanOut) -> (u64, &mut OffloadStage) {
-    let FanOutKind::Offload(offload) = &mut fan_out.kind else {
-        unreachable!("the queue has only offloaded commands")
-    };
-    (offload.request.queued_us, &mut offload.stage)
+/// The enqueue time and the command of a fan-out that has not had a slice.
+fn queued(fan_out: &mut FanOut) -> (u64, &mut SlicedWork) {
+    if let FanOutKind::Offload(offload) = &mut fan_out.kind
+        && let OffloadStage::Queued(work) | OffloadStage::Sliced(work, _) = &mut offload.stage
+    {
+        return (offload.request.queued_us, work);
+    }
+    unreachable!("it is offloaded, and not on a thread")
 }
 
 /// Arguments that are still in a session's input buffer, and the command that will own them.
@@ -222,41 +187,16 @@ impl FanOutTable {
     ) -> Vec<u8> {
         let rest = input[consumed..].to_vec();
         let args = OwnedArgs::from_parts(input, args_in_input.ranges);
-        match queued(&mut self[args_in_input.fan_out as usize]).1 {
-            OffloadStage::Queued(command) => command.args = args,
-            OffloadStage::QueuedSliced(work) | OffloadStage::Sliced(work, _) => {
-                work.command.request.args = args;
-            }
-            _ => {}
-        }
+        queued(&mut self[args_in_input.fan_out as usize]).1.command.request.args = args;
         rest
     }
 }
 
 impl OngoingWork {
-    /// Makes a command that is about to run retain its copy, if a queued reader can reuse it.
-    fn offer_copy(
-        &mut self,
-        request: &mut OffloadedRequest,
-        command: &mut OffloadedCommand,
-        now: TurnTime,
-    ) {
-        let permit = request.permit.as_mut().expect("it has started");
-        let until_us = *permit.shared_until_us.get_or_insert(now.mono_us);
-        for index in &self.offloads.queued {
-            let (queued_us, next) = queued(&mut self.fan_outs[*index as usize]);
-            if queued_us > until_us
-                || matches!(next, OffloadStage::Queued(next) if command.keep_copy_for(next))
-            {
-                break;
-            }
-        }
-    }
-
     /// Stores an offloaded command, and schedules the work of its stage.
     fn schedule_offload(&mut self, index: u32, request: OffloadedRequest, stage: OffloadStage) {
         match &stage {
-            OffloadStage::Queued(_) | OffloadStage::QueuedSliced(_) => {
+            OffloadStage::Queued(_) => {
                 match request.request.meta.spec.work.is_cursor() {
                     true => self.offloads.queued_cursors.push_back(index),
                     false => self.offloads.queued.push_back(index),
@@ -267,24 +207,17 @@ impl OngoingWork {
                 let task = JobTask::Offload(Arc::clone(job));
                 self.jobs.push(BackgroundJob { fan_out: index, task });
             }
-            OffloadStage::Writing(_, event) | OffloadStage::Sliced(_, event) => {
-                self.parked.add_command(*event, index);
-            }
-            _ => self.parked.add_command(WakeOn::NextTurn, index),
+            OffloadStage::Sliced(_, event) => self.parked.add_command(*event, index),
         }
         let state = Box::new(OffloadState { request, stage });
         self.fan_outs[index as usize].kind = FanOutKind::Offload(state);
     }
 
-    fn start_offload(&mut self, index: u32, permit: OffloadPermit) {
+    fn start_offload(&mut self, index: u32, permit: MemoryReservation) {
         let OffloadState { mut request, stage } = self.fan_outs.take_offload(index);
-        let stage = match stage {
-            OffloadStage::Queued(command) => OffloadStage::Copying(command),
-            OffloadStage::QueuedSliced(work) => OffloadStage::Sliced(work, WakeOn::NextTurn),
-            _ => unreachable!("it was in the queue"),
-        };
+        let OffloadStage::Queued(work) = stage else { unreachable!("it was in the queue") };
         request.permit = Some(permit);
-        self.schedule_offload(index, request, stage);
+        self.schedule_offload(index, request, OffloadStage::Sliced(work, WakeOn::NextTurn));
     }
 
     /// Incrementally frees the buffers of finished offloaded commands.
@@ -380,24 +313,18 @@ impl Core {
         let is_limited = bytes >= LARGE_BUFFER_BYTES && !meta.source.is_replayed();
         let limit = if is_limited { self.client_memory_limit().max(bytes) } else { usize::MAX };
         let memory = counter.try_reserve(bytes, limit);
-        let stage = if self.engine.shard.wants_document_offload() {
-            let options = self.engine.exec_options(context);
-            let command = self.engine.shard.take_offloaded(
-                (meta.spec, args),
-                (meta.db, context.now.unix),
-                (meta.protocol, context.reply_bytes_max),
-                options,
-            );
-            if memory.is_some() { OffloadStage::Queued(command) } else { OffloadStage::Refused }
+        self.engine.shard.cancel_offload();
+        let (mut work, mut permit) = (SlicedWork::new(&self.engine, &request, context, args), None);
+        let stage = if work.command.request.is_step {
+            // Its views may pin the space that the running commands wait for.
+            permit = Some(self.shared.command_memory.offloads.reserve(0));
+            self.ongoing.offloads.running += 1;
+            OffloadStage::Sliced(work, WakeOn::NextTurn)
+        } else if memory.is_some() || meta.scope.is_locked() {
+            OffloadStage::Queued(work)
         } else {
-            self.engine.shard.cancel_offload();
-            let mut work = SlicedWork::new(&self.engine, &request, context, args);
-            if memory.is_some() || meta.scope.is_locked() {
-                OffloadStage::QueuedSliced(work)
-            } else {
-                work.command.run_in_one_piece();
-                OffloadStage::Sliced(work, WakeOn::NextTurn)
-            }
+            work.command.run_in_one_piece();
+            OffloadStage::Sliced(work, WakeOn::NextTurn)
         };
         let queued_us = context.now.mono_us;
         let is_unreplicated = self.needs_replicas(context);
@@ -408,7 +335,7 @@ impl Core {
             keys,
             queued_us,
             _memory: memory,
-            permit: None,
+            permit,
             write: meta.spec.writes().then(|| writes.start()),
             is_unreplicated,
         };
@@ -435,18 +362,13 @@ impl Core {
         {
             let memory = self.shared.command_memory.offloads.reserve(0);
             self.ongoing.offloads.running_cursors += 1;
-            self.ongoing
-                .start_offload(index, OffloadPermit { _memory: memory, shared_until_us: None });
+            self.ongoing.start_offload(index, memory);
         }
         while self.ongoing.offloads.running < RUNNING_MAX
             && let Some(&index) = self.ongoing.offloads.queued.front()
         {
-            let (queued_us, stage) = queued(&mut self.ongoing.fan_outs[index as usize]);
-            let bytes = match stage {
-                OffloadStage::Queued(command) => self.engine.shard.offload_memory(command),
-                OffloadStage::QueuedSliced(work) => self.engine.shard.sliced_memory(&work.command),
-                _ => unreachable!("the queue has only commands that wait"),
-            };
+            let (queued_us, work) = queued(&mut self.ongoing.fan_outs[index as usize]);
+            let bytes = self.engine.shard.sliced_memory(&work.command);
             let memory = &self.shared.command_memory;
             // A command that needs more than the limit runs alone.
             let limit = (self.client_memory_limit() / 2).max(bytes);
@@ -456,66 +378,15 @@ impl Core {
             };
             self.ongoing.offloads.queued.pop_front();
             self.ongoing.offloads.running += 1;
-            self.ongoing
-                .start_offload(index, OffloadPermit { _memory: memory, shared_until_us: None });
-        }
-    }
-
-    /// Passes the permit and copy of a finishing command to a queued reader of the same value, if
-    /// there is one. Both hold the key's lock, so the copy is current.
-    fn share_copy(&mut self, request: &mut OffloadedRequest, result: &OffloadedResult) {
-        let until_us = request.permit.as_ref().and_then(|permit| permit.shared_until_us);
-        let (queue, fan_outs) = (&mut self.ongoing.offloads.queued, &mut self.ongoing.fan_outs);
-        let next = queue.iter().position(|index| {
-            let (queued_us, stage) = queued(&mut fan_outs[*index as usize]);
-            Some(queued_us) <= until_us
-                && match stage {
-                    OffloadStage::Queued(command) => result.share_copy_with(command),
-                    _ => false,
-                }
-        });
-        if let Some(index) = next.and_then(|position| queue.remove(position)) {
-            // It may have been waiting for memory.
-            self.shared.command_memory.offload_order.reset();
-            self.ongoing.start_offload(index, request.permit.take().expect("it has run"));
+            self.ongoing.start_offload(index, memory);
         }
     }
 
     /// Runs the next slice of an offloaded command.
     pub(crate) fn advance_offload(&mut self, index: u32, now: TurnTime) {
-        let OffloadState { mut request, stage } = self.ongoing.fan_outs.take_offload(index);
-        let stage = match stage {
-            OffloadStage::Refused => return self.fail_offloaded(index, request, QUEUE_FULL, now),
-            OffloadStage::Copying(mut command) => {
-                // False once the copy is complete.
-                if self.engine.shard.copy_offload_slice(&mut command) {
-                    OffloadStage::Copying(command)
-                } else {
-                    self.ongoing.offer_copy(&mut request, &mut command, now);
-                    OffloadStage::running(ThreadWork::Command(Box::new(command)))
-                }
-            }
-            OffloadStage::Writing(mut result, _) => {
-                match self.engine.shard.write_offload_slice(&mut result) {
-                    // `true`: more slices follow.
-                    Ok(true) => OffloadStage::Writing(result, WakeOn::NextTurn),
-                    Ok(false) => return self.finish_offload(index, request, result, now),
-                    Err(error) if self.engine.waits_after_error(&error, now) => {
-                        OffloadStage::Writing(result, WakeOn::Space)
-                    }
-                    Err(error) => {
-                        self.engine.shard.abort_offload(&result);
-                        result.fail(error);
-                        return self.finish_offload(index, request, result, now);
-                    }
-                }
-            }
-            OffloadStage::Sliced(work, _) => return self.advance_sliced(index, request, work, now),
-            OffloadStage::Queued(_) | OffloadStage::QueuedSliced(_) | OffloadStage::Running(_) => {
-                unreachable!("only a copying or writing command has a slice")
-            }
-        };
-        self.ongoing.schedule_offload(index, request, stage);
+        let OffloadState { request, stage } = self.ongoing.fan_outs.take_offload(index);
+        let OffloadStage::Sliced(work, _) = stage else { unreachable!("it has awaited an event") };
+        self.advance_sliced(index, request, work, now);
     }
 
     /// Handles the end of an offloaded command's thread, or the failure to start one.
@@ -527,16 +398,13 @@ impl Core {
     ) {
         let OffloadState { request, stage } = self.ongoing.fan_outs.take_offload(index);
         let OffloadStage::Running(job) = stage else { unreachable!("its thread has ended") };
-        let stage = match job.replace(None) {
-            Some(ThreadWork::Result(result)) => OffloadStage::Writing(*result, WakeOn::NextTurn),
-            Some(ThreadWork::Sliced(work)) => OffloadStage::Sliced(work, WakeOn::NextTurn),
-            _ => {
-                let line =
-                    job_result.err().unwrap_or_else(|| "ERR its thread has ended".to_owned());
-                return self.fail_offloaded(index, request, &line, now);
-            }
-        };
-        self.ongoing.schedule_offload(index, request, stage);
+        if let Some(work) = job.replace(None) {
+            let stage = OffloadStage::Sliced(work, WakeOn::NextTurn);
+            return self.ongoing.schedule_offload(index, request, stage);
+        }
+        let line = job_result.err().unwrap_or_else(|| "ERR its thread has ended".to_owned());
+        self.respond_offloaded(&request, Ok(ExecOutcome::default()), vec![encode_error(line)]);
+        self.release_offload(index, request, now);
     }
 
     /// Why a write that was admitted must not take effect after all.
@@ -545,56 +413,6 @@ impl Core {
         let is_demoted = !meta.source.is_replayed() && self.is_demoted();
         let error = self.engine.storage_error().or(is_demoted.then_some(READ_ONLY_REPLICA));
         error.filter(|_| meta.spec.writes())
-    }
-
-    /// Fails a command that has not run.
-    fn fail_offloaded(&mut self, index: u32, request: OffloadedRequest, line: &str, now: TurnTime) {
-        self.respond_offloaded(&request, Ok(ExecOutcome::default()), vec![encode_error(line)]);
-        self.release_offload(index, request, now);
-    }
-
-    /// Applies the result of an offloaded command, replies, and unlocks its keys.
-    fn finish_offload(
-        &mut self,
-        index: u32,
-        mut request: OffloadedRequest,
-        mut result: OffloadedResult,
-        now: TurnTime,
-    ) {
-        if !self.engine.shard.is_copy_current(&result) {
-            // The key has expired or was evicted meanwhile.
-            self.engine.shard.abort_offload(&result);
-            let stage = OffloadStage::Copying(result.into_command());
-            return self.ongoing.schedule_offload(index, request, stage);
-        }
-        let meta = request.request.meta;
-        if let Some(reason) = self.offloaded_write_error(&meta) {
-            self.engine.shard.abort_offload(&result);
-            result.fail(Error::Message(reason));
-        }
-        let args = result.take_args();
-        let context = meta.with_args(args.as_args(), meta.effective_time(now));
-        let client = (request.from, request.request.conn);
-        let mut reply = Vec::new();
-        let end = |shard: &mut Shard, call: &mut Call<'_>, options: ExecOptions| {
-            shard.end_offload(call, options, &mut result);
-            None
-        };
-        let mut executed =
-            self.execute_admitted(Some(client), &context.started(), &mut reply, None, end);
-        if result.is_truncated {
-            executed = Err(NoReply::Truncated);
-        }
-        let mut pieces = result.take_reply();
-        if pieces.is_empty() {
-            pieces.push(reply);
-        }
-        self.respond_offloaded(&request, executed, pieces);
-        self.share_copy(&mut request, &result);
-        self.release_offload(index, request, now);
-        self.ongoing
-            .offload_garbage
-            .extend([args.into_bytes(), std::mem::take(&mut result.garbage)]);
     }
 
     fn respond_offloaded(

@@ -9,7 +9,7 @@ use std::mem;
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
     call::Call,
-    command::effect::{EffectBuffer, ExecutedCommand, is_verbatim},
+    command::effect::{EffectBuffer, ExecutedCommand, is_verbatim, reads_result},
     error::Error,
     memory::{
         admission::Admission,
@@ -20,7 +20,7 @@ use eagle_shard::{
     spec::CommandSpec,
 };
 
-use super::{OffloadStage, OffloadedRequest, ThreadWork};
+use super::{OffloadStage, OffloadedRequest};
 use crate::{
     core::{Core, blocked::table::WakeOn},
     engine::{
@@ -51,7 +51,7 @@ impl SlicedWork {
         args: OwnedArgs,
     ) -> Box<Self> {
         let RequestMeta { spec, db, protocol, .. } = context.meta;
-        let values = request.copied_values.as_ref().map(|values| values.take());
+        let views = request.views.as_ref().map(|views| views.take());
         let request = SlicedRequest {
             spec,
             args,
@@ -60,25 +60,31 @@ impl SlicedWork {
             protocol,
             reply_limit: context.reply_bytes_max,
             options: engine.exec_options(context),
-            is_step: values.is_some(),
+            is_step: views.is_some(),
         };
-        let effect = (request.is_step || engine.replication.is_on()).then(EffectBuffer::default);
-        let command = SlicedCommand::new(request, values.unwrap_or_default());
+        let effect = (is_propagated_whole(&request) || engine.replication.is_on())
+            .then(EffectBuffer::default);
+        let command = SlicedCommand::new(request, views.unwrap_or_default());
         Box::new(Self { command, effect, transaction: None, started_us: None })
     }
 
     /// The part that runs on a thread.
     pub(super) fn run_detached(&mut self) {
-        self.command.run_detached(|request, shard, db, reply| {
+        let request = &self.command.request;
+        let effect = self.effect.as_mut().filter(|_| !is_propagated_whole(request));
+        let reads = effect.is_some() && reads_result(request.spec, request.args.as_args());
+        self.command.run_detached(reads, |request, shard, db, reply| {
             let (spec, args) = (request.spec, request.args.as_args());
-            // The coordinator of a multi-shard command propagates it as a whole.
-            if let Some(effect) = &mut self.effect
-                && !(request.is_step && is_verbatim(spec, args))
-            {
+            if let Some(effect) = effect {
                 shard.write_effect(&ExecutedCommand { spec, args, db, reply }, effect);
             }
         });
     }
+}
+
+/// Whether it is a step whose coordinator propagates the command.
+fn is_propagated_whole(request: &SlicedRequest) -> bool {
+    request.is_step && is_verbatim(request.spec, request.args.as_args())
 }
 
 impl Core {
@@ -114,7 +120,7 @@ impl Core {
                 WakeOn::Retry
             }
             Ok(SliceProgress::NeedsThread) => {
-                let stage = OffloadStage::running(ThreadWork::Sliced(work));
+                let stage = OffloadStage::running(work);
                 return self.ongoing.schedule_offload(index, request, stage);
             }
             Ok(SliceProgress::Wrote(bytes)) => {
@@ -214,7 +220,7 @@ impl Core {
         transaction.into_iter().for_each(|client| self.commit_removal(client, &request));
         let (args, meta) = (mem::take(&mut command.request.args), request.request.meta);
         let context = RequestContext {
-            // The shards that exported the values of a step have tracked their keys.
+            // The shards with the sources of a step have tracked their keys.
             meta: RequestMeta {
                 tracks_reads: meta.tracks_reads && !command.request.is_step,
                 ..meta

@@ -6,7 +6,10 @@ use std::{
 };
 
 use eagle_pmem::LogPosition;
-use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
+use eagle_shard::{
+    memory::reservation::{MemoryCounter, MemoryReservation},
+    spec::CommandTraits,
+};
 use smallvec::SmallVec;
 
 use super::{message::PeerMessage, outbox::PeerOutbox};
@@ -14,7 +17,7 @@ use crate::{
     core::rpc::message::{LARGE_BUFFER_BYTES, OrderNotice, PeerResponse},
     engine::{
         durability::commit_gate::{DurabilityLevel, DurablePosition},
-        request::{PipelineRole, RequestId},
+        request::{PipelineRole, RequestContext, RequestId},
     },
     origin::{ConnId, CoreId},
 };
@@ -27,6 +30,15 @@ pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// requests wait for some milliseconds at most.
 const IN_FLIGHT_ARGS_MAX: usize = 4096;
 pub(crate) const MANY_ARGS: usize = 64;
+/// An expensive command counts as at least so many arguments.
+const EXPENSIVE_ARGS: usize = IN_FLIGHT_ARGS_MAX / 8;
+
+/// What a request counts towards the limit on arguments in flight.
+#[inline]
+pub(crate) fn weighted_args(context: &RequestContext<'_>) -> usize {
+    let is_expensive = context.meta.spec.traits.contains(CommandTraits::EXPENSIVE);
+    context.args.len().max(if is_expensive { EXPENSIVE_ARGS } else { 0 })
+}
 
 /// A core's side of its link to another core.
 #[derive(Debug)]

@@ -23,7 +23,7 @@ use crate::{
         event::CoreActions,
         order,
         rpc::{
-            link::{IN_FLIGHT_BYTES_MAX, MANY_ARGS},
+            link::{IN_FLIGHT_BYTES_MAX, MANY_ARGS, weighted_args},
             message::{PeerMessage, PeerResponse, RequestOutcome},
         },
     },
@@ -106,8 +106,8 @@ impl Core {
         let link = &mut self.peers.links[to.index()];
         if kind.has_response() {
             link.expect_response(context.args.bytes_len());
-            if context.args.len() > MANY_ARGS && kind == RequestKind::Run {
-                link.outstanding_args.push((request_id, context.args.len()));
+            if weighted_args(context) > MANY_ARGS && kind == RequestKind::Run {
+                link.outstanding_args.push((request_id, weighted_args(context)));
             }
         }
         link.outbox.add_request(request_id, conn, kind, context);

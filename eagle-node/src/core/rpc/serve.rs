@@ -259,7 +259,9 @@ impl Core {
                 self.end_peer_sample(from, request, args, [message.bytes.len(), bytes]);
                 sampled = index + 1;
             }
-            if self.peers.is_response_quota_exhausted() {
+            if self.peers.is_response_quota_exhausted()
+                || request.meta.spec.work.may_be_slow() && self.is_turn_over_budget()
+            {
                 requests = &requests[..=index];
                 break;
             }
@@ -499,7 +501,7 @@ impl Core {
         if let Some(shipped) = &request.shipped {
             return proxy::serve(self, from, request, shipped, context);
         }
-        if request.copied_values.is_some() {
+        if request.is_offloaded_step() {
             return self.offload_for_peer(from, request, context);
         }
         if request.kind.only_locks() {
@@ -523,6 +525,10 @@ impl Core {
                 self.admit_and_execute(Some(client), context, &mut bytes, None, search)
             }
         };
+        if let Some(views) = request.views.as_ref().filter(|_| bytes.get(start) == Some(&b'+')) {
+            let keys = &mut context.args.iter().skip(1);
+            views.push(self.engine.shard.view_keys(context.meta.db, keys));
+        }
         *self.peers.links[from.index()].outbox.response_bytes() = bytes;
         if !matches!(executed, Err(NoReply::Stalled)) {
             self.end_request_timer(from, request, context.args, timer);

@@ -94,7 +94,7 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
     }
     match request.kind {
         _ if !shard.has_cold_data() => {}
-        _ if request.copied_values.is_some() => {}
+        _ if request.is_offloaded_step() => {}
         RequestKind::Run if fetches_in_slices(shard, &request.meta.with_args(args, now)) => {
             fetch_declared_keys(shard, spec, args, db);
         }

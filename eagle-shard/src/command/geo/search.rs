@@ -611,16 +611,27 @@ fn estimate(
     command: GeoCommand,
 ) -> Result<ValueWork, Error> {
     let set = value.entries(&SORTED_SET)?;
+    let is_short = |count: usize| count * INSERT_NS <= value.shard.slice_limits.inline_ns;
     // Counting the candidates takes as long as a small search.
-    if set.len() * INSERT_NS <= value.shard.slice_limits.inline_ns {
+    if is_short(set.len()) {
         return Ok(ValueWork::Adds(0));
     }
-    let query = GeoQuery::parse(call, command, Some(&ZsetSource::Local(set)))?;
-    if query.any || query.validation_error(call, command).is_some() {
+    let source = ZsetSource::Local(set);
+    let query = GeoQuery::parse(call, command, Some(&source))?;
+    // With both `STORE` and `STOREDIST`, only the handler knows which one counts.
+    let is_ambiguous =
+        query.destination.is_some_and(|at| Some(at) != call.spec.destination(call.args));
+    if query.any || is_ambiguous || query.validation_error(call, command).is_some() {
         return Ok(ValueWork::Adds(0));
     }
     let rank = |score| set.count_before(RankBound::Score(score));
-    let cells = query.shape.cells().into_iter().map(|cell| cell.score_range());
-    let count = cells.map(|scores| rank(scores.end).saturating_sub(rank(scores.start))).sum();
+    let members =
+        |scores: std::ops::Range<f64>| rank(scores.end).saturating_sub(rank(scores.start));
+    let mut count = query.shape.cells().into_iter().map(|cell| members(cell.score_range())).sum();
+    if !is_short(count) {
+        // The search skips the parts of a cell that are far from its shape.
+        let parts = |cell| query.shape.score_ranges(cell, split_count(&source, cell, usize::MAX));
+        count = query.shape.cells().into_iter().flat_map(parts).map(members).sum();
+    }
     Ok(ValueWork::Adds(value.time_for(count, INSERT_NS)))
 }

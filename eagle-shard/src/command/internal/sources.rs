@@ -10,6 +10,7 @@
 //! | `#fetch key`                                              | a type tag and the value  |
 //! | `#combine keys key... count argument... [index value]...` | the inner command's reply |
 //! | `#estimate keys key... count argument...`                 | its work on these keys    |
+//! | `#view key...`                                            | `OK`                      |
 //! | `#store key event value`                                  | the number of members     |
 //!
 //! `#combine` gets its shard's keys, the whole command, and the `#fetch` reply for the key at each
@@ -142,6 +143,18 @@ pub static ESTIMATE_WORK: CommandSpec = CommandSpec {
     ..READ_WITH_FETCHED
 };
 
+/// `#view key...`
+///
+/// Accesses the sources of an offloaded command. The node then calls [`Shard::view_keys`].
+pub static VIEW_KEYS: CommandSpec = CommandSpec {
+    name: "#view",
+    syntax: "key...",
+    arity: -2,
+    keys: &[KeySpec::rest(1, 1, KeyFlags::RO_ACCESS)],
+    run: CommandRunner::Shard(access),
+    ..SOURCE_LENGTH
+};
+
 /// `#store key event value`
 pub static STORE_RESULT: CommandSpec = CommandSpec {
     name: "#store",
@@ -176,6 +189,16 @@ fn length(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let types = [&value::SET, &value::SORTED_SET];
     let set = types.into_iter().find_map(|type_info| shard.entries(type_info, found?).ok());
     call.reply.integer(set.map_or(0, |set| set.len()) as i64);
+    Ok(())
+}
+
+fn access(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    for key in call.args.from(1) {
+        if let Some(found) = shard.find(call.db, shard.key(key), call.now) {
+            shard.record_access(call.db, found);
+        }
+    }
+    call.reply.ok();
     Ok(())
 }
 

@@ -111,14 +111,12 @@ fn export(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
     let cursor = cursor(call.arg(2)?)?;
     // `COPY` passes an extra argument 1. It reads its source, so the first slice counts as a hit or
-    // a miss. With 2 it is only an access, because an offloaded handler counts its own lookups.
+    // a miss.
     let is_read = cursor == ExportCursor::START && call.args.get(3) == Some(b"1");
     let find = if is_read { Shard::find_for_read } else { Shard::find };
     match find(shard, call.db, key, call.now) {
-        Some(mut found) => {
-            if cursor == ExportCursor::START && call.args.get(3) == Some(b"2") {
-                found = shard.record_access(call.db, found);
-            } else if cursor == ExportCursor::START && !is_read {
+        Some(found) => {
+            if cursor == ExportCursor::START && !is_read {
                 shard.begin_transit(key.bytes, found);
             }
             call.reply.bulk(shard.export(found, cursor).as_bytes());

@@ -11,9 +11,7 @@
 //!
 //! A document is a flat sequence of *tokens*. Only the subtree under a path's *prefix* is loaded:
 //! its leading steps that each select at most one value. A command on a large document or text is
-//! *offloaded*: it fails here, and is rerun on a worker thread with a copy of the document.
-
-use std::sync::Arc;
+//! *offloaded*: it fails here, and is rerun on a worker thread.
 
 use super::first_key_at;
 use crate::{
@@ -76,16 +74,7 @@ fn parse_path(text: &[u8]) -> Result<JsonPath, Error> {
 
 /// Parses a JSON argument.
 fn parse_value(shard: &mut Shard, text: &[u8]) -> Result<JsonDocument, Error> {
-    parse_value_with(shard, text, true)
-}
-
-/// Parses a JSON argument. `reads_key` is false if the command does not need the old document.
-fn parse_value_with(
-    shard: &mut Shard,
-    text: &[u8],
-    reads_key: bool,
-) -> Result<JsonDocument, Error> {
-    shard.offload_if_long_text(text, reads_key)?;
+    shard.offload_if_long_text(text)?;
     shard.count_document_bytes(text.len());
     read::parse(text).map_err(Error::Json)
 }
@@ -124,14 +113,10 @@ fn open_for_read(
     call: &Call<'_>,
     key: KeyRef<'_>,
     prefix: PathPrefix<'_>,
-) -> Result<Option<Arc<JsonDocument>>, Error> {
+) -> Result<Option<JsonDocument>, Error> {
     let found = shard.find_for_read(call.db, key, call.now);
     check_type(found)?;
-    let Some(found) = found else { return Ok(None) };
-    match shard.offload_context.as_ref().and_then(|offload| offload.take_shared_copy()) {
-        Some(copy) => Ok(Some(copy)),
-        None => shard.document_at(found, prefix, true).map(|document| Some(Arc::new(document))),
-    }
+    found.map(|found| shard.document_at(found, prefix, true)).transpose()
 }
 
 /// The result of a command for one matched value.

@@ -12,7 +12,7 @@ use eagle_resp::{Args, OwnedArgs};
 
 use super::{
     JSON_DEFAULTS, NO_KEY, TOO_MANY_MATCHES, VALUE_COMPLEXITY, check_type, find_matches,
-    open_for_write, parse_path, parse_value, parse_value_with, path_at, precision::FloatFormat,
+    open_for_write, parse_path, parse_value, path_at, precision::FloatFormat,
 };
 use crate::{
     call::{Call, KeyRef},
@@ -253,8 +253,7 @@ fn without_precision(args: Args<'_>) -> Option<OwnedArgs> {
 fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (condition, format) = parse_set_options(call.args)?;
     let path = path_at(call, 2)?;
-    // The old document is needed unless the root is replaced.
-    let mut value = parse_value_with(shard, call.arg(3)?, !path.is_root())?;
+    let mut value = parse_value(shard, call.arg(3)?)?;
     if let Some(format) = format {
         value = format.round_arrays(&value)?;
     }

@@ -32,8 +32,6 @@ use crate::{
 
 /// The CPU's own prefetcher follows a longer vector.
 const PREFETCHED_BYTES_MAX: usize = 1024;
-/// About how many times more a node costs in a filtered search than in a scan of all elements.
-const SEARCH_COST_FACTOR: usize = 8;
 /// The nodes that are compared and sorted together.
 const BATCH_NODES: usize = 256;
 /// The memory of an entry in a B-tree of offsets. They ascend, which leaves its nodes half full.
@@ -110,6 +108,9 @@ pub(crate) struct GraphView<'a> {
 }
 
 impl ElementGraph {
+    /// About how many times more a node costs in a filtered search than in a scan of all elements.
+    pub(crate) const SEARCH_COST_FACTOR: usize = 8;
+
     /// Whether a collection of this size needs a graph.
     pub(crate) fn is_needed(elements: usize) -> bool {
         elements as u64 > GRAPH_VECTORS_MIN
@@ -140,6 +141,15 @@ impl ElementGraph {
     ) -> Option<GraphView<'a>> {
         let reader = RecordReader { records: &self.vectors, log, fetcher };
         self.is_complete.then_some(GraphView { graph: self, reader })
+    }
+
+    /// A graph for searches on another thread.
+    pub(crate) fn share(&mut self) -> Self {
+        let mut shared = Self::new(self.vectors.params, None);
+        shared.nodes.graph = self.nodes.graph.share();
+        shared.vectors.offsets = self.vectors.offsets.share();
+        shared.vectors.copies = self.vectors.copies.share();
+        Self { is_complete: self.is_complete, keeps_copies: self.keeps_copies, ..shared }
     }
 
     pub(crate) fn image(&self) -> &GraphImage {
@@ -482,9 +492,9 @@ impl<'a> GraphView<'a> {
         let work = steps_max.saturating_mul(graph.degree * self.reader.distance_work());
         // A filter that few pass would lead it through the whole graph. With tiering, a scan may
         // need more records than fit in the cache.
-        let scan_work = self.graph.len() * self.reader.distance_work();
+        let scan_work = graph.doc_count * self.reader.distance_work();
         let may_scan = steps_max < usize::MAX && work >= scan_work && !self.graph.keeps_copies;
-        let work = if may_scan { scan_work / SEARCH_COST_FACTOR } else { work };
+        let work = if may_scan { scan_work / ElementGraph::SEARCH_COST_FACTOR } else { work };
         let accepts = |node| (0, accepts(node));
         match graph.continue_search(&mut search, (self.reader, target), accepts, work).1 {
             HnswOutcome::UseBruteForce => None,

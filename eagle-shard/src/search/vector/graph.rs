@@ -105,7 +105,7 @@ impl VectorNode {
 }
 
 /// The duplicates of a node, and their documents.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct DuplicateVectors {
     nodes: RoaringBitmap,
     docs: RoaringBitmap,
@@ -126,7 +126,7 @@ pub(super) struct VectorGraph {
     /// The first node of each document.
     doc_nodes: Vec<u32>,
     /// The number of documents with vectors, and of their vectors.
-    doc_count: usize,
+    pub(super) doc_count: usize,
     vector_count: usize,
     /// Nodes that are not linked yet, and their documents.
     pending: RoaringBitmap,

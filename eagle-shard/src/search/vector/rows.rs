@@ -2,6 +2,8 @@
 
 use eagle_pmem::prefetch_slice;
 
+use crate::offload::SharedVec;
+
 /// A table that grows by blocks is never copied.
 pub(super) const ROWS_PER_BLOCK: usize = 256;
 
@@ -14,12 +16,17 @@ const LINKS: usize = 2;
 #[derive(Debug)]
 pub(super) struct RowBlocks<T> {
     width: usize,
-    blocks: Vec<Box<[T]>>,
+    blocks: Vec<SharedVec<T>>,
 }
 
 impl<T: Clone + Default> RowBlocks<T> {
     pub(super) fn new(width: usize) -> Self {
         Self { width, blocks: Vec::new() }
+    }
+
+    /// A table that shares each block, until this one changes it.
+    pub(super) fn share(&mut self) -> Self {
+        Self { width: self.width, blocks: self.blocks.iter_mut().map(SharedVec::share).collect() }
     }
 
     /// It is empty if the table has not grown that far.
@@ -69,6 +76,11 @@ impl LinkTable {
     pub(super) fn new(capacities: [usize; 2]) -> Self {
         let [lowest, upper] = capacities.map(|links| RowBlocks::new(LINKS + links));
         Self { lowest, upper, last_upper_row: 0, free_upper_rows: Vec::new() }
+    }
+
+    /// As [`RowBlocks::share`].
+    pub(super) fn share(&mut self) -> Self {
+        Self { lowest: self.lowest.share(), upper: self.upper.share(), ..Self::new([0; 2]) }
     }
 
     #[inline]

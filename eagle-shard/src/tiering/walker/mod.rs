@@ -87,7 +87,7 @@ pub(crate) struct ColdWalker {
     splits: PostponedSplits,
     /// When pages of cold extents were last dropped, and whether a snapshot was running then.
     released_at: UnixMs,
-    was_pinned: bool,
+    pub(crate) was_pinned: bool,
 }
 
 impl Shard {

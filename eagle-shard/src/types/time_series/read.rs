@@ -231,7 +231,7 @@ pub(super) fn estimate_range(
     let (series, options) = (value.entries(&super::COLLECTION)?, call.args.from(4));
     let (from, to) = super::range::parse_bounds(call.args.from(2))?;
     let chunks = series.count_up_to(to).saturating_sub(series.count_up_to(from));
-    // `LATEST` reads another series, which would not be copied.
+    // `LATEST` reads another series, which would not be in its view.
     if chunks < CHUNKS_MIN
         || ["LATEST", "COUNT", "FILTER_BY_TS"].iter().any(|it| after(options, it).is_some())
     {

@@ -20,8 +20,8 @@ use crate::{
     keyspace::FoundKey,
     shard::Shard,
     spec::{
-        CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass, ValueReads,
-        WorkBound,
+        CommandFlags, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec, TimeClass,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     types::sketch::{READ_DEFAULTS, WRITE_DEFAULTS, reply_fields},
@@ -91,7 +91,8 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "vsim",
-        work: WorkBound::Unbounded,
+        work: WorkBound::Offload(similar::estimate),
+        traits: CommandTraits::EXPENSIVE,
         syntax: "key {target: ELE element | FP32 blob | \
                  VALUES {values: dimensions:integer component:double...}} [WITHSCORES] \
                  [WITHATTRIBS] [COUNT count:integer] [EPSILON distance:double] [EF effort:integer] \

@@ -2,11 +2,14 @@
 
 use std::cell::Cell;
 
-use eagle_resp::{Protocol, Reply, number::parse_f64};
+use eagle_resp::{
+    Args, Protocol, Reply,
+    number::{parse_f64, parse_u64},
+};
 use roaring::RoaringBitmap;
 
 use super::{
-    commands::{OpenedSet, find_for_read, open, reply_attributes},
+    commands::{OpenedSet, find_for_read, open, planned, reply_attributes},
     filter::AttributeFilter,
     value::{EFFORTS, VectorSet, element_key, element_name},
     vector::{BAD_VECTOR, parse_vector},
@@ -14,13 +17,22 @@ use super::{
 use crate::{
     call::{Call, is_keyword},
     error::Error,
+    offload::ValueWork,
+    search::ElementGraph,
     shard::Shard,
+    tiering::PlannedValue,
     types::sketch::integer_in,
     value::large_collection_id,
 };
 
 /// The default `FILTER-EF` for each result.
 const FILTER_EFFORT_PER_RESULT: usize = 100;
+
+/// The time to compare an element, besides the bytes of its vector, and to test its attributes.
+const COMPARE_NS: usize = 150;
+const FILTER_NS: usize = 250;
+/// The elements from which the share that passes a filter is estimated.
+const FILTER_SAMPLES: usize = 32;
 
 /// The options of `VSIM`.
 struct SimilarityQuery<'a> {
@@ -69,7 +81,9 @@ pub(super) fn search(set: OpenedSet<'_>, call: &mut Call<'_>) -> Result<usize, E
         let Ok(projected) = projected else { return Ok(0) };
         components = projected;
     }
-    let Some(mut query) = SimilarityQuery::parse(call, at)? else { return Ok(0) };
+    let Some(mut query) = SimilarityQuery::parse(call.args, at, &mut call.reply)? else {
+        return Ok(0);
+    };
     let target = header.quantization.encode(components);
     let nodes = query.candidates(set, &target);
     if nodes.is_none() {
@@ -78,6 +92,39 @@ pub(super) fn search(set: OpenedSet<'_>, call: &mut Call<'_>) -> Result<usize, E
     query.reply(set, &query.rank(set, &target, nodes), &mut call.reply);
     let unlinked = entries.graph().map_or(set.len(), |graph| graph.pending_count());
     Ok(unlinked * header.graph_params().distance_work())
+}
+
+pub(super) fn estimate(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<ValueWork, Error> {
+    let set = planned(value)?.ok_or(Error::WrongType)?;
+    let compare_ns = COMPARE_NS + set.header.graph_params().vector_bytes / 2;
+    let is_short =
+        |count: usize| count * (compare_ns + FILTER_NS) <= value.shard.slice_limits.inline_ns;
+    if is_short(set.len()) {
+        return Ok(ValueWork::Adds(0));
+    }
+    let components = parse_u64(call.arg(3)?).filter(|_| is_keyword(&call.args[2], "VALUES"));
+    let (at, mut unused) = ((components.unwrap_or(0) as usize).saturating_add(4), Vec::new());
+    let mut errors = Reply::new(&mut unused, Protocol::Resp2);
+    let query = SimilarityQuery::parse(call.args, at, &mut errors)?.ok_or(Error::Syntax)?;
+    let (ef, graph) = (query.ef.max(query.count), set.entries.graph().filter(|_| !query.is_exact));
+    let compared = |steps: usize| {
+        let linked = steps.saturating_mul(set.header.degree).min(set.len());
+        graph.map_or(set.len(), |graph| set.len().min(linked + graph.pending_count()))
+    };
+    let Some(filter) = &query.filter else { return Ok(ValueWork::Adds(compared(ef) * compare_ns)) };
+    let mut count = compared(query.filter_steps());
+    if !is_short(count) {
+        let sample = value.sample(FILTER_SAMPLES).flatten();
+        let elements = sample.filter(|element| element_name(element.key()).is_some());
+        let passed = elements.filter(|it| filter.matches(set.header.split(it.value()).1)).count();
+        let expected =
+            compared(ef.saturating_mul(FILTER_SAMPLES).checked_div(passed).unwrap_or(usize::MAX));
+        // A search that visits more gives up, and compares all elements.
+        if expected < set.len() / ElementGraph::SEARCH_COST_FACTOR {
+            count = count.min(expected);
+        }
+    }
+    Ok(ValueWork::Adds(count * (compare_ns + FILTER_NS)))
 }
 
 pub(super) fn links(set: OpenedSet<'_>, call: &mut Call<'_>) -> Result<(), Error> {
@@ -121,11 +168,11 @@ impl<'a> SimilarityQuery<'a> {
     };
 
     /// Parses the arguments from an index on. `None` after it has replied with an error.
-    fn parse(call: &mut Call<'a>, at: usize) -> Result<Option<Self>, Error> {
+    fn parse(args: Args<'a>, at: usize, reply: &mut Reply<'_>) -> Result<Option<Self>, Error> {
         const BAD_SYNTAX: Error = Error::Message("ERR syntax error in VSIM command");
         let positive =
             |text, error| integer_in(text, 1..=i64::MAX as u64, error).map(|it| it as usize);
-        let (mut query, args) = (Self::DEFAULT, call.args);
+        let mut query = Self::DEFAULT;
         let mut options = args.iter().skip(at);
         while let Some(option) = options.next() {
             let mut value = || options.next().ok_or(BAD_SYNTAX);
@@ -146,7 +193,7 @@ impl<'a> SimilarityQuery<'a> {
                 b"FILTER" => match AttributeFilter::parse(value()?) {
                     Ok(filter) => query.filter = Some(filter),
                     Err(line) => {
-                        call.reply.error_bytes(&line);
+                        reply.error_bytes(&line);
                         return Ok(None);
                     }
                 },
@@ -156,6 +203,12 @@ impl<'a> SimilarityQuery<'a> {
         Ok(Some(query))
     }
 
+    /// After how many nodes a search with a filter gives up.
+    fn filter_steps(&self) -> usize {
+        let steps = self.filter_ef.unwrap_or(self.count.saturating_mul(FILTER_EFFORT_PER_RESULT));
+        steps.max(self.ef).max(self.count)
+    }
+
     /// The graph's nodes that may be results. `None` stands for all elements.
     fn candidates(&self, set: VectorSet<'_>, target: &[u8]) -> Option<RoaringBitmap> {
         let graph = set.entries.graph().filter(|_| !self.is_exact)?;
@@ -163,14 +216,13 @@ impl<'a> SimilarityQuery<'a> {
         let Some(filter) = &self.filter else {
             return graph.search(target, (ef, usize::MAX), |_| true);
         };
-        let steps = self.filter_ef.unwrap_or(self.count.saturating_mul(FILTER_EFFORT_PER_RESULT));
         // A planner accepts what it lacks, or it would fetch far more than the search needs.
         let accepts = |node| {
             graph
                 .record(node)
                 .is_none_or(|record| filter.matches(set.header.split(record.value()).1))
         };
-        graph.search(target, (ef, steps.max(ef)), accepts)
+        graph.search(target, (ef, self.filter_steps()), accepts)
     }
 
     /// Applies `FILTER-EF` to a search without the graph: the filter is tried on as many of the

@@ -118,11 +118,6 @@ impl JsonDocument {
         self.bytes.len()
     }
 
-    /// The bytes of all tokens.
-    pub(crate) fn into_bytes(self) -> Vec<u8> {
-        self.bytes
-    }
-
     /// Whether it holds exactly one complete value.
     #[must_use]
     pub fn is_complete(&self) -> bool {

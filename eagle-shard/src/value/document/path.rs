@@ -81,15 +81,6 @@ impl PathStep {
             _ => false,
         }
     }
-
-    /// Clones a step of [`JsonPath::static_prefix`].
-    pub(crate) fn clone_prefix_step(&self) -> Self {
-        match self {
-            Self::Names(names) => Self::Names(names.clone()),
-            Self::Indices(indices) => Self::Indices(indices.clone()),
-            _ => unreachable!("it leads to one value"),
-        }
-    }
 }
 
 /// The children of a container that a command needs. It always gets their number.

@@ -9,15 +9,18 @@
 //! ```
 //!
 //! A command on a document that is expensive to process may be *offloaded* to another thread
-//! ([`crate::offload`]). It then works on a copy, and its writes are buffered for the key's shard.
-//! `offload_context` is set only on that thread.
+//! ([`crate::offload`]). It then reads the document from a view, and a splice is buffered for the
+//! key's shard. `buffered_write` is set only on that thread.
 
-use std::ops::{ControlFlow, Range};
+use std::{
+    ops::{ControlFlow, Range},
+    sync::atomic::Ordering,
+};
 
 use eagle_pmem::{CollectionId, layout::record_bytes_max};
 
 use super::{
-    BYTES_MAX, DocumentError, JsonDocument, JsonEdits, TOKENS_MAX,
+    BYTES_MAX, DocumentError, JsonDocument, JsonEdits, JsonToken, TOKENS_MAX,
     outline::DocumentOutline,
     path::{PathPrefix, PathStep},
     subtree::SubtreeReader,
@@ -26,7 +29,6 @@ use crate::{
     call::{DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::FoundKey,
-    offload::{OffloadNeeds, OffloadRequest, OffloadedWrite},
     shard::Shard,
     value::{
         CollectionView, DOCUMENT, collection::list::ListSplice, large_collection_id,
@@ -56,7 +58,7 @@ const SHORT_SCAN_TOKENS: usize = 1024;
 
 /// Tokens and bytes above which a document is expensive: processing it takes about a millisecond.
 const OFFLOAD_TOKENS: usize = 16 << 10;
-pub(crate) const OFFLOAD_BYTES: usize = 256 << 10;
+const OFFLOAD_BYTES: usize = 256 << 10;
 
 impl Shard {
     /// The document under a key.
@@ -64,8 +66,10 @@ impl Shard {
     /// # Errors
     /// The key holds another type, or the document is corrupt.
     pub(crate) fn document(&self, found: FoundKey) -> Result<JsonDocument, Error> {
-        if let Some(copy) = self.offload_context.as_ref().and_then(|context| context.take_copy()) {
-            return Ok(copy);
+        if let Some((view, found)) =
+            self.buffered_write.as_ref().and_then(|it| it.document.as_ref())
+        {
+            return view.document(*found);
         }
         let (mut document, mut done) = (JsonDocument::default(), Ok(()));
         self.entries(&DOCUMENT, found)?.for_each_list_item(0, false, |token| {
@@ -92,10 +96,12 @@ impl Shard {
         prefix: PathPrefix<'_>,
         is_read_only: bool,
     ) -> Result<JsonDocument, Error> {
-        if let Some(copy) = self.offload_context.as_ref().and_then(|context| context.take_copy()) {
-            return Ok(copy);
+        if let Some((view, found)) =
+            self.buffered_write.as_mut().and_then(|it| it.document.as_mut())
+        {
+            return view.document_at(*found, prefix, is_read_only);
         }
-        let limit = match self.exec_options.may_offload {
+        let limit = match self.may_offload() {
             true => (SCANNED_TOKENS_MAX, OFFLOAD_BYTES),
             false => (usize::MAX, usize::MAX),
         };
@@ -110,14 +116,7 @@ impl Shard {
             self.offload_if_expensive(found)?;
             return self.document(found);
         }
-        match self.scan_subtree(found, steps, limit)? {
-            Some(subtree) => Ok(subtree),
-            None => {
-                let steps = steps.iter().map(PathStep::clone_prefix_step).collect();
-                self.offload_request = Some(OffloadRequest::Document(OffloadNeeds::Subtree(steps)));
-                Err(Error::Offload)
-            }
-        }
+        self.scan_subtree(found, steps, limit)?.ok_or_else(|| self.request_slices())
     }
 
     /// Reads a part of a large document with a short scan, or else with its outline, which is built
@@ -133,7 +132,8 @@ impl Shard {
         if !self.collections.get(id).outline().is_some_and(DocumentOutline::is_complete) {
             let short = (SHORT_SCAN_TOKENS, limit.1);
             let part = self.scan_subtree(found, prefix.forward_steps(), short)?;
-            if part.is_some() || len <= SHORT_SCAN_TOKENS {
+            // The outline of a view would serve no other command.
+            if part.is_some() || len <= SHORT_SCAN_TOKENS || self.log.view_guard().is_some() {
                 return Ok(part);
             }
             let outline = self.collections.replace_outline(id, None);
@@ -183,7 +183,7 @@ impl Shard {
         limit: (usize, usize),
     ) -> Result<Option<JsonDocument>, Error> {
         let mut reader = SubtreeReader::default();
-        let has_more = reader.read_slice(prefix, &self.entries(&DOCUMENT, found)?, limit);
+        let has_more = reader.read(prefix, &self.entries(&DOCUMENT, found)?, limit);
         self.count_document_bytes(reader.work());
         if has_more {
             return Ok(None);
@@ -192,6 +192,31 @@ impl Shard {
             .finish(prefix)
             .map(Some)
             .map_err(|_| Error::Message(DocumentError::Malformed.message()))
+    }
+
+    /// Fails with an offload request if a JSON argument is long.
+    pub(crate) fn offload_if_long_text(&mut self, text: &[u8]) -> Result<(), Error> {
+        let is_long = text.len() > OFFLOAD_BYTES && self.may_offload();
+        if is_long { Err(self.request_slices()) } else { Ok(()) }
+    }
+
+    /// The same if the document under a key is expensive to process as a whole.
+    pub(crate) fn offload_if_expensive(&mut self, found: FoundKey) -> Result<(), Error> {
+        let is_long = self.may_offload() && self.has_expensive_document(found);
+        if is_long { Err(self.request_slices()) } else { Ok(()) }
+    }
+
+    /// Counts document bytes processed on this thread.
+    #[inline]
+    pub(crate) fn count_document_bytes(&self, bytes: usize) {
+        let before = self.document_bytes_processed.load(Ordering::Relaxed);
+        self.document_bytes_processed.store(before + bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Bytes of documents and JSON text that commands have processed on this thread.
+    #[must_use]
+    pub fn document_bytes_processed(&self) -> u64 {
+        self.document_bytes_processed.load(Ordering::Relaxed)
     }
 
     /// Whether a key has a document that is expensive to process.
@@ -220,10 +245,8 @@ impl Shard {
         document: &JsonDocument,
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
-        if let Some(context) = &mut self.offload_context {
-            context.buffered_write =
-                OffloadedWrite::Document { document: Box::new(document.clone()), expiry, next: 0 };
-            return Ok(());
+        if let Some((view, _)) = self.buffered_write.as_mut().and_then(|it| it.document.take()) {
+            self.stats.thread_reads += view.read_count();
         }
         self.count_document_bytes(document.bytes_len());
         if !fits_one_record(document) {
@@ -244,8 +267,20 @@ impl Shard {
         done
     }
 
+    /// Stores the document `null` under a new key.
+    pub(crate) fn put_null_document(
+        &mut self,
+        db: DbId,
+        key: KeyRef<'_>,
+        expiry: Option<UnixMs>,
+    ) -> Result<(), Error> {
+        let mut document = JsonDocument::default();
+        document.push(JsonToken::Null).expect("it is small");
+        self.put_document(db, key, None, &document, expiry)
+    }
+
     /// Rejects a document that could never fit.
-    pub(crate) fn check_space(&self, document: &JsonDocument) -> Result<(), Error> {
+    fn check_space(&self, document: &JsonDocument) -> Result<(), Error> {
         let usage = self.log.usage();
         let fits = usage.bytes_live + document.bytes_len() as u64 <= usage.bytes_max;
         if fits { Ok(()) } else { Err(self.out_of_space_error()) }
@@ -268,7 +303,7 @@ impl Shard {
 
     /// Appends a piece of a document to a collection, starting at token `next`. Returns the next
     /// token.
-    pub(crate) fn write_piece(
+    fn write_piece(
         &mut self,
         id: CollectionId,
         document: &JsonDocument,
@@ -316,13 +351,12 @@ impl Shard {
             let start = indices_in_whole[removed.start] as usize;
             removed = start..start + removed.len();
         }
-        if let Some(context) = &mut self.offload_context {
-            context.buffered_write = if is_small && context.is_multi_record {
-                let tokens = changed.raw_tokens(inserted).map(<[u8]>::to_vec).collect();
-                OffloadedWrite::Tokens { range: removed, tokens }
-            } else {
-                OffloadedWrite::Document { document: Box::new(changed), expiry, next: 0 }
-            };
+        if let Some(write) = self.buffered_write.as_mut().filter(|it| it.document.is_some()) {
+            if !is_small {
+                return self.put_document(db, key, Some(found), &changed, expiry);
+            }
+            write.splice =
+                Some((removed, changed.raw_tokens(inserted).map(<[u8]>::to_vec).collect()));
             return Ok(());
         }
         let is_written = match large_collection_id(self.record(found)) {
@@ -343,7 +377,7 @@ impl Shard {
     /// Maximum bytes of new tokens spliced at once into a large document of this shard.
     pub(crate) fn splice_bytes_max(&self) -> usize {
         let own = SPLICE_BYTES_MAX.min(self.config.extent_size / 2);
-        self.offload_context.as_ref().map_or(own, |context| context.splice_bytes_max)
+        self.buffered_write.as_ref().map_or(own, |write| write.splice_bytes_max)
     }
 
     /// Applies edits of a partial document that require rewriting the whole.
@@ -354,10 +388,6 @@ impl Shard {
         indices_in_whole: &[u32],
         mut edits: JsonEdits,
     ) -> Result<(), Error> {
-        if let Some(context) = &mut self.offload_context {
-            context.buffered_write = OffloadedWrite::NeedsWholeDocument;
-            return Ok(());
-        }
         self.offload_if_expensive(found)?;
         edits.renumber(indices_in_whole);
         let document = self.document(found)?;

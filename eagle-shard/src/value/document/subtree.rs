@@ -1,4 +1,4 @@
-//! Incremental reading of a stored document, or of only the subtree at a path prefix.
+//! Reads only the subtree of a stored document at a path prefix.
 //!
 //! A JSON document is stored as a list of *tokens*: keys, scalars, and the starts and ends of
 //! containers. A token's first byte is its kind.
@@ -45,17 +45,14 @@ enum TokenAction {
     Placeholder,
 }
 
-/// Reads a document or a subtree in slices.
+/// Reads a document or a subtree.
 #[derive(Debug, Default)]
 pub(crate) struct SubtreeReader {
     state: ReaderState,
     /// Open containers on the path.
     open: usize,
-    /// Tokens scanned, and bytes of the next one that are already copied.
+    /// Tokens scanned.
     scanned: usize,
-    copied: usize,
-    /// The action for that partly copied token.
-    suspended: Option<TokenAction>,
     is_done: bool,
     /// The tokens taken: their bytes, end offsets and indices in the whole.
     bytes: Vec<u8>,
@@ -64,47 +61,29 @@ pub(crate) struct SubtreeReader {
 }
 
 impl SubtreeReader {
-    /// Continues until this many tokens are scanned or this many bytes copied. Returns whether more
-    /// remains. An empty path reads everything.
-    pub(crate) fn read_slice(
+    /// Scans up to this many tokens, and copies up to this many bytes. Returns whether that was not
+    /// enough. An empty path reads everything.
+    pub(crate) fn read(
         &mut self,
         prefix: &[PathStep],
         document: &CollectionView<'_>,
         (tokens, bytes): (usize, usize),
     ) -> bool {
-        let last = self.scanned.saturating_add(tokens);
-        let full = self.bytes.len().saturating_add(bytes);
-        document.for_each_list_item(self.scanned, false, |token| {
-            let action = self.suspended.take().unwrap_or_else(|| self.choose_action(prefix, token));
-            match action {
+        document.for_each_list_item(0, false, |token| {
+            match self.choose_action(prefix, token) {
                 TokenAction::Skip => {}
                 TokenAction::Placeholder => self.end_token(&[token::NULL]),
-                TokenAction::Take | TokenAction::TakeLast => {
-                    let rest = &token[self.copied..];
-                    let left = full - self.bytes.len();
-                    if rest.len() > left {
-                        // The rest of a long string comes with the next slice.
-                        self.bytes.extend_from_slice(&rest[..left]);
-                        self.copied += left;
-                        self.suspended = Some(action);
-                        return ControlFlow::Break(());
-                    }
-                    self.copied = 0;
-                    self.end_token(rest);
+                _ if self.bytes.len() + token.len() > bytes => return ControlFlow::Break(()),
+                action => {
+                    self.end_token(token);
                     self.is_done = action == TokenAction::TakeLast;
                 }
             }
             self.scanned += 1;
-            let pauses = self.scanned == last || self.bytes.len() >= full;
-            if self.is_done || pauses { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            let ends = self.is_done || self.scanned == tokens;
+            if ends { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
-        self.is_done |= self.scanned == document.len();
-        !self.is_done
-    }
-
-    /// The index of the next token.
-    pub(crate) fn scanned_tokens(&self) -> usize {
-        self.scanned
+        !self.is_done && self.scanned < document.len()
     }
 
     /// Bytes and tokens processed.
@@ -112,7 +91,7 @@ impl SubtreeReader {
         self.bytes.len() + self.scanned
     }
 
-    /// Adds the last bytes of a token.
+    /// Adds a token.
     #[inline]
     fn end_token(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);

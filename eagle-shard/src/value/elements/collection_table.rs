@@ -120,6 +120,18 @@ impl CollectionTable {
         assert!(before.is_none(), "an id is used once");
     }
 
+    /// Gives a view the current indexes of a collection. `random` seeds its random picks.
+    pub(crate) fn share_with(&mut self, view: &mut Self, id: CollectionId, random: u64) {
+        let own = self.by_id.get_mut(&id).expect("every head record has its collection");
+        let mut shared = ElementTable::new(id, random, own.order);
+        (shared.seed, shared.loose_counts) = (own.seed, own.loose_counts);
+        shared.field_index = own.field_index.share();
+        shared.ordered_index = own.ordered_index.as_mut().map(|tree| Box::new(tree.share()));
+        shared.outline = own.outline().and_then(DocumentOutline::share).map(Box::new);
+        shared.graph = own.graph.as_mut().map(|graph| Box::new(graph.share()));
+        view.by_id.insert(id, Box::new(shared));
+    }
+
     /// Applies `change` to an existing collection.
     #[inline]
     pub(crate) fn change<T>(

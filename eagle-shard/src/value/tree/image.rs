@@ -64,7 +64,7 @@ impl TreeLeaf {
         bytes.extend_from_slice(&order.to_le_bytes());
         bytes.extend_from_slice(&(number as u32).to_le_bytes());
         bytes.extend_from_slice(&self.next.to_le_bytes());
-        for entry in &self.entries {
+        for entry in &*self.entries {
             bytes.extend_from_slice(&entry.key.to_le_bytes());
             bytes.extend_from_slice(&entry.offset_and_weight.to_le_bytes());
         }

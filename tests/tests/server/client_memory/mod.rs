@@ -102,8 +102,7 @@ fn a_search_that_needs_too_much_memory_fails() {
 
 #[test]
 fn readers_of_one_document_get_their_own_results() {
-    // They share copies and a few threads, use equal and different paths, and see each write in
-    // between.
+    // They share a few threads, use equal and different paths, and see each write in between.
     let node = ServerProcess::eagledb(&[]);
     let mut conn = RawClient::connect(node.address());
     let nodes: Vec<String> =

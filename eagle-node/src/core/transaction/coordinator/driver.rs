@@ -7,13 +7,14 @@
 //! If a shard responds with an error, that becomes the reply, and the function is dropped.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::BTreeSet,
     fmt,
     future::{Future, pending, poll_fn},
     mem,
     pin::{Pin, pin},
     rc::Rc,
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
@@ -22,7 +23,7 @@ use eagle_shard::{
     call::{DbId, KeyRef},
     command::{self as data, list::lmove::blocks_for_one_item},
     dash::HashedKey,
-    offload::{CopiedValue, SliceLimits},
+    offload::SliceLimits,
     shard::Shard,
     spec::{CommandSpec, MultiKeyPlan},
 };
@@ -34,7 +35,7 @@ use crate::{
         connection::command_memory::fetches_values,
         hold::command::{CommandBuffers, DirectCommand},
     },
-    engine::request::{RequestContext, RequestMeta},
+    engine::request::{RequestContext, RequestMeta, SourceViews},
     origin::{CoreId, TurnTime},
     shared::colocation::KeyColocation,
 };
@@ -93,8 +94,8 @@ pub(super) struct StepExchange {
     /// Each step is a slice of a long operation on one shard. The next starts in a later event loop
     /// turn, so that the cores serve other clients in between.
     pub is_sliced: Cell<bool>,
-    /// The values that go with the only request.
-    pub copied_values: RefCell<Option<Vec<CopiedValue>>>,
+    /// The views that go with all further requests.
+    pub views: OnceCell<Arc<SourceViews>>,
 }
 
 /// How steps reach their shards.
@@ -138,6 +139,7 @@ impl<'h> CommandSteps<'_, 'h> {
             &data::READ_WITH_FETCHED,
             &data::FETCH_RESULT,
             &data::EXPORT,
+            &data::VIEW_KEYS,
             &data::internal::linked::READ_WITH_LINKS,
             &data::stream::wait::CHECK_READY,
         ];

@@ -48,7 +48,7 @@ use crate::{
         },
     },
     engine::request::{
-        CopiedValues, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SlotCheck,
+        RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SlotCheck,
     },
     origin::{NO_CLIENT, TurnTime},
     shared::holds::{sliced_writes::SlicedWriteGuard, waiters::WaiterClaim},
@@ -368,10 +368,9 @@ impl Core {
             let request_id = RequestId::FanOut { fan_out: index, part: part as u32 };
             self.send_request(*to, request_id, conn, RequestKind::RunLocked, &context);
             let exchange = multi_step.running.as_ref().map(|running| &running.context.exchange);
-            if let Some(values) = exchange.and_then(|exchange| exchange.copied_values.take()) {
+            if let Some(views) = exchange.and_then(|exchange| exchange.views.get()) {
                 let sent = self.peers.links[to.index()].outbox.growing().requests.last_mut();
-                sent.expect("it was just added").copied_values =
-                    Some(Arc::new(CopiedValues(values.into())));
+                sent.expect("it was just added").views = Some(Arc::clone(views));
             }
         }
     }

@@ -1,13 +1,11 @@
-//! A long command on the values of several shards (`SUNIONSTORE`, `BITOP`). The coordinator exports
-//! the values in slices, and one shard offloads the command with them ([`crate::core::offload`]).
-//! A node runs one such command at a time, which bounds the memory of the copies.
+//! A long command on the values of several shards (`SUNIONSTORE`, `BITOP`). Each of them makes a
+//! view of its values, and one offloads the command with those ([`crate::core::offload`]). A node
+//! runs one such command at a time, which bounds their memory.
 
-use ahash::AHashSet;
-use eagle_shard::{
-    ExportCursor, ExportedValue, command as data,
-    offload::{CopiedValue, WorkEstimate},
-    spec::WorkBound,
-};
+use std::sync::Arc;
+
+use eagle_resp::OwnedArgs;
+use eagle_shard::{command as data, offload::WorkEstimate, spec::WorkBound};
 
 use super::{
     commands::{destination, wrap_command},
@@ -44,31 +42,18 @@ pub(super) async fn run_if_long(
         return Some(StepsOutcome::NeedsOverdraft);
     }
     locked.exchange.is_sliced.set(true);
-    let (mut values, mut seen) = (Vec::new(), AHashSet::new());
-    for (nth, key_index) in meta.spec.key_indices(args).enumerate() {
-        if meta.spec.reads_value(args, key_index) && seen.insert(&args[key_index]) {
-            values.push(CopiedValue {
-                key_index,
-                slices: export(steps, nth, &args[key_index]).await,
-            });
+    locked.exchange.views.get_or_init(Arc::default);
+    for core in &locked.shards {
+        let keys = meta.spec.key_indices(args).zip(steps.keys);
+        let read = keys.filter(|(at, key)| key.0 == *core && meta.spec.reads_value(args, *at));
+        let mut step = OwnedArgs::from_iter([data::VIEW_KEYS.name.as_bytes()]);
+        step.extend(read.map(|(at, _)| &args[at]));
+        if step.as_args().len() > 1 {
+            steps.send_to(*core, &data::VIEW_KEYS, step.as_args(), &[]);
         }
     }
-    locked.exchange.copied_values.replace(Some(values));
+    steps.responses().await;
     steps.send_to(steps.keys[destination(steps.context)].0, meta.spec, args, &[]);
     steps.responses().await;
     Some(steps.forward())
-}
-
-/// The slices of the command's `nth` key. There are none if it is missing, or expires meanwhile.
-async fn export(steps: &mut CommandSteps<'_, '_>, nth: usize, key: &[u8]) -> Vec<ExportedValue> {
-    let (mut slices, mut next) = (Vec::new(), Some(ExportCursor::START));
-    while let Some(cursor) = next {
-        // 2: an access that is neither a hit nor a miss.
-        let cursor = cursor.raw().to_string();
-        let response = steps.call(nth, &data::EXPORT, &[key, cursor.as_bytes(), b"2"]).await;
-        let Some(slice) = reply_bulk(response) else { return Vec::new() };
-        next = ExportedValue::next_slice(slice);
-        slices.push(ExportedValue::from_bytes(slice.to_vec()).expect("a shard exported it"));
-    }
-    slices
 }

@@ -51,6 +51,21 @@ pub(crate) enum HnswOutcome {
 }
 
 impl VectorGraph {
+    /// A graph that shares the nodes and links, and has only what a search reads.
+    pub(crate) fn share(&mut self) -> Self {
+        Self {
+            nodes: self.nodes.share(),
+            node_count: self.node_count,
+            links: self.links.share(),
+            doc_count: self.doc_count,
+            vector_count: self.vector_count,
+            pending_docs: self.pending_docs.clone(),
+            duplicates: self.duplicates.clone(),
+            entry_point: self.entry_point,
+            ..Self::new(self.degree, self.ef_construction)
+        }
+    }
+
     /// Starts an HNSW search among the `candidates`, or all. `None` if brute force is faster.
     pub(crate) fn start_search(
         &self,

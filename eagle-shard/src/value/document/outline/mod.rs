@@ -21,7 +21,7 @@ mod reader;
 
 use std::{
     ops::{ControlFlow, Range},
-    sync::LazyLock,
+    sync::{Arc, LazyLock},
 };
 
 use self::{builder::OutlineBuilder, children::ContainerOutline};
@@ -60,7 +60,7 @@ fn for_each_token(
 #[derive(Debug)]
 enum OutlineState {
     Building(OutlineBuilder),
-    Complete(Box<ContainerOutline>),
+    Complete(Arc<ContainerOutline>),
 }
 
 /// The outline of a document. See the [module](self).
@@ -70,6 +70,12 @@ pub(crate) struct DocumentOutline(OutlineState);
 impl DocumentOutline {
     pub(super) fn new() -> Self {
         Self(OutlineState::Building(OutlineBuilder::new()))
+    }
+
+    /// A complete outline for a reader on another thread.
+    pub(crate) fn share(&self) -> Option<Self> {
+        let OutlineState::Complete(root) = &self.0 else { return None };
+        Some(Self(OutlineState::Complete(Arc::clone(root))))
     }
 
     /// The memory that it uses.
@@ -91,7 +97,7 @@ impl DocumentOutline {
         let range = builder.tokens..document.len().min(builder.tokens + BUILD_STEP_TOKENS);
         for_each_token(document, range.clone(), |token| builder.push(token));
         if let Some(root) = builder.finish().and_then(|mut values| values.pop()?.nested) {
-            self.0 = OutlineState::Complete(root);
+            self.0 = OutlineState::Complete(root.into());
         }
         range.len()
     }
@@ -109,7 +115,8 @@ impl DocumentOutline {
             OutlineState::Complete(root) => {
                 let change = TokenChange { document, removed, inserted };
                 // The root's first child starts at token 1.
-                change.is_inside(root, 1) && change.update(root, 1).is_some()
+                change.is_inside(root, 1)
+                    && Arc::get_mut(root).and_then(|root| change.update(root, 1)).is_some()
             }
         }
     }

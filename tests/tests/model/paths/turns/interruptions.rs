@@ -297,8 +297,9 @@ fn a_cursor_does_not_wait_for_commands_on_threads() {
     // Two of those take all of their permits.
     let (mut sim, [first, second, third]) = shard_with(CommandGroup::Set);
     call(&mut sim, third, &create_large(CommandGroup::Set, "other", 0, LEN));
-    for client in [first, second] {
-        sim.deliver_in_turn(client, &encode_all(&[words("DUMP k")]));
+    run(&mut sim, "COPY k copy");
+    for (client, line) in [(first, "SUNIONSTORE k k"), (second, "SUNIONSTORE copy copy")] {
+        sim.deliver_in_turn(client, &encode_all(&[words(line)]));
     }
     call(&mut sim, third, &[words("SPOP other 50")]);
     assert!([first, second].iter().all(|client| sim.connection(*client).received.is_empty()));

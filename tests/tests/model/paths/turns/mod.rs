@@ -3,9 +3,11 @@
 
 mod all_keys;
 mod bounds;
+mod costs;
 mod interruptions;
 mod results;
 mod series;
+mod views;
 
 use eagle_resp::{OwnedArgs, RespValue};
 use eagle_shard::{
@@ -46,7 +48,8 @@ const LONG_COMMANDS: &str = "GET A;GETRANGE A 7 -9;SUBSTR A 0 -1;BITOP XOR D A B
     XRANGE A (2 +;XREVRANGE A + - COUNT #9;XTRIM A MAXLEN 3;XTRIM A MINID #9;JSON.MGET A $..n;\
     ARGETRANGE A 100000 199999;ARSCAN A 0 999999;ARGREP A - + MATCH 7;AROP A 0 999999 USED;\
     ARLASTITEMS A #90;ARINFO A FULL;ARDELRANGE A 1 100020 999999 100050;\
-    TS.RANGE A - +;TS.REVRANGE A - + AGGREGATION max 50;CMS.MERGE A 2 A B";
+    TS.RANGE A - +;TS.REVRANGE A - + AGGREGATION max 50;CMS.MERGE A 2 A B;\
+    VSIM A VALUES 2 1 2 WITHSCORES TRUTH;VSIM A ELE 100001 COUNT 50 FILTER .n>0";
 /// The same for values of any type. `P` is the payload of one.
 const LONG_FOR_ALL_TYPES: &str =
     "DUMP A;RESTORE D 9000000 P REPLACE IDLETIME 500;COPY A D REPLACE;RENAME A D";
