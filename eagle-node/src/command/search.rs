@@ -581,7 +581,11 @@ mod tests {
         request(&mut fixture, client, "FT.SEARCH i *");
         let indexed = info_field(&mut fixture, client, "used_memory");
         assert!(indexed > keys + 80_000 * 40, "{keys}, {indexed}");
-        request(&mut fixture, client, "FT.AGGREGATE i * LOAD * WITHCURSOR COUNT 1 MAXIDLE 1000");
+        request(
+            &mut fixture,
+            client,
+            "FT.AGGREGATE i * GROUPBY 1 @t WITHCURSOR COUNT 1 MAXIDLE 1000",
+        );
         assert!(info_field(&mut fixture, client, "used_memory") > indexed + 100_000);
         fixture.advance(2000);
         assert!(info_field(&mut fixture, client, "used_memory") < indexed + 50_000);
@@ -591,7 +595,7 @@ mod tests {
             assert!(request(&mut fixture, client, line).starts_with("-OOM"), "{line}");
         }
         assert_eq!(request(&mut fixture, client, "FT.SEARCH i * LIMIT 0 0"), "*1 :1000");
-        request(&mut fixture, client, "FT.AGGREGATE i * LOAD * WITHCURSOR COUNT 1");
+        request(&mut fixture, client, "FT.AGGREGATE i * GROUPBY 1 @t WITHCURSOR COUNT 1");
         assert_eq!(request(&mut fixture, client, "FT.DROPINDEX i"), "+OK");
         assert!(info_field(&mut fixture, client, "used_memory") < keys + 50_000);
         assert_eq!(request(&mut fixture, client, "HSET b:0 t sea"), ":0");

@@ -38,6 +38,8 @@ pub(crate) enum DefinitionChangeError {
     /// The command's error reply, from the catalog here or from another node.
     #[error("{0}")]
     Rejected(String),
+    #[error("ERR LANGUAGE chinese needs 'eagle-node upgrade finalize'")]
+    NotFinalized,
     #[error("MISCONF The definitions of indexes could not be written. See the log.")]
     NotStored,
     #[error("CLUSTERDOWN The cluster is down")]
@@ -61,11 +63,25 @@ fn store(shared: &SharedState, catalog: &IndexCatalog) -> Result<(), DefinitionC
     })
 }
 
+/// The definitions after a command, and the integer for its reply.
+fn changed_catalog(
+    shared: &SharedState,
+    args: Args<'_>,
+) -> Result<(IndexCatalog, i64), DefinitionChangeError> {
+    let before = shared.index_definitions.load().clone();
+    let (after, number) = before.with_command(args).map_err(DefinitionChangeError::Rejected)?;
+    if !shared.features.version().allows_chinese_indexes()
+        && after.chinese_index_count() > before.chinese_index_count()
+    {
+        return Err(DefinitionChangeError::NotFinalized);
+    }
+    Ok((after, number))
+}
+
 /// Executes a command that changes definitions, then stores and publishes them. Returns the integer
 /// for its reply.
 pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, DefinitionChangeError> {
-    let before = shared.index_definitions.load().clone();
-    let (after, number) = before.with_command(args).map_err(DefinitionChangeError::Rejected)?;
+    let (after, number) = changed_catalog(shared, args)?;
     store(shared, &after)?;
     let after = Arc::new(after);
     shared
@@ -99,12 +115,7 @@ pub(crate) fn change_in_cluster(
         let current_definitions = view.topology.definitions();
         // Brings the local catalog up to the definitions in the topology.
         shared.adopt_index_definitions();
-        let (after, number) = shared
-            .index_definitions
-            .load()
-            .clone()
-            .with_command(args)
-            .map_err(DefinitionChangeError::Rejected)?;
+        let (after, number) = changed_catalog(shared, args)?;
         if args.get(0) == Some(DROP_INDEX) && args.get(2).is_some_and(|arg| is_keyword(arg, "DD")) {
             let drop: OwnedArgs = [DROP_INDEX, &args[1], b"DD"].into_iter().collect();
             let primaries = view.topology.groups().map(|group| (group.primary, drop.clone()));

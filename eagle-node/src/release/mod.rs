@@ -55,7 +55,7 @@ pub const RELEASES: &[ReleaseSpec] = &[
     },
     ReleaseSpec {
         number: "0.3.0",
-        formats: FormatVersions { pool: 11, indexes: 3, backup: 2, stream: 2, cluster: 2 },
+        formats: FormatVersions { pool: 11, indexes: 3, backup: 2, stream: 3, cluster: 3 },
     },
 ];
 
@@ -84,6 +84,16 @@ impl FeatureVersion {
     /// Whether sketches may exceed the limits of 0.1.0.
     pub(crate) fn allows_oversized_values(self) -> bool {
         self.formats().stream >= 2
+    }
+
+    /// Whether an index may have `LANGUAGE chinese`.
+    pub(crate) fn allows_chinese_indexes(self) -> bool {
+        self.formats().stream >= 3
+    }
+
+    /// Whether all nodes answer `#search fetch`.
+    pub(crate) fn allows_document_fetch(self) -> bool {
+        self.formats().cluster >= 3
     }
 
     pub(crate) fn is_first(&self) -> bool {

@@ -374,7 +374,7 @@ fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
     let prefix = lower_case(call.arg(2)?);
     let Some(set) = entries::open_for_read(shard, call, key, &SORTED_SET)? else {
-        call.reply.null();
+        call.reply.array(0);
         return Ok(());
     };
     let found = search(&set, &prefix, is_fuzzy, max);

@@ -251,7 +251,7 @@ pub(crate) enum OptionError {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum QueryError {
     #[error(
-        "ERR Syntax error at offset {offset} near {near}{}",
+        "Syntax error at offset {offset} near {near}{}",
         .hint.map(|hint| format!(": {hint}")).unwrap_or_default()
     )]
     Syntax { offset: usize, near: String, hint: Option<SyntaxHint> },
@@ -488,6 +488,6 @@ mod tests {
         assert_eq!(reply(unknown), "-ERR Unknown argument `a\\r\\n\\xff`\r\n");
         let hint = Some(SyntaxHint::Number);
         let syntax = QueryError::Syntax { offset: 3, near: "x\ny".to_owned(), hint };
-        assert_eq!(reply(syntax), "-ERR Syntax error at offset 3 near x y: expected a number\r\n");
+        assert_eq!(reply(syntax), "-Syntax error at offset 3 near x y: expected a number\r\n");
     }
 }

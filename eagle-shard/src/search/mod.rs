@@ -46,7 +46,7 @@ pub use exec::label_search::LabelRequest;
 pub use exec::memory::SearchMemory;
 pub use exec::participants::{ReceivedResponse, SearchTargets, ShardAddress};
 pub(crate) use exec::shard_commands::search_single_shard;
-pub use exec::shard_request::{ParsedSearch, ShardRequest};
+pub use exec::shard_request::{ParsedSearch, SearchRound, ShardRequest};
 pub(crate) use index::shard_indexes::{DirtyKeys, LocalIndexes};
 pub use index::summary::IndexSummary;
 pub(crate) use index::varint;

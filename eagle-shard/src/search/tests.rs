@@ -1,9 +1,12 @@
 //! End-to-end tests of search on one shard, from the command to its reply.
 
+mod chinese;
 mod dialects;
 mod fast_paths;
 mod json_values;
 mod options;
+mod pages;
+mod patterns;
 mod scores;
 mod snippets;
 mod vectors;
@@ -14,7 +17,7 @@ use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use super::exec::{
     coordinator::{SearchCoordinator, SearchStep},
-    participants::{ReceivedResponse, SearchTargets, ShardAddress},
+    participants::{ReceivedResponse, SearchTargets},
     shard_request::ShardRequest,
     shard_search::ResultSlice,
 };
@@ -487,12 +490,7 @@ impl SearchFixture {
 
     fn run_slowly_in(&mut self, protocol: Protocol, line: &str, ms: u64) -> String {
         let args = words(line);
-        let targets = SearchTargets {
-            shards: vec![ShardAddress::local(0)],
-            cores: 1,
-            own_core: 0,
-            db: crate::call::DbId(0),
-        };
+        let targets = SearchTargets::standalone(1, DbId(0));
         let is_aggregation = line.starts_with("FT.AGGREGATE");
         let kind = if is_aggregation { SearchKind::Rows } else { SearchKind::Documents };
         let now = UnixMs(self.now);
@@ -530,7 +528,9 @@ fn a_search_stops_at_its_timeout() {
     let timed_out = |reply: &str| reply.contains("Timeout limit was reached");
     let reply = fixture.run_slowly("FT.SEARCH i * LIMIT 0 2000", 1);
     assert!(found(&reply) == 2000 && !timed_out(&reply));
-    for line in ["FT.SEARCH i * LIMIT 0 2000", "FT.SEARCH i *9 LIMIT 0 2000"] {
+    for (query, all) in [("*", 2000), ("*9", 200)] {
+        // The ranking reads each match for its sort key.
+        let line = &format!("FT.SEARCH i {query} SORTBY t LIMIT 0 2000");
         let reply = fixture.run_slowly(line, 200);
         assert!(
             (1..200).contains(&found(&reply)) && timed_out(&reply),
@@ -538,10 +538,10 @@ fn a_search_stops_at_its_timeout() {
             found(&reply)
         );
         let reply = fixture.run_slowly(&format!("{line} TIMEOUT 0"), 200);
-        assert!(found(&reply) >= 200 && !timed_out(&reply));
+        assert!(found(&reply) == all && !timed_out(&reply));
     }
     fixture.run("ft.config|set SET on_timeout fail");
-    let reply = fixture.run_slowly("FT.SEARCH i * LIMIT 0 2000", 200);
+    let reply = fixture.run_slowly("FT.SEARCH i * SORTBY t", 200);
     assert_eq!(reply, "-ERR Timeout limit was reached\r\n");
 }
 
@@ -592,8 +592,8 @@ fn knn_and_cursors_have_no_default_timeout() {
         fixture.run(&format!("HSET doc:{number} v aa"));
     }
     for line in [
-        "FT.SEARCH i *=>[KNN^200^@v^$v] PARAMS 2 v aa LIMIT 0 200",
-        "FT.AGGREGATE i * LOAD 1 @v WITHCURSOR COUNT 200",
+        "FT.SEARCH i *=>[KNN^200^@v^$v] PARAMS 2 v aa SORTBY v LIMIT 0 200",
+        "FT.AGGREGATE i * FILTER @v WITHCURSOR COUNT 200",
     ] {
         let mut found = |line: &str| {
             let reply = fixture.run_slowly(line, 200);

@@ -191,6 +191,16 @@ fn every_encoding_version_is_read() {
 }
 
 #[test]
+fn a_chinese_index_is_imported() {
+    // Its language has the number 4.
+    let index = "1 'news 83 1 't 0 1 0 9 0 1.0 'HASH 1 ' 0 0 0 0 1.0 4 0 0";
+    let node = start_with(&snapshot(&[module_data("ft_index0", 23, index)]), &[]);
+    wait_for(&node, "FT.SEARCH news sea", "b:1");
+    RawClient::connect(node.address()).call(&["HSET", "b:2", "t", "明天图书馆不开门"]);
+    wait_for(&node, "FT.SEARCH news 图书馆", "b:2");
+}
+
+#[test]
 fn an_index_that_cannot_be_created_stops_the_import_or_is_skipped() {
     // The first has a vector without dimensions.
     let index = |name, field| format!("'{name} 83 1 {field} 'HASH 1 ' 0 0 0 0 1.0 0 0 0");

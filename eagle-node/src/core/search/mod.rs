@@ -33,8 +33,8 @@ use eagle_shard::{
     compact_sort::CompactSort,
     memory::reservation::MemoryCounter,
     search::{
-        ReceivedResponse, SEARCH_OUT_OF_MEMORY, SearchCoordinator, SearchStep, SearchTargets,
-        ShardAddress, ShardRequest,
+        ReceivedResponse, SEARCH_OUT_OF_MEMORY, SearchCoordinator, SearchRound, SearchStep,
+        SearchTargets, ShardAddress, ShardRequest,
     },
     spec::{CommandRoute, DatabaseAccess, SearchKind},
 };
@@ -74,9 +74,6 @@ const SHORT_PARTS_NS_MAX: u64 = 200_000;
 const UNREADABLE_MATCH: &str = "NOPERM TSDB: current user doesn't have read permission to one or \
     more keys that match the specified filter";
 
-/// Requests, each for one shard or node.
-type SearchRound = Vec<(ShardAddress, ShardRequest)>;
-
 /// The state of a search in progress.
 #[derive(Debug, Default)]
 pub(crate) struct SearchFanOut {
@@ -114,8 +111,10 @@ impl SearchFanOut {
     ) -> Result<(Box<Self>, SearchRound), Vec<u8>> {
         let ((shards, other_primaries), now) = (core.search_targets(), context.now);
         let includes_own = shards.iter().any(|shard| shard.is_local());
-        let targets =
-            SearchTargets { shards, cores: core.cores, own_core: core.id.0, db: context.meta.db };
+        let all_can_fetch =
+            core.cluster().is_none() || core.shared.features.version().allows_document_fetch();
+        let (cores, own_core, db) = (core.cores, core.id.0, context.meta.db);
+        let targets = SearchTargets { shards, cores, own_core, db, all_can_fetch };
         let protocol = context.meta.protocol;
         let (mut coordinator, step) = SearchCoordinator::start(
             &core.engine.shard,
@@ -131,7 +130,8 @@ impl SearchFanOut {
         };
         coordinator.set_client_memory(client);
         let attempts = attempts.unwrap_or(SearchAttempts::new(coordinator.own_timeout_ms(), now));
-        let is_checked = coordinator.reads_documents() && !is_nested;
+        let is_checked =
+            (coordinator.reads_documents() || kind == SearchKind::NextRows) && !is_nested;
         let search = Self {
             check: is_checked
                 .then(|| ConsistencyCheck::start(core, includes_own, attempts, now))
@@ -159,7 +159,8 @@ impl SearchFanOut {
             let state = NodeState::of(core);
             return SearchStep::Reply(encode_shard_responses(&self.targets, parts, state));
         };
-        if let Some(check) = self.check.as_mut().filter(|_| !self.targets.is_empty()) {
+        let has_read = !self.targets.is_empty() && coordinator.reads_documents();
+        if let Some(check) = self.check.as_mut().filter(|_| has_read) {
             check.check_round(core, node_states(&self.targets, parts, &self.other_primaries), now);
             if check.conflict.is_some() {
                 coordinator.abandon();

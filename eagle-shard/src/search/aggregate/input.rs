@@ -11,8 +11,9 @@ use std::collections::BTreeSet;
 
 use super::{
     group::NumberColumn,
-    options::{AggregateOptions, KEY_PROPERTY, SCORE_PROPERTY},
+    options::{AggregateOptions, KEY_PROPERTY},
     pipeline::{AggregatePipeline, PipelineStage, PipelineStep, ResultRow},
+    ranking::{REFERENCE_PROPERTY, reference_value},
     row_value::RowValue,
 };
 use crate::{
@@ -39,6 +40,8 @@ const EXPRESSION_BYTE_WORK: usize = 5;
 #[derive(Clone, Copy, Debug)]
 enum ValueSource<'a> {
     Key,
+    /// The key with the fingerprint of the document.
+    Reference,
     /// The distance or score with this name.
     Computed(&'a [u8]),
     Numbers(NumberColumn<'a>),
@@ -150,10 +153,18 @@ fn source_of<'a>(
 }
 
 impl SearchRequest {
+    /// Its options, if it is an aggregation.
+    pub(crate) fn aggregation(&self) -> Option<&AggregateOptions> {
+        match &self.output {
+            RequestOutput::Rows(options) => Some(options),
+            RequestOutput::Documents(_) => None,
+        }
+    }
+
     /// The options of an aggregation of which each shard runs a part. That excludes scores and
     /// distances, which may depend on the results of other shards.
     pub(crate) fn partial_aggregation(&self) -> Option<&AggregateOptions> {
-        let RequestOutput::Rows(options) = &self.output else { return None };
+        let options = self.aggregation()?;
         let is_plain = self.query.knn.is_none() && options.computed.is_empty();
         (is_plain && !options.sends_input_rows).then_some(options)
     }
@@ -197,13 +208,17 @@ impl<'a> RowLoader<'a> {
                 properties.push((&name[..], source));
             }
         }
+        if let Some(ranking) = &options.ranking {
+            properties.retain(|(name, _)| ranking.inputs.contains(*name));
+            properties.push((REFERENCE_PROPERTY, ValueSource::Reference));
+        }
+        let loads_all = options.loads_all && options.ranking.is_none();
         Self {
             shard,
             index,
             definition,
-            loads_all: options.loads_all,
-            reads_documents: options.loads_all
-                || properties.iter().any(|(_, from)| from.is_in_document()),
+            loads_all,
+            reads_documents: loads_all || properties.iter().any(|(_, from)| from.is_in_document()),
             loads_json_arrays,
             properties,
             bytes_max,
@@ -216,21 +231,15 @@ impl<'a> RowLoader<'a> {
     }
 
     /// The row of a document, with its distances and score. `None` if the document is gone.
-    pub(crate) fn row(
-        &self,
-        document: u32,
-        mut computed: ResultRow,
-        score: Option<f64>,
-    ) -> Option<ResultRow> {
-        computed.0.extend(score.map(|score| (SCORE_PROPERTY.to_vec(), RowValue::Number(score))));
+    pub(crate) fn row(&self, document: u32, computed: &ResultRow) -> Option<ResultRow> {
         let mut row = ResultRow::default();
-        self.load(document, &computed, &mut row).map(|_| row)
+        self.load(document, computed, &mut row).map(|_| row)
     }
 
     /// Overwrites a row with that of a document. Returns the work done.
     fn load(&self, document: u32, computed: &ResultRow, row: &mut ResultRow) -> Option<usize> {
         let source = match self.reads_documents {
-            true => Some(self.shard.document_source(self.index.key(document)?)?),
+            true => Some(self.shard.load_document(self.index, document)?),
             false => None,
         };
         let mut writer = RowWriter { row, len: 0, text_bytes: 0 };
@@ -268,6 +277,10 @@ impl<'a> RowLoader<'a> {
     ) -> Option<()> {
         match from {
             ValueSource::Key => writer.text(name, self.index.key(document)?),
+            ValueSource::Reference => {
+                let key = self.index.key(document)?;
+                *writer.next(name) = reference_value(key, self.index.doc_fingerprint(document));
+            }
             ValueSource::Computed(field) => {
                 let value = computed.find(field)?;
                 *writer.next(name) = value.clone();
@@ -360,10 +373,11 @@ pub(crate) struct PartialAggregation<'a> {
 impl<'a> PartialAggregation<'a> {
     /// The seed is for `RANDOM_SAMPLE`.
     pub(crate) fn new(loader: RowLoader<'a>, options: &AggregateOptions, seed: u64) -> Self {
-        let new_pipeline = || AggregatePipeline::partial(&options.stages, loader.bytes_max, seed);
+        let stages = options.match_stages();
+        let new_pipeline = || AggregatePipeline::partial(stages, loader.bytes_max, seed);
         let mut pipeline = new_pipeline();
         let plan = pipeline.first_step().and_then(|step| InputPlan::choose(&loader, step));
-        let before_group = options.stages.iter().take_while(|stage| !stage.is_group());
+        let before_group = stages.iter().take_while(|stage| !stage.is_group());
         let expression_len: usize = before_group.map(PipelineStage::expression_len).sum();
         let may_wait = loader.reads_documents && loader.shard.has_cold_data();
         Self {

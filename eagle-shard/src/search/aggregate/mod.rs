@@ -14,6 +14,7 @@
 //! | `sort` | `SORTBY` and `LIMIT` |
 //! | `expression`, `function`, `datetime` | `APPLY` and `FILTER` |
 //! | `row`, `row_value` | rows and their values |
+//! | `ranking` | the stages that run before the documents of a cursor or a page are loaded |
 //! | `cursor` | the rows that `FT.CURSOR READ` returns later |
 //!
 //! A *stage* is one `APPLY`, `FILTER`, `GROUPBY`, `SORTBY` or `LIMIT`. The *coordinator* runs the
@@ -27,6 +28,7 @@ mod group;
 pub(super) mod input;
 pub(super) mod options;
 pub(super) mod pipeline;
+pub(super) mod ranking;
 mod reducer;
 mod row;
 pub(super) mod row_value;

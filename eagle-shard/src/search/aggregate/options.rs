@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
+    ranking::RankingPlan,
     row::ResultRow,
     stage::{PipelineStage, execution_order},
 };
@@ -51,6 +52,8 @@ pub(crate) struct AggregateOptions {
     /// Shards send their rows without running any stage, because the node that merges them runs an
     /// older release.
     pub(crate) sends_input_rows: bool,
+    /// It is set if the matches become references, and not rows.
+    pub(super) ranking: Option<RankingPlan>,
 }
 
 /// Parses an option that `FT.SEARCH` has too. Returns whether it was one.

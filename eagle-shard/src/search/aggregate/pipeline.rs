@@ -9,6 +9,8 @@
 //! all shards. A *stage* is a clause as the request has it, and a *step* executes one or more
 //! stages.
 
+use std::collections::BTreeSet;
+
 use super::{expression::RowExpression, group::GroupTable, sort::TopRows, stage::execution_order};
 pub(crate) use super::{
     row::{ALLOCATION_OVERHEAD, ResultRow},
@@ -43,6 +45,7 @@ pub(super) enum PipelineStep {
     Filter(RowExpression),
     Group(Box<GroupTable>),
     Top(TopRows),
+    Project(BTreeSet<Vec<u8>>),
 }
 
 impl PipelineStep {
@@ -58,6 +61,7 @@ fn add_step(steps: &mut Vec<PipelineStep>, stage: &PipelineStage, seed: u64) {
             PipelineStep::Apply(expression.clone(), name.clone())
         }
         (PipelineStage::Filter(expression), _) => PipelineStep::Filter(expression.clone()),
+        (PipelineStage::Project(names), _) => PipelineStep::Project(names.clone()),
         (PipelineStage::Group(by, reducers), _) => {
             PipelineStep::Group(Box::new(GroupTable::new(by, reducers, seed)))
         }
@@ -136,6 +140,12 @@ impl AggregatePipeline {
         self.push_to(0, row);
     }
 
+    /// Takes the rows that have passed all steps.
+    pub(crate) fn take_rows(&mut self) -> Vec<ResultRow> {
+        self.bytes = 0;
+        std::mem::take(&mut self.rows)
+    }
+
     /// The approximate memory of the buffered rows and groups.
     pub(crate) fn memory_bytes(&self) -> usize {
         let buffered = |step: &PipelineStep| match step {
@@ -179,6 +189,7 @@ impl AggregatePipeline {
                         return Ok(());
                     }
                 }
+                PipelineStep::Project(names) => row.0.retain(|(name, _)| names.contains(name)),
                 PipelineStep::Group(table) => return table.add(row, self.bytes_max),
                 PipelineStep::Top(top) => {
                     top.add(row);

@@ -34,6 +34,8 @@ pub(crate) enum PipelineStage {
     Sort(Vec<SortKey>, Option<usize>),
     /// The offset and the count.
     Limit(usize, usize),
+    /// Drops all other properties. It is part of a ranking, and of no request.
+    Project(BTreeSet<Vec<u8>>),
 }
 
 impl PipelineStage {
@@ -137,7 +139,7 @@ impl PipelineStage {
                 names.extend(reducers.iter().flat_map(GroupReducer::input_properties));
             }
             Self::Sort(keys, _) => names.extend(keys.iter().map(|(name, _)| &name[..])),
-            Self::Limit(..) => {}
+            Self::Limit(..) | Self::Project(_) => {}
         }
         names
     }
@@ -154,6 +156,11 @@ impl PipelineStage {
         }
     }
 
+    /// Whether it is a `SORTBY` or a `LIMIT`.
+    pub(crate) fn arranges(&self) -> bool {
+        matches!(self, Self::Sort(..) | Self::Limit(..))
+    }
+
     pub(crate) fn is_group(&self) -> bool {
         matches!(self, Self::Group(..))
     }
@@ -163,14 +170,11 @@ impl PipelineStage {
 /// `GROUPBY`s are one step, at the position of the first of them.
 pub(super) fn execution_order(stages: &[PipelineStage]) -> Vec<&PipelineStage> {
     let mut ordered = Vec::with_capacity(stages.len());
-    let arranges = |stage: &&PipelineStage| {
-        matches!(stage, PipelineStage::Sort(..) | PipelineStage::Limit(..))
-    };
     for segment in stages.split_inclusive(PipelineStage::is_group) {
-        let first = segment.iter().position(|stage| arranges(&stage)).unwrap_or(segment.len());
+        let first = segment.iter().position(PipelineStage::arranges).unwrap_or(segment.len());
         ordered.extend(&segment[..first]);
-        ordered.extend(segment[first..].iter().filter(arranges));
-        ordered.extend(segment[first..].iter().filter(|stage| !arranges(stage)));
+        ordered.extend(segment[first..].iter().filter(|stage| stage.arranges()));
+        ordered.extend(segment[first..].iter().filter(|stage| !stage.arranges()));
     }
     ordered
 }

@@ -52,20 +52,35 @@ pub(crate) struct ShardSet {
     /// This shard answers as one of an earlier release does.
     plain_shard: Option<u16>,
     /// The duration of a round of requests.
-    round_ms: u64,
+    pub(crate) round_ms: u64,
+    /// Commands that run before the next fetch, each with its shard. `None` is for a search.
+    pub(crate) before_fetch: Vec<(Option<usize>, String)>,
+    /// The rounds of requests so far.
+    pub(crate) rounds: usize,
 }
 
 impl ShardSet {
     pub(crate) fn new(count: usize, definition: &str) -> Self {
-        let new_shard = |_| {
-            let config = ShardConfig { extent_size: 256 << 10, ..ShardConfig::default() };
-            let mut shard = Shard::new(config).unwrap();
-            let (catalog, _) = shard.catalog().with_command(words(definition).as_args()).unwrap();
-            shard.set_catalog(&catalog.into(), false);
-            shard
+        let config = || ShardConfig { extent_size: 256 << 10, ..ShardConfig::default() };
+        let shards = (0..count).map(|_| Shard::new(config()).unwrap()).collect();
+        let mut set = Self {
+            shards,
+            commands: SpecLookup::new(all_commands()),
+            plain_shard: None,
+            round_ms: 0,
+            before_fetch: Vec::new(),
+            rounds: 0,
         };
-        let shards = (0..count).map(new_shard).collect();
-        Self { shards, commands: SpecLookup::new(all_commands()), plain_shard: None, round_ms: 0 }
+        set.define(definition);
+        set
+    }
+
+    /// Changes the definitions on all shards.
+    pub(crate) fn define(&mut self, line: &str) {
+        for shard in &mut self.shards {
+            let (catalog, _) = shard.catalog().with_command(words(line).as_args()).unwrap();
+            shard.set_catalog(&catalog.into(), false);
+        }
     }
 
     /// Executes a write on the shard with this number, modulo their count.
@@ -84,8 +99,7 @@ impl ShardSet {
         let args = args.as_args();
         let ResolvedCommand::Known(spec) = resolve_command(&self.commands, args) else { panic!() };
         let CommandRoute::Search(kind) = spec.route else { panic!("{line}") };
-        let shards = (0..cores).map(ShardAddress::local).collect();
-        let targets = SearchTargets { shards, cores, own_core: 0, db: crate::call::DbId(0) };
+        let targets = SearchTargets::standalone(cores, DbId(0));
         let (mut coordinator, mut step) =
             SearchCoordinator::start(&self.shards[0], kind, args, protocol, targets, now);
         loop {
@@ -93,6 +107,15 @@ impl ShardSet {
                 SearchStep::Reply(reply) => return reply,
                 SearchStep::Send(requests) => requests,
             };
+            self.rounds += 1;
+            if matches!(requests.first(), Some((_, ShardRequest::Fetch(_)))) {
+                for (shard, line) in std::mem::take(&mut self.before_fetch) {
+                    match shard {
+                        Some(shard) => self.write(shard, &line),
+                        None => drop(self.run(&line)),
+                    }
+                }
+            }
             let respond = |(to, request): (ShardAddress, ShardRequest)| {
                 let is_plain = self.plain_shard == Some(to.core);
                 let request = if is_plain { request.without_partial_results() } else { request };
@@ -254,7 +277,7 @@ fn a_cursor_keeps_its_count_and_its_timeout() {
     (0..500).for_each(|number| set.write(0, &format!("HSET d:{number} t x")));
     assert_eq!(set.aggregate("LIMIT 0 0"), "[500]");
     set.round_ms = 10;
-    let first = set.aggregate("LOAD 1 @t TIMEOUT 25 WITHCURSOR COUNT 1");
+    let first = set.aggregate("FILTER @t TIMEOUT 25 WITHCURSOR COUNT 1");
     let cursor = first.trim_end_matches(']').rsplit(' ').next().unwrap();
     for count in ["COUNT 2", "", "COUNT 0"] {
         let reply = set.request(&format!("FT.CURSOR READ i {cursor} {count}"), Protocol::Resp3);

@@ -29,8 +29,8 @@ const SLICE_FETCH_BYTES: u64 = 128 << 10;
 const WRITE_FETCH_RECORDS_MAX: usize = 128;
 
 impl Shard {
-    /// The planner for a request of a search: fetches the documents that its last slice has set
-    /// aside.
+    /// The planner for a request of a search: fetches the documents that it names, or that its
+    /// last slice has set aside.
     pub fn fetch_for_search(&self, request: &ShardRequest) {
         if let ShardRequest::Labels(request) = request {
             let fetcher = ValueFetcher::for_command(&self.log);
@@ -39,15 +39,22 @@ impl Shard {
                 false => self.fetch_queued_relations(&fetcher),
             };
         }
+        if let ShardRequest::Fetch(request) = request {
+            return self.fetch_documents(&mut request.awaited_keys(self));
+        }
         let search = &self.search;
         let Some(task) = search.tasks.iter().find(|task| Some(task.id) == request.continued_task())
         else {
             return;
         };
         let Some(at) = search.position(task.request.definition.id) else { return };
-        task.awaited_documents()
-            .take_while(|_| self.log.fetched_bytes() < SLICE_FETCH_BYTES)
-            .filter_map(|doc_id| search.indexes[at].index.key(doc_id))
+        let index = &search.indexes[at].index;
+        self.fetch_documents(&mut task.awaited_documents().filter_map(|doc_id| index.key(doc_id)));
+    }
+
+    /// Fetches the first of these documents, as many as a slice may wait for.
+    fn fetch_documents(&self, keys: &mut dyn Iterator<Item = &[u8]>) {
+        keys.take_while(|_| self.log.fetched_bytes() < SLICE_FETCH_BYTES)
             .for_each(|key| self.fetch_document(key));
     }
 

@@ -3,12 +3,13 @@
 //!
 //! ```text
 //!  FT.SEARCH ─▶ collect term statistics      ─▶ all shards    (only if scoring needs them)
-//!            ─▶ fetch the top results        ─▶ all shards ─┬▶ merge, limit, reply
+//!            ─▶ rank the matches             ─▶ all shards ─┬▶ merge, cut the page
 //!                    ▲                                      │
 //!                    └──── shards that have more ◀──────────┘
+//!            ─▶ fetch the page's documents   ─▶ their shards ─▶ reply
 //! ```
 //!
-//! On timeout, each shard returns its partial results or the search fails, depending on
+//! A timeout ends the ranking with partial results or fails the search, depending on
 //! `ON_TIMEOUT`. The default timeout does not run while an index is being built.
 //!
 //! The coordinator does no I/O: its owner delivers the requests and responses ([`SearchStep`]). For
@@ -20,19 +21,18 @@
 
 use std::sync::Arc;
 
-use ahash::AHashSet;
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
 
 use super::{
     encoding::WireReader,
+    fetch::{FetchedDocuments, rows::RowFetch},
     hybrid::HybridSearch,
     label_search::LabelSearch,
     participants::{ReceivedResponse, SearchTargets, ShardAddress},
-    profile::{ClauseCounts, write_profile},
-    replies::{ReplyMeta, write_cursor, write_rows, write_search_results},
-    shard_request::{ParsedSearch, ShardRequest},
+    replies::{ReplyMeta, write_cursor},
+    search_state::SearchState,
+    shard_request::{ParsedSearch, SearchRound, ShardRequest},
     shard_response::{IndexStats, ShardResponse},
-    shard_search::{FoundDocument, ResultSlice},
     spellcheck::SpellCheck,
 };
 use crate::{
@@ -41,15 +41,13 @@ use crate::{
     memory::reservation::MemoryCounter,
     search::{
         aggregate::{
-            options::{AggregateOptions, SCORE_PROPERTY},
-            pipeline::{ALLOCATION_OVERHEAD, AggregatePipeline, ResultRow},
-            row_value::RowValue,
+            cursor::{CursorContents, ReferenceSlot},
+            pipeline::{ALLOCATION_OVERHEAD, ResultRow},
         },
         error::{ArgumentError, CatalogError, ExecutionError, OptionError, SearchError},
         query::{
             arguments::ArgReader,
-            matcher::{ScorerKind, TermStats},
-            request::{PROFILE_MARKER, RequestOutput, SearchRequest},
+            request::{PROFILE_MARKER, SearchRequest},
         },
     },
     shard::Shard,
@@ -59,18 +57,14 @@ use crate::{
 /// After this many rounds of requests to the shards, a search yields to other clients between
 /// rounds.
 const ROUNDS_BEFORE_YIELD: usize = 3;
-/// The size of results from which they are pruned to the best, however few they are.
-const PRUNE_BYTES: usize = 1 << 20;
-
-/// Opens a cursor for rows, with this count and idle time. Returns its ID.
-type OpenCursor<'a> =
-    &'a mut dyn FnMut(Vec<ResultRow>, (usize, u64)) -> Result<u64, ExecutionError>;
+/// How often a search is repeated because documents of its page were gone by the fetch.
+const REPEATS_MAX: usize = 3;
 
 /// The next action of a search.
 #[derive(Debug)]
 pub enum SearchStep {
     /// Send these requests to these shards. Without any, it only yields to other clients.
-    Send(Vec<(ShardAddress, ShardRequest)>),
+    Send(SearchRound),
     /// Send this reply to the client.
     Reply(Vec<u8>),
 }
@@ -82,17 +76,20 @@ pub struct SearchCoordinator {
     protocol: Protocol,
     targets: SearchTargets,
     /// The requests of the last round, by shard.
-    requests: Vec<(ShardAddress, ShardRequest)>,
+    requests: SearchRound,
     started: UnixMs,
     /// The time from which the timeout counts.
     timeout_start: UnixMs,
     /// The search timed out before it was complete.
     timed_out: bool,
-    /// The final requests were sent.
+    /// The requests that end the ranking early were sent.
     has_sent_last_round: bool,
     /// Its results are not wanted.
     is_abandoned: bool,
     rounds: usize,
+    /// How often the search was repeated to fill its page.
+    repeats: usize,
+    fetched: FetchedDocuments,
     /// The `FT.HYBRID` search that the current search is part of.
     hybrid: Option<Box<HybridSearch>>,
     /// The memory of the tags so far, or of the finished queries of a hybrid search.
@@ -104,30 +101,16 @@ pub struct SearchCoordinator {
 #[derive(Debug)]
 enum CommandState {
     Search(Box<SearchState>),
-    Info(Vec<u8>, IndexStats),
+    Info(Vec<u8>, Box<IndexStats>),
     /// The index and field names of `FT.TAGVALS`, and the tags so far.
     Tags([Vec<u8>; 2], Vec<Vec<u8>>),
     Spelling(Box<SpellCheck>),
     Labels(Box<LabelSearch>),
-    CursorRead(u64),
+    /// The ID of the cursor, while its shard is asked for it.
+    CursorRead(u64, ReferenceSlot),
+    /// The same, while its rows are fetched.
+    CursorFetch(u64, Box<RowFetch>),
     CursorDelete,
-}
-
-/// The state of an `FT.SEARCH` or `FT.AGGREGATE` in progress.
-#[derive(Debug)]
-struct SearchState {
-    request: Arc<SearchRequest>,
-    clause_counts: ClauseCounts,
-    /// The term statistics so far. `None` if they are not needed, or are complete.
-    statistics: Option<TermStats>,
-    /// The shard tasks that wait for the global statistics.
-    awaiting_stats: Vec<(ShardAddress, u64)>,
-    results: Vec<FoundDocument>,
-    /// Memory of `results`.
-    results_bytes: usize,
-    /// The number of matches, by shard.
-    totals: Vec<(ShardAddress, u64)>,
-    pipeline: AggregatePipeline,
 }
 
 /// The name and the arguments of the command within `FT.PROFILE`.
@@ -172,6 +155,8 @@ impl SearchCoordinator {
             has_sent_last_round: false,
             is_abandoned: false,
             rounds: 0,
+            repeats: 0,
+            fetched: FetchedDocuments::default(),
             hybrid: None,
             retained_bytes: 0,
             client_memory: MemoryCounter::default(),
@@ -189,7 +174,7 @@ impl SearchCoordinator {
         shard: &Shard,
         kind: SearchKind,
         args: Args<'_>,
-    ) -> Result<Vec<(ShardAddress, ShardRequest)>, SearchError> {
+    ) -> Result<SearchRound, SearchError> {
         let arg = |at: usize| args.get(at).ok_or(ArgumentError::Syntax);
         match kind {
             SearchKind::Documents => self.start_search(shard, b"ft.search", args.from(1)),
@@ -203,21 +188,21 @@ impl SearchCoordinator {
                 self.start_search(shard, name, parts.as_args())
             }
             SearchKind::Info => {
-                self.state = CommandState::Info(arg(1)?.to_vec(), IndexStats::default());
-                Ok(self.broadcast(&ShardRequest::IndexStats(arg(1)?.to_vec())))
+                self.state = CommandState::Info(arg(1)?.to_vec(), Box::default());
+                Ok(self.targets.broadcast(&ShardRequest::IndexStats(arg(1)?.to_vec())))
             }
             SearchKind::Tags => {
                 let (index, field) = (arg(1)?.to_vec(), arg(2)?.to_vec());
                 // Other nodes may know the index earlier, but permissions are checked here.
                 shard.catalog().find(&index).ok_or(CatalogError::UnknownIndex)?;
                 self.state = CommandState::Tags([index.clone(), field.clone()], Vec::new());
-                Ok(self.broadcast(&ShardRequest::Tags { index, field, from: Vec::new() }))
+                Ok(self.targets.broadcast(&ShardRequest::Tags { index, field, from: Vec::new() }))
             }
             SearchKind::Spelling => {
                 let spelling = SpellCheck::parse(args, shard.catalog())?;
                 let request = spelling.shard_request(b"");
                 self.state = CommandState::Spelling(Box::new(spelling));
-                Ok(self.broadcast(&request))
+                Ok(self.targets.broadcast(&request))
             }
             SearchKind::Labels(name) => {
                 let mut search = Box::new(LabelSearch::new(name, args, &self.targets)?);
@@ -238,8 +223,9 @@ impl SearchCoordinator {
                     return Err(ArgumentError::Unknown { argument: argument.to_vec() }.into());
                 }
                 if kind == SearchKind::NextRows {
-                    self.state = CommandState::CursorRead(id);
-                    Ok(vec![(to, ShardRequest::ReadCursor { index, cursor, count })])
+                    let slot = ReferenceSlot::default();
+                    self.state = CommandState::CursorRead(id, Arc::clone(&slot));
+                    Ok(vec![(to, ShardRequest::ReadCursor { index, cursor, count, slot })])
                 } else {
                     self.state = CommandState::CursorDelete;
                     Ok(vec![(to, ShardRequest::DeleteCursor { index, cursor })])
@@ -249,10 +235,7 @@ impl SearchCoordinator {
     }
 
     /// Starts the next query (text or vector) of a hybrid search.
-    fn next_hybrid_query(
-        &mut self,
-        shard: &Shard,
-    ) -> Option<Result<Vec<(ShardAddress, ShardRequest)>, SearchError>> {
+    fn next_hybrid_query(&mut self, shard: &Shard) -> Option<Result<SearchRound, SearchError>> {
         let query_args = self.hybrid.as_mut()?.queries.pop()?;
         Some(self.start_search(shard, b"ft.search", query_args.as_args()))
     }
@@ -262,45 +245,26 @@ impl SearchCoordinator {
         shard: &Shard,
         name: &[u8],
         rest: Args<'_>,
-    ) -> Result<Vec<(ShardAddress, ShardRequest)>, SearchError> {
-        let args: OwnedArgs = std::iter::once(name).chain(rest.iter()).collect();
-        let shared = Arc::new(ParsedSearch::parse(args, shard.catalog())?);
-        let parsed = Arc::clone(&shared.request);
-        let needs_stats = self.targets.is_multi_shard() && parsed.needs_statistics();
-        let stages = match &parsed.output {
-            RequestOutput::Rows(rows) => &rows.stages[..],
-            RequestOutput::Documents(_) => &[],
-        };
-        let search = SearchState {
-            pipeline: AggregatePipeline::with_seed(
-                stages,
-                shard.search.memory.limit,
-                self.started.0,
-            ),
-            request: parsed,
-            clause_counts: ClauseCounts::default(),
-            statistics: needs_stats.then(TermStats::default),
-            awaiting_stats: Vec::new(),
-            results: Vec::new(),
-            results_bytes: 0,
-            totals: Vec::new(),
-        };
-        let request = if needs_stats {
-            ShardRequest::CountTerms(shared)
-        } else {
-            ShardRequest::Search(shared)
-        };
-        self.state = CommandState::Search(Box::new(search));
+    ) -> Result<SearchRound, SearchError> {
+        self.start_ranking(shard, std::iter::once(name).chain(rest.iter()).collect(), 0)
+    }
+
+    /// Starts an attempt of a search, which ranks `spare` results beyond its page.
+    fn start_ranking(
+        &mut self,
+        shard: &Shard,
+        command: OwnedArgs,
+        spare: usize,
+    ) -> Result<SearchRound, SearchError> {
+        let search = ParsedSearch::parse(command, shard.catalog())?;
+        let (search, requests) =
+            SearchState::start(search, spare, shard, &self.targets, self.started.0);
+        self.state = CommandState::Search(search);
         self.has_sent_last_round = false;
-        Ok(self.broadcast(&request))
+        Ok(requests)
     }
 
-    /// Addresses the same request to all shards.
-    fn broadcast(&self, request: &ShardRequest) -> Vec<(ShardAddress, ShardRequest)> {
-        self.targets.shards.iter().map(|address| (*address, request.clone())).collect()
-    }
-
-    fn send_round(&mut self, requests: Vec<(ShardAddress, ShardRequest)>) -> SearchStep {
+    fn send_round(&mut self, requests: SearchRound) -> SearchStep {
         self.rounds += 1;
         self.requests.clone_from(&requests);
         SearchStep::Send(requests)
@@ -323,11 +287,11 @@ impl SearchCoordinator {
         &self.client_memory
     }
 
-    /// Whether its reply depends on the documents of all shards, and is wrong without some.
+    /// Whether its last round depends on the documents of all shards, and is wrong without some.
     #[must_use]
     pub fn reads_documents(&self) -> bool {
-        use CommandState::{Labels, Search, Spelling, Tags};
-        matches!(self.state, Search(_) | Tags(..) | Spelling(_) | Labels(_))
+        use CommandState::{CursorFetch, Labels, Search, Spelling, Tags};
+        matches!(self.state, Search(_) | Tags(..) | Spelling(_) | Labels(_) | CursorFetch(..))
     }
 
     /// The keys that it has found by labels, if the client needs read access to them.
@@ -352,10 +316,10 @@ impl SearchCoordinator {
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.retained_bytes
+            + self.fetched.bytes
             + match &self.state {
-                CommandState::Search(search) => {
-                    search.results_bytes + search.pipeline.memory_bytes()
-                }
+                CommandState::Search(search) => search.memory_bytes(),
+                CommandState::CursorFetch(_, rows) => rows.memory_bytes(),
                 CommandState::Labels(search) => search.memory_bytes,
                 _ => 0,
             }
@@ -380,14 +344,16 @@ impl SearchCoordinator {
     /// Ends the search. Returns the requests that cancel its remaining tasks on this node's shards.
     /// `responses` are those of the last round.
     #[must_use]
-    pub fn cancel(self, responses: &[ReceivedResponse<'_>]) -> Vec<(ShardAddress, ShardRequest)> {
+    pub fn cancel(self, responses: &[ReceivedResponse<'_>]) -> SearchRound {
         let CommandState::Search(search) = self.state else { return Vec::new() };
         let responded = responses.iter().filter_map(|responded| {
             match ShardResponse::read(responded.response) {
                 ShardResponse::Data(mut wire) | ShardResponse::Partial(mut wire) => {
                     Some((responded.shard, wire.number()?))
                 }
-                ShardResponse::Error(_) | ShardResponse::Retry => None,
+                ShardResponse::Error(_) | ShardResponse::Retry | ShardResponse::Documents(_) => {
+                    None
+                }
             }
         });
         let requests =
@@ -441,6 +407,12 @@ impl SearchCoordinator {
                         next.extend(search.merge_partial(from, &mut wire));
                     }
                 }
+                ShardResponse::Documents(wire) => {
+                    if let ShardRequest::Fetch(request) = &requests[at].1 {
+                        let rest = self.fetched.merge_response(request, wire);
+                        next.extend(rest.map(|rest| (from, ShardRequest::Fetch(rest))));
+                    }
+                }
                 ShardResponse::Data(mut wire) => match &mut self.state {
                     CommandState::Search(search) => {
                         if let Some(task_id) = search.merge_response(from, &mut wire) {
@@ -465,10 +437,11 @@ impl SearchCoordinator {
                         }
                     }
                     CommandState::Labels(search) => search.merge_response(from, &mut wire),
-                    CommandState::CursorRead(cursor) => {
-                        let cursor = *cursor;
-                        return self.reply(|reply| write_cursor_rows(cursor, wire, reply));
+                    CommandState::CursorRead(cursor, slot) => {
+                        let (cursor, slot) = (*cursor, Arc::clone(slot));
+                        return self.read_cursor(shard, (cursor, &slot), wire, now);
                     }
+                    CommandState::CursorFetch(..) => {}
                     CommandState::CursorDelete => return self.reply(|reply| reply.ok()),
                 },
             }
@@ -476,11 +449,39 @@ impl SearchCoordinator {
         self.next_step(shard, next, is_building, now)
     }
 
+    /// Handles the response of a cursor's shard: replies with its rows, or starts to fetch them.
+    fn read_cursor(
+        &mut self,
+        shard: &mut Shard,
+        (cursor, slot): (u64, &ReferenceSlot),
+        mut wire: WireReader<'_>,
+        now: UnixMs,
+    ) -> SearchStep {
+        let (has_more, rows) = (wire.byte() == Some(1), wire.list(ResultRow::read));
+        self.timed_out = wire.byte() == Some(1);
+        let Some((references, count)) = slot.get().cloned() else {
+            return self.reply_rows(&rows.unwrap_or_default(), has_more.then_some(cursor));
+        };
+        let search = match ParsedSearch::parse(references.command.clone(), shard.catalog()) {
+            Ok(search) => Arc::new(search),
+            Err(error) => return self.reply_error(error),
+        };
+        let rows = RowFetch::new(search, references, count, shard.search.memory.limit);
+        self.state = CommandState::CursorFetch(cursor, Box::new(rows));
+        self.next_step(shard, Vec::new(), false, now)
+    }
+
+    /// The reply of `FT.CURSOR READ`, with the cursor if that has more rows.
+    fn reply_rows(&self, rows: &[ResultRow], cursor: Option<u64>) -> SearchStep {
+        let meta = ReplyMeta { total: rows.len() as u64, timed_out: self.timed_out };
+        self.reply(|reply| write_cursor(rows, meta, cursor.unwrap_or(0), reply))
+    }
+
     /// Decides what follows a round. `next` continues the shards that are not finished.
     fn next_step(
         &mut self,
         shard: &mut Shard,
-        mut next: Vec<(ShardAddress, ShardRequest)>,
+        mut next: SearchRound,
         is_building: bool,
         now: UnixMs,
     ) -> SearchStep {
@@ -504,24 +505,46 @@ impl SearchCoordinator {
         if !next.is_empty() {
             return self.send_round(next);
         }
-        if let CommandState::Search(search) = &mut self.state
-            && let Some(requests) = search.resume_requests()
+        match self.next_phase(shard, now) {
+            Ok(requests) if requests.is_empty() => self.finish(shard, now),
+            Ok(requests) => self.send_round(requests),
+            Err(error) => self.reply_error(error),
+        }
+    }
+
+    /// The requests that follow once no shard has more. Without any, the results are complete.
+    fn next_phase(&mut self, shard: &Shard, now: UnixMs) -> Result<SearchRound, SearchError> {
+        let fetched = std::mem::take(&mut self.fetched);
+        let search = match &mut self.state {
+            CommandState::Search(search) => search,
+            CommandState::CursorFetch(_, rows) => return Ok(rows.advance(fetched, &self.targets)?),
+            CommandState::Labels(search) => return Ok(search.next_round(self.targets.cores)),
+            CommandState::Spelling(spelling) => {
+                let request = spelling.next_group();
+                return Ok(request.map_or_else(Vec::new, |it| self.targets.broadcast(&it)));
+            }
+            _ => return Ok(Vec::new()),
+        };
+        if let Some(requests) = search.resume_requests() {
+            return Ok(requests);
+        }
+        let requests = search.fetch(fetched, (shard, &self.targets), self.hybrid.is_some())?;
+        if requests.is_empty()
+            && !self.timed_out
+            && self.repeats < REPEATS_MAX
+            && let Some(spare) = search.spare_for_repeat()
         {
-            return self.send_round(requests);
+            let command = search.search.command.clone();
+            (self.repeats, self.timeout_start) = (self.repeats + 1, now);
+            return self.start_ranking(shard, command, spare);
         }
-        if let CommandState::Labels(search) = &mut self.state {
-            next = search.next_round(self.targets.cores);
-        }
-        if !next.is_empty() {
-            return self.send_round(next);
-        }
-        self.finish(shard, now)
+        Ok(requests)
     }
 
     /// On timeout, requests the final results of the unfinished shards, or fails the search.
     fn check_timeout(
         &mut self,
-        next: &mut Vec<(ShardAddress, ShardRequest)>,
+        next: &mut SearchRound,
         is_building: bool,
         now: UnixMs,
     ) -> Option<SearchStep> {
@@ -531,7 +554,7 @@ impl SearchCoordinator {
             self.timeout_start = now;
         }
         let is_expired = timeout_ms > 0 && now.0.saturating_sub(self.timeout_start.0) > timeout_ms;
-        if next.is_empty() || self.has_sent_last_round || !is_expired {
+        if self.has_sent_last_round || !is_expired || !search.is_ranking(next) {
             return None;
         }
         if fails_on_timeout {
@@ -545,9 +568,7 @@ impl SearchCoordinator {
     /// Finishes the search after all shards have sent their last response.
     fn finish(&mut self, shard: &mut Shard, now: UnixMs) -> SearchStep {
         if let (Some(hybrid), CommandState::Search(search)) = (&mut self.hybrid, &mut self.state) {
-            search.drop_duplicates();
-            search.keep_top();
-            self.retained_bytes += std::mem::take(&mut search.results_bytes);
+            self.retained_bytes += search.memory_bytes();
             hybrid.results.push(std::mem::take(&mut search.results));
             hybrid.timed_out.push(std::mem::take(&mut self.timed_out));
             match self.next_hybrid_query(shard) {
@@ -564,12 +585,8 @@ impl SearchCoordinator {
         match state {
             CommandState::Search(search) => {
                 let took_ms = now.0.saturating_sub(self.started.0);
-                let mut search = search;
-                if self.targets.has_remote_nodes() {
-                    search.drop_duplicates();
-                }
                 let index = search.request.definition.id;
-                let mut open_cursor = |rows: Vec<ResultRow>, cursor: (usize, u64)| {
+                let mut open_cursor = |rows: CursorContents, cursor: (usize, u64)| {
                     let client = &self.client_memory;
                     let number = shard.open_cursor(index, rows, cursor, self.timed_out, client)?;
                     Ok(number * u64::from(cores) + u64::from(own_core))
@@ -603,185 +620,12 @@ impl SearchCoordinator {
                 self.state = CommandState::Labels(search);
                 reply.map_or_else(|| self.send_round(Vec::new()), SearchStep::Reply)
             }
-            CommandState::CursorRead(_) | CommandState::CursorDelete => {
+            CommandState::CursorFetch(cursor, mut rows) => {
+                self.reply_rows(&rows.take_rows(), rows.has_more().then_some(cursor))
+            }
+            CommandState::CursorRead(..) | CommandState::CursorDelete => {
                 self.reply(|reply| reply.ok())
             }
         }
     }
-}
-
-impl SearchState {
-    /// Merges a shard's response. Returns the ID of its task if that has more.
-    fn merge_response(&mut self, from: ShardAddress, wire: &mut WireReader<'_>) -> Option<u64> {
-        let ResultSlice { continuation_id: task_id, total, results, term_stats, clause_counts } =
-            ResultSlice::read(wire.0).unwrap_or_default();
-        if let Some(statistics) = &mut self.statistics {
-            let Some(term_stats) = term_stats else { return Some(task_id) };
-            statistics.add(term_stats);
-            self.awaiting_stats.push((from, task_id));
-            return None;
-        }
-        self.set_total(from, total);
-        clause_counts.inspect(|counts| self.clause_counts.add(counts));
-        // A normalized score is only known at the end.
-        let is_normalized = self.request.with_scores && self.request.scorer == ScorerKind::Bm25Norm;
-        if self.request.is_streaming() && !is_normalized {
-            results.into_iter().for_each(|document| self.pipeline.push(document.fields));
-        } else {
-            self.results_bytes += results.iter().map(FoundDocument::memory_bytes).sum::<usize>();
-            self.results.extend(results);
-            let wanted = self.request.result_limit();
-            let is_large = self.results.len() > 1000 || self.results_bytes > PRUNE_BYTES;
-            if is_large && self.results.len() / 2 > wanted {
-                self.keep_top();
-            }
-        }
-        (task_id > 0).then_some(task_id)
-    }
-
-    /// Merges a slice of a partial aggregation, for which the shard has run the first stages.
-    /// Returns the request for the next one.
-    fn merge_partial(
-        &mut self,
-        from: ShardAddress,
-        wire: &mut WireReader<'_>,
-    ) -> Option<(ShardAddress, ShardRequest)> {
-        let [task_id, total] = [(); 2].map(|()| wire.number().unwrap_or(0));
-        self.set_total(from, total);
-        self.pipeline.merge_partial(wire);
-        (task_id > 0).then_some((from, ShardRequest::NextSlice(task_id)))
-    }
-
-    /// Records how many matches a shard has found so far.
-    fn set_total(&mut self, from: ShardAddress, total: u64) {
-        match self.totals.iter_mut().find(|(shard, _)| *shard == from) {
-            Some((_, known)) => *known = total.max(*known),
-            None => self.totals.push((from, total)),
-        }
-    }
-
-    /// The requests that end all tasks early, in place of those in `next`.
-    fn last_requests(
-        &mut self,
-        next: &[(ShardAddress, ShardRequest)],
-    ) -> Vec<(ShardAddress, ShardRequest)> {
-        self.statistics = None;
-        let running =
-            next.iter().filter_map(|(to, request)| Some((*to, request.continued_task()?)));
-        let tasks = running.chain(self.awaiting_stats.drain(..));
-        tasks.map(|(to, task_id)| (to, ShardRequest::FinishEarly(task_id))).collect()
-    }
-
-    /// Runs the rest of an aggregation, and returns its rows.
-    fn finish_rows(
-        &mut self,
-        options: &AggregateOptions,
-    ) -> Result<Vec<ResultRow>, ExecutionError> {
-        for FoundDocument { mut fields, rank, .. } in std::mem::take(&mut self.results) {
-            if self.request.with_scores {
-                fields.set(SCORE_PROPERTY, RowValue::Number(rank.score));
-            }
-            self.pipeline.push(fields);
-        }
-        self.pipeline.finish();
-        self.pipeline.error.take().map_or(Ok(()), Err)?;
-        let mut rows = std::mem::take(&mut self.pipeline.rows);
-        rows.truncate(options.rows_max);
-        rows.iter_mut().for_each(|row| options.arrange(row));
-        Ok(rows)
-    }
-
-    /// Ends the collection of term statistics, if there is one. Returns the requests that resume
-    /// the tasks with their sum.
-    fn resume_requests(&mut self) -> Option<Vec<(ShardAddress, ShardRequest)>> {
-        let stats = Arc::new(self.statistics.take()?);
-        let resume =
-            |task_id| ShardRequest::Resume { task: task_id, stats: Some(Arc::clone(&stats)) };
-        Some(self.awaiting_stats.drain(..).map(|(to, task_id)| (to, resume(task_id))).collect())
-    }
-
-    /// While a slot migrates to another node, its documents may be found on both.
-    fn drop_duplicates(&mut self) {
-        let mut seen = AHashSet::new();
-        self.results.retain(|document| seen.insert(document.key.clone()));
-    }
-
-    /// Keeps the best results of all shards.
-    fn keep_top(&mut self) {
-        let order = self.request.order_on_shards();
-        self.results.sort_by(|one, other| one.compare(other, order));
-        let dropped = self.results.drain(self.request.result_limit().min(self.results.len())..);
-        self.results_bytes -= dropped.map(|document| document.memory_bytes()).sum::<usize>();
-    }
-
-    /// Writes the reply, or returns the error that replaces it.
-    fn write(
-        mut self,
-        open_cursor: OpenCursor<'_>,
-        took_ms: u64,
-        timed_out: bool,
-        reply: &mut Reply<'_>,
-    ) -> Result<(), ExecutionError> {
-        self.keep_top();
-        let is_map = reply.protocol == Protocol::Resp3;
-        if self.request.is_profiled && !is_map {
-            reply.array(2);
-        }
-        let mut total = self.totals.iter().map(|(_, total)| total).sum();
-        if self.request.query.knn.is_some() {
-            total = self.results.len() as u64;
-        }
-        if self.request.scorer == ScorerKind::Bm25Norm {
-            let best = self.results.iter().map(|found| found.rank.score).fold(0.0, f64::max);
-            self.results
-                .iter_mut()
-                .for_each(|found| found.rank.score /= best.max(f64::MIN_POSITIVE));
-        }
-        let mut meta = ReplyMeta { total, timed_out, is_profiled: self.request.is_profiled };
-        match &Arc::clone(&self.request).output {
-            RequestOutput::Documents(options) => {
-                let order = self.request.order();
-                self.results.sort_by(|one, other| one.compare(other, order));
-                let start = options.offset.min(self.results.len());
-                let end = (start + options.count).min(self.results.len());
-                let found = &self.results[start..end];
-                write_search_results(found, meta, &self.request, options, reply);
-            }
-            RequestOutput::Rows(aggregation) => {
-                // Where the reply has no room for a warning, a wrong count would look right.
-                if timed_out && !is_map && !meta.is_profiled && aggregation.summarizes_matches() {
-                    return Err(ExecutionError::TimedOut);
-                }
-                let mut rows = self.finish_rows(aggregation)?;
-                meta.total = self.pipeline.total;
-                match aggregation.cursor {
-                    None => write_rows(&rows, meta, reply),
-                    Some((count, idle_ms)) => {
-                        // With a cursor, a RESP3 reply has no room for the profile.
-                        meta.is_profiled &= !is_map;
-                        let rest = rows.split_off(count.min(rows.len()));
-                        let cursor =
-                            if rest.is_empty() { 0 } else { open_cursor(rest, (count, idle_ms))? };
-                        write_cursor(&rows, meta, cursor, reply);
-                    }
-                }
-            }
-        }
-        if meta.is_profiled {
-            if is_map {
-                reply.bulk(b"profile");
-            }
-            let counts = self.clause_counts.complete(self.totals.len());
-            write_profile(&self.request, ReplyMeta { total, ..meta }, counts, took_ms, reply);
-        }
-        Ok(())
-    }
-}
-
-/// Writes the reply of `FT.CURSOR READ` from the response of the cursor's shard.
-fn write_cursor_rows(cursor: u64, mut wire: WireReader<'_>, reply: &mut Reply<'_>) {
-    let cursor = if wire.byte() == Some(1) { cursor } else { 0 };
-    let rows = wire.list(ResultRow::read).unwrap_or_default();
-    let (total, timed_out) = (rows.len() as u64, wire.byte() == Some(1));
-    write_cursor(&rows, ReplyMeta { total, timed_out, ..ReplyMeta::default() }, cursor, reply);
 }

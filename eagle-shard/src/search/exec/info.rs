@@ -17,6 +17,16 @@ use crate::{
 };
 
 const MEGABYTE: f64 = 1_048_576.0;
+/// All of these are 0, because indexes change in place and need no garbage collection.
+const GC_STATS: [&str; 7] = [
+    "bytes_collected",
+    "total_ms_run",
+    "total_cycles",
+    "average_cycle_time_ms",
+    "last_run_time_ms",
+    "gc_numeric_trees_missed",
+    "gc_blocks_denied",
+];
 
 fn write_text(name: &str, value: &[u8], reply: &mut Reply<'_>) {
     reply.bulk(name.as_bytes());
@@ -98,7 +108,32 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
     }
     write_failures(failures, stats.failure_details.last(), reply);
     write_field_statistics(definition, stats, reply);
+    pairs += write_usage(stats, reply);
     reply.set_deferred_map(header, pairs + 2);
+}
+
+/// Writes the remaining sizes, the loads and the cursors. Returns the number of pairs.
+fn write_usage(stats: &IndexStats, reply: &mut Reply<'_>) -> usize {
+    let sizes = ["text_overhead_sz_mb", "tag_overhead_sz_mb", "geoshapes_sz_mb"];
+    for (name, bytes) in sizes.into_iter().zip(stats.lookup_bytes) {
+        write_number(name, bytes as f64 / MEGABYTE, reply);
+    }
+    write_integer("documents_loaded", stats.documents_loaded, reply);
+    reply.bulk(b"gc_stats");
+    reply.map(GC_STATS.len());
+    GC_STATS.iter().for_each(|name| write_number(name, 0.0, reply));
+    // A read does not occupy its cursor, so all cursors are idle.
+    let [own, all, max] = stats.cursors;
+    let cursors = [
+        ("global_idle", all),
+        ("global_total", all),
+        ("index_capacity", max),
+        ("index_total", own),
+    ];
+    reply.bulk(b"cursor_stats");
+    reply.map(cursors.len());
+    cursors.into_iter().for_each(|(name, count)| write_integer(name, count, reply));
+    sizes.len() + 3
 }
 
 fn write_field_statistics(definition: &IndexDefinition, stats: &IndexStats, reply: &mut Reply<'_>) {

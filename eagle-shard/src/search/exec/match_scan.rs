@@ -512,7 +512,7 @@ impl MatchScan {
         if shard.is_document_cold(index, document) {
             return None;
         }
-        let source = index.key(document).and_then(|key| shard.document_source(key));
+        let source = shard.load_document(index, document);
         let path = index.definition.field_path(name);
         let field = source.as_ref().and_then(|source| source.field(path));
         Some(field.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned())))

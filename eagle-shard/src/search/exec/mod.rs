@@ -3,6 +3,7 @@
 
 pub(super) mod coordinator;
 pub(crate) mod encoding;
+mod fetch;
 mod hybrid;
 mod hybrid_options;
 mod info;
@@ -13,6 +14,7 @@ pub(super) mod participants;
 mod profile;
 mod replies;
 mod result_fields;
+mod search_state;
 pub(crate) mod shard_commands;
 pub(super) mod shard_request;
 mod shard_response;

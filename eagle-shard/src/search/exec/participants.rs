@@ -3,6 +3,7 @@
 //! The *coordinator* runs a search for a client, and merges the shards' responses. A *core* is a
 //! thread that owns one shard. A *round* is one set of requests with their responses.
 
+use super::shard_request::{SearchRound, ShardRequest};
 use crate::call::DbId;
 
 /// The address of a shard.
@@ -48,9 +49,22 @@ pub struct SearchTargets {
     pub own_core: u16,
     /// The client's database. Search indexes ignore it.
     pub db: DbId,
+    /// Whether all nodes that a key may move to can fetch documents by reference.
+    pub all_can_fetch: bool,
 }
 
 impl SearchTargets {
+    /// The shards of a standalone node, for a client of its first core.
+    pub(crate) fn standalone(cores: u16, db: DbId) -> Self {
+        let shards = (0..cores).map(ShardAddress::local).collect();
+        Self { shards, cores, own_core: 0, db, all_can_fetch: true }
+    }
+
+    /// Addresses the same request to all shards.
+    pub(super) fn broadcast(&self, request: &ShardRequest) -> SearchRound {
+        self.shards.iter().map(|address| (*address, request.clone())).collect()
+    }
+
     /// Whether there are several shards.
     pub(crate) fn is_multi_shard(&self) -> bool {
         self.shards.len() > 1 || self.has_remote_nodes()

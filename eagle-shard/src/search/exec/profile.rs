@@ -3,7 +3,7 @@
 //!
 //! The *coordinator* runs a search for a client, and merges the responses of the shards.
 
-use eagle_resp::{Protocol, Reply};
+use eagle_resp::Reply;
 
 use super::replies::{ReplyMeta, TIMEOUT_WARNING};
 use crate::search::query::{
@@ -72,7 +72,6 @@ impl<I: Iterator<Item = u64>> ClauseWriter<I> {
         self.write_iterator(kind, term, children, reply);
     }
 
-    /// In RESP2 the children are not nested in an array.
     fn write_iterator(
         &mut self,
         kind: &str,
@@ -80,13 +79,8 @@ impl<I: Iterator<Item = u64>> ClauseWriter<I> {
         children: &[QueryClause],
         reply: &mut Reply<'_>,
     ) {
-        let (is_map, has_children) = (reply.protocol == Protocol::Resp3, !children.is_empty());
-        let pairs = 3 + usize::from(term.is_some());
-        if is_map {
-            reply.map(pairs + usize::from(has_children));
-        } else {
-            reply.array(2 * pairs + usize::from(has_children) + children.len());
-        }
+        let has_children = !children.is_empty();
+        reply.map(3 + usize::from(term.is_some()) + usize::from(has_children));
         reply.bulk(b"Type");
         reply.bulk(kind.as_bytes());
         reply.bulk(b"Time");
@@ -102,15 +96,13 @@ impl<I: Iterator<Item = u64>> ClauseWriter<I> {
         }
         if has_children {
             reply.bulk(b"Child iterators");
-            if is_map {
-                reply.array(children.len());
-            }
+            reply.array(children.len());
             children.iter().for_each(|clause| self.write_clause(clause, reply));
         }
     }
 }
 
-/// Writes the profile, as pairs or as a map.
+/// Writes the profile in the form of a standalone Redis 8: one shard, and an empty coordinator.
 pub(super) fn write_profile(
     request: &SearchRequest,
     meta: ReplyMeta,
@@ -118,30 +110,19 @@ pub(super) fn write_profile(
     took_ms: u64,
     reply: &mut Reply<'_>,
 ) {
-    let is_map = reply.protocol == Protocol::Resp3;
-    let begin = |name: &str, reply: &mut Reply<'_>| {
-        if !is_map {
-            reply.array(2);
-        }
-        reply.bulk(name.as_bytes());
-    };
-    if is_map {
-        reply.map(6);
-    } else {
-        reply.array(6);
-    }
+    reply.map(2);
+    reply.bulk(b"Shards");
+    reply.array(1);
+    reply.map(6);
     for (name, ms) in
         [("Total profile time", took_ms), ("Parsing time", 0), ("Pipeline creation time", 0)]
     {
-        begin(name, reply);
+        reply.bulk(name.as_bytes());
         reply.double(ms as f64);
     }
-    begin("Warning", reply);
+    reply.bulk(b"Warning");
     reply.bulk(if meta.timed_out { TIMEOUT_WARNING } else { b"None" });
-    begin("Iterators profile", reply);
-    if is_map {
-        reply.array(1);
-    }
+    reply.bulk(b"Iterators profile");
     // The root has the total of the search. `KNN` is a root above all clauses.
     let query = &request.query;
     let inner = counts.iter().copied().skip(usize::from(query.knn.is_none()));
@@ -153,6 +134,8 @@ pub(super) fn write_profile(
             writer.write_iterator("VECTOR", None, std::slice::from_ref(&query.clause), reply);
         }
     }
-    begin("Result processors profile", reply);
+    reply.bulk(b"Result processors profile");
     reply.array(0);
+    reply.bulk(b"Coordinator");
+    reply.map(0);
 }

@@ -34,13 +34,11 @@ pub(super) struct ReplyMeta {
     pub(super) total: u64,
     /// The search timed out.
     pub(super) timed_out: bool,
-    /// A profile follows.
-    pub(super) is_profiled: bool,
 }
 
 /// Writes the RESP3 fields that precede the results.
-fn write_head(ReplyMeta { total, timed_out, is_profiled }: ReplyMeta, reply: &mut Reply<'_>) {
-    reply.map(5 + usize::from(is_profiled));
+fn write_head(ReplyMeta { total, timed_out }: ReplyMeta, reply: &mut Reply<'_>) {
+    reply.map(5);
     reply.bulk(b"attributes");
     reply.array(0);
     reply.bulk(b"warning");

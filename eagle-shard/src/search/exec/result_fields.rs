@@ -6,31 +6,83 @@
 
 use std::borrow::Cow;
 
-use crate::search::{
-    aggregate::{pipeline::ResultRow, row_value::RowValue},
-    index::document_source::DocumentSource,
-    query::request::{ResultOptions, SearchRequest},
-    text::{highlight::HighlightTerms, tokenizer::TextLanguage},
+use crate::{
+    search::{
+        aggregate::{input::RowLoader, pipeline::ResultRow, row_value::RowValue},
+        index::{DocumentIndex, document_source::DocumentSource},
+        query::request::{RequestOutput, ResultOptions, SearchRequest},
+        text::{highlight::HighlightTerms, tokenizer::TextLanguage},
+    },
+    shard::Shard,
 };
 
 /// The name under which a result returns its key.
 const KEY_FIELD: &[u8] = b"__key";
 
+/// Loads the results of a search, or the input rows of an aggregation.
+pub(super) struct ResultLoader<'a> {
+    request: &'a SearchRequest,
+    source: (&'a Shard, &'a DocumentIndex),
+    rows: Option<RowLoader<'a>>,
+    terms: Option<HighlightTerms>,
+    bytes_max: usize,
+    /// Whether a result needs more than the index.
+    pub(super) reads_documents: bool,
+}
+
+impl<'a> ResultLoader<'a> {
+    pub(super) fn new(
+        request: &'a SearchRequest,
+        source: (&'a Shard, &'a DocumentIndex),
+        bytes_max: usize,
+    ) -> Self {
+        let (mut rows, mut terms) = (None, None);
+        let reads_documents = match &request.output {
+            RequestOutput::Rows(options) => {
+                rows.insert(RowLoader::new(request, options, source, bytes_max)).reads_documents()
+            }
+            RequestOutput::Documents(options) => {
+                if !options.snippets.is_plain() {
+                    terms = Some(HighlightTerms::new(&request.query, &request.definition));
+                }
+                options.has_content || options.with_payloads
+            }
+        };
+        Self { request, source, rows, terms, bytes_max, reads_documents }
+    }
+
+    /// The payload and the fields of a result. `computed` has the values that the query yields.
+    /// `None` if the document is gone.
+    pub(super) fn load(&self, doc_id: u32, computed: ResultRow) -> Option<(RowValue, ResultRow)> {
+        let Self { request, source: (shard, index), bytes_max, .. } = *self;
+        let RequestOutput::Documents(options) = &request.output else {
+            return Some((RowValue::Null, self.rows.as_ref()?.row(doc_id, &computed)?));
+        };
+        let (key, document) = (index.key(doc_id)?, shard.load_document(index, doc_id)?);
+        let payload = request.definition.payload_field.as_ref();
+        let payload = payload.and_then(|field| document.field(field));
+        let payload = payload.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned()));
+        let terms = self.terms.as_ref();
+        let reader = ResultReader { request, key, document: &document, terms, bytes_max };
+        Some((payload, reader.fields(options, computed)))
+    }
+}
+
 /// Reads the fields of one result.
-pub(super) struct ResultReader<'a> {
-    pub(super) request: &'a SearchRequest,
-    pub(super) key: &'a [u8],
-    pub(super) document: &'a DocumentSource<'a>,
+struct ResultReader<'a> {
+    request: &'a SearchRequest,
+    key: &'a [u8],
+    document: &'a DocumentSource<'a>,
     /// The terms to highlight and to summarize around, if the request has snippets.
-    pub(super) terms: Option<&'a HighlightTerms>,
+    terms: Option<&'a HighlightTerms>,
     /// A request may name a large field any number of times. Beyond this many bytes no more are
     /// read, and the search fails.
-    pub(super) bytes_max: usize,
+    bytes_max: usize,
 }
 
 impl ResultReader<'_> {
     /// The fields to return. `distances` are the named vector distances that the query yields.
-    pub(super) fn fields(&self, options: &ResultOptions, distances: ResultRow) -> ResultRow {
+    fn fields(&self, options: &ResultOptions, distances: ResultRow) -> ResultRow {
         if !options.has_content {
             return ResultRow::default();
         }
@@ -104,6 +156,7 @@ impl ResultReader<'_> {
             let language =
                 definition.language_field.as_ref().and_then(|at| self.document.field(at));
             let language = language.and_then(|name| TextLanguage::from_name(&name));
+            let language = language.unwrap_or(definition.language);
             options.snippets.render(attribute, names[1], &text, terms, language)
         });
         RowValue::Text(snippet.unwrap_or_else(|| text.into_owned()))

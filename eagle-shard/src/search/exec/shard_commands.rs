@@ -115,8 +115,7 @@ pub(crate) fn synonyms(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Err
 pub(crate) fn search_single_shard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let CommandRoute::Search(kind) = call.spec.route else { unreachable!("it is a search") };
     let protocol = call.reply.protocol;
-    let targets =
-        SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0, db: call.db };
+    let targets = SearchTargets::standalone(1, call.db);
     let (mut coordinator, mut step) =
         SearchCoordinator::start(shard, kind, call.args, protocol, targets, call.now);
     loop {

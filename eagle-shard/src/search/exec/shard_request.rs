@@ -8,6 +8,7 @@
 //! | `weigh task statistics` | `Resume` | the first slice of results |
 //! | `more task` | `NextSlice` | the next slice |
 //! | `last task` | `FinishEarly` | the partial results |
+//! | `fetch references command ...` | `Fetch` | the fields of the first of these documents |
 //! | `cancel task` | `Cancel` | nothing |
 //! | `facts index` | `IndexStats` | statistics for `FT.INFO` |
 //! | `tags index field [from]` | `Tags` | a batch of tags, and the start of the next batch |
@@ -16,7 +17,9 @@
 //! | `rows index cursor [count]` | `ReadCursor` | the next rows, and whether there are more |
 //! | `forget index cursor` | `DeleteCursor` | nothing |
 //!
-//! Nodes of different releases exchange these commands, so the encoding must not change.
+//! Nodes of different releases exchange these commands, so the encoding must not change. A
+//! coordinator that wants references puts `PARAMS 2 #spare n` after the query of `find` or
+//! `count`. Earlier releases ignore that parameter, and send all fields.
 //!
 //! The *coordinator* runs a search for a client. A *task* is a shard's part of it, and runs in
 //! *slices*, steps of bounded work. *Term statistics* are the document counts that scoring needs
@@ -27,22 +30,34 @@ use std::sync::Arc;
 
 use eagle_resp::{Args, OwnedArgs, number::parse_u64};
 
-use super::{encoding::WireReader, label_search::LabelRequest, shard_response::encode_error};
+use super::{
+    encoding::WireReader, fetch::DocumentRequest, label_search::LabelRequest,
+    participants::ShardAddress, shard_response::encode_error,
+};
 use crate::call::DbId;
 use crate::search::{
+    aggregate::cursor::ReferenceSlot,
     error::SearchError,
     query::{
         matcher::TermStats,
-        request::{RequestOutput, SearchRequest},
+        request::{FieldLoading, RequestOutput, SearchRequest},
     },
     schema::catalog::IndexCatalog,
 };
+
+/// The arguments before the number of spare results of [`FieldLoading::Deferred`].
+const DEFERRED_MARKER: [&[u8]; 3] = [b"PARAMS", b"2", b"#spare"];
+/// The position of a search's first option, after its name, its index and its query.
+const FIRST_OPTION: usize = 3;
+
+/// Requests, each for one shard or node.
+pub type SearchRound = Vec<(ShardAddress, ShardRequest)>;
 
 /// An `FT.SEARCH` or `FT.AGGREGATE` that was parsed once for all shards of a node.
 #[derive(Clone, Debug)]
 pub struct ParsedSearch {
     /// The command, with its name in lower case.
-    command: OwnedArgs,
+    pub(super) command: OwnedArgs,
     /// The definitions that it was parsed with.
     catalog: Arc<IndexCatalog>,
     pub(super) request: Arc<SearchRequest>,
@@ -69,10 +84,53 @@ impl ParsedSearch {
             return Ok(Arc::clone(&self.request));
         }
         let mut parsed = Self::parse(self.command.clone(), catalog)?;
+        parsed.set_loading(self.request.loading);
         if matches!(&self.request.output, RequestOutput::Rows(rows) if rows.sends_input_rows) {
             parsed.send_input_rows();
         }
         Ok(parsed.request)
+    }
+
+    /// Chooses the results whose fields the shards load while they rank.
+    pub(super) fn set_loading(&mut self, loading: FieldLoading) {
+        let request = Arc::make_mut(&mut self.request);
+        request.loading = loading;
+        if let RequestOutput::Rows(options) = &mut request.output {
+            options.set_ranking(loading != FieldLoading::Eager);
+        }
+    }
+
+    /// The search with the name of its index. An alias might lead to another one by the fetch.
+    pub(super) fn without_alias(self: &Arc<Self>) -> Arc<Self> {
+        let (args, name) = (self.command.as_args(), &self.request.definition.name[..]);
+        if args.get(1) == Some(name) {
+            return Arc::clone(self);
+        }
+        let command = args.iter().take(1).chain([name]).chain(args.iter().skip(2)).collect();
+        let (catalog, request) = (Arc::clone(&self.catalog), Arc::clone(&self.request));
+        Arc::new(Self { command, catalog, request })
+    }
+
+    /// The command for another node.
+    fn encode(&self) -> OwnedArgs {
+        let FieldLoading::Deferred { spare } = self.request.loading else {
+            return self.command.clone();
+        };
+        let (args, spare) = (self.command.as_args(), spare.to_string());
+        let head = args.iter().take(FIRST_OPTION).chain(DEFERRED_MARKER);
+        head.chain([spare.as_bytes()]).chain(args.iter().skip(FIRST_OPTION)).collect()
+    }
+
+    fn decode(command: OwnedArgs, catalog: &Arc<IndexCatalog>) -> Result<Self, SearchError> {
+        let args = command.as_args();
+        let is_marked =
+            args.iter().skip(FIRST_OPTION).take(DEFERRED_MARKER.len()).eq(DEFERRED_MARKER);
+        let spare = args.get(FIRST_OPTION + DEFERRED_MARKER.len()).and_then(parse_u64);
+        let mut search = Self::parse(command, catalog)?;
+        if let Some(spare) = spare.filter(|_| is_marked) {
+            search.set_loading(FieldLoading::Deferred { spare: spare as usize });
+        }
+        Ok(search)
     }
 
     /// Makes shards send the rows of an aggregation without running any of its stages.
@@ -99,8 +157,10 @@ pub enum ShardRequest {
     },
     /// Runs the next slice of the task with this ID.
     NextSlice(u64),
-    /// Ends the task with this ID after a timeout.
+    /// Ends the ranking of the task with this ID after a timeout.
     FinishEarly(u64),
+    /// Loads the fields of documents that a search has ranked.
+    Fetch(DocumentRequest),
     /// Drops the task with this ID. It is never sent to another node.
     Cancel(u64),
     /// Reads the statistics of the index with this name.
@@ -135,6 +195,8 @@ pub enum ShardRequest {
         cursor: u64,
         /// The number of rows. `None` means the cursor's default.
         count: Option<u64>,
+        /// Gets the references of a cursor that holds no rows. Only its own node reads a cursor.
+        slot: ReferenceSlot,
     },
     /// Deletes a cursor.
     DeleteCursor {
@@ -155,8 +217,8 @@ impl ShardRequest {
         let fixed = |parts: &[&[u8]]| command(parts, Args::EMPTY);
         let digits = |number: u64| number.to_string().into_bytes();
         match self {
-            Self::Search(search) => command(&[b"find"], search.command.as_args()),
-            Self::CountTerms(search) => command(&[b"count"], search.command.as_args()),
+            Self::Search(search) => command(&[b"find"], search.encode().as_args()),
+            Self::CountTerms(search) => command(&[b"count"], search.encode().as_args()),
             Self::Resume { task, stats } => {
                 let stats = stats.as_deref().map(TermStats::to_bytes).unwrap_or_default();
                 fixed(&[b"weigh", &digits(*task), &stats])
@@ -164,6 +226,7 @@ impl ShardRequest {
             Self::NextSlice(task) => fixed(&[b"more", &digits(*task)]),
             Self::FinishEarly(task) => fixed(&[b"last", &digits(*task)]),
             Self::Cancel(task) => fixed(&[b"cancel", &digits(*task)]),
+            Self::Fetch(it) => command(&[b"fetch", it.references()], it.search.command.as_args()),
             Self::Labels(it) => command(&[b"labels", &it.from], it.command.as_args()),
             Self::IndexStats(index) => fixed(&[b"facts", index]),
             Self::Tags { index, field, from } if from.is_empty() => fixed(&[b"tags", index, field]),
@@ -171,10 +234,10 @@ impl ShardRequest {
             Self::SimilarTerms { index, distance_max, from, terms } => {
                 command(&[b"similar", index, &digits(*distance_max as u64), from], terms.as_args())
             }
-            Self::ReadCursor { index, cursor, count: None } => {
+            Self::ReadCursor { index, cursor, count: None, .. } => {
                 fixed(&[b"rows", index, &digits(*cursor)])
             }
-            Self::ReadCursor { index, cursor, count: Some(count) } => {
+            Self::ReadCursor { index, cursor, count: Some(count), .. } => {
                 fixed(&[b"rows", index, &digits(*cursor), &digits(*count)])
             }
             Self::DeleteCursor { index, cursor } => fixed(&[b"forget", index, &digits(*cursor)]),
@@ -191,13 +254,14 @@ impl ShardRequest {
         let text = |at: usize| arg(at).to_vec();
         let id = |at: usize| parse_u64(arg(at)).unwrap_or(0);
         let rest = |at: usize| args.iter().skip(at).collect::<OwnedArgs>();
-        let search = || match ParsedSearch::parse(rest(2), catalog) {
+        let search = |at: usize| match ParsedSearch::decode(rest(at), catalog) {
             Ok(search) => Ok(Arc::new(search)),
             Err(error) => Err(encode_error(&error)),
         };
         Ok(match arg(1) {
-            b"find" => Self::Search(search()?),
-            b"count" => Self::CountTerms(search()?),
+            b"find" => Self::Search(search(2)?),
+            b"count" => Self::CountTerms(search(2)?),
+            b"fetch" => Self::Fetch(DocumentRequest::new(&search(3)?, arg(2))),
             b"weigh" => {
                 let stats = TermStats::read(&mut WireReader(arg(3)));
                 Self::Resume { task: id(2), stats: stats.map(Arc::new) }
@@ -217,7 +281,12 @@ impl ShardRequest {
                 Ok(request) => Self::Labels(Arc::new(request)),
                 Err(error) => return Err(encode_error(&error)),
             },
-            b"rows" => Self::ReadCursor { index: text(2), cursor: id(3), count: parse_u64(arg(4)) },
+            b"rows" => Self::ReadCursor {
+                index: text(2),
+                cursor: id(3),
+                count: parse_u64(arg(4)),
+                slot: Arc::default(),
+            },
             _ => Self::DeleteCursor { index: text(2), cursor: id(3) },
         })
     }
@@ -251,7 +320,11 @@ impl ShardRequest {
     pub(super) fn needs_built_indexes(&self) -> bool {
         matches!(
             self,
-            Self::Search(_) | Self::CountTerms(_) | Self::Tags { .. } | Self::SimilarTerms { .. }
+            Self::Search(_)
+                | Self::CountTerms(_)
+                | Self::Fetch(_)
+                | Self::Tags { .. }
+                | Self::SimilarTerms { .. }
         )
     }
 }
@@ -294,7 +367,12 @@ mod tests {
         let catalog = catalog_with("ft.create i SCHEMA t TEXT");
         let search = Arc::new(ParsedSearch::parse(split("ft.search i sea"), &catalog).unwrap());
         let tags = |from| ShardRequest::Tags { index: name("i"), field: name("f"), from };
-        let rows = |count| ShardRequest::ReadCursor { index: name("i"), cursor: 7, count };
+        let rows = |count| ShardRequest::ReadCursor {
+            index: name("i"),
+            cursor: 7,
+            count,
+            slot: Arc::default(),
+        };
         let terms = Arc::new(split("sea eagle"));
         let similar = ShardRequest::SimilarTerms {
             index: name("i"),
@@ -304,6 +382,10 @@ mod tests {
         };
         for (request, line) in [
             (ShardRequest::Search(Arc::clone(&search)), "#search find ft.search i sea"),
+            (
+                ShardRequest::Fetch(DocumentRequest::new(&search, b"r")),
+                "#search fetch r ft.search i sea",
+            ),
             (ShardRequest::CountTerms(search), "#search count ft.search i sea"),
             (ShardRequest::NextSlice(3), "#search more 3"),
             (ShardRequest::FinishEarly(3), "#search last 3"),

@@ -1,7 +1,8 @@
 //! The shard side of a search: runs a [`ShardRequest`], and encodes its response.
 //!
 //! A response starts with one byte: `!` before an error line, `.` if an index must catch up first,
-//! `+` before a slice of a partial aggregation, or `=` before any other result.
+//! `+` before a slice of a partial aggregation, `d` before fetched documents, or `=` before any
+//! other result.
 //!
 //! The *coordinator* runs a search for a client. A *task* is a shard's part of it, and runs in
 //! *slices*, steps of bounded work. In a *partial aggregation*, the shard runs the first stages of
@@ -10,18 +11,20 @@
 use std::sync::Arc;
 
 use eagle_pmem::FetchOutcome;
-use eagle_resp::Args;
 
 use super::{
     encoding::{WireReader, WireWriter},
     shard_request::{ParsedSearch, ShardRequest},
     shard_search::{ResultSlice, SearchTask},
-    spellcheck::{scoped_doc_freq, split_scoped_term},
+    spellcheck::similar_terms,
 };
 use crate::{
     call::Call,
     search::{
-        aggregate::input::{PartialAggregation, RowLoader},
+        aggregate::{
+            cursor::{CURSORS_MAX, ReferenceSlot},
+            input::{PartialAggregation, RowLoader},
+        },
         error::{CatalogError, ExecutionError, SearchError},
         index::{
             DocumentIndex,
@@ -29,7 +32,6 @@ use crate::{
             shard_indexes::{COLD_KEYS_STEP_RECORDS, LocalIndex},
         },
         query::matcher::{TermStats, WEIGHTED_TERMS_MAX},
-        text::tokenizer::{FIRST_PLAIN_TERM, edit_distance},
     },
     shard::{ExecOptions, Shard},
 };
@@ -41,8 +43,9 @@ const BUILD_STEP_BUDGET: usize = 400;
 const EXPIRED_DOCS_PER_STEP: usize = 200;
 /// The maximum number of tags per response.
 const TAGS_PER_RESPONSE: usize = 4096;
-/// The approximate number of term pairs that are compared per response.
-const TERM_PAIRS_PER_RESPONSE: usize = 4096;
+/// Follows the failures in the statistics of an index. No text has this length, so earlier releases
+/// stop reading at it.
+const END_OF_FAILURES: u64 = u64::MAX;
 
 /// A decoded response of a shard.
 #[derive(Debug)]
@@ -53,6 +56,7 @@ pub(super) enum ShardResponse<'a> {
     Data(WireReader<'a>),
     /// The ID of the task if it has more, its matches so far, and the result of a partial pipeline.
     Partial(WireReader<'a>),
+    Documents(WireReader<'a>),
 }
 
 impl<'a> ShardResponse<'a> {
@@ -63,6 +67,7 @@ impl<'a> ShardResponse<'a> {
             }
             Some((b'.', _)) | None => Self::Retry,
             Some((b'+', rest)) => Self::Partial(WireReader(rest)),
+            Some((b'd', rest)) => Self::Documents(WireReader(rest)),
             Some((_, rest)) => Self::Data(WireReader(rest)),
         }
     }
@@ -95,6 +100,11 @@ pub(super) struct IndexStats {
     pub(super) part_bytes: [u64; 4],
     /// The last failure in it is that of some shard.
     pub(super) failure_details: IndexingFailures,
+    /// See [`DocumentIndex::lookup_bytes`].
+    pub(super) lookup_bytes: [u64; 3],
+    /// The open cursors of this index, those of all indexes, and their limit.
+    pub(super) cursors: [u64; 3],
+    pub(super) documents_loaded: u64,
 }
 
 impl IndexStats {
@@ -125,6 +135,10 @@ impl IndexStats {
             *bytes += wire.number().unwrap_or(0);
         }
         self.failure_details.merge(wire);
+        let later = self.lookup_bytes.iter_mut().chain(&mut self.cursors);
+        for counter in later.chain([&mut self.documents_loaded]) {
+            *counter += wire.number().unwrap_or(0);
+        }
     }
 }
 
@@ -192,7 +206,10 @@ impl Shard {
         if !is_cancel && self.reindex_expired(EXPIRED_DOCS_PER_STEP) {
             return vec![b'.'];
         }
-        if request.needs_built_indexes() && self.is_building_indexes() {
+        if request.needs_built_indexes()
+            && self.is_building_indexes()
+            && !matches!(request, ShardRequest::Fetch(fetch) if fetch.is_index_built(self))
+        {
             // `true`: it may wait briefly for the thread that loads saved indexes.
             self.search.receive_loaded_indexes(true);
             self.build_indexes(BUILD_STEP_BUDGET);
@@ -221,14 +238,16 @@ impl Shard {
                 drop(self.take_search_task(*task));
                 Ok(WireWriter::with_tag(b'='))
             }
+            ShardRequest::Fetch(request) => request.respond(self),
             ShardRequest::Labels(request) => request.respond(self),
             ShardRequest::IndexStats(index) => self.index_stats(index),
             ShardRequest::Tags { index, field, from } => self.tag_batch(index, field, from),
             ShardRequest::SimilarTerms { index, distance_max, from, terms } => {
-                self.similar_terms(index, *distance_max, from, terms.as_args())
+                let local = self.local_index(index);
+                local.map(|local| similar_terms(&local.index, *distance_max, from, terms.as_args()))
             }
-            ShardRequest::ReadCursor { index, cursor, count } => {
-                self.read_cursor(index, *cursor, *count)
+            ShardRequest::ReadCursor { index, cursor, count, slot } => {
+                self.read_cursor(index, *cursor, *count, slot)
             }
             ShardRequest::DeleteCursor { index, cursor } => self.delete_cursor(index, *cursor),
         };
@@ -289,7 +308,7 @@ impl Shard {
         Ok(self.search.tasks.swap_remove(at))
     }
 
-    /// Runs a slice, and keeps the task if it has more. `is_last` ends it early, after a timeout.
+    /// Runs a slice, and keeps the task if it has more. `is_last` ends its scan, after a timeout.
     fn run_search_slice(
         &mut self,
         mut task: SearchTask,
@@ -376,6 +395,13 @@ impl Shard {
             wire.number(bytes);
         }
         index.failures.write(&mut wire);
+        index.lookup_bytes().into_iter().fold(wire.number(END_OF_FAILURES), WireWriter::number);
+        let (index_id, documents_loaded) = (index.definition.id, index.documents_loaded.get());
+        let own = self.search.cursors.iter().filter(|cursor| cursor.index_id == index_id);
+        for count in [own.count(), self.search.cursors.len(), CURSORS_MAX] {
+            wire.number(count as u64);
+        }
+        wire.number(documents_loaded);
         Ok(wire)
     }
 
@@ -400,41 +426,6 @@ impl Shard {
         Ok(wire)
     }
 
-    /// Responds with the first index term of the next batch, then for each query term: whether the
-    /// index has it, and the similar terms with their document frequencies.
-    fn similar_terms(
-        &mut self,
-        name: &[u8],
-        distance_max: usize,
-        from: &[u8],
-        terms: Args<'_>,
-    ) -> Result<WireWriter, SearchError> {
-        let LocalIndex { index, .. } = self.local_index(name)?;
-        // Stems and other derived terms sort before `FIRST_PLAIN_TERM`, and are not suggested.
-        let count = TERM_PAIRS_PER_RESPONSE.div_ceil(terms.len().max(1));
-        let batch: Vec<(&[u8], u32)> =
-            index.terms.terms_from(from.max(FIRST_PLAIN_TERM)).take(count + 1).collect();
-        let next = batch.get(count).map_or(&b""[..], |(text, _)| text);
-        let mut wire = WireWriter::with_tag(b'=');
-        wire.text(next).number(if from.is_empty() { index.len() } else { 0 });
-        for term in terms {
-            // The scope is the fields that the query restricts the term to.
-            let (term, scope) = split_scoped_term(term);
-            let term = String::from_utf8_lossy(term);
-            wire.byte(u8::from(index.terms.term_id(term.as_bytes()).is_some()));
-            let is_similar = |(text, _): &&(&[u8], u32)| {
-                let text = std::str::from_utf8(text);
-                text.is_ok_and(|text| edit_distance(&term, text, distance_max).is_some())
-            };
-            let similar: Vec<_> = batch.iter().take(count).filter(is_similar).collect();
-            wire.number(similar.len() as u64);
-            for (text, term_id) in similar {
-                wire.text(text).number(scoped_doc_freq(index, *term_id, scope.as_deref()));
-            }
-        }
-        Ok(wire)
-    }
-
     /// The position of a cursor of this index in the list.
     fn cursor_position(&self, name: &[u8], id: u64) -> Option<usize> {
         let index = self.search.catalog.find(name)?.id;
@@ -447,12 +438,13 @@ impl Shard {
         name: &[u8],
         id: u64,
         count: Option<u64>,
+        slot: &ReferenceSlot,
     ) -> Result<WireWriter, SearchError> {
         let at = self.cursor_position(name, id).ok_or(ExecutionError::NoCursorToRead)?;
         let (count, now) = (count.map(|count| count as usize), self.now);
         let mut wire = WireWriter::with_tag(b'=');
-        self.search.cursors[at].read_rows(count, now, &mut wire);
-        self.search.cursors.retain(|cursor| !cursor.is_empty());
+        self.search.cursors[at].read_rows(count, now, slot, &mut wire);
+        self.search.cursors.retain(|cursor| !cursor.has_ended(now));
         Ok(wire)
     }
 

@@ -2,14 +2,17 @@
 //! amount of work, so that the shard can serve other clients in between.
 //!
 //! ```text
-//!  index built? ─▶ expand terms ─▶ candidates ─▶ match, score, keep the top ─▶ load fields
+//!  index built? ─▶ expand terms ─▶ candidates ─▶ match, score, keep the top ─▶ send hits
 //!                                      └▶ HNSW search narrows them ─▲
 //!                  └── one slice at a time: the coordinator requests the next ──┘
 //! ```
 //!
 //! If scoring needs them, the coordinator first sums the term statistics of all shards.
 //!
-//! Documents may change between slices, so each result is matched again when its fields are loaded.
+//! A hit is sent with its fields, or as a reference for a later fetch ([`FieldLoading`]). A timeout
+//! ends the scan, but all hits that are ranked by then are sent.
+//!
+//! Documents may change between slices, so each result is matched again when it is sent.
 //! A document that matches throughout is always found. One that is on the disk is left for the next
 //! slice, whose request waits for it.
 //!
@@ -23,21 +26,21 @@ use super::{
     encoding::{WireReader, WireWriter},
     match_scan::{MatchCollector, MatchScan, ScanContext},
     memory::SearchMemory,
-    result_fields::ResultReader,
+    participants::ShardAddress,
+    result_fields::ResultLoader,
     top_hits::SearchHit,
 };
 use crate::{
     call::UnixMs,
     memory::reservation::MemoryReservation,
     search::{
-        aggregate::{input::RowLoader, pipeline::ResultRow, row_value::RowValue},
+        aggregate::{options::SCORE_PROPERTY, pipeline::ResultRow, row_value::RowValue},
         index::DocumentIndex,
         query::{
             matcher::{ClauseCounter, QueryMatcher, TermStats},
-            request::{RequestOutput, SearchRequest},
+            request::{FieldLoading, RequestOutput, SearchRequest},
             term_expansion::TermExpansion,
         },
-        text::highlight::HighlightTerms,
     },
     shard::Shard,
 };
@@ -52,8 +55,13 @@ const KEY_WORK: usize = 100;
 /// The first bytes of the optional parts at the end of a slice. Earlier releases ignore them.
 const EXPLANATIONS: u8 = b'e';
 const CLAUSE_COUNTS: u8 = b'c';
+const REFERENCES: u8 = b'f';
+const RANKED: u8 = b'r';
 /// The approximate maximum size of a shard's response, in bytes.
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
+pub(super) const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// For a first page, a shard attaches fields to its best hits until its response has this size. So
+/// a small search needs no fetch.
+const ATTACHED_BYTES_MAX: usize = 8 << 10;
 
 /// A search on one shard.
 #[derive(Debug)]
@@ -73,8 +81,6 @@ pub(crate) struct SearchTask {
     is_sorted: bool,
     /// Its last slice has stopped at a hit whose document is on the disk.
     awaits_hits: bool,
-    /// It has timed out, and has one more slice to load its hits from the disk.
-    is_finishing: bool,
     /// When its last slice was requested.
     pub(crate) last_used: UnixMs,
     memory: MemoryReservation,
@@ -110,6 +116,11 @@ pub(crate) struct FoundDocument {
     pub(crate) fields: ResultRow,
     /// The output of `EXPLAINSCORE`.
     pub(crate) explanation: RowValue,
+    /// The fingerprint of a document that is still to be fetched. Until then, `fields` has only
+    /// the distances that the query yields.
+    pub(crate) unloaded: Option<u64>,
+    /// The shard that has ranked it. The coordinator sets that.
+    pub(crate) shard: ShardAddress,
 }
 
 /// A slice of a shard's results.
@@ -124,9 +135,16 @@ pub(crate) struct ResultSlice {
     pub(crate) term_stats: Option<TermStats>,
     /// The matches of each clause, in one slice of a profiled search.
     pub(crate) clause_counts: Option<Vec<u64>>,
+    /// The ranking is complete, and the later slices only send its results.
+    pub(crate) is_ranked: bool,
 }
 
 impl FoundDocument {
+    fn new(key: Vec<u8>, rank: HitRank, (payload, fields): (RowValue, ResultRow)) -> Self {
+        let (explanation, shard) = (RowValue::Null, ShardAddress::local(0));
+        Self { key, rank, payload, fields, explanation, unloaded: None, shard }
+    }
+
     /// The approximate memory of the result.
     pub(crate) fn memory_bytes(&self) -> usize {
         let extra =
@@ -205,42 +223,42 @@ impl ResultSlice {
             let wire = wire.byte(CLAUSE_COUNTS).number(counts.len() as u64);
             counts.iter().copied().fold(wire, WireWriter::number);
         }
+        // The results with fields come first.
+        if let Some(first) = self.results.iter().position(|found| found.unloaded.is_some()) {
+            let fingerprints = self.results[first..].iter().filter_map(|found| found.unloaded);
+            fingerprints.fold(wire.byte(REFERENCES).number(first as u64), WireWriter::number);
+        }
+        if self.is_ranked {
+            wire.byte(RANKED);
+        }
     }
 
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         let mut wire = WireReader(bytes);
         let (continuation_id, total) = (wire.number()?, wire.number()?);
-        let mut results = wire.list(|wire| {
+        let results = wire.list(|wire| {
             let key = wire.text()?.to_vec();
             let (score, distance, sort_key) = (wire.double()?, wire.double()?, wire.value()?);
             let rank = HitRank { score, distance, sort_key, indexed_at_ms: wire.number()? };
-            Some(FoundDocument {
-                key,
-                rank,
-                payload: wire.value()?,
-                fields: ResultRow::read(wire)?,
-                explanation: RowValue::Null,
-            })
+            Some(FoundDocument::new(key, rank, (wire.value()?, ResultRow::read(wire)?)))
         })?;
         let term_stats = if wire.byte()? == 1 { Some(TermStats::read(&mut wire)?) } else { None };
-        let mut clause_counts = None;
+        let mut slice = Self { continuation_id, total, results, term_stats, ..Self::default() };
         loop {
             match wire.byte() {
                 Some(EXPLANATIONS) => {
-                    for found in &mut results {
+                    for found in &mut slice.results {
                         found.explanation = wire.value()?;
                     }
                 }
-                Some(CLAUSE_COUNTS) => clause_counts = Some(wire.list(WireReader::number)?),
-                _ => {
-                    return Some(Self {
-                        continuation_id,
-                        total,
-                        results,
-                        term_stats,
-                        clause_counts,
-                    });
+                Some(CLAUSE_COUNTS) => slice.clause_counts = Some(wire.list(WireReader::number)?),
+                Some(REFERENCES) => {
+                    for found in slice.results.get_mut(wire.number()? as usize..)? {
+                        found.unloaded = Some(wire.number()?);
+                    }
                 }
+                Some(RANKED) => slice.is_ranked = true,
+                _ => return Some(slice),
             }
         }
     }
@@ -268,7 +286,6 @@ impl SearchTask {
             scan: None,
             is_sorted: false,
             awaits_hits: false,
-            is_finishing: false,
             last_used: now,
             memory: memory.searches.reserve(0),
             memory_limit: memory.limit,
@@ -304,9 +321,6 @@ impl SearchTask {
 
     /// Runs one slice.
     pub(crate) fn run_slice(&mut self, shard: &Shard, index: &DocumentIndex) -> ResultSlice {
-        if self.is_finishing {
-            return self.finish_early(shard, index);
-        }
         let (mut scan, work) = match self.resume(shard, index) {
             Ok(resumed) => resumed,
             Err(slice) => return slice,
@@ -337,7 +351,7 @@ impl SearchTask {
         slice
     }
 
-    /// Runs the last slice after a timeout, and returns the partial results.
+    /// Ends the scan after a timeout, and returns the first slice of its results.
     pub(crate) fn finish_early(&mut self, shard: &Shard, index: &DocumentIndex) -> ResultSlice {
         self.expansion.stop_early();
         (self.reports_stats, self.reports_clause_counts) = (false, false);
@@ -346,11 +360,8 @@ impl SearchTask {
         scan.advance(context, 0);
         scan.stop_early(context);
         let slice = self.build_slice(shard, index, &mut scan);
-        if self.awaits_hits && !std::mem::replace(&mut self.is_finishing, true) {
-            self.scan = Some(scan);
-            return slice;
-        }
-        ResultSlice { continuation_id: 0, ..slice }
+        self.scan = (slice.continuation_id > 0).then_some(scan);
+        slice
     }
 
     /// Continues the expansion. Returns the scan and the work done, or else the response of a slice
@@ -400,15 +411,24 @@ impl SearchTask {
         index: &DocumentIndex,
         scan: &mut MatchScan,
     ) -> ResultSlice {
+        let mut attached_max = 0;
         if self.request.is_streaming() {
             scan.top.hits.reverse();
         } else if scan.is_complete() && !self.is_sorted {
             scan.top.finish(index);
             self.is_sorted = true;
+            if let RequestOutput::Documents(options) = &self.request.output {
+                if options.offset == 0 {
+                    attached_max = options.count;
+                } else if self.request.loading == FieldLoading::PageOnly {
+                    scan.top.hits.truncate(scan.top.hits.len().saturating_sub(options.offset));
+                }
+            }
         }
-        let mut slice = ResultSlice { total: scan.total(), ..ResultSlice::default() };
+        let (total, is_ranked) = (scan.total(), self.is_sorted);
+        let mut slice = ResultSlice { total, is_ranked, ..ResultSlice::default() };
         if scan.is_complete() || self.request.is_streaming() {
-            self.awaits_hits = !self.read_fields(shard, index, scan, &mut slice);
+            self.awaits_hits = !self.send_hits((shard, index), scan, attached_max, &mut slice);
         }
         if self.request.is_streaming() {
             scan.top.hits.reverse();
@@ -427,41 +447,40 @@ impl SearchTask {
         slice
     }
 
-    /// Loads the fields of hits until the slice's budget is used up. Returns false if it stops at a
-    /// document that is on the disk.
-    fn read_fields(
+    /// Moves hits into the slice until its budget is used up. If the others are references, up to
+    /// `attached_max` get their fields. Returns false if it stops at a document on the disk.
+    fn send_hits(
         &self,
-        shard: &Shard,
-        index: &DocumentIndex,
+        (shard, index): (&Shard, &DocumentIndex),
         scan: &mut MatchScan,
+        attached_max: usize,
         slice: &mut ResultSlice,
     ) -> bool {
-        let highlight_terms = self.highlight_terms();
-        let rows = match &self.request.output {
-            RequestOutput::Rows(options) => {
-                Some(RowLoader::new(&self.request, options, (shard, index), self.memory_limit))
-            }
-            RequestOutput::Documents(_) => None,
-        };
-        let (reads_documents, explains_scores) = match &self.request.output {
+        let loader = ResultLoader::new(&self.request, (shard, index), self.memory_limit);
+        let (has_fields, may_defer, explains_scores) = match &self.request.output {
             RequestOutput::Documents(options) => {
-                (options.has_content || options.with_payloads, options.explains_scores)
+                let defers = matches!(self.request.loading, FieldLoading::Deferred { .. });
+                (loader.reads_documents, defers && loader.reads_documents, options.explains_scores)
             }
-            RequestOutput::Rows(_) => (true, false),
+            RequestOutput::Rows(_) => (true, false, false),
         };
-        let needs_documents = rows.as_ref().map_or(reads_documents, RowLoader::reads_documents);
-        let (mut work, mut bytes) = (0, 0);
+        let (mut work, mut bytes, mut defers) = (0, 0, false);
         while work < WORK_PER_SLICE
             && bytes < RESPONSE_BYTES_MAX
             && let Some(hit) = scan.top.hits.pop()
         {
-            let loaded = scan.matcher.load_distances((shard, index), hit.document, true);
-            if loaded.is_err() || needs_documents && shard.is_document_cold(index, hit.document) {
+            defers |=
+                may_defer && (slice.results.len() >= attached_max || bytes >= ATTACHED_BYTES_MAX);
+            let is_cold =
+                loader.reads_documents && !defers && shard.is_document_cold(index, hit.document);
+            defers |= may_defer && is_cold;
+            let distances = scan.matcher.load_distances((shard, index), hit.document, true);
+            let (Ok(reads), false) = (distances, is_cold && !defers) else {
                 scan.top.hits.push(hit);
                 return false;
-            }
+            };
             let SearchHit { document, rank, .. } = hit;
-            work += if reads_documents { DOC_READ_WORK } else { KEY_WORK };
+            work += if has_fields && !defers || reads > 0 { DOC_READ_WORK } else { KEY_WORK };
             // The doc ID may have been reused meanwhile, for a document that was indexed later.
             let is_same = index.docs.indexed_at_ms(document) == rank.indexed_at_ms;
             let Some(key) = index.key(document).filter(|_| is_same) else { continue };
@@ -471,42 +490,28 @@ impl SearchTask {
                     continue;
                 }
             }
-            let distances = || self.distances(&scan.matcher, index, document, &rank);
-            let loaded = match &rows {
-                Some(rows) => {
-                    let score = self.request.with_scores.then_some(rank.score);
-                    rows.row(document, distances(), score).map(|row| (RowValue::Null, row))
-                }
-                None if !reads_documents => Some(Default::default()),
-                None => self.load_fields(shard, key, distances(), highlight_terms.as_ref()),
+            let computed = || self.computed_values(&scan.matcher, index, document, &rank);
+            let loaded = match (has_fields, defers) {
+                (false, _) => Some(Default::default()),
+                (true, true) => Some((RowValue::Null, computed())),
+                (true, false) => loader.load(document, computed()),
             };
-            let Some((payload, fields)) = loaded else { continue };
-            let mut explanation = RowValue::Null;
+            let Some(loaded) = loaded else { continue };
+            let mut found = FoundDocument::new(key.to_vec(), rank, loaded);
+            found.unloaded = defers.then(|| index.doc_fingerprint(document));
             if explains_scores {
-                explanation = scan.matcher.explain_score(index, document);
-                work += explanation.memory_bytes();
+                found.explanation = scan.matcher.explain_score(index, document);
+                work += found.explanation.memory_bytes();
             }
-            bytes += key.len() + fields.content_bytes();
-            bytes += payload.memory_bytes() + rank.sort_key.memory_bytes();
-            slice.results.push(FoundDocument {
-                key: key.to_vec(),
-                rank,
-                payload,
-                fields,
-                explanation,
-            });
+            bytes += key.len() + found.fields.content_bytes();
+            bytes += found.payload.memory_bytes() + found.rank.sort_key.memory_bytes();
+            slice.results.push(found);
         }
         true
     }
 
-    fn highlight_terms(&self) -> Option<HighlightTerms> {
-        let RequestOutput::Documents(options) = &self.request.output else { return None };
-        let terms = || HighlightTerms::new(&self.request.query, &self.request.definition);
-        (!options.snippets.is_plain()).then(terms)
-    }
-
-    /// The named distances that the query yields.
-    fn distances(
+    /// The named distances that the query yields, and the score for `ADDSCORES`.
+    fn computed_values(
         &self,
         matcher: &QueryMatcher,
         index: &DocumentIndex,
@@ -514,7 +519,7 @@ impl SearchTask {
         rank: &HitRank,
     ) -> ResultRow {
         let query = &self.request.query;
-        let mut distances = ResultRow::default();
+        let mut values = ResultRow::default();
         for name in query.distance_names() {
             let is_nearest = query.knn.as_ref().is_some_and(|knn| knn.distance_name == name);
             let distance = match is_nearest {
@@ -522,27 +527,12 @@ impl SearchTask {
                 false => matcher.distance(index, &name, document),
             };
             if let Some(distance) = distance {
-                distances.set(&name, RowValue::Number(distance));
+                values.set(&name, RowValue::Number(distance));
             }
         }
-        distances
-    }
-
-    /// Loads the payload and fields of a result of `FT.SEARCH`.
-    fn load_fields(
-        &self,
-        shard: &Shard,
-        key: &[u8],
-        distances: ResultRow,
-        terms: Option<&HighlightTerms>,
-    ) -> Option<(RowValue, ResultRow)> {
-        let RequestOutput::Documents(options) = &self.request.output else { return None };
-        let document = shard.document_source(key)?;
-        let payload = self.request.definition.payload_field.as_ref();
-        let payload = payload.and_then(|field| document.field(field));
-        let payload = payload.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned()));
-        let (request, bytes_max) = (&*self.request, self.memory_limit);
-        let reader = ResultReader { request, key, document: &document, terms, bytes_max };
-        Some((payload, reader.fields(options, distances)))
+        if self.request.with_scores && self.request.aggregation().is_some() {
+            values.set(SCORE_PROPERTY, RowValue::Number(rank.score));
+        }
+        values
     }
 }

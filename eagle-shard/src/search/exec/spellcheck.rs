@@ -11,7 +11,11 @@ use std::{
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 
-use super::{encoding::WireReader, shard_request::ShardRequest};
+use super::{
+    encoding::{WireReader, WireWriter},
+    shard_request::ShardRequest,
+    shard_search::WORK_PER_SLICE,
+};
 use crate::{
     call::is_keyword,
     compact_sort::CompactSort,
@@ -20,11 +24,13 @@ use crate::{
         index::{DocumentIndex, text_indexing::SHARED_FIELD_BIT},
         query::{
             arguments::ArgReader,
-            ast::FieldScope,
+            ast::{FieldScope, TermPattern},
+            fuzzy::{FuzzyAutomaton, SharedAutomaton},
             request::{SearchRequest, parse_dialect},
+            term_scan::TermScan,
         },
         schema::catalog::IndexCatalog,
-        text::tokenizer::{edit_distance, fold_case, fold_text},
+        text::tokenizer::{FIRST_PLAIN_TERM, edit_distance, fold_case, fold_text},
     },
 };
 
@@ -33,6 +39,8 @@ const DISTANCE_MAX: usize = 4;
 /// In a request to a shard, it follows a term whose suggestions come from certain attributes. Their
 /// positions follow it, with two bytes each. No UTF-8 text has this byte.
 const SCOPE_MARKER: u8 = 0xff;
+/// The query terms that are checked together. A shard builds their automata for each response.
+const GROUP_TERMS: usize = 4;
 
 /// A spellcheck in progress.
 #[derive(Debug)]
@@ -40,6 +48,8 @@ pub(super) struct SpellCheck {
     index: Vec<u8>,
     distance: usize,
     terms: Vec<TermCheck>,
+    /// The position of the first of those that the shards are asked for.
+    group_start: usize,
     /// The dictionaries whose words are suggested, too.
     included: BTreeSet<Vec<u8>>,
     documents: u64,
@@ -64,14 +74,14 @@ fn with_final_sigma(term: Vec<u8>) -> Vec<u8> {
 }
 
 /// Splits a term of a request to a shard into its text and its scope.
-pub(super) fn split_scoped_term(term: &[u8]) -> (&[u8], Option<Vec<usize>>) {
+fn split_scoped_term(term: &[u8]) -> (&[u8], Option<Vec<usize>>) {
     let Some(end) = term.iter().position(|byte| *byte == SCOPE_MARKER) else { return (term, None) };
     let positions = term[end + 1..].as_chunks().0.iter();
     (&term[..end], Some(positions.map(|bytes| usize::from(u16::from_le_bytes(*bytes))).collect()))
 }
 
 /// The number of documents that have a term in any of these attributes. `None` means all.
-pub(super) fn scoped_doc_freq(index: &DocumentIndex, term_id: u32, scope: Option<&[usize]>) -> u64 {
+fn scoped_doc_freq(index: &DocumentIndex, term_id: u32, scope: Option<&[usize]>) -> u64 {
     let postings = index.terms.postings(term_id);
     let Some(scope) = scope else { return postings.len() };
     let fields = index.text_fields.iter().filter(|field| scope.contains(&field.at));
@@ -96,6 +106,51 @@ pub(super) fn scoped_doc_freq(index: &DocumentIndex, term_id: u32, scope: Option
     count
 }
 
+/// A shard's response: the first index term of the next batch, the number of documents, and for
+/// each query term whether the index has it, and the similar terms with their document frequencies.
+pub(super) fn similar_terms(
+    index: &DocumentIndex,
+    distance_max: usize,
+    from: &[u8],
+    terms: Args<'_>,
+) -> WireWriter {
+    // Each term may come with and without its scope. Earlier releases send all terms at once.
+    let has_automata = terms.len() <= 2 * GROUP_TERMS;
+    let (work, mut stops) = (WORK_PER_SLICE.div_ceil(terms.len().max(1)), Vec::new());
+    let mut find_similar = |word: &[u8]| {
+        let (word, mut similar) = (String::from_utf8_lossy(word).into_owned(), Vec::new());
+        let build = || FuzzyAutomaton::new(&word, distance_max, &SharedAutomaton::default());
+        let automaton = has_automata.then(build).flatten();
+        let pattern = TermPattern::Fuzzy(word, distance_max);
+        // Stems and other derived terms sort before `FIRST_PLAIN_TERM`, and are not suggested.
+        let mut scan = TermScan::new(&pattern, &index.terms, from.max(FIRST_PLAIN_TERM), automaton);
+        let (_, has_more) = scan.advance(&pattern, &index.terms, work, &mut |term_id| {
+            similar.push(term_id);
+            0
+        });
+        stops.extend(has_more.then_some(scan.next));
+        similar
+    };
+    // A term that the index has needs no suggestions.
+    let check = |(word, scope): (&[u8], Option<Vec<usize>>)| {
+        (index.terms.term_id(word).is_none().then(|| find_similar(word)), scope)
+    };
+    let found: Vec<_> = terms.iter().map(split_scoped_term).map(check).collect();
+    let (next, mut wire) = (stops.iter().min().map(Vec::as_slice), WireWriter::with_tag(b'='));
+    wire.text(next.unwrap_or_default()).number(if from.is_empty() { index.len() } else { 0 });
+    for (similar, scope) in found {
+        wire.byte(u8::from(similar.is_none()));
+        let mut similar = similar.unwrap_or_default();
+        similar.retain(|term_id| next.is_none_or(|next| index.terms.text(*term_id) < next));
+        wire.number(similar.len() as u64);
+        for term_id in similar {
+            wire.text(index.terms.text(term_id));
+            wire.number(scoped_doc_freq(index, term_id, scope.as_deref()));
+        }
+    }
+    wire
+}
+
 impl TermCheck {
     /// Its terms in a request to a shard. Older releases can only look up the one without a scope.
     fn requested(&self) -> impl Iterator<Item = Vec<u8>> {
@@ -114,8 +169,14 @@ impl SpellCheck {
         catalog.find(&index).ok_or(CatalogError::UnknownIndex)?;
         let query = arguments.value("a query")?;
         let mut search: OwnedArgs = [&b"ft.search"[..], &index, query].into_iter().collect();
-        let mut spellcheck =
-            Self { index, distance: 1, terms: Vec::new(), included: BTreeSet::new(), documents: 0 };
+        let mut spellcheck = Self {
+            index,
+            distance: 1,
+            terms: Vec::new(),
+            group_start: 0,
+            included: BTreeSet::new(),
+            documents: 0,
+        };
         let mut excluded = BTreeSet::new();
         while let Some(term) = arguments.next() {
             if is_keyword(term, "DISTANCE") {
@@ -154,7 +215,8 @@ impl SpellCheck {
 
     /// The request that compares the terms of the index from `from` on.
     pub(super) fn shard_request(&self, from: &[u8]) -> ShardRequest {
-        let requested: Vec<Vec<u8>> = self.terms.iter().flat_map(TermCheck::requested).collect();
+        let group = self.terms[self.group_start..].iter().take(GROUP_TERMS);
+        let requested: Vec<Vec<u8>> = group.flat_map(TermCheck::requested).collect();
         ShardRequest::SimilarTerms {
             index: self.index.clone(),
             distance_max: self.distance,
@@ -163,11 +225,17 @@ impl SpellCheck {
         }
     }
 
+    /// Moves on to the next query terms. Returns the first request for them, if there are any.
+    pub(super) fn next_group(&mut self) -> Option<ShardRequest> {
+        self.group_start += GROUP_TERMS;
+        (self.group_start < self.terms.len()).then(|| self.shard_request(b""))
+    }
+
     /// Merges a shard's response. Returns the first term that the shard has not compared yet.
     pub(super) fn merge_response<'a>(&mut self, wire: &mut WireReader<'a>) -> Option<&'a [u8]> {
         let next = wire.text().filter(|next| !next.is_empty());
-        self.documents += wire.number().unwrap_or(0);
-        for check in &mut self.terms {
+        self.documents += wire.number().filter(|_| self.group_start == 0).unwrap_or(0);
+        for check in self.terms[self.group_start..].iter_mut().take(GROUP_TERMS) {
             let mut similar = None;
             for _ in 0..=usize::from(check.scope.is_some()) {
                 check.is_known |= wire.byte() == Some(1);

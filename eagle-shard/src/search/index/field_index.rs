@@ -6,7 +6,7 @@
 //! | `TAG` | the posting list of each tag, and the tags of each document |
 //! | `NUMERIC` | the values in sorted order, and the values of each document |
 //! | `GEO` | latitudes in sorted order, and the longitudes of each document |
-//! | `GEOSHAPE` | the shape of each document |
+//! | `GEOSHAPE` | the shape of each document, and their bounding boxes in sorted order |
 //! | `VECTOR` | the vectors of each document |
 //!
 //! A hash of each value detects changes. Non-numeric `SORTABLE` fields also store a sort key.
@@ -23,6 +23,7 @@ use super::{
     inverted_index::InvertedIndex,
     numeric_index::{NumberColumn, NumericIndex},
     posting_block::Posting,
+    shape_index::ShapeIndex,
     term_vector::TermVector,
     varint,
 };
@@ -46,7 +47,7 @@ pub(crate) struct FieldIndex {
     hashes: Vec<u64>,
     sort_keys: ByteColumn,
     pub(crate) values: FieldValues,
-    /// The memory of the hashes and shapes.
+    /// The memory of the hashes.
     bytes: usize,
 }
 
@@ -60,7 +61,7 @@ pub(crate) enum FieldValues {
     Numeric(NumericIndex),
     /// Latitudes and longitudes.
     Geo(NumericIndex, NumberColumn),
-    Shape(Vec<Option<Box<GeoShape>>>),
+    Shape(ShapeIndex),
     Vector(Box<VectorIndex>),
 }
 
@@ -80,10 +81,6 @@ pub(crate) enum ParsedField {
 fn replace<T: Default>(list: &mut Vec<T>, at: u32, value: T) -> T {
     list.resize_with(list.len().max(at as usize + 1), T::default);
     std::mem::replace(&mut list[at as usize], value)
-}
-
-fn shape_bytes(shape: Option<&GeoShape>) -> usize {
-    shape.map_or(0, |shape| 16 + shape.bytes())
 }
 
 impl ParsedField {
@@ -140,10 +137,16 @@ impl FieldIndex {
     pub(crate) fn new(attribute: &FieldSchema) -> Self {
         let values = match attribute.kind {
             FieldType::Text { .. } => FieldValues::Text(ByteColumn::default()),
-            FieldType::Tag { .. } => FieldValues::Tag(Box::default(), ByteColumn::default()),
+            FieldType::Tag { .. } => {
+                let mut tags = Box::<InvertedIndex>::default();
+                if attribute.has_suffix_trie {
+                    tags.enable_trigrams(b"");
+                }
+                FieldValues::Tag(tags, ByteColumn::default())
+            }
             FieldType::Numeric => FieldValues::Numeric(NumericIndex::default()),
             FieldType::Geo => FieldValues::Geo(NumericIndex::default(), NumberColumn::default()),
-            FieldType::GeoShape { .. } => FieldValues::Shape(Vec::new()),
+            FieldType::GeoShape { .. } => FieldValues::Shape(ShapeIndex::default()),
             FieldType::Vector(ref params) => {
                 FieldValues::Vector(Box::new(VectorIndex::new(params)))
             }
@@ -211,14 +214,10 @@ impl FieldIndex {
                 longitudes.set(doc_id, &axis(0));
                 latitudes.set(doc_id, &axis(1));
             }
-            (FieldValues::Shape(shapes), value) => {
-                let shape = match value {
-                    Some(ParsedField::Shape(shape)) => Some(Box::new(shape)),
-                    _ => None,
-                };
-                self.bytes += shape_bytes(shape.as_deref());
-                self.bytes -= shape_bytes(replace(shapes, doc_id, shape).as_deref());
+            (FieldValues::Shape(shapes), Some(ParsedField::Shape(shape))) => {
+                shapes.set(doc_id, Some(shape));
             }
+            (FieldValues::Shape(shapes), _) => shapes.set(doc_id, None),
             (FieldValues::Vector(vectors), value) => {
                 let vector = match value {
                     Some(ParsedField::Vector(vector)) => vector,
@@ -264,8 +263,12 @@ impl FieldIndex {
     }
 
     pub(crate) fn shape(&self, doc_id: u32) -> Option<&GeoShape> {
+        self.shapes()?.get(doc_id)
+    }
+
+    pub(crate) fn shapes(&self) -> Option<&ShapeIndex> {
         match &self.values {
-            FieldValues::Shape(shapes) => shapes.get(doc_id as usize)?.as_deref(),
+            FieldValues::Shape(shapes) => Some(shapes),
             _ => None,
         }
     }
@@ -346,10 +349,7 @@ impl FieldIndex {
             FieldValues::Geo(latitudes, longitudes) => {
                 latitudes.free_batch(count) | longitudes.free_batch(count)
             }
-            FieldValues::Shape(shapes) => {
-                shapes.truncate(shapes.len().saturating_sub(count));
-                !shapes.is_empty()
-            }
+            FieldValues::Shape(shapes) => shapes.free_batch(count),
             FieldValues::Vector(vectors) => vectors.free_batch(count),
         };
         self.sort_keys.free_batch(count) | has_more
@@ -377,7 +377,7 @@ impl FieldIndex {
             FieldValues::Tag(inverted, tags) => inverted.bytes() + tags.bytes(),
             FieldValues::Numeric(numbers) => numbers.bytes(),
             FieldValues::Geo(latitudes, longitudes) => latitudes.bytes() + longitudes.bytes(),
-            FieldValues::Shape(_) => 0,
+            FieldValues::Shape(shapes) => shapes.bytes,
             FieldValues::Vector(vectors) => vectors.bytes(),
         };
         self.bytes + self.sort_keys.bytes() + values

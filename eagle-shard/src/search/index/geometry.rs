@@ -38,7 +38,13 @@ pub(crate) struct GeoShape {
     rings: Box<[ShapeRing]>,
     /// The coordinates are Cartesian (`FLAT`), not on the sphere.
     is_flat: bool,
+    pub(crate) bounds: BoundingBox,
 }
+
+/// The least and the greatest coordinate of a shape on three axes, of which the first points north.
+/// On the sphere, the box is in space, so the poles and the date line are no special case.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct BoundingBox([[f32; 2]; 3]);
 
 /// The location of a point relative to a polygon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +52,37 @@ enum PointLocation {
     Outside,
     Boundary,
     Inside,
+}
+
+impl BoundingBox {
+    fn around(rings: &[ShapeRing], is_flat: bool) -> Self {
+        let mut ranges = [[f64::INFINITY, f64::NEG_INFINITY]; 3];
+        for vertex in rings.iter().flatten() {
+            let [x, y, north] =
+                if is_flat { [vertex[0], 0.0, vertex[1]] } else { to_unit_sphere(*vertex) };
+            for ([low, high], number) in ranges.iter_mut().zip([north, x, y]) {
+                (*low, *high) = (low.min(number), high.max(number));
+            }
+        }
+        let largest = ranges.as_flattened().iter().fold(0.0, |max, number| number.abs().max(max));
+        let mut margin = 10.0 * (ROUNDING + PRECISION * largest);
+        if !is_flat {
+            // Between the vertices, the sphere bulges by at most the square of half the diagonal.
+            margin += ranges.iter().map(|[low, high]| (high - low).powi(2) / 4.0).sum::<f64>();
+        }
+        // Rounding keeps the order of numbers, so boxes that overlap still do.
+        let round = |number: f64| (number as f32).clamp(f32::MIN, f32::MAX);
+        Self(ranges.map(|[low, high]| [round(low - margin), round(high + margin)]))
+    }
+
+    /// Its range on the axis that points north.
+    pub(super) fn band(&self) -> [f64; 2] {
+        self.0[0].map(f64::from)
+    }
+
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        self.0.iter().zip(&other.0).all(|(own, other)| own[0] <= other[1] && other[0] <= own[1])
+    }
 }
 
 impl ShapeRelation {
@@ -60,6 +97,13 @@ impl ShapeRelation {
 
     /// Whether a document's shape has this relation to that of a query.
     pub(crate) fn holds(self, shape: &GeoShape, other: &GeoShape) -> bool {
+        match shape.bounds.overlaps(&other.bounds) {
+            true => self.holds_by_edges(shape, other),
+            false => self == Self::Disjoint,
+        }
+    }
+
+    pub(super) fn holds_by_edges(self, shape: &GeoShape, other: &GeoShape) -> bool {
         let planes;
         let (shape, other) = if shape.is_flat {
             (shape, other)
@@ -97,6 +141,10 @@ fn ring(text: &[u8]) -> Option<(ShapeRing, &[u8])> {
 }
 
 impl GeoShape {
+    fn new(rings: Box<[ShapeRing]>, is_flat: bool) -> Self {
+        Self { bounds: BoundingBox::around(&rings, is_flat), rings, is_flat }
+    }
+
     /// Parses `POINT (10 10)` or `POLYGON ((0 0, 0 5, 5 5, 0 0), ...)`.
     pub(crate) fn parse(text: &[u8], is_flat: bool) -> Option<Self> {
         let (name, rest) = text.split_at(text.iter().position(|byte| *byte == b'(')?);
@@ -127,7 +175,7 @@ impl GeoShape {
         } else {
             return None;
         }
-        rest.trim_ascii().is_empty().then(|| Self { rings: rings.into(), is_flat })
+        rest.trim_ascii().is_empty().then(|| Self::new(rings.into(), is_flat))
     }
 
     pub(super) fn save(&self, out: &mut ChunkEncoder) {
@@ -139,7 +187,7 @@ impl GeoShape {
     pub(super) fn load(input: &mut ChunkDecoder<'_>) -> Option<Self> {
         let (is_flat, count) = (input.get::<u8>()? == 1, input.varint()?);
         let ring = |_| Some(input.slice()?.collect::<Vec<f64>>().as_chunks().0.into());
-        Some(Self { rings: (0..count).map(ring).collect::<Option<_>>()?, is_flat })
+        Some(Self::new((0..count).map(ring).collect::<Option<_>>()?, is_flat))
     }
 
     fn vertices(&self) -> impl Iterator<Item = PlanePoint> {
@@ -333,7 +381,7 @@ fn project_to_plane(shape: &GeoShape, other: &GeoShape) -> Option<[GeoShape; 2]>
     let project = |shape: &GeoShape| {
         let rings =
             shape.rings.iter().map(|ring| ring.iter().map(coord).collect::<Option<ShapeRing>>());
-        Some(GeoShape { rings: rings.collect::<Option<_>>()?, is_flat: true })
+        Some(GeoShape::new(rings.collect::<Option<_>>()?, true))
     };
     Some([project(shape)?, project(other)?])
 }

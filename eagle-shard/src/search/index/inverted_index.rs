@@ -8,8 +8,11 @@
 //! A *posting* records that a term occurs in a document, and how often. The index is saved in
 //! *chunks*, pieces of bounded size between which documents may change.
 
+mod trigrams;
+
 use std::collections::VecDeque;
 
+use self::trigrams::TrigramIndex;
 use super::{
     doc_set::DocBitmap,
     posting_block::Posting,
@@ -37,6 +40,7 @@ pub(crate) struct InvertedIndex {
     posting_bytes: usize,
     /// The length of all posting lists.
     posting_count: u64,
+    trigrams: Option<Box<TrigramIndex>>,
 }
 
 /// The IDs of the searches running on a shard.
@@ -73,6 +77,9 @@ impl InvertedIndex {
             (self.postings.len() - 1) as u32
         });
         self.dictionary.insert(text, term_id);
+        if let Some(trigrams) = &mut self.trigrams {
+            trigrams.update(text, term_id, true);
+        }
         if self.searches.oldest_id.is_some() {
             self.changes.push_back((self.searches.last_id, TermChange::Added(term_id)));
         }
@@ -93,6 +100,9 @@ impl InvertedIndex {
             return;
         }
         self.dictionary.remove(term_id);
+        if let Some(trigrams) = &mut self.trigrams {
+            trigrams.update(self.dictionary.text(term_id), term_id, false);
+        }
         if self.searches.oldest_id.is_some() {
             self.changes.push_back((self.searches.last_id, TermChange::Removed(term_id)));
         } else {
@@ -112,6 +122,29 @@ impl InvertedIndex {
     fn release(&mut self, term_id: u32) {
         self.dictionary.release(term_id);
         self.free_ids.push(term_id);
+    }
+
+    /// Indexes the trigrams of the terms that sort from `first_term` on. Existing terms wait for
+    /// [`Self::add_pending_trigrams`].
+    pub(super) fn enable_trigrams(&mut self, first_term: &'static [u8]) {
+        let existing = 0..self.postings.len() as u32;
+        self.trigrams.get_or_insert_with(|| Box::new(TrigramIndex::new(first_term, existing)));
+    }
+
+    /// Indexes the trigrams of so many existing terms that `steps` calls cover all.
+    pub(super) fn add_pending_trigrams(&mut self, steps: usize) {
+        let Some(trigrams) = &mut self.trigrams else { return };
+        for _ in 0..(trigrams.pending.end as usize).div_ceil(steps.max(1)) {
+            let Some(term_id) = trigrams.pending.next() else { break };
+            if self.postings[term_id as usize].len() > 0 {
+                trigrams.update(self.dictionary.text(term_id), term_id, true);
+            }
+        }
+    }
+
+    /// The trigrams, if those of all terms are indexed.
+    pub(crate) fn trigrams(&self) -> Option<&TrigramIndex> {
+        self.trigrams.as_deref().filter(|trigrams| trigrams.pending.is_empty())
     }
 
     /// Updates the set of running searches. Call it before documents change.
@@ -189,6 +222,10 @@ impl InvertedIndex {
         self.dictionary.sort(all.filter(|term_id| !is_free(term_id)));
         self.posting_bytes = postings.iter().map(PostingList::heap_bytes).sum();
         self.posting_count = postings.iter().map(PostingList::len).sum();
+        if let Some(trigrams) = &mut self.trigrams {
+            trigrams.pending = 0..postings.len() as u32;
+        }
+        self.add_pending_trigrams(1);
     }
 
     /// Frees up to `count` terms or blocks. Returns whether more remain.
@@ -203,7 +240,9 @@ impl InvertedIndex {
                 left -= 1;
             }
         }
-        !self.postings.is_empty() || self.dictionary.free_batch(count)
+        !self.postings.is_empty()
+            || self.dictionary.free_batch(count)
+            || self.trigrams.as_mut().is_some_and(|trigrams| trigrams.lists.free_batch(count))
     }
 
     pub(crate) fn term_id(&self, text: &[u8]) -> Option<u32> {
@@ -232,9 +271,15 @@ impl InvertedIndex {
         self.posting_count
     }
 
+    /// The approximate memory of its terms and their trigrams.
+    pub(super) fn dictionary_bytes(&self) -> usize {
+        self.dictionary.bytes()
+            + self.trigrams.as_ref().map_or(0, |trigrams| trigrams.lists.bytes())
+    }
+
     /// Its approximate memory.
     pub(crate) fn bytes(&self) -> usize {
-        self.dictionary.bytes() + self.len() * size_of::<PostingList>() + self.posting_bytes
+        self.dictionary_bytes() + self.len() * size_of::<PostingList>() + self.posting_bytes
     }
 }
 

@@ -16,9 +16,10 @@
 //! | `field_index` | the values of one field |
 //! | `numeric_index` | numbers by doc ID and in order |
 //! | `geometry` | points and polygons |
+//! | `shape_index` | shapes by doc ID and by location |
 //! | `text_indexing` | from texts to term vectors and postings |
 //! | `term_vector` | the terms of a text, with their positions |
-//! | `inverted_index` | terms or tags, with their posting lists |
+//! | `inverted_index` | terms or tags, with their posting lists and trigrams |
 //! | `term_dictionary` | terms in sorted order |
 //! | `posting_list` | the documents of a term |
 //! | `posting_block` | 128 compressed postings, with a bound for their scores |
@@ -42,6 +43,7 @@ pub(super) mod numeric_index;
 mod persist;
 pub(super) mod posting_block;
 pub(super) mod posting_list;
+mod shape_index;
 pub(super) mod shard_indexes;
 pub(super) mod summary;
 mod term_dictionary;
@@ -49,7 +51,7 @@ pub(super) mod term_vector;
 pub(super) mod text_indexing;
 pub(crate) mod varint;
 
-use std::{borrow::Cow, collections::VecDeque, sync::Arc};
+use std::{borrow::Cow, cell::Cell, collections::VecDeque, sync::Arc};
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -63,7 +65,7 @@ use self::{
 use super::{
     aggregate::row_value::RowValue,
     schema::{FieldSchema, FieldType, IndexDefinition},
-    text::tokenizer::TextLanguage,
+    text::tokenizer::{FIRST_PLAIN_TERM, TextLanguage},
     vector::vector_index::VectorIndex,
 };
 use crate::call::UnixMs;
@@ -83,6 +85,8 @@ pub(crate) struct DocumentIndex {
     pub(super) text_fields: Vec<TextField>,
     changes: DocChanges,
     pub(super) failures: IndexingFailures,
+    /// How often searches have read a document for a result or a sort key.
+    pub(super) documents_loaded: Cell<u64>,
 }
 
 /// The documents that were added, changed or removed while searches were running. A search runs in
@@ -124,15 +128,18 @@ impl DocChanges {
 
 impl DocumentIndex {
     pub(super) fn new(definition: Arc<IndexDefinition>) -> Self {
-        Self {
+        let mut index = Self {
             docs: DocTable::new(definition.default_score),
             terms: InvertedIndex::default(),
-            fields: definition.attributes.iter().map(FieldIndex::new).collect(),
-            text_fields: text_fields(&definition),
-            definition,
+            fields: Vec::new(),
+            text_fields: Vec::new(),
+            definition: Arc::clone(&definition),
             changes: DocChanges::default(),
             failures: IndexingFailures::default(),
-        }
+            documents_loaded: Cell::new(0),
+        };
+        index.update_definition(definition);
+        index
     }
 
     /// See [`VectorIndex::set_tiering`].
@@ -145,6 +152,9 @@ impl DocumentIndex {
         let added = definition.attributes.iter().skip(self.fields.len());
         self.fields.extend(added.map(FieldIndex::new));
         self.text_fields = text_fields(&definition);
+        if self.text_fields.iter().any(|field| definition.attributes[field.at].has_suffix_trie) {
+            self.terms.enable_trigrams(FIRST_PLAIN_TERM);
+        }
         self.definition = definition;
     }
 
@@ -156,6 +166,15 @@ impl DocumentIndex {
     #[inline]
     pub(super) fn key(&self, doc_id: u32) -> Option<&[u8]> {
         self.docs.key(doc_id)
+    }
+
+    /// A hash of the indexed fields of a document. While it is the same, the document matches the
+    /// same queries.
+    pub(super) fn doc_fingerprint(&self, doc_id: u32) -> u64 {
+        let mix = |all: u64, field: &FieldIndex| {
+            (all ^ field.hash(doc_id)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31)
+        };
+        self.fields.iter().fold(0, mix)
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -179,6 +198,8 @@ impl DocumentIndex {
         if !passes_filter(&definition, key, fields) {
             return self.remove(key);
         }
+        // After `FT.ALTER`, the scan of all documents also completes the trigrams.
+        self.terms.add_pending_trigrams(self.docs.len());
         let existing_id = self.doc_id(key);
         let language = language_of(&definition, fields);
         let mut changes = Vec::new();
@@ -372,6 +393,14 @@ impl DocumentIndex {
         let column = |at: usize| self.fields.iter().map(|field| field.column_bytes()[at]).sum();
         let keys = self.docs.key_bytes();
         [column(0), column(1), keys, self.docs.bytes() - keys].map(|bytes| bytes as u64)
+    }
+
+    /// The approximate memory of the dictionary of terms, those of tags, and the shapes.
+    pub(super) fn lookup_bytes(&self) -> [u64; 3] {
+        let tags = (0..self.fields.len()).filter_map(|at| self.tag_index(at));
+        let shapes = self.fields.iter().filter_map(FieldIndex::shapes).map(|shapes| shapes.bytes);
+        let tags = tags.map(InvertedIndex::dictionary_bytes);
+        [self.terms.dictionary_bytes(), tags.sum(), shapes.sum()].map(|bytes| bytes as u64)
     }
 
     /// The approximate memory of the index.

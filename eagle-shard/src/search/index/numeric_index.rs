@@ -32,14 +32,14 @@ pub(crate) struct NumericIndex {
 /// A value and its document, in 12 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(C, packed(4))]
-struct OrderedValue {
+pub(super) struct OrderedValue {
     /// An integer with the same ordering as the value.
     bits: u64,
-    doc_id: u32,
+    pub(super) doc_id: u32,
 }
 
 impl OrderedValue {
-    fn new(number: f64, doc_id: u32) -> Self {
+    pub(super) fn new(number: f64, doc_id: u32) -> Self {
         let bits = (number + 0.0).to_bits();
         Self { bits: if bits >> 63 == 1 { !bits } else { bits | 1 << 63 }, doc_id }
     }

@@ -339,6 +339,16 @@ impl Shard {
         }
     }
 
+    /// Reads a document for a result or a sort key, and counts that.
+    pub(crate) fn load_document(
+        &self,
+        index: &DocumentIndex,
+        doc_id: u32,
+    ) -> Option<DocumentSource<'_>> {
+        index.documents_loaded.update(|count| count + 1);
+        self.document_source(index.key(doc_id)?)
+    }
+
     /// When a document or one of its fields next expires.
     fn document_expiry(&self, key: &[u8]) -> Option<UnixMs> {
         let found = self.find_visible(INDEXED_DB, self.key(key), self.now)?;
@@ -452,11 +462,11 @@ impl Shard {
         done >= count
     }
 
-    /// Drops the search tasks and cursors that their clients have abandoned.
+    /// Drops the search tasks that their clients have abandoned, and the cursors that have ended.
     pub(crate) fn drop_abandoned_searches(&mut self) {
         let now = self.now;
         self.search.tasks.retain(|task| now.0.saturating_sub(task.last_used.0) < TASK_IDLE_MS_MAX);
-        self.search.cursors.retain(|cursor| !cursor.is_expired(now));
+        self.search.cursors.retain(|cursor| !cursor.has_ended(now));
     }
 
     /// Whether any dropped index still holds memory.

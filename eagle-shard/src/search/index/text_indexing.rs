@@ -17,10 +17,7 @@ use crate::search::{
     schema::{FieldSchema, FieldType, IndexDefinition},
     text::{
         phonetics::phonetic_code,
-        tokenizer::{
-            PHONETIC_PREFIX, STEM_PREFIX, SYNONYM_PREFIX, TextLanguage, for_each_token,
-            prefixed_term,
-        },
+        tokenizer::{PHONETIC_PREFIX, STEM_PREFIX, SYNONYM_PREFIX, TextLanguage, prefixed_term},
     },
 };
 
@@ -94,13 +91,14 @@ pub(super) fn analyze(
         if element.is_empty() && attribute.indexes_empty {
             found.push((terms.intern(b""), position));
         }
-        for_each_token(element, |word, _| {
+        language.for_each_token(element, |word, bigram, _| {
             if definition.is_stop_word(word) {
                 return;
             }
             (position, token_count) = (position.saturating_add(1), token_count + 1);
             let mut add = |term: &[u8]| found.push((terms.intern(term), position));
             add(word.as_bytes());
+            bigram.inspect(|bigram| add(bigram.as_bytes()));
             if *stems && let Some(stem) = language.indexed_stem(word) {
                 add(&prefixed_term(STEM_PREFIX, stem.as_bytes()));
             }

@@ -62,6 +62,10 @@ pub(crate) fn fingerprint(definition: &IndexDefinition) -> u64 {
     for command in definition.commands() {
         command.as_args().iter().for_each(|word| out.bytes(word));
     }
+    // Up to 0.2.0, a document that names this language was indexed in the default one.
+    if definition.language_field.is_some() {
+        out.bytes(b"chinese");
+    }
     out.put(definition.synonyms_version);
     for (word, groups) in &definition.synonyms {
         out.bytes(word.as_bytes());

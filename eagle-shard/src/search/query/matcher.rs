@@ -409,7 +409,10 @@ impl MatchNode {
         match &self.kind {
             _ if !self.has_shapes => 0,
             MatchKind::Shape(at, _, shape) => {
-                let own = index.fields[*at].shape(doc_id).map_or(0, GeoShape::vertex_count);
+                let near = index.fields[*at]
+                    .shape(doc_id)
+                    .filter(|own| own.bounds.overlaps(&shape.bounds));
+                let Some(own) = near.map(GeoShape::vertex_count) else { return 10 };
                 // Each edge of one shape is compared with all edges of the other.
                 100 + 40 * (own + shape.vertex_count()) + 4 * own * shape.vertex_count()
             }

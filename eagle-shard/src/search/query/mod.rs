@@ -3,8 +3,9 @@
 pub(super) mod arguments;
 pub(super) mod ast;
 mod explain;
-mod fuzzy;
+pub(super) mod fuzzy;
 pub(super) mod matcher;
 mod parser;
 pub(super) mod request;
 pub(super) mod term_expansion;
+pub(super) mod term_scan;

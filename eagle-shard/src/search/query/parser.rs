@@ -20,11 +20,13 @@
 //! | `scanner` | characters, names, values and parameters |
 //! | `terms` | the operands that match texts |
 //! | `filters` | the operands that start with `@`, and `KNN` |
+//! | `chinese` | the phrases that find Chinese words |
 //!
 //! The *dialect* is the syntax version that `DIALECT` selects. A *scope* lists the schema
 //! attributes (indexed fields) that terms are restricted to. The attributes of a clause are
 //! something else: its options in `=> {...}`.
 
+mod chinese;
 mod filters;
 mod scanner;
 mod terms;
@@ -223,7 +225,10 @@ impl<'a> QueryParser<'a> {
     fn query(&mut self) -> Result<SearchQuery, QueryError> {
         self.count_bytes(self.text.len())?;
         self.next_token();
-        let clause = if self.peek().is_some() { self.expression()? } else { None };
+        let mut clause = if self.peek().is_some() { self.expression()? } else { None };
+        if let Some(clause) = clause.as_mut().filter(|_| self.ctx.definition.language.is_chinese) {
+            self.split_chinese(clause)?;
+        }
         if let Some(offset) = self.empty_alternative {
             self.at = offset;
             return Err(self.error());

@@ -67,6 +67,25 @@ pub(crate) struct SearchRequest {
     /// The field that results are sorted by, and whether the order is descending.
     pub(crate) sort_by: Option<(Vec<u8>, bool)>,
     pub(crate) output: RequestOutput,
+    pub(crate) loading: FieldLoading,
+}
+
+/// The results whose fields a shard loads while it ranks. The coordinator chooses that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FieldLoading {
+    /// All, as coordinators of earlier releases expect.
+    Eager,
+    /// It is the only shard, so it skips the results before the offset, and loads the others.
+    PageOnly,
+    /// It sends references, for a later fetch. `spare` results beyond the page can replace those
+    /// that are gone by then.
+    Deferred { spare: usize },
+}
+
+impl FieldLoading {
+    pub(crate) fn spare(self) -> usize {
+        if let Self::Deferred { spare } = self { spare } else { 0 }
+    }
 }
 
 /// The kind of output of a request.
@@ -405,6 +424,7 @@ impl SearchRequest {
             in_keys,
             sort_by: sort_by.transpose()?,
             output,
+            loading: FieldLoading::Eager,
         })
     }
 
@@ -413,12 +433,12 @@ impl SearchRequest {
         self.dialect >= 3
     }
 
-    /// The maximum number of results that a shard returns.
+    /// The maximum number of results that a shard ranks.
     pub(crate) fn result_limit(&self) -> usize {
         match (&self.query.knn, &self.output) {
             (Some(nearest), _) => nearest.count,
             (None, RequestOutput::Documents(result_options)) => {
-                result_options.offset + result_options.count
+                (result_options.offset + result_options.count).saturating_add(self.loading.spare())
             }
             (None, RequestOutput::Rows(_)) => usize::MAX,
         }

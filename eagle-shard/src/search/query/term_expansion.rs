@@ -1,10 +1,8 @@
 //! Term expansion for prefix, suffix, wildcard and fuzzy patterns: `sea*`, `*gle`, `w'e?gle'`,
 //! `%eagel%`.
 //!
-//! The term dictionary is sorted, so a prefix is a range, and a Levenshtein automaton skips most of
-//! it. For all other patterns every term is tested. This runs in steps of bounded work. Invariant:
-//! after [`TermExpansion::catch_up`], all current matching terms are known, as far as the scan has
-//! come.
+//! This runs in steps of bounded work ([`TermScan`]). Invariant: after
+//! [`TermExpansion::catch_up`], all current matching terms are known, as far as the scan has come.
 //!
 //! Documents may change between two steps. The index's *change counts*, of terms and of documents,
 //! tell what has changed since. Stems and other derived terms sort before `FIRST_PLAIN_TERM`, and
@@ -16,8 +14,9 @@ use ahash::AHashMap;
 
 use super::{
     ast::{ClauseKind, SearchQuery, TermPattern},
-    fuzzy::{FuzzyAutomaton, FuzzyStep, SharedAutomaton},
+    fuzzy::{FuzzyAutomaton, SharedAutomaton},
     matcher::ScopeMask,
+    term_scan::{TERM_WORK, TermScan},
 };
 use crate::search::{
     index::{
@@ -31,11 +30,6 @@ use crate::search::{
         wildcard::wildcard_matches,
     },
 };
-
-/// The cost of testing a term, in work units (comparisons of numbers).
-const TERM_WORK: usize = 20;
-/// The cost of computing an edit distance without an automaton.
-const FUZZY_WORK: usize = 100;
 
 /// The terms that match a pattern.
 #[derive(Debug, Default)]
@@ -79,9 +73,7 @@ pub(crate) struct TermExpansion {
 #[derive(Debug)]
 struct PatternScan {
     key: PatternKey,
-    automaton: Option<FuzzyAutomaton>,
-    /// The first term that was not tested yet.
-    next: Vec<u8>,
+    terms: TermScan,
     ids: Vec<u32>,
     documents: DocSetBuilder,
 }
@@ -90,18 +82,6 @@ impl TermPattern {
     /// Whether the pattern must be expanded by scanning terms.
     pub(super) fn needs_expansion(&self) -> bool {
         !matches!(self, Self::Term(_) | Self::Exact(_))
-    }
-
-    /// The literal prefix of all matching terms.
-    fn literal_prefix(&self) -> &[u8] {
-        match self {
-            Self::Prefix(text) => text,
-            Self::Glob(text) => {
-                let is_special = |byte: &u8| b"*?\\".contains(byte);
-                &text[..text.iter().position(is_special).unwrap_or(text.len())]
-            }
-            _ => b"",
-        }
     }
 
     pub(crate) fn matches(&self, term: &[u8]) -> bool {
@@ -123,6 +103,12 @@ pub(super) fn inverted_index(index: &DocumentIndex, source: TermSource) -> Optio
     source.map_or(Some(&index.terms), |attribute| index.tag_index(attribute))
 }
 
+impl PatternKey {
+    fn matches(&self, term: &[u8]) -> bool {
+        self.pattern.matches(term) && (self.source.is_some() || term >= FIRST_PLAIN_TERM)
+    }
+}
+
 impl PatternScan {
     fn new(key: PatternKey, index: &DocumentIndex, shared: &SharedAutomaton) -> Self {
         let first = if key.source.is_some() { &b""[..] } else { FIRST_PLAIN_TERM };
@@ -133,64 +119,58 @@ impl PatternScan {
             }
             _ => None,
         };
-        let next = first.max(key.pattern.literal_prefix()).to_vec();
+        let dictionary = inverted_index(index, key.source).expect("only such patterns are queued");
+        let terms = TermScan::new(&key.pattern, dictionary, first, automaton);
         let documents = DocSetBuilder::new(index.doc_ids_used());
-        Self { key, automaton, next, ids: Vec::new(), documents }
+        Self { key, terms, ids: Vec::new(), documents }
     }
 
     /// Tests some terms. Returns the work done, and whether more remain.
     fn advance(&mut self, inverted_index: &InvertedIndex, work: usize) -> (usize, bool) {
-        let (pattern, mut done) = (&self.key.pattern, 0);
-        let is_slow = matches!(pattern, TermPattern::Fuzzy(..)) && self.automaton.is_none();
-        let (prefix, mut terms) = (pattern.literal_prefix(), inverted_index.terms_from(&self.next));
-        loop {
-            // Most terms fail in their first bytes, which the dictionary has at hand.
-            if done < work
-                && let Some(automaton) = &mut self.automaton
-                && let Some((start, len)) = terms.peek_start()
-            {
-                match automaton.step(&start[..len], &mut self.next) {
-                    FuzzyStep::SkipAhead => {
-                        terms.seek(&self.next);
-                        done += TERM_WORK;
-                        continue;
-                    }
-                    FuzzyStep::End => break,
-                    FuzzyStep::Accepted | FuzzyStep::Rejected => {}
-                }
-            }
-            let has_prefix =
-                |(term, _): &(&[u8], u32)| prefix.is_empty() || term.starts_with(prefix);
-            let Some((term, term_id)) = terms.next().filter(has_prefix) else { break };
-            if done >= work {
-                self.next = term.to_vec();
-                return (done, true);
-            }
-            done += if is_slow { FUZZY_WORK } else { TERM_WORK };
-            let step = match &mut self.automaton {
-                Some(automaton) => automaton.step(term, &mut self.next),
-                None if pattern.matches(term) => FuzzyStep::Accepted,
-                None => FuzzyStep::Rejected,
-            };
-            match step {
-                FuzzyStep::Accepted => {
-                    let postings = inverted_index.postings(term_id);
-                    postings.add_to(&mut self.documents, self.key.fields);
-                    self.ids.push(term_id);
-                    done += TERM_WORK + postings.len() as usize / 2;
-                }
-                FuzzyStep::Rejected => {}
-                FuzzyStep::SkipAhead => terms.seek(&self.next),
-                FuzzyStep::End => break,
-            }
-        }
-        (done, false)
+        self.terms.advance(&self.key.pattern, inverted_index, work, &mut |term_id| {
+            let postings = inverted_index.postings(term_id);
+            postings.add_to(&mut self.documents, self.key.fields);
+            self.ids.push(term_id);
+            postings.len() as usize / 2
+        })
     }
 }
 
 impl TermExpansion {
     /// Prepares the expansion of all patterns of a query.
     pub(crate) fn new(query: &SearchQuery, index: &DocumentIndex) -> Self {
+        let mut expansion = Self::queue_all(query, index);
+        // All shards start with the same pattern.
+        expansion.scan =
+            expansion.queue.pop().map(|key| PatternScan::new(key, index, &query.automaton));
+        expansion
+    }
+
+    /// Expands the patterns to the terms and tags of one document, which suffices for testing it.
+    pub(crate) fn for_document(
+        query: &SearchQuery,
+        index: &DocumentIndex,
+        doc_id: u32,
+        work: &mut usize,
+    ) -> Self {
+        let mut expansion = Self::queue_all(query, index);
+        expansion.queue.clear();
+        for (key, ExpandedTerms { ids, .. }) in &mut expansion.expanded {
+            let Some(dictionary) = inverted_index(index, key.source) else { continue };
+            let words = index.texts(doc_id).flat_map(|(_, text)| text.terms());
+            let own: Vec<u32> = match key.source {
+                Some(at) => index.fields[at].tags(doc_id).collect(),
+                None => words.map(|word| word.term_id).collect(),
+            };
+            *work += TERM_WORK * own.len();
+            ids.extend(own.into_iter().filter(|term_id| key.matches(dictionary.text(*term_id))));
+            ids.sort_unstable();
+            ids.dedup();
+        }
+        expansion
+    }
+
+    fn queue_all(query: &SearchQuery, index: &DocumentIndex) -> Self {
         let mut expansion = Self {
             change_count: index.term_change_count(),
             doc_change_count: index.doc_change_count(),
@@ -207,9 +187,6 @@ impl TermExpansion {
             }
             _ => {}
         });
-        // All shards start with the same pattern.
-        expansion.scan =
-            expansion.queue.pop().map(|key| PatternScan::new(key, index, &query.automaton));
         expansion
     }
 
@@ -237,7 +214,8 @@ impl TermExpansion {
                 let Some(key) = self.queue.pop() else { break };
                 let scan =
                     self.scan.insert(PatternScan::new(key, index, &SharedAutomaton::default()));
-                done += TERM_WORK + scan.automaton.as_ref().map_or(0, FuzzyAutomaton::build_work);
+                done +=
+                    TERM_WORK + scan.terms.automaton.as_ref().map_or(0, FuzzyAutomaton::build_work);
                 continue;
             };
             let dictionary = inverted_index(index, scan.key.source);
@@ -295,12 +273,10 @@ impl TermExpansion {
         if std::mem::replace(&mut self.change_count, change_count) == change_count {
             return false;
         }
-        for (PatternKey { source, pattern, .. }, terms) in &mut self.expanded {
-            let Some(dictionary) = inverted_index(index, *source) else { continue };
-            let is_match = |(term, _): &(&[u8], u32)| {
-                pattern.matches(term) && (source.is_some() || *term >= FIRST_PLAIN_TERM)
-            };
-            let added = dictionary.added_since(terms.change_count).filter(is_match);
+        for (key, terms) in &mut self.expanded {
+            let Some(dictionary) = inverted_index(index, key.source) else { continue };
+            let added =
+                dictionary.added_since(terms.change_count).filter(|(term, _)| key.matches(term));
             terms.ids.extend(added.map(|(_, term_id)| term_id));
             terms.ids.sort();
             terms.ids.dedup();

@@ -127,6 +127,12 @@ impl IndexCatalog {
         self.definitions.is_empty() && self.dictionaries.is_empty()
     }
 
+    /// The number of indexes with `LANGUAGE chinese`, which releases up to 0.2.0 refuse.
+    #[must_use]
+    pub fn chinese_index_count(&self) -> usize {
+        self.definitions().filter(|definition| definition.language.is_chinese).count()
+    }
+
     pub(crate) fn definitions(&self) -> impl Iterator<Item = &Arc<IndexDefinition>> {
         self.definitions.values()
     }

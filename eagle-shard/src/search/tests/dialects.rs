@@ -43,7 +43,7 @@ fn parameters_need_no_dialect() {
     let mut fixture = SearchFixture::new(&MAIL);
     let query = "@owner:{$who} PARAMS 2 who tom";
     assert_eq!(fixture.keys(query), ":1 m3");
-    assert!(fixture.keys(&format!("{query} DIALECT 1")).starts_with("-ERR Syntax error"));
+    assert!(fixture.keys(&format!("{query} DIALECT 1")).starts_with("-Syntax error"));
     let count = "FT.AGGREGATE i @owner:{ida}^invoice|receipt GROUPBY 0 REDUCE COUNT 0 AS n";
     assert_eq!(fixture.plain(count), ":1 n 2");
 }

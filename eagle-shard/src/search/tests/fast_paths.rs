@@ -195,6 +195,8 @@ impl SearchFixture {
             payload: RowValue::Null,
             fields: Default::default(),
             explanation: RowValue::Null,
+            unloaded: None,
+            shard: crate::search::ShardAddress::local(0),
         };
         let mut all: Vec<FoundDocument> = matches.map(result).collect();
         all.sort_by(|one, other| one.compare(other, request.order()));

@@ -9,7 +9,10 @@ use std::{cmp::Reverse, collections::BTreeSet, ops::Range};
 use ahash::AHashMap;
 
 pub(crate) use super::highlight_terms::{HighlightTerms, PATTERNS_MAX};
-use super::tokenizer::{TextLanguage, for_each_token, is_separator};
+use super::{
+    chinese::is_han,
+    tokenizer::{TextLanguage, is_separator},
+};
 use crate::search::{error::ArgumentError, query::arguments::ArgReader, schema::FieldSchema};
 
 /// The maximum distance in tokens between two query terms of a fragment.
@@ -108,7 +111,7 @@ impl SnippetOptions {
         name: &[u8],
         value: &[u8],
         terms: &HighlightTerms,
-        language: Option<TextLanguage>,
+        language: TextLanguage,
     ) -> Option<Vec<u8>> {
         let names = [name, &attribute.name, &attribute.path];
         let summary = self.summary.as_ref().filter(|it| applies_to(it.fields.as_ref(), names));
@@ -117,8 +120,9 @@ impl SnippetOptions {
             return None;
         }
         let text = std::str::from_utf8(value).ok()?;
-        let tokens =
-            match_tokens(text, terms, |token| terms.matching_term(token, attribute, language));
+        let tokens = match_tokens((text, language), terms, |token| {
+            terms.matching_term(token, attribute, language)
+        });
         let render_range = |range: Range<usize>| match highlight {
             Some(highlight) => highlight.mark(value, range, &tokens),
             None => value[range].to_vec(),
@@ -127,7 +131,8 @@ impl SnippetOptions {
         if tokens.iter().all(|(_, term)| term.is_none()) {
             return highlight.is_none().then(|| summary.beginning(text));
         }
-        let fragments = summary.best_fragments(value, &tokens).into_iter().map(render_range);
+        let fragments =
+            summary.best_fragments((text, language), &tokens).into_iter().map(render_range);
         let fragments = fragments.map(|text| [collapse_spaces(&text), summary.separator.clone()]);
         Some(fragments.flatten().collect::<Vec<_>>().concat())
     }
@@ -136,20 +141,32 @@ impl SnippetOptions {
 /// The byte range of a token, and the number of the query term that it matches.
 type TokenMatch = (Range<usize>, Option<usize>);
 
-/// The tokens of a text without its stop words. Each distinct token is tested once.
+/// The tokens of a text without its stop words. Each distinct token is tested once. Matching
+/// bigrams that overlap become one token.
 fn match_tokens(
-    text: &str,
+    (text, language): (&str, TextLanguage),
     terms: &HighlightTerms,
     matching_term: impl Fn(&str) -> Option<usize>,
 ) -> Vec<TokenMatch> {
-    let (mut tokens, mut known) = (Vec::new(), AHashMap::<String, Option<usize>>::new());
-    for_each_token(text, |token, range| {
-        if let Some(term) = known.get(token) {
-            tokens.push((range, *term));
-        } else if !terms.is_stop_word(token) {
-            let term = matching_term(token);
+    let (mut tokens, mut known) = (Vec::<TokenMatch>::new(), AHashMap::<String, _>::new());
+    // `None` for a stop word.
+    let mut test = |token: &str| {
+        known.get(token).copied().unwrap_or_else(|| {
+            let term = (!terms.is_stop_word(token)).then(|| matching_term(token));
             known.insert(token.to_owned(), term);
-            tokens.push((range, term));
+            term
+        })
+    };
+    language.for_each_token(text, |token, bigram, mut range| {
+        let Some(mut term) = test(token) else { return };
+        if let Some(bigram) = bigram
+            && let Some(found) = test(bigram).flatten()
+        {
+            (term, range.end) = (Some(found), range.start + bigram.len());
+        }
+        match tokens.last_mut() {
+            Some((last, _)) if last.end > range.start => last.end = range.end,
+            _ => tokens.push((range, term)),
         }
     });
     tokens
@@ -184,13 +201,16 @@ impl HighlightOptions {
 /// The offsets in a range of a text at which a word starts, or else ends. The bytes on both sides
 /// of an offset are in the range.
 fn word_boundaries(
-    text: &[u8],
+    (text, language): (&str, TextLanguage),
     range: Range<usize>,
     is_start: bool,
 ) -> impl DoubleEndedIterator<Item = usize> {
-    let is_word = |at: usize| !(text[at].is_ascii() && is_separator(char::from(text[at])));
-    (range.start + 1..range.end)
-        .filter(move |at| is_word(*at) == is_start && is_word(at - 1) != is_start)
+    let bytes = text.as_bytes();
+    let is_word = |at: usize| !(bytes[at].is_ascii() && is_separator(char::from(bytes[at])));
+    (range.start + 1..range.end).filter(move |at| {
+        is_word(*at) == is_start && is_word(at - 1) != is_start
+            || language.is_chinese && text.get(*at..).is_some_and(|rest| rest.starts_with(is_han))
+    })
 }
 
 impl SummarizeOptions {
@@ -208,7 +228,12 @@ impl SummarizeOptions {
     }
 
     /// The fragments with the most distinct query terms, in text order and with context.
-    fn best_fragments(&self, text: &[u8], tokens: &[TokenMatch]) -> Vec<Range<usize>> {
+    fn best_fragments(
+        &self,
+        source: (&str, TextLanguage),
+        tokens: &[TokenMatch],
+    ) -> Vec<Range<usize>> {
+        let text = source.0.as_bytes();
         // A fragment is a slice of `hits`, the indexes of the matching tokens.
         let hits: Vec<usize> = (0..tokens.len()).filter(|at| tokens[*at].1.is_some()).collect();
         let mut best: Vec<_> = hits.chunk_by(|hit, next| next - hit <= GAP_TOKENS_MAX).collect();
@@ -228,8 +253,8 @@ impl SummarizeOptions {
                 let after = end + 1..gap_end.min(bytes.saturating_add(end + 1));
                 // If no word follows, the fragment ends with one separator.
                 let end = end + usize::from(text.get(end).is_some_and(u8::is_ascii));
-                let first = word_boundaries(text, before, true).next();
-                let last = word_boundaries(text, after, false).next_back();
+                let first = word_boundaries(source, before, true).next();
+                let last = word_boundaries(source, after, false).next_back();
                 first.unwrap_or(start)..last.unwrap_or(end)
             }));
             gap_start = end;

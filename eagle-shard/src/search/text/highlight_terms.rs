@@ -83,13 +83,12 @@ impl HighlightTerms {
         self.definition.is_stop_word(token)
     }
 
-    /// The number of the query term that a token of this attribute matches. `language` is that of
-    /// the document, if it names one.
+    /// The number of the query term that a token of this attribute matches.
     pub(super) fn matching_term(
         &self,
         token: &str,
         attribute: &FieldSchema,
-        language: Option<TextLanguage>,
+        language: TextLanguage,
     ) -> Option<usize> {
         let FieldType::Text { stems, phonetic, .. } = &attribute.kind else { return None };
         if !attribute.is_indexed {
@@ -97,7 +96,6 @@ impl HighlightTerms {
         }
         let known = |variant: &[u8]| self.variants.get(variant).copied();
         let by_variant = || {
-            let language = language.unwrap_or(self.definition.language);
             let stem = stems.then(|| language.indexed_stem(token)).flatten();
             let prefixed =
                 prefixed_terms(&self.definition, token, stem.as_deref(), phonetic.is_some());

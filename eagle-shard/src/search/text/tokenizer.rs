@@ -8,6 +8,8 @@ use std::ops::Range;
 
 use frostem::{Algorithm, Stemmer};
 
+use super::chinese;
+
 /// The prefix of a stem term, which distinguishes it from a token.
 pub(crate) const STEM_PREFIX: u8 = 1;
 /// The prefix of a phonetic code term.
@@ -29,23 +31,53 @@ pub(crate) const STOP_WORDS: [&str; 33] = [
 
 /// The language of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TextLanguage(Algorithm);
+pub(crate) struct TextLanguage {
+    stemmer: Algorithm,
+    pub(crate) is_chinese: bool,
+}
 
 impl Default for TextLanguage {
     fn default() -> Self {
-        Self(Algorithm::English)
+        Self { stemmer: Algorithm::English, is_chinese: false }
     }
 }
 
 impl TextLanguage {
+    /// The Latin words in Chinese texts are mostly English.
+    const CHINESE: Self = Self { stemmer: Algorithm::English, is_chinese: true };
+
     /// The language with this name.
     pub(crate) fn from_name(name: &[u8]) -> Option<Self> {
         let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
-        Algorithm::from_name(&name).ok().filter(|known| known.name() == name).map(Self)
+        let stemmed =
+            Algorithm::from_name(&name).map(|stemmer| Self { stemmer, is_chinese: false });
+        stemmed.into_iter().chain([Self::CHINESE]).find(|known| known.name() == name)
     }
 
     pub(crate) fn name(self) -> &'static str {
-        self.0.name()
+        if self.is_chinese { "chinese" } else { self.stemmer.name() }
+    }
+
+    /// Calls `emit` with each token of a document's text, its [bigram](chinese) and its byte range.
+    pub(crate) fn for_each_token(
+        self,
+        text: &str,
+        mut emit: impl FnMut(&str, Option<&str>, Range<usize>),
+    ) {
+        for_each_token(text, |token, range| {
+            if !self.is_chinese {
+                return emit(token, None, range);
+            }
+            // Case folding and escapes change the lengths of pieces, but not their number.
+            let start = range.start;
+            for (piece, written) in chinese::pieces(token).zip(chinese::pieces(&text[range])) {
+                emit(
+                    piece.text,
+                    piece.bigram,
+                    start + written.range.start..start + written.range.end,
+                );
+            }
+        });
     }
 
     /// The stem that is indexed for a token. Short tokens have none.
@@ -57,7 +89,7 @@ impl TextLanguage {
     /// The stem of a token, if it differs. As in Redis, queries also stem short tokens: `fly` finds
     /// `flying` through `fli`.
     pub(crate) fn stem(self, token: &str) -> Option<String> {
-        let stem = Stemmer::new(self.0).stem(token);
+        let stem = Stemmer::new(self.stemmer).stem(token);
         (*stem != *token).then(|| stem.into_owned())
     }
 }
@@ -89,7 +121,7 @@ fn push_folded(text: &mut String, char: char) {
 
 /// Calls `emit` with each token of a text and its byte range. A separator escaped with `\` is part
 /// of the token.
-pub(crate) fn for_each_token(text: &str, mut emit: impl FnMut(&str, Range<usize>)) {
+fn for_each_token(text: &str, mut emit: impl FnMut(&str, Range<usize>)) {
     let (mut token, mut start) = (String::new(), 0);
     let mut chars = text.char_indices().peekable();
     while let Some((at, char)) = chars.next() {

@@ -83,6 +83,7 @@ const REPLIES: &[MemoryCase] = &[
 /// Holds one value while it waits for the other.
 const SCRIPT: &str = "EVAL_RO return#{redis.call('GET',KEYS[1]),redis.call('GET',KEYS[2])} 2 a b";
 const GROUPS: &str = "FT.AGGREGATE items * LOAD 1 @body GROUPBY 0 REDUCE COUNT_DISTINCT 1 @body";
+const GROUP_CURSOR: &str = "FT.AGGREGATE items * LOAD 1 @body GROUPBY 1 @body WITHCURSOR COUNT 1";
 
 #[rustfmt::skip]
 const COPIES: &[MemoryCase] = &[
@@ -97,6 +98,7 @@ const COPIES: &[MemoryCase] = &[
     ("FT.SEARCH", Index, "FT.SEARCH items * LIMIT 0 100000", "", Limited),
     ("FT.AGGREGATE", Index, GROUPS, "", Limited),
     ("cursors", Index, "FT.AGGREGATE items * LOAD * WITHCURSOR COUNT 1", "", Limited),
+    ("cursors of groups", Index, GROUP_CURSOR, "", Limited),
 ];
 
 #[rustfmt::skip]

@@ -53,7 +53,7 @@ fn page(reply: &RespValue) -> (usize, i64) {
 fn cursors_have_a_limit_and_count_for_their_client() {
     // Further cursors are rejected. Open ones still return all rows, even to another connection,
     // and release their memory when they are exhausted, deleted or idle.
-    const OPEN: &str = "FT.AGGREGATE items * LOAD * WITHCURSOR COUNT 10";
+    const OPEN: &str = "FT.AGGREGATE items * LOAD 1 @body GROUPBY 1 @body WITHCURSOR COUNT 10";
     let node = ServerProcess::eagledb(&["--maxmemory-clients", "8mb"]);
     let (mut conn, mut other) =
         (RawClient::connect(node.address()), RawClient::connect(node.address()));
@@ -72,6 +72,28 @@ fn cursors_have_a_limit_and_count_for_their_client() {
     run(&mut conn, "FT.CONFIG SET CURSOR_MAX_IDLE 1");
     assert_ne!(page(&run(&mut conn, &format!("{OPEN} MAXIDLE 100000000"))).1, 0);
     wait_until("the cursor ends", || number_in(&mut conn, "CLIENT INFO", "tot-mem=") < 100_000);
+}
+
+#[test]
+fn a_cursor_reads_more_documents_than_its_memory_holds() {
+    // Its references count for the client. A read that needs too much memory loses no rows.
+    let node = ServerProcess::eagledb(&["--maxmemory-clients", "2mb"]);
+    let mut conn = RawClient::connect(node.address());
+    for hashes in indexed_hashes(3000, 1000).chunks(500) {
+        conn.run_pipeline(hashes.to_vec());
+    }
+    let mut reader = RawClient::connect(node.address());
+    let open = "FT.AGGREGATE items * LOAD * FILTER strlen(@body)>0 WITHCURSOR COUNT 1";
+    let (mut rows, mut cursor) = page(&run(&mut reader, open));
+    assert!((90_000..300_000).contains(&number_in(&mut reader, "CLIENT INFO", "tot-mem=")));
+    let read = format!("FT.CURSOR READ items {cursor} COUNT");
+    assert!(text(&run(&mut reader, &format!("{read} 3000"))).starts_with("OOM the search"));
+    while cursor != 0 {
+        let (count, next) = page(&run(&mut reader, &format!("{read} 200")));
+        (rows, cursor) = (rows + count, next);
+    }
+    assert_eq!(rows, 3000);
+    wait_until("it is freed", || number_in(&mut reader, "CLIENT INFO", "tot-mem=") < 90_000);
 }
 
 #[test]

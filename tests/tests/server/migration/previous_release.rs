@@ -4,12 +4,13 @@ use eagle_tests::process::previous_release_path;
 
 use super::{
     definitions::{await_reply, meet},
+    search::cursor_rows,
     *,
 };
 
 const DOCUMENTS: usize = 60;
 
-/// Each node finds all documents, by a search and by an aggregation.
+/// Each node finds all documents, by a search, an aggregation, a later page and a cursor.
 fn assert_searches_are_complete(cluster: &TestCluster, nodes: [usize; 2]) {
     let count = ["FT.SEARCH", "i", "@kind:{a} hello", "LIMIT", "0", "0", "DIALECT", "2"];
     let group =
@@ -17,9 +18,18 @@ fn assert_searches_are_complete(cluster: &TestCluster, nodes: [usize; 2]) {
     let row = ["kind", "a", "n", &DOCUMENTS.to_string()].map(|text| RespValue::Bulk(text.into()));
     let groups = RespValue::Array(vec![RespValue::Integer(1), RespValue::Array(row.to_vec())]);
     let total = RespValue::Array(vec![RespValue::Integer(DOCUMENTS as i64)]);
+    let search: Vec<&str> =
+        "FT.SEARCH i * SORTBY n RETURN 1 title LIMIT 20 20".split(' ').collect();
+    let title = RespValue::Array(["title", "hello"].map(|it| RespValue::Bulk(it.into())).into());
+    let results = (20..40).flat_map(|n| [RespValue::Bulk(format!("d:{n}").into()), title.clone()]);
+    let page = [RespValue::Integer(DOCUMENTS as i64)].into_iter().chain(results).collect();
+    let page = RespValue::Array(page);
     for node in nodes {
         await_reply(cluster, node, &count, &total);
         await_reply(cluster, node, &group, &groups);
+        await_reply(cluster, node, &search, &page);
+        let rows = cursor_rows(cluster, node, "FT.AGGREGATE i * LOAD 1 @title WITHCURSOR");
+        assert_eq!(rows, (vec![title.clone(); DOCUMENTS], 0));
     }
 }
 
@@ -49,11 +59,12 @@ fn both_releases_work_in_one_cluster() {
         retry_until_ok(&cluster, primary + 2, &["CLUSTER", "REPLICATE", &cluster.id(primary)]);
         await_in_sync(&cluster, primary, 1);
     }
-    let create = "FT.CREATE i PREFIX 1 d: SCHEMA title TEXT kind TAG SORTABLE";
+    let create = "FT.CREATE i PREFIX 1 d: SCHEMA title TEXT kind TAG SORTABLE n NUMERIC";
     retry_until_ok(&cluster, 1, &create.split(' ').collect::<Vec<_>>());
     let mut client = ClusterClient::new(cluster.port(0));
     for number in 0..DOCUMENTS {
-        client.request(&["HSET", &format!("d:{number}"), "title", "hello", "kind", "a"]);
+        let (key, n) = (format!("d:{number}"), number.to_string());
+        client.request(&["HSET", &key, "title", "hello", "kind", "a", "n", &n]);
     }
     assert_searches_are_complete(&cluster, [0, 1]);
 

@@ -36,7 +36,7 @@ fn cluster_with_documents() -> TestCluster {
 /// Runs one of two searches, and checks its results. Returns false if it fails.
 fn search(conn: &mut RawClient, turn: usize) -> bool {
     let line = match turn % 2 {
-        0 => "FT.SEARCH i eagle NOCONTENT LIMIT 0 1000 TIMEOUT 0",
+        0 => "FT.SEARCH i eagle LIMIT 0 1000 TIMEOUT 0",
         _ => "FT.AGGREGATE i * GROUPBY 0 REDUCE COUNT 0 REDUCE SUM 1 @n TIMEOUT 0",
     };
     let reply = conn.call(&line.split(' ').collect::<Vec<_>>());
@@ -47,10 +47,22 @@ fn search(conn: &mut RawClient, turn: usize) -> bool {
     } else {
         assert_eq!(
             (&items[0], items.len() - 1),
-            (&RespValue::Integer(DOCUMENTS as i64), DOCUMENTS)
+            (&RespValue::Integer(DOCUMENTS as i64), 2 * DOCUMENTS)
         );
     }
     true
+}
+
+/// Sends a command that returns a cursor until it succeeds. Returns its rows and the cursor.
+pub(super) fn cursor_rows(cluster: &TestCluster, node: usize, line: &str) -> (Vec<RespValue>, i64) {
+    let args: Vec<&str> = line.split(' ').collect();
+    eagle_tests::wait::wait_for(|| match cluster.connect(node).call(&args) {
+        RespValue::Array(parts) => match &parts[..] {
+            [RespValue::Array(rows), RespValue::Integer(id)] => Ok((rows[1..].to_vec(), *id)),
+            _ => panic!("{parts:?}"),
+        },
+        error => Err(text(&error)),
+    })
 }
 
 /// Searches on all nodes while `work` runs. It gets the number of successful searches so far.
@@ -75,9 +87,14 @@ fn while_clients_search(cluster: &TestCluster, work: impl FnOnce(&AtomicUsize)) 
 #[test]
 #[ignore = "slow"]
 fn searches_are_complete_while_slots_move() {
-    // Key by key to a node without slots and on to another, and then back atomically.
+    // Key by key to a node without slots and on to another, and then back atomically. A cursor
+    // is read after each move.
     let cluster = cluster_with_documents();
     let ids = [0, 1, 2].map(|node| cluster.id(node));
+    let open = "FT.AGGREGATE i * LOAD 2 @n @t SORTBY 1 @n MAX 1000 WITHCURSOR COUNT 40";
+    let (mut rows, cursor) = cursor_rows(&cluster, 0, open);
+    let mut read =
+        || rows.extend(cursor_rows(&cluster, 0, &format!("FT.CURSOR READ i {cursor}")).0);
     while_clients_search(&cluster, |complete| {
         for from in [0, 1] {
             assert_eq!(cluster.move_slot(&ids, SlotId::of(b"b"), 1), Some((from, from + 1)));
@@ -87,6 +104,7 @@ fn searches_are_complete_while_slots_move() {
                     && (node == from + 1) == (reply == RespValue::Integer(1))
             };
             wait_until(&cluster, "all nodes know the owner", || (0..3).all(is_known));
+            read();
         }
         let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "3300", "3300", "NODE", &ids[0]];
         retry_until_ok(&cluster, 2, &args);
@@ -95,6 +113,9 @@ fn searches_are_complete_while_slots_move() {
         let before = complete.load(Ordering::Acquire);
         wait_until(&cluster, "searches succeed", || complete.load(Ordering::Acquire) > before + 5);
     });
+    read();
+    let row = |n: usize| ["n", &n.to_string(), "t", "eagle"].map(|it| RespValue::Bulk(it.into()));
+    assert_eq!(rows, (0..DOCUMENTS).map(|n| RespValue::Array(row(n).into())).collect::<Vec<_>>());
 }
 
 #[test]

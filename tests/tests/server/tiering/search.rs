@@ -1,5 +1,5 @@
 //! Searches over cold documents give the replies of a server that has them in memory: after a
-//! build, writes, expiry and restarts.
+//! build, writes, expiry and restarts. They load only the documents that they return.
 
 use eagle_resp::RespValue;
 use eagle_tests::{
@@ -237,5 +237,91 @@ fn vector_queries_read_no_cold_documents() {
         let reads = server.info("eagle_disk_reads") - before;
         assert!(reads < 50, "{reads}");
         server.restart("TERM");
+    }
+}
+
+fn items(reply: RespValue) -> Vec<RespValue> {
+    let RespValue::Array(items) = reply else { panic!("{}", text(&reply)) };
+    items
+}
+
+/// Runs a search. Returns its reply, and the number of documents that it has loaded.
+fn count_loads(server: &mut TieredServer, line: &str) -> (Vec<RespValue>, i64) {
+    let loaded = |server: &mut TieredServer| {
+        let info = items(server.call("FT.INFO docs"));
+        match info.chunks(2).find(|pair| text(&pair[0]) == "documents_loaded") {
+            Some([_, RespValue::Integer(count)]) => *count,
+            _ => panic!("{info:?}"),
+        }
+    };
+    let before = loaded(server);
+    (items(server.call(line)), loaded(server) - before)
+}
+
+/// Reads all pages of 200 documents, with each kind of search and with a cursor.
+fn assert_pages_load_their_documents(server: &mut TieredServer, shards: i64) {
+    let keys =
+        |offset: usize| (offset..offset + 10).map(|n| format!("doc:{n}")).collect::<Vec<_>>();
+    let row_keys = |rows: &[RespValue]| -> Vec<String> {
+        rows[1..].iter().map(|row| text(&items(row.clone())[1])).collect()
+    };
+    let aggregate = "FT.AGGREGATE docs * LOAD 2 @__key @x SORTBY 1 @n";
+    let mut read = format!("{aggregate} MAX 200 WITHCURSOR COUNT 10");
+    for offset in (0..200).step_by(10) {
+        for query in [
+            "* SORTBY n",
+            "eagle RETURN 2 t x HIGHLIGHT",
+            "*=>[KNN^200^@v^$v] PARAMS 2 v 00 SORTBY n",
+        ] {
+            let line = format!("FT.SEARCH docs {query} LIMIT {offset} 10");
+            let (reply, loads) = count_loads(server, &line);
+            assert_eq!(reply[1..].iter().step_by(2).map(text).collect::<Vec<_>>(), keys(offset));
+            // For a first page, each shard attaches its best document.
+            let attached = if offset == 0 { shards } else { 0 };
+            assert!((10..=10 + attached).contains(&loads), "{line}: {loads}");
+            assert_eq!(count_loads(server, &format!("{line} NOCONTENT")).1, 0, "{line}");
+        }
+        if offset > 0 {
+            let (rows, loads) = count_loads(server, &format!("{aggregate} LIMIT {offset} 10"));
+            assert_eq!((row_keys(&rows), loads), (keys(offset), 10));
+        }
+        let (reply, loads) = count_loads(server, &read);
+        let [RespValue::Array(rows), RespValue::Integer(cursor)] = &reply[..] else { panic!() };
+        assert_eq!((row_keys(rows), loads, *cursor == 0), (keys(offset), 10, offset == 190));
+        read = format!("FT.CURSOR READ docs {cursor}");
+    }
+}
+
+#[test]
+fn a_page_loads_only_its_documents_at_any_offset() {
+    // On 1 and 4 shards, from memory and from the disk. Longer texts have lower scores.
+    for shards in [1, 4] {
+        let mut server = TieredServer::start(&format!("--shards {shards}"));
+        server.expect_ok(
+            "FT.CREATE docs SCHEMA t TEXT n NUMERIC v VECTOR FLAT 6 TYPE UINT8 DIM 2 \
+             DISTANCE_METRIC L2",
+        );
+        let document = |n: usize| {
+            format!("HSET doc:{n} t eagle{} n {n} v {:02} x {n:09000}", "^w".repeat(n), n / 2)
+        };
+        write_all(&mut server.conn, (0..200).map(document));
+        assert_pages_load_their_documents(&mut server, shards);
+        // These fill the extents that have the documents.
+        write_all(
+            &mut server.conn,
+            (0..shards * 80).map(|n| format!("SET padding:{n} {n:020000}")),
+        );
+        server.call("WAITAOF 1 0 0");
+        wait_until("the documents are cold", || {
+            server.expect_ok("DEBUG COLD ALL");
+            server.info("eagle_cold_bytes") > 200 * 9000
+        });
+        let before = server.info("eagle_disk_reads");
+        server.call("FT.SEARCH docs * SORTBY n LIMIT 150 5");
+        // A document has a record for each field, and background work may read a few.
+        let reads = server.info("eagle_disk_reads") - before;
+        assert!((1..100).contains(&reads), "{reads}");
+        assert_pages_load_their_documents(&mut server, shards);
+        assert_no_stalls(&mut server.conn);
     }
 }

@@ -69,6 +69,17 @@ fn the_tool_logs_in_with_the_options_of_the_server() {
     assert!(code == 0 && text.contains(&format!("feature version  {NEWEST}\nServer: ")), "{text}");
 }
 
+#[test]
+fn a_chinese_index_waits_for_the_finalization() {
+    // 0.2.0 could not read its definition.
+    let dir = new_dir(Some("2".parse().expect("a version")));
+    let server = ServerProcess::start_in(&eagledb_path(), &dir, &[]);
+    let create = || call(server.address(), "FT.CREATE i LANGUAGE chinese SCHEMA t TEXT");
+    assert!(create().contains("eagle-node upgrade finalize"));
+    call(server.address(), "UPGRADE FINALIZE");
+    assert_eq!(create(), "OK");
+}
+
 /// A deployment with the previous version, which a node keeps even if it has lost its directory.
 fn upgraded(kind: DeploymentKind) -> TestDeployment {
     let mut nodes = TestDeployment::form(kind, &eagledb_path(), Some(previous_version()));

@@ -16,6 +16,7 @@ use crate::{
         DocumentIndex,
         doc_set::{DocSet, DocSetBuilder},
         field_index::FieldValues,
+        geometry::{BoundingBox, ShapeRelation},
         numeric_index::NumericIndex,
         posting_block::ALL_FIELDS,
     },
@@ -116,11 +117,10 @@ impl SetEvaluator<'_> {
                 documents.subtract_bitmap(&self.index.fields[*at].docs_with_field);
                 CandidateSet::exact(documents)
             }
-            MatchKind::VectorRange(at, ..) | MatchKind::Shape(at, ..) => {
-                let mut documents = self.or_all(within);
-                documents.intersect_bitmap(&self.index.fields[*at].docs_with_field);
-                CandidateSet::superset(documents)
+            MatchKind::VectorRange(at, ..) | MatchKind::Shape(at, ShapeRelation::Disjoint, _) => {
+                self.all_with_field(*at, within)
             }
+            MatchKind::Shape(at, _, shape) => self.evaluate_box(*at, &shape.bounds, within),
             MatchKind::And(nodes, proximity) => {
                 let found = self.evaluate_intersection(nodes, within);
                 CandidateSet { is_exact: found.is_exact && proximity.is_none(), ..found }
@@ -137,6 +137,32 @@ impl SetEvaluator<'_> {
         };
         self.budget = self.budget.saturating_sub(found.documents.bytes() / 16);
         found
+    }
+
+    fn all_with_field(&self, at: usize, within: Option<DocSet>) -> CandidateSet {
+        let mut documents = self.or_all(within);
+        documents.intersect_bitmap(&self.index.fields[at].docs_with_field);
+        CandidateSet::superset(documents)
+    }
+
+    /// The documents whose shapes may overlap a box.
+    fn evaluate_box(
+        &mut self,
+        at: usize,
+        bounds: &BoundingBox,
+        within: Option<DocSet>,
+    ) -> CandidateSet {
+        let mut set = DocSetBuilder::new(self.index.doc_ids_used());
+        let shapes = self.index.fields[at].shapes().into_iter();
+        for (doc_id, own) in shapes.flat_map(|shapes| shapes.boxes_near(bounds)) {
+            if !self.try_spend(TREE_VALUE_WORK) {
+                return self.all_with_field(at, within);
+            }
+            if own.overlaps(bounds) {
+                set.insert(doc_id);
+            }
+        }
+        CandidateSet::superset(set.build()).within(within)
     }
 
     fn evaluate_intersection(

@@ -315,6 +315,8 @@ impl<'a> QueryParser<'a> {
         let tag = fold(&tag);
         Ok(match stars {
             [false, false] => TermPattern::Exact(tag),
+            // It would match every tag, and object mappers do not escape the stars in a value.
+            _ if tag.is_empty() => return Err(self.error()),
             [false, true] => TermPattern::Prefix(tag),
             [true, false] => TermPattern::Suffix(tag),
             [true, true] => TermPattern::Infix(tag),

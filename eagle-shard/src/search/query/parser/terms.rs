@@ -117,7 +117,7 @@ impl<'a> QueryParser<'a> {
     pub(super) fn is_too_short(&self, pattern: &TermPattern) -> bool {
         use TermPattern::{Infix, Prefix, Suffix};
         matches!(pattern, Prefix(text) | Suffix(text) | Infix(text)
-            if (1..self.ctx.affix_bytes_min).contains(&text.len()))
+            if text.len() < self.ctx.affix_bytes_min)
     }
 
     fn pattern_clause(&self, pattern: TermPattern) -> QueryClause {

@@ -125,6 +125,8 @@ fn invalid_queries_give_specific_errors() {
         ("@at:[0 0 -1 km]", "radius"),
         ("@price:[(5]", "Syntax error"),
         ("@kind:{a*b}", "Syntax error"),
+        ("@kind:{*}", "Syntax error"),
+        ("@kind:{a | ** }", "Syntax error"),
         ("@kind:{\"\"}", "INDEXEMPTY"),
         ("@kind|gone:{a}", "Syntax error"),
         ("sea || eagle", "offset 5"),
