@@ -47,7 +47,7 @@ fi
 
 npm=$CARGO_TARGET_DIR/npm
 # node-redis 6 needs a newer Node than Debian 12 has.
-modules=(ioredis@5.11.1 redis@5.12.5 redlock@4.2.0 bullmq@6.7.12
+modules=(ioredis@5.11.1 redis@5.12.5 redlock@4.2.0 bullmq@6.7.12 redis-om@0.4.7
   socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0)
 if ! (cd "$npm/node_modules" && ls -d "${modules[@]%@*}") >/dev/null 2>&1; then
   say "installing ${modules[*]%@*} under $npm"

@@ -75,6 +75,20 @@ mod programs {
 
     #[test]
     #[ignore = "needs Node.js"]
+    fn node_redis_searches_thousands_of_documents() {
+        // It reads all of them by pages and by a cursor, and parses the other replies of search.
+        run_with("search.js", &["--search-timeout", "0"]);
+    }
+
+    #[test]
+    #[ignore = "needs Node.js"]
+    fn redis_om_finds_all_entities() {
+        // It reads pages until one is short, from hashes and from JSON documents.
+        run_with("redis_om.js", &["--search-timeout", "0"]);
+    }
+
+    #[test]
+    #[ignore = "needs Node.js"]
     fn redlock_grants_exclusive_locks() {
         // Only one client at a time holds a lock on several resources.
         run("redlock.js");
