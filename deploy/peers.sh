@@ -92,7 +92,8 @@ found EAGLE_CHROMIUM "$(command -v chromium)"
 [ "${1-}" = --long ] || exit 0
 
 install_packages iproute2 nftables btrfs-progs xfsprogs
-install_packages golang-go golang-gopkg-redis.v5-dev golang-github-gomodule-redigo-dev ruby ruby-redis
+install_packages golang-go golang-gopkg-redis.v5-dev golang-github-gomodule-redigo-dev
+install_packages ruby ruby-redis ruby-sidekiq
 found EAGLE_GOPATH /usr/share/gocode
 conda_program EAGLE_REDIS6_BIN redis-server 6.2.5
 conda_program EAGLE_REDIS86_BIN redis-server 8.6.2

@@ -6,7 +6,8 @@ use std::env;
 
 fn main() {
     let flags = env::var("CFLAGS").unwrap_or_default();
-    let flags = format!("{flags} -Isrc/script -DLUA_USER_H=<string_hash.h>");
+    // A script can make `key - 1` overflow in `luaH_getnum`, whose bounds check needs it to wrap.
+    let flags = format!("{flags} -fwrapv -Isrc/script -DLUA_USER_H=<string_hash.h>");
     // SAFETY: this program has no other thread. `lua-src` takes flags in no other way.
     unsafe { env::set_var("CFLAGS", flags) };
     let lua = lua_src::Build::new().build(lua_src::Lua51);

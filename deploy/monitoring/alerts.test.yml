@@ -622,6 +622,24 @@ tests:
             exp_annotations:
               summary: "a:9121 does not reach node b, but other nodes do"
               action: "Check the network between the two, and the firewall for cluster-port."
+  - name: EagleCertificateExpires
+    interval: 1m
+    input_series:
+      - series: 'eagle_tls_expiry_timestamp_seconds{instance="a:9121",certificate="server"}'
+        values: '605100x20'
+      - series: 'eagle_tls_expiry_timestamp_seconds{instance="a:9121",certificate="client"}'
+        values: '0x20'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: EagleCertificateExpires
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: EagleCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "a:9121", certificate: server}
+            exp_annotations:
+              summary: "The server certificate of a:9121 expires within a week"
+              action: "Renew its file. The server loads it with tls-auto-reload-interval, or by 'CONFIG SET tls-cert-file'."
   - name: EagleClusterNoMajority
     interval: 1m
     input_series:

@@ -234,6 +234,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not reach node {{ $labels.node }}, but other nodes do"
           action: "Check the network between the two, and the firewall for cluster-port."
+      - alert: EagleCertificateExpires
+        expr: (eagle_tls_expiry_timestamp_seconds > 0) - time() < 7 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within a week"
+          action: "Renew its file. The server loads it with tls-auto-reload-interval, or by 'CONFIG SET tls-cert-file'."
       - alert: EagleClusterNoMajority
         expr: eagle_cluster_has_leader == 0
         for: 1m

@@ -21,6 +21,7 @@ tls-port: 6379
 tls-cert-file: /etc/eagledb-tls/tls.crt
 tls-key-file: /etc/eagledb-tls/tls.key
 tls-ca-cert-file: /etc/eagledb-tls/ca.crt
+tls-auto-reload-interval: 30
 tls-auth-clients: {{ .Values.tls.authClients }}
 {{- if ne .Values.mode "standalone" }}
 tls-cluster: true

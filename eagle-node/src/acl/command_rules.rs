@@ -94,6 +94,11 @@ impl CommandRules {
         self.allows_by_default && self.rules.iter().all(|rule| rule.allows || rule.rows.is_empty())
     }
 
+    /// Whether some command is allowed.
+    pub(super) fn allows_any(&self) -> bool {
+        self.outcomes.contains(&true) || self.rules.iter().any(|rule| rule.first_arg.is_some())
+    }
+
     pub(super) fn allows(&self, row: &CommandRow, args: Args<'_>) -> bool {
         let is_first =
             |arg: &[u8]| args.get(1).is_some_and(|first| first.eq_ignore_ascii_case(arg));

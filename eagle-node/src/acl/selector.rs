@@ -197,6 +197,10 @@ impl AclSelector {
             && self.commands.is_unrestricted()
     }
 
+    pub(super) fn allows_any_command(&self) -> bool {
+        self.commands.allows_any()
+    }
+
     /// Applies a rule about commands, keys, channels or databases.
     ///
     /// # Errors

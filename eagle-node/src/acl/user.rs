@@ -111,6 +111,11 @@ impl AclUser {
         self.selectors().any(AclSelector::is_unrestricted)
     }
 
+    /// Whether it may do more than log in.
+    pub(crate) fn may_run_any_command(&self) -> bool {
+        self.selectors().any(AclSelector::allows_any_command)
+    }
+
     /// Checks a request against the user's permissions, given the selected database and the search
     /// indexes.
     ///

@@ -86,6 +86,19 @@ impl AdminResponse {
     }
 }
 
+/// The refusal of a request to a loopback listener, if its path shows key names and its `Host` is
+/// a domain. A web page could have made its own domain resolve to this host (DNS rebinding).
+#[must_use]
+pub fn refuse_foreign_host(path: &str, host: &str) -> Option<AdminResponse> {
+    let name = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
+    let is_local = !name.contains('.')
+        || name.trim_end_matches('.').rsplit('.').next() == Some("localhost")
+        || name.parse::<std::net::Ipv4Addr>().is_ok();
+    (!is_local && matches!(route(path), Some(AdminRoute::Keys | AdminRoute::Health))).then(|| {
+        AdminResponse::new(403, TEXT, "Ask for this path at localhost or at an IP address.\n")
+    })
+}
+
 /// How long the cores must collect key statistics for this path, in microseconds, if at all.
 #[must_use]
 pub fn key_tracking_us(path: &str) -> Option<u64> {
@@ -190,6 +203,11 @@ fn metrics(view: Option<&AdminView>) -> AdminResponse {
     eagle_metrics::write(view, &total, &mut exposition);
     cluster::write(view, &mut exposition);
     backups::write(view, &mut exposition);
+    let help = "When the first TLS certificate of a kind expires; 0 if none is in use.";
+    let mut expiries = exposition.gauges("eagle_tls_expiry_timestamp_seconds", help);
+    for (kind, unix_s) in view.shared.status.certificate_expiries() {
+        expiries.add(&[("certificate", kind)], unix_s as f64);
+    }
     replicas::write(view, &mut exposition);
     redis_metrics::write(view, total, &mut exposition);
     AdminResponse::new(200, exposition::CONTENT_TYPE, exposition.into_text())

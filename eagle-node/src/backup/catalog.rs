@@ -20,7 +20,7 @@ use eagle_shard::compact_sort::CompactSort;
 use super::{
     claim::{BackupClaim, ParentLink, read_claims},
     error::BackupError,
-    name::{ObjectKind, StreamPosition, TimelineId, format_time, group_folder},
+    name::{ObjectKind, ObjectName, StreamPosition, TimelineId, format_time, group_folder},
     store::{BackupStore, StoredObject},
     timeline::IDLE_INTERVAL,
 };
@@ -182,6 +182,12 @@ impl BackupCatalog {
         let mut timelines: Vec<_> = by_id.into_values().collect();
         timelines.compact_sort_by_key(|it| (it.id.group, it.order_ms, it.id));
         Self { timelines, claims, damaged_claims: Vec::new(), selected: None }
+    }
+
+    /// Whether a snapshot may lack damaged keys.
+    pub(super) fn lacks_keys(&self, snapshot: ObjectName) -> bool {
+        snapshot == snapshot.timeline.first_snapshot()
+            && self.claims.iter().any(|it| it.lacks_keys && it.timeline == Some(snapshot.timeline))
     }
 
     /// The groups of a cluster, or `None` for another server.

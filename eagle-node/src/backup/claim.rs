@@ -68,6 +68,9 @@ pub(super) struct BackupClaim {
     pub(super) order_ms: u64,
     /// The writer's `backup-retention`.
     pub(super) retention_s: u64,
+    /// The timeline's first snapshot may lack damaged keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) lacks_keys: bool,
     /// When it was created, by the store's clock.
     #[serde(skip)]
     pub(super) stored_ms: u64,

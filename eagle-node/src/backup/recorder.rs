@@ -8,6 +8,9 @@
 //! | the feed ends, the role changes, the spool fails or is full, the clock is set back | the timeline ends |
 //! | shutdown | the next start continues the timeline, if the data is at the same position |
 //!
+//! Only the first snapshot of a timeline leaves damaged keys out. A later one fails instead,
+//! because the timeline goes on without it, and still has their values.
+//!
 //! With `backup-interval 0`, each snapshot is a timeline of its own.
 
 use std::{
@@ -24,6 +27,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_shard::ShardIntegrity;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -65,6 +69,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 const CLOCK_STEP_MS_MAX: u64 = 10_000;
 /// A promoted replica that cannot reach its parent for this long takes a snapshot instead.
 const PARENT_TIMEOUT_MS: u64 = 3_000;
+
+const LACKS_KEYS: &str = "The backup's snapshot lacks the damaged keys, so older ones are kept";
 
 /// The stages of a snapshot on its way into the spool.
 #[derive(Debug, Default)]
@@ -199,6 +205,13 @@ impl BackupRecorder {
         if self.uploader.state().error().is_some() && self.spool.yield_space()? {
             self.back_off("The spool was deleted, because the disk is nearly full".to_owned());
         }
+        if matches!(self.snapshot, SnapshotStage::Idle) {
+            let integrity = &self.shared.integrity;
+            let omits_keys = self.timeline.is_none() && integrity.has_damaged_keys();
+            integrity
+                .backup_omits_keys
+                .store(omits_keys && self.is_snapshot_due(), Ordering::Release);
+        }
         if self.is_snapshot_due()
             && let Some(format) = self.choose_snapshot_format()?
         {
@@ -225,6 +238,7 @@ impl BackupRecorder {
                 id,
                 TimelineOrigin::Resumed(sequence),
                 self.shared.data_set.id(),
+                false,
             )?;
         }
         let mut state = self.uploader.state();
@@ -356,10 +370,18 @@ impl BackupRecorder {
         uploads.foreign.is_some() || uploads.audit.broken == Some(id) || self.spool.is_discarded(id)
     }
 
+    /// Whether the last snapshot lacks keys that were healed or deleted since.
+    fn can_complete_snapshot(&self) -> bool {
+        let last = self.uploader.state().audit.restorable;
+        last.is_some_and(|it| it.lacks_keys && it.snapshot.name.unix_ms >= self.snapshot_ms)
+            && self.shared.integrity.count(ShardIntegrity::Sound) == self.config.shards
+    }
+
     fn is_snapshot_due(&self) -> bool {
         let settings = &self.config.backup;
         let age_ms = self.clock.now().unix.0.abs_diff(self.snapshot_ms);
         let is_scheduled = self.snapshot_ms == 0
+            || self.can_complete_snapshot()
             || age_ms >= settings.snapshot_interval_s * 1000
             || self.timeline.as_ref().is_some_and(|timeline| timeline.progress.has_long_stream());
         let needs_timeline = self.timeline.is_none() && settings.interval_s > 0;
@@ -410,7 +432,7 @@ impl BackupRecorder {
         let id = TimelineId { group, start_ms: unix_ms, random: entropy() as u32 };
         tracing::info!("The backup continues with the timeline {id}");
         self.spool.save_backlog(id, backlog)?;
-        self.spool.begin_claim(id, TimelineOrigin::Promotion, self.shared.data_set.id())?;
+        self.spool.begin_claim(id, TimelineOrigin::Promotion, self.shared.data_set.id(), false)?;
         self.snapshot_ms = unix_ms;
         let new = TimelineProgress::new(id);
         self.open_timeline(
@@ -431,7 +453,12 @@ impl BackupRecorder {
                 // The node has become foreign since it requested the snapshot.
                 self.spool.discard(id, 0)?;
             } else {
-                self.spool.begin_claim(id, TimelineOrigin::Snapshot, self.shared.data_set.id())?;
+                let lacks_keys = self.shared.integrity.backup_omits_keys.load(Ordering::Acquire);
+                if lacks_keys {
+                    tracing::error!("{LACKS_KEYS}");
+                }
+                let data_set = self.shared.data_set.id();
+                self.spool.begin_claim(id, TimelineOrigin::Snapshot, data_set, lacks_keys)?;
             }
             self.open_timeline(TimelineProgress { unix_ms, ..TimelineProgress::new(id) }, at);
             id.first_snapshot()
@@ -584,6 +611,8 @@ impl BackupRecorder {
             _ => BackupState::Starting,
         };
         errors.extend(uploads.audit.retention_error.clone());
+        errors
+            .extend(uploads.audit.restorable.filter(|it| it.lacks_keys).map(|_| LACKS_KEYS.into()));
         let period_s = match settings.interval_s {
             0 => settings.snapshot_interval_s,
             interval_s => interval_s + interval_s.max(IDLE_INTERVAL.as_secs()),

@@ -20,7 +20,7 @@ use std::{
 
 use eagle_resp::{OwnedArgs, encode};
 use eagle_shard::{
-    rdb::{AUX_SEARCH, snapshot::RdbItem},
+    rdb::{AUX_SEARCH, format::AUX_DAMAGED, snapshot::RdbItem},
     search::IndexCatalog,
     slot::{SlotBits, SlotId},
 };
@@ -81,6 +81,8 @@ pub(crate) struct RestoreSummary {
     pub(crate) node: RestoredNode,
     /// The damaged snapshots in whose place an older one was used.
     pub(crate) skipped: Vec<BackupError>,
+    /// A warning for each damaged key that its snapshot lacks.
+    pub(crate) missing_keys: Vec<String>,
 }
 
 /// Plans the restore of a whole deployment to a time or to its end.
@@ -148,7 +150,9 @@ fn write_aof(
     let (slots, mut node) = (plan.slots.as_ref(), RestoredNode::default());
     let mut cleanup = slots.map(|slots| ClusterCleanup::new(slots, dir)).transpose()?;
     let mut base = File::create(dir.join(BASE_FILE))?;
+    let mut missing_keys = Vec::new();
     reader.read_snapshot(chain.snapshot, &mut base, |item| {
+        missing_keys.extend(missing_key_warning(chain.snapshot, item));
         cleanup.as_mut().map_or(Ok(()), |cleanup| cleanup.add_snapshot_item(item))
     })?;
     base.sync_all()?;
@@ -192,6 +196,15 @@ fn write_aof(
         writes,
         node,
         skipped: Vec::new(),
+        missing_keys,
+    })
+}
+
+/// The warning for an item that takes the place of a damaged key.
+pub(crate) fn missing_key_warning(snapshot: StoredObject, item: &RdbItem) -> Option<String> {
+    let RdbItem::Aux { name, text } = item else { return None };
+    (name == AUX_DAMAGED).then(|| {
+        format!("{} lacks a key: on its server, {}", snapshot.name, String::from_utf8_lossy(text))
     })
 }
 

@@ -61,6 +61,9 @@ pub(super) struct PendingClaim {
     pub(super) origin: TimelineOrigin,
     pub(super) data_set: DataSetId,
     pub(super) nonce: u64,
+    /// The timeline's first snapshot may lack damaged keys.
+    #[serde(default)]
+    pub(super) lacks_keys: bool,
     /// Orders the claims of this spool, whatever the clock does.
     serial: u64,
     /// Its objects are being deleted.
@@ -156,11 +159,13 @@ impl BackupSpool {
         timeline: TimelineId,
         origin: TimelineOrigin,
         data_set: DataSetId,
+        lacks_keys: bool,
     ) -> io::Result<()> {
         if self.pending_claim(timeline).is_none() {
             let serial = self.lock().claims.values().map(|it| it.serial + 1).max().unwrap_or(0);
             let (nonce, is_rejected) = (entropy(), false);
-            let claim = PendingClaim { timeline, origin, data_set, nonce, serial, is_rejected };
+            let claim =
+                PendingClaim { timeline, origin, data_set, nonce, lacks_keys, serial, is_rejected };
             self.write_claim(&claim)?;
             self.lock().claims.insert(timeline, claim);
         }

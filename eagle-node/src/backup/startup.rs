@@ -6,6 +6,9 @@
 //! | in a failover group | if none of them has data, and it is the first that may hold data |
 //! | the Nth of them in a cluster | the Nth group, if none of them knows an owner of its slots |
 //!
+//! The seeds may lose their data later. So a node that would found an empty failover group, and has
+//! not asked the store, restarts to come here again (`cluster::formation`).
+//!
 //! Only a successful listing shows that the store is empty. After any other, the node waits.
 
 use std::{
@@ -31,7 +34,7 @@ use crate::{
     datadir::contents,
     import::{
         files::has_import_marker,
-        source::{PoolUse, RESTORED_DIR, loadable_files},
+        source::{PoolUse, RESTORED_DIR, loadable_files, restored_aof},
     },
     os::start_error::StartError,
 };
@@ -40,8 +43,9 @@ use crate::{
 const AUTOMATIC_MARKER: &str = "automatic";
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns when the node may start.
-pub(crate) fn restore_if_empty(config: &Config) -> Result<(), StartError> {
+/// Returns when the node may start, and whether it has asked the store. The files of a node that
+/// `is_founder` are known to have no data.
+pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool, StartError> {
     let (dir, cluster) = (Path::new(&config.dir), &config.cluster);
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX) {
@@ -53,8 +57,12 @@ pub(crate) fn restore_if_empty(config: &Config) -> Result<(), StartError> {
         && !has_import_marker(dir)
         && loadable_files(config).is_empty()
         && !(cluster.has_control_plane() && dir.join(&cluster.file).exists());
-    if !is_empty || cluster.is_witness || !config.replica.primary.is_empty() {
-        return Ok(());
+    if !(is_empty || is_founder) || cluster.is_witness || !config.replica.primary.is_empty() {
+        return Ok(false);
+    }
+    if restored_aof(config).is_some() {
+        // An operator has restored a time at which there were no keys.
+        return Ok(true);
     }
     let has_seeds = cluster.has_control_plane() && !cluster.seed_nodes.is_empty();
     let survey = has_seeds.then(|| SeedSurvey::start(config)).transpose()?;
@@ -63,7 +71,7 @@ pub(crate) fn restore_if_empty(config: &Config) -> Result<(), StartError> {
         let Some(seeds) = survey.as_ref().map_or(Some(vec![SeedState::ThisNode]), await_seeds)
         else {
             tracing::info!("Other nodes have the data, so this one restores nothing");
-            return Ok(());
+            return Ok(false);
         };
         match restore_share(config, &sources, &seeds) {
             Err(error @ (BackupError::Store(_) | BackupError::Unavailable(_))) => {
@@ -112,16 +120,17 @@ fn await_seeds(survey: &SeedSurvey) -> Option<Vec<SeedState>> {
     }
 }
 
-/// Restores this node's part of the first source that has a backup.
+/// Restores this node's part of the first source that has a backup. Returns false if it leaves
+/// the store to another node.
 fn restore_share(
     config: &Config,
     sources: &[(StoreUrl, RestoreTarget)],
     seeds: &[SeedState],
-) -> Result<(), BackupError> {
+) -> Result<bool, BackupError> {
     let mut candidates = seeds.iter().filter(|seed| **seed != SeedState::Passive);
     let rank = candidates.position(|seed| *seed == SeedState::ThisNode);
     let Some(rank) = rank.filter(|rank| *rank == 0 || config.cluster.is_enabled) else {
-        return Ok(());
+        return Ok(false);
     };
     for (url, target) in sources {
         let mut store = BackupStore::open(url)?;
@@ -143,13 +152,13 @@ fn restore_share(
             summary.skipped.iter().for_each(|error| tracing::warn!("{error}"));
             tracing::warn!("Restored until {}", format_time(summary.until_ms));
         }
-        return Ok(());
+        return Ok(true);
     }
     if !config.backup.restore_url.is_empty() {
         return Err(BackupError::NotCovered("There is no backup at restore-url".to_owned()));
     }
     tracing::info!("There is no backup yet, so nothing is restored");
-    Ok(())
+    Ok(true)
 }
 
 fn select_share<'p>(

@@ -197,9 +197,11 @@ impl SpoolUploader {
             return Ok(store.clone());
         }
         let inherited = self.state().inherited.clone();
-        // If this node has used the folder and it is missing now, its volume may not be mounted.
+        let primary_url = self.shared.data_set.record().primary_url;
+        // If this node or its primary has used a folder that is missing, its volume is unmounted.
         if let StoreUrl::Folder(path) = &self.url
             && !self.spool.connected_marker().exists()
+            && primary_url.as_ref() != Some(&self.shared.config().1.backup.url)
         {
             fs::create_dir_all(path)
                 .map_err(|error| BackupError::Store(format!("{}: {error}", self.url)))?;

@@ -76,6 +76,8 @@ struct ReplyState {
     first_error: Option<(u64, String)>,
     /// Numbers of requests that may fail, ascending, each with the start of a tolerated error.
     tolerated_errors: VecDeque<(u64, &'static str)>,
+    /// The starts of the errors that any request may get.
+    always_tolerated: &'static [&'static str],
     /// Numbers of the requests that wait for their `EXEC`.
     queued: Vec<u64>,
     is_closed: bool,
@@ -110,7 +112,9 @@ impl ReplyState {
         let line = String::from_utf8_lossy(line.trim_ascii_end());
         let first = self.tolerated_errors.partition_point(|(other, _)| *other < number);
         let mut own = self.tolerated_errors.range(first..).take_while(|(of, _)| *of == number);
-        if !own.any(|(_, start)| line.starts_with(start)) {
+        if !own.any(|(_, start)| line.starts_with(start))
+            && !self.always_tolerated.iter().any(|start| line.starts_with(start))
+        {
             self.first_error.get_or_insert((number, line.into_owned()));
         }
     }

@@ -68,6 +68,11 @@ impl ShardedLoader {
         self.pipelines().for_each(|pipeline| pipeline.limit_awaiting_bytes(share));
     }
 
+    /// Lets commands fail that may need a damaged key, which their snapshot lacks.
+    pub(crate) fn tolerate_missing_keys(&mut self) {
+        self.pipelines().for_each(|pipeline| pipeline.tolerate_always(&["ERR", "NOGROUP"]));
+    }
+
     /// Counts of skipped commands, by name.
     pub(crate) fn skipped_counts(&mut self) -> BTreeMap<String, u64> {
         let mut all = BTreeMap::new();

@@ -24,7 +24,7 @@ use crate::{
         poll::poll_sockets,
         tcp_liveness::{PROBE_INTERVAL, close_if_retransmitting},
         threads::spawn_named,
-        tls::certificates,
+        tls::{certificates, loaded},
     },
 };
 
@@ -48,7 +48,10 @@ pub(crate) fn connect(
         ConnectionPurpose::Migrate => certificates::TLS_CLUSTER_DIRECTIVE,
         ConnectionPurpose::Tool => certificates::TLS_TOOL_OPTION,
     };
-    let client_config = certificates::client_config(&config.tls, directive)
+    let client_config = loaded::current()
+        .outgoing
+        .clone()
+        .map_or_else(|| certificates::client_config(&config.tls, directive), Ok)
         .map_err(|error| io::Error::other(error.to_string()))?;
     let name = match ServerName::try_from(host.to_owned()) {
         Ok(name) => name,

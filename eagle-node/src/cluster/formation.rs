@@ -11,7 +11,8 @@
 //! | is empty | one has a group | joins it, and becomes a replica unless it is a witness |
 //! | is empty | all are empty | founds the group if it is the first seed that may hold data |
 //!
-//! An empty node founds nothing while a seed is silent, because that one may have the data. A
+//! An empty node founds nothing while a seed is silent, because that one may have the data. With
+//! `restore-if-empty` the backup may have it too, so the node first restarts to ask the store. A
 //! *witness* votes and has no data. A *tick* is 100 ms.
 
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
@@ -101,6 +102,10 @@ pub(super) struct GroupFormation {
     loaded_at: u64,
     /// It has proposed to found a group, so it joins no other.
     is_founding: bool,
+    /// It founds no empty group, because the backup may have data.
+    pub(super) must_ask_store: bool,
+    /// It would have founded one otherwise.
+    pub(super) awaits_store: bool,
     /// The earliest tick for the next proposal or attempt to join.
     retry_at: u64,
     /// Why it serves nothing, and what the operator can do.
@@ -276,7 +281,10 @@ impl ControlPlane {
         if let Some((at, _)) = rival {
             return Some(self.describe_conflict(&format!("the node with the cluster port {at}")));
         }
-        if self.now_tick < self.formation.retry_at || self.formation.has_data.is_none() {
+        if self.now_tick < self.formation.retry_at
+            || self.formation.has_data.is_none()
+            || self.formation.awaits_store
+        {
             return None;
         }
         let is_open = Formed { has_leader: true, has_conflict: false };
@@ -294,7 +302,11 @@ impl ControlPlane {
             }
             (HasData, _) if were_all_asked && are_others_empty => self.found_group(),
             (Empty, _) if were_all_asked && are_others_empty && self.is_first_empty_seed() => {
-                self.found_group();
+                if self.formation.must_ask_store {
+                    self.formation.awaits_store = true;
+                } else {
+                    self.found_group();
+                }
             }
             (Empty, _) if self.now_tick == self.formation.loaded_at + SILENT_SEED_TICKS => {
                 self.warn_of_silent_seeds();

@@ -57,6 +57,12 @@ impl StoredClusterState {
         self.identity.cluster
     }
 
+    /// Whether another node of its group had all acknowledged writes, as far as this one knew.
+    pub(crate) fn has_in_sync_peer(&self) -> bool {
+        let group = self.member.topology().group_of(self.identity.id);
+        group.is_some_and(|group| group.in_sync.iter().any(|node| *node != self.identity.id))
+    }
+
     /// The other voters and their cluster bus addresses.
     pub fn other_voters(&self) -> impl Iterator<Item = (NodeId, NodeAddress)> {
         let (me, voters) = (self.identity.id, &self.member.conf_state().voters);

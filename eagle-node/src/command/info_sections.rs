@@ -122,6 +122,10 @@ fn server(node: &InfoContext<'_, ()>, text: &mut String) {
     write_field(text, "process_supervised", supervisor.unwrap_or("no"));
     write_field(text, "run_id", &shared.run_id);
     write_field(text, "tcp_port", config.port);
+    for (kind, unix_s) in shared.status.certificate_expiries().filter(|(_, unix_s)| *unix_s > 0) {
+        let left_s = unix_s.saturating_sub(node.now.unix.0 / 1000);
+        write_field(text, &format!("tls_{kind}_cert_expires_in_seconds"), left_s);
+    }
     write_field(text, "server_time_usec", node.now.unix_us());
     write_field(text, "uptime_in_seconds", uptime_s);
     write_field(text, "uptime_in_days", uptime_s / 86_400);

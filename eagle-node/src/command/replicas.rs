@@ -180,6 +180,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             name if is_keyword(name, "eagle-rewind") => handshake.request_rewind(value),
             name if is_keyword(name, "eagle-features") => return send_features(core, call, value),
             name if is_keyword(name, "eagle-data-set") => return send_data_set(core, call, value),
+            name if is_keyword(name, "eagle-backup") => return compare_backup(core, call, value),
             name if is_keyword(name, "eagle-leaves") => return detach_replica(core, call),
             // Only a primary sends GETACK.
             name if is_keyword(name, "getack") => return Ok(()),
@@ -221,6 +222,13 @@ fn send_data_set(core: &Core, call: &mut NodeCall<'_>, deployment: &[u8]) -> Res
     }
     call.session.handshake().sent_data_set = Some(id).filter(|id| *id != DataSetId::UNKNOWN);
     call.reply.simple(&id.to_string());
+    Ok(())
+}
+
+/// Replies whether this node has the replica's `backup-url`.
+#[expect(clippy::unnecessary_wraps, reason = "it ends the handler, like the other options")]
+fn compare_backup(core: &Core, call: &mut NodeCall<'_>, url: &[u8]) -> Result<(), Error> {
+    call.reply.integer((core.config().backup.url.as_bytes() == url).into());
     Ok(())
 }
 

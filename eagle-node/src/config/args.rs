@@ -115,7 +115,31 @@ fn read_stdin() -> Result<Vec<u8>, ConfigError> {
         source: None,
         reason: format!("cannot read the configuration from standard input: {error}"),
     })?;
+    STDIN_TEXT.get_or_init(|| text.clone());
     Ok(text)
+}
+
+/// The configuration that was read from standard input, which a restart needs again.
+pub(crate) static STDIN_TEXT: std::sync::OnceLock<Vec<u8>> = std::sync::OnceLock::new();
+
+/// Overwrites the values of the flags that may have a password.
+pub(crate) fn redact_secrets(arguments: &mut [Vec<u8>]) {
+    const SECRETS: [&str; 5] =
+        ["requirepass", "masterauth", "primaryauth", "cluster-secret", "user"];
+    let mut is_secret = false;
+    for argument in arguments {
+        let flag = argument.strip_prefix(b"--").unwrap_or_default();
+        let name = flag.split(|byte| b"= \t".contains(byte)).next().unwrap_or_default();
+        let names_secret = SECRETS.iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
+        let mut value_start = 0;
+        // A password may begin with `--` too.
+        if names_secret || find(name).is_some() {
+            (is_secret, value_start) = (names_secret, name.len() + "--=".len());
+        }
+        if is_secret {
+            argument.iter_mut().skip(value_start).for_each(|byte| *byte = b'*');
+        }
+    }
 }
 
 /// A smaller `maxmemory` is accepted, but is probably a mistake.

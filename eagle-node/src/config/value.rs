@@ -77,6 +77,8 @@ pub struct BackupSettings {
     pub retention_s: u64,
     /// Whether a deployment without data restores itself.
     pub restores_if_empty: bool,
+    /// Whether this start has asked the store for that. It is no directive.
+    pub has_asked_store: bool,
     /// The backup that it restores if `url` has none.
     pub restore_url: String,
     /// The time to restore from that, empty for the latest.
@@ -133,6 +135,8 @@ pub struct TlsSettings {
     pub prefers_server_ciphers: bool,
     /// Whether reconnecting clients may resume their TLS session.
     pub session_caching: bool,
+    /// Seconds between checks for changed files, 0 for none.
+    pub reload_interval_s: u32,
 }
 
 /// Cluster settings.

@@ -178,20 +178,22 @@ impl LockedKeys {
         self.stage = LockStage::InOrder(0);
     }
 
+    /// Records a reason why the transaction must not write.
+    pub(crate) fn refuse(&mut self, refusal: WriteRefusal) {
+        let refusal = Some(refusal);
+        self.refusal = self.refusal.max(refusal);
+        self.script_refusal = self.script_refusal.max(refusal.filter(|it| it.stops_script(true)));
+        if !self.is_redirect {
+            self.error_reply = self.refusal.map(|refusal| encode_error(refusal.line()));
+        }
+    }
+
     fn record_responses(&mut self, responses: &[Vec<u8>]) {
         for response in responses.iter().filter(|response| *response != WOULD_BLOCK) {
             match response.first() {
                 None => {}
                 Some(b'-') => self.error_reply = Some(response.clone()),
-                Some(&REFUSAL_PREFIX) => {
-                    let refusal = Some(WriteRefusal::ALL[usize::from(response[1])]);
-                    self.refusal = self.refusal.max(refusal);
-                    self.script_refusal =
-                        self.script_refusal.max(refusal.filter(|it| it.stops_script(true)));
-                    if !self.is_redirect {
-                        self.error_reply = self.refusal.map(|refusal| encode_error(refusal.line()));
-                    }
-                }
+                Some(&REFUSAL_PREFIX) => self.refuse(WriteRefusal::ALL[usize::from(response[1])]),
                 Some(&REDIRECT_PREFIX) => {
                     (self.error_reply, self.is_redirect) = (Some(response[1..].to_vec()), true);
                 }

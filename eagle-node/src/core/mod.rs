@@ -348,6 +348,7 @@ impl Core {
 
     /// Commits the turn's writes, and flushes replies, messages and the replication stream.
     fn commit_and_flush(&mut self, now: TurnTime, actions: &mut CoreActions) {
+        self.engine.publish_integrity();
         // An epoch is a round in which the cores agree on which transactions are synced everywhere.
         self.engine.advance_epoch(now);
         self.drain_local_messages(now);

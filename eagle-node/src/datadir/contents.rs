@@ -20,12 +20,15 @@ use crate::{
     config::{Config, PoolMode, rewrite::replace_file},
     import::{
         files::{ImportPlan, TARGET_FILE},
-        known_files::KnownFiles,
-        source::{PoolUse, own_file_suffix, restored_aof},
+        known_files::{FileFingerprint, KnownFiles},
+        source::{PoolUse, own_file_suffix, restored_aof, snapshot_paths},
     },
     os::start_error::StartError,
     release::{self, FeatureVersion},
-    shared::replication::data_set::{self, DataSetRecord, DataSetState},
+    shared::{
+        SharedState,
+        replication::data_set::{self, DataSetRecord, DataSetState},
+    },
 };
 
 /// Identifies the pools of the last start or clean shutdown.
@@ -114,15 +117,44 @@ pub(crate) fn open_data_set(config: &Config, plan: &StartupPlan) -> DataSetState
     let (path, imported) = (data_set_path(config), plan.import.as_ref().and_then(ImportPlan::path));
     let read_beside = |file: &Path| DataSetRecord::read(&file.with_file_name(data_set::FILE_NAME));
     let record = match imported {
-        Some(file) if restored_aof(config).as_deref() == Some(file) => read_beside(file),
+        Some(file) if restored_aof(config).as_deref() == Some(file) => {
+            let modified = |path: &Path| fs::metadata(path).and_then(|it| it.modified()).ok();
+            // An earlier start has loaded it, and has continued the backup since.
+            let is_outdated = modified(&path) > modified(file)
+                && DataSetRecord::read(&path).is_some_and(|own| own.last_claim.is_some());
+            read_beside(file).filter(|_| !is_outdated)
+        }
         None if plan.pools == PoolUse::None => None,
         // In 0.1.0 the file has no suffix, and the node of a cluster has none at all.
         _ => DataSetRecord::read(&path)
             .or_else(|| read_beside(&path).filter(|shared| shared.last_claim.is_none()))
             .or_else(|| config.cluster.is_enabled.then(DataSetRecord::default)),
     };
+    // The backup may have later writes than a snapshot, which must not supersede them.
+    let is_current = |record: &DataSetRecord| match (imported, record.final_snapshot) {
+        _ if plan.import.as_ref().is_some_and(ImportPlan::is_sync) => true,
+        (Some(file), Some(checksum)) => {
+            FileFingerprint::of(file).is_ok_and(|file| file.tail_checksum == checksum)
+        }
+        _ => true,
+    };
+    let record = record.filter(is_current);
     let is_stored = config.pool != PoolMode::None || !config.backup.url.is_empty();
     DataSetState::new(is_stored.then_some(path), record.unwrap_or_else(DataSetRecord::random))
+}
+
+/// Lets a server without pools keep its data set, if it stops with all writes in its snapshot.
+pub(crate) fn record_final_snapshot(shared: &SharedState) {
+    let (config, snapshots) = (shared.config().1, &shared.snapshots);
+    if config.pool != PoolMode::None || !snapshots.has_saved_final() {
+        return;
+    }
+    let recorded = FileFingerprint::of(&snapshot_paths(&config)[0]).and_then(|file| {
+        shared.data_set.update(|record| record.final_snapshot = Some(file.tail_checksum))
+    });
+    if let Err(error) = recorded {
+        tracing::warn!("The next start cannot continue the backup: {error}");
+    }
 }
 
 /// Records which pools are in use, by their hash seed and set version, which resharding keeps.

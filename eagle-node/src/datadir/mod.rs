@@ -14,6 +14,7 @@ mod reshard;
 pub(crate) mod resume;
 pub(crate) mod scrub_file;
 pub(crate) mod search_indexes;
+pub(crate) mod set_aside;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod transactions;

@@ -565,7 +565,7 @@ fn locked_error(dir: &Path, mut lock: File) -> StartError {
 }
 
 /// Locks a directory, and writes this process's pid into the lock file.
-fn lock(dir: &Path) -> Result<File, StartError> {
+pub(super) fn lock(dir: &Path) -> Result<File, StartError> {
     let path = dir.join(LOCK_FILE);
     let failed = |error: &io::Error| file_error(&path, error);
     let mut file = File::options()
@@ -594,8 +594,15 @@ fn reopen(path: &Path) -> Result<File, StartError> {
     File::options().write(true).open(path).map_err(|error| file_error(path, &error))
 }
 
-pub(crate) fn pool_error(path: &Path, error: &dyn std::error::Error) -> StartError {
-    StartError::Pools(format!("The pool '{}' cannot be used: {error}.", path.display()))
+pub(crate) fn pool_error(path: &Path, error: &(dyn std::error::Error + 'static)) -> StartError {
+    use eagle_pmem::SuperblockError::{Blank, Checksum, Magic};
+    let message = format!("The pool '{}' cannot be used: {error}.", path.display());
+    match error.downcast_ref() {
+        Some(PoolError::Superblock { source: Blank | Magic(_) | Checksum { .. }, .. }) => {
+            StartError::Damaged(message)
+        }
+        _ => StartError::Pools(message),
+    }
 }
 
 pub(crate) fn file_error(path: &Path, error: &io::Error) -> StartError {

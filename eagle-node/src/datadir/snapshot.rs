@@ -22,7 +22,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::Ordering,
+        atomic::{AtomicU64, Ordering},
         mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
     time::{Duration, SystemTime},
@@ -265,6 +265,10 @@ impl SnapshotWriter {
         let (mut cuts, wanted) =
             (FrozenShards::open(gathered)?, self.shared.replicas.sync_formats());
         cuts.shards.iter_mut().for_each(FrozenShard::include_expired);
+        let omitted_keys = Arc::new(AtomicU64::new(0));
+        if self.shared.integrity.backup_omits_keys.load(Ordering::Acquire) {
+            cuts.shards.iter_mut().for_each(|shard| shard.omit_damaged_keys(omitted_keys.clone()));
+        }
         if wanted == SyncFormats::STREAMED {
             return self.write_stream(snapshot_id, &mut cuts, config).map(|()| Vec::new());
         }
@@ -316,7 +320,8 @@ impl SnapshotWriter {
             let RdbSummary { bytes: len, listpack_form, .. } =
                 self.write_file(snapshot_id, &mut cuts, content, config, file.try_clone()?, false)?;
             let required_features = ReplicaFeatures { listpack_form, ..required_features };
-            files.push(WrittenRdb { formats: *serves, file, len, required_features });
+            let lacks_keys = omitted_keys.load(Ordering::Relaxed) > 0;
+            files.push(WrittenRdb { formats: *serves, file, len, required_features, lacks_keys });
         }
         Ok(files)
     }

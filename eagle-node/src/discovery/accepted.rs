@@ -19,6 +19,7 @@ use crate::{
     cluster::driver::BusSocket,
     core::dispatch::protected_mode_error,
     origin::PeerAddr,
+    os::tls::loaded,
     runtime::handles::NodeHandles,
     shared::{
         SharedState,
@@ -91,7 +92,7 @@ impl AcceptedClient {
         &self,
         node: &NodeHandles,
     ) -> io::Result<Option<Arc<ServerConfig>>> {
-        let tls = node.listeners.load().tls_config();
+        let tls = loaded::current().port.clone();
         match (tls, node.shared.config().1.port > 0) {
             (None, false) => Err(io::Error::other("neither port nor tls-port is set")),
             (Some(tls), true) => {

@@ -1,12 +1,7 @@
 //! The listening sockets of `sentinel-port` and `primary-port`. They follow `CONFIG SET bind`, and
 //! close when the node shuts down.
 
-use std::{
-    io,
-    net::TcpListener,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{io, net::TcpListener, sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
 
@@ -77,7 +72,7 @@ impl DiscoveryListeners {
 
     /// Accepts clients until the node shuts down. Never returns, because connections outlive that.
     pub(super) async fn serve(mut self, context: &Arc<DiscoveryContext>) {
-        let is_draining = || context.node.shutdown.draining.load(Ordering::Acquire);
+        let is_draining = || *context.is_stopping.borrow();
         while !is_draining() {
             let mut tasks = JoinSet::new();
             for (port, socket) in self.sockets.drain(..) {

@@ -31,7 +31,7 @@ use std::{
     thread::JoinHandle,
 };
 
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use self::{group::GroupTracker, listeners::DiscoveryListeners, primary_port::SourcePorts};
 use crate::{
@@ -47,6 +47,7 @@ pub(crate) struct DiscoveryServer {
     /// Dropping this stops the thread.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
+    is_stopping: watch::Sender<bool>,
 }
 
 /// What the tasks of the thread share.
@@ -59,6 +60,8 @@ struct DiscoveryContext {
     source_ports: SourcePorts,
     /// A `SENTINEL FAILOVER` of this node is in progress.
     is_failing_over: AtomicBool,
+    /// The node shuts down. Each forwarded connection has a receiver.
+    is_stopping: watch::Sender<bool>,
 }
 
 impl DiscoveryServer {
@@ -75,6 +78,7 @@ impl DiscoveryServer {
         let has_port = config.cluster.sentinel_port > 0 || config.cluster.primary_port > 0;
         let Some(cluster) = cluster.filter(|_| has_port) else { return Ok(None) };
         let listeners = DiscoveryListeners::bind(&config)?;
+        let is_stopping = watch::Sender::new(false);
         let context = Arc::new(DiscoveryContext {
             node: node.clone(),
             loopback: Arc::clone(loopback),
@@ -82,6 +86,7 @@ impl DiscoveryServer {
             group: GroupTracker::new(&node.shared),
             source_ports: SourcePorts::default(),
             is_failing_over: AtomicBool::new(false),
+            is_stopping: is_stopping.clone(),
         });
         let system = |error| StartError::System { operation: "start the discovery thread", error };
         let runtime =
@@ -99,7 +104,17 @@ impl DiscoveryServer {
             runtime.shutdown_background();
         };
         let thread = spawn_named("discovery", serve).map_err(system)?;
-        Ok(Some(Self { stop: Some(stop), thread: Some(thread) }))
+        Ok(Some(Self { stop: Some(stop), thread: Some(thread), is_stopping }))
+    }
+
+    /// Accepts no more clients, and forwards no more requests.
+    pub(crate) fn stop_forwarding(&self) {
+        self.is_stopping.send_replace(true);
+    }
+
+    /// Whether a forwarded client may still get a reply.
+    pub(crate) fn is_forwarding(&self) -> bool {
+        self.is_stopping.receiver_count() > 0
     }
 }
 

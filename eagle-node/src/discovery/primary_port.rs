@@ -6,7 +6,8 @@
 //! that connection to a core, with the client's address (`cluster::bus::forwarding`).
 //!
 //! Invariants: a client's bytes only ever reach one primary, and its connection closes when the
-//! primary changes. A forwarded client takes two fixed buffers: if one side does not read, the
+//! primary changes. Before a handover or a shutdown closes it, the client gets the reply to each
+//! request that has run. A forwarded client takes two fixed buffers: if one side does not read, the
 //! other waits.
 
 use std::{
@@ -35,6 +36,7 @@ use crate::{
     client::{AdoptedTls, LoopbackConnection},
     cluster::driver::{BusSocket, ForwardingError},
     origin::PeerAddr,
+    os::tls::loaded,
     shared::client_permits::{MAX_CLIENTS, PermitKind},
     topology::NodeId,
 };
@@ -46,6 +48,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How much longer than `cluster-node-timeout` a new client waits for a primary: enough for Raft to
 /// elect a leader, and for that to choose a primary.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a former primary that is still up gets to send its last replies.
+const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(2);
 /// The error for a client for which no primary was found in that time.
 const NO_PRIMARY: &str = "MASTERDOWN The primary of the failover group cannot be reached";
 
@@ -95,8 +99,8 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
     }
     let uses_tls = tls.is_some();
     let mut client = establish(socket, &peer, tls, shared).await?;
-    if uses_tls && !context.cluster.bus.uses_tls() {
-        let line = "ERR TLS clients are only forwarded if the nodes started with 'tls-cluster yes'";
+    if uses_tls && loaded::current().bus.is_none() {
+        let line = "ERR TLS clients are only forwarded if the nodes have 'tls-cluster yes'";
         return Err(reject(&mut *client, line).await);
     }
     // The limit of open files allows for one descriptor per client, and this one needs two.
@@ -114,10 +118,19 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
         // It has timed out, and may have sent newer writes on another connection since.
         return Ok(());
     }
+    // A shutdown waits until this receiver is dropped.
+    let mut is_stopping = context.is_stopping.subscribe();
+    let primary = upstream.primary;
+    let end_of_input = async {
+        tokio::select! {
+            () = primary_changes(&mut group, primary) => {}
+            _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
+        }
+    };
     tokio::select! {
         biased;
-        () = primary_changes(&mut group, upstream.primary) => {}
-        () = relay(&mut *client, &mut *upstream.stream) => {}
+        () = relay(&mut *client, &mut *upstream.stream, end_of_input) => {}
+        () = replies_end(context, primary) => {}
     }
     context.source_ports.recycle(upstream);
     close_after_replies(&mut *client).await;
@@ -136,6 +149,17 @@ async fn primary_changes(group: &mut watch::Receiver<Arc<GroupSnapshot>>, primar
             group.has_lost_primary || group.primary().is_none_or(|now| now.id != primary)
         })
         .await;
+}
+
+/// Returns once no further reply can be expected from this node.
+async fn replies_end(context: &DiscoveryContext, primary: NodeId) {
+    let mut group = context.group.subscribe();
+    primary_changes(&mut group, primary).await;
+    let is_lost = group.wait_for(|group| {
+        let is_up = group.status.members.iter().any(|node| node.id == primary && node.is_up);
+        !is_up || group.primary().is_none_or(|now| now.id == primary)
+    });
+    let _ = timeout(LAST_REPLIES_TIMEOUT, is_lost).await;
 }
 
 /// Connects to the primary, and retries during a failover. Fails with the error reply if the

@@ -27,14 +27,24 @@ const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(200);
 /// retransmission timeout.
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs until the primary closes the connection, or the client's requests must be dropped.
-pub(super) async fn relay(client: &mut dyn BusSocket, primary: &mut dyn BusSocket) {
+/// Runs until the primary closes the connection, or the client's requests must be dropped. After
+/// `end_of_input`, no further request is passed on, and the replies to earlier ones still are.
+pub(super) async fn relay(
+    client: &mut dyn BusSocket,
+    primary: &mut dyn BusSocket,
+    end_of_input: impl Future<Output = ()>,
+) {
     let client_fd = client.descriptor().as_raw_fd();
     let primary_fd = primary.descriptor().as_raw_fd();
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_primary, mut to_primary) = tokio::io::split(primary);
     let requests = async {
-        if copy_requests(&mut from_client, &mut to_primary, client_fd).await {
+        let awaits_replies = tokio::select! {
+            biased;
+            () = end_of_input => true,
+            is_wanted = copy_requests(&mut from_client, &mut to_primary, client_fd) => is_wanted,
+        };
+        if awaits_replies {
             // The primary still replies to the requests that it has, and then closes.
             let end = async {
                 let _ = to_primary.shutdown().await;

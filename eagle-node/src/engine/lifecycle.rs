@@ -15,6 +15,7 @@ use crate::{
         request::{RequestContext, RequestSource},
     },
     origin::{ClientId, TurnTime},
+    shared::shutdown::RestartReason,
 };
 
 impl ShardEngine {
@@ -97,7 +98,7 @@ impl ShardEngine {
     }
 
     /// Handles a transaction that has begun and outgrown the disk. There is no undo, so the shard
-    /// stops committing as after a disk error, and the next start drops the transaction.
+    /// stops committing as after a disk error, and the server restarts to drop the transaction.
     ///
     /// That is not worth it in a cache, which may lose any key, or for a replica, which syncs
     /// again. Persistent memory cannot withhold a commit. There only the command fails.
@@ -111,13 +112,14 @@ impl ShardEngine {
             return;
         }
         tracing::error!(
-            "A transaction or script has written more than the disk of core {} can hold. Writes \
-             get MISCONF. Restart the server, which drops all of that transaction.",
+            "A transaction or script has written more than the disk of core {} can hold. The \
+             server restarts, which drops all of that transaction.",
             self.id.0
         );
         self.gate.fail();
         self.transactions.aborted = Some(client);
         self.propagate_transaction_abort(client);
+        self.shared.restart.get_or_init(|| RestartReason::Transaction);
     }
 
     /// Whether the commit of a client's open group needs this shard: it has written, or failed to.

@@ -301,6 +301,8 @@ pub enum RequestKind {
     /// The connection runs a busy script (past `busy-reply-threshold`) that holds these locks
     /// (`core::transaction::busy_script`). No response.
     ScriptBusy(LockRange),
+    /// Describe locked keys (`core::transaction::inspection`).
+    Inspect,
     /// Unlock keys. No response.
     Unlock(LockRange),
     /// The connection's writes from now on belong to this transaction

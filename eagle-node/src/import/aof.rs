@@ -80,6 +80,9 @@ pub(super) fn load(
                 loader.as_deref_mut(),
                 LoadOptions { base_offset, expires_before: 0, ..options },
             )?;
+            if let Some(loader) = loader.as_deref_mut().filter(|_| loaded.lacks_keys) {
+                loader.tolerate_missing_keys();
+            }
             start = loaded.bytes;
             all.keys += loaded.keys;
             all.refused.merge(loaded.refused);

@@ -9,7 +9,7 @@ use eagle_shard::{
     IDLE_SECONDS_MAX,
     rdb::{
         AUX_SEARCH,
-        format::MAGIC_BYTES,
+        format::{AUX_DAMAGED, MAGIC_BYTES},
         snapshot::{AccessInfo, KeyContent, RdbItem, RdbKey, RdbParser},
     },
     search::IndexCatalog,
@@ -52,6 +52,8 @@ pub(crate) struct LoadSummary {
     /// Empty collections, which are skipped.
     empty_collections: u64,
     pub(crate) refused: RefusedData,
+    /// The server that wrote it has left damaged keys out.
+    pub(crate) lacks_keys: bool,
     /// The snapshot's size.
     pub(crate) bytes: u64,
 }
@@ -140,6 +142,7 @@ fn load_items(
         all.keys += loaded.keys;
         all.expired_keys += loaded.expired_keys;
         all.recounted_streams += loaded.recounted_streams;
+        all.lacks_keys |= loaded.lacks_keys;
         all.empty_collections += loaded.empty_collections;
         all.refused.merge(loaded.refused);
     }
@@ -183,6 +186,12 @@ impl RdbItemSink for ItemLoader<'_> {
             RdbItem::Aux { name, text } if name == AUX_SEARCH && keeps_loading => {
                 let commands = IndexCatalog::stored_commands(&text).unwrap_or_default();
                 self.define_indexes(&commands)
+            }
+            RdbItem::Aux { name, text } if name == AUX_DAMAGED => {
+                let key = String::from_utf8_lossy(&text);
+                tracing::error!("The snapshot lacks a key: on its server, {key}");
+                self.loaded.lacks_keys = true;
+                Ok(())
             }
             RdbItem::Search(definitions) => {
                 self.define_indexes(if keeps_loading { &definitions.commands } else { &[] })

@@ -80,6 +80,9 @@ impl ImportSource {
             return Ok(own);
         }
         match (aof, snapshot) {
+            (Some(aof), _) if config.backup.restores_if_empty && restored_aof(config).is_some() => {
+                Ok(Some(aof))
+            }
             (Some(aof), Some(snapshot)) if config.appendonly.is_none() => {
                 let [aof, snapshot] = [aof, snapshot].map(|source| source.path().to_owned());
                 Err(ImportError::AmbiguousSource { aof, snapshot })

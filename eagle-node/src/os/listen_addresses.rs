@@ -19,10 +19,7 @@ use std::{
     net::{Shutdown, SocketAddr},
     os::unix::fs::MetadataExt as _,
     path::{self, Path, PathBuf},
-    sync::Arc,
 };
-
-use rustls::ServerConfig;
 
 use super::{
     listener::{self, ListenAddress, ListenConfig, ListenSocket},
@@ -46,8 +43,6 @@ pub(crate) struct ListenerSet {
     tls: Vec<BoundAddress>,
     /// Each core's own port, indexed by core. These never change after startup.
     shard_ports: Vec<Vec<BoundAddress>>,
-    /// The TLS configuration.
-    tls_config: Option<Arc<ServerConfig>>,
     /// Shared by all cores.
     unix: Option<UnixSocket>,
 }
@@ -67,11 +62,7 @@ impl ListenerSet {
     /// # Errors
     /// An address is in use or does not belong to this machine, the Unix socket cannot be created,
     /// or none of the addresses belongs to this machine.
-    pub(crate) fn new(
-        wanted: &ListenConfig<'_>,
-        tls_config: Option<Arc<ServerConfig>>,
-        cores: u16,
-    ) -> Result<Self, StartError> {
+    pub(crate) fn new(wanted: &ListenConfig<'_>, cores: u16) -> Result<Self, StartError> {
         let [tcp, tls] = [wanted.port, wanted.tls_port].map(|port| {
             let bound = listener::listen_on_all(&wanted.addresses(port)?, wanted, cores, &[])?;
             match port {
@@ -91,7 +82,7 @@ impl ListenerSet {
         });
         let shard_ports = shard_ports.collect::<Result<Vec<_>, _>>()?;
         if wanted.unix.is_empty() {
-            return Ok(Self { tcp, tls, shard_ports, tls_config, unix: None });
+            return Ok(Self { tcp, tls, shard_ports, unix: None });
         }
         let failed = |error| StartError::Listen { address: wanted.unix.to_owned(), error };
         // It is removed at exit, whatever the working directory is then.
@@ -101,7 +92,7 @@ impl ListenerSet {
         }
         let listener = listener::listen_unix(&path, wanted).map_err(failed)?;
         let unix = UnixSocket { file_id: file_id_of(&path), path, listener };
-        Ok(Self { tcp, tls, shard_ports, tls_config, unix: Some(unix) })
+        Ok(Self { tcp, tls, shard_ports, unix: Some(unix) })
     }
 
     /// Removes the Unix socket's file, unless it has been replaced.
@@ -146,16 +137,6 @@ impl ListenerSet {
             .collect()
     }
 
-    /// The TLS configuration for the TLS port, if there is one.
-    pub(crate) fn tls_config(&self) -> Option<Arc<ServerConfig>> {
-        self.tls_config.clone()
-    }
-
-    /// The same listeners with a new TLS configuration.
-    pub(crate) fn with_tls_config(&self, tls_config: Option<Arc<ServerConfig>>) -> Self {
-        Self { tls_config, ..self.clone() }
-    }
-
     /// Listens on the new addresses. TCP addresses that are no longer wanted stay open until
     /// [`Self::close_removed`]. The Unix socket is unchanged.
     ///
@@ -192,13 +173,7 @@ impl ListenerSet {
             conflicting.iter().for_each(|bound| bound.listen_again(wanted.backlog));
         }
         let (tcp, tls) = listened?;
-        Ok(Self {
-            tcp,
-            tls,
-            shard_ports: self.shard_ports.clone(),
-            tls_config: self.tls_config.clone(),
-            unix: self.unix.clone(),
-        })
+        Ok(Self { tcp, tls, shard_ports: self.shard_ports.clone(), unix: self.unix.clone() })
     }
 
     /// Stops listening on addresses that are not in `next`, so connections to them are refused.
@@ -295,7 +270,7 @@ mod tests {
         // Changing the port: both accept until the old one is closed. Then only the new one does,
         // although the old sockets still exist.
         let bind = bind_list("127.0.0.1");
-        let old = ListenerSet::new(&wanted(&bind, 0), None, 2).expect("a free port");
+        let old = ListenerSet::new(&wanted(&bind, 0), 2).expect("a free port");
         let new = old.rebind(&wanted(&bind, 0), 2).expect("another");
         assert_eq!((connects(port_of(&old)), connects(port_of(&new))), (true, true));
         old.close_removed(&new);
@@ -307,7 +282,7 @@ mod tests {
         // The same sockets keep listening. A conflicting address is shut down, and comes back if
         // the change fails.
         let (one, all) = (bind_list("127.0.0.1"), bind_list("*"));
-        let old = ListenerSet::new(&wanted(&one, 0), None, 2).expect("a free port");
+        let old = ListenerSet::new(&wanted(&one, 0), 2).expect("a free port");
         let port = port_of(&old);
         let same = old.rebind(&wanted(&one, port), 2).expect("no change");
         assert_eq!(same.sockets_of_core(1), old.sockets_of_core(1), "the same sockets");
@@ -327,7 +302,7 @@ mod tests {
         // Neither alone nor as the second address. Listening nowhere is allowed, with port 0 or
         // optional addresses.
         let bind = bind_list("127.0.0.1");
-        let old = ListenerSet::new(&wanted(&bind, 0), None, 2).expect("a free port");
+        let old = ListenerSet::new(&wanted(&bind, 0), 2).expect("a free port");
         let other_program = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let taken = other_program.local_addr().expect("bound").port();
         assert!(matches!(old.rebind(&wanted(&bind, taken), 2), Err(StartError::PortTaken(_))));

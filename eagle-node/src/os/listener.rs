@@ -388,7 +388,7 @@ mod tests {
         config: &ListenConfig<'_>,
         cores: u16,
     ) -> Result<(Vec<ListenAddress>, Vec<Vec<ListenSocket>>), StartError> {
-        let listening = ListenerSet::new(config, None, cores)?;
+        let listening = ListenerSet::new(config, cores)?;
         Ok((
             listening.addresses(),
             (0..cores).map(|core| listening.sockets_of_core(core)).collect(),
@@ -519,8 +519,8 @@ mod tests {
         let path = dir.join("node.sock");
         let text = path.to_str().expect("ASCII").to_owned();
         let config = ListenConfig { port: None, unix: &text, ..config(&[]) };
-        let first = ListenerSet::new(&config, None, 1).expect("a socket");
-        let second = ListenerSet::new(&config, None, 1);
+        let first = ListenerSet::new(&config, 1).expect("a socket");
+        let second = ListenerSet::new(&config, 1);
         assert!(
             matches!(&second, Err(StartError::SocketTaken(taken)) if *taken == path),
             "{second:?}"
@@ -528,7 +528,7 @@ mod tests {
         let _client =
             std::os::unix::net::UnixStream::connect(&path).expect("the first still listens");
         fs::remove_file(&path).expect("somebody removes it");
-        let other = ListenerSet::new(&config, None, 1).expect("free again");
+        let other = ListenerSet::new(&config, 1).expect("free again");
         first.remove_unix_socket();
         assert!(accepts_connections(&path), "the other's socket is left alone");
         other.remove_unix_socket();

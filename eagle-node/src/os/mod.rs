@@ -13,6 +13,7 @@ pub(crate) mod listen_addresses;
 pub(crate) mod listener;
 pub(crate) mod mapped_words;
 pub(crate) mod poll;
+pub(crate) mod process;
 pub mod ring_mesh;
 pub mod signal;
 pub mod start_error;

@@ -149,6 +149,12 @@ pub enum StartError {
     /// The pools (the shards' log files) are unusable, with a one-sentence message.
     #[error("{0}")]
     Pools(String),
+    /// The same because they are damaged.
+    #[error("{0}")]
+    Damaged(String),
+    /// The server has tried to restart itself.
+    #[error("The server cannot restart itself: {0}: start it again.")]
+    Restart(io::Error),
     /// Another server's files cannot be imported. The message has the problem and the remedy.
     #[error("Nothing was imported, and this node does not start: {0}")]
     Import(String),

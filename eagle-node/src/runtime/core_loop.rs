@@ -38,14 +38,12 @@ use std::{
     ops::Range,
     os::fd::{AsRawFd, OwnedFd},
     sync::{
-        Arc,
         atomic::Ordering,
         mpsc::{self, Receiver, Sender},
     },
     time::Duration,
 };
 
-use rustls::ServerConfig;
 use slab::Slab;
 
 use self::{
@@ -181,8 +179,6 @@ struct CoreLoop {
     job_results: (Sender<JobResult>, Receiver<JobResult>),
     /// Connections with more output after the slice that was sent.
     partial_sends: Vec<ConnId>,
-    /// The TLS configuration for new connections.
-    tls_config: Option<Arc<ServerConfig>>,
     /// Connections with pending handshake data, in order.
     handshakes: VecDeque<ConnId>,
     /// TLS connections and their handshake deadlines, in order.
@@ -254,7 +250,6 @@ impl CoreLoop {
             pending_jobs: 0,
             job_results: mpsc::channel(),
             partial_sends: Vec::new(),
-            tls_config: None,
             handshakes: VecDeque::new(),
             handshake_deadlines: VecDeque::new(),
             lingering: VecDeque::new(),

@@ -42,6 +42,7 @@ use crate::{
         ring::IoBackend,
         stats_request::StatsReporter,
     },
+    shared::SharedState,
 };
 
 /// The size of an executor's registered buffers. The default of 10 MiB is meant for heavy direct
@@ -149,8 +150,8 @@ impl CoreThreadArgs {
         let serving = || {
             let _ = sender.send(MainEvent::Serving(id, threads::current_id()));
         };
-        let mut core =
-            core_loop::run(parts, serving).map_err(|error| core_error(error.to_string()))?;
+        let mut core = core_loop::run(parts, serving)
+            .map_err(|error| classify(core_error(error.to_string()), &node))?;
         // All data is written and synced, so a checkpoint makes the next start fast.
         if core.engine.is_storage_settled()
             && !core.engine.has_storage_failed()
@@ -162,6 +163,12 @@ impl CoreThreadArgs {
         }
         Ok(Box::new(core))
     }
+}
+
+/// Marks a core's error if damage has caused it.
+fn classify(error: StartError, shared: &SharedState) -> StartError {
+    let is_damage = shared.integrity.has_failed_to_load.load(Ordering::Acquire);
+    if is_damage { StartError::Damaged(error.to_string()) } else { error }
 }
 
 /// The placement of the executor of a thread that is pinned to this CPU. glommio panics unless it

@@ -287,6 +287,7 @@ async fn accept(
     collector: Arc<Mutex<StatsCollector>>,
     permits: Arc<Semaphore>,
 ) {
+    let is_loopback = listener.local_addr().is_ok_and(|at| at.ip().to_canonical().is_loopback());
     let listener = match tokio::net::TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => return tracing::error!("The admin port cannot be served: {error}"),
@@ -304,7 +305,7 @@ async fn accept(
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let collector = Arc::clone(&collector);
         tokio::spawn(async move {
-            let service = service_fn(|request| handle_request(request, &collector));
+            let service = service_fn(|request| handle_request(request, is_loopback, &collector));
             let connection = http1::Builder::new()
                 .keep_alive(false)
                 .max_headers(HEADERS_MAX)
@@ -321,11 +322,16 @@ async fn accept(
 
 async fn handle_request(
     request: Request<Incoming>,
+    is_loopback: bool,
     collector: &Mutex<StatsCollector>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let path = request.uri().path();
+    let host = request.headers().get(header::HOST).filter(|_| is_loopback);
+    let host = host.map(|host| String::from_utf8_lossy(host.as_bytes()));
     let page = if !matches!(*request.method(), Method::GET | Method::HEAD) {
         AdminResponse::method_not_allowed()
+    } else if let Some(refusal) = host.and_then(|host| admin::refuse_foreign_host(path, &host)) {
+        refusal
     } else if admin::needs_core_metrics(path) {
         let mut collector = collector.lock().await;
         // The cores track hot keys only for a while after a page has asked for them.

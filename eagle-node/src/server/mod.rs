@@ -18,6 +18,7 @@
 //! | `http` | the admin port: metrics and health checks |
 //! | `watchdog` | detects and wakes stuck cores |
 //! | `progress_bar` | loading progress on a terminal |
+//! | `restart` | replaces the process where only a start helps |
 //! | `shutdown` | the main thread's loop, and the steps of a shutdown |
 //!
 //! A *core* is a pinned thread that serves one shard and its own clients, and a *pool* is a shard's
@@ -33,6 +34,7 @@ mod offload_pool;
 pub mod preflight;
 mod progress_bar;
 pub(crate) mod resource_plan;
+pub(crate) mod restart;
 mod settings;
 mod shutdown;
 mod start;
@@ -77,7 +79,7 @@ use crate::{
     datadir::{
         contents::StartupPlan,
         pools::{NewPoolParams, Pool, PoolSet},
-        resume,
+        resume, set_aside,
         snapshot::{self, SnapshotSender},
         status::StatusRecorder,
     },
@@ -104,7 +106,12 @@ use crate::{
         replica::resume_file::ResumeFile,
     },
     runtime::{core_loop::jobs::SubmittedJob, handles::NodeHandles, lending, ring},
-    shared::{SharedState, published::RcuCell, shutdown::ShutdownState, status::events::EventKind},
+    shared::{
+        SharedState,
+        published::RcuCell,
+        shutdown::{RestartReason, ShutdownState},
+        status::events::EventKind,
+    },
 };
 
 pub use crate::os::{
@@ -138,7 +145,17 @@ pub fn run(config: Config) -> Result<(), StartError> {
     };
     signal::spawn_signal_thread(on_signal)
         .map_err(|error| StartError::System { operation: "start a thread", error })?;
-    ServerNode::start_with_channel(config, sender, receiver)?.wait()
+    let may_heal = config.cluster.has_control_plane()
+        && !matches!(restart::reason(), Some(RestartReason::Damage(_)));
+    let initial = config.clone();
+    match ServerNode::start_with_channel(config, sender, receiver).and_then(ServerNode::wait) {
+        // Other cores may still use their pools, so only a new process can set them aside.
+        Err(StartError::Damaged(message)) if may_heal => {
+            tracing::error!("{message}");
+            Err(restart::restart(RestartReason::Damage(message), &initial))
+        }
+        result => result,
+    }
 }
 
 /// A running node.
@@ -256,7 +273,7 @@ impl ServerNode {
         let admin = AdminServer::start(&mut config)?;
         let mut config = start::load_users(config)?;
         let mut cpus = CpuPlacement::of_this_process(&config);
-        let mut pool_set = PoolSet::lock_dirs(&config)?;
+        let mut pool_set = start::lock_pools(&config)?;
         start::restore_role_and_data(&mut config, &receiver)?;
         let saved_backlog = pool_set.as_mut().and_then(|pool_set| pool_set.saved_backlog.take());
         let io_backend = start::plan_resources(&mut config, pool_set.as_ref(), &mut cpus)?;
@@ -381,6 +398,7 @@ impl ServerNode {
             let shared = &self.handles.shared;
             shared.status.events.record(EventKind::Warning, shared.started_unix_ms, warning);
         }
+        set_aside::delete_when_replaced(&self.handles.shared);
         if let Some(plan) = plan.import {
             self.start_import(plan)?;
         }

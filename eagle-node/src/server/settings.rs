@@ -29,7 +29,12 @@ use crate::{
         table,
     },
     core::jobs::ConfigSetArgs,
-    os::{host::oom, listener::ListenConfig, ring_mesh::CoreWaker, tls::certificates},
+    os::{
+        host::oom,
+        listener::ListenConfig,
+        ring_mesh::CoreWaker,
+        tls::{certificates, loaded::LoadedTls},
+    },
     runtime::handles::NodeHandles,
 };
 
@@ -123,25 +128,10 @@ impl ProcessSettings<'_> {
                 })
             }
         };
-        let mut new_listeners = new_listeners?;
-        if let Some(name) = first_tls_directive(pairs) {
-            let tls_config = certificates::tls_port_config(&next).map_err(|cause| {
-                tracing::warn!("The old TLS settings stay: {cause}");
-                set_error(name, SetFailure::Tls)
-            });
-            match tls_config {
-                Ok(tls_config) => new_listeners = new_listeners.with_tls_config(tls_config),
-                Err(rejection) => {
-                    // Closes the listeners that were opened for this change.
-                    new_listeners.close_removed(&old);
-                    return Err(rejection);
-                }
-            }
-            if let Err(cause) = certificates::validate_outgoing(&next) {
-                new_listeners.close_removed(&old);
-                return Err(set_error(cause.directive, SetFailure::OutgoingTls(cause.message)));
-            }
-        }
+        let new_listeners = new_listeners?;
+        let tls = first_tls_directive(pairs).map(|name| load_tls(name, &next)).transpose();
+        // Closes the listeners that were opened for this change.
+        let tls = tls.inspect_err(|_| new_listeners.close_removed(&old))?;
         if next.oom_score_adj != current.oom_score_adj
             || next.oom_score_adj_values != current.oom_score_adj_values
         {
@@ -150,6 +140,9 @@ impl ProcessSettings<'_> {
                 new_listeners.close_removed(&old);
                 set_error("oom-score-adj", SetFailure::OomScore)
             })?;
+        }
+        if let Some(tls) = tls {
+            tls.publish(&self.handles.shared);
         }
         let new = Arc::new(new_listeners);
         new.set_keepalive_time(next.tcp_keepalive_s);
@@ -188,6 +181,20 @@ fn first_tls_directive(pairs: &[(&[u8], &[u8])]) -> Option<&'static str> {
         .filter_map(|(name, _)| table::find(name))
         .map(|spec| spec.name)
         .find(|name| name.starts_with("tls-"))
+}
+
+/// Loads the TLS files for a change of the named directive.
+fn load_tls(name: &str, next: &Config) -> Result<LoadedTls, ConfigSetError> {
+    let reject = |cause| {
+        tracing::warn!("The old TLS settings stay: {cause}");
+        set_error(name, SetFailure::Tls)
+    };
+    if let Err(cause) = certificates::validate_outgoing(next) {
+        // A fault that also concerns clients gets the error of Redis.
+        certificates::tls_port_config(next).map_err(reject)?;
+        return Err(set_error(cause.directive, SetFailure::OutgoingTls(cause.message)));
+    }
+    LoadedTls::load(next).map_err(reject)
 }
 
 fn set_error(name: &str, rejection: SetFailure) -> ConfigSetError {

@@ -9,7 +9,8 @@
 //!
 //! The primary of a cluster group first hands over to a replica ([`crate::cluster::driver`]).
 //!
-//! Before the cores drain, the link to the primary ends and everything received is applied. Finally
+//! Before the cores drain, forwarded clients get their last replies. Then the link to the primary
+//! ends, and everything received is applied. A replica does not wait for its own replicas. Finally
 //! the replication ID and offset are saved to a file ([`crate::datadir::backlog_file`]), from which
 //! the next start resumes.
 //!
@@ -32,15 +33,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode};
+use super::{MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode, restart};
 use crate::{
     config::PoolMode,
     core::{event::ShutdownMode, idle::IDLE_TICK_US},
-    datadir::{scrub_file::ScrubFileWriter, snapshot},
+    datadir::{contents, scrub_file::ScrubFileWriter, snapshot},
+    discovery::DiscoveryServer,
     os::{
         allocator::HeapTrimmer,
         host::{self, memory_monitor::MemoryMonitor},
         start_error::StartError,
+        tls::loaded::TlsReloader,
     },
     replication::primary::ReplEvent,
     shared::{replication::acks::AckCounter, snapshots::SnapshotState},
@@ -72,6 +75,8 @@ struct ShutdownProgress {
     handover: Option<Receiver<bool>>,
     /// While waiting for replicas: the last request for their offsets.
     acks: Option<Arc<AckCounter>>,
+    /// Forwarded clients are getting their last replies.
+    awaits_forwarded: bool,
     /// While waiting for the link to the primary: is notified when it has ended.
     link_closed: Option<Receiver<()>>,
     /// Everything received over the link was applied.
@@ -94,7 +99,7 @@ impl ShutdownProgress {
     fn wait_limit(&self) -> Duration {
         let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
         let left = self.deadline.map_or(Duration::MAX, left);
-        if self.link_closed.is_some() || self.handover.is_some() {
+        if self.link_closed.is_some() || self.awaits_forwarded || self.handover.is_some() {
             left.min(POLL_INTERVAL)
         } else if self.acks.is_some() || self.draining_since.is_some() {
             left.min(ACK_POLL_INTERVAL)
@@ -115,6 +120,7 @@ impl ServerNode {
         let (mut exited_cores, mut last_refresh, mut is_saving) = (0, Instant::now(), false);
         let mut scrub_file = self.pools.as_ref().map(|pools| ScrubFileWriter::new(pools.dir()));
         let (mut trimmer, mut monitor) = (HeapTrimmer::default(), MemoryMonitor::new(last_refresh));
+        let mut tls_reloader = TlsReloader::new(last_refresh);
         while exited_cores < self.cores {
             let timeout =
                 PROBE_INTERVAL.min(self.supervisor.ping_interval()).min(progress.wait_limit());
@@ -142,11 +148,15 @@ impl ServerNode {
                 last_refresh = Instant::now();
                 self.refresh_status(&progress, &mut is_saving);
                 trimmer.poll(&self.handles.shared);
+                tls_reloader.poll(&self.handles.shared, last_refresh);
                 scrub_file.iter_mut().for_each(|file| file.save_if_due(&self.handles.shared));
             }
             self.watch_cores();
+            self.restart_if_requested(&progress)?;
             if progress.handover.is_some() {
                 self.wait_for_handover(&mut progress);
+            } else if progress.awaits_forwarded {
+                self.wait_for_forwarded(&mut progress);
             } else if progress.link_closed.is_some() {
                 self.wait_for_link(&mut progress);
             } else if progress.acks.is_some() {
@@ -165,6 +175,17 @@ impl ServerNode {
         }
         self.finish_shutdown(&progress);
         Ok(())
+    }
+
+    /// Replaces this process if a thread has asked for that, unless it is stopping anyway.
+    fn restart_if_requested(&self, progress: &ShutdownProgress) -> Result<(), StartError> {
+        let shared = &self.handles.shared;
+        match shared.restart.get() {
+            Some(reason) if progress.deadline.is_none() && !shared.snapshots.is_shutting_down() => {
+                Err(restart::restart(reason.clone(), &shared.config().1))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Waits for an event, and measures the memory meanwhile.
@@ -195,6 +216,7 @@ impl ServerNode {
             let timeout = self.shutdown_timeout().max(DRAIN_MIN);
             self.supervisor.notify_stopping(timeout);
             backup.shut_down(timeout);
+            contents::record_final_snapshot(&self.handles.shared);
         }
         self.remove_unfinished_snapshot();
         self.handles.listeners.load().remove_unix_socket();
@@ -271,7 +293,7 @@ impl ServerNode {
                 self.supervisor.notify_resumed();
             }
             ShutdownMode::Immediate if progress.acks.is_some() || progress.handover.is_some() => {
-                self.close_primary_link(progress);
+                self.stop_forwarding(progress);
             }
             ShutdownMode::Abort => {}
             _ if progress.deadline.is_some() => {}
@@ -280,7 +302,7 @@ impl ServerNode {
                 self.supervisor.notify_stopping(timeout);
                 let cluster = self.job_context.cluster.as_ref();
                 if mode == ShutdownMode::Immediate || timeout.is_zero() {
-                    self.close_primary_link(progress);
+                    self.stop_forwarding(progress);
                 } else if let Some(handover) =
                     cluster.and_then(|cluster| cluster.start_shutdown_handover(timeout))
                 {
@@ -302,7 +324,7 @@ impl ServerNode {
     fn wait_for_handover(&mut self, progress: &mut ShutdownProgress) {
         let Some(handover) = &progress.handover else { return };
         match handover.recv_timeout(POLL_INTERVAL) {
-            Ok(true) => self.close_primary_link(progress),
+            Ok(true) => self.stop_forwarding(progress),
             Err(RecvTimeoutError::Timeout) if !progress.is_overdue() => {}
             _ => self.flush_replicas(progress),
         }
@@ -310,8 +332,10 @@ impl ServerNode {
 
     /// Waits for the replicas to catch up, if there are any.
     fn flush_replicas(&mut self, progress: &mut ShutdownProgress) {
-        if self.handles.shared.replicas.acking_replicas() == 0 {
-            return self.close_primary_link(progress);
+        let shared = &self.handles.shared;
+        // On a replica, the pause would also stop the primary's stream halfway.
+        if shared.replicas.acking_replicas() == 0 || !shared.config().1.replica.is_primary() {
+            return self.stop_forwarding(progress);
         }
         tracing::info!("Waiting for replicas to catch up, with writes paused.");
         self.pause_writes(true);
@@ -353,11 +377,23 @@ impl ServerNode {
         let (all, caught_up) = (replicas.acking_replicas(), replicas.caught_up_count());
         tracing::info!("Stopping with {caught_up} of {all} replicas caught up.");
         self.supervisor.notify_stopping(self.shutdown_timeout());
-        self.close_primary_link(progress);
+        self.stop_forwarding(progress);
     }
 
-    /// Ends the link to the primary, and then stops the cores.
-    fn close_primary_link(&mut self, progress: &mut ShutdownProgress) {
+    /// Ends the input of forwarded clients. Their replies need this node's acknowledgements.
+    fn stop_forwarding(&mut self, progress: &mut ShutdownProgress) {
+        self.discovery.iter().for_each(DiscoveryServer::stop_forwarding);
+        let deadline = Some(Instant::now() + self.shutdown_timeout().max(DRAIN_MIN));
+        *progress =
+            ShutdownProgress { deadline, awaits_forwarded: true, ..ShutdownProgress::default() };
+        self.wait_for_forwarded(progress);
+    }
+
+    /// Ends the link to the primary once forwarded clients have their replies.
+    fn wait_for_forwarded(&mut self, progress: &mut ShutdownProgress) {
+        if self.discovery.iter().any(DiscoveryServer::is_forwarding) && !progress.is_overdue() {
+            return;
+        }
         let deadline = Some(Instant::now() + self.shutdown_timeout().max(DRAIN_MIN));
         let link_closed = Some(self.job_context.replica_controller.shut_down());
         *progress = ShutdownProgress { deadline, link_closed, ..ShutdownProgress::default() };

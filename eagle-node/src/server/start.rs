@@ -17,12 +17,15 @@ use eagle_pmem::SlotMap;
 use super::{
     MainEvent, core_config, extent_bytes, import_error, log_pools, preflight,
     resource_plan::{DefaultShards, ResourcePlan, WantedShards},
+    restart,
 };
 use crate::{
     backup::startup,
     client::{LoopbackListeners, tls_proxy},
     cluster::{
-        driver::ClusterHandle, failover::position_file::PositionRecorder, migration::SlotMigrator,
+        driver::{ClusterHandle, has_in_sync_peer},
+        failover::position_file::PositionRecorder,
+        migration::SlotMigrator,
     },
     config::{self, Config, PoolMode},
     core::jobs::ClusterChange,
@@ -30,7 +33,9 @@ use crate::{
         contents::{self, StartupPlan},
         functions, index_definitions,
         pools::{NewPoolParams, Pool, PoolSet},
-        scrub_file, snapshot,
+        scrub_file,
+        set_aside::{self, PoolReplacement},
+        snapshot,
     },
     import::{
         error::ImportError,
@@ -49,7 +54,7 @@ use crate::{
         start_error::StartError,
         supervisor::ServiceNotifier,
         threads::spawn_named,
-        tls::certificates,
+        tls::loaded::{self, LoadedTls},
     },
     release::{FeatureVersion, state::FeatureState},
     replication::{
@@ -68,7 +73,7 @@ use crate::{
         heartbeat::CoreHeartbeats,
         loading::LoadingProgress,
         replication::{data_set::DataSetState, replicas::ReplicaRegistry},
-        shutdown::ShutdownState,
+        shutdown::{RestartReason, ShutdownState},
         sync_positions::SyncPositions,
     },
 };
@@ -88,12 +93,27 @@ pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Adds the users of the ACL file, if there is one.
-pub(super) fn load_users(config: Config) -> Result<Config, StartError> {
-    if config.aclfile.is_empty() {
-        return Ok(config);
+/// Adds the users of the ACL file, if there is one, or those from before a restart.
+pub(super) fn load_users(mut config: Config) -> Result<Config, StartError> {
+    if !config.aclfile.is_empty() {
+        config = config::users::load(&config).map_err(StartError::Users)?;
     }
-    config::users::load(&config).map_err(StartError::Users)
+    restart::restore_users(&mut config)?;
+    Ok(config)
+}
+
+/// Locks the pools. First sets them aside if the server has restarted to replace them.
+pub(super) fn lock_pools(config: &Config) -> Result<Option<PoolSet>, StartError> {
+    let replacement = match restart::reason() {
+        Some(RestartReason::Damage(_)) if has_in_sync_peer(Path::new(&config.cluster.file)) => {
+            Some(PoolReplacement::FullSync)
+        }
+        Some(RestartReason::Damage(message)) => return Err(StartError::Damaged(message.clone())),
+        Some(RestartReason::Restore) => Some(PoolReplacement::Restore),
+        Some(RestartReason::Transaction) | None => None,
+    };
+    set_aside::move_pools(config, replacement)?;
+    PoolSet::lock_dirs(config)
 }
 
 /// Applies a role that `REPLICAOF` or `FAILOVER` set in an earlier run. Then carries out
@@ -106,15 +126,16 @@ pub(super) fn restore_role_and_data(
     if !config.backup.restores_if_empty {
         return Ok(());
     }
-    let config = config.clone();
-    let thread = spawn_named("restore", move || startup::restore_if_empty(&config))
+    let (copy, is_founder) = (config.clone(), restart::reason() == Some(&RestartReason::Restore));
+    let thread = spawn_named("restore", move || startup::restore_if_empty(&copy, is_founder))
         .map_err(|error| StartError::System { operation: "start a thread", error })?;
     while !thread.is_finished() {
         if events.recv_timeout(Duration::from_millis(10)).is_ok() {
             return Err(StartError::Backup("restore-if-empty", "It was interrupted".to_owned()));
         }
     }
-    thread.join().expect("a panic aborts")
+    config.backup.has_asked_store = thread.join().expect("a panic aborts")?;
+    Ok(())
 }
 
 /// Decides the number of shards and clients, within what the configuration and the machine allow.
@@ -188,11 +209,8 @@ fn fit_pools_into_address_space(config: &mut Config) {
 
 /// Starts listening for clients.
 pub(super) fn listen(config: &Config) -> Result<ListenerSet, StartError> {
-    let tls_config = certificates::tls_port_config(config).map_err(StartError::Tls)?;
-    if config.replica.uses_tls {
-        certificates::validate_outgoing(config).map_err(StartError::Tls)?;
-    }
-    ListenerSet::new(&ListenConfig::from(config), tls_config, config.shards)
+    LoadedTls::load(config).map_err(StartError::Tls)?.install();
+    ListenerSet::new(&ListenConfig::from(config), config.shards)
 }
 
 /// A node's data, before its cores load it.
@@ -359,6 +377,7 @@ pub(super) fn create_shared(
     shared.loading = loading;
     shared.features = features;
     shared.data_set = data_set;
+    shared.status.set_certificate_expiries(loaded::current().expiries);
     // An *epoch* is a round in which the cores agree on which transactions are durable on all
     // shards.
     shared.epochs = EpochTracker::new(cores.into());

@@ -130,6 +130,9 @@ pub struct SharedState {
     pub key_journal: KeyJournal,
     /// Recent events and the state of the disks, for the admin port.
     pub(crate) status: status::OperatorStatus,
+    pub(crate) integrity: CachePadded<status::integrity::NodeIntegrity>,
+    /// Once this is set, the main thread restarts the process.
+    pub(crate) restart: OnceLock<shutdown::RestartReason>,
     /// The heartbeats of the cores.
     pub heartbeat: CoreHeartbeats,
     /// Decides with each core's own policy whether a transaction holds cores.
@@ -275,7 +278,6 @@ impl SharedState {
     /// The state at node startup. `seed` generates the run ID.
     #[must_use]
     pub fn new(config: Config, seed: u64, started_unix_ms: u64, started_mono_us: u64) -> Self {
-        let mut rng = fastrand::Rng::with_seed(seed);
         Self {
             config: RcuCell::new(Arc::new(config)),
             config_version: CachePadded::default(),
@@ -283,7 +285,7 @@ impl SharedState {
             denial_ids: AtomicU64::new(0),
             log_ids: Default::default(),
             client_permits: client_permits::ClientPermits::default(),
-            run_id: random_hex_id(&mut rng),
+            run_id: random_hex_id(&mut fastrand::Rng::with_seed(seed)),
             started_unix_ms,
             started_mono_us,
             rss_bytes: AtomicU64::new(0),
@@ -306,6 +308,8 @@ impl SharedState {
             sync_positions: SyncPositions::default(),
             primary_link: PrimaryLinkState::default(),
             status: status::OperatorStatus::default(),
+            integrity: CachePadded::default(),
+            restart: OnceLock::new(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),
             colocation: OnceLock::new(),

@@ -6,6 +6,19 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
+use serde::{Deserialize, Serialize};
+
+/// Why the server restarts itself (`server::restart`).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum RestartReason {
+    /// A transaction has outgrown the disk, and recovery drops it.
+    Transaction,
+    /// It would found an empty failover group, and `restore-if-empty` must ask the store first.
+    Restore,
+    /// Its start has failed with this message, and another node may have a sound copy.
+    Damage(String),
+}
+
 /// A request that all cores pause writes.
 #[derive(Debug, Default)]
 pub(crate) struct CorePause {

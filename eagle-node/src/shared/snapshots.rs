@@ -238,6 +238,14 @@ impl SnapshotState {
         is_wanted || self.is_writing_final() || self.is_final_scheduled.load(Ordering::Acquire)
     }
 
+    /// Whether the final snapshot is on disk.
+    pub(crate) fn has_saved_final(&self) -> bool {
+        !self.is_final_scheduled.load(Ordering::Acquire)
+            && !self.is_writing_final()
+            && self.is_shutting_down()
+            && !self.has_failed()
+    }
+
     /// Cancels the shutdown.
     pub fn cancel_shutdown(&self) {
         self.is_shutting_down.store(false, Ordering::Relaxed);

@@ -26,7 +26,7 @@ use crate::{
         error::BackupError,
         name::format_time,
         reader::{BackupReader, ReadProgress, RecordedWrite, WriteScanner},
-        restore::plan_deployment,
+        restore::{missing_key_warning, plan_deployment},
         segment::read_records,
         store::{BackupStore, RetryPolicy, StoredObject},
     },
@@ -260,6 +260,9 @@ fn verify(
     for snapshot in &snapshots {
         terminal.report_damage(reader.read_snapshot(*snapshot, &mut io::sink(), |item| {
             keys += u64::from(matches!(item, RdbItem::Key(_)));
+            if let Some(warning) = missing_key_warning(*snapshot, item) {
+                terminal.warn(&warning);
+            }
             Ok(())
         }))?;
     }

@@ -5,12 +5,20 @@ use std::fmt::Display;
 
 use super::{ToolError, ToolResult, arguments::DirectiveArgs, subcommand_names};
 use crate::{
-    config::{StartupConfig, hints},
-    log, server,
+    config::{StartupConfig, args::redact_secrets, hints},
+    log,
+    os::process,
+    server::{self, restart},
 };
 
 pub(super) fn run(directives: &DirectiveArgs) -> ToolResult {
-    let StartupConfig { config, startup_messages, sources } = load(directives)?;
+    let redacted = process::save_and_redact_arguments(redact_secrets);
+    restart::read_state().map_err(ToolError::refused)?;
+    let StartupConfig { mut config, mut startup_messages, sources } = load(directives)?;
+    startup_messages.extend(restart::restore_directives(&mut config));
+    if let Err(error) = redacted {
+        startup_messages.push(format!("Passwords in flags stay visible to other users: {error}"));
+    }
     // Adds the directive that an error concerns, and where that was set.
     let explain = |directive: Option<&str>, error: &dyn Display| {
         ToolError::refused(match directive.map(|name| (name, sources.get(name))) {

@@ -337,6 +337,13 @@ impl Shard {
         entry_bytes + record.stored_bytes() + dependent_bytes
     }
 
+    /// The same without side effects. 0 if the key is missing or on the disk.
+    #[must_use]
+    pub fn resident_usage(&self, db: DbId, key: &[u8]) -> usize {
+        let found = self.fetch_key_by(db, self.key(key), |offset| self.log.try_read(offset));
+        found.map_or(0, |found| self.memory_usage(found))
+    }
+
     /// Whether a key is known to be missing, or to take at most about this much memory. Has no side
     /// effects, and never reads from the disk.
     #[must_use]

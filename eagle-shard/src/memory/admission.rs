@@ -1,6 +1,9 @@
 //! The decision on a write, whichever limit it comes from: it runs, waits or is refused.
 
-use crate::error::{OUT_OF_MEMORY, POOL_FULL};
+use crate::{
+    error::{OUT_OF_MEMORY, POOL_FULL},
+    tiering::READ_FAILED,
+};
 
 /// Whether a command, or a shard's part of a transaction, runs now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,23 +39,26 @@ pub enum WriteRefusal {
     SpaceForScripts,
     /// Not even the markers fit. Compaction frees space soon.
     SpaceForMarkers,
+    /// The transaction names a damaged key.
+    Damaged,
     /// A write has failed for lack of space.
     DiskFull,
     /// The disk has reported an error.
     DiskError,
-    /// An earlier transaction has outgrown the disk.
+    /// An earlier transaction has outgrown the disk, and the server is about to restart.
     Aborted,
 }
 
 impl WriteRefusal {
     /// All of them, by their numbers.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Memory,
         Self::Cgroup,
         Self::Ids,
         Self::Space,
         Self::SpaceForScripts,
         Self::SpaceForMarkers,
+        Self::Damaged,
         Self::DiskFull,
         Self::DiskError,
         Self::Aborted,
@@ -79,6 +85,7 @@ impl WriteRefusal {
             Self::SpaceForMarkers => {
                 "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon."
             }
+            Self::Damaged => READ_FAILED,
             Self::DiskFull => {
                 "MISCONF The disk is full. Writes, and reads of data that was not saved, are \
                  refused until there is space."
@@ -88,8 +95,8 @@ impl WriteRefusal {
                  saved, are refused until the server is restarted. See its log."
             }
             Self::Aborted => {
-                "MISCONF A transaction did not fit on the disk. Writes, and reads of data that was \
-                 not saved, are refused until the server is restarted."
+                "MISCONF A transaction did not fit on the disk. The server restarts to drop it. \
+                 Try again soon."
             }
         }
     }
@@ -100,7 +107,7 @@ impl WriteRefusal {
     pub fn stops_script(self, grows_data: bool) -> bool {
         match self {
             Self::Memory | Self::Cgroup | Self::Ids | Self::Space => grows_data,
-            Self::SpaceForScripts | Self::SpaceForMarkers => true,
+            Self::SpaceForScripts | Self::SpaceForMarkers | Self::Damaged => true,
             Self::DiskFull | Self::DiskError | Self::Aborted => false,
         }
     }

@@ -310,6 +310,13 @@ impl Shard {
             && self.log.usage().bytes_live <= self.log_bytes_max() / 2
     }
 
+    /// What a transaction that has begun can write before the pool must grow, in bytes.
+    #[must_use]
+    pub fn spare_pool_bytes(&self) -> u64 {
+        let taken = (self.log.extents_occupied() + MARGIN_EXTENTS_MIN) * self.config.extent_size;
+        self.pool_file().map_or(0, |file| file.allocated_bytes().saturating_sub(taken as u64))
+    }
+
     /// Whether even short writes need [`Shard::admit_to_pool`].
     #[inline]
     #[must_use]

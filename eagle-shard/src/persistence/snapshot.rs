@@ -15,7 +15,8 @@
 //! segment, and each segment before it changes. A shard built on both has the keys of the cut, so
 //! the normal command code reads its values and no second reader of the formats is needed.
 //!
-//! Each record is verified before it is read. A damaged key fails the snapshot.
+//! Each record is verified before it is read. A damaged key fails the snapshot, unless
+//! [`FrozenShard::omit_damaged_keys`] was called.
 //!
 //! The last reader releases the records that it has passed (`order`). If part of the log is only on
 //! disk, it reads ahead instead ([`super::file_order`]), and pins disk space until it ends.
@@ -26,7 +27,10 @@ mod order;
 
 use std::{
     io::{self, Write},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use eagle_pmem::{CheckpointBlocks, Log, MappedCheckpoint, RecallSignal};
@@ -40,7 +44,7 @@ use crate::{
     },
     rdb::{
         self,
-        format::{AUX_PRODUCERS, RdbWriter, ShardCut},
+        format::{AUX_DAMAGED, AUX_PRODUCERS, RdbWriter, ShardCut},
     },
     search::IndexCatalog,
     shard::{Shard, ShardConfig},
@@ -204,6 +208,8 @@ pub struct FrozenShard {
     /// That of its pool, if it has one.
     format_version: Option<u32>,
     releases_records: bool,
+    /// Counts the damaged keys, if they are left out.
+    omitted_keys: Option<Arc<AtomicU64>>,
 }
 
 impl std::fmt::Debug for FrozenShard {
@@ -224,6 +230,7 @@ impl FrozenShard {
             index: index.clone(),
             format_version: cut.format_version,
             releases_records: false,
+            omitted_keys: None,
         })
     }
 
@@ -233,6 +240,11 @@ impl FrozenShard {
     /// migration.
     pub fn include_expired(&mut self) {
         self.shard.now = UnixMs(0);
+    }
+
+    /// Makes [`Self::write`] describe a damaged key in an auxiliary field, and count it here.
+    pub fn omit_damaged_keys(&mut self, count: Arc<AtomicU64>) {
+        self.omitted_keys = Some(count);
     }
 
     /// Whether any hash field has an expiry. Examines every hash that may have one.
@@ -399,7 +411,13 @@ impl FrozenShard {
                 Err(key) if key.name.as_ref().is_some_and(|name| shard.is_foreign_key(name)) => {
                     continue;
                 }
-                verified => verified.map_err(io::Error::other)?,
+                Err(key) => {
+                    let Some(count) = &self.omitted_keys else { return Err(io::Error::other(key)) };
+                    count.fetch_add(1, Ordering::Relaxed);
+                    file.put_key_aux(db, AUX_DAMAGED, key.to_string().as_bytes());
+                    continue;
+                }
+                Ok(()) => {}
             }
             let found = FoundKey::new(&shard.log, pos, entry);
             let has_expired = entry.has_expiry() && shard.has_expired(found, shard.now);

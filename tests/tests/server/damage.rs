@@ -169,3 +169,23 @@ fn a_damaged_primary_of_a_cluster_hands_over_and_syncs_again() {
         text(&conn.call(&["GET", "account"])) == "balance=1000"
     });
 }
+
+#[test]
+fn a_transaction_that_names_a_damaged_key_writes_nothing() {
+    // The payers are on all shards. The second script may use any key. Other transactions run.
+    let server = restart(&damaged_server(), &[]);
+    await_info(&server, "eagle_damaged_keys:2");
+    let mut conn = RawClient::connect(server.address());
+    for payer in (10..16).map(|nth| format!("key:{nth}")) {
+        for payee in ["KEYS[2]", "ARGV[1]"] {
+            let script = format!("redis.call('DEL', KEYS[1]) redis.call('HSET', {payee}, 'a', 1)");
+            let reply = text(&conn.call(&["EVAL", &script, "2", &payer, "customer", "customer"]));
+            assert!(reply.contains("IOERR"), "{reply}");
+        }
+        for (payee, expected) in [("account", "of: IOERR"), ("sound", "Integer(1)")] {
+            conn.run_pipeline(["MULTI", &format!("DEL {payer}"), &format!("GETDEL {payee}")]);
+            let reply = text(&conn.call(&["EXEC"]));
+            assert!(reply.contains(expected), "{payer}, {payee}: {reply}");
+        }
+    }
+}

@@ -363,3 +363,15 @@ fn the_version_number_agrees_with_the_version() {
                   bit.rshift(n, 16), bit.band(bit.rshift(n, 8), 255), bit.band(n, 255)))";
     check(&[(script, "true")]);
 }
+
+#[test]
+fn the_lowest_index_is_not_in_the_array_part() {
+    // `luaH_getnum` subtracts 1 from it. Each case reaches that function in another way.
+    check(&[
+        ("local t = {1, 2} return type(t[-2^31])", "nil"),
+        ("local t = {1, 2} t[-2^31] = 'low' return t[-2^31] .. #t", "low2"),
+        ("return type(rawget({1, 2}, -2^31))", "nil"),
+        ("return table.concat({1, [-2^31] = 'low'}, '', -2^31, -2^31)", "low"),
+        ("return select('#', ipairs({})({1, 2}, 2^31 - 1))", "Integer(0)"),
+    ]);
+}

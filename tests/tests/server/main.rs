@@ -44,6 +44,7 @@ mod pipelines;
 mod process;
 mod released;
 mod replicas;
+mod restart;
 mod resync;
 mod runtime;
 mod safety;

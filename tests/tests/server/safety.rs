@@ -332,3 +332,22 @@ fn a_configuration_is_read_however_it_was_saved() {
         }
     }
 }
+
+#[test]
+fn a_web_page_reads_no_key_names_by_dns_rebinding() {
+    // Its requests have its domain as their host. Probes work under any name.
+    let port = eagle_tests::ports::free_port();
+    let _server = ServerProcess::eagledb(&["--pool", "none", "--admin-port", &port.to_string()]);
+    let status = |path: &str, host: &str| {
+        let request = format!("GET {path} HTTP/1.0\r\nHost: {host}:{port}\r\n\r\n");
+        eagle_tests::http::send_raw(([127, 0, 0, 1], port).into(), &request)
+            .expect("a reply")
+            .status
+    };
+    for host in ["page.example", "localhost.example", "127.0.0.1.example"] {
+        assert_eq!(["/keys", "/health", "/live"].map(|path| status(path, host)), [403, 403, 200]);
+    }
+    for host in ["localhost", "db.localhost", "127.0.0.1", "[::1]"] {
+        assert_eq!(status("/keys", host), 200, "{host}");
+    }
+}

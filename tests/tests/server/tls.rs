@@ -30,6 +30,8 @@ use rustls::{
 };
 use tempfile::TempDir;
 
+use crate::faults::network::info_field;
+
 type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 /// A certificate authority, and the directory with its certificate and those that it has signed.
@@ -431,7 +433,7 @@ fn servers_replicate_over_tls() {
 
 /// Creates a self-signed CA certificate as `name.crt` and `name.key`, as `openssl req -x509` does.
 /// Returns its PEM.
-fn self_sign(authority: &TestAuthority, name: &str, last_year: i32) -> String {
+pub(crate) fn self_sign(authority: &TestAuthority, name: &str, last_year: i32) -> String {
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::new(Vec::new()).expect("no names");
     params.distinguished_name.push(DnType::CommonName, "localhost");
@@ -503,5 +505,50 @@ fn tls_with_others_needs_certificates() {
         assert_eq!(conn.call(&["CONFIG", "GET", name]), none);
         let reply = text(&mut conn, &format!("{wanted} tls-ca-cert-file {ca}"));
         assert_eq!(reply, "OK", "{}", node.log());
+    }
+}
+
+#[test]
+fn changed_files_are_loaded_unless_they_are_incomplete() {
+    // `INFO` follows the certificate. X.509 writes years from 2050 on in another form.
+    let authority = TestAuthority::new();
+    let (server, port) =
+        authority.server(&["--tls-auth-clients", "no", "--tls-auto-reload-interval", "1"]);
+    let whole = std::fs::read(authority.path("server.crt")).expect("a file");
+    std::fs::write(authority.path("server.crt"), &whole[..whole.len() / 2]).expect("written");
+    assert!(server.wait_for_log("but the old ones stay in use"));
+    assert!(is_accepted(port, &authority.client(None)));
+    let mut conn = RawClient::connect(server.address());
+    for (year, unix_s) in [(2049, 2_524_521_600), (2050, 2_556_057_600)] {
+        self_sign(&authority, "server", year);
+        wait_until("the new expiry", || {
+            let info = text(&mut conn, "INFO server");
+            let number = |name| info_field(&info, name).parse::<u64>().expect("a number");
+            let now_s = number("server_time_usec") / 1_000_000;
+            (now_s + number("tls_server_cert_expires_in_seconds")).abs_diff(unix_s) <= 1
+        });
+    }
+    assert!(!is_accepted(port, &authority.client(None)), "the authority has not signed it");
+}
+
+#[test]
+fn the_cluster_port_always_demands_a_certificate() {
+    // One that is only for servers is enough, because the nodes may have no other.
+    let (authority, bus) = (TestAuthority::new(), free_port());
+    let options = format!(
+        "--tls-auth-clients no --tls-cluster yes --cluster-enabled yes --cluster-port {bus}"
+    );
+    let (server, _) = authority.server(&Vec::from_iter(options.split(' ')));
+    self_sign(&authority, "stranger", 2200);
+    for (certificate, reason) in [
+        (None, "peer sent no certificates"),
+        (Some("stranger"), "invalid peer certificate"),
+        (Some("server"), "it is no node of EagleDB"),
+    ] {
+        wait_until(reason, || {
+            let mut tls = connect(bus, &authority.client(certificate));
+            let _ = tls.write_all(&[0; 200]).and_then(|()| tls.read_to_end(&mut Vec::new()));
+            server.log().contains(reason)
+        });
     }
 }

@@ -22,6 +22,8 @@ pub(crate) struct RestorableTimeline {
     pub(crate) id: TimelineId,
     /// The snapshot from which its end is restored. It may be that of a parent.
     pub(crate) snapshot: StoredObject,
+    /// That may lack damaged keys.
+    pub(crate) lacks_keys: bool,
     audited_at: Instant,
 }
 
@@ -72,8 +74,9 @@ impl SpoolUploader {
             let mut state = self.state();
             state.audit.from_ms = from_ms;
             if let Some(snapshot) = base {
-                let audited_at = Instant::now();
-                state.audit.restorable = Some(RestorableTimeline { id, snapshot, audited_at });
+                let (lacks_keys, audited_at) = (catalog.lacks_keys(snapshot.name), Instant::now());
+                state.audit.restorable =
+                    Some(RestorableTimeline { id, snapshot, lacks_keys, audited_at });
                 if snapshot.name.timeline != id {
                     state.snapshot_ms = snapshot.name.unix_ms;
                 }
@@ -81,7 +84,8 @@ impl SpoolUploader {
                 tracing::warn!("Objects of {id} were deleted from the store, so the timeline ends");
             }
             drop(state);
-            if let Some(snapshot) = snapshot {
+            // The older objects may have the only copy of a damaged key.
+            if let Some(snapshot) = snapshot.filter(|name| !catalog.lacks_keys(*name)) {
                 let error = self.apply_retention(store, &catalog, &held, snapshot).err();
                 let error = error.map(|error| format!("Old objects were not deleted. {error}"));
                 error.iter().for_each(|error| tracing::warn!("{error}"));

@@ -132,6 +132,7 @@ impl SpoolUploader {
             timeline: Some(timeline),
             order_ms: timeline.start_ms,
             retention_s: config.backup.retention_s,
+            lacks_keys: pending.lacks_keys,
             ..BackupClaim::default()
         };
         let mut former_retention_s = history.head().map(|head| head.retention_s);

@@ -64,6 +64,11 @@ impl CommandPipeline {
         self.replay.skips_unknown = skips_unknown;
     }
 
+    /// Ignores all errors that begin like one of these.
+    pub(crate) fn tolerate_always(&self, starts: &'static [&'static str]) {
+        self.replies.lock().always_tolerated = starts;
+    }
+
     /// Buffers commands of the primary as one transaction ([`stream_batch`]), after a flush.
     pub(crate) fn replay_batch<'r>(
         &mut self,

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustls::{ClientConfig, ServerConfig, pki_types::ServerName};
+use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     cluster::{ClusterRequest, ClusterResponse, NodeAddress, RpcError},
-    os::tcp_liveness::set_ack_timeout,
+    os::{tcp_liveness::set_ack_timeout, tls::loaded},
     shared::cluster::traffic::BusTraffic,
     topology::NodeId,
 };
@@ -65,8 +65,6 @@ pub(crate) struct BusOptions {
     /// The *actual* addresses of other nodes: where their connections come from, which may differ
     /// from the addresses that they announce.
     pub(crate) addresses: AddressBook,
-    /// Set if nodes use TLS.
-    pub(crate) tls: Option<BusTls>,
     /// Counts the frames.
     pub(crate) traffic: Arc<BusTraffic>,
 }
@@ -90,16 +88,9 @@ impl SharedNodeId {
     }
 }
 
-/// The TLS configurations for the cluster bus.
-#[derive(Clone)]
-pub(crate) struct BusTls {
-    pub(crate) client: Arc<ClientConfig>,
-    pub(crate) server: Arc<ServerConfig>,
-}
-
 impl fmt::Debug for BusOptions {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "BusOptions of {:?}, TLS: {}", self.node_id.get(), self.tls.is_some())
+        write!(out, "BusOptions of {:?}", self.node_id.get())
     }
 }
 
@@ -166,11 +157,11 @@ impl BusOptions {
     async fn open(&self, port: Option<u16>, at: &NodeAddress) -> io::Result<BusConnection> {
         let stream = connect_reusing_port(port, (&at.host, at.port)).await?;
         let endpoints = self.configure_socket(&stream)?;
-        let mut socket: Box<dyn BusSocket> = match &self.tls {
+        let mut socket: Box<dyn BusSocket> = match &loaded::current().bus {
             None => Box::new(stream),
-            Some(tls) => {
+            Some((_, client)) => {
                 let name = ServerName::try_from(at.host.clone()).map_err(io::Error::other)?;
-                Box::new(TlsConnector::from(Arc::clone(&tls.client)).connect(name, stream).await?)
+                Box::new(TlsConnector::from(Arc::clone(client)).connect(name, stream).await?)
             }
         };
         let greeting = HandshakeGreeting::new(self.node_id.get(), self.identity.new_nonce()?);
@@ -210,9 +201,11 @@ impl BusOptions {
 
     async fn accept_handshake(&self, stream: TcpStream) -> io::Result<BusConnection> {
         let endpoints = self.configure_socket(&stream)?;
-        let mut socket: Box<dyn BusSocket> = match &self.tls {
+        let mut socket: Box<dyn BusSocket> = match &loaded::current().bus {
             None => Box::new(stream),
-            Some(tls) => Box::new(TlsAcceptor::from(Arc::clone(&tls.server)).accept(stream).await?),
+            Some((server, _)) => {
+                Box::new(TlsAcceptor::from(Arc::clone(server)).accept(stream).await?)
+            }
         };
         let greeting: [u8; GREETING_BYTES] = read_array(&mut socket).await?;
         let greeting = HandshakeGreeting::parse(greeting)

@@ -55,11 +55,6 @@ pub(crate) enum ForwardingError {
 }
 
 impl BusOptions {
-    /// Whether connections between nodes are encrypted.
-    pub(crate) fn uses_tls(&self) -> bool {
-        self.tls.is_some()
-    }
-
     /// Opens a connection to the primary for the client at `remote`, which has connected to
     /// `local`. It prefers `source_port`, and has no timeout of its own.
     pub(crate) async fn forward_client(

@@ -57,7 +57,7 @@ use self::{
     },
 };
 pub(crate) use self::{
-    recover_command::{detach, recover},
+    recover_command::{detach, has_in_sync_peer, recover},
     setup::{bus_options, bus_port_of},
 };
 pub(crate) use super::bus::{
@@ -245,6 +245,7 @@ impl ClusterHandle {
             events: events.clone(),
             config_version,
             port,
+            is_port_local: listeners.iter().all(setup::is_loopback),
             position_recorder: position_recorder.clone(),
             ticks: 0,
             has_stopped: false,
@@ -266,8 +267,7 @@ impl ClusterHandle {
         let handover = cluster_thread.handover.clone();
         cluster_thread.start_pool_check();
         cluster_thread.update_empty_secret_policy(&config);
-        let allows_empty_secret = bus.allows_empty_secret.load(Ordering::Relaxed);
-        warn_of_no_secret(&config, &listeners, port, allows_empty_secret);
+        cluster_thread.warn_of_no_secret(&config);
         let system = |error| StartError::System { operation: "start the cluster's thread", error };
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
@@ -360,6 +360,8 @@ struct ClusterThread {
     config_version: u64,
     /// The cluster port.
     port: u16,
+    /// No other host can reach it.
+    is_port_local: bool,
     position_recorder: Option<Arc<PositionRecorder>>,
     ticks: u64,
     has_stopped: bool,
@@ -490,7 +492,8 @@ impl ClusterThread {
         let offset = self.shared.replicas.offset();
         let node_status = self.control_plane.own_status(offset, self.roles.awaits_election())?;
         let no_failover = self.shared.config().1.cluster.no_failover;
-        Some(NodeStatus { health: self.checks.health(), no_failover, ..node_status })
+        let health = node_status.outage.map_or(self.checks.health(), |_| node_status.health);
+        Some(NodeStatus { health, no_failover, ..node_status })
     }
 
     /// Reports the node's status, and asks the leader to renew its lease.
@@ -542,7 +545,16 @@ impl ClusterThread {
         };
         let (me, topology) = (self.control_plane.id(), self.control_plane.topology());
         let has_remote = topology.nodes().any(|node| node.id != me && is_remote(node));
-        self.bus.allows_empty_secret.store(!config.protected_mode || has_remote, Ordering::Relaxed);
+        let allows = !config.protected_mode || has_remote;
+        if !self.bus.allows_empty_secret.swap(allows, Ordering::Relaxed) && allows && self.ticks > 0
+        {
+            self.warn_of_no_secret(config);
+        }
+    }
+
+    fn warn_of_no_secret(&self, config: &Config) {
+        let allows_empty_secret = self.bus.allows_empty_secret.load(Ordering::Relaxed);
+        warn_of_no_secret(config, self.is_port_local, self.port, allows_empty_secret);
     }
 
     /// Handles an event. After a Raft message it handles further queued ones, so that one write

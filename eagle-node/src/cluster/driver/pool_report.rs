@@ -10,6 +10,7 @@ use super::ClusterThread;
 use crate::{
     cluster::{PoolReport, failover::position_file::PositionRecorder},
     os::entropy::entropy,
+    shared::shutdown::RestartReason,
 };
 
 /// The incarnation (the ID of its data) with which the node starts. Without pools it gets a new one
@@ -21,6 +22,9 @@ pub(super) fn initial_incarnation(positions: Option<&PositionRecorder>) -> u64 {
 impl ClusterThread {
     /// Makes the node take no role until its pools are checked.
     pub(super) fn start_pool_check(&mut self) {
+        let backup = &self.shared.config().1.backup;
+        self.control_plane.formation.must_ask_store =
+            backup.restores_if_empty && !backup.has_asked_store;
         let watermarks = self.position_recorder.as_deref().map(PositionRecorder::watermarks);
         self.control_plane.start_pool_check(watermarks.unwrap_or_default());
         let Some(positions) = self.position_recorder.as_deref() else { return };
@@ -36,6 +40,11 @@ impl ClusterThread {
     /// Reports the state of the pools to the control plane. Stores the incarnation that results
     /// from its check, and its watermarks of other nodes.
     pub(super) fn exchange_pool_state(&mut self) {
+        if self.control_plane.formation.awaits_store
+            && self.shared.restart.set(RestartReason::Restore).is_ok()
+        {
+            tracing::warn!("No node of the failover group has data, so restore-if-empty applies");
+        }
         let report = match &self.position_recorder {
             Some(positions) => positions.report(),
             None => Some(PoolReport { are_disabled: true, ..PoolReport::default() }),

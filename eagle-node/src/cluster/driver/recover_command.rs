@@ -50,6 +50,11 @@ pub(crate) fn detach(path: &Path) -> Result<(), ClusterRecoveryError> {
     Ok(store.write(&stored.recover_as(id, &mut rng)?.1)?)
 }
 
+/// Whether the stopped node that owns this file can get its data from another.
+pub(crate) fn has_in_sync_peer(path: &Path) -> bool {
+    open_state(path).is_ok_and(|(_, stored)| stored.has_in_sync_peer())
+}
+
 fn open_state(path: &Path) -> Result<(ClusterStore, StoredClusterState), ClusterRecoveryError> {
     if !path.exists() {
         return Err(ClusterRecoveryError::NoFile(path.to_path_buf()));

@@ -15,14 +15,17 @@ use crate::{
         StoreError, bootstrap,
         bus::{
             address_book::AddressBook,
-            connection::{BusOptions, BusTls, NEEDS_SECRET_MESSAGE, SharedNodeId},
+            connection::{BusOptions, NEEDS_SECRET_MESSAGE, SharedNodeId},
             identity::ProcessIdentity,
         },
         raft::store::ClusterStore,
         restored::RestoredNode,
     },
     config::Config,
-    os::{start_error::StartError, tls::certificates},
+    os::{
+        start_error::StartError,
+        tls::loaded::{self, LoadedTls},
+    },
     release::FeatureVersion,
     topology::{NodeEndpoints, NodeId},
 };
@@ -48,18 +51,16 @@ pub(crate) fn bus_port_of(config: &Config) -> Result<u16, BusPortOverflow> {
 
 /// The options for connections to other nodes.
 pub(crate) fn bus_options(config: &Config, node: Option<NodeId>) -> Result<BusOptions, StartError> {
-    let tls = match config.cluster.uses_tls {
-        true => Some(certificates::cluster_configs(&config.tls).map_err(StartError::Tls)?),
-        false => None,
-    };
-    let tls = tls.map(|(server, client)| BusTls { client, server });
+    if config.cluster.uses_tls && loaded::current().bus.is_none() {
+        LoadedTls::load_bus(&config.tls).map_err(StartError::Tls)?.install();
+    }
     let secret = config.cluster.secret.0.clone().into();
     // `eagle-node cluster` may connect to nodes on any host.
     let allows_empty_secret = Arc::new(AtomicBool::new(node.is_none()));
     let (node_id, addresses, traffic) =
         (SharedNodeId::new(node), AddressBook::default(), Arc::default());
     let identity = Arc::new(ProcessIdentity::new(&config.cluster.deployment_name));
-    Ok(BusOptions { node_id, identity, secret, allows_empty_secret, addresses, tls, traffic })
+    Ok(BusOptions { node_id, identity, secret, allows_empty_secret, addresses, traffic })
 }
 
 /// Parses `host:port`, with a node's client port. The cluster port follows an `@` if it is not
@@ -194,23 +195,25 @@ pub(super) fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError
     })
 }
 
+pub(super) fn is_loopback(listener: &TcpListener) -> bool {
+    listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
+}
+
 /// Warns about an empty cluster secret, if other hosts can reach this node.
 pub(super) fn warn_of_no_secret(
     config: &Config,
-    listeners: &[TcpListener],
+    is_port_local: bool,
     port: u16,
     allows_empty_secret: bool,
 ) {
-    let is_local = |listener: &TcpListener| {
-        listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
-    };
-    if !config.cluster.secret.0.is_empty() || listeners.iter().all(is_local) {
+    if !config.cluster.secret.0.is_empty() || is_port_local {
         return;
     }
     if allows_empty_secret {
+        let condition = if config.cluster.uses_tls { " with a trusted certificate" } else { "" };
         tracing::warn!(
-            "cluster-secret is empty: whoever reaches port {port} can change the cluster. To \
-             change that, stop all nodes, and start them with the same cluster-secret"
+            "cluster-secret is empty: whoever reaches port {port}{condition} can change the \
+             cluster. To change that, stop all nodes, and start them with the same cluster-secret"
         );
     } else {
         tracing::warn!("{NEEDS_SECRET_MESSAGE}");

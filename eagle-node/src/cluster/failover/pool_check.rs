@@ -27,7 +27,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{election::NodeStatus, incarnation, log_check::LogCheck, power_loss::OutageScope};
+use super::{
+    election::NodeStatus, health::ServiceHealth, incarnation, log_check::LogCheck,
+    power_loss::OutageScope,
+};
 use crate::{
     cluster::{control_plane::ControlPlane, membership::RequestPurpose, messages::ClusterRequest},
     shared::cluster::PoolState,
@@ -36,6 +39,9 @@ use crate::{
 
 /// Ticks for which a node waits for the watermarks of all other nodes. Some may hang.
 const WATERMARK_TIMEOUT_TICKS: u64 = 10;
+
+/// Ticks for which the verification after a power failure may keep a group down.
+const VERIFICATION_TICKS_MAX: u64 = 600;
 
 const STALE_POOLS_REASON: &str = "this node was the last in sync of its group, and its pools are new or an \
      older copy. The group stays down, so that no newer data is replaced. Start this node with \
@@ -69,6 +75,10 @@ pub struct PoolReport {
     pub are_copied: bool,
     /// The highest offset of a primary's stream that the pools had at startup, or 0.
     pub recovered_offset: u64,
+    /// After a power failure: the records are still being verified.
+    pub are_unverified: bool,
+    /// After a power failure: some are damaged.
+    pub are_damaged: bool,
 }
 
 /// The state of the check.
@@ -78,6 +88,8 @@ pub(crate) struct PoolCheck {
     is_pending: bool,
     /// `None` while the pools are still loading.
     report: Option<PoolReport>,
+    /// The tick of the first report.
+    loaded_at: u64,
     /// When the other nodes were asked, and their responses.
     requested_at: Option<u64>,
     responses: BTreeMap<NodeId, Option<GenerationWatermark>>,
@@ -105,7 +117,9 @@ impl ControlPlane {
 
     /// Called on each tick, once the pools are loaded.
     pub fn report_pools(&mut self, report: PoolReport) {
-        self.pool_check.report = Some(report);
+        if self.pool_check.report.replace(report).is_none() {
+            self.pool_check.loaded_at = self.now_tick;
+        }
     }
 
     /// The incarnation of the node's data. `None` while the check, which may change it, is pending.
@@ -277,8 +291,14 @@ impl ControlPlane {
         let is_down = self.pool_state() != PoolState::Current && !self.pool_check.has_been_primary;
         let outage = self.is_fallback_candidate().then(|| self.outage_scope());
         let recovered = outage.and(self.pool_check.report).map(|report| report.recovered_offset);
+        let is_damaged = self.pool_check.report.is_some_and(|report| report.are_damaged);
         NodeStatus {
             outage,
+            health: if outage.is_some() && is_damaged {
+                ServiceHealth::Failing
+            } else {
+                status.health
+            },
             replication_offset: recovered.unwrap_or(status.replication_offset),
             // No leader elects a node whose incarnation is not the announced one.
             incarnation: match self.known_incarnation() {
@@ -371,6 +391,13 @@ impl ControlPlane {
 
     fn end_pool_check(&mut self) {
         let Some(report) = self.pool_check.report else { return };
+        let has_rivals = self.replicated_group().is_some_and(|group| {
+            group.in_sync.len() > 1 && group.in_sync.contains(&self.identity.id)
+        });
+        let is_overdue = self.now_tick - self.pool_check.loaded_at >= VERIFICATION_TICKS_MAX;
+        if has_rivals && report.are_unverified && !is_overdue {
+            return;
+        }
         let known = self.known_incarnation();
         let is_above = |watermark: &GenerationWatermark| {
             Some(watermark.incarnation) == known
@@ -384,6 +411,10 @@ impl ControlPlane {
             // A new lineage marks the pools as stale.
             self.local_node.incarnation =
                 incarnation::new_lineage(self.local_node.incarnation, self.rng.u64(..));
+        } else if has_rivals && report.are_damaged && known == Some(self.local_node.incarnation) {
+            // With `sync always` it has lost no write, but must not displace the sound candidates.
+            self.local_node.incarnation =
+                incarnation::successor(self.local_node.incarnation, self.rng.u64(..));
         }
         self.pool_check.is_pending = false;
     }

@@ -29,6 +29,7 @@ use std::{
 };
 
 use eagle_pmem::{LogTail, PoolFile};
+use eagle_shard::ShardIntegrity;
 use serde::{Deserialize, Serialize};
 
 use super::{boot_file::BootRecord, incarnation};
@@ -273,6 +274,7 @@ pub(crate) struct PositionRecorder {
     initial_record: PositionRecord,
     is_restored: bool,
     are_pools_copied: bool,
+    has_lost_power: bool,
     state: Mutex<RecorderState>,
     file: Mutex<PositionFile>,
 }
@@ -309,6 +311,7 @@ impl PositionRecorder {
         let are_pools_copied = recorded.is_some_and(|found| record.has_other_files(found));
         let is_restored = are_pools_copied
             || recorded.is_some_and(|found| record.has_overwritten_files(dir, found));
+        let has_lost_power = BootRecord::read(dir).is_some_and(|boot| boot.has_lost_power());
         let mut incarnation = found.map_or_else(entropy, |found| {
             let changes = (found.pool_id != pool_id, shared.config().1.sync());
             find_incarnation(dir, found, &mut record, changes)
@@ -344,6 +347,7 @@ impl PositionRecorder {
             initial_record: record,
             is_restored,
             are_pools_copied,
+            has_lost_power,
             state: Mutex::new(RecorderState { generation, ..RecorderState::default() }),
             file: Mutex::new(file),
         });
@@ -394,7 +398,14 @@ impl PositionRecorder {
             state.recovered_offset = highest_offset(marks.map(|mark| &mark[..]));
         }
         let (generation, are_rolled_back) = (state.generation, state.are_rolled_back?);
+        let (integrity, config) = (&self.shared.integrity, self.shared.config().1);
+        // Otherwise a replica may lack writes whose replies have promised a sync.
+        let prefers_sound = self.has_lost_power && config.cluster.waits_for_replicas;
+        let is_sound = integrity.count(ShardIntegrity::Sound) == config.shards;
+        let are_damaged = prefers_sound && integrity.has_damage();
         Some(PoolReport {
+            are_unverified: prefers_sound && !is_sound && !are_damaged,
+            are_damaged,
             generation,
             are_rolled_back,
             are_copied: self.are_pools_copied,

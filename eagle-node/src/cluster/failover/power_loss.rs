@@ -12,12 +12,15 @@
 //! | one is unreachable, and most voters have rebooted | the same, after `cluster-node-timeout` |
 //! | one is unreachable otherwise | the group waits, because that node may have all writes |
 //!
+//! A candidate verifies its pools first, and reports itself as failing if they are damaged. It then
+//! loses to all others, because it could not give them a full sync.
+//!
 //! The Raft leader makes the best candidate the primary, and then removes the other nodes from the
 //! set, one entry at a time. Any later leader can continue that. As the last in-sync node, the
 //! winner announces its incarnation and serves. The shards of each node may have lost different
 //! tails, so no offset describes their data exactly, and the other nodes get a full sync.
 
-use super::election::NodeStatus;
+use super::{election::NodeStatus, health::ServiceHealth};
 use crate::topology::{NodeId, ReplicaGroup, Topology, TopologyEntry};
 
 /// How much of the cluster has failed together with a fallback candidate.
@@ -52,7 +55,10 @@ pub(super) fn next_entry(
     let (winner, _) = *candidates
         .iter()
         .filter(|(node, status)| *node == group.primary || !status.no_failover)
-        .max_by_key(|(node, status)| (*node == group.primary, status.replication_offset))?;
+        .max_by_key(|(node, status)| {
+            let is_sound = status.health != ServiceHealth::Failing;
+            (is_sound, (*node == group.primary, status.replication_offset))
+        })?;
     let primary_epoch = group.primary_epoch;
     let entry = if winner == group.primary {
         let node = *group.in_sync.iter().find(|node| **node != winner)?;

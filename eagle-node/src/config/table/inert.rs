@@ -13,8 +13,6 @@ const MAX: i64 = i64::MAX;
 
 const NO_TLS_USER: &str =
     "clients' certificates do not name their users yet, so the only value is 'off'";
-const NO_TLS_RELOAD: &str =
-    "certificates are read again by CONFIG SET tls-cert-file, so the only value is 0";
 const NO_TLS_CIPHERS: &str = "ciphers and key exchange are chosen by rustls, so the value cannot \
                               be changed; remove the directive";
 const NO_TLS_PASS: &str = "keys with a passphrase are not supported; write the key without, into a \
@@ -25,7 +23,6 @@ const NO_TLS_PASS: &str = "keys with a passphrase are not supported; write the k
 pub(super) const INERT: &[DirectiveSpec] = &[
     unsupported("tls-auth-clients-user", ValueFormat::Choice(&["CN", "URI", "off"]), "off",
         NO_TLS_USER),
-    unsupported("tls-auto-reload-interval", ValueFormat::Integer(0, I32), "0", NO_TLS_RELOAD),
     unsupported("tls-ciphers", ValueFormat::Text, "", NO_TLS_CIPHERS),
     unsupported("tls-ciphersuites", ValueFormat::Text, "", NO_TLS_CIPHERS),
     unsupported("tls-client-key-file-pass", ValueFormat::Text, "", NO_TLS_PASS),

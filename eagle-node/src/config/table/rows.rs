@@ -47,7 +47,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Choice(field!(tls.auth_clients)),
         "whether clients need a certificate").needs_runtime()
         .long("Whether clients of tls-port need a certificate. With 'optional', a client may have \
-               none, but a wrong one is refused."),
+               none, but a wrong one is refused. The cluster port always demands one."),
     live("tls-protocols", ValueFormat::Text, "", ConfigField::Text(field!(tls.protocols)),
         "allowed versions of TLS, \"\" for 1.2 and 1.3").needs_runtime()
         .long("The versions of TLS that may be used: \"TLSv1.2 TLSv1.3\" or one of them. \"\" \
@@ -70,6 +70,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Text(field!(tls.client_key_file)),
         "private key of tls-client-cert-file, PEM").needs_runtime()
         .long("The private key of tls-client-cert-file, in PEM, without a passphrase."),
+    live("tls-auto-reload-interval", ValueFormat::Integer(0, I32), "0",
+        ConfigField::U32(field!(tls.reload_interval_s)),
+        "seconds between checks for renewed certificates, 0 for none")
+        .long("How often the server checks whether its TLS files have changed, in seconds. New \
+               connections then use them. If they are unusable, the old ones stay. With 0, only \
+               CONFIG SET reads them again."),
     live("bind", ValueFormat::Addresses, "* -::*", ConfigField::Words(field!(bind)),
         "addresses for clients; '* -::*' are all").needs_runtime()
         .long("The addresses on which the server accepts clients. '*' is all of IPv4 and '::*' all \

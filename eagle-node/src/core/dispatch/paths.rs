@@ -12,6 +12,7 @@ use crate::{
         hold::batch,
         tiering,
         transaction::{
+            inspection,
             key_analysis::KeyScope,
             plan::{TransactionKind, TransactionNeeds, TransactionPlan},
         },
@@ -164,6 +165,9 @@ pub(crate) fn choose_path(
     use TransactionKind::{Command, Exec, Script, StreamBatch};
     use TransactionNeeds as Needs;
     let (kind, has_batch) = (plan.kind(), batch::is_open(home));
+    if inspection::is_needed(home, kind, plan.needs(Needs::SPACE_FOR_COPIES)) && plan.writes() {
+        return TransactionPath::Locks(None);
+    }
     if let Some(core) = matches!(kind, Exec | Script).then(|| plan.sole_core(home)).flatten() {
         if !plan.keys().is_empty()
             && !plan.needs(Needs::CLIENT_CORE | Needs::SEVERAL_TURNS)

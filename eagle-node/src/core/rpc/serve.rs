@@ -36,7 +36,8 @@ use crate::{
         },
         tiering::{self, parked},
         transaction::{
-            commit::id_from_args, coordinator::linked, multi::stream_parts, shipping::proxy,
+            commit::id_from_args, coordinator::linked, inspection, multi::stream_parts,
+            shipping::proxy,
         },
     },
     engine::{
@@ -312,6 +313,10 @@ impl Core {
             }
             RequestKind::BeginTransaction => {
                 self.engine.adopt_part(client, id_from_args(from, args), None);
+            }
+            RequestKind::Inspect => {
+                let findings = inspection::respond(&self.engine.shard, meta.db, args);
+                self.peers.respond_with(from, id, args.bytes_len(), &findings);
             }
             RequestKind::Prepare => self.respond_prepared(from, request, args),
             // Another shard has failed in a common transaction, so this one stops writing too.

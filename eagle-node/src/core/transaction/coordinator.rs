@@ -44,6 +44,7 @@ use crate::{
         locks::LockedKeys,
         transaction::{
             fan_out::{FanOut, FanOutFailure, FanOutKind, FanOutTable},
+            inspection,
             per_shard::ShardedBatch,
         },
     },
@@ -68,6 +69,8 @@ pub(crate) struct TransactionState {
 pub(super) enum TransactionStage {
     /// The keys are being locked.
     Locking,
+    /// The shards describe the locked keys.
+    Inspecting,
     /// The work awaits responses.
     Running,
     /// The keys are unlocked, and the client is blocked until one of them has data.
@@ -125,9 +128,20 @@ impl Core {
                     self.ongoing.fan_outs.store_transaction(index, state);
                 } else if linked::needs_new_locks(self, index, &mut state) {
                     linked::lock_all(self, index, state, now);
+                } else if matches!(state.work, TransactionWork::SessionRequests)
+                    && inspection::start(self, index, &state.locks, now)
+                {
+                    state.stage = TransactionStage::Inspecting;
+                    self.ongoing.fan_outs.store_transaction(index, state);
                 } else {
                     self.begin_work(index, state, now);
                 }
+            }
+            (TransactionStage::Inspecting, _) => {
+                if let Some(refusal) = inspection::verdict(self, index) {
+                    state.locks.refuse(refusal);
+                }
+                self.begin_work(index, state, now);
             }
             (TransactionStage::Running, TransactionWork::MultiStep(_)) => {
                 self.poll_multi_step(index, state, now);

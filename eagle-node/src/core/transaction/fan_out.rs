@@ -470,7 +470,10 @@ impl Core {
                 merge_scan_parts(args, self.cores, &fan_out.responses, protocol, &mut reply);
             }
             FanOutKind::Reports => delay = self.merge_reports(&mut fan_out, now, &mut reply),
-            FanOutKind::Blocking { .. } => reply = std::mem::take(&mut fan_out.responses[0]),
+            FanOutKind::Blocking { .. } => {
+                // The shard has popped before it learned that the client waits no longer.
+                (reply, fan_out.reply_override) = (std::mem::take(&mut fan_out.responses[0]), None);
+            }
             FanOutKind::Migrate(migrated) => self.reply_to_migrate(&fan_out, migrated, &mut reply),
             other => unreachable!("it has no responses to merge: {other:?}"),
         }

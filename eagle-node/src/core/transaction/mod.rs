@@ -8,6 +8,7 @@
 //! | describe what it touches | `plan::TransactionPlan` |
 //! | choose its path | `dispatch::paths::choose_path` |
 //! | admit it on each shard that it may write to | `ShardEngine::begin` |
+//! | with damage or a nearly full disk, judge it by its values | `inspection` |
 //! | run its commands, and prepare its writes | the path |
 //! | end it on each of those shards | `ShardEngine::finish` |
 //!
@@ -26,6 +27,7 @@ pub(crate) mod busy_script;
 pub mod commit;
 pub mod coordinator;
 pub mod fan_out;
+pub(crate) mod inspection;
 pub(crate) mod key_analysis;
 mod local;
 pub(crate) mod multi;

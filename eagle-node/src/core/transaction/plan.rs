@@ -56,6 +56,8 @@ bitflags::bitflags! {
         const LIBRARIES = 1 << 3;
         /// It has announced a link between shards, so it locks its keys twice.
         const NEW_LINK = 1 << 4;
+        /// It copies values, whose sizes matter on a nearly full disk.
+        const SPACE_FOR_COPIES = 1 << 5;
     }
 }
 

@@ -48,6 +48,12 @@ impl SnapshotWriter {
         let (SnapshotOutput { file, .. }, required_features) =
             snapshot.write_payload(&changed, &self.shared, output)?;
         let len = file.metadata()?.len();
-        Ok(Some(WrittenRdb { formats: SyncFormats::REWIND, file, len, required_features }))
+        Ok(Some(WrittenRdb {
+            formats: SyncFormats::REWIND,
+            file,
+            len,
+            required_features,
+            lacks_keys: false,
+        }))
     }
 }

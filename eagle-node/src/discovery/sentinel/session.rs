@@ -142,7 +142,10 @@ impl SentinelSession {
         out: &mut Vec<u8>,
     ) {
         let (_, config) = shared.config();
-        if self.subscriptions.is_empty() || !self.refresh_user(&config) {
+        if self.subscriptions.is_empty()
+            || !self.refresh_user(&config)
+            || self.check_access("subscribe", &config).is_err()
+        {
             return;
         }
         let mut reply = Reply::new(out, self.protocol);
@@ -171,6 +174,20 @@ impl SentinelSession {
         self.user.is_none() && config.cluster.sentinel_requires_auth
     }
 
+    /// The users are those of the data, and have no rules for a Sentinel. So whoever may run some
+    /// command on the primary may also find it.
+    fn check_access(&self, command: &str, config: &Config) -> Result<(), ErrorLine> {
+        match &self.user {
+            _ if !config.cluster.sentinel_requires_auth => Ok(()),
+            None => Err(NO_AUTH.into()),
+            Some(user) if user.may_run_any_command() => Ok(()),
+            Some(user) => {
+                let rest = format!(" has no permissions to run the '{command}' command");
+                Err([b"NOPERM User ", user.name(), rest.as_bytes()].concat().into())
+            }
+        }
+    }
+
     /// In RESP2, a subscriber's replies must look like messages.
     fn is_resp2_subscriber(&self) -> bool {
         self.protocol == Protocol::Resp2 && !self.subscriptions.is_empty()
@@ -185,8 +202,8 @@ impl SentinelSession {
         if !(args_min..=args_max).contains(&args.len()) {
             return Err(ErrorLine::wrong_arity(name));
         }
-        if self.needs_login(call.config) && !matches!(name, "auth" | "hello" | "quit") {
-            return Err(NO_AUTH.into());
+        if !matches!(name, "auth" | "hello" | "quit") {
+            self.check_access(name, call.config)?;
         }
         let is_for_subscribers = name.ends_with("subscribe") || matches!(name, "ping" | "quit");
         if self.is_resp2_subscriber() && !is_for_subscribers {

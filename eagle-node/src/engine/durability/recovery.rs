@@ -11,6 +11,8 @@
 //! until its shard has nothing more to write. To *commit* is to close the new records into a batch,
 //! which is then written. An *extent* is the log's unit of allocation.
 
+use std::sync::atomic::Ordering;
+
 use eagle_pmem::TransactionMark;
 use eagle_shard::{ReplayError, call::DbId, persistence::recovery, shard::Shard};
 
@@ -84,6 +86,7 @@ impl ShardEngine {
         });
         if let Err(error) = loaded {
             let hint = if matches!(error, ReplayError::Damaged(_)) {
+                self.shared.integrity.has_failed_to_load.store(true, Ordering::Release);
                 ". Nothing of it was changed; 'accept-damage yes' opens it without what is damaged"
             } else {
                 ""

@@ -1,10 +1,9 @@
-//! Builds the rustls configurations from the `tls-*` directives, at startup and whenever `CONFIG
-//! SET` names one of them, even with the same file. Existing connections keep their configuration.
+//! Builds the rustls configurations from the `tls-*` directives. [`super::loaded`] keeps them.
 //!
 //! The crypto provider is ring, which only needs a C compiler. Cipher suites and key exchange are
 //! the rustls defaults.
 
-use std::{fs, io, path::Path, sync::Arc};
+use std::{fs, io, net::IpAddr, path::Path, sync::Arc};
 
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
@@ -105,32 +104,42 @@ pub(crate) fn client_config(
     if enabled_by != TLS_TOOL_OPTION {
         require_certificate(tls, enabled_by)?;
     }
-    let (files, roots, trusted) = roots(tls)?;
-    if files.is_empty() {
-        let message = "Servers check each other's certificates: set tls-ca-cert-file or \
-                        tls-ca-cert-dir as well.";
-        return Err(tls_error(enabled_by, message));
-    }
+    let verifier = server_verifier(tls, enabled_by)?;
     let [cert, key] = if tls.client_cert_file.is_empty() {
         [(CERT_FILE, &tls.cert_file), (KEY_FILE, &tls.key_file)]
     } else {
         [(CLIENT_CERT_FILE, &tls.client_cert_file), (CLIENT_KEY_FILE, &tls.client_key_file)]
     };
     let provider = Arc::new(ring::default_provider());
-    let inner = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
-    let inner =
-        inner.map_err(|error| tls_error(files[0].0, format!("It cannot be used: {error}.")))?;
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&tls.protocols)?)
         .map_err(|error| tls_error(PROTOCOLS, format!("It cannot be used: {error}.")))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyHostVerifier { inner, trusted }));
+        .with_custom_certificate_verifier(Arc::new(verifier));
     if cert.1.is_empty() {
         return Ok(Arc::new(builder.with_no_client_auth()));
     }
     let built =
         builder.with_client_auth_cert(certificates(cert.0, cert.1)?, private_key(key.0, key.1)?);
     Ok(Arc::new(built.map_err(|error| key_pair_error(cert, key, &error))?))
+}
+
+/// The verifier for the certificates of other servers.
+fn server_verifier(
+    tls: &TlsSettings,
+    enabled_by: &'static str,
+) -> Result<AnyHostVerifier, TlsError> {
+    let (files, roots, trusted) = roots(tls)?;
+    if files.is_empty() {
+        let message = "Servers check each other's certificates: set tls-ca-cert-file or \
+                        tls-ca-cert-dir as well.";
+        return Err(tls_error(enabled_by, message));
+    }
+    let provider = Arc::new(ring::default_provider());
+    let inner = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build();
+    let inner =
+        inner.map_err(|error| tls_error(files[0].0, format!("It cannot be used: {error}.")))?;
+    Ok(AnyHostVerifier { inner, trusted })
 }
 
 /// The CA certificates. A peer that presents one of them directly is trusted too: a certificate
@@ -209,6 +218,9 @@ impl ServerCertVerifier for AnyHostVerifier {
 struct TrustedClientVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     trusted: TrustedCerts,
+    /// Also accepts a certificate that is only meant for servers. Nodes with `tls-auth-clients no`
+    /// may have no other for the cluster bus.
+    servers: Option<AnyHostVerifier>,
 }
 
 impl ClientCertVerifier for TrustedClientVerifier {
@@ -230,8 +242,15 @@ impl ClientCertVerifier for TrustedClientVerifier {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
+        let is_server = |servers: &AnyHostVerifier| {
+            let any_name = ServerName::from(IpAddr::from([0; 4]));
+            servers.verify_server_cert(certificate, chain, &any_name, &[], now).is_ok()
+        };
         match self.inner.verify_client_cert(certificate, chain, now) {
-            Err(error) if self.trusted.trusts(certificate, &error) => {
+            Err(error)
+                if self.trusted.trusts(certificate, &error)
+                    || self.servers.iter().any(is_server) =>
+            {
                 Ok(ClientCertVerified::assertion())
             }
             result => result,
@@ -271,7 +290,7 @@ fn server_config(
     let (chain, key) =
         (certificates(cert_file.0, cert_file.1)?, private_key(key_file.0, key_file.1)?);
     let provider = Arc::new(ring::default_provider());
-    let verifier = verifier(tls, &provider)?;
+    let verifier = verifier(tls, &provider, enabled_by == TLS_CLUSTER_DIRECTIVE)?;
     let builder = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&tls.protocols)?)
         .map_err(|error| tls_error(PROTOCOLS, format!("It cannot be used: {error}.")))?;
@@ -358,14 +377,18 @@ fn versions(protocols: &str) -> Result<Vec<&'static SupportedProtocolVersion>, T
     protocols.split_whitespace().map(version).collect()
 }
 
-/// The verifier for client certificates, if clients are asked for one.
+/// The verifier for client certificates, if clients are asked for one. The cluster bus always
+/// demands one, as in Redis.
 fn verifier(
     tls: &TlsSettings,
     provider: &Arc<rustls::crypto::CryptoProvider>,
+    is_bus: bool,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
-    if tls.auth_clients == AUTH_CLIENTS_NO {
-        return Ok(None);
-    }
+    let servers = match tls.auth_clients {
+        AUTH_CLIENTS_NO if is_bus => Some(server_verifier(tls, TLS_CLUSTER_DIRECTIVE)?),
+        AUTH_CLIENTS_NO => return Ok(None),
+        _ => None,
+    };
     let (files, roots, trusted) = roots(tls)?;
     if files.is_empty() {
         return Err(tls_error(
@@ -375,7 +398,7 @@ fn verifier(
         ));
     }
     let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
-    let builder = if tls.auth_clients == AUTH_CLIENTS_OPTIONAL {
+    let builder = if tls.auth_clients == AUTH_CLIENTS_OPTIONAL && !is_bus {
         builder.allow_unauthenticated()
     } else {
         builder
@@ -383,14 +406,14 @@ fn verifier(
     let inner = builder
         .build()
         .map_err(|error| tls_error(files[0].0, format!("It cannot be used: {error}.")))?;
-    Ok(Some(Arc::new(TrustedClientVerifier { inner, trusted })))
+    Ok(Some(Arc::new(TrustedClientVerifier { inner, trusted, servers })))
 }
 
 /// Files, each with the directive that names it.
 type DirectiveFiles = Vec<(&'static str, String)>;
 
-/// Loads the CAs. Returns their files, the root store and their certificates.
-fn roots(tls: &TlsSettings) -> Result<(DirectiveFiles, RootCertStore, TrustedCerts), TlsError> {
+/// The files of the CAs.
+pub(super) fn authority_files(tls: &TlsSettings) -> Result<DirectiveFiles, TlsError> {
     let mut files = DirectiveFiles::new();
     if !tls.ca_cert_file.is_empty() {
         files.push((CA_FILE, tls.ca_cert_file.clone()));
@@ -399,6 +422,12 @@ fn roots(tls: &TlsSettings) -> Result<(DirectiveFiles, RootCertStore, TrustedCer
         files
             .extend(certificate_files_in(&tls.ca_cert_dir)?.into_iter().map(|file| (CA_DIR, file)));
     }
+    Ok(files)
+}
+
+/// Loads the CAs. Returns their files, the root store and their certificates.
+fn roots(tls: &TlsSettings) -> Result<(DirectiveFiles, RootCertStore, TrustedCerts), TlsError> {
+    let files = authority_files(tls)?;
     let (mut roots, mut trusted) = (RootCertStore::empty(), Vec::new());
     for (directive, file) in &files {
         for certificate in certificates(directive, file)? {

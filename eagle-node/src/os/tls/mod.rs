@@ -13,6 +13,8 @@
 //! when all of its ciphertext was.
 
 pub(crate) mod certificates;
+mod expiry;
+pub(crate) mod loaded;
 
 use std::io::{self, Read, Write};
 

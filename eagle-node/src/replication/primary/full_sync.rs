@@ -215,7 +215,8 @@ impl ReplicationSource {
         if self.shared.replicas.sync_formats() == SyncFormats::STREAMED {
             return self.schedule_full_syncs();
         }
-        let Some(files) = files else {
+        // A replica may have the only sound copy of a damaged key.
+        let Some(files) = files.filter(|files| files.iter().all(|file| !file.lacks_keys)) else {
             tracing::warn!(
                 "The snapshot for replicas failed. They are disconnected and may try again"
             );
@@ -227,10 +228,11 @@ impl ReplicationSource {
         self.limits.backoff = Duration::ZERO;
         if self.full_sync.snapshot_id == number && self.full_sync.offset.is_some() {
             self.full_sync.is_written = true;
-            let files =
-                files.into_iter().map(|WrittenRdb { formats, file, len, required_features }| {
+            let files = files.into_iter().map(
+                |WrittenRdb { formats, file, len, required_features, .. }| {
                     (formats, SyncRdb::new(file, len, required_features))
-                });
+                },
+            );
             self.full_sync.files = files.collect();
         }
         self.give_up_failed_rewind();

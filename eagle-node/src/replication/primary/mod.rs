@@ -137,6 +137,8 @@ pub struct WrittenRdb {
     pub len: u64,
     /// The features that a replica needs to load it.
     pub required_features: ReplicaFeatures,
+    /// Damaged keys were left out, so it is only for the backup.
+    pub lacks_keys: bool,
 }
 
 /// Wakes a core, or all of them.

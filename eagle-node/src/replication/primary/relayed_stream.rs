@@ -36,8 +36,15 @@ impl ReplicationSource {
                 }
             }
             // After a clean shutdown, the saved backlog is at least as recent.
-            BacklogMessage::Recovered(_) if self.is_active => {}
+            BacklogMessage::Recovered(position)
+                if self.is_active
+                    && (!self.is_relayed || position.id == self.shared.replication_id.get().id) => {
+            }
             BacklogMessage::Recovered(position) => {
+                if self.is_active {
+                    // A replica with replicas has a stream of its own.
+                    self.free_backlog("the primary does not know its stream");
+                }
                 let (start_offset, bytes) = (position.end, Vec::new());
                 self.append_relayed(&StreamChunk { start_offset, bytes, position });
             }

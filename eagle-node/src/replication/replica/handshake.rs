@@ -9,7 +9,10 @@ use crate::{
     core::replication::TYPE_CAPABILITY,
     release::FeatureVersion,
     replication::rewind::RewindRequest,
-    shared::{SharedState, replication::data_set::DataSetId},
+    shared::{
+        SharedState,
+        replication::data_set::{DataSetId, DataSetRecord},
+    },
 };
 
 /// The version that the node reports, since it reads everything that Valkey 9.0 writes. Valkey only
@@ -23,7 +26,7 @@ pub(super) fn introduce(
     config: &Config,
     shared: &SharedState,
     primary: &str,
-) -> Result<Option<DataSetId>, LinkError> {
+) -> Result<Option<DataSetRecord>, LinkError> {
     connection.authenticate(config)?;
     let uses_tls = config.replica.uses_tls && config.tls.port != 0;
     let port = match config.replica.announced_port {
@@ -73,14 +76,22 @@ pub(super) fn introduce(
 fn request_data_set(
     connection: &mut ServerConnection,
     config: &Config,
-) -> Result<DataSetId, LinkError> {
+) -> Result<DataSetRecord, LinkError> {
     let name =
         if config.cluster.has_control_plane() { &config.cluster.deployment_name } else { "" };
     let reply = connection.call_for_line(&[b"REPLCONF", b"eagle-data-set", name.as_bytes()])?;
     if reply.starts_with("-NOMASTERLINK") {
         return Err(ConnectionError::UnexpectedReply { reply }.into());
     }
-    Ok(reply.strip_prefix('+').and_then(|id| id.parse().ok()).unwrap_or(DataSetId::UNKNOWN))
+    let id = reply.strip_prefix('+').and_then(|id| id.parse().ok()).unwrap_or(DataSetId::UNKNOWN);
+    let url = &config.backup.url;
+    // Earlier releases reply with an error.
+    let has_same_url = !url.is_empty()
+        && connection.call_for_line(&[b"REPLCONF", b"eagle-backup", url.as_bytes()])? == ":1";
+    Ok(DataSetRecord {
+        primary_url: has_same_url.then(|| url.clone()),
+        ..DataSetRecord::inherited(id, url)
+    })
 }
 
 /// Returns the primary's feature version, if it is an EagleDB.

@@ -41,7 +41,7 @@ use crate::{
     config::{Config, PoolMode, SyncMode},
     import::files::unix_ms,
     os::{entropy::entropy, poll::poll_sockets},
-    shared::replication::data_set::{DataSetId, DataSetRecord},
+    shared::replication::data_set::DataSetRecord,
     shared::{
         cluster::healing::HealingSchedule,
         replication::primary_link::{PrimaryConnection, SyncKind},
@@ -70,7 +70,7 @@ pub(super) struct PrimaryLink {
     connection: Option<ServerConnection>,
     connected_unix_ms: u64,
     /// The primary's data set, if it is an EagleDB.
-    data_set: Option<DataSetId>,
+    data_set: Option<DataSetRecord>,
     /// The stream that was buffered on disk during a full sync, until it has been read.
     spool: Option<SpoolReader>,
     /// The bytes that it has relayed since it last waited for the replication thread.
@@ -407,7 +407,7 @@ impl PrimaryLink {
     /// Detaches the local data from the stream, before a full sync replaces it.
     pub(super) fn discard_stream(&mut self, config: &Config) -> Result<(), LinkError> {
         self.close_pipelines();
-        if self.data_set != Some(self.context.shared.data_set.id()) {
+        if self.data_set.as_ref().map(|it| it.id) != Some(self.context.shared.data_set.id()) {
             self.context.shared.data_set.replace(DataSetRecord::random());
         }
         self.handle(LinkEvent::ReplacingData)?;
@@ -501,8 +501,8 @@ impl PrimaryLink {
         let (id, fd) = (shared.next_client_id(), connection.stream.as_raw_fd());
         let (state, peer) = (&shared.primary_link, connection.peer.clone());
         state.set_connection(Some(&PrimaryConnection { id, peer, fd, created_unix_ms }));
-        if let Some(id) = self.data_set {
-            shared.data_set.replace(DataSetRecord::inherited(id, &config.backup.url));
+        if let Some(record) = &self.data_set {
+            shared.data_set.replace(record.clone());
         }
         state.set_primary_id(Some(&position.id));
         state.mark_up(if was_full_sync { self.loaded_kind } else { SyncKind::Partial });

@@ -62,7 +62,6 @@ impl CoreLoop {
     /// Updates the listeners to match the node's current set.
     pub(super) fn refresh_listeners(&mut self) {
         let current = (*self.handles.listeners.load()).clone();
-        self.tls_config = current.tls_config();
         let mut wanted = current.sockets_of_core(self.core.id().0);
         let mut gone = Vec::new();
         for (number, state) in &mut self.listeners {

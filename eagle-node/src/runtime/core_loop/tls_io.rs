@@ -8,7 +8,7 @@ use super::CoreLoop;
 use crate::{
     core::event::CoreEvent,
     origin::{ConnId, PeerAddr, TurnTime},
-    os::tls::TlsSession,
+    os::tls::{TlsSession, loaded},
 };
 
 /// The approximate time per turn (event loop iteration) for handshakes, in microseconds. At least
@@ -65,7 +65,7 @@ impl CoreLoop {
             return Ok(None);
         }
         // `None` if the port was closed while the connection arrived.
-        let tls_config = self.tls_config.clone().ok_or(ConnectionRejected)?;
+        let tls_config = loaded::current().port.clone().ok_or(ConnectionRejected)?;
         match TlsSession::new(tls_config) {
             Ok(tls) => Ok(Some(Box::new(tls))),
             Err(error) => {

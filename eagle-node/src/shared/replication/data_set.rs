@@ -74,6 +74,13 @@ pub(crate) struct DataSetRecord {
     /// The nonce of the folder's last claim for the data that this data has replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) former_claim: Option<u64>,
+    /// The `backup-url` of the primary that the data has come from, if this node has the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) primary_url: Option<String>,
+    /// The checksum of a snapshot that has all writes of a stopped server without pools, or else 0.
+    /// `None` in the files of restores and of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) final_snapshot: Option<u32>,
     #[serde(skip)]
     pub(crate) urls: Vec<String>,
 }
@@ -135,6 +142,7 @@ impl DataSetState {
     pub(crate) fn update(&self, change: impl FnOnce(&mut DataSetRecord)) -> io::Result<()> {
         let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut record);
+        record.final_snapshot.get_or_insert(0);
         self.id.store(record.id.0, Ordering::Release);
         let is_outdated = |path: &&Path| DataSetRecord::read(path).as_ref() != Some(&*record);
         self.path.as_deref().filter(is_outdated).map_or(Ok(()), |path| record.write(path))
@@ -146,6 +154,7 @@ impl DataSetState {
         let is_other = new.id != old.id;
         let replaced_claim = old.last_claim.filter(|_| is_other).map(|claim| claim.nonce);
         new.former_claim = replaced_claim.or(old.former_claim);
+        new.final_snapshot = Some(0);
         if let Err(error) = self.update(|record| *record = new) {
             tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
             drop(self.path.as_ref().filter(|_| is_other).map(fs::remove_file));

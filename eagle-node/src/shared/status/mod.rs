@@ -1,9 +1,14 @@
 //! What the admin port shows besides the cores' stats: recent events, the newest snapshot file and
 //! free disk space. Other threads publish it, so that the admin port never waits for a disk.
+//! The cores publish the damage that they know of in [`integrity`].
 
 pub(crate) mod events;
+pub(crate) mod integrity;
 
-use std::convert::Infallible;
+use std::{
+    convert::Infallible,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use serde::Serialize;
 
@@ -34,6 +39,7 @@ pub(crate) struct OperatorStatus {
     pub(crate) disk: RcuCell<DiskStatus>,
     /// The reason for the last failure of a snapshot.
     pub(crate) snapshot_error: RcuCell<String>,
+    certificate_expiries: [AtomicU64; 3],
 }
 
 impl Default for OperatorStatus {
@@ -42,11 +48,24 @@ impl Default for OperatorStatus {
             events: events::RecentEvents::default(),
             disk: RcuCell::new(DiskStatus::default()),
             snapshot_error: RcuCell::new(String::new()),
+            certificate_expiries: Default::default(),
         }
     }
 }
 
 impl OperatorStatus {
+    /// When each kind of TLS certificate expires, in Unix seconds. 0 if none is in use.
+    pub(crate) fn certificate_expiries(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let times = self.certificate_expiries.iter().map(|time| time.load(Ordering::Relaxed));
+        ["server", "client", "ca"].into_iter().zip(times)
+    }
+
+    pub(crate) fn set_certificate_expiries(&self, times: [u64; 3]) {
+        for (cell, time) in self.certificate_expiries.iter().zip(times) {
+            cell.store(time, Ordering::Relaxed);
+        }
+    }
+
     pub(crate) fn set_snapshot_error(&self, error: &str) {
         let Ok(()) = self.snapshot_error.update(|_| Ok::<_, Infallible>(error.to_owned()));
     }

@@ -139,6 +139,7 @@ fn report(
     terminal: &ToolOutput,
 ) {
     let RestoreSummary { timeline, snapshot_ms, until_ms, writes, .. } = *summary;
+    summary.missing_keys.iter().for_each(|warning| terminal.warn(warning));
     for error in &summary.skipped {
         terminal.warn(&format!("{error}. An older snapshot was used"));
     }

@@ -108,7 +108,7 @@ fn addresses(config: &Config) -> Vec<DoctorFinding> {
         ..listen_config.clone()
     };
     // Without a TLS configuration, and with the sockets of one shard.
-    if let Err(error) = ListenerSet::new(&probe_config, None, 1) {
+    if let Err(error) = ListenerSet::new(&probe_config, 1) {
         return vec![DoctorFinding::from_start_error(CHECK, &error)];
     }
     let admin = ListenConfig { bind: &config.admin_bind, ..listen_config.clone() };

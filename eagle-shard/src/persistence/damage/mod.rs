@@ -79,6 +79,19 @@ impl fmt::Display for DamagedKey {
 
 impl std::error::Error for DamagedKey {}
 
+/// What a shard knows about damage in its pool, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShardIntegrity {
+    /// All records that belong in memory are verified.
+    Sound,
+    /// Some of them await their verification.
+    Unverified,
+    /// There is damage, but no key is known to need it.
+    DamagedExtent,
+    /// A key is damaged.
+    DamagedKey,
+}
+
 /// What is known of a damaged key.
 struct ListedKey {
     stored_db: u16,
@@ -133,7 +146,33 @@ impl Shard {
         !self.damage.keys.borrow().is_empty()
     }
 
-    /// The first hundred of those keys.
+    /// Whether this key is.
+    #[must_use]
+    pub fn is_key_damaged(&self, db: DbId, name: &[u8]) -> bool {
+        let stored_db = self.databases.stored_db(db.0.into());
+        let is_same =
+            |key: &ListedKey| key.stored_db == stored_db && key.name.as_deref() == Some(name);
+        self.has_damaged_keys()
+            && (self.damaged_record_of(db, self.key(name)).is_some()
+                || self.damage.keys.borrow().values().any(is_same))
+    }
+
+    /// What is known about damage. If the shard `is_tiered`, its cold records stay unverified.
+    #[inline]
+    #[must_use]
+    pub fn integrity(&self, is_tiered: bool) -> ShardIntegrity {
+        if !self.has_cold_data() || is_tiered && !self.log.has_unverified_data() {
+            ShardIntegrity::Sound
+        } else if self.has_damaged_keys() {
+            ShardIntegrity::DamagedKey
+        } else if self.log.has_damage() {
+            ShardIntegrity::DamagedExtent
+        } else {
+            ShardIntegrity::Unverified
+        }
+    }
+
+    /// The first hundred damaged keys.
     #[must_use]
     pub fn damaged_keys(&self) -> Vec<DamagedKey> {
         self.select_damaged_keys(|_| true)

@@ -95,6 +95,8 @@ pub const AUX_SEARCH: &[u8] = b"eagle-search";
 pub const AUX_PRODUCERS: &[u8] = b"eagle-producers";
 /// The auxiliary field with the [`RdbTarget`](super::RdbTarget) of the file.
 pub const AUX_TARGET: &[u8] = b"eagle-target";
+/// The auxiliary field that takes the place of a damaged key in a backup, and describes it.
+pub const AUX_DAMAGED: &[u8] = b"eagle-damaged";
 /// The auxiliary field with the records of all blocks.
 pub const AUX_BLOCKS: &[u8] = b"eagle-blocks";
 /// The auxiliary field with each shard's log position at the time of the snapshot.

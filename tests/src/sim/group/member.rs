@@ -102,6 +102,7 @@ pub(super) fn snapshot_file(bytes: &[u8]) -> WrittenRdb {
     let mut file: File = tempfile::tempfile().expect("a temporary file");
     file.write_all(bytes).and_then(|()| file.rewind()).expect("a small file can be written");
     WrittenRdb {
+        lacks_keys: false,
         formats: SyncFormats::WITH_KEYS | SyncFormats::SLOTS,
         file,
         len: bytes.len() as u64,

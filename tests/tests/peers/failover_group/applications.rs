@@ -18,7 +18,7 @@ use std::{
 };
 
 use eagle_tests::{
-    cluster::{CLUSTER_TIMEOUT, fault_seed},
+    cluster::{CLUSTER_TIMEOUT, LONG_TIMEOUT, fault_seed},
     group_ports::GroupWithPorts,
     oracles, rounds,
 };
@@ -214,4 +214,21 @@ fn the_same_faults_lose_writes_with_redis_and_sentinel() {
     let reports = run_across_faults(&mut servers, "sentinel", &ports);
     let has_loss = |(_, _, report): &(_, _, String)| !report.starts_with("lost 0 of");
     assert!(reports.iter().any(has_loss), "{reports:?}");
+}
+
+#[test]
+#[ignore = "long: needs Sidekiq"]
+fn sidekiq_loses_no_job_in_rolling_restarts() {
+    // It takes a job with `BRPOP`, so a reply that does not arrive is a lost job.
+    let mut group = GroupWithPorts::start(&LONG_TIMEOUT);
+    let port = start_balancer(group.nodes.iter().map(|node| node.primary_port).collect());
+    let mut sidekiq = [Application::start("sidekiq_jobs.rb", "plain", &[port])];
+    for node in (0..3).cycle().take(3 * 30) {
+        wait_for_progress(&sidekiq);
+        group.nodes[node].process.signal("TERM");
+        group.nodes[node].start_again();
+        group.wait_until_in_sync();
+    }
+    let (is_ok, report) = sidekiq[0].finish();
+    assert!(is_ok && report.starts_with("lost 0 of"), "{report}");
 }

@@ -5,6 +5,7 @@ mod bucket;
 mod cluster;
 pub(crate) mod fixture;
 mod folder;
+mod healing;
 mod identity;
 mod live;
 mod stored;

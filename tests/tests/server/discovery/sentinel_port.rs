@@ -218,3 +218,17 @@ fn requests_subscriptions_and_clients_are_bounded() {
         assert_eq!(flatten(&reply), "PONG");
     }
 }
+
+#[test]
+fn a_user_without_commands_learns_nothing() {
+    // Any command is enough.
+    let users = "--user none on nopass -@all --user app on nopass -@all +get";
+    let group = GroupWithPorts::start(&Vec::from_iter(users.split(' ').chain(LONG_TIMEOUT)));
+    let mut client = RawClient::connect(group.nodes[0].sentinel);
+    for user in ["none", "app"] {
+        assert_eq!(call(&mut client, &format!("AUTH {user} any")), "OK");
+        for request in ["SENTINEL MASTERS", "INFO", "SUBSCRIBE +switch-master"] {
+            assert_eq!(call(&mut client, request).starts_with("NOPERM"), user == "none");
+        }
+    }
+}

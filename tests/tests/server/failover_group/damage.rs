@@ -65,3 +65,31 @@ fn nodes_that_are_all_damaged_keep_their_copies() {
     });
     (0..3).filter(|node| *node != primary).for_each(|node| await_healing(&group, node));
 }
+
+#[test]
+fn a_member_that_cannot_start_syncs_again() {
+    // First the replay finds the damage, for lack of a checkpoint. Then the superblock has it.
+    let mut group = TestGroup::formed(&LONG_TIMEOUT);
+    let (primary, _) = group.on_primary("SET account balance=1000");
+    let (node, dir) = ((primary + 1) % 3, group.dirs[(primary + 1) % 3].clone());
+    for _ in 0..3 {
+        group.on_primary("INCR {account}later");
+        group.call(node, "SAVE");
+        group.stop(node, "TERM");
+        group.start(node);
+        group.wait_for_replicas(2);
+    }
+    for (count, needle) in [(1, "balance=1000"), (2, "EAGLEPOL")] {
+        group.stop(node, "TERM");
+        for shard in 0..3 {
+            let _ = std::fs::remove_file(dir.path().join(format!("shard-0{shard}.checkpoint")));
+        }
+        flip_bit(dir.path(), needle);
+        group.start(node);
+        group.wait_for("the deletion of the damaged pools", || {
+            (group.log(node).matches("damaged-pools' was deleted").count() == count).then_some(())
+        });
+        group.wait_for_replicas(2);
+        assert_eq!(group.call(node, "MGET account {account}later"), "balance=1000 3");
+    }
+}

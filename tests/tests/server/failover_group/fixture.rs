@@ -64,8 +64,9 @@ impl TestGroup {
         let (network, dirs) = (&self.network, &self.dirs);
         self.processes = thread::scope(|scope| {
             let starts = [0, 1, 2].map(|node| {
-                let args = self.arguments(node);
-                scope.spawn(move || network.start(node, &eagledb_path(), &dirs[node], None, &args))
+                let (args, volume) = (self.arguments(node), self.volumes.get(node));
+                scope
+                    .spawn(move || network.start(node, &eagledb_path(), &dirs[node], volume, &args))
             });
             starts.map(|start| start.join().expect("it starts")).into()
         });
@@ -127,7 +128,9 @@ impl TestGroup {
     /// The output of `eagle-node cluster status` for a node.
     pub(super) fn status(&self, node: usize) -> String {
         let port = self.network.nodes[node].port().to_string();
-        let args = ["cluster", "status", "--port", &port, "--cluster-secret", "secret"];
+        let mut args = vec!["cluster", "status", "--port", &port, "--cluster-secret", "secret"];
+        let tls = self.options[node].windows(2).filter(|pair| pair[0].starts_with("--tls-"));
+        args.extend(tls.flatten().map(String::as_str));
         self.network.on_host(node, || run_eagledb(&args).1)
     }
 

@@ -265,7 +265,7 @@ impl FaultInjector<'_> {
 }
 
 /// Ends the clients, also if the test fails.
-struct StopOnDrop<'a>(&'a Workload);
+pub(super) struct StopOnDrop<'a>(pub(super) &'a Workload);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {

@@ -9,6 +9,7 @@ mod forming;
 mod full;
 mod mixed;
 mod power_loss;
+mod routine;
 mod sharing;
 mod standalone;
 mod workload;

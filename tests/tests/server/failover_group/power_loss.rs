@@ -4,6 +4,7 @@
 use std::fs;
 
 use super::fixture::TestGroup;
+use crate::damage::flip_bit;
 
 /// A group with a synced key, whose nodes were killed at the same moment. Returns its replicas.
 fn killed_group() -> (TestGroup, [usize; 2]) {
@@ -35,4 +36,23 @@ fn the_replicas_serve_after_a_power_failure_without_their_primary() {
         start_after_reboot(&mut group, node);
     }
     assert_eq!(group.call(group.wait_for_replicas(1), "GET k"), "v");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_damaged_primary_yields_to_the_sound_replicas() {
+    // A checkpoint covers the record, so the primary starts and finds the damage only later.
+    let mut group = TestGroup::formed(&["--cluster-node-timeout", "3000"]);
+    assert_eq!(group.on_primary("SET account balance=1000").1, "OK");
+    for node in 0..3 {
+        group.stop(node, "TERM");
+        group.start(node);
+        group.wait_for_replicas(2);
+    }
+    let primary = group.wait_for_replicas(2);
+    group.kill_all();
+    flip_bit(group.dirs[primary].path(), "balance=1000");
+    [1, 2, 0].iter().for_each(|distance| start_after_reboot(&mut group, (primary + distance) % 3));
+    group.wait_for_replicas(2);
+    group.wait_for_reply(primary, "GET account", "balance=1000");
 }

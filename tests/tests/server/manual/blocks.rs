@@ -16,7 +16,7 @@ pub(super) struct ShellStatement {
 impl ShellStatement {
     /// Whether it starts a server that runs in the foreground.
     pub(super) fn is_server(&self) -> bool {
-        self.code.starts_with("eagle-node --")
+        ["eagle-node --", "EAGLE_CONF_"].iter().any(|start| self.code.starts_with(start))
     }
 }
 

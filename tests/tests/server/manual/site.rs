@@ -170,7 +170,7 @@ impl ManualSite {
     /// Starts the server of a host, and waits until it has finished loading.
     pub(super) fn serve(&mut self, host: usize, code: &str) {
         let log = File::options().create(true).append(true).open(self.home(host).join("log"));
-        let server = self.spawn(host, &format!("exec {code}"), log.expect("a file"));
+        let server = self.spawn(host, &format!("exec env {code}"), log.expect("a file"));
         assert!(self.servers.insert(host, server).is_none(), "a server runs already: {code}");
         let port = code.split_once("--port ").and_then(|(_, rest)| rest.split(' ').next());
         let port: u16 = port.map_or(6379, |port| port.parse().expect("a port"));

@@ -15,7 +15,10 @@ use super::{TransactionKind, TransactionNeeds, TransactionPlan};
 use crate::{
     core::{
         Core,
-        transaction::key_analysis::{KeyScope, runs_in_one_step},
+        transaction::{
+            inspection::ValueCopy,
+            key_analysis::{KeyScope, runs_in_one_step},
+        },
     },
     scheduling::path::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
 };
@@ -49,6 +52,7 @@ pub(crate) struct PlanBuilder {
     write_sizes: Vec<(usize, WriteSize)>,
     /// The estimated writes that may go to any shard: those of scripts, and to linked keys.
     write_size_on_each: WriteSize,
+    pub(in crate::core::transaction) copies: Vec<ValueCopy>,
     /// A request restores a value, which may have links.
     has_payload: bool,
 }
@@ -101,9 +105,26 @@ impl PlanBuilder {
             self.write_size_on_each.add(WriteSize::for_script(args));
         } else {
             self.write_sizes.extend((first..).zip(WriteSize::by_key(spec, args)));
+            self.add_copies(spec, args, first);
         }
         if !never_writes {
             self.write_command.get_or_insert(if is_script { DEL } else { spec });
+        }
+    }
+
+    /// Notes the values that a write stores again. Its keys begin at `first`.
+    fn add_copies(&mut self, spec: &CommandSpec, args: Args<'_>, first: usize) {
+        let (target, is_move) = match spec.route {
+            CommandRoute::Keys(MultiKeyPlan::Copy) => (Some(2), false),
+            CommandRoute::Keys(MultiKeyPlan::Move) => (Some(2), true),
+            CommandRoute::Keys(MultiKeyPlan::Fetch) => (spec.destination(args), false),
+            _ => return,
+        };
+        let Some(nth) = spec.key_indices(args).position(|at| Some(at) == target) else { return };
+        let destination = first + nth;
+        for source in (first..self.keys.as_args().len()).filter(|key| *key != destination) {
+            self.copies.push(ValueCopy { source, destination, is_move });
+            self.needs |= TransactionNeeds::SPACE_FOR_COPIES;
         }
     }
 
@@ -154,7 +175,9 @@ impl PlanBuilder {
 
     /// The memory that it has allocated, in bytes.
     pub(crate) fn memory(&self) -> usize {
-        self.keys.memory_bytes() + self.write_sizes.capacity() * size_of::<(usize, WriteSize)>()
+        self.keys.memory_bytes()
+            + self.write_sizes.capacity() * size_of::<(usize, WriteSize)>()
+            + self.copies.capacity() * size_of::<ValueCopy>()
     }
 
     /// The plan for requests of this size, whose client also watches these keys.

@@ -69,7 +69,7 @@ impl<'f, W: Write> RdbWriter<PartOutput<'f, W>> {
         part.end_shared_block = Some(PartOutput::end_block);
         part.listpack_form = listpack_form;
         let result = write(&mut part);
-        if result.is_ok() && part.keys > 0 {
+        if result.is_ok() && part.len > part.begin {
             part.end_block();
         }
         let mut file = part.out.locked.unwrap_or_else(|| lock(file));

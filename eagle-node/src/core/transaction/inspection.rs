@@ -1,0 +1,141 @@
+//! Judges an `EXEC` or a script by the values of its keys, once those are locked and before its
+//! first write. Admission sees only arguments, and a transaction that has begun has no undo.
+//!
+//! | finding | refusal |
+//! | --- | --- |
+//! | a declared key is known to be damaged | `IOERR` |
+//! | the values that its commands copy do not fit on the disk | `OOM` |
+//!
+//! That takes locks and a round of messages, so it happens only while the node has a damaged key,
+//! or its disk could not hold the data again. `home` is the client's core.
+
+use std::{collections::BTreeMap, sync::atomic::Ordering};
+
+use eagle_resp::{Args, OwnedArgs};
+use eagle_shard::{call::DbId, memory::admission::WriteRefusal, shard::Shard};
+use serde::{Deserialize, Serialize};
+
+use super::plan::{TransactionKind, builder::PlanBuilder};
+use crate::{
+    core::{Core, locks::LockedKeys},
+    engine::request::{RequestKind, RequestMeta},
+    origin::{CoreId, TurnTime},
+    table,
+};
+
+/// With less free disk space than this and the size of the process, copies are measured.
+const AMPLE_FREE_BYTES: u64 = 1 << 30;
+/// A copy leaves up to its size divided by this unused at the ends of extents.
+const WASTE_DIVISOR: u64 = 4;
+
+/// A command that stores up to the size of another key. Both are indexes of a transaction's keys.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ValueCopy {
+    pub(super) source: usize,
+    pub(super) destination: usize,
+    /// It renames, which copies nothing within a shard.
+    pub(super) is_move: bool,
+}
+
+/// A shard's response to [`RequestKind::Inspect`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct ShardFindings {
+    has_damaged_key: bool,
+    /// The size of each key of the request.
+    value_bytes: Vec<u64>,
+    spare_pool_bytes: u64,
+    /// `None` if the disk is no reason to refuse, as in a cache.
+    disk_free_bytes: Option<u64>,
+}
+
+/// Whether a client's transaction that may write is inspected.
+#[inline]
+pub(crate) fn is_needed(home: &Core, kind: TransactionKind, has_copies: bool) -> bool {
+    let is_scarce = |free| free < AMPLE_FREE_BYTES + home.shared.rss_bytes.load(Ordering::Relaxed);
+    matches!(kind, TransactionKind::Exec | TransactionKind::Script)
+        && (home.shared.integrity.has_damaged_keys()
+            || has_copies && disk_free_bytes(&home.engine.shard).is_some_and(is_scarce))
+}
+
+/// Sends the requests for the session's transaction of a fan-out. Returns false if it needs none.
+pub(super) fn start(home: &mut Core, index: u32, locks: &LockedKeys, now: TurnTime) -> bool {
+    let may_write = locks.meta.spec.writes() && !locks.is_redirect && !locks.is_refused_as_busy;
+    let Some(contents) = contents_of(home, index).filter(|it| {
+        may_write
+            && !locks.meta.source.is_replayed()
+            && is_needed(home, it.kind, !it.copies.is_empty())
+    }) else {
+        return false;
+    };
+    let mut requests: BTreeMap<CoreId, OwnedArgs> = BTreeMap::new();
+    for key in contents.keys.as_args() {
+        requests.entry(home.colocation.shard_of_key(key)).or_default().push(key);
+    }
+    let meta =
+        RequestMeta { db: locks.meta.db, ..RequestMeta::internal(table::spec_by_name("exec")) };
+    let fan_out = &mut home.ongoing.fan_outs[index as usize];
+    fan_out.responses = vec![Vec::new(); home.cores.into()];
+    fan_out.pending_responses = requests.len() as u32;
+    let conn = fan_out.conn;
+    for (to, keys) in &requests {
+        let context = meta.with_args(keys.as_args(), now);
+        home.request_part(*to, index, to.index(), conn, RequestKind::Inspect, &context);
+    }
+    !requests.is_empty()
+}
+
+/// A shard's response for these keys.
+#[cold]
+pub(crate) fn respond(shard: &Shard, db: DbId, keys: Args<'_>) -> Vec<u8> {
+    let findings = ShardFindings {
+        has_damaged_key: keys.iter().any(|key| shard.is_key_damaged(db, key)),
+        value_bytes: keys.iter().map(|key| shard.resident_usage(db, key) as u64).collect(),
+        spare_pool_bytes: shard.spare_pool_bytes(),
+        disk_free_bytes: disk_free_bytes(shard).filter(|_| !shard.evicts_all_keys()),
+    };
+    serde_json::to_vec(&findings).expect("plain data")
+}
+
+/// Why the transaction must not write, once all shards have responded.
+#[cold]
+pub(super) fn verdict(home: &Core, index: u32) -> Option<WriteRefusal> {
+    let responses = home.ongoing.fan_outs[index as usize].responses.iter();
+    // A shard without keys was not asked.
+    let shards: Vec<ShardFindings> =
+        responses.map(|bytes| serde_json::from_slice(bytes).unwrap_or_default()).collect();
+    if shards.iter().any(|shard| shard.has_damaged_key) {
+        return Some(WriteRefusal::Damaged);
+    }
+    let contents = contents_of(home, index)?;
+    let mut sizes: Vec<_> = shards.iter().map(|shard| shard.value_bytes.iter()).collect();
+    let mut keys = Vec::new();
+    for key in contents.keys.as_args() {
+        let shard = home.colocation.shard_of_key(key).index();
+        keys.push((shard, *sizes[shard].next()?));
+    }
+    let mut written = vec![0; shards.len()];
+    for copy in &contents.copies {
+        let ((from, bytes), (to, _)) = (keys[copy.source], keys[copy.destination]);
+        if from != to || !copy.is_move {
+            written[to] += bytes + bytes / WASTE_DIVISOR;
+        }
+    }
+    // The pools usually share one disk.
+    let (mut growth, mut free) = (0, u64::MAX);
+    for (shard, bytes) in shards.iter().zip(written).filter(|(_, bytes)| *bytes > 0) {
+        growth += bytes.saturating_sub(shard.spare_pool_bytes);
+        free = free.min(shard.disk_free_bytes?);
+    }
+    (growth > free).then_some(WriteRefusal::Space)
+}
+
+fn disk_free_bytes(shard: &Shard) -> Option<u64> {
+    let stats = rustix::fs::fstatvfs(shard.pool_file()?).ok()?;
+    // Some file systems report no size at all.
+    (stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize))
+}
+
+fn contents_of(home: &Core, index: u32) -> Option<&PlanBuilder> {
+    let session = home.sessions.get(home.ongoing.fan_outs[index as usize].conn)?;
+    Some(&session.transaction.as_ref()?.contents)
+}

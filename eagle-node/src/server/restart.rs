@@ -1,0 +1,112 @@
+//! A server restarts itself where only a start helps, so that no operator has to
+//! ([`RestartReason`]). To its data and its peers that is a crash.
+//!
+//! The process keeps its ID, and what `CONFIG SET` and `ACL SETUSER` have changed: a password must
+//! not vanish unnoticed. The new program reads that from the first line of its standard input.
+
+use std::{
+    env,
+    fs::File,
+    io::{self, Seek, Write},
+    path::Path,
+    sync::OnceLock,
+};
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    acl,
+    config::{Config, args::STDIN_TEXT, table},
+    log,
+    os::{process, start_error::StartError},
+    shared::shutdown::RestartReason,
+};
+
+/// Is set if standard input begins with a [`RestartState`].
+const VARIABLE: &str = "EAGLE_RESTARTED";
+
+static INHERITED: OnceLock<RestartState> = OnceLock::new();
+
+/// What a server passes on.
+#[derive(Debug, Serialize, Deserialize)]
+struct RestartState {
+    reason: RestartReason,
+    directives: Vec<(String, Vec<u8>)>,
+    /// As in an ACL file. `None` if they come from the other nodes, or were not loaded yet.
+    users: Option<Vec<u8>>,
+}
+
+/// Restarts the server. Returns only if that fails.
+pub(super) fn restart(reason: RestartReason, config: &Config) -> StartError {
+    tracing::warn!("The server restarts itself");
+    let error = match write_state(reason, config) {
+        Ok(input) => {
+            log::flush_at_exit();
+            process::exec_again(VARIABLE, input)
+        }
+        Err(error) => error,
+    };
+    StartError::Restart(error)
+}
+
+fn write_state(reason: RestartReason, config: &Config) -> io::Result<File> {
+    if !config.config_file.is_empty() && !Path::new(&config.config_file).is_file() {
+        return Err(io::Error::other("its configuration file cannot be read again"));
+    }
+    let shares_users = config.cluster.shares_users();
+    let kept = table::TABLE.iter().filter(|row| match row.name {
+        // The pools stay in the first folder, and the role has a file there.
+        "dir" | "replicaof" => false,
+        "requirepass" => !shares_users,
+        _ => row.is_mutable,
+    });
+    let users = match reason {
+        RestartReason::Damage(_) => INHERITED.get().and_then(|state| state.users.clone()),
+        _ => (!shares_users).then(|| config.acl.config_lines().join(&b'\n')),
+    };
+    let directives = kept.map(|row| (row.name.to_owned(), row.get(config))).collect();
+    let mut bytes = serde_json::to_vec(&RestartState { reason, directives, users })?;
+    bytes.push(b'\n');
+    bytes.extend(STDIN_TEXT.get().into_iter().flatten());
+    // The disk may be full.
+    let mut file = File::from(memfd_create("restart", MemfdFlags::CLOEXEC)?);
+    file.write_all(&bytes)?;
+    file.rewind()?;
+    Ok(file)
+}
+
+/// Reads what the server has passed on, if it has restarted. This precedes the configuration.
+pub(crate) fn read_state() -> io::Result<()> {
+    if env::var_os(VARIABLE).is_some() {
+        let mut line = String::new();
+        io::stdin().read_line(&mut line)?;
+        let state = serde_json::from_str(&line)?;
+        INHERITED.get_or_init(|| state);
+    }
+    Ok(())
+}
+
+/// Why the server has restarted, if it has.
+pub(super) fn reason() -> Option<&'static RestartReason> {
+    INHERITED.get().map(|state| &state.reason)
+}
+
+/// Sets the directives as they were before the restart. Returns a warning for each that fails.
+pub(crate) fn restore_directives(config: &mut Config) -> Vec<String> {
+    let restore = |(name, value): &(String, Vec<u8>)| {
+        let row = table::find(name.as_bytes()).filter(|row| row.get(config) != *value)?;
+        row.set(config, value).err().map(|_| format!("The restart has reset '{name}'"))
+    };
+    INHERITED.get().into_iter().flat_map(|state| &state.directives).filter_map(restore).collect()
+}
+
+/// The same for the users.
+pub(super) fn restore_users(config: &mut Config) -> Result<(), StartError> {
+    if let Some(text) = INHERITED.get().and_then(|state| state.users.as_ref()) {
+        let users = acl::file::parse(text, "restart", config.default_channel_access())
+            .map_err(|error| StartError::Users(error.to_string()))?;
+        config.acl = users.inherit_user_ids(&config.acl).into();
+    }
+    Ok(())
+}

@@ -1,0 +1,42 @@
+//! What a node knows about damage in its pools. Each core publishes its shard's part.
+
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+
+use eagle_shard::ShardIntegrity;
+
+/// See the [module](self).
+#[derive(Debug, Default)]
+pub(crate) struct NodeIntegrity {
+    /// The number of loaded shards in each [`ShardIntegrity`].
+    shards: [AtomicU16; 4],
+    /// Damage keeps a shard from loading.
+    pub(crate) has_failed_to_load: AtomicBool,
+    /// The backup waits for a snapshot that may lack damaged keys.
+    pub(crate) backup_omits_keys: AtomicBool,
+}
+
+impl NodeIntegrity {
+    /// Records the change of a shard's state.
+    #[cold]
+    pub(crate) fn publish(&self, before: Option<ShardIntegrity>, now: ShardIntegrity) {
+        self.shards[now as usize].fetch_add(1, Ordering::AcqRel);
+        if let Some(before) = before {
+            self.shards[before as usize].fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn count(&self, state: ShardIntegrity) -> u16 {
+        self.shards[state as usize].load(Ordering::Acquire)
+    }
+
+    #[inline]
+    pub(crate) fn has_damaged_keys(&self) -> bool {
+        self.count(ShardIntegrity::DamagedKey) > 0
+    }
+
+    /// Whether a pool has damage, whose keys may not be known yet.
+    pub(crate) fn has_damage(&self) -> bool {
+        self.count(ShardIntegrity::DamagedExtent) > 0 || self.has_damaged_keys()
+    }
+}

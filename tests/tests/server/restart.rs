@@ -1,0 +1,72 @@
+//! A server that restarts itself, and the clean restart of a replica in a chain.
+
+use eagle_tests::{
+    process::{ServerProcess, eagledb_path},
+    wait::wait_until,
+};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+use crate::faults::network::{Connection, PATIENCE, info_field};
+
+fn connect(server: &ServerProcess) -> Connection {
+    Connection::open(server.address(), PATIENCE).expect("it listens")
+}
+
+#[test]
+fn a_script_that_outgrows_the_disk_is_dropped_by_a_restart() {
+    // The limit on file sizes stands in for the disk. Settings, users and the process ID stay, also
+    // through a second restart, and `ps` never shows the secrets of the flags.
+    const SCRIPT: &str = "local value = ('v'):rep(1000):rep(1000) redis.call('incr', 'count') \
+        for nth = 1, 60 do redis.pcall('set', nth, value) end";
+    let flags = ["--shards", "1", "--cluster-secret", "--hidden", "--masterauth=hidden"];
+    let server = ServerProcess::eagledb(&flags);
+    let limit = Rlimit { current: Some(40 << 20), maximum: Some(40 << 20) };
+    prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
+    let mut client = connect(&server);
+    for line in ["SET count 0", "ACL SETUSER app on >app ~* +@all", "CONFIG SET requirepass set"] {
+        assert_eq!(client.text(line), "OK");
+    }
+    for _ in 0..2 {
+        assert_eq!(client.request(&["EVAL", SCRIPT, "0"]), None);
+        wait_until("a write", || {
+            let Some(next) = Connection::open(server.address(), PATIENCE) else { return false };
+            client = next;
+            client.text("AUTH app app") == "OK" && client.text("SET small 1") == "OK"
+        });
+        assert_eq!(["GET count", "DBSIZE"].map(|line| client.text(line)), ["0", "2"]);
+        assert_eq!(client.text("CONFIG GET requirepass"), "requirepass set");
+        assert_eq!(client.text("CONFIG GET cluster-secret"), "cluster-secret --hidden");
+        assert!(connect(&server).text("PING").starts_with("NOAUTH"));
+        let shown = std::fs::read_to_string(format!("/proc/{}/cmdline", server.pid()));
+        let expected = "--shards\x001\0--cluster-secret\0********\0--masterauth=******\0";
+        assert!(shown.as_ref().is_ok_and(|line| line.ends_with(expected)), "{shown:?}");
+    }
+    assert!(!server.log().contains("has reset"), "{}", server.log());
+}
+
+#[test]
+fn a_replica_with_a_replica_stops_under_writes_and_resumes() {
+    // It would otherwise wait for a timeout that never ends.
+    let options = |of: &ServerProcess| {
+        format!("--shards 1 --shutdown-timeout 3600 --replicaof 127.0.0.1 {}", of.port())
+    };
+    let follow = |of: &ServerProcess, dir| {
+        let options = options(of);
+        let server =
+            ServerProcess::start_in(&eagledb_path(), &dir, &Vec::from_iter(options.split(' ')));
+        wait_until("the link", || connect(&server).text("INFO").contains("master_link_status:up"));
+        server
+    };
+    let new_dir = || std::sync::Arc::new(tempfile::tempdir().expect("a folder"));
+    let primary = ServerProcess::eagledb(&["--shards", "1"]);
+    let mut middle = follow(&primary, new_dir());
+    let (_last, mut client) = (follow(&middle, new_dir()), connect(&primary));
+    middle.signal("TERM");
+    wait_until("it stops", || {
+        (0..50).for_each(|_| drop(client.call("INCR count")));
+        middle.wait(std::time::Duration::from_millis(1)).is_some()
+    });
+    let middle = follow(&primary, middle.dir_handle());
+    wait_until("it catches up", || connect(&middle).text("GET count") == client.text("GET count"));
+    assert_eq!(info_field(&client.text("INFO stats"), "sync_full"), "1");
+}
