@@ -137,7 +137,7 @@ pub struct ExecutedCommand<'a> {
 pub fn reads_result(spec: &CommandSpec, args: Args<'_>) -> bool {
     match spec.repl_effect {
         ReplEffect::RestorePayload => {
-            !rdb::is_readable_by_redis_7_0(&args[3]) || rdb::registered_type(&args[3]).is_some()
+            !rdb::is_portable(&args[3]) || rdb::registered_type(&args[3]).is_some()
         }
         _ => !is_verbatim(spec, args),
     }

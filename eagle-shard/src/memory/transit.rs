@@ -48,7 +48,7 @@ impl Shard {
     /// Counts the value that a result has replaced as free, while it is freed in the background.
     /// Only one counts, so that results cannot outrun that work.
     pub(crate) fn count_replaced_as_free(&mut self, bytes: usize) {
-        if bytes >= VALUE_BYTES_MIN && self.data_bytes_max().is_some() && !self.lazy_free.is_empty()
+        if VALUE_BYTES_MIN <= bytes && self.data_bytes_max().is_some() && !self.lazy_free.is_empty()
         {
             self.space.transit.bytes = self.space.transit.bytes.max(bytes as u64);
         }
