@@ -87,7 +87,9 @@ impl SpoolUploader {
         let mut state = self.state();
         let interval =
             if state.foreign.is_some() { FOREIGN_WATCH_INTERVAL } else { WATCH_INTERVAL };
-        state.watch_at = term.map(|_| Instant::now() + interval);
+        // A node has no term for a moment while it joins a cluster, and must not stay foreign.
+        state.watch_at =
+            (term.is_some() || state.foreign.is_some()).then(|| Instant::now() + interval);
         state.watched_groups = groups;
         Ok(())
     }
