@@ -42,6 +42,10 @@ const MODERATE_WRITE_RATE: f64 = (16 << 20) as f64;
 /// they die, to save a few megabytes.
 const TURNOVER_EXTENTS_MIN: u64 = 4;
 
+/// Above this percentage of dead bytes in the log, the best victim is compacted at any price. After
+/// a bulk load all extents age together, so they would become overdue too late.
+const DEAD_PERCENT_MAX: u64 = 50;
+const DEAD_PERCENT_MAX_IN_MEMORY: u64 = 35;
 /// Percentage of tombstones in the log from which the extents that keep them needed are compacted
 /// at any price. That may copy all data. A busy core allows twice as many.
 const TOMBSTONE_PERCENT_MAX: u64 = 25;
@@ -79,9 +83,16 @@ impl Shard {
         }
         let small = TURNOVER_EXTENTS_MIN * self.config.extent_size as u64;
         let turnover = (usage.bytes_live - usage.bytes_tombstones + small) as f64;
+        // Unsynced extents cannot be compacted yet. Fuller ones would be in their place.
+        let pending = self.log.bytes_dead_pending().min(usage.bytes_dead);
+        let bound = match self.config.is_memory_only {
+            true => usage.bytes * DEAD_PERCENT_MAX_IN_MEMORY / 100,
+            false => (2 * small).max((usage.bytes - pending) * DEAD_PERCENT_MAX / 100),
+        };
+        let is_late = usage.bytes_dead - pending > bound && !self.log.compaction_skips_pinned();
         let prices = CopyPrices {
-            usual: self.copy_price(is_idle) * turnover,
-            nearly_dead: PRICE_NEARLY_DEAD * turnover,
+            usual: if is_late { 0.0 } else { self.copy_price(is_idle) * turnover },
+            nearly_dead: if is_late { 0.0 } else { PRICE_NEARLY_DEAD * turnover },
         };
         self.log.pick_overdue(prices).or_else(|| {
             let percent = TOMBSTONE_PERCENT_MAX * if is_idle { 1 } else { 2 };

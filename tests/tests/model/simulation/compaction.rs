@@ -36,12 +36,13 @@ fn cold_data_keeps_neither_dead_jobs_nor_their_tombstones() {
             let set = format!("SET {:0400} {value}", nth + 50);
             [set.clone(), set, format!("DEL {nth:0400}")]
         };
-        let cold = set_cold(sim.rng.usize(..COLD_KEYS));
-        let lines = Vec::from_iter((first..first + 50).flat_map(job).chain([cold]));
+        // With more of it among them, a busy core would leave obsolete tombstones for longer.
+        let cold = (first % 250 == 0).then(|| set_cold(sim.rng.usize(..COLD_KEYS)));
+        let lines = Vec::from_iter((first..first + 50).flat_map(job).chain(cold));
         run_pipeline(&mut sim, client, &lines);
         let usage = sim.cores[0].shard().usage();
         assert!(usage.log_dead_bytes < COLD_BYTES / 6, "{first}: {usage:?}");
-        assert!(usage.log_tombstone_bytes < COLD_BYTES / 16, "{first}: {usage:?}");
+        assert!(usage.log_tombstone_bytes < COLD_BYTES / 25, "{first}: {usage:?}");
     }
     let moved = sim.cores[0].shard().stats.moved_bytes;
     assert!(moved < COLD_BYTES / 4, "{moved} bytes");
