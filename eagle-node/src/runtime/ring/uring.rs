@@ -45,10 +45,10 @@ const CQ_ENTRIES: u32 = 8192;
 /// The memory of the input buffers is worth releasing after this many uses.
 const RELEASE_AFTER_USES: u64 = 16;
 /// The kernel uses its buffers in turn, so all become resident. It gets twice as many as the
-/// largest batch of completions had within so many uses, and at least so many. If they run out, it
+/// largest batch of completions had within so many uses, in steps of so many. If they run out, it
 /// gets all.
 const SIZING_USES: u64 = 2048;
-const PROVIDED_BUFFERS_MIN: u16 = 32;
+const PROVIDED_BUFFERS_STEP: usize = 32;
 /// The ID of the only buffer group.
 const BUFFER_GROUP: u16 = 0;
 /// The locked memory of one ring and its queues, measured on Linux 6.18 and rounded up.
@@ -224,15 +224,18 @@ impl UringBackend {
     }
 
     pub(super) fn queued_completions(&mut self) -> usize {
-        let count = self.ring.completion().len();
-        self.buffers.batch_max = self.buffers.batch_max.max(count);
-        count
+        self.ring.completion().len()
     }
 
     pub(super) fn next_in_batch(&mut self, batch: &mut usize) -> Option<RingCompletion> {
         loop {
             *batch = batch.checked_sub(1)?;
             let entry = self.ring.completion().next()?;
+            self.buffers.batch_uses += usize::from(cqueue::buffer_select(entry.flags()).is_some());
+            self.buffers.batch_max = self.buffers.batch_max.max(self.buffers.batch_uses);
+            if *batch == 0 && self.ring.completion().is_empty() {
+                self.buffers.batch_uses = 0;
+            }
             if entry.user_data() >> KIND_SHIFT == RECLAIM {
                 self.on_reclaimed(cqueue::buffer_select(entry.flags()));
             } else if let Some(completion) = decode_completion(&entry) {
@@ -456,7 +459,8 @@ struct ProvidedBuffers {
     /// The buffers from this number on are kept in `spare` when they are returned.
     wanted: u16,
     spare: Vec<u16>,
-    /// The largest recent batch of completions.
+    /// The buffers in the current batch of completions, and the most in a recent one.
+    batch_uses: usize,
     batch_max: usize,
     /// How many were returned since their memory was released.
     uses: u64,
@@ -478,8 +482,16 @@ impl ProvidedBuffers {
             )?;
         };
         let spare = (0..count).collect();
-        let mut buffers =
-            Self { entries, memory, tail: 0, wanted: 0, spare, batch_max: 0, uses: 0 };
+        let mut buffers = Self {
+            entries,
+            memory,
+            tail: 0,
+            wanted: 0,
+            spare,
+            batch_uses: 0,
+            batch_max: 0,
+            uses: 0,
+        };
         buffers.resize();
         Ok(buffers)
     }
@@ -487,7 +499,7 @@ impl ProvidedBuffers {
     /// Sets how many buffers the kernel gets.
     #[cold]
     fn resize(&mut self) {
-        let needed = (2 * self.batch_max).next_power_of_two().max(PROVIDED_BUFFERS_MIN.into());
+        let needed = (2 * self.batch_max).max(1).next_multiple_of(PROVIDED_BUFFERS_STEP);
         self.wanted = needed.min(self.memory.count().into()) as u16;
         let wanted = Vec::from_iter(self.spare.extract_if(.., |buffer| *buffer < self.wanted));
         wanted.into_iter().for_each(|buffer| self.put(buffer));
