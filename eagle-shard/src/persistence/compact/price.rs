@@ -15,7 +15,7 @@
 //!
 //! ```text
 //!  price   dead share of a victim   of the log   bytes written for one
-//!  0.17    39 %                     21 %         2.6
+//!  0.16    38 %                     21 %         2.6
 //!  0.4     50 %                     28 %         2
 //!  1       63 %                     37 %         1.6
 //!  4       80 %                     50 %         1.25
@@ -28,7 +28,7 @@ use crate::shard::Shard;
 /// The price while the core and the disk have time.
 const PRICE_USUAL: f64 = 0.4;
 /// The same once dead space takes the shard beyond its share of `maxmemory`.
-const PRICE_MIN: f64 = 0.17;
+const PRICE_MIN: f64 = 0.16;
 /// The price of an extent that is nearly dead, under any load. It only spares those that are dying.
 const PRICE_NEARLY_DEAD: f64 = 0.05;
 /// The price on a busy core. With a pool, overwriting one of 300,000 keys in pipelines of 32 takes
@@ -44,8 +44,9 @@ const TURNOVER_EXTENTS_MIN: u64 = 4;
 
 /// Above this percentage of dead bytes in the log, the best victim is compacted at any price. After
 /// a bulk load all extents age together, so they would become overdue too late.
-const DEAD_PERCENT_MAX: u64 = 50;
-const DEAD_PERCENT_MAX_IN_MEMORY: u64 = 35;
+const DEAD_PERCENT_MAX: u64 = 35;
+/// The same at the higher prices of a busy core or disk.
+const DEAD_PERCENT_MAX_BUSY: u64 = 50;
 /// Percentage of tombstones in the log from which the extents that keep them needed are compacted
 /// at any price. That may copy all data. A busy core allows twice as many.
 const TOMBSTONE_PERCENT_MAX: u64 = 25;
@@ -85,13 +86,14 @@ impl Shard {
         let turnover = (usage.bytes_live - usage.bytes_tombstones + small) as f64;
         // Unsynced extents cannot be compacted yet. Fuller ones would be in their place.
         let pending = self.log.bytes_dead_pending().min(usage.bytes_dead);
-        let bound = match self.config.is_memory_only {
-            true => usage.bytes * DEAD_PERCENT_MAX_IN_MEMORY / 100,
-            false => (2 * small).max((usage.bytes - pending) * DEAD_PERCENT_MAX / 100),
-        };
+        let price = self.copy_price(is_idle);
+        let percent =
+            if price <= PRICE_BUSY_IN_MEMORY { DEAD_PERCENT_MAX } else { DEAD_PERCENT_MAX_BUSY };
+        let tolerated = if self.config.is_memory_only { 0 } else { 2 * small };
+        let bound = tolerated.max((usage.bytes - pending) * percent / 100);
         let is_late = usage.bytes_dead - pending > bound && !self.log.compaction_skips_pinned();
         let prices = CopyPrices {
-            usual: if is_late { 0.0 } else { self.copy_price(is_idle) * turnover },
+            usual: if is_late { 0.0 } else { price * turnover },
             nearly_dead: if is_late { 0.0 } else { PRICE_NEARLY_DEAD * turnover },
         };
         self.log.pick_overdue(prices).or_else(|| {
@@ -111,7 +113,9 @@ impl Shard {
                 // The shards share a disk.
                 let rate = self.compactor.write_load.rate() * u64::from(self.config.shard_count);
                 let load = (rate as f64 / MODERATE_WRITE_RATE).max(1.0);
-                let price = if self.exceeds_memory_share() { PRICE_MIN } else { PRICE_USUAL };
+                // A cache always exceeds its share, so its operator has planned for that.
+                let is_short = self.exceeds_memory_share() && !self.evicts_all_keys();
+                let price = if is_short { PRICE_MIN } else { PRICE_USUAL };
                 PRICE_MAX.min(price * load * load)
             }
         }
