@@ -12,7 +12,7 @@
 //!
 //! Redis packs up to `list-max-listpack-size`, 8 KiB. Here a slightly longer list takes a third of
 //! the memory if it is packed too. A list that has only ever had integers is packed in binary form
-//! ([`integer`]).
+//! (`value::integer`).
 
 use std::ops::{ControlFlow, Range};
 
