@@ -45,7 +45,8 @@ fn cold_data_keeps_neither_dead_jobs_nor_their_tombstones() {
         assert!(usage.log_tombstone_bytes < COLD_BYTES / 25, "{first}: {usage:?}");
     }
     let moved = sim.cores[0].shard().stats.moved_bytes;
-    assert!(moved < COLD_BYTES / 4, "{moved} bytes");
+    // A tombstone is copied once, because the extent of its job is not reusable yet.
+    assert!(moved < 20_000 * 424 + COLD_BYTES / 8, "{moved} bytes");
 }
 
 #[test]
