@@ -85,6 +85,6 @@ fn churn(seed: u64) {
 #[test]
 #[ignore = "slow"]
 fn a_replica_and_a_tiered_server_level_off() {
-    // Each seed has another data type.
-    first_seeds(9, 0..36).for_each(churn);
+    // Each seed has another load. The long run has all data types.
+    first_seeds(3, 0..18).for_each(churn);
 }
