@@ -477,7 +477,7 @@ impl ReplicaRegistry {
         (*self.list.load()).clone()
     }
 
-    /// The output buffers of all replicas. They share the stream, so it is that of the slowest.
+    /// The output buffer of the slowest replica. The other replicas share its bytes.
     pub(crate) fn unsent_bytes_max(&self) -> u64 {
         self.status().1.iter().map(|replica| replica.unsent_bytes).max().unwrap_or(0)
     }
