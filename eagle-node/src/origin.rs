@@ -1,6 +1,6 @@
 //! Types for the origin of a command: its core, connection, peer and time.
 
-use std::{net::SocketAddr, sync::LazyLock, time::Instant};
+use std::{mem::MaybeUninit, net::SocketAddr};
 
 use eagle_shard::call::UnixMs;
 
@@ -49,9 +49,20 @@ impl TurnTime {
 /// function, so that a simulation can supply its own clock.
 #[must_use]
 pub fn monotonic_ns() -> u64 {
-    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    // Add one, because 0 means "not set".
-    1 + u64::try_from(START.elapsed().as_nanos()).expect("uptime is below 500 years")
+    // Never 0, which means "not set".
+    read_clock_ns(libc::CLOCK_MONOTONIC).max(1)
+}
+
+/// Reads a clock. The arithmetic of `Instant` would take several times as many instructions.
+#[inline]
+pub(crate) fn read_clock_ns(clock: libc::clockid_t) -> u64 {
+    let mut time = MaybeUninit::<libc::timespec>::uninit();
+    // SAFETY: the pointer is valid for the kernel to write the time.
+    let result = unsafe { libc::clock_gettime(clock, time.as_mut_ptr()) };
+    assert_eq!(result, 0, "Linux has these clocks since 2.6.39");
+    // SAFETY: the call has succeeded.
+    let time = unsafe { time.assume_init() };
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
 /// The other end of a connection.

@@ -62,12 +62,15 @@ impl ShardSet {
 
     /// The shards in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u16> {
-        let bits = self
-            .0
-            .iter()
-            .enumerate()
-            .flat_map(|(at, byte)| (0..8).map(move |bit| (at, byte >> bit & 1 == 1)));
-        (0..).zip(bits).filter(|(_, (_, is_in))| *is_in).map(|(shard, _)| shard)
+        let (mut bytes, mut first, mut bits) = (self.0.iter().enumerate(), 0, 0_u8);
+        std::iter::from_fn(move || {
+            while bits == 0 {
+                (first, bits) = bytes.next().map(|(at, byte)| (8 * at as u16, *byte))?;
+            }
+            let shard = first + bits.trailing_zeros() as u16;
+            bits &= bits - 1;
+            Some(shard)
+        })
     }
 }
 

@@ -110,7 +110,13 @@ impl<'a> Args<'a> {
     /// The total length of all arguments, without the protocol's framing.
     #[inline]
     pub fn bytes_len(&self) -> usize {
-        self.ranges.iter().map(|range| (range.end - range.start) as usize).sum()
+        let len = |range: &ArgRange| (range.end - range.start) as usize;
+        // Each command asks several times, and the vectorized loop is slow to start.
+        match self.ranges {
+            [name, key] => len(name) + len(key),
+            [name, key, value] => len(name) + len(key) + len(value),
+            all => all.iter().map(len).sum(),
+        }
     }
 }
 
@@ -325,6 +331,24 @@ impl ArgsBatch {
         self.finish_request(first, position(bytes.len()));
     }
 
+    /// Records that the byte at position `from` is now at `to`, with those after it. The requests
+    /// before it must no longer be used.
+    pub fn relocate(&mut self, from: usize, to: usize) {
+        let by = position(to).wrapping_sub(position(from));
+        if by != 0 {
+            for range in &mut self.ranges {
+                (range.start, range.end) =
+                    (range.start.wrapping_add(by), range.end.wrapping_add(by));
+            }
+            self.entries.iter_mut().for_each(|entry| entry.end = entry.end.wrapping_add(by));
+        }
+    }
+
+    /// Whether decoding has changed some bytes ([`Self::restore_inline_bytes`]).
+    pub fn has_unescaped_lines(&self) -> bool {
+        !self.originals.is_empty()
+    }
+
     /// Restores the bytes from `from` on as the client sent them, so that they can be decoded
     /// again. `bytes` are those that the batch was decoded from.
     pub fn restore_inline_bytes(&self, from: usize, bytes: &mut [u8]) {
@@ -391,6 +415,7 @@ pub fn encode_into<'a>(
 }
 
 /// Appends `arg` to `bytes` and returns its range.
+#[inline]
 fn append(bytes: &mut Vec<u8>, arg: &[u8]) -> ArgRange {
     let start = position(bytes.len());
     bytes.extend_from_slice(arg);
@@ -398,6 +423,7 @@ fn append(bytes: &mut Vec<u8>, arg: &[u8]) -> ArgRange {
 }
 
 /// Converts a position or count to its stored type.
+#[inline]
 fn position(n: usize) -> u32 {
     u32::try_from(n).expect("requests stay below 4 GiB")
 }

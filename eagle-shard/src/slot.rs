@@ -124,6 +124,7 @@ fn tag_or_key(key: &[u8]) -> &[u8] {
 }
 
 /// CRC16-XMODEM: polynomial 0x1021, most significant bit first, starting from 0.
+#[inline]
 pub fn crc16(bytes: &[u8]) -> u16 {
     let mut crc = 0;
     let mut chunks = bytes.chunks_exact(8);

@@ -5,6 +5,8 @@
 //! half of the time for large values, so the heap of each core (a thread that serves a shard)
 //! retains some of it, until the server is idle.
 
+pub(crate) mod block_cache;
+
 use std::sync::atomic::Ordering;
 
 use crate::shared::SharedState;

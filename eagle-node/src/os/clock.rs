@@ -1,14 +1,9 @@
 //! The node's clock. A core (a thread that serves a shard) reads it once a *turn*, an iteration of
 //! its event loop, and again for each message from another core.
 
-use std::{
-    mem::MaybeUninit,
-    time::{SystemTime, UNIX_EPOCH},
-};
-
 use eagle_shard::call::UnixMs;
 
-use crate::origin::TurnTime;
+use crate::origin::{TurnTime, read_clock_ns};
 
 /// The wall clock and the time since the node started, shared by all cores.
 ///
@@ -43,28 +38,17 @@ impl NodeClock {
 
 /// Microseconds since boot, including time spent suspended.
 fn boot_us() -> u64 {
-    read_clock_us(libc::CLOCK_BOOTTIME)
+    read_clock_ns(libc::CLOCK_BOOTTIME) / 1000
 }
 
 /// The CPU time of this thread, in microseconds. It takes a system call.
 pub(crate) fn thread_cpu_us() -> u64 {
-    read_clock_us(libc::CLOCK_THREAD_CPUTIME_ID)
-}
-
-fn read_clock_us(clock: libc::clockid_t) -> u64 {
-    let mut time = MaybeUninit::<libc::timespec>::uninit();
-    // SAFETY: the pointer is valid for the kernel to write the time.
-    let result = unsafe { libc::clock_gettime(clock, time.as_mut_ptr()) };
-    assert_eq!(result, 0, "Linux has these clocks since 2.6.39");
-    // SAFETY: the call has succeeded.
-    let time = unsafe { time.assume_init() };
-    time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000
+    read_clock_ns(libc::CLOCK_THREAD_CPUTIME_ID) / 1000
 }
 
 /// Microseconds since 1970.
 fn unix_us() -> u64 {
-    let us = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros());
-    u64::try_from(us).unwrap_or(u64::MAX)
+    read_clock_ns(libc::CLOCK_REALTIME) / 1000
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ impl SpecLookup {
             {
                 return Some(found);
             }
-            at = (at + 1) % self.slots.len();
+            at = (at + 1) & (self.slots.len() - 1);
         }
     }
 }

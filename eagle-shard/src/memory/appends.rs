@@ -64,6 +64,7 @@ impl Shard {
     }
 
     /// Whether the tombstones that a read may write for expired keys fit without compaction.
+    #[inline]
     pub(crate) fn tombstones_fit(&mut self, call: &Call<'_>) -> bool {
         self.log.reserve_for_removal(tombstone_bytes_max(call)).is_ok()
     }
@@ -178,14 +179,14 @@ fn deletes_only_keys(spec: &CommandSpec) -> bool {
 }
 
 /// Maximum size of the tombstones for all keys of a command, in bytes.
+#[inline]
 fn tombstone_bytes_max(call: &Call<'_>) -> usize {
-    let args = call.args;
-    let bytes = match call.spec.keys {
-        // The values between the keys may be long.
-        [keys] if keys.step > 1 => {
-            call.spec.key_indices(args).filter_map(|index| args.get(index)).map(<[u8]>::len).sum()
-        }
-        _ => args.bytes_len(),
-    };
-    bytes + args.len() * TOMBSTONE_BYTES_MAX
+    #[inline(never)]
+    fn key_bytes(Call { spec, args, .. }: &Call<'_>) -> usize {
+        spec.key_indices(*args).filter_map(|index| args.get(index)).map(<[u8]>::len).sum()
+    }
+    // The values between the keys may be long.
+    let has_values = matches!(call.spec.keys, [keys] if keys.step > 1);
+    let bytes = if has_values { key_bytes(call) } else { call.args.bytes_len() };
+    bytes + call.args.len() * TOMBSTONE_BYTES_MAX
 }
