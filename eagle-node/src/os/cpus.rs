@@ -253,6 +253,13 @@ fn list_contains(list: &str, CpuNumber(cpu): CpuNumber) -> bool {
     })
 }
 
+/// How many of these CPUs are worth a shard: one on each physical core. Two shards gain nothing,
+/// so two physical cores get four if they have hyperthreads. That assumes that both threads of a
+/// core together do a quarter more work than one; deploy/manual/sizing.md has the result.
+pub(crate) fn useful_cpus(count: usize, physical_cores: usize) -> usize {
+    if physical_cores == 2 && count >= 4 { 4 } else { physical_cores }
+}
+
 /// Checks that threads may be pinned, without changing anything.
 ///
 /// # Errors

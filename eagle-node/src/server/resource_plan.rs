@@ -51,12 +51,24 @@ pub(crate) struct DefaultShards {
 impl DefaultShards {
     pub(crate) fn for_this_system(config: &Config, cpus: &CpuPlacement) -> Self {
         let memory = Some(host::usable_memory(config.maxmemory)).filter(|bytes| *bytes > 0);
-        Self::within(cpus.physical_cores(), cpus::cpu_quota(), memory, pool_capacity(config))
+        Self::within(
+            (cpus.count(), cpus.physical_cores()),
+            cpus::cpu_quota(),
+            memory,
+            pool_capacity(config),
+        )
     }
 
-    fn within(cores: usize, quota: Option<f64>, memory: Option<u64>, disk: Option<u64>) -> Self {
+    fn within(
+        (count, physical): (usize, usize),
+        quota: Option<f64>,
+        memory: Option<u64>,
+        disk: Option<u64>,
+    ) -> Self {
+        let cores = cpus::useful_cpus(count, physical);
+        let each = if cores > physical { "one for each CPU" } else { "one for each physical core" };
         let limits = [
-            (Some(cores as u64), "one for each physical core"),
+            (Some(cores as u64), each),
             // Above the quota, the kernel suspends threads, and their shards serve no requests.
             (quota.map(|cpus| cpus as u64), "as many as the CPU quota allows"),
             (memory.map(|bytes| bytes / MEMORY_BYTES_PER_SHARD), "as many as suit the memory"),
@@ -227,8 +239,16 @@ mod tests {
     fn the_default_stays_within_the_quota() {
         // The quota is rounded down, there is always at least one shard, and there are never two.
         let shards = [None, Some(0.5), Some(1.9), Some(2.0), Some(3.0), Some(64.0)]
-            .map(|quota| DefaultShards::within(8, quota, None, None).count);
+            .map(|quota| DefaultShards::within((8, 8), quota, None, None).count);
         assert_eq!(shards, [8, 1, 1, 1, 3, 8]);
+    }
+
+    #[test]
+    fn only_two_physical_cores_use_their_hyperthreads() {
+        // Each pair has the CPUs and their physical cores.
+        let shards = [(2, 1), (2, 2), (4, 2), (4, 4), (8, 4)]
+            .map(|cpus| DefaultShards::within(cpus, None, None, None).count);
+        assert_eq!(shards, [1, 1, 4, 4, 4]);
     }
 
     #[test]

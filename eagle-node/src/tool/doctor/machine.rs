@@ -69,7 +69,7 @@ pub(super) fn cpus(
             format!("{found}: shards share CPUs"),
             "lower --shards, or grant more CPUs",
         ),
-        _ if wanted > physical => DoctorFinding::advice(
+        _ if wanted > crate::os::cpus::useful_cpus(count, physical) => DoctorFinding::advice(
             "cpus",
             format!("{found}: some shards share a physical core"),
             "lower --shards to the number of physical cores, unless measurements say otherwise",
