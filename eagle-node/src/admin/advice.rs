@@ -6,6 +6,9 @@
 //!  gain from sharding      = the work that exceeds the capacity of one core
 //! ```
 //!
+//! Scripts that hold all cores have no such overhead, but run one at a time. They get the same
+//! advice once they saturate a thread.
+//!
 //! The admin thread evaluates this once a minute, from the metrics that it already polls. The
 //! advice is raised after several consecutive minutes agree, and withdrawn after a longer run.
 
@@ -20,6 +23,8 @@ const MINUTE_US: u64 = 60_000_000;
 const WINDOWS_TO_SWITCH: [u32; 2] = [3, 15];
 /// Overhead up to this fraction (1/n) of a core's time is ignored.
 const NEGLIGIBLE_DIVISOR: u64 = 20;
+/// Short scripts saturate a thread at this fraction of its time. The rest goes to the network.
+const SATURATED_DIVISOR: u64 = 4;
 
 /// Decides from recent windows whether to advise fewer shards.
 #[derive(Debug, Default)]
@@ -36,16 +41,17 @@ pub struct ShardCountAdvisor {
 struct LockCounters {
     all_shards_locks: u64,
     busy_ns: u64,
+    script_ns: u64,
 }
 
 impl ShardCountAdvisor {
     /// The advice, if there is any.
     #[must_use]
     pub fn text(&self) -> Option<&'static str> {
-        const TEXT: &str = "Scripts and transactions that lock all shards cost more than several \
-                            shards gain. Give keys that belong together a common hash tag, such \
-                            as {user:7}, and set 'script-keys-share-tag yes'. Or restart with \
-                            --shards 1";
+        const TEXT: &str = "Scripts or transactions that need all shards limit this server. Keep \
+                            the keys of each script on one shard, with a hash tag such as {user:7} \
+                            or a pattern such as 'together bull:*:', and set \
+                            'script-keys-share-tag yes'. Or restart with --shards 1";
         self.is_active.then_some(TEXT)
     }
 
@@ -55,6 +61,7 @@ impl ShardCountAdvisor {
         for core in cores {
             let Some(metrics) = &core.metrics else { return false };
             counts.all_shards_locks += metrics.stats.all_shards_locks;
+            counts.script_ns += metrics.stats.all_shards_script_ns;
             // The time spent in iterations (turns) of the event loop.
             counts.busy_ns += metrics.stats.turns_ns;
         }
@@ -74,11 +81,16 @@ impl ShardCountAdvisor {
             return false;
         };
         let others = (cores.len() as u64).saturating_sub(1);
-        self.record_verdict(is_too_costly(
-            all_shards_locks * others * OVERHEAD_PER_SHARD_NS,
-            busy_ns,
-            elapsed_us * 1000,
-        ))
+        let is_saturated = counts.script_ns.saturating_sub(before.script_ns)
+            > elapsed_us * 1000 / SATURATED_DIVISOR;
+        self.record_verdict(
+            is_saturated
+                || is_too_costly(
+                    all_shards_locks * others * OVERHEAD_PER_SHARD_NS,
+                    busy_ns,
+                    elapsed_us * 1000,
+                ),
+        )
     }
 
     /// Records the verdict of one window. Returns whether the advice was just raised.
@@ -135,6 +147,23 @@ mod tests {
         assert!(view.advice.text().is_some());
         (0..WINDOWS_TO_SWITCH[1]).for_each(|_| assert!(!simulate_minute(&mut view, 50, 0)));
         assert_eq!(view.advice.text(), None);
+    }
+
+    #[test]
+    fn scripts_that_hold_all_cores_get_advice_once_they_saturate_one() {
+        // They take a tenth of one thread's time, and then half of it.
+        let mut view = test_view(4);
+        for (percent, is_advised) in [(10, false), (50, true)] {
+            for _ in 0..5 {
+                let stats = &mut view.cores[0].metrics.as_mut().expect("it has reported").stats;
+                stats.all_shards_script_ns += percent * MINUTE_US * 10;
+                simulate_minute(&mut view, 20, 0);
+            }
+            assert_eq!(
+                view.advice.text().is_some_and(|text| text.contains("together")),
+                is_advised
+            );
+        }
     }
 
     #[test]

@@ -3,8 +3,7 @@
 //! Requests are decoded in batches, and their keys are hashed once. Before the first request runs,
 //! the keys on this shard are prefetched: first the hash buckets, then the index entries, then the
 //! records. A batch ends early if the connection is closing, or has to wait for a multi-core
-//! command or for flow control credit. Requests that were decoded beyond that point are decoded
-//! again later.
+//! command or for flow control credit. Its other requests stay decoded until the session resumes.
 //!
 //! After the `checks`, a data command goes to `route` and a node command to `node_command`. A *node
 //! command* is one that no shard executes, such as `INFO`. A *turn* is one iteration of the event
@@ -23,7 +22,7 @@ mod route;
 pub(crate) mod streamed_value;
 mod timing;
 
-use eagle_resp::{Args, ArgsBatch, Decoder, Protocol};
+use eagle_resp::{Args, ArgsBatch, DecodeResult, Decoder, Protocol};
 use eagle_shard::{
     call::{DbId, KeyRef, RunningCommand, UnixMs},
     command::{SHARD_SEARCH, request_check},
@@ -36,7 +35,7 @@ use eagle_shard::{
 use smallvec::SmallVec;
 use tracing::span::EnteredSpan;
 
-use self::context::{DecodedRequest, DispatchFlow};
+use self::context::{DecodedRequest, DispatchFlow, RequestBatch};
 use super::{BATCH_MAX, Core, call::NodeHandler};
 use crate::{
     acl::NODE_USER,
@@ -59,6 +58,7 @@ use crate::{
     engine::request::{PipelineRole, RequestContext, RequestMeta, SlotCheck},
     log,
     origin::{PeerAddr, TurnTime},
+    spares::Reusable,
     table::{self, CommandRow, FoundCommand, names::RenamedCommands},
 };
 
@@ -125,7 +125,12 @@ impl Core {
         let (mut consumed, mut bytes_needed) = (from, 0);
         let spare = &mut self.sessions.spare_buffers;
         session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
-        let mut requests = std::mem::take(&mut self.request_batch);
+        // The requests of an `EXEC` are not in the input.
+        let (is_input, version) =
+            (!session.is_executing_exec_queue(), (self.id, self.config_version));
+        let kept =
+            session.input.decoded.take_if(|_| is_input).and_then(|it| it.resume(from, version));
+        let mut batch = kept.unwrap_or_else(|| self.sessions.spare_batches.take());
         // Readers wait for a batch of the stream, so only the time of a turn limits it.
         let quota = match self.runs_without_quota(session) || session.runs_stream_batch() {
             true => usize::MAX,
@@ -136,33 +141,31 @@ impl Core {
             if remaining == 0 || self.is_quota_exhausted(session) {
                 break consumed < bytes.len();
             }
-            let limits = decoder_limits(&self.config, session);
-            let has_value = session.value_streamed_to_log.is_some();
-            let is_batched = session.is_authenticated() && !has_value;
-            let max = if is_batched { session.batch_max().min(remaining) } else { 1 };
-            requests.clear();
-            let decoded = session.decoder.decode(bytes, consumed, &limits, max, &mut requests);
-            bytes_needed = decoded.bytes_needed;
-            let (executed, flow) = if has_value {
-                self.run_streamed_request(session, &requests, bytes, now)
-            } else {
-                self.run_batch(session, &requests, bytes, 0, now)
+            let (decoded, is_last) = match batch.end() {
+                Some(end) => {
+                    (DecodeResult { consumed: end - consumed, bytes_needed: 0, error: None }, false)
+                }
+                None => self.decode_batch(session, &mut batch, (bytes, consumed), remaining, now),
             };
-            let is_complete = executed == requests.len();
-            let end = if is_complete {
-                consumed + decoded.consumed
-            } else if executed > 0 {
-                requests.end(executed - 1)
-            } else {
-                consumed
+            bytes_needed = decoded.bytes_needed;
+            let (next, flow) = match session.value_streamed_to_log {
+                Some(_) => self.run_streamed_request(session, &batch, bytes, now),
+                None => self.run_batch(session, &batch, bytes, 0, now),
+            };
+            let executed = next - std::mem::replace(&mut batch.next, next);
+            let is_complete = next == batch.args.len();
+            let end = match executed {
+                _ if is_complete => consumed + decoded.consumed,
+                0 => consumed,
+                _ => batch.args.end(next - 1),
             };
             session.turn.commands += executed;
             session.turn.request_bytes += end - consumed;
             consumed = end;
             if !is_complete || flow != DispatchFlow::Next || !session.is_runnable() {
-                // Requests after the last executed one are decoded again when the session resumes.
+                // The batch is only a cache, so its other requests can also be decoded again.
                 if !is_complete || decoded.error.is_some() {
-                    requests.restore_inline_bytes(consumed, bytes);
+                    batch.args.restore_inline_bytes(consumed, bytes);
                     session.decoder = Decoder::new();
                 }
                 bytes_needed = 0;
@@ -170,18 +173,18 @@ impl Core {
             }
             if let Some(error) = decoded.error {
                 session.replies.origin = ReplyOrigin::Counted;
-                session.replies.write_ready(|out| {
-                    error.write_line(out);
-                    None
-                });
+                session.reply(|reply| error.write_line(reply.out));
                 session.close_after_error();
                 break false;
             }
-            if requests.len() < max {
+            if is_last || consumed == bytes.len() {
                 break false;
             }
         };
-        self.request_batch = requests;
+        match is_input && !has_more && batch.suspend(consumed, version) {
+            true => session.input.decoded = Some(batch),
+            false => self.sessions.spare_batches.recycle(batch),
+        }
         RunProgress { consumed, has_more, bytes_needed }
     }
 
@@ -203,26 +206,24 @@ impl Core {
     }
 
     /// Executes a batch. `streamed_bytes` bytes of its longest argument were streamed to the log.
-    /// Returns how many requests were started.
+    /// Returns the index of the first request that has not started.
     fn run_batch(
         &mut self,
         session: &mut Session,
-        requests: &ArgsBatch,
+        batch: &RequestBatch,
         bytes: &[u8],
         streamed_bytes: usize,
         now: TurnTime,
     ) -> (usize, DispatchFlow) {
-        let is_ordered = order::applies(self, session);
-        let decoded_batch = self.resolve_batch(session, (requests, bytes), is_ordered, now);
+        let (requests, decoded_batch, mut from) = (&batch.args, &batch.resolved[..], batch.next);
         let mut result = (requests.len(), DispatchFlow::Next);
-        let (batch, mut from) =
-            (SampledBatch::new(&decoded_batch, requests, bytes, streamed_bytes), 0);
+        let batch = SampledBatch::new(decoded_batch, requests, bytes, streamed_bytes);
         match session.is_executing_exec_queue() {
             true => self.metrics.timing.start_nested_batch(),
             false => self.metrics.timing.start_batch(decoded_batch.len()),
         }
         let is_logged = log::logs_requests();
-        for (index, resolved) in decoded_batch.iter().enumerate() {
+        for (index, resolved) in (from..).zip(&decoded_batch[from..]) {
             let args = requests.args(index, bytes);
             let (commands, unsent) = (session.activity.commands, session.unsent_bytes());
             let reply_bytes_before = session.turn.reply_bytes;
@@ -265,36 +266,36 @@ impl Core {
             self.send_sharded_batch(session, now);
             result.1 = DispatchFlow::Stop;
         }
-        if is_ordered || session.order.mixed_ahead > 0 {
-            order::end_batch(session, &decoded_batch, result.0);
-        }
-        self.decoded_batch = decoded_batch;
         result
     }
 
-    /// Finds the commands and shards of a batch, and prefetches its keys.
-    #[inline]
-    fn resolve_batch(
+    /// Decodes up to `max` requests, finds their commands and shards, and prefetches their keys.
+    /// Also returns whether no complete request follows.
+    fn decode_batch(
         &mut self,
         session: &mut Session,
-        (requests, bytes): (&ArgsBatch, &[u8]),
-        is_ordered: bool,
+        batch: &mut RequestBatch,
+        (bytes, from): (&mut [u8], usize),
+        max: usize,
         now: TurnTime,
-    ) -> Vec<DecodedRequest> {
-        let mut batch = std::mem::take(&mut self.decoded_batch);
+    ) -> (DecodeResult, bool) {
+        let (limits, max) = (decoder_limits(&self.config, session), session.batch_max().min(max));
         batch.clear();
+        let RequestBatch { args: requests, resolved, .. } = batch;
+        let decoded = session.decoder.decode(bytes, from, &limits, max, requests);
         let resolve = |index| self.resolve_request(session, requests.args(index, bytes));
-        batch.extend((0..requests.len()).map(resolve));
+        resolved.extend((0..requests.len()).map(resolve));
         // The keys of a short `EXEC` were prefetched when its commands were queued.
-        if batch.len() > if session.is_executing_exec_queue() { SHORT_EXEC_COMMANDS } else { 1 } {
-            self.prefetch_batch(session.db, &batch, requests, bytes);
-        }
-        if is_ordered
-            && (order::assign_roles(self, session, &mut batch) || self.hold.load.serves_node)
+        if resolved.len() > if session.is_executing_exec_queue() { SHORT_EXEC_COMMANDS } else { 1 }
         {
-            hold::pipeline::prefetch(self, session, &batch, now);
+            self.prefetch_batch(session.db, resolved, requests, bytes);
         }
-        batch
+        if order::applies(self, session)
+            && (order::assign_roles(self, session, resolved) || self.hold.load.serves_node)
+        {
+            hold::pipeline::prefetch(self, session, resolved, now);
+        }
+        (decoded, requests.len() < max)
     }
 
     /// Shows a started command to `MONITOR` clients, unless its transaction shows it later.
@@ -331,7 +332,11 @@ impl Core {
             }
             _ => None,
         });
-        self.engine.shard.prefetch_elements(db, named);
+        let is_string =
+            |it: &DecodedRequest| it.spec().is_none_or(|it| it.group == CommandGroup::String);
+        if !decoded_batch.iter().all(is_string) {
+            self.engine.shard.prefetch_elements(db, named);
+        }
     }
 
     /// Prefetches the records of up to one batch of keys: first all buckets, then the index
@@ -348,6 +353,7 @@ impl Core {
         self.engine.shard.prefetch_patches(&others);
     }
 
+    #[inline(always)]
     pub(crate) fn resolve_request(&self, session: &Session, args: Args<'_>) -> DecodedRequest {
         let lookup = match &self.renamed_commands {
             None => table::find(args),
@@ -471,7 +477,8 @@ impl Core {
         session.replies.origin = ReplyOrigin::Started(row);
         let meta = self.request_meta(session, row, resolved, now);
         let reply_bytes_max = self.sessions.output_limit.remaining_for(session, meta.reply_use);
-        let context = RequestContext { meta, args, reply_bytes_max, now: meta.effective_time(now) };
+        let mut context =
+            RequestContext { meta, args, reply_bytes_max, now: meta.effective_time(now) };
         // The core that executes a command measures it.
         let is_local = resolved.owner == self.id
             || hold::pipeline::applies(self, resolved.role)
@@ -494,7 +501,7 @@ impl Core {
             }
             (Some(run), _) => self.run_node_command(session, &run, args, now, row),
             (None, CommandRunner::Shard(_)) => {
-                self.run_data_command(session, context, resolved.owner)
+                self.run_data_command(session, &mut context, resolved.owner)
             }
             (None, CommandRunner::Node | CommandRunner::Container) => {
                 unreachable!("a command without a handler: {}", row.spec.name)
@@ -539,39 +546,32 @@ impl Core {
         {
             return true;
         }
-        // A client's earlier writes must be visible to subscribers before its message arrives. And
-        // a client must not receive messages that it published before it subscribed.
-        let needs_earlier_replies = match row.spec.group {
-            CommandGroup::PubSub if row.spec.channels == ChannelArgs::One => {
-                session.replies.has_pending_effects()
-            }
-            CommandGroup::PubSub => session.replies.has_pending(),
+        let is_publish = row.spec.channels == ChannelArgs::One;
+        let needs_replies = match row.spec.group {
+            // A client must not receive messages that it published before it subscribed.
+            CommandGroup::PubSub => !is_publish,
             // `WAIT` covers all of the client's earlier writes.
-            CommandGroup::Generic if row.spec.flags.contains(CommandFlags::BLOCKING) => {
-                session.replies.has_pending()
-            }
-            // Other cores serve a node command such as `WATCH` at once, even if earlier requests
-            // wait there for locks or for a script.
-            _ => {
-                matches!(row.spec.run, CommandRunner::Node)
-                    && session.replies.has_pending_effects()
-                    && !session.options.source.is_replayed()
-                    && self.handler_of(row).is_some_and(NodeHandler::uses_other_cores)
-            }
+            CommandGroup::Generic => row.spec.flags.contains(CommandFlags::BLOCKING),
+            _ => false,
         };
-        let waits = needs_earlier_replies || session.replies.is_full();
-        if waits {
+        if session.replies.has_pending() && (needs_replies || session.replies.is_full()) {
             session.stop_reason = StopReason::AwaitsReplies;
+            return true;
         }
-        waits
-            || matches!(row.spec.run, CommandRunner::Node)
-                && row.spec.writes()
-                && order::applies(self, session)
-                && order::waits(self, session, None, true, now)
+        // Other cores serve `PUBLISH` or `WATCH` at once, even if earlier requests wait there.
+        matches!(row.spec.run, CommandRunner::Node)
+            && (session.replies.has_pending_effects()
+                && (is_publish
+                    || !session.options.source.is_replayed()
+                        && self.handler_of(row).is_some_and(NodeHandler::uses_other_cores))
+                && order::stop(self, session)
+                || row.spec.writes()
+                    && order::applies(self, session)
+                    && order::waits(self, session, None, true, now))
     }
 
     /// Builds the request metadata, which travels with the command to other cores.
-    #[inline]
+    #[inline(always)]
     pub(super) fn request_meta(
         &self,
         session: &mut Session,

@@ -112,6 +112,8 @@ fn needs_ticks(core: &Core, now: TurnTime) -> bool {
 
 fn release_buffers(core: &mut Core) {
     core.sessions.spare_buffers.clear();
+    core.sessions.spare_batches.release();
+    core.sessions.spare_reads.release();
     outbox::release_spares();
     if let Some(stage) = core.engine.shard.stage_mut() {
         stage.release_pages();

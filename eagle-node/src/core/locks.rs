@@ -20,11 +20,13 @@
 //! `index` identifies the command's *fan-out*, its entry in the table of commands that await other
 //! cores. Each request to a shard is a numbered *part* of it.
 
-use eagle_resp::{Args, OwnedArgs};
+use eagle_resp::{ArgRange, Args, OwnedArgs};
 use eagle_shard::{
+    dash::KeyHash,
     memory::{admission::WriteRefusal, write_size::WriteSize},
     spec::CommandSpec,
 };
+use smallvec::SmallVec;
 
 use crate::{
     core::{
@@ -248,6 +250,10 @@ impl Core {
             responses.resize(locks.shards.len(), WOULD_BLOCK.to_vec());
             responses.swap(0, nth);
         }
+        let has_conflict = responses.iter().any(|response| response == WOULD_BLOCK);
+        if locks.stage == LockStage::TriedAll {
+            self.hold.load.count_try_lock(has_conflict);
+        }
         match locks.stage {
             LockStage::InOrder(requested) if locks.is_refused_as_busy => {
                 locks.shards.truncate(requested - 1);
@@ -264,7 +270,8 @@ impl Core {
             LockStage::Initial | LockStage::Partial | LockStage::Alone(_) => {
                 let is_missing =
                     |nth: &usize| responses.get(*nth).is_none_or(|it| it == WOULD_BLOCK);
-                let missing: Vec<usize> = (0..locks.shards.len()).filter(is_missing).collect();
+                let missing: SmallVec<[_; 8]> =
+                    (0..locks.shards.len()).filter(is_missing).collect();
                 responses.resize(locks.shards.len(), Vec::new());
                 (fan_out.responses, fan_out.pending_responses) = (responses, missing.len() as u32);
                 for &nth in &missing {
@@ -274,7 +281,7 @@ impl Core {
                 locks.stage = LockStage::TriedAll;
                 return missing.is_empty();
             }
-            LockStage::TriedAll if responses.iter().any(|response| response == WOULD_BLOCK) => {
+            LockStage::TriedAll if has_conflict => {
                 locks.meta.locks_again = true;
                 self.release_acquired_locks(locks, &responses, conn);
                 locks.meta.locks_again = false;
@@ -331,7 +338,7 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) -> bool {
-        !self.engine.locks.is_empty() && {
+        self.engine.locks.may_block(request.meta.spec.writes()) && {
             // The lock may be the barrier that precedes a change of owner or follows a demotion.
             if request.kind.locks_all()
                 && (has_frozen_slots(self) || !self.config.replica.primary.is_empty())
@@ -369,9 +376,26 @@ impl Core {
 
     /// Unlocks keys on one shard.
     fn unlock_shard(&mut self, locks: &LockedKeys, nth: usize, conn: ConnId) {
-        let (to, id) = (locks.shards[nth].0, RequestId::Reply { conn, request: 0 });
+        let ((to, keys), seed) = (&locks.shards[nth], self.hash_seed);
+        self.send_unlock(*to, conn, locks, keys.as_args().iter().map(|key| KeyHash::of(seed, key)));
+    }
+
+    /// Unlocks the keys with these hashes, or the whole shard.
+    pub(crate) fn send_unlock(
+        &mut self,
+        to: CoreId,
+        conn: ConnId,
+        locks: &LockedKeys,
+        keys: impl Iterator<Item = KeyHash>,
+    ) {
+        let mut hashes = SmallVec::<[_; 16]>::new();
+        keys.for_each(|hash| hashes.push(hash.raw().to_ne_bytes()));
+        let all = [ArgRange { start: 0, end: hashes.as_flattened().len() as u32 }];
+        let request =
+            locks.meta.with_args(Args::new(hashes.as_flattened(), &all), TurnTime::default());
         self.peers.links[to.index()].unlocks_sent.count(conn);
-        self.send_request(to, id, conn, RequestKind::Unlock(locks.range), &locks.request(nth));
+        let id = RequestId::Reply { conn, request: 0 };
+        self.send_request(to, id, conn, RequestKind::Unlock(locks.range), &request);
     }
 
     /// Notifies the shards on which a connection's script holds locks that it is busy.

@@ -51,7 +51,6 @@ mod users;
 use std::sync::Arc;
 
 use eagle_pmem::PoolError;
-use eagle_resp::ArgsBatch;
 use eagle_shard::{
     WorkBudget,
     call::KeyRef,
@@ -73,7 +72,6 @@ use crate::{
     config::Config,
     core::{
         blocked::pause_state::{PauseMode, PausePurpose},
-        dispatch::context::DecodedRequest,
         event::SocketIo,
         metrics::{
             call_times::CallTimes,
@@ -161,9 +159,6 @@ pub struct Core {
     /// The other cores that this thread has acquired, to run transactions without key locks.
     hold: hold::HoldState,
     idle: idle::IdleState,
-    /// Buffers that are reused for each batch.
-    request_batch: ArgsBatch,
-    decoded_batch: Vec<DecodedRequest>,
     reply_scratch: Vec<u8>,
     socket_io: Option<Box<dyn SocketIo>>,
     reload_listeners: bool,
@@ -224,8 +219,6 @@ impl Core {
             is_on_borrower_thread: false,
             hold: hold::HoldState::default(),
             idle: idle::IdleState::default(),
-            request_batch: ArgsBatch::default(),
-            decoded_batch: Vec::new(),
             reply_scratch: Vec::new(),
             socket_io: None,
             reload_listeners: false,
@@ -670,6 +663,7 @@ impl Core {
         self.colocation.shard_of(key.bytes, key.hashed.slot)
     }
 
+    #[inline]
     fn hash_key<'a>(&self, bytes: &'a [u8]) -> KeyRef<'a> {
         KeyRef { bytes, hashed: eagle_shard::shard::hash_key(self.hash_seed, bytes) }
     }

@@ -132,7 +132,7 @@ impl ShardEngine {
     }
 
     /// The shard's execution options for a command.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn exec_options(&self, context: &RequestContext<'_>) -> ExecOptions {
         let RequestMeta { spec, no_touch, source, scope, is_auxiliary, .. } = context.meta;
         let writes = spec.writes();

@@ -19,13 +19,16 @@
 //! While nothing is locked, the check costs one flag read, and otherwise one table lookup.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
+    hash::{BuildHasherDefault, Hasher},
     sync::Arc,
 };
 
+use LockRange::Shard;
 use RequestKind::{Lock, ScriptBusy, TryLock, Unlock};
 use ahash::{AHashMap, AHashSet};
 use eagle_resp::OwnedArgs;
+use eagle_shard::dash::KeyHash;
 use smallvec::SmallVec;
 
 use crate::{
@@ -38,7 +41,22 @@ use crate::{
 };
 
 /// Hashes of keys.
-pub(crate) type KeyHashes = SmallVec<[u64; 4]>;
+pub(crate) type KeyHashes = SmallVec<[u64; 8]>;
+
+/// Takes the hash of a key as it is, which is seeded and well distributed.
+#[derive(Default)]
+struct IdentityHasher(u64);
+
+impl Hasher for IdentityHasher {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = u64::from_ne_bytes(bytes.try_into().expect("a key's hash"));
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
 
 /// The ticket of a request that is already running, and precedes all waiting ones.
 const RUNNING_TICKET: u64 = 0;
@@ -71,7 +89,7 @@ pub struct LockTable {
     /// Whether any key is locked, or any request waits.
     is_in_use: bool,
     /// By key hash: the number of readers, or `EXCLUSIVE`.
-    locked: AHashMap<u64, u32>,
+    locked: HashMap<u64, u32, BuildHasherDefault<IdentityHasher>>,
     /// How many keys have an exclusive lock.
     exclusive_count: usize,
     /// One command has an exclusive lock on all keys.
@@ -108,6 +126,16 @@ impl LockTable {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.is_in_use
+    }
+
+    /// Whether some requests may have to wait. Shared locks alone stop no reader.
+    #[inline]
+    pub(crate) fn may_block(&self, writes: bool) -> bool {
+        self.is_in_use
+            && (writes
+                || self.is_all_exclusive
+                || self.exclusive_count > 0
+                || !self.by_client.is_empty())
     }
 
     fn update_in_use(&mut self) {
@@ -287,14 +315,11 @@ impl LockTable {
     /// Unlocks keys. `pop_runnable_if` then returns the requests that can proceed.
     pub(crate) fn unlock(&mut self, keys: &[u64]) {
         for (index, key) in keys.iter().enumerate() {
-            match self.locked.get(key).copied() {
+            match self.locked.remove(key) {
                 Some(readers) if (2..EXCLUSIVE).contains(&readers) => {
                     self.locked.insert(*key, readers - 1);
                 }
-                Some(readers) => {
-                    self.exclusive_count -= usize::from(readers == EXCLUSIVE);
-                    self.locked.remove(key);
-                }
+                Some(readers) => self.exclusive_count -= usize::from(readers == EXCLUSIVE),
                 None => assert!(keys[..index].contains(key), "only a held key is released"),
             }
             self.woken.extend(self.by_key.get(key).and_then(BTreeSet::first));
@@ -460,11 +485,19 @@ impl ShardEngine {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) -> KeyHashes {
-        let (Lock(range) | TryLock(range) | ScriptBusy(range) | Unlock(range)) = kind else {
-            return context.key_hashes(self.hash_seed).collect();
-        };
-        let keys = context.args.iter().filter(|_| range == LockRange::Keys);
-        keys.map(|key| self.shard.key(key).hashed.hash.raw()).collect()
+        let mut hashes = KeyHashes::new();
+        let add = |hash| hashes.push(hash);
+        match kind {
+            Lock(Shard) | TryLock(Shard) | ScriptBusy(Shard) | Unlock(Shard) => {}
+            Unlock(_) => {
+                context.args[0].as_chunks().0.iter().map(|it| u64::from_ne_bytes(*it)).for_each(add)
+            }
+            Lock(_) | TryLock(_) | ScriptBusy(_) => {
+                context.args.iter().map(|key| KeyHash::of(self.hash_seed, key).raw()).for_each(add)
+            }
+            _ => context.key_hashes(self.hash_seed).for_each(add),
+        }
+        hashes
     }
 
     /// Queues another core's request until its keys are unlocked.

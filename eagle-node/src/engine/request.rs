@@ -303,7 +303,7 @@ pub enum RequestKind {
     ScriptBusy(LockRange),
     /// Describe locked keys (`core::transaction::inspection`).
     Inspect,
-    /// Unlock keys. No response.
+    /// Unlock the keys whose hashes are in its only argument. No response.
     Unlock(LockRange),
     /// The connection's writes from now on belong to this transaction
     /// ([`crate::core::transaction::commit`]). No response.

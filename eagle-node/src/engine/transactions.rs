@@ -128,8 +128,8 @@ impl ShardEngine {
     }
 
     /// The shards that have written for a connection's two-phase commit, or are about to.
-    pub(crate) fn writers(&self, conn: ConnId) -> Option<Vec<u16>> {
-        Some(self.transactions.coordinated.get(&conn)?.writers.iter().collect())
+    pub(crate) fn writers(&self, conn: ConnId) -> Option<&ShardSet> {
+        Some(&self.transactions.coordinated.get(&conn)?.writers)
     }
 
     /// Forgets a connection's transaction, whose keys are being unlocked.

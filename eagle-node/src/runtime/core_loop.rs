@@ -127,6 +127,7 @@ pub(crate) fn run(parts: CoreLoopParts, on_serving: impl FnOnce()) -> io::Result
     let mut core_loop = CoreLoop::new(parts)?;
     on_serving();
     let result = core_loop.run();
+    crate::os::allocator::block_cache::reset(false);
     hold::set_access(&mut core_loop.core, None);
     core_loop.lender.close();
     core_loop.ring.cancel_all();
@@ -298,15 +299,16 @@ impl CoreLoop {
             // Read before the turn: a commit that ends in this turn counts as waited for.
             let spin_us = self.spin_us();
             let worked = self.turn(completions, now);
-            if mem::take(&mut self.has_new_work) {
-                self.spin_policy.record_work(now.mono_us, spin_us);
-            }
             if let Some(reason) = self.fatal_error.take() {
                 return Err(io::Error::other(reason));
             }
             if worked {
                 let turn_us = self.handles.clock.mono_us().saturating_sub(now.mono_us);
                 self.core.stats_mut().record_turn(1000 * turn_us);
+                if mem::take(&mut self.has_new_work) {
+                    self.spin_policy.record_work(now.mono_us, spin_us);
+                    self.spin_policy.last_work_us += turn_us;
+                }
             }
             self.report_load(now);
             self.wait_for_work(now, worked);
@@ -616,13 +618,34 @@ impl CoreLoop {
                 self.publish_sender.as_ref().map(|publish_sender| publish_sender.send(commands));
         }
         self.post_messages(now);
+        let mut sends = mem::take(&mut self.actions.send);
+        if self.actions.need_own_thread() {
+            self.perform_rare_actions(now);
+        }
+        sends.drain(..).for_each(|conn| self.send(conn));
+        self.actions.send = sends;
+        for nth in 0..self.partial_sends.len() {
+            self.send_slice(self.partial_sends[nth]);
+        }
+        self.partial_sends.clear();
+        for conn in mem::take(&mut self.tls_ready_to_send) {
+            self.send(conn);
+        }
+        while let Some(conn) = self.actions.move_out.pop() {
+            self.move_out(conn, now);
+        }
+        self.rearm_awaiting_buffer();
+        self.arm_listeners();
+    }
+
+    /// Performs those that most turns do not have.
+    fn perform_rare_actions(&mut self, now: TurnTime) {
         let mut actions = mem::take(&mut self.actions);
         actions.move_in.drain(..).for_each(|(conn, socket)| self.move_in(conn, socket));
         actions.close.drain(..).for_each(|conn| self.connections.close(conn));
         actions.lingering_close.drain(..).for_each(|conn| self.start_lingering(conn, now));
         actions.pause_reading.drain(..).for_each(|conn| self.pause_input(conn));
         actions.resume_reading.drain(..).for_each(|conn| self.resume_input(conn));
-        actions.send.drain(..).for_each(|conn| self.send(conn));
         actions.storage.pool.drain(..).for_each(|action| self.start_storage_op(action));
         actions.storage.scrub_reads.drain(..).for_each(|range| self.start_read(range));
         actions.disk_ops.drain(..).for_each(|operation| self.start_disk_op(operation));
@@ -644,18 +667,6 @@ impl CoreLoop {
         }
         self.fatal_error = self.fatal_error.take().or(actions.storage.fatal_error.take());
         self.actions = actions;
-        for nth in 0..self.partial_sends.len() {
-            self.send_slice(self.partial_sends[nth]);
-        }
-        self.partial_sends.clear();
-        for conn in mem::take(&mut self.tls_ready_to_send) {
-            self.send(conn);
-        }
-        while let Some(conn) = self.actions.move_out.pop() {
-            self.move_out(conn, now);
-        }
-        self.rearm_awaiting_buffer();
-        self.arm_listeners();
     }
 
     /// Starts an operation on the pool's file.

@@ -331,6 +331,9 @@ impl CoreAccess for CoreHolder {
 
 /// Sends a core's writes to the replication thread.
 pub(super) fn propagate_to_replicas(actions: &mut CoreActions, handles: &NodeHandles) {
+    if actions.replication_batches.is_empty() && actions.ack_waits.is_empty() {
+        return;
+    }
     let stream = actions.replication_batches.drain(..).map(ReplEvent::Batch);
     for event in stream.chain(actions.ack_waits.drain(..).map(ReplEvent::WaitRequest)) {
         handles.replicas.deliver(event);

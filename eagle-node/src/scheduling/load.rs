@@ -2,7 +2,7 @@
 //! other threads hold. Without that waiting, threads that hold each other's cores would look idle
 //! on a saturated node.
 
-use super::HostSize;
+use super::{HostSize, SPREAD_CORES_MIN};
 
 /// The minimum interval of a thread's reports, in microseconds.
 pub(crate) const REPORT_INTERVAL_US: u64 = 10_000;
@@ -14,6 +14,10 @@ pub(crate) const BUSY_LOAD: u8 = 50;
 pub(super) const PARALLEL_LOAD: u32 = 70;
 /// From this load on, it has no time to spare.
 pub(super) const SATURATED_LOAD: u8 = 85;
+/// From this sum on, holders spend more time waiting for each other than locks would cost.
+const LOCKING_LOAD: u32 = 250;
+/// How long the node holds cores regardless after conflicts have slowed locks, in microseconds.
+pub(crate) const CONFLICT_PAUSE_US: u64 = 2_000_000;
 /// A core works on single keys if it executes this many such commands for each transaction.
 const COMMANDS_PER_TRANSACTION: u64 = 4;
 
@@ -35,10 +39,14 @@ pub(crate) struct NodeLoad {
     pub(crate) serves_node: bool,
     /// It is busy with commands on single keys, which a holder would delay.
     pub(crate) is_busy: bool,
+    /// One thread at a time is not enough for transactions, so they lock their keys.
+    pub(crate) prefers_locks: bool,
     /// Since then: the commands that its shard has executed outside of transactions, and the
     /// transactions that its clients have started.
     pub(crate) commands: u64,
     pub(crate) transactions: u64,
+    /// Their attempts to lock that have found a key taken, minus the others.
+    conflict_balance: i64,
 }
 
 impl NodeLoad {
@@ -49,13 +57,46 @@ impl NodeLoad {
         let is_busy = own >= BUSY_LOAD
             && !serves_node
             && self.commands > COMMANDS_PER_TRANSACTION * self.transactions;
-        *self = Self { host, own, total, serves_node, is_busy, commands: 0, transactions: 0 };
+        let prefers_locks = total >= LOCKING_LOAD;
+        *self = Self { host, own, total, serves_node, is_busy, prefers_locks, ..Self::default() };
+    }
+
+    /// Counts an attempt to lock keys on several shards at once.
+    pub(crate) fn count_try_lock(&mut self, has_conflict: bool) {
+        self.conflict_balance += if has_conflict { 1 } else { -1 };
+    }
+
+    /// Whether transactions mostly wait for each other's locks, as for one hot key, and so leave
+    /// threads idle. They then run one at a time anyway, which holds do several times as fast.
+    pub(crate) fn is_limited_by_conflicts(&self) -> bool {
+        self.prefers_locks
+            && self.conflict_balance > 0
+            && self.total < u32::from(SPREAD_CORES_MIN) * u32::from(SATURATED_LOAD)
+    }
+
+    /// Whether other threads work beside this one, each on its own CPU.
+    #[inline]
+    pub(crate) fn is_parallel(&self) -> bool {
+        self.host.is_large() && self.total.saturating_sub(self.own.into()) >= PARALLEL_LOAD
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn conflicts_end_locking_only_if_they_leave_threads_idle() {
+        // Each row has the total load, and the conflicts among ten attempts.
+        for (total, conflicts, is_limited) in
+            [(300, 9, true), (300, 2, false), (3000, 9, false), (100, 9, false)]
+        {
+            let mut load = NodeLoad::default();
+            load.update(70, total, || false);
+            (0..10).for_each(|nth| load.count_try_lock(nth < conflicts));
+            assert_eq!(load.is_limited_by_conflicts(), is_limited, "{conflicts} at {total} %");
+        }
+    }
 
     #[test]
     fn a_core_is_busy_while_single_keys_are_most_of_a_high_load() {

@@ -6,7 +6,6 @@
 //! | `load` | how busy a thread is: the one measure that the others use |
 //! | `path` | whether a request holds other cores, is shipped, or uses messages and locks |
 //! | [`placement`] | the core of a connection |
-//! | `probe` | whether locks are faster once holds are saturated |
 //! | `spin` | whether an idle thread spins or sleeps |
 //!
 //! `core::dispatch::paths` knows which paths are possible, and `core::moves::steering` supplies the
@@ -15,7 +14,6 @@
 pub(crate) mod load;
 pub(crate) mod path;
 pub mod placement;
-pub(crate) mod probe;
 pub(crate) mod spin;
 
 /// Requests on several shards cost up to three times as much CPU time when many threads make them.

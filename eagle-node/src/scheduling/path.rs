@@ -39,7 +39,7 @@ pub(crate) enum WorkKind {
     OneShard,
     /// Any other transaction with known keys.
     Transaction,
-    /// A script that may use any key.
+    /// A script that may use any key of its shards.
     AnyKey,
 }
 
@@ -56,10 +56,9 @@ pub(crate) enum PreferredPath {
     Messages,
 }
 
-/// Chooses a path. `is_contended`: one of those cores is busy, or holds are saturated.
+/// Chooses a path. `is_contended`: one of those cores is busy.
 #[inline]
 pub(crate) fn choose(load: &NodeLoad, work: WorkKind, is_contended: bool) -> PreferredPath {
-    let others = || load.total.saturating_sub(load.own.into());
     match work {
         // Its locks would stop all cores for longer.
         WorkKind::AnyKey => PreferredPath::Hold,
@@ -76,9 +75,8 @@ pub(crate) fn choose(load: &NodeLoad, work: WorkKind, is_contended: bool) -> Pre
         }
         WorkKind::Command => PreferredPath::Messages,
         // Several holders would wait for each other, even if each held a core for one command.
-        WorkKind::MixedCommand if load.host.is_large() && others() >= PARALLEL_LOAD => {
-            PreferredPath::Messages
-        }
+        WorkKind::MixedCommand if load.is_parallel() => PreferredPath::Messages,
+        WorkKind::Transaction if load.prefers_locks => PreferredPath::Messages,
         _ => PreferredPath::Hold,
     }
 }
@@ -105,6 +103,7 @@ mod tests {
         for (cpus, total, is_contended, paths) in [
             (4, 30, false, [HoldOnce, Hold, Hold, Hold, Hold]),
             (4, 200, false, [HoldOnce, Messages, Ship, Hold, Hold]),
+            (4, 300, false, [HoldOnce, Messages, Ship, Messages, Hold]),
             (4, 400, true, [Messages, Messages, Ship, Messages, Hold]),
             (2, 100, false, [Hold; 5]),
         ] {

@@ -13,10 +13,10 @@
 //! also holds for single keys. But with many CPUs, spreading the connections again would take too
 //! long when the load rises.
 //!
-//! A saturated thread *sheds* the connections that placement has brought or kept there, to threads
-//! that are less than half as busy; those that use single keys of many shards go to any thread that
-//! is not saturated. If the kernel has put them there, they only go to a nearly idle one. It keeps
-//! those whose requests may use any key, because these run one at a time wherever they are.
+//! A saturated thread *sheds* the connections that placement has brought or kept there, to any thread
+//! that is not saturated, which then does their network I/O and parsing. If the kernel has put them
+//! there, they only go to a nearly idle one. It keeps those whose requests may use any key, because
+//! these run one at a time wherever they are.
 //!
 //! A connection does not flap: the thresholds for joining and shedding are far apart, and each
 //! move quadruples the time until the next.
@@ -38,7 +38,7 @@ const SIGNIFICANT_WINDOW: u16 = 32;
 /// A thread takes a connection that has been shed below this load.
 const REJOIN_LOAD: u8 = BUSY_LOAD / 2;
 /// A saturated thread sheds up to one in this many of its connections for each load report.
-const SHED_DIVISOR: usize = 16;
+const SHED_DIVISOR: usize = 8;
 /// The minimum time after a connection's first move and after any, in microseconds.
 const FIRST_PAUSE_US: u64 = 10_000;
 const PAUSE_US_MAX: u64 = 10_000_000;
@@ -167,6 +167,13 @@ impl ConnectionPlacement {
         mix.total == self.window
     }
 
+    /// Whether its window already shows that it uses the shard of this core.
+    #[inline]
+    pub(crate) fn uses_shard(&self, id: CoreId) -> bool {
+        self.mix.margin >= SIGNIFICANT_WINDOW
+            && self.mix.majority() == Some(RequestReach::Shard(id))
+    }
+
     /// Ends a window without a decision.
     pub fn skip(&mut self) {
         (self.mix, self.window) = (RequestMix::default(), (2 * self.window).min(WINDOW_MAX));
@@ -201,11 +208,8 @@ impl ConnectionPlacement {
         if let Some(to) = gathering_core.filter(may_join) {
             return Some(MoveDecision { to, is_shed: false });
         }
-        let is_saturated = |id| node.load(id) >= SATURATED_LOAD;
-        let to = node.shed_candidate().filter(|to| is_saturated(home) && !is_saturated(*to))?;
         // The kernel may have given one core several of a few busy connections.
-        (self.moves > 0 || node.load(to) < REJOIN_LOAD)
-            .then_some(MoveDecision { to, is_shed: true })
+        shed(node).filter(|shed| self.moves > 0 || node.load(shed.to) < REJOIN_LOAD)
     }
 
     fn choose(&self, majority: RequestReach, node: &impl NodeView) -> Option<MoveDecision> {
@@ -219,11 +223,7 @@ impl ConnectionPlacement {
             Some(to) if to != home => (!may_spread || self.may_join(majority, to, node))
                 .then_some(MoveDecision { to, is_shed: false }),
             None if self.moves == 0 => None,
-            _ if may_spread && node.load(home) >= SATURATED_LOAD => {
-                let to = node.shed_candidate().filter(|to| node.load(*to) < node.load(home) / 2)?;
-                Some(MoveDecision { to, is_shed: true })
-            }
-            _ => None,
+            _ => shed(node).filter(|_| may_spread),
         }
     }
 
@@ -238,6 +238,13 @@ impl ConnectionPlacement {
         };
         node.load(to) < BUSY_LOAD || is_no_busier && majority != RequestReach::Several
     }
+}
+
+/// The move from a saturated thread to one that is not.
+fn shed(node: &impl NodeView) -> Option<MoveDecision> {
+    let is_saturated = |id| node.load(id) >= SATURATED_LOAD;
+    let to = node.shed_candidate().filter(|to| is_saturated(node.home()) && !is_saturated(*to))?;
+    Some(MoveDecision { to, is_shed: true })
 }
 
 #[cfg(test)]
@@ -293,8 +300,8 @@ mod tests {
             (&[100, 0, 0, 0], AnyKey, Some((4, 0))),
             (&[0, 10, 60, 0], Shard(CoreId(2)), None),
             (&[95, 90, 99, 95], Shard(CoreId(2)), Some((60, 2))),
-            (&[0, 90, 0, 0], Shard(CoreId(1)), Some((60, 3))),
-            (&[0, 90, 0, 50], Shard(CoreId(1)), None),
+            (&[0, 90, 0, 80], Shard(CoreId(1)), Some((60, 3))),
+            (&[0, 90, 0, 85], Shard(CoreId(1)), None),
         ];
         for (loads, reach, first) in cases {
             assert_eq!(moves(loads, || reach).first().copied(), first, "{loads:?} {reach:?}");

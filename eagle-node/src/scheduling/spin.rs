@@ -1,9 +1,10 @@
 //! Whether an idle thread spins or sleeps.
 //!
 //! Sleeping and waking costs about 30 us in a virtual machine, more than a small request. So a core
-//! whose last work arrived within `spin-us` of the work before it spins for that long, in user
-//! space except for a `sched_yield`. That call gives the CPU at once to a client or a kernel thread
-//! that shares it.
+//! whose work nearly always arrives within `spin-us` of the work before it spins for that long.
+//! That is so for clients that send each request after the last reply. Requests at random times
+//! would keep it spinning for much of its idle time, and gain little. It spins in user space except
+//! for a `sched_yield`, which gives the CPU at once to a client or a kernel thread that shares it.
 //!
 //! Spinning only pays while the core has the CPU to itself. A busy process on the same CPU takes a
 //! time slice of several milliseconds on each `sched_yield`, whereas the scheduler runs a sleeper
@@ -22,14 +23,16 @@ const SLOW_YIELD_US: u64 = 500;
 /// factor while they recur, because a single one may be due to the kernel or a hypervisor.
 const SPIN_PAUSE_US: RangeInclusive<u64> = 20_000..=5_000_000;
 const PAUSE_FACTOR: u64 = 16;
+/// How many short intervals between work make up for a long one.
+const LONG_GAP_COST: u8 = 8;
 
 /// Decides whether a core should spin.
 #[derive(Debug, Default)]
 pub(crate) struct SpinPolicy {
-    /// When work last arrived: input, a message, or the end of a commit.
+    /// When the last turn with new work ended: input, a message, or the end of a commit.
     pub(crate) last_work_us: u64,
-    /// It arrived so soon after the previous work that spinning is worthwhile.
-    is_worthwhile: bool,
+    /// The balance of recent intervals. Spinning is worthwhile above the cost of a long one.
+    short_gaps: u8,
     /// Until when the CPU counts as shared.
     paused_until_us: u64,
     pause_us: u64,
@@ -43,7 +46,10 @@ impl SpinPolicy {
     /// Records that work has arrived.
     pub(crate) fn record_work(&mut self, now_us: u64, spin_us: u64) {
         // Some virtual machines' monotonic clocks step back.
-        self.is_worthwhile = now_us.saturating_sub(self.last_work_us) < spin_us;
+        self.short_gaps = match now_us.saturating_sub(self.last_work_us) < spin_us {
+            true => (self.short_gaps + 1).min(3 * LONG_GAP_COST),
+            false => self.short_gaps.saturating_sub(LONG_GAP_COST),
+        };
         self.last_work_us = now_us;
     }
 
@@ -61,7 +67,7 @@ impl SpinPolicy {
     /// `lingers`: replies are held back for a response, whose thread may need this CPU.
     pub(crate) fn should_spin(&self, now_us: u64, spin_us: u64, lingers: bool) -> bool {
         let is_recent = |us: u64| now_us.saturating_sub(us) < spin_us;
-        (self.is_worthwhile && !lingers && is_recent(self.last_work_us)
+        (self.short_gaps > LONG_GAP_COST && !lingers && is_recent(self.last_work_us)
             || is_recent(self.request_us))
             && now_us >= self.paused_until_us.max(self.connecting_until_us)
     }
@@ -89,12 +95,17 @@ mod tests {
         let mut policy = SpinPolicy::default();
         policy.record_work(1_000_000, SPIN_US);
         assert!(!policy.should_spin(1_000_000, SPIN_US, false), "the first request after a pause");
-        policy.record_work(1_000_050, SPIN_US);
+        (1..=10).for_each(|nth| policy.record_work(1_000_000 + 5 * nth, SPIN_US));
         assert!(
             policy.should_spin(1_000_149, SPIN_US, false)
                 && !policy.should_spin(1_000_150, SPIN_US, false)
         );
         assert!(!policy.should_spin(1_000_060, 0, false), "spin-us 0");
+        // Nor if each fourth interval is long.
+        for at_us in (1..100).map(|nth| 2_000_000 + nth / 4 * 1000) {
+            policy.record_work(at_us, SPIN_US);
+            assert!(!policy.should_spin(at_us, SPIN_US, false));
+        }
     }
 
     #[test]
@@ -103,8 +114,7 @@ mod tests {
         // briefly, and three in a row for seconds.
         let mut policy = SpinPolicy::default();
         let soon = |policy: &mut SpinPolicy, at_us: u64| {
-            policy.record_work(at_us, SPIN_US);
-            policy.record_work(at_us + 10, SPIN_US);
+            (0..=10).for_each(|us| policy.record_work(at_us + us, SPIN_US));
             policy.should_spin(at_us + 20, SPIN_US, false)
         };
         policy.record_yield(1_000, 90);
@@ -123,7 +133,7 @@ mod tests {
     fn a_core_spins_for_a_response_from_another_cpu() {
         // Without such a request, lingering replies make it sleep.
         let mut policy = SpinPolicy::default();
-        (0..2).for_each(|_| policy.record_work(1_000, SPIN_US));
+        (0..20).for_each(|_| policy.record_work(1_000, SPIN_US));
         assert!(!policy.should_spin(1_000, SPIN_US, true));
         policy.record_request(1_000);
         assert!(

@@ -5,15 +5,9 @@ pub(crate) mod pin_count;
 pub(crate) mod sliced_writes;
 pub(crate) mod waiters;
 
-use std::sync::{
-    Mutex,
-    atomic::{AtomicBool, AtomicU64, Ordering},
-};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::{
-    origin::CoreId,
-    scheduling::{path, probe::SaturationProbe},
-};
+use crate::{origin::CoreId, scheduling::path};
 
 /// A set of the first [`CoreSet::CORES_MAX`] cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -123,12 +117,8 @@ impl AtomicCoreSet {
 pub struct SharedHoldPolicy {
     busy_cores: AtomicCoreSet,
     queue_until_us: AtomicU64,
-    /// Whether holds are saturated, and locks are faster or being tried.
-    prefers_locks: AtomicBool,
-    /// The transactions and the microseconds of waiting for cores in the current period.
-    transactions: AtomicU64,
-    waited_us: AtomicU64,
-    probe: Mutex<SaturationProbe>,
+    /// Until when even a saturated node holds cores, because locks have had too many conflicts.
+    pub(crate) hold_until_us: AtomicU64,
 }
 
 impl SharedHoldPolicy {
@@ -137,23 +127,9 @@ impl SharedHoldPolicy {
         self.busy_cores.set(id, is_busy);
     }
 
-    /// Adds a core's transactions and its time of waiting for cores. It never waits.
-    pub(crate) fn record_load(&self, transactions: u64, waited_us: u64, mono_us: u64) {
-        self.transactions.fetch_add(transactions, Ordering::Relaxed);
-        self.waited_us.fetch_add(waited_us, Ordering::Relaxed);
-        if let Ok(mut probe) = self.probe.try_lock()
-            && probe.is_due(mono_us)
-        {
-            let [transactions, waited_us] =
-                [&self.transactions, &self.waited_us].map(|sum| sum.swap(0, Ordering::Relaxed));
-            let prefers_locks = probe.end_period(transactions, waited_us, mono_us);
-            self.prefers_locks.store(prefers_locks, Ordering::Relaxed);
-        }
-    }
-
-    /// Whether a transaction on some keys of these cores had better lock them.
-    pub(crate) fn prefers_locks(&self, cores: CoreSet) -> bool {
-        self.busy_cores.load().0 & cores.0 != 0 || self.prefers_locks.load(Ordering::Relaxed)
+    /// Whether one of these cores is.
+    pub(crate) fn has_busy(&self, cores: CoreSet) -> bool {
+        self.busy_cores.load().0 & cores.0 != 0
     }
 
     /// When a transaction that has found locks since `since_us` retries. `None` if it queues.
@@ -161,7 +137,9 @@ impl SharedHoldPolicy {
         if now_us < self.queue_until_us.load(Ordering::Relaxed) {
             return None;
         }
-        let delay_us = path::conflict_retry_us(now_us.saturating_sub(since_us));
+        // When the node returns to holds, all its clients may be queued for one key.
+        let patience = if now_us < self.hold_until_us.load(Ordering::Relaxed) { 16 } else { 1 };
+        let delay_us = path::conflict_retry_us(now_us.saturating_sub(since_us) / patience);
         if delay_us.is_none() {
             self.queue_until_us.store(now_us + path::QUEUEING_US, Ordering::Relaxed);
         }
@@ -172,7 +150,6 @@ impl SharedHoldPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scheduling::probe::PERIOD_US;
 
     #[test]
     fn all_cores_queue_for_a_while_after_one_has_retried_in_vain() {
@@ -183,29 +160,6 @@ mod tests {
         assert_eq!(shared.retry_time(1000, 21_000), None);
         assert_eq!(shared.retry_time(30_000, 30_000), None);
         assert!(shared.retry_time(300_000, 300_000).is_some());
-    }
-
-    #[test]
-    fn saturated_holds_yield_to_locks_while_those_are_faster() {
-        // Each row is a period: its transactions, its waiting threads, and the next one's choice.
-        let (policy, mut now_us) = (SharedHoldPolicy::default(), 0);
-        let mut prefers_locks_after = |periods: u64, transactions: u64, waiters: u64| {
-            now_us += periods * PERIOD_US;
-            policy.record_load(periods * transactions, waiters * periods * PERIOD_US, now_us);
-            policy.prefers_locks(CoreSet::first(2))
-        };
-        for (periods, transactions, waiters, prefers_locks) in [
-            (1, 1000, 1, false),
-            (1, 2000, 5, true),
-            (1, 9000, 0, true),
-            (1, 1500, 0, false),
-            (1, 2000, 5, true),
-            (1, 300, 0, false),
-            (99, 2000, 5, false),
-            (1, 2000, 5, true),
-        ] {
-            assert_eq!(prefers_locks_after(periods, transactions, waiters), prefers_locks);
-        }
     }
 
     #[test]

@@ -25,16 +25,13 @@ use crate::{
     origin::{ConnId, TurnTime},
 };
 
-/// How long replies are held back to be sent together with later ones, in microseconds: about the
-/// time that a busy core takes to respond to another.
-const LINGER_US: u64 = 100;
+/// How long replies are held back to be sent together with later ones, in microseconds: longer than
+/// a busy core takes to respond. The client is unlikely to proceed with a part of its replies.
+const LINGER_US: u64 = 1000;
 /// The same for pipelining clients on a crowded core (one that also serves many interactive
 /// clients): about forty turns, because the other clients wait during each send.
 const LINGER_CROWDED_US: u64 = 400;
-/// The same while several replies are pending. Such a client pipelines, so the other cores have
-/// long turns, and it is unlikely to proceed with a part of the replies.
-const LINGER_PIPELINE_US: u64 = 1000;
-/// While an ordered pipeline runs and its client sends nothing, that time is renewed up to this
+/// While an ordered pipeline or an `EXEC` runs and its client is silent, it is renewed up to this
 /// long after its last I/O. Otherwise busy cores would send at each change of shard.
 const LINGER_BATCH_US_MAX: u64 = 50_000;
 /// Replies larger than this are sent immediately.
@@ -276,25 +273,25 @@ fn should_linger(
     now: TurnTime,
 ) -> bool {
     let is_pipelining = is_crowded && session.lists.is_backlogged;
-    let is_between_waits = session.lists.is_backlogged && session.order.mixed_ahead > 0;
-    let awaits_order = session.stop_reason == StopReason::AwaitsOrder || is_between_waits;
+    let is_between_waits = session.lists.is_backlogged && session.input.decoded.is_some();
+    // Nobody needs `+QUEUED` before the reply to an `EXEC` that has arrived.
+    let is_in_exec = session.is_in_transaction()
+        || session.transaction.is_some()
+            && matches!(session.stop_reason, StopReason::Barrier | StopReason::AwaitsCores);
+    let awaits_order =
+        session.stop_reason == StopReason::AwaitsOrder || is_between_waits || is_in_exec;
     let until_us = &mut session.output_timers.linger_until_us;
     if (awaits_order || session.order.reads.is_some())
         && *until_us <= now.mono_us
-        && (LINGER_PIPELINE_US..LINGER_BATCH_US_MAX)
+        && (LINGER_US..LINGER_BATCH_US_MAX)
             .contains(&now.mono_us.saturating_sub(session.activity.active_us))
     {
         *until_us = 0;
     }
-    if !session.replies.has_pending() && !is_pipelining && !is_between_waits {
+    if !session.replies.has_pending() && !is_pipelining && !awaits_order {
         *until_us = 0;
     } else if *until_us == 0 && session.replies.unsent_bytes() < LINGER_BYTES_MAX {
-        let linger_us = match session.replies.pending_count() {
-            _ if is_pipelining => LINGER_CROWDED_US,
-            0 | 1 if !awaits_order => LINGER_US,
-            _ => LINGER_PIPELINE_US,
-        };
-        *until_us = now.mono_us + linger_us;
+        *until_us = now.mono_us + if is_pipelining { LINGER_CROWDED_US } else { LINGER_US };
         let earlier = lingering.partition_point(|(_, other_us)| *other_us <= *until_us);
         lingering.insert(earlier, (session.conn, *until_us));
     } else if (is_pipelining || awaits_order) && *until_us <= now.mono_us {

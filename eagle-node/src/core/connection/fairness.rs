@@ -174,10 +174,10 @@ impl Session {
     /// checks the quota between batches.
     #[inline]
     pub(crate) fn batch_max(&self) -> usize {
-        if self.incoming_migration.is_some() {
-            migration_batch_size(self.turn.commands, self.turn.request_bytes)
-        } else if self.order.mixed_ahead > 0 && !self.keys_are_locked() {
+        if !self.is_authenticated() || self.value_streamed_to_log.is_some() {
             1
+        } else if self.incoming_migration.is_some() {
+            migration_batch_size(self.turn.commands, self.turn.request_bytes)
         } else {
             BATCH_MAX
         }
@@ -194,7 +194,7 @@ fn migration_batch_size(requests: usize, bytes: usize) -> usize {
 fn is_interactive(session: &Session) -> bool {
     session.turn.commands > 0
         && session.activity.commands_since_input + session.turn.commands <= INTERACTIVE_COMMANDS_MAX
-        && session.order.mixed_ahead == 0
+        && session.input.decoded.is_none()
 }
 
 #[cfg(test)]

@@ -10,6 +10,8 @@
 //!                                                    └───── still partial ◀────┴─▶ executed
 //! ```
 
+use crate::{core::dispatch::context::RequestBatch, spares::Reusable};
+
 /// Bytes of a request that must have arrived before capacity is reserved for the rest.
 const RECEIVED_BYTES_MIN: usize = 8 << 10;
 /// Reserve at most this multiple of the received bytes: a client can declare a length and send
@@ -40,6 +42,8 @@ pub(crate) struct InputBuffer {
     capacity_wanted: usize,
     /// While the runtime has the buffer: its length and capacity.
     lent: Option<LentBuffer>,
+    /// The first pending requests, if they are decoded.
+    pub(crate) decoded: Option<Box<RequestBatch>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +66,7 @@ impl InputBuffer {
     /// The memory of its buffer, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.lent.map_or(self.bytes.capacity(), |lent| lent.capacity)
+            + self.decoded.as_ref().map_or(0, |batch| batch.memory())
     }
 
     /// Whether the last request is still incomplete after `bytes` more.

@@ -110,26 +110,24 @@ pub struct ReplyQueue {
 impl ReplyQueue {
     /// Encodes a reply that is available now. `write` appends to the given buffer, and returns the
     /// durable position that the reply waits for.
+    #[inline]
     pub fn write_ready(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<DurablePosition>) {
-        if self.mute != MuteMode::Unmuted {
-            // The command is still executed.
-            let mut reply = Vec::new();
-            write(&mut reply);
-            self.has_error[0] |= record_error(&mut self.errors, self.origin, &reply);
+        if self.out.len() > 2 * RETAINED_BYTES_MAX && self.slots.is_empty() {
+            self.grow_or_rotate();
+        }
+        let (is_muted, is_next) = (self.is_muted(), self.slots.is_empty());
+        let buffer = if is_next && !is_muted { &mut self.out } else { &mut self.parked };
+        let start = buffer.len();
+        let gate = write(buffer);
+        self.has_error[0] |=
+            record_error(&mut self.errors, self.origin, &buffer[start.min(buffer.len())..]);
+        if is_muted {
+            self.parked.truncate(start);
+            self.parked.shrink_to(2 * start);
             self.advance_mute();
-        } else if self.slots.is_empty() {
-            if self.out.len() > 2 * RETAINED_BYTES_MAX {
-                self.grow_or_rotate();
-            }
-            let from = self.out.len();
-            let gate = write(&mut self.out);
-            self.has_error[0] |=
-                record_error(&mut self.errors, self.origin, &self.out[from.min(self.out.len())..]);
-            self.add_gate(from, gate);
+        } else if is_next {
+            self.add_gate(start, gate);
         } else {
-            let start = self.parked.len();
-            let gate = write(&mut self.parked);
-            self.has_error[0] |= record_error(&mut self.errors, self.origin, &self.parked[start..]);
             self.slots.push_back(ReplySlot::Ready { start, end: self.parked.len(), gate });
         }
     }

@@ -6,10 +6,12 @@ use super::{CloseState, Session, client_eviction, idle::IdleTracker};
 use crate::{
     core::{
         connection::{fairness::FairScheduler, output_limit::ReplyLimit},
+        dispatch::context::RequestBatch,
         moves::MoveState,
-        order::state::SpareReadLists,
+        order::state::CheckedReads,
     },
     origin::ConnId,
+    spares::SparePool,
 };
 
 /// The maximum number of spare output buffers.
@@ -113,7 +115,8 @@ pub(crate) struct SessionTable {
     pub moves: MoveState,
     /// Spare output buffers, shared by all connections.
     pub spare_buffers: Vec<Vec<u8>>,
-    pub spare_reads: SpareReadLists,
+    pub spare_reads: SparePool<CheckedReads>,
+    pub spare_batches: SparePool<RequestBatch>,
 }
 
 impl SessionTable {

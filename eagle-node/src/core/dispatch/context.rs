@@ -1,8 +1,9 @@
 //! The request context: the metadata and arguments that a command needs for its execution.
 
+use eagle_resp::ArgsBatch;
 use eagle_shard::{dash::HashedKey, spec::CommandSpec};
 
-use crate::{engine::request::PipelineRole, origin::CoreId, table::FoundCommand};
+use crate::{engine::request::PipelineRole, origin::CoreId, spares::Reusable, table::FoundCommand};
 
 /// A decoded request's command, first key and owning core.
 #[derive(Clone, Copy, Debug)]
@@ -33,5 +34,54 @@ impl DecodedRequest {
     #[inline]
     pub(crate) fn spec(&self) -> Option<&'static CommandSpec> {
         if let FoundCommand::Command(row) = self.lookup { Some(row.spec) } else { None }
+    }
+}
+
+/// Requests that were decoded together. A session that waits in their midst keeps them.
+#[derive(Debug, Default)]
+pub(crate) struct RequestBatch {
+    pub(super) args: ArgsBatch,
+    pub(super) resolved: Vec<DecodedRequest>,
+    /// The index of the first that has not started.
+    pub(super) next: usize,
+    /// While it is kept: the position of that request, and what the results hold for.
+    suspended: Option<(usize, BatchVersion)>,
+}
+
+/// A core, and the version of its configuration.
+type BatchVersion = (CoreId, u64);
+
+impl RequestBatch {
+    /// The position after its last request, unless that has started.
+    pub(super) fn end(&self) -> Option<usize> {
+        (self.next < self.args.len()).then(|| self.args.end(self.args.len() - 1))
+    }
+
+    /// Records the position of its next request. Returns whether it is worth keeping.
+    pub(super) fn suspend(&mut self, position: usize, version: BatchVersion) -> bool {
+        self.suspended = Some((position, version));
+        self.next.max(1) < self.args.len() && !self.args.has_unescaped_lines()
+    }
+
+    /// Continues at that request's new position. `None` if it must be decoded again.
+    pub(super) fn resume(
+        mut self: Box<Self>,
+        at: usize,
+        version: BatchVersion,
+    ) -> Option<Box<Self>> {
+        self.args.relocate(self.suspended.filter(|(_, then)| *then == version)?.0, at);
+        Some(self)
+    }
+}
+
+impl Reusable for RequestBatch {
+    fn clear(&mut self) {
+        self.args.clear();
+        self.resolved.clear();
+        self.next = 0;
+    }
+
+    fn memory(&self) -> usize {
+        self.args.memory_bytes() + self.resolved.capacity() * size_of::<DecodedRequest>()
     }
 }

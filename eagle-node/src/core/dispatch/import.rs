@@ -28,7 +28,7 @@ impl Core {
                 let names = fields.iter().map(|field| &**field);
                 let args: OwnedArgs = context.args.iter().chain(names).collect();
                 let context = RequestContext { args: args.as_args(), ..context };
-                return self.run_data_command(session, context, owner);
+                return self.run_data_command(session, &mut { context }, owner);
             }
         };
         session.reply_error(error)

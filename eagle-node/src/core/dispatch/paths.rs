@@ -199,14 +199,14 @@ pub(crate) fn choose_path(
 
 /// Whether these cores are within reach, and the policy prefers holding them.
 pub(crate) fn may_hold(home: &mut Core, cores: CoreSet, scope: KeyScope) -> bool {
-    let work = if scope == KeyScope::All { WorkKind::AnyKey } else { WorkKind::Transaction };
+    let work = if scope == KeyScope::Declared { WorkKind::Transaction } else { WorkKind::AnyKey };
     cores.difference(home.hold.reachable()).is_empty()
         && (cores.without(home.id).is_empty()
             || preferred_path(home, work, cores) == PreferredPath::Hold)
 }
 
 fn preferred_path(home: &Core, work: WorkKind, cores: CoreSet) -> PreferredPath {
-    path::choose(&home.hold.load, work, home.shared.holds.prefers_locks(cores))
+    path::choose(&home.hold.load, work, home.shared.holds.has_busy(cores))
 }
 
 /// Whether a script or an `EXEC` whose keys are all on another core had better be shipped there.

@@ -64,11 +64,11 @@ fn is_one_step(context: &RequestContext<'_>) -> bool {
 
 impl Core {
     /// Starts a data command. `owner` is the core that owns its first key.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn run_data_command(
         &mut self,
         session: &mut Session,
-        context: RequestContext<'_>,
+        context: &mut RequestContext<'_>,
         owner: CoreId,
     ) -> DispatchFlow {
         if let Some(error) = self.flush_during_migration_error(session, context.meta.spec) {
@@ -97,11 +97,11 @@ impl Core {
     }
 
     /// Starts a command on the shards that its route selects. `waits`: it may block.
-    #[inline]
+    #[inline(never)]
     fn route_command(
         &mut self,
         session: &mut Session,
-        mut context: RequestContext<'_>,
+        context: &mut RequestContext<'_>,
         owner: CoreId,
         waits: bool,
     ) -> DispatchFlow {
@@ -110,21 +110,21 @@ impl Core {
             CommandRoute::Keys(_) | CommandRoute::Split(_) => self.has_single_owner(context, owner),
             _ => false,
         };
-        let linked_plan = linked::plan(self, session, &context, has_single_owner);
+        let linked_plan = linked::plan(self, session, context, has_single_owner);
         let has_single_owner = has_single_owner && linked_plan.is_none();
-        let shard = (has_single_owner && !waits && is_one_step(&context)).then_some(owner);
+        let shard = (has_single_owner && !waits && is_one_step(context)).then_some(owner);
         // The commands of a sharded batch are one transaction.
         if order::applies(self, session)
             && self.ongoing.sharded_batch.is_none()
-            && order::command_waits(self, session, &mut context, shard)
-            || steering::observe_command(self, session, &context, has_single_owner.then_some(owner))
+            && order::command_waits(self, session, context, shard)
+            || steering::observe_command(self, session, context, has_single_owner.then_some(owner))
         {
             return DispatchFlow::Wait;
         }
         // The steps of a command cannot be refused, so it is admitted before its path is chosen.
         let spec = context.meta.spec;
         if (spec.route != CommandRoute::Keys(MultiKeyPlan::Single) || linked_plan.is_some())
-            && let Err(line) = self.engine.admit_whole(&context)
+            && let Err(line) = self.engine.admit_whole(context)
         {
             if session.replies.has_pending() && self.ongoing.sharded_batch.is_none() {
                 // An earlier command may free memory.
@@ -137,23 +137,26 @@ impl Core {
         let may_be_direct = spec.route.is_multi_key()
             || linked_plan.is_some()
             || hold::batch::takes_plain_command(self, spec);
-        let direct = || coordinator::direct::run(self, session, &context, has_single_owner);
+        let direct = || coordinator::direct::run(self, session, context, has_single_owner);
         let flow = may_be_direct.then(direct).flatten().unwrap_or_else(|| match linked_plan {
-            Some(plan) => self.start_multi_step(session, context, plan),
+            Some(plan) => self.start_multi_step(session, *context, plan),
+            None if spec.route == CommandRoute::Keys(MultiKeyPlan::Single) => {
+                self.run_on_one_shard(session, context, owner)
+            }
             None => self.start_by_messages(session, context, (owner, has_single_owner), waits),
         });
         if flow != DispatchFlow::Wait {
-            order::on_started(self, session, &context, shard, log_start);
+            order::on_started(self, session, context, shard, log_start);
         }
         flow
     }
 
     /// Starts an admitted command that has one shard, or must lock its keys.
-    #[inline]
+    #[inline(never)]
     fn start_by_messages(
         &mut self,
         session: &mut Session,
-        context: RequestContext<'_>,
+        context: &RequestContext<'_>,
         (owner, has_single_owner): (CoreId, bool),
         waits: bool,
     ) -> DispatchFlow {
@@ -163,51 +166,49 @@ impl Core {
             CommandRoute::Keys(MultiKeyPlan::RandomFields)
                 if random_fields::sliced_count(context.args).is_some() =>
             {
-                self.start_multi_step(session, context, MultiKeyPlan::RandomFields)
+                self.start_multi_step(session, *context, MultiKeyPlan::RandomFields)
             }
-            CommandRoute::Keys(MultiKeyPlan::Copy)
-                if !self.is_single_step_copy(&context, owner) =>
-            {
-                self.start_multi_step(session, context, MultiKeyPlan::Copy)
+            CommandRoute::Keys(MultiKeyPlan::Copy) if !self.is_single_step_copy(context, owner) => {
+                self.start_multi_step(session, *context, MultiKeyPlan::Copy)
             }
             // `SORT` with a pattern reads keys that are not in its arguments.
             CommandRoute::Keys(MultiKeyPlan::Fetch)
                 if context.meta.spec.key_pattern_option(context.args).is_some() =>
             {
-                self.start_multi_step(session, context, MultiKeyPlan::FetchDerived)
+                self.start_multi_step(session, *context, MultiKeyPlan::FetchDerived)
             }
             CommandRoute::Keys(MultiKeyPlan::Single | MultiKeyPlan::RandomFields)
             | CommandRoute::Local => self.run_on_one_shard(session, context, owner),
-            _ if waits && has_single_owner => self.start_blocking_command(session, &context, owner),
+            _ if waits && has_single_owner => self.start_blocking_command(session, context, owner),
             CommandRoute::Keys(_) if has_single_owner => {
                 self.run_on_one_shard(session, context, owner)
             }
-            CommandRoute::Keys(steps) => self.start_multi_step(session, context, steps),
+            CommandRoute::Keys(steps) => self.start_multi_step(session, *context, steps),
             CommandRoute::Split(merge) => {
                 let is_single = self.ongoing.sharded_batch.is_none() && has_single_owner;
                 if is_single || !context.meta.spec.keys_are_complete(context.args) {
                     self.run_on_one_shard(session, context, owner)
                 } else if context.meta.spec.links.is_some() && !session.keys_are_locked() {
                     // A key may get a link before it is locked, and a batch cannot add locks.
-                    self.start_multi_step(session, context, MultiKeyPlan::Linked)
+                    self.start_multi_step(session, *context, MultiKeyPlan::Linked)
                 } else {
-                    self.begin_split_command(session, context, merge)
+                    self.begin_split_command(session, *context, merge)
                 }
             }
             CommandRoute::Broadcast(_)
                 if context.meta.spec.writes() || reads_in_rounds(self, context.meta.spec) =>
             {
-                self.start_on_all_shards(session, context)
+                self.start_on_all_shards(session, *context)
             }
             CommandRoute::Broadcast(_) | CommandRoute::Cursor | CommandRoute::Random
                 if session.sees_one_shard() =>
             {
                 self.run_on_one_shard(session, context, self.id)
             }
-            CommandRoute::Broadcast(merge) => self.begin_split_command(session, context, merge),
-            CommandRoute::Cursor => self.begin_scan(session, context),
-            CommandRoute::Search(search_kind) => self.begin_search(session, context, search_kind),
-            CommandRoute::Random => self.start_on_all_shards(session, context),
+            CommandRoute::Broadcast(merge) => self.begin_split_command(session, *context, merge),
+            CommandRoute::Cursor => self.begin_scan(session, *context),
+            CommandRoute::Search(search_kind) => self.begin_search(session, *context, search_kind),
+            CommandRoute::Random => self.start_on_all_shards(session, *context),
         }
     }
 
@@ -217,12 +218,12 @@ impl Core {
         let is_local = owner == self.id
             && self.engine.locks.is_empty()
             && !tiering::is_active(self)
-            && self.has_single_owner(*context, owner);
+            && self.has_single_owner(context, owner);
         is_local
             && !self.engine.shard.is_copied_in_slices(context.meta.db, self.key_at(context.args, 1))
     }
 
-    fn has_single_owner(&self, context: RequestContext<'_>, owner: CoreId) -> bool {
+    fn has_single_owner(&self, context: &RequestContext<'_>, owner: CoreId) -> bool {
         let keys = context.meta.spec.key_indices(context.args).skip(1);
         keys.filter_map(|index| context.args.get(index))
             .all(|key| self.colocation.shard_of_key(key) == owner)
@@ -231,18 +232,17 @@ impl Core {
     fn run_on_one_shard(
         &mut self,
         session: &mut Session,
-        context: RequestContext<'_>,
+        context: &RequestContext<'_>,
         owner: CoreId,
     ) -> DispatchFlow {
-        if self.hold.in_transaction() && hold::direct::run_on_shard(self, session, &context, owner)
-        {
+        if self.hold.in_transaction() && hold::direct::run_on_shard(self, session, context, owner) {
             return DispatchFlow::Next;
         }
         if owner != self.id {
-            if !self.has_credit_for(owner, session, weighted_args(&context)) {
+            if !self.has_credit_for(owner, session, weighted_args(context)) {
                 return DispatchFlow::Wait;
             }
-            if hold::pipeline::run(self, session, &context, owner) {
+            if hold::pipeline::run(self, session, context, owner) {
                 return DispatchFlow::Next;
             }
             let request = session.reserve_reply_slot(context.meta.spec);
@@ -252,23 +252,23 @@ impl Core {
             } else {
                 RequestKind::Run
             };
-            self.send_request(owner, request_id, session.conn, kind, &context);
+            self.send_request(owner, request_id, session.conn, kind, context);
             return DispatchFlow::Next;
         }
         if tiering::is_active(self)
-            && let Some(flow) = parked::park_local(self, session, &context)
+            && let Some(flow) = parked::park_local(self, session, context)
         {
             return flow;
         }
         if !self.engine.locks.is_empty() && !session.keys_are_locked() {
             let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));
-            let kind = if linked::may_reach_locked_key(self, &context) {
+            let kind = if linked::may_reach_locked_key(self, context) {
                 RequestKind::RunOnAnyKey
             } else {
-                RequestKind::for_command(&context)
+                RequestKind::for_command(context)
             };
             if self.engine.locks.must_wait(kind, context.meta.spec.writes(), client, keys) {
-                if self.is_blocked_by_busy_script(kind, &context) {
+                if self.is_blocked_by_busy_script(kind, context) {
                     return session.reply_error(self.busy_script_message());
                 }
                 if !self.has_credit(self.id, session) {
@@ -276,7 +276,7 @@ impl Core {
                 }
                 let request = session.reserve_reply_slot(context.meta.spec);
                 let request_id = RequestId::Reply { conn: session.conn, request };
-                self.wait_for_keys(self.id, request_id, session.conn, kind, &context);
+                self.wait_for_keys(self.id, request_id, session.conn, kind, context);
                 return DispatchFlow::Next;
             }
         }
@@ -284,7 +284,7 @@ impl Core {
         {
             self.enlist_shard(self.id, session.conn);
         }
-        self.execute_for_session(session, &context);
+        self.execute_for_session(session, context);
         DispatchFlow::Next
     }
 }

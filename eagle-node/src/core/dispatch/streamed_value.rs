@@ -26,7 +26,10 @@ use crate::{
     core::{
         Core,
         connection::{Session, decoder_limits},
-        dispatch::{context::DispatchFlow, paths::ExecutionPath},
+        dispatch::{
+            context::{DispatchFlow, RequestBatch},
+            paths::ExecutionPath,
+        },
     },
     origin::TurnTime,
     table::FoundCommand,
@@ -88,12 +91,9 @@ impl Core {
         if !session.input.is_empty() || bytes.len() < RECEIVED_BYTES_MIN || bytes[0] != b'*' {
             return false;
         }
-        let (limits, mut requests) =
-            (decoder_limits(&self.config, session), std::mem::take(&mut self.request_batch));
-        requests.clear();
+        let (limits, mut requests) = (decoder_limits(&self.config, session), ArgsBatch::new());
         let decoded = session.decoder.decode(bytes, 0, &limits, 1, &mut requests);
         let is_partial = requests.is_empty() && decoded.error.is_none();
-        self.request_batch = requests;
         if !is_partial || decoded.bytes_needed < IncomingString::FIRST_CHUNK_BYTES {
             session.decoder = Decoder::new();
             return false;
@@ -256,11 +256,11 @@ impl Core {
     pub(super) fn run_streamed_request(
         &mut self,
         session: &mut Session,
-        requests: &ArgsBatch,
+        requests: &RequestBatch,
         bytes: &[u8],
         now: TurnTime,
     ) -> (usize, DispatchFlow) {
-        let value = if requests.is_empty() { None } else { session.value_streamed_to_log.take() };
+        let value = session.value_streamed_to_log.take_if(|_| !requests.args.is_empty());
         let Some(value) = value else {
             return self.run_batch(session, requests, bytes, 0, now);
         };

@@ -253,7 +253,7 @@ impl Core {
 
     /// Ends the measurement of a command that this core has dispatched. `pending_before` is the
     /// session's number of pending replies before it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn end_dispatch_timer(
         &mut self,
         session: &mut Session,
@@ -314,14 +314,16 @@ impl Core {
         timer: Option<CallTimer>,
     ) {
         let times = &mut self.metrics.call_times;
+        let row = times.row_of(request.meta.spec);
+        let ns = match row {
+            Some(row) => times.stop_call(row, args, timer),
+            None => timer.map_or(0, |timer| times.stop(timer)),
+        };
         match request.request_id {
             RequestId::Reply { .. } => {
-                let Some(row) = times.row_of(request.meta.spec) else { return };
-                let ns = times.stop_call(row, args, timer);
-                self.metrics.stats.record_call_time(row, ns);
+                row.into_iter().for_each(|row| self.metrics.stats.record_call_time(row, ns))
             }
             RequestId::FanOut { fan_out, .. } => {
-                let ns = timer.map_or(0, |timer| times.stop(timer));
                 if from == self.id {
                     self.ongoing.fan_outs.add_part_time(fan_out, ns);
                 } else {

@@ -223,6 +223,11 @@ pub fn set_access(home: &mut Core, access: Option<Box<dyn CoreAccess>>) {
     home.hold.deadlines_us = vec![None; home.cores.into()];
 }
 
+/// Whether other threads work beside that of this core, each on its own CPU.
+pub(crate) fn is_node_parallel(home: &Core) -> bool {
+    home.hold.load.is_parallel()
+}
+
 /// The other cores that the thread must acquire before its next turn, for [`resume`].
 #[must_use]
 pub fn wanted_cores(home: &Core) -> CoreSet {

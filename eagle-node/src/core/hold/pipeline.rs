@@ -26,6 +26,7 @@ use crate::{
         connection::Session,
         dispatch::{context::DecodedRequest, paths::ExecutionPath},
         lending,
+        rpc::gated::defers_replicas,
         tiering::{self, plan},
     },
     engine::{
@@ -68,7 +69,10 @@ pub(crate) fn prefetch(
     batch: &[DecodedRequest],
     now: TurnTime,
 ) {
-    if batch.len() == 1 || !ExecutionPath::Hold.is_possible(home, session) {
+    if batch.len() == 1
+        || !applies(home, PipelineRole::Mixed)
+        || !ExecutionPath::Hold.is_possible(home, session)
+    {
         return;
     }
     let (db, mut located) = (session.db, SmallVec::<[_; BATCH_MAX]>::new());
@@ -163,7 +167,11 @@ fn execute(
     let is_applied = !context.meta.spec.writes()
         || core.engine.is_written(core.engine.shard.log_position())
         || core.engine.commit_now(context.now);
-    match executed.map(|executed| executed.durable_position) {
+    let mut position = executed.map(|executed| executed.durable_position);
+    let deferred =
+        position.iter_mut().flatten().find(|it| defers_replicas(context.meta.role, **it));
+    let is_unreplicated = deferred.map(|it| it.replica_batch = 0).is_some();
+    match position {
         Ok(Some(position)) if !core.engine.gate.watermarks().covers(position) => {
             let request = session.reserve_reply_slot(context.meta.spec);
             let id = RequestId::Reply { conn, request };
@@ -171,14 +179,15 @@ fn execute(
                 true => session.replies.mark_applied(request),
                 false => core.peers.report_when_applied(from, id, context.meta.role, position),
             }
-            core.peers.respond_when_durable(from, id, 0, position, (&reply[..], false));
+            core.peers.respond_when_durable(from, id, 0, position, (&reply[..], is_unreplicated));
             home.peers.links[to.index()].expect_response(0);
             session.turn.gated_replies += 1;
             session.turn.reply_bytes += reply.len();
         }
         Ok(_) => session.replies.write_ready(|out| {
             out.extend_from_slice(&reply);
-            None
+            let replicas = is_unreplicated.then_some(&mut home.engine.gate.replicas);
+            replicas?.require_position(context.meta.durability)
         }),
         Err(NoReply::Truncated) => home.handle_truncated_reply(session, false),
         Err(NoReply::Stalled | NoReply::NeedsOffload) => core.engine.shard.cancel_offload(),

@@ -12,7 +12,7 @@ use crate::{
         connection::{Session, StopReason},
         dispatch::paths::{ExecutionPath, choose_path},
         moves::steering,
-        transaction::{key_analysis::KeyScope, plan::TransactionPlan},
+        transaction::plan::TransactionPlan,
     },
     origin::TurnTime,
     scheduling::path::DIRECT_ITEMS_MAX,
@@ -30,14 +30,13 @@ pub(crate) fn add(
         session.stop_reason = StopReason::AwaitsReplies;
         return HoldOutcome::Waits;
     }
-    let reach = steering::reach_of_transaction(home, KeyScope::Declared, keys.iter());
-    if reach.is_some_and(|reach| steering::observe(home, session, reach, now)) {
+    let plan = TransactionPlan::for_reading(home, keys);
+    if steering::observe_transaction(home, session, &plan, now) {
         return HoldOutcome::Waits;
     }
     if keys.len() > DIRECT_ITEMS_MAX || !ExecutionPath::Hold.is_possible(home, session) {
         return HoldOutcome::UsesLocks;
     }
-    let plan = TransactionPlan::for_reading(home, keys);
     let path = choose_path(home, session, &plan);
     let (outcome, client) =
         (direct::begin(home, session, (&plan, path), now), (home.id, session.conn));

@@ -17,7 +17,7 @@ use eagle_shard::spec::{CommandFlags, CommandRunner, CommandSpec, TimeClass};
 use super::timing::{Stopwatch, uses_only_session};
 use crate::{
     core::metrics::CoreMetrics,
-    engine::request::{PeerRequest, RequestId},
+    engine::request::PeerRequest,
     table::{self, CommandRow},
 };
 
@@ -155,12 +155,9 @@ impl CallTimes {
         request: &PeerRequest,
         args: Args<'_>,
     ) -> Option<CallTimer> {
-        match request.request_id {
-            RequestId::Reply { .. } => {
-                let row = self.row_of(request.meta.spec)?;
-                self.start_call(row, args)
-            }
-            RequestId::FanOut { .. } => Some(self.start()),
+        match self.row_of(request.meta.spec) {
+            Some(row) => self.start_call(row, args),
+            None => Some(self.start()),
         }
     }
 }

@@ -107,6 +107,8 @@ pub struct CoreStats {
     pub peer_requests_served: u64,
     /// Scripts and transactions of this core's clients that locked all keys of several shards.
     pub all_shards_locks: u64,
+    /// The time of the scripts that held all cores instead, in nanoseconds.
+    pub all_shards_script_ns: u64,
     /// Turns that another core's thread ran, so that this one could stay asleep.
     pub lent_turns: u64,
     /// Scripts, transactions and multi-shard commands that called the shards of other cores from
@@ -154,6 +156,7 @@ impl Default for CoreStats {
             bytes_out: 0,
             peer_requests_served: 0,
             all_shards_locks: 0,
+            all_shards_script_ns: 0,
             lent_turns: 0,
             direct_transactions: 0,
             pipeline_order_waits: 0,
@@ -177,6 +180,7 @@ impl CoreStats {
     fn add(&mut self, other: &Self) {
         add_fields!(self, other; connections rejected_connections closed_by_output_limit
             evicted_clients closed_by_input_limit reads writes turns turns_ns bytes_in bytes_out
+            all_shards_script_ns
             peer_requests_served all_shards_locks lent_turns direct_transactions moved_connections
             pipeline_order_waits pipeline_repeated_reads
             shipped_transactions);

@@ -39,7 +39,7 @@ use eagle_shard::spec::{
 use super::slowlog::CommandLogKind;
 use crate::{
     config::Config,
-    engine::request::{PeerRequest, RequestId},
+    engine::request::{PeerRequest, RequestId, RequestKind},
     origin::ConnId,
 };
 
@@ -235,6 +235,7 @@ impl TimingSamples {
         reply_bytes: usize,
     ) -> bool {
         request.kind.has_response()
+            && request.kind != RequestKind::Prepare
             && self.ends_after(Some(request.meta.spec), || args.bytes_len() + reply_bytes)
     }
 }

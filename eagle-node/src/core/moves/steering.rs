@@ -1,12 +1,16 @@
 //! Feeds the placement policy with each connection's requests and each thread's load, and starts
 //! the moves that it decides on.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use eagle_shard::spec::WorkBound;
 
 use crate::{
     core::{
-        Core, connection::Session, dispatch::paths::ExecutionPath,
-        transaction::key_analysis::KeyScope,
+        Core,
+        connection::Session,
+        dispatch::paths::ExecutionPath,
+        transaction::{key_analysis::KeyScope, plan::TransactionPlan},
     },
     engine::request::{PipelineRole, RequestContext},
     origin::{CoreId, TurnTime},
@@ -40,9 +44,10 @@ pub fn report_load(
     if core.hold.load.is_busy != before.is_busy {
         shared.holds.set_busy(core.id, core.hold.load.is_busy);
     }
-    if before.transactions > 0 {
-        shared.holds.record_load(before.transactions, waited_us, now.mono_us);
+    if before.is_limited_by_conflicts() {
+        shared.holds.hold_until_us.store(now.mono_us + load::CONFLICT_PAUSE_US, Relaxed);
     }
+    core.hold.load.prefers_locks &= now.mono_us >= shared.holds.hold_until_us.load(Relaxed);
     core.sessions.moves.shed_budget = placement::shed_budget(own, core.sessions.open_count);
 }
 
@@ -99,31 +104,23 @@ fn may_start(core: &Core, session: &Session) -> bool {
         && !core.shared.moves.is_pinned(session.is_listener())
 }
 
-/// The shards that a script or an `EXEC` with these declared keys needs. `None` if it has no keys,
-/// or connections never move.
-pub(crate) fn reach_of_transaction<'k>(
-    core: &Core,
-    scope: KeyScope,
-    keys: impl Iterator<Item = &'k [u8]>,
-) -> Option<RequestReach> {
-    let mut owners = keys.map(|key| core.colocation.shard_of_key(key));
-    match scope {
-        _ if !core.sessions.moves.is_enabled => None,
-        KeyScope::All => Some(RequestReach::AnyKey),
-        KeyScope::HashTag(slot) => Some(RequestReach::Shard(core.colocation.shard_of_slot(slot))),
-        KeyScope::Declared => {
-            let first = owners.next()?;
-            Some(if !owners.all(|owner| owner == first) {
-                RequestReach::Several
-            } else if path::choose(&core.hold.load, WorkKind::OneShard, false)
-                == PreferredPath::Ship
-            {
-                RequestReach::Shard(first)
-            } else {
-                RequestReach::HeldShard(first)
-            })
-        }
-    }
+/// The same as [`observe`] for a transaction, unless it has no keys.
+pub(crate) fn observe_transaction(
+    core: &mut Core,
+    session: &mut Session,
+    plan: &TransactionPlan,
+    now: TurnTime,
+) -> bool {
+    let is_shipped =
+        || path::choose(&core.hold.load, WorkKind::OneShard, false) == PreferredPath::Ship;
+    let reach = match (plan.scope(), plan.sole_core(core)) {
+        _ if !core.sessions.moves.is_enabled => return false,
+        (KeyScope::All, _) => RequestReach::AnyKey,
+        (KeyScope::Declared, _) if plan.keys().is_empty() => return false,
+        (KeyScope::Declared, Some(id)) if !is_shipped() => RequestReach::HeldShard(id),
+        (_, id) => id.map_or(RequestReach::Several, RequestReach::Shard),
+    };
+    observe(core, session, reach, now)
 }
 
 /// Counts a request before it starts. Returns true if the session has stopped, to run the request
@@ -135,7 +132,9 @@ pub(crate) fn observe(
     reach: RequestReach,
     now: TurnTime,
 ) -> bool {
-    session.placement.record(reach) && end_window(core, session, now)
+    let is_due = session.placement.record(reach)
+        || session.placement.uses_shard(core.id) && core.sessions.moves.shed_budget > 0;
+    is_due && end_window(core, session, now)
 }
 
 #[cold]

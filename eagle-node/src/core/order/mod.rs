@@ -2,8 +2,8 @@
 //!
 //! **A command starts when the earlier ones are *applied*, or are queued on its only shard.**
 //! Applied means executed, handed to the replication stream, and safe from a process crash. A
-//! response proves that. If it also waits for a sync or for replicas, a notice goes ahead of it, so
-//! that a pipeline shares those waits. A waiting connection holds no locks.
+//! response proves that. A pipeline shares its waits for syncs and for replicas
+//! ([`super::rpc::gated`]). A waiting connection holds no locks.
 //!
 //! | these commands do not wait | because |
 //! | --- | --- |
@@ -19,7 +19,7 @@ pub(crate) mod state;
 use std::ptr;
 
 use eagle_pmem::LogPosition;
-use eagle_shard::spec::{CommandRoute, CommandSpec, MultiKeyPlan};
+use eagle_shard::spec::CommandSpec;
 
 use self::state::AllowedOverlap;
 use crate::{
@@ -79,25 +79,12 @@ pub(crate) fn assign_roles(
         let role = if is_run { PipelineRole::Run } else { PipelineRole::Uniform };
         same.iter_mut().for_each(|request| request.role = role);
     }
-    let is_mixed = has_other_owner && has_writes && groups > 1 || session.order.mixed_ahead > 0;
+    let is_mixed = has_other_owner && has_writes && groups > 1;
     if is_mixed {
         let others = batch.iter_mut().filter(|request| request.role == PipelineRole::Uniform);
         others.for_each(|request| request.role = PipelineRole::Mixed);
     }
     is_mixed
-}
-
-/// Ends a batch whose first `started` requests have started.
-pub(crate) fn end_batch(session: &mut Session, batch: &[DecodedRequest], started: usize) {
-    let ahead = &mut session.order.mixed_ahead;
-    *ahead = ahead.saturating_sub(started);
-    if *ahead == 0 && session.stop_reason == StopReason::AwaitsOrder {
-        let is_plain = |spec: &CommandSpec| spec.route == CommandRoute::Keys(MultiKeyPlan::Single);
-        let is_mixed = |request: &&DecodedRequest| {
-            request.role == PipelineRole::Mixed && request.spec().is_some_and(is_plain)
-        };
-        *ahead = batch[started..].iter().take_while(is_mixed).count();
-    }
 }
 
 impl Session {
@@ -201,7 +188,8 @@ pub(crate) fn waits_for_local_writes(
     stop(core, session)
 }
 
-fn stop(core: &mut Core, session: &mut Session) -> bool {
+/// Stops a session until its commands so far are applied. Returns true.
+pub(crate) fn stop(core: &mut Core, session: &mut Session) -> bool {
     core.metrics.stats.pipeline_order_waits += 1;
     (session.stop_reason, session.order.is_pipelining) = (StopReason::AwaitsOrder, true);
     true
@@ -253,7 +241,7 @@ pub(crate) fn on_notice(core: &mut Core, id: RequestId, notice: OrderNotice) {
 pub(crate) fn advance(core: &mut Core, conn: ConnId) {
     let Some(session) = core.sessions.all.get_mut(conn) else { return };
     if !session.replies.has_pending_effects() {
-        core.sessions.spare_reads.recycle(session.order.reads.take());
+        session.order.reads.take().into_iter().for_each(|it| core.sessions.spare_reads.recycle(it));
         if session.stop_reason == StopReason::AwaitsOrder {
             core.sessions.resume_session(conn, StopReason::AwaitsOrder);
         }

@@ -7,13 +7,11 @@ use crate::{
     core::connection::replies::ReplyQueue,
     engine::request::{RequestContext, RequestMeta},
     origin::{CoreId, TurnTime},
+    spares::Reusable,
 };
 
 /// No more reads overlap once those that are kept have this many bytes.
 const READS_BYTES_MAX: usize = 128 << 10;
-/// The maximum number of unused lists of reads that a core retains, and the bytes of each.
-const SPARE_LISTS_MAX: usize = 64;
-const SPARE_BYTES_MAX: usize = 16 << 10;
 
 /// Which commands may start on any shard, although those in flight have not been applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,9 +35,6 @@ pub(crate) struct OrderState {
     pub(crate) local_writes_end: LogPosition,
     /// It has sent a command without waiting for a reply. Other clients need no checks or notices.
     pub(crate) is_pipelining: bool,
-    /// How many of its next requests are known to be mixed. Each may wait, so they are decoded
-    /// one by one, and not again as a batch after each wait.
-    pub(crate) mixed_ahead: usize,
 }
 
 impl OrderState {
@@ -47,7 +42,7 @@ impl OrderState {
     #[inline]
     pub(super) fn accepts_read(&self) -> bool {
         self.overlap == AllowedOverlap::Reads
-            && self.reads.as_ref().is_some_and(|reads| reads.discarded_from.is_none())
+            && self.reads.as_ref().is_some_and(|reads| !reads.has_discarded())
             && self.memory() < READS_BYTES_MAX
     }
 
@@ -87,11 +82,6 @@ impl CheckedReads {
         self.list.push(CheckedRead { request, shard, meta: context.meta, first_arg, argc });
     }
 
-    #[inline]
-    fn memory(&self) -> usize {
-        self.list.capacity() * size_of::<CheckedRead>() + self.args.memory_bytes()
-    }
-
     /// Discards the reads that may have run before this one. Those that directly follow it on its
     /// shard cannot have.
     pub(super) fn discard_after(&mut self, request: u32, replies: &mut ReplyQueue) {
@@ -103,6 +93,11 @@ impl CheckedReads {
             }
             self.discarded_from = Some(from);
         }
+    }
+
+    #[inline]
+    pub(crate) fn has_discarded(&self) -> bool {
+        self.discarded_from.is_some()
     }
 
     #[inline]
@@ -152,25 +147,14 @@ fn is_before(first: u32, second: u32) -> bool {
     first.wrapping_sub(second).cast_signed() < 0
 }
 
-/// The unused lists of a core, so that an idle connection holds none.
-#[derive(Debug, Default)]
-#[expect(clippy::vec_box, reason = "sessions hold them boxed")]
-pub(crate) struct SpareReadLists(Vec<Box<CheckedReads>>);
-
-impl SpareReadLists {
-    pub(super) fn take(&mut self) -> Box<CheckedReads> {
-        self.0.pop().unwrap_or_default()
+impl Reusable for CheckedReads {
+    fn clear(&mut self) {
+        self.list.clear();
+        self.args.clear();
     }
 
     #[inline]
-    pub(super) fn recycle(&mut self, reads: Option<Box<CheckedReads>>) {
-        if let Some(mut reads) = reads
-            && self.0.len() < SPARE_LISTS_MAX
-            && reads.memory() <= SPARE_BYTES_MAX
-        {
-            reads.list.clear();
-            reads.args.clear();
-            self.0.push(reads);
-        }
+    fn memory(&self) -> usize {
+        self.list.capacity() * size_of::<CheckedRead>() + self.args.memory_bytes()
     }
 }

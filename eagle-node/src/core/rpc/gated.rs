@@ -5,6 +5,10 @@
 //! is. A response that must wait is held here while others overtake it; the client's reply queue
 //! restores the order. A *report* (a core's part of `WAITAOF`) on whether something is durable is
 //! held likewise, but only until its client's timeout.
+//!
+//! A pipeline must not stop for each such response. One that waits for a sync has a notice ahead of
+//! it. Otherwise the client's core takes over the wait for replicas, so that no reply is pending
+//! when a transaction wants to start.
 
 use std::ops::Range;
 
@@ -22,7 +26,7 @@ use crate::{
             commit_gate::{DurabilityLevel, DurablePosition},
             sync_round,
         },
-        request::{RequestId, WakeReason},
+        request::{PipelineRole, RequestId, WakeReason},
     },
     origin::{ConnId, CoreId, TurnTime},
 };
@@ -49,6 +53,14 @@ impl PeerLinks {
             pieces: Vec::new(),
         });
     }
+}
+
+/// Whether the client's core waits for replicas in place of the shard that has executed a request.
+#[inline]
+pub(crate) fn defers_replicas(role: PipelineRole, position: DurablePosition) -> bool {
+    position.replica_batch > 0
+        && role != PipelineRole::Single
+        && position.level == DurabilityLevel::Written
 }
 
 impl Core {
@@ -116,7 +128,9 @@ impl Core {
                 );
             }
         }
-        self.send_due_reports(now);
+        if !self.peers.delayed_reports.is_empty() {
+            self.send_due_reports(now);
+        }
         self.drain_local_messages(now);
     }
 

@@ -291,7 +291,7 @@ impl PeerLinks {
         self.gated_responses[level as usize + 2 * usize::from(replica_batch > 0)].push_back(gated);
     }
 
-    /// Lets a pipeline continue before a response that waits for more than the write.
+    /// Lets a pipeline continue before a response that waits for a sync.
     #[inline]
     pub(crate) fn report_when_applied(
         &mut self,
@@ -300,9 +300,7 @@ impl PeerLinks {
         role: PipelineRole,
         gate: DurablePosition,
     ) {
-        if role != PipelineRole::Single
-            && (gate.level == DurabilityLevel::Synced || gate.replica_batch > 0)
-        {
+        if role != PipelineRole::Single && gate.level == DurabilityLevel::Synced {
             self.unreported.push((to, request_id, gate.position));
         }
     }

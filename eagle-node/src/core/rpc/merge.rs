@@ -19,6 +19,7 @@ pub(crate) fn merge_parts(
         out.extend_from_slice(error);
         return;
     }
+    out.reserve(parts.iter().map(Vec::len).sum());
     let mut reply = Reply::new(out, protocol);
     match merge {
         ReplyMerge::Ok => reply.ok(),

@@ -25,6 +25,7 @@ use crate::{
     },
     engine::request::{PeerRequest, RequestContext, RequestId, RequestKind},
     origin::ConnId,
+    spares::Reusable,
 };
 
 /// The size at which a response or buffer counts as large.
@@ -87,7 +88,7 @@ impl RequestOutcome {
 /// What a pipeline learns about a request before the response (`core::order`).
 #[derive(Clone, Copy, Debug)]
 pub enum OrderNotice {
-    /// It has been applied. The response waits for a sync or for replicas.
+    /// It has been applied. The response waits for a sync.
     Applied,
     /// It has read a key that may have changed since the request was sent.
     KeyChanged,
@@ -188,6 +189,7 @@ impl PeerMessage {
     }
 
     /// Adds a request.
+    #[inline(always)]
     pub(crate) fn add_request(
         &mut self,
         request_id: RequestId,
@@ -230,20 +232,22 @@ impl PeerMessage {
         self.sync_request = self.sync_request.max(later.sync_request);
         self.reports_sync |= later.reports_sync;
     }
+}
 
-    /// Its memory in bytes, without the parts that are seldom used.
-    pub(crate) fn memory(&self) -> usize {
-        size_of::<Self>()
-            + self.requests.capacity() * size_of::<PeerRequest>()
+impl Reusable for PeerMessage {
+    const RETAINED_BYTES_MAX: usize = usize::MAX;
+
+    /// Without the parts that are seldom used.
+    fn memory(&self) -> usize {
+        self.requests.capacity() * size_of::<PeerRequest>()
             + self.args.capacity() * size_of::<ArgRange>()
             + self.responses.capacity() * size_of::<PeerResponse>()
             + self.bytes.capacity()
             + self.response_bytes.capacity()
     }
 
-    /// Empties it, retaining buffers of ordinary size for reuse.
-    pub fn clear(&mut self) {
-        const RETAINED_BYTES_MAX: usize = 1 << 20;
+    fn clear(&mut self) {
+        const BUFFER_BYTES_MAX: usize = 1 << 20;
         self.requests.clear();
         self.args.clear();
         self.responses.clear();
@@ -254,7 +258,7 @@ impl PeerMessage {
         self.part_times.clear();
         for buffer in [&mut self.bytes, &mut self.response_bytes] {
             buffer.clear();
-            buffer.shrink_to(RETAINED_BYTES_MAX);
+            buffer.shrink_to(BUFFER_BYTES_MAX);
         }
     }
 }

@@ -17,16 +17,14 @@
 //! Invariant: messages are sent in FIFO order. So only one message is posted at a time, because the
 //! ring buffer between the cores might reject one and accept the next.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::VecDeque,
-};
+use std::{cell::RefCell, collections::VecDeque};
 
 use super::message::{PeerMessage, PeerResponse};
 use crate::{
     core::rpc::events::PeerEvents,
     engine::request::{RequestContext, RequestId, RequestKind},
     origin::ConnId,
+    spares::SparePool,
 };
 
 /// The maximum request bytes in one message, except for a single larger request: the range of a
@@ -35,47 +33,30 @@ pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
 /// The maximum memory of the empty messages that a thread retains for reuse.
 const SPARE_BYTES_MAX: usize = 4 << 20;
 
-/// Empty messages, and their memory.
-#[derive(Default)]
-#[expect(clippy::vec_box, reason = "messages are sent boxed, so they are stored boxed")]
-struct SpareMessages {
-    messages: Vec<Box<PeerMessage>>,
-    bytes: usize,
-}
-
 thread_local! {
     /// They belong to the thread, whose CPU has the last ones in its cache, whichever core it runs.
-    static SPARES: RefCell<SpareMessages> = RefCell::default();
-    static SPARE_LIMIT: Cell<usize> = const { Cell::new(SPARE_BYTES_MAX) };
+    static SPARES: RefCell<SparePool<PeerMessage>> =
+        const { RefCell::new(SparePool::new(SPARE_BYTES_MAX)) };
 }
 
 /// Sets how much this thread retains from now on, up to the usual maximum.
 pub(crate) fn limit_spares(bytes: u64) {
-    SPARE_LIMIT.set(bytes.min(SPARE_BYTES_MAX as u64) as usize);
+    SPARES.with_borrow_mut(|spares| spares.bytes_max = bytes.min(SPARE_BYTES_MAX as u64) as usize);
 }
 
 /// Retains a consumed message, to reuse its buffers.
-pub(crate) fn recycle(mut message: Box<PeerMessage>) {
-    message.clear();
-    SPARES.with_borrow_mut(|spares| {
-        let bytes = spares.bytes + message.memory();
-        if bytes <= SPARE_LIMIT.get() {
-            spares.bytes = bytes;
-            spares.messages.push(message);
-        }
-    });
+pub(crate) fn recycle(message: Box<PeerMessage>) {
+    SPARES.with_borrow_mut(|spares| spares.recycle(message));
 }
 
 /// Frees the messages that this thread retains.
 pub(crate) fn release_spares() {
-    SPARES.take();
+    SPARES.with_borrow_mut(SparePool::release);
 }
 
 #[inline(never)]
 fn take_spare() -> Box<PeerMessage> {
-    SPARES.with_borrow_mut(|SpareMessages { messages, bytes }| {
-        messages.pop().inspect(|message| *bytes -= message.memory()).unwrap_or_default()
-    })
+    SPARES.with_borrow_mut(SparePool::take)
 }
 
 /// The messages for another core.
@@ -117,6 +98,7 @@ impl PeerOutbox {
     }
 
     /// Adds a request.
+    #[inline]
     pub(crate) fn add_request(
         &mut self,
         request_id: RequestId,

@@ -13,7 +13,7 @@
 
 use std::sync::LazyLock;
 
-use eagle_resp::OwnedArgs;
+use eagle_resp::{ArgRange, Args};
 use eagle_shard::spec::CommandSpec;
 
 use crate::{
@@ -48,7 +48,7 @@ pub(super) fn fill_inner_reply(
     if let Some((conn, request)) = slot(response)
         && next.and_then(slot).is_some_and(|(other, _)| other == conn)
         && let Some(session) = core.sessions.all.get_mut(conn)
-        && session.order.reads.is_none()
+        && session.order.reads.as_ref().is_none_or(|reads| !reads.has_discarded())
         && session.script.is_none()
     {
         core.peers.links[from.index()].return_credit(response);
@@ -67,6 +67,7 @@ impl Core {
     }
 
     /// The same for a request with so many arguments.
+    #[inline]
     pub(crate) fn has_credit_for(
         &mut self,
         to: CoreId,
@@ -114,16 +115,11 @@ impl Core {
     }
 
     /// Sends a request that runs no command and has no response.
-    pub(crate) fn send_notice(
-        &mut self,
-        to: CoreId,
-        conn: ConnId,
-        kind: RequestKind,
-        args: &[&[u8]],
-    ) {
+    pub(crate) fn send_notice(&mut self, to: CoreId, conn: ConnId, kind: RequestKind, arg: &[u8]) {
         static PING: LazyLock<&CommandSpec> = LazyLock::new(|| table::spec_by_name("ping"));
-        let args: OwnedArgs = args.iter().copied().collect();
-        let context = RequestMeta::internal(*PING).with_args(args.as_args(), TurnTime::default());
+        let all = [ArgRange { start: 0, end: arg.len() as u32 }];
+        let context =
+            RequestMeta::internal(*PING).with_args(Args::new(arg, &all), TurnTime::default());
         self.send_request(to, RequestId::Reply { conn, request: 0 }, conn, kind, &context);
     }
 
@@ -170,6 +166,9 @@ impl Core {
         // after them.
         let is_unreplicated = matches!(outcome, RequestOutcome::Unreplicated { .. });
         let is_demoted = is_unreplicated && self.is_demoted();
+        if is_unreplicated && !self.engine.gate.replicas.is_on() {
+            self.refresh_replica_gate();
+        }
         let Some(session) = self.sessions.all.get_mut(conn) else {
             return;
         };

@@ -60,6 +60,7 @@ impl PeerLinks {
     }
 
     /// Responds to a request of `request_bytes` bytes.
+    #[inline]
     pub(crate) fn respond(
         &mut self,
         to: CoreId,
@@ -147,10 +148,8 @@ impl Core {
                 .message_waits
                 .record_us(now.mono_us.saturating_sub(message.posted_us));
         }
-        for part in message.slowlog_parts.drain(..) {
-            self.on_slowlog_part(&part, now);
-        }
-        for (fan_out, ns) in message.part_times.drain(..) {
+        message.slowlog_parts.iter().for_each(|part| self.on_slowlog_part(part, now));
+        for &(fan_out, ns) in &message.part_times {
             self.ongoing.fan_outs.add_part_time(fan_out, ns);
         }
         if !message.events.is_empty() {
@@ -161,7 +160,7 @@ impl Core {
             sync_round::on_request(&mut self.engine, from, position);
         }
         message.reservations.clear();
-        for (request_id, notice) in message.order_notices.drain(..) {
+        for &(request_id, notice) in &message.order_notices {
             order::on_notice(self, request_id, notice);
         }
         let mut start = 0;
@@ -222,7 +221,7 @@ impl Core {
     fn serve_next_batch(&mut self, unserved: &mut UnservedMessage, now: TurnTime) {
         let requests = &unserved.message.requests[unserved.next..];
         let requests = &requests[..requests.len().min(crate::core::BATCH_MAX)];
-        if requests.len() > 1 {
+        if requests.len() > SHORT_MESSAGE_REQUESTS {
             self.prefetch(
                 requests
                     .iter()
@@ -572,8 +571,15 @@ impl Core {
         let is_reply = matches!(request_id, RequestId::Reply { .. });
         let (skips_replicas, mut is_unreplicated) = (in_transaction && (writes || is_reply), false);
         let waits_for = |position: DurablePosition| {
-            is_unreplicated = skips_replicas && !writes && !watermarks.is_replicated(position);
-            if skips_replicas { DurablePosition { replica_batch: 0, ..position } } else { position }
+            let is_deferred =
+                is_reply && super::gated::defers_replicas(context.meta.role, position);
+            is_unreplicated =
+                (skips_replicas && !writes || is_deferred) && !watermarks.is_replicated(position);
+            if skips_replicas || is_deferred {
+                DurablePosition { replica_batch: 0, ..position }
+            } else {
+                position
+            }
         };
         let bytes = self.peers.links[from.index()].outbox.response_bytes();
         match executed.map(|executed| executed.durable_position.map(waits_for)) {

@@ -24,9 +24,10 @@
 //!
 //! Without persistence, shards write none of this.
 
-use eagle_pmem::{ShardSet, TransactionId};
-use eagle_resp::{Args, OwnedArgs};
+use eagle_pmem::TransactionId;
+use eagle_resp::{ArgRange, Args};
 use eagle_shard::command::DEL;
+use smallvec::SmallVec;
 
 use crate::{
     core::{
@@ -48,8 +49,8 @@ impl Core {
     #[inline]
     pub(crate) fn enlist_shard(&mut self, to: CoreId, conn: ConnId) {
         if let Some(id) = self.engine.enlist(conn, to) {
-            let (epoch, number) = (id.epoch.to_le_bytes(), id.number.to_le_bytes());
-            self.send_notice(to, conn, RequestKind::BeginTransaction, &[&epoch, &number]);
+            let both = (u128::from(id.epoch) << 32 | u128::from(id.number)).to_le_bytes();
+            self.send_notice(to, conn, RequestKind::BeginTransaction, &both);
         }
     }
 
@@ -60,14 +61,15 @@ impl Core {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let (conn, durability) = (fan_out.conn, fan_out.meta.durability);
         let Some(writers) = self.engine.writers(conn) else { return };
-        let shards: Vec<u8> = writers.iter().flat_map(|shard| shard.to_le_bytes()).collect();
-        let args: OwnedArgs = [&shards[..]].into_iter().collect();
+        let writers: SmallVec<[_; 8]> = writers.iter().map(u16::to_le_bytes).collect();
+        let all = [ArgRange { start: 0, end: 2 * writers.len() as u32 }];
         fan_out.pending_responses += writers.len() as u32;
         fan_out.responses = vec![Vec::new(); writers.len()];
-        for (part, shard) in (0..).zip(writers) {
+        for (part, shard) in (0..).zip(writers.iter().copied().map(u16::from_le_bytes)) {
             let request_id = RequestId::FanOut { fan_out: index, part };
             let meta = RequestMeta { durability, ..RequestMeta::internal(DEL) };
-            let context = meta.with_args(args.as_args(), TurnTime::default());
+            let context =
+                meta.with_args(Args::new(writers.as_flattened(), &all), TurnTime::default());
             self.send_request(CoreId(shard), request_id, conn, RequestKind::Prepare, &context);
         }
     }
@@ -82,7 +84,7 @@ impl Core {
     ) {
         let (conn, durability) =
             (session.conn, self.engine.durability_level(session.options.durability));
-        let writers = ShardSet::from_iter(self.engine.writers(conn).unwrap_or_default());
+        let writers = self.engine.writers(conn).cloned().unwrap_or_default();
         if writers.iter().any(|shard| shard != self.id.0) {
             // They may have stored unwritten data of this shard, whose reads do not wait.
             if self.engine.gate.is_dirty(DurabilityLevel::Written)
@@ -123,7 +125,7 @@ impl Core {
     /// Aborts a transaction after a shard failed to write its part. The other participants also
     /// stop accepting writes.
     pub(crate) fn abort_transaction(&mut self, conn: ConnId) {
-        for shard in self.engine.writers(conn).unwrap_or_default() {
+        for shard in self.engine.writers(conn).cloned().unwrap_or_default().iter() {
             self.send_notice(CoreId(shard), conn, RequestKind::Abort, &[]);
         }
     }
@@ -131,7 +133,6 @@ impl Core {
 
 /// Decodes the arguments of a coordinator's `BeginTransaction`.
 pub(crate) fn id_from_args(coordinator: CoreId, args: Args<'_>) -> TransactionId {
-    let epoch = u64::from_le_bytes(args[0].as_chunks().0[0]);
-    let number = u32::from_le_bytes(args[1].as_chunks().0[0]);
-    TransactionId { epoch, coordinator: coordinator.0, number }
+    let both = u128::from_le_bytes(args[0].as_chunks().0[0]);
+    TransactionId { epoch: (both >> 32) as u64, coordinator: coordinator.0, number: both as u32 }
 }

@@ -232,13 +232,19 @@ pub(super) fn group_by_core<'k>(
     keys: impl Iterator<Item = (CoreId, &'k [u8])>,
 ) -> Vec<(CoreId, OwnedArgs)> {
     let mut shards: Vec<(CoreId, OwnedArgs)> = Vec::new();
-    let mut seen: AHashSet<&[u8]> = AHashSet::new();
-    for (owner, key) in keys.filter(|(_, key)| seen.insert(key)) {
+    let mut later: Option<AHashSet<&[u8]>> = None;
+    for (owner, key) in keys {
         let index = shards.binary_search_by_key(&owner, |(core, _)| *core).unwrap_or_else(|at| {
             shards.insert(at, (owner, OwnedArgs::default()));
             at
         });
-        shards[index].1.push(key);
+        // Most transactions have too few keys to repay a hash table.
+        let known = shards[index].1.as_args();
+        if !known.iter().take(4).any(|other| other == key)
+            && (known.len() < 4 || later.get_or_insert_default().insert(key))
+        {
+            shards[index].1.push(key);
+        }
     }
     shards
 }

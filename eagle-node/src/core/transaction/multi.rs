@@ -278,15 +278,13 @@ impl Core {
             session.stop_reason = StopReason::AwaitsReplies;
             return DispatchFlow::Wait;
         }
-        let keys = transaction.contents.keys.as_args().iter();
-        let reach = steering::reach_of_transaction(self, plan.scope(), keys);
         if let Some(spec) = transaction.contents.write_command.or(transaction.replicating_command)
             && self.waits_for_pause(session, spec)
         {
             return DispatchFlow::Wait;
         }
         if target.is_none() && order::waits_for_local_writes(self, session, now)
-            || reach.is_some_and(|reach| steering::observe(self, session, reach, now))
+            || steering::observe_transaction(self, session, &plan, now)
         {
             return DispatchFlow::Wait;
         }

@@ -20,7 +20,10 @@
 //! flight to another core.
 
 use eagle_resp::{ArgRange, OwnedArgs};
-use eagle_shard::spec::{CommandFlags, CommandRoute, CommandSpec, ReplyMerge};
+use eagle_shard::{
+    dash::HashedKey,
+    spec::{CommandFlags, CommandRoute, CommandSpec, ReplyMerge},
+};
 
 use crate::{
     core::{
@@ -35,11 +38,11 @@ use crate::{
             key_analysis::KeyScope,
             multi,
             plan::TransactionPlan,
-            split::KeySplit,
         },
     },
     engine::request::{LockRange, RequestContext, RequestKind, RequestMeta, RequestScope},
     origin::{ConnId, CoreId, TurnTime},
+    scheduling::path::DIRECT_ITEMS_MAX,
 };
 
 /// A batch of commands that lock their keys together.
@@ -60,6 +63,7 @@ struct ShardPart {
     to: CoreId,
     /// Its arguments, as ranges of the command's arguments.
     arg_ranges: Vec<ArgRange>,
+    hashes: Vec<HashedKey>,
 }
 
 impl ShardedBatch {
@@ -100,26 +104,30 @@ impl Core {
         }
         // The parts refer to this copy of the arguments.
         let (spec, args) = (context.meta.spec, OwnedArgs::from(context.args));
-        let mut split = KeySplit::default();
-        if spec.keys.is_empty() {
-            split.cores.extend((0..self.cores).map(CoreId));
-        } else {
-            let keys: Vec<_> = self.locate_keys(&context).collect();
-            split.fill((spec, args.as_args()), &keys, spec);
+        let mut buffers = self.hold.buffers.take().unwrap_or_default();
+        let split = &mut buffers.split;
+        match spec.keys {
+            [] => split.broadcast(args.as_args(), self.cores),
+            _ => split.fill((spec, args.as_args()), self.locate_keys(&context), spec),
         }
-        let KeySplit { key_parts, cores, mut parts } = split;
-        if !self.has_credit_for_all(session, &cores) {
+        if !self.has_credit_for_all(session, &split.cores) {
             return DispatchFlow::Wait;
         }
         let name = RequestContext { args: context.args.first(1), ..context };
-        let kind = FanOutKind::Merge { merge, key_parts };
-        let fan_out = self.begin_fan_out(session, &name, kind, cores.len(), false);
-        let part = |(number, to): (usize, CoreId)| {
-            let own = parts.get_mut(to.index()).map(|part| std::mem::take(&mut part.ranges));
-            let arg_ranges = own.unwrap_or_else(|| args.as_args().ranges().to_vec());
-            ShardPart { fan_out, number, to, arg_ranges }
+        let kind = FanOutKind::Merge { merge, key_parts: split.key_parts.clone() };
+        let fan_out = self.begin_fan_out(session, &name, kind, split.cores.len(), false);
+        let part = |(number, &to): (usize, &CoreId)| {
+            let own = &split.parts[to.index()];
+            ShardPart {
+                fan_out,
+                number,
+                to,
+                arg_ranges: own.ranges.clone(),
+                hashes: own.hashes.clone(),
+            }
         };
-        let parts: Vec<ShardPart> = cores.into_iter().enumerate().map(part).collect();
+        let parts: Vec<ShardPart> = split.cores.iter().enumerate().map(part).collect();
+        self.hold.buffers = (context.args.len() <= 2 * DIRECT_ITEMS_MAX).then_some(buffers);
         self.ongoing.fan_outs[fan_out as usize].args = args;
         if session.keys_are_locked() {
             parts.iter().for_each(|part| {
@@ -185,8 +193,7 @@ impl Core {
         let fan_out = &mut self.ongoing.fan_outs[part.fan_out as usize];
         let (args, meta) = (std::mem::take(&mut fan_out.args), fan_out.meta);
         let part_args = args.as_args().with_ranges(&part.arg_ranges);
-        let first_key =
-            meta.spec.first_key(part_args).map(|index| self.key_at(part_args, index).hashed);
+        let first_key = part.hashes.first().copied();
         let scope = match meta.scope {
             RequestScope::Command if kind.takes_locks() => RequestScope::Internal,
             RequestScope::Command => RequestScope::Part,
@@ -204,28 +211,28 @@ impl Core {
         mut state: Box<TransactionState>,
         now: TurnTime,
     ) {
-        let TransactionWork::ShardParts(batch) = &state.work else {
+        let TransactionWork::ShardParts(batch) = &mut state.work else {
             unreachable!("the work is a sharded batch")
         };
-        let (locked, mut is_fully_locked) = (&mut state.locks.shards, true);
-        for part in &batch.parts {
-            let fan_out = &self.ongoing.fan_outs[part.fan_out as usize];
-            if fan_out.responses[part.number] == WOULD_BLOCK {
-                is_fully_locked = false;
-                continue;
-            }
-            let part_args = fan_out.args.as_args().with_ranges(&part.arg_ranges);
-            let keys =
-                fan_out.meta.spec.key_indices(part_args).filter_map(|index| part_args.get(index));
-            match locked.iter_mut().find(|(core, _)| *core == part.to) {
-                Some((_, locked)) => locked.extend(keys),
-                None => locked.push((part.to, keys.collect())),
+        let (conn, mut is_fully_locked) = (self.ongoing.fan_outs[index as usize].conn, true);
+        batch.parts.sort_by_key(|part| part.to);
+        for parts in batch.parts.chunk_by(|first, second| first.to == second.to) {
+            let response = |part: &ShardPart| {
+                &self.ongoing.fan_outs[part.fan_out as usize].responses[part.number]
+            };
+            let locked: Vec<_> =
+                parts.iter().filter(|part| response(part) != WOULD_BLOCK).collect();
+            is_fully_locked &= locked.len() == parts.len();
+            if let Some(first) = locked.first() {
+                let keys = locked.iter().flat_map(|part| &part.hashes).map(|key| key.hash);
+                self.send_unlock(first.to, conn, &state.locks, keys);
             }
         }
+        self.hold.load.count_try_lock(!is_fully_locked);
         if is_fully_locked {
             return self.commit_transaction(index, state, now);
         }
-        self.release_locks(&state.locks, self.ongoing.fan_outs[index as usize].conn);
+        self.release_locks(&state.locks, conn);
         for command in &batch.commands {
             let fan_out = &mut self.ongoing.fan_outs[*command as usize];
             fan_out.lock_holder = None;

@@ -265,7 +265,7 @@ impl Core {
         let own = self.id;
         moves::count_cached_script(self, own);
         for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
-            self.send_notice(core, NO_CLIENT, RequestKind::CacheScript, &[source]);
+            self.send_notice(core, NO_CLIENT, RequestKind::CacheScript, source);
         }
     }
 
@@ -308,10 +308,6 @@ impl Core {
         }
         let scope = self.script_key_scope(&script.job, args, script.key_count);
         let command = ScriptCommand { row, args, script, scope };
-        let reach = steering::reach_of_transaction(self, scope, command.keys());
-        if reach.is_some_and(|reach| steering::observe(self, session, reach, now)) {
-            return DispatchFlow::Wait;
-        }
         self.start_script(session, command, now)
     }
 
@@ -328,6 +324,9 @@ impl Core {
             && scope == KeyScope::Declared
             && self.ongoing.scripts.is_shippable(&command.script.job);
         let plan = TransactionPlan::for_script(self, (args, key_count), (scope, writes), is_simple);
+        if steering::observe_transaction(self, session, &plan, now) {
+            return DispatchFlow::Wait;
+        }
         let mut path = choose_path(self, session, &plan);
         if let TransactionPath::Shipped(target) = path {
             let is_function = command.script.job.is_function();

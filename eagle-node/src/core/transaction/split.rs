@@ -26,18 +26,26 @@ pub(crate) struct CommandPart {
 }
 
 impl KeySplit {
+    /// Gives each core the whole command, which has no keys.
+    pub(crate) fn broadcast(&mut self, args: Args<'_>, cores: u16) {
+        let part =
+            |number| CommandPart { number, ranges: args.ranges().to_vec(), hashes: Vec::new() };
+        self.cores = (0..cores).map(CoreId).collect();
+        self.parts = (0..cores).map(part).collect();
+    }
+
     /// Splits a command with these `keys` into commands of `part_spec`. Each gets as many arguments
     /// per key and after the last key (the path of `JSON.MGET`) as that takes.
     pub(crate) fn fill(
         &mut self,
         (spec, args): (&CommandSpec, Args<'_>),
-        keys: &[(CoreId, HashedKey)],
+        keys: impl Iterator<Item = (CoreId, HashedKey)>,
         part_spec: &CommandSpec,
     ) {
         self.key_parts.clear();
         self.cores.drain(..).for_each(|core| self.parts[core.index()].hashes.clear());
         let (layout, ranges) = (&part_spec.keys[0], args.ranges());
-        for (index, &(core, hashed)) in spec.key_indices(args).zip(keys) {
+        for (index, (core, hashed)) in spec.key_indices(args).zip(keys) {
             if self.parts.len() <= core.index() {
                 self.parts.resize_with(core.index() + 1, CommandPart::default);
             }

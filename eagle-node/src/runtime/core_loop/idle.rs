@@ -64,6 +64,7 @@ impl CoreLoop {
         if decision.wakes_all_cores {
             self.mesh.waker().wake_all();
         }
+        allocator::block_cache::reset(true);
         if decision.releases_buffers {
             self.ring.release_input_memory();
             allocator::trim_own_heap();
@@ -85,13 +86,14 @@ impl CoreLoop {
     /// requests on it. Otherwise two cores woken by a script would keep each other awake with its
     /// calls. Returns the monotonic time afterwards.
     fn spin(&mut self) -> u64 {
-        let (clock, mut started_us) = (self.handles.clock, 0);
-        self.lend_while(|ring| {
+        let (clock, mut started_us, mut ended_us) = (self.handles.clock, 0, 0);
+        // On a busy node, this thread serves a message sooner than its sender would.
+        self.lend_while(!hold::is_node_parallel(&self.core), |ring| {
             ring.submit();
             started_us = clock.mono_us();
             thread::yield_now();
+            ended_us = clock.mono_us();
         });
-        let ended_us = clock.mono_us();
         self.spin_policy.record_yield(ended_us, ended_us.saturating_sub(started_us));
         ended_us
     }
@@ -100,7 +102,7 @@ impl CoreLoop {
     /// timeout.
     fn sleep(&mut self, time: Duration) {
         if self.mesh.prepare_to_sleep() {
-            self.lend_while(|ring| ring.wait(time));
+            self.lend_while(true, |ring| ring.wait(time));
         } else {
             // A steady flow of messages must not hold back this core's own clients.
             self.offer_while((false, CoreSet::default()), Ring::submit);
@@ -115,8 +117,8 @@ impl CoreLoop {
     }
 
     /// Makes the core available for lending while this thread is in the kernel.
-    fn lend_while(&mut self, wait: impl FnOnce(&mut Ring)) {
-        let is_open = self.handles.cores > 1 && self.core.may_be_lent();
+    fn lend_while(&mut self, may_lend: bool, wait: impl FnOnce(&mut Ring)) {
+        let is_open = may_lend && self.handles.cores > 1 && self.core.may_be_lent();
         self.offer_while((is_open, CoreSet::default()), wait);
     }
 

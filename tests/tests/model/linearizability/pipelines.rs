@@ -402,3 +402,56 @@ fn a_pipeline_that_waits_for_its_order_is_answered_in_few_sends() {
     let sends: u64 = stats().map(|it| it.writes).sum();
     assert!(waits >= 10 && 2 * sends <= waits, "{sends} sends for {waits} waits");
 }
+
+#[test]
+fn no_kind_of_command_stops_a_pipeline_for_a_late_replica() {
+    // Each follows writes to other shards, on each path, in pools with and without a stage. The
+    // whole pipeline runs before the first acknowledgement, which then releases all replies.
+    let kinds = [
+        "PUBLISH news 1",
+        "EVAL return(redis.call(ARGV[1],ARGV[2])) 0 INCR id",
+        "MULTI\r\nINCR a\r\nINCR b\r\nINCR c\r\nEXEC",
+        "MSET a 1 b 2 c 3",
+        "WATCH a\r\nUNWATCH",
+    ];
+    let cases = ExecutionPath::ALL.into_iter().flat_map(|path| [(path, true), (path, false)]);
+    for (seed, (path, has_stages)) in (0..).zip(cases) {
+        let params =
+            SimParams { seed, cores: 4, credit: 64, ring: 4, is_durable: true, delay_max: 2 };
+        let mut sim = new_primary(params, Config::default(), has_stages, true);
+        sim.force_path(path);
+        for (nth, kind) in kinds.iter().enumerate() {
+            let (client, case) = (sim.connect(nth % 4), format!("{kind}, {path:?}, {has_stages}"));
+            let writes = keys().into_iter().take(3).map(|key| format!("SET {key} 1\r\n{kind}\r\n"));
+            sim.deliver_in_turn(client, (writes.collect::<String>() + "ECHO end\r\n").as_bytes());
+            let has_run = |sim: &SimNode| {
+                let session = sim.cores[client.0].sessions().find(|it| it.conn == client.1);
+                session.and_then(|it| it.activity.last_command).is_some_and(|it| it.name == "echo")
+            };
+            assert!(sim.run_until(2000, has_run), "{case}");
+            assert!(
+                !sim.run_until(100, |sim| !sim.connection(client).received.is_empty()),
+                "{case}"
+            );
+            sim.acknowledge_stream();
+            let is_answered = |sim: &SimNode| sim.connection(client).received.ends_with(b"end\r\n");
+            assert!(sim.run_until(2000, is_answered), "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_transaction_that_arrives_in_one_piece_is_answered_in_one_send() {
+    // It locks its keys, which takes several simulated milliseconds.
+    let params =
+        SimParams { seed: 1, cores: 4, credit: 64, ring: 4, is_durable: true, delay_max: 1 };
+    let mut sim = new_primary(params, Config::default(), true, false);
+    sim.force_path(ExecutionPath::Messages);
+    let client = sim.connect(0);
+    assert!(sim.run_until(1000, SimNode::is_idle));
+    let before = sim.cores[0].stats().writes;
+    sim.deliver_in_turn(client, b"MULTI\r\nINCR a\r\nINCR b\r\nINCRBY c 7\r\nEXEC\r\n");
+    assert!(sim.run_until(1000, |sim| sim.connection(client).received.ends_with(b":7\r\n")));
+    assert!(sim.path_count(ExecutionPath::Messages) > 0);
+    assert_eq!(sim.cores[0].stats().writes - before, 1);
+}

@@ -164,9 +164,16 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     },
     SourceMutation {
         name: "a pipeline waits for the replicas after each command",
-        file: "eagle-node/src/core/rpc/link.rs",
-        original: "gate.replica_batch > 0",
+        file: "eagle-node/src/core/rpc/gated.rs",
+        original: "position.replica_batch > 0",
         mutated: "false",
+        found_by: SHARED_WAITS,
+    },
+    SourceMutation {
+        name: "no core waits for the replicas of a pipelined write",
+        file: "eagle-node/src/core/rpc/serve.rs",
+        original: "skips_replicas && !writes || is_deferred",
+        mutated: "skips_replicas && !writes",
         found_by: SHARED_WAITS,
     },
 ];

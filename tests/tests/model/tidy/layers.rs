@@ -17,7 +17,7 @@ struct Layers {
 const NODE_LAYERS: Layers = Layers {
     dir: "eagle-node/src/",
     levels: &[
-        &["origin"],
+        &["origin", "spares"],
         &["scheduling"],
         &["script"],
         &["table"],

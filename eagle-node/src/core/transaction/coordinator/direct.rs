@@ -39,7 +39,12 @@ pub(crate) fn run(
         && spec.key_pattern_option(args).is_none()
         && check_arguments(&home.engine.shard, context).is_ok()
     {
-        return run_steps(home, session, context);
+        if is_nested || batch::is_open(home) || !home.hold.load.prefers_locks {
+            return run_steps(home, session, context);
+        }
+        // Its plan would hash all keys, only to come to the same result.
+        home.hold.load.transactions += 1;
+        home.metrics.stats.count_lock_fallback("busy_cores");
     }
     if !batch::commit(home, session, context.now) {
         return Some(DispatchFlow::Wait);

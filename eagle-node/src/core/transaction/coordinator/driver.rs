@@ -171,7 +171,7 @@ impl<'h> CommandSteps<'_, 'h> {
     /// Sends each shard a step with its keys.
     pub(super) fn send_split(&mut self, spec: &'static CommandSpec) {
         let (args, mut split) = (self.context.args, mem::take(&mut self.buffers.split));
-        split.fill((self.context.meta.spec, args), self.keys, spec);
+        split.fill((self.context.meta.spec, args), self.keys.iter().copied(), spec);
         for to in &split.cores {
             let part = &split.parts[to.index()];
             self.send_to(*to, spec, args.with_ranges(&part.ranges), &part.hashes);

@@ -204,7 +204,7 @@ pub(super) async fn run(
     let (&RequestContext { meta, args, .. }, keys) = (steps.context, steps.keys);
     let mut split = KeySplit::default();
     let parts: Vec<(CoreId, Args<'_>)> = if let CommandRoute::Split(_) = meta.spec.route {
-        split.fill((meta.spec, args), keys, meta.spec);
+        split.fill((meta.spec, args), keys.iter().copied(), meta.spec);
         let part = |to: &CoreId| (*to, args.with_ranges(&split.parts[to.index()].ranges));
         split.cores.iter().map(part).collect()
     } else {

@@ -215,5 +215,5 @@ pub(crate) fn write_mark(
     };
     let request = mark_request(core, &mark);
     let context = meta.with_args(request.as_args(), now);
-    core.run_data_command(session, context, core.id)
+    core.run_data_command(session, &mut { context }, core.id)
 }

@@ -37,7 +37,11 @@ pub(super) fn run(
     let is_withheld = !is_member & plan.writes_other_logs(home);
     let withheld_slot = is_withheld.then(|| session.replies.reserve_slot());
     direct::current(home).withheld_slot = withheld_slot;
+    let start_ns =
+        (plan.keys().is_empty() && plan.cores().len() > 1).then(|| home.metrics.timing.now_ns());
     home.begin_script(session, command, None, now);
+    home.metrics.stats.all_shards_script_ns +=
+        start_ns.map_or(0, |ns| home.metrics.timing.now_ns().saturating_sub(ns));
     if home.hold.in_transaction() {
         if session.script.is_some() {
             multi::direct::continue_with_locks(home, session);

@@ -19,7 +19,7 @@ use crate::{
             table::{SessionTable, proxy_conn},
         },
         metrics::errors::ReplyOrigin,
-        rpc::message::RequestOutcome,
+        rpc::{gated::defers_replicas, message::RequestOutcome},
         transaction::{key_analysis::KeyScope, local, multi, script::ScriptCommand},
     },
     engine::{
@@ -174,7 +174,9 @@ fn take_proxy(
 fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
     let ProxiedRequest { from, request_id, request_bytes, .. } = request;
     proxy.replies.count_errors(&mut home.metrics.stats);
-    let (reply, position) = proxy.replies.take_all();
+    let (reply, mut position) = proxy.replies.take_all();
+    let deferred = position.as_mut().filter(|it| defers_replicas(request.role, **it));
+    let is_unreplicated = deferred.map(|it| it.replica_batch = 0).is_some();
     let gate = &home.engine.gate;
     let position = position.filter(|position| !gate.watermarks().covers(*position));
     if proxy.close_state != CloseState::Open || position.is_some() && gate.has_failed() {
@@ -183,10 +185,18 @@ fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
     }
     if let Some(position) = position {
         home.peers.report_when_applied(from, request_id, request.role, position);
-        home.peers.respond_when_durable(from, request_id, request_bytes, position, (reply, false));
+        home.peers.respond_when_durable(
+            from,
+            request_id,
+            request_bytes,
+            position,
+            (reply, is_unreplicated),
+        );
     } else {
         home.count_response_memory(from, None, reply.len());
-        home.peers.respond_with(from, request_id, request_bytes, &reply);
+        home.peers.links[from.index()].outbox.response_bytes().extend_from_slice(&reply);
+        let outcome = RequestOutcome::reply(reply.len(), is_unreplicated);
+        home.peers.respond(from, request_id, request_bytes, outcome);
         home.sessions.recycle_buffer(reply);
     }
     home.ongoing.proxies.idle = Some(proxy);
