@@ -27,6 +27,7 @@
 //! ([`crate::LogState`]).
 
 use crate::error::PoolError;
+use crate::mapping::fault;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -187,10 +188,11 @@ enum CheckpointBytes {
 struct AlignedLine([u8; BLOCK_ALIGN as usize]);
 
 impl MappedCheckpoint {
-    /// Opens the checkpoint at `path`. `None` if it is missing, invalid or of another pool.
+    /// Opens the checkpoint at `path`. `None` if it is missing, unreadable, invalid or of another
+    /// pool.
     ///
     /// # Errors
-    /// If the file exists but cannot be read.
+    /// If the file exists but cannot be opened.
     #[cfg(not(miri))]
     pub fn open(path: &Path, pool_id: u64) -> Result<Option<Self>, PoolError> {
         let to_error = |source| PoolError::File {
@@ -205,8 +207,11 @@ impl MappedCheckpoint {
         };
         // SAFETY: the directory lock gives us exclusive access to the file, which is only ever
         // replaced, never modified.
-        let mapped =
-            unsafe { memmap2::MmapOptions::new().populate().map(&file) }.map_err(to_error)?;
+        let mapped = unsafe { memmap2::Mmap::map(&file) }.map_err(to_error)?;
+        let is_dax = crate::filesystem::has_dax_attribute(&file);
+        if is_dax && !fault::try_read(&file, 0, mapped.len()) || !fault::try_fault_in(&mapped) {
+            return Ok(None);
+        }
         Ok(Self::validate(CheckpointBytes::Mapped(mapped), pool_id))
     }
 

@@ -103,6 +103,37 @@ pub(crate) fn is_on_tmpfs(file: &File) -> bool {
     file_system(file).is_ok_and(|stat| stat.f_type == libc::TMPFS_MAGIC)
 }
 
+/// Whether the file is on persistent memory, and bypasses the page cache.
+pub(crate) fn has_dax_attribute(file: &File) -> bool {
+    let (fd, mut stat) = (file.as_raw_fd(), MaybeUninit::<libc::statx>::zeroed());
+    // SAFETY: an open descriptor and a buffer of integers, which stays zeroed if the call fails.
+    let stat = unsafe {
+        libc::statx(fd, c"".as_ptr(), libc::AT_EMPTY_PATH, 0, stat.as_mut_ptr());
+        stat.assume_init()
+    };
+    stat.stx_attributes & libc::STATX_ATTR_DAX as u64 != 0
+}
+
+/// Fills `buffer` from `start` on, with zeros for unreadable pages. Returns whether there was none.
+///
+/// # Errors
+/// On any other I/O error, or if the file is too short.
+pub(crate) fn read_or_zero(file: &File, buffer: &mut [u8], start: u64) -> io::Result<bool> {
+    const PAGE: usize = crate::layout::PAGE_BYTES as usize;
+    match file.read_exact_at(buffer, start) {
+        Err(error) if crate::mapping::fault::is_media_error(&error) => {}
+        result => return result.map(|()| true),
+    }
+    let mut is_complete = true;
+    for (page, at) in buffer.chunks_mut(PAGE).zip((start..).step_by(PAGE)) {
+        if file.read_exact_at(page, at).is_err() {
+            page.fill(0);
+            is_complete = false;
+        }
+    }
+    Ok(is_complete)
+}
+
 /// The `statfs` of the file's file system.
 fn file_system(file: &File) -> io::Result<libc::statfs> {
     let mut stat = MaybeUninit::<libc::statfs>::zeroed();

@@ -19,6 +19,7 @@
 //! The range gets the NUMA policy of the thread that reserves it, so its pages are on that thread's
 //! node whichever thread writes them first.
 
+pub(crate) mod fault;
 mod limit;
 mod page_cache;
 

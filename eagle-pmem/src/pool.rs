@@ -22,6 +22,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The total size of the extents in a new file, or one extent if that is more. It grows with its
 /// first record.
@@ -39,7 +40,7 @@ const BLOCK_BYTES: u64 = 512;
 /// A shard's pool file, open for reading and writing.
 #[derive(Debug)]
 pub struct PoolFile {
-    file: File,
+    file: Arc<File>,
     path: PathBuf,
     superblock: Superblock,
     is_new: bool,
@@ -75,7 +76,7 @@ impl PoolFile {
         write_zeros(&file, 0..bytes).and_then(|()| file.sync_all()).map_err(to_error("fill"))?;
         drop_page_cache(&file, bytes);
         let mut pool = Self {
-            file,
+            file: Arc::new(file),
             path: path.to_owned(),
             superblock: *superblock,
             is_new: true,
@@ -114,12 +115,13 @@ impl PoolFile {
             OpenOptions::new().read(true).write(may_write).open(path).map_err(to_error("open"))?;
         let bytes = file.metadata().map_err(to_error("look at"))?.len();
         let mut superblocks = [0; SUPERBLOCKS_BYTES];
-        file.read_exact_at(&mut superblocks, 0).map_err(to_error("read"))?;
+        // An unreadable copy counts as an older one, which is written again.
+        crate::filesystem::read_or_zero(&file, &mut superblocks, 0).map_err(to_error("read"))?;
         let superblock = Superblock::newest(&superblocks)
             .map_err(|source| PoolError::Superblock { path: path.to_owned(), source })?;
         let needs_upgrade = superblock.has_older_copy(&superblocks);
         Ok(Self {
-            file,
+            file: Arc::new(file),
             path: path.to_owned(),
             superblock,
             is_new: false,
@@ -277,7 +279,11 @@ impl PoolFile {
         self.bytes
     }
 
-    pub(crate) const fn file(&self) -> &File {
+    pub(crate) fn shared_file(&self) -> Arc<File> {
+        Arc::clone(&self.file)
+    }
+
+    pub(crate) fn file(&self) -> &File {
         &self.file
     }
 }

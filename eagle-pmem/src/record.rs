@@ -106,6 +106,9 @@ pub enum RecordError {
     /// Long lengths (4 bytes each) are used where the short form (1 and 2 bytes) would fit.
     #[error("record lengths are not in their shortest form")]
     Lengths,
+    /// The device cannot deliver the bytes.
+    #[error("the device cannot read it")]
+    Unreadable,
     /// The checksum is wrong.
     #[error("record checksum {found:#010x}, computed {computed:#010x}")]
     Checksum {

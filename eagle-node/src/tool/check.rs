@@ -370,9 +370,12 @@ fn superblocks_damaged(path: &Path) -> io::Result<u32> {
     let mut damaged = 0;
     for copy in 0..2 {
         let mut bytes = [0; SUPERBLOCK_BYTES];
-        file.read_exact_at(&mut bytes, copy * SUPERBLOCK_BYTES as u64)?;
-        damaged +=
-            u32::from(!matches!(Superblock::parse(&bytes), Ok(_) | Err(SuperblockError::Blank)));
+        let is_sound = match file.read_exact_at(&mut bytes, copy * SUPERBLOCK_BYTES as u64) {
+            Ok(()) => matches!(Superblock::parse(&bytes), Ok(_) | Err(SuperblockError::Blank)),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(error),
+            Err(_) => false,
+        };
+        damaged += u32::from(!is_sound);
     }
     Ok(damaged)
 }

@@ -8,7 +8,7 @@ use super::Log;
 use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{ExtentHeader, ExtentHeaderError, extent_header};
 use crate::offset::PoolOffset;
-use crate::record::{Record, RecordError};
+use crate::record::RecordError;
 
 /// The first inconsistency found in a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -47,9 +47,7 @@ impl Log {
     /// The problem with the record.
     pub fn verify(&self, offset: PoolOffset) -> Result<(), RecordError> {
         let end = self.extents.records_end(self.extent_of(offset));
-        let record = Record::parse_unverified(
-            self.mapping.bytes(offset.byte_offset()..end.max(offset.byte_offset())),
-        )?;
+        let record = self.parse_next_readable(offset.byte_offset()..end)?;
         if !self.is_checksummed(offset) || record.is_crc_deferred() && !self.is_recoverable {
             return Ok(());
         }
@@ -180,7 +178,7 @@ mod tests {
         for offset in stale {
             let bytes = log.read(*offset).as_bytes();
             assert_eq!(log.read(*offset).value(), [1; 100]);
-            let error = Record::parse(bytes, reopened, *offset).expect_err("stale");
+            let error = crate::Record::parse(bytes, reopened, *offset).expect_err("stale");
             assert!(matches!(error, RecordError::Checksum { .. }));
             stale_count += 1;
         }

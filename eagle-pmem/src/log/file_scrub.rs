@@ -88,7 +88,7 @@ impl Log {
         }
         let end =
             self.mirrored_end(ExtentId::from_index(cursor.extent)).min(start + bytes.len() as u64);
-        let memory = self.mapping.bytes(start..end);
+        let memory = self.readable_prefix(start..end);
         let bytes = &bytes[..memory.len()];
         if memory == bytes {
             return None;

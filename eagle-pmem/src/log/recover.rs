@@ -351,6 +351,7 @@ impl Log {
             checkpointed_ends: Vec::new(),
             ordinals: HashMap::new(),
         };
+        self.begin_probes();
         let headers = self.find_headers();
         let found = &headers.valid;
         for (id, header) in found {
@@ -409,8 +410,9 @@ impl Log {
 
     /// Whether all extents are zeros: nothing was ever written, or none of it survived.
     fn is_all_zeros(&self) -> bool {
-        let bytes = self.mapping.bytes(SUPERBLOCKS_BYTES as u64..self.backing_bytes());
-        bytes.chunks(PAGE_BYTES as usize).all(|page| page.iter().all(|byte| *byte == 0))
+        let mut pages =
+            (SUPERBLOCKS_BYTES as u64..self.backing_bytes()).step_by(PAGE_BYTES as usize);
+        pages.all(|start| self.try_bytes(start..start + PAGE_BYTES).is_some_and(is_zero))
     }
 
     /// Applies a checkpoint's accounting to the extents that still exist.
@@ -564,6 +566,11 @@ impl RecoveryScan {
             .as_ref()
             .is_some_and(|reader| log.extents.get(reader.id()).kind != ExtentKind::Compacted)
     }
+}
+
+/// Whether all bytes are zeros. Without an early exit, the loop is vectorized.
+fn is_zero(bytes: &[u8]) -> bool {
+    bytes.iter().fold(0, |all, byte| all | byte) == 0
 }
 
 fn parse_sync_marker(record: Record<'_>) -> Option<SyncPoint> {

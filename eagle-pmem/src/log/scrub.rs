@@ -3,7 +3,7 @@
 //! An *extent* is the log's unit of allocation. It gets a new *sequence* number each time it is
 //! opened, and is *sealed* once it takes no more records.
 //!
-//! It reads memory: after opening, the file's pages in the page cache, and later the log's own.
+//! It reads the log's memory, which is the pool itself on persistent memory.
 //! Whether the file still matches is checked by comparing the two (`file_scrub`). After an invalid
 //! record, the rest of its extent is skipped. So is an extent that is only on disk, which the
 //! caller may load and pass to [`Log::verify_extent`].
@@ -80,6 +80,9 @@ impl Log {
                 break;
             }
             let offset = PoolOffset::from_byte_offset(cursor.next_offset);
+            if cursor.next_offset == self.extents.records_start(id) {
+                self.forget_probes(&(cursor.next_offset..self.extents.records_end(id)));
+            }
             if let Err(error) = self.verify(offset) {
                 result.damage = Some((offset, extent.sequence, error));
                 self.suspect_damage(offset);

@@ -448,10 +448,11 @@ impl Log {
         let latest = self.extents.next_sequence() - 1;
         for (index, is_body) in due {
             let id = ExtentId::from_index(index);
-            if is_body {
+            let start = self.extents.start_offset(id);
+            if is_body || self.prepare_overwrite(start..start + PAGE_BYTES) {
                 self.write_invalid_header(id, latest);
             } else {
-                self.invalidate_header(self.extents.start_offset(id));
+                self.invalidate_header(start);
             }
             self.place_sequence_mark(id);
         }
@@ -465,6 +466,7 @@ impl Log {
     /// Writes a header in invalidated form.
     pub(super) fn write_invalidated(&mut self, id: ExtentId, header: &ExtentHeader) {
         let start = self.extents.start_offset(id);
+        self.prepare_overwrite(start..start + PAGE_BYTES);
         if self.domain.is_dax() {
             self.clear_magic_dax(start);
         }

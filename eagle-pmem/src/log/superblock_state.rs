@@ -186,6 +186,7 @@ impl Log {
             file.set_superblock(&superblock);
         }
         let range = superblock.copy_offset()..superblock.copy_offset() + SUPERBLOCK_BYTES as u64;
+        self.prepare_overwrite(range.clone());
         self.mapping.bytes_mut(range.clone()).copy_from_slice(&superblock.to_bytes());
         self.mark_dirty(range);
     }

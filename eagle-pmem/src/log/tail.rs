@@ -108,7 +108,7 @@ impl Log {
     fn anchor_checksum(&self, anchor: [u64; 3]) -> Option<u64> {
         let ExtentWalk { extent, next_offset: end, .. } = self.walk_from(anchor)?;
         let start = self.extents.records_start(extent).max(end.saturating_sub(ANCHOR_BYTES));
-        Some(u64::from(crc32fast::hash(self.mapping.bytes(start..end))))
+        Some(u64::from(crc32fast::hash(self.try_bytes(start..end)?)))
     }
 
     /// Walks that show every key or element that was written or deleted after a durable mark, and

@@ -161,6 +161,9 @@ pub enum ReplayError {
     /// Damage was accepted, but the corrupt data cannot be copied to the quarantine file.
     #[error("the damaged data cannot be copied to a quarantine file: {0}")]
     Quarantine(#[source] io::Error),
+    /// Damage was accepted, but the device refuses to replace an unreadable block.
+    #[error("an unreadable block cannot be overwritten: {0}")]
+    BadBlock(#[source] io::Error),
     /// The pool has an older format and cannot be upgraded.
     #[error("its format cannot be upgraded: {0}")]
     Upgrade(#[source] PoolError),
@@ -531,6 +534,7 @@ impl Shard {
             Ok(None)
         } else {
             self.collections.find_duplicate_members(&self.log);
+            self.log.clear_unreadable_damage(damage).map_err(ReplayError::BadBlock)?;
             self.log.write_quarantine(damage, self.now.0 / 1000)
         };
         let quarantine = quarantine.map_err(ReplayError::Quarantine)?;

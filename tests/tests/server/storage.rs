@@ -588,9 +588,11 @@ fn an_unreadable_page_ends_the_process_and_is_logged() {
     let data_dir = server.dir_handle();
     server.signal("TERM");
     assert!(server.wait(TIMEOUT).expect("it ends").success(), "{}", server.log());
-    // Records outside the page cache would be read by system calls, whose errors end nothing.
-    std::fs::read(server.dir().join("shard-00.pool")).expect("a pool");
     let (mut server, mut conn) = restart_in(&data_dir, &["--scrub-mb-per-second", "0"]);
+    // Until then records are read by system calls, whose errors end nothing.
+    wait_until("the pool is verified", || {
+        ["eagle_cold_bytes", "eagle_unverified_bytes"].iter().all(|it| info(&mut conn, it) == "0")
+    });
     let pool = server.dir().join("shard-00.pool");
     let file = std::fs::File::options().write(true).open(&pool).expect("a pool");
     file.set_len(1 << 20).expect("a shorter file");

@@ -46,6 +46,8 @@ pub(crate) fn open(
         let _ = shared.key_journal.session.set(word);
     }
     let file = File::options().read(true).write(true).open(&path);
+    // A bad sector fails this read, but would end the process through the mapping.
+    let file = file.and_then(|mut file| io::copy(&mut file, &mut io::sink()).map(|_| file));
     let words = file.and_then(|file| MappedWords::map(&file)).ok();
     let is_inherited = |words: &MappedWords| {
         words.len() == KeyJournal::words(cores)

@@ -430,7 +430,8 @@ impl Log {
 
     /// Handles the end of loading an extent, which is still in use.
     fn finish_load(&mut self, id: ExtentId, is_loaded: bool) {
-        if !is_loaded {
+        // Without tiering the readable pages belong in memory, and the scan finds the others.
+        if !is_loaded && (self.cold.is_tiered || self.file.is_none()) {
             return self.cold.set_residency(self.indexes_of(id), ExtentResidency::Unreadable);
         }
         self.cold.stats.extent_loads += 1;

@@ -71,8 +71,13 @@ impl Log {
         is_mapped
     }
 
-    /// Gives anonymous memory to extents that are being opened.
+    /// Prepares extents that are being opened for stores: with anonymous memory, if possible.
     pub(in crate::log) fn map_extents_for_appends(&mut self, indexes: &Range<u32>) {
+        if let Some(file) = self.file.as_ref().filter(|_| self.domain.is_dax()) {
+            // What the file has grown by since its opening was just written.
+            let Range { start, end } = self.byte_range(indexes);
+            self.prepare_overwrite(start..file.bytes().clamp(start, end));
+        }
         if !indexes.clone().any(|index| self.file_mapped.contains(index)) {
             return;
         }
@@ -87,7 +92,8 @@ impl Log {
             self.file_mapped.set(indexes, false);
         } else {
             // Appends then wait for the disk once, and not for each page.
-            self.mapping.read_ahead(bytes);
+            self.mapping.read_ahead(bytes.clone());
+            self.prepare_overwrite(bytes);
             self.cold.count_stall();
         }
     }

@@ -24,13 +24,12 @@
 //! [`crate::sync`]; on persistent memory, every header is). So the header position of a durable
 //! extent never shows the body of a torn run.
 
-use super::{DamageKind, DamagedRange, RecoveryScan, parse_sync_marker};
+use super::{DamageKind, DamagedRange, RecoveryScan, is_zero, parse_sync_marker};
 use crate::checksum::ExtentSeed;
 use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{EXTENT_MAGIC, ExtentHeader, ExtentKind, RECORD_ALIGN, extent_header};
 use crate::log::Log;
 use crate::offset::PoolOffset;
-use crate::record::Record;
 use crate::sync::SyncPoint;
 use std::ops::Range;
 
@@ -82,7 +81,7 @@ pub(super) struct HeaderlessExtent {
 enum HeaderTrace {
     /// No trace of a header.
     Absent,
-    /// A damaged header.
+    /// A damaged or unreadable header.
     Damaged,
     /// A valid header of a run that extends beyond the end of the backing store.
     TruncatedRun,
@@ -213,7 +212,7 @@ impl Log {
         blank.retain(|id| !covered[id.index()]);
         blank.iter().for_each(|id| self.read_bytes_ahead(self.unused_prefix(*id)));
         let headerless = blank.into_iter().map(|id| {
-            let has_trace = looks_like_header(self.header_bytes(id), pool_id);
+            let has_trace = self.try_header(id).is_none_or(|it| looks_like_header(it, pool_id));
             let trace = if has_trace { HeaderTrace::Damaged } else { HeaderTrace::Absent };
             let known = (highest, latest_sequence[id.index()]);
             HeaderlessExtent { id, sequence: self.sequence_by_records(id, known), trace }
@@ -234,10 +233,14 @@ impl Log {
         }
     }
 
+    /// The bytes at an extent's header position; zeros if they are unreadable.
     pub(in crate::log) fn header_bytes(&self, id: ExtentId) -> &[u8; extent_header::BYTES] {
+        self.try_header(id).unwrap_or(&[0; extent_header::BYTES])
+    }
+
+    fn try_header(&self, id: ExtentId) -> Option<&[u8; extent_header::BYTES]> {
         let start = self.extents.start_offset(id);
-        let bytes = self.mapping.bytes(start..start + extent_header::BYTES as u64);
-        bytes.try_into().expect("a header's bytes")
+        self.try_bytes(start..start + extent_header::BYTES as u64)?.first_chunk()
     }
 
     /// The part of an extent that is zeros if it was never used.
@@ -252,7 +255,7 @@ impl Log {
         let mut at = self.extents.records_start(id);
         // Records fill an extent from its start, so if that is empty, it never had any.
         self.track_read(self.unused_prefix(id));
-        if self.mapping.bytes(self.unused_prefix(id)).iter().all(|byte| *byte == 0) {
+        if self.try_bytes(self.unused_prefix(id)).is_some_and(is_zero) {
             return None;
         }
         let mut budget = CHECKSUM_BUDGET_EXTENTS * self.extents.extent_bytes();
@@ -279,7 +282,7 @@ impl Log {
         budget: &mut u64,
     ) -> Option<(u64, u64)> {
         let end = self.backing_bytes();
-        let record = Record::parse_unverified(self.mapping.bytes(at.min(end)..end)).ok()?;
+        let record = self.parse_next_readable(at.min(end)..end).ok()?;
         let len = record.stored_bytes() as u64;
         *budget = budget.checked_sub(len)?;
         let (seed, offset) = (record.implied_seed(&self.hasher), PoolOffset::from_byte_offset(at));
@@ -399,7 +402,7 @@ impl Log {
         let (mut at, mut sync_marker) = (range.start, None);
         let mut budget = CHECKSUM_BUDGET_EXTENTS * self.extents.extent_bytes();
         while at < range.end {
-            let record = Record::parse_unverified(self.mapping.bytes(at..range.end)).ok();
+            let record = self.parse_next_readable(at..range.end).ok();
             let len = record.map_or(0, |record| record.stored_bytes() as u64);
             let Some(rest) = budget.checked_sub(len) else { break };
             budget = rest;

@@ -20,11 +20,12 @@ use super::headers::ExtentHeaders;
 use super::reader::{ExtentEnd, ExtentReader, ReadStep};
 use super::{Log, PlannedRead, RecoveryScan, parse_sync_marker};
 use crate::extent::ExtentId;
-use crate::layout::{ExtentHeader, ExtentKind};
+use crate::layout::{ExtentHeader, ExtentKind, SEAL_BYTES};
 use crate::log::DamageKind;
 use crate::log::DamagedRange;
 use crate::log::LogState;
 use crate::offset::PoolOffset;
+use crate::record::RecordError;
 use crate::sync::SyncPoint;
 use crate::transaction::TransactionMark;
 use std::collections::HashMap;
@@ -200,6 +201,11 @@ impl Log {
             tail.marks.clear();
             self.survey_extents(&unsynced, true, &mut tail, scan);
         }
+        for (_, (id, header)) in &unsynced {
+            if tail.durable_bytes(header).is_some() {
+                scan.report.damage.extend(self.unreadable_rest(*id, &tail.surveys[id]));
+            }
+        }
         let end = self.find_end(&tail, scan);
         // Transactions of lower epochs are durable on all shards, and need no decision.
         let stable_epoch = self.recorded_stable_epoch();
@@ -208,6 +214,16 @@ impl Log {
         tail.end = end;
         self.check_headerless(&tail.headers, tail.sync_marker, scan);
         tail
+    }
+
+    /// The rest of an extent, if its survey has ended at an unreadable page. Unlike a torn write,
+    /// that may hide acknowledged records, and the device may deliver them later.
+    fn unreadable_rest(&self, id: ExtentId, survey: &ExtentSurvey) -> Option<DamagedRange> {
+        let byte = self.extents.records_start(id) + survey.bytes;
+        let end = self.extents.records_limit(id) + SEAL_BYTES as u64;
+        let is_unreadable = matches!(self.parse_readable(byte..end), Err(RecordError::Unreadable));
+        let kind = DamageKind::Records;
+        is_unreadable.then(|| DamagedRange { extent: id.raw(), byte, len: end - byte, kind })
     }
 
     fn survey_extents(

@@ -174,7 +174,7 @@ impl ExtentReader {
 
     fn record_at<'l>(&self, log: &'l Log, byte: u64) -> Option<Record<'l>> {
         let end = self.seal_offset_max + SEAL_BYTES as u64;
-        let record = Record::parse_unverified(log.mapping.bytes(byte..end.max(byte))).ok()?;
+        let record = log.parse_next_readable(byte..end).ok()?;
         let seed = log.extents.get(self.id).seed;
         record.verify(&log.hasher, seed, PoolOffset::from_byte_offset(byte)).ok()?;
         Some(record)

@@ -137,7 +137,8 @@ impl Log {
     }
 
     pub(super) fn new_gap(&self, range: Range<u64>, end: u64, error: RecordError) -> RecordGap {
-        let first_bytes = self.mapping.bytes(range.start..end.min(range.start + KEY_SEARCH_BYTES));
+        let first_bytes =
+            self.readable_prefix(range.start..end.min(range.start + KEY_SEARCH_BYTES));
         RecordGap { range, error, first_bytes: first_bytes.to_vec() }
     }
 
@@ -182,7 +183,7 @@ impl Log {
         let mut bytes =
             match self.verification.view_extents.get(self.extents.index_of(start) as usize) {
                 Some((_, end)) => {
-                    self.mapping.bytes(start..(start + KEY_SEARCH_BYTES).min(*end)).to_vec()
+                    self.readable_prefix(start..(start + KEY_SEARCH_BYTES).min(*end)).to_vec()
                 }
                 None => self.damage_of(self.extent_of(offset), |damage| {
                     let gap = &damage.gaps[damage.gap_at(start)?];

@@ -10,11 +10,12 @@
 //!
 //! Records of unverified and damaged extents are verified singly. That uses the slow path of cold
 //! data ([`Log::has_cold_data`]), so reads of a verified log have no further branch, and a damaged
-//! record fails a fetch like one that the disk cannot deliver.
+//! record fails a fetch like one that the disk cannot deliver (`readable`).
 //!
 //! Invariant: no read returns a record from the disk whose checksum is wrong.
 
 mod damage;
+mod readable;
 
 use super::Log;
 use crate::checksum::ExtentSeed;
@@ -23,6 +24,7 @@ use crate::layout::{RECORD_ALIGN, record_header};
 use crate::offset::PoolOffset;
 use crate::record::{Record, RecordError, RecordKind};
 use damage::{DamageTable, RecordGap};
+use readable::PageProbes;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,6 +46,8 @@ pub(super) struct VerifyState {
     /// Records that were verified singly. A command reads the same one several times.
     recent: [Cell<Option<PoolOffset>>; 31],
     damage: DamageTable,
+    /// `None` without a file.
+    probes: Option<PageProbes>,
     pub(super) is_replaying: bool,
     /// See [`Log::take_damaged_read`].
     damaged_read: Cell<Option<PoolOffset>>,
@@ -86,6 +90,9 @@ impl Log {
     /// Sets whether an extent awaits its scan. Its bytes may have changed.
     pub(super) fn set_unverified(&mut self, id: ExtentId, is_unverified: bool) {
         let was_unverified = self.is_unverified(id);
+        if is_unverified && self.is_recovered() {
+            self.forget_probes(&(self.extents.start_offset(id)..self.extents.records_end(id)));
+        }
         let state = &mut self.verification;
         state.recent = Default::default();
         state.scan.take_if(|scan| scan.id == id);
@@ -114,9 +121,12 @@ impl Log {
             return true;
         }
         let id = self.extent_of(offset);
-        // A page fault in an unreadable sector would end the process.
-        if self.is_extent_cold(id) && self.is_damaged(offset) {
-            return false;
+        if self.is_extent_cold(id) {
+            // The disk has failed before, which may take it seconds.
+            if self.is_damaged(offset) {
+                return false;
+            }
+            self.forget_probes(&(offset.byte_offset()..self.extents.records_end(id)));
         }
         let bounds = (self.extents.get(id).seed, self.extents.records_limit(id));
         let is_intact = self.parse_at(offset, bounds).is_ok();
@@ -130,8 +140,7 @@ impl Log {
         offset: PoolOffset,
         (seed, end): (ExtentSeed, u64),
     ) -> Result<Record<'_>, RecordError> {
-        let start = offset.byte_offset();
-        let record = Record::parse_unverified(self.mapping.bytes(start..end.max(start)))?;
+        let record = self.parse_readable(offset.byte_offset()..end)?;
         record.verify(&self.hasher, seed, offset).map(|()| record)
     }
 
@@ -161,6 +170,7 @@ impl Log {
             (self.extents.get(id).seed, self.extents.records_end(id))
         });
         view.verification.view_extents = bounds.collect();
+        view.verification.probes = self.verification.probes.as_ref().map(PageProbes::for_view);
         view.verification.found_by_view = Arc::clone(&self.verification.found_by_view);
     }
 
@@ -263,6 +273,8 @@ impl Log {
         let new = ExtentScan { id, next, records: 0, tombstone_bytes: 0, gaps: Vec::new() };
         let mut scan = self.verification.scan.take_if(|scan| scan.id == id).unwrap_or(new);
         let (seed, stop) = (self.extents.get(id).seed, end.min(scan.next.saturating_add(bytes)));
+        // One probe for the whole slice.
+        self.try_bytes(scan.next..stop);
         while scan.next < stop {
             let start = scan.next;
             match self.parse_at(PoolOffset::from_byte_offset(start), (seed, end)) {
