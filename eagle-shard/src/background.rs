@@ -65,7 +65,7 @@ const DEBT_MIN: u64 = 16;
 const DEBT_MAX: u64 = 1 << 15;
 
 /// Each task returns the budget used. It is also called with none, to update its state.
-const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 16] = [
+const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 17] = [
     |shard, budget| shard.sweep_lazy_free(budget.records),
     |shard, budget| shard.field_expiries.free_flushed(budget.records),
     |shard, budget| shard.expire_keys_if_active(budget.records),
@@ -81,6 +81,7 @@ const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 16] = [
     |shard, budget| shard.insert_pending_vectors(budget.records),
     |shard, budget| shard.free_dropped_indexes(budget.records),
     |shard, budget| shard.age_access_stamps(budget.records),
+    |shard, budget| shard.copy_mapped_tables(budget.records),
     |shard, budget| shard.search_orphans(budget.records),
 ];
 
@@ -178,6 +179,21 @@ impl Shard {
         // A checkpoint begins only when nothing is left to sweep.
         pay(Self::sweep_lazy_free, records.saturating_mul(DEBT_PER_APPEND));
         pay(Self::continue_checkpoint, bytes / BYTES_PER_CHECKPOINT_DEBT);
+    }
+
+    /// Copies the tables that are mapped from a checkpoint, whose pages the kernel may drop. Aging
+    /// does that for those of the databases.
+    fn copy_mapped_tables(&mut self, records: usize) -> usize {
+        let mut done = 0;
+        while done < records
+            && let Some(entries) = self
+                .patches
+                .copy_mapped_segment()
+                .or_else(|| self.collections.copy_mapped_segment())
+        {
+            done += 1 + entries / ENTRIES_PER_RECORD;
+        }
+        done.min(records)
     }
 
     /// Runs each task once. Returns the budget that is left.

@@ -392,7 +392,8 @@ impl Log {
     pub fn apply_verdict(&mut self, scan: &mut RecoveryScan, verdict: &RecoveryVerdict) {
         let tail = scan.tail_survey.take().expect("a recovery is decided once");
         self.plan_reads(&tail, verdict, scan);
-        self.choose_scan_reads();
+        let scanned = scan.planned.iter().filter(|read| read.checkpointed.0 == 0);
+        self.choose_scan_reads(&scanned.map(|read| read.id).collect::<Vec<_>>());
         scan.bytes_total = scan.planned.len() as u64 * self.extents.extent_bytes();
         let drops_nothing = scan.dropped_extents.is_empty() && scan.already_freed.is_empty();
         let is_clean = drops_nothing && scan.headerless.is_empty() && scan.report.damage.is_empty();

@@ -232,20 +232,22 @@ impl Log {
     }
 
     /// Accounts for a record that recovery found dead.
-    pub(super) fn account_recovered_death(&mut self, offset: PoolOffset) {
+    /// Returns its size.
+    pub(super) fn account_recovered_death(&mut self, offset: PoolOffset) -> u64 {
+        let record = self.read(offset);
+        let (len, kind, version) = (record.stored_bytes() as u64, record.kind(), record.version());
         // With tiering all recovered extents begin cold, and those have no bitmap.
         if !self.is_tiered() {
-            self.set_dead_bits(offset, self.stored_bytes_at(offset));
+            self.set_dead_bits(offset, len);
         }
-        let record = self.read(offset);
-        if !needs_tombstone(record.kind()) {
-            return;
+        if !needs_tombstone(kind) {
+            return len;
         }
-        let version = record.version();
         let id = self.extent_of(offset);
         let extent = self.extents.get_mut(id);
         extent.first_death_version =
             extent.first_death_version.min(version.unwrap_or(extent.version_base));
+        len
     }
 
     /// The version of the record appended last.

@@ -23,7 +23,7 @@
 //! into extents freed since then are removed first; their records come after the checkpoint.
 //!
 //! Checksums are verified on opening. The tables are not copied but served from the mapped file,
-//! each segment until it changes. All change within a few seconds when access stamps are aged.
+//! each segment until it changes. Background work copies the rest within a few seconds.
 //!
 //! If an interrupted compaction left two copies of a record, recovery keeps one and frees the
 //! other. So a checkpoint is valid only if every recovery since has started from it: one that was

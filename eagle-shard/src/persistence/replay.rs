@@ -333,11 +333,12 @@ impl Shard {
         let Some(mut replay) = self.replay.take() else {
             return Ok(());
         };
-        let batch_len = if self.log.reads_from_disk() { DISK_BATCH_RECORDS } else { BATCH_RECORDS };
+        let batch_len =
+            if self.log.has_random_reads() { DISK_BATCH_RECORDS } else { BATCH_RECORDS };
         let (mut left, mut batch) = (records, Vec::with_capacity(batch_len));
         loop {
             self.scan_batch(&mut replay.scan, &mut batch, batch_len)?;
-            if self.log.reads_from_disk() {
+            if self.log.has_random_reads() {
                 self.read_replaced_records_ahead(&batch);
             }
             for part in batch.chunks_mut(BATCH_RECORDS) {
@@ -393,6 +394,7 @@ impl Shard {
                 && let Some(entry) = self.databases[db].key_index.likely_match(at)
             {
                 self.log.prefetch(offset_of(entry));
+                self.log.prefetch_dead_bitmap(offset_of(entry));
             }
         }
         for replayed in &*batch {

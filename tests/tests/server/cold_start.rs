@@ -165,3 +165,31 @@ fn tiering_is_refused_without_a_pool_file() {
     let RespValue::Error(line) = reply else { panic!("{reply:?}") };
     assert!(String::from_utf8_lossy(&line).contains("an ordinary file"));
 }
+
+/// The bytes of a process's mappings of a file that it has copied to anonymous memory, or `None` if
+/// it does not map the file.
+fn copied_bytes(pid: u32, name: &str) -> Option<u64> {
+    let maps = fs::read_to_string(format!("/proc/{pid}/smaps")).unwrap();
+    let copied = maps.split(name).skip(1).map(|fields| {
+        let size = fields.split_once("Anonymous:").unwrap().1.split_whitespace().next();
+        size.unwrap().parse::<u64>().unwrap() << 10
+    });
+    copied.reduce(|sum, bytes| sum + bytes)
+}
+
+#[test]
+fn loaded_data_does_not_depend_on_the_page_cache() {
+    // Neither records nor tables do: after a checkpoint, a full replay, or the end of tiering.
+    let mut node = Node::new(&[]);
+    let value = "v".repeat(8 << 10);
+    node.conn.run_pipeline((0..1024).map(|nth| format!("HSET large {nth} {value}")));
+    node.run(&["BGREWRITEAOF"]);
+    wait_until("there is a checkpoint", || node.server.dir().join("shard-00.checkpoint").exists());
+    for (keeps_checkpoint, tiering) in [(true, "no"), (true, "yes"), (false, "no")] {
+        node = node.restart_cold(keeps_checkpoint, &["--tiering", tiering]);
+        node.run(&["CONFIG", "SET", "tiering", "no"]);
+        let copied = |name| copied_bytes(node.server.pid(), name);
+        wait_until("the records are copied", || copied("shard-00.pool") >= Some(8 * MIB));
+        wait_until("the tables are copied", || copied("shard-00.checkpoint").is_none());
+    }
+}

@@ -116,10 +116,10 @@ impl Log {
             {
                 merged.end = merged.end.max(start + record_bytes);
             } else {
-                self.read_bytes_ahead(std::mem::replace(&mut merged, start..start + record_bytes));
+                self.start_random_read(std::mem::replace(&mut merged, start..start + record_bytes));
             }
         }
-        self.read_bytes_ahead(merged);
+        self.start_random_read(merged);
     }
 
     /// The same for a loop over many items, which calls this with each index before it reads that

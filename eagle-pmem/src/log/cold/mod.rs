@@ -222,6 +222,7 @@ impl Log {
             return;
         }
         self.cold.start.loads_all = !is_tiered;
+        self.queue_copies_to_memory();
         self.cold.eviction_queue.clear();
         let in_memory = self.extents.iter().filter(|(id, _)| !self.is_extent_cold(*id));
         let mut in_memory: Vec<_> = in_memory.map(|(id, extent)| (extent.sequence, id)).collect();
@@ -274,6 +275,14 @@ impl Log {
     /// [`Log::read`] while some extents are cold or unverified.
     #[inline(never)]
     pub(super) fn read_with_cold_data(&self, offset: PoolOffset) -> Record<'_> {
+        if self.is_verified_by_replay(offset) && !self.unmaps_read_pages() {
+            return self.read_in_place(offset);
+        }
+        self.read_checked(offset)
+    }
+
+    #[inline(never)]
+    fn read_checked(&self, offset: PoolOffset) -> Record<'_> {
         self.read_unless_damaged(offset).unwrap_or_else(|| self.read_damaged(offset))
     }
 

@@ -7,17 +7,28 @@
 //!
 //! An *extent* is the log's unit of allocation. With tiering all extents begin cold and stay so.
 //! Without, only those do that are not in the page cache, and the core loads them while it serves.
+//! Their verification then copies all of them to anonymous memory, because the kernel may drop the
+//! page cache at any time.
+//!
+//! A replay reads the older records that it replaces, in random order. Without tiering it reads an
+//! extent whole after a few such reads, so it never takes much longer than a sequential read.
 
 use super::ExtentResidency;
 use super::blocking::{BlockingReads, UnmappableExtents};
-use crate::extent::ExtentId;
+use crate::extent::{ExtentId, ExtentState};
+use crate::layout::PAGE_BYTES;
 use crate::log::Log;
+use crate::mapping::fault;
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// If no more than this is missing from the page cache, it is read at once. That takes about as
 /// long as the syncs of a recovery.
 const UNCACHED_BYTES_MAX: u64 = 32 << 20;
+/// An extent is read whole after one random read for each so many of its bytes. Those reads add a
+/// third to its time on a volume with 3,000 IOPS and 125 MB/s.
+const BYTES_PER_RANDOM_READ: u64 = 128 << 10;
 /// The number of extents that are loaded at a time. More would delay the reads of commands.
 const LOADS_MAX: usize = 2;
 
@@ -26,6 +37,10 @@ const LOADS_MAX: usize = 2;
 pub(super) struct ColdStart {
     /// The extents that were not in the page cache, until the recovery has ended.
     uncached: Vec<ExtentId>,
+    /// During a scan without tiering, by extent index: the random reads until it is read whole.
+    random_reads_left: Vec<Cell<u64>>,
+    /// The number of those that are not 0.
+    unread_extents: Cell<u64>,
     /// Whether the cold extents are to be loaded, because the log is not tiered.
     pub(super) loads_all: bool,
     /// The index at which the search for an extent to load continues.
@@ -39,7 +54,8 @@ impl Log {
     }
 
     /// Decides how the scan reads: as from memory, or ahead and perhaps within a memory bound.
-    pub(in crate::log) fn choose_scan_reads(&mut self) {
+    /// It will read the `scanned` extents whole.
+    pub(in crate::log) fn choose_scan_reads(&mut self, scanned: &[ExtentId]) {
         let has_file = self.reads_from_disk();
         if self.cold.is_tiered && !has_file {
             // A log on an image takes the same paths.
@@ -60,6 +76,7 @@ impl Log {
                 }
                 return self.set_blocking_reads(None);
             }
+            self.allow_random_reads(&uncached, scanned);
             self.cold.start.uncached = uncached;
             self.set_blocking_reads(Some(BlockingReads::default()));
         }
@@ -68,10 +85,62 @@ impl Log {
         }
     }
 
+    fn allow_random_reads(&mut self, uncached: &[ExtentId], scanned: &[ExtentId]) {
+        let reads_left = vec![Cell::new(0); self.extents.len()];
+        let reads = self.extents.extent_bytes().div_ceil(BYTES_PER_RANDOM_READ);
+        for (ids, reads) in [(uncached, reads), (scanned, 0)] {
+            let indexes = ids.iter().flat_map(|id| self.indexes_of(*id));
+            indexes.for_each(|index| reads_left[index as usize].set(reads));
+        }
+        let unread = reads_left.iter().filter(|left| left.get() > 0).count();
+        self.cold.start.unread_extents.set(unread as u64);
+        self.cold.start.random_reads_left = reads_left;
+    }
+
+    /// Whether a scan should name the older records that it will read ([`Log::read_ahead`]).
+    #[inline]
+    pub fn has_random_reads(&self) -> bool {
+        let start = &self.cold.start;
+        self.reads_from_disk()
+            && (start.random_reads_left.is_empty() || start.unread_extents.get() > 0)
+    }
+
+    /// Whether the scan has all of the extent with this index in the page cache, or on its way.
+    pub(in crate::log) fn is_read_whole(&self, index: u32) -> bool {
+        self.cold.start.random_reads_left.get(index as usize).is_some_and(|left| left.get() == 0)
+    }
+
+    /// Starts one random read, or reads its extents whole if they have had enough of those.
+    pub(super) fn start_random_read(&self, range: Range<u64>) {
+        let ColdStart { random_reads_left, unread_extents, .. } = &self.cold.start;
+        if random_reads_left.is_empty() || range.is_empty() {
+            return self.read_bytes_ahead(range);
+        }
+        let count_reads = |index: u32, reads: u64| {
+            let left = random_reads_left.get(index as usize).filter(|left| left.get() > 0)?;
+            left.set(left.get().saturating_sub(reads));
+            if left.get() == 0 {
+                unread_extents.set(unread_extents.get() - 1);
+                self.read_bytes_ahead(self.byte_range(&(index..index + 1)));
+            }
+            Some(())
+        };
+        let is_cached = range.clone().step_by(PAGE_BYTES as usize).all(|at| self.was_probed(at));
+        let indexes = self.extents.index_of(range.start)..=self.extents.index_of(range.end - 1);
+        if is_cached || indexes.filter_map(|index| count_reads(index, 1)).count() == 0 {
+            return;
+        }
+        self.read_bytes_ahead(range);
+        if unread_extents.get() * self.extents.extent_bytes() <= UNCACHED_BYTES_MAX {
+            (0..random_reads_left.len() as u32).for_each(|index| _ = count_reads(index, u64::MAX));
+        }
+    }
+
     /// Ends the scan's reads, before recovery writes to the mapping. Returns whether they unmapped
     /// their pages.
     pub(in crate::log) fn end_scan_reads(&mut self) -> bool {
         let was_unmapping = self.unmaps_read_pages();
+        self.cold.start.random_reads_left = Vec::new();
         if self.reads_from_disk() {
             self.set_blocking_reads(Some(BlockingReads::default()));
             self.mapping.set_random_access(false);
@@ -107,6 +176,7 @@ impl Log {
     /// Makes extents cold once the recovery is durable.
     pub(in crate::log) fn begin_serving_cold(&mut self) {
         let uncached = std::mem::take(&mut self.cold.start.uncached);
+        self.queue_copies_to_memory();
         if uncached.is_empty() && !self.cold.is_tiered {
             return;
         }
@@ -123,6 +193,40 @@ impl Log {
                 // This fails if it has a transaction that may still be rolled back.
                 self.make_cold(id);
             }
+        }
+    }
+
+    /// Whether the records of an extent should be in anonymous memory, and may be page cache.
+    fn needs_copy(&self, id: ExtentId) -> bool {
+        !self.cold.is_tiered
+            && self.file.as_ref().is_some_and(crate::PoolFile::may_write)
+            && self.extents.get(id).state == ExtentState::Sealed
+            && self.file_mapped.contains(id.raw())
+            && !self.is_extent_cold(id)
+            && self.is_recovered()
+    }
+
+    /// Has those extents scanned, even if recovery has verified them: the kernel may have read
+    /// them again.
+    pub(super) fn queue_copies_to_memory(&mut self) {
+        let ids = self.extents.iter().map(|(id, _)| id).filter(|id| self.needs_copy(*id));
+        for id in ids.collect::<Vec<_>>() {
+            self.set_unverified(id, true);
+        }
+    }
+
+    /// Copies a part of an extent that its scan has reached, if that is needed.
+    pub(in crate::log) fn copy_to_memory(&mut self, id: ExtentId, range: Range<u64>) {
+        if !self.needs_copy(id) {
+            return;
+        }
+        fault::copy_on_write(self.mapping.bytes(range.clone()));
+        if range.end >= self.extents.records_end(id) {
+            // The kernel would first drop older pages, which are not copied yet. The header stays
+            // for the next start.
+            let Range { start, end } = self.byte_range(&self.indexes_of(id));
+            self.cold.reads.get_mut().drop_from_page_cache(start + PAGE_BYTES..end);
+            self.cold.was_ever_cold = true;
         }
     }
 
@@ -149,5 +253,40 @@ impl Log {
             let start = self.extents.start_offset(ExtentId::from_index(index as u32));
             self.fetch_extent(self.extents.id_of(start));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{LogConfig, PoolFile, PoolOffset, RecordKind, RecordParts, Superblock};
+
+    #[test]
+    #[cfg_attr(miri, ignore = "needs files")]
+    fn a_replay_reads_an_extent_whole_after_a_few_random_reads() {
+        // Each of 40 extents has one record. The last 32 MiB are read without being asked for.
+        let dir = tempfile::tempdir().unwrap();
+        let superblock = Superblock { extent_bytes: 1 << 20, ..Superblock::sample() };
+        let file = PoolFile::create(&dir.path().join("pool"), &superblock).unwrap();
+        let (mut log, mut scan) = Log::from_file(file, LogConfig::new(5, 64 << 20), None).unwrap();
+        assert!(log.scan_next(&mut scan).is_none());
+        log.end_scan(scan);
+        let append = |_| {
+            log.reserve(700_000).unwrap();
+            log.append_with(&RecordParts::new(RecordKind::String, b"key", &[]), 600_000, |_| {})
+        };
+        let records: Vec<PoolOffset> = (0..40).map(append).collect();
+        let ids: Vec<ExtentId> = records.iter().map(|record| log.extent_of(*record)).collect();
+        log.forget_probes(&(0..log.backing_bytes()));
+        log.set_blocking_reads(Some(BlockingReads::default()));
+        log.allow_random_reads(&ids, &ids[39..]);
+        for (record, id) in records.iter().zip(&ids).take(7) {
+            for _ in 0..8 {
+                assert!(log.has_random_reads() && !log.is_read_whole(id.raw()));
+                log.read_ahead([*record], 256);
+            }
+            assert!(log.is_read_whole(id.raw()));
+        }
+        assert!(!log.has_random_reads() && ids.iter().all(|id| log.is_read_whole(id.raw())));
     }
 }

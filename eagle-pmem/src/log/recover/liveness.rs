@@ -45,8 +45,7 @@ impl Log {
 
     /// Marks a record as dead that was marked live before.
     pub fn mark_recovered_superseded(&mut self, offset: PoolOffset) {
-        let len = self.read(offset).stored_bytes() as u64;
-        self.account_recovered_death(offset);
+        let len = self.account_recovered_death(offset);
         let id = self.extent_of(offset);
         self.extents.get_mut(id).live_bytes -= len;
         self.bytes_live -= len;

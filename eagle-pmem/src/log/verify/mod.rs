@@ -1,7 +1,7 @@
 //! Verification: bytes from a disk are compared with their checksums before their first use.
 //!
 //! An *extent* is the log's unit of allocation. It is *unverified* if a checkpoint has spared
-//! recovery from reading it, or if it was just loaded.
+//! recovery from reading it, if it was just loaded, or until it has left the page cache.
 //!
 //! ```text
 //!  unverified ── scan ─┬─▶ verified: read in place, without checks
@@ -114,9 +114,21 @@ impl Log {
         (!needs_check || self.verify_singly(offset)).then(|| self.read_in_place(offset))
     }
 
+    /// Whether a replay is in progress, and has verified this record. It reads each several times.
+    #[inline]
+    pub(super) fn is_verified_by_replay(&self, offset: PoolOffset) -> bool {
+        self.verification.is_replaying
+            && (self.recent_slot(offset).get() == Some(offset)
+                || !self.is_unverified(self.extent_of(offset)) && !self.has_damage())
+    }
+
+    #[inline]
+    fn recent_slot(&self, offset: PoolOffset) -> &Cell<Option<PoolOffset>> {
+        &self.verification.recent[offset.raw() as usize % self.verification.recent.len()]
+    }
+
     fn verify_singly(&self, offset: PoolOffset) -> bool {
-        let recent = &self.verification.recent;
-        let recent = &recent[offset.raw() as usize % recent.len()];
+        let recent = self.recent_slot(offset);
         if recent.get() == Some(offset) {
             return true;
         }
@@ -274,7 +286,8 @@ impl Log {
         let mut scan = self.verification.scan.take_if(|scan| scan.id == id).unwrap_or(new);
         let (seed, stop) = (self.extents.get(id).seed, end.min(scan.next.saturating_add(bytes)));
         // One probe for the whole slice.
-        self.try_bytes(scan.next..stop);
+        let first = scan.next;
+        self.try_bytes(first..stop);
         while scan.next < stop {
             let start = scan.next;
             match self.parse_at(PoolOffset::from_byte_offset(start), (seed, end)) {
@@ -294,6 +307,7 @@ impl Log {
                 }
             }
         }
+        self.copy_to_memory(id, first..scan.next);
         if scan.next < end {
             self.verification.scan = Some(scan);
             return;

@@ -186,7 +186,7 @@ impl Log {
         let index = self.extents.index_of(byte);
         self.verification.probes.as_ref().is_some_and(|probes| !probes.is_dax)
             && !self.cold.is_on_disk(index)
-            && !self.reads_from_disk()
+            && (!self.reads_from_disk() || self.is_read_whole(index))
     }
 
     /// Probes the window around the start of a range, within its extent.

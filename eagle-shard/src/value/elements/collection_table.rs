@@ -11,7 +11,7 @@ use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, RecordKind};
 
 use super::{ElementRef, ElementTable, graphs::GraphSchedule, shared};
 use crate::{
-    dash::Dash,
+    dash::{Dash, SegmentId},
     keyspace::{flush::LazyFreeItem, offset_of},
     persistence::{
         checkpoint::{BLOCK_LOOSE_COUNTS, CheckpointCut, FIRST_COLLECTION_TABLE_ID},
@@ -44,6 +44,8 @@ pub(crate) struct CollectionTable {
     postponed_splits: BTreeSet<CollectionId>,
     /// The members that a replay of a damaged log has left in several records.
     duplicate_members: Vec<(CollectionId, Vec<u8>)>,
+    /// The tables that may still be mapped from a checkpoint, each from this segment on.
+    mapped_tables: Vec<(CollectionId, SegmentId)>,
     pub(crate) graphs: GraphSchedule,
 }
 
@@ -330,6 +332,20 @@ impl CollectionTable {
     /// Adds a collection with a table from a checkpoint.
     pub(crate) fn restore(&mut self, id: CollectionId, seed: u64, field_index: Dash) {
         self.change_or_add(id, seed, |elements| elements.field_index = field_index);
+        self.mapped_tables.push((id, SegmentId::FIRST));
+    }
+
+    /// Copies a segment of a restored table to memory. Returns the number of its entries, or `None`
+    /// if none is left.
+    pub(crate) fn copy_mapped_segment(&mut self) -> Option<usize> {
+        let (id, segment) = self.mapped_tables.pop()?;
+        let table = self.by_id.get_mut(&id).map(|elements| &mut elements.field_index);
+        let entries = table.and_then(|table| table.update_entries(segment, std::convert::identity));
+        self.mapped_tables.extend(entries.map(|_| (id, segment.next())));
+        if self.mapped_tables.is_empty() {
+            self.mapped_tables = Vec::new();
+        }
+        entries.or(Some(0))
     }
 
     /// Removes the collections that `keep` rejects, and returns their elements.

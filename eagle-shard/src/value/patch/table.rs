@@ -16,7 +16,7 @@ use super::{
     split,
 };
 use crate::{
-    dash::{Dash, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint},
+    dash::{Dash, EntryPos, HashedKey, IndexEntry, KeyHash, LookupHint, SegmentId},
     keyspace::offset_of,
     persistence::{
         checkpoint::{CheckpointCut, PATCH_TABLE_ID},
@@ -112,6 +112,8 @@ impl<'a> PatchedValue<'a> {
 pub(crate) struct PatchTable {
     seed: u64,
     table: Dash,
+    /// The first segment that may still be mapped from a checkpoint.
+    mapped_from: Option<SegmentId>,
     /// The results of recent lookups, by id. One command looks its value up several times.
     recent: [RefCell<(Option<CollectionId>, LevelOffsets)>; RECENT_COUNT],
     last_search: RefCell<EntrySearch>,
@@ -122,7 +124,7 @@ pub(crate) struct PatchTable {
 impl PatchTable {
     pub(crate) fn new(seed: u64) -> Self {
         let (recent, last_search, cursors) = Default::default();
-        Self { seed, table: Dash::new(), recent, last_search, cursors }
+        Self { seed, table: Dash::new(), mapped_from: None, recent, last_search, cursors }
     }
 
     /// The number of records.
@@ -436,7 +438,16 @@ impl PatchTable {
 
     /// Restores the table from a checkpoint.
     pub(crate) fn restore(&mut self, table: Dash) {
-        *self = Self { table, ..Self::new(self.seed) };
+        *self = Self { table, mapped_from: Some(SegmentId::FIRST), ..Self::new(self.seed) };
+    }
+
+    /// Copies a segment of a restored table to memory. Returns the number of its entries, or `None`
+    /// if none is left.
+    pub(crate) fn copy_mapped_segment(&mut self) -> Option<usize> {
+        let segment = self.mapped_from.take()?;
+        let entries = self.table.update_entries(segment, std::convert::identity)?;
+        self.mapped_from = Some(segment.next());
+        Some(entries)
     }
 
     /// Rebuilds the table from the records that it points at.
