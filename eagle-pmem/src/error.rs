@@ -38,6 +38,12 @@ pub enum PoolError {
         /// The OS error.
         source: io::Error,
     },
+    /// The newest commits are in, or belong into, a page that the device cannot read.
+    #[error("the device cannot read a page of {path}; 'accept-damage yes' starts without its data")]
+    Unreadable {
+        /// The path of the pool or of its stage.
+        path: PathBuf,
+    },
     /// The file is not a pool that this program can open. It is left unchanged.
     #[error("cannot open the pool {path}: {source}")]
     Superblock {

@@ -25,20 +25,24 @@
 //! It cannot grow while the disk stalls, so a steady writer gets a *reserve* for that in advance.
 //!
 //! Invariant: a half's end is advanced with a single store, after all entries of a commit are
-//! stored. So a process that dies at any point leaves only complete commits, and rewriting them in
-//! order is harmless. After a reboot, or on another machine, the stage is ignored: unsynced data
-//! may then be lost, and this file may contain anything.
+//! stored. So a process that dies at any point leaves only complete commits. The file is never
+//! synced, so after a power loss it may contain anything; `recovery` verifies what it takes.
 //!
-//! A store to the mapping must not need new disk space, or the process could die of SIGBUS. So
-//! there is no stage if overwriting a page may allocate: on copy-on-write file systems, and on
-//! those where anyone can make files share blocks at any time (`cp --reflink`, a snapshot). Replies
-//! then wait for the write to the pool itself.
+//! A store to the mapping must not need new disk space, or the process could die of SIGBUS.
+//! Overwriting a page may allocate on copy-on-write file systems, and on those where anyone can
+//! make files share blocks at any time (`cp --reflink`, a snapshot). There the file is not mapped,
+//! and a commit takes two buffered writes. If one fails, replies wait for the write to the pool.
+
+mod recovery;
+
+pub use recovery::{recover, replay, staged_bytes};
 
 use crate::error::PoolError;
 use crate::layout::PAGE_BYTES;
 use crate::pool::PoolFile;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -80,12 +84,12 @@ const FREE_SPACE_DIVISOR: u64 = 32;
 /// small enough to stay in the CPU caches.
 const DRAIN_THRESHOLD_BYTES: usize = 256 << 10;
 
-/// Identifies the owner of a stage. A stage without a boot ID is never trusted.
+/// Identifies the owner of a stage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StageOwner {
     /// The pool's ID.
     pub pool_id: u64,
-    /// The kernel's boot ID.
+    /// The kernel's boot ID, which releases up to 0.2 require.
     pub boot_id: [u8; 16],
 }
 
@@ -114,6 +118,12 @@ enum StageMemory {
     #[cfg(not(miri))]
     File(memmap2::MmapMut, std::fs::File),
     Plain(Box<[u64]>),
+    /// A file that is not mapped, with a copy of its header and a buffer for a commit's entries.
+    Unmapped {
+        file: std::fs::File,
+        header: Box<[u64]>,
+        entries: Vec<u8>,
+    },
 }
 
 impl StageMemory {
@@ -122,7 +132,7 @@ impl StageMemory {
             #[cfg(not(miri))]
             Self::File(map, _) => map,
             // SAFETY: the length is that of the words, and any word may be read as bytes.
-            Self::Plain(words) => unsafe {
+            Self::Plain(words) | Self::Unmapped { header: words, .. } => unsafe {
                 std::slice::from_raw_parts(words.as_ptr().cast(), size_of_val(&**words))
             },
         }
@@ -133,10 +143,33 @@ impl StageMemory {
             #[cfg(not(miri))]
             Self::File(map, _) => map,
             // SAFETY: as in `bytes`; any bytes are valid words.
-            Self::Plain(words) => unsafe {
+            Self::Plain(words) | Self::Unmapped { header: words, .. } => unsafe {
                 std::slice::from_raw_parts_mut(words.as_mut_ptr().cast(), size_of_val(&**words))
             },
         }
+    }
+
+    /// Has `fill` store the entries for this range of the file. Returns whether the file has them.
+    fn write_entries(&mut self, range: Range<usize>, fill: impl FnOnce(&mut [u8])) -> bool {
+        let Self::Unmapped { file, entries, .. } = self else {
+            fill(&mut self.bytes_mut()[range]);
+            return true;
+        };
+        entries.resize(range.len(), 0);
+        fill(entries);
+        let is_written = file.write_all_at(entries, range.start as u64).is_ok();
+        entries.clear();
+        entries.shrink_to(DRAIN_THRESHOLD_BYTES);
+        is_written
+    }
+
+    /// Stores the end of a half. Returns whether the file has it, and the rest of the header.
+    fn publish_end(&mut self, half: usize, end: usize) -> bool {
+        let at = field::HALVES + half * HALF_FIELDS_BYTES + 8;
+        let is_unchanged = self.bytes()[at..at + 8] == (end as u64).to_le_bytes();
+        self.publish(at, end as u64);
+        let Self::Unmapped { file, .. } = &*self else { return true };
+        is_unchanged || file.write_all_at(&self.bytes()[..field::END], 0).is_ok()
     }
 
     /// Stores a word of the header, ordered after all earlier stores.
@@ -150,19 +183,15 @@ impl StageMemory {
 
 impl Stage {
     /// Creates an empty stage next to a pool, sized for its extents. Any previous stage is lost, so
-    /// call [`recover`] first. Returns `None` if overwrites on this file system may need new space.
+    /// call [`recover`] first.
     ///
     /// # Errors
-    /// On an I/O error, such as lack of space, or without a boot ID.
+    /// On an I/O error, such as lack of space.
     #[cfg(not(miri))]
-    pub fn create(pool: &PoolFile, boot_id: [u8; 16]) -> Result<Option<Self>, PoolError> {
+    pub fn create(pool: &PoolFile, boot_id: [u8; 16]) -> Result<Self, PoolError> {
         let path = stage_path(pool.path());
         let to_error =
             |source| PoolError::File { path: path.clone(), operation: "make the stage of", source };
-        if boot_id == [0; 16] {
-            // Recovery would ignore the stage, and lose the commits that only it has.
-            return Err(to_error(io::Error::other("the kernel's boot ID cannot be read")));
-        }
         let mut options = std::fs::OpenOptions::new();
         let file = options
             .read(true)
@@ -171,24 +200,37 @@ impl Stage {
             .truncate(true)
             .open(&path)
             .map_err(to_error)?;
-        if crate::filesystem::overwrites_in_place(&file).map_err(to_error)? {
-            Self::in_file(file, pool, boot_id).map(Some).map_err(to_error)
-        } else {
-            std::fs::remove_file(&path).map(|()| None).map_err(to_error)
-        }
+        let is_mapped = crate::filesystem::overwrites_in_place(&file).map_err(to_error)?;
+        Self::in_file(file, is_mapped, pool, boot_id).map_err(to_error)
     }
 
     /// Creates the stage of a pool in this empty file.
     #[cfg(not(miri))]
-    fn in_file(file: std::fs::File, pool: &PoolFile, boot_id: [u8; 16]) -> io::Result<Self> {
+    fn in_file(
+        file: std::fs::File,
+        is_mapped: bool,
+        pool: &PoolFile,
+        boot_id: [u8; 16],
+    ) -> io::Result<Self> {
         use crate::filesystem::{is_on_tmpfs, tracks_unwritten_space};
-        use std::os::unix::fs::FileExt;
         let affordable = affordable_half_bytes(&file)?.max(HALF_BYTES_MIN);
         let usual_bytes = (4 * pool.superblock().extent_bytes).min(HALF_BYTES_MAX).min(affordable);
-        let (half_bytes, half_max) = match tracks_unwritten_space(&file) || is_on_tmpfs(&file) {
+        let can_grow = !is_mapped || tracks_unwritten_space(&file) || is_on_tmpfs(&file);
+        let (half_bytes, half_bytes_max) = match can_grow {
             true => (usual_bytes.min(HALF_BYTES_INITIAL), affordable),
             false => (usual_bytes, usual_bytes),
         };
+        let owner = StageOwner { pool_id: pool.superblock().pool_id, boot_id };
+        let with_memory = |memory| Self {
+            usual_bytes,
+            half_bytes_max,
+            ..Self::from_memory(memory, half_bytes, owner)
+        };
+        if !is_mapped {
+            file.set_len(file_bytes(half_bytes) as u64)?;
+            let header = vec![0; HEADER_BYTES / size_of::<u64>()].into_boxed_slice();
+            return Ok(with_memory(StageMemory::Unmapped { file, header, entries: Vec::new() }));
+        }
         // Allocates now, so that later stores cannot run out of space. Larger writes or read-ahead
         // would create large folios, which one store makes resident and dirty as a whole.
         crate::pool::allocate(&file, 0..file_bytes(half_bytes) as u64)?;
@@ -197,13 +239,10 @@ impl Stage {
         }
         // SAFETY: this process has locked the directory, so no other writes to or truncates the
         // file. The part beyond its end is not accessed.
-        let map = unsafe { memmap2::MmapOptions::new().len(file_bytes(half_max)).map_mut(&file) }?;
+        let map =
+            unsafe { memmap2::MmapOptions::new().len(file_bytes(half_bytes_max)).map_mut(&file) }?;
         let _unadvised = map.advise(memmap2::Advice::Random);
-        let owner = StageOwner { pool_id: pool.superblock().pool_id, boot_id };
-        Ok(Self {
-            usual_bytes,
-            ..Self::from_memory(StageMemory::File(map, file), half_bytes, owner)
-        })
+        Ok(with_memory(StageMemory::File(map, file)))
     }
 
     /// Creates a simulated stage in ordinary memory. `half_bytes` must be a multiple of 8.
@@ -238,7 +277,7 @@ impl Stage {
         }
     }
 
-    /// The bytes that the next process would find.
+    /// The bytes of a simulated stage that the next process would find.
     #[must_use]
     pub fn contents(&self) -> &[u8] {
         &self.memory.bytes()[..file_bytes(self.half_bytes)]
@@ -249,7 +288,7 @@ impl Stage {
     pub fn file(&self) -> Option<&std::fs::File> {
         match &self.memory {
             #[cfg(not(miri))]
-            StageMemory::File(_, file) => Some(file),
+            StageMemory::File(_, file) | StageMemory::Unmapped { file, .. } => Some(file),
             StageMemory::Plain(_) => None,
         }
     }
@@ -337,7 +376,7 @@ impl Stage {
     }
 
     /// Stages a commit: these ranges of the pool, whose bytes `bytes_of` returns. Returns false,
-    /// with nothing changed, if there is no space.
+    /// with nothing changed, if it or the disk has no space.
     pub(crate) fn add_commit<'a>(
         &mut self,
         ranges: &[Range<u64>],
@@ -352,17 +391,24 @@ impl Stage {
             return false;
         }
         let start = HEADER_BYTES + self.current * self.half_bytes;
-        let half = &mut self.memory.bytes_mut()[start..start + self.half_bytes];
-        for range in ranges {
-            let (header, payload) = half[self.end..].split_at_mut(ENTRY_HEADER_BYTES);
-            let len = (range.end - range.start) as usize;
-            header[..8].copy_from_slice(&range.start.to_le_bytes());
-            header[8..].copy_from_slice(&(len as u64).to_le_bytes());
-            payload[..len].copy_from_slice(bytes_of(range.clone()));
-            self.end += entry_bytes(range);
+        let fill = |mut entries: &mut [u8]| {
+            for range in ranges {
+                let (header, payload) = entries.split_at_mut(ENTRY_HEADER_BYTES);
+                let len = (range.end - range.start) as usize;
+                header[..8].copy_from_slice(&range.start.to_le_bytes());
+                header[8..].copy_from_slice(&(len as u64).to_le_bytes());
+                payload[..len].copy_from_slice(bytes_of(range.clone()));
+                entries = &mut payload[len.next_multiple_of(8)..];
+            }
+        };
+        let is_staged = self.memory.write_entries(start + self.end..start + end, fill)
+            && self.memory.publish_end(self.current, end);
+        if is_staged {
+            self.end = end;
+        } else {
+            self.memory.publish_end(self.current, self.end);
         }
-        self.memory.publish(field::HALVES + self.current * HALF_FIELDS_BYTES + 8, self.end as u64);
-        true
+        is_staged
     }
 
     /// Whether its contents should be written now.
@@ -385,7 +431,8 @@ impl Stage {
     /// Finishes that write, which frees its half.
     pub(crate) fn finish_write(&mut self) {
         if std::mem::take(&mut self.is_writing) {
-            self.memory.publish(field::HALVES + (1 - self.current) * HALF_FIELDS_BYTES + 8, 0);
+            // If this fails, a recovery finds entries that the pool has already.
+            self.memory.publish_end(1 - self.current, 0);
             self.move_second_half();
         }
     }
@@ -407,100 +454,9 @@ pub fn stage_path(pool: &Path) -> PathBuf {
     pool.with_extension("stage")
 }
 
-/// Writes to a pool the commits that a killed process left in its stage, and removes the stage.
-/// Returns the number of bytes. They then survive a process crash, but are not synced.
-///
-/// # Errors
-/// If the pool or the stage cannot be read or written. The stage is then still there.
-#[cfg(not(miri))]
-pub fn recover(pool: &Path, boot_id: [u8; 16]) -> Result<u64, PoolError> {
-    use std::os::unix::fs::FileExt;
-    let Some(stage) = read(pool)? else {
-        return Ok(0);
-    };
-    let opened = PoolFile::open(pool)?;
-    let owner = StageOwner { pool_id: opened.superblock().pool_id, boot_id };
-    let to_error = |source| PoolError::File {
-        path: pool.to_owned(),
-        operation: "write what is staged to",
-        source,
-    };
-    crate::pool::wait_for_writes(opened.file()).map_err(to_error)?;
-    let bytes = replay(&stage, owner, |at, bytes| opened.file().write_all_at(bytes, at))
-        .map_err(to_error)?;
-    std::fs::remove_file(stage_path(pool)).map_err(to_error)?;
-    Ok(bytes)
-}
-
-/// The number of bytes that [`recover`] would write. Changes nothing.
-///
-/// # Errors
-/// If the stage cannot be read.
-pub fn staged_bytes(pool: &PoolFile, boot_id: [u8; 16]) -> Result<u64, PoolError> {
-    let owner = StageOwner { pool_id: pool.superblock().pool_id, boot_id };
-    Ok(read(pool.path())?
-        .map_or(0, |stage| replay(&stage, owner, |_, _| Ok(())).unwrap_or_default()))
-}
-
-/// Reads the stage of a pool, if there is one.
-fn read(pool: &Path) -> Result<Option<Vec<u8>>, PoolError> {
-    let path = stage_path(pool);
-    match std::fs::read(&path) {
-        Ok(stage) => Ok(Some(stage)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(PoolError::File { path, operation: "read the stage of", source }),
-    }
-}
-
-/// Passes the entries of a stage to `write`, in order and with their pool offsets, if it belongs to
-/// this owner. Returns the number of bytes.
-///
-/// # Errors
-/// Any error of `write`.
-pub fn replay(
-    stage: &[u8],
-    owner: StageOwner,
-    mut write: impl FnMut(u64, &[u8]) -> io::Result<()>,
-) -> io::Result<u64> {
-    let word = |at: usize| {
-        stage
-            .get(at..at + 8)
-            .map_or(0, |word| u64::from_le_bytes(word.try_into().expect("8 bytes")))
-    };
-    let is_owned = word(field::MAGIC) == MAGIC
-        && word(field::VERSION) == VERSION
-        && word(field::POOL_ID) == owner.pool_id
-        && stage[field::BOOT_ID..field::HALVES] == owner.boot_id
-        && owner.boot_id != [0; 16];
-    if !is_owned {
-        return Ok(0);
-    }
-    let half_bytes = word(field::HALF_BYTES) as usize;
-    let mut halves = [0, 1].map(|half| {
-        let fields = field::HALVES + half * HALF_FIELDS_BYTES;
-        (word(fields), HEADER_BYTES + half * half_bytes, word(fields + 8) as usize)
-    });
-    halves.sort_unstable();
-    let mut total = 0;
-    for (_, start, end) in halves {
-        let mut half = stage.get(start..start + end).unwrap_or_default();
-        while let Some((header, rest)) = half.split_at_checked(ENTRY_HEADER_BYTES) {
-            let field =
-                |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
-            let (offset, len) = (field(0), field(8) as usize);
-            let Some(bytes) = rest.get(..len) else {
-                break;
-            };
-            write(offset, bytes)?;
-            total += len as u64;
-            half = rest.get(len.next_multiple_of(8)..).unwrap_or_default();
-        }
-    }
-    Ok(total)
-}
-
 #[cfg(test)]
 mod tests {
+    use super::recovery::entries;
     use super::*;
 
     const OWNER: StageOwner = StageOwner { pool_id: 5, boot_id: [7; 16] };
@@ -508,11 +464,9 @@ mod tests {
     /// The contents of a 100-byte pool after a replay.
     fn replayed(stage: &Stage, owner: StageOwner) -> Vec<u8> {
         let mut pool = vec![0; 100];
-        let put = |at: u64, bytes: &[u8]| {
-            pool[at as usize..at as usize + bytes.len()].copy_from_slice(bytes);
-            Ok(())
-        };
-        replay(stage.contents(), owner, put).unwrap();
+        for (at, bytes) in entries(stage.contents(), owner.pool_id) {
+            pool[at as usize..][..bytes.len()].copy_from_slice(bytes);
+        }
         pool
     }
 
@@ -593,24 +547,17 @@ mod tests {
         assert!((0..500).all(|_| take(&mut stage, 0..1000, 1)));
         stage.set_reserve(0);
         assert!(!take(&mut stage, 0..1000, 1));
-        assert_eq!(replay(stage.contents(), OWNER, |_, _| Ok(())).unwrap(), 500_000);
+        assert_eq!(entries(stage.contents(), OWNER.pool_id), [(0, &[1; 1000][..]); 500]);
     }
 
     #[test]
-    fn a_stage_of_another_pool_or_boot_is_ignored() {
-        // A stage is also ignored on a system without boot IDs.
+    fn a_stage_of_another_pool_is_ignored() {
+        // So is an empty file.
         let mut stage = Stage::simulated(64 << 10, OWNER);
         take(&mut stage, 0..10, 1);
         assert_eq!(replayed(&stage, OWNER)[0], 1);
-        for owner in [StageOwner { pool_id: 6, ..OWNER }, StageOwner { boot_id: [8; 16], ..OWNER }]
-        {
-            assert_eq!(replayed(&stage, owner), [0; 100]);
-        }
-        let no_boot_id = StageOwner { boot_id: [0; 16], ..OWNER };
-        let mut stage = Stage::simulated(64 << 10, no_boot_id);
-        take(&mut stage, 0..10, 1);
-        assert_eq!(replayed(&stage, no_boot_id), [0; 100]);
-        assert_eq!(replay(&[], OWNER, |_, _| Ok(())).unwrap(), 0);
+        assert_eq!(replayed(&stage, StageOwner { pool_id: 6, ..OWNER }), [0; 100]);
+        assert!(entries(&[], OWNER.pool_id).is_empty());
     }
 
     #[test]
@@ -620,14 +567,7 @@ mod tests {
         assert!(take(&mut stage, 0..60 << 10, 1) && stage.should_drain());
         assert!(!stage.add_commit(&[0..8, 8..8 << 10], |range| &[9; 8 << 10]
             [..(range.end - range.start) as usize]));
-        assert_eq!(
-            replay(stage.contents(), OWNER, |at, bytes| {
-                assert_eq!((at, bytes[0]), (0, 1));
-                Ok(())
-            })
-            .unwrap(),
-            60 << 10
-        );
+        assert!(entries(stage.contents(), OWNER.pool_id) == [(0, &vec![1; 60 << 10][..])]);
         stage.begin_write();
         assert!(!stage.should_drain() && take(&mut stage, 0..60 << 10, 2));
         stage.finish_write();
@@ -637,28 +577,34 @@ mod tests {
 
     #[test]
     #[cfg(not(miri))]
-    fn a_leftover_stage_is_applied_once() {
-        // With real files, the data is written at its offset in the pool, and the stage is removed.
-        use crate::Superblock;
+    fn an_unmapped_stage_has_the_same_entries_and_survives_failed_writes() {
+        // A read-only descriptor stands for a full disk.
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("shard-00.pool");
-        let pool = PoolFile::create(&path, &Superblock::sample()).unwrap();
-        let file = std::fs::File::options()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .open(stage_path(&path))
-            .unwrap();
-        let mut stage = Stage::in_file(file, &pool, [7; 16]).unwrap();
-        assert!(take(&mut stage, 100_000..100_010, 9));
-        drop(stage);
-        assert_eq!(staged_bytes(&pool, [7; 16]).unwrap(), 10);
-        assert_eq!(recover(&path, [7; 16]).unwrap(), 10);
-        assert_eq!(
-            std::fs::read(&path).unwrap()[99_999..100_011],
-            [0, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0]
-        );
-        assert!(!stage_path(&path).exists());
-        assert_eq!(recover(&path, [7; 16]).unwrap(), 0);
+        let pool =
+            PoolFile::create(&dir.path().join("pool"), &crate::Superblock::sample()).unwrap();
+        let (path, pool_id) = (stage_path(pool.path()), pool.superblock().pool_id);
+        let file = std::fs::File::create(&path).unwrap();
+        let mut stages =
+            [Stage::in_file(file, false, &pool, [7; 16]).unwrap(), Stage::simulated(1024, OWNER)];
+        let mut other_file = std::fs::File::open(&path).unwrap();
+        let mut swap_files = |stage: &mut Stage| {
+            if let StageMemory::Unmapped { file, .. } = &mut stage.memory {
+                std::mem::swap(file, &mut other_file);
+            }
+        };
+        for step in 0..20 {
+            for stage in &mut stages {
+                match step % 5 {
+                    1 => stage.begin_write(),
+                    3 => stage.finish_write(),
+                    _ => assert!(take(stage, step..step + 10, step as u8)),
+                }
+            }
+            swap_files(&mut stages[0]);
+            assert!(!take(&mut stages[0], 0..10, 99));
+            swap_files(&mut stages[0]);
+            let found = std::fs::read(&path).unwrap();
+            assert_eq!(entries(&found, pool_id), entries(stages[1].contents(), OWNER.pool_id));
+        }
     }
 }

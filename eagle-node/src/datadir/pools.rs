@@ -115,12 +115,7 @@ impl Pool {
         // A commit that is durable at once, as on persistent memory, needs no stage.
         if let Some(pool) = shard.pool_file().filter(|_| !shard.commits_immediately()) {
             match Stage::create(pool, boot_id()) {
-                Ok(Some(stage)) => shard.set_stage(stage),
-                Ok(None) => tracing::info!(
-                    "Replies wait for writes to {}, because its file system copies blocks that are \
-                     written again",
-                    pool.path().display()
-                ),
+                Ok(stage) => shard.set_stage(stage),
                 Err(error) => {
                     tracing::warn!("Replies wait for writes to the pool: {error}");
                 }
@@ -205,12 +200,8 @@ impl PoolSet {
         let dirs = all_dirs(config)?;
         let last_locked_at = resume::locked_at(&dir);
         let locks = dirs.iter().map(|dir| lock(dir)).collect::<Result<_, _>>()?;
-        for dir in &dirs {
-            // The previous process may have exited between a rename and its sync.
-            File::open(dir)
-                .and_then(|directory| directory.sync_all())
-                .map_err(|error| file_error(dir, &error))?;
-        }
+        // The previous process may have exited between a rename and its sync.
+        sync_dirs(&dirs)?;
         for path in unused_pools(&dir, &dirs)? {
             tracing::warn!("A first start was interrupted. {} is created again", path.display());
             fs::remove_file(&path).map_err(|error| file_error(&path, &error))?;
@@ -223,8 +214,8 @@ impl PoolSet {
         let saved_backlog = backlog_file::read_and_remove(&dir, &existing_pools);
         let at_startup = PoolsAtStartup::inspect(&existing_pools);
         for (_, path) in &existing_pools {
-            let bytes =
-                stage::recover(path, boot_id()).map_err(|error| pool_error(path, &error))?;
+            let bytes = stage::recover(path, config.accept_damage)
+                .map_err(|error| pool_error(path, &error))?;
             if bytes > 0 {
                 tracing::info!(
                     "Wrote {bytes} bytes to {} that the last process had left in the stage",
@@ -232,6 +223,8 @@ impl PoolSet {
                 );
             }
         }
+        // A stage must not reappear once recovery has changed its pool.
+        sync_dirs(&dirs)?;
         Ok(Some(Self {
             dir,
             dirs,
@@ -429,6 +422,11 @@ impl PoolSet {
     }
 }
 
+fn sync_dirs(dirs: &[PathBuf]) -> Result<(), StartError> {
+    let sync = |dir| File::open(dir)?.sync_all();
+    dirs.iter().try_for_each(|dir| sync(dir).map_err(|error| file_error(dir, &error)))
+}
+
 fn write_superblocks(
     files: &mut [PoolFile],
     set_version: u64,
@@ -598,9 +596,10 @@ pub(crate) fn pool_error(path: &Path, error: &(dyn std::error::Error + 'static))
     use eagle_pmem::SuperblockError::{Blank, Checksum, Magic};
     let message = format!("The pool '{}' cannot be used: {error}.", path.display());
     match error.downcast_ref() {
-        Some(PoolError::Superblock { source: Blank | Magic(_) | Checksum { .. }, .. }) => {
-            StartError::Damaged(message)
-        }
+        Some(
+            PoolError::Superblock { source: Blank | Magic(_) | Checksum { .. }, .. }
+            | PoolError::Unreadable { .. },
+        ) => StartError::Damaged(message),
         _ => StartError::Pools(message),
     }
 }

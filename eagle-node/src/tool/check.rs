@@ -45,7 +45,7 @@ use crate::{
     config::{Config, PoolMode},
     datadir::{
         contents::{StartupPlan, inspect},
-        pools::{self, boot_id, checkpoint_path, lock_shared},
+        pools::{self, checkpoint_path, lock_shared},
         search_indexes::index_path,
         transactions::{UnresolvedTransactions, read_only_config},
     },
@@ -255,7 +255,10 @@ fn check_pool(path: &Path, transactions: &mut UnresolvedTransactions) -> PoolChe
         },
         Err(error) => PoolCheckReport {
             path: name,
-            condition: PoolCondition::Unreadable,
+            condition: match error {
+                PoolCheckError::Pool(PoolError::Unreadable { .. }) => PoolCondition::Damaged,
+                _ => PoolCondition::Unreadable,
+            },
             error: Some(error.to_string()),
             contents: None,
         },
@@ -271,7 +274,7 @@ fn contents(
     let superblocks_damaged = superblocks_damaged(path).map_err(PoolCheckError::Unreadable)?;
     let pool = PoolFile::open_read_only(path)?;
     let (superblock, pool_bytes) = (*pool.superblock(), pool.bytes());
-    let staged_bytes = stage::staged_bytes(&pool, boot_id())?;
+    let staged_bytes = stage::staged_bytes(&pool)?;
     let config = ShardConfig { databases: u16::MAX, ..read_only_config(&pool) };
     // Accepting damage makes it read every record.
     let checkpoint = MappedCheckpoint::open(&checkpoint_path(path), superblock.pool_id)?;

@@ -504,15 +504,9 @@ impl SimNode {
         let mut file = self.files[core].clone();
         file.kill(rng);
         let (mut image, shard) = (file.contents(), self.cores[core].shard());
-        let put = |at: u64, bytes: &[u8]| {
-            let range = at as usize..at as usize + bytes.len();
-            image.resize(image.len().max(range.end), 0);
-            image[range].copy_from_slice(bytes);
-            Ok(())
-        };
-        let staged =
-            shard.stage().map_or(Ok(0), |stage| replay(stage.contents(), stage_owner(shard), put));
-        staged.expect("writing to a vector cannot fail");
+        if let Some(stage) = shard.stage() {
+            replay(stage.contents(), &mut image);
+        }
         image
     }
 

@@ -102,6 +102,7 @@ fn outlives_a_full_disk(make: &[&str]) {
             RespValue::Simple(b"OK".to_vec())
         );
     }
+    assert!(pools.join("shard-00.stage").exists(), "{}", node.log());
     // The disk may be found full before any later write is acknowledged.
     assert!(is_ok(&conn.call(&["SET", "counter", "0"])));
     let copied = run(Command::new("cp")

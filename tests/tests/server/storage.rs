@@ -313,11 +313,6 @@ fn writes_acknowledged_before_a_failed_write_survive() {
         assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "5"]), ok());
         // One write only: a second could run in the turn of the failure, and would get no reply.
         conn.send(&[b"SET", b"counter", b"7"]);
-        if !node.dir().join("shard-00.stage").exists() {
-            // A copy-on-write file system has no stage, so the reply waits for the write.
-            assert!(conn.reply().is_err(), "a failed write is not acknowledged");
-            continue;
-        }
         assert_eq!(conn.reply().expect("a reply"), ok());
         wait_until("the write fails", || info(&mut conn, "aof_last_write_status") == "err");
         assert!(is_misconf(&conn.call(&["SET", "counter", "8"])));

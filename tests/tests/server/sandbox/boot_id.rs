@@ -1,7 +1,10 @@
-//! Starts where the kernel's boot ID cannot be read.
+//! Starts where the kernel's boot ID cannot be read, or changes without a reboot.
 
 use eagle_resp::RespValue;
-use eagle_tests::{process::ServerProcess, raw_client::RawClient};
+use eagle_tests::{
+    process::{ServerProcess, eagledb_path},
+    raw_client::RawClient,
+};
 
 use super::RestrictedServer;
 
@@ -12,17 +15,16 @@ mount --bind /dev/null /proc/sys/kernel/random/boot_id || exit 1"#;
 #[test]
 #[ignore = "long: needs a mount namespace"]
 fn acknowledged_writes_survive_a_kill_without_a_boot_id() {
-    // A stage (the file that takes commits before the pool does) is only trusted within one boot.
+    // The staging file has them. The second start sees the real boot ID.
     let restricted = RestrictedServer::new(HIDE_BOOT_ID);
     assert_eq!(restricted.run(&["--version"]).1, Some(0), "this test needs a mount namespace");
     let server = ServerProcess::start(&restricted.path(), &["--shards", "2"]);
-    assert!(server.wait_for_log("Replies wait for writes"), "{}", server.log());
     let mut client = RawClient::connect(server.address());
     for count in 1..=200 {
         assert_eq!(client.call(&["INCR", "k"]), RespValue::Integer(count));
     }
     let dir = server.dir_handle();
     drop(server);
-    let server = ServerProcess::start_in(&restricted.path(), &dir, &[]);
+    let server = ServerProcess::start_in(&eagledb_path(), &dir, &[]);
     assert_eq!(RawClient::connect(server.address()).call(&["INCR", "k"]), RespValue::Integer(201));
 }
