@@ -34,7 +34,7 @@ const COUNTERS: usize = 3;
 const SECONDS_PER_HOUR: u64 = 3600;
 
 /// The directory and the name of the library. `LD_PRELOAD` cannot hold a path with spaces.
-static LIBRARY: LazyLock<(String, String)> = LazyLock::new(build_library);
+static LIBRARY: LazyLock<(String, String)> = LazyLock::new(|| build_library("clock"));
 
 /// The clock of all servers that were started with its [`variables`](Self::variables). Clones
 /// share the time.
@@ -123,10 +123,11 @@ impl Default for TestClock {
     }
 }
 
-/// Compiles `clock.c` into the directory of the test program, unless an earlier test has.
-fn build_library() -> (String, String) {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/clock.c");
-    let name = format!("libtest-clock-{:08x}.so", crc32fast::hash(include_bytes!("clock.c")));
+/// Compiles `src/{stem}.c` into the directory of the test program, unless an earlier test has.
+pub(crate) fn build_library(stem: &str) -> (String, String) {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/{stem}.c"));
+    let checksum = crc32fast::hash(&fs::read(&source).expect("the source"));
+    let name = format!("libtest-{stem}-{checksum:08x}.so");
     let program = env::current_exe().expect("a test knows its file");
     let dir = program.parent().expect("a file is in a directory");
     if !dir.join(&name).exists() {
@@ -134,7 +135,7 @@ fn build_library() -> (String, String) {
         let output = NamedTempFile::new_in(dir).expect("a writable directory").into_temp_path();
         let mut compiler = Command::new("cc");
         compiler.args(["-O2", "-shared", "-fPIC", "-o"]).arg(&output).arg(source).arg("-ldl");
-        assert!(compiler.status().expect("cc runs").success(), "clock.c does not compile");
+        assert!(compiler.status().expect("cc runs").success(), "{stem}.c does not compile");
         fs::set_permissions(&output, fs::Permissions::from_mode(0o755)).expect("our own file");
         output.persist(dir.join(&name)).expect("a writable directory");
     }

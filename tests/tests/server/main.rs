@@ -5,6 +5,7 @@
 
 mod admin;
 mod backup;
+mod bad_blocks;
 mod blocking;
 mod cache;
 mod client_memory;
