@@ -7,8 +7,11 @@
 //! EagleDB replays its whole log, unless it has made a checkpoint by itself, and after SIGTERM it
 //! has one. A polling client measures the time to the first PONG, to the first successful GET, and
 //! until INFO reports that loading is finished.
+//!
+//! With `--overwrite-percent`, each stop follows a checkpoint (for the peers, a rewrite of the
+//! append-only file) and overwrites of random keys. `--cold` empties the page cache of the files.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -44,6 +47,12 @@ pub(crate) struct RestartArgs {
     /// Bytes of a value
     #[arg(long, default_value_t = 64)]
     pub(crate) value_bytes: usize,
+    /// Percentage of the keys that is overwritten between a checkpoint and each stop
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=100))]
+    pub(crate) overwrite_percent: u32,
+    /// Drops the server's files from the page cache before each start
+    #[arg(long)]
+    pub(crate) cold: bool,
     /// Restarts of each kind; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) rounds: u32,
@@ -66,9 +75,12 @@ pub(crate) fn run(arguments: &RestartArgs) -> Result<()> {
     arguments.setup.pin_generator()?;
     let programs = arguments.setup.programs()?;
     report.print_paragraph(&format!(
-        "{} Values of {} B, medians of {} rounds. Times from the start of the process.",
+        "{} Values of {} B, {} % overwritten, {} page cache, medians of {} rounds. Times from the \
+         start of the process.",
         arguments.setup.describe(&programs),
         arguments.value_bytes,
+        arguments.overwrite_percent,
+        if arguments.cold { "empty" } else { "unchanged" },
         arguments.rounds
     ));
     let headers = [
@@ -79,6 +91,7 @@ pub(crate) fn run(arguments: &RestartArgs) -> Result<()> {
         "PONG ms",
         "GET ms",
         "all loaded ms",
+        "CPU s",
         "M keys/s",
         "M keys/CPU s",
     ];
@@ -98,6 +111,7 @@ pub(crate) fn run(arguments: &RestartArgs) -> Result<()> {
                     format!("{:.0}", median_of(|times| times.pong) * 1e3),
                     format!("{:.0}", median_of(|times| times.get) * 1e3),
                     format!("{:.0}", loaded * 1e3),
+                    format!("{:.2}", median_of(|times| times.cpu)),
                     format!("{:.2}", f64::from(keys) / loaded / 1e6),
                     format!(
                         "{:.2}",
@@ -149,6 +163,9 @@ pub(crate) fn measure(
     }
     for (signal, all) in [(Signal::KILL, &mut killed), (Signal::TERM, &mut graceful)] {
         for _ in 0..arguments.rounds {
+            if arguments.overwrite_percent > 0 {
+                overwrite_after_checkpoint(&server, keys, arguments)?;
+            }
             // As in real use, something was written since the start.
             write_keys(
                 &mut LoadGenerator::connect(server.address, 1)?,
@@ -158,8 +175,12 @@ pub(crate) fn measure(
                 1,
             )?;
             let end = server.stop_with(signal, RESTART_TIMEOUT)?.as_secs_f64();
+            let dir = server.data_dir();
+            if arguments.cold {
+                drop_from_page_cache(dir.path())?;
+            }
             let started = Instant::now();
-            let next = BenchServer::launch(program, &cores, server.data_dir())?;
+            let next = BenchServer::launch(program, &cores, dir)?;
             server = next;
             let times = poll_startup(&mut server, started, end, keys)?;
             eprintln!("{}, {signal:?}: {}", program.name, serde_json::to_string(&times)?);
@@ -167,6 +188,44 @@ pub(crate) fn measure(
         }
     }
     Ok((graceful, killed))
+}
+
+/// Overwrites random keys, all of which the next start after a kill has to replay.
+fn overwrite_after_checkpoint(
+    server: &BenchServer,
+    keys: u32,
+    arguments: &RestartArgs,
+) -> Result<()> {
+    let (mut client, started) = (server.client()?, Instant::now());
+    // The peers refuse this directive. Their automatic rewrites are off.
+    client.call(&["CONFIG", "SET", "checkpoint-bytes", "0"])?;
+    client.call(&["BGREWRITEAOF"])?;
+    loop {
+        std::thread::sleep(Duration::from_millis(200));
+        let info = client.call(&["INFO", "persistence"])?.text()?;
+        if info_field(&info, "aof_rewrite_in_progress") == Some("0") {
+            break;
+        }
+        ensure!(started.elapsed() < RESTART_TIMEOUT, "{} writes no checkpoint", server.name);
+    }
+    let count = u64::from(keys) * u64::from(arguments.overwrite_percent) / 100;
+    let order: Vec<u32> = (0..count).map(|_| fastrand::u32(..keys)).collect();
+    let mut generator = LoadGenerator::connect(server.address, 50)?;
+    write_keys(&mut generator, &order, |_| arguments.value_bytes, None, FILL_PIPELINE).map(drop)
+}
+
+fn drop_from_page_cache(dir: &Path) -> Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            drop_from_page_cache(&path)?;
+        } else if path.is_file() {
+            let file = std::fs::File::open(path)?;
+            file.sync_all()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
+    }
+    Ok(())
 }
 
 fn load(server: &BenchServer, keys: u32, value_bytes: usize) -> Result<()> {

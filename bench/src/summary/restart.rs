@@ -25,6 +25,8 @@ pub(super) fn measure_all(run: &SummaryRun<'_>, page: &mut ReportPage) -> Result
         dir: None,
         keys: vec![KEYS],
         value_bytes: VALUE_BYTES,
+        overwrite_percent: 0,
+        cold: false,
         rounds: 1,
     };
     let mut results = Vec::new();
