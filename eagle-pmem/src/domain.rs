@@ -16,8 +16,12 @@
 
 mod cache;
 mod region;
+mod writes;
 
 pub use cache::WriteBack;
+pub use region::{PowerProtection, unsafe_shutdown_count};
+pub use writes::PmemStats;
+pub(crate) use writes::{PmemWrites, STREAMED_BYTES_MIN, StreamedLines};
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -34,8 +38,27 @@ pub enum MapMode {
     Auto,
     /// As persistent memory; opening fails otherwise.
     Dax,
+    /// Like persistent memory, on any file system. Stores only reach the page cache.
+    EmulatedDax,
     /// As an ordinary file.
     File,
+}
+
+/// How stores to persistent memory become durable, and whether that is guaranteed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DaxMode {
+    /// What the CPU has to do.
+    pub write_back: WriteBack,
+    /// What the platform does at a power failure.
+    pub protection: PowerProtection,
+}
+
+impl DaxMode {
+    /// The emulation runs the instructions that a real device would need.
+    pub fn emulated() -> Self {
+        let write_back = WriteBack::best_for_cpu().unwrap_or(WriteBack::Eadr);
+        Self { write_back, protection: PowerProtection::Emulated }
+    }
 }
 
 /// Where a pool's stores become as durable as promised.
@@ -46,15 +69,16 @@ pub enum PersistenceDomain {
     Volatile,
     /// An ordinary file that mirrors the memory. The log's owner writes and syncs it.
     File,
-    /// Persistent memory: a file mapped with `MAP_SYNC`.
-    Dax(WriteBack),
+    /// Persistent memory: a file mapped with `MAP_SYNC`, or its emulation.
+    Dax(DaxMode),
     /// Simulated persistent memory, for tests.
     Simulated(Box<dyn SimulatedPmem>),
 }
 
 /// Simulated persistent memory, which receives the flushes and drains in place of the CPU.
 pub trait SimulatedPmem: Send {
-    /// The write-back of the bytes in this range of the pool has started.
+    /// The write-back of the bytes in this range of the pool has started, or they were written
+    /// with non-temporal stores.
     fn flush(&mut self, range: Range<u64>, bytes: &[u8]);
 
     /// All flushed bytes have reached the medium. `pool` is the current memory of the whole pool.
@@ -82,23 +106,41 @@ impl PersistenceDomain {
         matches!(self, Self::Dax(_) | Self::Simulated(_))
     }
 
+    /// What protects a file on persistent memory at a power failure. `None` for other pools.
+    pub const fn protection(&self) -> Option<PowerProtection> {
+        if let Self::Dax(mode) = self { Some(mode.protection) } else { None }
+    }
+
+    /// Whether stores that are in the CPU caches must be flushed.
+    fn needs_flushes(&self) -> bool {
+        self.is_dax() && self.protection() != Some(PowerProtection::CpuCache)
+    }
+
+    /// Whether a value of this length is written with non-temporal stores.
+    #[inline(always)]
+    pub(crate) fn streams(&self, len: usize) -> bool {
+        len >= STREAMED_BYTES_MIN
+            && self.needs_flushes()
+            && (cache::CAN_STREAM || matches!(self, Self::Simulated(_)))
+    }
+
     /// Starts the write-back of `bytes`, the contents of `range` of the pool.
     #[inline]
-    pub(crate) fn flush(&mut self, range: Range<u64>, bytes: &[u8]) {
+    fn flush(&mut self, range: Range<u64>, bytes: &[u8]) {
         match self {
             Self::Volatile | Self::File => {}
-            Self::Dax(write_back) => write_back.flush(bytes),
+            Self::Dax(mode) => mode.write_back.flush(bytes),
             Self::Simulated(medium) => medium.flush(range, bytes),
         }
     }
 
     /// Waits for every write-back that was started.
     #[inline]
-    pub(crate) fn drain<'p>(&mut self, pool: impl FnOnce() -> &'p [u8]) {
+    fn drain(&mut self, pool: &[u8]) {
         match self {
             Self::Volatile | Self::File => {}
-            Self::Dax(write_back) => write_back.drain(),
-            Self::Simulated(medium) => medium.drain(pool()),
+            Self::Dax(mode) => mode.write_back.drain(),
+            Self::Simulated(medium) => medium.drain(pool),
         }
     }
 }
@@ -108,10 +150,11 @@ impl PersistenceDomain {
 /// # Errors
 /// If the file system does not support `MAP_SYNC` for the file, or the CPU has no cache line
 /// write-back instruction.
-pub(crate) fn detect_write_back(file: &File) -> io::Result<WriteBack> {
+pub(crate) fn detect_dax(file: &File) -> io::Result<DaxMode> {
     crate::mapping::probe_sync(file)?;
-    if region::has_eadr(file) {
-        return Ok(WriteBack::Eadr);
+    let protection = region::protection_of(file);
+    if protection == PowerProtection::CpuCache {
+        return Ok(DaxMode { write_back: WriteBack::Eadr, protection });
     }
     let unsupported = || {
         io::Error::new(
@@ -119,7 +162,7 @@ pub(crate) fn detect_write_back(file: &File) -> io::Result<WriteBack> {
             "this processor cannot write a cache line back to memory",
         )
     };
-    WriteBack::best_for_cpu().ok_or_else(unsupported)
+    Ok(DaxMode { write_back: WriteBack::best_for_cpu().ok_or_else(unsupported)?, protection })
 }
 
 /// Determines how a pool in this directory would be persisted with DAX. `None` if it would be an
@@ -127,7 +170,7 @@ pub(crate) fn detect_write_back(file: &File) -> io::Result<WriteBack> {
 ///
 /// # Errors
 /// If no file can be created there.
-pub fn probe_write_back(dir: &Path) -> io::Result<Option<WriteBack>> {
+pub fn probe_dax(dir: &Path) -> io::Result<Option<DaxMode>> {
     let unnamed = OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).open(dir);
     let file = match unnamed.map_err(|error| (error.raw_os_error(), error)) {
         Ok(file) => file,
@@ -138,7 +181,7 @@ pub fn probe_write_back(dir: &Path) -> io::Result<Option<WriteBack>> {
         Err((_, error)) => return Err(error),
     };
     file.set_len(crate::layout::PAGE_BYTES)?;
-    Ok(detect_write_back(&file).ok())
+    Ok(detect_dax(&file).ok())
 }
 
 /// Creates a file in this directory and unlinks it.
@@ -158,13 +201,13 @@ mod tests {
         // The result is an ordinary file or the CPU's write-back method. A missing directory is an
         // error.
         let dir = tempfile::tempdir().unwrap();
-        let found = probe_write_back(dir.path()).unwrap();
-        assert!(found.is_none_or(
-            |found| Some(found) == WriteBack::best_for_cpu() || found == WriteBack::Eadr
-        ));
-        assert!(probe_write_back(&dir.path().join("none")).is_err());
+        let found = probe_dax(dir.path()).unwrap();
+        assert!(found.map(|mode| mode.write_back).is_none_or(|found| Some(found)
+            == WriteBack::best_for_cpu()
+            || found == WriteBack::Eadr));
+        assert!(probe_dax(&dir.path().join("none")).is_err());
         let file = create_unlinked_file(dir.path()).unwrap();
-        assert_eq!(detect_write_back(&file).ok(), found, "as on file systems without O_TMPFILE");
+        assert_eq!(detect_dax(&file).ok(), found, "as on file systems without O_TMPFILE");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -66,7 +66,7 @@ pub use tombstone::{KeyHasher, TombstoneBounds, TombstoneNeed};
 pub use transaction::mark_bytes_max;
 
 use crate::checksum::{ExtentSeed, RecordHasher};
-use crate::domain::{MapMode, PersistenceDomain};
+use crate::domain::{MapMode, PersistenceDomain, PmemWrites};
 use crate::error::PoolError;
 use crate::extent::{Extent, ExtentId, ExtentState, ExtentTable, GROWTH_BYTES_MIN};
 use crate::layout::{
@@ -402,6 +402,7 @@ pub struct Log {
     backing_bytes_allocated: u64,
     /// How the backing store is mapped, if it is persistent memory.
     dax_sharing: SharedMapMode,
+    pmem_writes: PmemWrites,
     /// The records that snapshots have pinned (kept unchanged and in place), and the guard if this
     /// log is itself a read-only view.
     pins: PinState,
@@ -472,6 +473,7 @@ impl Log {
             unstable_transactions: UnstableTransactions::default(),
             backing_bytes_allocated: 0,
             dax_sharing: SharedMapMode::Sync,
+            pmem_writes: PmemWrites::default(),
             pins: PinState::default(),
             view_guard: None,
         }

@@ -14,7 +14,9 @@
 //! are read in place from the page cache, and stores stay in this process. An extent gets anonymous
 //! memory before it is reused (`log::cold::remap`), and only the runtime writes to the file.
 //! On persistent memory (DAX), the existing bytes of the file
-//! are mapped shared with `MAP_SYNC`, so a store goes to the backing store.
+//! are mapped shared with `MAP_SYNC`, so a store goes to the backing store. The range begins at a
+//! multiple of [`HUGE_PAGE_BYTES`], because a huge page needs an address that is aligned like its
+//! offset in the file.
 //!
 //! The range gets the NUMA policy of the thread that reserves it, so its pages are on that thread's
 //! node whichever thread writes them first.
@@ -26,13 +28,28 @@ mod page_cache;
 use crate::error::PoolError;
 pub use limit::{MappingLimit, PROCESS_MAPPINGS};
 use std::ops::Range;
-pub(crate) use system::{SharedMapMode, page_bytes, probe_sync};
+pub(crate) use system::{page_bytes, probe_sync};
 
 /// The readable bytes after the pool: more than the longest record with short lengths (one byte for
 /// the key, two for the value).
 pub(crate) const GUARD_BYTES: usize = 128 << 10;
 const _: () =
     assert!(GUARD_BYTES >= crate::layout::record_bytes_max(u8::MAX as usize, u16::MAX as usize));
+
+/// The size of a huge page of persistent memory.
+pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// How a mapping of persistent memory is shared with its file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SharedMapMode {
+    /// `MAP_SYNC`: the file system keeps its metadata durable, so a store is durable once it is
+    /// written back.
+    Sync,
+    /// An ordinary shared mapping, for the emulation.
+    Plain,
+    /// Not any more: stores stay in this process.
+    Detached,
+}
 
 /// The address range of a pool. It is readable and writable, and does not move until the mapping is
 /// dropped.
@@ -122,6 +139,11 @@ impl PoolMapping {
         self.memory.map_shared(file, range.start as usize..range.end as usize, sharing)?;
         self.shared_len = self.shared_len.max(range.end);
         Ok(())
+    }
+
+    /// The end of what [`Self::map_shared`] has mapped.
+    pub(crate) const fn shared_len(&self) -> u64 {
+        self.shared_len
     }
 
     /// Includes the bytes up to `end`, which are about to be used, in core dumps.
@@ -244,6 +266,7 @@ mod system {
     use std::os::fd::AsRawFd;
     use std::sync::Arc;
 
+    use super::SharedMapMode;
     use crate::numa::MemoryPolicy;
 
     /// Memory from `mmap`, and its NUMA policy. It is unmapped when the last clone is dropped.
@@ -252,6 +275,7 @@ mod system {
 
     impl Memory {
         pub(super) fn reserve(bytes: usize, huge_pages: bool) -> io::Result<Self> {
+            let bytes = bytes + super::HUGE_PAGE_BYTES;
             let raw = MmapRaw::from(MmapOptions::new().len(bytes).no_reserve_swap().map_anon()?);
             // A dump of 256 GiB of zeros fills disks if it goes through a pipe. The memory works
             // without this advice too.
@@ -270,13 +294,20 @@ mod system {
 
         #[inline(always)]
         pub(super) fn base(&self) -> *mut u8 {
-            self.0.as_mut_ptr()
+            self.0.as_mut_ptr().wrapping_add(self.raw_offset(0))
+        }
+
+        /// Converts an offset in the pool to one in the reservation, which may not be aligned.
+        fn raw_offset(&self, offset: usize) -> usize {
+            let start = self.0.as_ptr().addr();
+            start.next_multiple_of(super::HUGE_PAGE_BYTES) - start + offset
         }
 
         /// Includes these bytes in core dumps.
         pub(super) fn include_in_core_dumps(&mut self, range: Range<usize>) {
             // If this fails, only core dumps are incomplete.
-            let _unadvised = self.0.advise_range(Advice::DoDump, range.start, range.len());
+            let _unadvised =
+                self.0.advise_range(Advice::DoDump, self.raw_offset(range.start), range.len());
         }
 
         /// Maps a range of a file privately.
@@ -304,7 +335,7 @@ mod system {
             }
             let advice = if huge_pages { Advice::HugePage } else { Advice::NoHugePage };
             // The advice is optional, and a kernel without huge pages rejects it.
-            let _unadvised = self.0.advise_range(advice, range.start, range.len());
+            let _unadvised = self.0.advise_range(advice, self.raw_offset(range.start), range.len());
             true
         }
 
@@ -331,7 +362,11 @@ mod system {
             // SAFETY: the range is within the mapping, and no reference into it exists, as `self`
             // is borrowed mutably.
             let given = unsafe {
-                self.0.unchecked_advise_range(UncheckedAdvice::DontNeed, range.start, range.len())
+                self.0.unchecked_advise_range(
+                    UncheckedAdvice::DontNeed,
+                    self.raw_offset(range.start),
+                    range.len(),
+                )
             };
             // This fails only for unmapped or locked (mlockall) ranges. The memory then stays,
             // which is still correct.
@@ -342,23 +377,12 @@ mod system {
         }
     }
 
-    /// How a mapping is shared with its file.
-    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-    pub(crate) enum SharedMapMode {
-        /// `MAP_SYNC`: the file system keeps its metadata durable, so a store is durable once it is
-        /// written back.
-        Sync,
-        /// An ordinary shared mapping, for tests without a DAX file system.
-        #[cfg(test)]
-        Plain,
-    }
-
     impl SharedMapMode {
         const fn flags(self) -> i32 {
             match self {
                 Self::Sync => libc::MAP_SHARED_VALIDATE | libc::MAP_SYNC,
-                #[cfg(test)]
                 Self::Plain => libc::MAP_SHARED,
+                Self::Detached => libc::MAP_PRIVATE,
             }
         }
     }
@@ -395,6 +419,7 @@ mod system {
 
 #[cfg(miri)]
 mod system {
+    use super::SharedMapMode;
     use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
     use std::fs::File;
     use std::io;
@@ -450,13 +475,6 @@ mod system {
             // SAFETY: within the allocation, and no reference into it exists.
             unsafe { self.base().add(range.start).write_bytes(0, range.len()) };
         }
-    }
-
-    /// How a mapping would be shared with its file.
-    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-    pub(crate) enum SharedMapMode {
-        /// With `MAP_SYNC`.
-        Sync,
     }
 
     pub(crate) fn probe_sync(_file: &File) -> io::Result<()> {

@@ -14,7 +14,7 @@
 //! writing.
 
 use crate::error::PoolError;
-use crate::layout::SUPERBLOCKS_BYTES;
+use crate::layout::{PAGE_BYTES, SUPERBLOCKS_BYTES};
 use crate::superblock::Superblock;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -72,6 +72,9 @@ impl PoolFile {
             UNUSED_FILE_BYTES.div_ceil(extent)
         };
         let bytes = SUPERBLOCKS_BYTES as u64 + extents * extent;
+        // The file system places later blocks after these, so they must be aligned too.
+        let is_dax = crate::mapping::probe_sync(&file).is_ok();
+        let bytes = if is_dax { huge_page_end(&file, bytes) } else { bytes };
         allocate(&file, 0..bytes).map_err(to_error("allocate space for"))?;
         write_zeros(&file, 0..bytes).and_then(|()| file.sync_all()).map_err(to_error("fill"))?;
         drop_page_cache(&file, bytes);
@@ -166,31 +169,69 @@ impl PoolFile {
         Ok(())
     }
 
-    /// Prepares the file for a DAX (persistent memory) mapping: afterwards it consists of whole
-    /// extents, every byte has been written once, and all of it is durable. Returns its length in
-    /// bytes.
+    /// Prepares the file for a DAX (persistent memory) mapping: afterwards each extent's header has
+    /// space, all space has been written once, and all of it is durable. Returns the ranges without
+    /// space, which include the part of the last extent that is beyond the end of the file.
     ///
     /// # Errors
     /// On an I/O error, such as lack of space.
-    pub(crate) fn prepare_for_dax(&mut self) -> Result<u64, PoolError> {
-        let extent = self.superblock.extent_bytes as u64;
-        let full_len = SUPERBLOCKS_BYTES as u64
-            + (self.bytes - SUPERBLOCKS_BYTES as u64).next_multiple_of(extent);
-        let filled =
-            if self.bytes < full_len { allocate(&self.file, self.bytes..full_len) } else { Ok(()) }
-                .and_then(|()| {
-                    holes(&self.file)?
-                        .into_iter()
-                        .try_for_each(|hole| write_zeros(&self.file, hole))
-                })
-                .and_then(|()| self.file.sync_all());
-        filled.map_err(|source| PoolError::File {
-            path: self.path.clone(),
-            operation: "fill",
-            source,
-        })?;
-        self.bytes = full_len;
-        Ok(full_len)
+    pub(crate) fn prepare_for_dax(&mut self) -> Result<Vec<Range<u64>>, PoolError> {
+        let end = huge_page_end(&self.file, self.bytes.next_multiple_of(PAGE_BYTES));
+        let fill = || {
+            if end > self.bytes {
+                allocate_zeroed(&self.file, self.bytes..end)?;
+            }
+            let mut left = Vec::new();
+            for unwritten in holes(&self.file)? {
+                self.fill_around_holes(unwritten, &mut left)?;
+            }
+            left.extend(Some(end..self.extent_boundary(end)).filter(|rest| !rest.is_empty()));
+            self.file.sync_all().map(|()| left)
+        };
+        let left = fill().map_err(|source| self.fill_error(source))?;
+        self.bytes = end;
+        Ok(left)
+    }
+
+    /// Zeroes the allocated parts and the headers in an unwritten range. Adds the rest to `left`.
+    fn fill_around_holes(&self, range: Range<u64>, left: &mut Vec<Range<u64>>) -> io::Result<()> {
+        let unallocated = crate::filesystem::unallocated_parts(&self.file, range.clone());
+        let mut done = range.start;
+        for mut hole in unallocated.unwrap_or_else(|| vec![range.clone()]) {
+            hole.start = hole.start.max(SUPERBLOCKS_BYTES as u64);
+            while !hole.is_empty() {
+                let header = self.extent_boundary(hole.start);
+                if header > hole.start {
+                    write_zeros(&self.file, done..hole.start)?;
+                    done = header.min(hole.end);
+                    left.push(hole.start..done);
+                }
+                hole.start = header + PAGE_BYTES;
+            }
+        }
+        write_zeros(&self.file, done..range.end)
+    }
+
+    /// The first start of an extent at or after this offset.
+    fn extent_boundary(&self, offset: u64) -> u64 {
+        let first = SUPERBLOCKS_BYTES as u64;
+        first + offset.saturating_sub(first).next_multiple_of(self.superblock.extent_bytes as u64)
+    }
+
+    pub(crate) fn fill_error(&self, source: io::Error) -> PoolError {
+        PoolError::File { path: self.path.clone(), operation: "fill", source }
+    }
+
+    /// Durably fills these ranges of a file on persistent memory with zeros. It also allocates the
+    /// page before each, which may be a header, and the rest of the file's last huge page.
+    ///
+    /// # Errors
+    /// On an I/O error, such as lack of space.
+    pub(crate) fn fill_for_dax(&self, ranges: &[Range<u64>]) -> io::Result<()> {
+        let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(()) };
+        allocate(&self.file, first.start - PAGE_BYTES..huge_page_end(&self.file, last.end))?;
+        ranges.iter().try_for_each(|range| write_zeros(&self.file, range.clone()))?;
+        self.file.sync_data()
     }
 
     /// Durably extends the file with zeros in this range.
@@ -231,7 +272,7 @@ impl PoolFile {
     pub fn read_headers_ahead(&self) {
         let end = self.file.metadata().map_or(self.bytes, |metadata| metadata.len());
         for header in (SUPERBLOCKS_BYTES as u64..end).step_by(self.superblock.extent_bytes) {
-            let (start, len) = (header as libc::off_t, crate::layout::PAGE_BYTES as libc::off_t);
+            let (start, len) = (header as libc::off_t, PAGE_BYTES as libc::off_t);
             // SAFETY: no memory is passed. The advice may be ignored.
             let _ = unsafe {
                 libc::posix_fadvise(self.file.as_raw_fd(), start, len, libc::POSIX_FADV_WILLNEED)
@@ -294,6 +335,14 @@ impl AsFd for PoolFile {
     }
 }
 
+/// How far to allocate a file on persistent memory that must reach `end`. A file system provides
+/// huge pages only if it allocates each in one piece. The last of the free space is not spent on it.
+pub fn huge_page_end(file: &File, end: u64) -> u64 {
+    let len = file.metadata().map_or(u64::MAX, |metadata| metadata.len());
+    let aligned = end.next_multiple_of(crate::mapping::HUGE_PAGE_BYTES as u64);
+    if end >= len && !lacks_space(file, aligned - len + NEW_FILE_BYTES_MIN) { aligned } else { end }
+}
+
 fn lacks_space(file: &File, bytes: u64) -> bool {
     crate::filesystem::free_bytes(file).is_ok_and(|left| left < bytes)
         || crate::filesystem::bytes_below_size_limit(file).is_ok_and(|left| left < bytes)
@@ -332,7 +381,7 @@ fn drop_page_cache(file: &File, bytes: u64) {
 }
 
 fn write_zeros(file: &File, range: Range<u64>) -> io::Result<()> {
-    let zeros = vec![0; 1 << 20];
+    let zeros = vec![0; (range.end - range.start).min(1 << 20) as usize];
     let mut at = range.start;
     while at < range.end {
         let len = (range.end - at).min(zeros.len() as u64);
@@ -417,29 +466,22 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_fully_written_before_a_dax_mapping() {
-        // A partial extent at the end is completed. Preallocated, unwritten space becomes zeros,
-        // and written data stays.
+    fn a_dax_mapping_gets_whole_huge_pages_and_all_headers() {
+        // Written data stays, and so do the holes between the headers.
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shard-00.pool");
         let created = PoolFile::create(&path, &Superblock::sample()).unwrap();
-        let (len, extent) = (created.bytes(), 64 << 10);
-        allocate(created.file(), len..len + 3 * extent).unwrap();
-        created.file().write_all_at(&[7; 4096], len + extent).unwrap();
-        created.file().set_len(len + 2 * extent + 5000).unwrap();
+        let at = |extent: u64| created.bytes() + (extent << 16);
+        created.file().write_all_at(&[7; 5000], at(2)).unwrap();
         let mut found = PoolFile::open(&path).unwrap();
-        assert_eq!(found.prepare_for_dax().unwrap(), len + 3 * extent);
-        assert_eq!(holes(found.file()).unwrap(), []);
+        let expected = [at(0) + 4096..at(1), at(1) + 4096..at(2), 2 << 20..at(16)];
+        assert_eq!(found.prepare_for_dax().unwrap(), expected);
+        assert_eq!(holes(found.file()).unwrap(), expected[..2]);
         let bytes = std::fs::read(&path).unwrap();
-        assert_eq!(bytes.len() as u64, len + 3 * extent);
-        let (before, after) = bytes[len as usize..].split_at(extent as usize);
-        assert!(
-            before.iter().chain(&after[4096..]).all(|byte| *byte == 0)
-                && after[..4096] == [7; 4096]
-        );
-        found.extend(len + 3 * extent..len + 4 * extent).unwrap();
-        assert_eq!(holes(found.file()).unwrap(), []);
-        assert_eq!(found.file().metadata().unwrap().len(), len + 4 * extent);
+        assert!(bytes.len() == 2 << 20 && bytes[at(2) as usize..][..5000] == [7; 5000]);
+        found.fill_for_dax(&expected).unwrap();
+        assert!(holes(found.file()).unwrap().iter().all(|hole| hole.start >= at(16)));
+        assert_eq!(found.file().metadata().unwrap().len(), 4 << 20);
     }
 
     #[test]

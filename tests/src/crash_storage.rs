@@ -199,8 +199,8 @@ impl CrashStorage for PmemStorage {
         self.1.schedule_crash(rng.u32(0..6), rng);
     }
 
-    fn zero(&mut self, _: &[Range<u64>]) {
-        unreachable!("memory keeps its space");
+    fn zero(&mut self, ranges: &[Range<u64>]) {
+        ranges.iter().for_each(|range| self.1.zero(range));
     }
 
     fn crash(&mut self, shard: &Shard, is_killed: bool, rng: &mut Rng) {

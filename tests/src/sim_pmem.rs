@@ -4,7 +4,8 @@
 //! any time, in atomic 8-byte words, and is guaranteed to be after a flush and a drain. After a
 //! power loss, each word independently holds its value at the last such drain, at the start of its
 //! flush, or now. (Real 64-byte cache lines preserve the order of their stores, but we do not rely
-//! on that.) A process crash preserves all stores.
+//! on that.) A non-temporal store counts as a store and its flush, so a line that changes after
+//! one needs another flush. A process crash preserves all stores.
 //!
 //! A test schedules a crash after a number of drains. Just before the next drain, both crash images
 //! (process kill and power loss) are captured, and later activity is ignored.
@@ -80,6 +81,13 @@ impl SimPmem {
     #[must_use]
     pub fn contents(&self) -> Vec<u8> {
         self.state().durable.clone()
+    }
+
+    /// Durably zeroes a range, as punching or filling a hole does.
+    pub fn zero(&self, range: &Range<u64>) {
+        let durable = &mut self.state().durable;
+        let end = durable.len().min(range.end as usize);
+        durable[end.min(range.start as usize)..end].fill(0);
     }
 
     /// Schedules a crash after this many more drains.

@@ -392,6 +392,24 @@ fn pool_lines(node: &InfoContext<'_>, text: &mut String) {
         );
     }
     cold_data(node, text);
+    pmem_lines(node, text);
+}
+
+/// The fields on persistent memory, if a pool is there.
+fn pmem_lines(node: &InfoContext<'_>, text: &mut String) {
+    let (Some(protection), stats) = (node.metrics.pmem_protection, node.metrics.pmem) else {
+        return;
+    };
+    write_field(text, "eagle_pmem_persistence_domain", protection.name());
+    write_field(text, "eagle_pmem_survives_power_failure", u8::from(protection.is_durable()));
+    if let Some((count, has_changed)) = node.shared.unsafe_shutdowns.get() {
+        write_field(text, "eagle_pmem_unsafe_shutdowns", count);
+        write_field(text, "eagle_pmem_last_shutdown_unsafe", u8::from(*has_changed));
+    }
+    write_field(text, "eagle_pmem_flushed_lines", stats.flushed_lines);
+    write_field(text, "eagle_pmem_streamed_lines", stats.streamed_lines);
+    write_field(text, "eagle_pmem_fences", stats.fences);
+    write_field(text, "eagle_pmem_written_blocks", stats.blocks);
 }
 
 /// The fields on records that are not in memory.

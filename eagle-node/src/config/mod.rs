@@ -411,7 +411,9 @@ impl Config {
                 "with 'pool none' nothing is kept, so the only value is 'no'",
             ));
         }
-        if self.tiering && matches!(self.pool, PoolMode::None | PoolMode::Dax) {
+        if self.tiering
+            && matches!(self.pool, PoolMode::None | PoolMode::Dax | PoolMode::DaxEmulated)
+        {
             return Err(("tiering", TIERING_NEEDS_FILE));
         }
         if self.cluster.is_enabled && !self.colocated_patterns.is_empty() {
@@ -497,7 +499,7 @@ impl Config {
     }
 
     /// A member of a group or cluster always does, because it may be elected.
-    fn leaves_eviction_to_primary(&self) -> bool {
+    pub(crate) fn leaves_eviction_to_primary(&self) -> bool {
         !self.replica.primary.is_empty()
             && (self.replica.ignores_maxmemory || self.cluster.has_control_plane())
     }

@@ -323,11 +323,14 @@ pub enum PoolMode {
     File,
     /// Files on persistent memory.
     Dax,
+    /// Any files, used like persistent memory. They do not survive a power failure.
+    DaxEmulated,
 }
 
 impl PoolMode {
-    pub(crate) const ALL: [Self; 4] = [Self::None, Self::Auto, Self::File, Self::Dax];
-    pub(crate) const NAMES: &[&str] = &["none", "auto", "file", "dax"];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::None, Self::Auto, Self::File, Self::Dax, Self::DaxEmulated];
+    pub(crate) const NAMES: &[&str] = &["none", "auto", "file", "dax", "dax-emulated"];
 
     /// Its name in the configuration.
     #[must_use]

@@ -58,6 +58,8 @@ impl Core {
             storage: storage.clone(),
             syncs_in_flight,
             pool_mode: self.pool_mode(),
+            pmem_protection: self.shard().persistence_domain().protection(),
+            pmem: self.shard().pmem_stats(),
             is_persistent: self.engine.is_persistent(),
             availability: self.cluster_availability(),
             extent_bytes: self.shard().config().extent_size as u64,
@@ -92,6 +94,7 @@ impl Core {
     fn pool_mode(&self) -> &'static str {
         match self.shard().persistence_domain() {
             PersistenceDomain::Volatile => "none",
+            _ if self.config.pool == crate::config::PoolMode::DaxEmulated => "dax-emulated",
             domain if domain.is_dax() => "dax",
             _ => "file",
         }

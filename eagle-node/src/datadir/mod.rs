@@ -15,6 +15,7 @@ pub(crate) mod resume;
 pub(crate) mod scrub_file;
 pub(crate) mod search_indexes;
 pub(crate) mod set_aside;
+pub(crate) mod shutdown_counts;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod transactions;

@@ -7,7 +7,12 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::{config::Config, os::device::BlockDevice};
+use eagle_pmem::DaxMode;
+
+use crate::{
+    config::{Config, PoolMode},
+    os::device::BlockDevice,
+};
 
 /// A directory in which pools may be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +66,15 @@ pub(crate) fn choose(
         chosen.push((near.unwrap_or(next), reason));
     }
     chosen
+}
+
+/// How pools in a directory use persistent memory in this mode. `None` if they do not.
+pub(crate) fn dax_mode(mode: PoolMode, dir: &Path) -> Option<DaxMode> {
+    match mode {
+        PoolMode::None | PoolMode::File => None,
+        PoolMode::Auto | PoolMode::Dax => eagle_pmem::probe_dax(dir).ok()?,
+        PoolMode::DaxEmulated => Some(DaxMode::emulated()),
+    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@
 //!   DIR/eagle.position   in a cluster, how far each pool was written
 //!   DIR/eagle.group      the group whose data a replica holds
 //!   DIR/eagle.scrub      how far the scrub of each shard is
+//!   DIR/eagle.shutdowns  on persistent memory, its unsafe shutdown counts
 //!   DIR/eagle.dealt      exists while resharding to another number of shards
 //!   DIR/eagle.creating   in the node's directory, while pools are first created: lists their
 //!                        paths, NUL-terminated; those pools were never used
@@ -39,8 +40,8 @@ use std::{
 };
 
 use eagle_pmem::{
-    CheckpointWriter, FORMAT_VERSION_BASE, MapMode, MappedCheckpoint, PoolError, PoolFile, SlotMap,
-    Stage, Superblock, stage,
+    CheckpointWriter, FORMAT_VERSION_BASE, MappedCheckpoint, PoolError, PoolFile, SlotMap, Stage,
+    Superblock, stage,
 };
 use eagle_shard::{
     compact_sort::CompactSort,
@@ -52,6 +53,7 @@ use super::{
     pool_dirs::{self, PoolDir},
     reshard::{self, ReshardJob},
     resume,
+    shutdown_counts::ShutdownCounts,
 };
 use crate::{
     cluster::failover::position_file::PoolsAtStartup,
@@ -85,6 +87,7 @@ pub(crate) struct PoolSet {
     /// The pools as they were before this process changed any, for comparison with
     /// `eagle.position`.
     pub(crate) at_startup: Option<PoolsAtStartup>,
+    pub(crate) shutdown_counts: ShutdownCounts,
     /// When the last process locked the node's directory.
     pub(super) last_locked_at: Option<(i64, i64)>,
 }
@@ -212,7 +215,14 @@ impl PoolSet {
         let existing_pools = find_in_dirs(&dirs)?;
         // Done before any pool is changed.
         let saved_backlog = backlog_file::read_and_remove(&dir, &existing_pools);
-        let at_startup = PoolsAtStartup::inspect(&existing_pools);
+        let shutdown_counts = ShutdownCounts::read(&dir, &dirs);
+        let is_unsafe =
+            shutdown_counts.unsafe_shutdown().inspect(|it| tracing::warn!("{it}")).is_some();
+        let saved_backlog = saved_backlog.filter(|_| !is_unsafe);
+        let mut modes = dirs.iter().filter_map(|dir| pool_dirs::dax_mode(config.pool, dir));
+        let is_unprotected =
+            config.cluster.has_control_plane() && modes.any(|mode| !mode.protection.is_durable());
+        let at_startup = PoolsAtStartup::inspect(&existing_pools, is_unprotected, is_unsafe);
         for (_, path) in &existing_pools {
             let bytes = stage::recover(path, config.accept_damage)
                 .map_err(|error| pool_error(path, &error))?;
@@ -234,6 +244,7 @@ impl PoolSet {
             existing_pools,
             saved_backlog,
             at_startup,
+            shutdown_counts,
             last_locked_at,
         }))
     }
@@ -312,7 +323,6 @@ impl PoolSet {
             colocation_patterns_id: params.colocation_digest,
             ..superblock
         };
-        let config = ShardConfig { map_mode: MapMode::File, ..config.clone() };
         let colocation = KeyColocation::new(patterns, slot_map, numa_nodes.len() as u16);
         ReshardJob {
             dir: &self.dir,
@@ -320,7 +330,7 @@ impl PoolSet {
             new_paths,
             superblock,
             colocation,
-            config,
+            config: config.clone(),
             accept_damage: node_config.accept_damage,
             is_tiered: node_config.tiering,
         }
@@ -528,7 +538,7 @@ fn find_in_dirs(dirs: &[PathBuf]) -> Result<Vec<(u16, PathBuf)>, StartError> {
 
 /// Checks that a directory supports pools on persistent memory.
 fn check_dax(dir: &Path) -> Result<(), StartError> {
-    match eagle_pmem::probe_write_back(dir).map_err(|error| file_error(dir, &error))? {
+    match eagle_pmem::probe_dax(dir).map_err(|error| file_error(dir, &error))? {
         Some(_) => Ok(()),
         None => Err(StartError::Pools(format!(
             "'pool dax': the file system of '{}' does not map files as persistent memory \
@@ -671,7 +681,7 @@ mod tests {
         );
         drop(first);
         drop(lock_pools(&dir.0));
-        if eagle_pmem::probe_write_back(&dir.0).unwrap().is_none() {
+        if eagle_pmem::probe_dax(&dir.0).unwrap().is_none() {
             let dax = PoolSet::lock_dirs(&config(&dir.0, PoolMode::Dax)).unwrap().unwrap();
             assert!(error_text(dax.open(&[None], PARAMS)).contains("MAP_SYNC"));
         }

@@ -23,7 +23,7 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
-use eagle_pmem::{MappedCheckpoint, PoolFile, Superblock};
+use eagle_pmem::{MapMode, MappedCheckpoint, PoolFile, Superblock};
 use eagle_shard::{
     ExportCursor, ExportedValue,
     call::{DbId, UnixMs},
@@ -205,10 +205,13 @@ impl ReshardJob<'_> {
         let checkpoint = MappedCheckpoint::open(&checkpoint, pool.superblock().pool_id)
             .map_err(|error| pool_error(path, &error))?;
         let now = now();
-        let mut shard =
-            Shard::with_pool(&self.config, pool, checkpoint.as_ref(), self.accept_damage)
-                .map_err(|error| pool_error(path, &error))?;
-        shard.set_tiering(self.is_tiered);
+        // With a private mapping, recovery leaves the old pool unchanged.
+        let config = ShardConfig { map_mode: MapMode::File, ..self.config.clone() };
+        let mut shard = Shard::with_pool(&config, pool, checkpoint.as_ref(), self.accept_damage)
+            .map_err(|error| pool_error(path, &error))?;
+        // Data on persistent memory may be larger than DRAM too.
+        let is_dax = targets.iter().any(|target| target.shard.persistence_domain().is_dax());
+        shard.set_tiering(self.is_tiered || is_dax);
         // Tells the shard which of its cross-shard transactions have committed.
         transactions.resolve(number, &mut shard);
         while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total)
@@ -278,6 +281,10 @@ impl TargetPool {
     }
 
     fn commit(&mut self) -> std::io::Result<()> {
+        if self.shard.commits_immediately() {
+            self.shard.commit();
+            return Ok(());
+        }
         while !self.write()? {
             self.sync()?;
         }
@@ -303,6 +310,10 @@ impl TargetPool {
     }
 
     fn sync(&mut self) -> std::io::Result<()> {
+        if self.shard.commits_immediately() {
+            // Emulated persistent memory needs this before the old pools are removed.
+            return self.file.sync_data();
+        }
         let marker = self.shard.begin_sync();
         self.file.sync_data()?;
         self.shard.end_sync(marker);

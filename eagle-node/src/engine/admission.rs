@@ -92,7 +92,9 @@ impl ShardEngine {
                 return Err(WriteRefusal::Cgroup);
             }
         }
-        let is_unlimited = self.config.memory_limit() == 0 && !self.shard.must_evict_for_pool();
+        let is_unlimited = self.config.memory_limit() == 0
+            && !self.shard.must_evict_for_pool()
+            && !self.shard.is_index_full();
         if is_unlimited { Ok(()) } else { self.admit_within_limit(bytes, source) }
     }
 

@@ -101,13 +101,13 @@ impl ShardEngine {
     /// stops committing as after a disk error, and the server restarts to drop the transaction.
     ///
     /// That is not worth it in a cache, which may lose any key, or for a replica, which syncs
-    /// again. Persistent memory cannot withhold a commit. There only the command fails.
+    /// again. There only the command fails.
     #[cold]
     pub(super) fn abort_for_space(&mut self, client: ClientId, context: &RequestContext<'_>) {
         if !self.must_finish(client)
             || self.shard.evicts_all_keys()
             || context.meta.source.is_replayed()
-            || !self.gate.commits_need_file_io()
+            || !self.gate.commits_need_file_io() && !self.shard.persistence_domain().is_dax()
         {
             return;
         }
@@ -116,7 +116,7 @@ impl ShardEngine {
              server restarts, which drops all of that transaction.",
             self.id.0
         );
-        self.gate.fail();
+        self.stop_committing();
         self.transactions.aborted = Some(client);
         self.propagate_transaction_abort(client);
         self.shared.restart.get_or_init(|| RestartReason::Transaction);

@@ -122,7 +122,14 @@ impl ShardEngine {
         // The short waits of the soft limit would let a stalled queue reach the hard one.
         let queued = if budget.reaches_hard(QUEUES_PERCENT) { queued } else { 0 };
         pressure.hard.set(surplus.saturating_sub(hard) + queued);
-        let may_refuse = self.config.cgroup_oom_guard && self.config.replica.is_primary();
+        let evicts_for_dram = self.shard.persistence_domain().is_dax() && {
+            let applies =
+                shared.loading.are_pools_loaded() && !self.config.leaves_eviction_to_primary();
+            let limit = shared.physical_memory.index_limit(shared.host.memory_bytes);
+            self.shard.set_dram_limit(all.live, limit.filter(|_| applies))
+        };
+        let may_refuse =
+            self.config.cgroup_oom_guard && self.config.replica.is_primary() && !evicts_for_dram;
         pressure.growth_bytes_max = budget.growth_bytes_max().filter(|_| may_refuse);
         pressure.displaced_bytes = budget.displaced_bytes(shared.client_memory.bytes());
         pressure.step_bytes = publish_step(budget.limit().unwrap_or(u64::MAX), self.cores);

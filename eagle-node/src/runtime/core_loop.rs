@@ -679,6 +679,7 @@ impl CoreLoop {
                 && self.core.shared().replicas.acking_replicas() > 0;
             let shards = if has_replicas { self.core.cores() } else { 0 };
             storage.replicated_bytes = shard.usage().log_live_bytes * u64::from(shards);
+            storage.wants_huge_pages = shard.commits_immediately();
             storage.wants_zeros = shard.commits_immediately()
                 || self.core.config().sync() == crate::config::SyncMode::Always;
         }

@@ -119,6 +119,8 @@ pub(super) struct PoolIo {
     pub(super) replicated_bytes: u64,
     /// Whether a growth writes zeros: on persistent memory, and if all replies wait for syncs.
     pub(super) wants_zeros: bool,
+    /// Whether the file grows by whole huge pages, as it does on persistent memory.
+    pub(super) wants_huge_pages: bool,
     tracks_unwritten_space: bool,
     /// The number of started writes that do not sync themselves, and how many of them a sync has
     /// covered. Writes from before startup count as one.
@@ -230,6 +232,7 @@ impl PoolIo {
             file,
             direct,
             wants_zeros: true,
+            wants_huge_pages: false,
             allocated_to: growth_file.metadata().map_or(u64::MAX, |metadata| metadata.len()),
             tracks_unwritten_space: eagle_pmem::tracks_unwritten_space(&growth_file),
             growth_file,
@@ -329,7 +332,11 @@ impl PoolIo {
         if fault.is_some() {
             ring.nop(GROW_TAG);
         } else {
-            let Range { start, end } = allocation_range(&ranges[0]);
+            let Range { start, mut end } = allocation_range(&ranges[0]);
+            if self.wants_huge_pages {
+                // The rest of the last one gets no zeros: the core may begin to use it meanwhile.
+                end = eagle_pmem::huge_page_end(&self.growth_file, ranges[ranges.len() - 1].end);
+            }
             ring.allocate(
                 GROW_TAG,
                 self.growth_file.as_raw_fd(),

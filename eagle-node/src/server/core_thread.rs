@@ -225,12 +225,19 @@ fn log_pool(core: u16, shard: &Shard) {
         .numa_node
         .map_or_else(String::new, |node| format!(", NUMA node {node}"));
     match shard.persistence_domain() {
-        PersistenceDomain::Dax(write_back) => tracing::info!(
-            "Pool of core {core}: {}, persistent memory (DAX, {}){node}: every commit is durable \
-             at once",
-            path.display(),
-            write_back.name()
-        ),
+        PersistenceDomain::Dax(mode) => {
+            let line = format!(
+                "Pool of core {core}: {}, persistent memory (DAX, {}){node}: {}",
+                path.display(),
+                mode.write_back.name(),
+                mode.protection.guarantee()
+            );
+            if mode.protection.is_durable() {
+                tracing::info!("{line}");
+            } else {
+                tracing::warn!("{line}");
+            }
+        }
         _ => tracing::info!("Pool of core {core}: {}, an ordinary file{node}", path.display()),
     }
 }

@@ -534,6 +534,7 @@ fn core_config(
         pool_id: superblock.map_or(pool_params.pool_id, |superblock| superblock.pool_id),
         map_mode: match config.pool {
             PoolMode::Dax => MapMode::Dax,
+            PoolMode::DaxEmulated => MapMode::EmulatedDax,
             PoolMode::File => MapMode::File,
             PoolMode::Auto | PoolMode::None => MapMode::Auto,
         },

@@ -393,22 +393,28 @@ pub(super) fn create_shared(
     Ok(Arc::new(shared))
 }
 
-/// Starts recording how far the pools are written, if this is a cluster node with pools.
+/// Starts recording how far the pools are written, if this is a cluster node with pools. Then an
+/// unsafe shutdown has had its effect, and its count is recorded.
 pub(super) fn start_position_recorder(
     shared: &Arc<SharedState>,
     pool_set: Option<&PoolSet>,
     pools: &[Option<Pool>],
 ) -> Result<Option<Arc<PositionRecorder>>, StartError> {
-    let Some(pool_set) = pool_set.filter(|_| shared.config().1.cluster.has_control_plane()) else {
-        return Ok(None);
-    };
+    let Some(pool_set) = pool_set else { return Ok(None) };
     let files: Vec<_> = pools.iter().flatten().map(|pool| &pool.file).collect();
-    PositionRecorder::start(shared, pool_set.dir(), pool_set.at_startup.as_ref(), &files)
-        .map(Some)
-        .map_err(|error| StartError::System {
-            operation: "record the positions of the pools",
-            error,
-        })
+    let start =
+        || PositionRecorder::start(shared, pool_set.dir(), pool_set.at_startup.as_ref(), &files);
+    let recorder = shared.config().1.cluster.has_control_plane().then(start).transpose();
+    let recorder = recorder.map_err(|error| StartError::System {
+        operation: "record the positions of the pools",
+        error,
+    })?;
+    let counts = &pool_set.shutdown_counts;
+    if let Some(count) = counts.highest() {
+        shared.unsafe_shutdowns.get_or_init(|| (count, counts.unsafe_shutdown().is_some()));
+        counts.store();
+    }
+    Ok(recorder)
 }
 
 /// Starts the replication thread. `wake_cores` wakes a core, or all of them.

@@ -133,6 +133,9 @@ pub struct SharedState {
     pub(crate) integrity: CachePadded<status::integrity::NodeIntegrity>,
     /// Once this is set, the main thread restarts the process.
     pub(crate) restart: OnceLock<shutdown::RestartReason>,
+    /// The unsafe shutdown count of the pools' persistent memory, if it has one, and whether that
+    /// has changed since the last start.
+    pub(crate) unsafe_shutdowns: OnceLock<(u64, bool)>,
     /// The heartbeats of the cores.
     pub heartbeat: CoreHeartbeats,
     /// Decides with each core's own policy whether a transaction holds cores.
@@ -310,6 +313,7 @@ impl SharedState {
             status: status::OperatorStatus::default(),
             integrity: CachePadded::default(),
             restart: OnceLock::new(),
+            unsafe_shutdowns: OnceLock::new(),
             heartbeat: CoreHeartbeats::default(),
             holds: holds::SharedHoldPolicy::default(),
             colocation: OnceLock::new(),

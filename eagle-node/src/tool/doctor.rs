@@ -176,7 +176,8 @@ fn run_checks(mut config: Config) -> Vec<DoctorFinding> {
     findings.extend(check_folder_shards(wanted.count, default).filter(|_| config.shards == 0));
     findings.extend(machine::sandbox(cpus::check_pinning().err(), cpus::has_sysfs()));
     findings.push(check_open_files(config, shards));
-    findings.push(machine::memory(config.maxmemory, cpus::memory_limit(), &read));
+    let pmem = storage::pmem_capacity(config);
+    findings.push(machine::memory(config.maxmemory, cpus::memory_limit(), pmem, &read));
     findings.extend(check_address_space(config, shards));
     findings.push(machine::huge_pages(config.disable_thp, &read));
     findings.push(machine::numa(&read));

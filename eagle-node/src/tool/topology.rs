@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use eagle_pmem::{PoolFile, probe_write_back};
+use eagle_pmem::{PoolFile, PowerProtection, probe_dax};
 
 use crate::{
     config::{Config, PoolMode},
@@ -132,9 +132,12 @@ fn describe_pool(
 fn describe_durability(mode: PoolMode, dir: &Path) -> String {
     // The probe returns how stores are made durable with DAX (direct access to persistent memory),
     // or `None` without it.
-    match (mode, probe_write_back(dir)) {
+    match (mode, probe_dax(dir)) {
         (PoolMode::File, _) => "an ordinary file, as 'pool file' says".to_owned(),
-        (_, Ok(Some(write_back))) => format!("DAX, stores made durable by {}", write_back.name()),
+        (PoolMode::DaxEmulated, _) => format!("DAX: {}", PowerProtection::Emulated.guarantee()),
+        (_, Ok(Some(dax))) => {
+            format!("DAX with {}: {}", dax.write_back.name(), dax.protection.guarantee())
+        }
         (PoolMode::Dax, Ok(None)) => "no DAX there, so that 'pool dax' is refused".to_owned(),
         (_, Ok(None)) => "an ordinary file, as there is no DAX".to_owned(),
         (_, Err(error)) => format!("no file can be made there: {error}"),

@@ -63,6 +63,29 @@ impl WriteBack {
     }
 }
 
+/// The size of a cache line on the processors that have non-temporal stores.
+pub(super) const LINE_BYTES: usize = 64;
+/// Whether [`stream_lines`] bypasses the CPU caches. The non-temporal stores of AArch64 are only a
+/// hint, so they would need a write-back all the same.
+pub(super) const CAN_STREAM: bool = cfg!(all(target_arch = "x86_64", not(miri)));
+
+/// Copies to whole cache lines with non-temporal stores. It ends with a fence, because a release
+/// store does not order them, and another thread may read or commit them.
+pub(super) fn stream_lines(source: &[u8], lines: &mut [u8]) {
+    assert!(source.len() == lines.len() && lines.as_ptr().addr().is_multiple_of(LINE_BYTES));
+    #[cfg(all(target_arch = "x86_64", not(miri)))]
+    for (from, to) in source.as_chunks::<16>().0.iter().zip(lines.as_chunks_mut::<16>().0) {
+        use std::arch::x86_64::{_mm_loadu_si128, _mm_stream_si128};
+        // SAFETY: both have 16 bytes, the target is aligned, and every x86-64 CPU has SSE2. The
+        // fence below precedes any other access.
+        unsafe { _mm_stream_si128(to.as_mut_ptr().cast(), _mm_loadu_si128(from.as_ptr().cast())) };
+    }
+    if !CAN_STREAM {
+        lines.copy_from_slice(source);
+    }
+    processor::fence();
+}
+
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 mod processor {
     use super::WriteBack;
@@ -91,7 +114,7 @@ mod processor {
     }
 
     pub(super) const fn line_bytes() -> usize {
-        64
+        super::LINE_BYTES
     }
 
     #[inline(always)]

@@ -9,7 +9,12 @@ use crate::log::{HEADROOM_DIVISOR, RESERVE_EXTENTS};
 impl BackingStoreSpace {
     /// Whether the backing store is assumed to have space that it has not allocated yet.
     pub(super) fn expects_growth_to_succeed(&self) -> bool {
-        !self.is_full && (!self.is_low_on_space || self.is_dax)
+        !self.is_full && !self.is_low_on_space
+    }
+
+    /// Whether a hole may be opened without being filled.
+    pub(super) fn may_open_holes(&self) -> bool {
+        self.expects_growth_to_succeed() && !self.is_dax
     }
 }
 
@@ -60,8 +65,9 @@ impl ExtentTable {
     }
 
     fn on_demand_count(&self) -> usize {
-        let grows = self.backing_store.as_ref().is_some_and(|store| store.is_dax && !store.is_full);
-        if grows { self.addressable_extents - self.table.len() } else { 0 }
+        let grows = self.backing_store.as_ref().is_some_and(|store| store.is_dax)
+            && !self.is_backing_store_low();
+        if grows { self.addressable_extents - self.table.len() + self.hole_count() } else { 0 }
     }
 
     /// Whether `count` adjacent extents can be opened.

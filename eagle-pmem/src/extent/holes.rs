@@ -17,8 +17,8 @@
 //! Invariants: only ready extents are punched, and their headers are durably invalid. The header's
 //! page is not punched, because it records that the extent was used. A hole that is opened without
 //! being filled is assumed to get space, like an extent beyond the end of the file; neither is
-//! opened while growth fails. Persistent memory has no holes: a store into one would wait for the
-//! file system, would be fatal if that is full, and holes would cost the mapping its huge pages.
+//! opened while growth fails. On persistent memory a hole is always filled first, because a store
+//! into it would be fatal if the file system is full.
 
 use super::{Extent, ExtentId, ExtentState, ExtentTable, GROWTH_BYTES_MAX, GROWTH_DIVISOR};
 use crate::layout::PAGE_BYTES;
@@ -27,6 +27,9 @@ use std::ops::Range;
 
 /// The maximum number of extents that are punched at once.
 const PUNCH_BATCH_MAX: usize = 64;
+/// On persistent memory, punching begins at a surplus of the extents in use divided by this. It
+/// splits huge pages, so the usual swings of a large pool should not cause it.
+const DAX_SURPLUS_DIVISOR: usize = 8;
 
 /// The holes in a pool's file.
 #[derive(Default)]
@@ -82,7 +85,7 @@ impl ExtentTable {
                     .filter(overlaps),
             );
         }
-        let Some(growth) = self.backing_store.as_mut().filter(|growth| !growth.is_dax) else {
+        let Some(growth) = self.backing_store.as_mut() else {
             return;
         };
         for index in found {
@@ -98,7 +101,7 @@ impl ExtentTable {
         start + PAGE_BYTES..start + self.extent_bytes()
     }
 
-    fn punchable_ranges(&self, range: Range<u32>) -> Vec<Range<u64>> {
+    pub(crate) fn punchable_ranges(&self, range: Range<u32>) -> Vec<Range<u64>> {
         range.map(|index| self.punchable_range(index)).collect()
     }
 
@@ -111,11 +114,12 @@ impl ExtentTable {
         let growth = self.backing_store.as_mut()?;
         let holes = &mut growth.holes;
         let is_idle = growth.growing.is_none() && holes.punching.is_none();
-        if growth.is_dax || holes.is_unsupported || !is_idle {
+        if holes.is_unsupported || !is_idle {
             return None;
         }
         let surplus = ready_count.saturating_sub(2 * step).min(spare.saturating_sub(step));
-        holes.has_more_to_punch = surplus > if holes.has_more_to_punch { 0 } else { step };
+        let least = if growth.is_dax { step.max(self.in_use / DAX_SURPLUS_DIVISOR) } else { step };
+        holes.has_more_to_punch = surplus > if holes.has_more_to_punch { 0 } else { least };
         let surplus = if holes.has_more_to_punch { surplus } else { 0 };
         let count_max = surplus.max(excess.min(spare)).min(PUNCH_BATCH_MAX);
         if count_max == 0 {
@@ -138,11 +142,8 @@ impl ExtentTable {
         let growth = self.backing_store.as_mut().expect("a medium");
         let range = growth.holes.punching.take().expect("a punch is in progress");
         growth.holes.is_unsupported |= !succeeded;
-        for index in range {
-            // A partly punched extent must also be filled again.
-            self.table[index as usize].state = ExtentState::Free;
-            self.backing_store.as_mut().expect("a medium").holes.free.insert(index);
-        }
+        // A partly punched extent must also be filled again.
+        self.mark_as_holes(range);
     }
 
     /// Takes up to `count` holes or new extents to allocate.
@@ -164,6 +165,12 @@ impl ExtentTable {
             return self.table.truncate(range.start as usize);
         }
         // Other extents were added after this range meanwhile.
+        self.mark_as_holes(range);
+    }
+
+    /// Frees extents that were being punched or filled, as holes.
+    pub(crate) fn mark_as_holes(&mut self, range: Range<u32>) {
+        let growth = self.backing_store.as_mut().expect("a medium");
         for index in range {
             self.table[index as usize].state = ExtentState::Free;
             growth.holes.free.insert(index);
@@ -171,7 +178,7 @@ impl ExtentTable {
     }
 
     /// Takes up to `count_max` adjacent holes to fill.
-    pub(super) fn take_holes_to_fill(&mut self, count_max: usize) -> Option<Range<u32>> {
+    pub(crate) fn take_holes_to_fill(&mut self, count_max: usize) -> Option<Range<u32>> {
         let free = &mut self.backing_store.as_mut()?.holes.free;
         let first = *free.first()?;
         let count = (first..)
@@ -203,13 +210,14 @@ impl ExtentTable {
     pub(super) fn openable_holes(&self) -> usize {
         self.backing_store
             .as_ref()
-            .filter(|growth| growth.expects_growth_to_succeed())
+            .filter(|growth| growth.may_open_holes())
             .map_or(0, |growth| growth.holes.free.len())
     }
 
     /// Takes the first openable hole.
     pub(super) fn take_hole(&mut self) -> Option<u32> {
-        let growth = self.backing_store.as_mut().filter(|growth| !growth.is_full)?;
+        let growth =
+            self.backing_store.as_mut().filter(|growth| !growth.is_full && !growth.is_dax)?;
         let index = growth.holes.free.pop_first()?;
         growth.holes.opened.insert(index);
         Some(index)
@@ -217,9 +225,9 @@ impl ExtentTable {
 
     /// Whether a free extent has, or is assumed to get, disk space.
     pub(super) fn may_open(&self, index: u32) -> bool {
-        self.backing_store.as_ref().is_none_or(|growth| {
-            growth.expects_growth_to_succeed() || !growth.holes.free.contains(&index)
-        })
+        self.backing_store
+            .as_ref()
+            .is_none_or(|growth| growth.may_open_holes() || !growth.holes.free.contains(&index))
     }
 
     /// Marks the holes among these adjacent extents as opened.
@@ -431,8 +439,9 @@ mod tests {
             (Some(ExtentId(9)), Some(ExtentId(10)), 5)
         );
         let mut in_place = ExtentTable::with_backing_store(1, BYTES, 1000, 1000, true);
-        in_place.register_holes(&[0..at(3), at(4)..at(9)]);
-        assert_eq!((in_place.hole_count(), in_place.next_punch()), (0, None));
+        in_place.register_holes(&[0..at(3), at(4)..at(1000)]);
+        assert_eq!((in_place.openable_count(), in_place.available_count()), (1, 1000));
+        assert_eq!([2, 1, 1].map(|run| open(&mut in_place, run)), [None, Some(ExtentId(3)), None]);
         let mut unsupported = ready_count(500);
         unsupported.next_punch().unwrap();
         unsupported.finish_punch(false);

@@ -7,6 +7,7 @@
 //! restart, rather than purely in memory.
 
 use super::{AppendCursor, AppendTarget, Log, RecordLocation};
+use crate::domain::StreamedLines;
 use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{ExtentKind, RECORD_ALIGN, SEAL_BYTES, record_header};
 use crate::offset::{CollectionId, PoolOffset};
@@ -36,9 +37,27 @@ impl Log {
     /// If no space was reserved, or a field exceeds its limit.
     #[inline]
     pub fn append(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
-        self.append_with_layout(parts, RecordLayout::of(parts, parts.value_len(), None), |value| {
-            copy_pieces(parts.value, value);
-        })
+        let layout = RecordLayout::of(parts, parts.value_len(), None);
+        if self.domain.streams(layout.len) {
+            return self.append_streamed(parts);
+        }
+        self.append_with_layout(parts, layout, |value| copy_pieces(parts.value, value))
+    }
+
+    /// The same with non-temporal stores for the long pieces of the value.
+    #[inline(never)]
+    fn append_streamed(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
+        let (layout, mut address) = (RecordLayout::of(parts, parts.value_len(), None), 0);
+        let offset =
+            self.append_with_layout(parts, layout, |value| address = value.as_ptr().addr());
+        let mut at = (address - self.mapping.base().addr()) as u64;
+        for piece in parts.value {
+            let target = self.mapping.bytes_mut(at..at + piece.len() as u64);
+            let lines = StreamedLines::copy(piece, target, self.domain.streams(piece.len()));
+            self.add_streamed(lines);
+            at += piece.len() as u64;
+        }
+        offset
     }
 
     /// Appends a record whose value of `value_len` bytes is written in place by `fill`, which
@@ -104,9 +123,12 @@ impl Log {
     pub fn append_copy(&mut self, source: PoolOffset, edit: &RecordEdit<'_>) -> PoolOffset {
         let record = self.read(source);
         let layout = RecordLayout::of(&edit.apply(record.parts()), record.value().len(), None);
+        let streams = self.domain.streams(record.value().len());
         let location = self.allocate_record(AppendTarget::Appended, layout.len);
         let (record, bytes) = self.record_and_buffer(source, location.offset, layout.len);
-        layout.write(&edit.apply(record.parts()), bytes).copy_from_slice(record.value());
+        let value = layout.write(&edit.apply(record.parts()), bytes);
+        let lines = StreamedLines::copy(record.value(), value, streams);
+        self.add_streamed(lines);
         self.finish_append(location.offset)
     }
 

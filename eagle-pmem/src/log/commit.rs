@@ -6,6 +6,7 @@
 //! holds the log, and an *extent* is its unit of allocation.
 
 use super::{AppendCursor, AppendTarget, Log, RecordLocation};
+use crate::domain::STREAMED_BYTES_MIN;
 use crate::layout::{SUPERBLOCKS_BYTES, record_header};
 use crate::offset::{LogPosition, PoolOffset};
 use std::ops::Range;
@@ -90,13 +91,9 @@ impl Log {
         let is_staged = use_stage && self.copy_to_stage();
         self.begin_commit();
         let position = self.next_commit_position();
-        for range in &self.dirty_ranges {
-            self.domain.flush(range.clone(), self.mapping.bytes(range.clone()));
+        if self.domain.is_dax() {
+            self.commit_dax();
         }
-        // On persistent memory, waits until the flushed cache lines are durable.
-        self.drain();
-        // Any writes that this triggers belong to the next commit.
-        self.end_commit();
         self.release_memory();
         (position, is_staged)
     }
@@ -198,9 +195,14 @@ impl Log {
     #[inline(always)]
     pub(super) fn write_checksum(&mut self, location: RecordLocation, len: usize) {
         let bytes = self.mapping.bytes_mut(location.range(len));
-        let checksum = self
-            .hasher
-            .checksum(&bytes[record_header::KIND..], location.seed.for_record_at(location.offset));
+        let (covered, seed) =
+            (&bytes[record_header::KIND..], location.seed.for_record_at(location.offset));
+        let checksum = if len >= STREAMED_BYTES_MIN && self.pmem_writes.has_streamed_lines() {
+            let start = location.offset.byte_offset() + record_header::KIND as u64;
+            self.pmem_writes.checksum(start, covered) ^ seed
+        } else {
+            self.hasher.checksum(covered, seed)
+        };
         bytes[record_header::CRC..record_header::KIND].copy_from_slice(&checksum.to_le_bytes());
     }
 

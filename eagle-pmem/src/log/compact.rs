@@ -18,6 +18,7 @@
 
 use super::tombstone::{TombstoneFloors, needs_tombstone};
 use super::{AppendTarget, Log, RecordSizes};
+use crate::domain::StreamedLines;
 use crate::error::LogFull;
 use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::layout::{RECORD_ALIGN, record_header};
@@ -435,10 +436,13 @@ impl Log {
         self.reserve_to_move(len)?;
         let old_seed = self.location_of(offset).seed.for_record_at(offset);
         let location = self.allocate_record(AppendTarget::Compacted, len);
+        let streams = self.domain.streams(len - record_header::KIND);
         let (record, bytes) = self.record_and_buffer(offset, location.offset, len);
-        bytes.copy_from_slice(record.as_bytes());
+        let covered = &record.as_bytes()[record_header::KIND..];
+        let lines = StreamedLines::copy(covered, &mut bytes[record_header::KIND..], streams);
         let crc = record.crc() ^ old_seed ^ location.seed.for_record_at(location.offset);
         bytes[record_header::CRC..record_header::KIND].copy_from_slice(&crc.to_le_bytes());
+        self.add_streamed(lines);
         self.mark_checksummed(AppendTarget::Compacted);
         Ok(location.offset)
     }
@@ -458,8 +462,11 @@ impl Log {
         let layout = RecordLayout::of(&record.parts(), value_len, Some(version));
         self.reserve_to_move(layout.len)?;
         let location = self.allocate_record(AppendTarget::Compacted, layout.len);
+        let streams = self.domain.streams(value_len);
         let (record, bytes) = self.record_and_buffer(offset, location.offset, layout.len);
-        layout.write(&record.parts(), bytes).copy_from_slice(value.unwrap_or(record.value()));
+        let target = layout.write(&record.parts(), bytes);
+        let lines = StreamedLines::copy(value.unwrap_or(record.value()), target, streams);
+        self.add_streamed(lines);
         self.write_checksum(location, layout.len);
         let at = location.offset.byte_offset() + record_header::CRC as u64;
         for (byte, error_bits) in

@@ -58,6 +58,7 @@ impl Log {
             return false;
         }
         cursor.next = start;
+        self.pmem_writes.forget(start..end);
         let extent = self.extents.get_mut(cursor.extent);
         extent.used_bytes -= end - start;
         extent.live_bytes -= end - start;
@@ -109,6 +110,7 @@ impl Log {
         if layout.len != len {
             return false;
         }
+        self.pmem_writes.forget(offset.byte_offset()..offset.byte_offset() + len as u64);
         let bytes = self.mapping.bytes_mut(offset.byte_offset()..offset.byte_offset() + len as u64);
         copy_pieces(parts.value, layout.write(parts, bytes));
         self.finish_in_place(offset, len);

@@ -44,12 +44,12 @@ pub use report::{DamageKind, DamagedRange, EXTENT_KINDS, RECORD_KINDS, RecoveryR
 use super::state::{CheckpointedExtent, LogState, StaleExtents};
 use super::superblock_state::SuperblockState;
 use super::{Log, LogConfig, RecordLocation};
-use crate::domain::{MapMode, PersistenceDomain, SimulatedPmem, WriteBack, detect_write_back};
+use crate::domain::{DaxMode, MapMode, PersistenceDomain, SimulatedPmem, detect_dax};
 use crate::error::PoolError;
 use crate::extent::{ExtentId, ExtentTable};
 use crate::layout::{ExtentHeader, ExtentKind, PAGE_BYTES, SUPERBLOCKS_BYTES, meta};
 use crate::log::WalkedRecord;
-use crate::mapping::{PoolMapping, SharedMapMode};
+use crate::mapping::PoolMapping;
 use crate::pool::PoolFile;
 use crate::record::{Record, RecordKind};
 use crate::superblock::Superblock;
@@ -180,48 +180,41 @@ impl Log {
         config: LogConfig,
         state: Option<&LogState>,
     ) -> Result<(Self, RecoveryScan), PoolError> {
-        let write_back = match config.map_mode {
+        let dax = match config.map_mode {
             MapMode::File => None,
             _ if !file.may_write() => None,
-            MapMode::Auto => detect_write_back(file.file()).ok(),
+            MapMode::Auto => detect_dax(file.file()).ok(),
+            MapMode::EmulatedDax => Some(DaxMode::emulated()),
             MapMode::Dax => {
                 let not_dax = |source| PoolError::NotDax { path: file.path().to_owned(), source };
-                Some(detect_write_back(file.file()).map_err(not_dax)?)
+                Some(detect_dax(file.file()).map_err(not_dax)?)
             }
         };
-        let log = match write_back {
-            Some(write_back) => Self::from_dax_file(file, config, write_back, SharedMapMode::Sync),
-            None => Self::from_ordinary_file(file, config),
-        };
-        Ok(log?.begin_scan(state))
+        match dax {
+            Some(mode) => Self::from_dax_file(file, config, mode, state),
+            None => Ok(Self::from_ordinary_file(file, config)?.begin_scan(state)),
+        }
     }
 
     /// Opens the log of a file on persistent memory.
-    pub(super) fn from_dax_file(
+    fn from_dax_file(
         mut file: PoolFile,
         config: LogConfig,
-        write_back: WriteBack,
-        sharing: SharedMapMode,
-    ) -> Result<Self, PoolError> {
+        mode: DaxMode,
+        state: Option<&LogState>,
+    ) -> Result<(Self, RecoveryScan), PoolError> {
         let config = config.with_superblock(file.superblock());
-        let addressable = config.addressable_with_backing_store(file.bytes())?;
-        let len = config.mapped_bytes(addressable);
-        let bytes = file.prepare_for_dax()?;
-        let mut mapping = PoolMapping::anonymous(len, config.huge_pages)?;
-        mapping
-            .map_shared(file.file(), 0..bytes, sharing)
-            .map_err(|source| PoolError::Map { bytes, source })?;
-        let mut log = Self::with_backing_store(
-            config,
-            mapping,
-            addressable,
-            bytes,
-            PersistenceDomain::Dax(write_back),
-        );
-        log.dax_sharing = sharing;
+        let (holes, bytes) = (file.prepare_for_dax()?, file.bytes());
+        let addressable = config.addressable_with_backing_store(bytes)?;
+        let mapping = PoolMapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
+        let domain = PersistenceDomain::Dax(mode);
+        let mut log = Self::with_backing_store(config, mapping, addressable, bytes, domain);
         log.superblock_state = Some(Box::new(SuperblockState::new(file.superblock())));
         log.file = Some(file);
-        Ok(log)
+        log.map_dax_file(mode, &holes)?;
+        let (mut log, scan) = log.begin_scan(state);
+        log.fill_recovered_holes(holes)?;
+        Ok((log, scan))
     }
 
     fn from_ordinary_file(file: PoolFile, config: LogConfig) -> Result<Self, PoolError> {

@@ -61,7 +61,13 @@ impl Log {
         let needs_run = sizes.longest > self.single_extent_record_bytes_max();
         let run = if needs_run { self.extents_needed_for(sizes) } else { 0 };
         let all = RecordSizes { bytes: sizes.bytes + self.held_bytes as usize, ..sizes };
-        self.ensure_openable(run, self.extents_needed_for(all) + kept.max(for_compaction))
+        let count = self.extents_needed_for(all);
+        // Persistent memory would block to allocate all kept extents, which the background does.
+        if kept > RESERVE_EXTENTS && count + kept > self.extents_left() {
+            self.extents.hold_run(0);
+            return Err(self.full_error(count + kept));
+        }
+        self.ensure_openable(run, count + kept.min(RESERVE_EXTENTS).max(for_compaction))
     }
 
     /// The same for contiguous records, which leave an extent for deletes too.
@@ -231,11 +237,15 @@ impl Log {
             }
             let missing = count.saturating_sub(openable).max(run);
             if count > left || !self.domain.is_dax() || !self.grow_now(missing) {
-                let [bytes_wanted, bytes_free] =
-                    [count, left].map(|extents| extents as u64 * self.extents.payload_bytes());
-                return Err(LogFull { bytes_wanted, bytes_free });
+                return Err(self.full_error(count));
             }
         }
+    }
+
+    fn full_error(&self, wanted: usize) -> LogFull {
+        let [bytes_wanted, bytes_free] = [wanted, self.extents_left()]
+            .map(|extents| extents as u64 * self.extents.payload_bytes());
+        LogFull { bytes_wanted, bytes_free }
     }
 }
 

@@ -13,12 +13,8 @@
 //! of a full extent, with the record count, and the *sync marker*, which records how far the store
 //! was known to be synced. Invalid data before that point is damage; invalid data after it was
 //! never promised to be durable.
-//!
-//! On persistent memory, a commit itself writes, syncs and invalidates. As with a file, records may
-//! reach the backing store partly and in any order before the commit's *drain*, its wait for the
-//! flushed cache lines. Headers may not: each is drained before anything else of its extent is
-//! stored ([`Log::write_header`]), so finding an extent proves that all earlier ones were written
-//! too.
+
+mod dax;
 
 use super::{AppendTarget, Log};
 use crate::error::PoolError;
@@ -218,6 +214,10 @@ impl Log {
         }
     }
 
+    fn has_space_to_grow(&self, range: &Range<u64>) -> bool {
+        !self.disk_lacks(range.end - range.start + self.extents.extent_bytes())
+    }
+
     fn disk_lacks(&self, bytes: u64) -> bool {
         self.file.as_ref().is_some_and(|file| file.lacks_space(bytes))
     }
@@ -283,36 +283,18 @@ impl Log {
     /// happens only when appends outpace the background growth of persistent memory, or when a
     /// transaction that has begun would otherwise fail although the disk has space.
     pub fn grow_now(&mut self, count: usize) -> bool {
+        if self.domain.is_dax() {
+            return self.grow_dax_now(count);
+        }
         let Some(range) = self.extents.urgent_growth(count) else {
             return false;
         };
-        let is_extended = !self.disk_lacks(range.end - range.start + self.extents.extent_bytes())
-            && self
-                .file
-                .as_ref()
-                .map_or(self.domain.is_dax(), |file| file.extend(range.clone()).is_ok());
-        let has_grown = is_extended && self.map_growth(range).is_ok();
+        let has_grown = self.has_space_to_grow(&range)
+            && self.file.as_ref().is_some_and(|file| file.extend(range).is_ok());
         if has_grown {
             self.extents.finish_urgent_growth(count);
         }
         has_grown
-    }
-
-    /// Maps the newly added part of the file, on persistent memory.
-    fn map_growth(&mut self, range: Range<u64>) -> Result<(), PoolError> {
-        if let (Some(file), true) = (&self.file, self.domain.is_dax()) {
-            let to_error = |source| PoolError::File {
-                path: file.path().to_owned(),
-                operation: "map what was added to",
-                source,
-            };
-            let len = file.file().metadata().map_err(to_error)?.len();
-            if len < range.end {
-                return Err(to_error(std::io::ErrorKind::UnexpectedEof.into()));
-            }
-            self.mapping.map_shared(file.file(), range, self.dax_sharing).map_err(to_error)?;
-        }
-        Ok(())
     }
 
     /// The current size of the backing store.
@@ -493,15 +475,6 @@ impl Log {
         );
     }
 
-    /// Durably writes an extent header on persistent memory. The first word is stored last, which
-    /// makes the write atomic.
-    pub(super) fn write_header_dax(&mut self, start: u64, header: &[u8; extent_header::BYTES]) {
-        let (word, rest) = header.split_at(extent_header::POOL_ID);
-        self.clear_magic_dax(start);
-        self.persist(start + extent_header::POOL_ID as u64, rest);
-        self.persist(start, word);
-    }
-
     /// Ensures that a run's header is synced before its body (the later extents) is written to the
     /// file.
     pub(super) fn defer_run_body_write(&mut self, id: ExtentId) {
@@ -514,28 +487,6 @@ impl Log {
             self.position.advance(RECORD_ALIGN as u64);
             sync.open_run(id.raw(), run, self.position);
         }
-    }
-
-    /// Durably clears the magic of the header at `start`.
-    fn clear_magic_dax(&mut self, start: u64) {
-        let word = [0; extent_header::POOL_ID];
-        if self.mapping.bytes(start..start + word.len() as u64) != word {
-            self.persist(start, &word);
-        }
-    }
-
-    /// Stores bytes on persistent memory and waits until they are durable.
-    fn persist(&mut self, at: u64, bytes: &[u8]) {
-        let range = at..at + bytes.len() as u64;
-        self.mapping.bytes_mut(range.clone()).copy_from_slice(bytes);
-        self.domain.flush(range.clone(), self.mapping.bytes(range));
-        self.drain();
-    }
-
-    /// Waits until all flushed bytes are durable.
-    pub(super) fn drain(&mut self) {
-        let end = self.backing_bytes();
-        self.domain.drain(|| self.mapping.bytes(0..end));
     }
 
     /// Invalidates the header at `start` by clearing its first word, which is written atomically.
@@ -580,17 +531,6 @@ impl Log {
         for run in sync.unsynced_runs() {
             (run.head + 1..run.head + run.run_len)
                 .for_each(|body| subtract_range(&mut self.dirty_ranges, first_page(body)));
-        }
-    }
-
-    /// On persistent memory, marks the commit as durable, and advances the freed extents
-    /// accordingly.
-    pub(super) fn end_commit(&mut self) {
-        if self.domain.is_dax() {
-            self.finish_write(self.position);
-            while self.release_freed_memory() {}
-            let ticket = self.begin_sync();
-            self.end_sync(ticket);
         }
     }
 
@@ -680,71 +620,6 @@ fn subtract_range(ranges: &mut Vec<Range<u64>>, out: Range<u64>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    #[cfg(not(miri))]
-    use crate::{LogConfig, RecoveryScan, Superblock, WriteBack, mapping::SharedMapMode};
-
-    /// Opens a file with a simulated DAX mapping. Returns its log and all its values.
-    #[cfg(not(miri))]
-    fn open_dax_log(file: PoolFile) -> (Log, Vec<Vec<u8>>) {
-        let config = LogConfig { capacity_bytes: 32 << 20, ..LogConfig::new(0, 32 << 20) };
-        let log = Log::from_dax_file(file, config, WriteBack::Eadr, SharedMapMode::Plain).unwrap();
-        let (mut log, mut scan) = log.begin_scan(None);
-        let mut values = Vec::new();
-        while let Some(found) = next(&mut log, &mut scan) {
-            values.push(found);
-        }
-        assert_eq!(log.end_scan(scan).0.damage, []);
-        while !log.is_recovered() {
-            log.commit();
-        }
-        (log, values)
-    }
-
-    #[cfg(not(miri))]
-    fn next(log: &mut Log, scan: &mut RecoveryScan) -> Option<Vec<u8>> {
-        let found = log.scan_next(scan)?;
-        let (offset, version, value) = (found.offset, found.version, found.record.value().to_vec());
-        log.mark_recovered_live(offset, version);
-        Some(value)
-    }
-
-    #[test]
-    #[cfg(not(miri))]
-    fn dax_stores_reach_the_file_as_it_grows() {
-        // Without any file write, records that exceed the file's initial size, both single and in
-        // runs, are there after reopening. Background growth maps new bytes only if the file has
-        // them.
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("shard-00.pool");
-        let superblock = Superblock::sample();
-        let (mut log, none) = open_dax_log(PoolFile::create(&path, &superblock).unwrap());
-        assert!(none.is_empty() && log.commits_synchronously());
-        let values: Vec<Vec<u8>> =
-            (0..300).map(|i| vec![i as u8; if i % 9 == 0 { 200_000 } else { 20_000 }]).collect();
-        for value in &values {
-            let value: &[&[u8]] = &[value];
-            let parts = RecordParts::new(RecordKind::String, b"key", value);
-            log.reserve(parts.bytes()).unwrap();
-            log.append(&parts);
-            log.commit();
-        }
-        let len = std::fs::metadata(&path).unwrap().len();
-        assert!(len > 8192 + (10 << 20) && len == log.backing_bytes());
-        while log.next_growth().is_none() {
-            log.reserve(60_000).unwrap();
-            log.append_with(&RecordParts::new(RecordKind::Chunk, b"", &[]), 60_000, |value| {
-                value.fill(1);
-            });
-        }
-        assert!(log.finish_growth().is_err(), "the file is as long as before");
-        let range = log.next_growth().expect("another is tried");
-        log.file().unwrap().extend(range[0].clone()).unwrap();
-        log.finish_growth().unwrap();
-        assert_eq!(log.backing_bytes(), range[0].end);
-        drop(log);
-        let (_, found) = open_dax_log(PoolFile::open(&path).unwrap());
-        assert!(found.starts_with(&values));
-    }
 
     #[test]
     fn ranges_become_whole_pages_in_order() {

@@ -200,7 +200,7 @@ impl Shard {
             self.free_pool_space(WORK_MAX);
         }
         if self.is_index_full() {
-            return self.admit_with_full_index();
+            self.admit_with_full_index()?;
         }
         if self.has_memory() { Ok(()) } else { self.free_memory_for_write(bytes) }
     }
@@ -344,9 +344,8 @@ impl Shard {
         if self.space.transit.bytes > 0 {
             done += self.end_transits(records);
         }
-        let Some(budget) = self.memory_limit.budget else {
-            return done + self.evict_for_index(records.saturating_sub(done));
-        };
+        done += self.evict_for_index(records.saturating_sub(done));
+        let Some(budget) = self.memory_limit.budget else { return done };
         if self.free_memory_bytes() < budget.headroom() {
             // Free a little extra, so that it lasts for more than a slice or two.
             while done < records

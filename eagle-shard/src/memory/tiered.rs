@@ -13,6 +13,8 @@
 //!  INDEX_PERCENT_MAX of the limit   a key is evicted for each new one     writes are rejected
 //!  INDEX_PERCENT_SHRINK             keys are evicted until it takes less  the same
 //! ```
+//!
+//! On persistent memory the index is all that takes DRAM, and a cache limits it in the same way.
 
 use eagle_pmem::Stage;
 
@@ -86,7 +88,20 @@ impl Shard {
         let sharers = u64::from(self.config.shard_count.min(FETCHING_SHARDS_MAX));
         let fetch_bytes = budget.limit.saturating_sub(bytes) / 2 / sharers;
         self.log.set_fetch_bytes_max(fetch_bytes.max(FETCH_BYTES_MIN));
-        let reaches = |percent: u64| applies_policy && bytes >= budget.limit / 100 * percent;
+        self.limit_index(bytes, applies_policy.then_some(budget.limit));
+    }
+
+    /// On persistent memory, reports the DRAM that the node's index takes, and that it may take.
+    /// Returns whether eviction enforces that limit.
+    pub fn set_dram_limit(&mut self, bytes: u64, limit: Option<u64>) -> bool {
+        // A flushed index is about to be freed.
+        let limit = limit.filter(|_| self.can_evict_later() && !self.is_sweeping_flushed());
+        self.limit_index(bytes, limit);
+        limit.is_some()
+    }
+
+    fn limit_index(&mut self, bytes: u64, limit: Option<u64>) {
+        let reaches = |percent: u64| limit.is_some_and(|limit| bytes >= limit / 100 * percent);
         // A shard with few keys may grow at the cost of the others.
         let evicts = reaches(INDEX_PERCENT_MAX)
             && self.untierable_bytes() * 2 >= bytes / u64::from(self.config.shard_count);
@@ -239,7 +254,8 @@ impl Shard {
 
     /// Whether the node's index has reached its limit.
     #[inline]
-    pub(super) fn is_index_full(&self) -> bool {
+    #[must_use]
+    pub fn is_index_full(&self) -> bool {
         self.memory_limit.tiered.is_index_full
     }
 
@@ -260,6 +276,11 @@ impl Shard {
     pub(super) fn evict_for_index(&mut self, records: usize) -> usize {
         let mut done = 0;
         while done < records && self.keys_to_evict() > 0 {
+            // An evicted collection keeps its index until it is swept.
+            if !self.log.is_tiered() && !self.lazy_free.is_empty() {
+                done += self.sweep_lazy_free(records - done).max(1);
+                continue;
+            }
             let Some(work) = self.evict_step() else { break };
             done += work;
         }

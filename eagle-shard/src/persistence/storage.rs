@@ -21,6 +21,17 @@ impl Shard {
         self.log.domain()
     }
 
+    /// What the log has written to persistent memory.
+    #[must_use]
+    pub fn pmem_stats(&self) -> eagle_pmem::PmemStats {
+        self.log.pmem_stats()
+    }
+
+    /// See [`eagle_pmem::Log::detach_from_pmem`].
+    pub fn detach_from_pmem(&mut self) {
+        self.log.detach_from_pmem();
+    }
+
     /// The pool file, if any. Commits must be written to it unless they are durable immediately.
     #[must_use]
     pub fn pool_file(&self) -> Option<&PoolFile> {

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | the same files, at or after their positions | the same |
 //! | a power loss without `sync always`; another number of shards | a successor |
+//! | an unsafe shutdown of persistent memory, or a power loss that it need not survive | a successor |
 //! | a copy of a cleanly closed directory; externally modified files | a successor |
 //! | a copy of a directory that was in use, which may be of any age | stale |
 //! | a pool that ends before its position, or is corrupt; new pools | stale |
@@ -76,14 +77,22 @@ pub(crate) struct PoolsAtStartup {
     /// The ID of the first pool.
     pool_id: u64,
     files: Vec<fs::Metadata>,
+    /// Their persistent memory has had an unsafe shutdown since the last start.
+    had_unsafe_shutdown: bool,
+    /// They are on persistent memory that does not promise to survive a power loss.
+    are_unprotected: bool,
 }
 
 impl PoolsAtStartup {
     /// Returns `None` if there are none, or they cannot be opened.
-    pub(crate) fn inspect(pools: &[(u16, PathBuf)]) -> Option<Self> {
+    pub(crate) fn inspect(
+        pools: &[(u16, PathBuf)],
+        are_unprotected: bool,
+        had_unsafe_shutdown: bool,
+    ) -> Option<Self> {
         let pool_id = PoolFile::open_read_only(&pools.first()?.1).ok()?.superblock().pool_id;
         let files = pools.iter().map(|(_, path)| fs::metadata(path).ok()).collect::<Option<_>>()?;
-        Some(Self { pool_id, files })
+        Some(Self { pool_id, files, had_unsafe_shutdown, are_unprotected })
     }
 }
 
@@ -158,11 +167,12 @@ fn find_incarnation(
     if boot.has_rebooted() {
         record.watermarks.values_mut().for_each(|watermark| watermark.is_before_reboot = true);
     }
-    if boot.has_lost_power() {
+    if boot.has_lost_power() || found.had_unsafe_shutdown {
         record.generation |= UNSYNCED_MASK;
         record.pools.iter_mut().for_each(|pool| pool.written = pool.synced);
     }
-    let has_lost_unsynced = boot.has_lost_power() && sync != SyncMode::Always;
+    let has_lost_unsynced = found.had_unsafe_shutdown
+        || boot.has_lost_power() && (sync != SyncMode::Always || found.are_unprotected);
     if is_copy && !boot.is_clean_shutdown {
         tracing::warn!("The pools are a copy of pools that were in use, and may lack writes");
         incarnation::new_lineage(before, entropy())
@@ -311,7 +321,8 @@ impl PositionRecorder {
         let are_pools_copied = recorded.is_some_and(|found| record.has_other_files(found));
         let is_restored = are_pools_copied
             || recorded.is_some_and(|found| record.has_overwritten_files(dir, found));
-        let has_lost_power = BootRecord::read(dir).is_some_and(|boot| boot.has_lost_power());
+        let has_lost_power = BootRecord::read(dir).is_some_and(|boot| boot.has_lost_power())
+            || found.is_some_and(|found| found.had_unsafe_shutdown);
         let mut incarnation = found.map_or_else(entropy, |found| {
             let changes = (found.pool_id != pool_id, shared.config().1.sync());
             find_incarnation(dir, found, &mut record, changes)

@@ -133,7 +133,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("Where the server keeps the data. 'file' writes it to a file for each shard, and \
                'dax' to persistent memory. 'auto' uses persistent memory if the folder has it, and \
                files otherwise. 'none' writes no pool: a restart loses all keys that are not in a \
-               snapshot."),
+               snapshot. 'dax-emulated' uses any file like persistent memory, for trials and \
+               tests: its data does not survive a power failure."),
     live("sync", ValueFormat::Choice(SyncMode::NAMES), "everysec", ConfigField::Sync,
         "what a write survives: a crash, or a power failure too").alias("appendfsync")
         .long("What an acknowledged write survives. 'always' survives a power failure. 'everysec' \

@@ -432,8 +432,13 @@ pub struct StatsSnapshot {
     pub storage: StorageStats,
     /// Syncs in flight.
     pub syncs_in_flight: u64,
-    /// The storage medium of its pool (the shard's log file): `none`, `file` or `dax`.
+    /// The storage medium of its pool (the shard's log file): `none`, `file`, `dax` or
+    /// `dax-emulated`.
     pub pool_mode: &'static str,
+    /// What protects that pool at a power failure, if it is on persistent memory.
+    pub pmem_protection: Option<eagle_pmem::PowerProtection>,
+    /// Its writes to persistent memory.
+    pub pmem: eagle_pmem::PmemStats,
     /// Whether acknowledged writes outlive the process.
     pub is_persistent: bool,
     /// Which key commands the cluster allows.
@@ -547,6 +552,8 @@ impl StatsSnapshot {
         self.unsent_bytes_max = self.unsent_bytes_max.max(other.unsent_bytes_max);
         self.paused = self.paused.or(other.paused);
         self.storage.add(&other.storage);
+        self.pmem += other.pmem;
+        self.pmem_protection = self.pmem_protection.into_iter().chain(other.pmem_protection).min();
         self.is_persistent |= other.is_persistent;
         self.availability = self.availability.min(other.availability);
         self.has_storage_failed |= other.has_storage_failed;

@@ -167,7 +167,7 @@ impl Core {
     /// Handles a failed write or sync of the log. The replies and responses that wait for it must
     /// never be sent.
     pub(crate) fn on_commit_failed(&mut self) {
-        self.engine.gate.fail();
+        self.engine.stop_committing();
         self.drop_undurable_replies();
     }
 

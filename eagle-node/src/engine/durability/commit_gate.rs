@@ -548,6 +548,13 @@ impl CommitGate {
         }
     }
 
+    /// Makes replies wait from now on, although commits were immediate. The keys of uncommitted
+    /// writes are unknown then.
+    pub(crate) fn end_immediate_commits(&mut self) {
+        self.mode = CommitMode::Reported;
+        self.uncommitted_keys.set_all();
+    }
+
     /// Records that the write or sync in flight has failed.
     pub fn fail(&mut self) {
         self.has_failed = true;

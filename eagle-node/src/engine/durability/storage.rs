@@ -264,6 +264,17 @@ impl ShardEngine {
         }
     }
 
+    /// Stops all commits until a restart, so that an unfinished transaction never takes effect.
+    #[cold]
+    pub(crate) fn stop_committing(&mut self) {
+        if self.shard.persistence_domain().is_dax() {
+            // The replies to earlier writes of this turn do not wait, so those become durable now.
+            self.shard.detach_from_pmem();
+            self.gate.end_immediate_commits();
+        }
+        self.gate.fail();
+    }
+
     /// Whether a process crash loses nothing before this position, or there is no persistence.
     #[inline]
     pub(crate) fn is_written(&self, position: LogPosition) -> bool {

@@ -134,7 +134,7 @@ fn ask_shards(engine: &mut ShardEngine, has_direct_replies: bool) {
         && rounds.awaited.iter().any(is_lost)
     {
         // The next start may roll back any later write on this shard too.
-        engine.gate.fail();
+        engine.stop_committing();
         return report_syncs(engine);
     }
     if std::mem::replace(&mut rounds.has_asked, true) {

@@ -78,6 +78,14 @@ impl PhysicalMemory {
         MemoryFootprint { live: self.live.load(Relaxed), surplus: self.surplus.load(Relaxed) }
     }
 
+    /// The DRAM for the index of pools on persistent memory. It does not depend on the measured
+    /// overhead, which grows by what the allocator retains of evicted keys.
+    pub(crate) fn index_limit(&self, machine: u64) -> Option<u64> {
+        let limits = [self.cgroup_limit.load(Relaxed), machine];
+        let limit = limits.into_iter().filter(|limit| *limit > 0).min()?;
+        Some(limit - SLACK_BYTES_MIN.min(limit / 2))
+    }
+
     /// The budget now. A size is 0 if there is no such limit.
     pub(crate) fn budget(&self, maxmemory: u64, machine: u64, evicts: bool) -> PhysicalBudget {
         let (footprint, cgroup) = (self.footprint(), self.cgroup_limit.load(Relaxed));

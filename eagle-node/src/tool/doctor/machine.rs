@@ -78,8 +78,13 @@ pub(super) fn cpus(
     }
 }
 
-/// `limit` is the cgroup memory limit, in bytes.
-pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: ReadFileFn<'_>) -> DoctorFinding {
+/// `limit` is the cgroup memory limit, and `pmem` the persistent memory for the pools, in bytes.
+pub(super) fn memory(
+    maxmemory: u64,
+    limit: Option<u64>,
+    pmem: Option<u64>,
+    read: ReadFileFn<'_>,
+) -> DoctorFinding {
     const MIB: u64 = 1 << 20;
     let info = read("/proc/meminfo").unwrap_or_default();
     let total = info.lines().find_map(|line| {
@@ -120,6 +125,9 @@ pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: ReadFileFn<'_>) -
         true => "a full server refuses writes (cgroup-oom-guard)",
         false => "the kernel kills a server that takes more",
     };
+    if let Some(capacity) = pmem {
+        return persistent_memory(maxmemory, capacity, &found, when_full);
+    }
     match maxmemory {
         0 => DoctorFinding::advice(
             "memory",
@@ -136,6 +144,24 @@ pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: ReadFileFn<'_>) -
             format!("{found}, and maxmemory is {} MiB", configured / MIB),
         ),
     }
+}
+
+/// On persistent memory, `maxmemory` is a limit for the pools, and DRAM one for the index.
+fn persistent_memory(maxmemory: u64, capacity: u64, dram: &str, when_full: &str) -> DoctorFinding {
+    let max = capacity / 10 * 8;
+    let found = format!(
+        "{} MiB of persistent memory for the data, and {dram} for the index. If the index fills \
+         the DRAM, a cache evicts, and otherwise {when_full}",
+        capacity >> 20
+    );
+    if (1..=max).contains(&maxmemory) {
+        return DoctorFinding::good("memory", found);
+    }
+    let remedy = format!(
+        "set --maxmemory {}mb, which leaves a fifth of the persistent memory for dead space",
+        max >> 20
+    );
+    DoctorFinding::advice("memory", found, remedy)
 }
 
 pub(super) fn huge_pages(disable_thp: bool, read: ReadFileFn<'_>) -> DoctorFinding {
@@ -272,7 +298,7 @@ mod tests {
         // reported.
         let files = [("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n")];
         let read = machine(&files);
-        let found = |maxmemory: u64, limit| memory(maxmemory, limit, &read);
+        let found = |maxmemory: u64, limit| memory(maxmemory, limit, None, &read);
         assert!(found(0, None).remedy.unwrap().contains("--maxmemory 6553mb"));
         assert_eq!(found(6 << 30, None).verdict, FindingSeverity::Good);
         assert_eq!(found(7 << 30, None).verdict, FindingSeverity::Advice);
@@ -282,9 +308,12 @@ mod tests {
                 && bounded.found.contains("4096 MiB (the control group's limit)")
         );
         assert!(found(6 << 30, Some(64 << 30)).found.contains("this machine's"));
+        let on_pmem = |maxmemory| memory(maxmemory, None, Some(100 << 30), &read);
+        assert_eq!(on_pmem(80 << 30).verdict, FindingSeverity::Good);
+        assert!(on_pmem(90 << 30).remedy.unwrap().contains("--maxmemory 81920mb"));
         let strict = [files[0], ("/proc/sys/vm/overcommit_memory", "2\n")];
         assert!(
-            memory(1 << 30, None, &machine(&strict))
+            memory(1 << 30, None, None, &machine(&strict))
                 .remedy
                 .unwrap()
                 .contains("overcommit_memory=0")

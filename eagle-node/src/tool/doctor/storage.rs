@@ -2,19 +2,20 @@
 //! are writable, which device they are on, and whether that provides the promised durability.
 
 use std::{
+    collections::BTreeMap,
     ffi::CString,
     io,
     mem::MaybeUninit,
-    os::unix::ffi::OsStrExt,
+    os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::{Path, PathBuf},
 };
 
-use eagle_pmem::probe_write_back;
+use eagle_pmem::{PoolFile, PowerProtection, probe_dax, unsafe_shutdown_count};
 
 use super::DoctorFinding;
 use crate::{
     config::{Config, PoolMode},
-    datadir::{pool_dirs, search_indexes},
+    datadir::{pool_dirs, pools, search_indexes, shutdown_counts::ShutdownCounts},
     os::{cpus::CpuPlacement, device::BlockDevice, start_error::StartError},
     server::preflight::is_writable,
 };
@@ -53,7 +54,23 @@ pub(super) fn check_directories(
     if cpus.numa_node_count() > 1 {
         findings.extend(check_numa_distance(&dirs, cpus, shards));
     }
+    let counts = ShutdownCounts::read(dir, &pools::all_dirs(config).unwrap_or_default());
+    findings.extend(counts.unsafe_shutdown().map(|found| {
+        DoctorFinding::advice(CHECK, found, "run `eagle-node check`, and `ndctl list -DH`")
+    }));
     findings
+}
+
+/// The bytes that the pools have or can get, if all their directories are on persistent memory.
+pub(super) fn pmem_capacity(config: &Config) -> Option<u64> {
+    let mut free = BTreeMap::new();
+    for directory in pool_dirs::configured(config) {
+        pool_dirs::dax_mode(config.pool, &directory.dir)?;
+        free.insert(directory.dir.metadata().ok()?.dev(), file_system(&directory.dir).ok()?.1);
+    }
+    let pools = pools::find(config).unwrap_or_default();
+    let files = pools.iter().filter_map(|(_, path)| PoolFile::open_read_only(path).ok());
+    Some(files.map(|file| file.allocated_bytes()).chain(free.into_values()).sum())
 }
 
 fn check_directory(mode: PoolMode, directory: &Path) -> DoctorFinding {
@@ -112,7 +129,7 @@ fn check_directory(mode: PoolMode, directory: &Path) -> DoctorFinding {
 }
 
 /// The finding on DAX (direct access to persistent memory) for a directory with this much free
-/// space, if it is conclusive. `probe_write_back` returns how stores are made durable there, or
+/// space, if it is conclusive. `probe_dax` returns how stores are made durable there, or
 /// `None` without DAX.
 fn check_dax(
     mode: PoolMode,
@@ -121,7 +138,7 @@ fn check_dax(
     free: u64,
 ) -> Option<DoctorFinding> {
     let shown = directory.display();
-    match (mode, probe_write_back(directory)) {
+    match (mode, probe_dax(directory)) {
         (_, Err(error)) => Some(DoctorFinding::failure(
             CHECK,
             format!("'{shown}': no file can be made there: {error}"),
@@ -139,11 +156,24 @@ fn check_dax(
                 "mount it with -o dax=always (ext4, xfs) from a namespace of mode fsdax",
             ))
         }
-        (PoolMode::Auto | PoolMode::Dax, Ok(Some(write_back))) if free >= FREE_BYTES_MIN => {
-            Some(DoctorFinding::good(
-                CHECK,
-                format!("'{shown}': DAX on {}, made durable by {}", device.name, write_back.name()),
-            ))
+        (PoolMode::DaxEmulated, _) => Some(DoctorFinding::advice(
+            CHECK,
+            format!("'{shown}': DAX: {}", PowerProtection::Emulated.guarantee()),
+            "set --pool auto, unless this is a trial or a test",
+        )),
+        (PoolMode::Auto | PoolMode::Dax, Ok(Some(dax))) => {
+            let (method, guarantee) = (dax.write_back.name(), dax.protection.guarantee());
+            let count =
+                unsafe_shutdown_count(directory).map_or("unknown".into(), |it| it.to_string());
+            let found = format!(
+                "'{shown}': DAX on {} with {method}, unsafe shutdown count {count}: {guarantee}",
+                device.name
+            );
+            if !dax.protection.is_durable() {
+                let remedy = "see `ndctl list --regions`, and keep a replica or a backup";
+                return Some(DoctorFinding::advice(CHECK, found, remedy));
+            }
+            (free >= FREE_BYTES_MIN).then(|| DoctorFinding::good(CHECK, found))
         }
         _ => None,
     }

@@ -116,9 +116,12 @@ impl Shard {
         }
         let key = (index as u32).to_le_bytes();
         let parts = RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &key, &[]) };
-        let offset = self
-            .log
-            .append_with_deferred_crc(&parts, chunk.len(), |buffer| buffer.copy_from_slice(chunk));
+        let offset = if self.config.is_memory_only {
+            let fill = |buffer: &mut [u8]| buffer.copy_from_slice(chunk);
+            self.log.append_with_deferred_crc(&parts, chunk.len(), fill)
+        } else {
+            self.log.append(&RecordParts { value: &[chunk], ..parts })
+        };
         self.set_chunk(id, index, offset);
     }
 

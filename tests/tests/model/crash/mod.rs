@@ -581,6 +581,9 @@ fn a_shard_recovers_after_hole_punching() {
         is_sample || punches >= 4 && fills > 1.2,
         "holes punched and filled: {punches} and {fills} times"
     );
+    let (punches, _) =
+        run_crash_test::<PmemStorage>("memory", CrashWorkload::FillAndFlush, (3, 12));
+    assert!(is_sample || punches > 0, "holes are punched in persistent memory");
 }
 
 #[test]
