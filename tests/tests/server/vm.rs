@@ -2,11 +2,15 @@
 //! Nothing acknowledged may be lost, and each shard's pool must be on its own node.
 //!
 //! qemu emulates the machine, with two files as its memory. Part of each appears to the guest as
-//! persistent memory, with ext4 mounted with DAX. The guest runs the ordinary server and a client
+//! persistent memory, with ext4 or XFS mounted with DAX. The guest runs the service and a client
 //! ([`eagle_tests::cells`]) that reports acknowledgements on the serial console. Killing qemu cuts
 //! the power, and the machine then reboots from the same files. This cannot detect a missing cache
 //! flush, because the guest's stores reach the files immediately; the tests in `model/crash` cover
 //! that.
+//!
+//! The service runs under systemd, with the unit of the Debian package. The last boot also counts
+//! huge page faults, and recovers from a bad block. `fixtures/vm/` has the guest's scripts, which
+//! follow `deploy/manual/persistent-memory.md`.
 //!
 //! A pool's NUMA node is inferred from its device, because the kernel's `numa_maps` names the file
 //! but counts no persistent memory pages.
@@ -21,9 +25,7 @@
 )]
 
 use std::{
-    collections::BTreeSet,
     env, fs,
-    os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
@@ -75,11 +77,20 @@ fn nothing_acknowledged_is_lost_when_power_fails() {
     run.wait(|text| text.contains("STOPPED"));
     let text = run.console_text();
     check(&text, backend_of(cuts), &format!("EAGLE_SEED={seed}, after the last power cut"));
-    let facts = ["TOPOLOGY", "THREAD", "MAPS", "NUMA_MAPS", "LOG"];
+    let facts = ["TOPOLOGY", "THREAD", "MAPS", "NUMA_MAPS", "LOG", "FAULTS", "BAD"];
     text.lines()
         .filter(|line| facts.iter().any(|fact| line.starts_with(fact)))
         .for_each(|line| eprintln!("{line}"));
     assert!(text.contains("STOPPED 0"), "the server ends in order: {text}");
+    for file_system in ["ext4", "xfs"] {
+        let count = |size: &str| -> u64 {
+            let prefix = format!("FAULTS {file_system} {size} ");
+            text.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok()).expect("a count")
+        };
+        // A huge page that is not mapped as one takes 512 small faults.
+        assert!(count("huge") >= 10 && count("small") <= 2 * 512, "{file_system}: {text}");
+    }
+    assert!(text.contains("BAD BLOCK recovered"), "{text}");
 }
 
 /// Checks the guest's console output of one boot.
@@ -92,6 +103,7 @@ fn check(text: &str, backend: &str, when: &str) {
         let pool = format!("/pool{node}/shard-0{node}.pool");
         let logged =
             format!("Pool of core {node}: {pool}, persistent memory (DAX, clwb), NUMA node {node}");
+        let logged = logged + ": it reports no persistence domain";
         assert!(text.contains(&logged), "{when}: {text}");
         let mapped =
             |line: &str| line.starts_with("MAPS") && line.contains("rw-s") && line.ends_with(&pool);
@@ -109,13 +121,6 @@ fn acks(text: &str) -> impl Iterator<Item = u64> {
     whole.lines().filter_map(|line| line.strip_prefix("ACKED ")?.parse().ok())
 }
 
-/// Finds a program on the `PATH` or in the sbin directories.
-fn find_program(program: &str) -> Option<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let dirs = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    dirs.map(|dir| dir.join(program)).find(|file| file.exists())
-}
-
 /// A virtual machine that is powered off.
 struct VirtualMachine {
     dir: TempDir,
@@ -126,44 +131,11 @@ impl VirtualMachine {
     /// Builds its initrd and its memory files.
     fn build(kernel: &Path) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
-        let root = dir.path().join("root");
         let version = only_entry(&kernel.join("lib/modules"));
-        for data_dir in
-            ["bin", "lib", "lib64", "modules", "dev", "proc", "sys", "tmp", "pool0", "pool1"]
-        {
-            fs::create_dir_all(root.join(data_dir)).expect("a directory");
-        }
-        let guest = PathBuf::from(env!("CARGO_BIN_EXE_vm-guest"));
-        let programs = [eagledb_path(), guest, find_program("mkfs.ext4").expect("installed")];
-        for (program, name) in programs.iter().zip(["eagle-node", "vm-guest", "mkfs.ext4"]) {
-            fs::copy(program, root.join("bin").join(name)).expect("a program");
-        }
-        for library in
-            programs.iter().flat_map(|program| libraries(program)).collect::<BTreeSet<_>>()
-        {
-            let data_dir = if library.starts_with("/lib64") { "lib64" } else { "lib" };
-            let name = library.file_name().expect("a library has a name");
-            fs::copy(&library, root.join(data_dir).join(name)).expect("a library");
-        }
-        let busybox = find_program("busybox").expect("installed");
-        fs::copy(&busybox, root.join("bin/busybox")).expect("a program");
-        for applet in
-            run(Command::new(&busybox).arg("--list")).lines().filter(|applet| *applet != "busybox")
-        {
-            if !root.join("bin").join(applet).exists() {
-                symlink("busybox", root.join("bin").join(applet)).expect("a link");
-            }
-        }
-        for module in ["libnvdimm", "nd_btt", "nd_pmem", "nd_e820"] {
-            let name = format!("{module}.ko");
-            let drivers = kernel.join("lib/modules").join(&version).join("kernel/drivers/nvdimm");
-            fs::copy(drivers.join(&name), root.join("modules").join(&name)).expect("a module");
-        }
-        let init = root.join("init");
-        fs::write(&init, include_str!("../../fixtures/vm-init.sh")).expect("a script");
-        fs::set_permissions(&init, fs::Permissions::from_mode(0o755)).expect("it is ours");
-        let pack = "find . | cpio --create --format=newc --quiet > ../initrd";
-        run(Command::new("sh").args(["-c", pack]).current_dir(&root));
+        let mut script =
+            Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/vm/initrd.sh"));
+        script.arg(dir.path()).arg(kernel).arg(eagledb_path()).arg(env!("CARGO_BIN_EXE_vm-guest"));
+        assert!(script.status().is_ok_and(|status| status.success()), "{script:?}");
         for node in 0..2 {
             let memory =
                 fs::File::create(dir.path().join(format!("memory{node}"))).expect("a file");
@@ -257,22 +229,9 @@ impl Drop for RunningVm {
     }
 }
 
-/// The shared libraries of a program, including the dynamic loader.
-fn libraries(program: &Path) -> Vec<PathBuf> {
-    let text = run(Command::new("ldd").arg(program));
-    text.split_ascii_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
-}
-
 /// The name of the only entry of a directory.
 fn only_entry(data_dir: &Path) -> String {
     let mut entries = fs::read_dir(data_dir).expect("a directory");
     let entry = entries.next().expect("it has an entry").expect("it can be read");
     entry.file_name().to_string_lossy().into_owned()
-}
-
-/// Runs a program to completion and returns its stdout.
-fn run(command: &mut Command) -> String {
-    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
 }
