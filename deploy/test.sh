@@ -4,15 +4,15 @@
 #   deploy/test.sh [--all | --long] [FILTER]...
 #
 # Without an option, it runs the tests of `cargo test`, which need only the packages of the build.
-# --all adds format, lints, documentation, the tests with other programs, the slow tests, epoll and
-# all seeds of the simulators. It needs cargo-nextest and micromamba.
+# --all adds format, lints, documentation, the tests with other programs, the slow tests, epoll,
+# emulated persistent memory and all seeds of the simulators. It needs cargo-nextest and micromamba.
 # --long also adds more seeds and rounds, the tests that need root or a virtual machine, the Debian
 # package and the oldest supported Rust. EAGLE_LONG=10 multiplies its seeds and rounds by ten.
 #
 # With a FILTER, it only builds and runs the tests whose names contain it. After the build, a step
 # that fails does not stop the others; the exit code is 1 if any failed.
 #
-# deploy/qualify.sh divides a run with --steps=source,epoll,tests,package,rust-version (any of
+# deploy/qualify.sh divides a run with --steps=source,epoll,pmem,tests,package,rust-version (any of
 # them), and with nextest's --filterset=SET and --partition=hash:M/N. EAGLE_PART names the
 # folder of its logs, so that parts can run at the same time.
 #
@@ -39,7 +39,7 @@ for argument in "$@"; do
   esac
 done
 for name in ${steps//,/ }; do
-  [[ $name =~ ^(source|epoll|tests|package|rust-version)$ ]] || fail "unknown step '$name'"
+  [[ $name =~ ^(source|epoll|pmem|tests|package|rust-version)$ ]] || fail "unknown step '$name'"
 done
 if [ -z "$all" ] || [ "${#filters[@]}" -gt 0 ]; then steps=${steps:-tests}; fi
 is_selected() { [[ -z $steps || ,$steps, = *,$1,* ]]; }
@@ -142,6 +142,9 @@ processes='(binary_id(eagle-tests::server) | binary_id(eagle-tests::peers))'
 # What the epoll backend could get wrong: sockets, wake-ups, and the files of a pool.
 epoll_part='test(/^(kill|large|lending|process|replicas|runtime|scrub|storage|tls)::/) - test(/clients_of_applications|memory_stays/)'
 [ -z "$long" ] || epoll_part='all()'
+pmem_part='test(/^(cache|kill|restart|storage|transfers)::/) - test(/under_sync_(always|no)|after_any_round/)'
+# The previous release does not know that mode.
+[ -z "$long" ] || pmem_part='not test(/^(upgrade|migration::previous_release|vm)::/)'
 
 # With the list of programs, nextest does not wait for the cargo that runs the lints.
 list_programs() {
@@ -186,6 +189,8 @@ if cargo nextest --version >/dev/null 2>&1; then
   checks_job=$!
   ! is_selected epoll ||
     EAGLE_CONF_DEFAULT_IO_BACKEND=epoll step epoll run_tests epoll "$processes & ($epoll_part)"
+  ! is_selected pmem ||
+    EAGLE_CONF_DEFAULT_POOL=dax-emulated step pmem run_tests pmem "$processes & ($pmem_part)"
   ! is_selected tests || step tests run_tests tests 'all()'
   # The random tests within a crate have one seed, which is 1 by default.
   for seed in $(seq 2 "${EAGLE_LONG:-1}"); do
@@ -201,7 +206,7 @@ if cargo nextest --version >/dev/null 2>&1; then
   closing=$(cat "$logs"/*.log 2>/dev/null | sed -n 's/([^)]*)//g; s/^ *Summary \[[^]]*\] *//p' | tr ':,' '\n\n' | awk '
     $2 ~ /^test/ { run += $1 } $2 == "passed" { passed += $1 } $2 == "failed" || $2 == "timed" { failed += $1 }
     END { printf "%d tests run: %d passed, %d failed", run, passed, failed; exit !run }') ||
-    if is_selected tests || is_selected epoll; then echo "FAILED: no test ran" >>"$results"; fi
+    if is_selected tests || is_selected epoll || is_selected pmem; then echo "FAILED: no test ran" >>"$results"; fi
 else
   step tests run_tests_without_nextest
   closing=$(awk '/^test result:/ { p += $4; f += $6 } END { print p + 0 " passed, " f + 0 " failed"; exit !(p + f) }' \

@@ -40,6 +40,9 @@ pub const NO_ADMIN_PORT: (&str, &str) = ("EAGLE_CONF_ADMIN_PORT", "0");
 /// inherit it, and a test's own `--io-backend` overrides it.
 pub const IO_BACKEND: &str = "EAGLE_CONF_DEFAULT_IO_BACKEND";
 
+/// The same for the mode of their pools. A test that needs ordinary files sets `--pool file`.
+pub const POOL_MODE: &str = "EAGLE_CONF_DEFAULT_POOL";
+
 /// A running server.
 #[derive(Debug)]
 pub struct ServerProcess {
@@ -129,6 +132,9 @@ impl ServerProcess {
         let file = arguments.iter().take_while(|word| !word.starts_with("--")).count();
         let mut command = Command::new(binary);
         command.env(NO_ADMIN_PORT.0, NO_ADMIN_PORT.1);
+        if arguments.contains(&"--tiering") {
+            command.env_remove(POOL_MODE);
+        }
         // From four shards on, it schedules as on a host that has so many by default.
         let shards = arguments.iter().skip_while(|word| **word != "--shards").nth(1);
         let is_large = |shards: &&&str| shards.parse().is_ok_and(|count: u16| count >= 4);

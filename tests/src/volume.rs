@@ -25,6 +25,9 @@ const BOOT: &str = "mount --make-rprivate / && mount -o loop,discard,noinit_itab
     && mkdir -p root/data && sync -f root \
     && cat /proc/sys/kernel/random/uuid >boot_id \
     && mount --bind boot_id /proc/sys/kernel/random/boot_id";
+/// Pools without a staging file are closed, or emulate persistent memory, which keeps their stores.
+const SAVE_PMEM: &str = "for pool in root/data/*.pool; do \
+    [ ! -e $pool ] || [ -e ${pool%pool}stage ] || sync $pool; done";
 
 /// A node's volume. See the [module](self). All methods panic if a file operation fails.
 #[derive(Debug)]
@@ -101,6 +104,7 @@ impl TestVolume {
     }
 
     fn copy_image(&self, name: &str) {
+        self.run(|| self.shell(SAVE_PMEM)).expect("a sync");
         let image = self.dir.path().join("image");
         let modified = || image.metadata().and_then(|file| file.modified()).expect("an image");
         // The copy is of one moment only if the kernel has written nothing back meanwhile.

@@ -171,7 +171,7 @@ fn client_libraries_are_redirected_once_by_an_atomic_migration() {
     // length. The nodes count exactly one error reply, a MOVED. There is no third node, because it
     // could learn of the migration late and report the old owner. The nodes have pools, because a
     // target without one rejects the source's WAITAOF.
-    let cluster = TestCluster::start(2, &["--pool", "file", "--shards", "2"]);
+    let cluster = TestCluster::start(2, &["--shards", "2"]);
     let send_command = |node: usize, args: &[&str]| text(&cluster.connect(node).call(args));
     assert_eq!(send_command(0, &["CLUSTER", "ADDSLOTSRANGE", "0", "8191"]), "OK");
     assert_eq!(send_command(1, &["CLUSTER", "ADDSLOTSRANGE", "8192", "16383"]), "OK");

@@ -26,8 +26,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(130);
 const SERVERS: [(&[&str], u64); 4] = [
     (&["--shards", "1", "--pool", "none"], 10),
     (&["--shards", "2", "--pool", "none"], 10),
-    (&["--shards", "4", "--pool", "file"], 6),
-    (&["--shards", "4", "--pool", "file", "--lend-cores", "no"], 4),
+    (&["--shards", "4"], 6),
+    (&["--shards", "4", "--lend-cores", "no"], 4),
 ];
 
 /// `i64::MIN`.

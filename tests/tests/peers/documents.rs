@@ -67,11 +67,7 @@ fn documents_survive_a_killed_server() {
         let dir = Arc::new(TempDir::new().expect("a directory"));
         let account = dir.path().join("account.json");
         for round in 0..=kills {
-            let node = ServerProcess::start_in(
-                &eagledb_path(),
-                &dir,
-                &["--pool", "file", "--shards", shards],
-            );
+            let node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", shards]);
             let mut command = oracles::client_script("documents_kept.py");
             // In the last round the application finishes normally.
             let count = if round == kills { CHANGES } else { 1_000_000 };

@@ -343,7 +343,7 @@ fn a_snapshot_under_load_is_point_in_time() {
 fn a_crash_leaves_a_whole_snapshot() {
     // The node is killed at various points of the next snapshot. The file is the old or the new
     // one, and always loads.
-    let mut node = ServerProcess::eagledb(&["--pool", "file", "--shards", "2"]);
+    let mut node = ServerProcess::eagledb(&["--shards", "2"]);
     let mut conn = RawClient::connect(node.address());
     fill(&mut conn);
     assert_eq!(conn.call(&["SET", "round", "0"]), ok());
@@ -360,7 +360,7 @@ fn a_crash_leaves_a_whole_snapshot() {
         let saved: u64 = text(&other.call(&["GET", "round"])).parse().expect("a number");
         assert!((least..=round).contains(&saved), "{least} <= {saved} <= {round}");
         least = saved;
-        node = ServerProcess::start_in(&eagledb_path(), &data_dir, &["--pool", "file"]);
+        node = ServerProcess::start_in(&eagledb_path(), &data_dir, &[]);
         conn = RawClient::connect(node.address());
         assert_eq!(text(&conn.call(&["GET", "round"])), round.to_string());
     }

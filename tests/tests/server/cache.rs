@@ -43,7 +43,7 @@ struct RequestCounts {
 
 impl CacheServer {
     fn new(arguments: &[&str]) -> Self {
-        let process = ServerProcess::eagledb(&[&["--pool", "file"], arguments].concat());
+        let process = ServerProcess::eagledb(arguments);
         let mut conn = RawClient::connect(process.address());
         let fresh = used_memory(&mut conn);
         Self { process, conn, fresh }

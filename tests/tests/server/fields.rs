@@ -22,7 +22,7 @@ fn start(
     clock: &TestClock,
     checkpoint_bytes: &str,
 ) -> (ServerProcess, RawClient) {
-    let arguments = ["--pool", "file", "--shards", "2", "--checkpoint-bytes", checkpoint_bytes];
+    let arguments = ["--shards", "2", "--checkpoint-bytes", checkpoint_bytes];
     let node =
         ServerProcess::start_at(&eagledb_path(), dir, free_port(), &clock.variables(), &arguments)
             .expect("it starts");

@@ -43,7 +43,7 @@ fn await_busy(conn: &mut RawClient, key: &str) {
 #[test]
 fn functions_outlive_a_crash() {
     // Each change, including a deletion, survives kill -9, on whichever core the client is.
-    let mut node = ServerProcess::eagledb(&["--shards", "2", "--pool", "file"]);
+    let mut node = ServerProcess::eagledb(&["--shards", "2"]);
     let dir = node.dir_handle();
     for round in 0..3 {
         let mut conn = RawClient::connect(node.address());
@@ -59,7 +59,7 @@ fn functions_outlive_a_crash() {
         );
         node.signal("KILL");
         node.wait(Duration::from_secs(60)).expect("it ends");
-        node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2", "--pool", "file"]);
+        node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2"]);
     }
     for _ in 0..4 {
         let mut conn = RawClient::connect(node.address());
@@ -71,7 +71,7 @@ fn functions_outlive_a_crash() {
     );
     node.signal("KILL");
     node.wait(Duration::from_secs(60)).expect("it ends");
-    node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2", "--pool", "file"]);
+    node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2"]);
     assert_eq!(
         RawClient::connect(node.address()).call(&["FUNCTION", "LIST"]),
         RespValue::Array(Vec::new())

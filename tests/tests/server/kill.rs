@@ -364,16 +364,7 @@ impl KillLoop {
         let shards = shards.to_string();
         // Checkpoints are written frequently, so that kills interrupt them.
         let often = ["--checkpoint-bytes", "32kb"];
-        let arguments = [
-            "--pool",
-            "file",
-            "--shards",
-            &shards,
-            "--sync",
-            sync,
-            "--enable-debug-command",
-            "yes",
-        ];
+        let arguments = ["--shards", &shards, "--sync", sync, "--enable-debug-command", "yes"];
         let arguments = [&arguments[..], &often[..]].concat();
         Self {
             name: format!("sync {sync}, {shards} shards, EAGLE_SEED={seed}"),

@@ -42,6 +42,7 @@ mod moves;
 mod operation;
 mod partitions;
 mod pipelines;
+mod pmem;
 mod process;
 mod released;
 mod replicas;

@@ -79,7 +79,7 @@ fn write_books(conn: &mut RawClient, numbers: std::ops::Range<u32>) {
 fn indexes_outlive_a_crash() {
     // After kill -9 searches find what they found before, with the same scores.
     for shards in ["1", "2"] {
-        let options = ["--shards", shards, "--pool", "file"];
+        let options = ["--shards", shards];
         let mut node = ServerProcess::eagledb(&options);
         let dir = node.dir_handle();
         let mut conn = RawClient::connect(node.address());

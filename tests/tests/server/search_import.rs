@@ -95,7 +95,7 @@ fn a_cluster_node_imports_indexes_for_its_cluster() {
     let index = "1 'i 83 1 'x 0 1 0 9 0 1.0 'HASH 1 ' 0 0 0 0 1.0 0 0 1 'other";
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&file, snapshot(&[module_data("ft_index0", 23, index)])).expect("a file");
-    let options = ["--shards", "1", "--pool", "file"];
+    let options = ["--shards", "1"];
     let path = file.path().to_string_lossy();
     let mut first = ClusterNode::start(&[&options[..], &["--load-snapshot", &path]].concat());
     wait_for(&first.process, "DBSIZE", ":1");

@@ -15,7 +15,7 @@ use eagle_tests::{
     raw_client::RawClient,
 };
 
-const OPTIONS: [&str; 4] = ["--shards", "2", "--pool", "file"];
+const OPTIONS: [&str; 2] = ["--shards", "2"];
 
 /// Sends a space-separated command. Each `?` is replaced by the next of `values`.
 fn send_command(conn: &mut RawClient, line: &str, values: &[&str]) -> RespValue {

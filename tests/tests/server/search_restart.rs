@@ -21,7 +21,7 @@ const SCHEMAS: [(&str, &str); 2] = [
 ];
 const KEYS: u32 = 600;
 /// A shutdown that times out would not save the indexes.
-const OPTIONS: [&str; 4] = ["--pool", "file", "--shutdown-timeout", "3600"];
+const OPTIONS: [&str; 2] = ["--shutdown-timeout", "3600"];
 
 /// A server whose directory outlives its restarts.
 struct Node {
@@ -251,7 +251,7 @@ fn a_full_disk_during_a_save_keeps_the_previous_file() {
     let (previous, unfinished) =
         (fs::read(node.file()).expect("a file"), node.file().with_extension("search.new"));
     // The server then saves only on request.
-    let options = [OPTIONS, ["--shards", "1", "--checkpoint-bytes", "0"]].concat();
+    let options = [&OPTIONS[..], &["--shards", "1", "--checkpoint-bytes", "0"]].concat();
     node.process = ServerProcess::start_in(&eagledb_path(), &node.process.dir_handle(), &options);
     node.conn = RawClient::connect(node.process.address());
     assert_eq!(node.reindexed_keys(), 0);

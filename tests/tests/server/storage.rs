@@ -18,7 +18,7 @@ use crate::sandbox::RestrictedServer;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A shutdown that times out would write no checkpoint.
-const OPTIONS: [&str; 4] = ["--pool", "file", "--shutdown-timeout", "3600"];
+const OPTIONS: [&str; 2] = ["--shutdown-timeout", "3600"];
 
 fn ok() -> RespValue {
     RespValue::Simple(b"OK".to_vec())
@@ -29,6 +29,11 @@ fn node(arguments: &[&str]) -> (ServerProcess, RawClient) {
     let node = ServerProcess::eagledb(&all);
     let conn = RawClient::connect(node.address());
     (node, conn)
+}
+
+/// For faults of writes and syncs, which persistent memory does not need.
+fn file_node(arguments: &[&str]) -> (ServerProcess, RawClient) {
+    node(&[&["--pool", "file"], arguments].concat())
 }
 
 /// Starts a node in the directory of one that has exited.
@@ -216,7 +221,7 @@ fn acknowledged_writes_survive_a_graceful_shutdown() {
 fn a_slow_sync_delays_only_clients_that_require_it() {
     // Syncs take an hour. Reads, PING and writes under everysec are served meanwhile, and WAITAOF
     // reports no sync. A connection that requires a sync gets no reply.
-    let (node, mut conn) = node(&["--shards", "2"]);
+    let (node, mut conn) = file_node(&["--shards", "2"]);
     assert_eq!(conn.call(&["SET", "before", "1"]), ok());
     assert_eq!(conn.call(&["DEBUG", "STORAGE", "DELAY-SYNC", "3600000"]), ok());
     for key in 0..100 {
@@ -237,7 +242,7 @@ fn a_slow_sync_delays_only_clients_that_require_it() {
 fn short_writes_are_done_in_full() {
     // Each write completes in two parts. No client sees an error, and acknowledged writes survive
     // kill -9.
-    let (mut node, mut conn) = node(&["--shards", "1", "--sync", "always"]);
+    let (mut node, mut conn) = file_node(&["--shards", "1", "--sync", "always"]);
     assert_eq!(conn.call(&["DEBUG", "STORAGE", "SHORT-WRITE"]), ok());
     for key in 0..50 {
         assert_eq!(conn.call(&["SET", &format!("key{key}"), &"v".repeat(10_000)]), ok());
@@ -255,7 +260,7 @@ fn failed_writes_and_syncs_are_final() {
     // served, and INFO shows the error. The process shuts down cleanly, and the next start is
     // unaffected.
     for fault in ["FAIL-WRITE", "FAIL-SYNC"] {
-        let (mut node, mut conn) = node(&["--shards", "1", "--sync", "always"]);
+        let (mut node, mut conn) = file_node(&["--shards", "1", "--sync", "always"]);
         assert_eq!(conn.call(&["SET", "before", "1"]), ok());
         assert_eq!(info(&mut conn, "aof_last_write_status"), "ok");
         assert_eq!(conn.call(&["DEBUG", "STORAGE", fault, "5"]), ok());
@@ -281,7 +286,7 @@ fn a_write_that_finds_no_space_is_tried_again() {
     // The waiting client gets its reply once there is space. Meanwhile other writes are rejected,
     // and reads are served.
     for mode in ["always", "everysec"] {
-        let (node, mut conn) = node(&["--shards", "1", "--sync", mode]);
+        let (node, mut conn) = file_node(&["--shards", "1", "--sync", mode]);
         sync_writes(&mut conn);
         assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "28"]), ok());
         let mut writer = RawClient::connect(node.address());
@@ -308,7 +313,7 @@ fn writes_acknowledged_before_a_failed_write_survive() {
     // Under everysec, replies are sent before the write, which then fails. Further writes are
     // rejected. Acknowledged ones stay readable and survive both a shutdown and a kill.
     for signal in ["TERM", "KILL"] {
-        let (mut node, mut conn) = node(&["--shards", "1", "--sync", "everysec"]);
+        let (mut node, mut conn) = file_node(&["--shards", "1", "--sync", "everysec"]);
         sync_writes(&mut conn);
         assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "5"]), ok());
         // One write only: a second could run in the turn of the failure, and would get no reply.
@@ -441,8 +446,7 @@ fn a_file_size_limit_refuses_writers_and_nobody_else() {
     let dir = Arc::new(TempDir::new().expect("a directory"));
     let limited = RestrictedServer::new("ulimit -f 24576");
     check_full_storage(|| {
-        let node =
-            ServerProcess::start_in(&limited.path(), &dir, &["--pool", "file", "--shards", "1"]);
+        let node = ServerProcess::start_in(&limited.path(), &dir, &["--shards", "1"]);
         let conn = RawClient::connect(node.address());
         (node, conn)
     });
@@ -488,7 +492,7 @@ fn deletes_work_after_each_start_on_a_full_disk() {
     std::fs::create_dir(&pools).expect("a directory");
     let dir = pools.to_str().expect("text").to_owned();
     let start = || {
-        let node = ServerProcess::eagledb(&["--pool", "file", "--shards", "2", "--dir", &dir]);
+        let node = ServerProcess::eagledb(&["--shards", "2", "--dir", &dir]);
         let conn = RawClient::connect(node.address());
         (node, conn)
     };
@@ -600,16 +604,8 @@ fn an_unreadable_page_ends_the_process_and_is_logged() {
     let message = format!("of '{}' can be neither read nor written", pool.display());
     assert!(log.contains("(SIGBUS): byte 0x") && log.contains(&message), "{log}");
     let dir = server.dir().to_str().expect("text").to_owned();
-    let (code, text) = run_eagledb(&[
-        "--port",
-        "0",
-        "--pool",
-        "file",
-        "--unixsocket",
-        &format!("{dir}/s"),
-        "--dir",
-        &dir,
-    ]);
+    let (code, text) =
+        run_eagledb(&["--port", "0", "--unixsocket", &format!("{dir}/s"), "--dir", &dir]);
     assert!(code == 1 && text.contains("has only 1048576 of its"), "{code}: {text}");
 }
 

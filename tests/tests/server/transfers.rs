@@ -95,7 +95,7 @@ fn no_money_is_lost_or_made_by_a_kill() {
     let rounds = rounds(10, 20);
     let dir = Arc::new(TempDir::new().expect("a temporary directory"));
     let start = |shards: &str| {
-        let arguments = ["--pool", "file", "--shards", shards, "--checkpoint-bytes", "32kb"];
+        let arguments = ["--shards", shards, "--checkpoint-bytes", "32kb"];
         // A stalled script must not make other clients get BUSY.
         let arguments = [&arguments[..], &["--busy-reply-threshold", "3600000"]].concat();
         ServerProcess::start_in(&eagledb_path(), &dir, &arguments)

@@ -171,7 +171,7 @@ fn an_index_that_was_flushed_stays_away_after_a_crash() {
     let flushes: [&[&str]; 3] =
         [&["FLUSHALL"], &["MULTI", "FLUSHDB", "EXEC"], &["EVAL redis.call('FLUSHALL') 0"]];
     for shards in ["1", "2"] {
-        let arguments = ["--pool", "file", "--shards", shards];
+        let arguments = ["--shards", shards];
         let mut server = ServerProcess::eagledb(&arguments);
         for lines in flushes {
             assert_eq!(send_command(&server, "FT.CREATE i SCHEMA t TEXT"), "OK");

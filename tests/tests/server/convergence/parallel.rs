@@ -14,7 +14,7 @@ use super::{
     catch_up, compare, counter, eagledb, info, replicate, send_command, wait_until, with_lag,
 };
 
-const LARGE_HOST: [&str; 4] = ["--shards", "8", "--pool", "file"];
+const LARGE_HOST: [&str; 2] = ["--shards", "8"];
 
 /// Writes whose result depends on their order: long runs on single keys, and a few others.
 fn ordered_writes(seed: u64) -> Vec<String> {

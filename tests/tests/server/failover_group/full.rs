@@ -18,7 +18,7 @@ fn fill(group: &TestGroup, primary: usize, tag: &str) -> usize {
 #[ignore = "slow"]
 fn a_full_group_is_emptied_without_a_restart_or_a_full_sync() {
     // One shard has all strings. Clients keep writing after the first OOM, and after a failover.
-    let limits = ["--pool", "file", "--pool-size-max", "3mb", "--enable-debug-command", "yes"];
+    let limits = ["--pool-size-max", "3mb", "--enable-debug-command", "yes"];
     let group = TestGroup::formed(&[&LONG_TIMEOUT[..], &limits].concat());
     // The new values are longer, so they cannot all fit, however the log is laid out.
     let (count, value) = (fill(&group, 0, "{a}"), "w".repeat(22_000));

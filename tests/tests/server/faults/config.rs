@@ -47,6 +47,10 @@ const SYNC_MODES: [[&str; NODES_MAX]; 5] = [
     ["always", "everysec", "no", "always"],
 ];
 
+/// The nodes on persistent memory, which has no tiering.
+const PMEM_NODES: [[bool; NODES_MAX]; 4] =
+    [[false; NODES_MAX], [false; NODES_MAX], [true; NODES_MAX], [true, false, true, false]];
+
 /// The configuration of all nodes of a test.
 #[derive(Clone, Debug)]
 pub(crate) struct DrawnConfig {
@@ -58,6 +62,8 @@ pub(crate) struct DrawnConfig {
     /// The total size of the bulk values, and the length of each.
     pub(super) bulk_bytes: usize,
     pub(super) value_len: usize,
+    /// Which nodes emulate persistent memory.
+    has_pmem: [bool; NODES_MAX],
 }
 
 impl DrawnConfig {
@@ -78,6 +84,10 @@ impl DrawnConfig {
             shards,
             bulk_bytes: megabytes << 20,
             value_len: rng.choice([2_000, 15_000, 50_000]).expect("lengths"),
+            has_pmem: rng
+                .choice(PMEM_NODES)
+                .filter(|_| !limits.contains("tiering"))
+                .unwrap_or_default(),
         }
     }
 
@@ -85,6 +95,9 @@ impl DrawnConfig {
     pub(crate) fn options(&self, node: usize) -> Vec<String> {
         let (limits, shards, sync) = (self.limits, self.shards[node], self.sync[node]);
         let mut options = words(&format!("{limits} --shards {shards} --sync {sync}"));
+        if self.has_pmem[node] {
+            options.extend(words("--pool dax-emulated"));
+        }
         // Many nodes share few CPUs.
         options.extend(words("--spin-us 0 --enable-debug-command yes"));
         for [old, new] in self.renames {

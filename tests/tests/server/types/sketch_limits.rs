@@ -49,7 +49,7 @@ fn a_full_cuckoo_filter_refuses_a_command_with_too_many_relocations() {
 #[test]
 fn cuckoo_filters_and_arrays_delete_items_in_a_full_pool() {
     // The first of each has a record for each page, and the second is packed.
-    let server = start(&["--pool", "file", "--shards", "1", "--pool-size-max", "16mb"]);
+    let server = start(&["--shards", "1", "--pool-size-max", "16mb"]);
     let mut conn = RawClient::connect(server.address());
     let keys = ["10000", "1000"];
     for key in keys {

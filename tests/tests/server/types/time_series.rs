@@ -202,7 +202,7 @@ fn a_refused_sample_of_several_has_an_event() {
 #[test]
 fn a_sample_is_refused_while_the_pool_of_its_destination_is_full() {
     // Otherwise buckets use up the space that is kept for deletes.
-    let server = start(&["--pool", "file", "--shards", "2"]);
+    let server = start(&["--shards", "2"]);
     let [key, to] = [0, 1].map(tag_of_shard);
     let rule = format!("TS.CREATERULE {key} {to} AGGREGATION sum 1");
     call(&server, &format!("TS.CREATE {key}; TS.CREATE {to}; {rule}; TS.ADD {key} 0 1"));
