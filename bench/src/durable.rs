@@ -8,6 +8,7 @@
 //! waits for each reply.
 
 mod floor;
+pub(crate) mod pmem;
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;

@@ -94,6 +94,8 @@ enum BenchCommand {
     Hostile(hostile::HostileArgs),
     /// The cost of durability: throughput, latency and CPU time in each mode
     Durable(durable::DurableArgs),
+    /// Persistent memory, real or emulated, compared with file pools and Valkey's synced log
+    Pmem(durable::pmem::PmemArgs),
     /// How long a server takes to stop, and to start again with its keys
     Restart(restart::RestartArgs),
     /// Data larger than memory: GET, SET, PING and a restart, compared with Kvrocks
@@ -139,6 +141,7 @@ fn main() -> Result<()> {
         BenchCommand::Deadlines(setup) => deadlines::run(&setup),
         BenchCommand::Hostile(arguments) => hostile::run(&arguments),
         BenchCommand::Durable(arguments) => durable::run(&arguments),
+        BenchCommand::Pmem(arguments) => durable::pmem::run(&arguments),
         BenchCommand::Restart(arguments) => restart::run(&arguments),
         BenchCommand::Tiering(arguments) => tiering::run(&arguments),
         BenchCommand::Search(arguments) => search::run(&arguments),

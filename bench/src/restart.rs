@@ -244,7 +244,7 @@ fn load(server: &BenchServer, keys: u32, value_bytes: usize) -> Result<()> {
 }
 
 /// Polls a starting server until it has loaded all keys.
-fn poll_startup(
+pub(crate) fn poll_startup(
     server: &mut BenchServer,
     started: Instant,
     end: f64,
