@@ -8,8 +8,8 @@
 //! | the feed ends, the role changes, the spool fails or is full, the clock is set back | the timeline ends |
 //! | shutdown | the next start continues the timeline, if the data is at the same position |
 //!
-//! Only the first snapshot of a timeline leaves damaged keys out. A later one fails instead,
-//! because the timeline goes on without it, and still has their values.
+//! Only the first snapshot of a timeline leaves damaged keys out. Later ones are postponed,
+//! because the timeline goes on without them, and still has the values of those keys.
 //!
 //! With `backup-interval 0`, each snapshot is a timeline of its own.
 
@@ -70,7 +70,9 @@ const CLOCK_STEP_MS_MAX: u64 = 10_000;
 /// A promoted replica that cannot reach its parent for this long takes a snapshot instead.
 const PARENT_TIMEOUT_MS: u64 = 3_000;
 
+const SNAPSHOT_FAILED: &str = "A snapshot has failed";
 const LACKS_KEYS: &str = "The backup's snapshot lacks the damaged keys, so older ones are kept";
+const POSTPONED: &str = "Snapshots are postponed, so that the backup keeps the damaged keys";
 
 /// The stages of a snapshot on its way into the spool.
 #[derive(Debug, Default)]
@@ -202,6 +204,10 @@ impl BackupRecorder {
             self.finish_snapshot()?;
         }
         self.maintain_timeline()?;
+        if self.postpones_snapshots() {
+            // That snapshot may have found the damage.
+            self.error.take_if(|error| error.starts_with(SNAPSHOT_FAILED));
+        }
         if self.uploader.state().error().is_some() && self.spool.yield_space()? {
             self.back_off("The spool was deleted, because the disk is nearly full".to_owned());
         }
@@ -377,6 +383,10 @@ impl BackupRecorder {
             && self.shared.integrity.count(ShardIntegrity::Sound) == self.config.shards
     }
 
+    fn postpones_snapshots(&self) -> bool {
+        self.timeline.is_some() && self.shared.integrity.has_damaged_keys()
+    }
+
     fn is_snapshot_due(&self) -> bool {
         let settings = &self.config.backup;
         let age_ms = self.clock.now().unix.0.abs_diff(self.snapshot_ms);
@@ -391,6 +401,7 @@ impl BackupRecorder {
             && Instant::now() >= self.retry_at
             && self.confirmed_time() > 0
             && !self.awaits_cluster
+            && !self.postpones_snapshots()
             && !self.shared.loading.is_loading()
             && self.uploader.state().foreign.is_none()
     }
@@ -513,7 +524,7 @@ impl BackupRecorder {
 
     /// A timeline continues without a snapshot, unless that is its first.
     fn fail_snapshot(&mut self, reason: &str) -> io::Result<()> {
-        self.back_off(format!("A snapshot has failed: {reason}"));
+        self.back_off(format!("{SNAPSHOT_FAILED}: {reason}"));
         let first = self.timeline.as_ref().map(|timeline| timeline.progress.id.first_snapshot());
         if matches!(self.snapshot, SnapshotStage::Writing(name) if Some(name) == first) {
             self.drop_timeline();
@@ -611,6 +622,7 @@ impl BackupRecorder {
             _ => BackupState::Starting,
         };
         errors.extend(uploads.audit.retention_error.clone());
+        errors.extend(self.postpones_snapshots().then(|| POSTPONED.to_owned()));
         errors
             .extend(uploads.audit.restorable.filter(|it| it.lacks_keys).map(|_| LACKS_KEYS.into()));
         let period_s = match settings.interval_s {

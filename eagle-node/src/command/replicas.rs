@@ -200,6 +200,7 @@ fn add_capability(handshake: &mut ReplicaHandshake, name: &[u8]) {
     handshake.supports_psync2 |= is_keyword(name, "psync2");
     handshake.is_eagledb |= is_keyword(name, "eagledb");
     handshake.syncs_on_request |= is_keyword(name, "eagle-fsync");
+    handshake.lists_damaged_keys |= is_keyword(name, "eagle-damaged");
     handshake.is_redis_8 |= is_keyword(name, "rdb-channel-repl");
     handshake.announce_type(name);
 }

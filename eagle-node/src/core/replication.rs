@@ -50,6 +50,8 @@ pub struct ReplicaHandshake {
     pub sent_data_set: Option<DataSetId>,
     /// It syncs its pools at once after `REPLCONF GETACK` (`capa eagle-fsync`).
     pub syncs_on_request: bool,
+    /// It takes a snapshot without the damaged keys, and lists them (`capa eagle-damaged`).
+    pub lists_damaged_keys: bool,
     /// The address that it announces. If empty, the address of its connection applies.
     pub ip: String,
     /// It supports changes of the replication ID (`capa psync2`).

@@ -12,6 +12,7 @@
 //!   DIR/eagle.search     search index definitions
 //!   DIR/eagle.place      after a clean shutdown, the replication ID, offset and backlog
 //!   DIR/eagle.resume     on a replica, the position from which it resumes after a crash
+//!   DIR/eagle.damaged    the keys that were damaged on the server from which the data has come
 //!   DIR/eagle.journal    on a primary with replicas, the keys that it has changed last
 //!   DIR/eagle.position   in a cluster, how far each pool was written
 //!   DIR/eagle.group      the group whose data a replica holds

@@ -19,7 +19,7 @@ use crate::{
     config::{Config, PoolMode},
     import::{FULL_SYNC_MARKER, files::write_import_marker},
     os::{start_error::StartError, threads::spawn_named},
-    shared::SharedState,
+    shared::{SharedState, status::missing_keys},
 };
 
 /// Is in the folder while files are moved, so that a start after a crash moves the rest.
@@ -96,7 +96,8 @@ fn move_files(home: &Path, dirs: &[PathBuf], replacement: PoolReplacement) -> io
 fn belongs_to_pools(name: &str) -> bool {
     let extension = name.strip_prefix("shard-").and_then(|rest| rest.split_once('.'));
     matches!(extension, Some((_, "pool" | "checkpoint" | "stage" | "search")))
-        || [POOLS_FILE, functions::FILE_NAME, index_definitions::FILE_NAME].contains(&name)
+        || [POOLS_FILE, functions::FILE_NAME, index_definitions::FILE_NAME, missing_keys::FILE_NAME]
+            .contains(&name)
 }
 
 /// Deletes damaged pools once the node has synced, or needs their space to sync with a healthy

@@ -21,8 +21,8 @@ use std::{
     io::{self, Write},
     path::Path,
     sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
+        Arc, OnceLock,
+        atomic::Ordering,
         mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
     time::{Duration, SystemTime},
@@ -30,7 +30,7 @@ use std::{
 
 use eagle_pmem::{MappedCheckpoint, RecallSignal};
 use eagle_shard::{
-    FrozenShard, SnapshotCut,
+    DamagedKey, FrozenShard, SnapshotCut,
     call::{DbId, UnixMs},
     rdb::{
         ListpackForm, RdbFormat, RdbTarget,
@@ -43,7 +43,7 @@ use eagle_shard::{
 use crate::{
     config::Config,
     core::transaction::snapshot::{SnapshotPart, SnapshotPiece},
-    import::source::{loadable_files, redis_aof, snapshot_paths},
+    import::source::{incomplete_snapshot_path, loadable_files, redis_aof, snapshot_paths},
     origin::CoreId,
     os::temp_file,
     os::{ring_mesh::CoreWaker, threads::spawn_named},
@@ -146,6 +146,13 @@ impl FrozenShards {
             all.shards.push_back(frozen);
         }
         Ok(all)
+    }
+
+    /// Lets the following files leave damaged keys out. The result receives the first.
+    fn omit_damaged_keys(&mut self) -> Arc<OnceLock<DamagedKey>> {
+        let first = Arc::new(OnceLock::new());
+        self.shards.iter_mut().for_each(|shard| shard.omit_damaged_keys(Arc::clone(&first)));
+        first
     }
 
     /// Whether any hash field has an expiry time.
@@ -265,14 +272,10 @@ impl SnapshotWriter {
         let (mut cuts, wanted) =
             (FrozenShards::open(gathered)?, self.shared.replicas.sync_formats());
         cuts.shards.iter_mut().for_each(FrozenShard::include_expired);
-        let omitted_keys = Arc::new(AtomicU64::new(0));
-        if self.shared.integrity.backup_omits_keys.load(Ordering::Acquire) {
-            cuts.shards.iter_mut().for_each(|shard| shard.omit_damaged_keys(omitted_keys.clone()));
-        }
         if wanted == SyncFormats::STREAMED {
             return self.write_stream(snapshot_id, &mut cuts, config).map(|()| Vec::new());
         }
-        let mut files = Vec::new();
+        let (mut files, omitted) = (Vec::new(), cuts.omit_damaged_keys());
         if wanted.contains(SyncFormats::REWIND) {
             files.extend(self.write_rewind(snapshot_id, &mut cuts, config)?);
         }
@@ -320,8 +323,11 @@ impl SnapshotWriter {
             let RdbSummary { bytes: len, listpack_form, .. } =
                 self.write_file(snapshot_id, &mut cuts, content, config, file.try_clone()?, false)?;
             let required_features = ReplicaFeatures { listpack_form, ..required_features };
-            let lacks_keys = omitted_keys.load(Ordering::Relaxed) > 0;
+            let lacks_keys = omitted.get().is_some();
             files.push(WrittenRdb { formats: *serves, file, len, required_features, lacks_keys });
+        }
+        if let Some(key) = omitted.get() {
+            tracing::error!("The snapshot for replicas is incomplete: {key}");
         }
         Ok(files)
     }
@@ -416,7 +422,14 @@ impl SnapshotWriter {
                 is_slot_subset,
                 is_last: true,
             };
-            self.write_file(snapshot_id, &mut cuts, content, config, file, true)
+            let omitted = cuts.omit_damaged_keys();
+            let summary = self.write_file(snapshot_id, &mut cuts, content, config, file, true)?;
+            let Some(key) = omitted.get() else { return Ok(summary) };
+            // It must neither replace the last whole snapshot, nor pass for one.
+            let path = incomplete_snapshot_path(config);
+            fs::rename(&temp, &path)?;
+            File::open(install::directory_of(&path))?.sync_all()?;
+            Err(io::Error::other(format!("{key}. The other keys are in {}", path.display())))
         });
         if target.is_none() && written.as_ref().is_ok_and(|it| it.listpack_form.is_some()) {
             tracing::warn!(

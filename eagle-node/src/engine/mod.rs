@@ -83,6 +83,7 @@ pub struct ShardEngine {
     pub(crate) index_saver: IndexSaver,
     /// The scrubber, which detects corruption.
     pub(crate) scrubber: Scrubber,
+    integrity: durability::integrity::PublishedIntegrity,
     /// Whether acknowledged writes survive the process.
     pub(crate) is_durable: bool,
     /// When commits (batches of log records) are synced, as configured.
@@ -156,6 +157,7 @@ impl ShardEngine {
             checkpointer: Checkpointer::default(),
             index_saver: IndexSaver::default(),
             scrubber: Scrubber::default(),
+            integrity: durability::integrity::PublishedIntegrity::default(),
             tail_tracker: PositionTracker::default(),
             locks: LockTable::new(Arc::clone(&shared.sliced_writes(cores)[id.index()])),
             busy_script_keys: BusyKeys::default(),

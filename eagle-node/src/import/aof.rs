@@ -80,7 +80,8 @@ pub(super) fn load(
                 loader.as_deref_mut(),
                 LoadOptions { base_offset, expires_before: 0, ..options },
             )?;
-            if let Some(loader) = loader.as_deref_mut().filter(|_| loaded.lacks_keys) {
+            if let Some(loader) = loader.as_deref_mut().filter(|_| !loaded.missing_keys.is_empty())
+            {
                 loader.tolerate_missing_keys();
             }
             start = loaded.bytes;

@@ -280,6 +280,7 @@ impl ImportPlan {
         if self.has_persistence {
             loader.wait_until_durable()?;
         }
+        loaded.list_missing_keys(&mut loader, shared)?;
         let mut refused = loaded.refused;
         refused.add_counts(loader.skipped_counts());
         refused.log_skipped();

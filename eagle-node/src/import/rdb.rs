@@ -2,14 +2,14 @@
 //! commands to the *core* (thread) that owns its shard, over internal client connections. Each
 //! reader thread has a `CoreBatcher`, which groups its commands by core.
 
-use std::{fs::File, path::Path};
+use std::{collections::BTreeSet, fs::File, path::Path};
 
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
-    IDLE_SECONDS_MAX,
+    DamagedKey, IDLE_SECONDS_MAX, MissingKey,
     rdb::{
         AUX_SEARCH,
-        format::{AUX_DAMAGED, MAGIC_BYTES},
+        format::{AUX_DAMAGED, AUX_MISSING, MAGIC_BYTES},
         snapshot::{AccessInfo, KeyContent, RdbItem, RdbKey, RdbParser},
     },
     search::IndexCatalog,
@@ -22,7 +22,11 @@ use super::{
 };
 use crate::{
     client::sharded_loader::{CoreBatcher, ShardedLoader},
-    shared::loading::{LoadingProgress, reader_count},
+    shared::{
+        SharedState,
+        loading::{LoadingProgress, reader_count},
+        status::missing_keys,
+    },
 };
 
 /// Options for loading a snapshot.
@@ -52,10 +56,29 @@ pub(crate) struct LoadSummary {
     /// Empty collections, which are skipped.
     empty_collections: u64,
     pub(crate) refused: RefusedData,
-    /// The server that wrote it has left damaged keys out.
-    pub(crate) lacks_keys: bool,
+    /// The damaged keys that its server has left out.
+    pub(crate) missing_keys: BTreeSet<MissingKey>,
     /// The snapshot's size.
     pub(crate) bytes: u64,
+}
+
+impl LoadSummary {
+    /// Makes the keys that the snapshot lacks count as damaged here, also after a restart.
+    pub(crate) fn list_missing_keys(
+        &self,
+        loader: &mut ShardedLoader,
+        shared: &SharedState,
+    ) -> Result<(), ImportError> {
+        let list = &shared.integrity.missing_keys;
+        if !self.missing_keys.is_empty() {
+            list.add(&self.missing_keys);
+            loader.ping_all_cores()?;
+        }
+        list.save().map_err(|error| ImportError::MarkerNotWritten {
+            path: missing_keys::FILE_NAME.into(),
+            error,
+        })
+    }
 }
 
 /// Loads the snapshot at the start of `file`, and waits until all of it has been applied.
@@ -142,7 +165,7 @@ fn load_items(
         all.keys += loaded.keys;
         all.expired_keys += loaded.expired_keys;
         all.recounted_streams += loaded.recounted_streams;
-        all.lacks_keys |= loaded.lacks_keys;
+        all.missing_keys.extend(loaded.missing_keys);
         all.empty_collections += loaded.empty_collections;
         all.refused.merge(loaded.refused);
     }
@@ -190,7 +213,10 @@ impl RdbItemSink for ItemLoader<'_> {
             RdbItem::Aux { name, text } if name == AUX_DAMAGED => {
                 let key = String::from_utf8_lossy(&text);
                 tracing::error!("The snapshot lacks a key: on its server, {key}");
-                self.loaded.lacks_keys = true;
+                Ok(())
+            }
+            RdbItem::Aux { name, text } if name == AUX_MISSING => {
+                self.loaded.missing_keys.extend(DamagedKey::decode(&text));
                 Ok(())
             }
             RdbItem::Search(definitions) => {

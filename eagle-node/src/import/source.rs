@@ -127,6 +127,11 @@ pub(crate) fn snapshot_paths(config: &Config) -> [PathBuf; 2] {
     [dir.join(&config.snapshot_dir).join(&config.dbfilename), dir.join(&config.dbfilename)]
 }
 
+/// The newest snapshot that lacks damaged keys. A start loads it only on request.
+pub(crate) fn incomplete_snapshot_path(config: &Config) -> PathBuf {
+    snapshot_paths(config)[0].with_extension("incomplete.rdb")
+}
+
 /// Whether other servers may use the same `dir`: this one does not lock it, and has its own
 /// `snapshot-dir`.
 pub(crate) fn may_share_dir(config: &Config) -> bool {

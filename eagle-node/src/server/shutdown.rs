@@ -148,6 +148,7 @@ impl ServerNode {
                 last_refresh = Instant::now();
                 self.refresh_status(&progress, &mut is_saving);
                 trimmer.poll(&self.handles.shared);
+                self.save_missing_keys();
                 tls_reloader.poll(&self.handles.shared, last_refresh);
                 scrub_file.iter_mut().for_each(|file| file.save_if_due(&self.handles.shared));
             }
@@ -173,8 +174,15 @@ impl ServerNode {
                 break;
             }
         }
+        self.save_missing_keys();
         self.finish_shutdown(&progress);
         Ok(())
+    }
+
+    fn save_missing_keys(&self) {
+        if let Err(error) = self.handles.shared.integrity.missing_keys.save() {
+            tracing::warn!("The list of damaged keys cannot be written: {error}");
+        }
     }
 
     /// Replaces this process if a thread has asked for that, unless it is stopping anyway.

@@ -74,6 +74,7 @@ use crate::{
         loading::LoadingProgress,
         replication::{data_set::DataSetState, replicas::ReplicaRegistry},
         shutdown::{RestartReason, ShutdownState},
+        status::missing_keys,
         sync_positions::SyncPositions,
     },
 };
@@ -113,7 +114,13 @@ pub(super) fn lock_pools(config: &Config) -> Result<Option<PoolSet>, StartError>
         Some(RestartReason::Transaction) | None => None,
     };
     set_aside::move_pools(config, replacement)?;
-    PoolSet::lock_dirs(config)
+    let pool_set = PoolSet::lock_dirs(config)?;
+    if let Some(pools) = pool_set.as_ref().filter(|pools| pools.is_empty() || config.accept_damage)
+    {
+        // There is rarely such a file.
+        let _ = std::fs::remove_file(pools.dir().join(missing_keys::FILE_NAME));
+    }
+    Ok(pool_set)
 }
 
 /// Applies a role that `REPLICAOF` or `FAILOVER` set in an earlier run. Then carries out
@@ -387,6 +394,9 @@ pub(super) fn create_shared(
     }
     if let Some(pool_set) = pool_set {
         shared.scrub_progress = scrub_file::load(pool_set.dir(), cores.into());
+        shared.integrity.missing_keys.open(pool_set.dir()).map_err(|error| {
+            StartError::Damaged(format!("'{}' cannot be read: {error}", missing_keys::FILE_NAME))
+        })?;
         functions::open(&mut shared, pool_set.dir())?;
         index_definitions::open(&mut shared, pool_set.dir())?;
     }

@@ -207,7 +207,9 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             shard.remove(db, key, found);
             shard.notify(db, key, KeyEvent::DEL);
             count += 1;
-        } else if shard.log.has_damage() && shard.delete_damaged_key(db, key)? {
+        } else if (shard.log.has_damage() || shard.has_missing_keys())
+            && shard.delete_damaged_key(db, key)?
+        {
             count += 1;
         }
         Ok(())

@@ -173,11 +173,13 @@ impl Shard {
     /// Out of memory: a persistent log has no space for the flush record.
     pub fn flush_db(&mut self, db: DbId) -> Result<(), Error> {
         if self.databases[usize::from(db.0)].key_index.is_empty() {
+            self.flush_missing_keys(Some(db));
             self.notify_database(db, KeyEvent::FLUSHED);
             return Ok(());
         }
         self.reserve_tombstones(RecordSizes::contiguous(FLUSH_BYTES))?;
         self.flush_db_reserved(db);
+        self.flush_missing_keys(Some(db));
         self.notify_database(db, KeyEvent::FLUSHED);
         self.clear_log_if_empty();
         Ok(())
@@ -196,6 +198,7 @@ impl Shard {
         self.log.begin_group(bytes);
         databases.into_iter().for_each(|db| self.flush_db_reserved(db));
         self.log.end_group();
+        self.flush_missing_keys(None);
         (0..used).for_each(|db| self.notify_database(DbId(db), KeyEvent::FLUSHED));
         self.clear_log_if_empty();
         Ok(())
@@ -223,6 +226,9 @@ impl Shard {
         if first == second {
             return Ok(());
         }
+        if self.has_missing_keys() {
+            self.note_missing_change();
+        }
         self.databases.swap_databases(usize::from(first.0), usize::from(second.0));
         if let Err(error) = self.append_swap_record() {
             self.databases.swap_databases(usize::from(first.0), usize::from(second.0));
@@ -248,7 +254,11 @@ impl Shard {
         }
         let has_pending_imports =
             !self.pending_imports.is_empty() || self.large_strings.has_partly_received();
-        if self.is_empty() && !has_pending_imports && self.config.is_memory_only {
+        if self.is_empty()
+            && !self.has_missing_keys()
+            && !has_pending_imports
+            && self.config.is_memory_only
+        {
             self.log.clear();
             self.record_flush();
             self.lazy_free = LazyFreeQueue::default();

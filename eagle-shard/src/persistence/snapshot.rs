@@ -27,15 +27,13 @@ mod order;
 
 use std::{
     io::{self, Write},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, OnceLock},
 };
 
 use eagle_pmem::{CheckpointBlocks, Log, MappedCheckpoint, RecallSignal};
 
 use crate::{
+    DamagedKey,
     call::{DbId, UnixMs},
     dash::Dash,
     keyspace::{FoundKey, offset_of},
@@ -44,7 +42,7 @@ use crate::{
     },
     rdb::{
         self,
-        format::{AUX_DAMAGED, AUX_PRODUCERS, RdbWriter, ShardCut},
+        format::{AUX_DAMAGED, AUX_MISSING, AUX_PRODUCERS, RdbWriter, ShardCut},
     },
     search::IndexCatalog,
     shard::{Shard, ShardConfig},
@@ -71,6 +69,7 @@ pub struct SnapshotCut {
     config: ShardConfig,
     log: Log,
     format_version: Option<u32>,
+    missing_keys: Vec<DamagedKey>,
     /// The ID of the shard's log, and its position at the cut.
     pub log_position: ShardCut,
     /// The time of the cut, on the clock of the shard's commands.
@@ -128,6 +127,7 @@ impl Shard {
             config,
             log,
             format_version: self.log.required_format_version(),
+            missing_keys: self.missing_keys().collect(),
             log_position,
             taken_at,
             db_sizes,
@@ -208,8 +208,9 @@ pub struct FrozenShard {
     /// That of its pool, if it has one.
     format_version: Option<u32>,
     releases_records: bool,
-    /// Counts the damaged keys, if they are left out.
-    omitted_keys: Option<Arc<AtomicU64>>,
+    missing_keys: Vec<DamagedKey>,
+    /// Receives the first damaged key, if they are left out.
+    first_omitted: Option<Arc<OnceLock<DamagedKey>>>,
 }
 
 impl std::fmt::Debug for FrozenShard {
@@ -230,7 +231,8 @@ impl FrozenShard {
             index: index.clone(),
             format_version: cut.format_version,
             releases_records: false,
-            omitted_keys: None,
+            missing_keys: cut.missing_keys,
+            first_omitted: None,
         })
     }
 
@@ -242,9 +244,9 @@ impl FrozenShard {
         self.shard.now = UnixMs(0);
     }
 
-    /// Makes [`Self::write`] describe a damaged key in an auxiliary field, and count it here.
-    pub fn omit_damaged_keys(&mut self, count: Arc<AtomicU64>) {
-        self.omitted_keys = Some(count);
+    /// Makes [`Self::write`] name damaged keys in auxiliary fields, and store the first one here.
+    pub fn omit_damaged_keys(&mut self, first: Arc<OnceLock<DamagedKey>>) {
+        self.first_omitted = Some(first);
     }
 
     /// Whether any hash field has an expiry. Examines every hash that may have one.
@@ -317,6 +319,7 @@ impl FrozenShard {
         file: &mut RdbWriter<W>,
         mut on_key: impl FnMut(),
     ) -> io::Result<()> {
+        self.missing_keys.iter().try_for_each(|key| self.write_damaged(key.clone(), file))?;
         for db in (0..self.shard.databases.len() as u16).map(DbId) {
             // Take the index out, since the ordered indexes of collections are built and dropped
             // meanwhile.
@@ -346,6 +349,11 @@ impl FrozenShard {
         (db, key): (DbId, &[u8]),
         file: &mut RdbWriter<W>,
     ) -> io::Result<Option<&'static DataType>> {
+        let may_be_same =
+            |it: &&DamagedKey| it.db == db && it.name.as_ref().is_none_or(|name| name == key);
+        if let Some(missing) = self.missing_keys.iter().find(may_be_same) {
+            return Err(io::Error::other(missing.clone()));
+        }
         let (key, key_index) =
             (self.shard.key(key), &self.shard.databases[usize::from(db.0)].key_index);
         let mut verified = Ok(());
@@ -407,23 +415,25 @@ impl FrozenShard {
                 shard.log.prefetch(offset_of(*ahead));
             }
             on_key();
-            match shard.verify_key((db, key_index), entry) {
-                Err(key) if key.name.as_ref().is_some_and(|name| shard.is_foreign_key(name)) => {
-                    continue;
-                }
-                Err(key) => {
-                    let Some(count) = &self.omitted_keys else { return Err(io::Error::other(key)) };
-                    count.fetch_add(1, Ordering::Relaxed);
-                    file.put_key_aux(db, AUX_DAMAGED, key.to_string().as_bytes());
-                    continue;
-                }
-                Ok(()) => {}
+            if let Err(key) = shard.verify_key((db, key_index), entry) {
+                self.write_damaged(key, file)?;
+                continue;
             }
             let found = FoundKey::new(&shard.log, pos, entry);
             let has_expired = entry.has_expiry() && shard.has_expired(found, shard.now);
             if !has_expired && !shard.is_foreign_key(shard.record(found).key()) {
                 self.write_key(db, found, file)?;
             }
+        }
+        Ok(())
+    }
+
+    fn write_damaged<W: Write>(&self, key: DamagedKey, file: &mut RdbWriter<W>) -> io::Result<()> {
+        if key.name.as_ref().is_none_or(|name| !self.shard.is_foreign_key(name)) {
+            let Some(first) = &self.first_omitted else { return Err(io::Error::other(key)) };
+            file.put_key_aux(key.db, AUX_DAMAGED, key.to_string().as_bytes());
+            file.put_key_aux(key.db, AUX_MISSING, &key.encode());
+            first.get_or_init(|| key);
         }
         Ok(())
     }

@@ -195,6 +195,9 @@ impl Shard {
         (db, key): (DbId, &[u8]),
         replaces: bool,
     ) -> Option<FoundKey> {
+        if !replaces && self.is_key_missing(db, key) {
+            self.log.fail_fetch();
+        }
         let deletes_keys = self.allow_excess_for_removal(spec)
             && spec.keys[0].access.contains(KeyFlags::RM)
             && matches!(spec.value_reads, ValueReads::Head);

@@ -9,7 +9,11 @@ use eagle_tests::{
     wait::wait_until,
 };
 
-use crate::{backup::fixture::call, cluster_operation::replicate, faults::network::PATIENCE};
+use crate::{
+    backup::fixture::call,
+    cluster_operation::replicate,
+    faults::network::{Connection, PATIENCE},
+};
 
 /// Flips a bit of this text, wherever a pool has it.
 pub(crate) fn flip_bit(dir: &Path, needle: &str) {
@@ -59,9 +63,34 @@ fn damaged_server() -> ServerProcess {
     server
 }
 
+/// Checks the snapshot and the replica of a [`damaged_server`].
+fn check_incomplete_copies(server: &ServerProcess, replica: &ServerProcess) {
+    let load = |path: &Path| {
+        let path = path.to_str().expect("text");
+        let copy = ServerProcess::eagledb(&["--pool", "none", "--load-snapshot", path]);
+        RawClient::connect(copy.address()).call_when_ready(&["DBSIZE"]);
+        copy
+    };
+    await_info(replica, "master_link_status:up");
+    for copy in [replica, &load(&server.dir().join("snapshots/dump.incomplete.rdb"))] {
+        await_info(copy, "db0:keys=100,");
+        await_info(copy, "eagle_damaged_keys:2");
+        for line in ["GET account", "EXISTS customer", "MGET key:1 key:2 key:3 account"] {
+            assert!(call(copy.address(), line).contains("IOERR"), "{line}");
+        }
+    }
+    let mut files = fs::read_dir(replica.dir().join("snapshots")).expect("a folder").flatten();
+    let kept = files.find(|file| file.file_name().to_string_lossy().starts_with("before-sync"));
+    assert_eq!(call(load(&kept.expect("it is kept").path()).address(), "GET account"), "earlier");
+    // A server that would not list the keys gets no snapshot.
+    let mut other = Connection::open(server.address(), PATIENCE).expect("it listens");
+    other.send(&[["SYNC"]]);
+    assert!(server.wait_for_log("The snapshot for replicas failed"));
+}
+
 #[test]
-fn a_damaged_key_is_named_and_reaches_no_client_snapshot_or_replica() {
-    // All three work again once the keys are replaced.
+fn a_damaged_key_is_named_and_its_bytes_reach_nobody() {
+    // A snapshot and a replica get all other keys, and the earlier ones are kept.
     for tiering in ["no", "yes"] {
         let mut server =
             restart(&damaged_server(), &["--tiering", tiering, "--enable-debug-command", "yes"]);
@@ -101,8 +130,7 @@ fn a_damaged_key_is_named_and_reaches_no_client_snapshot_or_replica() {
         let replica = ServerProcess::eagledb(&["--shards", "2"]);
         call(replica.address(), "SET account earlier");
         call(replica.address(), &format!("REPLICAOF 127.0.0.1 {}", server.port()));
-        assert!(server.wait_for_log("The snapshot for replicas failed: the key"));
-        assert_eq!(call(replica.address(), "GET account"), "earlier");
+        check_incomplete_copies(&server, &replica);
 
         assert_eq!(call(address, "MSET a 1 b 2 c 3 account new"), "OK");
         assert_eq!(
@@ -110,7 +138,7 @@ fn a_damaged_key_is_named_and_reaches_no_client_snapshot_or_replica() {
             b":4\r\n"
         );
         assert!(call(address, "INFO").contains("eagle_damaged_keys:0"));
-        await_info(&replica, "master_link_status:up");
+        await_info(&replica, "eagle_damaged_keys:0");
         await_info(&replica, "db0:keys=101,");
         assert_eq!(call(replica.address(), "GET account"), "new");
         await_info(&server, "eagle_damaged_extents:0");
@@ -188,4 +216,38 @@ fn a_transaction_that_names_a_damaged_key_writes_nothing() {
             assert!(reply.contains(expected), "{payer}, {payee}: {reply}");
         }
     }
+}
+
+#[test]
+fn a_key_that_was_damaged_on_the_primary_stays_damaged_until_it_is_replaced() {
+    // The primary still writes to the intact end of the list. The replica restarts with other
+    // shards after a crash, and is promoted.
+    let mut primary = ServerProcess::eagledb(&["--shards", "1"]);
+    let items = format!(" {}", "v".repeat(500)).repeat(200);
+    call(primary.address(), &format!("RPUSH list{items} token=1234{items}"));
+    call(primary.address(), "MSET a token=1234 b token=1234 c token=1234 sound 1");
+    stop(&mut primary);
+    flip_bit(primary.dir(), "token=1234");
+    let primary = restart(&primary, &[]);
+    let mut replica = ServerProcess::eagledb(&["--shards", "2"]);
+    call(replica.address(), &format!("REPLICAOF 127.0.0.1 {}", primary.port()));
+    await_info(&replica, "master_link_status:up");
+    RawClient::connect(primary.address()).run_pipeline(["RPUSH list more", "SET sound 2"]);
+    wait_until("the write", || call(replica.address(), "GET sound") == "2");
+    assert!(call(primary.address(), "INFO").contains("sync_full:1"));
+    call(replica.address(), "REPLICAOF NO ONE");
+    replica.signal("KILL");
+    replica.wait(PATIENCE);
+    let mut promoted = restart(&replica, &["--shards", "3"]);
+    for line in ["LLEN list", "INCR a", "SET a 1 NX", "RENAME b new", "COPY c new", "SUNION a b c"]
+    {
+        assert!(call(promoted.address(), line).contains("IOERR"), "{line}");
+    }
+    assert_eq!(call(promoted.address(), "DEL list a"), "Integer(2)");
+    RawClient::connect(promoted.address()).run_pipeline(["SET b 1", "INCR b", "SWAPDB 0 5"]);
+    stop(&mut promoted);
+    let promoted = restart(&promoted, &[]);
+    await_info(&promoted, "eagle_damaged_keys:1\r\neagle_damaged_key0:db=5,key=\"c\"");
+    call(promoted.address(), "FLUSHALL");
+    await_info(&promoted, "eagle_damaged_keys:0");
 }

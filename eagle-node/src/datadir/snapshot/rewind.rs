@@ -3,6 +3,8 @@
 
 use std::io;
 
+use eagle_shard::DamagedKey;
+
 use super::{FrozenShards, SnapshotOutput, SnapshotWriter, create_snapshot_dir};
 use crate::{
     config::Config,
@@ -45,8 +47,13 @@ impl SnapshotWriter {
             taken_at: cuts.taken_at,
             memory_bytes: cuts.memory_bytes,
         };
-        let (SnapshotOutput { file, .. }, required_features) =
-            snapshot.write_payload(&changed, &self.shared, output)?;
+        let written = snapshot.write_payload(&changed, &self.shared, output);
+        let error = written.as_ref().err().and_then(io::Error::get_ref);
+        if let Some(key) = error.and_then(|error| error.downcast_ref::<DamagedKey>()) {
+            tracing::info!("The former primary needs a full sync: {key}");
+            return Ok(None);
+        }
+        let (SnapshotOutput { file, .. }, required_features) = written?;
         let len = file.metadata()?.len();
         Ok(Some(WrittenRdb {
             formats: SyncFormats::REWIND,

@@ -3,6 +3,7 @@
 use std::{
     io,
     os::{fd::OwnedFd, unix::net::UnixStream},
+    sync::atomic::Ordering,
 };
 
 use eagle_shard::rdb::RdbFormat;
@@ -17,6 +18,9 @@ impl SnapshotWriter {
         cuts: &mut FrozenShards,
         config: &Config,
     ) -> io::Result<()> {
+        if self.shared.integrity.backup_omits_keys.load(Ordering::Acquire) {
+            cuts.omit_damaged_keys();
+        }
         let (reader, writer) = UnixStream::pair()?;
         writer.set_write_timeout(Some(CANCEL_POLL_INTERVAL))?;
         let [reader, writer] = [reader, writer].map(|socket| OwnedFd::from(socket).into());

@@ -4,6 +4,7 @@
 pub(crate) mod checkpoint;
 pub mod commit_gate;
 pub(crate) mod index_saver;
+pub(crate) mod integrity;
 pub(crate) mod position;
 pub(crate) mod recovery;
 pub(crate) mod scrub;

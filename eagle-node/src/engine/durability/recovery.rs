@@ -117,6 +117,7 @@ impl ShardEngine {
             self.recovery = RecoveryPhase::Open;
             let keys = (0..self.config.databases).map(|db| self.shard.len(DbId(db)) as u64).sum();
             self.log_recovery_summary(keys);
+            self.publish_integrity();
             self.shared.loading.finish_core(self.id, keys, unix_ms);
         }
     }

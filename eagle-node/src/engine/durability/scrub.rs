@@ -11,8 +11,6 @@
 
 use std::ops::Range;
 
-use eagle_shard::ShardIntegrity;
-
 use crate::{
     engine::{
         ShardEngine,
@@ -33,7 +31,6 @@ const PASS_INTERVAL_US: u64 = 1_000_000;
 pub(crate) struct Scrubber {
     reading: Option<Range<u64>>,
     next_read_us: u64,
-    published_integrity: Option<ShardIntegrity>,
 }
 
 impl Scrubber {
@@ -68,15 +65,6 @@ impl ShardEngine {
         let published = self.shared.scrub_progress.get(self.id.index());
         if let Some(mut progress) = published.and_then(|progress| progress.try_lock().ok()) {
             *progress = self.shard.scrub_progress();
-        }
-    }
-
-    /// Publishes what the shard knows about damage, if that has changed.
-    #[inline]
-    pub(crate) fn publish_integrity(&mut self) {
-        let state = self.shard.integrity(self.config.tiering);
-        if self.scrubber.published_integrity != Some(state) && !self.is_recovering() {
-            self.shared.integrity.publish(self.scrubber.published_integrity.replace(state), state);
         }
     }
 

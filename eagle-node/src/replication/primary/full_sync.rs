@@ -53,6 +53,8 @@ pub(super) struct FullSyncState {
     pub(super) rewound_client: Option<u64>,
     pub(super) files: Vec<(SyncFormats, SyncRdb)>,
     pub(super) is_written: bool,
+    /// It leaves damaged keys out.
+    lacks_keys: bool,
 }
 
 impl FullSyncState {
@@ -68,6 +70,7 @@ impl FullSyncState {
             return self.is_rewind_of(link);
         }
         self.snapshot_id >= link.snapshot_id_min
+            && (!self.lacks_keys || link.sync_request.handshake.lists_damaged_keys)
             && (link.is_replica() || link.sync_request.handshake.slots == self.slots)
     }
 
@@ -211,23 +214,35 @@ impl ReplicationSource {
         if self.full_sync.is_abandoned && self.full_sync.snapshot_id == number {
             return self.schedule_full_syncs();
         }
-        self.feed_snapshot(number, files.as_deref());
+        let lacks_keys = files.iter().flatten().any(|file| file.lacks_keys);
+        let suits_backup =
+            !lacks_keys || self.shared.integrity.backup_omits_keys.load(Ordering::Acquire);
+        self.feed_snapshot(number, files.as_deref().filter(|_| suits_backup));
         if self.shared.replicas.sync_formats() == SyncFormats::STREAMED {
             return self.schedule_full_syncs();
         }
-        // A replica may have the only sound copy of a damaged key.
-        let Some(files) = files.filter(|files| files.iter().all(|file| !file.lacks_keys)) else {
+        // Other servers would take a damaged key for deleted.
+        let has_failed_for = |link: &ReplicaLink| {
+            let is_refused = lacks_keys && !link.sync_request.handshake.lists_damaged_keys;
+            link.awaits_snapshot() && (files.is_none() || is_refused)
+        };
+        if files.is_none() || self.links.iter().any(has_failed_for) {
             tracing::warn!(
                 "The snapshot for replicas failed. They are disconnected and may try again"
             );
             self.limits.backoff_end = self.now + self.limits.backoff;
             self.limits.backoff = (2 * self.limits.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
+            self.links.retain(|link| !has_failed_for(link));
+        } else {
+            self.limits.backoff = Duration::ZERO;
+        }
+        let Some(files) = files else {
             self.full_sync.offset = None;
-            return self.links.retain(|link| !link.awaits_snapshot());
+            return;
         };
-        self.limits.backoff = Duration::ZERO;
         if self.full_sync.snapshot_id == number && self.full_sync.offset.is_some() {
             self.full_sync.is_written = true;
+            self.full_sync.lacks_keys = lacks_keys;
             let files = files.into_iter().map(
                 |WrittenRdb { formats, file, len, required_features, .. }| {
                     (formats, SyncRdb::new(file, len, required_features))

@@ -60,6 +60,8 @@ pub(crate) enum LinkError {
         .available >> 20
     )]
     NoSpace { needed: u64, available: u64, limit: &'static str },
+    #[error("it has damaged keys, and their earlier values here could not be saved")]
+    EarlierValuesNotKept,
     /// The RDB was not loaded.
     #[error("{0}")]
     Import(#[from] ImportError),

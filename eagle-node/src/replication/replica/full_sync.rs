@@ -16,6 +16,7 @@
 use std::{
     fs::{self, File},
     io::Write,
+    os::unix::fs::MetadataExt,
     path::Path,
 };
 
@@ -24,12 +25,13 @@ use super::{
 };
 use crate::{
     client::{connection::ServerConnection, sharded_loader::ShardedLoader},
-    config::PoolMode,
+    config::{Config, PoolMode},
     import::{
         FULL_SYNC_MARKER,
         error::ImportError,
         files::{has_import_marker, remove_import_marker, unix_ms, write_import_marker},
         rdb::{self, LoadOptions},
+        source::{incomplete_snapshot_path, snapshot_paths},
         sync_files::{
             KEY_LIST_FILE, REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data, remove_sync_snapshot,
         },
@@ -78,7 +80,10 @@ fn replace_data(
     let spool = StreamSpool::start(connection, &shared, (0, offset))?;
     let checked = check_snapshot(&link.context, &file, kind);
     link.declines_rewind |= matches!(checked, Err(LinkError::NoSpace { .. }));
-    checked?;
+    let missing = checked?;
+    if !missing.is_subset(&shared.integrity.missing_keys.lock()) {
+        keep_earlier_values(link, &config)?;
+    }
     if has_persistence {
         file.sync_data()?;
     }
@@ -125,6 +130,31 @@ fn replace_data(
     Ok((spool, kind))
 }
 
+/// Saves the data under a name that no snapshot replaces. It may have the only sound copy of a key
+/// that is damaged on the primary.
+fn keep_earlier_values(link: &PrimaryLink, config: &Config) -> Result<(), LinkError> {
+    let mut own = ServerConnection::loopback(link.context.listeners.connect(0)?);
+    let info = own.request_info("keyspace")?;
+    if (0..config.databases).all(|db| info.value(&format!("db{db}")).is_none()) {
+        return Ok(());
+    }
+    // With other damaged keys here, `SAVE` fails and writes the second file.
+    let [newest, _] = snapshot_paths(config);
+    let inode = |path: &Path| fs::metadata(path).ok().map(|file| file.ino());
+    let before = [newest, incomplete_snapshot_path(config)].map(|path| (inode(&path), path));
+    own.call_for_line(&[b"SAVE"])?;
+    let saved = before.iter().find(|(old, path)| inode(path) != *old);
+    let (_, saved) = saved.ok_or(LinkError::EarlierValuesNotKept)?;
+    let kept = saved.with_file_name(format!("before-sync-{}.rdb", unix_ms()));
+    fs::hard_link(saved, &kept).or_else(|_| fs::rename(saved, &kept))?;
+    File::open(&config.snapshot_dir)?.sync_all()?;
+    tracing::warn!(
+        "The primary has damaged keys. Their earlier values stay in '{}'",
+        kept.display()
+    );
+    Ok(())
+}
+
 fn load(link: &PrimaryLink, file: &File, name: &str, kind: SyncKind) -> Result<u64, ImportError> {
     let config = link.context.shared.config().1;
     let mut loader = ShardedLoader::open(&link.context.listeners, config.import.skips_unknown)?;
@@ -154,6 +184,7 @@ fn load(link: &PrimaryLink, file: &File, name: &str, kind: SyncKind) -> Result<u
     if config.pool != PoolMode::None {
         loader.wait_until_durable()?;
     }
+    loaded.list_missing_keys(&mut loader, &link.context.shared)?;
     Ok(loaded.keys)
 }
 

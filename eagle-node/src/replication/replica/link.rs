@@ -355,6 +355,14 @@ impl PrimaryLink {
             ServerConnection::connect(&self.primary, config, *tls_connect, self.stop_flag.clone())?;
         self.set_socket(Some(connection.stream.try_clone()?));
         self.data_set = handshake::introduce(&mut connection, config, shared, &self.primary)?;
+        // A sync that is to heal this node must not trade its damage for the primary's. The
+        // previous release would forget the list of damaged keys.
+        if self.data_set.is_some()
+            && !self.wants_full_sync
+            && shared.features.version().formats().stream >= 3
+        {
+            connection.call_for_line(&[b"REPLCONF", b"capa", b"eagle-damaged"])?;
+        }
         self.connected_unix_ms = unix_ms();
         let is_promoted = self.promotion != TargetPromotionState::NotNeeded;
         let has_position = self.machine.has_position();

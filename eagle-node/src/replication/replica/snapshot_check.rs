@@ -4,13 +4,15 @@
 //! compressed and encodes them differently. So a sample of the keys is stored in a temporary shard,
 //! and measured there.
 
-use std::{fs::File, io};
+use std::{collections::BTreeSet, fs::File, io};
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::{
+    DamagedKey, MissingKey,
     call::{Call, DbId, UnixMs},
     rdb::{
         DecodeError,
+        format::AUX_MISSING,
         snapshot::{KeyContent, RdbItem, RdbParser},
     },
     shard::{Shard, ShardConfig},
@@ -74,12 +76,12 @@ impl AvailableSpace {
     }
 }
 
-/// Verifies a received RDB, and that its keys fit.
+/// Verifies a received RDB, and that its keys fit. Returns the damaged keys that it lacks.
 pub(super) fn check_snapshot(
     context: &LinkContext,
     file: &File,
     kind: SyncKind,
-) -> Result<(), LinkError> {
+) -> Result<BTreeSet<MissingKey>, LinkError> {
     let (config, shards) = (context.shared.config().1, context.listeners.cores());
     let rdb_bytes = file.metadata()?.len();
     let space = AvailableSpace::find(context, &config, (file, kind))?
@@ -91,18 +93,20 @@ pub(super) fn check_snapshot(
         rng: fastrand::Rng::with_seed(seed),
         scratch: None,
         stored_bytes: 0,
+        missing_keys: Vec::new(),
     };
     let readers = reader_count(shards, context.shared.buffer_bytes_max());
     let mut verifiers: Vec<_> = (0..readers as u64).map(new_verifier).collect();
     rdb_reader::read(file, !config.rdbchecksum, &mut verifiers, &|_| ())?;
-    let Some(space) = space else { return Ok(()) };
+    let missing = verifiers.iter_mut().flat_map(|part| part.missing_keys.drain(..)).collect();
+    let Some(space) = space else { return Ok(missing) };
     let needed = verifiers.iter().map(|part| part.stored_bytes.max(0) as u64).sum();
     for (available, limit) in [(space.in_pools, "'pool-size-max'"), (space.on_disk, "the disk")] {
         if needed > available {
             return Err(LinkError::NoSpace { needed, available, limit });
         }
     }
-    Ok(())
+    Ok(missing)
 }
 
 /// Checks the items that one thread reads.
@@ -114,6 +118,7 @@ struct RdbVerifier<'a> {
     rng: fastrand::Rng,
     scratch: Option<Shard>,
     stored_bytes: i64,
+    missing_keys: Vec<MissingKey>,
 }
 
 impl RdbVerifier<'_> {
@@ -184,6 +189,10 @@ impl RdbItemSink for RdbVerifier<'_> {
             }
             RdbItem::Database(number) if number >= u64::from(self.config.databases) => {
                 Err(LinkError::MissingDatabase { number })
+            }
+            RdbItem::Aux { name, text } if name == AUX_MISSING => {
+                self.missing_keys.extend(DamagedKey::decode(&text));
+                Ok(())
             }
             RdbItem::Library(code) => {
                 let loaded = LibrarySet::default().with_library(&code, false).map(drop);

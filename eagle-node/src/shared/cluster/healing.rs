@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Damage makes a node report itself as unhealthy, so two damaged nodes leave each other alone. If
-//! the other node does not know of its damage yet, its snapshot fails. A replica keeps its data and
+//! the other node does not know of its damage yet, that sync fails. A replica keeps its data and
 //! its position until it has a whole snapshot, so the better copy is never discarded.
 
 use crate::{
@@ -16,12 +16,15 @@ use crate::{
 /// The first and the longest pause between two attempts. Each pauses writes, or costs a snapshot.
 const RETRY_MS_MIN: u64 = 5_000;
 const RETRY_MS_MAX: u64 = 600_000;
+/// How long the health of a node takes to reach the others.
+const REPORT_DELAY_MS: u64 = 1_000;
 
 /// Paces the attempts of one role.
 #[derive(Debug, Default)]
 pub(crate) struct HealingSchedule {
     next_attempt_ms: u64,
     pause_ms: u64,
+    lacked_partner: bool,
 }
 
 impl HealingSchedule {
@@ -37,7 +40,7 @@ impl HealingSchedule {
         }
         if shared.heartbeat.worst_fault() != Some(ServiceFault::Damaged) {
             // Each core reports only once per tick.
-            *self = Self { next_attempt_ms: now_ms + 100, pause_ms: 0 };
+            *self = Self { next_attempt_ms: now_ms + 100, ..Self::default() };
             return None;
         }
         let view = shared.cluster.view()?;
@@ -48,7 +51,13 @@ impl HealingSchedule {
                 let has_role = if as_primary { !link.no_failover } else { *node == group.primary };
                 has_role && link.is_up && !link.is_unhealthy
             })
-        })?;
+        });
+        if std::mem::replace(&mut self.lacked_partner, partner.is_none()) && partner.is_some() {
+            // It may just have synced from this node, and not reported the same damage yet.
+            self.next_attempt_ms = now_ms + REPORT_DELAY_MS;
+            return None;
+        }
+        let partner = partner?;
         self.pause_ms = (2 * self.pause_ms).clamp(RETRY_MS_MIN, RETRY_MS_MAX);
         self.postpone(now_ms);
         Some(partner)

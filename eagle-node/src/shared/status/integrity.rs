@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
 use eagle_shard::ShardIntegrity;
 
+use super::missing_keys::MissingKeys;
+
 /// See the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct NodeIntegrity {
@@ -13,6 +15,7 @@ pub(crate) struct NodeIntegrity {
     pub(crate) has_failed_to_load: AtomicBool,
     /// The backup waits for a snapshot that may lack damaged keys.
     pub(crate) backup_omits_keys: AtomicBool,
+    pub(crate) missing_keys: MissingKeys,
 }
 
 impl NodeIntegrity {

@@ -4,6 +4,7 @@
 
 pub(crate) mod events;
 pub(crate) mod integrity;
+pub(crate) mod missing_keys;
 
 use std::{
     convert::Infallible,

@@ -168,6 +168,15 @@ impl Log {
         record
     }
 
+    /// Fails the current command as a damaged record would, unless it is mandatory.
+    pub fn fail_fetch(&self) {
+        let (scope, no_record) = (&mut *self.cold.scope.borrow_mut(), PoolOffset::from_raw(0));
+        if scope.mandatory_factor.is_none() {
+            scope.missing.push(no_record);
+            scope.failed = Some(no_record);
+        }
+    }
+
     /// Whether the current command has named a record that cannot be read.
     pub fn has_failed_fetch(&self) -> bool {
         self.cold.scope.borrow().failed.is_some()

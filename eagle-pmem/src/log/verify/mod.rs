@@ -48,6 +48,8 @@ pub(super) struct VerifyState {
     damage: DamageTable,
     /// `None` without a file.
     probes: Option<PageProbes>,
+    /// See [`Log::require_fetches`].
+    requires_fetches: bool,
     pub(super) is_replaying: bool,
     /// See [`Log::take_damaged_read`].
     damaged_read: Cell<Option<PoolOffset>>,
@@ -73,7 +75,16 @@ impl Log {
     /// Whether some records in memory are verified singly.
     #[inline]
     pub fn has_unverified_data(&self) -> bool {
-        self.verification.unverified_count > 0 || self.has_damage()
+        self.verification.unverified_count > 0
+            || self.has_damage()
+            || self.verification.requires_fetches
+    }
+
+    /// Sets whether commands must fetch as if there were damage, so that [`Log::fail_fetch`] can
+    /// refuse them.
+    pub fn require_fetches(&mut self, is_required: bool) {
+        self.verification.requires_fetches = is_required;
+        self.update_in_place_limit();
     }
 
     /// The size of the records in memory that await their scan.

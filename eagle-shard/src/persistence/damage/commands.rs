@@ -45,11 +45,15 @@ impl Shard {
         if !self.log.take_blocking_reads() && !self.log.has_unverified_data() {
             return run(self, call);
         }
+        if self.skips_replayed_write(call) {
+            call.reply.ok();
+            return Ok(());
+        }
         self.log.set_checks_reads(false);
         if !self.log.verify_plan(|| self.fetch_for_command(spec, args, db, now)) {
             return Err(Error::Message(READ_FAILED));
         }
-        let may_change_damage = self.log.has_damage() && spec.writes();
+        let may_change_damage = (self.log.has_damage() || self.has_missing_keys()) && spec.writes();
         let replaces = may_change_damage && replaces_keys(spec, args);
         let keys =
             spec.key_indices(args).filter(|_| may_change_damage).map(|at| self.key(&args[at]));
@@ -57,6 +61,9 @@ impl Shard {
         self.log.set_checks_reads(!replaces);
         run(self, call)?;
         for (key, damaged) in keys {
+            if replaces {
+                self.forget_missing_key(db, key.bytes);
+            }
             match (self.intact_record_of(db, key), damaged.filter(|_| replaces)) {
                 (Some(_), Some(record)) => self.drop_damaged_key(db, key, record),
                 // Its new expiry has already passed.
@@ -106,9 +113,13 @@ impl Shard {
         }
     }
 
-    /// Deletes a key if its own record is damaged, and returns whether it is.
+    /// Deletes a key if its own record is damaged or missing, and returns whether it is.
     #[cold]
     pub(crate) fn delete_damaged_key(&mut self, db: DbId, key: KeyRef<'_>) -> Result<bool, Error> {
+        if self.forget_missing_key(db, key.bytes) {
+            self.notify(db, key, KeyEvent::DEL);
+            return Ok(true);
+        }
         let Some(record) = self.damaged_record_of(db, key) else { return Ok(false) };
         // Replay treats the tombstones of all kinds of keys alike.
         let tombstone = RecordParts {

@@ -9,15 +9,16 @@
 //! | an element, chunk or patch | the search for orphans, which reads all keys with such parts, names its key or drops it |
 //! | none | the *extent* (the log's unit of allocation) is compacted, which ends the damage |
 //!
-//! `commands` has what clients see.
+//! `commands` has what clients see, and `missing` the keys that were damaged on another server.
 //!
 //! A survey is one step, although it visits every index entry. It reads no record and runs only
 //! with damage, and a reference that it missed between slices would point into a freed extent.
 
 mod commands;
+mod missing;
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
@@ -25,6 +26,7 @@ use std::{
 use eagle_pmem::{CollectionId, ExtentId, ExtentWalk, PoolOffset, Record, RecordKind};
 
 pub(crate) use self::commands::replaces_keys;
+pub use self::missing::MissingKey;
 use super::{
     compact::ReclaimUrgency,
     file_order::{ELEMENT_BYTES, in_read_order},
@@ -53,8 +55,8 @@ pub struct DamagedKey {
     pub db: DbId,
     /// `None` if the damage has destroyed it, and no command has asked for the key since.
     pub name: Option<Vec<u8>>,
-    /// The record.
-    pub record: PoolOffset,
+    /// The record. `None` if that is on the server from which the data has come.
+    pub record: Option<PoolOffset>,
 }
 
 impl DamagedKey {
@@ -72,8 +74,11 @@ impl fmt::Display for DamagedKey {
             Some(name) => write!(f, "the key {name}")?,
             None => f.write_str("a key of unknown name")?,
         }
-        let (db, byte) = (self.db.0, self.record.byte_offset());
-        write!(f, " in database {db} is damaged at byte {byte:#x} of its pool")
+        write!(f, " in database {} is damaged", self.db.0)?;
+        match self.record {
+            Some(record) => write!(f, " at byte {:#x} of its pool", record.byte_offset()),
+            None => f.write_str(" on the server from which the data has come"),
+        }
     }
 }
 
@@ -106,6 +111,7 @@ struct ListedKey {
 pub(crate) struct DamageState {
     /// By damaged record. Planners add to it.
     keys: RefCell<BTreeMap<PoolOffset, ListedKey>>,
+    missing: missing::MissingKeyList,
     /// The log's generation of damage at the survey.
     generation: u64,
     next_survey: UnixMs,
@@ -143,18 +149,23 @@ impl Shard {
     /// Whether a key is known to be damaged.
     #[must_use]
     pub fn has_damaged_keys(&self) -> bool {
-        !self.damage.keys.borrow().is_empty()
+        !self.damage.keys.borrow().is_empty() || self.has_missing_keys()
     }
 
-    /// Whether this key is.
+    /// Whether this key is. Its own record and its patches are verified now, if they are in memory.
     #[must_use]
     pub fn is_key_damaged(&self, db: DbId, name: &[u8]) -> bool {
         let stored_db = self.databases.stored_db(db.0.into());
         let is_same =
             |key: &ListedKey| key.stored_db == stored_db && key.name.as_deref() == Some(name);
-        self.has_damaged_keys()
-            && (self.damaged_record_of(db, self.key(name)).is_some()
-                || self.damage.keys.borrow().values().any(is_same))
+        let is_lost = Cell::new(false);
+        self.fetch_key_by(db, self.key(name), |offset| {
+            is_lost.set(is_lost.get() || self.is_record_lost(offset));
+            self.log.try_read(offset)
+        });
+        is_lost.get()
+            || self.is_key_missing(db, name)
+            || self.damage.keys.borrow().values().any(is_same)
     }
 
     /// What is known about damage. If the shard `is_tiered`, its cold records stay unverified.
@@ -175,7 +186,8 @@ impl Shard {
     /// The first hundred damaged keys.
     #[must_use]
     pub fn damaged_keys(&self) -> Vec<DamagedKey> {
-        self.select_damaged_keys(|_| true)
+        let own = self.select_damaged_keys(|_| true).into_iter();
+        own.chain(self.missing_keys()).take(LISTED_KEYS_MAX).collect()
     }
 
     /// Those that were found or named since the last call.
@@ -186,7 +198,7 @@ impl Shard {
     fn select_damaged_keys(&self, selects: impl Fn(&mut ListedKey) -> bool) -> Vec<DamagedKey> {
         let describe = |(record, key): (&PoolOffset, &mut ListedKey)| {
             let db = DbId(self.database_index(key.stored_db)? as u16);
-            selects(key).then(|| DamagedKey { db, name: key.name.clone(), record: *record })
+            selects(key).then(|| DamagedKey { db, name: key.name.clone(), record: Some(*record) })
         };
         self.damage.keys.borrow_mut().iter_mut().filter_map(describe).collect()
     }
@@ -208,7 +220,8 @@ impl Shard {
     pub fn verify_all(&self) -> bool {
         let keys = self.databases.iter().flat_map(|database| database.key_index.iter());
         let mut records = keys.map(|(_, entry)| offset_of(entry)).chain(self.dependent_records());
-        !self.has_cold_data() || records.all(|offset| self.log.is_intact(offset))
+        !self.has_cold_data()
+            || !self.has_missing_keys() && records.all(|offset| self.log.is_intact(offset))
     }
 
     /// Verifies all records of a key in `key_index`, for a reader that may wait for the disk.
@@ -219,14 +232,18 @@ impl Shard {
     ) -> Result<(), DamagedKey> {
         let record = offset_of(entry);
         if !self.log.is_intact(record) {
-            return Err(DamagedKey { db, name: self.recover_name(key_index, record), record });
+            return Err(DamagedKey {
+                db,
+                name: self.recover_name(key_index, record),
+                record: Some(record),
+            });
         }
         let head = self.log.read(record);
         if self.config.is_memory_only || head.id().is_none() || self.is_foreign_key(head.key()) {
             return Ok(());
         }
         match self.find_part(head, |offset| !self.log.is_intact(offset)) {
-            Some(record) => Err(DamagedKey { db, name: Some(head.key().to_vec()), record }),
+            record @ Some(_) => Err(DamagedKey { db, name: Some(head.key().to_vec()), record }),
             None => Ok(()),
         }
     }

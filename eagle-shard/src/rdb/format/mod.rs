@@ -95,8 +95,10 @@ pub const AUX_SEARCH: &[u8] = b"eagle-search";
 pub const AUX_PRODUCERS: &[u8] = b"eagle-producers";
 /// The auxiliary field with the [`RdbTarget`](super::RdbTarget) of the file.
 pub const AUX_TARGET: &[u8] = b"eagle-target";
-/// The auxiliary field that takes the place of a damaged key in a backup, and describes it.
+/// The auxiliary field that takes the place of a damaged key, and describes it.
 pub const AUX_DAMAGED: &[u8] = b"eagle-damaged";
+/// The one after it, with the key's database and, if it is known, a space and its name.
+pub const AUX_MISSING: &[u8] = b"eagle-missing";
 /// The auxiliary field with the records of all blocks.
 pub const AUX_BLOCKS: &[u8] = b"eagle-blocks";
 /// The auxiliary field with each shard's log position at the time of the snapshot.

@@ -18,7 +18,10 @@ fn a_damaged_key_keeps_no_other_out_of_the_backup() {
     let dir = stop(server, "TERM");
     let whole = store.objects("rdb").remove(0);
     flip_bit(dir.path(), "token=1234");
-    stop(store.start(&dir, options, "ok"), "KILL");
+    let server = store.start(&dir, options, "ok");
+    wait_until("the damage", || backup_info(server.address(), "last_error").contains("postponed"));
+    await_state(server.address(), "ok");
+    stop(server, "KILL");
     let server = store.start(&dir, options, "ok");
     let address = server.address();
     assert!(backup_info(address, "last_error").contains("lacks the damaged keys"));

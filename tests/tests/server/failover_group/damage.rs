@@ -93,3 +93,23 @@ fn a_member_that_cannot_start_syncs_again() {
         assert_eq!(group.call(node, "MGET account {account}later"), "balance=1000 3");
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_key_without_a_sound_copy_keeps_no_replica_out_of_sync() {
+    // The new replica can take over, and does not take the key for deleted.
+    let mut group = restarted_group();
+    (0..3).for_each(|node| group.signal(node, "STOP"));
+    group.dirs.iter().for_each(|dir| flip_bit(dir.path(), "balance=0"));
+    (0..3).for_each(|node| group.signal(node, "CONT"));
+    (0..3).for_each(|node| group.wait_for_reply(node, "INFO", "eagle_damaged_keys:1"));
+    let new = (group.wait_for_replicas(2) + 1) % 3;
+    group.stop(new, "KILL");
+    group.lose_disk(new);
+    group.start(new);
+    group.wait_for_reply(new, "GET 1", "balance=1");
+    group.fail_over([group.wait_for_replicas(2), new], "PING");
+    group.wait_for_reply(new, "GET 0", "IOERR");
+    assert_eq!(group.on_primary("DEL 0").1, "1");
+    (0..3).for_each(|node| group.wait_for_reply(node, "INFO", "eagle_damaged_keys:0"));
+}
