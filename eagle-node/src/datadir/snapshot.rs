@@ -71,6 +71,9 @@ const BYTES_PER_SYNC: u64 = 32 << 20;
 /// of it.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 const FREE_SPACE_DIVISOR: u64 = 16;
+/// The file of a full sync is temporary, and restores redundancy. It need only leave as much as it
+/// takes, and at least this.
+const SYNC_FREE_BYTES_MIN: u64 = 4 << 20;
 
 /// Sends the cores' parts to the snapshot thread.
 pub(crate) type SnapshotSender = Sender<(CoreId, SnapshotPart)>;
@@ -531,7 +534,10 @@ impl SnapshotOutput<'_> {
     /// grow.
     fn check_free_space(&self) -> io::Result<()> {
         let Ok(stats) = rustix::fs::fstatvfs(&self.file) else { return Ok(()) };
-        let (free, reserved) = free_and_reserved_bytes(&stats);
+        let (free, mut reserved) = free_and_reserved_bytes(&stats);
+        if !self.is_durable {
+            reserved = reserved.min(self.unsynced_bytes.max(SYNC_FREE_BYTES_MIN));
+        }
         if free < reserved {
             let message =
                 format!("No space left on device: {} KiB are left for the pools", free >> 10);

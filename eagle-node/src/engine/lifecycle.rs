@@ -99,6 +99,7 @@ impl ShardEngine {
 
     /// Handles a transaction that has begun and outgrown the disk. There is no undo, so the shard
     /// stops committing as after a disk error, and the server restarts to drop the transaction.
+    /// It then refuses the retries.
     ///
     /// That is not worth it in a cache, which may lose any key, or for a replica, which syncs
     /// again. There only the command fails.
@@ -119,6 +120,7 @@ impl ShardEngine {
         self.stop_committing();
         self.transactions.aborted = Some(client);
         self.propagate_transaction_abort(client);
+        self.shared.oversized.aborted_client.get_or_init(|| client);
         self.shared.restart.get_or_init(|| RestartReason::Transaction);
     }
 

@@ -152,7 +152,7 @@ pub fn run(config: Config) -> Result<(), StartError> {
         // Other cores may still use their pools, so only a new process can set them aside.
         Err(StartError::Damaged(message)) if may_heal => {
             tracing::error!("{message}");
-            Err(restart::restart(RestartReason::Damage(message), &initial))
+            Err(restart::restart(RestartReason::Damage(message), &initial, Vec::new()))
         }
         result => result,
     }

@@ -6,10 +6,13 @@
 
 use std::{
     env,
-    fs::File,
+    fs::{self, File},
     io::{self, Seek, Write},
+    os::unix::fs::MetadataExt,
     path::Path,
     sync::OnceLock,
+    thread,
+    time::{Duration, Instant},
 };
 
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -18,13 +21,21 @@ use serde::{Deserialize, Serialize};
 use crate::{
     acl,
     config::{Config, args::STDIN_TEXT, table},
+    datadir::pools,
+    import::files::unix_ms,
     log,
     os::{process, start_error::StartError},
-    shared::shutdown::RestartReason,
+    shared::{
+        SharedState,
+        shutdown::RestartReason,
+        status::oversized::{OversizedTransaction, OversizedTransactions},
+    },
 };
 
 /// Is set if standard input begins with a [`RestartState`].
 const VARIABLE: &str = "EAGLE_RESTARTED";
+/// How long a restart waits for the signature of the transaction that it drops.
+const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 static INHERITED: OnceLock<RestartState> = OnceLock::new();
 
@@ -35,12 +46,29 @@ struct RestartState {
     directives: Vec<(String, Vec<u8>)>,
     /// As in an ACL file. `None` if they come from the other nodes, or were not loaded yet.
     users: Option<Vec<u8>>,
+    oversized: Vec<OversizedTransaction>,
 }
 
-/// Restarts the server. Returns only if that fails.
-pub(super) fn restart(reason: RestartReason, config: &Config) -> StartError {
+/// Restarts a running server. Returns only if that fails.
+pub(super) fn restart_running(reason: RestartReason, shared: &SharedState) -> StartError {
+    let (oversized, since) = (&shared.oversized, Instant::now());
+    while reason == RestartReason::Transaction
+        && oversized.aborted_signature.get().is_none()
+        && since.elapsed() < SIGNATURE_TIMEOUT
+    {
+        thread::sleep(Duration::from_millis(10));
+    }
+    restart(reason, &shared.config().1, oversized.for_restart(unix_ms()))
+}
+
+/// The same for any server.
+pub(super) fn restart(
+    reason: RestartReason,
+    config: &Config,
+    oversized: Vec<OversizedTransaction>,
+) -> StartError {
     tracing::warn!("The server restarts itself");
-    let error = match write_state(reason, config) {
+    let error = match write_state(reason, config, oversized) {
         Ok(input) => {
             log::flush_at_exit();
             process::exec_again(VARIABLE, input)
@@ -50,7 +78,11 @@ pub(super) fn restart(reason: RestartReason, config: &Config) -> StartError {
     StartError::Restart(error)
 }
 
-fn write_state(reason: RestartReason, config: &Config) -> io::Result<File> {
+fn write_state(
+    reason: RestartReason,
+    config: &Config,
+    oversized: Vec<OversizedTransaction>,
+) -> io::Result<File> {
     if !config.config_file.is_empty() && !Path::new(&config.config_file).is_file() {
         return Err(io::Error::other("its configuration file cannot be read again"));
     }
@@ -66,7 +98,7 @@ fn write_state(reason: RestartReason, config: &Config) -> io::Result<File> {
         _ => (!shares_users).then(|| config.acl.config_lines().join(&b'\n')),
     };
     let directives = kept.map(|row| (row.name.to_owned(), row.get(config))).collect();
-    let mut bytes = serde_json::to_vec(&RestartState { reason, directives, users })?;
+    let mut bytes = serde_json::to_vec(&RestartState { reason, directives, users, oversized })?;
     bytes.push(b'\n');
     bytes.extend(STDIN_TEXT.get().into_iter().flatten());
     // The disk may be full.
@@ -90,6 +122,29 @@ pub(crate) fn read_state() -> io::Result<()> {
 /// Why the server has restarted, if it has.
 pub(super) fn reason() -> Option<&'static RestartReason> {
     INHERITED.get().map(|state| &state.reason)
+}
+
+/// The transactions that earlier restarts have dropped.
+pub(super) fn oversized_transactions() -> OversizedTransactions {
+    OversizedTransactions::new(INHERITED.get().map(|it| it.oversized.clone()).unwrap_or_default())
+}
+
+/// Lets those run again that may fit now. Call it periodically.
+pub(super) fn review_oversized(shared: &SharedState) {
+    if !shared.oversized.refuses_any() || shared.loading.is_loading() {
+        return;
+    }
+    let pools = pools::find(&shared.config().1).unwrap_or_default();
+    let free_bytes = || {
+        let disks = pools.iter().flat_map(|(_, path)| rustix::fs::statvfs(path));
+        disks.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)).min().unwrap_or(0)
+    };
+    let (free, files) = (free_bytes(), pools.iter().flat_map(|(_, path)| fs::metadata(path)));
+    let allocated: u64 = files.map(|file| file.blocks() * 512).sum();
+    // A pool may have returned or taken space in between.
+    if free.abs_diff(free_bytes()) < 1 << 20 {
+        shared.oversized.review(free + allocated, unix_ms());
+    }
 }
 
 /// Sets the directives as they were before the restart. Returns a warning for each that fails.

@@ -148,6 +148,7 @@ impl ServerNode {
                 last_refresh = Instant::now();
                 self.refresh_status(&progress, &mut is_saving);
                 trimmer.poll(&self.handles.shared);
+                restart::review_oversized(&self.handles.shared);
                 self.save_missing_keys();
                 tls_reloader.poll(&self.handles.shared, last_refresh);
                 scrub_file.iter_mut().for_each(|file| file.save_if_due(&self.handles.shared));
@@ -190,7 +191,7 @@ impl ServerNode {
         let shared = &self.handles.shared;
         match shared.restart.get() {
             Some(reason) if progress.deadline.is_none() && !shared.snapshots.is_shutting_down() => {
-                Err(restart::restart(reason.clone(), &shared.config().1))
+                Err(restart::restart_running(reason.clone(), shared))
             }
             _ => Ok(()),
         }

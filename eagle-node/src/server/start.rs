@@ -384,6 +384,7 @@ pub(super) fn create_shared(
     shared.loading = loading;
     shared.features = features;
     shared.data_set = data_set;
+    *shared.oversized = restart::oversized_transactions();
     shared.status.set_certificate_expiries(loaded::current().expiries);
     // An *epoch* is a round in which the cores agree on which transactions are durable on all
     // shards.

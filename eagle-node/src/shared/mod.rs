@@ -131,6 +131,7 @@ pub struct SharedState {
     /// Recent events and the state of the disks, for the admin port.
     pub(crate) status: status::OperatorStatus,
     pub(crate) integrity: CachePadded<status::integrity::NodeIntegrity>,
+    pub(crate) oversized: CachePadded<status::oversized::OversizedTransactions>,
     /// Once this is set, the main thread restarts the process.
     pub(crate) restart: OnceLock<shutdown::RestartReason>,
     /// The unsafe shutdown count of the pools' persistent memory, if it has one, and whether that
@@ -312,6 +313,7 @@ impl SharedState {
             primary_link: PrimaryLinkState::default(),
             status: status::OperatorStatus::default(),
             integrity: CachePadded::default(),
+            oversized: status::oversized::OversizedTransactions::new(Vec::new()).into(),
             restart: OnceLock::new(),
             unsafe_shutdowns: OnceLock::new(),
             heartbeat: CoreHeartbeats::default(),

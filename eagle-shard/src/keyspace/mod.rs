@@ -36,7 +36,7 @@ use crate::{
     memory::access_time::{self, AccessInfo, AccessMetric},
     shard::Shard,
     spec::DataType,
-    value::{ValueType, large_collection_id},
+    value::{ValueType, elements::shared::is_primary, large_collection_id},
 };
 
 /// The format version of the log's file that introduced the extended types, such as JSON documents
@@ -337,11 +337,25 @@ impl Shard {
         entry_bytes + record.stored_bytes() + dependent_bytes
     }
 
-    /// The same without side effects. 0 if the key is missing or on the disk.
+    /// The same without side effects. 0 if the key is missing, or its own record is on the disk.
     #[must_use]
-    pub fn resident_usage(&self, db: DbId, key: &[u8]) -> usize {
+    pub fn estimated_usage(&self, db: DbId, key: &[u8]) -> usize {
+        const COLD_SAMPLES: usize = 256;
         let found = self.fetch_key_by(db, self.key(key), |offset| self.log.try_read(offset));
-        found.map_or(0, |found| self.memory_usage(found))
+        let Some(found) = found else { return 0 };
+        // Elements on the disk count with the mean size of the records around them.
+        let mut cold_bytes = 0;
+        if let Some(id) =
+            large_collection_id(self.record(found)).filter(|_| self.log.has_cold_extents())
+            && let Some(elements) = self.collections.find(id)
+        {
+            let table = elements.field_index();
+            let sample = table.iter().take(COLD_SAMPLES).filter(|(_, entry)| is_primary(*entry));
+            let cold = sample.map(|(_, entry)| offset_of(entry)).filter(|at| self.log.is_cold(*at));
+            let bytes: u64 = cold.map(|offset| self.log.mean_record_bytes(offset)).sum();
+            cold_bytes = bytes as usize * table.len() / table.len().clamp(1, COLD_SAMPLES);
+        }
+        self.memory_usage(found).max(cold_bytes)
     }
 
     /// Whether a key is known to be missing, or to take at most about this much memory. Has no side

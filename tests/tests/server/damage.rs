@@ -201,9 +201,14 @@ fn a_damaged_primary_of_a_cluster_hands_over_and_syncs_again() {
 #[test]
 fn a_transaction_that_names_a_damaged_key_writes_nothing() {
     // The payers are on all shards. The second script may use any key. Other transactions run.
+    // The first ones select the database themselves, and may precede the verification.
     let server = restart(&damaged_server(), &[]);
-    await_info(&server, "eagle_damaged_keys:2");
     let mut conn = RawClient::connect(server.address());
+    conn.run_pipeline(["SELECT 1", "MULTI", "SELECT 0", "DEL key:10", "GETDEL account"]);
+    assert!(text(&conn.call(&["EXEC"])).contains("of: IOERR"));
+    let script = "redis.call('SELECT', 0) redis.call('DEL', KEYS[1]) redis.call('INCR', KEYS[2])";
+    assert!(text(&conn.call(&["EVAL", script, "2", "key:10", "account"])).contains("IOERR"));
+    conn.call(&["SELECT", "0"]);
     for payer in (10..16).map(|nth| format!("key:{nth}")) {
         for payee in ["KEYS[2]", "ARGV[1]"] {
             let script = format!("redis.call('DEL', KEYS[1]) redis.call('HSET', {payee}, 'a', 1)");

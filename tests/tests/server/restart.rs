@@ -6,7 +6,7 @@ use eagle_tests::{
 };
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-use crate::faults::network::{Connection, PATIENCE, info_field};
+use crate::faults::network::{Connection, PATIENCE, info_field, show, words};
 
 fn connect(server: &ServerProcess) -> Connection {
     Connection::open(server.address(), PATIENCE).expect("it listens")
@@ -26,13 +26,15 @@ fn a_script_that_outgrows_the_disk_is_dropped_by_a_restart() {
     for line in ["SET count 0", "ACL SETUSER app on >app ~* +@all", "CONFIG SET requirepass set"] {
         assert_eq!(client.text(line), "OK");
     }
-    for _ in 0..2 {
-        assert_eq!(client.request(&["EVAL", SCRIPT, "0"]), None);
+    for key in ["first", "second"] {
+        assert_eq!(client.request(&["EVAL", SCRIPT, "1", key]), None);
         wait_until("a write", || {
             let Some(next) = Connection::open(server.address(), PATIENCE) else { return false };
             client = next;
             client.text("AUTH app app") == "OK" && client.text("SET small 1") == "OK"
         });
+        let retry = client.request(&["EVAL", SCRIPT, "1", "first", "another token"]);
+        assert!(show(&retry.expect("no restart")).starts_with("OOM"));
         assert_eq!(["GET count", "DBSIZE"].map(|line| client.text(line)), ["0", "2"]);
         assert_eq!(client.text("CONFIG GET requirepass"), "requirepass set");
         assert_eq!(client.text("CONFIG GET cluster-secret"), "cluster-secret --hidden");
@@ -42,6 +44,42 @@ fn a_script_that_outgrows_the_disk_is_dropped_by_a_restart() {
         assert!(shown.as_ref().is_ok_and(|line| line.ends_with(expected)), "{shown:?}");
     }
     assert!(!server.log().contains("has reset"), "{}", server.log());
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_retry_of_a_dropped_transaction_is_refused_on_each_path() {
+    // The keys are on either shard, or on both. The arguments do not show the size of the value.
+    const SCRIPT: &str = "EVAL redis.call('incr',KEYS[1])redis.call('setrange',KEYS[2],0,('v'):rep(1000):rep(30000))";
+    let server = ServerProcess::eagledb(&["--shards", "2"]);
+    let limit = Rlimit { current: Some(20 << 20), maximum: Some(20 << 20) };
+    prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
+    for (count, large) in [("{a}n", "a"), ("{b}n", "b"), ("{a}n", "b"), ("{b}n", "a")] {
+        let script = format!("{SCRIPT} 2 {count} {large}");
+        let bits = format!(
+            "MULTI;INCR {count};SETRANGE {large} 30000000 v;BITOP NOT {large} {large};EXEC"
+        );
+        for lines in [format!("MULTI;INCR {count};GET {large};{script};EXEC"), script, bits] {
+            let requests: Vec<_> = lines.split(';').map(words).collect();
+            let run_id = |mut to: Connection| {
+                let info = to.text("INFO server");
+                (to.text("MSET {a}x 1 {b}x 1") == "OK")
+                    .then(|| info_field(&info, "run_id").to_owned())
+            };
+            let before = run_id(connect(&server));
+            assert_eq!(connect(&server).pipeline(&requests), None, "{lines}");
+            wait_until("the restart", || {
+                let now = Connection::open(server.address(), PATIENCE).and_then(run_id);
+                now.is_some() && now != before
+            });
+            let retry = connect(&server).pipeline(&requests).map(|reply| show(&reply));
+            assert!(
+                retry.as_ref().is_some_and(|it| it.contains("not fit before")),
+                "{lines}: {retry:?}"
+            );
+            assert_eq!(connect(&server).text("DBSIZE"), "2");
+        }
+    }
 }
 
 #[test]

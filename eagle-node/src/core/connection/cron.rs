@@ -156,6 +156,7 @@ impl Core {
         self.metrics.stats.tick(now.mono_us);
         self.poll_hot_keys(now);
         self.engine.publish_scrub_progress();
+        self.engine.publish_pool_sizes();
         self.engine.advance_set_version(now);
         self.publish_write_count();
         self.engine.refresh_replication_stream();

@@ -100,6 +100,7 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
         }
         _ if request.shipped.is_some() => fetch_declared_keys(shard, spec, args, db),
         RequestKind::NodeCommand => fetch_declared_keys(shard, spec, args, db),
+        RequestKind::Inspect => fetch_keys(shard, db, args.from(1).iter()),
         // All shards then read at once, and a disk error refuses the command before it has begun.
         RequestKind::Lock(_) | RequestKind::TryLock(_) => {
             args.iter().for_each(|key| _ = shard.fetch_key_for(spec, db, key));

@@ -3,11 +3,12 @@
 //!
 //! | finding | refusal |
 //! | --- | --- |
-//! | a declared key is known to be damaged | `IOERR` |
+//! | a declared key is damaged, in any database that it may use | `IOERR` |
 //! | the values that its commands copy do not fit on the disk | `OOM` |
 //!
 //! That takes locks and a round of messages, so it happens only while the node has a damaged key,
-//! or its disk could not hold the data again. `home` is the client's core.
+//! still verifies its pools after a start, or has a disk that could not hold the data again. What
+//! cannot be measured here is left to `oversized`. `home` is the client's core.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
@@ -27,6 +28,8 @@ use crate::{
 const AMPLE_FREE_BYTES: u64 = 1 << 30;
 /// A copy leaves up to its size divided by this unused at the ends of extents.
 const WASTE_DIVISOR: u64 = 4;
+/// The first argument of a request whose keys may be in any database. Otherwise it is empty.
+const ANY_DB: &[u8] = b"*";
 
 /// A command that stores up to the size of another key. Both are indexes of a transaction's keys.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +56,7 @@ struct ShardFindings {
 pub(crate) fn is_needed(home: &Core, kind: TransactionKind, has_copies: bool) -> bool {
     let is_scarce = |free| free < AMPLE_FREE_BYTES + home.shared.rss_bytes.load(Ordering::Relaxed);
     matches!(kind, TransactionKind::Exec | TransactionKind::Script)
-        && (home.shared.integrity.has_damaged_keys()
+        && (home.shared.integrity.suspects_damage()
             || has_copies && disk_free_bytes(&home.engine.shard).is_some_and(is_scarce))
 }
 
@@ -68,8 +71,12 @@ pub(super) fn start(home: &mut Core, index: u32, locks: &LockedKeys, now: TurnTi
         return false;
     };
     let mut requests: BTreeMap<CoreId, OwnedArgs> = BTreeMap::new();
+    let scope = if contents.may_switch_db { ANY_DB } else { b"" };
     for key in contents.keys.as_args() {
-        requests.entry(home.colocation.shard_of_key(key)).or_default().push(key);
+        requests
+            .entry(home.colocation.shard_of_key(key))
+            .or_insert_with(|| [scope].into_iter().collect())
+            .push(key);
     }
     let meta =
         RequestMeta { db: locks.meta.db, ..RequestMeta::internal(table::spec_by_name("exec")) };
@@ -84,12 +91,16 @@ pub(super) fn start(home: &mut Core, index: u32, locks: &LockedKeys, now: TurnTi
     !requests.is_empty()
 }
 
-/// A shard's response for these keys.
+/// A shard's response to a request.
 #[cold]
-pub(crate) fn respond(shard: &Shard, db: DbId, keys: Args<'_>) -> Vec<u8> {
+pub(crate) fn respond(shard: &Shard, db: DbId, args: Args<'_>) -> Vec<u8> {
+    let (keys, others) =
+        (args.from(1), if args[0] == *ANY_DB { shard.databases_used() } else { 0 });
+    let dbs = || (0..others).map(DbId).filter(|other| *other != db).chain([db]);
+    let size_of_key = |key| dbs().map(|db| shard.estimated_usage(db, key) as u64).max();
     let findings = ShardFindings {
-        has_damaged_key: keys.iter().any(|key| shard.is_key_damaged(db, key)),
-        value_bytes: keys.iter().map(|key| shard.resident_usage(db, key) as u64).collect(),
+        has_damaged_key: keys.iter().any(|key| dbs().any(|db| shard.is_key_damaged(db, key))),
+        value_bytes: keys.iter().filter_map(size_of_key).collect(),
         spare_pool_bytes: shard.spare_pool_bytes(),
         disk_free_bytes: disk_free_bytes(shard).filter(|_| !shard.evicts_all_keys()),
     };
@@ -113,9 +124,14 @@ pub(super) fn verdict(home: &Core, index: u32) -> Option<WriteRefusal> {
         let shard = home.colocation.shard_of_key(key).index();
         keys.push((shard, *sizes[shard].next()?));
     }
-    let mut written = vec![0; shards.len()];
+    let (mut written, names) = (vec![0; shards.len()], contents.keys.as_args());
+    // An earlier command may have made the source.
+    let mut copied: BTreeMap<&[u8], u64> = BTreeMap::new();
     for copy in &contents.copies {
         let ((from, bytes), (to, _)) = (keys[copy.source], keys[copy.destination]);
+        let bytes = bytes.max(copied.get(&names[copy.source]).copied().unwrap_or(0));
+        let largest = copied.entry(&names[copy.destination]).or_default();
+        *largest = bytes.max(*largest);
         if from != to || !copy.is_move {
             written[to] += bytes + bytes / WASTE_DIVISOR;
         }

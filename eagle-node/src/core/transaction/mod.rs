@@ -31,6 +31,7 @@ pub(crate) mod inspection;
 pub(crate) mod key_analysis;
 mod local;
 pub(crate) mod multi;
+mod oversized;
 pub(crate) mod per_shard;
 pub(crate) mod plan;
 pub mod script;

@@ -53,6 +53,7 @@ use crate::{
             coordinator::{TransactionState, TransactionWork, linked},
             fan_out::{FanOut, FanOutKind},
             key_analysis::KeyScope,
+            oversized,
             plan::{
                 TransactionKind, TransactionNeeds, TransactionPlan,
                 builder::{LinkUse, PlanBuilder},
@@ -300,6 +301,7 @@ impl Core {
         let needs_memory = transaction.contents.any_flags.contains(CommandFlags::DENYOOM);
         let state_error = self
             .server_state_error_for(transaction.contents.flags())
+            .or_else(|| oversized::error(self, || oversized::of_exec(&transaction.requests)))
             .filter(|_| !session.is_internal());
         if let Some(line) = state_error
             .or(transaction.memory_error.filter(|_| needs_memory).map(WriteRefusal::line))
@@ -536,6 +538,9 @@ impl Core {
     pub(crate) fn commit_if_complete(&mut self, session: &mut Session, now: TurnTime) {
         let is_pending = session.script.is_some() || session.has_other_pending_replies();
         let Some(transaction) = &mut session.transaction else { return };
+        if transaction.is_exec() {
+            oversized::report(self, session.conn, || oversized::of_exec(&transaction.requests));
+        }
         // A direct or local transaction is ended by its caller.
         if transaction.stage != ExecStage::Finishing
             || is_pending

@@ -52,6 +52,7 @@ use crate::{
             key_analysis::{AllowedKeys, KeyScope},
             local,
             multi::MultiState,
+            oversized,
             plan::TransactionPlan,
             script_cache::{ScriptBuffers, ScriptCache, ScriptSource},
             shipping::{self},
@@ -565,7 +566,9 @@ impl Core {
         if let Some(script) = &session.script {
             script.engine.begin_time_slice();
         }
-        while let Some(script) = &mut session.script {
+        loop {
+            oversized::report(self, session.conn, || oversized::of_script(session));
+            let Some(script) = &mut session.script else { return };
             let start_ns = self.metrics.hot_key_clock();
             let step = match script.stop_error {
                 Some(line) => script.engine.stop(line).expect("it runs"),

@@ -1,4 +1,6 @@
-//! A core's part in what the node knows about damage (`shared::status::integrity`).
+//! A core's part in what the node knows about damage and the size of its data (`shared::status`).
+
+use std::sync::atomic::Ordering;
 
 use eagle_shard::{MissingKey, ShardIntegrity};
 
@@ -9,6 +11,9 @@ use crate::engine::ShardEngine;
 pub(crate) struct PublishedIntegrity {
     state: Option<ShardIntegrity>,
     missing_generation: u64,
+    /// Until the shard is sound for the first time: the fewest bytes that were left to verify.
+    bytes_to_verify: Option<u64>,
+    data_bytes: u64,
 }
 
 impl ShardEngine {
@@ -24,8 +29,41 @@ impl ShardEngine {
         }
         let state = self.shard.integrity(self.config.tiering);
         if self.integrity.state != Some(state) {
-            self.shared.integrity.publish(self.integrity.state.replace(state), state);
+            self.publish_new_state(state);
         }
+    }
+
+    /// Publishes the sizes that other threads wait for. Call it periodically.
+    pub(crate) fn publish_pool_sizes(&mut self) {
+        if let Some(fewest) = &mut self.integrity.bytes_to_verify {
+            let bytes = self.shard.unverified_bytes() + self.shard.cold_stats().cold_bytes;
+            if bytes < *fewest {
+                *fewest = bytes;
+                self.shared.integrity.verification_steps.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        if self.shared.oversized.refuses_any() && !self.is_recovering() {
+            let bytes = self.shard.usage().log_live_bytes;
+            let before = std::mem::replace(&mut self.integrity.data_bytes, bytes);
+            self.shared
+                .oversized
+                .data_bytes
+                .fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+
+    #[cold]
+    fn publish_new_state(&mut self, state: ShardIntegrity) {
+        let (node, before) = (&self.shared.integrity, self.integrity.state.replace(state));
+        node.publish(before, state);
+        if state != ShardIntegrity::Sound && before.is_none() {
+            self.integrity.bytes_to_verify = Some(u64::MAX);
+            node.verifying_shards.fetch_add(1, Ordering::AcqRel);
+        } else if state == ShardIntegrity::Sound && self.integrity.bytes_to_verify.take().is_some()
+        {
+            node.verifying_shards.fetch_sub(1, Ordering::AcqRel);
+        }
+        self.publish_pool_sizes();
     }
 
     #[cold]

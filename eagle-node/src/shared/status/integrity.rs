@@ -1,6 +1,6 @@
 //! What a node knows about damage in its pools. Each core publishes its shard's part.
 
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 
 use eagle_shard::ShardIntegrity;
 
@@ -11,6 +11,10 @@ use super::missing_keys::MissingKeys;
 pub(crate) struct NodeIntegrity {
     /// The number of loaded shards in each [`ShardIntegrity`].
     shards: [AtomicU16; 4],
+    /// The loaded shards that have not been sound since the start.
+    pub(crate) verifying_shards: AtomicU16,
+    /// Grows while their verification makes progress.
+    pub(crate) verification_steps: AtomicU64,
     /// Damage keeps a shard from loading.
     pub(crate) has_failed_to_load: AtomicBool,
     /// The backup waits for a snapshot that may lack damaged keys.
@@ -36,6 +40,12 @@ impl NodeIntegrity {
     #[inline]
     pub(crate) fn has_damaged_keys(&self) -> bool {
         self.count(ShardIntegrity::DamagedKey) > 0
+    }
+
+    /// Whether a key is damaged, or the verification after the start may still find one.
+    #[inline]
+    pub(crate) fn suspects_damage(&self) -> bool {
+        self.has_damaged_keys() || self.verifying_shards.load(Ordering::Acquire) > 0
     }
 
     /// Whether a pool has damage, whose keys may not be known yet.

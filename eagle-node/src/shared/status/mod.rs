@@ -5,6 +5,7 @@
 pub(crate) mod events;
 pub(crate) mod integrity;
 pub(crate) mod missing_keys;
+pub(crate) mod oversized;
 
 use std::{
     convert::Infallible,

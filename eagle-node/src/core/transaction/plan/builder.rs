@@ -2,12 +2,12 @@
 
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
-    command::DEL,
+    command::{DEL, args::is_keyword},
     memory::write_size::{SpaceClass, WriteSize},
     shard::Shard,
     spec::{
-        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan,
-        ReplEffect,
+        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, DatabaseAccess,
+        MultiKeyPlan, ReplEffect,
     },
 };
 
@@ -53,6 +53,8 @@ pub(crate) struct PlanBuilder {
     /// The estimated writes that may go to any shard: those of scripts, and to linked keys.
     write_size_on_each: WriteSize,
     pub(in crate::core::transaction) copies: Vec<ValueCopy>,
+    /// It may use its keys in other databases than that of its connection.
+    pub(in crate::core::transaction) may_switch_db: bool,
     /// A request restores a value, which may have links.
     has_payload: bool,
 }
@@ -93,6 +95,11 @@ impl PlanBuilder {
             self.needs |= TransactionNeeds::LIBRARIES;
         }
         self.count += 1;
+        self.may_switch_db |= match spec.databases {
+            DatabaseAccess::Own | DatabaseAccess::All => is_script,
+            DatabaseAccess::Named(_) => true,
+            DatabaseAccess::Option(name) => args.iter().any(|arg| is_keyword(arg, name)),
+        };
         self.has_payload |= matches!(spec.repl_effect, ReplEffect::RestorePayload);
         (self.any_flags, self.missing_flags) =
             (self.any_flags | spec.flags, self.missing_flags | !spec.flags);

@@ -19,6 +19,7 @@ use crate::{
         rpc::merge::encode_error,
         transaction::{
             key_analysis::{self, AllowedKeys},
+            oversized,
             script::ScriptRun,
         },
     },
@@ -112,6 +113,7 @@ impl Core {
         args: Args<'_>,
     ) -> Result<(), &'static str> {
         let Some(script) = session.script.as_ref() else { return Ok(()) };
+        oversized::error(self, || oversized::of_script(session)).map_or(Ok(()), Err)?;
         let grows_data = spec.flags.contains(CommandFlags::DENYOOM) && !script.allows_oom;
         if grows_data && !script.is_admitted {
             self.admit_script(session)?;
