@@ -112,6 +112,17 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Whether the file has other bytes than were written, or the disk cannot read them.
+    pub(super) fn is_damage(&self) -> bool {
+        let Self::OpenDatabase(_, error) = self else { return false };
+        match &**error {
+            redb::DatabaseError::Storage(redb::StorageError::Io(error)) => {
+                error.raw_os_error().is_none_or(|code| code == libc::EIO)
+            }
+            _ => true,
+        }
+    }
+
     /// Whether the state on disk is unknown until the node restarts. Otherwise a write may be
     /// retried.
     pub(super) fn is_permanent(&self) -> bool {

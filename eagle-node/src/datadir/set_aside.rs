@@ -62,6 +62,15 @@ pub(crate) fn move_pools(
         .map_err(|error| pools::file_error(&replacement.folder_in(home), &error))
 }
 
+/// Sets the pools and the cluster state file aside. A node that has lost its votes must not keep
+/// its ID, and a new one must have no data of its own.
+pub(crate) fn move_member(config: &Config) -> Result<(), StartError> {
+    move_pools(config, Some(PoolReplacement::FullSync))?;
+    let file = &config.cluster.file;
+    fs::rename(file, format!("{file}.damaged"))
+        .map_err(|error| pools::file_error(Path::new(file), &error))
+}
+
 fn move_files(home: &Path, dirs: &[PathBuf], replacement: PoolReplacement) -> io::Result<()> {
     let sync = |dir: &Path| {
         File::open(replacement.folder_in(dir))?.sync_all()?;

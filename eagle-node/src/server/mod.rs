@@ -273,7 +273,7 @@ impl ServerNode {
         let admin = AdminServer::start(&mut config)?;
         let mut config = start::load_users(config)?;
         let mut cpus = CpuPlacement::of_this_process(&config);
-        let mut pool_set = start::lock_pools(&config)?;
+        let mut pool_set = start::lock_pools(&config, &receiver)?;
         start::restore_role_and_data(&mut config, &receiver)?;
         let saved_backlog = pool_set.as_mut().and_then(|pool_set| pool_set.saved_backlog.take());
         let io_backend = start::plan_resources(&mut config, pool_set.as_ref(), &mut cpus)?;

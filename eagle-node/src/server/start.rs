@@ -23,7 +23,9 @@ use crate::{
     backup::startup,
     client::{LoopbackListeners, tls_proxy},
     cluster::{
-        driver::{ClusterHandle, has_in_sync_peer},
+        driver::{
+            ClusterHandle, has_damaged_state, has_in_sync_peer, seed_survey::has_in_sync_seed,
+        },
         failover::position_file::PositionRecorder,
         migration::SlotMigrator,
     },
@@ -104,10 +106,17 @@ pub(super) fn load_users(mut config: Config) -> Result<Config, StartError> {
 }
 
 /// Locks the pools. First sets them aside if the server has restarted to replace them.
-pub(super) fn lock_pools(config: &Config) -> Result<Option<PoolSet>, StartError> {
+pub(super) fn lock_pools(
+    config: &Config,
+    events: &Receiver<MainEvent>,
+) -> Result<Option<PoolSet>, StartError> {
     let replacement = match restart::reason() {
         Some(RestartReason::Damage(_)) if has_in_sync_peer(Path::new(&config.cluster.file)) => {
             Some(PoolReplacement::FullSync)
+        }
+        Some(RestartReason::Damage(_)) if may_join_anew(config, events)? => {
+            set_aside::move_member(config)?;
+            None
         }
         Some(RestartReason::Damage(message)) => return Err(StartError::Damaged(message.clone())),
         Some(RestartReason::Restore) => Some(PoolReplacement::Restore),
@@ -121,6 +130,27 @@ pub(super) fn lock_pools(config: &Config) -> Result<Option<PoolSet>, StartError>
         let _ = std::fs::remove_file(pools.dir().join(missing_keys::FILE_NAME));
     }
     Ok(pool_set)
+}
+
+/// Whether a member has a damaged state file, and its failover group works without it. The others
+/// may be starting too, so it waits for a while, unless a signal arrives.
+fn may_join_anew(config: &Config, events: &Receiver<MainEvent>) -> Result<bool, StartError> {
+    const ATTEMPTS: usize = 60;
+    if config.cluster.is_failover_group()
+        && !config.cluster.seed_nodes.is_empty()
+        && has_damaged_state(Path::new(&config.cluster.file))
+    {
+        tracing::warn!("This node joins its group as a new one, if another node is in sync");
+        for _ in 0..ATTEMPTS {
+            if has_in_sync_seed(config)? {
+                return Ok(true);
+            }
+            if events.recv_timeout(Duration::from_secs(1)).is_ok() {
+                break;
+            }
+        }
+    }
+    Ok(false)
 }
 
 /// Applies a role that `REPLICAOF` or `FAILOVER` set in an earlier run. Then carries out

@@ -108,3 +108,15 @@ fn a_replica_with_a_replica_stops_under_writes_and_resumes() {
     wait_until("it catches up", || connect(&middle).text("GET count") == client.text("GET count"));
     assert_eq!(info_field(&client.text("INFO stats"), "sync_full"), "1");
 }
+
+#[test]
+fn the_cluster_port_follows_bind_without_a_restart() {
+    // It opens at the new address, and closes there again.
+    let port = eagle_tests::ports::free_port();
+    let server =
+        ServerProcess::eagledb(&["--cluster-enabled", "yes", "--cluster-port", &port.to_string()]);
+    for (bind, is_open) in [("127.0.0.1 127.0.0.2", true), ("127.0.0.1", false)] {
+        connect(&server).request(&["CONFIG", "SET", "bind", bind]);
+        wait_until(bind, || std::net::TcpStream::connect(("127.0.0.2", port)).is_ok() == is_open);
+    }
+}

@@ -12,7 +12,8 @@ use std::{
 use tokio::{
     net::TcpStream,
     sync::{Semaphore, mpsc::Sender, oneshot},
-    time::timeout,
+    task::{JoinSet, spawn_blocking},
+    time::{sleep, timeout},
 };
 
 use super::{
@@ -38,6 +39,8 @@ const CONNECTIONS_MAX: usize = 4096;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How often `bind` is checked, and addresses that could not be bound are tried again.
+const BIND_INTERVAL: Duration = Duration::from_secs(1);
 /// The listen backlog.
 const LISTEN_BACKLOG: u32 = 511;
 
@@ -73,8 +76,38 @@ pub(crate) fn listen(config: &Config, port: u16) -> Result<Vec<TcpListener>, Sta
     Ok(listeners)
 }
 
-/// Accepts connections forever.
-pub(crate) async fn accept(
+/// Serves the cluster port forever, and follows `CONFIG SET bind`. Open connections stay.
+pub(crate) async fn serve_port(
+    (port, mut listeners): (u16, Vec<TcpListener>),
+    bus: BusOptions,
+    events: Sender<ControlEvent>,
+    inbound: InboundRelay,
+) {
+    let (mut tasks, mut bound) = (JoinSet::new(), Some(inbound.shared.config().1.bind.clone()));
+    loop {
+        for listener in listeners.drain(..) {
+            tasks.spawn(accept(listener, bus.clone(), events.clone(), inbound.clone()));
+        }
+        sleep(BIND_INTERVAL).await;
+        let (_, config) = inbound.shared.config();
+        if bound.as_ref() == Some(&config.bind) {
+            continue;
+        }
+        // An old address may conflict with a new one, so it is closed first.
+        tasks.shutdown().await;
+        let (is_first_attempt, wanted) = (bound.take().is_some(), config.bind.clone());
+        match spawn_blocking(move || listen(&config, port)).await {
+            Ok(Ok(new)) => (listeners, bound) = (new, Some(wanted)),
+            Ok(Err(error)) if is_first_attempt => {
+                tracing::error!("After the change of bind: {error}");
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Accepts connections until the task is aborted.
+async fn accept(
     listener: TcpListener,
     bus: BusOptions,
     events: Sender<ControlEvent>,
@@ -87,7 +120,7 @@ pub(crate) async fn accept(
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         // Without a permit the connection is closed.

@@ -57,7 +57,7 @@ use self::{
     },
 };
 pub(crate) use self::{
-    recover_command::{detach, has_in_sync_peer, recover},
+    recover_command::{detach, has_damaged_state, has_in_sync_peer, recover},
     setup::{bus_options, bus_port_of},
 };
 pub(crate) use super::bus::{
@@ -182,7 +182,7 @@ pub(crate) struct ClusterHandle {
 /// the queues of the first two.
 fn spawn_bus_tasks(
     runtime: &tokio::runtime::Runtime,
-    listeners: Vec<TcpListener>,
+    listeners: (u16, Vec<TcpListener>),
     bus: &BusOptions,
     events: &Sender<ControlEvent>,
     inbound: &InboundRelay,
@@ -192,9 +192,7 @@ fn spawn_bus_tasks(
     let links = BusLinks::new(bus.clone(), events.clone());
     runtime.spawn(relay::broadcast_published(published, links, Arc::clone(&inbound.shared)));
     runtime.spawn(SearchClient::new(bus.clone(), inbound.clone()).serve(search_receiver));
-    for listener in listeners {
-        runtime.spawn(listener::accept(listener, bus.clone(), events.clone(), inbound.clone()));
-    }
+    runtime.spawn(listener::serve_port(listeners, bus.clone(), events.clone(), inbound.clone()));
     (publish_sender, searches)
 }
 
@@ -277,7 +275,7 @@ impl ClusterHandle {
         cluster_thread.roles = RoleTracker::at_start(shared, synced_group, has_left);
         let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: Arc::clone(shared) };
         let (publish_sender, searches) =
-            spawn_bus_tasks(&runtime, listeners, &bus, &events, &inbound);
+            spawn_bus_tasks(&runtime, (port, listeners), &bus, &events, &inbound);
         let thread = spawn_thread(runtime, cluster_thread, receiver).map_err(system)?;
         let thread = Mutex::new(Some(thread));
         let handle =
@@ -430,6 +428,8 @@ impl ClusterThread {
         }
         self.exchange_pool_state();
         self.report_status();
+        self.control_plane.raft_member.halves_election_timeout =
+            setup::halves_election_timeout(&self.shared.config().1);
         self.control_plane.tick();
         self.reconcile_topology();
         self.submit_pending_proposal();

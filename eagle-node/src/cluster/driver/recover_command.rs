@@ -55,6 +55,11 @@ pub(crate) fn has_in_sync_peer(path: &Path) -> bool {
     open_state(path).is_ok_and(|(_, stored)| stored.has_in_sync_peer())
 }
 
+/// Whether this file of a stopped node is damaged.
+pub(crate) fn has_damaged_state(path: &Path) -> bool {
+    matches!(open_state(path), Err(ClusterRecoveryError::Store(error)) if error.is_damage())
+}
+
 fn open_state(path: &Path) -> Result<(ClusterStore, StoredClusterState), ClusterRecoveryError> {
     if !path.exists() {
         return Err(ClusterRecoveryError::NoFile(path.to_path_buf()));

@@ -117,6 +117,25 @@ impl Drop for SeedSurvey {
     }
 }
 
+/// Whether the failover group works without this node: a seed has a leader, and is in sync. The
+/// cluster port stays closed, so that no other node takes this one for empty.
+pub(crate) fn has_in_sync_seed(config: &Config) -> Result<bool, StartError> {
+    let bus = bus_options(config, None)?;
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| StartError::System { operation: "ask the other nodes", error })?;
+    Ok(seed_nodes(config)?.iter().any(|at| {
+        let response = runtime.block_on(bus.call(at, ClusterRequest::Status));
+        let Ok((ClusterResponse::Status(status), _)) = response else { return false };
+        let name = status.topology.node(status.node).map(|node| &node.addresses.failover_group);
+        name == Some(&config.cluster.failover_group)
+            && status.leader.is_some()
+            && status.stale_reason.is_none()
+            && status.topology.failover_group().is_some_and(|it| it.in_sync.contains(&status.node))
+    }))
+}
+
 async fn respond(
     listener: TcpListener,
     bus: BusOptions,

@@ -111,7 +111,12 @@ pub(super) fn open_control_plane(
     feature_version: FeatureVersion,
 ) -> Result<(ClusterStore, ControlPlane), StartError> {
     let local = LocalNode { feature_version, ..local_node_of(config, bus_port, incarnation) };
-    let (store, (identity, persisted)) = open_store(config, &local).map_err(unusable_state)?;
+    let (store, (identity, persisted)) = open_store(config, &local).map_err(|error| {
+        match error.is_damage() && config.cluster.is_failover_group() {
+            true => StartError::Damaged(unusable_state(error).to_string()),
+            false => unusable_state(error),
+        }
+    })?;
     let (tuning, seeds) = (raft_tuning(config), seed_nodes(config)?);
     let control_plane =
         ControlPlane::new(identity, persisted, local, tuning, &seeds, fastrand::u64(..));
@@ -139,14 +144,19 @@ fn open_store(
     Ok((store, (write.identity.expect("set above"), write.new_log.expect("set above"))))
 }
 
-/// Raft's timeouts. In a failover group with a short `cluster-node-timeout`, an election starts
-/// after 0.5 to 0.8 seconds, so that a lost Raft leader delays a failover by less than a second.
+/// Raft's timeouts.
 fn raft_tuning(config: &Config) -> RaftTuning {
-    const SHORT_TIMEOUT_MS: u64 = 5_000;
-    match config.cluster.is_failover_group() && config.failover_timeout_ms() < SHORT_TIMEOUT_MS {
-        true => RaftTuning { election_ticks: 5..8, ..RAFT_TUNING },
+    match config.cluster.is_failover_group() {
+        true => RaftTuning { election_ticks: 10..15, ..RAFT_TUNING },
         false => RAFT_TUNING,
     }
+}
+
+/// In a failover group with a short `cluster-node-timeout`, an election starts after half the usual
+/// time, so that a lost Raft leader delays a failover by less than a second.
+pub(super) fn halves_election_timeout(config: &Config) -> bool {
+    const SHORT_TIMEOUT_MS: u64 = 5_000;
+    config.cluster.is_failover_group() && config.failover_timeout_ms() < SHORT_TIMEOUT_MS
 }
 
 /// Checks that the stored state belongs to the configured kind of node.

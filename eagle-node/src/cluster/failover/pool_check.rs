@@ -40,7 +40,7 @@ use crate::{
 /// Ticks for which a node waits for the watermarks of all other nodes. Some may hang.
 const WATERMARK_TIMEOUT_TICKS: u64 = 10;
 
-/// Ticks for which the verification after a power failure may keep a group down.
+/// Ticks for which the verification after a power failure may keep a group down without progress.
 const VERIFICATION_TICKS_MAX: u64 = 600;
 
 const STALE_POOLS_REASON: &str = "this node was the last in sync of its group, and its pools are new or an \
@@ -77,6 +77,8 @@ pub struct PoolReport {
     pub recovered_offset: u64,
     /// After a power failure: the records are still being verified.
     pub are_unverified: bool,
+    /// Grows while that makes progress.
+    pub verification_steps: u64,
     /// After a power failure: some are damaged.
     pub are_damaged: bool,
 }
@@ -88,8 +90,8 @@ pub(crate) struct PoolCheck {
     is_pending: bool,
     /// `None` while the pools are still loading.
     report: Option<PoolReport>,
-    /// The tick of the first report.
-    loaded_at: u64,
+    /// The tick of the first report, or of the last progress of the verification.
+    progressed_at: u64,
     /// When the other nodes were asked, and their responses.
     requested_at: Option<u64>,
     responses: BTreeMap<NodeId, Option<GenerationWatermark>>,
@@ -117,8 +119,9 @@ impl ControlPlane {
 
     /// Called on each tick, once the pools are loaded.
     pub fn report_pools(&mut self, report: PoolReport) {
-        if self.pool_check.report.replace(report).is_none() {
-            self.pool_check.loaded_at = self.now_tick;
+        let last = self.pool_check.report.replace(report);
+        if last.is_none_or(|last| last.verification_steps != report.verification_steps) {
+            self.pool_check.progressed_at = self.now_tick;
         }
     }
 
@@ -394,7 +397,7 @@ impl ControlPlane {
         let has_rivals = self.replicated_group().is_some_and(|group| {
             group.in_sync.len() > 1 && group.in_sync.contains(&self.identity.id)
         });
-        let is_overdue = self.now_tick - self.pool_check.loaded_at >= VERIFICATION_TICKS_MAX;
+        let is_overdue = self.now_tick - self.pool_check.progressed_at >= VERIFICATION_TICKS_MAX;
         if has_rivals && report.are_unverified && !is_overdue {
             return;
         }

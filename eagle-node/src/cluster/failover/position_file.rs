@@ -416,6 +416,7 @@ impl PositionRecorder {
         let are_damaged = prefers_sound && integrity.has_damage();
         Some(PoolReport {
             are_unverified: prefers_sound && !is_sound && !are_damaged,
+            verification_steps: integrity.verification_steps(),
             are_damaged,
             generation,
             are_rolled_back,

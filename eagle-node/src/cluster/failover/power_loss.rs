@@ -13,7 +13,7 @@
 //! | one is unreachable otherwise | the group waits, because that node may have all writes |
 //!
 //! A candidate verifies its pools first, and reports itself as failing if they are damaged. It then
-//! loses to all others, because it could not give them a full sync.
+//! loses to all others, because its full sync would replace their sound keys.
 //!
 //! The Raft leader makes the best candidate the primary, and then removes the other nodes from the
 //! set, one entry at a time. Any later leader can continue that. As the last in-sync node, the

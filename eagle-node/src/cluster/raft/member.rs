@@ -114,6 +114,8 @@ fn changes_membership(entries: &[Entry]) -> bool {
 pub struct RaftMember {
     raft: RawNode<RaftLog>,
     tuning: RaftTuning,
+    /// Its election timeout is fixed in raft-rs, so each tick then counts twice there.
+    pub(crate) halves_election_timeout: bool,
     start_id: u64,
     ready: Option<(Ready, LogWrite)>,
     /// Committed entries that change the membership, and whose commit is not on disk yet.
@@ -189,6 +191,7 @@ impl RaftMember {
         let mut member = Self {
             raft,
             tuning,
+            halves_election_timeout: false,
             start_id,
             ready: None,
             committed,
@@ -251,6 +254,7 @@ impl RaftMember {
         if self.lacks_acked_entries() || self.abstains() && self.leader().is_none() {
             return;
         }
+        self.raft.raft.election_elapsed += usize::from(self.halves_election_timeout);
         self.raft.tick();
         if self.split_vote_term.take() == Some(self.term()) && self.is_candidate() {
             // Only one of the candidates retries, so it need not wait for another timeout.
@@ -663,9 +667,8 @@ impl RaftMember {
     }
 
     fn is_reachable(&self, member: u64) -> bool {
-        self.last_heard
-            .get(&member)
-            .is_some_and(|heard| self.now_tick - heard < self.tuning.election_ticks.start as u64)
+        let ticks = self.tuning.election_ticks.start >> u8::from(self.halves_election_timeout);
+        self.last_heard.get(&member).is_some_and(|heard| self.now_tick - heard < ticks as u64)
     }
 
     fn encode_messages(&mut self, messages: Vec<Message>) -> Vec<RaftMessage> {

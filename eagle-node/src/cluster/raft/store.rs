@@ -47,6 +47,8 @@ fn open(path: &Path, has_sync_failed: &Arc<AtomicBool>) -> Result<Database, Stor
     let backend = StoreBackend::open(path, has_sync_failed)
         .map_err(|error| StoreError::Open(path.to_path_buf(), error))?;
     let mut builder = Database::builder();
+    // Otherwise redb verifies its checksums only after a crash.
+    builder.set_check_integrity_on_open(true);
     builder.set_cache_size(CACHE_BYTES).create_with_backend(backend).map_err(|error| match error {
         DatabaseError::DatabaseAlreadyOpen => StoreError::InUse(path.to_path_buf()),
         _ if has_redis_format(path) => StoreError::RedisFormat(path.to_path_buf()),

@@ -48,6 +48,10 @@ impl NodeIntegrity {
         self.has_damaged_keys() || self.verifying_shards.load(Ordering::Acquire) > 0
     }
 
+    pub(crate) fn verification_steps(&self) -> u64 {
+        self.verification_steps.load(Ordering::Relaxed)
+    }
+
     /// Whether a pool has damage, whose keys may not be known yet.
     pub(crate) fn has_damage(&self) -> bool {
         self.count(ShardIntegrity::DamagedExtent) > 0 || self.has_damaged_keys()

@@ -193,7 +193,7 @@ impl<'a> LiveTarget<'a> {
 
     /// Sends the batch until each key has its final reply.
     pub(super) fn flush(&mut self) -> Result<(), BackupError> {
-        let started = Instant::now();
+        let (started, mut has_warned) = (Instant::now(), false);
         self.batch_bytes = 0;
         while !self.batch.is_empty() {
             let mut by_node: BTreeMap<String, Vec<KeyRequest>> = BTreeMap::new();
@@ -208,7 +208,11 @@ impl<'a> LiveTarget<'a> {
             if !self.batch.is_empty() && started.elapsed() > TIMEOUT {
                 return result.and(Err(BackupError::Target("it keeps redirecting".to_owned())));
             }
-            if result.is_err() {
+            if let Err(error) = result {
+                if !std::mem::replace(&mut has_warned, true) {
+                    self.terminal
+                        .warn(&format!("Trying again for {} s. {error}", TIMEOUT.as_secs()));
+                }
                 thread::sleep(RETRY_DELAY);
                 self.owners.clear();
                 // The next attempt reports a failure.

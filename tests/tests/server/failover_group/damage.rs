@@ -113,3 +113,23 @@ fn a_key_without_a_sound_copy_keeps_no_replica_out_of_sync() {
     assert_eq!(group.on_primary("DEL 0").1, "1");
     (0..3).for_each(|node| group.wait_for_reply(node, "INFO", "eagle_damaged_keys:0"));
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_member_with_a_damaged_state_file_joins_as_a_new_node() {
+    // The bit is in a stored text, where only the checksum shows it.
+    let mut group = TestGroup::formed(&LONG_TIMEOUT);
+    let node = (group.on_primary("SET account balance=1000").0 + 1) % 3;
+    let (id, path) = (group.call(node, "CLUSTER MYID"), group.dirs[node].path().join("nodes.conf"));
+    group.stop(node, "TERM");
+    let mut bytes = std::fs::read(&path).expect("its file");
+    for at in Vec::from_iter(memchr::memmem::find_iter(&bytes, "127.0.0.1")) {
+        bytes[at + 8] ^= 2;
+    }
+    std::fs::write(&path, bytes).expect("it is written");
+    group.start(node);
+    group.wait_for_replicas(2);
+    group.wait_for_voters();
+    assert_ne!(group.call(node, "CLUSTER MYID"), id);
+    group.wait_for_reply(node, "GET account", "balance=1000");
+}
