@@ -16,7 +16,7 @@ use super::{
 use crate::faults::{FaultRun, checker::GroupChecker, network::LinkFault, run_seeds};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
+pub(super) enum Fault {
     Kill,
     Terminate,
     Pause,
@@ -105,10 +105,37 @@ fn form(run: &FaultRun, rng: &mut fastrand::Rng) -> TestGroup {
     group
 }
 
+/// The faults that a group's network and volumes allow.
+pub(super) fn possible_faults(group: &TestGroup) -> Vec<Fault> {
+    let mut faults = FAULTS.to_vec();
+    faults.retain(|fault| match fault {
+        Fault::Link(_) => group.network.hosts.is_some(),
+        Fault::PowerLoss | Fault::PowerLossOfAll => {
+            group.volumes.iter().all(TestVolume::can_lose_power)
+        }
+        _ => true,
+    });
+    faults
+}
+
+/// Injects a single fault into a group that may have had damage.
+pub(super) fn inject(
+    run: &FaultRun,
+    (group, workload): (&mut TestGroup, &Workload),
+    fault: Fault,
+    mut rng: fastrand::Rng,
+) {
+    let (node, mut checker) =
+        (rng.usize(..3), GroupChecker::new(run, group.network.clone(), 0, |_| true));
+    checker.allows_divergence = true;
+    run.log_fault(fault, node);
+    FaultInjector { run, group, checker, workload, rng }.inject(fault, node);
+}
+
 /// A group under load.
 struct FaultInjector<'r> {
     run: &'r FaultRun,
-    group: TestGroup,
+    group: &'r mut TestGroup,
     checker: GroupChecker<'r>,
     workload: &'r Workload,
     rng: fastrand::Rng,
@@ -118,7 +145,7 @@ impl FaultInjector<'_> {
     fn inject(&mut self, fault: Fault, node: usize) {
         // The fault ends before, during or after the failover that it causes.
         let duration = Duration::from_millis(self.rng.u64(0..2500));
-        let (group, mut others) = (&mut self.group, [1, 2].map(|distance| (node + distance) % 3));
+        let (group, mut others) = (&mut *self.group, [1, 2].map(|distance| (node + distance) % 3));
         self.rng.shuffle(&mut others);
         match fault {
             Fault::Kill | Fault::Terminate => {
@@ -156,7 +183,7 @@ impl FaultInjector<'_> {
     }
 
     fn lose_data(&mut self, fault: Fault, node: usize, snapshot_age: Duration) {
-        let group = &mut self.group;
+        let group = &mut *self.group;
         if fault == Fault::RollBack {
             group.signal(node, "STOP");
             group.volumes[node].take_snapshot();
@@ -176,7 +203,7 @@ impl FaultInjector<'_> {
     }
 
     fn swap_addresses(&mut self, [first, second]: [usize; 2], delay: Duration) {
-        let group = &mut self.group;
+        let group = &mut *self.group;
         let ids = [first, second].map(|node| group.call(node, "CLUSTER MYID"));
         for node in [first, second] {
             group.stop(node, if self.rng.bool() { "KILL" } else { "TERM" });
@@ -198,7 +225,7 @@ impl FaultInjector<'_> {
         if must_serve {
             self.checker.await_health();
         }
-        let group = &mut self.group;
+        let group = &mut *self.group;
         group.kill_all();
         group.volumes.iter_mut().for_each(TestVolume::cut_power);
         self.workload.forget_unsynced_writes();
@@ -227,14 +254,7 @@ impl FaultInjector<'_> {
 
     /// Injects all faults, unless a client fails.
     fn run_rounds(&mut self, clients: &[ScopedJoinHandle<'_, ()>]) {
-        let mut faults = FAULTS.to_vec();
-        faults.retain(|fault| match fault {
-            Fault::Link(_) => self.group.network.hosts.is_some(),
-            Fault::PowerLoss | Fault::PowerLossOfAll => {
-                self.group.volumes.iter().all(TestVolume::can_lose_power)
-            }
-            _ => true,
-        });
+        let mut faults = possible_faults(self.group);
         if let Ok(names) = std::env::var("EAGLE_KINDS") {
             faults.retain(|fault| names.split(',').any(|name| name == format!("{fault:?}")));
         }
@@ -275,7 +295,7 @@ impl Drop for StopOnDrop<'_> {
 
 fn run_group(run: &FaultRun) {
     let mut rng = fastrand::Rng::with_seed(run.seed);
-    let group = form(run, &mut rng);
+    let group = &mut form(run, &mut rng);
     let (workload, network) = (&Workload::default(), &group.network.clone());
     let checker = GroupChecker::new(run, network.clone(), 0, |_| true);
     let mut injector = FaultInjector { run, group, checker, workload, rng };

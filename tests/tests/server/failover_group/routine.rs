@@ -1,5 +1,6 @@
 //! Routine events in random order, while clients make transfers ([`super::workload`]). While a
 //! sound copy or a backup exists, the group must return to service by itself, with all its writes.
+//! Each event is followed by a fault of [`super::mixed`], which may interrupt the healing.
 
 use std::{
     fs::{self, File},
@@ -16,7 +17,7 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 
 use super::{
     fixture::{Connection, PATIENCE, TestGroup, show, words},
-    mixed::StopOnDrop,
+    mixed::{Fault, StopOnDrop, inject, possible_faults},
     workload::{WRITERS, Workload, initial_data},
 };
 use crate::{
@@ -135,6 +136,20 @@ impl<'r> Deployment<'r> {
         }
     }
 
+    fn add_fault(&mut self) {
+        let fault = self.rng.choice(possible_faults(&self.group)).expect("there are some");
+        // The others could take the last sound copy, or the majority.
+        if matches!(fault, Fault::Kill | Fault::Terminate | Fault::Pause | Fault::Handover) {
+            self.group.on_primary("PING");
+            for node in 0..3 {
+                self.group.wait_for("each node", || self.group.network.connect(node, PATIENCE));
+            }
+        } else {
+            self.await_health();
+        }
+        inject(self.run, (&mut self.group, self.workload), fault, self.rng.fork());
+    }
+
     fn restart_under_consumers(&mut self, order: [usize; 3]) {
         const JOBS: usize = 20_000;
         let pushed = self.group.on_primary(&format!("RPUSH queue{}", " job".repeat(JOBS))).1;
@@ -231,20 +246,31 @@ impl<'r> Deployment<'r> {
         let [multi, exec] = ["MULTI", "EXEC"].map(|name| words(self.run.config.name_of(name)));
         let copies = (0..200).map(|nth| words(&format!("COPY large copy:{nth}")));
         let transaction: Vec<_> = [multi].into_iter().chain(copies).chain([exec]).collect();
-        // A replica that needs a full sync gets it only when the disks have room again.
         let await_write = || {
             group.wait_for("a small write", || {
                 let (node, reply) = group.on_primary("SET {large} 1");
                 (reply == "OK").then_some(node)
             })
         };
-        for _ in 0..3 {
-            let mut primary = group.connect(await_write());
+        let mut restarted = Vec::new();
+        for _ in 0..4 {
+            let node = await_write();
+            let mut primary = group.connect(node);
+            let run_id = info_field(&primary.text("INFO server"), "run_id").to_owned();
             let reply = primary.pipeline(&transaction).map(|reply| show(&reply));
             assert!(reply.as_ref().is_some_and(|line| line.contains("of: OOM")), "{reply:?}");
-            assert_eq!(primary.request(&["EVAL", SCRIPT, "0"]), None);
+            if primary.request(&["EVAL", SCRIPT, "0"]).is_none() {
+                assert!(!restarted.contains(&node), "a retry has restarted node {node} again");
+                restarted.push(node);
+                group.wait_for("the restart", || {
+                    group.network.connect(node, PATIENCE).and_then(|mut to| {
+                        let info = to.text("INFO server");
+                        (![&*run_id, ""].contains(&info_field(&info, "run_id"))).then_some(())
+                    })
+                });
+            }
+            self.await_health();
         }
-        await_write();
         assert_eq!(group.on_primary("UNLINK large {large}1 copy:0").1, "1");
         group.volumes.iter().for_each(|volume| volume.delete("filler"));
     }
@@ -285,6 +311,7 @@ fn run_events(run: &FaultRun) {
                 deployment.rng.shuffle(&mut events);
             }
             deployment.cause(events[nth]);
+            deployment.add_fault();
             deployment.await_health();
         }
     });

@@ -26,6 +26,8 @@ pub(crate) struct GroupChecker<'r> {
     is_full: bool,
     /// Each node's `INFO` when all were last in sync.
     last_infos: Vec<String>,
+    /// Damage may have kept a replica from applying the stream.
+    pub(crate) allows_divergence: bool,
 }
 
 /// Repeats an attempt, with growing pauses because it may read all data.
@@ -74,7 +76,15 @@ impl<'r> GroupChecker<'r> {
         is_own: impl Fn(SlotId) -> bool,
     ) -> Self {
         let load = BulkLoad::new(run, is_own);
-        Self { run, network, db, load, is_full: false, last_infos: Vec::new() }
+        Self {
+            run,
+            network,
+            db,
+            load,
+            is_full: false,
+            last_infos: Vec::new(),
+            allows_divergence: false,
+        }
     }
 
     fn call_each(&self, command: &str) -> Result<Vec<RespValue>, String> {
@@ -94,7 +104,10 @@ impl<'r> GroupChecker<'r> {
             for (node, info) in infos.iter().enumerate() {
                 let has_diverged = !matches!(info_field(info, "eagle_link_divergences"), "" | "0");
                 let reason = info_field(info, "eagle_link_down_reason");
-                assert!(!has_diverged, "node {node} could not apply the stream: {reason}");
+                assert!(
+                    !has_diverged || self.allows_divergence,
+                    "node {node} could not apply the stream: {reason}"
+                );
             }
             Ok((healthy_primary(&infos)?, infos))
         });
