@@ -23,7 +23,7 @@ pub(crate) struct SetupArgs {
     eagledb_args: Vec<String>,
 
     /// The servers to compare with [default: those of redis,valkey,redis8 that are installed;
-    /// for `workloads`, redis8,valkey; for `tiering`, kvrocks]
+    /// for `workloads`, redis8,valkey; for `cores` and `steady`, valkey; for `tiering`, kvrocks]
     #[arg(long = "peer", value_name = "PEERS", value_delimiter = ',')]
     peers: Option<Vec<PeerServer>>,
 

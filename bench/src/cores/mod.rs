@@ -1,7 +1,8 @@
 //! `eagle-bench cores`: throughput and busy CPUs by the number of CPUs, with a shard for each.
 //!
 //! A load runs on real CPUs if the host has enough for its servers and clients, and in virtual time
-//! otherwise. Each measurement starts new servers.
+//! otherwise. Each measurement starts new servers. On real CPUs, a standalone server alternates with
+//! a peer that has an I/O thread for each CPU.
 //!
 //! ```text
 //!  loads ─▶ servers, clients ─┬─▶ real_time ────┬─▶ measurement ─▶ results ─▶ page
@@ -20,7 +21,7 @@ mod servers;
 mod shared_clock;
 mod virtual_time;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, iter};
@@ -29,11 +30,13 @@ use anyhow::{Context, Result, ensure};
 use clap::builder::RangedU64ValueParser;
 use rustix::thread::{CpuSet, sched_getaffinity};
 
+use crate::peers::PeerServer;
 use crate::process::{CpuId, pin_this_thread, raise_open_files_limit};
 use crate::report::BenchReport;
+use crate::server::ServerProgram;
 use crate::setup::SetupArgs;
 use clients::ClientSet;
-use loads::{LOADS, LoadSpec};
+use loads::{LOADS, LoadSpec, ServerTopology};
 use measurement::{LoadSample, catch_interrupts, check_interrupt, measure};
 use page::ResultsPage;
 use real_time::RealDriver;
@@ -52,6 +55,10 @@ const REAL_TIME_FACTOR: u32 = 10;
 /// cost of a simulation grows with the CPUs, and that time still covers many round trips.
 const LARGE_HOST_CPUS: usize = 16;
 const LARGE_HOST_MS_MAX: u64 = 60;
+/// Valkey takes seconds of load to activate its I/O threads.
+const IO_THREADS_WARM_UP: Duration = Duration::from_secs(5);
+/// Redis accepts no more.
+const IO_THREADS_MAX: usize = 128;
 
 /// Arguments of `cores`.
 #[derive(clap::Args)]
@@ -115,14 +122,19 @@ pub(crate) fn run(arguments: &CoresArgs) -> Result<()> {
     let simulates = cells.iter().any(|cell| cell.is_simulated);
     let library = simulates.then(|| PreloadLibrary::build(program, host_cpus[0])).transpose();
     let library = library.context("cannot simulate more CPUs on this host")?;
+    let peers = if cells.iter().any(|cell| cell.has_peers()) {
+        arguments.setup.programs_with_default_peers(&[PeerServer::Valkey])?.split_off(1)
+    } else {
+        Vec::new()
+    };
 
     let mut report = BenchReport::new("Many cores", arguments.setup.json.as_deref());
     let (mut results, mut failures) = (ResultSet::default(), 0);
     for cell @ PlannedCell { load, cpus, is_simulated } in cells {
         eprint!("{}; {}: ", load.name, column_name(cpus));
         let library = library.as_ref().filter(|_| is_simulated);
-        let sample = match cell.measure_rounds(arguments, &host_cpus, library) {
-            Ok(sample) => sample,
+        let (sample, peers) = match cell.measure_rounds(arguments, &peers, &host_cpus, library) {
+            Ok(samples) => samples,
             Err(error) => {
                 eprintln!("{error:#}");
                 check_interrupt()?;
@@ -131,7 +143,7 @@ pub(crate) fn run(arguments: &CoresArgs) -> Result<()> {
             }
         };
         let (load, host) = (load.name.to_owned(), host.clone());
-        let result = ResultCell { load, cpus, is_simulated, sample, host };
+        let result = ResultCell { load, cpus, is_simulated, sample, peers, host };
         eprintln!("{} per second", result.format(sample.rate));
         if let Some(page) = &mut page {
             page.insert(result.clone())?;
@@ -177,30 +189,51 @@ fn plan(arguments: &CoresArgs, host_cpus: usize) -> Result<Vec<PlannedCell>> {
 }
 
 impl PlannedCell {
-    /// Returns the round with the median rate, or with the median CPU time if the rate is fixed.
+    /// Whether the peers run this cell too.
+    fn has_peers(self) -> bool {
+        !self.is_simulated && self.load.topology == ServerTopology::Standalone
+    }
+
+    /// Returns the median round of EagleDB, and that of each peer by its name.
     fn measure_rounds(
         self,
         arguments: &CoresArgs,
+        peers: &[ServerProgram],
         host_cpus: &[CpuId],
         library: Option<&PreloadLibrary>,
-    ) -> Result<LoadSample> {
-        let rounds = arguments.rounds.max(if self.cpus == 1 { BASELINE_ROUNDS_MIN } else { 1 });
-        let samples = (0..rounds).map(|_| self.measure_once(arguments, host_cpus, library));
-        let mut samples = samples.collect::<Result<Vec<_>>>()?;
+    ) -> Result<(LoadSample, BTreeMap<String, LoadSample>)> {
+        let mut programs = arguments.setup.eagledb_with_pools(&[self.cpus])?;
+        if self.has_peers() {
+            programs.extend(peers.iter().map(|peer| with_io_threads(peer, self.cpus)));
+        }
+        let mut samples = vec![Vec::new(); programs.len()];
+        for _ in 0..arguments.rounds.max(if self.cpus == 1 { BASELINE_ROUNDS_MIN } else { 1 }) {
+            for (program, samples) in programs.iter().zip(&mut samples) {
+                let sample = self.measure_once(arguments, program.clone(), host_cpus, library);
+                samples.push(sample.with_context(|| program.name.clone())?);
+            }
+        }
+        let mut medians = samples.into_iter().map(|samples| self.median_round(samples));
+        let eagledb = medians.next().expect("EagleDB is the first");
+        Ok((eagledb, peers.iter().map(|peer| peer.name.clone()).zip(medians).collect()))
+    }
+
+    /// The round with the median rate, or with the median CPU time if the rate is fixed.
+    fn median_round(self, mut samples: Vec<LoadSample>) -> LoadSample {
         let key = |it: &LoadSample| if self.load.rate.is_some() { it.busy_cpus } else { it.rate };
         samples.sort_by(|a, b| key(a).total_cmp(&key(b)));
-        Ok(samples[samples.len() / 2])
+        samples[samples.len() / 2]
     }
 
     /// Measures in virtual time with a library, and on real CPUs without one.
     fn measure_once(
         self,
         arguments: &CoresArgs,
+        mut program: ServerProgram,
         host_cpus: &[CpuId],
         library: Option<&PreloadLibrary>,
     ) -> Result<LoadSample> {
         let Self { load, cpus, .. } = self;
-        let mut program = arguments.setup.eagledb_with_pools(&[cpus])?.remove(0);
         let times = self.durations().map(|time| time * arguments.time_factor);
         if let Some(library) = library {
             let (clock, cpu) = (ClockFile::create()?, host_cpus[host_cpus.len() - 1]);
@@ -230,8 +263,19 @@ impl PlannedCell {
             [warm_up_ms, measured_ms]
         };
         let factor = if self.is_simulated { 1 } else { REAL_TIME_FACTOR };
-        times.map(|ms| Duration::from_millis(ms) * factor)
+        let [warm_up, measured] = times.map(|ms| Duration::from_millis(ms) * factor);
+        let has_io_threads = self.has_peers() && self.cpus > 1;
+        [if has_io_threads { warm_up.max(IO_THREADS_WARM_UP) } else { warm_up }, measured]
     }
+}
+
+/// A peer with an I/O thread for each CPU. Its main thread counts as one of them.
+fn with_io_threads(peer: &ServerProgram, cpus: usize) -> ServerProgram {
+    let mut peer = peer.clone();
+    // Without the second option, the threads of Redis 7 only write.
+    let options = format!("--io-threads {} --io-threads-do-reads yes", cpus.min(IO_THREADS_MAX));
+    peer.arguments.extend(options.split(' ').map(String::from));
+    peer
 }
 
 /// The listed CPUs, or else all on which this process may run.

@@ -1,7 +1,7 @@
 //! The results of `cores`, and their tables. A rate is only ever compared with the rate of one
-//! shard on the same clock, real or virtual.
+//! shard on the same clock, real or virtual, or with that of a peer on the same real CPUs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::loads::{LOADS, LoadSpec};
 use super::measurement::LoadSample;
@@ -20,6 +20,9 @@ pub(super) struct ResultCell {
     pub(super) is_simulated: bool,
     #[serde(flatten)]
     pub(super) sample: LoadSample,
+    /// The results of the peers on the same CPUs, by their names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) peers: BTreeMap<String, LoadSample>,
     /// The machine that produced it.
     pub(super) host: String,
 }
@@ -79,6 +82,9 @@ impl ResultSet {
             "Throughput: thousands of requests per second for one shard, and multiples of that.\n\n\
              {rates}\nBusy CPUs, on one replica if the load has any.\n\n{busy}\n"
         );
+        for peer in self.cells.iter().flat_map(|cell| cell.peers.keys()).collect::<BTreeSet<_>>() {
+            text += &self.peer_table(peer);
+        }
         for (mark, meaning) in [
             ('†', "Simulated in virtual time."),
             ('‡', "The client threads were saturated, so the server may be faster."),
@@ -91,6 +97,22 @@ impl ResultSet {
             text += &format!("- Host: {host}.\n");
         }
         text
+    }
+
+    fn peer_table(&self, name: &str) -> String {
+        let loads = self.loads().filter(|load| {
+            self.cells.iter().any(|cell| cell.load == load.name && cell.peers.contains_key(name))
+        });
+        let table = self.table(loads, |_, cell| {
+            let (ours, peer) = (cell.sample, cell.peers.get(name)?);
+            let is_limited = ours.client_load.max(peer.client_load) > CLIENT_LOAD_MAX;
+            let mark = if is_limited { " ‡" } else { "" };
+            Some(format!("{:.2}{mark} ({:.1})", ours.rate / peer.rate, peer.busy_cpus))
+        });
+        format!(
+            "Throughput as a multiple of {name}, which has an I/O thread for each CPU and no \
+             persistence.\nIts busy CPUs are in parentheses.\n\n{table}\n"
+        )
     }
 
     fn table(
@@ -137,9 +159,29 @@ mod tests {
         {
             let sample = LoadSample { rate, busy_cpus: 1.0, client_load: 0.0 };
             let (load, host) = (LOADS[0].name.into(), String::new());
-            results.insert(ResultCell { load, cpus, is_simulated, sample, host });
+            results.insert(ResultCell {
+                load,
+                cpus,
+                is_simulated,
+                sample,
+                peers: BTreeMap::new(),
+                host,
+            });
         }
         let text = results.markdown();
         assert!(text.contains("| 100, 200 † | 3.0    | 5.0 †   |"), "{text}");
+    }
+
+    #[test]
+    fn a_peer_gets_a_table_and_is_saved_with_its_cell() {
+        // The ratio is marked, because the clients may have limited the peer.
+        let sample = LoadSample { rate: 3e5, busy_cpus: 4.0, client_load: 0.5 };
+        let peer = LoadSample { rate: 4e5, busy_cpus: 3.5, client_load: 1.0 };
+        let (load, peers) = (LOADS[0].name.into(), [("Valkey".into(), peer)].into());
+        let cell =
+            ResultCell { load, cpus: 4, is_simulated: false, sample, peers, host: "".into() };
+        let saved = serde_json::to_string(&cell).unwrap();
+        let text = ResultSet { cells: vec![serde_json::from_str(&saved).unwrap()] }.markdown();
+        assert!(text.contains("multiple of Valkey") && text.contains("| 0.75 ‡ (3.5) |"), "{text}");
     }
 }
