@@ -5,6 +5,7 @@
 //! that background noise affects all equally. The report has the median of the rounds, and its
 //! ratio to each peer's.
 
+mod plot;
 mod readme;
 
 use std::time::Duration;
@@ -50,9 +51,12 @@ pub(crate) struct CompareArgs {
     #[arg(long, value_name = "PATH")]
     floor: Option<std::path::PathBuf>,
     /// Prints the README's table instead: SET and GET relative to Valkey, which it fetches, with
-    /// default options and on one core
+    /// and without persistence
     #[arg(long, conflicts_with_all = ["workloads", "pipelines", "peers", "io_backends", "floor"])]
     readme: bool,
+    /// Also draws the README's table into this SVG file
+    #[arg(long, value_name = "FILE", requires = "readme")]
+    plot: Option<std::path::PathBuf>,
 }
 
 /// The parameters of the load.

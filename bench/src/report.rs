@@ -136,6 +136,29 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
+/// The median and the range of some measurements.
+pub(crate) struct SampleSpread {
+    pub(crate) lowest: f64,
+    pub(crate) median: f64,
+    pub(crate) highest: f64,
+}
+
+impl SampleSpread {
+    /// Summarizes at least one value.
+    pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Self {
+        let mut sorted = Vec::from_iter(values);
+        sorted.sort_by(f64::total_cmp);
+        Self { lowest: sorted[0], highest: sorted[sorted.len() - 1], median: median(sorted) }
+    }
+
+    /// The median, and in parentheses the range unless its ends look the same.
+    pub(crate) fn text(&self, decimals: usize) -> String {
+        let [lowest, median, highest] =
+            [self.lowest, self.median, self.highest].map(|value| format!("{value:.decimals$}"));
+        if lowest == highest { median } else { format!("{median} ({lowest}–{highest})") }
+    }
+}
+
 /// The value below which the fraction `fraction` (0 to 1) of the sorted values falls.
 ///
 /// # Panics
