@@ -5,6 +5,9 @@
 #   deploy/qualify.sh PART...    runs these parts
 #   deploy/qualify.sh --summary  runs nothing
 #
+# After a fix, put `--since COMMIT` first. A part that has not run on this commit then keeps its
+# latest result from COMMIT or a later one.
+#
 # Each ends with a summary of all parts. The exit code is 0 only if all have passed on a clean tree,
 # and skipped nothing. Results and logs are in qualify/COMMIT of the target folder.
 set -euo pipefail
@@ -12,7 +15,7 @@ set -euo pipefail
 cd "$top"
 
 parts=(source tests-{1..4} epoll-{1..3} planted upgrade group-faults-{1..4} cluster-faults-{1..4}
-  package tarball cargo-install image chart arm64-{server,unit})
+  regressions package tarball cargo-install image chart arm64-{server,unit})
 planted='test(/^planted::/)'
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
 others="not ($planted | $upgrade)"
@@ -67,6 +70,12 @@ run_part() (
     upgrade) long --steps=tests,epoll --filterset="$upgrade" ;;
     group-faults-*) inject_faults "$number" failover_group::mixed::mixed_faults ;;
     cluster-faults-*) inject_faults "$number" cluster_faults::no_acknowledged_write ;;
+    regressions)
+      build_server
+      previous=$(deploy/previous-release.sh --optimized)
+      cargo run --release --locked --package eagle-bench -- regressions --eagledb "$server" \
+        --previous "$previous" --json "$results/regressions.json"
+      ;;
     package) long --steps=package ;;
     tarball)
       build_server
@@ -110,10 +119,26 @@ record_part() {
   echo "$result $((SECONDS - start))s${notes:+$'\n'$notes}" >"$results/$1"
 }
 
-has_passed() { grep -qs '^passed ' "$results/$1"; }
+# The latest of the accepted commits on which a part has run, or else this one.
+commit_of() {
+  local commit
+  for commit in "$id" "${earlier_commits[@]}"; do
+    if [ -f "$all_results/$commit/$1" ]; then echo "$commit" && return; fi
+  done
+  echo "$id"
+}
 
-id=$(tree_id)
-results=$CARGO_TARGET_DIR/qualify/$id
+result_of() { cat "$all_results/$(commit_of "$1")/$1" 2>/dev/null || echo 'not run'; }
+has_passed() { [[ $(result_of "$1") = 'passed '* ]]; }
+
+id=$(tree_id) all_results=$CARGO_TARGET_DIR/qualify earlier_commits=()
+results=$all_results/$id
+if [ "${1-}" = --since ]; then
+  git merge-base --is-ancestor "${2-}" HEAD || fail "--since needs an ancestor of this commit"
+  mapfile -t earlier_commits < <(git rev-list --topo-order --ancestry-path "$2..HEAD")
+  earlier_commits+=("$(git rev-parse "$2^{commit}")")
+  shift 2
+fi
 case "$*" in
   -h | --help) show_usage ;;
   --summary) set -- ;;
@@ -128,9 +153,9 @@ for part; do record_part "$part"; done
 echo "commit $id"
 passed=0
 for part in "${parts[@]}"; do
-  printf '%-18s%s\n' "$part" "$(cat "$results/$part" 2>/dev/null || echo 'not run')"
+  printf '%-18s%-10.8s%s\n' "$part" "$(commit_of "$part")" "$(result_of "$part")"
   if has_passed "$part"; then passed=$((passed + 1)); fi
 done
-echo "$passed of ${#parts[@]} parts passed; the logs are in $results"
+echo "$passed of ${#parts[@]} parts passed; the logs are in $all_results/COMMIT"
 [[ $id != *-dirty-* ]] || fail "the tree has changes that are not committed"
 [ "$passed" -eq "${#parts[@]}" ]

@@ -139,6 +139,39 @@ impl BlockingClient {
         })
     }
 
+    /// Reads this many replies, and returns the number of their strings and integers. It keeps only
+    /// the last of them, because building a large reply takes longer than the server did.
+    ///
+    /// # Errors
+    /// A reply is an error, or has one.
+    pub(crate) fn count_values(&mut self, replies: usize, last: &mut Vec<u8>) -> Result<usize> {
+        let (mut unread, mut values, mut line) = (replies, 0, Vec::new());
+        while unread > 0 {
+            unread -= 1;
+            line.clear();
+            self.stream.read_until(b'\n', &mut line)?;
+            let [kind, rest @ .., b'\r', b'\n'] = &line[..] else {
+                bail!("the server closed the connection")
+            };
+            match (kind, rest) {
+                (b'$' | b'*', b"-1") => {}
+                (b'*', _) => unread += str::from_utf8(rest)?.parse::<usize>()?,
+                (b'$', _) => {
+                    last.resize(str::from_utf8(rest)?.parse()?, 0);
+                    self.stream.read_exact(last)?;
+                    self.stream.read_exact(&mut [0; 2])?;
+                    values += 1;
+                }
+                (b'+' | b':', _) => {
+                    rest.clone_into(last);
+                    values += 1;
+                }
+                _ => bail!("the server says: {}", String::from_utf8_lossy(rest)),
+            }
+        }
+        Ok(values)
+    }
+
     fn bulk(&mut self, length: i64) -> Result<Option<Vec<u8>>> {
         let Ok(length) = usize::try_from(length) else {
             return Ok(None);
@@ -172,6 +205,19 @@ mod tests {
         let mut out = Vec::new();
         encode_into(&mut out, [b"GET".as_slice(), b"k\r\n"]);
         assert_eq!(out, b"*2\r\n$3\r\nGET\r\n$3\r\nk\r\n\r\n");
+    }
+
+    #[test]
+    fn values_are_counted_and_an_error_within_a_reply_fails() {
+        // A failing command of a transaction would otherwise look fast.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut client = BlockingClient::connect(listener.local_addr().unwrap()).unwrap();
+        let replies = b"+OK\r\n*3\r\n:1\r\n$2\r\na\n\r\n$-1\r\n*2\r\n:1\r\n-ERR no\r\n";
+        listener.accept().unwrap().0.write_all(replies).unwrap();
+        let mut last = Vec::new();
+        assert_eq!(client.count_values(2, &mut last).unwrap(), 3);
+        assert_eq!(last, b"a\n");
+        assert!(client.count_values(1, &mut last).unwrap_err().to_string().ends_with("ERR no"));
     }
 
     #[test]

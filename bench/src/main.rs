@@ -41,6 +41,7 @@ mod pinger;
 mod process;
 mod reader;
 mod redis_benchmark;
+mod regressions;
 mod replicas;
 mod replies;
 mod report;
@@ -82,6 +83,8 @@ enum BenchCommand {
     Documents(documents::DocumentsArgs),
     /// CPU time and written bytes of many commands and sizes, compared with Redis and Valkey
     Workloads(workloads::WorkloadsArgs),
+    /// Each command and the steady state beside the previous release; fails if one is much worse
+    Regressions(regressions::RegressionsArgs),
     /// Throughput with 4, 16 and 64 CPUs: real ones if the host has them, or else simulated
     Cores(cores::CoresArgs),
     /// Memory and hit ratio of a cache at its limit
@@ -135,6 +138,7 @@ fn main() -> Result<()> {
         BenchCommand::Large(arguments) => large::run(&arguments),
         BenchCommand::Documents(arguments) => documents::run(&arguments),
         BenchCommand::Workloads(arguments) => workloads::run(&arguments),
+        BenchCommand::Regressions(arguments) => regressions::run(&arguments),
         BenchCommand::Cores(arguments) => cores::run(&arguments),
         BenchCommand::Eviction(arguments) => eviction::run(&arguments),
         BenchCommand::Footprint(arguments) => footprint::run(&arguments),

@@ -26,6 +26,14 @@ pub(crate) struct LoadMeasurement {
     pub(crate) load_share: f64,
 }
 
+/// What a load costs a server: CPU time and writes for one operation, and memory for all of them.
+#[derive(Clone, Copy, Default, serde::Serialize)]
+pub(crate) struct OperationCost {
+    pub(crate) cpu_us: f64,
+    pub(crate) written_bytes: f64,
+    pub(crate) memory_bytes: f64,
+}
+
 /// Runs a load, and reads the server's CPU time before and after.
 pub(crate) fn measure(
     server: &BenchServer,

@@ -106,6 +106,13 @@ pub(crate) fn peak_resident_bytes(pid: u32) -> Result<u64> {
     kilobytes_field(&format!("/proc/{pid}/status"), "VmHWM:")
 }
 
+/// Lowers the peak resident memory of the process to the current one, and returns that.
+pub(crate) fn reset_peak_resident(pid: u32) -> Result<u64> {
+    let path = format!("/proc/{pid}/clear_refs");
+    fs::write(&path, "5").with_context(|| format!("cannot write {path}"))?;
+    peak_resident_bytes(pid)
+}
+
 /// A `Name:   123 kB` line of a file of `/proc`, in bytes.
 fn kilobytes_field(path: &str, name: &str) -> Result<u64> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;

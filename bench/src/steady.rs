@@ -12,13 +12,16 @@ use fastrand::Rng;
 use crate::{
     client::{BlockingClient, Reply},
     eviction::ZipfSampler,
+    measure::OperationCost,
     peers::PeerServer,
     process::{anonymous_bytes, cpu_seconds_with_children, disk_bytes},
-    report::{BenchReport, ReportTable},
+    report::{BenchReport, ReportTable, SampleSpread},
     server::{BenchServer, ServerProgram},
     setup::SetupArgs,
 };
 
+/// The numbers of shards that are measured.
+pub(crate) const SHARDS: [usize; 2] = [1, 4];
 /// The operations of a pipeline, and the number of memory samples.
 const PIPELINE: u32 = 50;
 const SAMPLES: u32 = 50;
@@ -36,12 +39,15 @@ pub(crate) struct SteadyArgs {
     /// Multiplies the data, the memory limit and the duration
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     scale: u32,
+    /// Runs of each load, on new servers; the median and the range are reported
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
 }
 
 /// In its commands, `#` is the number of the operation, `<` that of an earlier one, `?` that of a
 /// random key, and `@100` a random value of 100 bytes.
-struct SteadyLoad {
-    name: &'static str,
+pub(crate) struct SteadyLoad {
+    pub(crate) name: &'static str,
     keys: u32,
     /// The exponent of the keys' Zipf distribution; 0 is uniform.
     skew: f64,
@@ -65,7 +71,7 @@ const OVERWRITES: SteadyLoad = SteadyLoad {
     operations_per_second: 12_000,
 };
 
-const LOADS: [SteadyLoad; 6] = [
+pub(crate) const LOADS: [SteadyLoad; 6] = [
     OVERWRITES,
     SteadyLoad { name: "overwrites-85%-full", maxmemory_mib: 128, ..OVERWRITES },
     SteadyLoad {
@@ -118,7 +124,7 @@ pub(crate) fn run(arguments: &SteadyArgs) -> Result<()> {
     ensure!(arguments.loads.iter().all(is_known), "the loads are {}", names.join(", "));
     let mut report = BenchReport::new("Steady state", setup.json.as_deref());
     setup.pin_generator()?;
-    let mut programs = setup.eagledb_with_pools(&[1, 4])?;
+    let mut programs = setup.eagledb_with_pools(&SHARDS)?;
     for mut peer in setup.programs_with_default_peers(&[PeerServer::Valkey])?.into_iter().skip(1) {
         peer.arguments.extend(["--appendonly", "yes"].map(String::from));
         programs.push(peer);
@@ -132,7 +138,17 @@ pub(crate) fn run(arguments: &SteadyArgs) -> Result<()> {
     let is_chosen =
         |name| arguments.loads.is_empty() || arguments.loads.iter().any(|it| it == name);
     for load in LOADS.iter().filter(|load| is_chosen(load.name)) {
-        for row in measure(arguments, &programs, load)? {
+        let runs = (0..arguments.rounds).map(|_| measure(setup, &programs, load, arguments.scale));
+        let runs = runs.collect::<Result<Vec<_>>>()?;
+        for (at, program) in programs.iter().enumerate() {
+            let costs = || runs.iter().map(|run| run[at]);
+            let row = vec![
+                load.name.to_owned(),
+                program.name.clone(),
+                SampleSpread::of(costs().map(|it| it.memory_bytes / f64::from(1 << 20))).text(0),
+                SampleSpread::of(costs().map(|it| it.written_bytes)).text(0),
+                SampleSpread::of(costs().map(|it| it.cpu_us)).text(1),
+            ];
             eprintln!("{}", row.join("  "));
             table.row(row);
         }
@@ -157,17 +173,19 @@ impl MeasuredServer {
     }
 }
 
-fn measure(
-    arguments: &SteadyArgs,
+/// Runs a load on new servers, and returns what it costs each.
+pub(crate) fn measure(
+    setup: &SetupArgs,
     programs: &[ServerProgram],
     load: &SteadyLoad,
-) -> Result<Vec<Vec<String>>> {
+    scale: u32,
+) -> Result<Vec<OperationCost>> {
     let [keys, operations, mib] =
-        [load.keys, load.operations, load.maxmemory_mib].map(|count| count * arguments.scale);
+        [load.keys, load.operations, load.maxmemory_mib].map(|count| count * scale);
     let mut servers = Vec::new();
     for mut program in programs.iter().cloned() {
         program.arguments.extend(["--maxmemory".to_owned(), format!("{mib}mb")]);
-        let server = arguments.setup.start(&program)?;
+        let server = setup.start(&program)?;
         let (client, empty_bytes) = (server.client()?, anonymous_bytes(server.pid())?);
         servers.push(MeasuredServer { server, client, empty_bytes, memory_sum: 0 });
     }
@@ -199,14 +217,13 @@ fn measure(
         let due = Duration::from_secs(first.into()) / load.operations_per_second;
         std::thread::sleep(due.saturating_sub(started.elapsed()));
     }
-    let row = |(it, before): (&MeasuredServer, [f64; 2])| {
+    let cost = |(it, before): (&MeasuredServer, [f64; 2])| {
         let after = it.totals()?;
-        let [written, cpu] = [0, 1].map(|at| (after[at] - before[at]) / f64::from(half));
-        let mib = (it.memory_sum / u64::from(SAMPLES)) >> 20;
-        let cells = [mib.to_string(), format!("{written:.0}"), format!("{cpu:.1}")];
-        Ok([load.name.to_owned(), it.server.name.clone()].into_iter().chain(cells).collect())
+        let [written_bytes, cpu_us] = [0, 1].map(|at| (after[at] - before[at]) / f64::from(half));
+        let memory_bytes = it.memory_sum as f64 / f64::from(SAMPLES);
+        Ok(OperationCost { cpu_us, written_bytes, memory_bytes })
     };
-    servers.iter().zip(before).map(row).collect()
+    servers.iter().zip(before).map(cost).collect()
 }
 
 /// The requests of an operation.

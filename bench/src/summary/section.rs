@@ -69,7 +69,7 @@ impl ValueUnit {
     }
 
     /// Formats a value with three digits.
-    pub(super) fn text(self, value: f64) -> String {
+    pub(crate) fn text(self, value: f64) -> String {
         let (steps, names): (f64, &[&str]) = match self {
             Self::Rate => (1000.0, &["/s", " k/s", " M/s", " G/s"]),
             Self::Time if value < 0.9995 => return format!("{:.0} ns", value * 1e3),

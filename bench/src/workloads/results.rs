@@ -3,21 +3,15 @@
 use serde_json::json;
 
 use super::table::Workload;
+use crate::measure::OperationCost;
 use crate::report::{BenchReport, ReportTable};
-
-/// What one request costs a server.
-#[derive(Clone, Copy, serde::Serialize)]
-pub(super) struct RequestCost {
-    pub(super) cpu_us: f64,
-    pub(super) written_bytes: f64,
-}
 
 /// A measured row.
 pub(super) struct WorkloadResult {
     family: &'static str,
     workload: Workload,
     /// By server: EagleDB with each number of shards, the peers, and a peer with its AOF.
-    costs: Vec<RequestCost>,
+    costs: Vec<OperationCost>,
     /// The CPU time of the best peer without persistence.
     peer_us: f64,
 }
@@ -26,7 +20,7 @@ impl WorkloadResult {
     pub(super) fn new(
         family: &'static str,
         workload: Workload,
-        costs: Vec<RequestCost>,
+        costs: Vec<OperationCost>,
         first_peer: usize,
     ) -> Self {
         let peers = costs[first_peer..costs.len() - 1].iter();
@@ -85,7 +79,7 @@ pub(super) fn print(
 pub(super) fn print_without_peers(
     report: &mut BenchReport,
     eagledbs: &[&str],
-    rows: &[(Workload, Vec<RequestCost>)],
+    rows: &[(Workload, Vec<OperationCost>)],
 ) {
     report.print_paragraph("CPU time in microseconds of the workloads without peers:");
     let mut table = ReportTable::new(
@@ -123,9 +117,14 @@ mod tests {
     fn each_row_is_compared_with_its_best_peer() {
         // The ratios are 0.25, 8 and 4. The last server has an AOF, and is never the reference.
         let row = |family, times: [f64; 4]| {
-            let workload =
-                Workload { name: "", connections: 1, pipeline: 1, requests: 1, templates: vec![] };
-            let costs = times.map(|cpu_us| RequestCost { cpu_us, written_bytes: 0.0 });
+            let workload = Workload {
+                name: "",
+                connections: 1,
+                pipeline: 1,
+                requests: None,
+                templates: vec![],
+            };
+            let costs = times.map(|cpu_us| OperationCost { cpu_us, ..OperationCost::default() });
             WorkloadResult::new(family, workload, costs.to_vec(), 1)
         };
         let rows = [

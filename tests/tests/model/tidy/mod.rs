@@ -3,12 +3,14 @@
 //!
 //! | module | rules for |
 //! | --- | --- |
+//! | `benchmarks` | the rows that compare each command with the previous release |
 //! | `data_types` | the folders of the registered data types |
 //! | `formats` | the table of releases, which must change with each format |
 //! | `layers` | imports between the modules of a crate |
 //! | `module_tables` | tables like this one |
 //! | `pages` | Markdown pages |
 
+mod benchmarks;
 mod data_types;
 mod formats;
 mod layers;

@@ -7,7 +7,7 @@
 //! | `failover_group` | the compose file and the script that start a failover group |
 //! | `image` | the image's entry point, variables and health checks |
 //! | `kubernetes` | the Helm chart and the manifests |
-//! | `release` | the tarball, the workflow and `compose.yaml` |
+//! | `release` | the tarball, the workflow, the qualification and `compose.yaml` |
 //! | `services` | the image in place of that of Redis: volumes, users and capabilities |
 
 mod container;

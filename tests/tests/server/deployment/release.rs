@@ -1,4 +1,5 @@
-//! Checks the tarball, the Dockerfile, the workflow that builds a release, and `compose.yaml`.
+//! Checks the tarball, the Dockerfile, the workflow that builds a release, the summary of its
+//! qualification, and `compose.yaml`.
 
 use std::{env, fs, path::Path, process::Command};
 
@@ -56,6 +57,53 @@ fn assert_has_licenses(folder: &Path) {
         assert!(notice_of(name).expect(name).contains(expected), "{name}");
     }
     assert_eq!(notice_of("criterion "), None, "only the benchmarks link it");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn the_qualification_keeps_the_latest_result_of_each_part() {
+    // Only results from `--since` on count, and a later failure overrides a pass.
+    let [clone, target] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+    fs::create_dir(clone.path().join("deploy")).expect("a folder");
+    for name in ["qualify.sh", "install.sh"] {
+        fs::copy(deploy().join(name), clone.path().join("deploy").join(name)).expect("a script");
+    }
+    let git = |line: &str| stdout_of(Command::new("git").args(line.split(' ')).current_dir(&clone));
+    git("init");
+    git("add deploy");
+    let commit_with = |results: &[(&str, &str)]| {
+        git("-c user.name=a -c user.email=a@example.com commit --no-gpg-sign --allow-empty -m a");
+        let commit = git("rev-parse HEAD");
+        let folder = target.path().join("qualify").join(commit.trim());
+        fs::create_dir_all(&folder).expect("a folder");
+        for (part, result) in results {
+            fs::write(folder.join(part), format!("{result} 1s\n")).expect("a file");
+        }
+        commit[..8].to_owned()
+    };
+    commit_with(&[("chart", "passed")]);
+    let first = commit_with(&[("source", "passed"), ("image", "passed"), ("upgrade", "FAILED")]);
+    let second = commit_with(&[("image", "FAILED")]);
+    let head = commit_with(&[("upgrade", "passed")]);
+    let summary = |options: &[&str]| {
+        let mut script = Command::new("bash");
+        script.arg(clone.path().join("deploy/qualify.sh")).args(options).arg("--summary");
+        let output = script.env("CARGO_TARGET_DIR", target.path()).output().expect("it runs");
+        assert!(!output.status.success());
+        Vec::from_iter(output_text(&output).split_whitespace()).join(" ")
+    };
+    let text = summary(&["--since", &first]);
+    for line in [
+        format!("source {first} passed"),
+        format!("image {second} FAILED"),
+        format!("upgrade {head} passed"),
+        format!("chart {head} not run"),
+        " 2 of ".to_owned(),
+    ] {
+        assert!(text.contains(&line), "{line}: {text}");
+    }
+    assert!(summary(&[]).contains(&format!("source {head} not run")));
+    assert!(summary(&["--since", "unknown"]).contains("needs an ancestor"));
 }
 
 #[test]

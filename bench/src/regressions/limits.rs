@@ -1,0 +1,147 @@
+//! By how much a cost may exceed that of the previous release: by less than a quarter, unless
+//! `accepted.txt` has a reason and a higher limit.
+
+use anyhow::{Context, Result, bail, ensure};
+
+use crate::{measure::OperationCost, summary::section::ValueUnit};
+
+pub(super) const ACCEPTED_TEXT: &str = include_str!("accepted.txt");
+
+/// The ratio from which a cost needs a reason.
+const WORSE_RATIO: f64 = 1.25;
+
+#[derive(Clone, Copy, PartialEq, Eq, serde::Serialize)]
+pub(super) enum CostKind {
+    Cpu,
+    Writes,
+    Memory,
+}
+
+impl CostKind {
+    const ALL: [Self; 3] = [Self::Cpu, Self::Writes, Self::Memory];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Cpu => "cpu",
+            Self::Writes => "writes",
+            Self::Memory => "memory",
+        }
+    }
+
+    pub(super) fn unit(self) -> ValueUnit {
+        if self == Self::Cpu { ValueUnit::Time } else { ValueUnit::Bytes }
+    }
+
+    fn value_in(self, cost: OperationCost) -> f64 {
+        match self {
+            Self::Cpu => cost.cpu_us,
+            Self::Writes => cost.written_bytes,
+            Self::Memory => cost.memory_bytes,
+        }
+    }
+}
+
+/// One cost of one row, in both releases.
+#[derive(Clone, serde::Serialize)]
+pub(super) struct CostComparison {
+    pub(super) row: String,
+    pub(super) kind: CostKind,
+    pub(super) previous: f64,
+    pub(super) current: f64,
+    /// The largest difference that means nothing.
+    noise: f64,
+}
+
+impl CostComparison {
+    /// Compares each kind of cost. `pair` has those of the previous release first.
+    pub(super) fn of_row(row: &str, pair: &[OperationCost], noise: OperationCost) -> [Self; 3] {
+        CostKind::ALL.map(|kind| {
+            let [previous, current, noise] = [pair[0], pair[1], noise].map(|it| kind.value_in(it));
+            Self { row: row.to_owned(), kind, previous, current, noise }
+        })
+    }
+
+    pub(super) fn ratio(&self) -> f64 {
+        self.current / self.previous
+    }
+
+    pub(super) fn is_worse(&self) -> bool {
+        self.current >= WORSE_RATIO * self.previous && self.current - self.previous > self.noise
+    }
+}
+
+/// The costs that are accepted beside one release.
+pub(super) struct CostLimits(Vec<AcceptedCost>);
+
+struct AcceptedCost {
+    kind: CostKind,
+    ratio_max: f64,
+    /// A part of the names of its rows.
+    rows: &'static str,
+    reason: &'static str,
+}
+
+impl CostLimits {
+    /// Checks all entries of a text like `accepted.txt`, and keeps those for this release.
+    pub(super) fn parse(text: &'static str, release: &str) -> Result<Self> {
+        let mut accepted = Vec::new();
+        for entry in text.split("\nsince ").skip(1) {
+            let mut lines = entry.trim_end().lines();
+            let head = lines.next().unwrap_or_default();
+            let (since, reason) = head.split_once(": ").unwrap_or_default();
+            ensure!(!reason.trim().is_empty(), "an accepted cost has no reason: {head}");
+            for line in lines {
+                let [kind, ratio, rows] = Vec::from_iter(line.trim().splitn(3, ' '))[..] else {
+                    bail!("expected a cost, a ratio and a row: {line}")
+                };
+                let kind = CostKind::ALL.into_iter().find(|it| it.name() == kind);
+                let kind = kind.with_context(|| format!("unknown cost: {line}"))?;
+                let ratio_max = ratio.parse().with_context(|| format!("no ratio: {line}"))?;
+                if since == release {
+                    accepted.push(AcceptedCost { kind, ratio_max, rows, reason });
+                }
+            }
+        }
+        Ok(Self(accepted))
+    }
+
+    pub(super) fn reason_for(&self, cost: &CostComparison) -> Option<&'static str> {
+        let covers = |it: &&AcceptedCost| {
+            it.kind == cost.kind && cost.row.contains(it.rows) && cost.ratio() <= it.ratio_max
+        };
+        self.0.iter().find(covers).map(|it| it.reason)
+    }
+
+    pub(super) fn is_exceeded_by(&self, cost: &CostComparison) -> bool {
+        cost.is_worse() && self.reason_for(cost).is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_covers_only_its_release_rows_cost_and_ratio() {
+        // A difference of up to 10 is noise.
+        let fails = |release, row: &str, kind, previous, current| {
+            let limits = CostLimits::parse("\nsince 1.0: It is packed.\n  cpu 2 : GET k", release);
+            let cost = CostComparison { row: row.into(), kind, previous, current, noise: 10.0 };
+            limits.unwrap().is_exceeded_by(&cost)
+        };
+        assert!(!fails("1.0", "a: GET k", CostKind::Cpu, 100.0, 200.0));
+        assert!(fails("1.0", "a: GET k", CostKind::Cpu, 100.0, 201.0));
+        assert!(fails("1.1", "a: GET k", CostKind::Cpu, 100.0, 200.0));
+        assert!(fails("1.0", "a: GET k", CostKind::Memory, 100.0, 200.0));
+        assert!(fails("1.0", "a: SET k", CostKind::Cpu, 100.0, 125.0));
+        assert!(!fails("1.0", "a: SET k", CostKind::Cpu, 100.0, 124.0));
+        assert!(fails("1.0", "a: SET k", CostKind::Writes, 0.0, 11.0));
+        assert!(!fails("1.0", "a: SET k", CostKind::Writes, 0.0, 10.0));
+    }
+
+    #[test]
+    fn each_accepted_cost_has_a_reason() {
+        assert!(CostLimits::parse(ACCEPTED_TEXT, "").is_ok());
+        assert!(CostLimits::parse("\nsince 1.0: \n  cpu 2 GET", "").is_err());
+    }
+}
