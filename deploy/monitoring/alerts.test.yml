@@ -65,7 +65,7 @@ tests:
           - exp_labels: {severity: "critical", state: "not_serving", instance: "a:9121"}
             exp_annotations:
               summary: "a:9121 runs and does not serve its keys"
-              action: "GET /ready says why: the cluster is down, or a core is stuck."
+              action: "GET /ready says why: the cluster is down, or a shard is stuck."
   - name: EagleCoreSilent
     interval: 1m
     input_series:
@@ -82,8 +82,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", core: "1", instance: "a:9121"}
             exp_annotations:
-              summary: "Core 1 of a:9121 has not said anything for 1m 20s"
-              action: "It is stuck in one turn; after a minute /live fails and the watchdog restarts the node. Keep the core dump."
+              summary: "Shard 1 of a:9121 has not responded for 1m 20s"
+              action: "Its thread is stuck. After a minute /live fails and the watchdog restarts the node. Keep the core dump."
   - name: EagleRestarted
     interval: 1m
     input_series:
@@ -459,8 +459,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", core: "0", instance: "a:9121"}
             exp_annotations:
-              summary: "Core 0 of a:9121 has no time left"
-              action: "A hot key or an expensive command (redis_commands_duration_seconds_total) if it is one core; too few shards if it is all."
+              summary: "Shard 0 of a:9121 is saturated"
+              action: "If only one shard is, look for a hot key or an expensive command (redis_commands_duration_seconds_total). If all are, add shards."
   - name: EagleErrorReplies
     interval: 1m
     input_series:

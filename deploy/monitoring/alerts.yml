@@ -31,14 +31,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} runs and does not serve its keys"
-          action: "GET /ready says why: the cluster is down, or a core is stuck."
+          action: "GET /ready says why: the cluster is down, or a shard is stuck."
       - alert: EagleCoreSilent
         expr: eagle_core_figures_age_seconds > 10
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Core {{ $labels.core }} of {{ $labels.instance }} has not said anything for {{ $value | humanizeDuration }}"
-          action: "It is stuck in one turn; after a minute /live fails and the watchdog restarts the node. Keep the core dump."
+          summary: "Shard {{ $labels.core }} of {{ $labels.instance }} has not responded for {{ $value | humanizeDuration }}"
+          action: "Its thread is stuck. After a minute /live fails and the watchdog restarts the node. Keep the core dump."
       - alert: EagleRestarted
         expr: changes(redis_start_time_seconds[15m]) > 1
         labels: {severity: warning}
@@ -169,8 +169,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Core {{ $labels.core }} of {{ $labels.instance }} has no time left"
-          action: "A hot key or an expensive command (redis_commands_duration_seconds_total) if it is one core; too few shards if it is all."
+          summary: "Shard {{ $labels.core }} of {{ $labels.instance }} is saturated"
+          action: "If only one shard is, look for a hot key or an expensive command (redis_commands_duration_seconds_total). If all are, add shards."
       - alert: EagleErrorReplies
         expr: >-
           rate(redis_total_error_replies[5m]) > 0.1

@@ -193,11 +193,7 @@ fn pretty_json(value: &serde_json::Value) -> String {
 
 fn metrics(view: Option<&AdminView>) -> AdminResponse {
     let Some((view, total)) = view.and_then(|view| Some((view, view.total_metrics()?))) else {
-        return AdminResponse::new(
-            503,
-            TEXT,
-            "The cores do not say yet how they are: the node starts.\n",
-        );
+        return AdminResponse::new(503, TEXT, "The server is starting, and has no metrics yet.\n");
     };
     let mut exposition = exposition::MetricsWriter::default();
     eagle_metrics::write(view, &total, &mut exposition);
@@ -301,10 +297,10 @@ mod tests {
         view.cores[1].metrics.as_mut().expect("the core has reported").lacks_storage_space = true;
         let (code, state, reason) = reasons(&view);
         assert_eq!((code, state.as_str()), (503, "refusing_writes"));
-        assert!(reason.contains("core 1") && reason.contains("space"), "{reason}");
+        assert!(reason.contains("shard 1") && reason.contains("space"), "{reason}");
         view.cores[0].metrics.as_mut().expect("the core has reported").has_storage_failed = true;
         let (_, _, reason) = reasons(&view);
-        assert!(reason.contains("core 0") && reason.contains("restart"), "{reason}");
+        assert!(reason.contains("shard 0") && reason.contains("restart"), "{reason}");
         view.is_draining = true;
         assert_eq!(reasons(&view).1, "draining");
         assert_eq!(status("/live", &view), 200, "a draining node must not be killed");
@@ -325,7 +321,7 @@ mod tests {
         assert_eq!(probes(&view), [503, 503, 503, 200]);
         let body = respond("/ready", Some(&view)).body;
         let body = String::from_utf8_lossy(&body);
-        assert!(body.contains("not_serving") && body.contains("core 1 is stuck"), "{body}");
+        assert!(body.contains("not_serving") && body.contains("shard 1 is stuck"), "{body}");
         view.shared.heartbeat.set_stuck(CoreId(1), false);
         assert_eq!(probes(&view), [200; 4]);
         for (serves, expected) in [

@@ -63,10 +63,10 @@ impl ReadinessState {
 /// The node's state, and the reasons why it is not ready.
 pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
     let Some(view) = view else {
-        return (ReadinessState::Starting, vec!["the node starts".to_owned()]);
+        return (ReadinessState::Starting, vec!["the server is starting".to_owned()]);
     };
     if view.is_draining {
-        return (ReadinessState::Draining, vec!["the node was asked to end".to_owned()]);
+        return (ReadinessState::Draining, vec!["the server is shutting down".to_owned()]);
     }
     let loading = &view.shared.loading;
     if loading.is_loading() {
@@ -78,9 +78,8 @@ pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
     // Cores that the watchdog has found in a wait that will never end.
     let stuck = view.shared.heartbeat.stuck_cores();
     if !stuck.is_empty() {
-        let reason = |core| {
-            format!("core {core} is stuck and answers nobody. Restart the server if it stays so")
-        };
+        let reason =
+            |core| format!("shard {core} is stuck. Restart the server if it does not recover");
         return (ReadinessState::NotServing, stuck.iter().map(reason).collect());
     }
     let unreported: Vec<usize> =
@@ -88,10 +87,7 @@ pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
     if !unreported.is_empty() {
         return (
             ReadinessState::Starting,
-            unreported
-                .iter()
-                .map(|core| format!("core {core} has not said anything yet"))
-                .collect(),
+            unreported.iter().map(|core| format!("shard {core} is starting")).collect(),
         );
     }
     let cluster = cluster_availability(view);
@@ -158,8 +154,8 @@ fn out_of_sync_reason(view: &AdminView) -> Option<String> {
     is_behind.then(|| {
         let link = view.shared.primary_link.status();
         let reason = match (link.is_up, &*link.down_reason) {
-            (true, _) => "it catches up",
-            (false, "") if link.is_syncing => "it copies them",
+            (true, _) => "it is catching up",
+            (false, "") if link.is_syncing => "a full sync is in progress",
             (false, "") => "it has no link yet",
             (false, reason) => reason,
         };
@@ -213,7 +209,7 @@ fn write_rejections(view: &AdminView) -> Vec<String> {
     if replica.primary.is_empty() && good < replica.min_replicas as usize {
         reasons.push(format!(
             "'min-replicas-to-write' is {}, and there are {good} such replicas. Reads work. Start \
-             more replicas, or look why they do not follow",
+             more replicas, or check their links",
             replica.min_replicas
         ));
     }
@@ -248,7 +244,7 @@ fn write_rejections(view: &AdminView) -> Vec<String> {
 fn matching_core_names(view: &AdminView, predicate: fn(&StatsSnapshot) -> bool) -> String {
     let cores = view.cores.iter().enumerate();
     let cores = cores.filter(|(_, core)| core.metrics.as_ref().is_some_and(predicate));
-    cores.map(|(core, _)| format!("core {core}")).collect::<Vec<_>>().join(", ")
+    cores.map(|(core, _)| format!("shard {core}")).collect::<Vec<_>>().join(", ")
 }
 
 /// The cores that have been unresponsive for long enough to count as hung. During shutdown, an

@@ -51,9 +51,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Why a pipeline has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PipelineError {
-    #[error("no way to core {core}: {error}")]
+    #[error("cannot connect to shard {core}: {error}")]
     Connect { core: usize, error: io::Error },
-    #[error("a core reads no more: {0}")]
+    #[error("a shard has stopped reading: {0}")]
     Write(io::Error),
     /// A command got an error reply. `command` is its name and first argument, or the key of a
     /// `RESTORE`.

@@ -529,7 +529,7 @@ impl ControlPlane {
                     learned_host_of(self.topology(), self.identity.id, &self.local_node);
             }
             let nodes = self.topology().nodes().count();
-            tracing::info!("The node {} is one of {nodes} in its cluster now", self.identity.id);
+            tracing::info!("Node {} is now in a cluster of {nodes} nodes", self.identity.id);
         }
         if let Some(waiter) = local_write.waiter {
             self.notify_waiter(waiter, Ok(()));

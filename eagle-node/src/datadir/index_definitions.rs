@@ -137,7 +137,7 @@ pub(crate) fn change_in_cluster(
         if let Err(reason) =
             query_nodes(cluster, others, view.topology.version(), PROPAGATION_TIMEOUT_MS)
         {
-            tracing::debug!("a node learns the definitions of indexes later: {reason}");
+            tracing::debug!("a node has not received the index definitions yet: {reason}");
         }
         return Ok(number);
     }

@@ -68,14 +68,16 @@ pub(crate) fn restore(shard: &mut Shard, core: u16, accept_damage: bool) {
         let started = Instant::now();
         match loader.run() {
             Some(documents) => tracing::info!(
-                "Core {core} loaded its search indexes: {documents} documents in {} ms",
+                "Shard {core} loaded its search indexes: {documents} documents in {} ms",
                 started.elapsed().as_millis()
             ),
             None => tracing::warn!("{} is damaged. The indexes are built again", path.display()),
         }
     };
     if let Err(error) = thread::Builder::new().name(format!("eagle-index-{core}")).spawn(load) {
-        tracing::warn!("Core {core} builds its search indexes again: no thread can start: {error}");
+        tracing::warn!(
+            "Shard {core} builds its search indexes again: no thread can start: {error}"
+        );
     }
 }
 

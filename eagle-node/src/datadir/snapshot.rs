@@ -256,7 +256,7 @@ impl SnapshotWriter {
                     // Notifies cores that are still producing their parts.
                     self.shared.snapshots.abort(snapshot_id);
                     tracing::warn!(
-                        "Background saving error: {error}. The snapshot before it stays."
+                        "Background saving error: {error}. The previous snapshot is kept."
                     );
                 }
             }
@@ -623,7 +623,7 @@ pub(crate) fn lower_thread_priority() {
     let refused = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 5) } != 0;
     if refused {
         tracing::warn!(
-            "A thread beside the cores keeps its priority: {}",
+            "Cannot lower a background thread's priority: {}",
             io::Error::last_os_error()
         );
     }

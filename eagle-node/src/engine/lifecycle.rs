@@ -113,7 +113,7 @@ impl ShardEngine {
             return;
         }
         tracing::error!(
-            "A transaction or script has written more than the disk of core {} can hold. The \
+            "A transaction or script has written more than the disk of shard {} can hold. The \
              server restarts, which drops all of that transaction.",
             self.id.0
         );

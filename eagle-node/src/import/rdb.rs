@@ -171,8 +171,7 @@ fn load_items(
     }
     if all.recounted_streams > 0 {
         tracing::warn!(
-            "{} streams had another number of entries than their snapshot says: they were counted \
-             anew",
+            "The snapshot has a wrong length for {} streams, so their entries were recounted",
             all.recounted_streams
         );
     }

@@ -61,7 +61,7 @@ pub fn spawn_signal_thread(
     spawn_named("signals", move || {
         on_first(wait_for_signal(&signals));
         while wait_for_signal(&signals) != ShutdownSignal::Int {
-            tracing::info!("Received SIGTERM again: the server is about to end");
+            tracing::info!("Received SIGTERM again: the server is already shutting down");
         }
         tracing::warn!("You insist... exiting now.");
         log::flush_at_exit();

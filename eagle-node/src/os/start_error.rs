@@ -163,7 +163,7 @@ pub enum StartError {
     Cluster(&'static str, String),
     /// `pool-size-max` leaves a core less than it needs.
     #[error(
-        "The pools of all cores need {} MiB at least: raise it, set it to 0 for no bound, or use \
+        "The pools of all shards need {} MiB at least: raise it, set it to 0 for no bound, or use \
          fewer --shards.",
         .needed_bytes.div_ceil(1 << 20)
     )]
@@ -172,7 +172,7 @@ pub enum StartError {
         needed_bytes: u64,
     },
     /// A core could not start.
-    #[error("Core {core} can't start: {reason}.")]
+    #[error("Shard {core} can't start: {reason}.")]
     Core {
         /// The core's index.
         core: u16,

@@ -355,7 +355,7 @@ impl Ring {
     /// Cancels all operations, and waits up to a second until they have ended.
     pub(super) fn cancel_all(&mut self) {
         if let Err(error) = dispatch!(self.cancel_all(Duration::from_secs(1))) {
-            tracing::warn!(%error, "operations of a core's ring did not end in time");
+            tracing::warn!(%error, "The pending I/O of a shard did not end in time");
         }
     }
 

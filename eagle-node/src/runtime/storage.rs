@@ -220,7 +220,7 @@ impl PoolIo {
     pub(super) fn new(core: CoreId, file: OwnedFd, growth_file: File) -> Self {
         let direct = DirectIoWriter::new(&file);
         if direct.is_none() {
-            tracing::debug!("The pool of core {} cannot be written with O_DIRECT", core.0);
+            tracing::debug!("The pool of shard {} cannot be written with O_DIRECT", core.0);
         }
         let finished = VecDeque::new();
         let (plain_writes, plain_writes_synced) = (1, 0);

@@ -73,13 +73,13 @@ impl CoreThreadArgs {
     pub(super) fn serve(self, sender: &Sender<MainEvent>) -> Result<Box<Core>, StartError> {
         let core = self.config.id.0;
         if let Err(error) = self.cpus.bind_memory(core) {
-            tracing::warn!("Core {core} cannot bind its memory to its NUMA node: {error}");
+            tracing::warn!("Shard {core} cannot bind its memory to its NUMA node: {error}");
         }
         let pinned = self.cpus.confine_this_thread(core);
         // If no thread may be pinned, that was logged once.
         if let (Err(error), Ok(())) = (&pinned, cpus::check_pinning()) {
             tracing::warn!(
-                "Core {core} cannot be confined to its CPUs, and runs unpinned: {error}"
+                "Shard {core} cannot be confined to its CPUs, and runs unpinned: {error}"
             );
         }
         if self.handles.io_backend != IoBackend::IoUring {
@@ -227,7 +227,7 @@ fn log_pool(core: u16, shard: &Shard) {
     match shard.persistence_domain() {
         PersistenceDomain::Dax(mode) => {
             let line = format!(
-                "Pool of core {core}: {}, persistent memory (DAX, {}){node}: {}",
+                "Pool of shard {core}: {}, persistent memory (DAX, {}){node}: {}",
                 path.display(),
                 mode.write_back.name(),
                 mode.protection.guarantee()
@@ -238,6 +238,6 @@ fn log_pool(core: u16, shard: &Shard) {
                 tracing::warn!("{line}");
             }
         }
-        _ => tracing::info!("Pool of core {core}: {}, an ordinary file{node}", path.display()),
+        _ => tracing::info!("Pool of shard {core}: {}, an ordinary file{node}", path.display()),
     }
 }

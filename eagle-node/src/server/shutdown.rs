@@ -459,7 +459,7 @@ impl ServerNode {
     fn cancel_snapshot(&self) {
         if let Some(number) = self.handles.shared.snapshots.in_progress() {
             tracing::warn!(
-                "A snapshot was being written. It is cancelled, and the one before it stays."
+                "A snapshot was being written. It is cancelled, and the previous one is kept."
             );
             self.handles.shared.snapshots.abort(number);
         }

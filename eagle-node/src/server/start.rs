@@ -221,7 +221,7 @@ fn log_cpu_restrictions(config: &Config, cpus: &CpuPlacement) {
     }
     if let Err(error) = cpus::check_pinning() {
         tracing::warn!(
-            "Threads may not be pinned to CPUs here, so the cores run unpinned: {error}"
+            "Threads may not be pinned to CPUs here, so the shards run unpinned: {error}"
         );
     }
     if !cpus::has_sysfs() {

@@ -124,15 +124,15 @@ impl CoreWatchdog {
                     if !was_stuck {
                         stuck_core_wakeups.fetch_add(1, Ordering::Relaxed);
                         tracing::error!(
-                            "Core {core} does not go on: its thread {}, and has for {:.1} seconds. \
-                             The server tries to wake it. If it stays so, restart the server",
-                            wait.describe(),
-                            watched.last_tick_seen.elapsed().as_secs_f64()
+                            "Shard {core} has been stuck for {:.1} s: its thread {}. The server \
+                             tries to wake it. Restart the server if it does not recover",
+                            watched.last_tick_seen.elapsed().as_secs_f64(),
+                            wait.describe()
                         );
                     }
                     signal::interrupt(thread);
                 }
-                _ if was_stuck => tracing::warn!("Core {core} goes on"),
+                _ if was_stuck => tracing::warn!("Shard {core} is running again"),
                 _ => {}
             }
             heartbeat.set_stuck(CoreId(core), watched.is_stuck());

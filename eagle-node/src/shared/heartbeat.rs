@@ -68,7 +68,7 @@ impl fmt::Display for ServiceFault {
             Self::DiskFull => "its disk is full",
             Self::DiskHung => "its disk does not answer",
             Self::DiskFailed => "its disk has failed",
-            Self::CoreHung => "a core hangs",
+            Self::CoreHung => "a shard hangs",
         })
     }
 }

@@ -67,11 +67,11 @@ pub(super) fn describe(config: &Config) -> Result<String, StartError> {
                 let reason = match reason {
                     DirChoice::Only => "to be made in the only folder",
                     DirChoice::SameNumaNode => {
-                        "to be made in a folder whose device is on the core's node"
+                        "to be made in a folder whose device is on the shard's node"
                     }
                     DirChoice::RoundRobin => {
                         "to be made in the folder whose turn it is, none being known to be on the \
-                         core's node"
+                         shard's node"
                     }
                 };
                 describe_pool(&mut text, config, &path, node, reason)
@@ -116,7 +116,7 @@ fn describe_pool(
     let device = BlockDevice::of(dir);
     let name = if device.name.is_empty() { "no block device" } else { &device.name };
     let far = if device.numa_node.is_some() && core.is_some() && device.numa_node != core {
-        " (not the core's)"
+        " (not the shard's)"
     } else {
         ""
     };

@@ -105,7 +105,7 @@ fn a_node_that_does_not_read_holds_up_nobody() {
         // Nothing is queued for a closed link.
         assert!(started.elapsed() >= LINK_TIMEOUT, "the queue has no limit: {info}");
     } else {
-        assert!(cluster.nodes[0].process.wait_for_log("does not read: messages for it are lost"));
+        assert!(cluster.nodes[0].process.wait_for_log("so messages for it are dropped"));
     }
     cluster.nodes[2].process.signal("CONT");
     let (deadline, mut back) =

@@ -87,7 +87,7 @@ impl Node {
     /// Saves the indexes while this many writes arrive.
     fn save(&mut self, writes: u32) {
         let saves = |node: &Self, core| {
-            node.process.log().matches(&format!("Core {core} saved its search")).count()
+            node.process.log().matches(&format!("Shard {core} saved its search")).count()
         };
         let before: Vec<usize> = (0..self.shards).map(|core| saves(self, core)).collect();
         self.send("BGREWRITEAOF");
@@ -140,7 +140,7 @@ impl Node {
 
     /// The number of keys that core 0 had to index again at this start.
     fn reindexed_keys(&self) -> u32 {
-        const LINE: &str = "Core 0 has its search indexes ready, after reading ";
+        const LINE: &str = "Shard 0 has its search indexes ready, after reading ";
         // The log also has the lines of earlier starts, and may not have any of this one yet.
         let first_line = format!("pid={}, just started", self.process.pid());
         let count = |log: &str| {
@@ -175,7 +175,11 @@ fn indexes_are_saved_without_a_request() {
     // Once a build has ended. Dropping the last index removes the file.
     let mut node = Node::new(2, 1);
     node.write(2 * KEYS);
-    assert!(node.process.wait_for_log("Core 0 saved its search indexes"), "{}", node.process.log());
+    assert!(
+        node.process.wait_for_log("Shard 0 saved its search indexes"),
+        "{}",
+        node.process.log()
+    );
     node.call("FLUSHALL");
     wait_until("the file is removed", || !node.file().exists());
 }

@@ -154,11 +154,12 @@ fn one_hung_core_stops_the_pings() {
         late += usize::from(received.is_some_and(|received| received == "WATCHDOG=1"));
     }
     assert!(late <= 2, "{late} pings from a node with a hung core");
-    assert!(node.wait_for_log("Core 1 does not go on: its thread is stopped"), "{}", node.log());
+    assert!(node.wait_for_log("Shard 1 has been stuck for"), "{}", node.log());
+    assert!(node.wait_for_log(" s: its thread is stopped"), "{}", node.log());
     wait_until("it is stuck", || ["/ready", "/serving", "/live"].map(probe) == [503, 503, 200]);
     ptrace::detach(thread, None).expect("it resumes");
     systemd.wait_for("WATCHDOG=1");
-    assert!(node.wait_for_log("Core 1 goes on"), "{}", node.log());
+    assert!(node.wait_for_log("Shard 1 is running again"), "{}", node.log());
     wait_until("it is ready again", || probe("/ready") == 200);
     assert_eq!(
         RawClient::connect(node.address()).call(&["PING"]),
@@ -184,7 +185,7 @@ fn a_long_script_is_not_a_hung_core() {
         assert!(started_at.elapsed() < TIMEOUT, "it never takes long");
         length += length / 4;
     }
-    assert!(!node.log().contains("does not go on"), "{}", node.log());
+    assert!(!node.log().contains("has been stuck"), "{}", node.log());
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -202,8 +203,9 @@ fn a_core_that_missed_a_wake_up_recovers() {
         assert_eq!(conn.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
     }
     assert!(started_at.elapsed() > Duration::from_millis(500), "it did not sleep");
-    assert!(node.wait_for_log("Core 1 does not go on: its thread sleeps"), "{}", node.log());
-    assert!(node.wait_for_log("Core 1 goes on"), "{}", node.log());
+    assert!(node.wait_for_log("Shard 1 has been stuck for"), "{}", node.log());
+    assert!(node.wait_for_log(" s: its thread sleeps"), "{}", node.log());
+    assert!(node.wait_for_log("Shard 1 is running again"), "{}", node.log());
 }
 
 /// Makes a thread that waits on its ring sleep in `pause` instead, from which only a signal wakes

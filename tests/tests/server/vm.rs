@@ -101,8 +101,9 @@ fn check(text: &str, backend: &str, when: &str) {
     for node in 0..2 {
         assert!(text.contains(&format!("DEVICE pmem{node} on node {node}")), "{when}: {text}");
         let pool = format!("/pool{node}/shard-0{node}.pool");
-        let logged =
-            format!("Pool of core {node}: {pool}, persistent memory (DAX, clwb), NUMA node {node}");
+        let logged = format!(
+            "Pool of shard {node}: {pool}, persistent memory (DAX, clwb), NUMA node {node}"
+        );
         let logged = logged + ": it reports no persistence domain";
         assert!(text.contains(&logged), "{when}: {text}");
         let mapped =

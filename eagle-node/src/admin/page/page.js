@@ -226,7 +226,7 @@ function showCores(cores) {
       : core.has_failed ? "failed" : core.lacks_space ? "no space" : "";
     return bad ? { text: bad, className: "bad" } : "ok";
   };
-  const head = ["core", "busy", "commands/s", "clients", "keys", "memory", "wait p99", "served",
+  const head = ["shard", "busy", "commands/s", "clients", "keys", "memory", "wait p99", "served",
     "in flight", "message p99", "state"];
   table("cores", head, cores.map(core => core.keys == null ? [core.core, "starting"] : [
     core.core, busy(core), count(core.commands_per_s), count(core.connections), count(core.keys),

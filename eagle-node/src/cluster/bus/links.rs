@@ -88,7 +88,7 @@ impl BusLinks {
         }
         self.bus.traffic.dropped.fetch_add(1, Ordering::Relaxed);
         if !status.is_full.swap(true, Ordering::Relaxed) {
-            tracing::warn!("Node {to} does not read: messages for it are lost");
+            tracing::warn!("Node {to} is not reading, so messages for it are dropped");
         }
     }
 

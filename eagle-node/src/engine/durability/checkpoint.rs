@@ -207,14 +207,14 @@ impl ShardEngine {
             Ok(bytes) => {
                 let ms = now.mono_us.saturating_sub(state.start_us) / 1000;
                 tracing::debug!(
-                    "Core {} wrote a checkpoint of {bytes} bytes in {ms} ms",
+                    "Shard {} wrote a checkpoint of {bytes} bytes in {ms} ms",
                     self.id.0
                 );
                 self.shard.end_checkpoint();
             }
             Err(error) => {
                 tracing::warn!(
-                    "Core {} cannot write a checkpoint: {error}. It tries again in {} seconds. \
+                    "Shard {} cannot write a checkpoint: {error}. It tries again in {} seconds. \
                      Without a new one, a start after a crash takes longer.",
                     self.id.0,
                     RETRY_US / 1_000_000

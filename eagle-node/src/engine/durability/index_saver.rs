@@ -78,7 +78,7 @@ impl ShardEngine {
         let is_idle = replace(&mut state.indexed_keys, keys) == keys && !unsaved.has_graph_work;
         if !unsaved.is_building && !replace(&mut state.is_ready, true) {
             let core = self.id.0;
-            tracing::info!("Core {core} has its search indexes ready, after reading {keys} keys");
+            tracing::info!("Shard {core} has its search indexes ready, after reading {keys} keys");
         }
         let pause = match is_idle {
             true if unsaved.work_us > SYNC_US + unsaved.bytes / BYTES_PER_US => 0,
@@ -103,15 +103,15 @@ impl ShardEngine {
             Ok(bytes) => {
                 state.end_us = now.mono_us;
                 let ms = (state.end_us - state.start_us) / 1000;
-                tracing::info!("Core {core} saved its search indexes: {bytes} bytes in {ms} ms");
+                tracing::info!("Shard {core} saved its search indexes: {bytes} bytes in {ms} ms");
                 self.shard.end_index_save(true);
                 // Replaying the log could otherwise take longer than loading the indexes.
                 self.checkpointer.is_early = true;
             }
             Err(_) if had_failed => {}
             Err(error) => tracing::warn!(
-                "Core {core} cannot save its search indexes: {error}. It tries again every minute. \
-                 Until then, a start takes longer to build them."
+                "Shard {core} cannot save its search indexes: {error}. It tries again every \
+                 minute. Until then, a start takes longer to build them."
             ),
         }
     }

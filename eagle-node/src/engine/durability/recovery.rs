@@ -128,28 +128,28 @@ impl ShardEngine {
             if self.shard.was_restored_from_checkpoint() { " beyond its checkpoint" } else { "" };
         let (records, extents) = (report.records, report.extents);
         tracing::info!(
-            "Core {core} has {keys} keys: it has loaded {records} records of {extents} \
+            "Shard {core} has {keys} keys: it has loaded {records} records of {extents} \
              extents{beyond}"
         );
         if report.torn_bytes > 0 {
             tracing::info!(
-                "Core {core} dropped {} bytes of an unfinished write at the end of its pool. No \
+                "Shard {core} dropped {} bytes of an unfinished write at the end of its pool. No \
                  reply had promised them",
                 report.torn_bytes
             );
         }
         for damage in &report.damage {
-            tracing::warn!("Core {core} skipped damaged data of its pool: {damage}");
+            tracing::warn!("Shard {core} skipped damaged data of its pool: {damage}");
         }
         if let Some((path, bytes)) = &report.quarantine {
             tracing::warn!(
-                "Core {core} has copied the {bytes} damaged bytes to {}",
+                "Shard {core} has copied the {bytes} damaged bytes to {}",
                 path.display()
             );
         }
         if self.shard.keys_lost() > 0 {
             tracing::warn!(
-                "Core {core} removed {} keys that had lost a part",
+                "Shard {core} removed {} keys that had lost a part",
                 self.shard.keys_lost()
             );
         }

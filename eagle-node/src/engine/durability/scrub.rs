@@ -80,8 +80,8 @@ impl ShardEngine {
     pub(crate) fn log_scrub_damage(&mut self) {
         for (byte, description) in self.shard.take_scrub_damage() {
             tracing::error!(
-                "Core {} has found damage at byte {byte:#x} of its pool: {description}. Check memory and \
-                 disk",
+                "Shard {} has found damage at byte {byte:#x} of its pool: {description}. Check \
+                 memory and disk",
                 self.id.0
             );
         }

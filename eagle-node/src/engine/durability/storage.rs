@@ -608,8 +608,9 @@ impl ShardEngine {
         };
         if storage.stats.growths_failed == 0 {
             tracing::warn!(
-                "The pool of core {} cannot grow: {reason}. Writes that need space are refused. Reads \
-                 and deletes work. Free disk space, or delete keys: the server goes on by itself.",
+                "The pool of shard {} cannot grow: {reason}. Writes that need space are refused. \
+                 Reads and deletes work. Free disk space, or delete keys: writes then resume \
+                 automatically.",
                 self.id.0
             );
         }
@@ -627,8 +628,8 @@ impl ShardEngine {
         match result {
             Ok(()) => storage.stats.punched_bytes += storage.punching_bytes,
             Err(code) => tracing::warn!(
-                "The pool of core {} cannot return free space to the file system: {}. It keeps its \
-                 size until the next start.",
+                "The pool of shard {} cannot return free space to the file system: {}. It keeps \
+                 its size until the next start.",
                 self.id.0,
                 os_error(code)
             ),
@@ -638,20 +639,20 @@ impl ShardEngine {
     fn log_disk_full(&self, is_disk_full: bool) {
         if is_disk_full {
             tracing::error!(
-                "There is no space for a write to core {}'s pool. Writes get MISCONF. Free disk \
-                 space: the server goes on by itself.",
+                "There is no space for a write to shard {}'s pool. Writes get MISCONF. Free disk \
+                 space: writes then resume automatically.",
                 self.id.0
             );
         } else {
-            tracing::info!("Core {} can write to its pool again", self.id.0);
+            tracing::info!("Shard {} can write to its pool again", self.id.0);
         }
     }
 
     fn log_storage_failure(&mut self, operation: &str, code: i32) -> StorageFailed {
         if !self.gate.has_failed() {
             tracing::error!(
-                "A {operation} of core {}'s pool failed: {}. Writes get MISCONF, and so do reads of \
-                 data that was not saved. Check the disk, then restart the server.",
+                "A {operation} of shard {}'s pool failed: {}. Writes get MISCONF, and so do reads \
+                 of data that was not saved. Check the disk, then restart the server.",
                 self.id.0,
                 os_error(code)
             );

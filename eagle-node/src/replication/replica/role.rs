@@ -167,7 +167,7 @@ impl RoleSwitcher {
         if primary.is_empty() {
             // Clients may wait for this.
             self.listeners.wake_all_cores();
-            tracing::warn!("This server follows no other one now, and accepts writes");
+            tracing::warn!("This server is now a primary, and accepts writes");
             return Ok(());
         }
         let started = self.spawn_link(primary).map_err(RoleChangeError::NoThread)?;

@@ -32,7 +32,7 @@ pub(super) fn kernel(release: &str) -> DoctorFinding {
 /// Findings if a sandbox forbids pinning the shards' threads to CPUs, or hides `/sys`.
 pub(super) fn sandbox(pinning_error: Option<io::Error>, has_sysfs: bool) -> Vec<DoctorFinding> {
     let pinning = pinning_error.map(|error| {
-        let found = format!("threads may not be pinned, so the cores run unpinned: {error}");
+        let found = format!("threads may not be pinned, so the shards run unpinned: {error}");
         DoctorFinding::advice("pinning", found, "allow sched_setaffinity in the seccomp profile")
     });
     let sysfs = (!has_sysfs).then(|| {
@@ -59,8 +59,8 @@ pub(super) fn cpus(
         Some(quota) if f64::from(shards) > quota.max(1.0) => DoctorFinding::advice(
             "cpus",
             format!(
-                "{found}, and the control group allows the time of {quota:.1} CPUs: a core that is \
-                 throttled delays all others"
+                "{found}, and the control group allows the time of {quota:.1} CPUs: a throttled \
+                 shard delays all others"
             ),
             "raise the CPU limit to whole CPUs, as many as shards, or lower --shards",
         ),
@@ -210,8 +210,8 @@ pub(super) fn numa(read: ReadFileFn<'_>) -> DoctorFinding {
         return DoctorFinding::advice(
             "numa",
             format!(
-                "{found}; the kernel moves memory to its threads (numa_balancing). Cores stay \
-                 on their nodes, so that only costs time"
+                "{found}; the kernel moves memory to its threads (numa_balancing). Shards stay on \
+                 their nodes, so that only costs time"
             ),
             "sysctl kernel.numa_balancing=0",
         );

@@ -301,7 +301,7 @@ fn ready_only_while_writes_are_accepted() {
             break;
         }
     }
-    await_not_ready(admin, "refusing_writes", "core 1 cannot write");
+    await_not_ready(admin, "refusing_writes", "shard 1 cannot write");
     assert!(metrics(admin).contains("\neagle_pool_failed{shard=\"1\"} 1\n"));
     assert_eq!([get(admin, "/livez").status, get(admin, "/healthz").status], [200, 200]);
 }

@@ -140,7 +140,7 @@ fn a_primary_whose_core_hangs_is_replaced() {
         ptrace::interrupt(core).expect("a seized thread can be stopped");
         wait::waitpid(core, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
     };
-    expect_failover(&cluster, "a core hangs", stop, |()| {
+    expect_failover(&cluster, "a shard hangs", stop, |()| {
         ptrace::detach(core, None).expect("it resumes");
     });
     expect_rejoin(&cluster);

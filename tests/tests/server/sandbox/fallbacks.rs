@@ -194,7 +194,7 @@ fn cores_run_unpinned_where_pinning_is_forbidden() {
         let report = node.doctor(&[]);
         assert!(report.contains("advice   pinning"), "{report}");
         let (backend, log) = node.check_serving(&["--shards", "2", "--io-backend", choice]);
-        assert!(backend == choice && log.contains("the cores run unpinned"), "{log}");
+        assert!(backend == choice && log.contains("the shards run unpinned"), "{log}");
     }
 }
 
