@@ -47,8 +47,8 @@ pub(super) fn write(view: &AdminView, total: &StatsSnapshot, exposition: &mut Me
         |stats| &stats.stats.message_waits,
         exposition,
     );
-    let mut busy = exposition
-        .counters("eagle_core_busy_seconds_total", "Time spent in turns that did any work.");
+    let mut busy =
+        exposition.counters("eagle_core_busy_seconds_total", "Time that the thread spent working.");
     metrics.iter().for_each(|(core, metrics)| {
         busy.add(&[("core", core)], metrics.stats.turns_ns as f64 / NS_PER_SECOND);
     });
@@ -58,7 +58,7 @@ pub(super) fn write(view: &AdminView, total: &StatsSnapshot, exposition: &mut Me
         reading.add(&[("shard", shard)], metrics.disk_read_us as f64 / 1e6);
     });
     let mut age =
-        exposition.gauges("eagle_core_figures_age_seconds", "Age of the core's latest stats.");
+        exposition.gauges("eagle_core_figures_age_seconds", "Age of the thread's latest stats.");
     for (core, core_view) in (0..).zip(&view.cores) {
         let age_us = view.now.mono_us.saturating_sub(core_view.sampled_at_us);
         age.add(&[("core", &u16::to_string(&core))], age_us as f64 / 1e6);
@@ -67,8 +67,9 @@ pub(super) fn write(view: &AdminView, total: &StatsSnapshot, exposition: &mut Me
 
 const COMMITS_HELP: &str = "Time until a commit is as durable as the sync mode requires.";
 const REQUEST_WAITS_HELP: &str =
-    "How long a request waits before the core reads it, probed about four times a second.";
-const MESSAGE_WAITS_HELP: &str = "How long messages from other cores waited in the core's queue.";
+    "How long a request waits before the thread reads it, probed about four times a second.";
+const MESSAGE_WAITS_HELP: &str =
+    "How long messages from other threads waited in the thread's queue.";
 
 fn labeled_metrics((core, core_view): (u16, &super::CoreView)) -> Option<(String, &StatsSnapshot)> {
     Some((core.to_string(), core_view.metrics.as_ref()?))
@@ -130,7 +131,7 @@ fn write_node_metrics(view: &AdminView, total: &StatsSnapshot, exposition: &mut 
     exposition
         .gauges("eagle_sync_mode", "When commits are synced, in its label; always 1.")
         .add(&mode, 1.0);
-    exposition.gauge("eagle_shards", "Shards, one for each core.", view.cores.len() as f64);
+    exposition.gauge("eagle_shards", "The number of shards.", view.cores.len() as f64);
     let loading = view.shared.loading.bytes();
     exposition.gauge(
         "eagle_loading_bytes",
@@ -151,7 +152,7 @@ fn write_node_metrics(view: &AdminView, total: &StatsSnapshot, exposition: &mut 
     if !view.config.replica.primary.is_empty() {
         write_link_metrics(view, exposition);
     }
-    let help = "Times that a core was stuck and was woken.";
+    let help = "Times that a thread was stuck and was woken.";
     exposition.counter("eagle_core_rescues_total", help, view.stuck_core_wakeups as f64);
 }
 

@@ -261,11 +261,11 @@ fn write_instance_metrics(
     let scrapes = view.poll_count as f64;
     exposition.counter(
         "redis_exporter_scrapes_total",
-        "How often the admin port has polled the cores.",
+        "How often the admin port has polled the threads.",
         scrapes,
     );
     let took_s = view.poll_duration.as_secs_f64();
-    let help = "How long the last poll of the cores took, in seconds.";
+    let help = "How long the last poll of the threads took, in seconds.";
     exposition.gauge("redis_exporter_last_scrape_duration_seconds", help, took_s);
     let help = "Always 0: a failed scrape returns no metrics.";
     exposition.gauges("redis_exporter_last_scrape_error", help).add(&[("err", "")], 0.0);

@@ -10,7 +10,7 @@
 
 use super::{
     rewrite::quote,
-    table::{ConfigField, DirectiveSpec, TABLE},
+    table::{ConfigField, DirectiveSpec, TABLE, groups::GROUPS},
 };
 
 /// The maximum length of a comment line, in bytes.
@@ -34,13 +34,16 @@ const HEAD: &str = "\
 #[must_use]
 pub fn annotated_config() -> String {
     let mut text = HEAD.to_owned();
-    for row in TABLE.iter().filter(|row| row.has_effect() && !row.hidden) {
-        let when = if row.is_mutable { "" } else { "; only at start" };
-        let alias = row.alias.map(|alias| format!("; also called {alias}")).unwrap_or_default();
-        text.push('\n');
-        text.push_str(&wrap_comment(row.long_doc));
-        text.push_str(&wrap_comment(&format!("({}{when}{alias})", row.format.describe())));
-        text.push_str(&format!("#{} {}\n", row.name, default_text(row)));
+    for group in GROUPS {
+        text.push_str(&format!("\n{:#<WIDTH$}\n", format!("#### {} ", group.title)));
+        for row in group.rows().filter(|row| !row.hidden) {
+            let when = if row.is_mutable { "" } else { "; only at start" };
+            let alias = row.alias.map(|alias| format!("; also called {alias}")).unwrap_or_default();
+            text.push('\n');
+            text.push_str(&wrap_comment(row.long_doc));
+            text.push_str(&wrap_comment(&format!("({}{when}{alias})", row.format.describe())));
+            text.push_str(&format!("#{} {}\n", row.name, default_text(row)));
+        }
     }
     let unsupported = TABLE
         .iter()

@@ -17,6 +17,7 @@ macro_rules! field {
 }
 
 mod backup;
+pub mod groups;
 mod inert;
 mod modules;
 mod rows;

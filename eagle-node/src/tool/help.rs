@@ -5,7 +5,7 @@ use clap::CommandFactory;
 use super::{ToolCommand, subcommand_names};
 use crate::config::{
     format::ValueFormat,
-    table::{ConfigField, TABLE, find},
+    table::{ConfigField, TABLE, find, groups::GROUPS},
 };
 
 /// The version line, in the format that tools expect from `redis-server --version`.
@@ -59,14 +59,17 @@ pub(super) fn full() -> String {
     let mut text = format!("{USAGE}\n{COMMANDS_HEADING}\n\n{commands}");
     text.push_str(
         "\nDirectives, with their defaults. A star: only at start. `eagle-node generate config` \
-         explains them:\n\n",
+         explains them.\n",
     );
-    for row in TABLE.iter().filter(|row| row.has_effect()) {
-        let name = format!("{}{}", row.name, if row.is_mutable { "" } else { " *" });
-        let default = if row.default.is_empty() { "\"\"" } else { row.default };
-        text.push_str(&format!("  {name:<34} {} [{default}]\n", row.doc));
-        if let ValueFormat::Choice(words) = row.format {
-            text.push_str(&format!("{:36} {}\n", "", words.join("|")));
+    for group in GROUPS {
+        text.push_str(&format!("\n{}:\n", group.title));
+        for row in group.rows() {
+            let name = format!("{}{}", row.name, if row.is_mutable { "" } else { " *" });
+            let default = if row.default.is_empty() { "\"\"" } else { row.default };
+            text.push_str(&format!("  {name:<34} {} [{default}]\n", row.doc));
+            if let ValueFormat::Choice(words) = row.format {
+                text.push_str(&format!("{:36} {}\n", "", words.join("|")));
+            }
         }
     }
     text.push_str("\nEagleDB does not have these features yet:\n\n");

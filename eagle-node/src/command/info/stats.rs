@@ -272,7 +272,7 @@ stat_table! {
     CACHE_BYTES = stat(|s| s.cold.cache_bytes).info("eagle_cache_bytes")
         .shard_gauge("eagle_cache_bytes", "Memory of the records that were read from the disk.");
     CACHE_HITS = stat(|s| s.cold.cache_hits).info("eagle_cache_hits")
-        .shard_counter("eagle_cache_hits_total", "Uses of such a record that needed no read.");
+        .shard_counter("eagle_cache_hits_total", "Disk reads that the cache has saved.");
     DISK_READS = stat(|s| s.cold.disk_reads).info("eagle_disk_reads")
         .shard_counter("eagle_disk_reads_total", "Reads of records from the disk.");
     DISK_READ_TIME = stat(|s| s.disk_read_us).info("eagle_disk_read_us");
@@ -285,22 +285,22 @@ stat_table! {
             "Records and extents that could not be read from the disk, or were damaged.");
     DISK_STALLS = stat(|s| s.cold.stalls).info("eagle_disk_stalls")
         .shard_counter("eagle_disk_stalls_total",
-            "Reads of a record on the disk that blocked a core.");
+            "Reads of a record on the disk that blocked a thread.");
 
     // Commands and turns.
     COMMANDS = stat(StatsSnapshot::commands_processed).info("total_commands_processed")
         .health(&["totals.commands"])
-        .core_counter("eagle_core_commands_total", "Commands of the core's clients.");
+        .core_counter("eagle_core_commands_total", "Commands of the thread's clients.");
     REQUESTS_SERVED = stat(|s| s.stats.peer_requests_served).info("commands_of_other_cores")
         .core_health("questions_served")
         .core_counter("eagle_core_questions_served_total",
-            "Requests that this core executed for other cores.");
+            "Requests that this thread executed for other threads.");
     REQUESTS_IN_FLIGHT = stat(|s| s.requests_in_flight).core_health("questions_in_flight")
         .core_gauge("eagle_core_questions_in_flight",
-            "Requests to other cores that await a response.");
+            "Requests to other threads that await a response.");
     LENT_TURNS = stat(|s| s.stats.lent_turns).info("lent_turns")
         .core_counter("eagle_lent_turns_total",
-            "Turns that another core's thread ran while this core slept.");
+            "Turns that another thread ran while this one slept.");
     DIRECT_TRANSACTIONS = stat(|s| s.stats.direct_transactions).info("direct_transactions")
         .core_counter("eagle_direct_transactions_total",
             "Scripts, transactions and multi-shard commands that ran without locks.");
@@ -312,10 +312,10 @@ stat_table! {
             "Pipelined reads that ran again, because the key of an earlier one had changed.");
     MOVED_CONNECTIONS = stat(|s| s.stats.moved_connections).info("moved_connections")
         .core_counter("eagle_moved_connections_total",
-            "Connections that moved from this core to another.");
+            "Connections that moved from this thread to another.");
     SHIPPED_TRANSACTIONS = stat(|s| s.stats.shipped_transactions).info("shipped_transactions")
         .core_counter("eagle_shipped_transactions_total",
-            "Scripts and transactions that ran on the core of their keys, as one request.");
+            "Scripts and transactions that ran on the thread of their keys, as one request.");
     TURNS = stat(|s| s.stats.turns).info("eventloop_cycles")
         .core_counter("eagle_core_turns_total", "Turns of the event loop that did any work.");
 

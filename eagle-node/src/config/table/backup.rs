@@ -6,7 +6,7 @@ use crate::config::format::ValueFormat;
 
 const I32: i64 = i32::MAX as i64;
 
-/// In the order of the generated configuration file.
+/// Each group of the help lists its directives in this order.
 #[rustfmt::skip]
 pub(super) const BACKUP: &[DirectiveSpec] = &[
     fixed("backup-url", ValueFormat::Text, "", ConfigField::Text(field!(backup.url)),

@@ -16,7 +16,7 @@ const U32: i64 = u32::MAX as i64;
 const MAX: i64 = i64::MAX;
 const MB: i64 = 1 << 20;
 
-/// In the order of the generated configuration file.
+/// Each group of the help lists its directives in this order.
 #[rustfmt::skip]
 pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("port", ValueFormat::Integer(0, 65535), "6379", ConfigField::U16(field!(port)),
@@ -104,13 +104,13 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                in it. CONFIG SET changes the directory for new files; open pools stay where they \
                are."),
     fixed("shards", ValueFormat::Integer(0, 1024), "0", ConfigField::U16(field!(shards)),
-        "cores to use, 0 to choose by the machine")
-        .long("How many cores the server uses. Each core owns one shard: a part of the keys. 0 \
-               takes one shard for each physical core. It takes at most one per 64 MB of memory \
-               and 128 MB of disk, and one instead of two. Several shards serve several commands \
-               at the same time. A transaction, script or MSET takes more CPU time if its keys are \
-               on several shards. The next start with another number moves the keys to their new \
-               shards first."),
+        "shards and their threads, 0 to choose by the machine")
+        .long("The number of shards. Each has a part of the keys, and its own thread. 0 takes one \
+               shard for each physical core. It takes at most one per 64 MB of memory and 128 MB \
+               of disk, and one instead of two. Several shards serve several commands at the same \
+               time. A transaction, script or MSET takes more CPU time if its keys are on several \
+               shards. The next start with another number moves the keys to their new shards \
+               first."),
     fixed("pin-cores", ValueFormat::Choice(&["auto", "yes", "no"]), "auto",
         ConfigField::Choice(field!(pin_cores)), "pin the thread of each shard to a CPU")
         .long("'auto' pins the thread of each shard to a CPU if server-cpulist is set. It also \
@@ -148,7 +148,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("pool-dirs", ValueFormat::Words, "", ConfigField::Words(field!(pool_dirs)),
         "folders for new pools, \"\" for 'dir'").protected()
         .long("The folders for new pools. Each shard takes a folder whose device is on the NUMA \
-               node of its core. If there is none, shards take the folders in turn. \"\" puts \
+               node of its thread. If there is none, shards take the folders in turn. \"\" puts \
                pools into 'dir'."),
     live("pool-size-max", ValueFormat::Memory(0, MAX), "0",
         ConfigField::U64(field!(pool_size_max)),
@@ -188,19 +188,19 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                again. A restart does not reset this. 0 verifies the data continuously."),
     fixed("io-backend", ValueFormat::Choice(IoBackendChoice::NAMES), "auto", ConfigField::IoBackend,
         "system interface for network and file I/O")
-        .long("How the cores do network and file I/O. 'auto' uses io_uring if the system allows \
+        .long("How the shards do network and file I/O. 'auto' uses io_uring if the system allows \
                it, and epoll otherwise, as in most containers. With 'io_uring', the server does \
                not start without it. Both backends have the same features and durability."),
     live("spin-us", ValueFormat::Integer(0, 1000), "100", ConfigField::U32(field!(spin_us)),
-        "microseconds that an idle core polls before it sleeps")
-        .long("How long an idle core polls for new requests before it sleeps, in microseconds. It \
-               polls only while requests arrive that often. 0 saves CPU time and makes replies a \
-               little slower."),
+        "microseconds that an idle thread polls before it sleeps")
+        .long("How long an idle thread polls for new requests before it sleeps, in microseconds. \
+               It polls only while requests arrive that often. 0 saves CPU time and makes replies \
+               a little slower."),
     live("lend-cores", ValueFormat::Flag, "yes", ConfigField::Flag(field!(lends_cores)),
-        "serve short requests for a sleeping core without waking it")
-        .long("If a command needs a shard whose core sleeps, the core of the client executes that \
-               part itself. This saves CPU time and shortens replies. With 'no', each core is \
-               woken for its own shard, and no core holds others for a transaction."),
+        "serve short requests for a sleeping thread without waking it")
+        .long("If a command needs a shard whose thread sleeps, the thread of the client executes \
+               that part itself. This saves CPU time and shortens replies. With 'no', each thread \
+               is woken for its own shard, and none holds others for a transaction."),
     live("pipeline-order", ValueFormat::Choice(PipelineOrder::NAMES), "runs",
         ConfigField::PipelineOrder, "which pipelined commands take effect in the order sent")
         .long("With 'strict', all commands of a connection take effect in order, as in Redis. \
@@ -209,10 +209,10 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                on the same shard. Replies are always in order."),
     live("move-connections", ValueFormat::Flag, "yes",
         ConfigField::Flag(field!(moves_connections)),
-        "move connections to the cores that suit their requests")
-        .long("A connection that mostly uses one shard moves to the core of that shard. \
-               With fewer than 4 CPUs or shards, connections that use several shards gather on \
-               one core. With 'no', each connection stays on its core."),
+        "move connections to the threads that suit their requests")
+        .long("A connection that mostly uses one shard moves to the thread of that shard. With \
+               fewer than 4 CPUs or shards, connections that use several shards gather on one \
+               thread. With 'no', each connection stays on its thread."),
     fixed("scheduler-cpus", ValueFormat::Integer(0, 1024), "0",
         ConfigField::U16(field!(scheduler_cpus)), "CPUs to schedule for, 0 for the usable ones")
         .long("The number of CPUs that the server assumes when it spreads work over its threads. \
@@ -675,9 +675,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("shard-ports", ValueFormat::Integer(0, 65535), "0",
         ConfigField::U16(field!(cluster.first_shard_port)),
         "first of a TCP port for each shard, 0 for none")
-        .long("The first of several TCP ports: one for each shard, served by the core of the \
+        .long("The first of several TCP ports: one for each shard, served by the thread of the \
                shard. CLUSTER SLOTS, MOVED and ASK name these ports, so clients reach the right \
-               core at once. 0 opens none."),
+               shard at once. 0 opens none."),
     live("import-mode", ValueFormat::Flag, "no", ConfigField::Flag(field!(is_import_mode)),
         "keep expired keys while another server is copied")
         .long("Keep expired keys. A tool that copies another server needs this: its connections \
