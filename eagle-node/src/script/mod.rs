@@ -13,7 +13,7 @@
 //! Lua 5.2 or later. We keep no patched copy of the C source either: `build.rs` compiles it with
 //! one header of ours, `string_hash.h`. Scripts cannot reach the code that has known memory errors:
 //! `unpack` and the four libraries are written in Rust, and `load` and patterns are guarded.
-//! `deploy/manual/SECURITY.md` lists each advisory with its test.
+//! `tests/lua-advisories.md` lists each advisory with its test.
 //!
 //! Native functions work directly on the Lua stack (`stack`), which holds at most 8,000 values for
 //! each. So a table's values are iterated, never collected.

@@ -1,4 +1,4 @@
-//! No script ends the server. `deploy/manual/SECURITY.md` names the advisories of each test.
+//! No script ends the server. `tests/lua-advisories.md` names the advisories of each test.
 
 use std::time::{Duration, Instant};
 

@@ -6,6 +6,8 @@ use super::{assert_none, example, files, root};
 
 /// The maximum length of a page. A longer one covers two tasks.
 const PAGE_LINES_MAX: usize = 250;
+/// Generated references, which have a line for each directive or metric.
+const REFERENCES: [&str; 2] = ["deploy/manual/directives.md", "deploy/manual/metrics.md"];
 /// Phrases that recount the history of a figure, where a page should state the present.
 const DIARY_PHRASES: [&str; 7] = [
     "another run",
@@ -75,7 +77,8 @@ fn all_links_in_the_manual_resolve() {
 }
 
 fn long_pages(pages: &[(String, String)]) -> Vec<String> {
-    let lengths = pages.iter().map(|(path, text)| (path, text.lines().count()));
+    let written = pages.iter().filter(|(path, _)| !REFERENCES.contains(&path.as_str()));
+    let lengths = written.map(|(path, text)| (path, text.lines().count()));
     let long = lengths.filter(|(_, lines)| *lines > PAGE_LINES_MAX);
     long.map(|(path, lines)| format!("{path}: {lines} lines")).collect()
 }

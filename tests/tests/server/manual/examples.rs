@@ -3,17 +3,22 @@
 //! A command begins with `$ `, and continues on lines that begin with `> `. The lines up to the
 //! next command are its output, in which `...` matches any text. Each page gets an empty server,
 //! and its commands run in order in that server's data folder. If they use `$BACKUP_URL`, the
-//! server backs up to it.
+//! server backs up to it. The ports from 7000 are for servers that the examples start themselves.
+//! A program whose first line is a comment with a file name is saved under that name.
 
 use std::{
     env, fs,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    ops::Range,
     os::unix::fs::{PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
 use eagle_tests::{
-    ports::free_port,
+    oracles::installed_path,
+    ports::{free_port, free_ports},
     process::{ServerProcess, eagledb_path},
 };
 use tempfile::TempDir;
@@ -22,7 +27,7 @@ use super::PROCEDURES;
 use crate::backup::fixture::TestStore;
 
 /// Pages that do not begin with an example that a test of the manual runs.
-const EXEMPT_PAGES: [&str; 4] = [
+const EXEMPT_PAGES: [&str; 5] = [
     // It explains the notation, and describes no task.
     "README.md",
     // Its examples need a container engine.
@@ -31,9 +36,13 @@ const EXEMPT_PAGES: [&str; 4] = [
     "install.md",
     // Its examples need a Kubernetes cluster.
     "kubernetes.md",
+    // Its first block builds a release. The later ones are tested.
+    "tutorial.md",
 ];
 /// Lines of a page before its first example, at most.
 const INTRODUCTION_LINES_MAX: usize = 12;
+/// The ports that a page shows for its own servers.
+const SHOWN_PORTS: Range<u16> = 7000..7014;
 
 /// A shell command of a page, with the output that the page shows.
 struct Example {
@@ -41,7 +50,7 @@ struct Example {
     output: String,
 }
 
-fn repository() -> &'static Path {
+pub(super) fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above")
 }
 
@@ -58,9 +67,55 @@ fn fenced_blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
     page.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'))
 }
 
+/// The command that saves a block as a file, if the block names one.
+fn save_program(language: &str, block: &str) -> Option<Example> {
+    let comment = match language {
+        "python" => "# ",
+        "js" => "// ",
+        _ => return None,
+    };
+    let name = block.lines().next()?.strip_prefix(comment)?;
+    Some(Example { command: format!("cat >{name} <<'END'\n{block}END\n"), output: String::new() })
+}
+
+/// Free ports in place of [`SHOWN_PORTS`]. Stops the servers that a failed page leaves on them.
+struct ExamplePorts(Range<u16>);
+
+impl ExamplePorts {
+    fn new() -> Self {
+        let count = SHOWN_PORTS.end - SHOWN_PORTS.start;
+        let first = free_ports(count);
+        Self(first..first + count)
+    }
+
+    fn substitute(&self, text: &str) -> String {
+        let is_separator = |c: char| !c.is_ascii_digit();
+        let substitute = |piece: &str| {
+            let digits = piece.trim_end_matches(is_separator);
+            match SHOWN_PORTS.zip(self.0.clone()).find(|(shown, _)| digits.parse() == Ok(*shown)) {
+                Some((_, port)) => piece.replace(digits, &port.to_string()),
+                None => piece.to_owned(),
+            }
+        };
+        text.split_inclusive(is_separator).map(substitute).collect()
+    }
+}
+
+impl Drop for ExamplePorts {
+    fn drop(&mut self) {
+        for mut stream in self.0.clone().flat_map(|port| TcpStream::connect(("127.0.0.1", port))) {
+            _ = stream.write_all(b"SHUTDOWN NOW\r\n").and_then(|()| stream.read(&mut [0]));
+        }
+    }
+}
+
 fn parse_examples(page: &str) -> Vec<Example> {
     let mut examples: Vec<Example> = Vec::new();
-    for (_, block) in fenced_blocks(page).filter(|(language, _)| *language == "console") {
+    for (language, block) in fenced_blocks(page) {
+        if language != "console" {
+            examples.extend(save_program(language, block));
+            continue;
+        }
         assert!(block.starts_with("$ "), "a console block begins with a command:\n{block}");
         for line in block.lines() {
             if let Some(command) = line.strip_prefix("$ ") {
@@ -110,9 +165,12 @@ fn run_examples(examples: &[Example]) -> Vec<String> {
     let server = ServerProcess::eagledb(&options);
     let ports = [(" 6379 ", server.port()), (" 6380 ", free_port()), (" 6381 ", free_port())];
     let programs = create_programs(server.port(), &path);
-    let mut failures = Vec::new();
+    let python = installed_path("EAGLE_PYTHON");
+    let python_dir = python.parent().expect("a folder").display();
+    let (own_ports, mut failures) = (ExamplePorts::new(), Vec::new());
     for Example { command, output: expected } in examples {
-        let script = command.replace("127.0.0.1:9121", &format!("127.0.0.1:{admin_port}"));
+        let (script, expected) = (own_ports.substitute(command), own_ports.substitute(expected));
+        let script = script.replace("127.0.0.1:9121", &format!("127.0.0.1:{admin_port}"));
         let script =
             script.replace("--into 127.0.0.1:6379", &format!("--into {}", server.address()));
         let script = ports
@@ -124,14 +182,15 @@ fn run_examples(examples: &[Example]) -> Vec<String> {
             .env("BACKUP_URL", &store.url)
             .args(["-euo", "pipefail", "-c", &format!("exec 2>&1\n{script}")])
             .current_dir(server.dir())
-            .env("PATH", format!("{}:{path}", programs.path().display()))
+            .env("PATH", format!("{}:{python_dir}:{path}", programs.path().display()))
+            .env("NODE_PATH", installed_path("EAGLE_NODE_MODULES"))
             .env("no_proxy", "127.0.0.1")
             .stdin(Stdio::null())
             .output()
             .expect("bash runs");
         // The lines of INFO end with CRLF.
         let actual = String::from_utf8_lossy(&result.stdout).replace("\r\n", "\n");
-        if !result.status.success() || !matches_pattern(expected, &actual) {
+        if !result.status.success() || !matches_pattern(&expected, &actual) {
             let status = result.status;
             failures.push(format!("$ {command}expected:\n{expected}got ({status}):\n{actual}"));
         }
@@ -140,7 +199,7 @@ fn run_examples(examples: &[Example]) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs redis-cli"]
+#[ignore = "needs redis-cli and client libraries"]
 fn examples_print_what_the_manual_shows() {
     // All failures are reported together, each with its page.
     let (mut failures, mut count) = (Vec::new(), 0);
@@ -175,7 +234,7 @@ fn each_page_begins_with_a_tested_example() {
 }
 
 #[test]
-#[ignore = "needs redis-cli"]
+#[ignore = "needs redis-cli and client libraries"]
 fn a_wrong_example_fails() {
     // The first two are right. Then come a wrong output, a missing one, and a failed command.
     let page = "```console\n\

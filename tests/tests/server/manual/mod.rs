@@ -7,6 +7,7 @@
 mod blocks;
 mod examples;
 mod failover_group;
+mod reference;
 mod restore;
 mod site;
 
@@ -80,8 +81,6 @@ const PROCEDURES: [&[BlockName]; 11] = [
     &MOVE_IN,
     &MOVE_OUT,
 ];
-/// Not an operator procedure: it builds the server and runs `cluster_faults::`.
-const RUN_TESTS: BlockName = BlockName(REPLICAS, "cargo test");
 
 /// The client command with the password, for the tests' own commands.
 const CLI: &str = "redis-cli --no-auth-warning -a \"$PASSWORD\"";
@@ -128,7 +127,7 @@ fn wait_for_cluster(site: &mut ManualSite, hosts: usize) {
 #[test]
 fn each_block_belongs_to_a_procedure() {
     // Each name matches one block, and each block has a name.
-    let names = [&PROCEDURES.concat()[..], &[RUN_TESTS]].concat();
+    let names = PROCEDURES.concat();
     for section in SECTIONS {
         let of_section = names.iter().filter(|name| name.0 == section);
         let covered: Vec<String> = of_section.map(|name| name.text()).collect();
