@@ -99,11 +99,7 @@ fn hashed_part(key: &[u8]) -> &[u8] {
 #[inline]
 fn may_have_tag(key: &[u8]) -> bool {
     const SHORT: usize = 32;
-    const ONES: u64 = u64::MAX / 0xff;
-    let has_open = |word: &[u8; 8]| {
-        let difference = u64::from_ne_bytes(*word) ^ (ONES * u64::from(b'{'));
-        difference.wrapping_sub(ONES) & !difference & (ONES << 7) != 0
-    };
+    let has_open = |word: &[u8; 8]| equal_bytes(b'{', *word) != 0;
     match key.last_chunk() {
         Some(_) if key.len() > SHORT => true,
         Some(last) => has_open(last) | key.as_chunks().0.iter().any(has_open),
@@ -111,13 +107,32 @@ fn may_have_tag(key: &[u8]) -> bool {
     }
 }
 
+/// A mask whose lowest bit is in the first byte of `word` that equals `byte`; 0 if none does.
+#[inline]
+fn equal_bytes(byte: u8, word: [u8; 8]) -> u64 {
+    const ONES: u64 = u64::MAX / 0xff;
+    let difference = u64::from_le_bytes(word) ^ (ONES * u64::from(byte));
+    difference.wrapping_sub(ONES) & !difference & (ONES << 7)
+}
+
+/// The position of a byte in a key. Most are within a few bytes, where `memchr` is slow to start.
+#[inline]
+#[must_use]
+pub fn find_byte(byte: u8, key: &[u8]) -> Option<usize> {
+    match key.first_chunk().map(|word| equal_bytes(byte, *word)) {
+        None => key.iter().position(|other| *other == byte),
+        Some(0) => memchr::memchr(byte, key),
+        Some(mask) => Some(mask.trailing_zeros() as usize / 8),
+    }
+}
+
 #[inline(never)]
 fn tag_or_key(key: &[u8]) -> &[u8] {
-    let Some(open) = memchr::memchr(b'{', key) else {
+    let Some(open) = find_byte(b'{', key) else {
         return key;
     };
     let after_open = &key[open + 1..];
-    match memchr::memchr(b'}', after_open) {
+    match find_byte(b'}', after_open) {
         Some(length) if length > 0 => &after_open[..length],
         _ => key,
     }

@@ -181,7 +181,7 @@ impl Core {
                 break false;
             }
         };
-        match is_input && !has_more && batch.suspend(consumed, version) {
+        match is_input && !has_more && session.batch_max() > 1 && batch.suspend(consumed, version) {
             true => session.input.decoded = Some(batch),
             false => self.sessions.spare_batches.recycle(batch),
         }

@@ -490,10 +490,15 @@ impl ShardEngine {
         match kind {
             Lock(Shard) | TryLock(Shard) | ScriptBusy(Shard) | Unlock(Shard) => {}
             Unlock(_) => {
-                context.args[0].as_chunks().0.iter().map(|it| u64::from_ne_bytes(*it)).for_each(add)
+                context.args[0]
+                    .as_chunks()
+                    .0
+                    .iter()
+                    .map(|it| u64::from_ne_bytes(*it))
+                    .for_each(add);
             }
             Lock(_) | TryLock(_) | ScriptBusy(_) => {
-                context.args.iter().map(|key| KeyHash::of(self.hash_seed, key).raw()).for_each(add)
+                context.args.iter().map(|key| KeyHash::of(self.hash_seed, key).raw()).for_each(add);
             }
             _ => context.key_hashes(self.hash_seed).for_each(add),
         }

@@ -46,7 +46,7 @@ pub(crate) struct NodeLoad {
     pub(crate) commands: u64,
     pub(crate) transactions: u64,
     /// Their attempts to lock that have found a key taken, minus the others.
-    conflict_balance: i64,
+    pub(super) conflict_balance: i64,
 }
 
 impl NodeLoad {

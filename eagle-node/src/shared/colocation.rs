@@ -12,7 +12,7 @@
 //! ([`KeyColocation::digest`]).
 
 use eagle_pmem::SlotMap;
-use eagle_shard::slot::{SlotId, has_hash_tag};
+use eagle_shard::slot::{SlotId, find_byte, has_hash_tag};
 
 use crate::origin::CoreId;
 
@@ -98,7 +98,11 @@ fn matched_len(parts: &[Vec<u8>], key: &[u8]) -> Option<usize> {
     let mut at = key.starts_with(first).then_some(first.len())?;
     for part in others {
         let rest = key.get(at..)?;
-        at += part.len() + memchr::memmem::find(rest, part)?;
+        at += part.len()
+            + match part[..] {
+                [separator] => find_byte(separator, rest)?,
+                _ => memchr::memmem::find(rest, part)?,
+            };
     }
     Some(at).filter(|len| *len > 0)
 }

@@ -57,10 +57,10 @@ impl RequestBatch {
         (self.next < self.args.len()).then(|| self.args.end(self.args.len() - 1))
     }
 
-    /// Records the position of its next request. Returns whether it is worth keeping.
+    /// Records the position of its next request. Returns whether it can be kept.
     pub(super) fn suspend(&mut self, position: usize, version: BatchVersion) -> bool {
         self.suspended = Some((position, version));
-        self.next.max(1) < self.args.len() && !self.args.has_unescaped_lines()
+        self.next < self.args.len() && !self.args.has_unescaped_lines()
     }
 
     /// Continues at that request's new position. `None` if it must be decoded again.

@@ -27,8 +27,8 @@ impl Core {
             Some(fields) => {
                 let names = fields.iter().map(|field| &**field);
                 let args: OwnedArgs = context.args.iter().chain(names).collect();
-                let context = RequestContext { args: args.as_args(), ..context };
-                return self.run_data_command(session, &mut { context }, owner);
+                let mut context = RequestContext { args: args.as_args(), ..context };
+                return self.run_data_command(session, &mut context, owner);
             }
         };
         session.reply_error(error)

@@ -321,7 +321,7 @@ impl Core {
         };
         match request.request_id {
             RequestId::Reply { .. } => {
-                row.into_iter().for_each(|row| self.metrics.stats.record_call_time(row, ns))
+                row.into_iter().for_each(|row| self.metrics.stats.record_call_time(row, ns));
             }
             RequestId::FanOut { fan_out, .. } => {
                 if from == self.id {

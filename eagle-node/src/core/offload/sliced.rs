@@ -201,7 +201,7 @@ impl Core {
             // The next start drops the slices so far.
             engine.propagate_transaction_abort(client);
         } else if let Some(shards) = engine.writers(client.1) {
-            engine.prepare(client, shards.into_iter().collect(), request.request.meta.durability);
+            engine.prepare(client, shards.clone(), request.request.meta.durability);
         }
         engine.propagate_transaction_end(client.1);
         engine.finish(client, &request.keys, false);

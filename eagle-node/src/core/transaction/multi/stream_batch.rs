@@ -214,6 +214,6 @@ pub(crate) fn write_mark(
         ..RequestMeta::plain(&SET_REPLICA_MARK, session.db, session.protocol)
     };
     let request = mark_request(core, &mark);
-    let context = meta.with_args(request.as_args(), now);
-    core.run_data_command(session, &mut { context }, core.id)
+    let mut context = meta.with_args(request.as_args(), now);
+    core.run_data_command(session, &mut context, core.id)
 }
