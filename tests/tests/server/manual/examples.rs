@@ -158,7 +158,9 @@ fn create_programs(port: u16, path: &str) -> TempDir {
 fn run_examples(examples: &[Example]) -> Vec<String> {
     let path = env::var("PATH").expect("a path");
     let admin_port = free_port().to_string();
-    let (store, mut options) = (TestStore::new(), vec!["--admin-port", &admin_port]);
+    // The example of tiering needs ordinary files.
+    let mut options = vec!["--admin-port", &admin_port, "--pool", "file"];
+    let store = TestStore::new();
     if examples.iter().any(|example| example.command.contains("$BACKUP_URL")) {
         options.extend(["--backup-url", &store.url]);
     }
