@@ -1,6 +1,6 @@
 //! Types for the origin of a command: its core, connection, peer and time.
 
-use std::{mem::MaybeUninit, net::SocketAddr};
+use std::net::SocketAddr;
 
 use eagle_shard::call::UnixMs;
 
@@ -43,26 +43,6 @@ impl TurnTime {
     pub fn unix_us(&self) -> u64 {
         self.unix.0 * 1000 + u64::from(self.unix_sub_us)
     }
-}
-
-/// Reads the monotonic clock in nanoseconds, which takes about 30 ns. Cores receive it as a
-/// function, so that a simulation can supply its own clock.
-#[must_use]
-pub fn monotonic_ns() -> u64 {
-    // Never 0, which means "not set".
-    read_clock_ns(libc::CLOCK_MONOTONIC).max(1)
-}
-
-/// Reads a clock. The arithmetic of `Instant` would take several times as many instructions.
-#[inline]
-pub(crate) fn read_clock_ns(clock: libc::clockid_t) -> u64 {
-    let mut time = MaybeUninit::<libc::timespec>::uninit();
-    // SAFETY: the pointer is valid for the kernel to write the time.
-    let result = unsafe { libc::clock_gettime(clock, time.as_mut_ptr()) };
-    assert_eq!(result, 0, "Linux has these clocks since 2.6.39");
-    // SAFETY: the call has succeeded.
-    let time = unsafe { time.assume_init() };
-    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
 /// The other end of a connection.

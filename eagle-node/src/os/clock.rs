@@ -1,9 +1,11 @@
 //! The node's clock. A core (a thread that serves a shard) reads it once a *turn*, an iteration of
 //! its event loop, and again for each message from another core.
 
+use std::mem::MaybeUninit;
+
 use eagle_shard::call::UnixMs;
 
-use crate::origin::{TurnTime, read_clock_ns};
+use crate::origin::TurnTime;
 
 /// The wall clock and the time since the node started, shared by all cores.
 ///
@@ -44,6 +46,26 @@ fn boot_us() -> u64 {
 /// The CPU time of this thread, in microseconds. It takes a system call.
 pub(crate) fn thread_cpu_us() -> u64 {
     read_clock_ns(libc::CLOCK_THREAD_CPUTIME_ID) / 1000
+}
+
+/// Reads the monotonic clock in nanoseconds, which takes about 30 ns. Cores receive it as a
+/// function, so that a simulation can supply its own clock.
+#[must_use]
+pub fn monotonic_ns() -> u64 {
+    // Never 0, which means "not set".
+    read_clock_ns(libc::CLOCK_MONOTONIC).max(1)
+}
+
+/// Reads a clock. The arithmetic of `Instant` would take several times as many instructions.
+#[inline]
+fn read_clock_ns(clock: libc::clockid_t) -> u64 {
+    let mut time = MaybeUninit::<libc::timespec>::uninit();
+    // SAFETY: the pointer is valid for the kernel to write the time.
+    let result = unsafe { libc::clock_gettime(clock, time.as_mut_ptr()) };
+    assert_eq!(result, 0, "Linux has these clocks since 2.6.39");
+    // SAFETY: the call has succeeded.
+    let time = unsafe { time.assume_init() };
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
 /// Microseconds since 1970.

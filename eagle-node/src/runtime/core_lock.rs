@@ -129,7 +129,9 @@ impl CoreLocks {
 
     /// Takes the lock of the calling thread's own core, and those of `others`. The thread must have
     /// none. Returns false, with only its own lock, if one of the others is stalled.
-    pub(super) fn lock(&self, own: CoreId, others: CoreSet) -> bool {
+    ///
+    /// It polls for `spin` before it sleeps, because nobody uses the cores while it wakes up.
+    pub(super) fn lock(&self, own: CoreId, others: CoreSet, spin: Duration) -> bool {
         let slot = &self.slots[own.index()];
         slot.thread.get_or_init(thread::current);
         slot.missing.store(others.len() as u32 + 1, Ordering::Relaxed);
@@ -144,6 +146,10 @@ impl CoreLocks {
             }
         }
         drop(joining);
+        let start = Instant::now();
+        while slot.missing.load(Ordering::Relaxed) > 0 && start.elapsed() < spin {
+            thread::yield_now();
+        }
         let (mut rounds, mut has_given_up) = (0, false);
         while slot.missing.load(Ordering::Acquire) > 0 {
             rounds += 1;
@@ -205,7 +211,11 @@ mod tests {
             for _ in 0..500 {
                 let others = CoreSet::first(CORES).without(own).iter().filter(|_| rng.bool());
                 let others: CoreSet = others.collect();
-                let mut held = if locks.lock(own, others) { others } else { CoreSet::default() };
+                let mut held = if locks.lock(own, others, Duration::from_micros(own.0.into())) {
+                    others
+                } else {
+                    CoreSet::default()
+                };
                 held.insert(own);
                 let tried = CoreId(rng.u16(..CORES));
                 if locks.try_lock(own, tried) {
@@ -226,7 +236,7 @@ mod tests {
         // Core 2 stays in its turn.
         let (locks, [own, free, stalled]) = (CoreLocks::new(3), [0, 1, 2].map(CoreId));
         [own, free].into_iter().for_each(|id| locks.unlock(id));
-        assert!(!locks.lock(own, CoreSet::from_iter([free, stalled])));
+        assert!(!locks.lock(own, CoreSet::from_iter([free, stalled]), Duration::ZERO));
         assert_eq!(locks.stalled(), CoreSet::from_iter([stalled]));
         assert!(!locks.try_lock(own, own) && locks.try_lock(own, free));
         locks.unlock(stalled);

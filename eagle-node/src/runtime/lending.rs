@@ -25,14 +25,18 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use super::{core_lock::CoreLocks, handles::NodeHandles};
 use crate::{
     core::{Core, event::CoreActions, hold::CoreAccess, rpc::message::PeerMessage},
     engine::replication::StreamBatch,
-    origin::{CoreId, monotonic_ns},
-    os::ring_mesh::{CoreMesh, CoreWaker},
+    origin::CoreId,
+    os::{
+        clock::monotonic_ns,
+        ring_mesh::{CoreMesh, CoreWaker},
+    },
     replication::primary::ReplEvent,
     shared::{heartbeat::CoreHeartbeats, holds::CoreSet},
 };
@@ -54,6 +58,7 @@ pub(crate) fn create_lenders(
         offers: offers.clone(),
         locks: locks.clone(),
         waited_ns: Cell::new(0),
+        lock_spin: Duration::ZERO,
         cpus,
         is_closed: false,
     };
@@ -69,6 +74,8 @@ pub(crate) struct CoreLender {
     locks: Arc<CoreLocks>,
     /// How long the thread has waited for cores since its last load report.
     pub(super) waited_ns: Cell<u64>,
+    /// How long it polls for them before it sleeps.
+    pub(super) lock_spin: Duration,
     /// The number of CPUs that the process may use.
     pub(super) cpus: u16,
     is_closed: bool,
@@ -132,7 +139,10 @@ impl OfferGuard<'_> {
         offer.is_open.store(false, Ordering::Relaxed);
         let has_all = others.is_empty() && locks.try_lock(*id, *id) || {
             self.heartbeat.set_borrowed(*id, true);
-            let (start_ns, has_all) = (monotonic_ns(), locks.lock(*id, others));
+            let spin = self.lender.lock_spin;
+            // Polling counts as CPU time.
+            let start_ns = monotonic_ns() + spin.as_nanos() as u64;
+            let has_all = locks.lock(*id, others, spin);
             self.lender.waited_ns.update(|ns| ns + monotonic_ns().saturating_sub(start_ns));
             self.heartbeat.set_borrowed(*id, false);
             has_all

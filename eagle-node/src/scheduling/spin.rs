@@ -69,7 +69,11 @@ impl SpinPolicy {
         let is_recent = |us: u64| now_us.saturating_sub(us) < spin_us;
         (self.short_gaps > LONG_GAP_COST && !lingers && is_recent(self.last_work_us)
             || is_recent(self.request_us))
-            && now_us >= self.paused_until_us.max(self.connecting_until_us)
+            && !self.is_paused(now_us)
+    }
+
+    pub(crate) fn is_paused(&self, now_us: u64) -> bool {
+        now_us < self.paused_until_us.max(self.connecting_until_us)
     }
 
     /// Records how long a yield took.

@@ -19,7 +19,8 @@ use std::{
     cell::Cell,
     ffi::{CStr, c_int},
     fmt,
-    sync::Arc,
+    sync::{Arc, LazyLock},
+    time::Instant,
 };
 
 use ahash::AHashMap;
@@ -39,7 +40,6 @@ use super::{
     },
     values,
 };
-use crate::origin::monotonic_ns;
 
 /// The memory limit of an interpreter while a script runs. Beyond it, the script fails.
 pub(super) const MEMORY_BYTES_MAX: usize = 1 << 30;
@@ -156,7 +156,8 @@ impl fmt::Debug for ScriptEngine {
 
 impl Default for ScriptEngine {
     fn default() -> Self {
-        Self::new(monotonic_ns)
+        static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+        Self::new(|| 1 + START.elapsed().as_nanos() as u64)
     }
 }
 

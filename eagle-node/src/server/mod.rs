@@ -87,11 +87,11 @@ use crate::{
     engine::durability::commit_gate::CommitMode,
     import::files::ImportPlan,
     log::pluralize,
-    origin::{CoreId, monotonic_ns},
+    origin::CoreId,
     os::{
         address_space::SHARD_BYTES_MAX,
         allocator,
-        clock::NodeClock,
+        clock::{NodeClock, monotonic_ns},
         cpus::CpuPlacement,
         entropy::entropy,
         host,

@@ -1,9 +1,14 @@
 //! The core loop's part in moving connections ([`crate::core::moves`]): it passes sockets with
 //! their TLS sessions between threads, and measures how busy its thread is.
 
+use std::time::Duration;
+
 use super::CoreLoop;
 use crate::{
-    core::moves::{self, MovedSocket},
+    core::{
+        hold,
+        moves::{self, MovedSocket},
+    },
     origin::{ConnId, TurnTime},
     os::clock,
     runtime::connection::DetachedSocket,
@@ -42,6 +47,11 @@ impl CoreLoop {
             let busy_us = cpu_us.saturating_sub(self.load.cpu_us + self.load.idle_spin_us);
             let waited_us = self.lender.waited_ns.take() / 1000;
             moves::steering::report_load(&mut self.core, (busy_us, waited_us), elapsed_us, now);
+            let may_spin = hold::is_node_parallel(&self.core)
+                && self.lender.cpus >= self.handles.cores
+                && !self.spin_policy.is_paused(now.mono_us);
+            self.lender.lock_spin =
+                Duration::from_micros(if may_spin { self.spin_us() } else { 0 });
             self.load = LoadMeter { since_us: now.mono_us, cpu_us, idle_spin_us: 0 };
         }
     }
