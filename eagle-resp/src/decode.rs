@@ -67,7 +67,7 @@ impl Default for DecodeLimits {
 }
 
 /// The result of one call of [`Decoder::decode`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DecodeResult {
     /// The bytes of complete requests and empty lines, counted from where decoding started. The
     /// bytes after them are an incomplete or invalid request, or exceed the requested number of

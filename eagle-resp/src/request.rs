@@ -107,6 +107,12 @@ impl<'a> Args<'a> {
         Args { bytes: self.bytes, ranges }
     }
 
+    /// Appends copies of all arguments to `bytes`, and their new ranges to `ranges`.
+    #[inline]
+    pub fn copy_to(&self, bytes: &mut Vec<u8>, ranges: &mut Vec<ArgRange>) {
+        ranges.extend(self.ranges.iter().map(|range| append(bytes, range.slice(self.bytes))));
+    }
+
     /// The total length of all arguments, without the protocol's framing.
     #[inline]
     pub fn bytes_len(&self) -> usize {
@@ -249,7 +255,7 @@ impl From<Args<'_>> for OwnedArgs {
             bytes: Vec::with_capacity(args.bytes_len()),
             ranges: Vec::with_capacity(args.len()),
         };
-        owned.extend(args);
+        args.copy_to(&mut owned.bytes, &mut owned.ranges);
         owned
     }
 }

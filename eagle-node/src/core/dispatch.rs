@@ -28,7 +28,6 @@ use eagle_shard::{
     command::{SHARD_SEARCH, request_check},
     dash::HashedKey,
     error::Error,
-    memory::write_size::WriteSize,
     persistence::replica_mark::SET_REPLICA_MARK,
     spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRunner},
 };
@@ -132,19 +131,15 @@ impl Core {
             session.input.decoded.take_if(|_| is_input).and_then(|it| it.resume(from, version));
         let mut batch = kept.unwrap_or_else(|| self.sessions.spare_batches.take());
         // Readers wait for a batch of the stream, so only the time of a turn limits it.
-        let quota = match self.runs_without_quota(session) || session.runs_stream_batch() {
-            true => usize::MAX,
-            false => self.sessions.scheduler.command_quota(now),
-        };
+        let has_quota = !self.runs_without_quota(session) && !session.runs_stream_batch();
+        let quota = if has_quota { self.sessions.scheduler.command_quota(now) } else { usize::MAX };
         let has_more = loop {
             let remaining = quota.saturating_sub(session.turn.commands);
             if remaining == 0 || self.is_quota_exhausted(session) {
                 break consumed < bytes.len();
             }
             let (decoded, is_last) = match batch.end() {
-                Some(end) => {
-                    (DecodeResult { consumed: end - consumed, bytes_needed: 0, error: None }, false)
-                }
+                Some(end) => (DecodeResult { consumed: end - consumed, ..<_>::default() }, false),
                 None => self.decode_batch(session, &mut batch, (bytes, consumed), remaining, now),
             };
             bytes_needed = decoded.bytes_needed;
@@ -580,17 +575,9 @@ impl Core {
         now: TurnTime,
     ) -> RequestMeta {
         RequestMeta {
-            spec: row.spec,
-            db: session.db,
-            protocol: session.protocol,
             first_key: resolved.key,
             role: resolved.role,
-            unchanged_since: None,
             no_touch: session.options.no_touch,
-            is_auxiliary: false,
-            is_retryable_fetch: false,
-            locks_again: false,
-            will_lock: false,
             tracks_reads: session.tracks_reads(row.spec),
             source: session.options.source,
             scope: session.scope(),
@@ -603,7 +590,7 @@ impl Core {
             durability: self.engine.durability_level(session.options.durability),
             slot_check: session.slot_check,
             acl_version: self.config_version,
-            write_estimate: WriteSize::default(),
+            ..RequestMeta::plain(row.spec, session.db, session.protocol)
         }
     }
 

@@ -377,22 +377,21 @@ impl Core {
     /// Unlocks keys on one shard.
     fn unlock_shard(&mut self, locks: &LockedKeys, nth: usize, conn: ConnId) {
         let ((to, keys), seed) = (&locks.shards[nth], self.hash_seed);
-        self.send_unlock(*to, conn, locks, keys.as_args().iter().map(|key| KeyHash::of(seed, key)));
+        let hashes: SmallVec<[_; 8]> =
+            keys.as_args().iter().map(|key| KeyHash::of(seed, key).raw().to_ne_bytes()).collect();
+        self.send_unlock(*to, conn, locks, hashes.as_flattened());
     }
 
-    /// Unlocks the keys with these hashes, or the whole shard.
+    /// Unlocks the keys whose hashes are in these bytes, or the whole shard.
     pub(crate) fn send_unlock(
         &mut self,
         to: CoreId,
         conn: ConnId,
         locks: &LockedKeys,
-        keys: impl Iterator<Item = KeyHash>,
+        keys: &[u8],
     ) {
-        let mut hashes = SmallVec::<[_; 16]>::new();
-        keys.for_each(|hash| hashes.push(hash.raw().to_ne_bytes()));
-        let all = [ArgRange { start: 0, end: hashes.as_flattened().len() as u32 }];
-        let request =
-            locks.meta.with_args(Args::new(hashes.as_flattened(), &all), TurnTime::default());
+        let all = [ArgRange { start: 0, end: keys.len() as u32 }];
+        let request = locks.meta.with_args(Args::new(keys, &all), TurnTime::default());
         self.peers.links[to.index()].unlocks_sent.count(conn);
         let id = RequestId::Reply { conn, request: 0 };
         self.send_request(to, id, conn, RequestKind::Unlock(locks.range), &request);

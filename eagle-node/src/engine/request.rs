@@ -171,6 +171,7 @@ impl RequestMeta {
     }
 
     /// The metadata of a keyless command with default settings, for internal use.
+    #[inline]
     pub(crate) fn plain(spec: &'static CommandSpec, db: DbId, protocol: Protocol) -> Self {
         Self {
             spec,

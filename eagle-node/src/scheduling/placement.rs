@@ -13,10 +13,10 @@
 //! also holds for single keys. But with many CPUs, spreading the connections again would take too
 //! long when the load rises.
 //!
-//! A saturated thread *sheds* the connections that placement has brought or kept there, to any thread
-//! that is not saturated, which then does their network I/O and parsing. If the kernel has put them
-//! there, they only go to a nearly idle one. It keeps those whose requests may use any key, because
-//! these run one at a time wherever they are.
+//! A saturated thread *sheds* the connections that placement has brought or kept there, to any
+//! thread that is not saturated, which then does their network I/O and parsing. If the kernel has
+//! put them there, they only go to a nearly idle one. It keeps those whose requests may use any
+//! key, because these run one at a time wherever they are.
 //!
 //! A connection does not flap: the thresholds for joining and shedding are far apart, and each
 //! move quadruples the time until the next.

@@ -106,11 +106,11 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("shards", ValueFormat::Integer(0, 1024), "0", ConfigField::U16(field!(shards)),
         "shards and their threads, 0 to choose by the machine")
         .long("The number of shards. Each has a part of the keys, and its own thread. 0 takes one \
-               shard for each physical core. It takes at most one per 64 MB of memory and 128 MB \
-               of disk, and one instead of two. Several shards serve several commands at the same \
-               time. A transaction, script or MSET takes more CPU time if its keys are on several \
-               shards. The next start with another number moves the keys to their new shards \
-               first."),
+               shard for each physical core, or four for two cores with hyperthreads. It takes at \
+               most one per 64 MB of memory and 128 MB of disk, and one instead of two. Several \
+               shards serve several commands at the same time. A transaction, script or MSET takes \
+               more CPU time if its keys are on several shards. The next start with another number \
+               moves the keys to their new shards first."),
     fixed("pin-cores", ValueFormat::Choice(&["auto", "yes", "no"]), "auto",
         ConfigField::Choice(field!(pin_cores)), "pin the thread of each shard to a CPU")
         .long("'auto' pins the thread of each shard to a CPU if server-cpulist is set. It also \

@@ -289,7 +289,9 @@ fn should_linger(
     {
         *until_us = 0;
     }
-    if !session.replies.has_pending() && !is_pipelining && !awaits_order {
+    if session.is_command_blocked
+        || !(session.replies.has_pending() || is_pipelining || awaits_order)
+    {
         *until_us = 0;
     } else if *until_us == 0 && session.replies.unsent_bytes() < LINGER_BYTES_MAX {
         *until_us = now.mono_us + if is_pipelining { LINGER_CROWDED_US } else { LINGER_US };

@@ -179,7 +179,7 @@ fn execute(
                 true => session.replies.mark_applied(request),
                 false => core.peers.report_when_applied(from, id, context.meta.role, position),
             }
-            core.peers.respond_when_durable(from, id, 0, position, (&reply[..], is_unreplicated));
+            core.respond_when_durable(from, id, 0, Some(position), (&reply[..], is_unreplicated));
             home.peers.links[to.index()].expect_response(0);
             session.turn.gated_replies += 1;
             session.turn.reply_bytes += reply.len();

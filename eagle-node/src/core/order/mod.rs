@@ -183,7 +183,7 @@ pub(crate) fn waits_for_local_writes(
     let written = DurablePosition::new(engine.shard.log_position(), DurabilityLevel::Written);
     engine.storage.request_durability(written, engine.gate.watermarks());
     core.peers.links[core.id.index()].expect_response(0);
-    core.acknowledge_when_durable(core.id, id, 0, written);
+    core.respond_when_durable(core.id, id, 0, Some(written), (vec![], false));
     (session.order.shard, session.order.local_writes_end) = Default::default();
     stop(core, session)
 }

@@ -16,7 +16,7 @@ use crate::{
     core::{
         Core,
         rpc::{
-            link::{DelayedReport, GatedResponse, PeerLinks, ReportRequest, ResponseBytes},
+            link::{DelayedReport, GatedResponse, ReportRequest, ResponseBytes},
             message::RequestOutcome,
             report::ReportPayload,
         },
@@ -31,30 +31,6 @@ use crate::{
     origin::{ConnId, CoreId, TurnTime},
 };
 
-impl PeerLinks {
-    /// Responds to a request of `request_bytes` bytes once a position is durable. Replicas may lack
-    /// the data that an *unreplicated* response exposes.
-    pub(crate) fn respond_when_durable(
-        &mut self,
-        to: CoreId,
-        request_id: RequestId,
-        request_bytes: usize,
-        durable_position: DurablePosition,
-        (bytes, is_unreplicated): (impl Into<ResponseBytes>, bool),
-    ) {
-        let request_bytes = Some(request_bytes);
-        self.push_gated(GatedResponse {
-            to,
-            request_id,
-            request_bytes,
-            durable_position,
-            is_unreplicated,
-            bytes: bytes.into(),
-            pieces: Vec::new(),
-        });
-    }
-}
-
 /// Whether the client's core waits for replicas in place of the shard that has executed a request.
 #[inline]
 pub(crate) fn defers_replicas(role: PipelineRole, position: DurablePosition) -> bool {
@@ -64,27 +40,35 @@ pub(crate) fn defers_replicas(role: PipelineRole, position: DurablePosition) -> 
 }
 
 impl Core {
-    /// Sends an empty response as soon as a position is durable.
-    pub(crate) fn acknowledge_when_durable(
+    /// Responds to a request of `request_bytes` bytes as soon as a position is durable. Replicas
+    /// may lack the data that an *unreplicated* response exposes.
+    pub(crate) fn respond_when_durable(
         &mut self,
         to: CoreId,
         request_id: RequestId,
         request_bytes: usize,
-        durable_position: DurablePosition,
+        position: Option<DurablePosition>,
+        (bytes, is_unreplicated): (impl AsRef<[u8]> + Into<ResponseBytes>, bool),
     ) {
-        if self.engine.gate.may_hold_replies()
-            && !self.engine.gate.watermarks().covers(durable_position)
-        {
-            self.peers.respond_when_durable(
-                to,
-                request_id,
-                request_bytes,
-                durable_position,
-                (Vec::new(), false),
-            );
-        } else {
-            self.peers.respond(to, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
-        }
+        let gate = &self.engine.gate;
+        let is_awaited =
+            |it: &DurablePosition| gate.may_hold_replies() && !gate.watermarks().covers(*it);
+        let Some(durable_position) = position.filter(is_awaited) else {
+            let bytes = bytes.as_ref();
+            self.peers.links[to.index()].outbox.response_bytes().extend_from_slice(bytes);
+            self.count_response_memory(to, None, bytes.len());
+            let outcome = RequestOutcome::reply(bytes.len(), is_unreplicated);
+            return self.peers.respond(to, request_id, request_bytes, outcome);
+        };
+        self.peers.push_gated(GatedResponse {
+            to,
+            request_id,
+            request_bytes: Some(request_bytes),
+            durable_position,
+            is_unreplicated,
+            bytes: bytes.into(),
+            pieces: Vec::new(),
+        });
     }
 
     /// Moves responses that are durable now into their outboxes.
@@ -115,17 +99,8 @@ impl Core {
                     self.respond_after_offload(gated.to, gated.request_id, outcome);
                     continue;
                 }
-                self.peers.links[gated.to.index()]
-                    .outbox
-                    .response_bytes()
-                    .extend_from_slice(&gated.bytes);
-                self.count_response_memory(gated.to, None, gated.bytes.len());
-                self.peers.respond(
-                    gated.to,
-                    gated.request_id,
-                    request_bytes,
-                    RequestOutcome::reply(gated.bytes.len(), gated.is_unreplicated),
-                );
+                let reply = (&gated.bytes[..], gated.is_unreplicated);
+                self.respond_when_durable(gated.to, gated.request_id, request_bytes, None, reply);
             }
         }
         if !self.peers.delayed_reports.is_empty() {

@@ -5,7 +5,6 @@ use eagle_resp::{
     value::{array_header, frame_len},
 };
 use eagle_shard::spec::ReplyMerge;
-use smallvec::SmallVec;
 
 /// Merges the replies of several shards. The first error wins.
 pub(crate) fn merge_parts(
@@ -25,10 +24,8 @@ pub(crate) fn merge_parts(
         ReplyMerge::Ok => reply.ok(),
         ReplyMerge::Sum => reply.integer(parts.iter().map(|part| reply_integer(part)).sum()),
         ReplyMerge::PerKey => {
-            let mut rest: SmallVec<[&[u8]; 16]> = parts
-                .iter()
-                .map(|part| &part[reply_array_header(part).expect("an array").1..])
-                .collect();
+            let header = |part: &[u8]| part.iter().take_while(|byte| **byte != b'\n').count() + 1;
+            let mut rest: Vec<_> = parts.iter().map(|part| &part[header(part)..]).collect();
             reply.array(key_parts.len());
             for part in key_parts {
                 let part = &mut rest[usize::from(*part)];

@@ -142,12 +142,6 @@ pub struct PeerMessage {
     pub reports_sync: bool,
 }
 
-/// Converts an offset in a message's buffers. The outbox ensures that it fits in 32 bits
-/// ([`super::outbox`]).
-fn offset_u32(at: usize) -> u32 {
-    u32::try_from(at).expect("an outbox is split before that")
-}
-
 impl PeerMessage {
     /// Whether there is nothing to send.
     #[must_use]
@@ -197,40 +191,10 @@ impl PeerMessage {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) {
-        let first_arg = offset_u32(self.args.len());
-        for argument in context.args.iter() {
-            let start = offset_u32(self.bytes.len());
-            self.bytes.extend_from_slice(argument);
-            self.args.push(ArgRange { start, end: offset_u32(self.bytes.len()) });
-        }
+        let first_arg = u32::try_from(self.args.len()).expect("an outbox is split before that");
+        context.args.copy_to(&mut self.bytes, &mut self.args);
         let request = PeerRequest::new(request_id, conn, kind, context);
         self.requests.push(PeerRequest { first_arg, ..request });
-    }
-
-    /// Moves the contents of a later message to the end of this one. They must fit
-    /// ([`Self::has_capacity`]).
-    pub(crate) fn append(&mut self, later: &mut Self) {
-        let (first, start) = (offset_u32(self.args.len()), offset_u32(self.bytes.len()));
-        offset_u32(self.bytes.len() + later.bytes.len());
-        self.requests.extend(
-            later
-                .requests
-                .drain(..)
-                .map(|request| PeerRequest { first_arg: request.first_arg + first, ..request }),
-        );
-        let shifted =
-            |range: ArgRange| ArgRange { start: range.start + start, end: range.end + start };
-        self.args.extend(later.args.drain(..).map(shifted));
-        self.bytes.append(&mut later.bytes);
-        self.responses.append(&mut later.responses);
-        self.order_notices.append(&mut later.order_notices);
-        self.response_bytes.append(&mut later.response_bytes);
-        self.slowlog_parts.append(&mut later.slowlog_parts);
-        self.part_times.append(&mut later.part_times);
-        self.events.append(&mut later.events);
-        self.reservations.append(&mut later.reservations);
-        self.sync_request = self.sync_request.max(later.sync_request);
-        self.reports_sync |= later.reports_sync;
     }
 }
 

@@ -143,15 +143,8 @@ impl PeerOutbox {
     }
 
     /// Returns the last taken message to the front, because it could not be sent.
-    pub(crate) fn put_back(&mut self, mut message: Box<PeerMessage>) {
-        let (is_last, bytes_max) = (self.full.is_empty(), self.bytes_max);
-        let growing = self.growing();
-        if is_last && message.has_capacity(growing.bytes.len(), growing.args.len(), bytes_max) {
-            message.append(growing);
-            self.growing.replace(message).into_iter().for_each(recycle);
-        } else {
-            self.full.push_front(message);
-        }
+    pub(crate) fn put_back(&mut self, message: Box<PeerMessage>) {
+        self.full.push_front(message);
     }
 }
 

@@ -222,11 +222,7 @@ impl Core {
         let requests = &unserved.message.requests[unserved.next..];
         let requests = &requests[..requests.len().min(crate::core::BATCH_MAX)];
         if requests.len() > SHORT_MESSAGE_REQUESTS {
-            self.prefetch(
-                requests
-                    .iter()
-                    .filter_map(|request| Some((request.meta.db, request.meta.first_key?))),
-            );
+            self.prefetch(requests.iter().filter_map(|it| Some((it.meta.db, it.meta.first_key?))));
         }
         if !requests.is_empty() {
             unserved.next += self.serve_batch(unserved.from, requests, &unserved.message, now);
@@ -590,32 +586,17 @@ impl Core {
                 self.engine.wait_for_locks(from, request, context);
             }
             Err(NoReply::NeedsOffload) => self.offload_for_peer(from, request, context),
-            Ok(Some(durable_position)) if !watermarks.covers(durable_position) => {
-                let gated = (ResponseBytes::from_slice(&bytes[start..]), is_unreplicated);
+            Ok(Some(position)) if !watermarks.covers(position) => {
+                let reply = (ResponseBytes::from_slice(&bytes[start..]), is_unreplicated);
                 bytes.truncate(start);
-                self.peers.report_when_applied(
-                    from,
-                    request_id,
-                    context.meta.role,
-                    durable_position,
-                );
-                self.peers.respond_when_durable(
-                    from,
-                    request_id,
-                    request_bytes,
-                    durable_position,
-                    gated,
-                );
+                self.peers.report_when_applied(from, request_id, context.meta.role, position);
+                self.respond_when_durable(from, request_id, request_bytes, Some(position), reply);
             }
             _ => {
                 let len = bytes.len() - start;
                 self.count_response_memory(from, Some(context.meta.spec), len);
-                self.peers.respond(
-                    from,
-                    request_id,
-                    request_bytes,
-                    RequestOutcome::reply(len, is_unreplicated),
-                );
+                let outcome = RequestOutcome::reply(len, is_unreplicated);
+                self.peers.respond(from, request_id, request_bytes, outcome);
             }
         }
     }
@@ -694,15 +675,6 @@ impl Core {
         }
         let (id, mut reply) = (request.request_id, Vec::from_iter(prefix));
         Reply::new(&mut reply, request.meta.protocol).error_line(line);
-        match position.filter(|position| !self.engine.gate.watermarks().covers(*position)) {
-            Some(position) => self.peers.respond_when_durable(
-                from,
-                id,
-                args.bytes_len(),
-                position,
-                (reply, false),
-            ),
-            None => self.peers.respond_with(from, id, args.bytes_len(), &reply),
-        }
+        self.respond_when_durable(from, id, args.bytes_len(), position, (reply, false));
     }
 }

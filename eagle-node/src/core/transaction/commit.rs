@@ -112,8 +112,8 @@ impl Core {
         let client = (from, request.conn);
         let shards =
             args[0].as_chunks::<2>().0.iter().map(|bytes| u16::from_le_bytes(*bytes)).collect();
-        let durable_position = self.engine.prepare(client, shards, request.meta.durability);
-        self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), durable_position);
+        let end = Some(self.engine.prepare(client, shards, request.meta.durability));
+        self.respond_when_durable(from, request.request_id, args.bytes_len(), end, (vec![], false));
     }
 
     /// Ends an atomic group, and serves the clients that its writes have unblocked.

@@ -24,6 +24,7 @@ use eagle_shard::{
     dash::HashedKey,
     spec::{CommandFlags, CommandRoute, CommandSpec, ReplyMerge},
 };
+use smallvec::SmallVec;
 
 use crate::{
     core::{
@@ -217,15 +218,18 @@ impl Core {
         let (conn, mut is_fully_locked) = (self.ongoing.fan_outs[index as usize].conn, true);
         batch.parts.sort_by_key(|part| part.to);
         for parts in batch.parts.chunk_by(|first, second| first.to == second.to) {
-            let response = |part: &ShardPart| {
-                &self.ongoing.fan_outs[part.fan_out as usize].responses[part.number]
-            };
-            let locked: Vec<_> =
-                parts.iter().filter(|part| response(part) != WOULD_BLOCK).collect();
-            is_fully_locked &= locked.len() == parts.len();
-            if let Some(first) = locked.first() {
-                let keys = locked.iter().flat_map(|part| &part.hashes).map(|key| key.hash);
-                self.send_unlock(first.to, conn, &state.locks, keys);
+            let (mut hashes, mut locked) = (SmallVec::<[_; 16]>::new(), 0);
+            for part in parts {
+                if self.ongoing.fan_outs[part.fan_out as usize].responses[part.number]
+                    != WOULD_BLOCK
+                {
+                    part.hashes.iter().for_each(|key| hashes.push(key.hash.raw().to_ne_bytes()));
+                    locked += 1;
+                }
+            }
+            is_fully_locked &= locked == parts.len();
+            if locked > 0 {
+                self.send_unlock(parts[0].to, conn, &state.locks, hashes.as_flattened());
             }
         }
         self.hold.load.count_try_lock(!is_fully_locked);

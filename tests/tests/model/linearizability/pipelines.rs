@@ -446,12 +446,12 @@ fn a_transaction_that_arrives_in_one_piece_is_answered_in_one_send() {
     let params =
         SimParams { seed: 1, cores: 4, credit: 64, ring: 4, is_durable: true, delay_max: 1 };
     let mut sim = new_primary(params, Config::default(), true, false);
-    sim.force_path(ExecutionPath::Messages);
+    sim.force_path(ExecutionPath::Locks);
     let client = sim.connect(0);
     assert!(sim.run_until(1000, SimNode::is_idle));
     let before = sim.cores[0].stats().writes;
     sim.deliver_in_turn(client, b"MULTI\r\nINCR a\r\nINCR b\r\nINCRBY c 7\r\nEXEC\r\n");
     assert!(sim.run_until(1000, |sim| sim.connection(client).received.ends_with(b":7\r\n")));
-    assert!(sim.path_count(ExecutionPath::Messages) > 0);
+    assert!(sim.path_count(ExecutionPath::Locks) > 0);
     assert_eq!(sim.cores[0].stats().writes - before, 1);
 }

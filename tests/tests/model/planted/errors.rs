@@ -53,13 +53,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a shard responds before its prepare record is written",
         file: "eagle-node/src/core/transaction/commit.rs",
-        original: "self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), \
-                   durable_position);",
-        mutated: "let position = eagle_pmem::LogPosition::default();
-               let mut durable_position = durable_position;
-               durable_position.position = position;
-               self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), \
-                   durable_position);",
+        original: "Some(self.engine.prepare(client, shards, request.meta.durability))",
+        mutated: "self.engine.prepare(client, shards, request.meta.durability); None",
         found_by: CRASHES,
     },
     SourceMutation {

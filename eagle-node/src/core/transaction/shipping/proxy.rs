@@ -185,20 +185,10 @@ fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
     }
     if let Some(position) = position {
         home.peers.report_when_applied(from, request_id, request.role, position);
-        home.peers.respond_when_durable(
-            from,
-            request_id,
-            request_bytes,
-            position,
-            (reply, is_unreplicated),
-        );
-    } else {
-        home.count_response_memory(from, None, reply.len());
-        home.peers.links[from.index()].outbox.response_bytes().extend_from_slice(&reply);
-        let outcome = RequestOutcome::reply(reply.len(), is_unreplicated);
-        home.peers.respond(from, request_id, request_bytes, outcome);
-        home.sessions.recycle_buffer(reply);
     }
+    let response = (&reply[..], is_unreplicated);
+    home.respond_when_durable(from, request_id, request_bytes, position, response);
+    home.sessions.recycle_buffer(reply);
     home.ongoing.proxies.idle = Some(proxy);
 }
 
