@@ -236,7 +236,7 @@ impl<'a> EntryFilter<'a> {
     }
 
     fn add_entry(&mut self, mut at: u64, mut bytes: &'a [u8]) {
-        loop {
+        while !bytes.is_empty() {
             let is_at_header = (at - SUPERBLOCKS_BYTES as u64).is_multiple_of(self.extent_bytes);
             let mut len = 0;
             if is_at_header && let Some(Ok(header)) = bytes.first_chunk().map(ExtentHeader::parse) {
