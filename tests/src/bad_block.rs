@@ -45,6 +45,11 @@ impl BadBlock {
         ]
     }
 
+    /// Sets whether later reads and mappings fail.
+    pub fn set_failing(&self, is_failing: bool) {
+        self.stand_in.as_file().set_len((!is_failing).into()).expect("a writable file");
+    }
+
     /// Whether a write has replaced it.
     #[must_use]
     pub fn is_replaced(&self) -> bool {

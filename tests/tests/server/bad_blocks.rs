@@ -25,11 +25,11 @@ struct DamagedFolder {
 }
 
 impl DamagedFolder {
-    /// It has `victim` and then `last`, after 1.5 MB of other keys.
+    /// It has `victim` and then `last`, after 1.5 MB of keys that it knows to be synced.
     fn new(signal: &str, file: &str, locate: impl Fn(&[u8]) -> usize) -> Self {
         let others = (0..150).map(|key| format!("SET key:{key} {}", "v".repeat(10_000)));
         let victim = format!("SET victim {0}needle{0}", "v".repeat(5000));
-        let lines = others.chain([victim, "SET last 1".into()]).collect();
+        let lines = others.chain(["WAITAOF 1 0 0".into(), victim, "SET last 1".into()]).collect();
         Self::with_data(lines, signal, file, locate)
     }
 
@@ -100,13 +100,17 @@ fn a_bad_block_under_a_checkpoint_is_one_damaged_key() {
 
 #[test]
 fn a_read_on_another_thread_fails_at_a_bad_block() {
-    // The sets are cold, and large enough to be intersected there.
+    // The set is cold, as soon after a start. With tiering, the core would fetch it first.
     let members =
         |from: usize| (from..from + 1000).map(|nth| format!("m{nth}")).collect::<Vec<_>>();
     let lines = (0..70).map(|nth| format!("SADD set {}", members(1000 * nth).join(" "))).collect();
     let locate = |file: &[u8]| memchr::memmem::rfind(file, b"m35500").expect("a member");
     let folder = DamagedFolder::with_data(lines, "TERM", POOL, locate);
-    let server = folder.start("file", &["--tiering", "yes", "--scrub-mb-per-second", "0"]);
+    folder.block.set_failing(false);
+    let server =
+        folder.start("file", &["--enable-debug-command", "yes", "--scrub-mb-per-second", "0"]);
+    folder.block.set_failing(true);
+    assert_eq!(call(server.address(), "DEBUG COLD NOW"), "OK");
     assert!(call(server.address(), "SINTER set set").contains("IOERR"), "{}", server.log());
 }
 
