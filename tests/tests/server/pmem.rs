@@ -86,6 +86,28 @@ fn a_pool_is_aligned_to_huge_pages_and_returns_its_space() {
 }
 
 #[test]
+fn a_key_that_has_lost_a_part_stays_removed() {
+    // `accept-damage` drops the long string. The next start needs no such option, and loses no key.
+    let mut server = ServerProcess::eagledb(&options("--shards 1"));
+    let value = "v".repeat(150_000) + "middle" + &"v".repeat(150_000);
+    connect(&server).request(&["SET", "long", &value]);
+    (0..3).for_each(|_| fill(&server, 1));
+    assert!(info(&server, "eagle_commits") >= 4);
+    ServerProcess::kill_all([&mut server]);
+    let path = server.dir().join("shard-00.pool");
+    let mut bytes = fs::read(&path).expect("a pool");
+    for at in 0..bytes.len() {
+        bytes[at] ^= u8::from(bytes[at..].starts_with(b"middle"));
+    }
+    fs::write(&path, bytes).expect("a pool");
+    let accepts = options("--accept-damage yes");
+    server = ServerProcess::start_in(&eagledb_path(), &server.dir_handle(), &accepts);
+    assert_eq!(info(&server, "eagle_recovery_keys_lost"), 1);
+    server = restart(server, "--shards 1");
+    assert_eq!(info(&server, "eagle_recovery_keys_lost"), 0);
+}
+
+#[test]
 fn a_transaction_that_outgrows_the_volume_is_dropped_on_all_shards() {
     // The limit on file sizes stands in for the volume. With locks, and with held cores.
     const SCRIPT: &str = "local value = ('v'):rep(1000):rep(1000) \

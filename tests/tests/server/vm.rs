@@ -174,7 +174,8 @@ impl VirtualMachine {
         qemu.args(["-numa", "dist,src=0,dst=1,val=21", "-numa", "dist,src=1,dst=0,val=21"]);
         qemu.arg("-serial").arg(format!("file:{}", console.display()));
         qemu.arg("-kernel").arg(&self.kernel).arg("-initrd").arg(self.dir.path().join("initrd"));
-        let kernel_options = format!("console=ttyS0 panic=-1 quiet nokaslr {PERSISTENT}");
+        let kernel_options =
+            format!("console=ttyS0 panic=-1 quiet nokaslr no_timer_check {PERSISTENT}");
         let cmdline = format!("{kernel_options} task={task} count={count} backend={backend}");
         qemu.arg("-append").arg(cmdline).stdin(Stdio::null());
         RunningVm { qemu: qemu.spawn().expect("qemu starts"), console }

@@ -105,6 +105,10 @@ impl ShardEngine {
                 let position = self.shard.commit().position;
                 self.gate.begin_commit(position, position);
             }
+            if !self.gate.commits_need_file_io() {
+                // This removes the keys that have lost a part.
+                self.sync_without_io();
+            }
             self.start_serving_if_durable(now.unix.0);
         }
     }

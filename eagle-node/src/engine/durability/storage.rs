@@ -239,11 +239,14 @@ impl ShardEngine {
         // Expirations and evictions may be committed before they are propagated.
         journal::record_changed_keys(self);
         if !self.gate.commits_need_file_io() {
+            // Freed extents may wait for one more sync, although nothing is left to commit.
+            if self.is_durable && !self.is_recovering() && self.shard.wants_sync_to_free_space() {
+                self.sync_without_io();
+            }
             if !self.is_loading()
                 && self.shard.log_position() != self.gate.storage_watermarks().written
             {
-                let position = self.shard.commit().position;
-                self.gate.begin_commit(position, position);
+                self.commit_without_io(now);
             }
         } else if !self.gate.has_failed() && !self.is_loading() {
             self.commit_turn(now);
@@ -262,6 +265,23 @@ impl ShardEngine {
         if is_wanted && self.shared.pool_positions.is_enabled() {
             self.publish_pool_position();
         }
+    }
+
+    #[inline]
+    fn commit_without_io(&mut self, now: TurnTime) {
+        let commit = self.shard.commit();
+        self.gate.begin_commit(commit.position, commit.position);
+        if self.is_durable {
+            let bytes: u64 = commit.ranges.iter().map(|range| range.end - range.start).sum();
+            self.storage.stats.bytes += bytes;
+            self.count_commit(now, now.mono_us);
+        }
+    }
+
+    /// Runs the shard's work that follows a sync, where each commit is durable at once.
+    pub(super) fn sync_without_io(&mut self) {
+        let ticket = self.shard.begin_sync();
+        self.shard.end_sync(ticket);
     }
 
     /// Stops all commits until a restart, so that an unfinished transaction never takes effect.
@@ -291,8 +311,7 @@ impl ShardEngine {
             return true;
         }
         if !self.gate.commits_need_file_io() {
-            let committed = self.shard.commit().position;
-            self.gate.begin_commit(committed, committed);
+            self.commit_without_io(now);
             return true;
         }
         self.commit_turn(now);

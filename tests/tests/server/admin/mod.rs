@@ -266,7 +266,7 @@ fn slow_commands_show_as_slowlog_and_latency_have_them() {
 fn ready_only_while_writes_are_accepted() {
     // The node is not ready while the pool cannot grow, or after a failed write or sync until a
     // restart. It stays live throughout.
-    let (node, admin) = node(&["--shards", "2", "--sync", "always"]);
+    let (node, admin) = node(&["--pool", "file", "--shards", "2", "--sync", "always"]);
     let mut conn = RawClient::connect(node.address());
     wait_until("it is ready", || ready(admin).0 == 200);
     assert_eq!(

@@ -151,7 +151,7 @@ fn a_primary_whose_disk_fails_or_hangs_is_replaced() {
     // Syncs report an I/O error, or never complete.
     for (fault, reason) in [("FAIL-SYNC 5", "has failed"), ("DELAY-SYNC 600000", "does not answer")]
     {
-        let cluster = start_group(2, &["--shards", "2", "--sync", "always"]);
+        let cluster = start_group(2, &["--pool", "file", "--shards", "2", "--sync", "always"]);
         let inject = || expect_ok(&cluster, 0, &format!("DEBUG STORAGE {fault}"));
         expect_failover(&cluster, &format!("its disk {reason}"), inject, |()| ());
     }
