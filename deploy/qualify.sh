@@ -14,14 +14,15 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 cd "$top"
 
-parts=(source tests-{1..4} epoll-{1..3} planted upgrade group-faults-{1..4} cluster-faults-{1..4}
+parts=(source tests-{1..4} epoll-{1..3} pmem-{1..3} planted upgrade
+  group-faults-{1..4} cluster-faults-{1..4}
   regressions package tarball cargo-install image chart arm64-{server,unit})
 planted='test(/^planted::/)'
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
 others="not ($planted | $upgrade)"
 
 # These would narrow what the tests do.
-unset EAGLE_SEED EAGLE_ROUNDS EAGLE_KINDS EAGLE_PLANTED EAGLE_BLESS EAGLE_CONF_DEFAULT_IO_BACKEND
+unset EAGLE_SEED EAGLE_ROUNDS EAGLE_KINDS EAGLE_PLANTED EAGLE_BLESS EAGLE_CONF_DEFAULT_{IO_BACKEND,POOL}
 # The fault tests print their totals, which `inject_faults` checks.
 export NEXTEST_SUCCESS_OUTPUT=immediate CARGO_TERM_COLOR=never
 
@@ -65,6 +66,7 @@ run_part() (
   case "$1" in
     source) long --steps=source,rust-version ;;
     tests-*) long --steps=tests --filterset="$others" --partition="hash:$number/4" ;;
+    pmem-*) long --steps=pmem --filterset="$others" --partition="hash:$number/3" ;;
     epoll-*) long --steps=epoll --filterset="$others" --partition="hash:$number/3" ;;
     planted) long --steps=tests --filterset="$planted" ;;
     upgrade) long --steps=tests,epoll --filterset="$upgrade" ;;

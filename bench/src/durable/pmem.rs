@@ -49,7 +49,7 @@ pub(crate) struct PmemArgs {
     #[arg(long, value_delimiter = ',', default_values = ["64", "4000"])]
     value_bytes: Vec<usize>,
     /// Connections and pipelines of the loads
-    #[arg(long, value_name = "CxP", value_delimiter = ',', default_values = ["1x1", "50x1", "50x32"])]
+    #[arg(long, value_name = "CxP", value_delimiter = ',', default_value = "1x1,50x1,50x32")]
     loads: Vec<LoadShape>,
 }
 
