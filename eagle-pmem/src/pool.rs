@@ -336,7 +336,7 @@ impl AsFd for PoolFile {
 }
 
 /// How far to allocate a file on persistent memory that must reach `end`. A file system provides
-/// huge pages only if it allocates each in one piece. The last of the free space is not spent on it.
+/// huge pages only if it allocates each in one piece. A nearly full one is not asked for that.
 pub fn huge_page_end(file: &File, end: u64) -> u64 {
     let len = file.metadata().map_or(u64::MAX, |metadata| metadata.len());
     let aligned = end.next_multiple_of(crate::mapping::HUGE_PAGE_BYTES as u64);
