@@ -3,9 +3,10 @@
 use super::fixture::{LONG_TIMEOUT, TestGroup};
 use crate::damage::flip_bit;
 
-/// A group whose nodes map their values from their files, where the scrub finds any change.
+/// A group whose nodes have their values in sealed extents, which can be made cold.
 fn restarted_group() -> TestGroup {
-    let options = [&LONG_TIMEOUT[..], &["--scrub-period", "0"]].concat();
+    let options =
+        [&LONG_TIMEOUT[..], &["--tiering", "yes", "--enable-debug-command", "yes"]].concat();
     let mut group = TestGroup::formed(&options);
     assert_eq!(group.on_primary("MSET 0 balance=0 1 balance=1 2 balance=2").1, "OK");
     for node in [1, 2, 0] {
@@ -20,6 +21,12 @@ fn damage(group: &TestGroup, node: usize) {
     flip_bit(group.dirs[node].path(), &format!("balance={node}"));
 }
 
+/// Has running nodes find the damage of these keys. None of them has a sound copy in memory then.
+fn find_damage(group: &TestGroup, keys: &[(usize, usize)]) {
+    keys.iter().for_each(|(node, _)| assert_eq!(group.call(*node, "DEBUG COLD NOW"), "OK"));
+    keys.iter().for_each(|(node, key)| group.wait_for_reply(*node, &format!("GET {key}"), "IOERR"));
+}
+
 fn await_healing(group: &TestGroup, node: usize) {
     group.wait_for("a full sync", || group.log(node).contains("needs a full sync").then_some(()));
     for field in ["eagle_damaged_extents:0", "eagle_damaged_keys:0"] {
@@ -30,14 +37,14 @@ fn await_healing(group: &TestGroup, node: usize) {
 
 #[test]
 fn a_damaged_primary_hands_over_to_the_sound_replica() {
-    // The other replica was damaged while it was stopped. Both sync again.
-    let mut group = restarted_group();
+    // The other replica is damaged too, and its full sync finds the damage of the primary.
+    let group = restarted_group();
     let primary = group.wait_for_replicas(2);
     let replica = (primary + 1) % 3;
-    group.stop(replica, "TERM");
     damage(&group, replica);
     damage(&group, primary);
-    group.start(replica);
+    group.call(primary, "DEBUG COLD NOW");
+    find_damage(&group, &[(replica, replica)]);
     group.wait_for_reply(primary, "ROLE", "slave");
     await_healing(&group, primary);
     group.wait_for_reply(replica, &format!("GET {replica}"), &format!("balance={replica}"));
@@ -49,9 +56,8 @@ fn nodes_that_are_all_damaged_keep_their_copies() {
     // Each has lost another key, and may take the others for sound at first. Once the primary's
     // key is written again, the replicas heal.
     let group = restarted_group();
-    (0..3).for_each(|node| group.signal(node, "STOP"));
     (0..3).for_each(|node| damage(&group, node));
-    (0..3).for_each(|node| group.signal(node, "CONT"));
+    find_damage(&group, &[(0, 0), (1, 1), (2, 2)]);
     (0..3).for_each(|node| group.wait_for_reply(node, "INFO", "eagle_damaged_keys:1"));
     assert_eq!(group.on_primary("SET later 1").1, "OK");
     for (node, key) in (0..9).map(|nth| (nth / 3, nth % 3)) {
@@ -99,15 +105,16 @@ fn a_member_that_cannot_start_syncs_again() {
 fn a_key_without_a_sound_copy_keeps_no_replica_out_of_sync() {
     // The new replica can take over, and does not take the key for deleted.
     let mut group = restarted_group();
-    (0..3).for_each(|node| group.signal(node, "STOP"));
+    let primary = group.wait_for_replicas(2);
+    let [new, other] = [1, 2].map(|distance| (primary + distance) % 3);
+    group.stop(new, "TERM");
+    group.wait_for_replicas(1);
     group.dirs.iter().for_each(|dir| flip_bit(dir.path(), "balance=0"));
-    (0..3).for_each(|node| group.signal(node, "CONT"));
-    (0..3).for_each(|node| group.wait_for_reply(node, "INFO", "eagle_damaged_keys:1"));
-    let new = (group.wait_for_replicas(2) + 1) % 3;
-    group.stop(new, "KILL");
+    find_damage(&group, &[(other, 0), (primary, 0)]);
     group.lose_disk(new);
     group.start(new);
     group.wait_for_reply(new, "GET 1", "balance=1");
+    group.wait_for_voters();
     group.fail_over([group.wait_for_replicas(2), new], "PING");
     group.wait_for_reply(new, "GET 0", "IOERR");
     assert_eq!(group.on_primary("DEL 0").1, "1");
