@@ -75,7 +75,7 @@ impl OversizedTransactions {
         self.refused.load().iter().copied().chain(self.aborted_signature.get().map(new)).collect()
     }
 
-    /// Forgets the transactions that deserve another attempt. The pools could have `capacity_bytes`.
+    /// Forgets the transactions that may fit now, if the pools could have `capacity_bytes`.
     pub(crate) fn review(&self, capacity_bytes: u64, unix_ms: u64) {
         let room = capacity_bytes.saturating_sub(self.data_bytes.load(Ordering::Relaxed));
         let mut refused = self.refused.load().to_vec();

@@ -87,8 +87,8 @@ impl Shard {
     /// replica skips it. Any other that needs the key fails, and so leads to a full sync.
     pub(super) fn skips_replayed_write(&self, call: &Call<'_>) -> bool {
         let (spec, args) = (call.spec, call.args);
-        // The steps of a command on several shards count no lookups, or are internal.
-        let is_whole = self.exec_options.counts_lookups && !spec.name.starts_with('#');
+        // The steps of a command on several shards count no lookups, or are in no Redis version.
+        let is_whole = self.exec_options.counts_lookups && !spec.since.is_empty();
         self.has_missing_keys()
             && self.exec_options.ignores_limits
             && is_whole
