@@ -47,6 +47,18 @@ pub(crate) fn run_seconds(pid: u32) -> Result<f64> {
     Ok(nanoseconds as f64 / 1e9)
 }
 
+/// Whether a thread of the process runs, or waits for a CPU.
+pub(crate) fn has_runnable_thread(pid: u32) -> Result<bool> {
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+        // The thread may have exited.
+        let stat = fs::read_to_string(thread?.path().join("stat")).unwrap_or_default();
+        if stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('R')) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// User and system time of this process, with the children that it has waited for, in seconds.
 pub(crate) fn own_cpu_seconds() -> Result<f64> {
     cpu_seconds_with_children(std::process::id())
@@ -176,6 +188,7 @@ mod tests {
             sum = (0..100_000_u64).fold(sum, |sum, n| std::hint::black_box(sum ^ n));
         }
         assert!(run_seconds(pid).unwrap() >= 0.02);
+        assert!(has_runnable_thread(pid).unwrap());
         assert!(resident_bytes(pid).unwrap() > 100_000);
         assert!(peak_resident_bytes(pid).unwrap() >= 100_000);
     }

@@ -24,7 +24,7 @@ use crate::{
 use limits::{CostComparison, CostKind, CostLimits};
 
 /// The rounds of each attempt. Most rows need only the first, so it is short.
-const ATTEMPT_ROUNDS: [usize; 3] = [3, 7, 15];
+const ATTEMPT_ROUNDS: [usize; 4] = [3, 7, 15, 25];
 const COMMAND_SHARDS: usize = 4;
 
 /// Differences up to these are noise. Times and writes are those of a whole round, in which each
@@ -114,6 +114,9 @@ fn confirm(
         let suspects = Vec::from_iter(costs.iter_mut().filter(|cost| limits.is_exceeded_by(cost)));
         if suspects.is_empty() {
             break;
+        }
+        for cost in &suspects {
+            eprintln!("  repeating {}: {} {:.2}", cost.row, cost.kind.name(), cost.ratio());
         }
         let again = attempt(*rounds, &|row| suspects.iter().any(|cost| cost.row == row))?;
         for suspect in suspects {
@@ -261,8 +264,8 @@ mod tests {
         // Each row has its CPU times by attempt, against 1 before, and must use up all of them.
         let mut rows = [
             ("equal", [1.0].iter()),
-            ("noisy", [2.0, 2.0, 1.2].iter()),
-            ("slower", [1.3, 1.4, 1.5].iter()),
+            ("noisy", [2.0, 2.0, 2.0, 1.2].iter()),
+            ("slower", [1.3, 1.6, 1.4, 1.5].iter()),
         ];
         let limits = CostLimits::parse("", "0.1.0").unwrap();
         let cost = |cpu_us| OperationCost { cpu_us, ..OperationCost::default() };

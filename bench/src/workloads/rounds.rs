@@ -19,7 +19,7 @@ use crate::{
 };
 
 const LOAD_PIPELINE: usize = 100;
-/// A server is idle if it uses less than a tenth of this interval.
+/// A server is idle if it uses less than a tenth of this interval, and does not wait for a CPU.
 const IDLE_INTERVAL: Duration = Duration::from_millis(3);
 const IDLE_CHECKS_MAX: usize = 2000;
 /// The CPU time of a round on the slowest server, unless the row gives its number of requests.
@@ -97,10 +97,11 @@ impl WorkloadServers {
             None => self.calibrate(&mut clients, workload)?,
         };
         let (requests, mut samples) = (numbers.len(), vec![Vec::new(); self.0.len()]);
-        for _ in 0..=rounds {
+        for round in 0..=rounds {
             let batches = encode(&workload.templates, numbers.clone(), workload.pipeline);
-            for (at, clients) in clients.iter_mut().enumerate() {
-                samples[at].push(self.run_round(at, clients, &batches)?);
+            // The servers take turns in being the first.
+            for at in (0..self.0.len()).map(|nth| (nth + round) % self.0.len()) {
+                samples[at].push(self.run_round(at, &mut clients[at], &batches)?);
             }
             numbers = numbers.end..numbers.end + requests;
         }
@@ -204,7 +205,9 @@ fn cpu_seconds_when_idle(server: &BenchServer) -> Result<f64> {
     for _ in 0..IDLE_CHECKS_MAX {
         std::thread::sleep(IDLE_INTERVAL);
         let before = std::mem::replace(&mut seconds, process::exact_cpu_seconds(server.pid())?);
-        if seconds - before < IDLE_INTERVAL.as_secs_f64() / 10.0 {
+        if seconds - before < IDLE_INTERVAL.as_secs_f64() / 10.0
+            && !process::has_runnable_thread(server.pid())?
+        {
             break;
         }
     }
