@@ -1,8 +1,8 @@
 //! `eagle-bench cores`: throughput and busy CPUs by the number of CPUs, with a shard for each.
 //!
 //! A load runs on real CPUs if the host has enough for its servers and clients, and in virtual time
-//! otherwise. Each measurement starts new servers. On real CPUs, a standalone server alternates with
-//! a peer that has an I/O thread for each CPU.
+//! otherwise. Each measurement starts new servers. On real CPUs, a standalone server alternates
+//! with a peer that has an I/O thread for each CPU.
 //!
 //! ```text
 //!  loads ─▶ servers, clients ─┬─▶ real_time ────┬─▶ measurement ─▶ results ─▶ page
