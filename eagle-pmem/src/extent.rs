@@ -415,7 +415,9 @@ impl ExtentTable {
         } else if count == 1 {
             self.take_outside_gap(|all| {
                 all.take_allocated().or_else(|| all.take_hole()).or_else(|| all.grow(1))
-            })?
+            })
+            // Within another group, the records for which a run is held take single extents.
+            .or_else(|| self.take_held_run(1))?
         } else if self.backing_store.is_some() && !spares_allocated {
             // Prefers space that the backing store has over space that it would have to allocate.
             self.take_held_run(count)
