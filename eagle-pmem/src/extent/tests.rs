@@ -95,8 +95,8 @@ fn a_purge_releases_all_free_extents_once() {
 
 #[test]
 fn a_run_finds_a_gap_and_keeps_it() {
-    // Once the address space is exhausted, a gap is held for a run, and single extents do not take
-    // it.
+    // Once the address space is exhausted, a gap is held for a run, and single extents take all
+    // others first.
     let mut extents = ExtentTable::new(1, BYTES, 8);
     let ids: Vec<ExtentId> = (0..8).map(|_| open(&mut extents, 1).unwrap()).collect();
     for i in [1, 3, 4, 5, 7] {
@@ -107,7 +107,7 @@ fn a_run_finds_a_gap_and_keeps_it() {
     assert_eq!(extents.openable_count(), 2);
     let singles = [open(&mut extents, 1).unwrap(), open(&mut extents, 1).unwrap()];
     assert!(singles.contains(&ids[1]) && singles.contains(&ids[7]));
-    assert_eq!(open(&mut extents, 1), None);
+    assert_eq!(extents.openable_count(), 0);
     let run = open(&mut extents, 3).unwrap();
     assert_eq!((run, extents.get(run).run_len), (ids[3], 3));
     assert_eq!(extents.id_of(extents.start_offset(ids[5]) + 100), run);
@@ -115,16 +115,18 @@ fn a_run_finds_a_gap_and_keeps_it() {
 
 #[test]
 fn a_released_gap_is_free_again() {
-    // The next reservation may not need the gap.
+    // Its own reservation may use it for single extents. The next one may not need the rest.
     let mut extents = ExtentTable::new(1, BYTES, 4);
     let ids: Vec<ExtentId> = (0..4).map(|_| open(&mut extents, 1).unwrap()).collect();
     for id in &ids {
         extents.free(*id);
     }
     assert!(extents.hold_run(4));
-    assert_eq!((extents.openable_count(), open(&mut extents, 1)), (0, None));
+    assert_eq!((extents.openable_count(), open(&mut extents, 1)), (0, Some(ids[0])));
     assert!(extents.hold_run(0));
-    assert!((0..4).all(|_| open(&mut extents, 1).is_some()));
+    assert_eq!(extents.openable_count(), 3);
+    assert!((0..3).all(|_| open(&mut extents, 1).is_some()));
+    assert_eq!(open(&mut extents, 1), None);
 }
 
 #[test]
