@@ -144,7 +144,11 @@ impl PeerOutbox {
 
     /// Returns the last taken message to the front, because it could not be sent.
     pub(crate) fn put_back(&mut self, message: Box<PeerMessage>) {
-        self.full.push_front(message);
+        match self.growing {
+            // Otherwise the invalidations of the next turn would leave after its responses.
+            None if self.full.is_empty() => self.growing = Some(message),
+            _ => self.full.push_front(message),
+        }
     }
 }
 
