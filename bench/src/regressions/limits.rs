@@ -1,5 +1,5 @@
-//! By how much a cost may exceed that of the previous release: by less than a quarter, unless
-//! `accepted.txt` has a reason and a higher limit.
+//! A cost fails if it is a quarter above that of the previous release. `accepted.txt` can set a
+//! higher limit for a cost, with a reason.
 
 use anyhow::{Context, Result, bail, ensure};
 
