@@ -132,6 +132,7 @@ impl Log {
             return;
         };
         for index in sync.end_sync(ticket) {
+            self.forget_freed_damage(ExtentId::from_index(index));
             self.return_freed_extent(index);
         }
         self.update_superblock();

@@ -140,10 +140,6 @@ fn a_damaged_key_is_named_and_its_bytes_reach_nobody() {
         await_info(&replica, "db0:keys=101,");
         assert_eq!(call(replica.address(), "GET account"), "new");
         await_info(&server, "eagle_damaged_extents:0");
-        // A freed extent leaves the file with the following syncs.
-        for line in ["MSET a 1 b 2 c 3 account new", "WAITAOF 1 0 0"].repeat(4) {
-            conn.run_pipeline([line]);
-        }
         stop(&mut server);
         assert_eq!(check_status(&server), 0);
     }

@@ -27,6 +27,8 @@ const KEY_SEARCH_BYTES: u64 = 512;
 #[derive(Default)]
 pub(super) struct DamageTable {
     extents: RefCell<BTreeMap<ExtentId, DamagedExtent>>,
+    /// Freed extents whose headers are still valid in the backing store.
+    freed: BTreeSet<ExtentId>,
     generation: Cell<u64>,
     unreported: Vec<(PoolOffset, u64, RecordError)>,
 }
@@ -93,7 +95,12 @@ impl Log {
         self.verification.damage.extents.borrow().keys().copied().collect()
     }
 
-    /// Whether this is one of them.
+    /// How many there are, with the freed ones that a restart would find again.
+    pub fn damaged_extent_count(&self) -> usize {
+        self.verification.damage.extents.borrow().len() + self.verification.damage.freed.len()
+    }
+
+    /// Whether an extent is known to be damaged.
     #[inline]
     pub fn is_extent_damaged(&self, id: ExtentId) -> bool {
         self.damage_of(id, |_| ()).is_some()
@@ -261,8 +268,16 @@ impl Log {
     pub(in crate::log) fn forget_verification(&mut self, id: ExtentId) {
         self.set_unverified(id, false);
         if self.verification.damage.extents.get_mut().remove(&id).is_some() {
+            if self.has_backing_store() {
+                self.verification.damage.freed.insert(id);
+            }
             self.advance_damage_generation();
             self.update_in_place_limit();
         }
+    }
+
+    /// Notes that a freed extent has left the backing store.
+    pub(in crate::log) fn forget_freed_damage(&mut self, id: ExtentId) {
+        self.verification.damage.freed.remove(&id);
     }
 }

@@ -212,7 +212,7 @@ impl Shard {
     /// The number of extents with damage, whether or not a key is affected.
     #[must_use]
     pub fn damaged_extent_count(&self) -> usize {
-        self.log.damaged_extents().len()
+        self.log.damaged_extent_count()
     }
 
     /// Whether all records that the indexes refer to are intact. This waits for the disk.
