@@ -112,6 +112,33 @@ fn writes_on_held_cores_reach_the_slow_log() {
 }
 
 #[test]
+fn a_suspended_script_is_logged_once_with_its_whole_time() {
+    // It takes many time slices: on either shard, on both, in a transaction, and until it fails.
+    let script = "for i = 1, 2e7 do end return redis.call('GET', KEYS[1])";
+    for lends in ["yes", "no"] {
+        let node = ServerProcess::eagledb(&["--shards", "2", "--lend-cores", lends]);
+        let mut conn = RawClient::connect(node.address());
+        conn.run_pipeline(["CONFIG SET slowlog-log-slower-than 0"]);
+        for (rest, is_queued) in
+            [("1 a", false), ("1 b", false), ("2 a b", false), ("1 b", true), ("0", false)]
+        {
+            conn.run_pipeline(["SLOWLOG RESET", "CONFIG RESETSTAT"]);
+            conn.run_pipeline(is_queued.then_some("MULTI"));
+            conn.call(&["EVAL", script].into_iter().chain(rest.split(' ')).collect::<Vec<_>>());
+            conn.run_pipeline(is_queued.then_some("EXEC"));
+            let log = conn.call_raw(&[b"SLOWLOG", b"GET", b"-1"]);
+            let log = String::from_utf8(log).expect("text");
+            let lines: Vec<&str> = log.lines().collect();
+            let entries: Vec<_> = lines.windows(4).filter(|lines| lines[3] == "EVAL").collect();
+            assert_eq!(entries.len(), 1, "{rest}: {log}");
+            let stats = text(&conn.call(&["INFO", "commandstats"]));
+            let expected = format!("cmdstat_eval:calls=1,usec={},", &entries[0][0][1..]);
+            assert!(stats.contains(&expected), "{rest}: {expected} in {stats}");
+        }
+    }
+}
+
+#[test]
 fn no_core_is_borrowed_when_lending_is_off() {
     // The directive takes effect at once, also for cores that sleep.
     let node = ServerProcess::eagledb(&["--shards", "4", "--pool", "none"]);

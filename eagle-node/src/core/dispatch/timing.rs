@@ -80,7 +80,7 @@ impl Core {
             if !matches!(self.handler_of(row), Some(NodeHandler::Script { .. })) {
                 self.metrics.hot_keys.record_key_cost(row.spec, args(index), cost);
             }
-            if self.metrics.timing.is_costly(cost) {
+            if self.metrics.timing.is_costly(cost) && session.script.is_none() {
                 let logged_args = slowlog::logged_args(
                     &self.config,
                     row.spec,
@@ -95,6 +95,25 @@ impl Core {
                     now,
                 );
             }
+        }
+    }
+
+    /// Records a script that was suspended, with the time from its start to its end. No sample
+    /// covers that time.
+    pub(crate) fn record_suspended_script(
+        &mut self,
+        session: &Session,
+        (row, args): (&CommandRow, Args<'_>),
+        (timer, reply_bytes): (CallTimer, usize),
+        now: TurnTime,
+    ) {
+        let ns = self.metrics.call_times.elapsed_ns(timer);
+        self.metrics.stats.record_call_time(row, ns);
+        let cost = CommandCost { ns, request_bytes: slowlog::request_bytes(args, 0), reply_bytes };
+        if self.metrics.timing.is_costly(cost) {
+            let logged_args = slowlog::logged_args(&self.config, row.spec, args, 0);
+            let client = (session.conn, Some(session));
+            self.log_costly_command(row.spec, &logged_args, cost, client, now);
         }
     }
 
@@ -180,7 +199,8 @@ impl Core {
         if request.shipped.is_none() {
             self.record_part_cost(&request.meta, args, cost);
         }
-        if !self.metrics.timing.is_costly(cost) {
+        if !self.metrics.timing.is_costly(cost) || self.ongoing.proxies.is_suspended(from, request)
+        {
             return;
         }
         let logged_args = match request.request_id {

@@ -97,7 +97,7 @@ impl CallTimes {
         ns
     }
 
-    fn elapsed_ns(&self, timer: CallTimer) -> u64 {
+    pub(crate) fn elapsed_ns(&self, timer: CallTimer) -> u64 {
         (self.clock.0)().saturating_sub(timer.start_ns)
     }
 

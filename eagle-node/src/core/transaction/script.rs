@@ -595,7 +595,7 @@ impl Core {
                         errors.count as u64,
                         &errors.uncounted,
                     );
-                    self.end_script(session, out);
+                    self.end_script(session, out, now);
                     if is_truncated {
                         self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
                     }
@@ -608,7 +608,7 @@ impl Core {
                     let uncounted = if is_counted { &[] } else { std::slice::from_ref(&line) };
                     self.metrics.stats.count_script_errors(script.row, 1, uncounted);
                     let reply = encode_error([&line, location.as_bytes()].concat());
-                    return self.end_script(session, reply);
+                    return self.end_script(session, reply, now);
                 }
             };
             if reply.is_none() {
@@ -673,7 +673,7 @@ impl Core {
         self.restart_with_all_locks(session, script.row, now);
     }
 
-    fn end_script(&mut self, session: &mut Session, mut reply: Vec<u8>) {
+    fn end_script(&mut self, session: &mut Session, mut reply: Vec<u8>, now: TurnTime) {
         let Some(mut script) = session.script.take() else { return };
         self.ongoing.scripts.running.retain(|conn| *conn != session.conn);
         self.ongoing.scripts.release_engine(script.engine);
@@ -685,6 +685,10 @@ impl Core {
             let cost = CommandCost { ns, request_bytes: request_bytes(args, 0), reply_bytes };
             self.metrics.hot_keys.record_key_cost(script.row.spec, args, cost);
         }
+        if let Some(timer) = script.timer {
+            let command = (script.row, script.command.as_args());
+            self.record_suspended_script(session, command, (timer, reply.len()), now);
+        }
         let bytes = script.command.memory_bytes() + call_replies.memory() + reply.capacity();
         if bytes <= RETAINED_BYTES_MAX && call_replies.is_idle() && !call_replies.is_muted() {
             script.command.clear();
@@ -692,7 +696,6 @@ impl Core {
             self.ongoing.scripts.spare_buffers =
                 ScriptBuffers { command: script.command, call_replies, reply };
         }
-        self.metrics.record_elapsed(script.row, script.timer);
         self.sessions.mark_for_flush(session.conn);
         if let (Some(due_us), Some(_)) = (&mut self.ongoing.memory_retry_us, script.values_memory) {
             // A script that waits for this memory need not wait for the timer.

@@ -74,6 +74,12 @@ impl ProxyTable {
         !self.is_idle() && (self.needs_turn || self.next_finished(sessions).is_some())
     }
 
+    /// Whether this request of core `from` has begun and not finished.
+    pub(crate) fn is_suspended(&self, from: CoreId, request: &PeerRequest) -> bool {
+        let wanted = (from, request.conn, request.request_id);
+        self.suspended.iter().any(|(_, it)| (it.from, it.client, it.request_id) == wanted)
+    }
+
     fn next_finished(&self, sessions: &SessionTable) -> Option<usize> {
         let is_finished = |conn| sessions.get(conn).is_some_and(|proxy| !proxy.is_in_transaction());
         self.suspended.iter().find(|(_, request)| is_finished(request.proxy)).map(|(at, _)| at)
