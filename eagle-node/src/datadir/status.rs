@@ -91,11 +91,20 @@ impl EventsFile {
         let events = self.shared.status.events.to_vec();
         // A failure is retried. The log has the events too.
         if let Some(path) = self.path.as_ref().filter(|_| events != self.saved)
-            && replace_file(path, &serde_json::to_vec(&events).expect("plain data")).is_ok()
+            && write_events(path, &serde_json::to_vec(&events).expect("plain data")).is_ok()
         {
             self.saved = events;
         }
     }
+}
+
+/// A full disk has no space for a second file. If overwriting fails too, the next start has no
+/// events, which is better than a false report of a crash.
+fn write_events(path: &Path, json: &[u8]) -> io::Result<()> {
+    replace_file(path, json).or_else(|error| match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => fs::write(path, json),
+        _ => Err(error),
+    })
 }
 
 fn spawn(mut file: EventsFile) -> io::Result<(Sender<()>, Receiver<()>)> {

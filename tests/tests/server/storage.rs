@@ -519,6 +519,24 @@ fn deletes_work_after_each_start_on_a_full_disk() {
 }
 
 #[test]
+#[ignore = "long: mounts a file system"]
+fn a_full_disk_keeps_the_record_of_the_last_stop() {
+    // Another program has taken the last block.
+    for signal in ["TERM", "KILL"] {
+        let mount = TmpfsMount::new(40);
+        let start = || ServerProcess::eagledb(&["--dir", mount.path().to_str().expect("text")]);
+        let (mut node, filler) = (start(), mount.path().join("filler"));
+        std::fs::write(&filler, vec![1; 40 << 20]).expect_err("the disk is full");
+        node.signal(signal);
+        node.wait(TIMEOUT).expect("it ends");
+        std::fs::remove_file(filler).expect("it exists");
+        let node = start();
+        assert!(node.wait_for_log("Ready to accept"));
+        assert_eq!(node.log().contains("The last stop was unclean"), signal == "KILL");
+    }
+}
+
+#[test]
 fn a_command_over_several_shards_is_refused_whole() {
     // One of two shards is full. MSET sets nothing on the other, and DEL deletes on both.
     let (node, mut conn) = node(&["--shards", "2"]);
