@@ -108,7 +108,7 @@ fn check_directory(mode: PoolMode, directory: &Path) -> DoctorFinding {
     {
         return DoctorFinding::advice(
             CHECK,
-            format!("'{shown}': {reason}"),
+            format!("'{shown}': {reason} ({} MiB free)", free >> 20),
             "set --dir to a local file system (ext4, xfs), or --pool none",
         );
     }
