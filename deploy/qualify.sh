@@ -14,7 +14,8 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 cd "$top"
 
-parts=(source tests-{1..4} epoll-{1..3} pmem-{1..3} planted upgrade
+# Parts are small, because a fix repeats a whole part.
+parts=(source tests-{1..12} epoll-{1..6} pmem-{1..6} planted-{1..6} upgrade
   group-faults-{1..4} cluster-faults-{1..4}
   regressions package tarball cargo-install image chart arm64-{server,unit})
 planted='test(/^planted::/)'
@@ -65,10 +66,10 @@ run_part() (
   export EAGLE_PART=$1
   case "$1" in
     source) long --steps=source,rust-version ;;
-    tests-*) long --steps=tests --filterset="$others" --partition="hash:$number/4" ;;
-    pmem-*) long --steps=pmem --filterset="$others" --partition="hash:$number/3" ;;
-    epoll-*) long --steps=epoll --filterset="$others" --partition="hash:$number/3" ;;
-    planted) long --steps=tests --filterset="$planted" ;;
+    tests-*) long --steps=tests --filterset="$others" --partition="hash:$number/12" ;;
+    pmem-*) long --steps=pmem --filterset="$others" --partition="hash:$number/6" ;;
+    epoll-*) long --steps=epoll --filterset="$others" --partition="hash:$number/6" ;;
+    planted-*) EAGLE_PLANTED=$number/6 long --steps=tests --filterset="$planted" ;;
     upgrade) long --steps=tests,epoll --filterset="$upgrade" ;;
     group-faults-*) inject_faults "$number" failover_group::mixed::mixed_faults ;;
     cluster-faults-*) inject_faults "$number" cluster_faults::no_acknowledged_write ;;

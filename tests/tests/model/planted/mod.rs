@@ -62,6 +62,18 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(tombstones::MUTATIONS)
 }
 
+/// The mutations whose names contain `selection`, or with `2/6` the second of six parts.
+fn select_mutations(selection: &str) -> Vec<&'static SourceMutation> {
+    let numbers: Result<Vec<usize>, _> = selection.split('/').map(str::parse).collect();
+    let Ok(&[part, parts]) = numbers.as_deref() else {
+        return all_mutations().filter(|mutation| mutation.name.contains(selection)).collect();
+    };
+    // Each part also runs its tests without a mutation, so few parts should share a test.
+    let mut all: Vec<_> = all_mutations().collect();
+    all.sort_by_key(|mutation| mutation.found_by.name);
+    all[(part - 1) * all.len() / parts..part * all.len() / parts].to_vec()
+}
+
 fn workspace_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above")
 }
@@ -164,12 +176,9 @@ fn each_mutation_matches_the_source() {
 #[ignore = "long: builds a copy of the source"]
 fn each_mutation_is_detected() {
     // The tests pass without mutations, and each mutation fails its test.
-    // EAGLE_PLANTED=words selects mutations by name.
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("planted");
     copy_tree(workspace_root(), &dir);
-    let chosen = std::env::var("EAGLE_PLANTED").unwrap_or_default();
-    let chosen: Vec<&SourceMutation> =
-        all_mutations().filter(|mutation| mutation.name.contains(&chosen)).collect();
+    let chosen = select_mutations(&std::env::var("EAGLE_PLANTED").unwrap_or_default());
     assert!(!chosen.is_empty(), "EAGLE_PLANTED is a part of a name");
     let mut missed = Vec::new();
     let mut passed: Vec<&DetectingTest> = Vec::new();
