@@ -140,8 +140,8 @@ pub struct LocalNode {
 }
 
 #[derive(Debug)]
-struct PendingProposal {
-    waiter: ProposalWaiter,
+pub(super) struct PendingProposal {
+    pub(super) waiter: ProposalWaiter,
     proposal: TopologyProposal,
     retry_at: u64,
     deadline: u64,
@@ -171,7 +171,7 @@ pub struct ControlPlane {
     routes: RouteTable,
     /// Checksums of the Raft messages received since the last tick.
     seen_messages: BTreeSet<u32>,
-    pending_proposals: Vec<PendingProposal>,
+    pub(super) pending_proposals: Vec<PendingProposal>,
     pub(super) local_writes: VecDeque<LocalWrite>,
     is_local_write_in_flight: bool,
     pub(super) join_state: JoinState,

@@ -523,6 +523,8 @@ impl ControlPlane {
                 (self.identity.id.raft_id(), self.tuning.clone(), self.rng.u64(..));
             self.raft_member =
                 RaftMember::new(id, persisted, tuning, start).expect("it was written just now");
+            // Its own proposals are about the old cluster. One of them could erase its host here.
+            self.pending_proposals.retain(|pending| pending.waiter != ProposalWaiter::Nobody);
             self.join_state = JoinState::Settled;
             if self.learned_host.is_empty() {
                 self.learned_host =

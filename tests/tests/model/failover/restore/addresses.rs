@@ -98,6 +98,23 @@ fn a_replaced_node_returns_to_its_group_with_its_keys() {
 }
 
 #[test]
+fn a_replacement_continues_after_a_restart() {
+    // The new node restarts before, while or after it joins, and has a change to announce.
+    for (seed, ticks) in (0..4).flat_map(|seed| (1..24).map(move |ticks| (seed, ticks))) {
+        let mut test = three_nodes_and_a_spare(seed);
+        test.elect(0, true);
+        test.sim.stop(1, FOREVER_TICKS);
+        test.sim.swap_addresses(1, SPARE);
+        test.sim.stop(SPARE, 0);
+        test.run(ticks);
+        test.sim.stop(SPARE, 20);
+        test.sim.set_timeout(SPARE, 1_234);
+        run_keeping_keys(&mut test, 200);
+        assert!(test.sim.has_applied("NodeForget"), "seed {seed}, {ticks} ticks");
+    }
+}
+
+#[test]
 fn a_node_in_sync_is_not_removed() {
     // No primary takes it out of the in-sync set here, so it may have the only copy.
     for seed in 0..4 {
