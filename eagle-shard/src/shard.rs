@@ -740,6 +740,7 @@ impl Shard {
                 if is_collection_head(record) {
                     let id = record.id().expect("a head carries an id");
                     assert!(self.collections.get(id).len() > 0, "a collection is never empty");
+                    assert!(self.collections.get(id).has_exact_weights(&self.log));
                     heads += 1;
                 } else if ValueType::from_entry(&self.log, entry) == ValueType::LargeString {
                     strings += 1;

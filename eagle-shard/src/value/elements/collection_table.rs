@@ -417,10 +417,6 @@ impl CollectionTable {
             if let Some(tree) = &elements.ordered_index {
                 let sort_key = |ranked: TreeEntry| (ranked.key, log.read(ranked.offset()).key());
                 assert!(tree.iter_from(0).map(sort_key).is_sorted(), "elements are in order");
-                assert!(
-                    tree.iter_from(0).all(|ranked| ranked.weight()
-                        == elements.item_count(log, log.read(ranked.offset())))
-                );
                 assert!(tree.iter_from(0).count() == ranked && elements.are_loose_at_ends(log));
                 assert!(
                     ranked == elements.len()

@@ -68,6 +68,13 @@ impl ElementTable {
         })
     }
 
+    /// Whether the ordered index has the item count of each node. That need not hold for a deleted
+    /// collection in a checkpoint, whose deletion bitmaps may be freed before their nodes.
+    pub(crate) fn has_exact_weights(&self, log: &Log) -> bool {
+        let mut entries = self.try_ordered_index().into_iter().flat_map(|tree| tree.iter_from(0));
+        entries.all(|entry| entry.weight() == self.item_count(log, log.read(entry.offset())))
+    }
+
     /// The offsets of the loose elements at both ends, and of `more` elements next to them.
     pub(crate) fn end_offsets(&self, more: usize) -> impl Iterator<Item = PoolOffset> {
         let [first, last] = self.loose_counts.map(|count| count as usize + more);
