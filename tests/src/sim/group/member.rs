@@ -212,6 +212,8 @@ impl GroupMember {
         let shared = Arc::clone(self.shared());
         shared.cluster.publish(control_plane.view());
         self.roles = RoleTracker::at_start(&shared, None, false);
+        // A server does that before its cores start, so that they remove no expired keys.
+        self.sim.cores.iter_mut().for_each(eagle_node::core::Core::reload_config);
         self.replicas =
             Some(ReplicationSource::new(shared, Box::new(|_| ()), None, self.started_at));
         Ok(())
