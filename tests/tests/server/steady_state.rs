@@ -67,8 +67,8 @@ fn churn(seed: u64) {
         }
         for (at, (server, client)) in nodes.iter_mut().enumerate() {
             let log = info(client, "log_live_bytes") + info(client, "log_dead_bytes");
-            // Each pool grows in steps of 4 MiB, ahead of the writes.
-            let (disk, disk_max) = (pool_bytes(server), 6 * DATA_BYTES + shards * (8 << 20));
+            // Each pool grows in steps of 4 MiB, and keeps up to three that are free.
+            let (disk, disk_max) = (pool_bytes(server), 6 * DATA_BYTES + shards * (12 << 20));
             assert!(
                 log < 5 * DATA_BYTES && (DATA_BYTES..disk_max).contains(&disk),
                 "{case}: node {at} has {log} bytes, and {disk} on disk, in turnover {turnover}"

@@ -54,7 +54,9 @@ fn churn(seed: u64) {
         }
         *disk = sim.cores.iter().map(|core| core.shard().pool_file_bytes()).sum();
     }
-    assert!(disk_bytes[9] <= disk_bytes[4] * 5 / 4, "{case}: {disk_bytes:?}");
+    // A late sync may make a pool take one more step. Without reuse, the pools would take five.
+    let steps = u64::from(cores) * eagle_pmem::GROWTH_BYTES_MIN;
+    assert!(disk_bytes[9] <= disk_bytes[4] + steps, "{case}: {disk_bytes:?}");
     for core in &sim.cores {
         assert_eq!(core.shard().stats.evicted, 0, "{case}");
         core.shard().check().expect("a consistent shard");
