@@ -6,7 +6,8 @@
 #   deploy/qualify.sh --summary  runs nothing
 #
 # After a fix, put `--since COMMIT` first. A part that has not run on this commit then keeps its
-# latest result from COMMIT or a later one.
+# latest result from COMMIT or a later one. If the fix concerns only the tests that have failed,
+# add `--failed-tests` next: `tests-N`, `epoll-N` and `pmem-N` then repeat only those.
 #
 # Each ends with a summary of all parts. The exit code is 0 only if all have passed on a clean tree,
 # and skipped nothing. Results and logs are in qualify/COMMIT of the target folder.
@@ -104,8 +105,22 @@ run_part() (
   esac
 )
 
+# failed_tests COMMIT PART: a filterset of its failures there, if it ran all its tests in full.
+failed_tests() {
+  local record=$all_results/$1/$2
+  [[ $2 =~ ^(tests|epoll|pmem)- ]] && grep -qs '^FAILED' "$record" || return 0
+  ! grep -qE 'skipped: |source changed' "$record" || return 0
+  sed -nE '/^ +Summary \[.*\] [0-9]+ tests? run/,$ s/^ +[A-Z+ -]+ \[.*\) \S+ (\S+)$/test(=\1)/p' \
+    "$record.log" | paste -sd'|'
+}
+
 record_part() {
   local start=$SECONDS log=$results/$1.log status result=FAILED notes
+  local others=$others failed='' earlier
+  earlier=$(commit_of "$1")
+  # On the same commit, a second try would only hide a test that fails by chance.
+  [[ -z $repeats_failed || $earlier = "$id" ]] || failed=$(failed_tests "$earlier" "$1")
+  others=${failed:-$others}
   say "part $1"
   echo unfinished >"$results/$1"
   # Not with `||`, which would turn off `set -e` within the part.
@@ -120,6 +135,9 @@ record_part() {
   esac
   [ "$(tree_id)" = "$id" ] || result=FAILED notes="    the source changed during the run"
   echo "$result $((SECONDS - start))s${notes:+$'\n'$notes}" >"$results/$1"
+  [ -z "$failed" ] ||
+    sed "1s/.*/    repeats only the failures on ${earlier:0:8}/" "$all_results/$earlier/$1" \
+      >>"$results/$1"
 }
 
 # The latest of the accepted commits on which a part has run, or else this one.
@@ -134,13 +152,14 @@ commit_of() {
 result_of() { cat "$all_results/$(commit_of "$1")/$1" 2>/dev/null || echo 'not run'; }
 has_passed() { [[ $(result_of "$1") = 'passed '* ]]; }
 
-id=$(tree_id) all_results=$CARGO_TARGET_DIR/qualify earlier_commits=()
+id=$(tree_id) all_results=$CARGO_TARGET_DIR/qualify earlier_commits=() repeats_failed=''
 results=$all_results/$id
 if [ "${1-}" = --since ]; then
   git merge-base --is-ancestor "${2-}" HEAD || fail "--since needs an ancestor of this commit"
   mapfile -t earlier_commits < <(git rev-list --topo-order --ancestry-path "$2..HEAD")
   earlier_commits+=("$(git rev-parse "$2^{commit}")")
   shift 2
+  if [ "${1-}" = --failed-tests ]; then repeats_failed=1 && shift; fi
 fi
 case "$*" in
   -h | --help) show_usage ;;

@@ -69,6 +69,8 @@ fn the_qualification_keeps_the_latest_result_of_each_part() {
         fs::copy(deploy().join(name), clone.path().join("deploy").join(name)).expect("a script");
     }
     let git = |line: &str| stdout_of(Command::new("git").args(line.split(' ')).current_dir(&clone));
+    // In place of the tests, this prints which of them were selected.
+    std::os::unix::fs::symlink("/bin/echo", clone.path().join("deploy/test.sh")).expect("a link");
     git("init");
     git("add deploy");
     let commit_with = |results: &[(&str, &str)]| {
@@ -78,20 +80,24 @@ fn the_qualification_keeps_the_latest_result_of_each_part() {
         fs::create_dir_all(&folder).expect("a folder");
         for (part, result) in results {
             fs::write(folder.join(part), format!("{result} 1s\n")).expect("a file");
+            let log =
+                " Summary [ 2s] 9 tests run\n FAIL [ 1s] (1/9) x a::b\n TIMEOUT [ 1s] (2/9) x c";
+            fs::write(folder.join(format!("{part}.log")), log).expect("a file");
         }
         commit[..8].to_owned()
     };
     commit_with(&[("chart", "passed")]);
     let first = commit_with(&[("source", "passed"), ("image", "passed"), ("upgrade", "FAILED")]);
-    let second = commit_with(&[("image", "FAILED")]);
+    let second = commit_with(&[("image", "FAILED"), ("tests-2", "FAILED")]);
     let head = commit_with(&[("upgrade", "passed")]);
-    let summary = |options: &[&str]| {
+    let qualify = |options: &[&str], last: &str| {
         let mut script = Command::new("bash");
-        script.arg(clone.path().join("deploy/qualify.sh")).args(options).arg("--summary");
+        script.arg(clone.path().join("deploy/qualify.sh")).args(options).arg(last);
         let output = script.env("CARGO_TARGET_DIR", target.path()).output().expect("it runs");
         assert!(!output.status.success());
         Vec::from_iter(output_text(&output).split_whitespace()).join(" ")
     };
+    let summary = |options: &[&str]| qualify(options, "--summary");
     let text = summary(&["--since", &first]);
     for line in [
         format!("source {first} passed"),
@@ -104,6 +110,9 @@ fn the_qualification_keeps_the_latest_result_of_each_part() {
     }
     assert!(summary(&[]).contains(&format!("source {head} not run")));
     assert!(summary(&["--since", "unknown"]).contains("needs an ancestor"));
+    let text = qualify(&["--since", &first, "--failed-tests"], "tests-2");
+    assert!(text.contains("--filterset=test(=a::b)|test(=c) "), "{text}");
+    assert!(text.contains(&format!("repeats only the failures on {second}")), "{text}");
 }
 
 #[test]
