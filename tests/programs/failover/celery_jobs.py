@@ -15,6 +15,7 @@ import sys
 import threading
 
 from celery import Celery
+from celery.signals import worker_ready
 from kombu.exceptions import OperationalError
 from redis import RedisError
 
@@ -34,6 +35,11 @@ app.conf.update(
 @app.task(name="report")
 def report(queue, number):
     os.write(int(os.environ["REPORT_FD"]), f"{queue} {number}\n".encode())
+
+
+@worker_ready.connect
+def report_start(**_):
+    report(os.environ["QUEUE"], -1)
 
 
 def main():
@@ -78,6 +84,8 @@ def main():
         producer.join()
         start_worker("later")
         with changed:
+            # A worker that is slow to start has lost nothing.
+            changed.wait_for(lambda: ran)
             # As long as tasks keep arriving.
             while not queued <= ran and changed.wait(PATIENCE):
                 pass
