@@ -45,6 +45,8 @@ pub(crate) struct WriteWorkload {
     pub(crate) rng: Rng,
     /// The hash tag of all keys in a cluster, or else empty.
     pub(crate) tag: String,
+    /// Whether temporary indexes outlast the test. Otherwise they may delete hashes at any time.
+    pub(crate) keeps_indexes: bool,
     /// The latest commands, for failure messages.
     pub(crate) history: VecDeque<String>,
     specs: Vec<&'static CommandSpec>,
@@ -95,6 +97,7 @@ impl WriteWorkload {
         Self {
             rng: Rng::with_seed(seed),
             tag: String::new(),
+            keeps_indexes: false,
             history: VecDeque::new(),
             grammar: CommandGenerator::new(specs.iter().copied(), 3, now_ms()),
             specs,
@@ -194,7 +197,12 @@ impl WriteWorkload {
         requests.push((Some(table::spec_by_name("dump")), dump));
         requests.push((Some(table::spec_by_name("function|dump")), split("FUNCTION DUMP")));
         let mut bytes = Vec::new();
-        for (_, args) in &requests {
+        for (_, args) in &mut requests {
+            for at in (1..args.len()).filter(|_| self.keeps_indexes) {
+                if args[at - 1].eq_ignore_ascii_case(b"TEMPORARY") {
+                    args[at] = b"4000".to_vec();
+                }
+            }
             bytes.extend(encode(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()));
         }
         conn.write(&bytes).expect("the server reads");

@@ -27,7 +27,9 @@ pub(super) fn previous_version() -> FeatureVersion {
 /// Random writes from the whole command table, except those that take other clients' keys away.
 pub(super) fn random_writes() -> WriteWorkload {
     let excluded = ["flushall", "flushdb", "swapdb", "migrate"];
-    WriteWorkload::new(1, 0, |spec| !excluded.contains(&spec.name))
+    let mut writes = WriteWorkload::new(1, 0, |spec| !excluded.contains(&spec.name));
+    writes.keeps_indexes = true;
+    writes
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
