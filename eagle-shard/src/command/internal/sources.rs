@@ -6,7 +6,7 @@
 //!
 //! | command                                                   | reply                     |
 //! | --------------------------------------------------------- | ------------------------- |
-//! | `#length key`                                             | the number of its members |
+//! | `#length key`                                             | members, and 1 if large   |
 //! | `#fetch key`                                              | a type tag and the value  |
 //! | `#combine keys key... count argument... [index value]...` | the inner command's reply |
 //! | `#estimate keys key... count argument...`                 | its work on these keys    |
@@ -22,6 +22,7 @@
 
 use std::ops::Range;
 
+use eagle_pmem::RecordKind;
 use eagle_resp::Args;
 
 use crate::{
@@ -86,7 +87,7 @@ impl Shard {
     #[must_use]
     pub fn has_large_value(&self, db: DbId, key: KeyRef<'_>) -> bool {
         let found = self.find_even_if_expired(db, key);
-        found.is_some_and(|found| self.record(found).kind() == eagle_pmem::RecordKind::Head)
+        found.is_some_and(|found| self.record(found).kind() == RecordKind::Head)
     }
 }
 
@@ -188,7 +189,10 @@ fn length(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let found = shard.find_visible(call.db, first_key_at(shard, call, 1)?, call.now);
     let types = [&value::SET, &value::SORTED_SET];
     let set = types.into_iter().find_map(|type_info| shard.entries(type_info, found?).ok());
+    let is_large = found.is_some_and(|it| shard.record(it).kind() == RecordKind::Head);
+    call.reply.array(2);
     call.reply.integer(set.map_or(0, |set| set.len()) as i64);
+    call.reply.integer(i64::from(is_large));
     Ok(())
 }
 

@@ -346,14 +346,17 @@ async fn fetch_and_run(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -
         sources
             .clone()
             .for_each(|nth| steps.send(nth, &data::SOURCE_LENGTH, &[&args[indices[nth]]]));
-        let mut members = vec![0; locked.cores.into()];
+        let (mut members, mut has_large_value) = (vec![0; locked.cores.into()], false);
         members[to.index()] = STORE_STEP_MEMBERS;
         for (nth, length) in sources.clone().zip(steps.responses().await) {
-            members[keys[nth].0.index()] += reply_integer(length);
+            let mut numbers = reply_elements(length).map(reply_integer);
+            members[keys[nth].0.index()] += numbers.next().unwrap_or(0);
+            has_large_value |= numbers.next() == Some(1);
         }
         to = keys.iter().map(|key| key.0).max_by_key(|core| members[core.index()]).unwrap_or(to);
         let total = members.iter().sum::<i64>() - STORE_STEP_MEMBERS;
-        may_be_long = total as usize > locked.slice_limits.slice_entries;
+        // A value of many records may have few members of any size.
+        may_be_long = has_large_value || total as usize > locked.slice_limits.slice_entries;
     }
     if may_be_long && let Some(end) = Box::pin(offloaded::run_if_long(steps, locked, to)).await {
         return end;

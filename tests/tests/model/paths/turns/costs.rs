@@ -122,6 +122,22 @@ fn an_offloaded_command_does_little_more_work() {
 }
 
 #[test]
+fn few_long_members_are_offloaded_on_each_path() {
+    // Their bytes make the command long.
+    let [_, a, b, d] = shard_tags();
+    let members = String::from_iter((0..20).map(|n| format!(" {n:020000}")));
+    for path in [ExecutionPath::Holds, ExecutionPath::Messages] {
+        let mut sim = SimNode::new(sim_params(1, SHARDS, false));
+        sim.force_path(path);
+        let client = sim.connect(0);
+        call(&mut sim, client, &[&a, &b].map(|key| words(&format!("SADD {key}{members}"))));
+        set_limits(&mut sim, LIMITS);
+        let union = [words(&format!("SUNIONSTORE {d} {a} {b}"))];
+        assert_eq!(measure(&mut sim, client, &union)[1], 1, "{path:?}");
+    }
+}
+
+#[test]
 fn a_result_takes_no_memory_from_other_clients() {
     // It replaces a value of its size, in a node that has no room for both. Nobody gets an error,
     // and no key is evicted.
