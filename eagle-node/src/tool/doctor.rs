@@ -346,6 +346,9 @@ mod tests {
         }
         assert!(code < 2, "tests run where a node starts: {text}");
         assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0, "nothing is left there");
+        let running_node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = running_node.local_addr().unwrap().port().to_string();
+        let common = ["--dir", dir.to_str().unwrap(), "--port", &port];
         for wrong in [
             ["--aclfile", "/nowhere/users"],
             ["--logfile", "/nowhere/log"],
@@ -354,7 +357,7 @@ mod tests {
             ["--bind", "192.0.2.1"],
             ["--admin-bind", "no-such-host.invalid"],
         ] {
-            let (text, code) = run(&[&wrong[..], &["--dir", dir.to_str().unwrap()]].concat());
+            let (text, code) = run(&[&wrong[..], &common].concat());
             assert!(code == 2 && text.contains("cannot serve: 1 to correct"), "{wrong:?}: {text}");
         }
         let (text, code) = run(&["--port", "x"]);

@@ -118,18 +118,19 @@ fn addresses(config: &Config) -> Vec<DoctorFinding> {
         // The server picks another port unless this one was set explicitly.
         (&admin, chosen_admin_port(config)),
     ];
-    let tried = ports.into_iter().try_for_each(|(listen_config, port)| {
-        listener::check_bindable(&listen_config.addresses(port)?)
+    let errors = ports.into_iter().filter_map(|(listen_config, port)| {
+        listen_config.addresses(port).and_then(|all| listener::check_bindable(&all)).err()
     });
-    let ports_finding = match tried {
-        Ok(()) => DoctorFinding::good(CHECK, "of this machine, and free"),
-        Err(StartError::PortTaken(address)) => DoctorFinding::advice(
+    // The ports of a running node must not hide a wrong address.
+    let ports_finding = match errors.min_by_key(|it| matches!(it, StartError::PortTaken(_))) {
+        None => DoctorFinding::good(CHECK, "of this machine, and free"),
+        Some(StartError::PortTaken(address)) => DoctorFinding::advice(
             CHECK,
             format!("somebody listens on {address}"),
             "nothing, if that is this node; else stop that server, or choose another --port or \
              --admin-port",
         ),
-        Err(error) => DoctorFinding::from_start_error(CHECK, &error),
+        Some(error) => DoctorFinding::from_start_error(CHECK, &error),
     };
     [Some(ports_finding), unix(listen_config.unix)].into_iter().flatten().collect()
 }
