@@ -224,7 +224,8 @@ fn write_rejections(view: &AdminView) -> Vec<String> {
         let used = budget.used_bytes();
         reasons.push(format!(
             "{used} bytes are used, the program included, 'maxmemory' is {limit}, and no key may \
-             be evicted. Reads and deletes work. Delete keys, or raise 'maxmemory'"
+             be evicted. Reads and deletes work. Delete keys, or raise 'maxmemory'. For a cache, \
+             set 'maxmemory-policy allkeys-lru'"
         ));
     }
     if view.config.cgroup_oom_guard

@@ -353,6 +353,18 @@ mod tests {
     }
 
     #[test]
+    fn client_list_shows_the_memory_of_a_transaction() {
+        // It explains the `tot-mem` of a client that never sends `EXEC`.
+        let mut fixture = TestNode::new(1, Config::default());
+        let (client, other) = (fixture.connect(0), fixture.connect(0));
+        fixture.call(client, "MULTI");
+        fixture.call(client, &format!("SET key {}", "x".repeat(10_000)));
+        let line = fixture.call(other, "CLIENT LIST ID 1");
+        let bytes = line.split(' ').find_map(|field| field.strip_prefix("multi-mem=")).unwrap();
+        assert!((10_000..30_000).contains(&bytes.parse::<usize>().unwrap()), "{line}");
+    }
+
+    #[test]
     fn client_info_describes_the_calling_connection() {
         // All fields of Redis 7.2, in the same order, including those that the client set.
         let mut fixture = TestNode::new(1, Config::default());

@@ -510,15 +510,19 @@ impl Session {
         self.memory() + self.search_memory.as_ref().map_or(0, MemoryCounter::bytes)
     }
 
+    /// Memory of the commands that it has queued since `MULTI`, in bytes (`multi-mem`).
+    fn transaction_memory(&self) -> usize {
+        self.transaction.as_ref().map_or(0, |transaction| transaction.memory())
+    }
+
     /// Memory of its buffers and state in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
-        let transaction = self.transaction.as_ref().map_or(0, |transaction| transaction.memory());
         let buffers = self.input.memory() + self.replies.memory() + self.order.memory();
         let script = self.script.as_ref().map_or(0, |script| script.memory());
         let barrier =
             if self.stop_reason == StopReason::Barrier { self.accounting.barrier_bytes } else { 0 };
-        let commands = transaction + script + barrier;
+        let commands = self.transaction_memory() + script + barrier;
         size_of::<Self>() + buffers + self.bytes_streamed_to_log() + commands + self.names_bytes()
     }
 
