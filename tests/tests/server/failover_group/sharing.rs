@@ -88,7 +88,11 @@ fn the_configured_users_of_the_primary_reach_nodes_that_lack_them() {
 fn a_cluster_shares_only_when_all_its_nodes_can() {
     // A node of the previous release would stop at an entry that it cannot read.
     let sharing = ["--cluster-share-users", "yes", "--cluster-share-scripts", "yes"];
-    let previous = env::var_os("EAGLE_PREVIOUS_BIN").map_or_else(eagledb_path, Into::into);
+    // That release cannot emulate persistent memory.
+    let has_files = env::var_os(eagle_tests::process::POOL_MODE).is_none();
+    let previous = env::var_os("EAGLE_PREVIOUS_BIN")
+        .filter(|_| has_files)
+        .map_or_else(eagledb_path, Into::into);
     let (first, second) = (ClusterNode::start(&sharing), ClusterNode::start(&sharing));
     let old = ClusterNode::start_binary(Path::new(&previous), &["--shards", "2"]);
     let cluster = TestCluster { nodes: vec![first, second, old] };
