@@ -55,7 +55,7 @@ fn churn(seed: u64) {
     for at in [0, 2] {
         nodes[at].1.run_pipeline([format!("CONFIG SET maxmemory {maxmemory}")]);
     }
-    let mut generations = [0; ITEMS];
+    let (mut generations, mut peak_logs) = ([0; ITEMS], [3 * DATA_BYTES; 3]);
     for turnover in 0..TURNOVERS {
         for _ in 0..ITEMS / ITEMS_PER_PIPELINE {
             let lines = (0..ITEMS_PER_PIPELINE).flat_map(|_| {
@@ -67,8 +67,10 @@ fn churn(seed: u64) {
         }
         for (at, (server, client)) in nodes.iter_mut().enumerate() {
             let log = info(client, "log_live_bytes") + info(client, "log_dead_bytes");
-            // Each pool grows in steps of 4 MiB, and keeps up to three that are free.
-            let (disk, disk_max) = (pool_bytes(server), 6 * DATA_BYTES + shards * (12 << 20));
+            peak_logs[at] = peak_logs[at].max(log);
+            // A pool may keep as many free extents in memory as it uses. Beyond those, it keeps up
+            // to three growth steps of 4 MiB.
+            let (disk, disk_max) = (pool_bytes(server), 2 * peak_logs[at] + shards * (12 << 20));
             assert!(
                 log < 5 * DATA_BYTES && (DATA_BYTES..disk_max).contains(&disk),
                 "{case}: node {at} has {log} bytes, and {disk} on disk, in turnover {turnover}"
