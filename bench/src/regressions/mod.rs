@@ -6,7 +6,7 @@
 
 mod limits;
 
-use std::{collections::BTreeSet, path::PathBuf, process::Command};
+use std::{collections::BTreeSet, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 
@@ -26,6 +26,9 @@ use limits::{CostComparison, CostKind, CostLimits};
 /// The rounds of each attempt. Most rows need only the first, so it is short.
 const ATTEMPT_ROUNDS: [usize; 4] = [3, 7, 15, 25];
 const COMMAND_SHARDS: usize = 4;
+/// A server saves its indexes and graphs a moment after loading. On the one that is loaded last,
+/// those writes would count for the first row, so the last attempt pauses for this long.
+const PAUSE_AFTER_LOAD: Duration = Duration::from_secs(10);
 
 /// Differences up to these are noise. Times and writes are those of a whole round, in which each
 /// shard writes whole pages. Resident memory grows by huge pages.
@@ -192,6 +195,9 @@ impl RegressionsArgs {
         let mut comparisons = Vec::new();
         if is_wanted(&load_row) {
             comparisons.extend(CostComparison::of_row(&load_row, &loaded.costs, LOAD_NOISE));
+        }
+        if ATTEMPT_ROUNDS.last() == Some(&rounds) {
+            std::thread::sleep(PAUSE_AFTER_LOAD);
         }
         for (row, workload) in rows {
             let RowMeasurement { requests, costs, .. } =
