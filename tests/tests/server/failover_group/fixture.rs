@@ -154,7 +154,9 @@ impl TestGroup {
             let (node, mut primary) = self.network.connect_to_primary(Duration::from_secs(2))?;
             let info = primary.text("INFO replication");
             let fields = ["eagle_replicas_in_sync", "connected_slaves"];
-            fields.iter().all(|name| info.contains(&format!("{name}:{count}\r"))).then_some(node)
+            let has_all = fields.iter().all(|name| info.contains(&format!("{name}:{count}\r")));
+            // A replica that awaits a full sync is about to leave the in-sync set.
+            (has_all && info.matches("state=online").count() == count).then_some(node)
         })
     }
 
