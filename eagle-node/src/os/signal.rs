@@ -57,6 +57,8 @@ pub fn spawn_signal_thread(
     unsafe {
         libc::signal(libc::SIGPIPE, libc::SIG_IGN);
         libc::signal(libc::SIGHUP, libc::SIG_IGN);
+        // A write beyond `ulimit -f` then fails with `EFBIG`, and is handled like a full disk.
+        libc::signal(libc::SIGXFSZ, libc::SIG_IGN);
     }
     spawn_named("signals", move || {
         on_first(wait_for_signal(&signals));

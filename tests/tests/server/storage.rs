@@ -452,6 +452,19 @@ fn a_file_size_limit_refuses_writers_and_nobody_else() {
     });
 }
 
+#[test]
+fn a_file_size_limit_fails_a_save_without_killing_the_server() {
+    // The kernel sends SIGXFSZ to the thread that writes, which by default ends the process.
+    let limited = RestrictedServer::new("ulimit -f 256");
+    let options = ["--pool", "none", "--rdbcompression", "no"];
+    let node = ServerProcess::start(&limited.path(), &options);
+    let mut conn = RawClient::connect(node.address());
+    assert_eq!(conn.call(&["SET", "key", &"v".repeat(1_000_000)]), ok());
+    assert!(matches!(conn.call(&["SAVE"]), RespValue::Error(_)));
+    assert_eq!(conn.call(&["SET", "key", "short"]), ok());
+    assert_eq!(conn.call(&["SAVE"]), ok());
+}
+
 /// Fills a node that has 24 MB of storage. Writes then get -OOM, not MISCONF. Reads and deletes
 /// continue, writes resume after deletes, and all acknowledged writes survive kill -9.
 fn check_full_storage(start: impl Fn() -> (ServerProcess, RawClient)) {

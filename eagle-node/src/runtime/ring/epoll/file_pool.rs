@@ -11,8 +11,7 @@
 
 use std::{
     collections::VecDeque,
-    io,
-    mem::{self, MaybeUninit},
+    io, mem,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     thread::{self, JoinHandle},
@@ -216,7 +215,6 @@ impl PoolShared {
     fn run_thread(&self) {
         // It has inherited its core's CPU, where a large write would delay requests.
         cpus::unpin_this_thread();
-        block_file_size_signal();
         let mut results = FileResults::new();
         while let Some(job) = self.next_job() {
             self.run_job(&job, &mut results);
@@ -271,18 +269,6 @@ impl PoolShared {
         if !is_signalled {
             rustix::io::write(&self.eventfd, &1_u64.to_ne_bytes()).expect("an eventfd counts");
         }
-    }
-}
-
-/// Makes a write beyond `RLIMIT_FSIZE` fail with `EFBIG` on this thread, as on the threads of an
-/// io_uring, instead of killing the process.
-fn block_file_size_signal() {
-    let mut signals = MaybeUninit::<libc::sigset_t>::uninit();
-    // SAFETY: `sigemptyset` initializes the set, which outlives the calls.
-    unsafe {
-        libc::sigemptyset(signals.as_mut_ptr());
-        libc::sigaddset(signals.as_mut_ptr(), libc::SIGXFSZ);
-        libc::pthread_sigmask(libc::SIG_BLOCK, signals.as_ptr(), std::ptr::null_mut());
     }
 }
 
