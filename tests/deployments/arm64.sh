@@ -41,9 +41,11 @@ libraries=$cross/root/usr/lib/aarch64-linux-gnu
 # Debian 12's QEMU takes 6 MB for each GiB of address space, of which a server reserves thousands.
 qemu_version=10.2.2
 emulator=$cross/qemu-$qemu_version
+qemu=$emulator/bin/qemu-execve-aarch64
+# The options are variables, so that they also apply to the processes that a unit test starts.
+export QEMU_LD_PREFIX=/usr/aarch64-linux-gnu QEMU_SET_ENV=LD_LIBRARY_PATH=$libraries
 # Graviton 2 and Ampere Altra. The default CPU has pointer authentication, which is slow to emulate.
-qemu=("$emulator/bin/qemu-execve-aarch64" -cpu neoverse-n1
-  -L /usr/aarch64-linux-gnu -E "LD_LIBRARY_PATH=$libraries")
+export QEMU_CPU=neoverse-n1
 
 scratch=$(mktemp -d)
 trap 'status=$?; rm -rf "$scratch"; exit $((status != 0))' EXIT
@@ -67,7 +69,7 @@ install_tools() {
     python3-redis
   mkdir -p "$cross"
   [ -d "$cross/root" ] || fetch_libraries
-  [ -x "${qemu[0]}" ] || "${create[@]}" --prefix "$emulator" "qemu-execve-aarch64=$qemu_version"
+  [ -x "$qemu" ] || "${create[@]}" --prefix "$emulator" "qemu-execve-aarch64=$qemu_version"
   [ -d "$rust/lib/rustlib/$target" ] || "${create[@]}" --no-deps --prefix "$rust" \
     {rust,rust-std-{x86_64,aarch64}-unknown-linux-gnu}="$rust_version"
 }
@@ -77,7 +79,7 @@ for_arm64() {
   local prefix=CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU
   env RUSTC_WORKSPACE_WRAPPER= PATH="$rust/bin:$PATH" CARGO_TARGET_DIR="$cross/target" \
     CARGO_INCREMENTAL=0 PKG_CONFIG_ALLOW_CROSS=1 \
-    "${prefix}_LINKER=aarch64-linux-gnu-gcc" "${prefix}_RUNNER=${qemu[*]}" \
+    "${prefix}_LINKER=aarch64-linux-gnu-gcc" "${prefix}_RUNNER=$qemu" \
     "${prefix}_RUSTFLAGS=-L $libraries -C link-arg=-Wl,-rpath-link,$libraries" "$@"
 }
 
@@ -92,17 +94,18 @@ if [[ $only =~ ^(|server)$ ]]; then
     binary=$CARGO_TARGET_DIR/release/eagle-node
   fi
   /usr/bin/python3 -u tests/deployments/arm64_folders.py "$scratch" "$binary" \
-    "${qemu[@]}" "$cross/target/$target/debug/eagle-node"
+    "$qemu" "$cross/target/$target/debug/eagle-node"
 fi
 
 if [[ $only =~ ^(|unit)$ ]]; then
   # qemu-user has no io_uring, and ignores MADV_POPULATE_READ. Its /proc/self/maps lists adjacent
-  # mappings that the kernel has merged.
+  # mappings that the kernel has merged. It reports a crash on the program's standard error.
   unsupported=(::on_io_uring:: operations_that_overflow_the_queue_all_complete
     populating_an_unreadable_page_is_an_error adjacent_reused_extents_share_a_mapping
-    scattered_reuse_stays_below_the_limit_on_mappings this_machine_can_start_a_core)
+    scattered_reuse_stays_below_the_limit_on_mappings this_machine_can_start_a_core
+    a_failed_page_fault_is_reported a_crash_of_the_reporting_thread a_blocked_reporter_is_aborted)
   echo "not run under qemu-user: ${unsupported[*]}"
-  for_arm64 "$nextest" nextest run "${selection[@]}" --lib \
+  for_arm64 env QEMU_EXECVE="$qemu" "$nextest" nextest run "${selection[@]}" --lib \
     -E "not test(/$(IFS='|' && echo "${unsupported[*]}")/)" \
     -- --include-ignored --skip record_facts "${filters[@]}"
   echo "passed: the unit tests on arm64${filters[*]:+ that match ${filters[*]}}"
