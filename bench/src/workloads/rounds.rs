@@ -19,6 +19,8 @@ use crate::{
 };
 
 const LOAD_PIPELINE: usize = 100;
+/// How often a server is started again, so that it gathers connections like its counterpart.
+const RESTARTS_MAX: usize = 50;
 /// A server is idle if it uses less than a tenth of this interval, and does not wait for a CPU.
 const IDLE_INTERVAL: Duration = Duration::from_millis(3);
 const IDLE_CHECKS_MAX: usize = 2000;
@@ -52,16 +54,27 @@ struct RoundSample {
 impl WorkloadServers {
     /// Starts empty servers.
     pub(crate) fn start(setup: &SetupArgs, programs: &[ServerProgram]) -> Result<Self> {
-        let start = |program: &ServerProgram| {
-            let server = match program.dialect {
+        let mut servers: Vec<(BenchServer, FlagDialect)> = Vec::new();
+        for program in programs {
+            let start = || match program.dialect {
                 FlagDialect::Eagle { shards: 0 | 2.. } => {
-                    BenchServer::start(program, &setup.both_cores())?
+                    BenchServer::start(program, &setup.both_cores())
                 }
-                _ => setup.start(program)?,
+                _ => setup.start(program),
             };
-            Ok((server, program.dialect))
-        };
-        programs.iter().map(start).collect::<Result<_>>().map(Self)
+            let mut server = start()?;
+            if let Some((counterpart, _)) = servers.iter().find(|it| it.1 == program.dialect) {
+                let core = gathering_core(counterpart)?;
+                for _ in 0..RESTARTS_MAX {
+                    if gathering_core(&server)? == core {
+                        break;
+                    }
+                    server = start()?;
+                }
+            }
+            servers.push((server, program.dialect));
+        }
+        Ok(Self(servers))
     }
 
     /// Loads a data set, which counts as one request. Its memory is the growth of `used_memory`,
@@ -165,6 +178,18 @@ impl WorkloadServers {
         let written_total = process::disk_bytes(server.pid())?.written;
         Ok(RoundSample { cpu_seconds, written_total, reply_values })
     }
+}
+
+/// The core to which EagleDB moves the connections that use several shards. It differs from start
+/// to start, and commands on its own keys cost less. So with few keys, the costs of two equal
+/// servers can differ by a half.
+fn gathering_core(server: &BenchServer) -> Result<Option<String>> {
+    let mut client = server.client()?;
+    for _ in 0..100 {
+        client.call(&["EXISTS", "a", "b", "c", "d", "e", "f", "g", "h"])?;
+    }
+    let info = client.call(&["CLIENT", "INFO"])?.text()?;
+    Ok(info.split_whitespace().find_map(|field| field.strip_prefix("core=")).map(String::from))
 }
 
 /// Encodes the requests with these numbers. The templates take turns, batch by batch.
