@@ -317,6 +317,8 @@ impl Log {
         if cursor.is_closed() {
             return;
         }
+        // Makes a commit and a sync due, without which the extent could not be compacted.
+        self.position.advance(RECORD_ALIGN as u64);
         let extent = self.extents.get_mut(cursor.extent);
         extent.state = ExtentState::Sealed;
         if target == AppendTarget::Appended {

@@ -21,7 +21,7 @@ use super::{AppendTarget, Log, RecordSizes};
 use crate::domain::StreamedLines;
 use crate::error::LogFull;
 use crate::extent::{Extent, ExtentId, ExtentState};
-use crate::layout::{RECORD_ALIGN, record_header};
+use crate::layout::record_header;
 use crate::offset::PoolOffset;
 use crate::record::{Record, RecordKind, RecordLayout};
 use std::cell::Cell;
@@ -132,20 +132,13 @@ impl Log {
         Some(DefragmentStep::Compact(id))
     }
 
-    /// Seals an extent if it is open, and makes the sync due after which it can be compacted.
+    /// Seals an extent if it is open. It can be compacted after the next sync.
     pub(super) fn seal_for_compaction(&mut self, id: ExtentId) {
         for target in [AppendTarget::Appended, AppendTarget::Compacted] {
             let cursor = &self.append_cursors[target as usize];
             if !cursor.is_closed() && cursor.extent == id {
                 self.seal_extent(target);
             }
-        }
-        let sequence = self.extents.get(id).sequence;
-        let is_unsynced =
-            self.durability.as_ref().is_some_and(|sync| !sync.synced.covers(sequence));
-        if is_unsynced && self.synced_position() >= self.position {
-            // A seal does not advance the position, so no commit and no sync would follow.
-            self.position.advance(RECORD_ALIGN as u64);
         }
     }
 

@@ -116,6 +116,12 @@ impl Log {
         self.is_movable(id)
     }
 
+    /// Whether that is the open extent of compaction, which no write of a client fills.
+    pub fn compaction_extent_blocks_tombstones(&self) -> bool {
+        let cursor = &self.append_cursors[AppendTarget::Compacted as usize];
+        !cursor.is_closed() && self.extent_of_first_death() == Some(cursor.extent)
+    }
+
     fn extent_of_first_death(&self) -> Option<ExtentId> {
         let (id, extent) =
             self.extents.iter().min_by_key(|(_, extent)| extent.first_death_version)?;

@@ -1,7 +1,8 @@
 //! Compaction of a small log in a pause of the writes.
 //!
 //! The usual bounds ignore the last few extents (the log's units of allocation), and the open ones.
-//! That is megabytes for each shard, and in a small database more than the data.
+//! That is megabytes for each shard, and in a small database more than the data. A dead record in
+//! an open extent also keeps all later tombstones needed.
 
 use eagle_pmem::CompactionPolicy;
 
@@ -29,6 +30,7 @@ impl Shard {
         // to the open extents, without which a start after a crash would compare all documents.
         if self.compactor.pause_ms < pause_ms_min
             || dead < dead_min.max(usage.bytes_used * u64::from(DEAD_PERCENT) / 100)
+                && !self.has_many_tombstones()
             || self.log.has_cold_data()
             || self.log.compaction_skips_pinned()
             || self.log.has_held_space()
@@ -43,6 +45,9 @@ impl Shard {
                 return 0;
             }
             self.log.seal_for_pause(DEAD_PERCENT, dead_min);
+            if self.has_many_tombstones() && self.log.compaction_extent_blocks_tombstones() {
+                self.log.unblock_tombstones();
+            }
             let victim = self.log.pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT);
             let Some(victim) = victim else {
                 self.compactor.awaits_idle_sync = self.log.synced_position() < self.log.position();

@@ -205,3 +205,65 @@ fn removals_do_not_copy_the_remaining_keys_again_and_again() {
     let left = shard.log.usage().bytes_tombstones;
     assert!(left < shard.config.extent_size as u64, "{left} bytes");
 }
+
+/// Like [`run_until_idle`] with a file. As in the server, only a new position causes a commit.
+fn run_until_synced(shard: &mut Shard, now: UnixMs) {
+    loop {
+        let has_more_work = shard.run_background(now, IDLE).has_more_work;
+        if shard.next_growth().is_some() {
+            shard.on_grown().expect("memory");
+        }
+        let has_changed = shard.log.synced_position() < shard.log_position();
+        if has_changed {
+            let position = shard.commit().position;
+            shard.on_written(position);
+        }
+        if has_changed || shard.wants_sync_to_free_space() {
+            let ticket = shard.begin_sync();
+            shard.end_sync(ticket);
+        } else if !has_more_work {
+            return;
+        }
+    }
+}
+
+#[test]
+fn an_open_extent_does_not_keep_tombstones_in_a_pause() {
+    // A pause among the deletes moves some keys to the open extent of compaction. They die there,
+    // so all later tombstones are needed until it is sealed, synced and compacted.
+    const KEYS: usize = 30_000;
+    const EXTENT: usize = 64 << 10;
+    let bytes_left = |(kept, pause_after, last_pause_ms): (usize, usize, u64)| {
+        let config = ShardConfig { extent_size: EXTENT, ..ShardConfig::default() };
+        let mut shard = Shard::with_image(&config, &[0; 8192], None, false).expect("a shard");
+        let mut now = UnixMs(1_700_000_000_000);
+        shard.continue_loading(now, 1).expect("an empty pool");
+        for (step, number) in (0..KEYS).chain(kept..KEYS).enumerate() {
+            if step % 100 == 0 {
+                run_until_synced(&mut shard, now);
+            }
+            if step == KEYS + pause_after {
+                now.0 += QUIET_MS;
+                run_until_synced(&mut shard, now);
+            }
+            let name = format!("key:{number:024}");
+            let key = shard.key(name.as_bytes());
+            shard.stats.writes += 1;
+            shard.reserve_tombstones(RecordSizes::contiguous(100)).expect("room");
+            if let Some(found) = shard.find(DB, key, now) {
+                shard.remove(DB, key, found);
+            } else {
+                shard.put_string(DB, key, None, b"v", None, StringEncoding::Raw).expect("room");
+            }
+        }
+        for pause_ms in [0, last_pause_ms] {
+            run_until_synced(&mut shard, UnixMs(now.0 + pause_ms));
+        }
+        shard.check().expect("the log's accounts");
+        shard.log.usage().bytes_tombstones
+    };
+    let cases =
+        (3000..9000).step_by(500).flat_map(|at| [(0, at, QUIET_MS), (1, at, LONG_PAUSE_MS)]);
+    let left: Vec<_> = cases.map(|case| (case, bytes_left(case))).collect();
+    assert!(left.iter().all(|(_, bytes)| *bytes < EXTENT as u64), "{left:?}");
+}
