@@ -189,6 +189,11 @@ impl BenchServer {
         Rc::clone(&self.dir)
     }
 
+    /// Writes back the dirty pages of the file system that has its directory.
+    pub(crate) fn sync_file_system(&self) -> Result<()> {
+        rustix::fs::syncfs(File::open(self.dir.path())?).context("cannot sync the server's files")
+    }
+
     /// Whether the process has exited.
     pub(crate) fn has_exited(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_some())

@@ -88,6 +88,9 @@ impl WorkloadServers {
         for (at, clients) in self.connect(1)?.iter_mut().enumerate() {
             let empty_bytes = used_memory(&mut clients[0])?;
             let empty = self.run_round(at, clients, &[])?;
+            // The kernel counts a page as written when it becomes dirty. Those of a new stage are
+            // dirty already, and how much of the load goes to them depends on timing.
+            self.0[at].0.sync_file_system()?;
             let loaded = self.run_round(at, clients, &batches)?;
             costs.push(OperationCost {
                 cpu_us: loaded.cpu_seconds * 1e6,
