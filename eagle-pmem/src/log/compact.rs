@@ -311,20 +311,22 @@ impl Log {
     /// they can be compacted. Returns whether it sealed any. Does nothing within an atomic group of
     /// records.
     pub fn seal_if_mostly_dead(&mut self, dead_percent_min: u8) -> bool {
-        self.seal_open_extents(dead_percent_min, 1)
+        self.seal_open_extents(dead_percent_min, 1, |_, it| it.used_bytes - it.live_bytes)
     }
 
-    /// The same in a pause of the writes, for extents with at least `dead_bytes_min`. A backing
-    /// store gets a sync marker, in a new extent if necessary. That makes a commit due, and leaves
-    /// room for later markers, without which damage to the moved records would look like a torn
-    /// write.
+    /// The same in a pause of the writes, for extents with at least `dead_bytes_min`, including
+    /// obsolete tombstones. A backing store gets a sync marker, in a new extent if necessary. That
+    /// makes a commit due, and leaves room for later markers, without which damage to the moved
+    /// records would look like a torn write.
     pub fn seal_for_pause(&mut self, dead_percent_min: u8, dead_bytes_min: u64) {
         /// More than a few markers need.
         const MARKER_ROOM_BYTES: usize = 1024;
+        let floors = self.tombstone_floors();
+        let bytes_dead = |id, extent: &Extent| floors.bytes_dead(id, extent);
         if self.open_group.is_some()
             || self.is_nearly_full()
             || self.reserve(self.single_extent_record_bytes_max()).is_err()
-            || !self.seal_open_extents(dead_percent_min, dead_bytes_min)
+            || !self.seal_open_extents(dead_percent_min, dead_bytes_min, bytes_dead)
         {
             return;
         }
@@ -336,7 +338,12 @@ impl Log {
         self.append_sync_marker();
     }
 
-    fn seal_open_extents(&mut self, dead_percent_min: u8, dead_bytes_min: u64) -> bool {
+    fn seal_open_extents(
+        &mut self,
+        dead_percent_min: u8,
+        dead_bytes_min: u64,
+        bytes_dead: impl Fn(ExtentId, &Extent) -> u64,
+    ) -> bool {
         if self.open_group.is_some() {
             return false;
         }
@@ -347,7 +354,7 @@ impl Log {
                 continue;
             }
             let extent = self.extents.get(cursor.extent);
-            let dead = extent.used_bytes - extent.live_bytes;
+            let dead = bytes_dead(cursor.extent, extent);
             if dead >= dead_bytes_min
                 && dead * 100 >= extent.used_bytes * u64::from(dead_percent_min)
             {

@@ -103,9 +103,9 @@ impl Log {
     /// Must not be called within an atomic group of records.
     pub fn update_dead_key_filter(&mut self, hasher: KeyHasher) -> usize {
         let (sequence, in_use) = (self.extents.next_sequence(), self.extents.in_use() as u64);
-        // Extents that are cold or not verified cannot be read here.
-        let is_possible =
-            self.bytes_tombstones > 0 && !self.has_cold_data() && in_use > 2 * YOUNG_EXTENTS_MIN;
+        // Extents that are cold or not verified cannot be read here. The log needs no minimum size:
+        // it would fall below that while tombstones are dropped, and the rest would be copied.
+        let is_possible = self.bytes_tombstones > 0 && !self.has_cold_data();
         let is_current = |filter: &DeadKeyFilter| {
             self.bytes_died - filter.created_at <= self.bytes_used / LIFETIME_DIVISOR
         };

@@ -23,7 +23,8 @@ impl Shard {
     /// Does a slice of about `records` records, if that is due. Returns the budget used.
     pub(crate) fn compact_idle_log(&mut self, records: usize) -> usize {
         let usage = self.log.usage();
-        let dead = usage.bytes_used - usage.bytes_live;
+        // Tombstones are obsolete once the dead records are gone.
+        let dead = usage.bytes_used - usage.bytes_live + usage.bytes_tombstones;
         let dead_min = self.config.extent_size as u64 / EXTENT_DIVISOR;
         let pause_ms_min = if self.config.is_memory_only { PAUSE_MS } else { PAUSE_MS_ON_DISK };
         // Cold data, snapshots and a lack of space have their own rules. Saved search indexes refer
@@ -45,11 +46,13 @@ impl Shard {
                 return 0;
             }
             self.log.seal_for_pause(DEAD_PERCENT, dead_min);
-            if self.has_many_tombstones() && self.log.compaction_extent_blocks_tombstones() {
+            let has_tombstones = usage.bytes_tombstones >= dead_min;
+            if has_tombstones && self.log.compaction_extent_blocks_tombstones() {
                 self.log.unblock_tombstones();
             }
             let victim = self.log.pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT);
-            let Some(victim) = victim else {
+            let blocking = || has_tombstones.then(|| self.log.extent_blocking_tombstones())?;
+            let Some(victim) = victim.or_else(blocking) else {
                 self.compactor.awaits_idle_sync = self.log.synced_position() < self.log.position();
                 return 0;
             };

@@ -180,6 +180,17 @@ fn collection_can_be_evicted_between_its_elements() {
     shard.check().expect("the log's accounts");
 }
 
+/// Removes a key if it exists, and otherwise sets it.
+fn toggle_key(shard: &mut Shard, name: &str, value: &[u8], now: UnixMs) {
+    let key = shard.key(name.as_bytes());
+    shard.stats.writes += 1;
+    shard.reserve_tombstones(RecordSizes::contiguous(100)).expect("room");
+    match shard.find(DB, key, now) {
+        Some(found) => shard.remove(DB, key, found),
+        None => shard.put_string(DB, key, None, value, None, StringEncoding::Raw).expect("room"),
+    }
+}
+
 #[test]
 fn removals_do_not_copy_the_remaining_keys_again_and_again() {
     // Keys are removed in a scattered order. A pause then drops those tombstones that are not in
@@ -188,13 +199,7 @@ fn removals_do_not_copy_the_remaining_keys_again_and_again() {
     let (mut shard, mut now) = (shard(false), UnixMs(1_700_000_000_000));
     for step in 0..KEYS * 8 / 5 {
         let name = format!("key:{:024}", if step < KEYS { step } else { step * 7919 % KEYS });
-        let key = shard.key(name.as_bytes());
-        shard.stats.writes += 1;
-        shard.reserve_tombstones(RecordSizes::contiguous(100)).expect("room");
-        match shard.find(DB, key, now) {
-            Some(found) => shard.remove(DB, key, found),
-            None => shard.put_string(DB, key, None, b"v", None, StringEncoding::Raw).expect("room"),
-        }
+        toggle_key(&mut shard, &name, b"v", now);
         if step % 100 == 0 {
             now.0 += 10;
             run_until_idle(&mut shard, now);
@@ -204,6 +209,16 @@ fn removals_do_not_copy_the_remaining_keys_again_and_again() {
     [0, QUIET_MS].into_iter().for_each(|pause| run_until_idle(&mut shard, UnixMs(now.0 + pause)));
     let left = shard.log.usage().bytes_tombstones;
     assert!(left < shard.config.extent_size as u64, "{left} bytes");
+}
+
+const FILE_EXTENT_BYTES: u64 = 64 << 10;
+
+/// An empty shard with a simulated file.
+fn shard_with_file(now: UnixMs) -> Shard {
+    let config = ShardConfig { extent_size: FILE_EXTENT_BYTES as usize, ..ShardConfig::default() };
+    let mut shard = Shard::with_image(&config, &[0; 8192], None, false).expect("a shard");
+    shard.continue_loading(now, 1).expect("an empty pool");
+    shard
 }
 
 /// Like [`run_until_idle`] with a file. As in the server, only a new position causes a commit.
@@ -232,12 +247,9 @@ fn an_open_extent_does_not_keep_tombstones_in_a_pause() {
     // A pause among the deletes moves some keys to the open extent of compaction. They die there,
     // so all later tombstones are needed until it is sealed, synced and compacted.
     const KEYS: usize = 30_000;
-    const EXTENT: usize = 64 << 10;
     let bytes_left = |(kept, pause_after, last_pause_ms): (usize, usize, u64)| {
-        let config = ShardConfig { extent_size: EXTENT, ..ShardConfig::default() };
-        let mut shard = Shard::with_image(&config, &[0; 8192], None, false).expect("a shard");
         let mut now = UnixMs(1_700_000_000_000);
-        shard.continue_loading(now, 1).expect("an empty pool");
+        let mut shard = shard_with_file(now);
         for (step, number) in (0..KEYS).chain(kept..KEYS).enumerate() {
             if step % 100 == 0 {
                 run_until_synced(&mut shard, now);
@@ -246,15 +258,7 @@ fn an_open_extent_does_not_keep_tombstones_in_a_pause() {
                 now.0 += QUIET_MS;
                 run_until_synced(&mut shard, now);
             }
-            let name = format!("key:{number:024}");
-            let key = shard.key(name.as_bytes());
-            shard.stats.writes += 1;
-            shard.reserve_tombstones(RecordSizes::contiguous(100)).expect("room");
-            if let Some(found) = shard.find(DB, key, now) {
-                shard.remove(DB, key, found);
-            } else {
-                shard.put_string(DB, key, None, b"v", None, StringEncoding::Raw).expect("room");
-            }
+            toggle_key(&mut shard, &format!("key:{number:024}"), b"v", now);
         }
         for pause_ms in [0, last_pause_ms] {
             run_until_synced(&mut shard, UnixMs(now.0 + pause_ms));
@@ -265,5 +269,30 @@ fn an_open_extent_does_not_keep_tombstones_in_a_pause() {
     let cases =
         (3000..9000).step_by(500).flat_map(|at| [(0, at, QUIET_MS), (1, at, LONG_PAUSE_MS)]);
     let left: Vec<_> = cases.map(|case| (case, bytes_left(case))).collect();
-    assert!(left.iter().all(|(_, bytes)| *bytes < EXTENT as u64), "{left:?}");
+    assert!(left.iter().all(|(_, bytes)| *bytes < FILE_EXTENT_BYTES / 8), "{left:?}");
+}
+
+#[test]
+fn a_small_log_does_not_copy_the_tombstones_of_a_queue() {
+    // One dead record among the cold keys is older than all tombstones, so only the filter of dead
+    // keys can drop them. Each job has its own key, or all have the same one, like a lock.
+    const JOBS: u64 = 60_000;
+    let copied_per_job = |(cold_keys, job_keys): (u64, u64)| {
+        let mut now = UnixMs(1_700_000_000_000);
+        let mut shard = shard_with_file(now);
+        let jobs = (0..JOBS).flat_map(|job| [cold_keys + job % job_keys; 2]);
+        for (step, number) in (0..cold_keys).chain([0]).chain(jobs).enumerate() {
+            if step % 100 == 0 {
+                now.0 += 10;
+                run_until_synced(&mut shard, now);
+            }
+            toggle_key(&mut shard, &format!("{number:08}"), b"12345678", now);
+        }
+        shard.check().expect("the log's accounts");
+        shard.stats.moved_bytes / JOBS
+    };
+    // The cold keys fill one to ten extents. A job writes about 50 bytes.
+    let cases = [2000, 4000, 8000, 20_000].into_iter().flat_map(|keys| [(keys, JOBS), (keys, 1)]);
+    let copied: Vec<_> = cases.map(|case| (case, copied_per_job(case))).collect();
+    assert!(copied.iter().all(|(_, bytes)| *bytes < 10), "{copied:?}");
 }
