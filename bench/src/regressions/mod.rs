@@ -52,6 +52,9 @@ pub(crate) struct RegressionsArgs {
     /// Only the rows whose names contain one of these
     #[arg(long, num_args = 1..)]
     rows: Vec<String>,
+    /// At least this many rounds in each attempt, so that more rows include a compaction
+    #[arg(long, value_name = "N", default_value_t = ATTEMPT_ROUNDS[0])]
+    rounds: usize,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -179,6 +182,8 @@ impl RegressionsArgs {
         is_wanted: RowFilter<'_>,
     ) -> Result<Vec<CostComparison>> {
         let is_wanted = |row: &str| self.is_selected(row) && is_wanted(row);
+        let is_last_attempt = ATTEMPT_ROUNDS.last() == Some(&rounds);
+        let rounds = rounds.max(self.rounds);
         let load_row = format!("{}: loading", data.family);
         let rows = data.workloads.iter().map(|workload| (data.row_name(workload), workload));
         let rows = Vec::from_iter(rows.filter(|(row, _)| is_wanted(row)));
@@ -196,7 +201,7 @@ impl RegressionsArgs {
         if is_wanted(&load_row) {
             comparisons.extend(CostComparison::of_row(&load_row, &loaded.costs, LOAD_NOISE));
         }
-        if ATTEMPT_ROUNDS.last() == Some(&rounds) {
+        if is_last_attempt {
             std::thread::sleep(PAUSE_AFTER_LOAD);
         }
         for (row, workload) in rows {
