@@ -23,8 +23,9 @@ use crate::{
 };
 use limits::{CostComparison, CostKind, CostLimits};
 
-/// The rounds of each attempt. Most rows need only the first, so it is short.
-const ATTEMPT_ROUNDS: [usize; 4] = [3, 7, 15, 25];
+/// The rounds of each attempt. Most rows need only the first, so it is short. The last decides, so
+/// it must outlast the growth of a new pool: with 25 rounds, equal costs differed by up to 30 %.
+const ATTEMPT_ROUNDS: [usize; 4] = [3, 7, 15, 100];
 const COMMAND_SHARDS: usize = 4;
 /// A server saves its indexes and graphs a moment after loading. On the one that is loaded last,
 /// those writes would count for the first row, so the last attempt pauses for this long.
