@@ -132,7 +132,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: eagledb-cluster}
       containers:
         - name: eagledb
-          image: "eagledb:0.3.0"
+          image: "eagledb:0.4.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -232,7 +232,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: roles
-          image: "eagledb:0.3.0"
+          image: "eagledb:0.4.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

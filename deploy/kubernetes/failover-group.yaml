@@ -131,7 +131,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: eagledb-group}
       containers:
         - name: eagledb
-          image: "eagledb:0.3.0"
+          image: "eagledb:0.4.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
