@@ -74,6 +74,8 @@ pub(crate) struct RowLoader<'a> {
     definition: &'a IndexDefinition,
     properties: Vec<(&'a [u8], ValueSource<'a>)>,
     loads_all: bool,
+    /// See [`AggregateOptions::has_fallback_operands`].
+    has_fallbacks: bool,
     reads_documents: bool,
     /// The root of a JSON document is wrapped in an array, as from dialect 3 on.
     loads_json_arrays: bool,
@@ -212,12 +214,14 @@ impl<'a> RowLoader<'a> {
             properties.retain(|(name, _)| ranking.inputs.contains(*name));
             properties.push((REFERENCE_PROPERTY, ValueSource::Reference));
         }
-        let loads_all = options.loads_all && options.ranking.is_none();
+        let has_fallbacks = options.has_fallback_operands(definition);
+        let loads_all = options.loads_all && (options.ranking.is_none() || has_fallbacks);
         Self {
             shard,
             index,
             definition,
             loads_all,
+            has_fallbacks,
             reads_documents: loads_all || properties.iter().any(|(_, from)| from.is_in_document()),
             loads_json_arrays,
             properties,
@@ -338,6 +342,7 @@ enum InputPlan<'a> {
 impl<'a> InputPlan<'a> {
     fn choose(loader: &RowLoader<'a>, first_step: &PipelineStep) -> Option<Self> {
         match first_step {
+            _ if loader.has_fallbacks => None,
             PipelineStep::Group(table) if table.by.len() <= 1 => {
                 let key = match table.by.first() {
                     Some(name) => Some(loader.number_column(name)?),

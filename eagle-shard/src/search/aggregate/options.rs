@@ -202,6 +202,20 @@ impl AggregateOptions {
         }
     }
 
+    /// Whether a stage reads a name that is loaded twice: as the alias of one field, and by
+    /// `LOAD *` if a hash lacks that field. Only a whole row has its value then.
+    pub(super) fn has_fallback_operands(&self, definition: &IndexDefinition) -> bool {
+        if !self.loads_all || definition.is_json {
+            return false;
+        }
+        let operands: BTreeSet<&[u8]> =
+            self.stages.iter().flat_map(PipelineStage::input_properties).collect();
+        let mut loads = self.load_fields.iter();
+        loads.any(|[field, name]| {
+            definition.field_path(field) != name && operands.contains(&name[..])
+        })
+    }
+
     /// Whether it asks for groups or for the total, which are wrong if any document is missed.
     pub(crate) fn summarizes_matches(&self) -> bool {
         let summarizes = |stage: &PipelineStage| {

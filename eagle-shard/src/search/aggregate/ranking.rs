@@ -10,8 +10,10 @@ use super::{
     options::AggregateOptions,
     row::ResultRow,
     row_value::RowValue,
+    sort::compare_rows,
     stage::{PipelineStage, execution_order},
 };
+use crate::compact_sort::CompactSort;
 
 /// The property with the key of a row's document, followed by its fingerprint.
 pub(super) const REFERENCE_PROPERTY: &[u8] = b"\xff#reference";
@@ -80,6 +82,20 @@ impl AggregateOptions {
         }
         stages.reverse();
         RankingPlan { stages, inputs: needed }
+    }
+
+    /// Sorts the rows of a reply again, because their documents may have changed since the ranking.
+    pub(crate) fn restore_order(&self, rows: &mut [ResultRow]) {
+        let mut keys = Vec::new();
+        for stage in execution_order(&self.stages) {
+            match stage {
+                PipelineStage::Sort(more, _) => keys.extend_from_slice(more),
+                // The rows no longer have the value that they were sorted by.
+                PipelineStage::Apply(_, name) if keys.iter().any(|(key, _)| key == name) => return,
+                _ => {}
+            }
+        }
+        rows.compact_sort_by(|one, other| compare_rows(&keys, one, other));
     }
 
     /// The stages that the matches go through.

@@ -79,7 +79,7 @@ impl TopRows {
     }
 }
 
-fn compare_rows(keys: &[SortKey], one: &ResultRow, other: &ResultRow) -> Ordering {
+pub(super) fn compare_rows(keys: &[SortKey], one: &ResultRow, other: &ResultRow) -> Ordering {
     let compare = |(name, is_descending): &SortKey| {
         one.value(name).sort_order_directed(other.value(name), *is_descending)
     };

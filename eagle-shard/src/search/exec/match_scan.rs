@@ -495,7 +495,7 @@ impl MatchScan {
         name: &[u8],
         document: u32,
         knn_distance: f64,
-        ScanContext { request, shard, index }: ScanContext<'_>,
+        context @ ScanContext { request, index, .. }: ScanContext<'_>,
         work: &mut usize,
     ) -> Option<RowValue> {
         if request.query.knn.as_ref().is_some_and(|knn| knn.distance_name == name) {
@@ -504,6 +504,21 @@ impl MatchScan {
         if let Some(distance) = self.matcher.distance(index, name, document) {
             return Some(RowValue::Number(distance));
         }
+        context.field_sort_key(name, document, work)
+    }
+}
+
+impl ScanContext<'_> {
+    /// The sort key that a ranked document has now, if `SORTBY` names a field that is in memory.
+    pub(super) fn current_sort_key(self, document: u32, work: &mut usize) -> Option<RowValue> {
+        let (name, _) = self.request.sort_by.as_ref()?;
+        let is_field = !self.request.query.distance_names().contains(name);
+        is_field.then(|| self.field_sort_key(name, document, work))?
+    }
+
+    #[inline]
+    fn field_sort_key(self, name: &[u8], document: u32, work: &mut usize) -> Option<RowValue> {
+        let Self { shard, index, .. } = self;
         let attribute = index.definition.attribute_index(name);
         if let Some(sorted) = attribute.and_then(|at| index.sort_value(at, document)) {
             return Some(sorted);

@@ -360,7 +360,7 @@ impl SearchState {
         Ok(SearchPhase::Rows(Box::new(rows)))
     }
 
-    /// If documents of the page were gone, and matches that were not ranked could replace them:
+    /// If documents of the page were gone or have left it, and other matches could replace them:
     /// the number of spare results for another attempt. Clients take a short page for the last.
     pub(super) fn spare_for_repeat(&self) -> Option<usize> {
         let missing = match &self.phase {
@@ -370,7 +370,12 @@ impl SearchState {
             SearchPhase::Rows(rows) if self.request.aggregation()?.cursor.is_none() => rows.dropped,
             _ => 0,
         };
-        (missing > 0).then(|| SPARE_FACTOR * (self.request.loading.spare() + missing))
+        let spare = self.request.loading.spare();
+        match &self.phase {
+            _ if missing > 0 => Some(SPARE_FACTOR * (spare + missing)),
+            SearchPhase::Page(page) if page.displaced > 0 => Some(spare),
+            _ => None,
+        }
     }
 
     /// Takes the rows of the reply, and what is left for a cursor.

@@ -479,7 +479,7 @@ impl SearchTask {
                 scan.top.hits.push(hit);
                 return false;
             };
-            let SearchHit { document, rank, .. } = hit;
+            let SearchHit { document, mut rank, .. } = hit;
             work += if has_fields && !defers || reads > 0 { DOC_READ_WORK } else { KEY_WORK };
             // The doc ID may have been reused meanwhile, for a document that was indexed later.
             let is_same = index.docs.indexed_at_ms(document) == rank.indexed_at_ms;
@@ -489,6 +489,9 @@ impl SearchTask {
                 if !scan.matcher.matches(index, document) {
                     continue;
                 }
+                let context = ScanContext { request: &self.request, shard, index };
+                rank.sort_key =
+                    context.current_sort_key(document, &mut work).unwrap_or(rank.sort_key);
             }
             let computed = || self.computed_values(&scan.matcher, index, document, &rank);
             let loaded = match (has_fields, defers) {

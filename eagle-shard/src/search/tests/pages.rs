@@ -48,6 +48,26 @@ fn a_page_is_full_although_its_documents_change() {
 }
 
 #[test]
+fn a_page_is_sorted_by_the_values_that_it_shows() {
+    // A document moves within the page, or out of it.
+    let search = "FT.SEARCH i * SORTBY n RETURN 1 n";
+    for (line, value, expected) in [
+        (search, "21.5", "[100 d:21 [n 21] d:20 [n 21.5] d:22 [n 22]]"),
+        (search, "500", "[100 d:21 [n 21] d:22 [n 22] d:23 [n 23]]"),
+        (search, "-1", "[100 d:19 [n 19] d:21 [n 21] d:22 [n 22]]"),
+        (
+            "FT.AGGREGATE i * LOAD 1 x SORTBY 1 @n",
+            "21.5",
+            "[100 [x 21 n 21] [x 20 n 21.5] [x 22 n 22]]",
+        ),
+    ] {
+        let mut set = numbered(4);
+        set.before_fetch = vec![(Some(20), format!("HSET d:20 n {value}"))];
+        assert_eq!(set.run(&format!("{line} LIMIT 20 3")), expected);
+    }
+}
+
+#[test]
 fn a_timeout_does_not_apply_once_the_ranking_is_complete() {
     // The ranking takes one round, and loading takes several. Each exceeds the timeout.
     for shards in [1, 4] {
@@ -80,6 +100,7 @@ fn a_cursor_returns_the_rows_and_the_total_of_its_aggregation() {
         let mut set = numbered(shards);
         for query in [
             "@n:[0~19] LOAD *",
+            "* LOAD * LOAD 3 absent AS x SORTBY 2 @x DESC",
             "@n:[0~19] LOAD 1 x APPLY @x*2 AS x FILTER @x%3 APPLY upper(@t) AS u",
             "* LOAD * APPLY 0-@x AS y FILTER @n%2 SORTBY 1 @y MAX 30 FILTER @x<90",
             "sea1* ADDSCORES SCORER BM25STD.NORM LOAD 1 x SORTBY 1 @n",

@@ -51,6 +51,8 @@ pub struct DocumentRequest {
 #[derive(Debug, Default)]
 pub(super) struct FetchedDocuments {
     by_key: BTreeMap<Vec<u8>, (RowValue, ResultRow)>,
+    /// The sort keys of those that have changed since the ranking.
+    sort_keys: BTreeMap<Vec<u8>, RowValue>,
     /// Their approximate memory.
     pub(super) bytes: usize,
 }
@@ -89,8 +91,12 @@ impl FetchedDocuments {
             self.bytes += key.len() + payload.memory_bytes() + fields.memory_bytes();
             self.by_key.insert(key.to_vec(), (payload, fields));
         }
-        let remaining_bytes = wire.number().filter(|bytes| *bytes > 0)?;
-        let start = request.references.len().checked_sub(remaining_bytes as usize)?;
+        let remaining_bytes = wire.number().filter(|bytes| *bytes > 0);
+        while let Some((key, sort_key)) = wire.text().zip(wire.value()) {
+            self.bytes += key.len() + sort_key.memory_bytes();
+            self.sort_keys.insert(key.to_vec(), sort_key);
+        }
+        let start = request.references.len().checked_sub(remaining_bytes? as usize)?;
         Some(DocumentRequest { start, ..request.clone() })
     }
 }

@@ -1,14 +1,21 @@
 //! Fetches the page of an `FT.SEARCH`. Each shard is asked for the results that it has ranked. If
-//! one of them is gone, the next result takes its place.
+//! one of them is gone, the next result takes its place. If its sort key has changed, the page is
+//! sorted again.
 
 use std::sync::Arc;
 
 use super::{BATCH_REFERENCES_MAX, DocumentReference, DocumentRequest, FetchedDocuments};
-use crate::search::exec::{
-    encoding::WireWriter,
-    participants::ShardAddress,
-    shard_request::{ParsedSearch, SearchRound, ShardRequest},
-    shard_search::FoundDocument,
+use crate::{
+    compact_sort::CompactSort,
+    search::{
+        exec::{
+            encoding::WireWriter,
+            participants::ShardAddress,
+            shard_request::{ParsedSearch, SearchRound, ShardRequest},
+            shard_search::FoundDocument,
+        },
+        query::request::{RequestOutput, SearchRequest},
+    },
 };
 
 /// The progress through the sorted results from the offset on.
@@ -19,11 +26,14 @@ pub(crate) struct PageFetch {
     /// The results before `loaded` have their fields. Those up to `requested` wait for them.
     loaded: usize,
     requested: usize,
+    /// How many results have changed so that they may belong on another page.
+    pub(crate) displaced: usize,
+    has_new_sort_keys: bool,
 }
 
 impl PageFetch {
     pub(crate) fn new(count: usize) -> Self {
-        Self { count, loaded: 0, requested: 0 }
+        Self { count, loaded: 0, requested: 0, displaced: 0, has_new_sort_keys: false }
     }
 
     /// Takes the documents of the last requests, and returns the next requests. If there are none,
@@ -35,6 +45,9 @@ impl PageFetch {
         mut fetched: FetchedDocuments,
     ) -> SearchRound {
         let batch = self.loaded..self.requested;
+        if !fetched.sort_keys.is_empty() {
+            self.update_sort_keys(&search.request, results, &mut fetched);
+        }
         for found in results[batch.clone()].iter_mut().filter(|found| found.unloaded.is_some()) {
             if let Some(loaded) = fetched.by_key.remove(&found.key) {
                 ((found.payload, found.fields), found.unloaded) = (loaded, None);
@@ -47,9 +60,33 @@ impl PageFetch {
         self.requested = end.min(self.loaded + BATCH_REFERENCES_MAX);
         if self.loaded == end {
             results.truncate(end);
+            if self.has_new_sort_keys {
+                results.compact_sort_by(|one, other| one.compare(other, search.request.order()));
+            }
             return Vec::new();
         }
         requests(&search.without_alias(), &mut results[self.loaded..self.requested])
+    }
+
+    /// Gives the results of the last requests the sort keys of their fetched fields.
+    fn update_sort_keys(
+        &mut self,
+        request: &SearchRequest,
+        results: &mut [FoundDocument],
+        fetched: &mut FetchedDocuments,
+    ) {
+        let RequestOutput::Documents(options) = &request.output else { return };
+        let first = results.first().filter(|_| options.offset > 0).map(|it| it.rank.clone());
+        let last = results.get(self.count - 1).map(|it| it.rank.clone());
+        for found in &mut results[self.loaded..self.requested] {
+            let Some(sort_key) = fetched.sort_keys.remove(&found.key) else { continue };
+            (found.rank.sort_key, self.has_new_sort_keys) = (sort_key, true);
+            let compare = |bound| found.rank.compare(bound, request.order());
+            self.displaced += usize::from(
+                first.as_ref().is_some_and(|first| compare(first).is_lt())
+                    || last.as_ref().is_some_and(|last| compare(last).is_gt()),
+            );
+        }
     }
 }
 

@@ -114,6 +114,7 @@ impl RowFetch {
     pub(crate) fn take_rows(&mut self) -> Vec<ResultRow> {
         let mut rows = self.pipeline.take_rows();
         if let Some(options) = self.search.request.aggregation() {
+            options.restore_order(&mut rows);
             rows.iter_mut().for_each(|row| options.arrange(row));
         }
         rows

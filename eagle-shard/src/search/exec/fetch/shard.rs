@@ -1,7 +1,8 @@
 //! A shard's part of a fetch: loads the documents that references name.
 //!
 //! In the response, the byte 1 precedes the key, payload and fields of each document. The byte 0
-//! follows, and the size of the references that are left for the next request.
+//! follows, and the size of the references that are left for the next request. Then come the key and
+//! the sort key of each document that has changed since the ranking. Earlier releases ignore those.
 
 use super::{DocumentReference, DocumentRequest};
 use crate::{
@@ -9,6 +10,7 @@ use crate::{
         error::{ExecutionError, SearchError},
         exec::{
             encoding::{WireReader, WireWriter},
+            match_scan::ScanContext,
             result_fields::ResultLoader,
             shard_search::{DOC_READ_WORK, RESPONSE_BYTES_MAX, WORK_PER_SLICE},
         },
@@ -38,7 +40,7 @@ impl DocumentRequest {
         let bytes_max = shard.search.memory.limit;
         let loader = ResultLoader::new(&request, (shard, index), bytes_max);
         let (mut response, mut work) = (WireWriter::with_tag(b'd'), 0);
-        let mut rest = WireReader(self.references());
+        let (mut rest, mut sort_keys) = (WireReader(self.references()), WireWriter::default());
         while !rest.0.is_empty() && work < WORK_PER_SLICE && response.0.len() < RESPONSE_BYTES_MAX {
             let before = rest;
             let DocumentReference { key, fingerprint, computed } =
@@ -49,10 +51,14 @@ impl DocumentRequest {
                 break;
             }
             work += DOC_READ_WORK;
-            if index.doc_fingerprint(doc_id) != fingerprint
-                && !still_matches(&request, (shard, index), doc_id, &mut work)
-            {
-                continue;
+            if index.doc_fingerprint(doc_id) != fingerprint {
+                if !still_matches(&request, (shard, index), doc_id, &mut work) {
+                    continue;
+                }
+                let context = ScanContext { request: &request, shard, index };
+                if let Some(sort_key) = context.current_sort_key(doc_id, &mut work) {
+                    sort_keys.text(key).value(&sort_key);
+                }
             }
             let Some((payload, fields)) = loader.load(doc_id, computed) else { continue };
             // The loader has cut such a result short.
@@ -61,7 +67,7 @@ impl DocumentRequest {
             }
             fields.write(response.byte(1).text(key).value(&payload));
         }
-        response.byte(0).number(rest.0.len() as u64);
+        response.byte(0).number(rest.0.len() as u64).0.append(&mut sort_keys.0);
         Ok(response)
     }
 
