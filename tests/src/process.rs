@@ -323,6 +323,12 @@ impl Drop for ServerProcess {
         }
         // If it has already exited, only its status needs collecting.
         if self.child.try_wait().is_ok_and(|status| status.is_none()) {
+            let script = concat!(env!("CARGO_MANIFEST_DIR"), "/server-state.sh");
+            if std::thread::panicking()
+                && let Ok(state) = Command::new(script).arg(self.child.id().to_string()).output()
+            {
+                eprintln!("{}", String::from_utf8_lossy(&state.stdout));
+            }
             self.child.kill().expect("a running child can be killed");
             self.child.wait().expect("a killed child ends");
         }
