@@ -360,6 +360,8 @@ impl Core {
         self.report_finished_kills(now);
         self.flush_monitor_lines();
         self.flush_notifications();
+        // A response that waited for the commit may have let further commands run.
+        self.engine.commit_before_output();
         moves::end_turn(self, now, actions);
         self.flush_marked_sessions(now, actions);
         self.end_turn_memory_accounting(now);
@@ -399,12 +401,16 @@ impl Core {
     /// Moves a connection's sendable replies into an empty buffer. Returns false if there are none,
     /// or if an earlier send is still in flight.
     pub fn take_output(&mut self, conn: ConnId, into: &mut Vec<u8>) -> bool {
+        self.engine.commit_before_output();
+        assert!(self.engine.may_send_output(), "no reply leaves before its commit");
         let reached = self.engine.gate.watermarks();
         let spare = &mut self.sessions.spare_buffers;
         let Some(session) = self.sessions.all.get_mut(conn) else {
             return false;
         };
-        let taken = session.replies.take_sendable(reached, into);
+        // A demotion opens the gates of the replies that it drops.
+        let taken = !matches!(session.close_state, CloseState::Immediate | CloseState::Closed)
+            && session.replies.take_sendable(reached, into);
         if taken {
             session.activity.bytes_out += into.len() as u64;
             self.metrics.stats.bytes_out += into.len() as u64;

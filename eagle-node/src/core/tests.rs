@@ -14,7 +14,7 @@ impl CoreConfig {
             id: CoreId(index),
             cores: shard_count,
             shard,
-            commit: CommitMode::Immediate,
+            commit: CommitMode::Volatile,
             peer_credit: 1,
             message_bytes_max: 100,
             seed: 1,

@@ -126,7 +126,12 @@ impl ShardEngine {
         }
         let durable_position = match self.gate.may_hold_replies() {
             true => self.reply_durable_position(context, transaction.is_some()),
-            false => None,
+            false => {
+                if self.is_durable && context.meta.spec.writes() {
+                    self.gate.mark_all_dirty();
+                }
+                None
+            }
         };
         no_reply.map_or(Ok(ExecOutcome { durable_position, block_ms }), Err)
     }

@@ -148,7 +148,7 @@ impl ShardEngine {
             client_events: config.notify_flags().classes(),
             gate: CommitGate::new(commit, position),
             storage: StorageOperations::new(position),
-            is_durable: commit == CommitMode::Reported || shard.pool_file().is_some(),
+            is_durable: commit != CommitMode::Volatile,
             sync_mode: config.sync(),
             recovery: shard.load_progress().map_or(RecoveryPhase::Open, |_| RecoveryPhase::Loading),
             is_node_loading: shared.loading.is_loading(),

@@ -197,14 +197,16 @@ impl ShardEngine {
         let Some(participant) = self.transactions.participating.remove(&(from, conn)) else {
             return;
         };
-        if self.gate.has_failed() {
-            // The transaction may be incomplete, so no reply may expose its writes any more.
+        // After a failure the transaction may be incomplete, so no reply may expose it any more.
+        // On a single shard, the unlock does not wait for the prepare record, so readers must.
+        if self.gate.has_failed() || !participant.is_multi_shard {
             if is_all_keys {
                 self.gate.mark_all_dirty();
             }
-            return keys.iter().for_each(|hash| self.gate.mark_dirty(*hash));
+            keys.iter().for_each(|hash| self.gate.mark_dirty(*hash));
         }
         match participant.prepared {
+            _ if self.gate.has_failed() => {}
             Some(level) if participant.is_multi_shard => {
                 self.gate.record_unlock(self.shard.log_position(), level, keys, is_all_keys);
                 self.shard.append_transaction_commit(participant.id);

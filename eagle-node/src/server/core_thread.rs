@@ -123,10 +123,7 @@ impl CoreThreadArgs {
             .map(|file| CheckpointFile::new(file.path()))
             .transpose()
             .map_err(|error| core_error(error.to_string()))?;
-        // On persistent memory, or without a pool, a batch of writes (a *commit*) needs no I/O.
-        // Otherwise the event loop reports when it is written.
-        let commits_immediately = shard.commits_immediately();
-        let commit = if commits_immediately { CommitMode::Immediate } else { CommitMode::Reported };
+        let commit = CommitMode::of(&shard);
         log_pool(id.0, &shard);
         let mut core = Core::with_shard(&CoreConfig { commit, ..config }, shared, shard);
         search_indexes::restore(core.shard_mut(), id.0, handles.shared.config().1.accept_damage);

@@ -545,7 +545,7 @@ fn core_config(
         cores: config.shards,
         shard,
         // With a pool, replies wait until the event loop reports that the writes are done.
-        commit: if pool.is_some() { CommitMode::Reported } else { CommitMode::Immediate },
+        commit: if pool.is_some() { CommitMode::Reported } else { CommitMode::Volatile },
         peer_credit: IN_FLIGHT_REQUESTS_MAX,
         message_bytes_max: MESSAGE_BYTES_MAX,
         seed: entropy(),

@@ -769,7 +769,11 @@ fn new_core(params: &SimParams, shared: &Arc<SharedState>, shard: Shard) -> Core
         id: CoreId(shard.config().index),
         cores: params.cores,
         shard: shard.config().clone(),
-        commit: if params.is_durable { CommitMode::Reported } else { CommitMode::Immediate },
+        commit: match params.is_durable {
+            true if shard.persistence_domain().is_dax() => CommitMode::Immediate,
+            true => CommitMode::Reported,
+            false => CommitMode::Volatile,
+        },
         peer_credit: params.credit,
         // Even seeds use a tiny limit, so that messages are split constantly.
         message_bytes_max: if params.seed.is_multiple_of(2) { 64 } else { MESSAGE_BYTES_MAX },

@@ -1,14 +1,51 @@
 //! Creates the shards and pools of simulated cores.
 
 use eagle_node::config::Config;
-use eagle_pmem::{FORMAT_VERSION_BASE, SlotMap, StageOwner, Superblock};
+use eagle_pmem::{FORMAT_VERSION_BASE, SimulatedPmem, SlotMap, StageOwner, Superblock};
 use eagle_shard::{
     call::UnixMs,
     shard::{Shard, ShardConfig},
 };
 
-use super::{STARTED_UNIX_MS, SimParams};
+use super::{RECOVERY_TURNS_MAX, RewindFiles, STARTED_UNIX_MS, SimNode, SimParams};
 use crate::sim_file::SimFile;
+
+impl SimNode {
+    /// Creates an empty node on persistent memory. `new_pmem` creates that of a shard from its
+    /// first contents. The crash images of the node do not apply to it.
+    ///
+    /// # Panics
+    /// If a small shard cannot be allocated.
+    #[must_use]
+    pub fn on_pmem(
+        params: SimParams,
+        config: Config,
+        new_pmem: &mut dyn FnMut(Vec<u8>) -> Box<dyn SimulatedPmem>,
+    ) -> Self {
+        let shard = |index| {
+            let config = shard_config(&params, &config, index);
+            let image = superblocks(&config);
+            let shard =
+                Shard::with_simulated(&config, &image, new_pmem(image.clone()), None, false);
+            (shard.expect("a small shard fits"), SimFile::new(image))
+        };
+        let shards = (0..params.cores).map(shard).collect();
+        // The scrub would compare the pool with a simulated file.
+        let config = Config { scrub_mb_per_second: 0, ..config };
+        Self::with_shards(params, config, shards, RewindFiles::default()).opened()
+    }
+
+    /// Runs the node until it has opened its pools.
+    ///
+    /// # Panics
+    /// If it does not open them.
+    #[must_use]
+    pub fn opened(mut self) -> Self {
+        let is_open = |sim: &Self| sim.cores.iter().all(|core| !core.engine.is_recovering());
+        assert!(self.run_until(RECOVERY_TURNS_MAX, is_open), "{:?}", self.fatal_error);
+        self
+    }
+}
 
 /// Both copies of a new pool's superblock.
 pub(super) fn superblocks(config: &ShardConfig) -> Vec<u8> {

@@ -28,6 +28,7 @@ mod rewind;
 mod shortcuts;
 mod simulation;
 mod small_changes;
+mod socket_bytes;
 mod tidy;
 mod tiering;
 mod transactions;

@@ -69,7 +69,12 @@ impl SessionTable {
     pub(crate) fn set_blocked(&mut self, conn: ConnId, is_blocked: bool) {
         let Some(session) = self.get_mut(conn) else { return };
         let before = std::mem::replace(&mut session.is_command_blocked, is_blocked);
+        let has_output = session.replies.unsent_bytes() > 0;
         self.blocked_count = self.blocked_count + usize::from(is_blocked) - usize::from(before);
+        if is_blocked && has_output {
+            // Push messages may wait behind its command.
+            self.mark_for_flush(conn);
+        }
     }
 }
 

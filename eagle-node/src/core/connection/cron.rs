@@ -88,6 +88,10 @@ impl Core {
                 continue;
             }
             apply_backpressure(session, input_max, actions);
+            if session.is_command_blocked {
+                session.replies.release_pushes();
+            }
+            session.replies.open_gates(watermarks);
             if session.replies.is_sendable(watermarks) {
                 if !should_linger(session, &mut self.sessions.lingering, is_crowded, now) {
                     actions.send.push(conn);

@@ -15,14 +15,20 @@
 //! covers it. A gate opens when the *watermarks*, how far the log is written, synced and
 //! replicated, reach its position. The first closed gate limits what may be sent.
 //!
+//! A transaction writes its reply in parts, and learns only at its end what that waits for
+//! (`parts`).
+//!
 //! Many large replies are not collected in one buffer, which would be reallocated as it grows. A
 //! full buffer is moved to `full` and sent first.
 //!
 //! Invariants: `slots` is empty, or its first is waiting. `parked` is empty when `slots` is.
 //! Otherwise it has at most twice the bytes of the parked replies, plus a small constant.
 
+mod parts;
+
 use std::collections::VecDeque;
 
+use self::parts::OpenReply;
 use crate::{
     core::metrics::{errors::ReplyOrigin, stats::CoreStats},
     engine::durability::commit_gate::{DurablePosition, DurableWatermarks},
@@ -57,7 +63,7 @@ enum ReplySlot {
     /// Another core or a multi-core command (a fan-out) will fill it. A muted slot stays empty.
     Pending { is_muted: bool, has_effect: bool, writes: bool, origin: ReplyOrigin },
     /// Its reply is in `parked` and waits for this position.
-    Ready { start: usize, end: usize, gate: Option<DurablePosition> },
+    Ready { start: usize, end: usize, gate: Option<DurablePosition>, is_push: bool },
 }
 
 impl ReplySlot {
@@ -83,6 +89,9 @@ pub struct ReplyQueue {
     out: Vec<u8>,
     gates: VecDeque<ReplyGate>,
     slots: VecDeque<ReplySlot>,
+    /// The reply that is being written in parts, and the push messages that wait for its end.
+    open_reply: Option<OpenReply>,
+    deferred_pushes: Vec<u8>,
     parked: Vec<u8>,
     /// Bytes of `parked` that no slot uses any more.
     parked_garbage: usize,
@@ -125,11 +134,29 @@ impl ReplyQueue {
             self.parked.truncate(start);
             self.parked.shrink_to(2 * start);
             self.advance_mute();
+            // The next reply tells the client that this request is done.
+            if is_next {
+                self.gate_at_end(gate);
+            } else if gate.is_some() {
+                self.park(start, gate, false);
+            }
         } else if is_next {
             self.add_gate(start, gate);
         } else {
-            self.slots.push_back(ReplySlot::Ready { start, end: self.parked.len(), gate });
+            self.park(start, gate, false);
         }
+    }
+
+    /// Adds a slot for the bytes of `parked` from `start` on.
+    #[inline]
+    fn park(&mut self, start: usize, gate: Option<DurablePosition>, is_push: bool) {
+        self.slots.push_back(ReplySlot::Ready { start, end: self.parked.len(), gate, is_push });
+    }
+
+    /// Whether no byte of `out` waits for a commit, or for the end of its transaction.
+    #[inline]
+    fn is_ungated(&self) -> bool {
+        self.gates.is_empty() && self.withheld_from().is_none()
     }
 
     /// Whether any reply was an error since [`Self::count_errors`].
@@ -160,23 +187,11 @@ impl ReplyQueue {
     /// Grows or rotates `out` once it holds many bytes.
     #[cold]
     fn grow_or_rotate(&mut self) {
-        if self.out.len() >= FULL_BYTES && self.gates.is_empty() {
+        if self.out.len() >= FULL_BYTES && self.is_ungated() {
             self.full_bytes += self.out.len();
             self.full_buffers.push_back(std::mem::take(&mut self.out));
         } else if self.out.capacity() < FULL_BYTES {
             self.out.reserve(FULL_BYTES + RETAINED_BYTES_MAX - self.out.len());
-        }
-    }
-
-    /// Appends a push message after the replies so far. It waits for no commit. If the client is
-    /// blocked, the message overtakes the single pending reply.
-    pub fn push_message(&mut self, bytes: &[u8], is_client_blocked: bool) {
-        if self.slots.is_empty() || is_client_blocked && self.slots.len() == 1 {
-            self.out.extend_from_slice(bytes);
-        } else {
-            let start = self.parked.len();
-            self.parked.extend_from_slice(bytes);
-            self.slots.push_back(ReplySlot::Ready { start, end: self.parked.len(), gate: None });
         }
     }
 
@@ -198,27 +213,6 @@ impl ReplyQueue {
     #[inline]
     pub(crate) fn ready_bytes(&self) -> usize {
         self.full_bytes + self.out.len()
-    }
-
-    /// Takes back the last of the [`Self::ready_bytes`], and reserves a slot in their place.
-    /// Returns its sequence number and the bytes, for [`Self::fill_slot`].
-    pub(crate) fn withhold(&mut self, bytes: usize) -> (u32, Vec<u8>) {
-        while self.out.len() < bytes
-            && let Some(mut full) = self.full_buffers.pop_back()
-        {
-            self.full_bytes -= full.len();
-            self.gates.iter_mut().for_each(|gate| gate.from += full.len());
-            full.append(&mut self.out);
-            self.out = full;
-        }
-        let from = self.out.len() - bytes;
-        self.gates.iter_mut().for_each(|gate| gate.from = gate.from.min(from));
-        let is_muted = self.mute == MuteMode::All;
-        self.slots.push_front(ReplySlot::pending(is_muted, ReplyOrigin::Counted));
-        self.first_request = self.first_request.wrapping_sub(1);
-        self.pending_effects += 1;
-        self.pending_count += 1;
-        (self.first_request, self.out.split_off(from))
     }
 
     /// Reserves a slot that belongs to no request, and takes no reply.
@@ -279,14 +273,15 @@ impl ReplyQueue {
     /// Frees the unsent replies of a closed connection, and suppresses all later ones. Its
     /// transaction may still run for a long time.
     pub(crate) fn discard(&mut self) {
-        (self.full_buffers, self.out, self.parked) = Default::default();
+        (self.full_buffers, self.out, self.parked, self.deferred_pushes) = Default::default();
         (self.full_bytes, self.parked_garbage, self.mute) = (0, 0, MuteMode::All);
         self.gates.clear();
+        self.open_reply = None;
         for slot in &mut self.slots {
             match slot {
                 ReplySlot::Pending { is_muted, .. } => *is_muted = true,
                 ReplySlot::Ready { .. } => {
-                    *slot = ReplySlot::Ready { start: 0, end: 0, gate: None }
+                    *slot = ReplySlot::Ready { start: 0, end: 0, gate: None, is_push: false };
                 }
             }
         }
@@ -328,17 +323,18 @@ impl ReplyQueue {
         self.pending_writes -= usize::from(writes);
         self.pending_count -= 1;
         self.has_error[0] |= record_error(&mut self.errors, origin, reply);
-        let (reply, gate) = if is_muted { (&[][..], None) } else { (reply, gate) };
+        let reply = if is_muted { &[][..] } else { reply };
         if index > 0 {
             let start = self.parked.len();
             self.parked.extend_from_slice(reply);
-            self.slots[index] = ReplySlot::Ready { start, end: self.parked.len(), gate };
+            self.slots[index] =
+                ReplySlot::Ready { start, end: self.parked.len(), gate, is_push: false };
             return;
         }
         self.gate_at_end(gate);
         self.out.extend_from_slice(reply);
         self.advance();
-        while let Some(&ReplySlot::Ready { start, end, gate }) = self.slots.front() {
+        while let Some(&ReplySlot::Ready { start, end, gate, .. }) = self.slots.front() {
             self.gate_at_end(gate);
             self.out.extend_from_slice(&self.parked[start..end]);
             self.parked_garbage += end - start;
@@ -358,7 +354,7 @@ impl ReplyQueue {
     /// Like [`Self::fill_slot`], for a reply in pieces. They are not copied if no earlier reply is
     /// pending or gated.
     pub(crate) fn fill_pieces(&mut self, request: u32, pieces: Vec<Vec<u8>>) {
-        let is_next = request == self.first_request && self.gates.is_empty();
+        let is_next = request == self.first_request && self.is_ungated();
         let is_unmuted =
             matches!(self.slots.front(), Some(ReplySlot::Pending { is_muted: false, .. }));
         if let [only] = &pieces[..]
@@ -402,30 +398,31 @@ impl ReplyQueue {
     }
 
     fn add_gate(&mut self, from: usize, durable_position: Option<DurablePosition>) {
-        let Some(mut durable_position) = durable_position else { return };
-        // The last gate must imply all earlier ones, because a script checks only that one.
-        if let Some(last) = self.gates.back() {
-            if last.durable_position.covers(durable_position) {
-                return;
+        let Some(durable_position) = durable_position else { return };
+        match self.gates.back_mut() {
+            Some(last) if last.durable_position.covers(durable_position) => {}
+            // Muted requests add no bytes, so no limit would bound their gates.
+            Some(last) if last.from == from && durable_position.covers(last.durable_position) => {
+                last.durable_position = durable_position;
             }
-            durable_position = durable_position.after(last.durable_position);
+            _ => self.gates.push_back(ReplyGate { from, durable_position }),
         }
-        self.gates.push_back(ReplyGate { from, durable_position });
     }
 
-    /// Holds back the last replies until a position is durable.
-    pub(crate) fn delay_until_durable(&mut self, durable_position: DurablePosition) {
-        if self.out.is_empty()
-            && let Some(last) = self.full_buffers.pop_back()
-        {
-            self.full_bytes -= last.len();
-            self.out = last;
+    /// Removes the first gates, as far as their positions are reached.
+    #[inline]
+    pub(crate) fn open_gates(&mut self, watermarks: DurableWatermarks) {
+        while self.gates.front().is_some_and(|gate| watermarks.covers(gate.durable_position)) {
+            self.gates.pop_front();
         }
-        let from = self.out.len().saturating_sub(1);
-        self.add_gate(
-            from.max(self.gates.back().map_or(0, |gate| gate.from)),
-            Some(durable_position),
-        );
+    }
+
+    /// How many bytes of `out` may be sent.
+    #[inline]
+    fn sendable_len(&self, watermarks: DurableWatermarks) -> usize {
+        let closed = self.gates.iter().find(|gate| !watermarks.covers(gate.durable_position));
+        let end = self.withheld_from().unwrap_or(self.out.len());
+        closed.map_or(end, |gate| gate.from.min(end))
     }
 
     /// Moves the sendable bytes into `into`, which must be empty. Returns false if there are none,
@@ -441,26 +438,23 @@ impl ReplyQueue {
             *into = full;
             return true;
         }
-        while self.gates.front().is_some_and(|gate| watermarks.covers(gate.durable_position)) {
-            self.gates.pop_front();
+        self.open_gates(watermarks);
+        let len = self.sendable_len(watermarks);
+        if len == self.out.len() {
+            std::mem::swap(&mut self.out, into);
+        } else {
+            into.extend_from_slice(&self.out[..len]);
+            self.out.drain(..len);
         }
-        match self.gates.front().map(|gate| gate.from) {
-            None => std::mem::swap(&mut self.out, into),
-            Some(until) => {
-                into.extend_from_slice(&self.out[..until]);
-                self.out.drain(..until);
-                for gate in &mut self.gates {
-                    gate.from -= until;
-                }
-            }
-        }
+        self.shift_offsets(|from| from.checked_sub(len).expect("no gated byte is sent"));
         self.in_flight_bytes = into.len();
         self.in_flight_bytes > 0
     }
 
-    /// Takes all ready replies, durable or not, with the last position that they wait for.
+    /// Takes all ready replies, durable or not, with the position that they wait for.
     pub(crate) fn take_all(&mut self) -> (Vec<u8>, Option<DurablePosition>) {
-        let durable_position = self.gates.drain(..).next_back().map(|gate| gate.durable_position);
+        let durable_position =
+            self.gates.drain(..).map(|gate| gate.durable_position).reduce(DurablePosition::and);
         self.full_bytes = 0;
         let out = std::mem::take(&mut self.out);
         if self.full_buffers.is_empty() {
@@ -476,7 +470,7 @@ impl ReplyQueue {
     pub(crate) fn can_send_directly(&self) -> bool {
         self.in_flight_bytes == 0
             && self.out.len() <= RETAINED_BYTES_MAX
-            && self.gates.is_empty()
+            && self.is_ungated()
             && self.slots.is_empty()
             && self.full_buffers.is_empty()
             && self.mute == MuteMode::Unmuted
@@ -484,9 +478,8 @@ impl ReplyQueue {
 
     /// Records that all ready replies were sent directly, except for `rest`.
     pub(crate) fn finish_direct_send(&mut self, rest: Vec<u8>) {
-        debug_assert!(
-            self.gates.is_empty() && self.slots.is_empty() && self.full_buffers.is_empty()
-        );
+        let is_next = self.slots.is_empty() && self.full_buffers.is_empty();
+        assert!(is_next && self.is_ungated(), "no gated byte is sent");
         if rest.is_empty() {
             self.out.clear();
         } else {
@@ -505,13 +498,7 @@ impl ReplyQueue {
     #[must_use]
     pub fn is_sendable(&self, watermarks: DurableWatermarks) -> bool {
         self.in_flight_bytes == 0
-            && (!self.full_buffers.is_empty() || self.has_ungated_bytes(watermarks))
-    }
-
-    /// Whether part of `out` can be sent.
-    fn has_ungated_bytes(&self, watermarks: DurableWatermarks) -> bool {
-        let stops = |gate: &&ReplyGate| !watermarks.covers(gate.durable_position);
-        self.gates.iter().find(stops).map_or(self.out.len(), |gate| gate.from) > 0
+            && (!self.full_buffers.is_empty() || self.sendable_len(watermarks) > 0)
     }
 
     /// Whether replies wait for a commit, in `out` or parked.
@@ -530,19 +517,22 @@ impl ReplyQueue {
     pub fn unsent_bytes(&self) -> usize {
         self.full_bytes + self.out.len() + self.parked.len() - self.parked_garbage
             + self.in_flight_bytes
+            + self.deferred_pushes.len()
     }
 
     /// Memory of the buffers in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         let send_buffer = self.in_flight_bytes + self.accepted_bytes;
-        self.full_bytes + self.out.capacity() + self.parked.capacity() + send_buffer
+        let waiting = self.parked.capacity() + self.deferred_pushes.capacity();
+        self.full_bytes + self.out.capacity() + waiting + send_buffer
     }
 
-    /// Whether there are no pending or unsent replies.
+    /// Whether there are no pending or unsent replies, and no gates. Those refer to this core's
+    /// log, so a connection cannot move with them.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.slots.is_empty() && self.unsent_bytes() == 0
+        self.slots.is_empty() && self.unsent_bytes() == 0 && self.is_ungated()
     }
 
     /// Whether so many replies are queued after a pending one that no further request may start.

@@ -100,6 +100,7 @@ impl Core {
             // The keyspace events of other cores that this thread holds must precede replies.
             && !self.hold.is_holding()
             && session.replies.can_send_directly()
+            && self.engine.may_send_output()
             // The replication stream must be flushed before replies.
             && self.engine.replication.is_flushed()
             && self.engine.read_durable_position(context).is_none()

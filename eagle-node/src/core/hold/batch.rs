@@ -72,8 +72,6 @@ pub(super) struct TransactionBatch {
 pub(crate) struct BatchRemainder {
     pub(crate) keys: OwnedArgs,
     pub(crate) has_all_keys: bool,
-    /// The reply slot that precedes all later replies, and the replies that belong in it.
-    pub(crate) withheld_reply: (u32, Vec<u8>),
 }
 
 /// Whether a batch has begun.
@@ -253,6 +251,6 @@ pub(crate) fn hand_over(home: &mut Core, session: &mut Session) -> Option<BatchR
     transaction.cores = batch.reserved;
     let replies = session.client_replies();
     let reply_bytes = replies.ready_bytes().saturating_sub(batch.earlier_reply_bytes);
-    let withheld_reply = replies.withhold(reply_bytes);
-    Some(BatchRemainder { keys: batch.names, has_all_keys: batch.has_all_keys, withheld_reply })
+    replies.withhold(reply_bytes);
+    Some(BatchRemainder { keys: batch.names, has_all_keys: batch.has_all_keys })
 }

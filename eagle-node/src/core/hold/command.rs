@@ -276,7 +276,12 @@ impl<'a> DirectCommand<'a> {
             reply = Some(&[]);
         }
         if mode == CommandTransaction::Own && !direct::commit(home, plan, context.now) {
-            multi::direct::reply_when_written(home, session, context, reply.unwrap_or_default());
+            multi::direct::reply_when_written(
+                home,
+                session,
+                context,
+                (reply.unwrap_or_default(), position),
+            );
             return false;
         }
         if let Some(reply) = reply {

@@ -78,9 +78,6 @@ pub(crate) struct DirectTransaction {
     pub(super) called: CoreSet,
     /// Those that it must wait for even without records in that group.
     unwritten: CoreSet,
-
-    /// The reply slot that holds back the reply of a script until it is committed.
-    pub(crate) withheld_slot: Option<u32>,
     /// The shards that have written its prepare record, but not all to their stages.
     prepared: Option<(TransactionId, CoreSet)>,
 }
@@ -95,8 +92,8 @@ impl DirectTransaction {
     ) -> Self {
         let (conn, level) =
             (session.conn, home.engine.durability_level(session.options.durability));
-        let (called, unwritten, withheld_slot, prepared) = Default::default();
-        Self { conn, scope, writes, level, cores, called, unwritten, withheld_slot, prepared }
+        let (called, unwritten, prepared) = Default::default();
+        Self { conn, scope, writes, level, cores, called, unwritten, prepared }
     }
 }
 
@@ -478,7 +475,8 @@ fn call_synced(
     let core = core_at(home, to);
     let needs_replicas = replicated.is_some() || batch_for_read(&core.engine, context) > 0;
     let unsynced = match context.meta.spec.writes() {
-        true => core.engine.gate.commits_need_file_io().then(|| core.engine.shard.log_position()),
+        _ if !core.engine.gate.commits_need_file_io() => None,
+        true => Some(core.engine.shard.log_position()),
         false => core.engine.read_log_position(context),
     };
     if let Some(position) = unsynced {
@@ -506,8 +504,7 @@ pub(crate) fn later(
     second: Option<DurablePosition>,
 ) -> Option<DurablePosition> {
     let (Some(first), Some(second)) = (first, second) else { return first.or(second) };
-    let (position, level) = (first.position.max(second.position), first.level.max(second.level));
-    Some(DurablePosition { position, level, ..first.after(second) })
+    Some(first.and(second))
 }
 
 /// Runs a command of the transaction whose keys are on one shard. Returns false, after taking the

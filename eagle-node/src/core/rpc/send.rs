@@ -201,7 +201,7 @@ impl Core {
                     session.close_state = CloseState::Immediate;
                 }
                 let unsent = session.unsent_bytes();
-                if session.may_resume_after_reply() {
+                if session.replies.has_free_slots() {
                     self.sessions.resume_session(conn, StopReason::AwaitsReplies);
                 }
                 self.sessions.mark_for_flush(conn);
@@ -227,6 +227,7 @@ impl Core {
 
     /// Posts one message to each core for which there is anything to send.
     pub(crate) fn flush_links(&mut self, now: TurnTime, actions: &mut CoreActions) {
+        self.engine.commit_before_output();
         self.peers.large_bytes_in_turn = 0;
         let first = actions.messages.len();
         self.peers.links.flush(|to, link| {

@@ -542,7 +542,7 @@ impl Core {
             }
             session.replies.count_errors(&mut self.metrics.stats);
         }
-        let can_resume = session.may_resume_after_reply();
+        let can_resume = session.replies.has_free_slots();
         match finished.failure {
             None => {}
             Some(FanOutFailure::NotDurable) => self.kill_client(finished.conn, false),

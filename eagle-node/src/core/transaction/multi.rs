@@ -45,6 +45,7 @@ use crate::{
             context::DispatchFlow,
             paths::{TransactionPath, choose_path},
         },
+        hold::direct::later,
         locks::LockedKeys,
         metrics::{call_times::CallTimer, errors::EXEC_ABORTED},
         moves::steering,
@@ -107,8 +108,6 @@ pub(crate) struct MultiState {
     memory_error: Option<WriteRefusal>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
-    /// The reply slot and the start of the reply, which is withheld until all shards have prepared.
-    withheld_reply: Option<(u32, Vec<u8>)>,
     /// The client sent `ASKING` before it.
     is_asking: bool,
     /// When it started running, if it has.
@@ -356,6 +355,7 @@ impl Core {
         if locks.meta.spec.writes() {
             self.engine.coordinate(session.conn);
         }
+        session.client_replies().begin_parts(locks.meta.spec.writes());
         transaction.locks = Some(locks);
         session.transaction = Some(transaction);
     }
@@ -370,9 +370,6 @@ impl Core {
         let Some(mut transaction) = session.transaction.take() else { return };
         let locks = transaction.locks.take();
         locks.iter().for_each(|locks| self.release_locks(locks, session.conn));
-        if let Some((request, reply)) = transaction.withheld_reply.take() {
-            session.replies.fill_slot(request, &reply, None);
-        }
         (transaction.consumed, transaction.decoder, transaction.contents.scope) =
             (0, Decoder::new(), KeyScope::All);
         transaction.monitor_lines_before = std::mem::take(&mut transaction.monitor_lines);
@@ -424,6 +421,7 @@ impl Core {
         }
         let state = TransactionState::new(locks, plan.writes(), TransactionWork::SessionRequests);
         transaction.stage = ExecStage::Locking;
+        session.replies.begin_parts(plan.writes());
         session.transaction = Some(transaction);
         // From now on its last command is `EXEC`, which waits for locks.
         session.activity.last_command = Some(row.spec);
@@ -464,11 +462,6 @@ impl Core {
                     Reply::new(&mut reply, Protocol::Resp2).array(transaction.contents.count);
                 }
                 transaction.start_running(self);
-                let is_local = locks.shards.iter().all(|(core, _)| *core == self.id);
-                if !is_local && self.engine.writers(conn).is_some() {
-                    transaction.withheld_reply =
-                        Some((fan_out.reply_slot, std::mem::take(&mut reply)));
-                }
                 transaction.locks = Some(locks);
             }
             multi => {
@@ -482,15 +475,14 @@ impl Core {
                 if is_batch {
                     session.close_after_error();
                 }
+                session.replies.end_parts(None);
                 remove_multi_state(self, &mut session, now);
                 self.release_locks(&locks, conn);
             }
         }
-        if session.transaction.as_ref().is_none_or(|multi| multi.withheld_reply.is_none()) {
-            let position = (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
-            session.replies.fill_slot(fan_out.reply_slot, &reply, position);
-            session.replies.count_errors(&mut self.metrics.stats);
-        }
+        let position = (replicated > 0).then(|| DurablePosition::replica_batch(replicated));
+        session.replies.fill_slot(fan_out.reply_slot, &reply, position);
+        session.replies.count_errors(&mut self.metrics.stats);
         session.stop_reason = StopReason::None;
         if is_exec {
             self.unwatch_all(&mut session);
@@ -518,7 +510,7 @@ impl Core {
         if opened_group {
             let is_finished = progress.consumed == requests.len()
                 && session.script.is_none()
-                && session.replies.pending_count() == 0;
+                && !session.replies.has_pending();
             self.end_atomic_group(session.conn, is_finished, now);
         }
         let Some(transaction) = &mut session.transaction else {
@@ -536,7 +528,7 @@ impl Core {
 
     /// Commits a transaction if all its requests have replies.
     pub(crate) fn commit_if_complete(&mut self, session: &mut Session, now: TurnTime) {
-        let is_pending = session.script.is_some() || session.has_other_pending_replies();
+        let is_pending = session.script.is_some() || session.replies.has_pending();
         let Some(transaction) = &mut session.transaction else { return };
         if transaction.is_exec() {
             oversized::report(self, session.conn, || oversized::of_exec(&transaction.requests));
@@ -564,8 +556,7 @@ impl Core {
         });
     }
 
-    /// Sends the reply of a transaction whose keys are unlocked. The end of the reply waits for
-    /// this position.
+    /// Sends the reply of a transaction whose keys are unlocked, once this position is durable.
     pub(super) fn send_transaction_reply(
         &mut self,
         session: &mut Session,
@@ -574,11 +565,6 @@ impl Core {
     ) {
         let Some(transaction) = &mut session.transaction else { return };
         let writes = transaction.contents.write_command.is_some();
-        if let Some((request, reply)) = transaction.withheld_reply.take() {
-            session.replies.fill_slot(request, &reply, None);
-            session.replies.count_errors(&mut self.metrics.stats);
-            self.sessions.mark_for_flush(session.conn);
-        }
         let is_open = session.close_state != CloseState::Closed && !session.is_internal();
         if writes && is_open && self.is_demoted() {
             session.close_state = CloseState::Immediate;
@@ -587,16 +573,11 @@ impl Core {
         // Its end enters the replication stream in this turn.
         let level = self.engine.durability_level(session.options.durability);
         let end = if writes { self.engine.gate.replicas.require_position(level) } else { None };
-        let replica_batch = end.map_or(0, |end| end.replica_batch);
         if let Some(prepared) = durable_position {
             session.order.local_writes_end = prepared.position;
         }
-        let durable_position = durable_position.filter(|_| self.engine.gate.commits_need_file_io());
-        let all =
-            durable_position.map(|position| DurablePosition { replica_batch, ..position }).or(end);
-        if let Some(durable_position) = all {
-            session.replies.delay_until_durable(durable_position);
-        }
+        session.replies.end_parts(later(durable_position, end));
+        session.replies.count_errors(&mut self.metrics.stats);
         remove_multi_state(self, session, now);
         session.clear_caching_flag(None);
         self.sessions.continue_session(session);

@@ -262,13 +262,6 @@ impl TransactionPlan {
             + self.write_size_on_each.bytes
     }
 
-    /// Whether its reply may have to wait for the log of a held core.
-    pub(crate) fn writes_other_logs(&self, home: &Core) -> bool {
-        self.writes()
-            && !self.cores.without(home.id).is_empty()
-            && !home.engine.shard.config().is_memory_only
-    }
-
     /// Its locks, none of which is taken yet. `names` are those of [`Self::keys`].
     pub(crate) fn locks<'k>(
         &self,

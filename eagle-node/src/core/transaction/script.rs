@@ -707,7 +707,7 @@ impl Core {
 /// Whether a script must wait for earlier replies, which belong in the client's queue that it sets
 /// aside. If so, stops the session.
 fn waits_for_replies(session: &mut Session) -> bool {
-    let waits = session.has_other_pending_replies();
+    let waits = session.replies.has_pending();
     if waits {
         session.stop_reason = StopReason::AwaitsReplies;
     }

@@ -25,10 +25,15 @@
 //! In a cluster, replies also wait until all in-sync replicas have the data that they expose
 //! ([`crate::engine::replication::replica_gate`]).
 //!
+//! On persistent memory a commit needs no I/O, so replies need no positions. Instead the core
+//! commits before any reply or message leaves it (`ShardEngine::commit_before_output`). Until then
+//! all keys count as dirty.
+//!
 //! A failed write or sync is permanent: the log never advances past it, and the gate refuses writes
 //! from then on.
 
 use eagle_pmem::LogPosition;
+use eagle_shard::shard::Shard;
 
 use crate::engine::replication::replica_gate::ReplicaGate;
 
@@ -41,11 +46,24 @@ const LISTED_KEYS_MAX: usize = 48;
 /// How the gate learns that a commit is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitMode {
-    /// No report is needed, and replies are sent immediately. Either each commit is durable at once
-    /// (persistent memory), or there is no persistence and replies promise nothing.
+    /// There is no persistence, and replies promise nothing.
+    Volatile,
+    /// Each commit is durable at once, on persistent memory.
     Immediate,
     /// The runtime or the simulator reports it with `CoreEvent::StorageDone`.
     Reported,
+}
+
+impl CommitMode {
+    /// The mode of a shard's pool.
+    #[must_use]
+    pub fn of(shard: &Shard) -> Self {
+        match shard.commits_immediately() {
+            true if shard.persistence_domain().is_dax() => Self::Immediate,
+            true => Self::Volatile,
+            false => Self::Reported,
+        }
+    }
 }
 
 /// A level of durability.
@@ -94,14 +112,15 @@ impl DurablePosition {
             && self.sync_round >= other.sync_round
     }
 
-    /// This condition, with the waits of an earlier one for replicas and for other shards.
+    /// The condition that implies this one and another of the same log.
     #[inline]
     #[must_use]
-    pub fn after(self, earlier: Self) -> Self {
+    pub fn and(self, other: Self) -> Self {
         Self {
-            replica_batch: self.replica_batch.max(earlier.replica_batch),
-            sync_round: self.sync_round.max(earlier.sync_round),
-            ..self
+            position: self.position.max(other.position),
+            level: self.level.max(other.level),
+            replica_batch: self.replica_batch.max(other.replica_batch),
+            sync_round: self.sync_round.max(other.sync_round),
         }
     }
 }
@@ -370,7 +389,7 @@ impl CommitGate {
         keys: &[u64],
         is_all_keys: bool,
     ) {
-        if self.mode == CommitMode::Immediate || level == DurabilityLevel::Synced {
+        if !self.commits_need_file_io() || level == DurabilityLevel::Synced {
             return;
         }
         self.unstable_from[1].get_or_insert(position);
@@ -382,7 +401,7 @@ impl CommitGate {
     /// Adds a key to those of the next [`Self::record_unlock`] at [`DurabilityLevel::Written`].
     #[inline]
     pub(crate) fn mark_unstable(&mut self, hash: u64) {
-        if self.mode != CommitMode::Immediate {
+        if self.commits_need_file_io() {
             self.unstable_keys[1].set(hash);
         }
     }
@@ -425,15 +444,18 @@ impl CommitGate {
     /// Records a write to a key.
     pub fn mark_dirty(&mut self, hash: u64) {
         self.replicas.mark_dirty(Some(hash));
-        if self.commits_need_file_io() {
-            self.uncommitted_keys.set(hash);
+        match self.mode {
+            CommitMode::Reported => self.uncommitted_keys.set(hash),
+            CommitMode::Immediate => self.uncommitted_keys.set_all(),
+            CommitMode::Volatile => {}
         }
     }
 
     /// Records a write that may affect any key.
+    #[inline]
     pub fn mark_all_dirty(&mut self) {
         self.replicas.mark_dirty(None);
-        if self.commits_need_file_io() {
+        if self.mode != CommitMode::Volatile {
             self.uncommitted_keys.set_all();
         }
     }
@@ -504,14 +526,9 @@ impl CommitGate {
     }
 
     /// Starts a commit up to `position`, in a log that ends at `log_end`. The commit may include
-    /// the bytes in between, but they only count as durable after a later commit. In `Immediate`
-    /// mode the commit completes at once.
+    /// the bytes in between, but they only count as durable after a later commit.
     pub fn begin_commit(&mut self, position: LogPosition, log_end: LogPosition) {
         debug_assert!(self.can_commit());
-        if self.mode == CommitMode::Immediate {
-            (self.watermarks.written, self.watermarks.synced) = (position, position);
-            return;
-        }
         if position > self.watermarks.written {
             self.writing = Some(position);
             if position == log_end {
@@ -520,6 +537,13 @@ impl CommitGate {
                 self.being_written.add(&self.uncommitted_keys);
             }
         }
+    }
+
+    /// Records a commit without file I/O, which is complete at once.
+    #[inline]
+    pub(crate) fn finish_immediate_commit(&mut self, position: LogPosition) {
+        (self.watermarks.written, self.watermarks.synced) = (position, position);
+        self.uncommitted_keys.clear();
     }
 
     /// Completes the write of the commit in flight.

@@ -103,7 +103,7 @@ impl ShardEngine {
             while !self.gate.commits_need_file_io() && self.shard.load_progress().is_some() {
                 // Without file I/O, each commit is durable at once.
                 let position = self.shard.commit().position;
-                self.gate.begin_commit(position, position);
+                self.gate.finish_immediate_commit(position);
             }
             if !self.gate.commits_need_file_io() {
                 // This removes the keys that have lost a part.

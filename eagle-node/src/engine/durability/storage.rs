@@ -243,11 +243,7 @@ impl ShardEngine {
             if self.is_durable && !self.is_recovering() && self.shard.wants_sync_to_free_space() {
                 self.sync_without_io();
             }
-            if !self.is_loading()
-                && self.shard.log_position() != self.gate.storage_watermarks().written
-            {
-                self.commit_without_io(now);
-            }
+            self.commit_before_output();
         } else if !self.gate.has_failed() && !self.is_loading() {
             self.commit_turn(now);
             self.begin_write(now, actions);
@@ -267,14 +263,38 @@ impl ShardEngine {
         }
     }
 
+    /// Whether replies and messages may leave the core as far as their gates allow. With file I/O,
+    /// the gates cover all writes. On persistent memory, those must be committed first.
     #[inline]
-    fn commit_without_io(&mut self, now: TurnTime) {
+    pub(crate) fn may_send_output(&self) -> bool {
+        self.gate.commits_need_file_io() || !self.gate.is_dirty(DurabilityLevel::Written)
+    }
+
+    /// Establishes [`Self::may_send_output`].
+    #[inline]
+    pub(crate) fn commit_before_output(&mut self) {
+        if self.gate.commits_need_file_io() || self.is_loading() {
+            return;
+        }
+        let position = self.shard.log_position();
+        if position == self.gate.storage_watermarks().written {
+            // A write that has changed nothing has made keys dirty too.
+            self.gate.finish_immediate_commit(position);
+        } else {
+            journal::record_changed_keys(self);
+            self.commit_without_io();
+        }
+    }
+
+    #[inline]
+    fn commit_without_io(&mut self) {
         let commit = self.shard.commit();
-        self.gate.begin_commit(commit.position, commit.position);
+        self.gate.finish_immediate_commit(commit.position);
         if self.is_durable {
             let bytes: u64 = commit.ranges.iter().map(|range| range.end - range.start).sum();
             self.storage.stats.bytes += bytes;
-            self.count_commit(now, now.mono_us);
+            self.storage.stats.commits += 1;
+            self.storage.stats.latency.record_us(0);
         }
     }
 
@@ -311,7 +331,7 @@ impl ShardEngine {
             return true;
         }
         if !self.gate.commits_need_file_io() {
-            self.commit_without_io(now);
+            self.commit_without_io();
             return true;
         }
         self.commit_turn(now);

@@ -149,8 +149,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a batch that waits for its writes sends its earlier replies",
         file: "eagle-node/src/core/hold/batch.rs",
-        original: "replies.withhold(reply_bytes)",
-        mutated: "replies.withhold(reply_bytes.min(0))",
+        original: "replies.withhold(reply_bytes);",
+        mutated: "replies.withhold(reply_bytes.min(0));",
         found_by: DetectingTest {
             name: "holds::pipelines::no_reply_of_a_batch_is_sent_before_all_its_writes",
             ..PIPELINES

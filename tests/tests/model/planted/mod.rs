@@ -17,6 +17,7 @@ mod moves;
 mod order;
 mod power_loss;
 mod replicas;
+mod replies;
 mod rewind;
 mod shards;
 mod tiering;
@@ -56,6 +57,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(order::MUTATIONS)
         .chain(power_loss::MUTATIONS)
         .chain(replicas::MUTATIONS)
+        .chain(replies::MUTATIONS)
         .chain(rewind::MUTATIONS)
         .chain(shards::MUTATIONS)
         .chain(tiering::MUTATIONS)

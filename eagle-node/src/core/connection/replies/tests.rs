@@ -16,10 +16,14 @@ fn take(replies: &mut ReplyQueue, committed: u64) -> Vec<u8> {
     bytes
 }
 
+fn written(raw: u64) -> Option<DurablePosition> {
+    Some(DurablePosition::new(LogPosition::from_raw(raw), DurabilityLevel::Written))
+}
+
 fn put(replies: &mut ReplyQueue, reply: &[u8], gate: Option<u64>) {
     replies.write_ready(|out| {
         out.extend_from_slice(reply);
-        gate.map(|raw| DurablePosition::new(LogPosition::from_raw(raw), DurabilityLevel::Written))
+        gate.and_then(written)
     });
 }
 
@@ -100,13 +104,11 @@ fn large_replies_are_sent_in_order_from_several_buffers() {
     // A full buffer can still be gated, or taken all at once.
     put(&mut replies, &large(b'f'), None);
     put(&mut replies, b"", None);
-    replies.delay_until_durable(DurablePosition::new(
-        LogPosition::from_raw(20),
-        DurabilityLevel::Written,
-    ));
-    assert_eq!(take(&mut replies, 19).len(), FULL_BYTES + 99);
+    replies.withhold(FULL_BYTES);
+    replies.end_parts(written(20));
+    assert_eq!(take(&mut replies, 19).len(), 100);
     put(&mut replies, &large(b'g'), None);
-    assert_eq!(replies.take_all().0.len(), FULL_BYTES + 101);
+    assert_eq!(replies.take_all().0.len(), 2 * FULL_BYTES + 100);
     assert!(replies.is_idle());
 }
 
@@ -194,4 +196,50 @@ fn muted_requests_have_no_reply() {
     replies.fill_slot(first, b"1", None);
     assert_eq!(take(&mut replies, 0), b"134");
     assert!(replies.is_idle());
+}
+
+#[test]
+fn only_a_transaction_that_reads_streams_its_reply() {
+    // The push message follows the whole reply in both cases.
+    for (writes, expected) in [(true, ["0", "", "[ab]!"]), (false, ["0[a", "", "b]!"])] {
+        let mut replies = ReplyQueue::default();
+        put(&mut replies, b"0", None);
+        replies.begin_parts(writes);
+        put(&mut replies, b"[a", None);
+        replies.push_message(b"!", false);
+        let first = take(&mut replies, 0);
+        put(&mut replies, b"b]", Some(10));
+        replies.end_parts(written(5).filter(|_| writes));
+        let sent = [first, take(&mut replies, 9), take(&mut replies, 10)];
+        assert_eq!(sent, expected.map(str::as_bytes));
+        assert!(replies.is_idle());
+    }
+}
+
+#[test]
+fn the_reply_after_muted_writes_waits_for_them() {
+    // They share one gate.
+    let mut replies = ReplyQueue::default();
+    replies.mute(MuteMode::All);
+    (1..=10).for_each(|position| put(&mut replies, b"muted", Some(position)));
+    assert!(replies.gates.len() == 1 && !replies.is_idle());
+    replies.mute(MuteMode::Unmuted);
+    put(&mut replies, b"on", None);
+    assert_eq!([9, 10].map(|position| take(&mut replies, position)), [&b""[..], b"on"]);
+}
+
+#[test]
+fn pushes_overtake_only_the_command_that_blocks() {
+    // The first arrives before the client counts as blocked, and before an earlier reply.
+    let mut replies = ReplyQueue::default();
+    let [earlier, blocking] = [(); 2].map(|()| replies.reserve_slot());
+    replies.push_message(b"a", false);
+    replies.push_message(b"b", true);
+    assert_eq!(take(&mut replies, 0), b"");
+    replies.fill_slot(earlier, b"1", None);
+    replies.release_pushes();
+    replies.push_message(b"c", true);
+    assert_eq!(take(&mut replies, 0), b"1abc");
+    replies.fill_slot(blocking, b"2", None);
+    assert_eq!(take(&mut replies, 0), b"2");
 }

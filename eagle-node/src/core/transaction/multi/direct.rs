@@ -5,7 +5,7 @@
 //! instead of locking keys by messages. `home` is the client's core. If the transaction cannot
 //! finish at once, it takes its locks.
 
-use eagle_resp::{Args, Protocol, Reply};
+use eagle_resp::Args;
 use eagle_shard::{command::DEL, spec::CommandSpec};
 
 use super::{ExecStage, MultiState, remove_multi_state};
@@ -24,7 +24,7 @@ use crate::{
             plan::{TransactionKind, TransactionPlan},
         },
     },
-    engine::request::RequestContext,
+    engine::{durability::commit_gate::DurablePosition, request::RequestContext},
     origin::TurnTime,
     table::CommandRow,
 };
@@ -63,23 +63,11 @@ pub(super) fn run_exec(
         remove_multi_state(home, session, now);
         return DispatchFlow::Next;
     }
-    let count = transaction.is_exec().then_some(transaction.contents.count);
-    let write_header = |out: &mut Vec<u8>| {
-        if let Some(count) = count {
-            Reply::new(out, Protocol::Resp2).array(count);
-        }
-        None
-    };
-    // The reply is withheld until the other shards have written their changes. A batch does that
-    // only if it must.
-    let is_member = batch::is_open(home);
-    if !is_member && plan.writes_other_logs(home) {
-        let mut header = Vec::new();
-        write_header(&mut header);
-        transaction.withheld_reply = Some((session.replies.reserve_slot(), header));
-    } else {
-        session.replies.write_ready(write_header);
+    session.replies.begin_parts(plan.writes());
+    if transaction.is_exec() {
+        session.reply(|reply| reply.array(transaction.contents.count));
     }
+    let is_member = batch::is_open(home);
     transaction.start_running(home);
     session.transaction = Some(transaction);
     let timer = home.metrics.call_times.start();
@@ -87,7 +75,7 @@ pub(super) fn run_exec(
     if home.hold.in_transaction() {
         let has_run = !session.is_executing_exec_queue()
             && session.script.is_none()
-            && !session.has_other_pending_replies();
+            && !session.replies.has_pending();
         if has_run && is_member {
             let keys = session.transaction.as_mut().map(|it| std::mem::take(&mut it.contents.keys));
             home.send_transaction_reply(session, None, now);
@@ -134,11 +122,14 @@ pub(crate) fn reply_when_written(
     home: &mut Core,
     session: &mut Session,
     context: &RequestContext<'_>,
-    reply: &[u8],
+    (reply, position): (&[u8], Option<DurablePosition>),
 ) {
-    let mut transaction = single_command(home, context.meta.spec, context.args);
-    transaction.withheld_reply = Some((session.replies.reserve_slot(), reply.to_vec()));
+    let transaction = single_command(home, context.meta.spec, context.args);
     attach_locks(home, session, transaction);
+    session.replies.write_ready(|out| {
+        out.extend_from_slice(reply);
+        position
+    });
     home.commit_if_complete(session, context.now);
 }
 
@@ -154,10 +145,8 @@ pub(crate) fn reply_to_batch_when_written(home: &mut Core, session: &mut Session
 
 /// The state of a started script or command that is the running direct transaction.
 fn single_command(home: &mut Core, spec: &'static CommandSpec, args: Args<'_>) -> Box<MultiState> {
-    let DirectTransaction { scope, writes, withheld_slot, .. } = *direct::current(home);
-    let mut transaction = MultiState::for_started_command(spec, args, (scope, writes));
-    transaction.withheld_reply = withheld_slot.map(|slot| (slot, Vec::new()));
-    transaction
+    let DirectTransaction { scope, writes, .. } = *direct::current(home);
+    MultiState::for_started_command(spec, args, (scope, writes))
 }
 
 fn attach_locks(home: &mut Core, session: &mut Session, mut transaction: Box<MultiState>) {
@@ -166,9 +155,9 @@ fn attach_locks(home: &mut Core, session: &mut Session, mut transaction: Box<Mul
         if batch.has_all_keys {
             transaction.contents.scope = KeyScope::All;
         }
-        transaction.withheld_reply = Some(batch.withheld_reply);
     }
     let locks = transaction.remaining_locks(home);
+    session.client_replies().begin_parts(locks.meta.spec.writes());
     transaction.locks = Some(direct::take_locks(home, locks));
     session.transaction = Some(transaction);
 }

@@ -213,23 +213,6 @@ impl Session {
         }
     }
 
-    /// Whether replies are pending, besides the one that the transaction withholds until all shards
-    /// have prepared.
-    pub(crate) fn has_other_pending_replies(&self) -> bool {
-        let withheld = self
-            .transaction
-            .as_ref()
-            .is_some_and(|transaction| transaction.withheld_reply.is_some());
-        self.replies.pending_count() > usize::from(withheld)
-    }
-
-    /// Whether it may continue if it has stopped for pending replies. The replies after a withheld
-    /// one stay queued until the transaction ends, however many they are.
-    #[inline]
-    pub(crate) fn may_resume_after_reply(&self) -> bool {
-        self.replies.has_free_slots() || !self.has_other_pending_replies()
-    }
-
     /// Records that a request was refused. If it was to be queued, `EXEC` runs nothing.
     pub(crate) fn flag_transaction_dirty(&mut self) {
         if let Some(transaction) = &mut self.transaction

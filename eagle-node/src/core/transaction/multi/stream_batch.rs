@@ -198,7 +198,7 @@ pub(crate) fn write_mark(
     if args.len() != 2 || !session.is_executing_exec_queue() {
         return refuse(session, b"ERR A mark belongs in a batch");
     }
-    if session.has_other_pending_replies() {
+    if session.replies.has_pending() {
         session.stop_reason = StopReason::AwaitsReplies;
         return DispatchFlow::Wait;
     }

@@ -33,10 +33,7 @@ pub(super) fn run(
     }
     let (row, args, keys, is_member) =
         (command.row, command.args, command.keys(), batch::is_open(home));
-    // An empty reply before its own holds that back until the other shards have written.
-    let is_withheld = !is_member & plan.writes_other_logs(home);
-    let withheld_slot = is_withheld.then(|| session.replies.reserve_slot());
-    direct::current(home).withheld_slot = withheld_slot;
+    session.replies.begin_parts(plan.writes());
     let start_ns =
         (plan.keys().is_empty() && plan.cores().len() > 1).then(|| home.metrics.timing.now_ns());
     home.begin_script(session, command, None, now);
@@ -46,11 +43,12 @@ pub(super) fn run(
         if session.script.is_some() {
             multi::direct::continue_with_locks(home, session);
         } else if is_member {
+            session.replies.end_parts(None);
             if !batch::end_member(home, session, keys, now) {
                 return Some(DispatchFlow::Stop);
             }
         } else if direct::commit(home, plan, now) {
-            withheld_slot.into_iter().for_each(|slot| session.replies.fill_slot(slot, &[], None));
+            session.replies.end_parts(None);
         } else {
             multi::direct::lock_finished_script(home, session, row, args);
         }

@@ -1,0 +1,115 @@
+//! Replies that are written in parts, and the push messages around them.
+//!
+//! The reply of a transaction is *open* from its start to its commit. Two rules hold meanwhile:
+//!
+//! - No push message gets between its parts.
+//! - If the transaction may write, its reply is *withheld*, and afterwards gated from its first
+//!   byte. Some clients accept an incomplete line when the connection ends, so even a prefix would
+//!   acknowledge the transaction. One that only reads streams its reply, each element behind its
+//!   own gate.
+
+use super::{ReplyQueue, ReplySlot};
+use crate::engine::durability::commit_gate::DurablePosition;
+
+/// A reply whose last part has not been written, or whose transaction has not committed.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum OpenReply {
+    Streamed,
+    /// No byte of `out` is sent from this offset on.
+    Withheld(usize),
+}
+
+impl ReplyQueue {
+    /// Opens the reply of a transaction, which follows the ready replies. It may be open already.
+    #[inline]
+    pub(crate) fn begin_parts(&mut self, writes: bool) {
+        if writes {
+            self.withhold(0);
+        } else {
+            self.open_reply.get_or_insert(OpenReply::Streamed);
+        }
+    }
+
+    /// The same for one that writes, and includes the last of the [`Self::ready_bytes`].
+    #[inline]
+    pub(crate) fn withhold(&mut self, bytes: usize) {
+        while self.out.len() < bytes
+            && let Some(mut full) = self.full_buffers.pop_back()
+        {
+            self.full_bytes -= full.len();
+            self.shift_offsets(|from| from + full.len());
+            full.append(&mut self.out);
+            self.out = full;
+        }
+        let from = (self.out.len() - bytes).min(self.withheld_from().unwrap_or(usize::MAX));
+        self.open_reply = Some(OpenReply::Withheld(from));
+    }
+
+    /// Ends the open reply. A withheld one waits for `commit`, and for all that its parts wait for.
+    #[inline]
+    pub(crate) fn end_parts(&mut self, commit: Option<DurablePosition>) {
+        if let Some(from) = self.withheld_from() {
+            let inner = self.gates.iter_mut().rev().take_while(|gate| gate.from > from);
+            inner.for_each(|gate| gate.from = from);
+            self.add_gate(from, commit);
+        }
+        self.open_reply = None;
+        if !self.deferred_pushes.is_empty() {
+            let pushes = std::mem::take(&mut self.deferred_pushes);
+            self.push_message(&pushes, false);
+        }
+    }
+
+    #[inline]
+    pub(super) fn withheld_from(&self) -> Option<usize> {
+        match self.open_reply {
+            Some(OpenReply::Withheld(from)) => Some(from),
+            _ => None,
+        }
+    }
+
+    /// Updates the offsets into `out` after a change at its start.
+    #[inline]
+    pub(super) fn shift_offsets(&mut self, shift: impl Fn(usize) -> usize) {
+        self.gates.iter_mut().for_each(|gate| gate.from = shift(gate.from));
+        if let Some(OpenReply::Withheld(from)) = &mut self.open_reply {
+            *from = shift(*from);
+        }
+    }
+
+    /// Appends a push message after the replies that have begun. It waits for no commit of its own.
+    /// If the client is blocked, the message overtakes the reply to that command.
+    pub fn push_message(&mut self, bytes: &[u8], is_client_blocked: bool) {
+        if self.open_reply.is_some() {
+            self.deferred_pushes.extend_from_slice(bytes);
+        } else if self.slots.is_empty() {
+            self.out.extend_from_slice(bytes);
+        } else {
+            let start = self.parked.len();
+            self.parked.extend_from_slice(bytes);
+            self.park(start, None, true);
+            if is_client_blocked {
+                self.release_pushes();
+            }
+        }
+    }
+
+    /// Lets the parked push messages of a blocked client overtake its command, once all earlier
+    /// commands have replied.
+    #[inline]
+    pub(crate) fn release_pushes(&mut self) {
+        let is_push = |slot: &ReplySlot| matches!(slot, ReplySlot::Ready { is_push: true, .. });
+        if self.slots.len() < 2
+            || self.open_reply.is_some()
+            || !self.slots.iter().skip(1).all(is_push)
+        {
+            return;
+        }
+        for slot in self.slots.drain(1..) {
+            if let ReplySlot::Ready { start, end, .. } = slot {
+                self.out.extend_from_slice(&self.parked[start..end]);
+            }
+        }
+        (self.parked, self.parked_garbage) = Default::default();
+    }
+}

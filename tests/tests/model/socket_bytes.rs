@@ -1,0 +1,268 @@
+//! Judges the bytes that reach the sockets, as the most lenient client would, in each pool mode.
+//!
+//! Counters only grow, and each has its own range of seven-digit numbers. So such a number anywhere
+//! in the output promises at least that value, whether its reply is complete or not. The pools must
+//! have it after a crash at that moment, and so must the replicas. A node may also crash in the
+//! middle of a turn: at a direct send, or at a commit to persistent memory.
+
+use std::{
+    ops::Range,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+};
+
+use eagle_node::{
+    config::{Config, SyncMode},
+    core::event::SocketIo,
+    origin::ConnId,
+};
+use eagle_pmem::SimulatedPmem;
+use eagle_resp::RespValue;
+use eagle_tests::{
+    raw_client::encode,
+    seeds,
+    sim::{SimNode, SimParams},
+    sim_pmem::{PmemFault, SimPmem},
+};
+use fastrand::Rng;
+use memchr::memmem;
+
+use crate::replication_stream::{start_stream, stream};
+
+const COUNTERS: usize = 4;
+/// Counter `n` starts at `n + 1` times this.
+const COUNTER_RANGE: usize = 1_000_000;
+/// Computes for so long that it yields.
+const PAUSE: &str = "for i = 1, 30000 do end";
+
+/// How often each counter has been incremented.
+type Increments = [usize; COUNTERS];
+
+/// The payload with which a crash unwinds a turn: the bytes that it has just sent.
+struct MidTurnCrash(Vec<u8>);
+
+/// Crashes the node after a number of calls.
+#[derive(Clone, Default)]
+struct CrashTimer(Arc<AtomicI64>);
+
+impl CrashTimer {
+    fn count_call(&self, sent: &[&[u8]]) {
+        if self.0.fetch_sub(1, Ordering::Relaxed) == 1 {
+            resume_unwind(Box::new(MidTurnCrash(sent.concat())));
+        }
+    }
+}
+
+/// Only the send before the crash is accepted. The others fall back to the reply queue.
+impl SocketIo for CrashTimer {
+    fn send(&self, _: ConnId, parts: &[&[u8]]) -> usize {
+        self.count_call(parts);
+        0
+    }
+
+    fn readable_bytes(&self, _: ConnId) -> usize {
+        0
+    }
+
+    fn receive(&self, _: ConnId, _: &mut [u8]) -> usize {
+        0
+    }
+}
+
+struct CrashingPmem(SimPmem, CrashTimer);
+
+impl SimulatedPmem for CrashingPmem {
+    fn flush(&mut self, range: Range<u64>, bytes: &[u8]) {
+        self.0.flush(range, bytes);
+    }
+
+    fn drain(&mut self, pool: &[u8]) {
+        self.0.drain(pool);
+        self.1.count_call(&[]);
+    }
+}
+
+/// Adds the values that some bytes show.
+fn add_shown(bytes: &[u8], shown: &mut Increments) {
+    for digits in bytes.split(|byte| !byte.is_ascii_digit()).filter(|digits| digits.len() == 7) {
+        let number: usize = String::from_utf8_lossy(digits).parse().expect("digits");
+        let count = &mut shown[number / COUNTER_RANGE - 1];
+        *count = (number % COUNTER_RANGE).max(*count);
+    }
+}
+
+fn encode_line(line: &str) -> Vec<u8> {
+    encode(&line.split('|').map(str::as_bytes).collect::<Vec<_>>())
+}
+
+/// Random requests, of which most write and show counters.
+fn random_requests(rng: &mut Rng) -> Vec<u8> {
+    let [n, m] = [(); 2].map(|()| rng.usize(..COUNTERS));
+    let pause = if rng.bool() { PAUSE } else { "" };
+    let script = |first: &str, second: &str, key: &str| {
+        format!(
+            "EVAL|local v = redis.call('{first}', KEYS[1]) {pause} {second} return v|2|n{n}|{key}"
+        )
+    };
+    let lines = match rng.u8(..15) {
+        0 => format!("INCR|n{n}"),
+        1 => format!("GET|n{n}"),
+        2 => format!("MGET|n{n}|n{m}|copy{n}"),
+        3 => format!("INCR|n{n};GET|{{n{n}}}page"),
+        4 => format!("MULTI;INCR|n{n};INCR|n{m};EXEC"),
+        5 => format!("MULTI;GET|n{n};GET|n{m};EXEC"),
+        6 => format!("MULTI;INCR|n{n};{};EXEC", script("GET", "", &format!("n{n}"))),
+        7 => script("INCR", "", &format!("n{n}")),
+        8 => script("INCR", "redis.call('INCR', KEYS[2])", &format!("n{m}")),
+        9 => script("GET", "redis.call('SET', KEYS[2], v)", &format!("copy{n}")),
+        10 => script("INCR", "redis.call('RPUSH', KEYS[2], v)", &format!("list{}", m % 2)),
+        11 => "BLPOP|list0|list1|0.05".to_owned(),
+        12 => format!("COPY|n{n}|copy{n}|REPLACE"),
+        13 => format!("GET|{{n{n}}}page"),
+        _ => "SORT_RO|ids|GET|n*".to_owned(),
+    };
+    lines.split(';').flat_map(encode_line).collect()
+}
+
+/// A node with a random configuration, and what it has promised.
+struct JudgedNode {
+    sim: SimNode,
+    /// The memory of each shard, on persistent memory.
+    pmems: Vec<SimPmem>,
+    survives_power_loss: bool,
+    /// What the replicas have acknowledged, if replies wait for them.
+    replicated: Option<Increments>,
+    shown: Increments,
+}
+
+impl JudgedNode {
+    fn new(seed: u64, rng: &mut Rng) -> Self {
+        let (mode, is_synced) = (seed % 4, rng.bool());
+        let has_replicas = mode == 3 || rng.u8(..3) == 0;
+        let (cores, delay_max) = (rng.u16(1..=3), rng.u64(..8));
+        let params =
+            SimParams { cores, is_durable: mode < 3, delay_max, ..SimParams::random(seed) };
+        let sync = (is_synced && params.is_durable).then_some(SyncMode::Always);
+        let mut config = Config { sync, ..Config::default() };
+        if has_replicas {
+            config.cluster.failover_group = "group".into();
+        }
+        let (mut pmems, [sends, commits]) = (Vec::new(), <[CrashTimer; 2]>::default());
+        let mut sim = match mode {
+            0 => SimNode::on_pmem(params, config, &mut |image| {
+                let pmem = SimPmem::new(image, PmemFault::Healthy);
+                pmems.push(pmem.clone());
+                Box::new(CrashingPmem(pmem, commits.clone()))
+            }),
+            1 => SimNode::with_stages(params, config),
+            _ => SimNode::with_config(params, config),
+        };
+        if has_replicas {
+            start_stream(&mut sim);
+            sim.enable_replica_gate();
+        }
+        let at = sim.connect(0);
+        for n in 0..COUNTERS {
+            let start = (n + 1) * COUNTER_RANGE;
+            let lines = format!("SETRANGE|{{n{n}}}page|70000|x;SADD|ids|{n};SET|n{n}|{start}");
+            lines.split(';').for_each(|line| sim.send(at, &encode_line(line)));
+        }
+        assert!(sim.run_until(20_000, |sim| {
+            sim.acknowledge_stream();
+            sim.connection(at).received == b":70001\r\n:1\r\n+OK\r\n".repeat(COUNTERS)
+        }));
+        sim.cores.iter_mut().for_each(|core| core.set_socket_io(Some(Box::new(sends.clone()))));
+        sends.0.store(rng.i64(1..3), Ordering::Relaxed);
+        commits.0.store(rng.i64(1..100), Ordering::Relaxed);
+        let (replicated, shown) = (has_replicas.then_some([0; COUNTERS]), [0; COUNTERS]);
+        Self { sim, pmems, survives_power_loss: is_synced, replicated, shown }
+    }
+
+    fn acknowledge(&mut self) {
+        let Some(replicated) = &mut self.replicated else { return };
+        self.sim.acknowledge_stream();
+        let stream = stream(&self.sim).0.to_ascii_lowercase();
+        for (n, count) in replicated.iter_mut().enumerate() {
+            *count = memmem::find_iter(&stream, &encode_line(&format!("incr|n{n}"))).count();
+        }
+    }
+
+    /// Checks what a failover or a crash would leave now.
+    fn check(&self, rng: &mut Rng) {
+        let Self { sim, shown, .. } = self;
+        let case = format!("EAGLE_SEED={}, turn {}", sim.params.seed, sim.turn);
+        let covers =
+            |all: &Increments, part: &Increments| all.iter().zip(part).all(|(a, b)| a >= b);
+        if let Some(replicated) = &self.replicated {
+            assert!(
+                covers(replicated, shown),
+                "{case}: {shown:?} shown, {replicated:?} replicated"
+            );
+        }
+        if !sim.params.is_durable {
+            return;
+        }
+        let image = |core: usize| match self.pmems.get(core) {
+            Some(pmem) => pmem.contents(),
+            None if self.survives_power_loss => sim.power_loss_image(core, rng),
+            None => sim.kill_image(core, rng),
+        };
+        let images = (0..sim.cores.len()).map(image).collect();
+        let params = SimParams { delay_max: 0, ..sim.params.clone() };
+        let mut node = SimNode::open(params, Config::default(), images).opened();
+        let at = node.connect(0);
+        let [kept, copied] = ["n", "copy"].map(|prefix| {
+            let mut values = [0; COUNTERS];
+            for n in 0..COUNTERS {
+                if let RespValue::Bulk(text) = node.request(at, &["GET", &format!("{prefix}{n}")]) {
+                    add_shown(&text, &mut values);
+                }
+            }
+            values
+        });
+        assert!(covers(&kept, shown), "{case}: {shown:?} shown, {kept:?} kept");
+        assert!(covers(&kept, &copied), "{case}: {copied:?} copied, {kept:?} kept");
+    }
+}
+
+#[test]
+fn no_byte_shows_a_write_that_a_crash_or_failover_loses() {
+    // The seed draws the pool, the sync mode, replicas, and the paths between the cores.
+    let (mut checks, mut direct_sends) = (0, 0);
+    for seed in seeds(0..120) {
+        let rng = &mut Rng::with_seed(seed);
+        let mut node = JudgedNode::new(seed, rng);
+        let cores = node.sim.cores.len();
+        let clients = [(); 5].map(|()| node.sim.connect(rng.usize(..cores)));
+        for _ in 0..300 {
+            for _ in 0..rng.u8(..40).saturating_sub(36) {
+                node.sim.send(clients[rng.usize(..clients.len())], &random_requests(rng));
+            }
+            if rng.u8(..12) == 0 {
+                node.acknowledge();
+            }
+            let (before, turn) = (node.shown, catch_unwind(AssertUnwindSafe(|| node.sim.step())));
+            for at in clients {
+                add_shown(&node.sim.connection(at).received, &mut node.shown);
+                node.sim.clear_received(at);
+            }
+            if let Err(payload) = turn {
+                let Some(MidTurnCrash(sent)) = payload.downcast_ref() else {
+                    panic!("EAGLE_SEED={seed}: the node has panicked")
+                };
+                direct_sends += usize::from(!sent.is_empty());
+                add_shown(sent, &mut node.shown);
+                node.check(rng);
+                break;
+            }
+            if node.shown != before {
+                checks += 1;
+                node.check(rng);
+            }
+        }
+    }
+    assert!(checks > 300 && direct_sends > 0 || !eagle_tests::runs_all_seeds(), "{checks}");
+}
