@@ -51,7 +51,7 @@ pub(crate) fn batch_for_read(engine: &ShardEngine, context: &RequestContext<'_>)
     let (hashes, meta) = (context.key_hashes(engine.hash_seed), &context.meta);
     engine.gate.replicas.batch_for_read(
         hashes,
-        engine.has_used_other_keys(context),
+        engine.has_read_other_keys(context),
         meta.durability,
     )
 }
@@ -209,6 +209,14 @@ impl ShardEngine {
         spec.keys.is_empty() || spec.links.is_some() && self.shard.has_followed_link()
     }
 
+    /// The same, including the keys that it only reads by a pattern (`SORT ... GET`).
+    #[inline]
+    fn has_read_other_keys(&self, context: &RequestContext<'_>) -> bool {
+        let spec = context.meta.spec;
+        self.has_used_other_keys(context)
+            || spec.keys.len() > 1 && spec.key_pattern_option(context.args).is_some()
+    }
+
     fn mark_keys_dirty(&mut self, context: &RequestContext<'_>) {
         if self.has_used_other_keys(context) {
             self.gate.mark_all_dirty();
@@ -255,7 +263,7 @@ impl ShardEngine {
             return None;
         }
         let now = self.shard.log_position();
-        if self.has_used_other_keys(context) {
+        if self.has_read_other_keys(context) {
             self.gate.any_dirty_position(level, now)
         } else {
             context
