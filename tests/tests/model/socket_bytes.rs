@@ -35,8 +35,6 @@ use crate::replication_stream::{start_stream, stream};
 const COUNTERS: usize = 4;
 /// Counter `n` starts at `n + 1` times this.
 const COUNTER_RANGE: usize = 1_000_000;
-/// Computes for so long that it yields.
-const PAUSE: &str = "for i = 1, 30000 do end";
 
 /// How often each counter has been incremented.
 type Increments = [usize; COUNTERS];
@@ -44,22 +42,17 @@ type Increments = [usize; COUNTERS];
 /// The payload with which a crash unwinds a turn: the bytes that it has just sent.
 struct MidTurnCrash(Vec<u8>);
 
-/// Crashes the node after a number of calls.
-#[derive(Clone, Default)]
-struct CrashTimer(Arc<AtomicI64>);
+/// Crashes the node at the first direct send that shows a counter. The others are not accepted,
+/// and fall back to the reply queue.
+struct CrashingSockets;
 
-impl CrashTimer {
-    fn count_call(&self, sent: &[&[u8]]) {
-        if self.0.fetch_sub(1, Ordering::Relaxed) == 1 {
-            resume_unwind(Box::new(MidTurnCrash(sent.concat())));
-        }
-    }
-}
-
-/// Only the send before the crash is accepted. The others fall back to the reply queue.
-impl SocketIo for CrashTimer {
+impl SocketIo for CrashingSockets {
     fn send(&self, _: ConnId, parts: &[&[u8]]) -> usize {
-        self.count_call(parts);
+        let mut shown = Increments::default();
+        add_shown(parts[0], &mut shown);
+        if shown != Increments::default() {
+            resume_unwind(Box::new(MidTurnCrash(parts[0].to_vec())));
+        }
         0
     }
 
@@ -72,7 +65,8 @@ impl SocketIo for CrashTimer {
     }
 }
 
-struct CrashingPmem(SimPmem, CrashTimer);
+/// Crashes the node after a number of drains on all shards.
+struct CrashingPmem(SimPmem, Arc<AtomicI64>);
 
 impl SimulatedPmem for CrashingPmem {
     fn flush(&mut self, range: Range<u64>, bytes: &[u8]) {
@@ -81,7 +75,9 @@ impl SimulatedPmem for CrashingPmem {
 
     fn drain(&mut self, pool: &[u8]) {
         self.0.drain(pool);
-        self.1.count_call(&[]);
+        if self.1.fetch_sub(1, Ordering::Relaxed) == 1 {
+            resume_unwind(Box::new(MidTurnCrash(Vec::new())));
+        }
     }
 }
 
@@ -98,16 +94,17 @@ fn encode_line(line: &str) -> Vec<u8> {
     encode(&line.split('|').map(str::as_bytes).collect::<Vec<_>>())
 }
 
-/// Random requests, of which most write and show counters.
-fn random_requests(rng: &mut Rng) -> Vec<u8> {
-    let [n, m] = [(); 2].map(|()| rng.usize(..COUNTERS));
-    let pause = if rng.bool() { PAUSE } else { "" };
+/// Requests of one kind, on the first so many counters. Most kinds write and show them.
+fn random_requests(kind: u8, counters: usize, rng: &mut Rng) -> Vec<u8> {
+    let [n, m] = [(); 2].map(|()| rng.usize(..counters));
+    // The script yields, perhaps for longer than the disk takes for its first write.
+    let pause = format!("for i = 1, {} do end", [0, 0, 30_000, 150_000][rng.usize(..4)]);
     let script = |first: &str, second: &str, key: &str| {
         format!(
             "EVAL|local v = redis.call('{first}', KEYS[1]) {pause} {second} return v|2|n{n}|{key}"
         )
     };
-    let lines = match rng.u8(..15) {
+    let lines = match kind {
         0 => format!("INCR|n{n}"),
         1 => format!("GET|n{n}"),
         2 => format!("MGET|n{n}|n{m}|copy{n}"),
@@ -121,7 +118,7 @@ fn random_requests(rng: &mut Rng) -> Vec<u8> {
         10 => script("INCR", "redis.call('RPUSH', KEYS[2], v)", &format!("list{}", m % 2)),
         11 => "BLPOP|list0|list1|0.05".to_owned(),
         12 => format!("COPY|n{n}|copy{n}|REPLACE"),
-        13 => format!("GET|{{n{n}}}page"),
+        13 => format!("GET|n{n};GET|{{n{n}}}page"),
         _ => "SORT_RO|ids|GET|n*".to_owned(),
     };
     lines.split(';').flat_map(encode_line).collect()
@@ -150,12 +147,12 @@ impl JudgedNode {
         if has_replicas {
             config.cluster.failover_group = "group".into();
         }
-        let (mut pmems, [sends, commits]) = (Vec::new(), <[CrashTimer; 2]>::default());
+        let (mut pmems, drains) = (Vec::new(), Arc::<AtomicI64>::default());
         let mut sim = match mode {
             0 => SimNode::on_pmem(params, config, &mut |image| {
                 let pmem = SimPmem::new(image, PmemFault::Healthy);
                 pmems.push(pmem.clone());
-                Box::new(CrashingPmem(pmem, commits.clone()))
+                Box::new(CrashingPmem(pmem, drains.clone()))
             }),
             1 => SimNode::with_stages(params, config),
             _ => SimNode::with_config(params, config),
@@ -174,9 +171,8 @@ impl JudgedNode {
             sim.acknowledge_stream();
             sim.connection(at).received == b":70001\r\n:1\r\n+OK\r\n".repeat(COUNTERS)
         }));
-        sim.cores.iter_mut().for_each(|core| core.set_socket_io(Some(Box::new(sends.clone()))));
-        sends.0.store(rng.i64(1..3), Ordering::Relaxed);
-        commits.0.store(rng.i64(1..100), Ordering::Relaxed);
+        sim.cores.iter_mut().for_each(|core| core.set_socket_io(Some(Box::new(CrashingSockets))));
+        drains.store(rng.i64(1..100), Ordering::Relaxed);
         let (replicated, shown) = (has_replicas.then_some([0; COUNTERS]), [0; COUNTERS]);
         Self { sim, pmems, survives_power_loss: is_synced, replicated, shown }
     }
@@ -237,9 +233,12 @@ fn no_byte_shows_a_write_that_a_crash_or_failover_loses() {
         let mut node = JudgedNode::new(seed, rng);
         let cores = node.sim.cores.len();
         let clients = [(); 5].map(|()| node.sim.connect(rng.usize(..cores)));
-        for _ in 0..300 {
+        // A few kinds on a few keys meet more often than all would.
+        let (kinds, counters) = ([(); 5].map(|()| rng.u8(..15)), rng.usize(1..=COUNTERS));
+        for _ in 0..200 {
             for _ in 0..rng.u8(..40).saturating_sub(36) {
-                node.sim.send(clients[rng.usize(..clients.len())], &random_requests(rng));
+                let requests = random_requests(kinds[rng.usize(..kinds.len())], counters, rng);
+                node.sim.send(clients[rng.usize(..clients.len())], &requests);
             }
             if rng.u8(..12) == 0 {
                 node.acknowledge();
