@@ -133,13 +133,25 @@ struct KnownGuard {
     pinned_below: u64,
     step: u64,
     flags: Arc<GuardFlags>,
+    /// By extent index: whether its view may unmap the pages. Only set for extents that it pins.
+    unmappable: Option<Arc<[AtomicBool]>>,
 }
 
+/// In place of the number of guards at the time when an extent was freed, if it is still in use.
+pub(super) const NOT_FREED: u64 = u64::MAX;
+
 impl KnownGuard {
-    fn pins(&self, indexes: &Range<u32>, sequence: u64) -> bool {
+    /// Whether it pins an extent that was freed once so many guards had been `taken`.
+    fn pins(&self, indexes: &Range<u32>, sequence: u64, taken: u64) -> bool {
         let plan = self.flags.plan.get().filter(|_| self.step > 0);
-        sequence < self.pinned_below
+        self.number < taken
+            && sequence < self.pinned_below
             && plan.is_none_or(|plan| indexes.clone().any(|index| plan.needs(index, self.step)))
+    }
+
+    fn unmappable_flags(&self, indexes: &Range<u32>) -> impl Iterator<Item = &AtomicBool> {
+        let flags = self.unmappable.as_deref().unwrap_or_default();
+        flags.iter().take(indexes.end as usize).skip(indexes.start as usize)
     }
 }
 
@@ -166,9 +178,7 @@ impl HeldExtents {
     fn take_unpinned(&mut self, guards: &[KnownGuard]) -> Vec<(Range<u32>, Extent)> {
         let mut unpinned = Vec::new();
         self.runs.retain(|(freed, extent, taken)| {
-            let is_pinned = guards
-                .iter()
-                .any(|guard| guard.number < *taken && guard.pins(freed, extent.sequence));
+            let is_pinned = guards.iter().any(|guard| guard.pins(freed, extent.sequence, *taken));
             if !is_pinned {
                 self.count -= freed.len();
                 unpinned.push((freed.clone(), *extent));
@@ -209,6 +219,31 @@ impl PinState {
         held.map(|(_, extent, _)| extent.first_death())
     }
 
+    /// Registers the flags by which the view of the newest guard unmaps pages.
+    pub(super) fn share_unmappable(&mut self, flags: Arc<[AtomicBool]>) {
+        self.guards.last_mut().expect("the view has a guard").unmappable = Some(flags);
+    }
+
+    /// Tells the views that pin an extent whether they may unmap its pages. They may once it maps
+    /// the file, and should not while the log counts it as in memory.
+    pub(super) fn set_unmappable(
+        &self,
+        indexes: &Range<u32>,
+        sequence: u64,
+        taken: u64,
+        may: bool,
+    ) {
+        for guard in self.guards.iter().filter(|guard| guard.pins(indexes, sequence, taken)) {
+            guard.unmappable_flags(indexes).for_each(|flag| flag.store(may, Ordering::Release));
+        }
+    }
+
+    /// Whether a view may unmap pages of these extents, which would discard stores to them.
+    pub(super) fn is_unmappable(&self, indexes: &Range<u32>) -> bool {
+        let mut flags = self.guards.iter().flat_map(|guard| guard.unmappable_flags(indexes));
+        flags.any(|flag| flag.load(Ordering::Relaxed))
+    }
+
     /// Pins all extents below a sequence.
     fn add_guard(&mut self, pinned_below: u64) -> Arc<GuardFlags> {
         let flags = Arc::new(GuardFlags::default());
@@ -218,6 +253,7 @@ impl PinState {
             pinned_below,
             step: 0,
             flags: Arc::clone(&flags),
+            unmappable: None,
         });
         self.guards_taken += 1;
         flags
@@ -230,7 +266,7 @@ impl Log {
     pub(super) fn is_extent_pinned(&self, id: ExtentId) -> bool {
         self.pins.guards.iter().any(|guard| {
             let extent = self.extents.get(id);
-            guard.pins(&(id.raw()..id.raw() + extent.run_len), extent.sequence)
+            guard.pins(&(id.raw()..id.raw() + extent.run_len), extent.sequence, NOT_FREED)
         })
     }
 
@@ -347,10 +383,10 @@ impl Log {
     /// Releases the memory of one freed extent that is pinned, so that views read it from the file.
     /// Returns false if there is none, or the file does not have it yet.
     pub fn move_pinned_to_disk(&mut self) -> bool {
-        let Some((freed, extent, _)) = self.pins.in_memory.runs.front().cloned() else {
+        let Some((freed, extent, taken)) = self.pins.in_memory.runs.front().cloned() else {
             return false;
         };
-        let is_released = self.release_pinned_memory(&freed, extent.sequence);
+        let is_released = self.release_pinned_memory(&freed, extent.sequence, taken);
         if is_released && let Some(run) = self.pins.in_memory.pop() {
             self.pins.on_disk.push(run);
         }

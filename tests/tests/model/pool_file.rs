@@ -33,7 +33,7 @@ const NOW: UnixMs = UnixMs(1_700_000_000_000);
 const EXTENT: u64 = 64 << 10;
 const PAGE: usize = 4096;
 
-fn superblock() -> Superblock {
+pub(crate) fn superblock() -> Superblock {
     Superblock {
         version: FORMAT_VERSION_BASE,
         generation: 0,

@@ -10,7 +10,7 @@
 //! they are neither changed nor reused.
 //!
 //! Invariant: only pages that map the file, and that this process has not changed, are unmapped. A
-//! pinned extent that maps the file keeps doing so while the view exists.
+//! view unmaps only extents that it pins itself, because any other may be reused at any time.
 
 use crate::extent::ExtentId;
 use crate::layout::SUPERBLOCKS_BYTES;
@@ -19,8 +19,8 @@ use crate::offset::PoolOffset;
 use crate::record::Record;
 use std::cell::RefCell;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 
 /// The size of the *window* of cached pages that the kernel maps at one fault.
 const WINDOW_BYTES: u64 = 64 << 10;
@@ -50,13 +50,6 @@ pub(super) enum UnmappableExtents {
     All,
     /// A flag for each index.
     Flagged(Arc<[AtomicBool]>),
-}
-
-/// What a log shares with one of its views.
-pub(super) struct ViewFlags {
-    /// The view pins the extents with lower sequences.
-    pinned_below: u64,
-    unmappable: Weak<[AtomicBool]>,
 }
 
 impl BlockingReads {
@@ -218,22 +211,10 @@ impl Log {
             let is_cold = |index| self.is_extent_cold(ExtentId::from_index(index));
             let flags: Arc<[AtomicBool]> =
                 (0..self.extents.len() as u32).map(|index| is_cold(index).into()).collect();
-            let (pinned_below, unmappable) = (self.extents.next_sequence(), Arc::downgrade(&flags));
-            self.cold.views.retain(|view| view.unmappable.strong_count() > 0);
-            self.cold.views.push(ViewFlags { pinned_below, unmappable });
+            self.pins.share_unmappable(Arc::clone(&flags));
             reads = BlockingReads::unmapping(UnmappableExtents::Flagged(flags));
         }
         view.set_blocking_reads(Some(reads));
-    }
-
-    /// Tells the views that pin an extent whether they may unmap its pages. They may once it maps
-    /// the file, and should not while this log counts it as in memory.
-    pub(super) fn set_unmappable_in_views(&self, indexes: &Range<u32>, sequence: u64, may: bool) {
-        let views = self.cold.views.iter().filter(|view| sequence < view.pinned_below);
-        for flags in views.filter_map(|view| view.unmappable.upgrade()) {
-            let flags = flags.iter().take(indexes.end as usize).skip(indexes.start as usize);
-            flags.for_each(|flag| flag.store(may, Ordering::Release));
-        }
     }
 
     /// Replaces the memory of a freed extent that is still pinned by the file, once that has all
@@ -242,13 +223,14 @@ impl Log {
         &mut self,
         indexes: &Range<u32>,
         sequence: u64,
+        guards_taken: u64,
     ) -> bool {
         let (Some(_), Some(sync)) = (&self.file, &self.durability) else { return false };
         if self.domain.is_dax() || !sync.synced.covers(sequence) {
             return false;
         }
         if self.map_extents_to_file(indexes) {
-            self.set_unmappable_in_views(indexes, sequence, true);
+            self.pins.set_unmappable(indexes, sequence, guards_taken, true);
         }
         true
     }

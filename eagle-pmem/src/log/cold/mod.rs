@@ -33,12 +33,12 @@ pub use fetch::{FetchOutcome, RecordPins};
 pub use reads::{DiskOp, ReadFailure};
 pub(super) use remap::FileMappedExtents;
 
-use super::Log;
+use super::{Log, pin::NOT_FREED};
 use crate::domain::PersistenceDomain;
 use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::offset::PoolOffset;
 use crate::record::Record;
-use blocking::{BlockingReads, ViewFlags};
+use blocking::BlockingReads;
 use cache::RecordCache;
 use fetch::FetchScope;
 use reads::{BACKGROUND_CACHE_BYTES, ReadQueue};
@@ -139,7 +139,6 @@ pub(super) struct ColdState {
     stalls: Cell<u64>,
     /// Set while this log's reader may wait for the disk.
     blocking: Option<Box<BlockingReads>>,
-    views: Vec<ViewFlags>,
     start: ColdStart,
     /// For tests: the records before this mark count as cold while `checks_reads` is set.
     all_cold_before: Option<AppendMark>,
@@ -386,7 +385,7 @@ impl Log {
             if !self.map_extents_to_file(&indexes) {
                 return false;
             }
-            self.set_unmappable_in_views(&indexes, self.extents.get(id).sequence, true);
+            self.pins.set_unmappable(&indexes, self.extents.get(id).sequence, NOT_FREED, true);
             if self.cold.is_tiered {
                 self.cold.reads.get_mut().drop_from_page_cache(bytes);
             }
@@ -407,7 +406,7 @@ impl Log {
             ExtentResidency::InMemory if self.may_evict() => self.cold.keep(id),
             ExtentResidency::Cold => {
                 let sequence = self.extents.get(id).sequence;
-                self.set_unmappable_in_views(&self.indexes_of(id), sequence, false);
+                self.pins.set_unmappable(&self.indexes_of(id), sequence, NOT_FREED, false);
                 self.cold.set_residency(self.indexes_of(id), ExtentResidency::Loading);
                 self.queue_load(id);
             }

@@ -73,6 +73,7 @@ impl Log {
 
     /// Prepares extents that are being opened for stores: with anonymous memory, if possible.
     pub(in crate::log) fn map_extents_for_appends(&mut self, indexes: &Range<u32>) {
+        assert!(!self.pins.is_unmappable(indexes), "a view may unmap an extent that is reused");
         if let Some(file) = self.file.as_ref().filter(|_| self.domain.is_dax()) {
             // What the file has grown by since its opening was just written.
             let Range { start, end } = self.byte_range(indexes);

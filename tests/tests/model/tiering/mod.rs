@@ -3,5 +3,6 @@
 mod background;
 mod cold_pair;
 mod planners;
+mod readers;
 mod requests;
 mod whole_keyspace;
