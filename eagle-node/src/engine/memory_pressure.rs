@@ -144,6 +144,9 @@ impl ShardEngine {
         let versions = if self.shard.evicts_all_keys() { 0 } else { budget.version_bytes_max() };
         let version_bytes_max = (versions as f64 * share) as u64;
         self.shard.set_surplus_target(SurplusTarget { bytes, is_urgent, version_bytes_max });
+        // After a start with lower limits, the kernel must be able to drop the pool's pages.
+        let is_exceeded = budget.is_exceeded(self.config.memory_limit());
+        self.background_due |= self.shard.defer_copies_to_memory(is_exceeded);
         is_urgent
     }
 

@@ -121,6 +121,11 @@ impl Shard {
         self.derived_forms.get_mut().set_limit(bytes);
     }
 
+    /// As [`eagle_pmem::Log::defer_copies_to_memory`].
+    pub fn defer_copies_to_memory(&mut self, defers: bool) -> bool {
+        self.log.defer_copies_to_memory(defers)
+    }
+
     /// Whether background work has to reduce the surplus.
     #[must_use]
     pub fn exceeds_surplus_target(&self) -> bool {

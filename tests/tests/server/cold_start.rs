@@ -193,3 +193,22 @@ fn loaded_data_does_not_depend_on_the_page_cache() {
         wait_until("the tables are copied", || copied("shard-00.checkpoint").is_none());
     }
 }
+
+#[test]
+fn a_pool_is_copied_to_memory_only_once_it_fits() {
+    // Nothing is evicted, so the data exceeds `maxmemory` until that is raised.
+    let mut node = Node::new(&[]);
+    node.fill();
+    node.change_after_checkpoint();
+    let expected = node.sample();
+    let mut node = node.restart_cold(true, &["--maxmemory", "8mb"]);
+    wait_until("the pool is verified", || {
+        node.info("eagle_cold_bytes") + node.info("eagle_unverified_bytes") == 0
+    });
+    let copied = |node: &Node| copied_bytes(node.server.pid(), "shard-00.pool").unwrap();
+    assert!(copied(&node) < 16 * MIB, "{} bytes", copied(&node));
+    assert!(node.sample() == expected);
+    node.run(&["CONFIG", "SET", "maxmemory", "1gb"]);
+    wait_until("the pool is copied", || copied(&node) > 32 * MIB);
+    assert!(node.sample() == expected);
+}

@@ -90,8 +90,7 @@ impl PhysicalMemory {
     pub(crate) fn budget(&self, maxmemory: u64, machine: u64, evicts: bool) -> PhysicalBudget {
         let (footprint, cgroup) = (self.footprint(), self.cgroup_limit.load(Relaxed));
         // A replica may have more data than its `maxmemory`.
-        let is_within = footprint.live <= maxmemory.saturating_add(maxmemory / VERSIONS_DIVISOR);
-        let planned = if is_within { maxmemory } else { footprint.live };
+        let planned = if is_far_above(footprint, maxmemory) { footprint.live } else { maxmemory };
         let slack_min = SLACK_BYTES_MIN.max(SLACK_BYTES_PER_SHARD * self.shards.load(Relaxed));
         PhysicalBudget {
             footprint,
@@ -105,6 +104,11 @@ impl PhysicalMemory {
             hard: [cgroup, machine].into_iter().filter(|limit| *limit > footprint.live).min(),
         }
     }
+}
+
+/// Whether the data exceeds `maxmemory` by more than the versions that do not count towards it.
+fn is_far_above(footprint: MemoryFootprint, maxmemory: u64) -> bool {
+    footprint.live > maxmemory.saturating_add(maxmemory / VERSIONS_DIVISOR)
 }
 
 /// The budget at one moment, in bytes. See the [module](self).
@@ -138,6 +142,14 @@ impl PhysicalBudget {
     /// The same for the hard limit.
     pub(crate) fn reaches_hard(&self, percent: u64) -> bool {
         Self { soft: None, ..*self }.reaches(percent)
+    }
+
+    /// Whether the footprint exceeds a limit as it was configured. [`Self::limit`] does not show
+    /// that, because it yields to the data. `maxmemory` is 0 if the node does not enforce it.
+    pub(crate) fn is_exceeded(&self, maxmemory: u64) -> bool {
+        self.reaches(100)
+            || (1..self.used()).contains(&self.cgroup)
+            || maxmemory > 0 && is_far_above(self.footprint, maxmemory)
     }
 
     /// What a limit leaves for the surplus.

@@ -8,7 +8,7 @@
 //! An *extent* is the log's unit of allocation. With tiering all extents begin cold and stay so.
 //! Without, only those do that are not in the page cache, and the core loads them while it serves.
 //! Their verification then copies all of them to anonymous memory, because the kernel may drop the
-//! page cache at any time.
+//! page cache at any time. Those copies are deferred while the data exceeds the memory budget.
 //!
 //! A replay reads the older records that it replaces, in random order. Without tiering it reads an
 //! extent whole after a few such reads, so it never takes much longer than a sequential read.
@@ -20,6 +20,7 @@ use crate::layout::PAGE_BYTES;
 use crate::log::Log;
 use crate::mapping::fault;
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -45,6 +46,8 @@ pub(super) struct ColdStart {
     pub(super) loads_all: bool,
     /// The index at which the search for an extent to load continues.
     next_load: usize,
+    /// While copies to memory are deferred: the extents that were scanned without one.
+    deferred_copies: Option<BTreeSet<ExtentId>>,
 }
 
 impl Log {
@@ -215,9 +218,26 @@ impl Log {
         }
     }
 
+    /// Sets whether verified extents stay in the page cache. Afterwards those that are still in use
+    /// are scanned again, and copied. Returns whether that work has just become due.
+    pub fn defer_copies_to_memory(&mut self, defers: bool) -> bool {
+        if defers {
+            self.cold.start.deferred_copies.get_or_insert_default();
+            return false;
+        }
+        let Some(mut ids) = self.cold.start.deferred_copies.take() else { return false };
+        ids.retain(|id| id.index() < self.extents.len() && self.needs_copy(*id));
+        ids.iter().for_each(|id| self.set_unverified(*id, true));
+        !ids.is_empty()
+    }
+
     /// Copies a part of an extent that its scan has reached, if that is needed.
     pub(in crate::log) fn copy_to_memory(&mut self, id: ExtentId, range: Range<u64>) {
         if !self.needs_copy(id) {
+            return;
+        }
+        if let Some(deferred) = &mut self.cold.start.deferred_copies {
+            deferred.insert(id);
             return;
         }
         fault::copy_on_write(self.mapping.bytes(range.clone()));
