@@ -189,6 +189,7 @@ impl ShardEngine {
         shard.set_scrub_rate(u64::from(config.scrub_mb_per_second) << 20);
         shard.set_scrub_period(u64::from(config.scrub_period_s) * 1000);
         shard.set_replica(!config.replica.primary.is_empty());
+        shard.set_maxmemory(config.maxmemory);
         shard.set_pool_limit(config.pool_size_max, &self.shared.pool_usage);
         shard.set_tiering(config.tiering);
         shard.set_tiering_rate(u64::from(config.tiering_mb_per_second) << 20);

@@ -47,8 +47,9 @@ const LAG_EXCESS_DIVISOR: u64 = 8;
 /// of 99 % of the limit stays below it.
 const HEADROOM_DIVISOR: u64 = 128;
 pub(super) const HEADROOM_BYTES_MAX: u64 = 16 << 20;
-/// Memory is spare while more than the limit divided by this is free.
-const SPARE_DIVISOR: u64 = 8;
+/// An overhead of up to a limit divided by this is negligible: with it, data of 99 % of `maxmemory`
+/// still leaves the headroom.
+const NEGLIGIBLE_DIVISOR: u64 = 512;
 
 /// Bytes that the log of an empty shard may keep permanently.
 const EMPTY_LOG_BYTES_MAX: u64 = 64 << 10;
@@ -70,6 +71,8 @@ const EVICTION_WORK: usize = 8;
 /// A shard's view of the memory limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MemoryLimit {
+    /// As configured, even if it is not enforced; 0 for none.
+    maxmemory: u64,
     /// `None` with tiering.
     budget: Option<MemoryBudget>,
     /// The node's limit divided by its shards, with tiering too.
@@ -156,11 +159,17 @@ impl Shard {
         self.memory_limit.budget.map(|budget| budget.limit)
     }
 
-    /// Whether a value may take a form that is larger but cheaper to change. That must not cause
-    /// a refusal, or the first eviction.
-    pub(crate) fn has_spare_memory(&self) -> bool {
-        let is_spare = |limit| self.free_memory_bytes() > (limit / SPARE_DIVISOR) as i64;
-        self.data_bytes_max().is_none_or(is_spare) || self.stats.evicted > 0
+    /// Sets the node's `maxmemory`, or 0 for none. Unlike the budget, a replica has it too.
+    pub fn set_maxmemory(&mut self, bytes: u64) {
+        self.memory_limit.maxmemory = bytes;
+    }
+
+    /// Whether each shard can spend so many bytes on forms that are cheaper to change, without
+    /// deciding whether the data fits. Free memory is no criterion, because later writes need it.
+    pub(crate) fn is_negligible_overhead(&self, bytes: usize) -> bool {
+        let limit_min = bytes as u64 * u64::from(self.config.shard_count) * NEGLIGIBLE_DIVISOR;
+        let limits = [self.memory_limit.maxmemory, self.space.limit.bytes_max];
+        limits.into_iter().all(|limit| limit == 0 || limit >= limit_min)
     }
 
     /// Adjusts a reported number of free bytes for the log's changes since the report.

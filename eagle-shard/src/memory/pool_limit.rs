@@ -32,7 +32,7 @@ pub struct NodePoolUsage {
 #[derive(Default)]
 pub(crate) struct PoolLimit {
     /// In bytes; 0 for none.
-    bytes_max: u64,
+    pub(super) bytes_max: u64,
     node: Arc<NodePoolUsage>,
     /// What this shard has published.
     data_bytes: u64,

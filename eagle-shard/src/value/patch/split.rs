@@ -6,6 +6,7 @@
 //! [`SPLIT_BYTES_MIN`] on, and a shorter one when its key first gets another expiry or name. A
 //! string is also split by its first small change. A value that is too short for patches is split
 //! when its expiry is *renewed* (replaced by another), as that of a session is at each request.
+//! That adds up to a fifth to its size, so under a limit only a few such values are split.
 //!
 //! The value of a head is empty. After a rename it is the link to the newest patch, and the next
 //! change rewrites the base. Otherwise corruption could show a state of one name under the other.
@@ -26,8 +27,11 @@ use crate::{
 /// The size from which a lookup is negligible next to copying the value.
 pub(crate) const SPLIT_BYTES_MIN: usize = 8 << 10;
 
-/// The size from which a renewal splits a value. That takes about 35 more bytes of memory.
+/// The size from which a renewal splits a value.
 pub(crate) const RENEWED_BYTES_MIN: usize = 128;
+
+/// About what a split adds to the memory of a value: a record's header, two ids and a table entry.
+const SPLIT_OVERHEAD_BYTES: usize = 40;
 
 /// Whether a key's record is the head of a split value. Any packed collection is longer.
 #[inline]
@@ -69,7 +73,8 @@ impl Shard {
             && found.entry.has_expiry()
             && matches!(self.record(found).kind(), RecordKind::String | RecordKind::Packed)
             && self.should_split(key, len.max(SPLIT_BYTES_MIN), false)
-            && (is_split(self.record(found)) || self.has_spare_memory())
+            && (is_split(self.record(found))
+                || self.is_negligible_overhead(self.patches.len() * SPLIT_OVERHEAD_BYTES))
     }
 
     /// Like [`Shard::put`], for a value that [`Shard::should_split`].
