@@ -39,6 +39,8 @@ bitflags::bitflags! {
         const REPLACES_BY_DEFAULT = 1 << 12;
         /// The same with the option `REPLACE` (`RESTORE`).
         const REPLACES_ON_REQUEST = 1 << 13;
+        /// The value that it stores is no smaller than any of its sources (`SUNIONSTORE`).
+        const STORES_WHOLE_SOURCES = 1 << 14;
         /// A typical call takes as long as hundreds of other commands (`VSIM`).
         const EXPENSIVE = 1 << 15;
     }

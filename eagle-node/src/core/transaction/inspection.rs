@@ -4,19 +4,19 @@
 //! | finding | refusal |
 //! | --- | --- |
 //! | a declared key is damaged, in any database that it may use | `IOERR` |
-//! | the values that its commands copy do not fit on the disk | `OOM` |
+//! | the values that its commands are certain to copy do not fit on the disk | `OOM` |
 //!
 //! That takes locks and a round of messages, so it happens only while the node has a damaged key,
 //! still verifies its pools after a start, or has a disk that could not hold the data again. What
 //! cannot be measured here is left to `oversized`. `home` is the client's core.
 
-use std::{collections::BTreeMap, sync::atomic::Ordering};
+use std::{collections::BTreeMap, ops::Range, sync::atomic::Ordering};
 
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{call::DbId, memory::admission::WriteRefusal, shard::Shard};
 use serde::{Deserialize, Serialize};
 
-use super::plan::{TransactionKind, builder::PlanBuilder};
+use super::plan::{TransactionKind, TransactionNeeds, builder::PlanBuilder};
 use crate::{
     core::{Core, locks::LockedKeys},
     engine::request::{RequestKind, RequestMeta},
@@ -31,11 +31,16 @@ const WASTE_DIVISOR: u64 = 4;
 /// The first argument of a request whose keys may be in any database. Otherwise it is empty.
 const ANY_DB: &[u8] = b"*";
 
-/// A command that stores up to the size of another key. Both are indexes of a transaction's keys.
-#[derive(Clone, Copy, Debug)]
+/// A command that stores a value made from its other keys, the *sources*.
+#[derive(Clone, Debug)]
 pub(super) struct ValueCopy {
-    pub(super) source: usize,
+    /// All its keys, and its destination, as indexes of the transaction's keys.
+    pub(super) keys: Range<usize>,
     pub(super) destination: usize,
+    /// The result is no smaller than any source. Otherwise it may be empty, like an intersection.
+    pub(super) is_whole: bool,
+    /// It also runs if the destination exists.
+    pub(super) overwrites: bool,
     /// It renames, which copies nothing within a shard.
     pub(super) is_move: bool,
 }
@@ -66,7 +71,7 @@ pub(super) fn start(home: &mut Core, index: u32, locks: &LockedKeys, now: TurnTi
     let Some(contents) = contents_of(home, index).filter(|it| {
         may_write
             && !locks.meta.source.is_replayed()
-            && is_needed(home, it.kind, !it.copies.is_empty())
+            && is_needed(home, it.kind, it.needs.contains(TransactionNeeds::SPACE_FOR_COPIES))
     }) else {
         return false;
     };
@@ -119,23 +124,11 @@ pub(super) fn verdict(home: &Core, index: u32) -> Option<WriteRefusal> {
     }
     let contents = contents_of(home, index)?;
     let mut sizes: Vec<_> = shards.iter().map(|shard| shard.value_bytes.iter()).collect();
-    let mut keys = Vec::new();
+    let mut value_bytes = BTreeMap::new();
     for key in contents.keys.as_args() {
-        let shard = home.colocation.shard_of_key(key).index();
-        keys.push((shard, *sizes[shard].next()?));
+        value_bytes.insert(key, *sizes[home.colocation.shard_of_key(key).index()].next()?);
     }
-    let (mut written, names) = (vec![0; shards.len()], contents.keys.as_args());
-    // An earlier command may have made the source.
-    let mut copied: BTreeMap<&[u8], u64> = BTreeMap::new();
-    for copy in &contents.copies {
-        let ((from, bytes), (to, _)) = (keys[copy.source], keys[copy.destination]);
-        let bytes = bytes.max(copied.get(&names[copy.source]).copied().unwrap_or(0));
-        let largest = copied.entry(&names[copy.destination]).or_default();
-        *largest = bytes.max(*largest);
-        if from != to || !copy.is_move {
-            written[to] += bytes + bytes / WASTE_DIVISOR;
-        }
-    }
+    let written = copied_bytes_min(home, contents, value_bytes);
     // The pools usually share one disk.
     let (mut growth, mut free) = (0, u64::MAX);
     for (shard, bytes) in shards.iter().zip(written).filter(|(_, bytes)| *bytes > 0) {
@@ -143,6 +136,38 @@ pub(super) fn verdict(home: &Core, index: u32) -> Option<WriteRefusal> {
         free = free.min(shard.disk_free_bytes?);
     }
     (growth > free).then_some(WriteRefusal::Space)
+}
+
+/// The least space that the copies take on each shard. `value_bytes` begins as the size of each
+/// key, and follows the commands as a lower bound.
+fn copied_bytes_min<'a>(
+    home: &Core,
+    contents: &'a PlanBuilder,
+    mut value_bytes: BTreeMap<&'a [u8], u64>,
+) -> Vec<u64> {
+    let names: Vec<&[u8]> = contents.keys.as_args().into_iter().collect();
+    let shard_of = |nth: usize| home.colocation.shard_of_key(names[nth]).index();
+    let mut written = vec![0; home.cores.into()];
+    let mut shrinking = contents.shrinking_keys().peekable();
+    for copy in &contents.copies {
+        while let Some(nth) = shrinking.next_if(|nth| *nth < copy.keys.start) {
+            value_bytes.insert(names[nth], 0);
+        }
+        if !copy.overwrites && value_bytes[names[copy.destination]] > 0 {
+            continue;
+        }
+        let sources = copy.keys.clone().filter(|nth| copy.is_whole && *nth != copy.destination);
+        let bytes = sources.map(|nth| value_bytes[names[nth]]).max().unwrap_or(0);
+        if copy.is_move {
+            value_bytes.insert(names[copy.keys.start], 0);
+        }
+        value_bytes.insert(names[copy.destination], bytes);
+        let to = shard_of(copy.destination);
+        if !copy.is_move || shard_of(copy.keys.start) != to {
+            written[to] += bytes + bytes / WASTE_DIVISOR;
+        }
+    }
+    written
 }
 
 fn disk_free_bytes(shard: &Shard) -> Option<u64> {

@@ -20,8 +20,8 @@ use crate::{
     offload::ValueWork,
     shard::Shard,
     spec::{
-        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect, WorkBound,
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
+        MultiKeyPlan, ReplEffect, WorkBound,
     },
     tiering::PlannedValue,
     value::{StringEncoding, StringRef},
@@ -29,6 +29,7 @@ use crate::{
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[CommandSpec {
     name: "bitop",
+    traits: CommandTraits::STORES_WHOLE_SOURCES,
     work: WorkBound::Offload(estimate),
     repl_effect: ReplEffect::VerbatimUnless(&["DIFF", "DIFF1", "ANDOR", "ONE"]),
     syntax: "{operation: AND | OR | XOR | NOT | DIFF@8.2.0 | DIFF1@8.2.0 | ANDOR@8.2.0 | \

@@ -33,8 +33,8 @@ use crate::{
     keyspace::change::KeyEvent,
     shard::Shard,
     spec::{
-        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ValueReads, WorkBound,
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
+        MultiKeyPlan, ValueReads, WorkBound,
     },
     value,
 };
@@ -133,6 +133,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "sunionstore",
+        traits: CommandTraits::STORES_WHOLE_SOURCES,
         work: WorkBound::Offload(estimate_union),
         complexity: LINEAR_COMPLEXITY,
         summary: "Like SUNION, but writes the result to a destination key.",

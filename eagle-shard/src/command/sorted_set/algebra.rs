@@ -27,8 +27,8 @@ use crate::{
     keyspace::change::KeyEvent,
     shard::Shard,
     spec::{
-        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect, ValueReads, WorkBound,
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
+        MultiKeyPlan, ReplEffect, ValueReads, WorkBound,
     },
 };
 
@@ -129,6 +129,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "zunionstore",
+        traits: CommandTraits::STORES_WHOLE_SOURCES,
         work: WorkBound::Offload(estimate_union),
         repl_effect: ReplEffect::VerbatimUnless(&["COUNT"]),
         syntax: "destination numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM \

@@ -12,7 +12,7 @@ use crate::{
     error::Error,
     offload::estimate,
     shard::Shard,
-    spec::{CommandRunner, CommandSpec, WorkBound},
+    spec::{CommandRunner, CommandSpec, CommandTraits, WorkBound},
     types::sketch::{
         self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult, integer_in,
     },
@@ -54,6 +54,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cms.merge",
+        traits: CommandTraits::STORES_WHOLE_SOURCES,
         work: WorkBound::Offload(estimate::all_entries),
         syntax: "destination numkeys source... [WEIGHTS weight:integer...]",
         complexity: "O(N*C) for N sketches with C counters in use",

@@ -6,8 +6,8 @@ use eagle_shard::{
     memory::write_size::{SpaceClass, WriteSize},
     shard::Shard,
     spec::{
-        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, DatabaseAccess,
-        MultiKeyPlan, ReplEffect,
+        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, CommandTraits,
+        DatabaseAccess, MultiKeyPlan, ReplEffect,
     },
 };
 
@@ -121,18 +121,31 @@ impl PlanBuilder {
 
     /// Notes the values that a write stores again. Its keys begin at `first`.
     fn add_copies(&mut self, spec: &CommandSpec, args: Args<'_>, first: usize) {
-        let (target, is_move) = match spec.route {
-            CommandRoute::Keys(MultiKeyPlan::Copy) => (Some(2), false),
-            CommandRoute::Keys(MultiKeyPlan::Move) => (Some(2), true),
-            CommandRoute::Keys(MultiKeyPlan::Fetch) => (spec.destination(args), false),
-            _ => return,
-        };
+        use MultiKeyPlan::{Copy, Fetch, Move};
+        let CommandRoute::Keys(plan @ (Copy | Move | Fetch)) = spec.route else { return };
+        let target = spec.destination(args);
         let Some(nth) = spec.key_indices(args).position(|at| Some(at) == target) else { return };
-        let destination = first + nth;
-        for source in (first..self.keys.as_args().len()).filter(|key| *key != destination) {
-            self.copies.push(ValueCopy { source, destination, is_move });
+        let is_whole = plan != Fetch || spec.traits.contains(CommandTraits::STORES_WHOLE_SOURCES);
+        self.copies.push(ValueCopy {
+            keys: first..self.keys.as_args().len(),
+            destination: first + nth,
+            is_whole,
+            is_move: plan == Move,
+            overwrites: match plan {
+                // Its options are `REPLACE`, and another database.
+                Copy => args.len() > 3,
+                _ => !spec.traits.contains(CommandTraits::NO_OVERWRITE),
+            },
+        });
+        if is_whole {
             self.needs |= TransactionNeeds::SPACE_FOR_COPIES;
         }
+    }
+
+    /// The indexes of the keys from which a request removes data, in ascending order.
+    pub(in crate::core::transaction) fn shrinking_keys(&self) -> impl Iterator<Item = usize> {
+        let removals = self.write_sizes.iter().filter(|it| it.1.class == SpaceClass::Removes);
+        removals.map(|(nth, _)| *nth)
     }
 
     /// Adds writes to any keys, which are encoded in these arguments.
