@@ -2,7 +2,9 @@
 //!
 //! A handler only states the size of its records. The command's class decides which space they may
 //! take ([`super::free_space`]). A reservation fails only if it is much larger than admission knew.
-//! A single command has then changed nothing, and is admitted again with that size.
+//! A single command has then changed nothing, and is admitted again with that size. A transaction
+//! is dropped by a restart, so a handler must not reserve more for its arguments than [`WriteSize`]
+//! announces.
 
 use eagle_pmem::RecordSizes;
 
@@ -42,9 +44,13 @@ impl Shard {
     }
 
     /// The same for the chunks of strings, whose crash-atomic group it starts.
-    pub(crate) fn reserve_and_start_group(&mut self, bytes: usize) -> Result<bool, Error> {
-        // A key may add to the length of a record.
-        let longest = large_string_bytes_max(0, 1).max(self.log.single_extent_record_bytes_max());
+    /// `key_len` is that of the longest key.
+    pub(crate) fn reserve_and_start_group(
+        &mut self,
+        bytes: usize,
+        key_len: usize,
+    ) -> Result<bool, Error> {
+        let longest = large_string_bytes_max(key_len, 1);
         let may_have_moved =
             self.reserve_records(RecordSizes { bytes, longest: longest.min(bytes) })?;
         if longest > self.log.single_extent_record_bytes_max() {
@@ -53,6 +59,19 @@ impl Shard {
             self.log.begin_unbounded_group();
         }
         Ok(may_have_moved)
+    }
+
+    /// Reserves a generous bound for a command whose steps reserve their own space, so that none of
+    /// them fails. A transaction that is dropped as a whole if one does needs no such bound, and
+    /// must not be dropped because of it.
+    pub(crate) fn reserve_for_steps(&mut self, bytes: usize) -> Result<(), Error> {
+        if self.space.must_finish
+            && !(self.config.is_memory_only || self.is_replica || self.evicts_all_keys())
+        {
+            return Ok(());
+        }
+        let longest = self.log.single_extent_record_bytes_max();
+        self.reserve_records(RecordSizes { bytes, longest }).map(drop)
     }
 
     /// Reserves space for records that only a persistent log needs, and that free space.

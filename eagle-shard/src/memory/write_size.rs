@@ -4,7 +4,7 @@ use eagle_resp::Args;
 
 use crate::{
     spec::{CommandFlags, CommandGroup, CommandSpec, CommandTraits, KeyFlags},
-    value::large::CHUNK_BYTES,
+    value::large::{CHUNK_BYTES, large_string_bytes_max},
 };
 
 /// Maximum size of a tombstone without its key, in bytes.
@@ -102,7 +102,17 @@ impl WriteSize {
             let next = keys.peek().copied().filter(|next| *next > key).unwrap_or(args.len());
             let key_args = (key..next).filter_map(|index| args.get(index));
             let bytes = key_args.map(|arg| arg.len() + TOMBSTONE_BYTES_MAX).sum();
-            Some(Self::exact(spec, bytes))
+            let mut size = Self::exact(spec, bytes);
+            let key_len = args.get(key).map_or(0, <[u8]>::len);
+            if spec.keys[0].step > 1 {
+                // `MSET` reserves a tombstone for each key, whose old value may have expired.
+                size.bytes += key_len;
+            }
+            if key_len > CHUNK_BYTES && size.class == SpaceClass::Grows {
+                // Unlike a string, a key is not split into chunks.
+                size.longest = size.longest.max(saturate(large_string_bytes_max(key_len, 1)));
+            }
+            Some(size)
         })
     }
 

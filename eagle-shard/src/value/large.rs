@@ -45,7 +45,7 @@ pub(crate) use pieces::{ChunkedSlice, ZEROS, is_hole};
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 
 /// The length of a chunk record's key, which is its index.
-const CHUNK_KEY_BYTES: usize = 4;
+pub(super) const CHUNK_KEY_BYTES: usize = 4;
 
 /// No record: the chunk is all zeros, or it has no patch.
 const HOLE: u64 = 0;

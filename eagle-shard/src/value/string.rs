@@ -17,7 +17,9 @@ use smallvec::SmallVec;
 
 use super::{
     CollectionView, LIST, ValueType,
-    large::{CHUNK_BYTES, ChunkedSlice, LARGE_STRING_BYTES_MAX, large_string_bytes_max},
+    large::{
+        CHUNK_BYTES, CHUNK_KEY_BYTES, ChunkedSlice, LARGE_STRING_BYTES_MAX, large_string_bytes_max,
+    },
     large_collection_id,
     packed::PackedView,
     patch::{
@@ -341,18 +343,20 @@ impl Shard {
         if self.config.is_memory_only {
             return Ok(false);
         }
-        let mut bytes = 0;
+        let (mut bytes, mut key_len) = (0, 0);
         for (key, value) in pairs {
+            key_len = key_len.max(key.len());
             // Its records, and a tombstone in case the old value has expired.
             bytes += record_bytes_max(key.len(), 0)
                 + match value.len() {
                     len if len > ONE_RECORD_BYTES_MAX => {
-                        large_string_bytes_max(key.len(), len.div_ceil(CHUNK_BYTES))
+                        large_string_bytes_max(key.len(), len / CHUNK_BYTES)
+                            + record_bytes_max(CHUNK_KEY_BYTES, len % CHUNK_BYTES)
                     }
                     len => record_bytes_max(key.len(), len),
                 };
         }
-        self.reserve_and_start_group(bytes)?;
+        self.reserve_and_start_group(bytes, key_len)?;
         Ok(true)
     }
 

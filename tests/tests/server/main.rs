@@ -58,6 +58,7 @@ mod search_limits;
 mod search_restart;
 mod shared_blocks;
 mod shutdown;
+mod space_limits;
 mod steady_state;
 mod storage;
 mod supervision;

@@ -7,7 +7,6 @@
 
 use std::collections::HashMap;
 
-use eagle_pmem::RecordSizes;
 use eagle_resp::{Args, OwnedArgs};
 
 use super::{
@@ -325,8 +324,7 @@ fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (parsed, bytes) = parse_triplets(shard, call)?;
     // Reserves log space, which need not be contiguous. Recovery applies a group of log records
     // together or not at all. `end_group(None)` adds no marker of a multi-shard transaction.
-    let longest = shard.log.single_extent_record_bytes_max();
-    shard.reserve_records(RecordSizes { bytes, longest })?;
+    shard.reserve_for_steps(bytes)?;
     shard.begin_group();
     let mut result = Ok(());
     for (key, path, value) in &parsed {

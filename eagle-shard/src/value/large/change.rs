@@ -71,7 +71,7 @@ impl Shard {
     ) -> Result<(), Error> {
         let count = value.len().div_ceil(CHUNK_BYTES);
         let bytes = large_string_bytes_max(key.bytes.len(), count);
-        let may_have_moved = self.reserve_and_start_group(bytes)?;
+        let may_have_moved = self.reserve_and_start_group(bytes, key.bytes.len())?;
         let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
         self.put_large_string_in_group(db, key, old, value, expiry);
         self.log.end_group();
@@ -154,7 +154,7 @@ impl Shard {
         }
         let bytes_max = changes.iter().map(ChunkWrite::bytes_max).sum::<usize>()
             + record_bytes_max(key.bytes.len(), HEAD_VALUE_BYTES);
-        let may_have_moved = self.reserve_and_start_group(bytes_max)?;
+        let may_have_moved = self.reserve_and_start_group(bytes_max, key.bytes.len())?;
         let old = if may_have_moved { old.map(|_| self.find_after_reserve(db, key)) } else { old };
         let expiry = old.and_then(|found| self.expiry(found));
         let id = id.unwrap_or_else(|| self.add_large_string(0));
