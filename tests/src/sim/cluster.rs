@@ -10,7 +10,8 @@
 //!
 //! After each turn the simulator checks that a term has one leader, that a log index always has the
 //! same entry on all nodes, and that a restarted node reports no leader until it has caught up, so
-//! that it serves no slot that it has lost.
+//! that it serves no slot that it has lost. After each tick it checks the same of a node that is
+//! cut off, whether it votes or not.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,6 +69,8 @@ struct SimHost {
     address: NodeAddress,
     down_until: u64,
     paused_until: u64,
+    /// Its ticks since it last received a Raft message.
+    silent_ticks: usize,
     /// The node's cluster at its last start, and the index applied in that cluster by then.
     applied_at_start: (u64, u64),
     /// The cluster and the index up to which entries have been checked since that start.
@@ -174,6 +177,7 @@ impl SimCluster {
                 address,
                 down_until: 0,
                 paused_until: 0,
+                silent_ticks: 0,
                 applied_at_start: (0, 0),
                 checked: (0, 0),
                 has_old_log: false,
@@ -391,6 +395,7 @@ impl SimCluster {
             {
                 plane.tick();
                 self.drive(host)?;
+                self.check_isolation(host)?;
             }
         }
         self.deliver()
@@ -510,11 +515,12 @@ impl SimCluster {
                 continue;
             }
             let requester = ip_of(&self.hosts[from].address);
-            let SimHost { control, address, .. } = &mut self.hosts[to];
+            let SimHost { control, address, silent_ticks, .. } = &mut self.hosts[to];
             let Some(control) = control else { continue };
             control.observe_local_address(ip_of(address));
             match message {
                 BusMessage::Raft { cluster, node, at, bytes } => {
+                    *silent_ticks = 0;
                     control.on_raft_message(cluster, node, at, &bytes);
                     if self.has_faults && self.rng.bool() {
                         // The node receives further messages before it writes.
@@ -628,6 +634,20 @@ impl SimCluster {
             write.log.entries.clear();
         }
         host.persisted.apply_write(&write.log);
+    }
+
+    /// Counts a tick, and checks that a node that is cut off has no leader. With one it would serve
+    /// its keys, and never ask whether it is still a member.
+    fn check_isolation(&mut self, host: usize) -> Result<(), String> {
+        let SimHost { control, silent_ticks, .. } = &mut self.hosts[host];
+        let Some(member) = control.as_ref().map(ControlPlane::raft_member) else { return Ok(()) };
+        let is_majority = member.is_leader() && member.conf_state().voters.len() == 1;
+        *silent_ticks = if is_majority { 0 } else { *silent_ticks + 1 };
+        // A leader checks its quorum once per timeout, so it may need two.
+        if *silent_ticks > 2 * tuning(host).election_ticks.end && member.leader().is_some() {
+            return Err(format!("node {host} is cut off, and would still serve: {member:?}"));
+        }
+        Ok(())
     }
 
     /// Checks the invariants, comparing a node's applied entries with those of all other nodes.

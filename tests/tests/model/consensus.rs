@@ -61,7 +61,8 @@ fn choose_an_epoch(sim: &mut SimCluster, nodes: usize) -> Result<(), String> {
 
 /// Joins nodes that own slots into a cluster under faults. Returns the number of applied entries.
 fn run(seed: u64, bug: RaftBug) -> Result<u64, String> {
-    let nodes = 3 + usize::try_from(seed % 4).expect("small");
+    // Each node beyond five is a learner, and so is the fourth of four.
+    let nodes = [3, 4, 5, 6, 3, 7, 8, 9][usize::try_from(seed % 8).expect("small")];
     let mut sim = SimCluster::new(seed, nodes, bug);
     sim.step()?;
     for node in 0..nodes {
@@ -76,7 +77,7 @@ fn run(seed: u64, bug: RaftBug) -> Result<u64, String> {
     for _ in 0..FAULT_TICKS + RECOVERY_TICKS {
         sim.has_faults = sim.now < FAULT_TICKS;
         sim.step()?;
-        if sim.now.is_multiple_of(40) {
+        if sim.now.is_multiple_of(if nodes < 7 { 40 } else { 10 }) {
             // A node meets the first node, or the other way round.
             let node = sim.rng.usize(1..nodes);
             let (host, other) = if sim.rng.bool() { (0, node) } else { (node, 0) };
@@ -288,6 +289,27 @@ fn an_isolated_node_has_no_leader() {
     });
     sim.cut_links.extend([(1, 2), (2, 1)]);
     run_until(&mut sim, "all stop", |sim| (0..3).all(|node| leader(sim, node).is_none()));
+}
+
+#[test]
+fn a_node_that_is_forgotten_in_a_partition_leaves_whether_it_votes_or_not() {
+    // The leader sends nothing more to it, so it has to ask.
+    for is_voter in [true, false] {
+        let mut sim = formed_cluster(0, 7);
+        let voters = sim.control_plane(0).expect("it is up").view().raft.voters;
+        let gone = (1..7).find(|node| voters.contains(&sim.id(*node)) == is_voter).expect("a node");
+        sim.cut_links.extend((0..7).flat_map(|other| [(gone, other), (other, gone)]));
+        run_until(&mut sim, "it stops serving", |sim| leader(sim, gone).is_none());
+        let entry = TopologyEntry::NodeForget { node: sim.id(gone) };
+        sim.propose(0, 2, ClusterChange::Propose(entry)).expect("a proposal");
+        (0..20).for_each(|_| sim.step().expect("nothing goes wrong"));
+        assert_eq!(known_nodes(&sim, 0), Some(6));
+        sim.cut_links.clear();
+        run_until(&mut sim, "it is alone", |sim| {
+            assert_ne!(known_nodes(sim, gone), Some(7), "it serves by its old topology");
+            known_nodes(sim, gone) == Some(1)
+        });
+    }
 }
 
 #[test]

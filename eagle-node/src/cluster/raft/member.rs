@@ -15,6 +15,7 @@
 //! - Other commits need not be on disk, because the leader resends them. Until then a restarted
 //!   member serves nothing ([`RaftMember::is_caught_up`]).
 //! - A member whose log is an old copy does not vote until the leader has sent it a snapshot.
+//! - A member forgets a leader that is silent for an election timeout, whether it votes or not.
 //! - A member that cannot decode an entry stops. It resumes after an upgrade to a release that can.
 //!
 //! The replicated state is the *topology*: the cluster's nodes, slots and roles. A *lease* is a
@@ -251,10 +252,16 @@ impl RaftMember {
         if self.is_caught_up() {
             self.abstains_until = 0;
         }
-        if self.lacks_acked_entries() || self.abstains() && self.leader().is_none() {
+        self.forget_silent_leader();
+        if self.abstains() && self.leader().is_none() {
             return;
         }
         self.raft.raft.election_elapsed += usize::from(self.halves_election_timeout);
+        if self.lacks_acked_entries() {
+            // It must not campaign, but the leader's silence still counts.
+            self.raft.raft.election_elapsed += 1;
+            return;
+        }
         self.raft.tick();
         if self.split_vote_term.take() == Some(self.term()) && self.is_candidate() {
             // Only one of the candidates retries, so it need not wait for another timeout.
@@ -274,6 +281,14 @@ impl RaftMember {
             || self.renewal_interval.is_some_and(|interval| self.now_tick.is_multiple_of(interval))
         {
             self.request_lease();
+        }
+    }
+
+    /// raft-rs forgets a leader only by campaigning, which a learner never does.
+    fn forget_silent_leader(&mut self) {
+        if !self.is_leader() && self.raft.raft.election_elapsed >= self.tuning.election_ticks.end {
+            self.raft.raft.leader_id = raft::INVALID_ID;
+            self.catch_up_index = None;
         }
     }
 
@@ -604,7 +619,7 @@ impl RaftMember {
         self.raft.raft.state == StateRole::Leader
     }
 
-    /// The leader, if this member has heard from one recently.
+    /// The leader, if this member has heard from one within the longest election timeout.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         Some(self.raft.raft.leader_id).filter(|leader| *leader != 0 && self.stop_reason.is_none())
@@ -659,8 +674,7 @@ impl RaftMember {
         self.stop_reason.as_deref()
     }
 
-    /// Whether this member is the leader or has heard from it recently. A learner keeps its leader
-    /// however long that is silent.
+    /// Whether this member is the leader or has heard from it within the shortest election timeout.
     #[must_use]
     pub fn has_live_leader(&self) -> bool {
         self.leader().is_some_and(|leader| leader == self.id() || self.is_reachable(leader))

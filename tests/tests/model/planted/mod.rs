@@ -12,6 +12,7 @@ mod errors;
 mod handover;
 mod holds;
 mod identity;
+mod learners;
 mod migration;
 mod moves;
 mod order;
@@ -52,6 +53,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(handover::MUTATIONS)
         .chain(holds::MUTATIONS)
         .chain(identity::MUTATIONS)
+        .chain(learners::MUTATIONS)
         .chain(migration::MUTATIONS)
         .chain(moves::MUTATIONS)
         .chain(order::MUTATIONS)
