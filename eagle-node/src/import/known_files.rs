@@ -12,6 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use eagle_shard::rdb::snapshot::{RdbItem, RdbParser};
 use rustix::fs::{Access, access};
 
 use crate::config::{Config, rewrite::replace_file};
@@ -86,6 +87,19 @@ impl KnownFiles {
         }
         Ok(())
     }
+}
+
+/// Whether a file has data and is no snapshot of EagleDB. Its server may be unable to read the
+/// snapshot that replaces it, so it is never deleted. A file that cannot be read counts too.
+pub(crate) fn is_foreign(path: &Path) -> bool {
+    if let Ok(Ok(mut parser)) = File::open(path).map(RdbParser::new) {
+        while let Ok(RdbItem::Aux { name, .. }) = parser.next() {
+            if name[..] == *b"eagle-ver" {
+                return false;
+            }
+        }
+    }
+    !is_empty_file(path)
 }
 
 pub(super) fn is_empty_file(path: &Path) -> bool {

@@ -4,6 +4,7 @@
 
 pub(crate) mod memory_monitor;
 pub(crate) mod oom;
+pub(crate) mod open_files;
 
 use std::{ffi::CStr, fs, mem::MaybeUninit, sync::atomic::Ordering};
 

@@ -6,6 +6,11 @@
 //!   appendonly.aof.8.incr.aof   empty
 //!   appendonly.aof.manifest     replaced last, so a crash leaves the old or the new AOF
 //! ```
+//!
+//! Invariants:
+//! - No file that Redis has written is deleted. It moves to `appendonlydir-TIME-imported-CRC`.
+//! - An AOF that a running Redis has open stays as it is, because that Redis would go on appending
+//!   to a file that no manifest names.
 
 use std::{
     fs::{self, File},
@@ -13,19 +18,30 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::install::{directory_of, link_or_copy, update_alias};
+use super::install::{directory_of, link_or_copy, log_imported, preserved_path, update_alias};
 use crate::{
     config::{Config, rewrite::replace_file},
-    import::{known_files::KnownFiles, source::redis_aof},
+    import::{
+        known_files::{KnownFiles, is_foreign},
+        source::redis_aof,
+    },
+    os::host::open_files::has_writer,
     shared::snapshots::AofRewriteState,
 };
 
-/// Replaces the AOF, if there is one and the node has loaded all of it.
+/// Whether a running Redis appends to an AOF in the node's directory.
+pub(super) fn is_in_use(config: &Config) -> bool {
+    redis_aof(config).is_some_and(|(files, _)| files.iter().any(|file| has_writer(file)))
+}
+
+/// Replaces the AOF, if there is one that is not in use, and the node has loaded all of it.
 pub(super) fn update(snapshot: &Path, config: &Config, state: &AofRewriteState) {
     let aof = redis_aof(config);
     state.set_present(aof.is_some());
     let Some((files, path)) = aof else { return state.set_failed(false) };
-    let result = if !KnownFiles::read(config).covers(&files) {
+    let result = if is_in_use(config) {
+        Err(io::Error::other("another server has it open. Give each server its own folder"))
+    } else if !KnownFiles::read(config).covers(&files) {
         if !state.is_pending() {
             return;
         }
@@ -57,6 +73,7 @@ fn replace_parts(snapshot: &Path, manifest: &Path, old: &[PathBuf]) -> io::Resul
         let quote = if name.contains([' ', '\\']) { "\"" } else { "" };
         format!("file {quote}{name}{quote} seq {sequence} type {kind}\n")
     };
+    let archive = create_archive(manifest, old)?;
     let result = link_or_copy(snapshot, &new[0]).and_then(|()| {
         let (increment, base) = (File::create_new(&new[1])?, fs::metadata(snapshot)?);
         // Some file systems have no permissions.
@@ -67,9 +84,37 @@ fn replace_parts(snapshot: &Path, manifest: &Path, old: &[PathBuf]) -> io::Resul
         File::open(dir)?.sync_all()?;
         replace_file(manifest, (line(&new[0], 'b') + &line(&new[1], 'i')).as_bytes())
     });
-    // A manifest may name a file elsewhere, which is not this node's to delete.
-    let unused = if result.is_ok() { old } else { &new };
-    let unused = unused.iter().filter(|file| file.parent() == manifest.parent());
-    unused.for_each(|file| drop(fs::remove_file(file)));
-    result
+    if result.is_err() {
+        new.iter().for_each(|file| drop(fs::remove_file(file)));
+        return result;
+    }
+    // A manifest may name a file elsewhere, which is not this node's to move or delete.
+    let mut unused = old.iter().filter(|file| file.parent() == manifest.parent());
+    let Some(archive) = archive else {
+        unused.for_each(|file| drop(fs::remove_file(file)));
+        return Ok(());
+    };
+    match unused.try_for_each(|file| fs::rename(file, same_name_in(&archive, file))) {
+        Ok(()) => log_imported(dir, &archive),
+        Err(error) => tracing::warn!(
+            "The imported files stay in '{}', and their manifest is in '{}': {error}",
+            dir.display(),
+            archive.display()
+        ),
+    }
+    Ok(())
+}
+
+/// If Redis has written any of the parts, creates a folder for them with a copy of their manifest.
+fn create_archive(manifest: &Path, parts: &[PathBuf]) -> io::Result<Option<PathBuf>> {
+    let Some(last) = parts.iter().rfind(|file| is_foreign(file)) else { return Ok(None) };
+    let archive = preserved_path(directory_of(manifest), "imported", last)?;
+    fs::create_dir_all(&archive)?;
+    replace_file(&same_name_in(&archive, manifest), &fs::read(manifest)?)?;
+    File::open(directory_of(&archive))?.sync_all()?;
+    Ok(Some(archive))
+}
+
+fn same_name_in(dir: &Path, file: &Path) -> PathBuf {
+    dir.join(file.file_name().unwrap_or_default())
 }

@@ -7,6 +7,7 @@
 //!   snapshots/dump-20260131T235959Z.rdb      older ones, up to `snapshot-keep`
 //!   dump-20260131T235959Z-unloaded-CRC.rdb   in either directory: a file that this node has
 //!                                            neither loaded nor written; never deleted
+//!   dump-20260131T235959Z-imported-CRC.rdb   the same for a file of Redis that it has loaded
 //! ```
 
 use std::{
@@ -23,7 +24,7 @@ use super::{aof, free_and_reserved_bytes, with_path};
 use crate::{
     config::Config,
     import::{
-        known_files::{FileFingerprint, KnownFiles},
+        known_files::{FileFingerprint, KnownFiles, is_foreign},
         source::{loadable_files, may_share_dir, snapshot_paths},
     },
     shared::snapshots::AofRewriteState,
@@ -32,9 +33,8 @@ use crate::{
 /// Makes a complete and synced file the newest snapshot.
 pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io::Result<()> {
     let ([newest, alias], mut known) = (snapshot_paths(config), KnownFiles::read(config));
-    if newest.is_file() && !known.contains(&newest) {
-        preserve(&newest).map_err(|error| with_path(&error, "keep", &newest))?;
-    }
+    preserve_unless_own(&newest, known.contains(&newest))
+        .map_err(|error| with_path(&error, "keep", &newest))?;
     let is_alias_known = known.contains(&alias);
     let mut record = |added: Option<&Path>| {
         let files = loadable_files(config).into_iter().filter(|file| known.contains(file));
@@ -49,6 +49,7 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
     rename_and_rotate(temp, &newest, config.snapshot_keep)?;
     // The snapshot is safe, so a read-only `dir` must not fail it, or prevent a shutdown.
     if (is_alias_known || !may_share_dir(config))
+        && !aof::is_in_use(config)
         && let Err(error) = update_alias(&newest, &alias, is_alias_known)
     {
         tracing::error!("'{}' is out of date, and cannot be replaced: {error}", alias.display());
@@ -78,16 +79,42 @@ pub(crate) fn remove_unfinished(config: &Config) {
     }
 }
 
-/// Gives a file a name that no snapshot replaces or deletes.
+/// Keeps a file that is about to be replaced, unless it is an earlier snapshot of this data.
+fn preserve_unless_own(path: &Path, is_known: bool) -> io::Result<()> {
+    if path.is_file() && !is_known {
+        preserve(path)?;
+    } else if path.is_file() && is_foreign(path) {
+        log_imported(path, &link_or_rename(path, "imported")?);
+    }
+    Ok(())
+}
+
+pub(super) fn log_imported(path: &Path, kept: &Path) {
+    let (path, kept) = (path.display(), kept.display());
+    tracing::info!("The imported '{path}' is kept as '{kept}' until you delete it");
+}
+
+/// Keeps a file that was not loaded.
 pub(crate) fn preserve(path: &Path) -> io::Result<()> {
-    let (stem, extension) = parts_of_name(path);
-    let time = time_text(fs::metadata(path)?.modified()?);
-    let id = FileFingerprint::of(path).map_or_else(|_| fastrand::u32(..), |it| it.tail_checksum);
-    let kept = path.with_file_name(format!("{stem}-{time}-unloaded-{id:08x}{extension}"));
+    let kept = link_or_rename(path, "unloaded")?;
+    tracing::warn!("'{}' was not loaded, and is kept as '{}'", path.display(), kept.display());
+    Ok(())
+}
+
+fn link_or_rename(path: &Path, label: &str) -> io::Result<PathBuf> {
+    let kept = preserved_path(path, label, path)?;
     // A link leaves the file in place if the snapshot fails. Another user's may not be linked.
     fs::hard_link(path, &kept).or_else(|_| fs::rename(path, &kept))?;
-    tracing::warn!("'{}' was not loaded, and is kept as '{}'", path.display(), kept.display());
-    File::open(directory_of(path))?.sync_all()
+    File::open(directory_of(path))?.sync_all()?;
+    Ok(kept)
+}
+
+/// A name for `path` that no snapshot replaces or deletes, with the time and checksum of `file`.
+pub(super) fn preserved_path(path: &Path, label: &str, file: &Path) -> io::Result<PathBuf> {
+    let (stem, extension) = parts_of_name(path);
+    let time = time_text(fs::metadata(file)?.modified()?);
+    let id = FileFingerprint::of(file).map_or_else(|_| fastrand::u32(..), |it| it.tail_checksum);
+    Ok(path.with_file_name(format!("{stem}-{time}-{label}-{id:08x}{extension}")))
 }
 
 /// Makes `alias` equal to the newest snapshot. If that is impossible, it is removed: a backup job
@@ -96,9 +123,7 @@ pub(super) fn update_alias(newest: &Path, alias: &Path, is_known: bool) -> io::R
     if fs::canonicalize(alias).ok() == Some(fs::canonicalize(newest)?) {
         return Ok(());
     }
-    if alias.is_file() && !is_known {
-        preserve(alias)?;
-    }
+    preserve_unless_own(alias, is_known)?;
     let temp = alias_temp_path(alias);
     let _ = fs::remove_file(&temp);
     if let Err(error) = link_or_copy(newest, &temp).and_then(|()| fs::rename(&temp, alias)) {

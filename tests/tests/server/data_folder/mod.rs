@@ -98,6 +98,7 @@ fn the_snapshot_in_dir_is_always_the_newest() {
         fs::write(&path, table::snapshot("backup")).expect("a file");
         assert_eq!(call(&server, "SAVE"), "OK");
         assert_eq!(files_in(dir, "-unloaded-"), [table::snapshot("backup")], "{snapshot_dir}");
+        assert_eq!(files_in(dir, "-imported-"), [table::snapshot("imported")], "{snapshot_dir}");
         assert!(contains(&fs::read(&path).expect("a snapshot"), "friday"), "{snapshot_dir}");
     }
 }

@@ -97,6 +97,7 @@ fn rewrite_aof(server: &ServerProcess) -> bool {
 #[test]
 fn imported_append_only_files_stay_current() {
     // A folder and a single file, also after a restart. Data that Redis has added since is kept.
+    // So are the imported files, under another name.
     for (name, pool) in
         [("appendonlydir", "file"), ("appendonlydir", "none"), ("appendonly.aof", "file")]
     {
@@ -126,6 +127,9 @@ fn imported_append_only_files_stay_current() {
         assert!(rewrite_aof(&server) && !server.log().contains("not loaded"));
         assert_eq!(copied_value(), "rewrite");
         assert!(!is_folder || files_in(&path, "").len() == 3);
+        let copy = new_folder();
+        copy_files(folder.path(), "*-imported-*", &copy.path().join(name));
+        assert_eq!(call(&start(&copy, &["--pool", "none"]), "GET source"), "redis");
 
         let last = part("appendonly.aof.2.incr.aof");
         fs::remove_file(&last).expect("it exists");
@@ -133,4 +137,30 @@ fn imported_append_only_files_stay_current() {
         assert!(!rewrite_aof(&server));
         assert_eq!(copied_value(), "added");
     }
+}
+
+#[test]
+fn the_files_of_a_running_redis_stay_as_they_are() {
+    // This test holds the last part open, as an idle Redis does. They are replaced once it stops.
+    let folder = new_folder();
+    let manifest = b"file base.rdb seq 1 type b\nfile incr.aof seq 1 type i\n";
+    let files = [
+        ("appendonlydir/incr.aof", Vec::new()),
+        ("appendonlydir/base.rdb", snapshot("base")),
+        ("appendonlydir/appendonly.aof.manifest", manifest.to_vec()),
+        ("dump.rdb", snapshot("dump")),
+    ];
+    let files = files.map(|(name, bytes)| (folder.path().join(name), bytes));
+    fs::create_dir(folder.path().join("appendonlydir")).expect("a folder");
+    files.iter().for_each(|(path, bytes)| fs::write(path, bytes).expect("a file"));
+    let are_unchanged =
+        || files.each_ref().map(|(path, bytes)| fs::read(path).is_ok_and(|now| now == *bytes));
+    let redis = fs::File::options().append(true).open(&files[0].0).expect("a file");
+    let server = start(&folder, &["--appendonly", "yes"]);
+    assert_eq!(call(&server, "SAVE"), "OK");
+    assert!(!rewrite_aof(&server) && server.wait_for_log("another server has it open"));
+    assert_eq!(are_unchanged(), [true; 4]);
+    drop(redis);
+    assert!(rewrite_aof(&server));
+    assert_eq!(are_unchanged(), [false; 4]);
 }
