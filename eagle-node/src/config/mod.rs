@@ -322,10 +322,9 @@ impl Default for Config {
             if let Err(error) = row.set(&mut config, row.default.as_bytes()) {
                 panic!("default of {}: {error}", row.name);
             }
+            row.unset(&mut config);
         }
-        // These have not been set explicitly.
-        (config.sync, config.appendonly, config.admin_port_is_explicit) = (None, None, false);
-        config.search_settings.clear();
+        config.admin_port_is_explicit = false;
         config
     }
 }

@@ -207,16 +207,10 @@ fn directive_lines(row: &DirectiveSpec, config: &Config, is_named: bool) -> Vec<
     if matches!(row.format, ValueFormat::OutputLimits) {
         return output_limit_lines(config, is_named);
     }
-    let value =
-        config.values_before_auto_tuning.get(row.name).cloned().unwrap_or_else(|| row.get(config));
     // A value derived from other directives is not written. An explicit `sync`, `appendonly` or
     // search setting always is, because the derived value might differ.
+    let Some(value) = row.configured(config) else { return Vec::new() };
     let is_default = match row.field {
-        ConfigField::Sync if config.sync.is_none() => return Vec::new(),
-        ConfigField::AppendOnly if config.appendonly.is_none() => return Vec::new(),
-        ConfigField::Search(name) if !config.search_settings.contains_key(name) => {
-            return Vec::new();
-        }
         ConfigField::Sync | ConfigField::AppendOnly | ConfigField::Search(_) => false,
         _ => value == row.get(&Config::default()),
     };

@@ -370,6 +370,29 @@ impl DirectiveSpec {
         Ok(())
     }
 
+    /// The value that was asked for, even if the start has chosen another. `None` while the
+    /// directive follows other settings.
+    pub(crate) fn configured(&self, config: &Config) -> Option<Vec<u8>> {
+        let is_set = match self.field {
+            ConfigField::Sync => config.sync.is_some(),
+            ConfigField::AppendOnly => config.appendonly.is_some(),
+            ConfigField::Search(name) => config.search_settings.contains_key(name),
+            _ => true,
+        };
+        let requested = config.values_before_auto_tuning.get(self.name);
+        is_set.then(|| requested.cloned().unwrap_or_else(|| self.get(config)))
+    }
+
+    /// Lets the directive follow other settings, if it is one that can.
+    pub(crate) fn unset(&self, config: &mut Config) {
+        match self.field {
+            ConfigField::Sync => config.sync = None,
+            ConfigField::AppendOnly => config.appendonly = None,
+            ConfigField::Search(name) => drop(config.search_settings.remove(name)),
+            _ => {}
+        }
+    }
+
     /// The value as `CONFIG GET` shows it.
     #[must_use]
     pub fn get(&self, config: &Config) -> Vec<u8> {

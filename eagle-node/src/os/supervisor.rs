@@ -12,6 +12,8 @@
 //!   progress.
 //! - A core that is stuck in one turn stops the pings ([`crate::shared::heartbeat`]), and systemd
 //!   restarts the node after `WatchdogSec`.
+//! - The watchdog does not run before `READY=1`. So a node that has restarted itself turns it off
+//!   until it is ready again.
 //! - `RELOADING=1` is never sent, because nothing is reloaded as a whole: `CONFIG SET` changes one
 //!   value at a time.
 //! - `READY=1` and `STOPPING=1` are resent until they arrive, because systemd's queue may be full
@@ -50,6 +52,8 @@ pub(crate) struct ServiceNotifier {
     ping_timer: Option<PingTimer>,
     /// Messages that must arrive and have not been sent yet, in order.
     unsent: VecDeque<String>,
+    /// This process has reported readiness before it restarted itself.
+    was_ready: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +65,7 @@ enum ServiceManager {
 /// Decides when to ping the watchdog.
 #[derive(Debug)]
 struct PingTimer {
+    timeout: Duration,
     interval: Duration,
     next: Instant,
     last_counts: Vec<u64>,
@@ -71,7 +76,7 @@ struct PingTimer {
 impl PingTimer {
     fn new(timeout: Duration, now: Instant) -> Self {
         let interval = timeout / PINGS_PER_TIMEOUT;
-        Self { interval, next: now, last_counts: Vec::new(), is_stopping: false }
+        Self { timeout, interval, next: now, last_counts: Vec::new(), is_stopping: false }
     }
 
     /// Whether it is time to ping and all cores are alive. `counts` are those of the
@@ -133,7 +138,7 @@ impl ServiceNotifier {
                     kind: Some(ServiceManager::Systemd),
                     socket: Some(socket),
                     ping_timer,
-                    unsent: VecDeque::new(),
+                    ..Self::default()
                 }
             }
             Err(error) => {
@@ -141,6 +146,15 @@ impl ServiceNotifier {
                 Self::default()
             }
         }
+    }
+
+    /// Tells a supervisor that considers the node ready that it is starting again.
+    pub(crate) fn notify_restarted(&mut self) {
+        self.was_ready = true;
+        if self.ping_timer.is_some() {
+            self.send_reliably("WATCHDOG_USEC=0".to_owned());
+        }
+        self.notify_status("Restarting");
     }
 
     /// Its name, for `INFO`.
@@ -161,15 +175,19 @@ impl ServiceNotifier {
     pub(crate) fn notify_ready(&mut self) {
         match self.kind {
             Some(ServiceManager::Systemd) => {
+                if let Some(timer) = self.ping_timer.as_ref().filter(|_| self.was_ready) {
+                    self.send_reliably(format!("WATCHDOG_USEC={}", timer.timeout.as_micros()));
+                }
                 self.send_reliably("READY=1\nSTATUS=Ready to accept connections".to_owned());
             }
-            Some(ServiceManager::Upstart) => {
+            // Upstart continues a process only once.
+            Some(ServiceManager::Upstart) if !self.was_ready => {
                 // SAFETY: this only signals this process. Upstart waits for that (`expect stop`),
                 // and then continues it.
                 let raised = unsafe { libc::raise(libc::SIGSTOP) };
                 assert_eq!(raised, 0, "a valid signal");
             }
-            None => {}
+            _ => {}
         }
     }
 

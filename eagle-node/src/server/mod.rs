@@ -145,16 +145,13 @@ pub fn run(config: Config) -> Result<(), StartError> {
     };
     signal::spawn_signal_thread(on_signal)
         .map_err(|error| StartError::System { operation: "start a thread", error })?;
-    let may_heal = config.cluster.has_control_plane()
-        && !matches!(restart::reason(), Some(RestartReason::Damage(_)));
     let initial = config.clone();
-    match ServerNode::start_with_channel(config, sender, receiver).and_then(ServerNode::wait) {
+    match ServerNode::start_with_channel(config, sender, receiver) {
         // Other cores may still use their pools, so only a new process can set them aside.
-        Err(StartError::Damaged(message)) if may_heal => {
-            tracing::error!("{message}");
-            Err(restart::restart(RestartReason::Damage(message), &initial, Vec::new()))
+        Err(StartError::Damaged(message)) if restart::may_heal(&initial) => {
+            Err(restart::restart_starting(RestartReason::Damage(message), &initial))
         }
-        result => result,
+        started => started?.wait(),
     }
 }
 
@@ -268,7 +265,7 @@ impl ServerNode {
         receiver: Receiver<MainEvent>,
     ) -> Result<Self, StartError> {
         prepare_process(&config)?;
-        let supervisor = ServiceNotifier::detect(config.supervised);
+        let supervisor = restart::attach_supervisor(&config);
         start::enter_directory(&mut config)?;
         let admin = AdminServer::start(&mut config)?;
         let mut config = start::load_users(config)?;

@@ -3,6 +3,9 @@
 //!
 //! The process keeps its ID, and what `CONFIG SET` and `ACL SETUSER` have changed: a password must
 //! not vanish unnoticed. The new program reads that from the first line of its standard input.
+//!
+//! Otherwise it behaves like a first start. The umask, the OOM score and the supervisor's state
+//! outlast `exec`, so the new program also learns how the old one has changed them.
 
 use std::{
     env,
@@ -20,11 +23,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     acl,
-    config::{Config, args::STDIN_TEXT, table},
+    config::{Config, args::STDIN_TEXT, file_modes, table},
     datadir::pools,
     import::files::unix_ms,
     log,
-    os::{process, start_error::StartError},
+    os::{host::oom, process, start_error::StartError, supervisor::ServiceNotifier},
     shared::{
         SharedState,
         shutdown::RestartReason,
@@ -43,14 +46,42 @@ static INHERITED: OnceLock<RestartState> = OnceLock::new();
 #[derive(Debug, Serialize, Deserialize)]
 struct RestartState {
     reason: RestartReason,
-    directives: Vec<(String, Vec<u8>)>,
+    /// Each with its [configured](table::DirectiveSpec::configured) value.
+    directives: Vec<(String, Option<Vec<u8>>)>,
     /// As in an ACL file. `None` if they come from the other nodes, or were not loaded yet.
     users: Option<Vec<u8>>,
     oversized: Vec<OversizedTransaction>,
+    /// The supervisor has been told that the server is ready.
+    was_ready: bool,
+    original_umask: Option<u32>,
+    original_oom_score: Option<i32>,
+}
+
+impl RestartState {
+    /// The state of a server that has had no clients since its start.
+    fn new(reason: RestartReason, config: &Config) -> Self {
+        // The pools stay in the first folder, and the role has a file there.
+        let rows = table::TABLE.iter().filter(|row| row.is_mutable);
+        let kept = rows.filter(|row| !["dir", "replicaof"].contains(&row.name));
+        let earlier = INHERITED.get();
+        Self {
+            reason,
+            directives: kept.map(|row| (row.name.to_owned(), row.configured(config))).collect(),
+            users: earlier.and_then(|state| state.users.clone()),
+            oversized: earlier.map(|state| state.oversized.clone()).unwrap_or_default(),
+            was_ready: earlier.is_some_and(|state| state.was_ready),
+            original_umask: file_modes::original_umask(),
+            original_oom_score: oom::original_score(),
+        }
+    }
 }
 
 /// Restarts a running server. Returns only if that fails.
-pub(super) fn restart_running(reason: RestartReason, shared: &SharedState) -> StartError {
+pub(super) fn restart_running(
+    reason: RestartReason,
+    shared: &SharedState,
+    is_ready: bool,
+) -> StartError {
     let (oversized, since) = (&shared.oversized, Instant::now());
     while reason == RestartReason::Transaction
         && oversized.aborted_signature.get().is_none()
@@ -58,17 +89,30 @@ pub(super) fn restart_running(reason: RestartReason, shared: &SharedState) -> St
     {
         thread::sleep(Duration::from_millis(10));
     }
-    restart(reason, &shared.config().1, oversized.for_restart(unix_ms()))
+    let config = shared.config().1;
+    let mut state = RestartState::new(reason, &config);
+    state.users = (!config.cluster.shares_users()).then(|| config.acl.config_lines().join(&b'\n'));
+    state.oversized = oversized.for_restart(unix_ms());
+    state.was_ready |= is_ready;
+    restart(&state, &config)
 }
 
-/// The same for any server.
-pub(super) fn restart(
-    reason: RestartReason,
-    config: &Config,
-    oversized: Vec<OversizedTransaction>,
-) -> StartError {
+/// The same for a server whose start has failed.
+pub(super) fn restart_starting(reason: RestartReason, config: &Config) -> StartError {
+    restart(&RestartState::new(reason, config), config)
+}
+
+/// Whether a restart can replace damaged pools. It is tried once.
+pub(super) fn may_heal(config: &Config) -> bool {
+    config.cluster.has_control_plane() && !matches!(reason(), Some(RestartReason::Damage(_)))
+}
+
+fn restart(state: &RestartState, config: &Config) -> StartError {
+    if let RestartReason::Damage(message) = &state.reason {
+        tracing::error!("{message}");
+    }
     tracing::warn!("The server restarts itself");
-    let error = match write_state(reason, config, oversized) {
+    let error = match write_state(state, config) {
         Ok(input) => {
             log::flush_at_exit();
             process::exec_again(VARIABLE, input)
@@ -78,27 +122,11 @@ pub(super) fn restart(
     StartError::Restart(error)
 }
 
-fn write_state(
-    reason: RestartReason,
-    config: &Config,
-    oversized: Vec<OversizedTransaction>,
-) -> io::Result<File> {
+fn write_state(state: &RestartState, config: &Config) -> io::Result<File> {
     if !config.config_file.is_empty() && !Path::new(&config.config_file).is_file() {
         return Err(io::Error::other("its configuration file cannot be read again"));
     }
-    let shares_users = config.cluster.shares_users();
-    let kept = table::TABLE.iter().filter(|row| match row.name {
-        // The pools stay in the first folder, and the role has a file there.
-        "dir" | "replicaof" => false,
-        "requirepass" => !shares_users,
-        _ => row.is_mutable,
-    });
-    let users = match reason {
-        RestartReason::Damage(_) => INHERITED.get().and_then(|state| state.users.clone()),
-        _ => (!shares_users).then(|| config.acl.config_lines().join(&b'\n')),
-    };
-    let directives = kept.map(|row| (row.name.to_owned(), row.get(config))).collect();
-    let mut bytes = serde_json::to_vec(&RestartState { reason, directives, users, oversized })?;
+    let mut bytes = serde_json::to_vec(state)?;
     bytes.push(b'\n');
     bytes.extend(STDIN_TEXT.get().into_iter().flatten());
     // The disk may be full.
@@ -114,7 +142,9 @@ pub(crate) fn read_state() -> io::Result<()> {
         let mut line = String::new();
         io::stdin().read_line(&mut line)?;
         let state = serde_json::from_str(&line)?;
-        INHERITED.get_or_init(|| state);
+        let state = INHERITED.get_or_init(|| state);
+        state.original_umask.into_iter().for_each(file_modes::inherit_original_umask);
+        oom::inherit_original_score(state.original_oom_score);
     }
     Ok(())
 }
@@ -122,6 +152,15 @@ pub(crate) fn read_state() -> io::Result<()> {
 /// Why the server has restarted, if it has.
 pub(super) fn reason() -> Option<&'static RestartReason> {
     INHERITED.get().map(|state| &state.reason)
+}
+
+/// Detects the supervisor, which does not notice a restart by itself.
+pub(super) fn attach_supervisor(config: &Config) -> ServiceNotifier {
+    let mut supervisor = ServiceNotifier::detect(config.supervised);
+    if INHERITED.get().is_some_and(|state| state.was_ready) {
+        supervisor.notify_restarted();
+    }
+    supervisor
 }
 
 /// The transactions that earlier restarts have dropped.
@@ -149,9 +188,10 @@ pub(super) fn review_oversized(shared: &SharedState) {
 
 /// Sets the directives as they were before the restart. Returns a warning for each that fails.
 pub(crate) fn restore_directives(config: &mut Config) -> Vec<String> {
-    let restore = |(name, value): &(String, Vec<u8>)| {
-        let row = table::find(name.as_bytes()).filter(|row| row.get(config) != *value)?;
-        row.set(config, value).err().map(|_| format!("The restart has reset '{name}'"))
+    let restore = |(name, value): &(String, Option<Vec<u8>>)| {
+        let row = table::find(name.as_bytes()).filter(|row| row.configured(config) != *value)?;
+        row.unset(config);
+        row.set(config, value.as_ref()?).err().map(|_| format!("The restart has reset '{name}'"))
     };
     INHERITED.get().into_iter().flat_map(|state| &state.directives).filter_map(restore).collect()
 }

@@ -46,7 +46,7 @@ use crate::{
         tls::loaded::TlsReloader,
     },
     replication::primary::ReplEvent,
-    shared::{replication::acks::AckCounter, snapshots::SnapshotState},
+    shared::{replication::acks::AckCounter, shutdown::RestartReason, snapshots::SnapshotState},
 };
 
 /// How often the replicas are asked for their offsets.
@@ -140,7 +140,7 @@ impl ServerNode {
                 Ok(MainEvent::Serving(..)) => {}
                 Ok(MainEvent::Loaded) => self.announce_ready(),
                 Ok(MainEvent::CoreExited(Ok(()))) => exited_cores += 1,
-                Ok(MainEvent::CoreExited(Err(error))) => return Err(error),
+                Ok(MainEvent::CoreExited(Err(error))) => return Err(self.restart_if_damaged(error)),
                 Err(RecvTimeoutError::Timeout) => self.probe_cores(),
                 Err(RecvTimeoutError::Disconnected) => unreachable!("this thread has a sender"),
             }
@@ -186,12 +186,24 @@ impl ServerNode {
         }
     }
 
+    /// Replaces this process if that remedies the error of a core.
+    fn restart_if_damaged(&self, error: StartError) -> StartError {
+        let shared = &self.handles.shared;
+        match error {
+            StartError::Damaged(message) if restart::may_heal(&shared.config().1) => {
+                let reason = RestartReason::Damage(message);
+                restart::restart_running(reason, shared, self.has_announced_ready)
+            }
+            error => error,
+        }
+    }
+
     /// Replaces this process if a thread has asked for that, unless it is stopping anyway.
     fn restart_if_requested(&self, progress: &ShutdownProgress) -> Result<(), StartError> {
         let shared = &self.handles.shared;
         match shared.restart.get() {
             Some(reason) if progress.deadline.is_none() && !shared.snapshots.is_shutting_down() => {
-                Err(restart::restart_running(reason.clone(), shared))
+                Err(restart::restart_running(reason.clone(), shared, self.has_announced_ready))
             }
             _ => Ok(()),
         }

@@ -1,15 +1,68 @@
 //! A server that restarts itself, and the clean restart of a replica in a chain.
 
+use std::{fs, os::unix::fs::MetadataExt as _};
+
 use eagle_tests::{
     process::{ServerProcess, eagledb_path},
     wait::wait_until,
 };
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-use crate::faults::network::{Connection, PATIENCE, info_field, show, words};
+use crate::{
+    faults::network::{Connection, PATIENCE, info_field, show, words},
+    sandbox::RestrictedServer,
+};
 
 fn connect(server: &ServerProcess) -> Connection {
     Connection::open(server.address(), PATIENCE).expect("it listens")
+}
+
+/// Makes a server with one shard restart itself, by a script that exceeds the limit on file sizes.
+pub(crate) fn force_restart(server: &ServerProcess, client: &mut Connection) {
+    const SCRIPT: &str =
+        "redis.call('set', 'a', 1) redis.call('set', 'a', ('v'):rep(1000):rep(30000))";
+    let limit = Rlimit { current: Some(20 << 20), maximum: Some(20 << 20) };
+    prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
+    assert_eq!(client.request(&["EVAL", SCRIPT, "1", "a"]), None);
+    wait_until("the restart", || {
+        server.log().split_once("restarts itself").is_some_and(|log| log.1.contains("Ready to"))
+    });
+}
+
+#[test]
+fn a_restart_changes_neither_the_settings_nor_the_process() {
+    // `appendfsync` is set to its default, which `appendonly no` would otherwise lower.
+    let flags = ["--shards", "1", "--unixsocket", "socket", "--oom-score-adj-values", "7 8 9"];
+    let server = ServerProcess::start(&RestrictedServer::new("umask 002").path(), &flags);
+    let score =
+        || fs::read_to_string(format!("/proc/{}/oom_score_adj", server.pid())).expect("it runs");
+    let socket_mode = || fs::metadata(server.dir().join("socket")).expect("a socket").mode();
+    let state = || (score(), socket_mode(), connect(&server).text("CONFIG GET *"));
+    let (original_score, mut client) = (score(), connect(&server));
+    for setting in ["appendonly no", "appendfsync everysec", "oom-score-adj yes"] {
+        assert_eq!(client.text(&format!("CONFIG SET {setting}")), "OK");
+    }
+    let before = state();
+    force_restart(&server, &mut client);
+    assert_eq!(state(), before);
+    assert_eq!(connect(&server).text("CONFIG SET oom-score-adj no"), "OK");
+    assert_eq!(score(), original_score);
+}
+
+#[test]
+fn a_node_that_shares_its_users_keeps_its_new_password() {
+    // Its command line still has the old one.
+    let flags = "--shards 1 --cluster-enabled yes --cluster-share-users yes --requirepass old";
+    let server = ServerProcess::eagledb(&flags.split(' ').collect::<Vec<_>>());
+    let mut client = connect(&server);
+    for line in
+        ["AUTH old", "CLUSTER ADDSLOTSRANGE 0 16383", "SET a 0", "CONFIG SET requirepass new"]
+    {
+        wait_until(line, || client.text(line) == "OK");
+    }
+    force_restart(&server, &mut client);
+    assert!(connect(&server).text("AUTH old").starts_with("WRONGPASS"));
+    assert_eq!(connect(&server).text("AUTH new"), "OK");
 }
 
 #[test]
@@ -39,7 +92,7 @@ fn a_script_that_outgrows_the_disk_is_dropped_by_a_restart() {
         assert_eq!(client.text("CONFIG GET requirepass"), "requirepass set");
         assert_eq!(client.text("CONFIG GET cluster-secret"), "cluster-secret --hidden");
         assert!(connect(&server).text("PING").starts_with("NOAUTH"));
-        let shown = std::fs::read_to_string(format!("/proc/{}/cmdline", server.pid()));
+        let shown = fs::read_to_string(format!("/proc/{}/cmdline", server.pid()));
         let expected = "--shards\x001\0--cluster-secret\0********\0--masterauth=******\0";
         assert!(shown.as_ref().is_ok_and(|line| line.ends_with(expected)), "{shown:?}");
     }

@@ -19,6 +19,8 @@ use nix::{
     unistd::Pid,
 };
 
+use crate::{faults::network::Connection, restart::force_restart};
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The watchdog interval of the fake systemd.
 const WATCHDOG: Duration = Duration::from_secs(3);
@@ -104,6 +106,19 @@ fn systemd_is_notified_of_readiness_liveness_and_shutdown() {
         "STOPPING=1\nSTATUS=Ending\nEXTEND_TIMEOUT_USEC=97000000"
     );
     assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
+}
+
+#[test]
+fn the_watchdog_is_off_while_a_server_restarts_itself() {
+    // systemd still considers it ready, and a restore sends no pings.
+    let mut systemd = FakeSystemd::new();
+    let node = systemd.start(&["--shards", "1", "--supervised", "systemd"]);
+    systemd.wait_for("READY=1");
+    force_restart(&node, &mut Connection::open(node.address(), TIMEOUT).expect("it listens"));
+    assert_eq!(systemd.wait_for("WATCHDOG_USEC"), "WATCHDOG_USEC=0");
+    assert_eq!(systemd.wait_for("WATCHDOG_USEC"), "WATCHDOG_USEC=3000000");
+    systemd.wait_for("READY=1");
+    systemd.wait_for("WATCHDOG=1");
 }
 
 #[test]

@@ -37,6 +37,16 @@ pub(crate) fn adjust(config: &Config) -> io::Result<()> {
     Ok(())
 }
 
+/// The score from before the adjustment, if there is one.
+pub(crate) fn original_score() -> Option<i32> {
+    *ORIGINAL_SCORE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Sets that after a restart, which keeps the adjusted score.
+pub(crate) fn inherit_original_score(score: Option<i32>) {
+    *ORIGINAL_SCORE.lock().unwrap_or_else(PoisonError::into_inner) = score;
+}
+
 /// The configured score, given the original score `base`.
 fn score(mode: OomScoreAdj, values: &str, base: i32) -> i32 {
     const SCORES: std::ops::RangeInclusive<i32> = -1000..=1000;
