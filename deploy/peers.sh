@@ -91,7 +91,7 @@ found EAGLE_PROMETHEUS "$CARGO_TARGET_DIR/prometheus/unpacked/usr/bin"
 found EAGLE_CHROMIUM "$(command -v chromium)"
 [ "${1-}" = --long ] || exit 0
 
-install_packages iproute2 nftables btrfs-progs xfsprogs
+install_packages iproute2 nftables btrfs-progs xfsprogs valgrind
 install_packages golang-go golang-gopkg-redis.v5-dev golang-github-gomodule-redigo-dev
 install_packages ruby ruby-redis ruby-sidekiq
 found EAGLE_GOPATH /usr/share/gocode

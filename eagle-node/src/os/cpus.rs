@@ -30,7 +30,7 @@ use hwlocality::{
 use rustix::{
     io::Errno,
     process::getpid,
-    thread::{CpuSet as AffinityMask, sched_getaffinity, sched_getcpu, sched_setaffinity},
+    thread::{CpuSet as AffinityMask, sched_getaffinity, sched_setaffinity},
 };
 
 use super::device::BlockDevice;
@@ -93,7 +93,9 @@ impl CpuPlacement {
         if !self.is_pinned && config.pool_dirs.is_empty() && self.numa_node_count() > 1 {
             let device = BlockDevice::of(Path::new(&config.dir)).numa_node;
             let first = self.numa_nodes.iter().position(|node| *node == device);
-            let current = CpuNumber(sched_getcpu());
+            // `rustix` would look for the vDSO, which crashes under Valgrind.
+            // SAFETY: sched_getcpu has no preconditions.
+            let current = CpuNumber(usize::try_from(unsafe { libc::sched_getcpu() }).unwrap_or(0));
             let first = first.or(self.order.iter().position(|cpu| *cpu == current)).unwrap_or(0);
             self.order.rotate_left(first);
             self.numa_nodes.rotate_left(first);

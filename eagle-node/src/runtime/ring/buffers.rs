@@ -36,7 +36,7 @@ impl InputMemory {
     pub(super) fn release_if_unused(&mut self, first: u16, unused: &[u16]) {
         let count = unused.iter().filter(|buffer| **buffer >= first).count();
         let start = usize::from(first) * INPUT_BUFFER_STRIDE;
-        let start = start.next_multiple_of(rustix::param::page_size());
+        let start = start.next_multiple_of(crate::os::host::page_bytes());
         if count == usize::from(self.count() - first) && start < self.0.len {
             // SAFETY: the range is the end of this mapping, and no reference into it exists.
             unsafe {

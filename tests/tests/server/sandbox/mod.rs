@@ -8,6 +8,7 @@ mod memory;
 mod memory_budget;
 mod read_only;
 mod shared_host;
+mod valgrind;
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
