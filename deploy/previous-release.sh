@@ -6,7 +6,7 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 
-release=0.2.0 commit=2d49046e641cedd656c80ab7c57057b527bec26d
+release=0.3.0 commit=ec400e257ec150fe912f5f11d8425491025a9103
 folder=$CARGO_TARGET_DIR/release-$release
 case "$*" in
   -h | --help) show_usage ;;

@@ -10,8 +10,8 @@
 //! | its replicas | their primary, in the handshake | `crate::replication::replica::handshake` |
 //! | a member of a cluster or failover group | the topology, by Raft | `crate::server::upgrade` |
 //!
-//! To change a format, raise its number in the last row of [`RELEASES`], and write it only if
-//! [`FeatureVersion::formats`] of the node has that number. `tests/changing.md` has the steps.
+//! To change a format, raise its number in this release's row of [`RELEASES`], and write it only
+//! if [`FeatureVersion::formats`] of the node has that number. `tests/changing.md` has the steps.
 
 pub mod state;
 

@@ -3,7 +3,7 @@
 //! The stream and the cluster messages carry no version, so `tests/fixtures/formats` describes each
 //! version of them. `upgrade::feature_version` compares the versions in files with the table.
 
-use std::{collections::BTreeSet, fs};
+use std::{cmp::Ordering, collections::BTreeSet, fs};
 
 use eagle_node::{
     release::{FeatureVersion, FormatVersions, RELEASES, format_table},
@@ -14,13 +14,22 @@ use syn::{Attribute, Fields, Item, visit::Visit};
 
 use super::{assert_none, product_sources, root};
 
+/// Compares the last row's release with this one. A patch release has the row of its minor release.
+fn compare_last_row() -> Ordering {
+    let minor = |version: &str| -> Vec<u32> {
+        version.split('.').take(2).map(|number| number.parse().expect("a number")).collect()
+    };
+    minor(RELEASES[RELEASES.len() - 1].number).cmp(&minor(env!("CARGO_PKG_VERSION")))
+}
+
 /// Compares the description of a format with its fixture. `EAGLE_BLESS` rewrites that, unless the
 /// previous release has the same version of the format.
 fn assert_described(name: &str, version_of: fn(FormatVersions) -> u32, lines: &BTreeSet<String>) {
     let [previous, newest] =
         RELEASES.last_chunk().expect("two releases").map(|it| version_of(it.formats));
     let path = root().join(format!("tests/fixtures/formats/{name}-{newest}.txt"));
-    if std::env::var_os("EAGLE_BLESS").is_some() && (newest > previous || !path.exists()) {
+    let is_unreleased = compare_last_row().is_eq() && newest > previous;
+    if std::env::var_os("EAGLE_BLESS").is_some() && (is_unreleased || !path.exists()) {
         let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
         fs::write(&path, text).expect("the fixture is written");
     }
@@ -34,10 +43,9 @@ fn assert_described(name: &str, version_of: fn(FormatVersions) -> u32, lines: &B
 }
 
 #[test]
-fn the_table_has_this_release_and_is_in_the_manual() {
-    // A patch release has the row of its minor release.
-    let minor = |version: &'static str| version.rsplit_once('.').expect("three numbers").0;
-    assert_eq!(minor(RELEASES[RELEASES.len() - 1].number), minor(env!("CARGO_PKG_VERSION")));
+fn the_table_has_the_formats_of_this_release_and_is_in_the_manual() {
+    // A release that changes no format has no row.
+    assert!(compare_last_row().is_le());
     assert_eq!(FeatureVersion::NEWEST.formats().pool, eagle_pmem::FORMAT_VERSION);
     let path = root().join("deploy/manual/upgrade.md");
     let mut page = fs::read_to_string(&path).expect("a page");

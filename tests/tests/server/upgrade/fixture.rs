@@ -19,7 +19,7 @@ use crate::{
     faults::network::{GroupNetwork, PATIENCE, info_field, words},
 };
 
-/// The feature version of the previous release.
+/// The feature version before the newest.
 pub(super) fn previous_version() -> FeatureVersion {
     (FeatureVersion::NEWEST.get() - 1).to_string().parse().expect("a version")
 }

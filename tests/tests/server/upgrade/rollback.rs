@@ -17,7 +17,7 @@ use eagle_tests::{
     wait::{TIMEOUT, wait_for, wait_until},
 };
 
-use super::fixture::{DeploymentKind, TestDeployment, new_dir, previous_version, random_writes};
+use super::fixture::{DeploymentKind, TestDeployment, new_dir, random_writes};
 use crate::{
     backup::fixture::{TestStore, await_state, await_upload, call},
     convergence::{
@@ -158,12 +158,17 @@ fn upgrade_and_roll_back(kind: DeploymentKind) {
     }
     let (all, is_member) = (test.nodes.nodes(), kind != DeploymentKind::Standalone);
     let refusal = format!("An older release runs on 127.0.0.1:{}:", test.nodes.port(1));
+    let old_version: FeatureVersion =
+        test.nodes.info(0, "eagle_feature_version").parse().expect("a version");
+    let has_new_formats = old_version < FeatureVersion::NEWEST;
 
     all.clone().for_each(|node| test.switch(node, &new));
-    test.nodes.await_feature_version(previous_version());
+    test.nodes.await_feature_version(old_version);
     // A node that has gone back counts as older again.
     test.switch(1, &old);
-    test.nodes.finalize(0, 1, &refusal);
+    if has_new_formats {
+        test.nodes.finalize(0, 1, &refusal);
+    }
     wait_until("the status shows both releases", || {
         let status = test.nodes.tool(0, ["cluster", "status"]).1;
         !is_member || status.matches("\nrelease  0.").count() == 2
@@ -174,7 +179,7 @@ fn upgrade_and_roll_back(kind: DeploymentKind) {
     let replica = all.clone().rfind(|node| !test.nodes.is_primary(*node)).expect("a replica");
     test.nodes.dirs[replica] = new_dir(None);
     test.switch(replica, &new);
-    assert_eq!(test.nodes.info(replica, "eagle_feature_version"), previous_version().to_string());
+    assert_eq!(test.nodes.info(replica, "eagle_feature_version"), old_version.to_string());
     test.switch(replica, &old);
     all.clone().rev().for_each(|node| test.switch(node, &new));
     let replica = all.clone().rfind(|node| !test.nodes.is_primary(*node)).expect("a replica");
@@ -186,7 +191,10 @@ fn upgrade_and_roll_back(kind: DeploymentKind) {
         nodes.finalize(0, 0, "feature version");
         nodes.await_feature_version(FeatureVersion::NEWEST);
     });
-    if is_member {
+    if !has_new_formats {
+        // Finalizing has changed nothing, so the way back stays open.
+        test.switch(replica, &old);
+    } else if is_member {
         test.nodes.stop(replica, "TERM");
         assert!(!test.nodes.start(replica, &old));
         assert!(test.nodes.log(replica).contains("start a newer release"));
