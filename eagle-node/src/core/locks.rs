@@ -44,7 +44,7 @@ use crate::{
             LockRange, PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, SlotCheck,
         },
     },
-    origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
+    origin::{ClientId, ConnId, CoreId, NO_CLIENT, TurnTime},
     shared::holds::{pin_count::PinGuard, sliced_writes::YIELDS_MAX},
 };
 
@@ -141,8 +141,8 @@ impl LockedKeys {
     }
 
     /// Locks the keys of its `nth` shard without a request. They must be available.
-    pub(crate) fn grant(&self, nth: usize, engine: &mut ShardEngine) {
-        engine.grant_locks(RequestKind::Lock(self.range), &self.request(nth));
+    pub(crate) fn grant(&self, client: ClientId, nth: usize, engine: &mut ShardEngine) {
+        engine.grant_locks(client, RequestKind::Lock(self.range), &self.request(nth));
     }
 
     /// The lock request for its `nth` shard.

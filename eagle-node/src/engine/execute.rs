@@ -56,6 +56,20 @@ pub(crate) fn batch_for_read(engine: &ShardEngine, context: &RequestContext<'_>)
     )
 }
 
+/// The call for a request, whose reply is appended to `out`.
+#[inline(always)]
+fn shard_call<'a>(context: &RequestContext<'a>, out: &'a mut Vec<u8>) -> Call<'a> {
+    Call {
+        spec: context.meta.spec,
+        args: context.args,
+        db: context.meta.db,
+        now: context.now.unix,
+        first_key_hash: context.meta.first_key,
+        sources: &[],
+        reply: Reply::with_limit(out, context.meta.protocol, context.reply_bytes_max),
+    }
+}
+
 impl ShardEngine {
     /// Executes an admitted command. `run` performs the call on the shard. The caller
     /// distributes its `changes`.
@@ -64,23 +78,14 @@ impl ShardEngine {
         &mut self,
         client: Option<ClientId>,
         context: &RequestContext<'_>,
-
         out: &mut Vec<u8>,
         sink: Option<&mut dyn ReplySink>,
         run: impl FnOnce(&mut Shard, &mut Call<'_>, ExecOptions) -> Option<u64>,
     ) -> Result<ExecOutcome, NoReply> {
-        let mut call = Call {
-            spec: context.meta.spec,
-            args: context.args,
-            db: context.meta.db,
-            now: context.now.unix,
-            first_key_hash: context.meta.first_key,
-            sources: &[],
-            reply: Reply::with_limit(out, context.meta.protocol, context.reply_bytes_max),
-        };
+        let mut call = shard_call(context, out);
         call.reply.sink = sink.map(|sink| sink as &mut dyn ReplySink);
         let reply_start = call.reply.out.len();
-        let options = self.exec_options(context);
+        let options = self.exec_options(client, context);
         let lock_holder = client.filter(|_| context.meta.scope.is_locked());
         // `Some` if its log records are part of a two-phase commit.
         let transaction = self.begin_command(client, context.meta.spec);
@@ -89,7 +94,11 @@ impl ShardEngine {
         {
             self.shard.set_must_finish(self.must_finish(client));
         }
+        let first_change = self.begin_isolation_check();
         let block_ms = run(&mut self.shard, &mut call, options);
+        if let Some(first) = first_change {
+            self.assert_is_isolated(client, context, call.reply.out.get(reply_start), first);
+        }
         self.shard.set_must_finish(false);
         self.end_command(transaction);
         if self.shard.has_changes() {
@@ -138,14 +147,20 @@ impl ShardEngine {
 
     /// The shard's execution options for a command.
     #[inline(always)]
-    pub(crate) fn exec_options(&self, context: &RequestContext<'_>) -> ExecOptions {
+    pub(crate) fn exec_options(
+        &self,
+        client: Option<ClientId>,
+        context: &RequestContext<'_>,
+    ) -> ExecOptions {
         let RequestMeta { spec, no_touch, source, scope, is_auxiliary, .. } = context.meta;
         let writes = spec.writes();
         ExecOptions {
             records_access: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
                 && (writes || !self.config.maxmemory_policy.counts_only_writes()),
             // A replica removes no expired keys: its primary decides which have expired.
-            removes_expired: writes || !source.is_client() || self.may_remove_expired(context),
+            removes_expired: writes
+                || !source.is_client()
+                || self.may_remove_expired(client, context),
             is_replicated: !source.is_client(),
             ignores_limits: source.is_replayed(),
             counts_lookups: !is_auxiliary,
@@ -183,23 +198,15 @@ impl ShardEngine {
 
     /// Whether a read command removes the expired keys that it encounters.
     #[inline]
-    fn may_remove_expired(&self, context: &RequestContext<'_>) -> bool {
+    fn may_remove_expired(&self, client: Option<ClientId>, context: &RequestContext<'_>) -> bool {
         let spec = context.meta.spec;
-        if !self.locks.is_empty() && self.shares_locked_key(context) {
+        if !self.locks.is_empty() && self.shares_lock(client, context) {
             return false;
         }
         // A keyless command does not check locks.
         let may_see_uncommitted =
             self.transactions.has_uncommitted_writes() && spec.keys.is_empty();
         !self.keeps_expired_keys && !may_see_uncommitted
-    }
-
-    /// Whether another reader has locked one of a command's keys. A sliced one would have to start
-    /// again without it, or reply with its data after its invalidation.
-    #[cold]
-    fn shares_locked_key(&self, context: &RequestContext<'_>) -> bool {
-        context.meta.scope.may_wait()
-            && context.key_hashes(self.hash_seed).any(|hash| self.locks.has_key_lock(hash))
     }
 
     /// Whether the command that just ran may have used keys that it does not name.

@@ -14,6 +14,11 @@
 //!   but locks nothing.
 //! - A request that finds a key locked waits here, or is refused if it is a try-lock
 //!   (`core::locks`). Later requests from its connection to this shard queue after it.
+//! - A woken client that finds one of its keys locked *reserves* all of them. Requests for these
+//!   wait as for a lock. That cannot deadlock: each unlock ends the reservations, and a holder of
+//!   locks waits for no other key of that shard.
+//!
+//! `engine::isolation` lists all that uses keys besides requests.
 //!
 //! Keys are locked by hash, across all databases. A hash collision only causes needless waiting.
 //! While nothing is locked, the check costs one flag read, and otherwise one table lookup.
@@ -64,6 +69,22 @@ const RUNNING_TICKET: u64 = 0;
 /// The reader count that marks an exclusive lock.
 const EXCLUSIVE: u32 = u32::MAX;
 
+/// The lock of one key.
+#[derive(Clone, Copy, Debug)]
+struct KeyLock {
+    /// The number of readers, or `EXCLUSIVE`.
+    readers: u32,
+    /// `None` once several clients have shared it.
+    holder: Option<ClientId>,
+}
+
+impl KeyLock {
+    /// Whether it makes a writer wait, or a reader.
+    fn blocks(&self, writes: bool) -> bool {
+        writes || self.readers == EXCLUSIVE
+    }
+}
+
 /// A request that waits for locks.
 #[derive(Debug)]
 pub struct LockWaiter {
@@ -88,14 +109,18 @@ impl LockWaiter {
 pub struct LockTable {
     /// Whether any key is locked, or any request waits.
     is_in_use: bool,
-    /// By key hash: the number of readers, or `EXCLUSIVE`.
-    locked: HashMap<u64, u32, BuildHasherDefault<IdentityHasher>>,
+    /// By key hash.
+    locked: HashMap<u64, KeyLock, BuildHasherDefault<IdentityHasher>>,
+    /// The hashes of the keys that woken clients have reserved.
+    reserved: BTreeSet<u64>,
     /// How many keys have an exclusive lock.
     exclusive_count: usize,
     /// One command has an exclusive lock on all keys.
     is_all_exclusive: bool,
     /// How many commands share a lock on all keys.
     all_keys_readers: u32,
+    /// The holders of the locks on all keys. The lock of a write stall has none.
+    all_keys_holders: Vec<ClientId>,
     /// Keyed by increasing ticket, so in arrival order.
     waiting: BTreeMap<u64, LockWaiter>,
     /// The last ticket issued.
@@ -134,7 +159,7 @@ impl LockTable {
         self.is_in_use
             && (writes
                 || self.is_all_exclusive
-                || self.exclusive_count > 0
+                || self.blocks_some_key(false)
                 || !self.by_client.is_empty())
     }
 
@@ -170,21 +195,38 @@ impl LockTable {
         self.is_all_exclusive || self.all_keys_readers > 0 || self.locked.contains_key(&key)
     }
 
-    /// Whether a key has a lock of its own.
-    pub(crate) fn has_key_lock(&self, key: u64) -> bool {
-        self.locked.contains_key(&key)
+    /// Whether the lock of another than this client forbids it to change a key, or to read it.
+    pub(super) fn excludes(&self, client: Option<ClientId>, writes: bool, key: u64) -> bool {
+        let is_own = |lock: &KeyLock| client.is_some() && lock.holder == client;
+        self.has_other_all_keys_holder(client, writes)
+            || self.locked.get(&key).is_some_and(|lock| lock.blocks(writes) && !is_own(lock))
+    }
+
+    /// The same for the locks on all keys.
+    pub(super) fn has_other_all_keys_holder(&self, client: Option<ClientId>, writes: bool) -> bool {
+        (writes || self.is_all_exclusive)
+            && self.all_keys_holders.iter().any(|holder| Some(*holder) != client)
+    }
+
+    /// Whether some single key has a shared lock.
+    pub(super) fn has_shared_key_locks(&self) -> bool {
+        self.locked.len() > self.exclusive_count
     }
 
     /// Whether a key is locked exclusively.
     #[must_use]
     pub(crate) fn is_write_locked(&self, key: u64) -> bool {
-        self.is_all_exclusive || self.locked.get(&key) == Some(&EXCLUSIVE)
+        self.is_all_exclusive || self.locked.get(&key).is_some_and(|lock| lock.blocks(false))
     }
 
-    /// Whether the lock of some single key excludes a writer, or a reader.
+    /// Whether the lock or reservation of some single key excludes a writer, or a reader.
     #[inline]
     pub(crate) fn blocks_some_key(&self, writes: bool) -> bool {
-        if writes { !self.locked.is_empty() } else { self.exclusive_count > 0 }
+        if writes {
+            !self.locked.is_empty()
+        } else {
+            self.exclusive_count > 0 || !self.reserved.is_empty()
+        }
     }
 
     /// Whether a request must wait regardless of its keys.
@@ -220,16 +262,37 @@ impl LockTable {
 
     /// Whether a new request must wait for a key.
     fn blocks_key(&self, kind: RequestKind, writes: bool, key: u64) -> bool {
-        let is_locked =
-            self.locked.get(&key).is_some_and(|readers| writes || *readers == EXCLUSIVE);
+        let is_locked = self.is_taken(writes, key);
         // A lock request never overtakes another, so none starves.
         is_locked || kind.takes_locks() && self.by_key.contains_key(&key)
     }
 
-    /// Returns whether all keys are locked, and the hashes of the locked keys. Ignores `uncounted`
-    /// shared locks on all keys.
-    pub(crate) fn locked(&self, uncounted: u32) -> (bool, impl Iterator<Item = u64>) {
-        (self.is_all_exclusive || self.all_keys_readers > uncounted, self.locked.keys().copied())
+    /// Whether a key's own lock or reservation makes a writer wait, or a reader.
+    fn is_taken(&self, writes: bool, key: u64) -> bool {
+        self.locked.get(&key).is_some_and(|lock| lock.blocks(writes))
+            || self.reserved.contains(&key)
+    }
+
+    /// Reserves the keys of a woken client if one is locked or reserved, and returns true then.
+    pub(crate) fn reserve_if_taken(&mut self, keys: &[u64]) -> bool {
+        let is_taken = keys.iter().any(|key| self.is_taken(true, *key));
+        if is_taken {
+            self.reserved.extend(keys);
+        }
+        is_taken
+    }
+
+    /// Ends all reservations. `pop_runnable_if` then returns the requests that can proceed.
+    pub(crate) fn end_reservations(&mut self) {
+        while let Some(key) = self.reserved.pop_first() {
+            self.woken.extend(self.by_key.get(&key).and_then(BTreeSet::first));
+            self.woken.extend(self.all_keys_waiters.keys().next());
+        }
+    }
+
+    /// Returns whether a client has locked all keys, and the hashes of the locked keys.
+    pub(crate) fn locked(&self) -> (bool, impl Iterator<Item = u64>) {
+        (!self.all_keys_holders.is_empty(), self.locked.keys().copied())
     }
 
     /// The requests that wait.
@@ -269,9 +332,11 @@ impl LockTable {
     }
 
     /// Locks keys, which must be available.
-    pub(crate) fn lock(&mut self, writes: bool, keys: &[u64]) {
+    pub(crate) fn lock(&mut self, client: ClientId, writes: bool, keys: &[u64]) {
         for key in keys {
-            let readers = self.locked.entry(*key).or_insert(0);
+            let KeyLock { readers, holder } =
+                self.locked.entry(*key).or_insert(KeyLock { readers: 0, holder: Some(client) });
+            holder.take_if(|holder| *holder != client);
             if !writes {
                 assert!(*readers < EXCLUSIVE - 1, "a shared lock excludes writers");
                 *readers += 1;
@@ -286,7 +351,8 @@ impl LockTable {
     }
 
     /// Locks all keys, which must be available.
-    pub fn lock_all_keys(&mut self, writes: bool) {
+    pub(crate) fn lock_all_keys(&mut self, holder: Option<ClientId>, writes: bool) {
+        self.all_keys_holders.extend(holder);
         if writes {
             let is_available =
                 !self.is_all_exclusive && self.locked.is_empty() && self.all_keys_readers == 0;
@@ -300,7 +366,11 @@ impl LockTable {
 
     /// Releases a lock on all keys. `pop_runnable_if` then returns the requests that can
     /// proceed.
-    pub fn unlock_all_keys(&mut self, writes: bool) {
+    pub(crate) fn unlock_all_keys(&mut self, holder: Option<ClientId>, writes: bool) {
+        if let Some(holder) = holder {
+            let at = self.all_keys_holders.iter().position(|other| *other == holder);
+            self.all_keys_holders.swap_remove(at.expect("only its holder releases a lock"));
+        }
         if writes {
             assert!(self.is_all_exclusive, "only a held lock is released");
             self.is_all_exclusive = false;
@@ -316,10 +386,10 @@ impl LockTable {
     pub(crate) fn unlock(&mut self, keys: &[u64]) {
         for (index, key) in keys.iter().enumerate() {
             match self.locked.remove(key) {
-                Some(readers) if (2..EXCLUSIVE).contains(&readers) => {
-                    self.locked.insert(*key, readers - 1);
+                Some(lock) if (2..EXCLUSIVE).contains(&lock.readers) => {
+                    self.locked.insert(*key, KeyLock { readers: lock.readers - 1, ..lock });
                 }
-                Some(readers) => self.exclusive_count -= usize::from(readers == EXCLUSIVE),
+                Some(lock) => self.exclusive_count -= usize::from(lock.readers == EXCLUSIVE),
                 None => assert!(keys[..index].contains(key), "only a held key is released"),
             }
             self.woken.extend(self.by_key.get(key).and_then(BTreeSet::first));
@@ -345,7 +415,7 @@ impl LockTable {
     /// `busy-reply-threshold`.
     pub(crate) fn cancel_busy_waiters(&mut self, busy: &BusyKeys) -> Vec<LockWaiter> {
         let is_blocked = |LockWaiter { request, keys, .. }: &LockWaiter| {
-            busy.would_block(request.kind, &request.meta, keys)
+            busy.would_block(self, request.kind, &request.meta, keys)
         };
         let stopped = self.waiting.iter().filter(|(_, waiting)| is_blocked(waiting));
         let cancelled: Vec<u64> = stopped.map(|(ticket, _)| *ticket).collect();
@@ -399,8 +469,7 @@ impl LockTable {
         }
         let kind = if will_lock { Lock(LockRange::Keys) } else { kind };
         let is_first = |tickets: &BTreeSet<u64>| tickets.first() == Some(&ticket);
-        let is_locked =
-            |key| self.locked.get(key).is_some_and(|readers| writes || *readers == EXCLUSIVE);
+        let is_locked = |key: &u64| self.is_taken(writes, *key);
         is_first(&self.by_client[&waiting.client()])
             && !self.blocks_all_keys(kind, writes, Some(ticket))
             && waiting.keys.iter().all(|key| !is_locked(key) && is_first(&self.by_key[key]))
@@ -456,12 +525,24 @@ struct BusyLock {
 }
 
 impl BusyKeys {
-    /// Whether a request is refused, because it would wait for a busy script.
-    pub(crate) fn would_block(&self, kind: RequestKind, meta: &RequestMeta, keys: &[u64]) -> bool {
+    /// Whether a request is refused, because it would wait for a busy script, or for a woken
+    /// client that waits for one.
+    pub(crate) fn would_block(
+        &self,
+        table: &LockTable,
+        kind: RequestKind,
+        meta: &RequestMeta,
+        keys: &[u64],
+    ) -> bool {
+        let needs_reserved =
+            kind.needs_all_keys() || keys.iter().any(|key| table.reserved.contains(key));
         let blocks = |lock: &BusyLock| {
             let overlaps = |locked: &AHashSet<u64>| keys.iter().any(|key| locked.contains(key));
+            let has_reserved =
+                |locked: &AHashSet<u64>| table.reserved.iter().any(|key| locked.contains(key));
             (meta.spec.writes() || lock.writes)
                 && (kind.needs_all_keys() || lock.keys.as_ref().is_none_or(overlaps))
+                || needs_reserved && lock.keys.as_ref().is_some_and(has_reserved)
         };
         // A replayed write waits instead.
         !(meta.source.is_replayed() && meta.spec.writes()) && self.0.iter().any(blocks)
@@ -518,13 +599,18 @@ impl ShardEngine {
     }
 
     /// Grants the locks of a lock request.
-    pub(crate) fn grant_locks(&mut self, kind: RequestKind, context: &RequestContext<'_>) {
+    pub(crate) fn grant_locks(
+        &mut self,
+        client: ClientId,
+        kind: RequestKind,
+        context: &RequestContext<'_>,
+    ) {
         let writes = context.meta.spec.writes();
         if kind.locks_all() {
-            self.locks.lock_all_keys(writes);
+            self.locks.lock_all_keys(Some(client), writes);
         } else {
             let keys = self.request_key_hashes(kind, context);
-            self.locks.lock(writes, &keys);
+            self.locks.lock(client, writes, &keys);
         }
     }
 
@@ -543,7 +629,7 @@ impl ShardEngine {
             self.finish(client, &keys, is_all_keys);
         }
         if is_all_keys {
-            self.locks.unlock_all_keys(writes);
+            self.locks.unlock_all_keys(Some(client), writes);
         } else {
             self.locks.unlock(&keys);
         }
@@ -583,7 +669,7 @@ mod tests {
         let (mut locks, client) = (LockTable::default(), (CoreId(1), crate::origin::NO_CLIENT));
         let overtakes =
             |locks: &LockTable| !locks.must_wait(Lock(LockRange::Keys), true, client, [8]);
-        locks.lock(true, &[7]);
+        locks.lock(client, true, &[7]);
         locks.enqueue(waiter(1, Lock(LockRange::Shard), "dbsize", &[]));
         assert!(!overtakes(&locks));
         for count in 1..=YIELDS_MAX {
@@ -596,7 +682,7 @@ mod tests {
     fn a_write_barrier_follows_a_write_that_waits_for_another_barrier() {
         // Each core sends a barrier, and the write arrives between two of them.
         let mut locks = LockTable::default();
-        locks.lock_all_keys(false);
+        locks.lock_all_keys(None, false);
         locks.enqueue(waiter(1, RequestKind::Run, "set", &[7]));
         let barrier = waiter(2, RequestKind::Lock(LockRange::Shard), "dbsize", &[]);
         let must_wait =
@@ -609,13 +695,13 @@ mod tests {
         assert!(must_wait(&locks, RequestKind::TryLock(LockRange::Shard)));
         assert!(must_wait(&locks, RequestKind::Lock(LockRange::Shard)));
         locks.enqueue(barrier);
-        locks.unlock_all_keys(false);
+        locks.unlock_all_keys(None, false);
         // The write finds no space in the log at first, which stalls all writers by a shared lock.
         let write = locks.pop_runnable_if(|_| true).expect("the write");
-        locks.lock_all_keys(false);
+        locks.lock_all_keys(None, false);
         locks.enqueue(write);
         assert!(locks.pop_runnable_if(|_| true).is_none());
-        locks.unlock_all_keys(false);
+        locks.unlock_all_keys(None, false);
         let order =
             std::iter::from_fn(|| Some(locks.pop_runnable_if(|_| true)?.request.conn.index));
         assert_eq!(order.collect::<Vec<_>>(), [1, 2]);

@@ -13,6 +13,7 @@ pub mod durability;
 pub(crate) mod epoch;
 pub(crate) mod execute;
 pub mod histogram;
+mod isolation;
 pub mod latency_events;
 pub(crate) mod lifecycle;
 pub mod locks;

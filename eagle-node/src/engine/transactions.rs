@@ -302,7 +302,7 @@ impl ShardEngine {
         } else if self.locks.is_empty() {
             self.shard.unprotect_keys();
         } else {
-            let (is_all_keys, keys) = self.locks.locked(self.write_stall.all_keys_lock_count());
+            let (is_all_keys, keys) = self.locks.locked();
             self.shard.protect_keys(is_all_keys, keys);
         }
     }

@@ -51,13 +51,6 @@ pub(crate) struct WriteStall {
     poll_us: u64,
 }
 
-impl WriteStall {
-    /// How many of the all-keys locks belong to the stall. They do not prevent eviction.
-    pub(crate) fn all_keys_lock_count(&self) -> u32 {
-        u32::from(self.since_us.is_some())
-    }
-}
-
 impl ShardEngine {
     /// When the core must next check the stall of its writers, if there is one.
     #[inline]
@@ -118,8 +111,8 @@ impl ShardEngine {
         if waits && self.write_stall.since_us.is_none() {
             let space = &mut self.write_stall;
             (space.since_us, space.poll_us) = (Some(now.mono_us), now.mono_us);
-            // `false`: a shared lock, which only stops writers.
-            self.locks.lock_all_keys(false);
+            // `false`: a shared lock, which only stops writers. Without a holder, keys are evicted.
+            self.locks.lock_all_keys(None, false);
             self.shard.set_writers_waiting(true);
         }
         waits
@@ -159,7 +152,7 @@ impl ShardEngine {
         (space.since_us, space.has_timed_out) = (None, lacks_memory);
         self.shard.eviction_enabled = !is_paused;
         self.shard.set_writers_waiting(false);
-        self.locks.unlock_all_keys(false);
+        self.locks.unlock_all_keys(None, false);
         true
     }
 

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! - The time stands still for the command, so no key expires for it.
-//! - A reader with locks of its own may still remove an expired key or field. Then the command
+//! - `DEBUG` ignores locks, and so may still remove an expired key. Then the command
 //!   starts again, in one piece. So does any command that lacks something for its slices.
 //! - Each slice fetches its own cold records, and waits for them.
 

@@ -73,7 +73,7 @@ impl BlockedClient {
     }
 
     /// Whether a shard has won its claim.
-    fn is_served(&self) -> bool {
+    pub(super) fn is_served(&self) -> bool {
         self.claim.as_ref().is_some_and(|claim| claim.winner().is_some())
     }
 
@@ -110,7 +110,7 @@ struct KeyQueue {
     group_readers: usize,
     /// How many of them any change may serve: they wait for several items, or use `CLAIM`.
     change_waiters: usize,
-    /// The key is in the ready queue or the locked list.
+    /// The key is in the ready queue, or deferred.
     is_ready: bool,
     /// A client that was woken for it has yet to run.
     has_woken_client: bool,
@@ -135,6 +135,13 @@ pub(crate) struct BlockedClients {
     ready: VecDeque<DbKey>,
     /// Ready keys that are deferred because they are locked.
     ready_but_locked: Vec<DbKey>,
+    /// Ready keys whose next client, with this ID, has reserved its keys because another is locked.
+    reserved: Vec<(DbKey, u64)>,
+    /// Those keys after an unlock. The holder's transaction counts as earlier than their changes,
+    /// so they follow all keys in `ready`.
+    unreserved: VecDeque<DbKey>,
+    /// A client that has reserved keys is gone, so the others must be tried again.
+    pub(crate) has_stale_reservation: bool,
     /// The key for which each client was woken, until its command has run on all its shards.
     woken_for: AHashMap<(CoreId, ConnId), DbKey>,
     /// The shard is one of the [`DelayedShards`].
@@ -157,12 +164,13 @@ impl BlockedClients {
     /// Whether there are ready keys, not counting those deferred for a lock.
     #[inline]
     pub(crate) fn has_ready_keys(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready.is_empty() || !self.unreserved.is_empty()
     }
 
     /// Tells the other shards whether ready keys remain that cannot be served now.
     pub(crate) fn publish_delay(&mut self, shards: &DelayedShards) {
-        let is_delayed = self.has_ready_keys() || !self.ready_but_locked.is_empty();
+        let is_delayed =
+            self.has_ready_keys() || !self.ready_but_locked.is_empty() || !self.reserved.is_empty();
         shards.set(&mut self.is_delayed, is_delayed);
     }
 
@@ -274,6 +282,7 @@ impl BlockedClients {
     pub(crate) fn remove(&mut self, waiter_id: u64) -> Option<Arc<BlockedClient>> {
         let waiter = self.waiters.remove(&waiter_id)?;
         let claims = waiter.uses_claim();
+        self.has_stale_reservation |= self.reserved.iter().any(|(_, id)| *id == waiter_id);
         self.claimers -= usize::from(claims);
         self.claimable_us.remove(&waiter_id);
         for (db, key) in waiter.blocked_keys() {
@@ -348,7 +357,7 @@ impl BlockedClients {
 
     /// Pops the next ready key.
     pub(crate) fn pop_ready_key(&mut self) -> Option<DbKey> {
-        let name = self.ready.pop_front()?;
+        let name = self.ready.pop_front().or_else(|| self.unreserved.pop_front())?;
         if let Some(key_queue) = self.key_queue(&name) {
             key_queue.is_ready = false;
         }
@@ -363,9 +372,36 @@ impl BlockedClients {
         }
     }
 
+    /// Defers a ready key because its next client has reserved its keys.
+    pub(crate) fn defer_reserved(&mut self, name: &DbKey, waiter_id: u64) {
+        self.key_queue(name).expect("a client waits for it").is_ready = true;
+        self.reserved.push((name.clone(), waiter_id));
+    }
+
     /// Requeues all deferred keys after an unlock.
     pub(crate) fn requeue_deferred(&mut self) {
         self.ready.extend(self.ready_but_locked.drain(..));
+        self.unreserved.extend(self.reserved.drain(..).map(|(name, _)| name));
+        self.has_stale_reservation = false;
+    }
+
+    /// The arguments of a pop, with the ready `key` in place of those in `unreserved`. Their items
+    /// count as pushed later, and may belong to earlier clients. `None` if there are no such keys.
+    #[inline]
+    pub(crate) fn hide_later_keys(&self, waiter: &BlockedClient, key: &[u8]) -> Option<OwnedArgs> {
+        let (meta, args) = (&waiter.request.meta, waiter.args.as_args());
+        if self.unreserved.is_empty()
+            || meta.spec.route != CommandRoute::Keys(MultiKeyPlan::BlockingPop)
+        {
+            return None;
+        }
+        let mut visible: Vec<&[u8]> = args.iter().collect();
+        for at in meta.spec.key_indices(args) {
+            if self.unreserved.iter().any(|(db, later)| *db == meta.db && **later == args[at]) {
+                visible[at] = key;
+            }
+        }
+        Some(visible.into_iter().collect())
     }
 
     /// Keeps a key from waking other clients until this one has run. It may have to unlock the key

@@ -9,12 +9,14 @@
 //!
 //! - A ready key is served before any other command, so no other client can take a blocked client's
 //!   data. Keys written by a transaction or script are served after it ends.
+//! - A client waits until none of its keys on this shard is locked. It reserves them meanwhile, so
+//!   neither a later client nor a new command overtakes it.
 //! - A client whose keys are all on this shard is served directly.
 //! - So is one that pops from several shards, if this shard wins its claim (`WaiterClaim`).
 //! - For other clients with keys on other shards, this core locks the client's local keys and
 //!   notifies the client's core ([`WakeReason::KeysLocked`]), which then resumes the command
 //!   ([`crate::core::transaction::coordinator`]). The same happens if the client's permissions may
-//!   have changed since it blocked.
+//!   have changed since it blocked, or if it may cache the reply.
 //! - Serving terminates: only a change makes a key ready, and a client that has changed something
 //!   is no longer blocked.
 //!
@@ -138,6 +140,7 @@ impl Core {
 
     /// Serves the ready keys that were deferred, after an unlock.
     pub(crate) fn serve_unlocked_ready_keys(&mut self, now: TurnTime) {
+        self.engine.locks.end_reservations();
         self.ongoing.blocked_clients.requeue_deferred();
         if self.can_serve_blocked() {
             self.serve_ready_keys(now);
@@ -166,6 +169,10 @@ impl Core {
             else {
                 return true;
             };
+            if !self.engine.locks.is_empty() && self.reserve_keys_if_locked(&waiter, now) {
+                self.ongoing.blocked_clients.defer_reserved(name, waiter_id);
+                return true;
+            }
             if !self.serve_waiter(waiter_id, &waiter, name, now) {
                 break;
             }
@@ -174,8 +181,22 @@ impl Core {
         false
     }
 
-    /// Serves a client whose key is ready. Returns false if it has to wait for a lock on one of its
-    /// keys, for storage space or for the disk.
+    /// Whether a client must wait for one of its keys. If so, reserves all of them.
+    fn reserve_keys_if_locked(&mut self, waiter: &BlockedClient, now: TurnTime) -> bool {
+        let context = waiter.request.meta.with_args(waiter.args.as_args(), now);
+        let keys: KeyHashes = context.key_hashes(self.hash_seed).collect();
+        !waiter.is_served() && self.engine.locks.reserve_if_taken(&keys)
+    }
+
+    /// Whether a client may cache its reply. Invalidations overtake the reply of a blocked client,
+    /// so its core must end the wait before the command reads.
+    fn may_cache_reply(&self, waiter: &BlockedClient) -> bool {
+        let (meta, bcast) = (&waiter.request.meta, &self.ongoing.keyspace_events.bcast_cores);
+        !meta.spec.writes() && (meta.tracks_reads || bcast.cores().contains(&waiter.client_core))
+    }
+
+    /// Serves a client whose key is ready, and whose keys are free. Returns false if it has to wait
+    /// for storage space or for the disk.
     fn serve_waiter(
         &mut self,
         waiter_id: u64,
@@ -192,7 +213,8 @@ impl Core {
             // The client's core runs the command, which then fails.
             Some(Some(_)) if waiter.request.kind != RequestKind::RunBlocking => {
                 let context = meta.with_args(args, now);
-                return self.lock_keys_for_waiter(waiter_id, waiter, name, &context);
+                self.lock_keys_for_waiter(waiter_id, waiter, name, &context);
+                return true;
             }
             Some(Some(line)) => {
                 self.reply_to_waiter(waiter_id, encode_error(line), None);
@@ -224,13 +246,19 @@ impl Core {
                 && claim.decide(Some(self.id)) == Some(self.id)
         };
         if blocked.has_current_acl(waiter)
+            && !self.may_cache_reply(waiter)
             && self.server_state_error(meta.spec).is_none()
             && (waiter.request.kind == RequestKind::RunBlocking
                 || waiter.claim.as_ref().is_some_and(wins))
         {
+            let (visible, mut context) = (blocked.hide_later_keys(waiter, key), context);
+            if let Some(args) = &visible {
+                (context.args, context.meta.first_key) = (args.as_args(), None);
+            }
             self.run_for_waiter(waiter_id, waiter, context)
         } else {
-            self.lock_keys_for_waiter(waiter_id, waiter, name, &context)
+            self.lock_keys_for_waiter(waiter_id, waiter, name, &context);
+            true
         }
     }
 
@@ -280,19 +308,18 @@ impl Core {
         }
     }
 
-    /// Locks a client's keys on this shard, and notifies its core to resume the command. Returns
-    /// false if one of the keys is already locked.
+    /// Locks a client's keys on this shard, and notifies its core to resume the command.
     fn lock_keys_for_waiter(
         &mut self,
         waiter_id: u64,
         waiter: &BlockedClient,
         name: &DbKey,
         context: &RequestContext<'_>,
-    ) -> bool {
+    ) {
         if waiter.claim.as_ref().is_some_and(|claim| claim.decide(None).is_some()) {
             // Another shard has served it.
             self.remove_waiter(waiter_id);
-            return true;
+            return;
         }
         let mut keys: Vec<&[u8]> =
             redirect::command_keys(context.meta.spec, context.args).into_vec();
@@ -300,12 +327,9 @@ impl Core {
         keys.dedup();
         let hashes: KeyHashes =
             keys.iter().map(|key| self.hash_key(key).hashed.hash.raw()).collect();
-        if hashes.iter().any(|hash| self.engine.locks.is_locked(*hash)) {
-            return false;
-        }
         let writes = context.meta.spec.writes();
-        self.engine.locks.lock(writes, &hashes);
         let client = (waiter.client_core, waiter.request.conn);
+        self.engine.locks.lock(client, writes, &hashes);
         let size = WriteSize { may_fail: true, ..WriteSize::default() };
         let outcome =
             writes.then(|| self.engine.begin(client, size, context.meta.source, context.now));
@@ -317,7 +341,6 @@ impl Core {
         }
         self.unblock_waiter(waiter_id, WakeReason::KeysLocked, &payload);
         self.ongoing.blocked_clients.begin_wakeup(client, name);
-        true
     }
 
     /// Sends a client its reply, once the data that it exposes is durable.

@@ -214,7 +214,7 @@ impl<'a> DirectCommand<'a> {
         let home = &mut *self.home;
         has_effects |= cores.without(to).contains(home.id)
             && home.engine.read_log_position(self.context).is_some();
-        let options = home.engine.exec_options(&self.context.started());
+        let options = home.engine.exec_options(None, &self.context.started());
         for id in cores.without(to).iter() {
             direct::open(home, id, *now).engine.shard.begin_source_reads(now.unix, options);
         }

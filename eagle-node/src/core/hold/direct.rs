@@ -697,7 +697,7 @@ pub(crate) fn take_locks(home: &mut Core, mut locks: LockedKeys) -> LockedKeys {
     locks.shards.extend(cores.difference(with_keys).iter().map(|id| (id, OwnedArgs::default())));
     assert_eq!(locks.meta.spec.writes(), writes, "the unlock releases its reservation");
     for (nth, (id, _)) in locks.shards.iter().enumerate() {
-        locks.grant(nth, &mut use_core(home, *id).engine);
+        locks.grant((home.id, conn), nth, &mut use_core(home, *id).engine);
     }
     if let Some(id) = id.filter(|_| !home.engine.shard.config().is_memory_only) {
         let (client, level) = ((home.id, conn), prepared.map(|_| DurabilityLevel::Written));

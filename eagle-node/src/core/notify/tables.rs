@@ -151,7 +151,7 @@ pub(crate) struct TrackingTable {
     pub(super) bytes: usize,
     /// Clients of this core that track keys.
     pub(crate) clients: AHashSet<ConnId>,
-    /// For `BCAST` clients: the keys changed in this turn, with the first client that changed each.
+    /// For `BCAST` clients: the keys changed in this turn, each with its writer if it has only one.
     pub(super) changed: BTreeMap<Box<[u8]>, Option<ClientId>>,
     /// Everything that this core's clients cache is stale.
     pub(crate) invalidates_all: bool,
@@ -193,7 +193,7 @@ impl TrackingTable {
     }
 
     pub(crate) fn record_change(&mut self, key: &[u8], writer: Option<ClientId>) {
-        self.changed.entry(key.into()).or_insert(writer);
+        self.changed.entry(key.into()).or_insert(writer).take_if(|first| Some(*first) != writer);
     }
 }
 

@@ -238,7 +238,8 @@ impl Core {
         if change.event == KeyEvent::SWAPPED {
             return;
         }
-        let is_removal = change.event.class.intersects(EventClass::EXPIRED | EventClass::EVICTED);
+        let is_removal = change.event.class.intersects(EventClass::EXPIRED | EventClass::EVICTED)
+            || change.event == KeyEvent::HEXPIRED;
         let writer = if is_removal { None } else { self.ongoing.keyspace_events.current_client };
         if let Some(clients) = self.ongoing.tracking.keys.swap_remove(change.key) {
             self.invalidate_for_clients(change.key, &clients, writer);

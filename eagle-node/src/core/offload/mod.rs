@@ -304,7 +304,7 @@ impl Core {
         let mut keys = KeyHashes::new();
         if !meta.scope.is_locked() {
             keys = self.engine.request_key_hashes(request.kind, context);
-            self.engine.locks.lock(meta.spec.writes(), &keys);
+            self.engine.locks.lock((from, request.conn), meta.spec.writes(), &keys);
             self.engine.locks.block_client((from, request.conn));
         }
         self.ongoing.offloads.writes += usize::from(meta.spec.writes());
@@ -314,7 +314,8 @@ impl Core {
         let limit = if is_limited { self.client_memory_limit().max(bytes) } else { usize::MAX };
         let memory = counter.try_reserve(bytes, limit);
         self.engine.shard.cancel_offload();
-        let (mut work, mut permit) = (SlicedWork::new(&self.engine, &request, context, args), None);
+        let (mut work, mut permit) =
+            (SlicedWork::new(&self.engine, from, &request, context, args), None);
         let stage = if work.command.request.is_step {
             // Its views may pin the space that the running commands wait for.
             permit = Some(self.shared.command_memory.offloads.reserve(0));

@@ -28,7 +28,7 @@ use crate::{
         execute::NoReply,
         request::{PeerRequest, RequestContext, RequestMeta, RequestScope},
     },
-    origin::{ClientId, ConnId, NO_CLIENT, TurnTime},
+    origin::{ClientId, ConnId, CoreId, NO_CLIENT, TurnTime},
 };
 
 /// A sliced command, with what its core adds.
@@ -46,6 +46,7 @@ pub(super) struct SlicedWork {
 impl SlicedWork {
     pub(super) fn new(
         engine: &ShardEngine,
+        from: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
         args: OwnedArgs,
@@ -59,7 +60,7 @@ impl SlicedWork {
             now: context.now.unix,
             protocol,
             reply_limit: context.reply_bytes_max,
-            options: engine.exec_options(context),
+            options: engine.exec_options(Some((from, request.conn)), context),
             is_step: views.is_some(),
         };
         let effect = (is_propagated_whole(&request) || engine.replication.is_on())
@@ -229,9 +230,6 @@ impl Core {
             reply_bytes_max: command.request.reply_limit,
             now: TurnTime { unix: command.request.now, ..now },
         };
-        // The lock of a reader must not keep that reader from removing expired keys.
-        let is_plain_read = meta.scope.may_wait() && !meta.spec.writes();
-        let context = if is_plain_read { context.started() } else { context };
         self.engine.replication.prepared_effect = effect.filter(|_| !command.ends_with_handler());
         let end = |shard: &mut Shard, call: &mut Call<'_>, options: ExecOptions| {
             shard.end_sliced(call, ExecOptions { may_offload: false, ..options }, &mut command);

@@ -451,7 +451,7 @@ impl Core {
         if outcome == Admission::Waits {
             return self.queue_for_locks(from, request, context);
         }
-        self.engine.grant_locks(request.kind, context);
+        self.engine.grant_locks((from, request.conn), request.kind, context);
         if meta.source.is_replayed() {
             self.shared.shards_in_memory.set(self.id, !tiering::is_active(self));
         }
@@ -508,7 +508,7 @@ impl Core {
             return self.serve_lock_request(from, request, context);
         }
         if request.kind.takes_locks() {
-            self.engine.grant_locks(request.kind, context);
+            self.engine.grant_locks((from, request.conn), request.kind, context);
         }
         let (client, in_transaction) = ((from, request.conn), context.meta.scope.is_locked());
         debug_assert_eq!(in_transaction, request.kind == RequestKind::RunLocked);

@@ -152,7 +152,7 @@ impl Core {
         {
             return;
         }
-        locks.lock_all_keys(true);
+        locks.lock_all_keys(Some(client), true);
         self.ongoing.is_dropping_idle_index = true;
         tracing::info!("dropping the unused temporary index {}", String::from_utf8_lossy(name));
         let args = [b"ft.dropindex", name, b"DD"];

@@ -302,7 +302,7 @@ pub(crate) fn respond_with_failure(
     line: &str,
 ) {
     if request.kind.takes_locks() {
-        core.engine.grant_locks(request.kind, context);
+        core.engine.grant_locks((from, request.conn), request.kind, context);
         if request.meta.spec.writes() && request.kind.only_locks() {
             core.engine.begin(
                 (from, request.conn),

@@ -66,7 +66,7 @@ impl Core {
         // The shared counters reflect the end of a script immediately.
         self.has_busy_scripts() && {
             let keys = self.engine.request_key_hashes(kind, context);
-            self.engine.busy_script_keys.would_block(kind, &context.meta, &keys)
+            self.engine.busy_script_keys.would_block(&self.engine.locks, kind, &context.meta, &keys)
         }
     }
 

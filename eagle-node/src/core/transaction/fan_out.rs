@@ -515,7 +515,7 @@ impl Core {
             && matches!(finished.spec.indexes, IndexAccess::Dropped)
             && std::mem::take(&mut self.ongoing.is_dropping_idle_index)
         {
-            self.engine.locks.unlock_all_keys(true);
+            self.engine.locks.unlock_all_keys(Some((self.id, NO_CLIENT)), true);
             self.serve_after_unlock(now);
         }
         let is_demoted = finished.writes && self.is_demoted();

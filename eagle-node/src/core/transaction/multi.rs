@@ -351,7 +351,7 @@ impl Core {
             // The unlock finishes it.
             locks.shards.push((self.id, OwnedArgs::default()));
         }
-        locks.grant(0, &mut self.engine);
+        locks.grant((self.id, session.conn), 0, &mut self.engine);
         if locks.meta.spec.writes() {
             self.engine.coordinate(session.conn);
         }

@@ -98,7 +98,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "GET does not wait for a key that a transaction has locked",
         file: "eagle-node/src/engine/locks.rs",
-        original: "self.locked.get(&key).is_some_and(|readers| writes || *readers == EXCLUSIVE)",
+        original: "self.is_taken(writes, key)",
         mutated: "self.locked.contains_key(&key) && (writes || kind.takes_locks())",
         found_by: LINEARIZABILITY,
     },

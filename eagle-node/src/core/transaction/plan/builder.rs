@@ -7,7 +7,7 @@ use eagle_shard::{
     shard::Shard,
     spec::{
         CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, CommandTraits,
-        DatabaseAccess, MultiKeyPlan, ReplEffect,
+        DatabaseAccess, IndexAccess, MultiKeyPlan, ReplEffect,
     },
 };
 
@@ -72,11 +72,12 @@ impl PlanBuilder {
         let uses_any_key = matches!(spec.run, CommandRunner::Shard(_))
             && spec.route != CommandRoute::Local
             && self.keys.as_args().len() == first;
-        // A script within `MULTI` may use any key.
+        // A script within `MULTI` may use any key, and a dropped index may delete any.
         if uses_any_key
             || (is_script || spec.changes_links()) && !self.is_single_command()
             || self.has_payload && spec.links.is_some() && spec.group != CommandGroup::Generic
             || spec.key_pattern_option(args).is_some()
+            || matches!(spec.indexes, IndexAccess::Dropped)
         {
             self.scope = KeyScope::All;
         }
