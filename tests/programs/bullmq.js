@@ -3,6 +3,7 @@
 
 const assert = require("node:assert/strict");
 const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
+const Redis = require("ioredis");
 
 const JOBS = 300;
 const PATIENCE_MS = 60_000;
@@ -14,6 +15,45 @@ async function work({ name, data, attemptsMade }) {
   if (name === "fails twice" && attemptsMade < 2) throw new Error("again");
   done.push(name);
   return data.number;
+}
+
+// Workers hand each job to a list. BLMOVE takes it to a second one, which a slow script drains. That
+// script also locks keys of the queue, and must see no change in them.
+async function runBesideSlowScripts() {
+  const DRAIN = `
+    local jobs, active = redis.call('LRANGE', KEYS[1], 0, -1), redis.call('LLEN', KEYS[2])
+    local markers = redis.call('ZCARD', KEYS[3])
+    for i = 1, 5e5 do end
+    redis.call('DEL', KEYS[1])
+    return {jobs, redis.call('LLEN', KEYS[2]) - active, redis.call('ZCARD', KEYS[3]) - markers}`;
+  const [producer, mover, reaper] = [0, 1, 2].map(() => new Redis(connection));
+  const queue = new Queue("slow", { connection });
+  const worker = new Worker("slow", ({ name }) => producer.rpush("{out}new", name), { connection });
+  const names = Array.from({ length: 40 }, (_, number) => `${number}`);
+  const drained = [];
+  let isMoving = true;
+  async function move() {
+    for (const name of names) {
+      const moved = mover.blmove("{out}new", "{out}moved", "LEFT", "RIGHT", 0);
+      await queue.add(name, {});
+      assert.equal(await moved, name);
+    }
+    isMoving = false;
+  }
+  async function drain() {
+    const keys = ["{out}moved", queue.toKey("active"), queue.toKey("marker")];
+    for (let isLast = false; !isLast; ) {
+      isLast = !isMoving;
+      const [jobs, ...changes] = await reaper.eval(DRAIN, keys.length, ...keys);
+      assert.deepEqual(changes, [0, 0]);
+      drained.push(...jobs);
+    }
+  }
+  await Promise.all([move(), drain()]);
+  assert.deepEqual(drained, names);
+  await worker.close();
+  assert.equal(await queue.getCompletedCount(), names.length);
+  await Promise.all([queue.close(), ...[producer, mover, reaper].map((client) => client.quit())]);
 }
 
 async function main() {
@@ -63,6 +103,9 @@ async function main() {
   assert.equal(completed, 3 + JOBS + 2 + 10);
   assert.ok(Object.values(others).every((count) => count === 0), JSON.stringify(others));
   await Promise.all([...workers, queue, events, sums, flows].map((part) => part.close()));
+
+  console.log("jobs beside slow scripts");
+  await runBesideSlowScripts();
 }
 
 main();

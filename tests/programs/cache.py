@@ -1,12 +1,18 @@
 """The client-side cache of redis-py: the server at argv[1] tells it of every change by others."""
 
 import sys
+import threading
 import time
 
 import redis
 from redis.cache import CacheConfig
 
 PATIENCE = 60
+SLOW_INCREMENT = """
+redis.call('INCR', KEYS[1])
+for i = 1, 3e5 do end
+return redis.call('INCR', KEYS[1])
+"""
 
 
 def check(seen, wanted):
@@ -56,6 +62,25 @@ def main(port):
     for i in range(1000):
         writer.set(f"key:{i % 20}", i)
         sees(f"key:{i % 20}", str(i))
+
+    print("long transactions beside slow scripts")
+    names = [f"name:{i}" for i in range(300)]
+    writer.mset({"even": 0, **{name: name for name in names}})
+    scripts = threading.Thread(
+        target=lambda: [writer.eval(SLOW_INCREMENT, 1, "even") for _ in range(100)]
+    )
+    scripts.start()
+    rounds = 0
+    while rounds < 5 or scripts.is_alive():
+        rounds += 1
+        check(int(reader.get("even")) % 2, 0)
+        # Its own write and the scripts invalidate cached keys while the transaction runs.
+        transaction = reader.pipeline().set("key", rounds)
+        for name in names:
+            transaction.get(name)
+        check(transaction.execute(), [True, *names])
+        sees("key", str(rounds))
+    sees("even", "200")
 
 
 main(int(sys.argv[1]))

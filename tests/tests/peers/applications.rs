@@ -55,7 +55,8 @@ mod programs {
     #[test]
     #[ignore = "needs Node.js"]
     fn bullmq_runs_each_job_once() {
-        // Each job runs once: immediate, delayed, prioritized, retried, or in a flow.
+        // Each job runs once: immediate, delayed, prioritized, retried, or in a flow. None is lost
+        // beside slow scripts.
         run("bullmq.js");
     }
 

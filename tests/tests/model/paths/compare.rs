@@ -116,7 +116,7 @@ fn unordered_payloads(replies: &[u8]) -> Option<Vec<Vec<u8>>> {
     parse_all(replies).into_iter().map(sorted).collect()
 }
 
-fn replies_match(spec: &CommandSpec, expected: &[u8], actual: &[u8]) -> bool {
+pub(super) fn replies_match(spec: &CommandSpec, expected: &[u8], actual: &[u8]) -> bool {
     let is_random = RANDOM_ELEMENTS.contains(&spec.name);
     // The pages of a large collection depend on its hash seed, which differs between shards.
     let last_page = b"*2\r\n$1\r\n0\r\n";

@@ -27,7 +27,7 @@ use super::{
 pub(super) type SimClient = (usize, ConnId);
 
 /// The turns within which a node must reply, or become idle.
-const TURNS_MAX: u64 = 20_000;
+pub(super) const TURNS_MAX: u64 = 20_000;
 
 pub(super) fn sim_params(seed: u64, shards: usize, is_durable: bool) -> SimParams {
     SimParams { seed, cores: shards as u16, credit: 32, ring: 16, is_durable, delay_max: 2 }
@@ -94,8 +94,7 @@ impl PathNode {
         node.command("DEBUG SET-ACTIVE-EXPIRE 0");
         // Events make `RENAME` take locks, so one state has a replica without them.
         if !matches!(state, NodeState::Minimal | NodeState::RestrictedUser) {
-            node.command("CONFIG SET notify-keyspace-events KAmnoc");
-            call(&mut node.sim, subscriber, &[words("PSUBSCRIBE __keyspace@*")]);
+            node.subscribe("KAmnoc");
         }
         if state != NodeState::Minimal {
             node.attach_replica(config);
@@ -110,6 +109,19 @@ impl PathNode {
             call(&mut node.sim, client, &[words("AUTH app any")]);
         }
         node
+    }
+
+    /// Enables these keyspace events for [`Self::take_events`].
+    pub(super) fn subscribe(&mut self, flags: &str) {
+        self.command(&format!("CONFIG SET notify-keyspace-events {flags}"));
+        call(&mut self.sim, self.subscriber, &[words("PSUBSCRIBE __keyspace@*")]);
+    }
+
+    /// The digest of its replica, once that has caught up.
+    pub(super) fn replica_digest(&mut self) -> RespValue {
+        self.await_replica();
+        let replica = self.replica.as_mut().expect("it has a replica");
+        call(&mut replica.sim, replica.operator, &[words("DEBUG DIGEST")]).remove(0)
     }
 
     fn attach_replica(&mut self, config: Config) {
@@ -224,7 +236,7 @@ impl PathNode {
     }
 
     /// The events of each key in their order.
-    fn take_events(&mut self) -> BTreeMap<String, Vec<String>> {
+    pub(super) fn take_events(&mut self) -> BTreeMap<String, Vec<String>> {
         let mut events: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for message in parse_all(&receive(&mut self.sim, self.subscriber, 0)) {
             let RespValue::Array(parts) = message else { panic!("{message:?} is no message") };
@@ -233,17 +245,17 @@ impl PathNode {
         events
     }
 
-    fn set_time(&mut self, time: UnixMs) {
+    pub(super) fn set_time(&mut self, time: UnixMs) {
         self.sim.wall_clock = Some(time);
         self.replica.iter_mut().for_each(|replica| replica.sim.wall_clock = Some(time));
     }
 
-    fn command(&mut self, line: &str) -> RespValue {
+    pub(super) fn command(&mut self, line: &str) -> RespValue {
         self.commands(&[words(line)]).remove(0)
     }
 
     /// Sends commands of the operator, which must succeed.
-    fn commands(&mut self, requests: &[ArgList]) -> Vec<RespValue> {
+    pub(super) fn commands(&mut self, requests: &[ArgList]) -> Vec<RespValue> {
         let replies = call(&mut self.sim, self.operator, requests);
         if let Some((args, reply)) = requests.iter().zip(&replies).find(|pair| has_error(pair.1)) {
             panic!("the operator's {} fails: {}", args[0].escape_ascii(), show(reply));
@@ -251,7 +263,7 @@ impl PathNode {
         replies
     }
 
-    fn await_idle(&mut self) {
+    pub(super) fn await_idle(&mut self) {
         assert!(self.sim.run_until(TURNS_MAX, SimNode::is_idle), "the node stays busy");
     }
 

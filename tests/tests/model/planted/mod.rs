@@ -13,6 +13,7 @@ mod handover;
 mod holds;
 mod identity;
 mod learners;
+mod isolation;
 mod migration;
 mod moves;
 mod order;
@@ -54,6 +55,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(holds::MUTATIONS)
         .chain(identity::MUTATIONS)
         .chain(learners::MUTATIONS)
+        .chain(isolation::MUTATIONS)
         .chain(migration::MUTATIONS)
         .chain(moves::MUTATIONS)
         .chain(order::MUTATIONS)

@@ -5,6 +5,7 @@ mod all_keys;
 mod bounds;
 mod costs;
 mod interruptions;
+mod isolation;
 mod results;
 mod series;
 mod views;

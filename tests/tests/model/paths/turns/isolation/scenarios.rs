@@ -1,0 +1,165 @@
+//! What the seeded test does not draw: time that passes, indexes, and a caching client's writes.
+
+use eagle_shard::call::UnixMs;
+use eagle_tests::sim::ExecutionPath;
+
+use super::{TIME, case::SPIN};
+use crate::paths::{
+    SHARDS,
+    case::NodeState,
+    compare::{parse_all, show},
+    node::{PathNode, SimClient, call, encode_all, receive},
+    words,
+};
+
+/// Runs a test on one shard, and on several with locks and with holds.
+fn on_each_node(test: impl Fn(&mut PathNode)) {
+    use ExecutionPath::{Holds, Locks};
+    for (shards, path) in [(1, Holds), (SHARDS, Locks), (SHARDS, Holds)] {
+        let mut node = PathNode::new(NodeState::Minimal, shards, path);
+        node.sim.has_slow_scripts = true;
+        node.set_time(TIME);
+        test(&mut node);
+    }
+}
+
+/// Sends requests on a new connection, and gives them time to run or to wait.
+fn start(node: &mut PathNode, lines: &str) -> SimClient {
+    let at = node.sim.connect(0);
+    let mut requests = Vec::from_iter(lines.split(';').map(words));
+    // A script calls a command twice, with a long pause between.
+    for args in requests.iter_mut().filter(|args| args[0].starts_with(b"EVAL")) {
+        let call = format!("redis.call({})", String::from_utf8_lossy(&args[1]));
+        let slices = 240 / node.sim.cores.len();
+        let source =
+            format!("local a = {call} for j = 1, {slices} do {SPIN} end return {{a, {call}}}");
+        args[1] = source.into_bytes();
+    }
+    node.sim.deliver_in_turn(at, &encode_all(&requests));
+    node.sim.run_until(60, |_| false);
+    at
+}
+
+/// All that a client has received, once that is at least `count` replies.
+fn replies(node: &mut PathNode, at: SimClient, count: usize) -> String {
+    Vec::from_iter(parse_all(&receive(&mut node.sim, at, count)).iter().map(show)).join(" ")
+}
+
+#[test]
+fn no_reader_removes_a_key_that_expires_during_a_script() {
+    // The readers share its lock, on one key or on all, and see the key as missing.
+    on_each_node(|node| {
+        for script in ["EVAL_RO 'GET',KEYS[1] 1 k", "EVAL_RO 'GET','k' 0"] {
+            node.set_time(TIME);
+            node.command("SET k v PX 10");
+            let script = start(node, script);
+            node.set_time(UnixMs(TIME.0 + 20));
+            let reader = start(node, "GET k;MGET k a b;MULTI;GET k;EXEC;KEYS *;RANDOMKEY");
+            assert_eq!(replies(node, reader, 7), "Null [Null Null Null] OK QUEUED [Null] [] Null");
+            assert_eq!(replies(node, script, 0), "", "it is still running");
+            assert_eq!(replies(node, script, 1), "[v v]");
+        }
+    });
+}
+
+#[test]
+fn the_next_client_is_served_when_one_that_waits_for_a_lock_times_out() {
+    // Until then, neither that client nor a new command overtakes it.
+    on_each_node(|node| {
+        node.sim.set_ticks(false);
+        let first = start(node, "BLMOVE {q}wait {q}active LEFT LEFT 0.3");
+        let second = start(node, "BLPOP {q}wait 0");
+        let script = start(node, "EVAL 'LLEN',KEYS[1] 1 {q}active");
+        let producer = start(node, "RPUSH {q}wait a b;LPOP {q}wait");
+        assert_eq!(replies(node, second, 0), "", "it keeps its place");
+        assert_eq!(replies(node, first, 1), "Null");
+        assert_eq!(replies(node, second, 1), "[{q}wait a]");
+        assert_eq!(replies(node, producer, 2), "2 b");
+        assert_eq!(replies(node, script, 0), "", "it is still running");
+    });
+}
+
+#[test]
+fn a_client_that_a_script_wakes_takes_no_item_of_an_earlier_client() {
+    // The push happens during the script, and so counts as later.
+    on_each_node(|node| {
+        let first = start(node, "BLMOVE {q}wait {q}active LEFT LEFT 0");
+        let second = start(node, "BLPOP {q}wait {q}active 0");
+        start(node, "EVAL 'RPUSH',KEYS[1],'own' 1 {q}active");
+        start(node, "RPUSH {q}wait a");
+        assert_eq!(replies(node, second, 1), "[{q}active own]");
+        assert_eq!(replies(node, first, 1), "a");
+    });
+}
+
+#[test]
+fn a_key_that_is_reserved_behind_a_busy_script_is_busy() {
+    // The blocked client itself is not refused.
+    on_each_node(|node| {
+        node.command("CONFIG SET busy-reply-threshold 100");
+        let worker = start(node, "BLMOVE {q}wait {q}active LEFT LEFT 0");
+        let script = start(node, "EVAL 'LLEN',KEYS[1] 1 {q}active");
+        let producer = start(node, "RPUSH {q}wait a;LPOP {q}wait");
+        assert!(replies(node, producer, 2).starts_with("1 -BUSY"));
+        assert_eq!(replies(node, script, 1), "[0 0]");
+        assert_eq!(replies(node, worker, 1), "a");
+    });
+}
+
+#[test]
+fn an_index_that_is_dropped_in_a_transaction_deletes_no_locked_document() {
+    // The transaction names no key, but must wait for the script.
+    on_each_node(|node| {
+        node.commands(&["FT.CREATE i SCHEMA f TAG", "HSET doc f v"].map(words));
+        let script = start(node, "EVAL 'HGET',KEYS[1],'f' 1 doc");
+        let dropper = start(node, "MULTI;FT.DROPINDEX i DD;EXEC;EXISTS doc");
+        assert_eq!(replies(node, script, 1), "[v v]");
+        assert_eq!(replies(node, dropper, 4), "OK QUEUED [OK] 0");
+    });
+}
+
+fn tracking_client(node: &mut PathNode, options: &str) -> SimClient {
+    let at = node.sim.connect(0);
+    call(&mut node.sim, at, &["HELLO 3", &format!("CLIENT TRACKING {options}")].map(words));
+    at
+}
+
+#[test]
+fn noloop_hides_no_write_of_another_client_in_the_same_turn() {
+    // `BCAST` sends one invalidation for both writes.
+    on_each_node(|node| {
+        let (own, other) = (tracking_client(node, "ON BCAST NOLOOP"), node.sim.connect(0));
+        node.sim.deliver(own, b"SET k own\r\n");
+        node.sim.deliver_in_turn(other, b"SET k other\r\n");
+        assert!(replies(node, own, 2).starts_with("OK Push"));
+    });
+}
+
+#[test]
+fn noloop_hides_no_expiry_of_a_field() {
+    // The client's own read removes the field.
+    on_each_node(|node| {
+        node.commands(&["HSET h a 1", "HPEXPIRE h 10 FIELDS 1 a"].map(words));
+        let at = tracking_client(node, "ON NOLOOP");
+        call(&mut node.sim, at, &[words("HGETALL h")]);
+        node.set_time(UnixMs(TIME.0 + 20));
+        node.sim.deliver_in_turn(at, b"HGET h a\r\n");
+        assert!(replies(node, at, 2).starts_with("Null Push"));
+    });
+}
+
+#[test]
+fn an_invalidation_follows_the_reply_of_the_script_that_has_read_its_key() {
+    // The script changes the key itself, and then yields.
+    on_each_node(|node| {
+        let at = tracking_client(node, "ON");
+        let source = format!(
+            "local old = redis.call('GET', KEYS[1]) redis.call('SET', KEYS[1], 1) {SPIN} return old"
+        );
+        for key in ["a", "b", "c", "d"] {
+            let request = ["EVAL", &source, "1", key].map(|arg| arg.as_bytes().to_vec());
+            node.sim.deliver_in_turn(at, &encode_all(&[request.to_vec()]));
+            assert!(replies(node, at, 2).starts_with("Null Push"), "{key}");
+        }
+    });
+}
