@@ -71,6 +71,18 @@ pub fn matches(pattern: &[u8], text: &[u8], case: MatchCase) -> bool {
     }
 }
 
+/// Whether `pattern` matches `prefix` and ends with a wildcard star, so that it matches each
+/// non-empty text with that prefix.
+#[must_use]
+pub fn covers_prefix(pattern: &[u8], prefix: &[u8]) -> bool {
+    let mut rest = pattern;
+    while rest.len() > 1 {
+        rest = &rest[match_element(rest, 0, MatchCase::Sensitive).1..];
+    }
+    let has_only_stars = pattern.iter().all(|byte| *byte == b'*');
+    rest == b"*" && (has_only_stars || matches(pattern, prefix, MatchCase::Sensitive))
+}
+
 /// The bytes with which each case-sensitive match begins.
 pub(crate) fn literal_prefix(pattern: &[u8]) -> &[u8] {
     &pattern[..pattern.iter().take_while(|byte| !b"*?[\\".contains(byte)).count()]

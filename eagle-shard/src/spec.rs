@@ -357,17 +357,10 @@ impl KeySpec {
                     .map_or(argc, |(_, at)| at);
                 first + 1
             }
-            Self::MIGRATE => {
-                let is_one = args.get(first).is_none_or(|key| !key.is_empty());
-                let arg = (first..argc).find(|at| args[*at].eq_ignore_ascii_case(b"KEYS"));
-                match arg {
-                    Some(at) if !is_one => {
-                        first = at + 1;
-                        argc
-                    }
-                    _ => first + 1,
-                }
-            }
+            Self::MIGRATE => match key_indices::migrate_keys_option(args, first) {
+                Some(at) => return at + 1..argc,
+                None => first + 1,
+            },
             Self::AFTER_NUMKEYS => first + self.count(args).unwrap_or(0) * usize::from(self.step),
             _ => (argc + 1).saturating_sub(usize::from(self.last.unsigned_abs())).max(first + 1),
         };
@@ -524,6 +517,8 @@ bitflags::bitflags! {
         const SEARCH = 1 << 15;
         /// Not a category: excludes a read-only command from `@read`.
         const NOT_IN_READ = 1 << 16;
+        /// `@fast` without the flag `FAST`, which also affects scheduling.
+        const FAST = 1 << 17;
     }
 
     /// What a command does with a key (key specification flags of `COMMAND INFO`).

@@ -68,6 +68,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         indexes: IndexAccess::Dropped,
         since: "2.0.0",
         complexity: "O(1), or O(N) to delete N documents too",
+        categories: AclCategories::SEARCH.union(AclCategories::DANGEROUS),
         summary: "Removes a search index, and with DD its documents.",
         ..CHANGE
     },

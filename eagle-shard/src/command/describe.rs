@@ -106,6 +106,7 @@ pub fn write_docs(spec: &CommandSpec, reply: &mut Reply<'_>) {
 pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
     let has = |flag: CommandFlags| spec.flags.contains(flag);
     let own = |category: AclCategories| spec.categories.contains(category);
+    let is_fast = has(CommandFlags::FAST) || own(AclCategories::FAST);
     let skips_read_category =
         spec.categories.intersects(AclCategories::SCRIPTING | AclCategories::NOT_IN_READ);
     let data_type = DataType::of_group(spec.group);
@@ -126,8 +127,8 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
         ("stream", own(AclCategories::STREAM)),
         ("pubsub", has(CommandFlags::PUBSUB)),
         ("admin", has(CommandFlags::ADMIN) || own(AclCategories::ADMIN)),
-        ("fast", has(CommandFlags::FAST)),
-        ("slow", !has(CommandFlags::FAST)),
+        ("fast", is_fast),
+        ("slow", !is_fast),
         ("blocking", has(CommandFlags::BLOCKING)),
         ("dangerous", has(CommandFlags::ADMIN) || own(AclCategories::DANGEROUS)),
         ("connection", own(AclCategories::CONNECTION)),

@@ -176,6 +176,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         since: "1.0.0",
         complexity: "O(N) for N distinct tags",
         time_class: TimeClass::Variable,
+        categories: AclCategories::SEARCH.union(AclCategories::DANGEROUS),
         summary: "Lists each value that occurs in a TAG field of an index.",
         run: CommandRunner::Shard(search_single_shard),
         ..SEARCH_DEFAULTS

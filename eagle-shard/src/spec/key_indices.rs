@@ -6,6 +6,22 @@ use eagle_resp::Args;
 
 use super::{CommandSpec, KeySpec};
 
+/// The index of `MIGRATE`'s option `KEYS`, if the key at `key_index` is empty. A user or a password
+/// may have that name too, so options are parsed one by one.
+pub(super) fn migrate_keys_option(args: Args<'_>, key_index: usize) -> Option<usize> {
+    args.get(key_index).filter(|key| key.is_empty())?;
+    // The database and the timeout precede the options.
+    let mut at = key_index + 3;
+    loop {
+        at += match args.get(at)? {
+            arg if arg.eq_ignore_ascii_case(b"KEYS") => return Some(at),
+            arg if arg.eq_ignore_ascii_case(b"AUTH") => 2,
+            arg if arg.eq_ignore_ascii_case(b"AUTH2") => 3,
+            _ => 1,
+        };
+    }
+}
+
 impl CommandSpec {
     /// Indices of all keys among the arguments, in the order of the key specifications.
     #[inline]

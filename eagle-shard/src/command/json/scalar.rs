@@ -69,6 +69,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         arity: 3,
         complexity: PATH_COMPLEXITY,
         time_class: TimeClass::NearlyConstant,
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         summary: "Negates each boolean that a path matches.",
         run: CommandRunner::Shard(toggle),
         ..JSON_WRITE_DEFAULTS

@@ -25,7 +25,8 @@ impl IndexKeyAccess {
 }
 
 impl IndexCatalog {
-    /// The keys that a request may access. An unknown index or an invalid definition gives none.
+    /// The keys that a request may access. An unknown index or an invalid definition gives none,
+    /// because the command then fails.
     #[must_use]
     pub fn key_access(&self, indexes: IndexAccess, args: Args<'_>) -> IndexKeyAccess {
         let mut key_access = IndexKeyAccess::default();
@@ -39,7 +40,8 @@ impl IndexCatalog {
                 &[1][..]
             }
             IndexAccess::Created => {
-                if let Ok(definition) = IndexDefinition::parse(args, 0) {
+                // `FT._CREATEIFNX` runs this parser, which accepts all that `FT.CREATE` does.
+                if let Ok(definition) = IndexDefinition::parse_stored(args, 0) {
                     // A temporary index deletes its documents when it expires.
                     key_access.deletes = definition.idle_seconds_max.is_some();
                     key_access.add(&definition);

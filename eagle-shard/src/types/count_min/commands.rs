@@ -12,7 +12,7 @@ use crate::{
     error::Error,
     offload::estimate,
     shard::Shard,
-    spec::{CommandRunner, CommandSpec, CommandTraits, WorkBound},
+    spec::{CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec, WorkBound},
     types::sketch::{
         self, SketchChange, SketchLookup, SketchView, UpdateContext, UpdateResult, integer_in,
     },
@@ -41,6 +41,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         syntax: "key {items: item increment}...",
         arity: -4,
         complexity: "O(N*D) for N items and depth D",
+        keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_UPDATE)],
         summary: "Adds to the counts of items, and reports their new estimates.",
         ..sketch::spec!(update increment)
     },

@@ -5,8 +5,9 @@ use crate::{
     keyspace::relations::links::LinkScope,
     search::search_single_shard,
     spec::{
-        CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect, ReplyMerge, SearchKind, TimeClass, ValueReads, WorkBound,
+        AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, ReplyMerge, SearchKind, TimeClass, ValueReads,
+        WorkBound,
     },
 };
 
@@ -89,6 +90,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: -2,
         complexity: "O(1)",
         time_class: TimeClass::Constant,
+        categories: AclCategories::FAST,
         summary: "Sets up an empty time series.",
         ..spec!(WRITE, write::create, |_| false)
     },
@@ -158,6 +160,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         syntax: "source destination AGGREGATION aggregator duration:integer [alignment:integer]",
         arity: -6,
         complexity: "O(R) for R rules",
+        categories: AclCategories::FAST,
         summary: "Makes a time series write aggregates of its new samples to another.",
         ..spec!(RULE, rules::create_rule, |_| true)
     },
@@ -169,6 +172,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         flags: CommandFlags::WRITE,
         traits: CommandTraits::ONLY_REMOVES,
         complexity: "O(R) for R rules",
+        categories: AclCategories::FAST,
         summary: "Removes a compaction rule, and keeps its destination.",
         ..spec!(RULE, rules::delete_rule, |_| true)
     },
@@ -179,6 +183,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         arity: -2,
         complexity: "O(1)",
         time_class: TimeClass::Constant,
+        categories: AclCategories::FAST,
         summary: "Reads the latest sample of a time series.",
         ..spec!(READ, read::get, |args| after(args, "LATEST").is_some())
     },
@@ -206,6 +211,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         syntax: "key [DEBUG]",
         arity: -2,
         complexity: "O(R) for R rules",
+        categories: AclCategories::FAST,
         summary: "Reports the size, options, labels and rules of a time series.",
         ..spec!(READ, read::info, |_| true)
     },
