@@ -7,7 +7,7 @@ use eagle_resp::Args;
 
 use super::{
     RuleError,
-    selector::{category, is_in_category},
+    selector::{category, has_whitespace, is_in_category},
     unavailable::is_unavailable,
 };
 use crate::table::{self, CommandRow};
@@ -56,6 +56,7 @@ fn split_first_arg(name: &[u8]) -> Result<(&'static CommandRow, &[u8]), RuleErro
     match parts.next().zip(parts.next().and_then(table::find_named)) {
         Some((_, row)) if row.spec.name.contains('|') => Err(RuleError::FirstArgument),
         Some(([], _)) => Err(RuleError::Syntax),
+        Some((arg, _)) if has_whitespace(arg) => Err(RuleError::Syntax),
         Some((arg, row)) if row.subcommands.is_empty() => Ok((row, arg)),
         _ => Err(RuleError::UnknownCommand),
     }

@@ -2,7 +2,10 @@
 //! A user has a root selector and any number of additional ones. A request is allowed if a single
 //! selector allows all of it.
 
-use eagle_resp::{Args, number, words::split};
+use eagle_resp::{
+    Args, number,
+    words::{push_quoted, split},
+};
 use eagle_shard::{
     call::DbId,
     command::describe,
@@ -143,6 +146,8 @@ impl KeyPattern {
         match self.access {
             access if access == KeyAccess::READ => text.extend(b"%R~"),
             access if access == KeyAccess::WRITE => text.extend(b"%W~"),
+            // `~*` is `allkeys`, which includes the empty key and allows no further pattern.
+            _ if self.pattern.text == b"*" => text.extend(b"%RW~"),
             _ => text.push(b'~'),
         }
         text.extend_from_slice(&self.pattern.text);
@@ -327,10 +332,7 @@ impl AclSelector {
     /// Whether it allows this access to every key with this prefix.
     fn allows_prefix(&self, prefix: &[u8], access: KeyAccess) -> bool {
         let covers = |existing: &KeyPattern| {
-            let plain = existing.pattern.text.strip_suffix(b"*").filter(|plain| {
-                plain.is_empty() || existing.pattern.prefix_len == Some(plain.len())
-            });
-            existing.access.contains(access) && plain.is_some_and(|plain| prefix.starts_with(plain))
+            existing.access.contains(access) && glob::covers_prefix(&existing.pattern.text, prefix)
         };
         self.all_keys || self.keys.iter().any(covers)
     }
@@ -470,6 +472,21 @@ fn parse_key_rule(rule: &[u8]) -> Result<(KeyAccess, &[u8]), RuleError> {
     };
     // Without a tilde the pattern is empty.
     Ok((access, parts.next().unwrap_or_default()))
+}
+
+/// Quotes those of the space-separated words that [`split`] would change, and those that
+/// `is_special` selects.
+pub(crate) fn quote_words(text: &[u8], is_special: fn(&[u8]) -> bool) -> Vec<u8> {
+    let mut quoted = Vec::with_capacity(text.len() + 1);
+    for word in text.split(|byte| *byte == b' ') {
+        match word.contains(&b'"') || word.contains(&b'\'') || is_special(word) {
+            true => push_quoted(&mut quoted, word),
+            false => quoted.extend_from_slice(word),
+        }
+        quoted.push(b' ');
+    }
+    quoted.pop();
+    quoted
 }
 
 /// Whether a name or pattern contains whitespace or NUL bytes, which the ACL file cannot represent.

@@ -30,7 +30,7 @@ use super::{
     table::{self, ConfigField, DirectiveSpec, TABLE},
 };
 use crate::{
-    acl::Acl,
+    acl::{Acl, selector::quote_words},
     config::encoding::{self, ZeroByte},
 };
 
@@ -180,7 +180,7 @@ fn user_lines(config: &Config) -> Vec<Vec<u8>> {
     }
     let deleted = included_users(config).filter(|name| config.acl.user(name).is_none());
     lines.extend(deleted.map(|name| [b"user ", name, b" off"].concat()));
-    lines
+    lines.iter().map(|line| quote_words(line, <[u8]>::is_empty)).collect()
 }
 
 /// The names of the users that included files define.

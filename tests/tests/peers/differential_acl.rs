@@ -148,6 +148,19 @@ fn verdict(value: &RespValue) -> String {
     }
 }
 
+/// Redis prints `%RW~*` as `~*`, which is another rule: no pattern may follow that.
+fn in_redis_notation(value: &RespValue) -> RespValue {
+    match value {
+        RespValue::Array(values) => {
+            RespValue::Array(values.iter().map(in_redis_notation).collect())
+        }
+        RespValue::Bulk(text) => {
+            RespValue::Bulk(String::from_utf8_lossy(text).replace("%RW~*", "~*").into())
+        }
+        other => other.clone(),
+    }
+}
+
 /// The entries of ACL LOG, without server-specific fields.
 fn log_entries(value: &RespValue) -> Vec<String> {
     let RespValue::Array(entries) = value else { panic!("{value:?} of ACL LOG") };
@@ -184,7 +197,7 @@ fn compare(
         let is_user = args[0] == "ACL" && ["SETUSER", "DELUSER", "LOG"].contains(&args[1]);
         let same = match oracle {
             _ if args.get(1) == Some(&"LOG") => log_entries(&ours) == log_entries(&theirs),
-            AclOracle::Redis88 => ours == theirs,
+            AclOracle::Redis88 => in_redis_notation(&ours) == theirs,
             AclOracle::Redis70 if is_user => ours == theirs,
             AclOracle::Redis70 => verdict(&ours) == verdict(&theirs),
         };
