@@ -17,6 +17,7 @@
 mod command_rules;
 pub mod file;
 pub mod log;
+pub(crate) mod login;
 pub mod password;
 pub mod selector;
 mod unavailable;
@@ -185,26 +186,24 @@ impl Acl {
         (changed, count)
     }
 
-    /// Gives a user the definition in a line of `ACL LIST`, or deletes it. A user that exists keeps
-    /// its connections.
+    /// Gives a user the definition in a line of `ACL LIST`. A user that exists keeps its ID.
     ///
     /// # Errors
     /// The line is invalid here. The user is then disabled, rather than left with old permissions.
-    pub fn replace_user(
+    pub(crate) fn replace_user(
         &mut self,
         name: &[u8],
-        line: Option<&[u8]>,
+        line: &[u8],
+        late_change: Option<login::LateChange>,
     ) -> Result<(), file::AclFileError> {
-        let Some(line) = line else {
-            self.users.retain(|known, _| known != name || known == DEFAULT_USER);
-            return Ok(());
-        };
         let mut parsed = file::parse(line, "line", ChannelDefault::None);
         let user = parsed.as_mut().ok().and_then(|acl| acl.users.remove(name));
         let mut user = user.unwrap_or_else(|| AclUser::new(name, 0, ChannelDefault::None).into());
         let user_id = self.user(name).map_or(self.next_user_id, |known| known.id());
         self.next_user_id += u64::from(user_id == self.next_user_id);
         Arc::make_mut(&mut user).set_id(user_id);
+        // A session may not have seen the previous change yet.
+        Arc::make_mut(&mut user).late_change = late_change.or_else(|| self.user(name)?.late_change);
         self.users.insert(name.to_vec(), user);
         parsed.map(drop)
     }

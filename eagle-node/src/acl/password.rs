@@ -6,7 +6,7 @@ use std::fmt;
 use sha2::{Digest, Sha256};
 
 /// The hash of a password. Printed in full only where Redis prints it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct PasswordHash([u8; 32]);
 
 impl PasswordHash {

@@ -5,12 +5,13 @@
 //! table.
 
 use eagle_resp::Args;
-use eagle_shard::{call::DbId, search::IndexCatalog};
+use eagle_shard::{call::DbId, search::IndexCatalog, spec::IndexAccess};
 
 use super::{
     RuleError,
+    login::LateChange,
     password::PasswordHash,
-    selector::{AclDenial, AclSelector, ChannelDefault},
+    selector::{AclDenial, AclSelector, ChannelDefault, quote_words},
 };
 use crate::table::CommandRow;
 
@@ -31,6 +32,10 @@ pub struct AclUser {
     root_selector: AclSelector,
     /// The additional selectors.
     extra_selectors: Vec<AclSelector>,
+    /// The node has not caught up with the shared users since its start.
+    pub(crate) is_provisional: bool,
+    /// The last change of this user that the node has learned late.
+    pub(crate) late_change: Option<LateChange>,
 }
 
 impl AclUser {
@@ -46,6 +51,8 @@ impl AclUser {
             passwords: Vec::new(),
             root_selector: AclSelector::new(channels),
             extra_selectors: Vec::new(),
+            is_provisional: false,
+            late_change: None,
         }
     }
 
@@ -97,18 +104,21 @@ impl AclUser {
     /// Whether it can log in with this password.
     #[must_use]
     pub fn accepts_password(&self, password: &[u8]) -> bool {
+        self.accepts_hash(&PasswordHash::from_password(password))
+    }
+
+    pub(super) fn accepts_hash(&self, given: &PasswordHash) -> bool {
         if !self.is_enabled || self.nopass {
             return self.is_enabled;
         }
-        let given = PasswordHash::from_password(password);
         // Compare all hashes, without stopping at a match.
-        self.passwords.iter().fold(false, |is_match, stored| is_match | stored.matches(&given))
+        self.passwords.iter().fold(false, |is_match, stored| is_match | stored.matches(given))
     }
 
     /// Whether it may do everything.
     #[must_use]
     pub fn is_unrestricted(&self) -> bool {
-        self.selectors().any(AclSelector::is_unrestricted)
+        !self.is_provisional && self.selectors().any(AclSelector::is_unrestricted)
     }
 
     /// Whether it may do more than log in.
@@ -129,13 +139,23 @@ impl AclUser {
         db: DbId,
         indexes: &IndexCatalog,
     ) -> Result<(), AclDenial> {
+        if matches!(row.spec.indexes, IndexAccess::None) {
+            return self.check_selectors(|selector| selector.check(row, args, db));
+        }
         let index_access = indexes.key_access(row.spec.indexes, args);
+        self.check_selectors(|selector| {
+            selector.check(row, args, db)?;
+            selector.check_index_keys(&index_access)
+        })
+    }
+
+    fn check_selectors(
+        &self,
+        check: impl Fn(&AclSelector) -> Result<(), AclDenial>,
+    ) -> Result<(), AclDenial> {
         let mut worst = AclDenial::Command;
         for selector in self.selectors() {
-            match selector
-                .check(row, args, db)
-                .and_then(|()| selector.check_index_keys(&index_access))
-            {
+            match check(selector) {
                 Ok(()) => return Ok(()),
                 Err(denied) => worst = worst.max(denied),
             }
@@ -209,7 +229,9 @@ impl AclUser {
         }
         config_line.extend(self.root_selector.text());
         for other in &self.extra_selectors {
-            config_line.extend([b" (", &other.text()[..], b")"].concat());
+            // A parenthesis at the end of a word would close the selector.
+            let rules = quote_words(&other.text(), |word| word.ends_with(b")"));
+            config_line.extend([b" (", &rules[..], b")"].concat());
         }
         config_line
     }

@@ -1,7 +1,8 @@
 //! The part of the topology that a restored node brings from its backup, in `eagle.restored`.
 //!
 //! The node starts alone with its group's ID and slots, and joins the others like any node with
-//! slots. Once all have joined, it proposes the rest, and removes the file.
+//! slots. It proposes the users before it serves. Once all have joined, it proposes the rest, and
+//! removes the file.
 
 use std::{
     fs,
@@ -72,12 +73,8 @@ impl RestoredNode {
             >= self.slots.as_ref().map_or(SLOT_COUNT, |slots| slots.assigned_count)
     }
 
-    /// The next change that the topology lacks.
-    pub(super) fn next_entry(&self, topology: &Topology) -> Option<TopologyEntry> {
-        self.reopen_slot(topology).or_else(|| self.add_users(topology))
-    }
-
-    fn reopen_slot(&self, topology: &Topology) -> Option<TopologyEntry> {
+    /// The next step towards the key-by-key migrations of the backup.
+    pub(super) fn reopen_slot(&self, topology: &Topology) -> Option<TopologyEntry> {
         let slots = self.slots.as_ref()?;
         let to = topology.primary_of(slots.group)?;
         slots.importing.iter().find_map(|slot| {
@@ -93,7 +90,7 @@ impl RestoredNode {
     }
 
     /// A command since the restore takes precedence over the backup.
-    fn add_users(&self, topology: &Topology) -> Option<TopologyEntry> {
+    pub(super) fn add_users(&self, topology: &Topology) -> Option<TopologyEntry> {
         let known = topology.shared_users();
         let missing = self.users.users.iter().filter(|(name, user)| {
             !user.is_configured && known.users.get(*name).is_none_or(|known| known.is_configured)

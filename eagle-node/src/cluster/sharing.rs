@@ -22,8 +22,8 @@ use eagle_resp::OwnedArgs;
 
 use super::{ClusterChangeError, driver::ClusterHandle};
 use crate::{
-    acl::{Acl, AclUser, DEFAULT_USER, SetUserError},
-    config::{Config, users},
+    acl::{Acl, AclUser, DEFAULT_USER, NODE_USER, SetUserError, login::LateChange},
+    config::{Config, set::ConfigSetError, users},
     core::jobs::{ClusterChange, NodeRequests, SharedChange},
     shared::{SharedState, cluster::ClusterView},
     topology::{
@@ -36,7 +36,7 @@ use crate::{
 const ATTEMPTS_MAX: usize = 20;
 
 /// How long other nodes may take to learn a change, in milliseconds.
-const PROPAGATION_TIMEOUT_MS: u64 = 1_000;
+pub(super) const PROPAGATION_TIMEOUT_MS: u64 = 1_000;
 
 /// How long a change waits for a failover group to form.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,6 +49,10 @@ pub(crate) enum SharingError {
     /// The ACL file cannot be loaded, with the message from the `config` module.
     #[error("ERR {0}")]
     File(String),
+    #[error("ERR {0}")]
+    Directive(ConfigSetError),
+    #[error("NOPERM The user of this connection was changed while the command waited")]
+    AuthorChanged,
     /// This node may run a release that cannot read the change.
     #[error("ERR Node {0} does not share users. Start all nodes with cluster-share-users yes")]
     NodeDoesNotShare(NodeId),
@@ -64,6 +68,7 @@ pub(crate) fn share(
     shared: &SharedState,
     cluster: &ClusterHandle,
     change: &SharedChange,
+    author: &AclUser,
 ) -> Result<i64, SharingError> {
     /// Changes of users from one node would only make each other retry.
     static USERS: Mutex<()> = Mutex::new(());
@@ -77,8 +82,13 @@ pub(crate) fn share(
             // Clients load a missing script again, so it may stay on this node.
             return if is_script { Ok(0) } else { Err(SharingError::NodeDoesNotShare(node)) };
         }
-        let (entry, deleted) = entry_for(change, &view.topology, &shared.config().1)?;
-        let Some(entry) = entry else { return Ok(0) };
+        // The author may have lost its permissions before it sent the command.
+        let (_, config) = shared.config();
+        let current = config.acl.find_same_user(author).map(|user| user.late_change);
+        if !is_script && author.name() != NODE_USER && current != Some(author.late_change) {
+            return Err(SharingError::AuthorChanged);
+        }
+        let (entry, deleted) = entry_for(change, &view.topology, &config)?;
         // An entry that is too large must not even enter the log.
         let proposal = TopologyProposal { request_id: fastrand::u128(..), entry };
         let result = Topology::clone(&view.topology).apply(&proposal).map_err(Into::into);
@@ -86,7 +96,13 @@ pub(crate) fn share(
             Err(ClusterChangeError::Refused(reply)) if reply == outdated => continue,
             result => result.map_err(SharingError::Proposal)?,
         }
-        wait_for_other_nodes(shared, cluster);
+        if let SharedChange::SetPassword(args) = change
+            && !Config::needs_runtime(&args.pairs())
+        {
+            let set = |config: &Config| config.with_changes(&args.pairs(), args.is_local);
+            shared.change_config(set).map_err(SharingError::Directive)?;
+        }
+        wait_for_other_nodes(shared, cluster, is_script);
         return Ok(deleted);
     }
     Err(SharingError::Proposal(TopologyError::Outdated.into()))
@@ -107,20 +123,21 @@ fn wait_for_formation(shared: &SharedState) -> Result<Arc<ClusterView>, SharingE
     }
 }
 
-/// The entry for a change, if one is needed, and the number of users that it deletes.
+/// The entry for a change, and the number of users that it deletes. Even an entry without users
+/// must be proposed, because this node may not know a new user yet.
 fn entry_for(
     change: &SharedChange,
     topology: &Topology,
     config: &Config,
-) -> Result<(Option<TopologyEntry>, i64), SharingError> {
+) -> Result<(TopologyEntry, i64), SharingError> {
     let list_id = fastrand::u64(1..);
     let (acl, names): (Arc<Acl>, BTreeSet<Vec<u8>>) = match change {
         SharedChange::LoadScript(source) => {
             let source = encode_bytes(source);
-            return Ok((Some(TopologyEntry::LoadScript { source, list_id }), 0));
+            return Ok((TopologyEntry::LoadScript { source, list_id }, 0));
         }
         SharedChange::FlushScripts => {
-            return Ok((Some(TopologyEntry::FlushScripts { list_id }), 0));
+            return Ok((TopologyEntry::FlushScripts { list_id }, 0));
         }
         SharedChange::SetUser(args) => {
             let args: Vec<&[u8]> = args.as_args().iter().collect();
@@ -131,6 +148,11 @@ fn entry_for(
             let names: Vec<&[u8]> = names.as_args().iter().collect();
             let known = names.iter().filter(|name| config.acl.user(name).is_some());
             (config.acl.without_users(&names).0.into(), known.map(|name| name.to_vec()).collect())
+        }
+        SharedChange::SetPassword(args) => {
+            let changed = config.with_changes(&args.pairs(), args.is_local);
+            let password = changed.map_err(SharingError::Directive)?.requirepass;
+            (config.acl.with_password(&password.0).into(), [DEFAULT_USER.to_vec()].into())
         }
         SharedChange::LoadUsers => {
             let acl = users::load(config).map_err(SharingError::File)?.acl;
@@ -143,14 +165,15 @@ fn entry_for(
     let deleted = users.iter().filter(|(_, line)| line.is_none()).count() as i64;
     let base_version = topology.shared_users().version;
     let entry = TopologyEntry::SetUsers { base_version, users, is_configured: false };
-    Ok(((!names.is_empty()).then_some(entry), deleted))
+    Ok((entry, deleted))
 }
 
 /// Waits until the reachable nodes know this node's topology, so that a client can use its change
 /// there at once. A node that takes longer still has it before it is elected.
-fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle) {
+fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script: bool) {
     let Some(view) = shared.cluster.view() else { return };
-    let reachable = view.links.iter().filter(|(_, link)| link.is_up);
+    // A node that has just returned may serve before the view shows its link as up.
+    let reachable = view.links.iter().filter(|(_, link)| link.is_up || !is_script);
     let query = NodeRequests {
         requests: reachable.map(|(node, _)| (*node, OwnedArgs::default())).collect(),
         topology_version: view.topology.version(),
@@ -173,14 +196,20 @@ pub(super) struct UserSharing {
 
 /// Whether a node's configuration defines a user. The default user always exists.
 fn is_defined(user: &AclUser) -> bool {
-    user.name() != DEFAULT_USER || *user != AclUser::unrestricted(DEFAULT_USER, user.id())
+    user.name() != DEFAULT_USER
+        || user.config_line() != AclUser::unrestricted(DEFAULT_USER, 0).config_line()
 }
 
 impl UserSharing {
     /// Copies the users that have changed in the topology into the configuration.
-    pub(super) fn adopt(&mut self, shared: &SharedState, topology: &Topology) {
+    pub(super) fn adopt(
+        &mut self,
+        shared: &SharedState,
+        topology: &Topology,
+        late_change: Option<LateChange>,
+    ) {
         let (agreed, (_, config)) = (topology.shared_users(), shared.config());
-        if Arc::ptr_eq(agreed, &self.adopted) || !config.cluster.shares_users() {
+        if Arc::ptr_eq(agreed, &self.adopted) {
             return;
         }
         let before = std::mem::replace(&mut self.adopted, Arc::clone(agreed));
@@ -205,14 +234,21 @@ impl UserSharing {
             }
             changed.push((name, user));
         }
+        // A user that was recreated since gets a new ID, which closes its old connections.
+        let deleted = changed
+            .iter()
+            .filter(|(_, user)| user.line.is_none() || user.deleted_version > before.version);
+        let deleted: Vec<_> = deleted.map(|(name, _)| decode_bytes(name)).collect();
+        let deleted: Vec<_> = deleted.iter().map(Vec::as_slice).collect();
         let Ok(()) = shared.change_config(|config| {
-            let mut acl = Acl::clone(&config.acl);
+            let (mut acl, _) = config.acl.without_users(&deleted);
             for (name, user) in &changed {
-                let line = user.line.as_deref().map(decode_bytes);
-                if let Err(error) = acl.replace_user(&decode_bytes(name), line.as_deref()) {
+                let Some(line) = user.line.as_deref().map(decode_bytes) else { continue };
+                if let Err(error) = acl.replace_user(&decode_bytes(name), &line, late_change) {
                     tracing::error!("This release cannot read the shared user '{name}': {error}");
                 }
             }
+            acl.set_provisional(config.acl.default_user().is_provisional);
             Ok::<_, Infallible>(Config { acl: acl.into(), ..config.clone() })
         });
     }

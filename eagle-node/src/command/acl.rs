@@ -275,9 +275,8 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
         Ok::<_, SetUserError>(Config { acl: acl.into(), ..current.clone() })
     };
     let outcome = match core.config().cluster.shares_users() {
-        true => {
-            with_user(core.config()).map(|_| share(SharedChange::SetUser(call.args.from(2).into())))
-        }
+        true => with_user(core.config())
+            .map(|_| share(call, SharedChange::SetUser(call.args.from(2).into()))),
         false => core.shared().change_config(with_user).map(|()| StartOutcome::FanOut),
     };
     Ok(outcome.unwrap_or_else(|error| {
@@ -287,8 +286,8 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
 }
 
 /// Makes a change on all nodes of the cluster or group.
-pub(super) fn share(change: SharedChange) -> StartOutcome {
-    StartOutcome::BackgroundJob(JobTask::Share(change), |_, _| {})
+pub(super) fn share(call: &NodeCall<'_>, change: SharedChange) -> StartOutcome {
+    StartOutcome::BackgroundJob(JobTask::Share(change, call.session.user.clone()), |_, _| {})
 }
 
 fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -297,7 +296,7 @@ fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
         return Err(Error::Message("ERR The 'default' user cannot be removed"));
     }
     if core.config().cluster.shares_users() {
-        return Ok(share(SharedChange::DeleteUsers(call.args.from(2).into())));
+        return Ok(share(call, SharedChange::DeleteUsers(call.args.from(2).into())));
     }
     let deleted = std::cell::Cell::new(0);
     let changed = core.shared().change_config(|current| {
@@ -316,12 +315,12 @@ fn deluser_merge(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: 
     reply.integer(call.merge_arg);
 }
 
-fn load_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn load_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if core.config().aclfile.is_empty() {
         return Err(Error::Message(NO_FILE));
     }
     let task = match core.config().cluster.shares_users() {
-        true => JobTask::Share(SharedChange::LoadUsers),
+        true => JobTask::Share(SharedChange::LoadUsers, call.session.user.clone()),
         false => JobTask::LoadUsers,
     };
     Ok(StartOutcome::BackgroundJob(task, log_loaded))

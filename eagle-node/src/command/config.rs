@@ -19,7 +19,7 @@ use crate::{
             CoreCall, NodeCall, NodeHandler, StartOutcome, merge_ok, reload_config_on_core,
             reply_help as write_help,
         },
-        jobs::{ConfigSetArgs, JobTask},
+        jobs::{ConfigSetArgs, JobTask, SharedChange},
         rpc::report::{CoreReport, ReportPayload},
     },
     log,
@@ -88,10 +88,15 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         return Ok(StartOutcome::Replied);
     }
     // Some directives must first take effect outside the cores, which may fail.
-    if Config::needs_runtime(&pairs) {
+    let is_shared = core.config().shared_password(&pairs).is_some();
+    if is_shared || Config::needs_runtime(&pairs) {
         let pairs = call.args.iter().skip(2).collect();
         let configure = ConfigSetArgs { pairs, is_local: call.session.peer.is_local() };
-        return Ok(StartOutcome::BackgroundJob(JobTask::ConfigSet(configure), log_change));
+        let task = match is_shared {
+            true => JobTask::Share(SharedChange::SetPassword(configure), call.session.user.clone()),
+            false => JobTask::ConfigSet(configure),
+        };
+        return Ok(StartOutcome::BackgroundJob(task, log_change));
     }
     // Other clients may change the configuration concurrently, so the change is applied to the
     // latest version.

@@ -11,7 +11,7 @@ use eagle_shard::{
 
 use super::channels::write_subscriber_pong;
 use crate::{
-    acl::{AclUser, DEFAULT_USER, NODE_USER, log::DenialReason},
+    acl::{AclUser, DEFAULT_USER, NODE_USER, log::DenialReason, login::LoginRecord},
     config::Config,
     core::{
         Core,
@@ -70,6 +70,7 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     session.identity.name.clear();
     session.protocol = Protocol::Resp2;
     session.log_out(&core.config().acl);
+    session.access.login = Some(LoginRecord::new(b"", call.now.mono_us).into());
     session.options.no_evict = false;
     session.options.no_touch = false;
     session.options.reads_replicas = false;
@@ -127,6 +128,7 @@ fn authenticate(
     match config.acl.user(user).or(node_user.as_ref()) {
         Some(known) if known.accepts_password(password) => {
             call.session.log_in(known);
+            call.session.access.login = Some(LoginRecord::new(password, now_us).into());
             Ok(())
         }
         _ => {

@@ -122,9 +122,11 @@ fn a_user_stays_in_its_databases() {
         ("MULTI", "+OK\r\n"),
         ("SELECT 2", "+QUEUED\r\n"),
         ("GET k", "+QUEUED\r\n"),
-        ("SELECT 0", "+QUEUED\r\n"),
+        ("EXEC", "*2\r\n+OK\r\n$1\r\nv\r\n"),
+        ("MULTI", "+OK\r\n"),
+        ("SELECT 0", denied),
         ("DBSIZE", "+QUEUED\r\n"),
-        ("EXEC", &format!("*4\r\n+OK\r\n$1\r\nv\r\n{denied}:1\r\n")),
+        ("EXEC", "-EXECABORT Transaction discarded because of previous errors.\r\n"),
     ] {
         assert_eq!(fixture.call(user, request), reply, "{request}");
     }

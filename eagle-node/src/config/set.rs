@@ -119,7 +119,17 @@ impl Config {
             )
         })?;
         changed.replica.primary = primary;
+        if self.shared_password(pairs).is_some() {
+            changed.acl = self.acl.clone();
+        }
         Ok(changed)
+    }
+
+    /// The value of `requirepass` among these directives, if users are shared. The default user
+    /// then gets it through Raft, and not from [`Self::with_changes`].
+    pub(crate) fn shared_password<'a>(&self, pairs: &[(&[u8], &'a [u8])]) -> Option<&'a [u8]> {
+        let pair = pairs.iter().find(|(name, _)| name.eq_ignore_ascii_case(b"requirepass"))?;
+        self.cluster.shares_users().then_some(pair.1)
     }
 
     /// Whether the main thread must act on any of these directives, such as by opening a port,

@@ -405,7 +405,7 @@ impl Core {
             return self.refuse_arity(session, row);
         }
         if !session.is_authenticated() && !row.spec.flags.contains(CommandFlags::NO_AUTH) {
-            return session.reply_error("NOAUTH Authentication required.");
+            return self.refuse_command(session, row, b"NOAUTH Authentication required.");
         }
         if session.access.needs_checks
             && let Some(flow) = self.check_access(session, row, &resolved, args, now)
@@ -628,12 +628,7 @@ impl Core {
     /// Refuses a command with a wrong number of arguments.
     #[cold]
     fn refuse_arity(&mut self, session: &mut Session, row: &'static CommandRow) -> DispatchFlow {
-        if session.is_queueing_multi()
-            && matches!(self.handler_of(row), Some(NodeHandler::Transaction))
-        {
-            return self.reject_exec_arity(session, row);
-        }
-        session.reply_error(error_line(Error::Arity(row.spec.name)))
+        self.refuse_command(session, row, error_line(Error::Arity(row.spec.name)).as_bytes())
     }
 
     /// Queues a request between `MULTI` and `EXEC`, if it is allowed there.

@@ -16,6 +16,7 @@ use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{call::DbId, slot::SlotId};
 
 use crate::{
+    acl::AclUser,
     config::Config,
     core::{
         Core,
@@ -57,8 +58,8 @@ pub enum JobTask {
     LoadUsers,
     /// Raise the feature version.
     FinalizeUpgrade,
-    /// Change users or scripts on all nodes of the cluster or failover group.
-    Share(SharedChange),
+    /// Change users or scripts on all nodes of the cluster or failover group, as this user.
+    Share(SharedChange, Arc<AclUser>),
     /// Change the function libraries, and persist them.
     ChangeLibraries(LibraryChange),
     /// Change the definitions of search indexes with a command, and persist them.
@@ -125,6 +126,8 @@ pub enum SharedChange {
     SetUser(OwnedArgs),
     /// `ACL DELUSER`, with the names.
     DeleteUsers(OwnedArgs),
+    /// A `CONFIG SET` that includes `requirepass`.
+    SetPassword(ConfigSetArgs),
     /// `ACL LOAD`.
     LoadUsers,
     /// `SCRIPT LOAD`, with the source.

@@ -601,7 +601,7 @@ impl Core {
         let have_users_changed = !Arc::ptr_eq(&before.acl, &self.config.acl);
         self.ongoing.blocked_clients.update_acl_version(self.config_version, have_users_changed);
         if have_users_changed {
-            users::refresh_session_users(self);
+            users::refresh_session_users(self, &before.acl);
         }
         let primary = &self.config.replica.primary;
         if !primary.is_empty() && *primary != before.replica.primary {

@@ -1,20 +1,27 @@
 //! A core's part in access control: the users of its sessions, and its ACL log.
 
-use eagle_shard::spec::{CommandSpec, CommandTraits};
+use std::sync::Arc;
+
+use eagle_resp::Args;
+use eagle_shard::spec::{CommandFlags, CommandSpec, CommandTraits};
 
 use crate::{
     acl,
     core::{
         Core,
+        cluster::failover_group,
         connection::{Session, StopReason, client_info},
+        dispatch::context::DispatchFlow,
+        hold,
     },
     origin::{ConnId, TurnTime},
+    table::CommandRow,
 };
 
-/// Updates each session's user, and closes sessions whose user was deleted. A session that
+/// Updates each session's user, and closes sessions that have lost it. A session that
 /// deleted its own user gets its reply first. A running transaction keeps its permissions until it
 /// ends, unless it changes them itself.
-pub(super) fn refresh_session_users(core: &mut Core) {
+pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     let acl = core.config.acl.clone();
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.connections_mut() {
@@ -30,9 +37,78 @@ pub(super) fn refresh_session_users(core: &mut Core) {
     for (conn, after_replies) in to_close {
         core.kill_client(conn, after_replies);
     }
+    if before.default_user().is_provisional {
+        core.resume_paused_clients();
+    }
+}
+
+/// Checks a command of a provisional user ([`acl::login`]). Returns `Some` if it waits until the
+/// node has caught up, or is refused.
+#[inline]
+pub(super) fn check_provisional(
+    core: &mut Core,
+    session: &mut Session,
+    row: &CommandRow,
+    args: Args<'_>,
+) -> Option<DispatchFlow> {
+    if session.user.is_provisional { check_before_catch_up(core, session, row, args) } else { None }
+}
+
+#[cold]
+fn check_before_catch_up(
+    core: &mut Core,
+    session: &mut Session,
+    row: &CommandRow,
+    args: Args<'_>,
+) -> Option<DispatchFlow> {
+    let (flags, is_group) = (row.spec.flags, core.config.cluster.is_failover_group());
+    let gets_loading_error =
+        core.engine.is_node_loading() && !flags.contains(CommandFlags::LOADING);
+    if session.is_internal()
+        || gets_loading_error
+        || acl::login::is_allowed_provisionally(row, args)
+    {
+        return None;
+    }
+    // The group's own errors say more, and make clients look for the primary.
+    if is_group && let Some(flow) = failover_group::check_command(core, session, row) {
+        return Some(flow);
+    }
+    let view = core.slot_view.as_ref().and_then(|slots| slots.view());
+    let is_catching_up = core.is_promotion_pending()
+        || view.is_some_and(|it| it.raft.leader.is_some() && it.topology.assigned_slot_count() > 0);
+    if is_catching_up && !session.keys_are_locked() {
+        core.pause_session(session, row.spec);
+        return Some(DispatchFlow::Wait);
+    }
+    if core.config.cluster.reads_when_down && flags.contains(CommandFlags::READONLY) {
+        return None;
+    }
+    let code = if is_group { "MASTERDOWN" } else { "CLUSTERDOWN" };
+    Some(session.reply_error(format!("{code} This node has not caught up with the shared users")))
 }
 
 impl Core {
+    /// Loads users that were changed through another node, whose reply does not wait for this core.
+    /// No session may be executing.
+    #[inline]
+    pub(super) fn refresh_shared_users(&mut self, now: TurnTime) {
+        if self.shared.config_version() != self.config_version {
+            self.reload_changed_users(now);
+        }
+    }
+
+    #[cold]
+    fn reload_changed_users(&mut self, now: TurnTime) {
+        if self.config.cluster.shares_users()
+            && !Arc::ptr_eq(&self.config.acl, &self.shared.config().1.acl)
+        {
+            hold::release(self, now);
+            self.update_cluster_view(now);
+            self.reload_config();
+        }
+    }
+
     /// Counts a denied command or login, and records it in the ACL log.
     pub fn log_denial(
         &mut self,

@@ -16,9 +16,9 @@ use crate::{
         migration::{SlotMigrator, empty_check::change_if_empty, migrate_command::migrate},
         sharing,
     },
-    config::{rewrite, users},
+    config::{Config, rewrite, users},
     core::{
-        jobs::{BackgroundJob, ClusterChange, JobTask},
+        jobs::{BackgroundJob, ClusterChange, JobTask, SharedChange},
         offload::OffloadJob,
     },
     datadir::{functions, index_definitions},
@@ -69,6 +69,13 @@ impl SubmittedJob {
             let result = settings.apply(configure).map(|()| 0).map_err(JobError::ConfigSet);
             return send_result(&reply_to, settings.waker, command_id, result);
         }
+        // A shared password cannot be taken back, so the directives that may fail come first.
+        if let JobTask::Share(SharedChange::SetPassword(configure), _) = &task
+            && Config::needs_runtime(&configure.pairs())
+            && let Err(error) = settings.apply(configure).map_err(JobError::ConfigSet)
+        {
+            return send_result(&reply_to, settings.waker, command_id, Err(error));
+        }
         if let JobTask::Offload(job) = task {
             return offload(job, settings, &context.offload_pool, &reply_to, command_id);
         }
@@ -109,9 +116,9 @@ fn run_blocking_job(
             changes.iter().try_for_each(|change| change_cluster(context, shared, change))?;
             return Ok(changes.len() as i64);
         }
-        JobTask::Share(change) => {
+        JobTask::Share(change, author) => {
             let cluster = context.cluster.as_ref().ok_or(JobError::NoCluster)?;
-            return sharing::share(shared, cluster, change).map_err(JobError::Sharing);
+            return sharing::share(shared, cluster, change, author).map_err(JobError::Sharing);
         }
         JobTask::FinalizeUpgrade => {
             upgrade::finalize(shared, context.cluster.as_deref()).map_err(JobError::Finalize)?;
@@ -255,7 +262,7 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         | JobTask::Migrate { .. }
         | JobTask::QueryNodes(_)
         | JobTask::Cluster(_)
-        | JobTask::Share(_)
+        | JobTask::Share(..)
         | JobTask::FinalizeUpgrade
         | JobTask::ImportSlots { .. }
         | JobTask::AwaitSlotMigration(_)

@@ -43,6 +43,9 @@ pub struct SharedUser {
     pub is_configured: bool,
     /// The version of its last change.
     pub version: u64,
+    /// The version of its last deletion, or 0. It tells a recreated user from a changed one.
+    #[serde(default)]
+    pub deleted_version: u64,
 }
 
 /// The shared scripts. When they take too much space, the oldest are dropped.
@@ -168,7 +171,10 @@ impl Topology {
         }
         let (mut users, version) = (self.users.users.clone(), base_version + 1);
         for (name, line) in changes {
-            users.insert(name.clone(), SharedUser { line: line.clone(), is_configured, version });
+            let earlier = users.get(name).map_or(0, |user| user.deleted_version);
+            let deleted_version = if line.is_none() { version } else { earlier };
+            let user = SharedUser { line: line.clone(), is_configured, version, deleted_version };
+            users.insert(name.clone(), user);
         }
         let deleted = users.iter().filter(|(_, user)| user.line.is_none());
         let mut deleted: Vec<_> =

@@ -24,6 +24,7 @@ mod reconcile;
 mod recover_command;
 pub(crate) mod seed_survey;
 mod setup;
+mod users;
 
 use std::{
     collections::BTreeMap,
@@ -55,6 +56,7 @@ use self::{
     setup::{
         check_stored_kind, local_node_of, open_control_plane, parse_node_address, warn_of_no_secret,
     },
+    users::UserSync,
 };
 pub(crate) use self::{
     recover_command::{detach, has_damaged_state, has_in_sync_peer, recover},
@@ -74,7 +76,6 @@ use super::{
     },
     failover::position_file::PositionRecorder,
     raft::store::ClusterStore,
-    sharing::UserSharing,
 };
 use crate::{
     client::LoopbackListeners,
@@ -92,7 +93,7 @@ use crate::{
         replication::failover::FailoverRequest,
         shutdown::ShutdownState,
     },
-    topology::{NodeId, Topology, TopologyNode, TopologyProposal},
+    topology::{NodeId, Topology, TopologyNode},
 };
 
 /// The tick interval, at which the leader also sends Raft heartbeats.
@@ -258,8 +259,7 @@ impl ClusterHandle {
             clock,
             lease: PrimaryLease::default(),
             checks: HealthChecks::default(),
-            users: UserSharing::default(),
-            offered_users: None,
+            users: UserSync::new(shared),
             reconcile: ReconcileState::new(&config),
         };
         let handover = cluster_thread.handover.clone();
@@ -379,9 +379,7 @@ struct ClusterThread {
     clock: NodeClock,
     lease: PrimaryLease,
     checks: HealthChecks,
-    users: UserSharing,
-    /// The last proposal to share this node's configured users.
-    offered_users: Option<TopologyProposal>,
+    users: UserSync,
     reconcile: ReconcileState,
 }
 
@@ -431,6 +429,7 @@ impl ClusterThread {
         self.control_plane.raft_member.halves_election_timeout =
             setup::halves_election_timeout(&self.shared.config().1);
         self.control_plane.tick();
+        self.request_user_confirmation();
         self.reconcile_topology();
         self.submit_pending_proposal();
         if self.shutdown.is_some() {
@@ -462,18 +461,6 @@ impl ClusterThread {
         self.update_empty_secret_policy(&self.shared.config().1);
         self.publish_view(true);
         self.offer_configured_users();
-    }
-
-    /// Shares the users of this node's configuration. A proposal that was rejected is not repeated.
-    fn offer_configured_users(&mut self) {
-        let (view, (_, config)) = (self.shared.cluster.view(), self.shared.config());
-        let entry = view.and_then(|view| self.users.entry_for_configured(&view, &config));
-        let known = self.offered_users.take().filter(|known| Some(&known.entry) == entry.as_ref());
-        self.offered_users =
-            known.or(entry.map(|entry| TopologyProposal { request_id: fastrand::u128(..), entry }));
-        if let Some(proposal) = &self.offered_users {
-            self.control_plane.propose_once(proposal);
-        }
     }
 
     fn submit_pending_proposal(&mut self) {
@@ -717,7 +704,7 @@ impl ClusterThread {
     fn publish_view(&mut self, is_active: bool) {
         let mut view = self.control_plane.view();
         // The users come first, so that a new primary has them when it learns of its election.
-        self.users.adopt(&self.shared, &view.topology);
+        self.sync_users();
         view.raft.leader = view.raft.leader.filter(|_| is_active);
         view.raft.lease_requested_us = self.lease.renew(self.control_plane.last_lease_tick());
         for node in view.topology.nodes().filter(|node| node.id != view.me) {

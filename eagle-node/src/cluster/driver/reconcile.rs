@@ -4,7 +4,11 @@
 use std::{collections::BTreeMap, fs};
 
 use super::{ClusterThread, HEARTBEAT_TICKS, TICK};
-use crate::{cluster::restored::RestoredNode, config::Config, topology::NodeId};
+use crate::{
+    cluster::restored::RestoredNode,
+    config::Config,
+    topology::{NodeId, TopologyEntry},
+};
 
 /// A surplus replica is removed after this many node timeouts of silence, which outlasts a restart.
 const SILENT_TIMEOUTS: u64 = 6;
@@ -31,13 +35,24 @@ impl ClusterThread {
         }
     }
 
+    /// The entry with the users of the restored backup, while the topology lacks them.
+    pub(super) fn restored_users_entry(&self) -> Option<TopologyEntry> {
+        self.reconcile.restored.as_ref()?.add_users(self.control_plane.topology())
+    }
+
     fn finish_restore(&mut self) {
         let Some(restored) = &self.reconcile.restored else { return };
         let topology = self.control_plane.topology();
-        if !restored.is_assembled(topology) || !self.control_plane.raft_member().is_caught_up() {
+        if !self.control_plane.raft_member().is_caught_up() {
             return;
         }
-        if let Some(entry) = restored.next_entry(topology) {
+        if let Some(entry) = self.restored_users_entry() {
+            return self.control_plane.propose_if_unchanged(entry);
+        }
+        if !restored.is_assembled(topology) {
+            return;
+        }
+        if let Some(entry) = restored.reopen_slot(topology) {
             return self.control_plane.propose_if_unchanged(entry);
         }
         let path = RestoredNode::path(&self.shared.config().1);

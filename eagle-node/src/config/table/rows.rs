@@ -558,9 +558,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("cluster-share-users", ValueFormat::Choice(&["auto", "yes", "no"]), "auto",
         ConfigField::Choice(field!(cluster.share_users)),
         "whether all nodes have the same users")
-        .long("With 'yes', ACL SETUSER, ACL DELUSER and ACL LOAD on any node apply to all nodes, \
-               and survive restarts. All nodes need the same value. 'auto' is 'yes' in a failover \
-               group, and 'no' in a cluster."),
+        .long("With 'yes', ACL SETUSER, ACL DELUSER, ACL LOAD and CONFIG SET requirepass apply to \
+               all nodes, and survive restarts. All nodes need the same value. 'auto' is 'yes' in \
+               a failover group, and 'no' in a cluster."),
     fixed("cluster-share-scripts", ValueFormat::Choice(&["auto", "yes", "no"]), "auto",
         ConfigField::Choice(field!(cluster.share_scripts)),
         "whether all nodes have the same scripts")

@@ -31,6 +31,7 @@ impl SessionTable {
 
 impl Core {
     pub(crate) fn on_accepted(&mut self, conn: ConnId, peer: PeerAddr, fd: i32, now: TurnTime) {
+        self.refresh_shared_users(now);
         let id = self.shared.next_client_id();
         let mut session = Box::new(Session::new(conn, id, peer, fd, &self.config.acl, now));
         session.core = self.id;

@@ -42,7 +42,7 @@ use self::{
 };
 use super::dispatch::streamed_value::StreamedValue;
 use crate::{
-    acl::{Acl, AclUser, NODE_USER},
+    acl::{Acl, AclUser, ChannelDefault, NODE_USER, login::LoginRecord},
     config::Config,
     core::{
         connection::state::{HoldWaits, WatchSet},
@@ -226,6 +226,7 @@ impl Session {
             access: AccessState {
                 is_user_stale: false,
                 auth_state: AuthState::Required,
+                login: None,
                 was_authenticated: false,
                 is_restricted: true,
                 needs_checks: true,
@@ -408,14 +409,20 @@ impl Session {
         }
     }
 
-    /// Refreshes its user from the ACL. Returns false if the user was deleted.
+    /// Refreshes its user from the ACL. Returns false if it has lost its user, and must be closed.
     #[must_use]
     pub fn refresh_user(&mut self, acl: &Acl) -> bool {
         if self.is_internal() || self.user.name() == NODE_USER {
             return true;
         }
-        let Some(user) = acl.find_same_user(&self.user) else {
-            self.log_out(acl);
+        let login = || {
+            let implicit = || LoginRecord::new(b"", self.activity.created_us);
+            let is_logged_in = self.access.auth_state == AuthState::Authenticated;
+            is_logged_in.then(|| self.access.login.as_deref().copied().unwrap_or_else(implicit))
+        };
+        let Some(user) = acl.verify_login(&self.user, login) else {
+            // A running command checks its permissions again. No user of an ACL has this ID.
+            self.log_in(&Arc::new(AclUser::new(self.user.name(), u64::MAX, ChannelDefault::None)));
             self.access.auth_state = AuthState::Required;
             return false;
         };

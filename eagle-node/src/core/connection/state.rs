@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use eagle_shard::{call::DbId, spec::CommandSpec};
 
 use crate::{
-    config::SyncMode, engine::request::RequestSource, shared::client_permits::PermitKind,
-    topology::NodeId,
+    acl::login::LoginRecord, config::SyncMode, engine::request::RequestSource,
+    shared::client_permits::PermitKind, topology::NodeId,
 };
 
 /// The overhead per watched key in bytes, besides its name, which is stored three times.
@@ -41,6 +41,8 @@ pub(crate) struct AccessState {
     pub(crate) is_user_stale: bool,
     /// Whether it has logged in.
     pub(super) auth_state: AuthState,
+    /// Its last `AUTH` or `RESET`.
+    pub(crate) login: Option<Box<LoginRecord>>,
     /// It has been authenticated at some point.
     pub(super) was_authenticated: bool,
     /// Whether its user lacks any permission.

@@ -17,9 +17,10 @@ use crate::{
         cluster::failover_group,
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
-        metrics::errors::ReplyOrigin,
+        metrics::errors::{EXEC_ABORTED, ReplyOrigin},
         rpc::merge::encode_error,
         tiering::plan,
+        users,
     },
     engine::request::SlotCheck,
     origin::{ConnId, TurnTime},
@@ -37,12 +38,14 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) -> Option<DispatchFlow> {
-        if session.access.is_restricted
-            && let Err(denied) = session.user.check(row, args, session.db, self.shard().catalog())
-            // The database of a queued command is only known when it runs.
-            && !(session.is_queueing_multi() && matches!(denied, AclDenial::Database(_)))
-        {
-            return Some(self.reject_denied(session, (row, args), denied, now));
+        if session.access.is_restricted {
+            let db = session.db_of_next_command();
+            if let Err(denied) = session.user.check(row, args, db, self.shard().catalog()) {
+                return Some(self.reject_denied(session, (row, args), denied, now));
+            }
+            if let Some(flow) = users::check_provisional(self, session, row, args) {
+                return Some(flow);
+            }
         }
         if self.config.cluster.is_failover_group()
             && !session.is_internal()
@@ -188,7 +191,24 @@ impl Core {
             session.replies.origin = ReplyOrigin::Started(row);
         }
         let line = self.denial_error(session, row, args, denied, now);
-        session.reply_error(line)
+        self.refuse_command(session, row, &line)
+    }
+
+    /// Replies with an error. A refused `EXEC` also ends its transaction, as in Redis.
+    #[cold]
+    pub(super) fn refuse_command(
+        &mut self,
+        session: &mut Session,
+        row: &CommandRow,
+        line: &[u8],
+    ) -> DispatchFlow {
+        let is_exec = matches!(self.handler_of(row), Some(NodeHandler::Transaction));
+        if !is_exec || !session.is_queueing_multi() {
+            return session.reply_error(line);
+        }
+        self.discard_transaction(session);
+        let reason = line.strip_prefix(b"ERR ").unwrap_or(line);
+        session.reply_error([EXEC_ABORTED.as_bytes(), reason].concat())
     }
 
     /// Builds the error line for a denied command, and records the denial in the ACL log.

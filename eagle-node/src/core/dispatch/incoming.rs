@@ -70,6 +70,7 @@ impl Core {
         }
         if self.slot_view.is_some() {
             self.update_cluster_view(now);
+            self.refresh_shared_users(now);
         }
         let Some(mut session) = self.sessions.take(conn) else {
             return;

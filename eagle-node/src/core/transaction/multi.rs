@@ -29,10 +29,10 @@ pub(crate) mod stream_parts;
 
 use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
-    call::UnixMs,
-    command::DEL,
+    call::{DbId, UnixMs},
+    command::{DEL, args::database},
     memory::admission::WriteRefusal,
-    spec::{CommandFlags, CommandGroup, CommandSpec},
+    spec::{CommandFlags, CommandGroup, CommandSpec, DatabaseAccess},
 };
 
 use crate::{
@@ -98,6 +98,8 @@ pub(crate) struct MultiState {
     decoder: Decoder,
     /// What they touch.
     pub(super) contents: PlanBuilder,
+    /// The database of the last valid `SELECT` among them.
+    selected_db: Option<DbId>,
     /// A request was refused, so `EXEC` runs nothing.
     is_dirty: bool,
     /// The transaction that the client was queueing when this one began to wait for earlier writes.
@@ -228,6 +230,12 @@ impl Core {
         let never_writes = self.is_script_without_writes(spec, args);
         if let Some(transaction) = &mut session.transaction {
             transaction.push(spec, args, never_writes);
+            if let (CommandGroup::Connection, DatabaseAccess::Named([at])) =
+                (spec.group, spec.databases)
+                && let Ok(db) = database(&args[*at], self.config.databases)
+            {
+                transaction.selected_db = Some(db);
+            }
             if linked::announce(self, spec, args) {
                 transaction.contents.needs |= TransactionNeeds::NEW_LINK;
             }
@@ -241,17 +249,6 @@ impl Core {
     pub(crate) fn discard_transaction(&mut self, session: &mut Session) {
         session.transaction = None;
         self.unwatch_all(session);
-    }
-
-    /// `EXEC` with too many arguments: nothing runs, as in Redis.
-    pub(crate) fn reject_exec_arity(
-        &mut self,
-        session: &mut Session,
-        row: &'static CommandRow,
-    ) -> DispatchFlow {
-        self.discard_transaction(session);
-        let reason = format!("wrong number of arguments for '{}' command", row.spec.name);
-        session.reply_error([EXEC_ABORTED, &reason].concat())
     }
 
     /// `EXEC`: starts the queued requests.

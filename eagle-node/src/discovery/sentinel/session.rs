@@ -15,7 +15,7 @@ use super::{
     subcommands,
 };
 use crate::{
-    acl::{AclUser, DEFAULT_USER},
+    acl::{AclUser, DEFAULT_USER, login::LoginRecord},
     config::Config,
     core::connection::cross_protocol::is_http,
     discovery::{DiscoveryContext, accepted::AcceptedClient, group::GroupSnapshot},
@@ -92,6 +92,7 @@ pub(super) struct SentinelSession {
     pub(super) protocol: Protocol,
     /// `None` until it has logged in.
     pub(super) user: Option<Arc<AclUser>>,
+    login: LoginRecord,
     name: Vec<u8>,
     /// `lib-name` and `lib-ver` of `CLIENT SETINFO`.
     library: [Vec<u8>; 2],
@@ -108,6 +109,8 @@ impl SentinelSession {
             uses_tls,
             protocol: Protocol::Resp2,
             user: default_user.allows_passwordless_login().then_some(default_user),
+            // Without a known time, it is verified after each late change.
+            login: LoginRecord::new(b"", u64::MAX),
             name: Vec::new(),
             library: Default::default(),
             subscriptions: Subscriptions::default(),
@@ -164,10 +167,11 @@ impl SentinelSession {
         GroupDescription { group, config, local_ip: self.local_ip, uses_tls: self.uses_tls }
     }
 
-    /// Loads the user's current permissions. Returns false if the user was deleted.
+    /// Loads the user's current permissions. Returns false if it has lost its user.
     fn refresh_user(&mut self, config: &Config) -> bool {
         let Some(user) = &mut self.user else { return true };
-        config.acl.find_same_user(user).map(|current| *user = Arc::clone(current)).is_some()
+        let current = config.acl.verify_login(user, || Some(self.login));
+        current.map(|current| *user = Arc::clone(current)).is_some()
     }
 
     fn needs_login(&self, config: &Config) -> bool {
@@ -287,6 +291,7 @@ impl SentinelSession {
             call.config.acl.user(name).filter(|user| user.accepts_password(password))
         {
             self.user = Some(Arc::clone(user));
+            self.login = LoginRecord::new(password, now_us);
             return Ok(());
         }
         if limiter.record_failure(&self.peer, [name, password], limit, now_us) {

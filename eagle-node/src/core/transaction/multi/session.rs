@@ -2,7 +2,7 @@
 
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
-    call::UnixMs,
+    call::{DbId, UnixMs},
     memory::admission::WriteRefusal,
     spec::{CommandFlags, CommandSpec, CommandTraits},
 };
@@ -42,6 +42,13 @@ impl Session {
     #[inline]
     pub(crate) fn is_queueing_multi(&self) -> bool {
         self.exec_stage() == Some(ExecStage::Queueing)
+    }
+
+    /// The database in which its next command will run, also if that is queued.
+    #[inline]
+    pub(crate) fn db_of_next_command(&self) -> DbId {
+        let queued = self.transaction.as_ref().filter(|it| it.stage == ExecStage::Queueing);
+        queued.and_then(|transaction| transaction.selected_db).unwrap_or(self.db)
     }
 
     /// Whether any queued request writes.

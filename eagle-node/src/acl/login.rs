@@ -1,0 +1,83 @@
+//! Logins on a node whose copy of the shared users may be outdated.
+//!
+//! As in Redis, a connection stays logged in when its password is removed or its user is disabled.
+//! That must not extend to a login after such a change, which a node accepts if it was down,
+//! stalled or partitioned. Two rules prevent it:
+//!
+//! - From its start until it has caught up, a node's users are *provisional*: they can inspect and
+//!   repair the node, but use neither data nor users.
+//! - When a node learns of a change late, it verifies the logins from that period again.
+
+use std::sync::{Arc, LazyLock};
+
+use eagle_resp::Args;
+use eagle_shard::{call::DbId, spec::CommandFlags};
+
+use super::{Acl, AclUser, ChannelDefault, password::PasswordHash, selector::AclSelector};
+use crate::table::CommandRow;
+
+/// The upper bound on the permissions of a provisional user.
+const PROVISIONAL_RULES: &str = "allkeys allchannels +@all -@read -@write -@search -@scripting \
+    -@pubsub -acl +acl|whoami -cluster|getkeysinslot -debug -monitor -psync -sync";
+
+/// When and how a client has logged in.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LoginRecord {
+    /// In monotonic microseconds.
+    at_us: u64,
+    password: PasswordHash,
+}
+
+impl LoginRecord {
+    /// A client that has sent no password has the empty one.
+    pub(crate) fn new(password: &[u8], at_us: u64) -> Self {
+        Self { at_us, password: PasswordHash::from_password(password) }
+    }
+}
+
+/// A change of a user that may have been acknowledged before this node knew it. The times are in
+/// monotonic microseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LateChange {
+    /// The node's users were current until then.
+    pub(crate) outdated_since_us: u64,
+    /// Distinguishes it from other changes.
+    pub(crate) learned_us: u64,
+}
+
+impl Acl {
+    /// This ACL's version of a connection's user. `None` if the connection must be closed: its user
+    /// was deleted, or its login was only accepted because the node was behind.
+    pub(crate) fn verify_login(
+        &self,
+        user: &AclUser,
+        login: impl FnOnce() -> Option<LoginRecord>,
+    ) -> Option<&Arc<AclUser>> {
+        let current = self.find_same_user(user)?;
+        if let Some(change) = current.late_change
+            && current.late_change != user.late_change
+            && let Some(login) = login()
+            && login.at_us >= change.outdated_since_us
+        {
+            return current.accepts_hash(&login.password).then_some(current);
+        }
+        Some(current)
+    }
+
+    /// Sets whether all users are provisional.
+    pub(crate) fn set_provisional(&mut self, is_provisional: bool) {
+        for user in self.users.values_mut().filter(|user| user.is_provisional != is_provisional) {
+            Arc::make_mut(user).is_provisional = is_provisional;
+        }
+    }
+}
+
+/// Whether a provisional user may send this request, if its own rules allow that.
+pub(crate) fn is_allowed_provisionally(row: &CommandRow, args: Args<'_>) -> bool {
+    static ALLOWED: LazyLock<AclSelector> = LazyLock::new(|| {
+        AclSelector::parse(PROVISIONAL_RULES.as_bytes(), ChannelDefault::All).expect("valid rules")
+    });
+    let uses_password = row.spec.flags.contains(CommandFlags::ADMIN)
+        && args.iter().any(|arg| arg.eq_ignore_ascii_case(b"requirepass"));
+    !uses_password && ALLOWED.check(row, args, DbId(0)).is_ok()
+}

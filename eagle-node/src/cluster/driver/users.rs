@@ -1,0 +1,117 @@
+//! Keeps the node's users in step with the shared ones, and detects when they may be outdated.
+//!
+//! A change is acknowledged without a node that does not respond in time. So after its start, a
+//! join, a stall or the loss of its leader, a node's users are *unconfirmed*, until it has applied
+//! the result of a later Raft ReadIndex. [`crate::acl::login`] has the consequences for clients.
+
+use std::convert::Infallible;
+
+use super::ClusterThread;
+use crate::{
+    acl::{Acl, login::LateChange},
+    cluster::sharing::{PROPAGATION_TIMEOUT_MS, UserSharing},
+    config::Config,
+    shared::SharedState,
+    topology::TopologyProposal,
+};
+
+/// A pause of the cluster thread during which a change may have timed out, in microseconds.
+const STALL_US: u64 = PROPAGATION_TIMEOUT_MS * 750;
+/// How long a partition may go unnoticed, in microseconds. A leader needs two election timeouts.
+const DETECTION_US: u64 = 2_000_000;
+
+/// See the [module](self).
+#[derive(Debug, Default)]
+pub(super) struct UserSync {
+    sharing: UserSharing,
+    /// The last proposal to share this node's configured users.
+    offer: Option<TopologyProposal>,
+    /// The cluster ID and the monotonic time at the last update.
+    cluster_id: Option<u64>,
+    updated_us: u64,
+    /// Since when the users may be outdated, while they are unconfirmed.
+    outdated_since_us: Option<u64>,
+    /// The first tick whose ReadIndex confirms them. `None`: the first one in this cluster does.
+    confirming_tick: Option<u64>,
+}
+
+impl UserSync {
+    pub(super) fn new(shared: &SharedState) -> Self {
+        if shared.config().1.cluster.shares_users() {
+            set_provisional(shared, true);
+        }
+        Self::default()
+    }
+}
+
+impl ClusterThread {
+    /// Adopts the users of the topology.
+    pub(super) fn sync_users(&mut self) {
+        let (_, config) = self.shared.config();
+        if !config.cluster.shares_users() {
+            return;
+        }
+        let (users, member) = (&mut self.users, self.control_plane.raft_member());
+        let (now_us, cluster_id) = (self.clock.mono_us(), self.control_plane.cluster_id());
+        let last_us = std::mem::replace(&mut users.updated_us, now_us);
+        let is_provisional = config.acl.default_user().is_provisional;
+        if users.cluster_id.replace(cluster_id) != Some(cluster_id) || is_provisional {
+            (users.outdated_since_us, users.confirming_tick) = (Some(0), None);
+        } else if now_us.saturating_sub(last_us) > STALL_US || !member.has_live_leader() {
+            users.outdated_since_us.get_or_insert(last_us.saturating_sub(DETECTION_US));
+            users.confirming_tick = Some(member.now_tick() + 1);
+        }
+        let late = |outdated_since_us| LateChange { outdated_since_us, learned_us: now_us };
+        users.sharing.adopt(&self.shared, member.topology(), users.outdated_since_us.map(late));
+        if !member.is_caught_up() || self.control_plane.last_lease_tick() < users.confirming_tick {
+            return;
+        }
+        if is_provisional {
+            if !self.has_shared_users(&config) {
+                return;
+            }
+            set_provisional(&self.shared, false);
+            self.handover.wake_cores();
+        }
+        (self.users.outdated_since_us, self.users.confirming_tick) = (None, None);
+    }
+
+    /// Whether the topology is the one with this node's users. A new or restored node is first the
+    /// only member of a cluster without them.
+    fn has_shared_users(&self, config: &Config) -> bool {
+        let topology = self.control_plane.topology();
+        let has_joined = topology.assigned_slot_count() > 0
+            || config.cluster.is_enabled
+                && (config.cluster.seed_nodes.is_empty() || topology.nodes().count() > 1);
+        has_joined && self.restored_users_entry().is_none()
+    }
+
+    /// Sends a ReadIndex request, if the users await one.
+    pub(super) fn request_user_confirmation(&mut self) {
+        let member = &mut self.control_plane.raft_member;
+        if self.users.confirming_tick.is_some() && member.is_caught_up() && member.has_live_leader()
+        {
+            member.request_lease();
+        }
+    }
+
+    /// Shares the users of this node's configuration. A proposal that was rejected is not repeated.
+    pub(super) fn offer_configured_users(&mut self) {
+        let (view, (_, config)) = (self.shared.cluster.view(), self.shared.config());
+        let entry = view.and_then(|view| self.users.sharing.entry_for_configured(&view, &config));
+        let known = self.users.offer.take().filter(|known| Some(&known.entry) == entry.as_ref());
+        self.users.offer =
+            known.or(entry.map(|entry| TopologyProposal { request_id: fastrand::u128(..), entry }));
+        if let Some(proposal) = &self.users.offer {
+            self.control_plane.propose_once(proposal);
+        }
+    }
+}
+
+fn set_provisional(shared: &SharedState, is_provisional: bool) {
+    let Ok(()) = shared.change_config(|config| {
+        let mut acl = Acl::clone(&config.acl);
+        acl.set_provisional(is_provisional);
+        Ok::<_, Infallible>(Config { acl: acl.into(), ..config.clone() })
+    });
+}
