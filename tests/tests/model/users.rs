@@ -1,9 +1,15 @@
 //! Tests ACL changes on simulated multi-core nodes. `EAGLE_SEED=n` reruns the seed that a failure
 //! printed.
 
-use eagle_node::origin::ConnId;
-use eagle_resp::RespValue;
+use eagle_node::{
+    acl::{self, Acl, ChannelDefault},
+    config::{Config, file::ConfigBuilder, rewrite::rewrite_text},
+    origin::ConnId,
+    table,
+};
+use eagle_resp::{RespValue, words::push_quoted};
 use eagle_tests::{
+    cluster::text,
     seeds,
     sim::{SimNode, SimParams},
 };
@@ -138,5 +144,121 @@ fn a_user_that_deletes_itself_gets_a_reply() {
             "seed {seed}"
         );
         assert!(sim.run_until(1000, |sim| sim.connection(me).closed), "seed {seed}: and is closed");
+    }
+}
+
+fn call(sim: &mut SimNode, at: ClientConn, line: &str) -> String {
+    text(&sim.request(at, &line.split(' ').collect::<Vec<_>>()))
+}
+
+#[test]
+fn a_check_judges_the_request_as_it_will_run() {
+    // Each case has a user's rules, its requests, and the start of the last reply.
+    let exec_denied = "EXECABORT Transaction discarded because of: NOPERM";
+    for (rules, requests, expected) in [
+        ("~* db=0,1", "MULTI; SELECT 2; FLUSHDB; EXEC", "EXECABORT"),
+        ("~* db=1", "MULTI; SELECT 1; SET a 1; EXEC; GET a", "1"),
+        ("~* db=1", "MULTI; SELECT 1; DISCARD; MULTI; SET a 1", "NOPERM"),
+        ("~a db=0 (~b db=1 +@all)", "MULTI; SET a 1; SELECT 1; SET b 2; EXEC; GET b", "2"),
+        ("~a db=0 (~b db=1 +@all)", "MULTI; SELECT 1; SELECT x; SET a 1", "NOPERM"),
+        ("~* -exec", "MULTI; SET a 1; EXEC", exec_denied),
+        ("~* -exec", "MULTI; SET a 1; EXEC; GET a", "Null"),
+        ("~a*", "FT._CREATEIFNX j TEMPORARY 1 SCHEMA t TEXT weight NUMERIC", "NOPERM"),
+        ("~a*", "FT._CREATEIFNX j PREFIX 1 a SCHEMA t TEXT weight NUMERIC", "OK"),
+        ("~a*", "MIGRATE 127.0.0.1 1  0 1 AUTH KEYS", "NOPERM"),
+        ("~*:shop:*", "FT.SEARCH i *", "Array"),
+        ("~e[u-z]?s**", "FT.SEARCH i *", "Array"),
+        ("~*:shop: ~eu:shop:?* ~eu:shop[:*", "FT.SEARCH i *", "NOPERM"),
+        (r"~a\*", "FT.CREATE j PREFIX 1 a* SCHEMA t TEXT", "NOPERM"),
+        ("~* -@dangerous", "FT.DROPINDEX i", "NOPERM"),
+        ("~* -@dangerous", "FT.TAGVALS i g", "NOPERM"),
+        ("~* -@slow", "TS.CREATE a", "OK"),
+        ("%W~*", "CMS.INCRBY a item 0", "NOPERM"),
+        ("%W~*", "JSON.TOGGLE a $", "NOPERM"),
+    ] {
+        let mut sim = SimNode::new(plan(1));
+        let admin = sim.connect(0);
+        assert_eq!(call(&mut sim, admin, "FT.CREATE i PREFIX 1 eu:shop: SCHEMA g TAG"), "OK");
+        assert_eq!(call(&mut sim, admin, &format!("ACL SETUSER u on >pw +@all {rules}")), "OK");
+        let user = log_in(&mut sim, 0, "u");
+        let replies: Vec<_> = requests.split("; ").map(|line| call(&mut sim, user, line)).collect();
+        let is_expected = replies.last().is_some_and(|reply| reply.starts_with(expected));
+        assert!(is_expected, "{rules}: {requests}: {replies:?}");
+    }
+}
+
+#[test]
+fn a_deleted_user_gains_no_rights_for_its_running_command() {
+    // The keys of `TS.MRANGE` are checked when it has found them.
+    for seed in seeds(0..100) {
+        let mut sim = SimNode::new(plan(seed));
+        let admin = sim.connect(0);
+        call(&mut sim, admin, "TS.ADD foreign 1 1 LABELS kind series");
+        call(&mut sim, admin, "ACL SETUSER u on >pw ~own:* +@read");
+        let user = log_in(&mut sim, 0, "u");
+        sim.deliver_in_turn(user, b"TS.MRANGE - + FILTER kind=series\r\n");
+        sim.deliver_in_turn(admin, b"ACL DELUSER u\r\n");
+        assert!(sim.run_until(5000, |sim| sim.connection(user).closed), "seed {seed}");
+        let received = String::from_utf8_lossy(&sim.connection(user).received);
+        assert!(!received.contains("foreign"), "seed {seed}: {received}");
+    }
+}
+
+/// A short word of bytes that are special in some syntax.
+fn draw_word(rng: &mut fastrand::Rng) -> Vec<u8> {
+    let letters = b"****aA()\"'\\|~%#$ \n\0\x01\xff";
+    (0..rng.usize(..4)).map(|_| letters[rng.usize(..letters.len())]).collect()
+}
+
+fn draw_rule(rng: &mut fastrand::Rng, may_nest: bool) -> Vec<u8> {
+    const PLAIN: &str = "on off nopass resetpass reset skip-sanitize-payload clearselectors \
+        allkeys resetkeys %R~* %W~* allchannels resetchannels alldbs resetdbs db=2,0 +@all -@all \
+        +@read -@read -@slow +@admin +config -config +config|get -config|get -select -module|load";
+    let one_of = |rng: &mut fastrand::Rng, words: &str| {
+        Vec::from(rng.choice(words.split(' ').collect::<Vec<_>>()).expect("a word"))
+    };
+    match rng.u8(..if may_nest { 8 } else { 6 }) {
+        0 | 1 => one_of(rng, PLAIN),
+        2..5 => [one_of(rng, "~ %R~ %W~ %RW~ & > +select| +ts. ("), draw_word(rng)].concat(),
+        5 => {
+            let row = table::all_rows().nth(rng.usize(..table::all_rows().count()));
+            [one_of(rng, "+ -"), row.expect("a row").spec.name.into()].concat()
+        }
+        _ => {
+            let mut selector = b"(".to_vec();
+            for _ in 0..rng.usize(..4) {
+                push_quoted(&mut selector, &draw_rule(rng, false));
+                selector.push(b' ');
+            }
+            [selector, b")".to_vec()].concat()
+        }
+    }
+}
+
+#[test]
+fn each_accepted_user_prints_as_a_line_with_the_same_rights() {
+    // `ACL SAVE` and shared users have the syntax of the ACL file, and `CONFIG REWRITE` another.
+    for seed in seeds(0..200) {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let (name, mut users) = (draw_word(&mut rng), Acl::default());
+        let [before, after] =
+            [(); 2].map(|()| [ChannelDefault::None, ChannelDefault::All][rng.usize(..2)]);
+        for _ in 0..16 {
+            users = users.with_user(&name, &[&draw_rule(&mut rng, true)], before).unwrap_or(users);
+        }
+        let Some(user) = users.user(&name).cloned() else { continue };
+        let context = format!("EAGLE_SEED={seed}: {}", user.config_line().escape_ascii());
+        let from_file = acl::file::parse(&user.config_line(), "users.acl", after).expect(&context);
+        let rewritten = rewrite_text(b"", &Config { acl: users.into(), ..Config::default() });
+        let mut builder = ConfigBuilder::default();
+        builder.read_text(&rewritten, "eagle.conf", 0).expect(&context);
+        builder.check().expect(&context);
+        for parsed in [&from_file, &*builder.config.acl] {
+            let parsed = parsed.user(&name).expect(&context);
+            let is_same = (parsed.flags(), parsed.passwords()) == (user.flags(), user.passwords())
+                && parsed.root_selector() == user.root_selector()
+                && parsed.extra_selectors() == user.extra_selectors();
+            assert!(is_same, "{context}\nis read as {}", parsed.config_line().escape_ascii());
+        }
     }
 }

@@ -15,6 +15,7 @@ mod commands;
 mod compare;
 mod eviction;
 mod node;
+mod rights;
 mod space;
 mod turns;
 mod work;

@@ -24,6 +24,7 @@ mod rewind;
 mod shards;
 mod tiering;
 mod tombstones;
+mod users;
 
 use std::{
     fs,
@@ -66,6 +67,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(shards::MUTATIONS)
         .chain(tiering::MUTATIONS)
         .chain(tombstones::MUTATIONS)
+        .chain(users::MUTATIONS)
 }
 
 /// The mutations whose names contain `selection`, or with `2/6` the second of six parts.

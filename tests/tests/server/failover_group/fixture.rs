@@ -57,6 +57,11 @@ impl TestGroup {
 
     pub(super) fn start(&mut self, node: usize) {
         assert!(self.try_start(node, &self.arguments(node)), "node {node} does not start");
+        if self.network.login.is_some() {
+            // Without a login, `NOAUTH` hides that the node is still loading.
+            let has_loaded = || (!self.call(node, "PING").starts_with("LOADING")).then_some(());
+            self.wait_for("the end of loading", has_loaded);
+        }
     }
 
     /// Starts nodes that wait for each other before they listen.

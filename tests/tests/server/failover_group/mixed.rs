@@ -1,5 +1,5 @@
 //! Random faults in a drawn configuration ([`crate::faults`]), while clients make transfers
-//! ([`super::workload`]).
+//! ([`super::workload`]) and users change ([`super::users`]).
 
 use std::{
     sync::atomic::Ordering,
@@ -10,7 +10,8 @@ use std::{
 use eagle_tests::{hosts::VirtualHosts, is_long, volume::TestVolume};
 
 use super::{
-    fixture::{PATIENCE, SHORT_TIMEOUT, TestGroup},
+    fixture::{PATIENCE, SHORT_TIMEOUT, TestGroup, words},
+    users::{self, UserChanges},
     workload::{WRITERS, Workload, check_function_transactions, initial_data},
 };
 use crate::faults::{FaultRun, checker::GroupChecker, network::LinkFault, run_seeds};
@@ -76,6 +77,8 @@ fn form(run: &FaultRun, rng: &mut fastrand::Rng) -> TestGroup {
     run.watch_logs(&group.dirs);
     group.volumes.resize_with(3, TestVolume::default);
     (0..3).for_each(|node| group.options[node].extend(run.config.options(node)));
+    group.options.iter_mut().for_each(|options| options.extend(words(users::OPTIONS)));
+    group.network.login = Some(users::OPERATOR_LOGIN);
     let write_initial_data = |group: &TestGroup| {
         group.wait_for("the first write", || {
             let (_, mut primary) = group.network.connect_to_primary(PATIENCE)?;
@@ -129,7 +132,7 @@ pub(super) fn inject(
         (rng.usize(..3), GroupChecker::new(run, group.network.clone(), 0, |_| true));
     checker.allows_divergence = true;
     run.log_fault(fault, node);
-    FaultInjector { run, group, checker, workload, rng }.inject(fault, node);
+    FaultInjector { run, group, checker, workload, users: None, rng }.inject(fault, node);
 }
 
 /// A group under load.
@@ -138,10 +141,12 @@ struct FaultInjector<'r> {
     group: &'r mut TestGroup,
     checker: GroupChecker<'r>,
     workload: &'r Workload,
+    /// Set if the users change while the next fault has stopped a node.
+    users: Option<&'r UserChanges>,
     rng: fastrand::Rng,
 }
 
-impl FaultInjector<'_> {
+impl<'r> FaultInjector<'r> {
     fn inject(&mut self, fault: Fault, node: usize) {
         // The fault ends before, during or after the failover that it causes.
         let duration = Duration::from_millis(self.rng.u64(0..2500));
@@ -150,11 +155,13 @@ impl FaultInjector<'_> {
         match fault {
             Fault::Kill | Fault::Terminate => {
                 group.stop(node, if fault == Fault::Kill { "KILL" } else { "TERM" });
+                self.users.iter().for_each(|users| users.change(self.run, group, &others));
                 thread::sleep(duration);
                 group.start(node);
             }
             Fault::Pause => {
                 group.signal(node, "STOP");
+                self.users.iter().for_each(|users| users.change(self.run, group, &others));
                 thread::sleep(duration);
                 group.signal(node, "CONT");
             }
@@ -253,7 +260,7 @@ impl FaultInjector<'_> {
     }
 
     /// Injects all faults, unless a client fails.
-    fn run_rounds(&mut self, clients: &[ScopedJoinHandle<'_, ()>]) {
+    fn run_rounds(&mut self, users: &'r UserChanges, clients: &[ScopedJoinHandle<'_, ()>]) {
         let mut faults = possible_faults(self.group);
         if let Ok(names) = std::env::var("EAGLE_KINDS") {
             faults.retain(|fault| names.split(',').any(|name| name == format!("{fault:?}")));
@@ -276,11 +283,19 @@ impl FaultInjector<'_> {
                 0 => (Fault::Kill, 0),
                 _ => (faults[self.rng.usize(..faults.len())], [0, 0, 1, 2][self.rng.usize(..4)]),
             };
+            self.users = (round % 2 == 1).then_some(users);
             self.run.log_fault(fault, (primary + distance) % 3);
             self.inject(fault, (primary + distance) % 3);
             self.checker.make_room();
             self.await_writes(clients);
+            users.check(self.run, self.group);
+            users.change(self.run, self.group, &[0, 1, 2]);
         }
+        // In each run, a replica returns with only the users of its configuration.
+        let replica = (self.checker.await_health() + 1) % 3;
+        self.run.log_fault(Fault::LoseDisk, replica);
+        self.inject(Fault::LoseDisk, replica);
+        users.check(self.run, self.group);
     }
 }
 
@@ -298,13 +313,17 @@ fn run_group(run: &FaultRun) {
     let group = &mut form(run, &mut rng);
     let (workload, network) = (&Workload::default(), &group.network.clone());
     let checker = GroupChecker::new(run, network.clone(), 0, |_| true);
-    let mut injector = FaultInjector { run, group, checker, workload, rng };
+    let users = &UserChanges::default();
+    users.change(run, group, &[0, 1, 2]);
+    let mut injector = FaultInjector { run, group, checker, workload, users: None, rng };
     thread::scope(|scope| {
         let stop = StopOnDrop(workload);
         let writers = (0..WRITERS).map(|id| scope.spawn(move || workload.write(run, network, id)));
         let readers = (0..3).map(|node| scope.spawn(move || workload.read(network, node)));
-        let clients: Vec<_> = writers.chain(readers).collect();
-        injector.run_rounds(&clients);
+        let revoked = (0..3)
+            .map(|node| scope.spawn(move || users.use_revoked_logins(workload, network, node)));
+        let clients: Vec<_> = writers.chain(readers).chain(revoked).collect();
+        injector.run_rounds(users, &clients);
         drop(stop);
         for client in clients {
             client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));

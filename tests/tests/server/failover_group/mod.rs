@@ -12,4 +12,5 @@ mod power_loss;
 mod routine;
 mod sharing;
 mod standalone;
+mod users;
 mod workload;

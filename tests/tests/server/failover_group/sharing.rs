@@ -64,6 +64,33 @@ fn users_and_scripts_survive_a_failover_a_restart_and_a_lost_disk() {
 }
 
 #[test]
+fn a_node_that_has_not_caught_up_serves_operators_but_no_data_or_users() {
+    // Node 2 misses a change and restarts without a majority. Only the valid login outlasts that.
+    let mut group = TestGroup::formed(&LONG_TIMEOUT);
+    for user in ["former", "operator"] {
+        assert_eq!(group.call(2, &format!("ACL SETUSER {user} on >pw ~* +@all")), "OK");
+    }
+    group.stop(2, "KILL");
+    group.wait_for_reply(0, "ACL SETUSER former off", "OK");
+    wait_as(&group, 1, "operator pw", "CONFIG SET requirepass new timeout 77", "OK");
+    assert_eq!(call_as(&group, 1, "new", "CONFIG GET timeout"), "timeout 77");
+    (0..2).for_each(|node| group.signal(node, "STOP"));
+    group.start(2);
+    let [mut anonymous, mut former, mut operator] = [(); 3].map(|()| group.connect(2));
+    assert_eq!(anonymous.text("PING"), "PONG");
+    assert_eq!([former.text("AUTH former pw"), operator.text("AUTH operator pw")], ["OK"; 2]);
+    assert!(operator.text("INFO replication").contains("role:"));
+    for command in ["ACL SETUSER former on", "ACL LIST", "CONFIG SET requirepass own", "SYNC"] {
+        let reply = former.text(command);
+        assert!(reply.starts_with("MASTERDOWN"), "{command}: {reply}");
+    }
+    (0..2).for_each(|node| group.signal(node, "CONT"));
+    assert!(anonymous.is_closed_by_server() && former.is_closed_by_server());
+    let has_users = || operator.text("ACL LIST").contains("user former off").then_some(());
+    group.wait_for("the operator's connection to serve", has_users);
+}
+
+#[test]
 fn the_configured_users_of_the_primary_reach_nodes_that_lack_them() {
     // A node keeps its own definition of a user, until a command changes it for all.
     let mut group = TestGroup::new(&LONG_TIMEOUT, None);

@@ -2,7 +2,7 @@
 
 use std::{
     io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
+    net::{Shutdown, SocketAddr, TcpStream},
     path::Path,
     sync::Arc,
     time::Duration,
@@ -125,6 +125,8 @@ pub(crate) enum LinkFault {
 pub(crate) struct GroupNetwork {
     pub(crate) hosts: Option<Arc<VirtualHosts>>,
     pub(crate) nodes: Vec<SocketAddr>,
+    /// The `AUTH` command with which each connection begins.
+    pub(crate) login: Option<&'static str>,
 }
 
 impl GroupNetwork {
@@ -134,7 +136,7 @@ impl GroupNetwork {
             Some(hosts) => format!("{}:7000", hosts.address(node)).parse().expect("an address"),
             None => SocketAddr::from(([127, 0, 0, 1], free_port())),
         };
-        Self { nodes: (0..count).map(address).collect(), hosts: hosts.map(Arc::new) }
+        Self { nodes: (0..count).map(address).collect(), hosts: hosts.map(Arc::new), login: None }
     }
 
     pub(crate) fn on_host<T: Send>(&self, node: usize, task: impl FnOnce() -> T + Send) -> T {
@@ -190,7 +192,12 @@ impl GroupNetwork {
     }
 
     pub(crate) fn connect(&self, node: usize, timeout: Duration) -> Option<Connection> {
-        self.as_client(|| Connection::open(self.nodes[node], timeout))
+        let mut connection = self.as_client(|| Connection::open(self.nodes[node], timeout))?;
+        if self.login.is_some_and(|login| connection.call(login).is_none()) {
+            // The caller's first request fails, as it would without a login.
+            let _ = connection.stream.shutdown(Shutdown::Both);
+        }
+        Some(connection)
     }
 
     /// Connects to a node that says that it is the primary, as a client of Sentinel does.

@@ -1,0 +1,40 @@
+//! Mutations of the rules that keep refused and revoked rights so.
+
+use super::errors::{DetectingTest, SourceMutation};
+
+const GROUP_FAULTS: DetectingTest = DetectingTest {
+    file: "tests/tests/server/failover_group/mixed.rs",
+    target: "--test server",
+    name: "failover_group::mixed::\
+           mixed_faults_lose_no_write_tear_no_transaction_and_give_no_stale_read",
+};
+const COMMAND_TABLE: DetectingTest = DetectingTest {
+    file: "tests/tests/model/paths/rights.rs",
+    target: "--test model",
+    name: "paths::rights::no_command_reads_or_changes_foreign_values",
+};
+
+/// The mutations.
+pub(crate) const MUTATIONS: &[SourceMutation] = &[
+    SourceMutation {
+        name: "CONFIG SET requirepass applies only to its own node",
+        file: "eagle-node/src/config/set.rs",
+        original: "self.cluster.shares_users()",
+        mutated: "false",
+        found_by: GROUP_FAULTS,
+    },
+    SourceMutation {
+        name: "a login from before a node has caught up is not verified again",
+        file: "eagle-node/src/acl/login.rs",
+        original: "current.accepts_hash(&login.password)",
+        mutated: "true",
+        found_by: GROUP_FAULTS,
+    },
+    SourceMutation {
+        name: "the check of a new index has another parser than its command",
+        file: "eagle-shard/src/search/schema/key_access.rs",
+        original: "IndexDefinition::parse_stored(args, 0)",
+        mutated: "IndexDefinition::parse(args, 0)",
+        found_by: COMMAND_TABLE,
+    },
+];
