@@ -1,8 +1,8 @@
 //! A shard's part of a fetch: loads the documents that references name.
 //!
 //! In the response, the byte 1 precedes the key, payload and fields of each document. The byte 0
-//! follows, and the size of the references that are left for the next request. Then come the key and
-//! the sort key of each document that has changed since the ranking. Earlier releases ignore those.
+//! follows, and the size of the references that are left for the next request. Then come the key
+//! and sort key of each document that has changed since the ranking. Earlier releases ignore those.
 
 use super::{DocumentReference, DocumentRequest};
 use crate::{
