@@ -211,7 +211,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: eagledb-cluster-roles-d2a1ee31
+  name: eagledb-cluster-roles-9791024f
   labels: {app.kubernetes.io/name: eagledb-cluster-roles}
 spec:
   backoffLimit: 20
