@@ -26,10 +26,7 @@ use super::{
     transit::TransitState,
     write_size::{SpaceClass, WriteSize, saturate},
 };
-use crate::{
-    error::Error, persistence::compact::ReclaimUrgency, shard::Shard, spec::CommandSpec,
-    value::large::CHUNK_BYTES,
-};
+use crate::{error::Error, persistence::compact::ReclaimUrgency, shard::Shard, spec::CommandSpec};
 
 /// The smallest margin, in extents: two for compaction, and one for removals.
 pub(super) const MARGIN_EXTENTS_MIN: usize = RESERVE_EXTENTS + 1;
@@ -168,15 +165,7 @@ impl Shard {
     fn leaves_margin(&self, write: WriteSize) -> bool {
         let count = self.extents_for(write);
         self.log.extents_left() >= count + self.extents_kept(write.class)
-            && self.log.has_run_for(self.contiguous_bytes(write))
-    }
-
-    /// The bytes of a write that may need adjacent extents. If one of its commands does, then the
-    /// others may too, and each takes a part of the same run.
-    fn contiguous_bytes(&self, write: WriteSize) -> usize {
-        let longest = write.longest as usize;
-        let needs_run = longest > self.log.single_extent_record_bytes_max().max(CHUNK_BYTES);
-        if needs_run { write.bytes.max(longest) } else { longest }
+            && self.log.has_run_for(write.longest as usize)
     }
 
     /// Whether a write can begin now. A removal may use the margin.
@@ -270,8 +259,7 @@ impl Shard {
 
     /// The contiguous bytes of the waiting write, if it lacks adjacent extents for them.
     fn awaited_run(&self) -> Option<usize> {
-        Some(self.contiguous_bytes(self.space.awaited?))
-            .filter(|bytes| !self.log.has_run_for(*bytes))
+        Some(self.space.awaited?.longest as usize).filter(|bytes| !self.log.has_run_for(*bytes))
     }
 
     /// Moves live records out of the way of a writer that only lacks adjacent extents. Eviction

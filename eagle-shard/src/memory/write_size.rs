@@ -9,6 +9,8 @@ use crate::{
 
 /// Maximum size of a tombstone without its key, in bytes.
 pub(super) const TOMBSTONE_BYTES_MAX: usize = 48;
+/// A record of this size does not fit in one extent of the usual size.
+const RUN_BYTES_MIN: u32 = 1 << 20;
 
 /// What a write does to the size of the data. Each class needs more free space than the one before.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -119,7 +121,11 @@ impl WriteSize {
     /// Adds another part on the same shard.
     pub fn add(&mut self, other: Self) {
         self.bytes += other.bytes;
-        self.longest = self.longest.max(other.longest);
+        // Parts that each need adjacent extents may have to share one run.
+        self.longest = match self.longest.min(other.longest) >= RUN_BYTES_MIN {
+            true => self.longest.saturating_add(other.longest),
+            false => self.longest.max(other.longest),
+        };
         self.class = self.class.max(other.class);
         self.is_estimate |= other.is_estimate;
         self.may_fail |= other.may_fail;

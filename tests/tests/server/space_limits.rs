@@ -87,6 +87,7 @@ fn only_certain_copies_make_a_transaction_too_large() {
     for (lines, fits) in [
         ("COPY all #", false),
         ("ZUNIONSTORE # 2 one all", false),
+        ("ZPOPMIN all;COPY all #", false),
         ("COPY all one", true),
         ("ZINTERSTORE # 2 all one", true),
         ("ZDIFFSTORE # 2 one all", true),

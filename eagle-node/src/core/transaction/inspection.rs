@@ -153,7 +153,8 @@ fn copied_bytes_min<'a>(
         while let Some(nth) = shrinking.next_if(|nth| *nth < copy.keys.start) {
             value_bytes.insert(names[nth], 0);
         }
-        if !copy.overwrites && value_bytes[names[copy.destination]] > 0 {
+        // With several databases, the destination may exist only in another one.
+        if !copy.overwrites && !contents.may_switch_db && value_bytes[names[copy.destination]] > 0 {
             continue;
         }
         let sources = copy.keys.clone().filter(|nth| copy.is_whole && *nth != copy.destination);

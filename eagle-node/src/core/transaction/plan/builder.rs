@@ -48,8 +48,8 @@ pub(crate) struct PlanBuilder {
     /// The flags that at least one request has or declares, and those that at least one lacks.
     pub(crate) any_flags: CommandFlags,
     missing_flags: CommandFlags,
-    /// The estimated write for each key, by its index in `keys`.
-    write_sizes: Vec<(usize, WriteSize)>,
+    /// The estimated write for each key, by its index in `keys`, with its command.
+    write_sizes: Vec<(usize, WriteSize, &'static CommandSpec)>,
     /// The estimated writes that may go to any shard: those of scripts, and to linked keys.
     write_size_on_each: WriteSize,
     pub(in crate::core::transaction) copies: Vec<ValueCopy>,
@@ -112,7 +112,8 @@ impl PlanBuilder {
         } else if is_script {
             self.write_size_on_each.add(WriteSize::for_script(args));
         } else {
-            self.write_sizes.extend((first..).zip(WriteSize::by_key(spec, args)));
+            let sizes = (first..).zip(WriteSize::by_key(spec, args));
+            self.write_sizes.extend(sizes.map(|(nth, size)| (nth, size, spec)));
             self.add_copies(spec, args, first);
         }
         if !never_writes {
@@ -143,10 +144,19 @@ impl PlanBuilder {
         }
     }
 
-    /// The indexes of the keys from which a request removes data, in ascending order.
+    /// The indexes of the keys of which a request may leave little, in ascending order. A fast
+    /// removal from a collection, such as `LPOP` or `HDEL`, usually leaves nearly all of it.
     pub(in crate::core::transaction) fn shrinking_keys(&self) -> impl Iterator<Item = usize> {
-        let removals = self.write_sizes.iter().filter(|it| it.1.class == SpaceClass::Removes);
-        removals.map(|(nth, _)| *nth)
+        let replaces = CommandTraits::REPLACES_KEYS | CommandTraits::REPLACES_BY_DEFAULT;
+        self.write_sizes.iter().filter_map(move |(nth, size, spec)| {
+            let removes = size.class == SpaceClass::Removes;
+            let shrinks = match spec.group {
+                CommandGroup::String => removes || spec.traits.intersects(replaces),
+                CommandGroup::Generic => removes,
+                _ => removes && !spec.flags.contains(CommandFlags::FAST),
+            };
+            shrinks.then_some(*nth)
+        })
     }
 
     /// Adds writes to any keys, which are encoded in these arguments.
@@ -221,7 +231,7 @@ impl PlanBuilder {
             plan.needs.set(TransactionNeeds::SEVERAL_TURNS, is_large);
             if plan.writes() {
                 plan.write_size_on_each = self.write_size_on_each;
-                for &(nth, size) in &self.write_sizes {
+                for &(nth, size, _) in &self.write_sizes {
                     let core = plan.keys.get(nth).map(|(core, _)| *core);
                     plan.add_write(
                         core.unwrap_or_else(|| home.colocation.shard_of_key(&keys[nth])),
