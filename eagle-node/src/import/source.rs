@@ -16,7 +16,7 @@ use eagle_shard::compact_sort::CompactSort;
 use super::{
     aof,
     error::ImportError,
-    known_files::{FileFingerprint, KnownFiles, is_empty_file},
+    known_files::{FileFingerprint, KnownFiles, is_empty_file, is_foreign},
 };
 use crate::{
     config::{Config, PoolMode},
@@ -74,7 +74,11 @@ impl ImportSource {
         let aof = if ignores_aof { None } else { find_aof(config)? };
         let modified = |source: &Option<Self>| source.as_ref().map_or(Ok(None), Self::modified);
         // The files of a Redis stay in the directory long after their import.
-        let aof = if modified(&own)? >= modified(&aof)? { None } else { aof };
+        // With `snapshot-dir .`, the snapshot may be one of them, and Redis would load its AOF.
+        let [own_path, redis_path] = snapshot_paths(config);
+        let prefers_aof =
+            config.appendonly == Some(true) && own_path == redis_path && is_foreign(&own_path);
+        let aof = if !prefers_aof && modified(&own)? >= modified(&aof)? { None } else { aof };
         let is_newest = aof.is_none() && modified(&own)? >= modified(&snapshot)?;
         if is_newest || own.is_some() && may_share_dir(config) {
             return Ok(own);

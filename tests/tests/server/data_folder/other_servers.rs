@@ -164,3 +164,14 @@ fn the_files_of_a_running_redis_stay_as_they_are() {
     assert!(rewrite_aof(&server));
     assert_eq!(are_unchanged(), [false; 4]);
 }
+
+#[test]
+fn a_snapshot_of_redis_in_snapshot_dir_does_not_hide_its_aof() {
+    // An AOF that is not loaded is never updated, so a move back would lose all new writes.
+    let folder = folder_with("REDIS0009", &[item(0, "from snapshot")]);
+    let aof = folder.path().join("appendonly.aof");
+    fs::write(&aof, encode(&[b"SET", b"from", b"aof"])).expect("a file");
+    fs::File::open(aof).and_then(|aof| aof.set_modified(std::time::UNIX_EPOCH)).expect("a time");
+    let server = start(&folder, &["--appendonly", "yes", "--snapshot-dir", "."]);
+    assert_eq!(call(&server, "STRLEN from"), "3");
+}
