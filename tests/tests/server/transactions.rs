@@ -174,3 +174,20 @@ fn a_transaction_ends_if_the_reply_that_its_script_awaits_is_too_long() {
         assert_eq!(conn.call(&["INCRBY", "ended", "0"]), RespValue::Integer(ended));
     }
 }
+
+#[test]
+fn a_skipped_reply_stays_skipped_while_its_command_takes_locks() {
+    // The second script starts again, because it uses a key that it has not declared.
+    let server = ServerProcess::eagledb(&["--shards", "4"]);
+    let mut conn = RawClient::connect(server.address());
+    for line in [
+        "EVAL|return redis.call('MSET', KEYS[1], 1, KEYS[2], 2)|2|a|b",
+        "EVAL|return redis.call('GET', KEYS[1] .. 'x')|1|a",
+        "FUNCTION|FLUSH",
+    ] {
+        for request in ["CLIENT|REPLY|SKIP", line, "ECHO|end"] {
+            conn.send(&request.split('|').map(str::as_bytes).collect::<Vec<_>>());
+        }
+        assert_eq!(conn.reply().expect("a reply"), RespValue::Bulk(b"end".to_vec()), "{line}");
+    }
+}

@@ -305,6 +305,14 @@ impl ReplyQueue {
         self.mute = mute;
     }
 
+    /// The same for one whose pending slot stays empty, because its reply will get another.
+    pub(crate) fn restore_mute_of(&mut self, request: u32) {
+        let slot = self.slots.get(request.wrapping_sub(self.first_request) as usize);
+        if matches!(slot, Some(ReplySlot::Pending { is_muted: true, .. })) && !self.is_muted() {
+            self.mute = MuteMode::This;
+        }
+    }
+
     fn advance_mute(&mut self) {
         self.mute = match self.mute {
             MuteMode::All => MuteMode::All,

@@ -218,9 +218,12 @@ pub(crate) struct FinishedFanOut {
 impl FinishedFanOut {
     fn new(fan_out: &FanOut, reply: Vec<u8>) -> Self {
         let FanOut { conn, reply_slot, failure, is_barrier, .. } = *fan_out;
-        // A blocking command that got no data has written nothing.
+        // A blocking command that got no data has written nothing. But these errors show the state
+        // of a key, for which its locked steps have not awaited the replicas.
+        let shows_key = reply.starts_with(b"-WRONGTYPE") || reply.starts_with(b"-NOGROUP");
         let is_empty_reply =
-            [&b"*-1"[..], b"$-1", b"_", b"-"].iter().any(|nil| reply.starts_with(nil));
+            [&b"*-1"[..], b"$-1", b"_", b"-"].iter().any(|nil| reply.starts_with(nil))
+                && !shows_key;
         let is_blocking = fan_out.meta.spec.flags.contains(CommandFlags::BLOCKING);
         let writes = fan_out.meta.spec.writes() && !(is_blocking && is_empty_reply);
         Self { conn, reply_slot, reply, failure, is_barrier, writes, spec: fan_out.meta.spec }

@@ -457,6 +457,8 @@ impl Core {
             Some(transaction) if !is_aborted && error_reply.is_none() => {
                 if is_exec {
                     Reply::new(&mut reply, Protocol::Resp2).array(transaction.contents.count);
+                } else {
+                    session.replies.restore_mute_of(fan_out.reply_slot);
                 }
                 transaction.start_running(self);
                 transaction.locks = Some(locks);

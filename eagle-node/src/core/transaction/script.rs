@@ -668,6 +668,7 @@ impl Core {
         self.ongoing.scripts.release_engine(script.engine);
         (session.replies, session.protocol, session.db) =
             (script.client_replies, script.protocol, script.db);
+        session.replies.restore_mute_of(script.reply_slot);
         session.replies.fill_slot(script.reply_slot, &[], None);
         session.replies.origin = ReplyOrigin::Started(script.row);
         self.restart_with_all_locks(session, script.row, now);
