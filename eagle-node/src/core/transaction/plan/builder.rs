@@ -207,7 +207,7 @@ impl PlanBuilder {
     /// The memory that it has allocated, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.keys.memory_bytes()
-            + self.write_sizes.capacity() * size_of::<(usize, WriteSize)>()
+            + self.write_sizes.capacity() * size_of::<(usize, WriteSize, &CommandSpec)>()
             + self.copies.capacity() * size_of::<ValueCopy>()
     }
 
