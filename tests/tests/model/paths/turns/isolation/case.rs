@@ -111,9 +111,10 @@ impl IsolationCase {
     /// Whether the command's reply depends only on the keys that it names.
     pub(super) fn is_cacheable(&self) -> bool {
         let DrawnCommand { spec, args, .. } = &self.command;
+        let is_excluded = spec.keys.is_empty() || spec.links.is_some() || spec.name == "pfcount";
         spec.flags.contains(CommandFlags::READONLY)
             && !spec.flags.contains(CommandFlags::BLOCKING)
-            && !(spec.keys.is_empty() || spec.links.is_some() || spec.name == "pfcount")
+            && !is_excluded
             && !args.iter().any(|arg| arg.ends_with(b"*"))
     }
 }
