@@ -405,6 +405,7 @@ impl ReplyQueue {
         self.add_gate(self.out.len(), gate);
     }
 
+    #[inline(always)]
     fn add_gate(&mut self, from: usize, durable_position: Option<DurablePosition>) {
         let Some(durable_position) = durable_position else { return };
         match self.gates.back_mut() {
