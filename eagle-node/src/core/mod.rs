@@ -333,9 +333,6 @@ impl Core {
         self.wake_parked(WakeOn::NextTurn, now);
         self.ongoing.free_offload_garbage();
         self.notify_auto_removals();
-        if self.ongoing.blocked_clients.has_stale_reservation {
-            self.serve_after_unlock(now);
-        }
         if self.can_serve_blocked() {
             self.serve_ready_keys(now);
         }
@@ -462,7 +459,6 @@ impl Core {
             || self.ongoing.keyspace_events.has_pending()
             || self.ongoing.tracking.has_lost_slots()
             || self.can_serve_blocked()
-            || self.ongoing.blocked_clients.has_stale_reservation
             || !self.peers.links[self.id.index()].outbox.is_empty()
             || self.engine.background_due
             || sync_round::has_work(&self.engine)

@@ -14,9 +14,10 @@
 //!   but locks nothing.
 //! - A request that finds a key locked waits here, or is refused if it is a try-lock
 //!   (`core::locks`). Later requests from its connection to this shard queue after it.
-//! - A woken client that finds one of its keys locked *reserves* all of them. Requests for these
-//!   wait as for a lock. That cannot deadlock: each unlock ends the reservations, and a holder of
-//!   locks waits for no other key of that shard.
+//! - The keys of blocked clients that name several keys of the shard are *coupled*: they are locked
+//!   together, as if they had one hash. So a push waits until the clients that it wakes, and those
+//!   that these wake, can run at once. Tracing which keys depend on each other would cost a request
+//!   time for each worker of its queue.
 //!
 //! `engine::isolation` lists all that uses keys besides requests.
 //!
@@ -69,6 +70,9 @@ const RUNNING_TICKET: u64 = 0;
 /// The reader count that marks an exclusive lock.
 const EXCLUSIVE: u32 = u32::MAX;
 
+/// Stands for all coupled keys in the queues of requests.
+const COUPLED_KEYS: u64 = u64::MAX;
+
 /// The lock of one key.
 #[derive(Clone, Copy, Debug)]
 struct KeyLock {
@@ -76,6 +80,8 @@ struct KeyLock {
     readers: u32,
     /// `None` once several clients have shared it.
     holder: Option<ClientId>,
+    /// Its key has been coupled while it was held.
+    is_coupled: bool,
 }
 
 impl KeyLock {
@@ -111,8 +117,10 @@ pub struct LockTable {
     is_in_use: bool,
     /// By key hash.
     locked: HashMap<u64, KeyLock, BuildHasherDefault<IdentityHasher>>,
-    /// The hashes of the keys that woken clients have reserved.
-    reserved: BTreeSet<u64>,
+    /// By key hash: how many blocked clients have coupled the key.
+    coupled: HashMap<u64, u32, BuildHasherDefault<IdentityHasher>>,
+    /// How many coupled locks are shared, and how many are exclusive.
+    coupled_locks: [usize; 2],
     /// How many keys have an exclusive lock.
     exclusive_count: usize,
     /// One command has an exclusive lock on all keys.
@@ -219,14 +227,10 @@ impl LockTable {
         self.is_all_exclusive || self.locked.get(&key).is_some_and(|lock| lock.blocks(false))
     }
 
-    /// Whether the lock or reservation of some single key excludes a writer, or a reader.
+    /// Whether the lock of some single key excludes a writer, or a reader.
     #[inline]
     pub(crate) fn blocks_some_key(&self, writes: bool) -> bool {
-        if writes {
-            !self.locked.is_empty()
-        } else {
-            self.exclusive_count > 0 || !self.reserved.is_empty()
-        }
+        if writes { !self.locked.is_empty() } else { self.exclusive_count > 0 }
     }
 
     /// Whether a request must wait regardless of its keys.
@@ -264,29 +268,53 @@ impl LockTable {
     fn blocks_key(&self, kind: RequestKind, writes: bool, key: u64) -> bool {
         let is_locked = self.is_taken(writes, key);
         // A lock request never overtakes another, so none starves.
-        is_locked || kind.takes_locks() && self.by_key.contains_key(&key)
+        is_locked
+            || kind.takes_locks() && self.by_key.contains_key(&key)
+            || key != COUPLED_KEYS
+                && self.coupled.contains_key(&key)
+                && self.blocks_key(kind, writes, COUPLED_KEYS)
     }
 
-    /// Whether a key's own lock or reservation makes a writer wait, or a reader.
+    /// Whether a key's own lock makes a writer wait, or a reader.
     fn is_taken(&self, writes: bool, key: u64) -> bool {
+        let [shared, exclusive] = self.coupled_locks;
         self.locked.get(&key).is_some_and(|lock| lock.blocks(writes))
-            || self.reserved.contains(&key)
+            || key == COUPLED_KEYS && (exclusive > 0 || writes && shared > 0)
     }
 
-    /// Reserves the keys of a woken client if one is locked or reserved, and returns true then.
-    pub(crate) fn reserve_if_taken(&mut self, keys: &[u64]) -> bool {
-        let is_taken = keys.iter().any(|key| self.is_taken(true, *key));
-        if is_taken {
-            self.reserved.extend(keys);
+    /// Couples the keys of a client that blocks.
+    pub(crate) fn couple(&mut self, keys: &[u64]) {
+        for key in keys {
+            *self.coupled.entry(*key).or_default() += 1;
+            if self.is_in_use && self.coupled[key] == 1 {
+                self.couple_lock(*key);
+                for ticket in self.by_key.get(key).cloned().unwrap_or_default() {
+                    self.couple_waiter(ticket);
+                }
+            }
         }
-        is_taken
     }
 
-    /// Ends all reservations. `pop_runnable_if` then returns the requests that can proceed.
-    pub(crate) fn end_reservations(&mut self) {
-        while let Some(key) = self.reserved.pop_first() {
-            self.woken.extend(self.by_key.get(&key).and_then(BTreeSet::first));
-            self.woken.extend(self.all_keys_waiters.keys().next());
+    /// Undoes that. Locks and waiting requests stay coupled, so only an unlock ends a wait.
+    pub(crate) fn uncouple(&mut self, keys: &[u64]) {
+        for key in keys {
+            match self.coupled.get_mut(key).expect("it was coupled") {
+                1 => _ = self.coupled.remove(key),
+                count => *count -= 1,
+            }
+        }
+    }
+
+    fn couple_lock(&mut self, key: u64) {
+        if let Some(lock) = self.locked.get_mut(&key).filter(|lock| !lock.is_coupled) {
+            lock.is_coupled = true;
+            self.coupled_locks[usize::from(lock.blocks(false))] += 1;
+        }
+    }
+
+    fn couple_waiter(&mut self, ticket: u64) {
+        if self.by_key.entry(COUPLED_KEYS).or_default().insert(ticket) {
+            self.waiting.get_mut(&ticket).expect("it waits").keys.push(COUPLED_KEYS);
         }
     }
 
@@ -316,7 +344,11 @@ impl LockTable {
         if waiting.request.kind.needs_all_keys() {
             self.all_keys_waiters.insert(ticket, self.sliced_writes.started());
         }
+        let is_coupled = waiting.keys.iter().any(|key| self.coupled.contains_key(key));
         self.waiting.insert(ticket, waiting);
+        if is_coupled {
+            self.couple_waiter(ticket);
+        }
         self.update_in_use();
     }
 
@@ -334,8 +366,8 @@ impl LockTable {
     /// Locks keys, which must be available.
     pub(crate) fn lock(&mut self, client: ClientId, writes: bool, keys: &[u64]) {
         for key in keys {
-            let KeyLock { readers, holder } =
-                self.locked.entry(*key).or_insert(KeyLock { readers: 0, holder: Some(client) });
+            let new = KeyLock { readers: 0, holder: Some(client), is_coupled: false };
+            let KeyLock { readers, holder, .. } = self.locked.entry(*key).or_insert(new);
             holder.take_if(|holder| *holder != client);
             if !writes {
                 assert!(*readers < EXCLUSIVE - 1, "a shared lock excludes writers");
@@ -345,6 +377,9 @@ impl LockTable {
                 assert!(*readers == 0, "an exclusive lock excludes readers");
                 *readers = EXCLUSIVE;
                 self.exclusive_count += 1;
+            }
+            if self.coupled.contains_key(key) {
+                self.couple_lock(*key);
             }
         }
         self.update_in_use();
@@ -389,7 +424,13 @@ impl LockTable {
                 Some(lock) if (2..EXCLUSIVE).contains(&lock.readers) => {
                     self.locked.insert(*key, KeyLock { readers: lock.readers - 1, ..lock });
                 }
-                Some(lock) => self.exclusive_count -= usize::from(lock.readers == EXCLUSIVE),
+                Some(lock) => {
+                    self.exclusive_count -= usize::from(lock.readers == EXCLUSIVE);
+                    if lock.is_coupled {
+                        self.coupled_locks[usize::from(lock.blocks(false))] -= 1;
+                        self.woken.extend(self.by_key.get(&COUPLED_KEYS).and_then(BTreeSet::first));
+                    }
+                }
                 None => assert!(keys[..index].contains(key), "only a held key is released"),
             }
             self.woken.extend(self.by_key.get(key).and_then(BTreeSet::first));
@@ -525,8 +566,7 @@ struct BusyLock {
 }
 
 impl BusyKeys {
-    /// Whether a request is refused, because it would wait for a busy script, or for a woken
-    /// client that waits for one.
+    /// Whether a request is refused, because it would wait for a busy script.
     pub(crate) fn would_block(
         &self,
         table: &LockTable,
@@ -534,15 +574,17 @@ impl BusyKeys {
         meta: &RequestMeta,
         keys: &[u64],
     ) -> bool {
-        let needs_reserved =
-            kind.needs_all_keys() || keys.iter().any(|key| table.reserved.contains(key));
+        let is_coupled =
+            keys.iter().any(|key| *key == COUPLED_KEYS || table.coupled.contains_key(key));
+        let has_coupled_lock =
+            |key: &u64| table.locked.get(key).is_some_and(|lock| lock.is_coupled);
         let blocks = |lock: &BusyLock| {
-            let overlaps = |locked: &AHashSet<u64>| keys.iter().any(|key| locked.contains(key));
-            let has_reserved =
-                |locked: &AHashSet<u64>| table.reserved.iter().any(|key| locked.contains(key));
+            let overlaps = |locked: &AHashSet<u64>| {
+                keys.iter().any(|key| locked.contains(key))
+                    || is_coupled && locked.iter().any(has_coupled_lock)
+            };
             (meta.spec.writes() || lock.writes)
                 && (kind.needs_all_keys() || lock.keys.as_ref().is_none_or(overlaps))
-                || needs_reserved && lock.keys.as_ref().is_some_and(has_reserved)
         };
         // A replayed write waits instead.
         !(meta.source.is_replayed() && meta.spec.writes()) && self.0.iter().any(blocks)

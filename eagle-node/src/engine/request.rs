@@ -133,6 +133,8 @@ pub struct RequestMeta {
     pub is_retryable_fetch: bool,
     /// For an unlock: the command has not run, and will lock these keys again.
     pub locks_again: bool,
+    /// For a wait on several shards: the command was woken, and has found no data.
+    pub blocks_again: bool,
     /// It will be offloaded, so it waits in the lock table as a request for locks does.
     pub will_lock: bool,
     /// The client caches the keys that the command reads (`CLIENT TRACKING`).
@@ -188,6 +190,7 @@ impl RequestMeta {
             is_auxiliary: false,
             is_retryable_fetch: false,
             locks_again: false,
+            blocks_again: false,
             will_lock: false,
             tracks_reads: false,
             durability: DurabilityLevel::Written,

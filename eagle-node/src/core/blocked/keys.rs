@@ -28,7 +28,7 @@ use eagle_shard::{
 use smallvec::SmallVec;
 
 use crate::{
-    engine::request::PeerRequest,
+    engine::request::{PeerRequest, RequestKind},
     origin::{ConnId, CoreId},
     shared::holds::waiters::{DelayedShards, WaiterClaim},
 };
@@ -52,6 +52,8 @@ pub(crate) struct BlockedClient {
     pub(crate) deadline_us: u64,
     /// Set if it also waits on other shards, and one of them may serve it without locks.
     pub(crate) claim: Option<Arc<WaiterClaim>>,
+    /// The hashes of its keys on this shard, if there are several.
+    pub(crate) coupled_keys: Vec<u64>,
 }
 
 impl BlockedClient {
@@ -110,7 +112,7 @@ struct KeyQueue {
     group_readers: usize,
     /// How many of them any change may serve: they wait for several items, or use `CLAIM`.
     change_waiters: usize,
-    /// The key is in the ready queue, or deferred.
+    /// The key is in the ready queue or the locked list.
     is_ready: bool,
     /// A client that was woken for it has yet to run.
     has_woken_client: bool,
@@ -130,18 +132,13 @@ pub(crate) struct BlockedClients {
     claimable_us: BTreeMap<u64, u64>,
     by_client: AHashMap<(CoreId, ConnId), u64>,
     next_id: u64,
+    /// By core and index of a connection: the ID of its last wait for keys of several shards.
+    last_ids: AHashMap<(CoreId, u32), u64>,
     /// How many clients the next sweep may check. It grows faster than their number.
     sweep_budget: usize,
     ready: VecDeque<DbKey>,
     /// Ready keys that are deferred because they are locked.
     ready_but_locked: Vec<DbKey>,
-    /// Ready keys whose next client, with this ID, has reserved its keys because another is locked.
-    reserved: Vec<(DbKey, u64)>,
-    /// Those keys after an unlock. The holder's transaction counts as earlier than their changes,
-    /// so they follow all keys in `ready`.
-    unreserved: VecDeque<DbKey>,
-    /// A client that has reserved keys is gone, so the others must be tried again.
-    pub(crate) has_stale_reservation: bool,
     /// The key for which each client was woken, until its command has run on all its shards.
     woken_for: AHashMap<(CoreId, ConnId), DbKey>,
     /// The shard is one of the [`DelayedShards`].
@@ -164,13 +161,12 @@ impl BlockedClients {
     /// Whether there are ready keys, not counting those deferred for a lock.
     #[inline]
     pub(crate) fn has_ready_keys(&self) -> bool {
-        !self.ready.is_empty() || !self.unreserved.is_empty()
+        !self.ready.is_empty()
     }
 
     /// Tells the other shards whether ready keys remain that cannot be served now.
     pub(crate) fn publish_delay(&mut self, shards: &DelayedShards) {
-        let is_delayed =
-            self.has_ready_keys() || !self.ready_but_locked.is_empty() || !self.reserved.is_empty();
+        let is_delayed = self.has_ready_keys() || !self.ready_but_locked.is_empty();
         shards.set(&mut self.is_delayed, is_delayed);
     }
 
@@ -252,9 +248,23 @@ impl BlockedClients {
         self.waiters.iter().map(|(waiter_id, waiter)| (*waiter_id, Arc::clone(waiter))).collect()
     }
 
-    pub(crate) fn add(&mut self, waiter: BlockedClient) {
-        let waiter_id = self.next_id;
+    /// A client that blocks again, because another has taken its item, keeps its place.
+    fn assign_id(&mut self, BlockedClient { client_core, request, .. }: &BlockedClient) -> u64 {
+        let new_id = self.next_id;
         self.next_id += 1;
+        if request.kind != RequestKind::BlockOnKeys {
+            return new_id;
+        }
+        let id = self.last_ids.entry((*client_core, request.conn.index)).or_insert(new_id);
+        if !request.meta.blocks_again || self.waiters.contains_key(id) {
+            *id = new_id;
+        }
+        *id
+    }
+
+    /// Returns its waiter ID.
+    pub(crate) fn add(&mut self, waiter: BlockedClient) -> u64 {
+        let waiter_id = self.assign_id(&waiter);
         self.sweep_budget += 2;
         let claims = waiter.uses_claim();
         self.claimers += usize::from(claims);
@@ -277,12 +287,12 @@ impl BlockedClients {
         self.by_deadline.insert((waiter.deadline_us, waiter_id));
         self.by_client.insert((waiter.client_core, waiter.request.conn), waiter_id);
         self.waiters.insert(waiter_id, Arc::new(waiter));
+        waiter_id
     }
 
     pub(crate) fn remove(&mut self, waiter_id: u64) -> Option<Arc<BlockedClient>> {
         let waiter = self.waiters.remove(&waiter_id)?;
         let claims = waiter.uses_claim();
-        self.has_stale_reservation |= self.reserved.iter().any(|(_, id)| *id == waiter_id);
         self.claimers -= usize::from(claims);
         self.claimable_us.remove(&waiter_id);
         for (db, key) in waiter.blocked_keys() {
@@ -338,14 +348,8 @@ impl BlockedClients {
         }
     }
 
-    /// Marks the keys of the most recently blocked client as ready.
-    pub(crate) fn signal_newest_waiter(&mut self) {
-        if let Some((waiter_id, _)) = self.waiters.last_key_value() {
-            self.signal_keys_of(*waiter_id);
-        }
-    }
-
-    fn signal_keys_of(&mut self, waiter_id: u64) {
+    /// Marks the keys of a client as ready.
+    pub(crate) fn signal_keys_of(&mut self, waiter_id: u64) {
         let Some(waiter) = self.waiters.get(&waiter_id) else { return };
         for (db, key) in waiter.blocked_keys() {
             if let Some(key_queue) = self.queues.get_mut(&db).and_then(|queues| queues.get_mut(key))
@@ -357,7 +361,7 @@ impl BlockedClients {
 
     /// Pops the next ready key.
     pub(crate) fn pop_ready_key(&mut self) -> Option<DbKey> {
-        let name = self.ready.pop_front().or_else(|| self.unreserved.pop_front())?;
+        let name = self.ready.pop_front()?;
         if let Some(key_queue) = self.key_queue(&name) {
             key_queue.is_ready = false;
         }
@@ -372,36 +376,9 @@ impl BlockedClients {
         }
     }
 
-    /// Defers a ready key because its next client has reserved its keys.
-    pub(crate) fn defer_reserved(&mut self, name: &DbKey, waiter_id: u64) {
-        self.key_queue(name).expect("a client waits for it").is_ready = true;
-        self.reserved.push((name.clone(), waiter_id));
-    }
-
     /// Requeues all deferred keys after an unlock.
     pub(crate) fn requeue_deferred(&mut self) {
         self.ready.extend(self.ready_but_locked.drain(..));
-        self.unreserved.extend(self.reserved.drain(..).map(|(name, _)| name));
-        self.has_stale_reservation = false;
-    }
-
-    /// The arguments of a pop, with the ready `key` in place of those in `unreserved`. Their items
-    /// count as pushed later, and may belong to earlier clients. `None` if there are no such keys.
-    #[inline]
-    pub(crate) fn hide_later_keys(&self, waiter: &BlockedClient, key: &[u8]) -> Option<OwnedArgs> {
-        let (meta, args) = (&waiter.request.meta, waiter.args.as_args());
-        if self.unreserved.is_empty()
-            || meta.spec.route != CommandRoute::Keys(MultiKeyPlan::BlockingPop)
-        {
-            return None;
-        }
-        let mut visible: Vec<&[u8]> = args.iter().collect();
-        for at in meta.spec.key_indices(args) {
-            if self.unreserved.iter().any(|(db, later)| *db == meta.db && **later == args[at]) {
-                visible[at] = key;
-            }
-        }
-        Some(visible.into_iter().collect())
     }
 
     /// Keeps a key from waking other clients until this one has run. It may have to unlock the key
@@ -474,7 +451,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        engine::request::{RequestId, RequestKind, RequestMeta},
+        engine::request::{RequestId, RequestMeta},
         table,
     };
 
@@ -493,7 +470,14 @@ mod tests {
             shipped: None,
             views: None,
         };
-        BlockedClient { client_core: CoreId(0), request, args, deadline_us: u64::MAX, claim: None }
+        BlockedClient {
+            client_core: CoreId(0),
+            request,
+            args,
+            deadline_us: u64::MAX,
+            claim: None,
+            coupled_keys: Vec::new(),
+        }
     }
 
     /// Applies a change and returns the keys that became ready.

@@ -9,8 +9,8 @@
 //!
 //! - A ready key is served before any other command, so no other client can take a blocked client's
 //!   data. Keys written by a transaction or script are served after it ends.
-//! - A client waits until none of its keys on this shard is locked. It reserves them meanwhile, so
-//!   neither a later client nor a new command overtakes it.
+//! - A client waits until none of its keys on this shard is locked. The lock table couples them, so
+//!   no new command overtakes it meanwhile.
 //! - A client whose keys are all on this shard is served directly.
 //! - So is one that pops from several shards, if this shard wins its claim (`WaiterClaim`).
 //! - For other clients with keys on other shards, this core locks the client's local keys and
@@ -61,7 +61,7 @@ impl Core {
             && !self.ongoing.pause.is_quiescent()
     }
 
-    /// Blocks a client because its keys have no data for it.
+    /// Blocks a client because its keys have no data for it. Returns its waiter ID.
     pub(crate) fn block_client(
         &mut self,
         client_core: CoreId,
@@ -69,7 +69,7 @@ impl Core {
         context: &RequestContext<'_>,
         wait_ms: u64,
         claim: Option<Arc<WaiterClaim>>,
-    ) {
+    ) -> u64 {
         // Another shard has ended its last wait.
         let last_wait = self.ongoing.blocked_clients.served_waiter_of((client_core, request.conn));
         let deadline_us = match wait_ms {
@@ -91,12 +91,17 @@ impl Core {
             last_ids => wait::resolve_dollar_ids(context.args, last_ids.iter().map(Vec::as_slice)),
         };
         let request = PeerRequest { first_arg: 0, ..request.clone() };
+        let mut coupled_keys = Vec::new();
+        if context.meta.spec.key_indices(context.args).nth(1).is_some() {
+            coupled_keys.extend(context.key_hashes(self.hash_seed));
+            self.engine.locks.couple(&coupled_keys);
+        }
         let (is_first, waiter) = (
             self.ongoing.blocked_clients.is_empty(),
-            BlockedClient { client_core, request, args, deadline_us, claim },
+            BlockedClient { client_core, request, args, deadline_us, claim, coupled_keys },
         );
         let claims = waiter.uses_claim();
-        self.ongoing.blocked_clients.add(waiter);
+        let waiter_id = self.ongoing.blocked_clients.add(waiter);
         // Removing it afterwards keeps the queues of its keys.
         last_wait.and_then(|waiter_id| self.remove_waiter(waiter_id));
         // The shard only reports the key changes that some client needs.
@@ -105,8 +110,9 @@ impl Core {
         }
         if claims {
             // Checking it once determines when the first entry becomes claimable.
-            self.ongoing.blocked_clients.signal_newest_waiter();
+            self.ongoing.blocked_clients.signal_keys_of(waiter_id);
         }
+        waiter_id
     }
 
     /// Blocks a client on this shard's keys, for a command that also has keys on other shards.
@@ -118,9 +124,9 @@ impl Core {
     ) {
         let wait_ms =
             eagle_shard::command::blocking::timeout(context.meta.spec, context.args).unwrap_or(0);
-        self.block_client(from, request, context, wait_ms, None);
+        let waiter_id = self.block_client(from, request, context, wait_ms, None);
         // The keys may have been created since the command was tried.
-        self.ongoing.blocked_clients.signal_newest_waiter();
+        self.ongoing.blocked_clients.signal_keys_of(waiter_id);
         self.serve_ready_keys(context.now);
     }
 
@@ -140,7 +146,6 @@ impl Core {
 
     /// Serves the ready keys that were deferred, after an unlock.
     pub(crate) fn serve_unlocked_ready_keys(&mut self, now: TurnTime) {
-        self.engine.locks.end_reservations();
         self.ongoing.blocked_clients.requeue_deferred();
         if self.can_serve_blocked() {
             self.serve_ready_keys(now);
@@ -169,11 +174,7 @@ impl Core {
             else {
                 return true;
             };
-            if !self.engine.locks.is_empty() && self.reserve_keys_if_locked(&waiter, now) {
-                self.ongoing.blocked_clients.defer_reserved(name, waiter_id);
-                return true;
-            }
-            if !self.serve_waiter(waiter_id, &waiter, name, now) {
+            if self.has_locked_key(&waiter) || !self.serve_waiter(waiter_id, &waiter, name, now) {
                 break;
             }
             last = Some(waiter_id);
@@ -181,11 +182,10 @@ impl Core {
         false
     }
 
-    /// Whether a client must wait for one of its keys. If so, reserves all of them.
-    fn reserve_keys_if_locked(&mut self, waiter: &BlockedClient, now: TurnTime) -> bool {
-        let context = waiter.request.meta.with_args(waiter.args.as_args(), now);
-        let keys: KeyHashes = context.key_hashes(self.hash_seed).collect();
-        !waiter.is_served() && self.engine.locks.reserve_if_taken(&keys)
+    /// Whether a client must wait for another key than the ready one.
+    fn has_locked_key(&self, waiter: &BlockedClient) -> bool {
+        let is_locked = |key: &u64| self.engine.locks.is_locked(*key);
+        waiter.coupled_keys.iter().any(is_locked) && !waiter.is_served()
     }
 
     /// Whether a client may cache its reply. Invalidations overtake the reply of a blocked client,
@@ -222,6 +222,10 @@ impl Core {
             }
             None => return false,
         }
+        // One of its keys may have been migrated.
+        if self.config.cluster.is_enabled && self.redirect_waiter(waiter_id, waiter) {
+            return true;
+        }
         let context =
             RequestContext { meta, args, reply_bytes_max: self.reply_bytes_max(&meta), now };
         if waiter.reads_stream() {
@@ -251,10 +255,6 @@ impl Core {
             && (waiter.request.kind == RequestKind::RunBlocking
                 || waiter.claim.as_ref().is_some_and(wins))
         {
-            let (visible, mut context) = (blocked.hide_later_keys(waiter, key), context);
-            if let Some(args) = &visible {
-                (context.args, context.meta.first_key) = (args.as_args(), None);
-            }
             self.run_for_waiter(waiter_id, waiter, context)
         } else {
             self.lock_keys_for_waiter(waiter_id, waiter, name, &context);
@@ -329,7 +329,8 @@ impl Core {
             keys.iter().map(|key| self.hash_key(key).hashed.hash.raw()).collect();
         let writes = context.meta.spec.writes();
         let client = (waiter.client_core, waiter.request.conn);
-        self.engine.locks.lock(client, writes, &hashes);
+        // Readers could prolong a shared lock without end, while the next blocked client waits.
+        self.engine.locks.lock(client, true, &hashes);
         let size = WriteSize { may_fail: true, ..WriteSize::default() };
         let outcome =
             writes.then(|| self.engine.begin(client, size, context.meta.source, context.now));
@@ -385,6 +386,7 @@ impl Core {
         {
             self.update_change_filter();
         }
+        self.engine.locks.uncouple(&waiter.as_ref()?.coupled_keys);
         // Its keys here may get data unnoticed from now on, so no shard can win any more.
         let winner = waiter.as_ref()?.claim.as_ref().and_then(|claim| claim.decide(None));
         waiter.filter(|_| winner.is_none_or(|id| id == self.id))
@@ -432,16 +434,23 @@ impl Core {
     /// Redirects blocked clients whose keys this node no longer serves.
     pub(crate) fn redirect_blocked_clients(&mut self) {
         for (waiter_id, waiter) in self.ongoing.blocked_clients.all() {
-            let (meta, args) = (waiter.request.meta, waiter.args.as_args());
-            let keys = redirect::command_keys(meta.spec, args);
-            if let Some(reason) = self.redirect_for_keys(meta.spec, &keys, meta.slot_check)
-                // Until the slot is released, its new owner might send the client back.
-                && !matches!(reason, SlotRedirect::Moved(slot, _) if self.is_slot_frozen(slot))
-            {
-                let durable_position = self.redirect_durable_position(&reason);
-                self.reply_to_waiter(waiter_id, encode_error(reason.to_string()), durable_position);
-            }
+            self.redirect_waiter(waiter_id, &waiter);
         }
+    }
+
+    /// The same for one client. Returns whether it was redirected.
+    fn redirect_waiter(&mut self, waiter_id: u64, waiter: &BlockedClient) -> bool {
+        let (meta, args) = (waiter.request.meta, waiter.args.as_args());
+        let keys = redirect::command_keys(meta.spec, args);
+        if let Some(reason) = self.redirect_for_keys(meta.spec, &keys, meta.slot_check)
+            // Until the slot is released, its new owner might send the client back.
+            && !matches!(reason, SlotRedirect::Moved(slot, _) if self.is_slot_frozen(slot))
+        {
+            let durable_position = self.redirect_durable_position(&reason);
+            self.reply_to_waiter(waiter_id, encode_error(reason.to_string()), durable_position);
+            return true;
+        }
+        false
     }
 
     /// Unblocks all clients after the server has become a replica: they must not consume the

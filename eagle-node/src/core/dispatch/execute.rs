@@ -138,6 +138,9 @@ impl Core {
         if !self.engine.changes.is_empty() {
             self.notify_changes();
         }
+        if !self.engine.locks.is_empty() {
+            self.invalidate_expired_keys(context);
+        }
         if context.meta.tracks_reads {
             self.track_read_keys(context);
         }

@@ -227,6 +227,24 @@ impl Core {
         self.ongoing.tracking.lost_slots = (begin > 0).then_some((slots, begin));
     }
 
+    /// Sends invalidations for the expired keys that a read could not remove, because others have
+    /// a shared lock. Overlapping readers may hold that for long.
+    #[cold]
+    pub(crate) fn invalidate_expired_keys(&mut self, context: &RequestContext<'_>) {
+        let RequestContext { meta, args, now, .. } = *context;
+        let has_caches = !self.ongoing.tracking.keys.is_empty()
+            || !self.ongoing.keyspace_events.bcast_cores.cores().is_empty();
+        if !has_caches || meta.spec.writes() {
+            return;
+        }
+        for key in meta.spec.key_indices(args).filter_map(|index| args.get(index)) {
+            let expiry = self.engine.shard.expiry_of(meta.db, self.hash_key(key));
+            if expiry.is_some_and(|expiry| expiry <= now.unix) {
+                self.invalidate_key(KeyChange { db: meta.db, key, event: KeyEvent::EXPIRED });
+            }
+        }
+    }
+
     /// Sends invalidations for a changed key to the clients that cache it, on all cores.
     pub(crate) fn invalidate_key(&mut self, change: KeyChange<'_>) {
         if change.event == KeyEvent::FLUSHED {

@@ -12,15 +12,15 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "isolation: a woken client ignores the locks of its other keys",
         file: "eagle-node/src/core/blocked/serving.rs",
-        original: "self.engine.locks.reserve_if_taken(&keys)",
+        original: "context.meta.spec.key_indices(context.args).nth(1).is_some()",
         mutated: "false",
         found_by: YIELDING,
     },
     SourceMutation {
         name: "isolation: a command overtakes a woken client that waits for a lock",
         file: "eagle-node/src/engine/locks.rs",
-        original: "self.reserved.extend(keys);",
-        mutated: "",
+        original: "key == COUPLED_KEYS && (exclusive > 0 || writes && shared > 0)",
+        mutated: "false",
         found_by: YIELDING,
     },
     SourceMutation {

@@ -37,6 +37,37 @@ fn blocked_clients_are_redirected_at_a_planned_failover() {
     }
 }
 
+#[test]
+fn a_woken_client_uses_no_key_that_was_migrated() {
+    // The move would create its destination a second time.
+    let cluster = TestCluster::start(2, &["--shards", "2"]);
+    let run = |node, line: &str| retry_until_ok(&cluster, node, &Vec::from_iter(line.split(' ')));
+    run(0, "CLUSTER ADDSLOTSRANGE 0 16383");
+    cluster.meet(1, 0);
+    cluster.await_agreement();
+    run(0, "XGROUP CREATE {b}s g 0 MKSTREAM");
+    let push = |key| text(&cluster.connect(0).call(&["RPUSH", key, "item"]));
+    assert_eq!([push("{b}from"), push("{b}to")], ["1", "1"]);
+    let lines = [
+        "BLMOVEM {b}from {b}to LEFT LEFT 0 EXACTLY 2 BULK",
+        "XREADGROUP GROUP g c BLOCK 0 STREAMS {b}s >",
+    ];
+    let [mut mover, mut reader] = lines.map(|line| {
+        let mut conn = cluster.connect(0);
+        conn.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        conn
+    });
+    wait_until(&cluster, "both are blocked", || cluster.info_field(0, "blocked_clients") == "2");
+    run(1, &format!("CLUSTER SETSLOT 3300 IMPORTING {}", cluster.id(0)));
+    run(0, &format!("CLUSTER SETSLOT 3300 MIGRATING {}", cluster.id(1)));
+    for key in ["{b}to", "{b}s"] {
+        run(0, &format!("MIGRATE 127.0.0.1 {} {key} 0 60000", cluster.port(1)));
+    }
+    assert_eq!(push("{b}from"), "2");
+    assert!(text(&mover.reply().expect("a reply")).starts_with("TRYAGAIN"));
+    assert!(text(&reader.reply().expect("a reply")).starts_with("ASK"));
+}
+
 /// All keys that `CLUSTERSCAN` returns with these options, and how many calls that takes.
 /// `between` runs after each call.
 fn scan(

@@ -131,6 +131,7 @@ impl Core {
     ) {
         let (from, conn) = (self.id, self.ongoing.fan_outs[index as usize].conn);
         let multi_step = state.work.multi_step();
+        let blocks_again = multi_step.was_blocked && state.locks.shards.len() > 1;
         (state.stage, multi_step.was_blocked) = (TransactionStage::Blocked, true);
         let (plan, deadline_us) =
             (multi_step.plan, self.ongoing.fan_outs.client_deadline_us(index, multi_step));
@@ -154,7 +155,7 @@ impl Core {
             }
             let timeout = (remaining_ms, seconds.as_bytes());
             let spec = self.wait_command(&context, (*core, keys.as_args()), timeout, &mut args);
-            let meta = RequestMeta { spec, first_key: None, ..context.meta };
+            let meta = RequestMeta { spec, first_key: None, blocks_again, ..context.meta };
             let context = RequestContext { meta, args: args.as_args(), ..context };
             let (request_id, kind) =
                 (RequestId::FanOut { fan_out: index, part }, RequestKind::BlockOnKeys);

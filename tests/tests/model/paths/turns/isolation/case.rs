@@ -72,7 +72,8 @@ impl IsolationCase {
         let rival = pick("DEL $O;RPUSH $O rival;TYPE $O;LPOP $T", rng);
         let mut early_requests = vec![(WATCHER, pick("WATCH $O;WATCH $T;UNWATCH", rng))];
         let waits = "BLMOVE $S $T LEFT LEFT 0;BRPOPLPUSH $S $T 0;BLPOP $T $S 0;BLPOP $S 0;\
-                     BLMPOP 0 2 $S $T LEFT COUNT 2;BLPOP $T 0;BZPOPMIN $T 0";
+                     BLMPOP 0 2 $S $T LEFT COUNT 2;BLPOP $T 0;BZPOPMIN $T 0;\
+                     BLMOVE $S $Snext LEFT RIGHT 0";
         early_requests.extend((MOVER + 1..CLIENTS).map(|client| (client, pick(waits, rng))));
         // A command on all keys would see the mover's source.
         let (wait, push) = match command.spec.keys.is_empty() {
@@ -82,7 +83,7 @@ impl IsolationCase {
         let operations = vec![
             (SUBJECT, subject),
             (PRODUCER, vec![pick("RPUSH $S a;RPUSH $S a b", rng)]),
-            (PRODUCER, vec![pick("LPOP $S;LLEN $S;LPUSH $S c;LRANGE $T 0 2", rng)]),
+            (PRODUCER, vec![pick("LPOP $S;LLEN $S;LPUSH $S c;RPUSH $Snext c;LRANGE $T 0 2", rng)]),
             (WATCHER, vec![words("MULTI"), rival, words("EXEC")]),
             (MOVER, vec![line(&wait)]),
         ];

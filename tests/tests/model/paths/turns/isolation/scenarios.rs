@@ -63,19 +63,48 @@ fn no_reader_removes_a_key_that_expires_during_a_script() {
 }
 
 #[test]
-fn the_next_client_is_served_when_one_that_waits_for_a_lock_times_out() {
-    // Until then, neither that client nor a new command overtakes it.
+fn a_push_waits_until_the_clients_that_it_wakes_can_run() {
+    // So its item neither expires meanwhile, nor arrives after a later one.
     on_each_node(|node| {
-        node.sim.set_ticks(false);
-        let first = start(node, "BLMOVE {q}wait {q}active LEFT LEFT 0.3");
-        let second = start(node, "BLPOP {q}wait 0");
+        let first = start(node, "BLMOVE {q}wait {q}active LEFT LEFT 0");
+        let second = start(node, "BLMOVE {q}wait {q}other LEFT RIGHT 0");
         let script = start(node, "EVAL 'LLEN',KEYS[1] 1 {q}active");
-        let producer = start(node, "RPUSH {q}wait a b;LPOP {q}wait");
-        assert_eq!(replies(node, second, 0), "", "it keeps its place");
-        assert_eq!(replies(node, first, 1), "Null");
-        assert_eq!(replies(node, second, 1), "[{q}wait a]");
-        assert_eq!(replies(node, producer, 2), "2 b");
+        let lines = "MULTI;RPUSH {q}wait a b;PEXPIRE {q}wait 10;EXEC;RPUSH {q}other later";
+        let producer = start(node, lines);
         assert_eq!(replies(node, script, 0), "", "it is still running");
+        assert_eq!(replies(node, producer, 5), "OK QUEUED QUEUED [2 1] 2");
+        assert_eq!([first, second].map(|at| replies(node, at, 1)), ["a", "b"]);
+    });
+}
+
+#[test]
+fn a_pop_behind_a_script_prefers_its_first_key() {
+    // Both keys get their items in one transaction.
+    on_each_node(|node| {
+        let worker = start(node, "BLPOP {q}high {q}low {q}active 0");
+        start(node, "EVAL 'LLEN',KEYS[1] 1 {q}active");
+        start(node, "MULTI;RPUSH {q}low a;RPUSH {q}high b;EXEC");
+        assert_eq!(replies(node, worker, 1), "[{q}high b]");
+    });
+}
+
+#[test]
+fn a_move_that_loses_its_item_keeps_its_place() {
+    // It loses the item only if it has to lock its destination's shard first.
+    on_each_node(|node| {
+        for (source, target) in [("{a}1", "{b}1"), ("{b}2", "{a}2")] {
+            let first = start(node, &format!("BLMOVE {source} {target} LEFT LEFT 0"));
+            let second = start(node, &format!("BLPOP {source} 0"));
+            let script = start(node, &format!("EVAL 'LLEN',KEYS[1] 1 {target}"));
+            start(node, &format!("RPUSH {source} a"));
+            let rival = start(node, &format!("LPOP {source}"));
+            replies(node, script, 1);
+            let is_lost = replies(node, rival, 1) == "a";
+            node.sim.run_until(60, |_| false);
+            start(node, &format!("RPUSH {source} b c"));
+            assert_eq!(replies(node, first, 1), if is_lost { "b" } else { "a" });
+            replies(node, second, 1);
+        }
     });
 }
 
@@ -93,15 +122,16 @@ fn a_client_that_a_script_wakes_takes_no_item_of_an_earlier_client() {
 }
 
 #[test]
-fn a_key_that_is_reserved_behind_a_busy_script_is_busy() {
+fn a_key_that_is_coupled_with_a_busy_one_is_busy() {
     // The blocked client itself is not refused.
     on_each_node(|node| {
         node.command("CONFIG SET busy-reply-threshold 100");
         let worker = start(node, "BLMOVE {q}wait {q}active LEFT LEFT 0");
         let script = start(node, "EVAL 'LLEN',KEYS[1] 1 {q}active");
-        let producer = start(node, "RPUSH {q}wait a;LPOP {q}wait");
-        assert!(replies(node, producer, 2).starts_with("1 -BUSY"));
+        let producer = start(node, "RPUSH {q}wait refused");
+        assert!(replies(node, producer, 1).starts_with("-BUSY"));
         assert_eq!(replies(node, script, 1), "[0 0]");
+        start(node, "RPUSH {q}wait a");
         assert_eq!(replies(node, worker, 1), "a");
     });
 }
@@ -132,6 +162,21 @@ fn noloop_hides_no_write_of_another_client_in_the_same_turn() {
         node.sim.deliver(own, b"SET k own\r\n");
         node.sim.deliver_in_turn(other, b"SET k other\r\n");
         assert!(replies(node, own, 2).starts_with("OK Push"));
+    });
+}
+
+#[test]
+fn a_read_invalidates_an_expired_key_that_it_may_not_remove() {
+    // A script has a shared lock on it.
+    on_each_node(|node| {
+        node.command("SET k v PX 10");
+        let at = tracking_client(node, "ON");
+        call(&mut node.sim, at, &[words("GET k")]);
+        let script = start(node, "EVAL_RO 'GET',KEYS[1] 1 k");
+        node.set_time(UnixMs(TIME.0 + 20));
+        start(node, "GET k");
+        assert!(replies(node, at, 1).starts_with("Push"));
+        assert_eq!(replies(node, script, 0), "", "it is still running");
     });
 }
 
