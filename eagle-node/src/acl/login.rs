@@ -11,7 +11,7 @@
 use std::sync::{Arc, LazyLock};
 
 use eagle_resp::Args;
-use eagle_shard::{call::DbId, spec::CommandFlags};
+use eagle_shard::{call::DbId, glob};
 
 use super::{Acl, AclUser, ChannelDefault, password::PasswordHash, selector::AclSelector};
 use crate::table::CommandRow;
@@ -19,6 +19,10 @@ use crate::table::CommandRow;
 /// The upper bound on the permissions of a provisional user.
 const PROVISIONAL_RULES: &str = "allkeys allchannels +@all -@read -@write -@search -@scripting \
     -@pubsub -acl +acl|whoami -cluster|getkeysinslot -debug -monitor -psync -sync";
+
+/// The directives that such a user may set. Others could expose data, or evict it.
+const REPAIR_DIRECTIVES: [&str; 5] =
+    ["loglevel", "maxclients", "cluster-node-timeout", "cluster-announce-*", "tls-*-file"];
 
 /// When and how a client has logged in.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +81,10 @@ pub(crate) fn is_allowed_provisionally(row: &CommandRow, args: Args<'_>) -> bool
     static ALLOWED: LazyLock<AclSelector> = LazyLock::new(|| {
         AclSelector::parse(PROVISIONAL_RULES.as_bytes(), ChannelDefault::All).expect("valid rules")
     });
-    let uses_password = row.spec.flags.contains(CommandFlags::ADMIN)
-        && args.iter().any(|arg| arg.eq_ignore_ascii_case(b"requirepass"));
-    !uses_password && ALLOWED.check(row, args, DbId(0)).is_ok()
+    let repairs = |name| {
+        let matches = |it: &str| glob::matches(it.as_bytes(), name, glob::MatchCase::Ignore);
+        REPAIR_DIRECTIVES.into_iter().any(matches)
+    };
+    (row.spec.name != "config|set" || args.iter().skip(2).step_by(2).all(repairs))
+        && ALLOWED.check(row, args, DbId(0)).is_ok()
 }

@@ -420,7 +420,11 @@ impl ControlPlane {
         match result {
             Ok(ClusterResponse::Joined { cluster, index, topology }) => {
                 let joined = topology.node(self.identity.id);
+                // An empty node must not bring logins to the data of others.
+                let has_slots = !self.topology().slots_of(self.identity.id).is_empty();
+                let users = self.topology().shared_users().missing_in(topology.shared_users());
                 let identity = NodeIdentity {
+                    pending_users: (has_slots && !users.users.is_empty()).then(|| users.into()),
                     cluster,
                     member_at_index: index,
                     pending_join: None,

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{failover::pool_check::GenerationWatermark, formation::GroupIdentity};
 use crate::{
     release::NodeRelease,
-    topology::{GroupId, NodeId, SlotMigration, Topology, TopologyProposal},
+    topology::{GroupId, NodeId, SharedUsers, SlotMigration, Topology, TopologyProposal},
 };
 
 /// A node's persistent identity.
@@ -44,6 +44,9 @@ pub struct NodeIdentity {
     /// An index that the log of each other voter has reached.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub log_watermarks: BTreeMap<NodeId, u64>,
+    /// The changes of users from before the node joined with slots, until the cluster has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_users: Option<Arc<SharedUsers>>,
 }
 
 impl NodeIdentity {
@@ -58,6 +61,7 @@ impl NodeIdentity {
             is_replacement: false,
             former_group: None,
             log_watermarks: BTreeMap::new(),
+            pending_users: None,
         }
     }
 }

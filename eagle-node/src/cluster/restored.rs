@@ -64,6 +64,8 @@ impl RestoredNode {
         let entry = TopologyEntry::node_join(node, group, owned);
         let mut topology = Topology::new(local.feature_version);
         topology.apply(&TopologyProposal { request_id: fastrand::u128(..), entry }).ok()?;
+        // Groups may have stopped at different times. Their joins keep the newest users.
+        topology.restore_users(self.users);
         Some(PersistedLog::bootstrapped(id.raft_id(), &topology))
     }
 
@@ -91,13 +93,6 @@ impl RestoredNode {
 
     /// A command since the restore takes precedence over the backup.
     pub(super) fn add_users(&self, topology: &Topology) -> Option<TopologyEntry> {
-        let known = topology.shared_users();
-        let missing = self.users.users.iter().filter(|(name, user)| {
-            !user.is_configured && known.users.get(*name).is_none_or(|known| known.is_configured)
-        });
-        let users: Vec<_> = missing.map(|(name, user)| (name.clone(), user.line.clone())).collect();
-        (!users.is_empty() && topology.node_without_sharing().is_none()).then_some(
-            TopologyEntry::SetUsers { base_version: known.version, users, is_configured: false },
-        )
+        self.users.missing_in(&SharedUsers::default()).entry_to_add(topology)
     }
 }

@@ -123,8 +123,7 @@ fn wait_for_formation(shared: &SharedState) -> Result<Arc<ClusterView>, SharingE
     }
 }
 
-/// The entry for a change, and the number of users that it deletes. Even an entry without users
-/// must be proposed, because this node may not know a new user yet.
+/// The entry for a change, and the number of users that it deletes.
 fn entry_for(
     change: &SharedChange,
     topology: &Topology,
@@ -146,8 +145,9 @@ fn entry_for(
         }
         SharedChange::DeleteUsers(names) => {
             let names: Vec<&[u8]> = names.as_args().iter().collect();
-            let known = names.iter().filter(|name| config.acl.user(name).is_some());
-            (config.acl.without_users(&names).0.into(), known.map(|name| name.to_vec()).collect())
+            // Another node's configuration may define a user that this one does not know.
+            let all = names.iter().map(|name| name.to_vec()).collect();
+            (config.acl.without_users(&names).0.into(), all)
         }
         SharedChange::SetPassword(args) => {
             let changed = config.with_changes(&args.pairs(), args.is_local);
@@ -162,7 +162,10 @@ fn entry_for(
     };
     let line = |name| acl.user(name).map(|user| encode_bytes(&user.config_line()));
     let users: Vec<_> = names.iter().map(|name| (encode_bytes(name), line(name))).collect();
-    let deleted = users.iter().filter(|(_, line)| line.is_none()).count() as i64;
+    let deleted = names
+        .iter()
+        .filter(|name| acl.user(name).is_none() && config.acl.user(name).is_some())
+        .count() as i64;
     let base_version = topology.shared_users().version;
     let entry = TopologyEntry::SetUsers { base_version, users, is_configured: false };
     Ok((entry, deleted))
@@ -174,14 +177,19 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
     let Some(view) = shared.cluster.view() else { return };
     // A node that has just returned may serve before the view shows its link as up.
     let reachable = view.links.iter().filter(|(_, link)| link.is_up || !is_script);
-    let query = NodeRequests {
-        requests: reachable.map(|(node, _)| (*node, OwnedArgs::default())).collect(),
-        topology_version: view.topology.version(),
-        timeout_ms: PROPAGATION_TIMEOUT_MS,
-        replies: Arc::default(),
-    };
+    // A stalled primary would accept writes with the old users, until its lease ends.
+    let (primaries, others): (Vec<_>, Vec<_>) = reachable
+        .map(|(node, _)| (*node, OwnedArgs::default()))
+        .partition(|(node, _)| !is_script && !view.topology.slots_of(*node).is_empty());
+    let failover_ms = shared.config().1.failover_timeout_ms();
     let (sender, receiver) = mpsc::channel::<()>();
-    cluster.send_searches(query, Box::new(move |_| drop(sender)));
+    for (requests, timeout_ms) in [(primaries, failover_ms), (others, PROPAGATION_TIMEOUT_MS)] {
+        let (topology_version, sender) = (view.topology.version(), sender.clone());
+        let query =
+            NodeRequests { requests, topology_version, timeout_ms, replies: Arc::default() };
+        cluster.send_searches(query, Box::new(move |_| drop(sender)));
+    }
+    drop(sender);
     let _ = receiver.recv();
 }
 
@@ -198,6 +206,13 @@ pub(super) struct UserSharing {
 fn is_defined(user: &AclUser) -> bool {
     user.name() != DEFAULT_USER
         || user.config_line() != AclUser::unrestricted(DEFAULT_USER, 0).config_line()
+}
+
+/// Whether nodes with this node's users accept its credentials.
+fn can_log_in_to_nodes(config: &Config) -> bool {
+    let [name, password] = config.node_credentials();
+    let user = config.acl.user(if name.is_empty() { DEFAULT_USER } else { name });
+    config.cluster.node_password().is_some() || user.is_some_and(|it| it.accepts_password(password))
 }
 
 impl UserSharing {
@@ -251,6 +266,12 @@ impl UserSharing {
             acl.set_provisional(config.acl.default_user().is_provisional);
             Ok::<_, Infallible>(Config { acl: acl.into(), ..config.clone() })
         });
+        if can_log_in_to_nodes(&config) && !can_log_in_to_nodes(&shared.config().1) {
+            tracing::error!(
+                "The password with which nodes log in to each other has changed. Replication \
+                 needs the new one in requirepass or masterauth of each node, or a cluster-secret"
+            );
+        }
     }
 
     /// The entry that shares the users of this node's configuration, if one is needed. Only the

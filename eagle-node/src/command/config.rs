@@ -20,6 +20,7 @@ use crate::{
             reply_help as write_help,
         },
         jobs::{ConfigSetArgs, JobTask, SharedChange},
+        metrics::slowlog::is_secret_directive,
         rpc::report::{CoreReport, ReportPayload},
     },
     log,
@@ -54,7 +55,10 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn get(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let patterns: Vec<&[u8]> = call.args.iter().skip(2).collect();
-    let found = core.config().get_matching(&patterns);
+    let mut found = core.config().get_matching(&patterns);
+    if call.session.user.is_provisional {
+        found.retain(|(name, _)| !is_secret_directive(name));
+    }
     call.reply.map(found.len());
     for (name, value) in found {
         call.reply.bulk(&name);

@@ -11,7 +11,9 @@ use std::{
 use eagle_shard::compact_sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
-use super::{NodeEndpoints, NodeId, Topology, TopologyError, definitions::ENCODED_BYTES_MAX};
+use super::{
+    NodeEndpoints, NodeId, Topology, TopologyEntry, TopologyError, definitions::ENCODED_BYTES_MAX,
+};
 
 /// The maximum sizes of all users and of all scripts, as JSON. A snapshot of the topology carries
 /// them, and must fit into a frame of the cluster bus.
@@ -86,6 +88,31 @@ fn stored_bytes(text: &str) -> usize {
 }
 
 impl SharedUsers {
+    /// The changes by commands that `other` lacks, with its version. The versions of users are
+    /// comparable if both sets come from one cluster.
+    pub(crate) fn missing_in(&self, other: &Self) -> Self {
+        let mut users = self.users.clone();
+        users.retain(|name, own| {
+            let is_older = |known: &SharedUser| {
+                known.is_configured || known.version < own.version && known.line != own.line
+            };
+            !own.is_configured && other.users.get(name).is_none_or(is_older)
+        });
+        Self { version: other.version, users }
+    }
+
+    /// The entry that adds those changes, except where a command has changed a user since.
+    pub(crate) fn entry_to_add(&self, topology: &Topology) -> Option<TopologyEntry> {
+        let known = topology.shared_users();
+        let is_replaced = |known: &SharedUser| known.is_configured || known.version <= self.version;
+        let missing =
+            self.users.iter().filter(|(name, _)| known.users.get(*name).is_none_or(is_replaced));
+        let users: Vec<_> = missing.map(|(name, user)| (name.clone(), user.line.clone())).collect();
+        (!users.is_empty() && topology.node_without_sharing().is_none()).then_some(
+            TopologyEntry::SetUsers { base_version: known.version, users, is_configured: false },
+        )
+    }
+
     pub(super) fn are_new(&self) -> bool {
         self.version == 0
     }
@@ -147,6 +174,12 @@ impl Topology {
     /// Adopts the users and scripts of another topology.
     pub fn copy_shared_state(&mut self, other: &Self) {
         (self.users, self.scripts) = (Arc::clone(&other.users), other.scripts.clone());
+    }
+
+    /// Adopts the users that commands had changed in a backup, with their versions.
+    pub(crate) fn restore_users(&mut self, mut users: SharedUsers) {
+        users.users.retain(|_, user| !user.is_configured);
+        self.users = Arc::new(users);
     }
 
     /// The space that users and scripts take from the limit of the index definitions, in bytes.

@@ -30,6 +30,7 @@ impl ReconcileState {
 impl ClusterThread {
     pub(super) fn reconcile_topology(&mut self) {
         self.finish_restore();
+        self.propose_pending_users();
         if self.ticks.is_multiple_of(HEARTBEAT_TICKS) {
             self.adjust_replicas();
         }

@@ -51,10 +51,14 @@ impl ClusterThread {
         if !config.cluster.shares_users() {
             return;
         }
+        let mut is_provisional = config.acl.default_user().is_provisional;
+        if !is_provisional && self.control_plane.identity.pending_users.is_some() {
+            is_provisional = true;
+            set_provisional(&self.shared, true);
+        }
         let (users, member) = (&mut self.users, self.control_plane.raft_member());
         let (now_us, cluster_id) = (self.clock.mono_us(), self.control_plane.cluster_id());
         let last_us = std::mem::replace(&mut users.updated_us, now_us);
-        let is_provisional = config.acl.default_user().is_provisional;
         if users.cluster_id.replace(cluster_id) != Some(cluster_id) || is_provisional {
             (users.outdated_since_us, users.confirming_tick) = (Some(0), None);
         } else if now_us.saturating_sub(last_us) > STALL_US || !member.has_live_leader() {
@@ -83,7 +87,24 @@ impl ClusterThread {
         let has_joined = topology.assigned_slot_count() > 0
             || config.cluster.is_enabled
                 && (config.cluster.seed_nodes.is_empty() || topology.nodes().count() > 1);
-        has_joined && self.restored_users_entry().is_none()
+        has_joined
+            && self.restored_users_entry().is_none()
+            && self.control_plane.identity.pending_users.is_none()
+    }
+
+    /// Proposes the changes of users that this node had before it joined.
+    pub(super) fn propose_pending_users(&mut self) {
+        let control_plane = &mut self.control_plane;
+        let Some(users) = &control_plane.identity.pending_users else { return };
+        // The topology is the old one until the join is stored.
+        if !control_plane.local_writes.is_empty() || !control_plane.raft_member().is_caught_up() {
+            return;
+        }
+        if let Some(entry) = users.entry_to_add(control_plane.topology()) {
+            return control_plane.propose_if_unchanged(entry);
+        }
+        control_plane.identity.pending_users = None;
+        control_plane.persist_identity();
     }
 
     /// Sends a ReadIndex request, if the users await one.

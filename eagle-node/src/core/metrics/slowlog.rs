@@ -166,9 +166,12 @@ pub fn request_bytes(args: Args<'_>, streamed_bytes: usize) -> usize {
 /// that Redis reveals the arguments of a malformed command.
 #[must_use]
 pub fn is_secret(spec: &CommandSpec, args: Args<'_>, index: usize) -> bool {
-    spec.secret_args.is_secret(args, index, |directive| {
-        SECRET_DIRECTIVES.iter().any(|name| is_keyword(directive, name))
-    })
+    spec.secret_args.is_secret(args, index, is_secret_directive)
+}
+
+/// Whether a directive's value is a credential.
+pub(crate) fn is_secret_directive(directive: &[u8]) -> bool {
+    SECRET_DIRECTIVES.iter().any(|name| is_keyword(directive, name))
 }
 
 #[cfg(test)]

@@ -80,7 +80,15 @@ fn a_node_that_has_not_caught_up_serves_operators_but_no_data_or_users() {
     assert_eq!(anonymous.text("PING"), "PONG");
     assert_eq!([former.text("AUTH former pw"), operator.text("AUTH operator pw")], ["OK"; 2]);
     assert!(operator.text("INFO replication").contains("role:"));
-    for command in ["ACL SETUSER former on", "ACL LIST", "CONFIG SET requirepass own", "SYNC"] {
+    assert_eq!(former.text("CONFIG GET cluster-secr* requirepass databases"), "databases 16");
+    assert_eq!(operator.text("CONFIG SET loglevel notice"), "OK");
+    for command in [
+        "ACL SETUSER former on",
+        "ACL LIST",
+        "CONFIG SET requirepass own",
+        "CONFIG SET loglevel notice cluster-allow-reads-when-down yes",
+        "SYNC",
+    ] {
         let reply = former.text(command);
         assert!(reply.starts_with("MASTERDOWN"), "{command}: {reply}");
     }
@@ -97,18 +105,40 @@ fn the_configured_users_of_the_primary_reach_nodes_that_lack_them() {
     let file = group.dirs[0].path().join("users.acl");
     fs::write(&file, "user app on >first ~* +@all\nuser old on nopass +ping\n").expect("a file");
     group.options[0].extend(["--aclfile".to_owned(), file.display().to_string()]);
-    group.options[2].extend(words("--user app on >own ~* +@all"));
+    group.options[2].extend(words("--user app on >own ~* +@all --user local on nopass"));
     (0..3).for_each(|node| group.start(node));
     wait_as(&group, 1, "app first", "ACL WHOAMI", "app");
     group.wait_for_reply(2, "ACL USERS", "old");
     assert_eq!(call_as(&group, 2, "app own", "ACL WHOAMI"), "app");
 
     fs::write(&file, "user app on >second ~* +@all\n").expect("a file");
+    group.wait_for_reply(0, "ACL DELUSER local", "0");
     group.wait_for_reply(0, "ACL LOAD", "OK");
     for node in 0..3 {
         wait_as(&group, node, "app second", "ACL WHOAMI", "app");
         assert_eq!(group.call(node, "ACL USERS"), "app default");
     }
+}
+
+#[test]
+fn a_node_that_joins_with_slots_keeps_its_changes_of_users() {
+    // Its configuration would bring the deleted user back at a restart.
+    let options = ["--cluster-share-users", "yes", "--user", "old", "on", "nopass"];
+    let mut cluster = TestCluster::start(2, &options);
+    let wait = |node: &ClusterNode, command: &str, expected: &str| {
+        let mut client = Connection::open(node.process.address(), PATIENCE).expect("it listens");
+        let deadline = std::time::Instant::now() + PATIENCE;
+        while client.text(command) != expected {
+            assert!(std::time::Instant::now() < deadline, "{}", client.text(command));
+            std::thread::sleep(std::time::Duration::from_millis(25));
+        }
+    };
+    wait(&cluster.nodes[0], "CLUSTER ADDSLOTSRANGE 0 16383", "OK");
+    wait(&cluster.nodes[0], "ACL SETUSER new on", "OK");
+    wait(&cluster.nodes[0], "ACL DELUSER old", "1");
+    cluster.meet(0, 1);
+    cluster.nodes[0].restart("KILL");
+    cluster.nodes.iter().for_each(|node| wait(node, "ACL USERS", "default new"));
 }
 
 #[test]

@@ -46,8 +46,8 @@ fn a_woken_client_uses_no_key_that_was_migrated() {
     cluster.meet(1, 0);
     cluster.await_agreement();
     run(0, "XGROUP CREATE {b}s g 0 MKSTREAM");
-    let push = |key| text(&cluster.connect(0).call(&["RPUSH", key, "item"]));
-    assert_eq!([push("{b}from"), push("{b}to")], ["1", "1"]);
+    let push = |key| cluster.connect(0).call(&["RPUSH", key, "item"]);
+    assert_eq!([push("{b}from"), push("{b}to")], [1, 1].map(RespValue::Integer));
     let lines = [
         "BLMOVEM {b}from {b}to LEFT LEFT 0 EXACTLY 2 BULK",
         "XREADGROUP GROUP g c BLOCK 0 STREAMS {b}s >",
@@ -63,7 +63,7 @@ fn a_woken_client_uses_no_key_that_was_migrated() {
     for key in ["{b}to", "{b}s"] {
         run(0, &format!("MIGRATE 127.0.0.1 {} {key} 0 60000", cluster.port(1)));
     }
-    assert_eq!(push("{b}from"), "2");
+    assert_eq!(push("{b}from"), RespValue::Integer(2));
     assert!(text(&mover.reply().expect("a reply")).starts_with("TRYAGAIN"));
     assert!(text(&reader.reply().expect("a reply")).starts_with("ASK"));
 }
