@@ -346,8 +346,14 @@ impl Core {
                 self.engine.locks.prioritize_writers();
             }
             let (writes, client) = (request.meta.spec.writes(), (from, request.conn));
+            // A shipped transaction locks its keys if it yields, so it must overtake no writer.
+            let kind = if request.shipped.is_some() {
+                RequestKind::Lock(LockRange::Keys)
+            } else {
+                request.kind
+            };
             self.engine.locks.must_wait(
-                request.kind,
+                kind,
                 writes,
                 client,
                 self.engine.request_key_hashes(request.kind, context),

@@ -194,7 +194,11 @@ impl LockTable {
 
     /// Whether a request waits for one of these keys, or for all keys.
     pub(crate) fn has_waiters(&self, mut keys: impl Iterator<Item = u64>) -> bool {
-        !self.all_keys_waiters.is_empty() || keys.any(|key| self.by_key.contains_key(&key))
+        !self.all_keys_waiters.is_empty()
+            || keys.any(|key| {
+                self.by_key.contains_key(&key)
+                    || self.coupled.contains_key(&key) && self.by_key.contains_key(&COUPLED_KEYS)
+            })
     }
 
     /// Whether a key is locked, so that a writer has to wait.

@@ -220,7 +220,13 @@ impl Core {
                 self.reply_to_waiter(waiter_id, encode_error(line), None);
                 return true;
             }
-            None => return false,
+            // Only its records show whether it has data.
+            None if waiter.reads_stream() || waiter.waits_for_many_items() => return false,
+            // The locks keep its item for it while the disk is read.
+            None => {
+                self.lock_keys_for_waiter(waiter_id, waiter, name, &meta.with_args(args, now));
+                return true;
+            }
         }
         // One of its keys may have been migrated.
         if self.config.cluster.is_enabled && self.redirect_waiter(waiter_id, waiter) {

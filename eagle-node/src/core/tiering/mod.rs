@@ -139,11 +139,12 @@ fn resume_woken(core: &mut Core, now: TurnTime) {
     let retries = waits.parked.take_any_read_ended() && std::mem::take(&mut waits.has_retries);
     if retries {
         waits.retry_pins.drain(..).for_each(|pins| core.engine.shard.unpin_records(pins));
+        // Blocked clients precede the requests that have waited for the same records.
+        core.serve_unlocked_ready_keys(now);
     }
     parked::serve_woken(core, now);
     if retries {
         core.engine.locks.wake_all();
-        core.serve_unlocked_ready_keys(now);
         core.serve_lock_waiters(now);
     }
 }

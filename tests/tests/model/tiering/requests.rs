@@ -271,6 +271,7 @@ fn blocked_clients_are_served_from_cold_values() {
         let entries = reply_of(&mut sim, reader);
         assert_eq!(entries, sim.request(writer, &["XREAD", "STREAMS", "s", "0"]), "seed {seed}");
         sim.request(writer, &["RPUSH", "jobs", "new"]);
+        assert_eq!(sim.request(writer, &["DEL", "jobs"]), RespValue::Integer(0), "seed {seed}");
         assert_eq!(reply_of(&mut sim, mover), bulk("new"));
         let done = sim.request(writer, &["LRANGE", "done", "0", "-1"]);
         assert_eq!(done, RespValue::Array(vec![bulk("old"), bulk("new")]));

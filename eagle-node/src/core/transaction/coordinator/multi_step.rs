@@ -327,9 +327,10 @@ impl Core {
             StepsOutcome::Block(resolved) => {
                 let args = resolved.unwrap_or_else(|| std::mem::take(&mut fan_out.args));
                 fan_out.release_responses();
-                self.release_locks(&state.locks, conn);
+                // It blocks first, so that it gets the item of a push that waits for its locks.
                 let context = meta.with_args(args.as_args(), now);
                 self.block_on_shards(&mut state, index, context, false);
+                self.release_locks(&state.locks, conn);
                 self.ongoing.fan_outs[index as usize].args = args;
                 self.ongoing.fan_outs.store_transaction(index, state);
             }

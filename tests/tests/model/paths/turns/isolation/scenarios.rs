@@ -100,7 +100,6 @@ fn a_move_that_loses_its_item_keeps_its_place() {
             let rival = start(node, &format!("LPOP {source}"));
             replies(node, script, 1);
             let is_lost = replies(node, rival, 1) == "a";
-            node.sim.run_until(60, |_| false);
             start(node, &format!("RPUSH {source} b c"));
             assert_eq!(replies(node, first, 1), if is_lost { "b" } else { "a" });
             replies(node, second, 1);
