@@ -11,7 +11,7 @@
 use std::sync::{Arc, LazyLock};
 
 use eagle_resp::Args;
-use eagle_shard::{call::DbId, glob};
+use eagle_shard::{call::DbId, glob, spec::SecretArgs};
 
 use super::{Acl, AclUser, ChannelDefault, password::PasswordHash, selector::AclSelector};
 use crate::table::CommandRow;
@@ -85,6 +85,6 @@ pub(crate) fn is_allowed_provisionally(row: &CommandRow, args: Args<'_>) -> bool
         let matches = |it: &str| glob::matches(it.as_bytes(), name, glob::MatchCase::Ignore);
         REPAIR_DIRECTIVES.into_iter().any(matches)
     };
-    (row.spec.name != "config|set" || args.iter().skip(2).step_by(2).all(repairs))
+    (row.spec.secret_args != SecretArgs::Settings || args.iter().skip(2).step_by(2).all(repairs))
         && ALLOWED.check(row, args, DbId(0)).is_ok()
 }

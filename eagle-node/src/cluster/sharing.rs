@@ -25,7 +25,11 @@ use crate::{
     acl::{Acl, AclUser, DEFAULT_USER, NODE_USER, SetUserError, login::LateChange},
     config::{Config, set::ConfigSetError, users},
     core::jobs::{ClusterChange, NodeRequests, SharedChange},
-    shared::{SharedState, cluster::ClusterView},
+    import::files::unix_ms,
+    shared::{
+        SharedState,
+        cluster::{ClusterView, NodeLink},
+    },
     topology::{
         NodeId, SharedUser, SharedUsers, Topology, TopologyEntry, TopologyError, TopologyProposal,
         decode_bytes, encode_bytes,
@@ -73,7 +77,7 @@ pub(crate) fn share(
     /// Changes of users from one node would only make each other retry.
     static USERS: Mutex<()> = Mutex::new(());
     let is_script = matches!(change, SharedChange::LoadScript(_) | SharedChange::FlushScripts);
-    let _guard = (!is_script).then(|| USERS.lock().unwrap_or_else(PoisonError::into_inner));
+    let guard = (!is_script).then(|| USERS.lock().unwrap_or_else(PoisonError::into_inner));
     let outdated = TopologyError::Outdated.to_string();
     for _ in 0..ATTEMPTS_MAX {
         // The configuration has the users of this view, or newer ones.
@@ -102,6 +106,7 @@ pub(crate) fn share(
             let set = |config: &Config| config.with_changes(&args.pairs(), args.is_local);
             shared.change_config(set).map_err(SharingError::Directive)?;
         }
+        drop(guard);
         wait_for_other_nodes(shared, cluster, is_script);
         return Ok(deleted);
     }
@@ -177,20 +182,48 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
     let Some(view) = shared.cluster.view() else { return };
     // A node that has just returned may serve before the view shows its link as up.
     let reachable = view.links.iter().filter(|(_, link)| link.is_up || !is_script);
-    // A stalled primary would accept writes with the old users, until its lease ends.
-    let (primaries, others): (Vec<_>, Vec<_>) = reachable
-        .map(|(node, _)| (*node, OwnedArgs::default()))
-        .partition(|(node, _)| !is_script && !view.topology.slots_of(*node).is_empty());
-    let failover_ms = shared.config().1.failover_timeout_ms();
-    let (sender, receiver) = mpsc::channel::<()>();
-    for (requests, timeout_ms) in [(primaries, failover_ms), (others, PROPAGATION_TIMEOUT_MS)] {
-        let (topology_version, sender) = (view.topology.version(), sender.clone());
+    let (version, start) = (view.topology.version(), Instant::now());
+    let mut nodes = Vec::from_iter(reachable.map(|(node, _)| *node));
+    // A stalled or partitioned primary accepts writes with the old users, until its lease ends.
+    let timeout_ms = if is_script { 0 } else { shared.config().1.failover_timeout_ms() };
+    loop {
+        nodes = unconfirmed_nodes(cluster, &nodes, version);
+        let Some(view) = shared.cluster.view() else { return };
+        let is_recent = |link: &NodeLink| {
+            unix_ms() < link.last_seen_unix_ms.max(link.since_unix_ms).saturating_add(timeout_ms)
+        };
+        nodes.retain(|node| {
+            view.links.get(node).is_some_and(is_recent) && !view.topology.slots_of(*node).is_empty()
+        });
+        if nodes.is_empty() || start.elapsed() >= Duration::from_millis(timeout_ms) {
+            return;
+        }
+        thread::sleep(Duration::from_millis(PROPAGATION_TIMEOUT_MS / 10));
+    }
+}
+
+/// Those of the nodes that do not confirm a version of the topology in time.
+fn unconfirmed_nodes(
+    cluster: &ClusterHandle,
+    nodes: &[NodeId],
+    topology_version: u64,
+) -> Vec<NodeId> {
+    let (sender, receiver) = mpsc::channel();
+    for &node in nodes {
+        let (requests, timeout_ms) = (vec![(node, OwnedArgs::default())], PROPAGATION_TIMEOUT_MS);
         let query =
             NodeRequests { requests, topology_version, timeout_ms, replies: Arc::default() };
-        cluster.send_searches(query, Box::new(move |_| drop(sender)));
+        let (replies, sender) = (Arc::clone(&query.replies), sender.clone());
+        // There are no replies at a shutdown, which must not wait.
+        let on_result = move |_| {
+            if replies.get().is_some_and(|all| !all.iter().any(|reply| reply.starts_with(b"+"))) {
+                let _ = sender.send(node);
+            }
+        };
+        cluster.send_searches(query, Box::new(on_result));
     }
     drop(sender);
-    let _ = receiver.recv();
+    receiver.iter().collect()
 }
 
 /// Keeps a node's configured users in step with the shared ones. The cluster thread owns it.

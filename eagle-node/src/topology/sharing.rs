@@ -87,14 +87,23 @@ fn stored_bytes(text: &str) -> usize {
     ITEM_OVERHEAD_BYTES + text.len() + text.bytes().map(escape_len).sum::<usize>()
 }
 
+impl SharedUser {
+    fn is_enabled(&self) -> bool {
+        self.line.as_ref().is_some_and(|line| line.split(' ').nth(2) == Some("on"))
+    }
+}
+
 impl SharedUsers {
     /// The changes by commands that `other` lacks, with its version. The versions of users are
-    /// comparable if both sets come from one cluster.
+    /// comparable only if both sets come from one cluster, so no revoked user is enabled.
     pub(crate) fn missing_in(&self, other: &Self) -> Self {
         let mut users = self.users.clone();
         users.retain(|name, own| {
             let is_older = |known: &SharedUser| {
-                known.is_configured || known.version < own.version && known.line != own.line
+                known.is_configured
+                    || known.version < own.version
+                        && known.line != own.line
+                        && (known.is_enabled() || own.line.is_none())
             };
             !own.is_configured && other.users.get(name).is_none_or(is_older)
         });

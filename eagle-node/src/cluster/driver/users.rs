@@ -12,7 +12,7 @@ use crate::{
     cluster::sharing::{PROPAGATION_TIMEOUT_MS, UserSharing},
     config::Config,
     shared::SharedState,
-    topology::TopologyProposal,
+    topology::{Topology, TopologyProposal},
 };
 
 /// A pause of the cluster thread during which a change may have timed out, in microseconds.
@@ -101,7 +101,13 @@ impl ClusterThread {
             return;
         }
         if let Some(entry) = users.entry_to_add(control_plane.topology()) {
-            return control_plane.propose_if_unchanged(entry);
+            let proposal = TopologyProposal { request_id: fastrand::u128(..), entry };
+            match Topology::clone(control_plane.topology()).apply(&proposal) {
+                Ok(()) => return control_plane.propose_if_unchanged(proposal.entry),
+                Err(error) => tracing::error!(
+                    "The changes of users from before this node joined are not shared: {error}"
+                ),
+            }
         }
         control_plane.identity.pending_users = None;
         control_plane.persist_identity();

@@ -23,6 +23,7 @@ use crate::{
         reader::BackupReader,
         restore::{GroupRestore, RestoreSummary, STAGING_PREFIX, plan_deployment, restore},
     },
+    cluster::restored,
     log::pluralize,
     topology::GroupId,
 };
@@ -84,13 +85,21 @@ impl RestoreArgs {
         let mut folders = Vec::new();
         for part in &plan {
             let folder = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir_in(dir)?;
-            folders.push((restore_part(part, folder.path())?.node.slots, folder));
+            folders.push((restore_part(part, folder.path())?.node, folder));
+        }
+        // A group that stopped early would accept revoked logins until the others have joined.
+        let newest = folders.iter().map(|(node, _)| &node.users).max_by_key(|users| users.version);
+        let newest = newest.cloned().unwrap_or_default();
+        for (node, folder) in folders.iter_mut().filter(|(node, _)| node.users != newest) {
+            node.users.clone_from(&newest);
+            let json = serde_json::to_vec(node).expect("plain data");
+            crate::config::rewrite::replace_file(&folder.path().join(restored::FILE_NAME), &json)?;
         }
         for (number, (_, folder)) in folders.iter().enumerate() {
             fs::rename(folder, dir.join(number.to_string()))?;
         }
         File::open(dir)?.sync_all()?;
-        for (number, slots) in folders.iter().flat_map(|(slots, _)| slots).enumerate() {
+        for (number, slots) in folders.iter().flat_map(|(node, _)| &node.slots).enumerate() {
             terminal.print(&format!("{}/{number} has the slots {}", dir.display(), slots.owned))?;
         }
         Ok(())

@@ -121,6 +121,23 @@ fn the_configured_users_of_the_primary_reach_nodes_that_lack_them() {
 }
 
 #[test]
+fn a_change_of_users_waits_for_a_primary_that_refuses_connections() {
+    // It may only be partitioned, and still take writes. Other changes take effect meanwhile.
+    let mut group = TestGroup::formed(&LONG_TIMEOUT);
+    group.stop(0, "KILL");
+    group.wait_for_reply(1, "SCRIPT LOAD return(1)", SHA);
+    let changes = ["first", "second"].map(|user| {
+        let mut client = group.connect(1);
+        let change = std::thread::spawn(move || client.text(&format!("ACL SETUSER {user}")));
+        group.wait_for_reply(2, "ACL USERS", user);
+        change
+    });
+    assert!(changes.iter().all(|change| !change.is_finished()));
+    group.start(0);
+    assert_eq!(changes.map(|change| change.join().expect("a reply")), ["OK"; 2]);
+}
+
+#[test]
 fn a_node_that_joins_with_slots_keeps_its_changes_of_users() {
     // Its configuration would bring the deleted user back at a restart.
     let options = ["--cluster-share-users", "yes", "--user", "old", "on", "nopass"];
@@ -136,6 +153,8 @@ fn a_node_that_joins_with_slots_keeps_its_changes_of_users() {
     wait(&cluster.nodes[0], "CLUSTER ADDSLOTSRANGE 0 16383", "OK");
     wait(&cluster.nodes[0], "ACL SETUSER new on", "OK");
     wait(&cluster.nodes[0], "ACL DELUSER old", "1");
+    wait(&cluster.nodes[0], "ACL SETUSER gone on nopass", "OK");
+    wait(&cluster.nodes[1], "ACL DELUSER gone", "0");
     cluster.meet(0, 1);
     cluster.nodes[0].restart("KILL");
     cluster.nodes.iter().for_each(|node| wait(node, "ACL USERS", "default new"));
