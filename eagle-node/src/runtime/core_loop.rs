@@ -517,7 +517,7 @@ impl CoreLoop {
                 let (bytes, buffer) = match &mut connection.tls {
                     None => (bytes, is_complete.then(|| mem::take(&mut connection.send_buffer))),
                     Some(tls) if is_complete => {
-                        connection.send_buffer.clear();
+                        connection.send_buffer = Vec::new();
                         connection.sent_bytes = 0;
                         self.tls_ready_to_send.push(conn);
                         tls.on_sent()

@@ -16,7 +16,7 @@ pub(crate) mod certificates;
 mod expiry;
 pub(crate) mod loaded;
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, Read, Write};
 
 use rustls::{ServerConfig, ServerConnection};
 
@@ -24,6 +24,15 @@ use rustls::{ServerConfig, ServerConnection};
 const ENCRYPT_BYTES_MAX: usize = 64 << 10;
 /// Maximum bytes queued during a handshake: more than any handshake needs.
 const QUEUED_BYTES_MAX: usize = 64 << 10;
+
+/// A stream that has no input yet. An empty slice would be the end of the stream.
+struct NoInput;
+
+impl Read for NoInput {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::ErrorKind::WouldBlock.into())
+    }
+}
 
 /// One connection's TLS session.
 #[derive(Debug)]
@@ -106,11 +115,16 @@ impl TlsSession {
         while !bytes.is_empty() && !has_eof {
             self.connection.read_tls(&mut bytes)?;
             let state = self.connection.process_new_packets().map_err(io::Error::other)?;
-            let from = plain.len();
-            plain.resize(from + state.plaintext_bytes_to_read(), 0);
-            self.connection.reader().read_exact(&mut plain[from..])?;
+            let mut reader = self.connection.reader();
+            while let Ok(record @ [_, ..]) = reader.fill_buf() {
+                plain.extend_from_slice(record);
+                let len = record.len();
+                reader.consume(len);
+            }
             has_eof = state.peer_has_closed();
         }
+        // rustls shrinks its emptied input buffer only before a read.
+        let _ = self.connection.read_tls(&mut NoInput);
         Ok(has_eof)
     }
 
