@@ -15,7 +15,10 @@ use crate::{
         call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
         connection::Session,
         moves,
-        notify::tables::{ClientTracking, TrackingMode},
+        notify::{
+            tables::{ClientTracking, TrackingMode},
+            tracking::register_reader,
+        },
         rpc::report::{CoreReport, ReportPayload},
     },
     origin::ConnId,
@@ -152,7 +155,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
         return Ok(StartOutcome::Replied);
     }
     let is_broadcast = options.tracking.mode == TrackingMode::Broadcast;
-    if is_broadcast && current.is_none() {
+    if is_broadcast && (current.is_none() || options.redirect.is_some()) {
         // Tells all cores that this one has gained a `BCAST` client; `false` takes that back.
         core.announce_bcast_client(true);
     }
@@ -172,6 +175,9 @@ fn start_tracking(core: &mut Core, session: &mut Session, mut tracking: ClientTr
         session.tracking.as_ref().is_some_and(|current| !current.prefixes.is_empty());
     if tracking.mode == TrackingMode::Broadcast && tracking.prefixes.is_empty() && !has_prefixes {
         tracking.prefixes.push(Box::default());
+    }
+    if tracking.mode != TrackingMode::Broadcast {
+        register_reader(core, session);
     }
     core.enable_tracking(session, tracking);
 }
@@ -203,16 +209,15 @@ fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
     });
     let is_broadcast = tracking.mode == TrackingMode::Broadcast;
     tracking.redirect = target.map(|target| (id, moves::pins::first_address(core, target)));
-    // False if the client has disconnected meanwhile.
-    let is_done = core.update_session(call.conn, |core, session| {
-        let is_new = session.tracking.is_none();
-        if target.is_some() {
+    // `begin` has counted one more `BCAST` client. It may have been one before, or be gone by now.
+    let mut is_added = false;
+    if target.is_some() {
+        core.update_session(call.conn, |core, session| {
+            is_added = session.tracking.is_none();
             start_tracking(core, session, tracking);
-        } else if is_broadcast && is_new {
-            core.announce_bcast_client(false);
-        }
-    });
-    if !is_done && is_broadcast {
+        });
+    }
+    if is_broadcast && !is_added {
         core.announce_bcast_client(false);
     }
     if target.is_some() { reply.ok() } else { reply.error_line(NO_SUCH_CLIENT) }
@@ -412,6 +417,75 @@ mod tests {
             fixture.call(writer, &format!("SET {key} 1"));
         }
         assert_eq!(fixture.read(reader), invalidation(&["b"]) + &invalidation(&["d"]));
+    }
+
+    #[test]
+    fn each_bcast_client_gets_the_keys_of_its_own_prefixes() {
+        // The prefixes are nested or shared, and the clients close one after the other.
+        let mut fixture = TestNode::new(2, Config::default());
+        let (writer, long) = (fixture.connect(0), "a".repeat(70));
+        let mut clients = Vec::new();
+        for (at, prefix) in ["a", "ab", "a", "b", "ab", &long, ""].into_iter().enumerate() {
+            let client = fixture.connect(at % 2);
+            fixture.call(client, "HELLO 3");
+            for _ in 0..2 {
+                fixture.call(client, &format!("CLIENT TRACKING ON BCAST PREFIX {prefix}"));
+            }
+            clients.push((client, prefix));
+        }
+        while let Some((closed, _)) = clients.last().copied() {
+            for key in ["", "a", "abc", "ba", "c", &long[1..], &long] {
+                fixture.call(writer, &format!("SET {key} 1"));
+                for (client, prefix) in &clients {
+                    let expected = key.starts_with(prefix).then(|| invalidation(&[key]));
+                    assert_eq!(fixture.read(*client), expected.unwrap_or_default(), "{prefix}");
+                }
+            }
+            fixture.break_connection(closed);
+            clients.pop();
+        }
+        assert!(fixture.call(writer, "INFO stats").contains("tracking_total_prefixes:0\r\n"));
+    }
+
+    #[test]
+    fn a_bcast_client_that_closes_while_it_redirects_is_subtracted_once() {
+        // Otherwise its core would count no such client, and the other one would get nothing.
+        let mut fixture = TestNode::new(2, Config::default());
+        let [closed, other, writer] = [0, 0, 1].map(|core| fixture.connect(core));
+        for client in [closed, other] {
+            fixture.call(client, "HELLO 3");
+            fixture.call(client, "CLIENT TRACKING ON BCAST");
+        }
+        fixture.call_nowait(closed, "CLIENT TRACKING ON BCAST REDIRECT 999");
+        fixture.break_connection(closed);
+        fixture.call(writer, "SET a 1");
+        assert_eq!(fixture.read(other), invalidation(&["a"]));
+    }
+
+    #[test]
+    fn closed_clients_leave_the_tracking_table() {
+        // Their keys never change. The open client keeps its entries, even while tracking is off.
+        let mut fixture = TestNode::new(2, Config::default());
+        let [open, writer] = [0, 1].map(|core| fixture.connect(core));
+        for request in ["HELLO 3", "CLIENT TRACKING ON", "MGET a b", "CLIENT TRACKING OFF"] {
+            fixture.call(open, request);
+        }
+        for (at, last) in ["PING", "CLIENT TRACKING OFF", "RESET"].into_iter().enumerate() {
+            let client = fixture.connect(at % 2);
+            for request in ["CLIENT TRACKING ON", "MGET a b c d e f", last] {
+                fixture.call(client, request);
+            }
+            fixture.break_connection(client);
+            fixture.tick();
+            let stats = fixture.call(writer, "INFO stats");
+            assert!(
+                stats.contains("tracking_total_keys:2\r\ntracking_total_items:2\r\n"),
+                "{last}"
+            );
+        }
+        fixture.call(open, "CLIENT TRACKING ON");
+        fixture.call(writer, "SET a 1");
+        assert_eq!(fixture.read(open), invalidation(&["a"]));
     }
 
     #[test]

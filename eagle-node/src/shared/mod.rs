@@ -68,7 +68,10 @@ use crate::{
         login_limiter::LoginLimiter,
         published::RcuCell,
         snapshots::SnapshotState,
-        subscribers::{ChannelFilter, SubscriberCounts},
+        subscribers::{
+            ChannelFilter, SubscriberCounts,
+            tracking::{PrefixFilter, TrackedReaders},
+        },
         sync_positions::SyncPositions,
     },
     topology::IndexDefinitions,
@@ -199,6 +202,10 @@ pub struct SharedState {
     pub keyspace_subscribers: SubscriberCounts,
     /// The `BCAST` tracking clients of each core.
     pub bcast_clients: SubscriberCounts,
+    /// Their prefixes.
+    pub(crate) bcast_prefixes: PrefixFilter,
+    /// The other tracking clients.
+    pub(crate) tracked_readers: Arc<TrackedReaders>,
     /// The node's view of its cluster.
     pub cluster: ClusterState,
     /// How far the scrub of each shard is. Empty without pools.
@@ -348,6 +355,8 @@ impl SharedState {
             channel_filter: ChannelFilter::default(),
             keyspace_subscribers: SubscriberCounts::default(),
             bcast_clients: SubscriberCounts::default(),
+            bcast_prefixes: PrefixFilter::default(),
+            tracked_readers: Arc::default(),
             cluster: ClusterState::default(),
             scrub_progress: Vec::new(),
             hot_keys_until_us: AtomicU64::new(0),

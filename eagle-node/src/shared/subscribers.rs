@@ -1,5 +1,7 @@
 //! Per-core counts of the clients that subscribe to something that can happen on any core.
 
+pub(crate) mod tracking;
+
 use std::sync::{
     Arc, OnceLock,
     atomic::{AtomicU64, Ordering},

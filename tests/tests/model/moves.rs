@@ -120,6 +120,14 @@ fn moving_clients_get_each_invalidation_once() {
             for at in [own, redirecting, own, redirecting] {
                 sim.request(at, &["GET", &key]);
             }
+            if round % 4 == 1 {
+                // The sweep for a closed client must keep the entries of those that have moved.
+                let closed = sim.connect(0);
+                sim.request(closed, &["CLIENT", "TRACKING", "ON"]);
+                sim.request(closed, &["GET", &key]);
+                sim.disconnect(closed);
+                sim.run_until(60, |_| false);
+            }
             [own, bcast, target].into_iter().for_each(|at| sim.clear_received(at));
             let (write, keys): (&[&str], _) = match round % 4 {
                 3 => (&["FLUSHALL"], "_\r\n".to_owned()),

@@ -154,6 +154,7 @@ impl Core {
         }
         self.engine.background_due = true;
         crate::core::tiering::tick(self);
+        crate::core::notify::tracking::sweep_closed_clients(self);
         self.detect_busy_scripts(now);
         self.drop_served_waiters();
         self.sessions.expire_socket_waits(now);

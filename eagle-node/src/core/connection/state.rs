@@ -5,8 +5,11 @@ use std::collections::BTreeSet;
 use eagle_shard::{call::DbId, spec::CommandSpec};
 
 use crate::{
-    acl::login::LoginRecord, config::SyncMode, engine::request::RequestSource,
-    shared::client_permits::PermitKind, topology::NodeId,
+    acl::login::LoginRecord,
+    config::SyncMode,
+    engine::request::RequestSource,
+    shared::{client_permits::PermitKind, subscribers::tracking::ReaderRegistration},
+    topology::NodeId,
 };
 
 /// The overhead per watched key in bytes, besides its name, which is stored three times.
@@ -23,7 +26,7 @@ pub(super) enum AuthState {
     Authenticated,
 }
 
-/// The names that a client has set for itself.
+/// The names by which a client is known.
 #[derive(Debug, Default)]
 pub struct ClientIdentity {
     /// `CLIENT SETNAME`.
@@ -32,6 +35,8 @@ pub struct ClientIdentity {
     pub lib_name: Vec<u8>,
     /// `CLIENT SETINFO LIB-VER`.
     pub lib_ver: Vec<u8>,
+    /// Its address in the tracking tables. As in Redis, its entries outlast `CLIENT TRACKING OFF`.
+    pub(crate) tracked_reader: Option<Box<ReaderRegistration>>,
 }
 
 /// Whether a session has logged in, and which checks its commands need.

@@ -1,6 +1,9 @@
 //! The state of notifications: subscriptions, tracked keys and unpublished events.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use ahash::{AHashMap, AHashSet, RandomState};
 use eagle_resp::OwnedArgs;
@@ -16,7 +19,7 @@ use crate::{
     config::NotifyFlags,
     core::rpc::{events::PeerEvents, link::ReportRequest, report::SubscriptionKind},
     origin::{ClientId, ConnId},
-    shared::subscribers::SubscriberCores,
+    shared::subscribers::{SubscriberCores, tracking::PrefixRegistration},
 };
 
 /// A channel or pattern, shared by the client's table and the core's.
@@ -134,16 +137,60 @@ pub(crate) struct ClientTracking {
     /// That client has disconnected.
     pub(crate) is_redirect_broken: bool,
     pub(crate) prefixes: Vec<Box<[u8]>>,
+    /// Makes all cores report changes under the prefixes, also while the client moves.
+    pub(crate) registration: Option<Arc<PrefixRegistration>>,
     /// Memory of the prefixes.
     pub(crate) prefix_bytes: usize,
     /// `CLIENT CACHING` was sent for the next command.
     pub(crate) has_caching_flag: bool,
 }
 
+/// The `BCAST` clients of a core, by prefix.
+#[derive(Debug, Default)]
+pub(super) struct PrefixTable {
+    /// Grouped by the length of the prefix, so that a key needs one lookup for each length.
+    by_length: BTreeMap<usize, ClientsByPrefix>,
+}
+
+type ClientsByPrefix = AHashMap<Box<[u8]>, BTreeSet<ConnId>>;
+
+impl PrefixTable {
+    /// Returns whether it is the first client with this prefix.
+    pub(super) fn add(&mut self, prefix: &[u8], conn: ConnId) -> bool {
+        let clients =
+            self.by_length.entry(prefix.len()).or_default().entry(prefix.into()).or_default();
+        clients.insert(conn) && clients.len() == 1
+    }
+
+    /// Returns whether it was the last client with this prefix.
+    pub(super) fn remove(&mut self, prefix: &[u8], conn: ConnId) -> bool {
+        let Some(group) = self.by_length.get_mut(&prefix.len()) else { return false };
+        let is_last = group.get_mut(prefix).is_some_and(|all| all.remove(&conn) && all.is_empty());
+        if is_last {
+            group.remove(prefix);
+        }
+        if group.is_empty() {
+            self.by_length.remove(&prefix.len());
+        }
+        is_last
+    }
+
+    /// The prefixes of a key that have clients.
+    pub(super) fn matches<'k>(&self, key: &'k [u8]) -> impl Iterator<Item = &'k [u8]> {
+        let groups = self.by_length.range(..=key.len());
+        groups.filter_map(|(length, group)| key.get(..*length).filter(|it| group.contains_key(*it)))
+    }
+
+    pub(super) fn clients(&self, prefix: &[u8]) -> Vec<ConnId> {
+        let clients = self.by_length.get(&prefix.len()).and_then(|group| group.get(prefix));
+        clients.into_iter().flatten().copied().collect()
+    }
+}
+
 /// A shard's tracking table, and the tracking clients of its core.
 #[derive(Debug, Default)]
 pub(crate) struct TrackingTable {
-    /// Keys of this core's shard, with the clients of any core that cache them.
+    /// Keys of this core's shard, with the clients of any core that cache them, sorted.
     pub(super) keys: IndexMap<Box<[u8]>, SmallVec<[ClientId; 2]>, RandomState>,
     /// The total number of (key, client) pairs.
     pub(super) items: u64,
@@ -151,12 +198,18 @@ pub(crate) struct TrackingTable {
     pub(super) bytes: usize,
     /// Clients of this core that track keys.
     pub(crate) clients: AHashSet<ConnId>,
+    /// Those that use `BCAST`.
+    pub(super) prefixes: PrefixTable,
     /// For `BCAST` clients: the keys changed in this turn, each with its writer if it has only one.
     pub(super) changed: BTreeMap<Box<[u8]>, Option<ClientId>>,
     /// Everything that this core's clients cache is stale.
     pub(crate) invalidates_all: bool,
     /// Slots that have moved to another node, and how many keys remain to be checked against them.
     pub(super) lost_slots: Option<(SlotBits, usize)>,
+    /// How many keys remain to be checked for closed clients.
+    pub(super) unswept_keys: usize,
+    /// How many tracking clients had closed when that sweep began.
+    pub(super) swept_clients: u64,
 }
 
 impl TrackingTable {

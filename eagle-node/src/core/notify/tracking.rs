@@ -9,12 +9,15 @@
 //! The key is recorded as the command reads it, so no change can slip in between. The invalidation
 //! is queued after the client's pending replies, so it never arrives before the stale value.
 //!
-//! With `BCAST`, no keys are recorded. Cores with such clients receive all changed keys, and once
-//! per *turn* (event loop iteration) send each client those that match its prefixes.
+//! The tick removes the entries of closed clients.
+//!
+//! With `BCAST`, no keys are recorded. Cores with such clients receive the changed keys that pass
+//! the node's prefix filter. Once per *turn* (event loop iteration) they encode one message for
+//! each prefix with changes, and send it to the clients of that prefix.
 //!
 //! The messages match those of Redis 7.2. As there, keys are tracked regardless of their database.
 
-use std::ops::Bound;
+use std::{collections::BTreeMap, sync::Arc};
 
 use eagle_resp::{Protocol, Reply, encode_into};
 use eagle_shard::{
@@ -43,11 +46,14 @@ const INVALIDATION_CHANNEL: &[u8] = b"__redis__:invalidate";
 /// The overhead per key in the tracking table, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 80;
 
+/// The overhead per prefix of a client in bytes, besides its name, which is stored twice.
+const PREFIX_OVERHEAD_BYTES: usize = 200;
+
 /// The maximum keys that one command evicts from an overfull tracking table.
 const EVICTED_MAX: usize = 100;
 
-/// The maximum tracked keys checked against lost slots per turn: about a millisecond of work.
-const SLOT_CHECKS_MAX: usize = 10_000;
+/// The maximum entries checked for lost slots or closed clients in a turn: about a millisecond.
+const CHECKS_MAX: usize = 10_000;
 
 impl Session {
     /// The ID of the client to which invalidations are redirected: 0 if there is none, and -1 if
@@ -112,14 +118,18 @@ impl Core {
         let before = session.tracking.take().unwrap_or_default();
         let mut prefixes = before.prefixes;
         for prefix in std::mem::take(&mut tracking.prefixes) {
-            if !prefixes.contains(&prefix) {
+            if self.ongoing.tracking.prefixes.add(&prefix, session.conn) {
                 self.report_name_use(PREFIX_KIND, &prefix, true);
-                prefixes.push(prefix);
             }
+            prefixes.push(prefix);
         }
         prefixes.compact_sort();
+        prefixes.dedup();
         tracking.prefix_bytes =
-            prefixes.iter().map(|prefix| size_of_val(prefix) + prefix.len()).sum();
+            prefixes.iter().map(|prefix| PREFIX_OVERHEAD_BYTES + 2 * prefix.len()).sum();
+        // The previous registration ends only after this one has begun.
+        tracking.registration = (!prefixes.is_empty())
+            .then(|| Arc::new(self.shared.bcast_prefixes.register(&prefixes)));
         tracking.prefixes = prefixes;
         session.tracking = Some(Box::new(tracking));
         // The change filter makes the shard report key changes only while a client needs them.
@@ -145,10 +155,11 @@ impl Core {
     pub(crate) fn disable_tracking(&mut self, session: &mut Session) {
         let Some(tracking) = session.tracking.take() else { return };
         self.ongoing.tracking.clients.remove(&session.conn);
-        tracking
-            .prefixes
-            .iter()
-            .for_each(|prefix| self.report_name_use(PREFIX_KIND, prefix, false));
+        for prefix in &tracking.prefixes {
+            if self.ongoing.tracking.prefixes.remove(prefix, session.conn) {
+                self.report_name_use(PREFIX_KIND, prefix, false);
+            }
+        }
         if tracking.mode == TrackingMode::Broadcast {
             self.announce_bcast_client(false);
         }
@@ -181,8 +192,8 @@ impl Core {
                     tracked.keys.entry(key.into()).or_default()
                 }
             };
-            if !clients.contains(&client) {
-                clients.push(client);
+            if let Err(at) = clients.binary_search(&client) {
+                clients.insert(at, client);
                 tracked.items += 1;
                 tracked.bytes += size_of::<ClientId>();
             }
@@ -215,7 +226,7 @@ impl Core {
     pub(crate) fn invalidate_lost_slots(&mut self) {
         let Some((slots, end)) = self.ongoing.tracking.lost_slots.take() else { return };
         let end = end.min(self.ongoing.tracking.keys.len());
-        let begin = end.saturating_sub(SLOT_CHECKS_MAX);
+        let begin = end.saturating_sub(CHECKS_MAX);
         for at in (begin..end).rev() {
             let keys = &mut self.ongoing.tracking.keys;
             let is_lost =
@@ -262,6 +273,9 @@ impl Core {
         if let Some(clients) = self.ongoing.tracking.keys.swap_remove(change.key) {
             self.invalidate_for_clients(change.key, &clients, writer);
         }
+        if !self.shared.bcast_prefixes.may_match(change.key) {
+            return;
+        }
         for at in 0..self.ongoing.keyspace_events.bcast_cores.cores().len() {
             let core = self.ongoing.keyspace_events.bcast_cores.cores()[at];
             self.events_for(core).add(PeerEvent::BcastChange(writer), change.db, change.key);
@@ -295,24 +309,22 @@ impl Core {
             .as_ref()
             .is_none_or(|tracking| tracking.skips_own_changes && writer == Some((self.id, conn)));
         if !skips {
-            let mut keys = Vec::new();
-            encode_into(&mut keys, [key]);
-            self.send_invalidation(conn, &keys);
+            self.send_invalidation(conn, &Invalidation::new(&[key]));
         }
     }
 
-    /// Sends a client an invalidation. `keys` is an encoded array, or empty for all keys.
-    fn send_invalidation(&mut self, conn: ConnId, keys: &[u8]) {
+    /// Sends a client an invalidation.
+    fn send_invalidation(&mut self, conn: ConnId, invalidation: &Invalidation) {
         let Some(session) = self.sessions.get_mut(conn) else { return };
         match session.tracking.as_ref().map(|tracking| tracking.redirect) {
             None => {}
             Some(Some((_, target))) => {
                 let (core, to) = pins::locate(self, target);
                 let event = PeerEvent::RedirectedInvalidation(to, conn);
-                self.events_for(core).add(event, DbId(0), keys);
+                self.events_for(core).add(event, DbId(0), &invalidation.keys);
             }
             Some(None) if session.client_protocol() == Protocol::Resp3 => {
-                session.send_push(&invalidation_message(Protocol::Resp3, keys));
+                session.send_push(&invalidation.push);
                 self.sessions.mark_for_flush(conn);
             }
             // A RESP2 client could not distinguish an invalidation from a reply.
@@ -346,37 +358,106 @@ impl Core {
         if changed.is_empty() && !is_flushed {
             return;
         }
-        let mut clients: Vec<ConnId> = self.ongoing.tracking.clients.iter().copied().collect();
-        clients.compact_sort_by_key(|conn| conn.index);
-        for conn in clients {
-            if is_flushed {
-                self.send_invalidation(conn, b"");
-            }
-            let Some(session) = self.sessions.get_mut(conn) else { continue };
-            let Some(tracking) = &session.tracking else { continue };
-            let own = tracking.skips_own_changes.then_some((self.id, conn));
-            let of_prefix = |prefix: &[u8]| {
-                let from_prefix = (Bound::Included(prefix), Bound::Unbounded);
-                let keys = changed
-                    .range::<[u8], _>(from_prefix)
-                    .take_while(|(key, _)| key.starts_with(prefix));
-                let keys: Vec<&[u8]> = keys
-                    .filter(|(_, writer)| writer.is_none() || **writer != own)
-                    .map(|(key, _)| &**key)
-                    .collect();
-                let mut array = Vec::new();
-                if !keys.is_empty() {
-                    encode_into(&mut array, keys);
-                }
-                array
-            };
-            let stale: Vec<Vec<u8>> =
-                tracking.prefixes.iter().map(|prefix| of_prefix(prefix)).collect();
-            stale
-                .iter()
-                .filter(|keys| !keys.is_empty())
-                .for_each(|keys| self.send_invalidation(conn, keys));
+        if is_flushed {
+            let mut clients: Vec<ConnId> = self.ongoing.tracking.clients.iter().copied().collect();
+            clients.compact_sort_by_key(|conn| conn.index);
+            let all = Invalidation::new(&[]);
+            clients.into_iter().for_each(|conn| self.send_invalidation(conn, &all));
         }
+        let mut by_prefix = BTreeMap::<&[u8], Vec<ChangedKey<'_>>>::new();
+        for (key, writer) in &changed {
+            for prefix in self.ongoing.tracking.prefixes.matches(key) {
+                by_prefix.entry(prefix).or_default().push((key, *writer));
+            }
+        }
+        by_prefix.iter().for_each(|(prefix, changed)| invalidate_prefix(self, prefix, changed));
+    }
+}
+
+/// A key, and its writer if it has only one.
+type ChangedKey<'a> = (&'a [u8], Option<ClientId>);
+
+/// Sends the changed keys of a prefix to its clients.
+fn invalidate_prefix(core: &mut Core, prefix: &[u8], changed: &[ChangedKey<'_>]) {
+    let common = Invalidation::new(&Vec::from_iter(changed.iter().map(|(key, _)| *key)));
+    for conn in core.ongoing.tracking.prefixes.clients(prefix) {
+        let own = Some((core.id, conn));
+        let tracking = core.sessions.get(conn).and_then(|session| session.tracking.as_ref());
+        let skips_own = tracking.is_some_and(|tracking| tracking.skips_own_changes);
+        if skips_own && changed.iter().any(|(_, writer)| *writer == own) {
+            let others = changed.iter().filter(|(_, writer)| *writer != own);
+            let keys = Vec::from_iter(others.map(|(key, _)| *key));
+            if !keys.is_empty() {
+                core.send_invalidation(conn, &Invalidation::new(&keys));
+            }
+        } else {
+            core.send_invalidation(conn, &common);
+        }
+    }
+}
+
+/// Protects a client's entries from [`sweep_closed_clients`]. Call this before its first read.
+pub(crate) fn register_reader(core: &mut Core, session: &mut Session) {
+    let address = pins::first_address(core, (core.id, session.conn));
+    let registration = &mut session.identity.tracked_reader;
+    // A client that moves while its tracking is off gets a new first address.
+    if registration.as_ref().is_none_or(|old| old.address != address) {
+        *registration = Some(Box::new(core.shared.tracked_readers.register(address)));
+    }
+}
+
+/// Removes closed clients from a part of the tracking table. It scans from the end, because a
+/// removal moves the last key forward.
+pub(crate) fn sweep_closed_clients(core: &mut Core) {
+    let (table, readers) = (&mut core.ongoing.tracking, &core.shared.tracked_readers);
+    table.unswept_keys = table.unswept_keys.min(table.keys.len());
+    if table.unswept_keys == 0 {
+        let closed = readers.removed_count();
+        if std::mem::replace(&mut table.swept_clients, closed) == closed {
+            return;
+        }
+        table.unswept_keys = table.keys.len();
+    }
+    let (connected, mut checked) = (readers.connected(), 0);
+    while table.unswept_keys > 0 && checked < CHECKS_MAX {
+        table.unswept_keys -= 1;
+        let clients = &mut table.keys[table.unswept_keys];
+        let before = clients.len();
+        checked += before;
+        clients.retain(|client| connected.contains(client));
+        table.items -= (before - clients.len()) as u64;
+        table.bytes -= (before - clients.len()) * size_of::<ClientId>();
+        if clients.len() < clients.capacity() / 2 {
+            clients.shrink_to_fit();
+        }
+        if clients.is_empty()
+            && let Some((key, _)) = table.keys.swap_remove_index(table.unswept_keys)
+        {
+            table.bytes -= key.len() + KEY_OVERHEAD_BYTES;
+        }
+    }
+    if table.is_empty() {
+        table.keys.shrink_to_fit();
+        core.update_change_filter();
+    }
+}
+
+/// An encoded invalidation, for any number of clients.
+struct Invalidation {
+    /// The array of keys, or empty for all keys.
+    keys: Vec<u8>,
+    /// The whole message in RESP3.
+    push: Vec<u8>,
+}
+
+impl Invalidation {
+    /// Without names, it invalidates all keys.
+    fn new(names: &[&[u8]]) -> Self {
+        let mut keys = Vec::new();
+        if !names.is_empty() {
+            encode_into(&mut keys, names.iter().copied());
+        }
+        Self { push: invalidation_message(Protocol::Resp3, &keys), keys }
     }
 }
 

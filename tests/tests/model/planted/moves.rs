@@ -40,6 +40,14 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         found_by: TRACKING,
     },
     SourceMutation {
+        name: "a connection moves and the sweep takes it for closed",
+        file: "eagle-node/src/core/notify/tracking.rs",
+        original: "let Some(tracking) = session.tracking.take() else { return };",
+        mutated: "let Some(tracking) = session.tracking.take() else { return }; \
+                  session.identity.tracked_reader = None;",
+        found_by: TRACKING,
+    },
+    SourceMutation {
         name: "a connection moves and resumes before its new core has its scripts",
         file: "eagle-node/src/core/moves/mod.rs",
         original: "session.script_counts.iter().enumerate().all(has_scripts)",
