@@ -4,22 +4,24 @@
 //! Both accept what the node accepts: plain connections if `port` is set, and TLS if `tls-port` is.
 //! With both, the client's first byte tells which it uses.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, os::fd::AsFd as _, sync::Arc, time::Duration};
 
-use rustls::ServerConfig;
+use rustls::{ServerConfig, server::Acceptor};
 use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
+    sync::Mutex,
+    task::yield_now,
     time::timeout,
 };
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use crate::{
     cluster::driver::BusSocket,
     core::dispatch::protected_mode_error,
     origin::PeerAddr,
-    os::tls::loaded,
+    os::{poll::has_peer_closed, tls::loaded},
     runtime::handles::NodeHandles,
     shared::{
         SharedState,
@@ -117,14 +119,31 @@ pub(super) async fn establish(
 ) -> io::Result<Box<dyn BusSocket>> {
     let mut stream: Box<dyn BusSocket> = match tls {
         None => Box::new(socket),
-        Some(tls) => {
-            Box::new(timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(socket)).await??)
-        }
+        Some(tls) => Box::new(timeout(HANDSHAKE_TIMEOUT, accept_tls(socket, tls)).await??),
     };
     match protected_mode_error(&shared.config().1, peer) {
         Some(line) => Err(reject(&mut *stream, line).await),
         None => Ok(stream),
     }
+}
+
+/// Performs a handshake. Only one begins between two polls of the sockets, so that begun ones and
+/// established clients do not wait for the signatures of all new clients.
+async fn accept_tls(
+    socket: TcpStream,
+    config: Arc<ServerConfig>,
+) -> io::Result<TlsStream<TcpStream>> {
+    static NEW_HANDSHAKES: Mutex<()> = Mutex::const_new(());
+    let hello = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
+    let permit = NEW_HANDSHAKES.lock().await;
+    yield_now().await;
+    if has_peer_closed(hello.io.as_fd()) {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    // This computes the signature.
+    let handshake = hello.into_stream(config);
+    drop(permit);
+    handshake.await
 }
 
 /// Sends an error reply and closes the connection. Returns the error, for the log.

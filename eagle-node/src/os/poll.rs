@@ -1,6 +1,17 @@
-//! Waits for several sockets at once, on threads that may block.
+//! Polls sockets outside of an event loop.
 
-use std::{io, os::fd::RawFd, time::Duration};
+use std::{
+    io,
+    os::fd::{BorrowedFd, RawFd},
+    time::Duration,
+};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+/// Whether the peer has closed or reset the connection, even if input is unread. It does not wait.
+pub(crate) fn has_peer_closed(socket: BorrowedFd<'_>) -> bool {
+    poll(&mut [PollFd::new(&socket, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
+}
 
 /// Waits until a socket is readable or writable, as its two flags request. Returns which ones are
 /// ready or have failed. None are after a timeout or a signal.

@@ -116,7 +116,11 @@ impl ClientSocket {
 
     /// Whether a receive should be armed.
     pub(super) fn wants_input(&self) -> bool {
-        self.receive_state == ReceiveState::Off && !self.paused && !self.has_eof && !self.closing
+        self.receive_state == ReceiveState::Off
+            && !self.paused
+            && !self.has_eof
+            && !self.closing
+            && self.tls.as_ref().is_none_or(|tls| tls.accepts_input())
     }
 
     /// Whether its TLS handshake is in progress.
@@ -131,7 +135,7 @@ impl ClientSocket {
             && !self.sending
             && self.send_buffer.is_empty()
             && !(self.closing || self.has_eof)
-            && self.tls.as_ref().is_none_or(|tls| !tls.must_queue_input())
+            && !self.is_handshaking()
     }
 
     /// The part of the output for the next send.

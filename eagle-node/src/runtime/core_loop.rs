@@ -23,6 +23,7 @@
 //! for must go through its ring.
 
 mod accept;
+mod handshake_queue;
 mod idle;
 pub(crate) mod jobs;
 mod linger;
@@ -180,8 +181,7 @@ struct CoreLoop {
     job_results: (Sender<JobResult>, Receiver<JobResult>),
     /// Connections with more output after the slice that was sent.
     partial_sends: Vec<ConnId>,
-    /// Connections with pending handshake data, in order.
-    handshakes: VecDeque<ConnId>,
+    handshakes: handshake_queue::HandshakeQueue,
     /// TLS connections and their handshake deadlines, in order.
     handshake_deadlines: VecDeque<(ConnId, u64)>,
     /// Connections that only discard input until they close, and their deadlines, in order.
@@ -251,7 +251,7 @@ impl CoreLoop {
             pending_jobs: 0,
             job_results: mpsc::channel(),
             partial_sends: Vec::new(),
-            handshakes: VecDeque::new(),
+            handshakes: Default::default(),
             handshake_deadlines: VecDeque::new(),
             lingering: VecDeque::new(),
             tls_errors: tls_io::TlsErrorLog::default(),

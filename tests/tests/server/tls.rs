@@ -3,6 +3,8 @@
 //!
 //! Each test generates its certificates.
 
+mod handshakes;
+
 use std::{
     io::{Read, Write},
     net::TcpStream,

@@ -91,6 +91,14 @@ impl CoreClientMemory {
     }
 }
 
+/// Counts a client's TLS session, which the runtime owns, as memory of that client.
+pub(crate) fn set_tls_memory(core: &mut Core, conn: ConnId, bytes: usize) {
+    if let Some(session) = core.sessions.get_mut(conn) {
+        session.socket.tls_bytes = bytes as u32;
+        core.sessions.mark_for_flush(conn);
+    }
+}
+
 impl Core {
     /// Loads the configured limit. Starts accounting for all sessions if there was no limit before,
     /// or stops if there is none now.

@@ -530,7 +530,8 @@ impl Session {
         let barrier =
             if self.stop_reason == StopReason::Barrier { self.accounting.barrier_bytes } else { 0 };
         let commands = self.transaction_memory() + script + barrier;
-        size_of::<Self>() + buffers + self.bytes_streamed_to_log() + commands + self.names_bytes()
+        let state = size_of::<Self>() + self.socket.tls_bytes as usize;
+        state + buffers + self.bytes_streamed_to_log() + commands + self.names_bytes()
     }
 
     /// Bytes of all the names stored for it, such as channels and watched keys. The client controls

@@ -130,6 +130,8 @@ pub(crate) struct SocketState {
     pub is_unidentified: bool,
     /// The node that forwards it from its `primary-port`.
     pub forwarder: Option<NodeId>,
+    /// The memory of its TLS session.
+    pub tls_bytes: u32,
 }
 
 /// What a session has used of its quota for the turn (one iteration of the event loop).

@@ -18,12 +18,14 @@ pub(crate) mod loaded;
 
 use std::io::{self, BufRead, Read, Write};
 
-use rustls::{ServerConfig, ServerConnection};
+use rustls::{HandshakeKind, ServerConfig, ServerConnection};
 
 /// Bytes of plaintext encrypted for one send.
 const ENCRYPT_BYTES_MAX: usize = 64 << 10;
-/// Maximum bytes queued during a handshake: more than any handshake needs.
-const QUEUED_BYTES_MAX: usize = 64 << 10;
+/// From this many queued bytes on, a connection receives nothing until its handshake has advanced.
+const QUEUED_BYTES_MAX: usize = 16 << 10;
+/// What rustls allocates for an idle connection: a receive buffer of 4 KiB, keys and queues.
+const RUSTLS_HEAP_BYTES: usize = 7 << 10;
 
 /// A stream that has no input yet. An empty slice would be the end of the stream.
 struct NoInput;
@@ -40,10 +42,6 @@ pub(crate) struct TlsSession {
     connection: ServerConnection,
     /// Bytes received during the handshake.
     queued: Vec<u8>,
-    /// It is in the handshake queue.
-    pub(crate) is_queued: bool,
-    /// The client has closed its side. That is reported after the queued bytes.
-    pub(crate) has_eof: bool,
     /// Output taken from the core.
     plain: Vec<u8>,
     /// How much of it is encrypted.
@@ -66,20 +64,7 @@ impl TlsSession {
         // It gets one slice at a time, and is drained at once.
         connection.set_buffer_limit(None);
         let (queued, plain) = (Vec::new(), Vec::new());
-        Self {
-            connection,
-            queued,
-            is_queued: false,
-            has_eof: false,
-            plain,
-            encrypted_bytes: 0,
-            in_flight_bytes: 0,
-        }
-    }
-
-    /// Whether its input must go through the handshake queue.
-    pub(crate) fn must_queue_input(&self) -> bool {
-        self.is_queued || self.connection.is_handshaking()
+        Self { connection, queued, plain, encrypted_bytes: 0, in_flight_bytes: 0 }
     }
 
     /// Whether the handshake is in progress.
@@ -87,17 +72,36 @@ impl TlsSession {
         self.connection.is_handshaking()
     }
 
-    /// Queues received bytes. Returns false if they exceed any valid handshake.
-    #[must_use]
-    pub(crate) fn queue_input(&mut self, bytes: &[u8]) -> bool {
-        self.queued.extend_from_slice(bytes);
-        self.queued.len() <= QUEUED_BYTES_MAX
+    /// Whether the server has sent its key share, and so has done its expensive part of the
+    /// handshake. A part of a ClientHello, or one that must be repeated, does not get that far.
+    pub(crate) fn has_begun_handshake(&self) -> bool {
+        match self.connection.handshake_kind() {
+            Some(HandshakeKind::FullWithHelloRetryRequest) => {
+                self.connection.negotiated_key_exchange_group().is_some()
+            }
+            kind => kind.is_some(),
+        }
     }
 
-    /// Records the end of the stream. Returns true if it must be reported after the queued bytes.
-    pub(crate) fn defer_eof(&mut self) -> bool {
-        self.has_eof = true;
-        self.is_queued
+    /// Its approximate memory while it is idle, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let chain = self.connection.peer_certificates().unwrap_or_default();
+        size_of::<Self>() + RUSTLS_HEAP_BYTES + chain.iter().map(|der| der.len()).sum::<usize>()
+    }
+
+    /// Queues bytes that were received during the handshake. They may include requests.
+    pub(crate) fn queue_input(&mut self, bytes: &[u8]) {
+        self.queued.extend_from_slice(bytes);
+    }
+
+    /// Whether it has such bytes, and is therefore in the handshake queue.
+    pub(crate) fn is_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    /// Whether it accepts more input.
+    pub(crate) fn accepts_input(&self) -> bool {
+        self.queued.len() < QUEUED_BYTES_MAX
     }
 
     /// Takes the queued bytes.

@@ -11,7 +11,9 @@ use std::{
 use super::{super::connection::peer_of, CoreLoop, tls_io::HANDSHAKE_TIMEOUT_US};
 use crate::{
     client::{AdoptedTls, LoopbackConnection},
-    core::{cluster::failover_group, event::CoreEvent},
+    core::{
+        cluster::failover_group, connection::client_eviction::set_tls_memory, event::CoreEvent,
+    },
     origin::{PeerAddr, TurnTime},
     os::{listener::ListenSocket, tls::TlsSession},
     topology::NodeId,
@@ -133,6 +135,7 @@ impl CoreLoop {
             AdoptedTls::None | AdoptedTls::Handshake => self.new_tls_session(is_tls),
         };
         let Ok(tls) = tls else { return };
+        let tls_bytes = tls.as_ref().map_or(0, |tls| tls.memory());
         let conn = self.connections.insert(socket, tls);
         if is_tls {
             self.handshake_deadlines.push_back((conn, now.mono_us + HANDSHAKE_TIMEOUT_US));
@@ -141,6 +144,7 @@ impl CoreLoop {
         }
         self.core.step(CoreEvent::Accepted { conn, peer, fd }, now, &mut self.actions);
         failover_group::set_forwarder(&mut self.core, conn, forwarder);
+        set_tls_memory(&mut self.core, conn, tls_bytes);
         self.arm_receive(conn);
     }
 }

@@ -7,8 +7,6 @@
 //! with `more` leaves it armed. A connection with `linger_bytes_left` is closing, and only discards
 //! input. A *turn* is one event loop iteration.
 
-use std::mem;
-
 use super::{
     super::{
         connection::ReceiveState,
@@ -44,10 +42,7 @@ impl CoreLoop {
         let is_open = !connection.closing;
         connection.is_throttled &= !matches!(result, Ok(bytes) if bytes < ring::INPUT_BUFFER_BYTES);
         match result {
-            // The core learns of the end after the TLS input that is still queued.
-            Ok(0) if is_open && connection.tls.as_mut().is_some_and(|tls| tls.defer_eof()) => {
-                connection.has_eof = true;
-            }
+            Ok(0) if is_open && connection.is_handshaking() => self.on_handshake_eof(conn),
             Ok(0) if is_open => {
                 connection.has_eof = true;
                 self.core.step(CoreEvent::EndOfStream { conn }, now, &mut self.actions);
@@ -64,13 +59,11 @@ impl CoreLoop {
                                 self.throttle_input(conn);
                             }
                         }
-                        Some(tls) if tls.must_queue_input() => {
-                            if !mem::replace(&mut tls.is_queued, true) {
-                                self.handshakes.push_back(conn);
+                        Some(tls) if tls.is_handshaking() => {
+                            if !tls.is_queued() {
+                                self.handshakes.push(conn, tls.has_begun_handshake(), now.mono_us);
                             }
-                            if !tls.queue_input(bytes) {
-                                self.connections.close(conn);
-                            }
+                            tls.queue_input(bytes);
                         }
                         Some(tls) => {
                             let decrypted = tls.decrypt(bytes, &mut self.plaintext);
@@ -166,7 +159,7 @@ impl CoreLoop {
                     self.ring.receive_append(conn, connection.fd(), &mut buffer, bytes);
                 }
                 connection.receive_buffer = Some(buffer);
-            } else if connection.is_throttled {
+            } else if connection.is_throttled || connection.is_handshaking() {
                 self.ring.receive_once(conn, connection.fd());
             } else {
                 self.ring.receive(conn, connection.fd());

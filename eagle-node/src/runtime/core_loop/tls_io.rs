@@ -6,9 +6,12 @@ use std::io;
 
 use super::CoreLoop;
 use crate::{
-    core::event::CoreEvent,
+    core::{connection::client_eviction::set_tls_memory, event::CoreEvent},
     origin::{ConnId, PeerAddr, TurnTime},
-    os::tls::{TlsSession, loaded},
+    os::{
+        poll::has_peer_closed,
+        tls::{TlsSession, loaded},
+    },
 };
 
 /// The approximate time per turn (event loop iteration) for handshakes, in microseconds. At least
@@ -87,31 +90,49 @@ impl CoreLoop {
         }
     }
 
-    /// Advances handshakes in order, for a short enough time that other clients do not notice.
+    /// Advances handshakes, for a short enough time that other clients do not notice.
     pub(super) fn advance_handshakes(&mut self, now: TurnTime) -> bool {
         if self.handshakes.is_empty() {
             return false;
         }
         let until_us = self.handles.clock.mono_us() + HANDSHAKE_BUDGET_US;
-        for _ in 0..self.handshakes.len() {
-            let Some(conn) = self.handshakes.pop_front() else { break };
-            if let Some(connection) = self.connections.get(conn)
-                && !connection.closing
-                && let Some(tls) = &mut connection.tls
-            {
-                tls.is_queued = false;
-                let pending = tls.take_queued();
-                let mut decrypted = tls.decrypt(&pending, &mut self.plaintext);
-                if let Ok(ended) = &mut decrypted {
-                    *ended |= tls.has_eof;
-                }
-                self.on_decrypted(conn, decrypted, now);
-                if self.handles.clock.mono_us() >= until_us {
-                    break;
-                }
+        while let Some(conn) =
+            self.handshakes.pop(now.mono_us, |conn| self.connections.get(conn).is_some())
+        {
+            self.advance_handshake(conn, now);
+            if self.handles.clock.mono_us() >= until_us {
+                break;
             }
         }
         true
+    }
+
+    /// Processes a connection's queued input.
+    fn advance_handshake(&mut self, conn: ConnId, now: TurnTime) {
+        let Some(connection) = self.connections.get(conn).filter(|it| !it.closing) else { return };
+        // The ring may not have reported the close yet.
+        let is_new = connection.tls.as_ref().is_some_and(|tls| !tls.has_begun_handshake());
+        if is_new && has_peer_closed(connection.fd()) {
+            return self.connections.close(conn);
+        }
+        let Some(tls) = &mut connection.tls else { return };
+        let queued = tls.take_queued();
+        let result = tls.decrypt(&queued, &mut self.plaintext);
+        let result = result.map(|has_eof| has_eof || connection.has_eof);
+        set_tls_memory(&mut self.core, conn, tls.memory());
+        self.on_decrypted(conn, result, now);
+        self.arm_receive(conn);
+    }
+
+    /// Closes a connection whose input has ended during its handshake, unless the queued input may
+    /// complete that, and contain requests.
+    pub(super) fn on_handshake_eof(&mut self, conn: ConnId) {
+        let Some(connection) = self.connections.get(conn) else { return };
+        connection.has_eof = true;
+        if !connection.tls.as_ref().is_some_and(|tls| tls.is_queued() && tls.has_begun_handshake())
+        {
+            self.connections.close(conn);
+        }
     }
 
     /// Passes decrypted input and any end of stream to the core, or closes the connection on a TLS
