@@ -28,7 +28,7 @@ case "${1-}" in -h | --help) show_usage ;; esac
 command -v micromamba >/dev/null 2>&1 ||
   fail "Redis 8, Valkey and Helm come from conda-forge: put micromamba on the PATH"
 install_packages redis-server redis-tools procps curl strace groff-base libseccomp2 patchelf \
-  systemd zsh fish
+  systemd zsh fish openssl
 [[ $(redis-server --version) = *' v=7.0.'* ]] ||
   fail "the tests need Redis 7.0, as in Debian 12, as the first redis-server on the PATH"
 command -v chromium >/dev/null 2>&1 || install_packages chromium

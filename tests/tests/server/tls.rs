@@ -3,6 +3,7 @@
 //!
 //! Each test generates its certificates.
 
+mod certificate_forms;
 mod handshakes;
 
 use std::{

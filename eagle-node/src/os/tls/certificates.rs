@@ -3,7 +3,7 @@
 //! The crypto provider is ring, which only needs a C compiler. Cipher suites and key exchange are
 //! the rustls defaults.
 
-use std::{fs, io, net::IpAddr, path::Path, sync::Arc};
+use std::{fs, io, net::IpAddr, sync::Arc};
 
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
@@ -21,6 +21,10 @@ use rustls::{
     version::{TLS12, TLS13},
 };
 
+use super::{
+    rejection::{self, CertificateProblem, REPLACE_KEY, SIGN_AGAIN, explain},
+    x509::{self, CertificateFields, PemCertificate},
+};
 use crate::config::{Config, TlsSettings};
 
 const CERT_FILE: &str = "tls-cert-file";
@@ -44,6 +48,10 @@ pub struct TlsError {
     pub directive: &'static str,
     /// The problem and its remedy.
     pub message: String,
+}
+
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(ring::default_provider())
 }
 
 /// An error about a directive.
@@ -110,7 +118,7 @@ pub(crate) fn client_config(
     } else {
         [(CLIENT_CERT_FILE, &tls.client_cert_file), (CLIENT_KEY_FILE, &tls.client_key_file)]
     };
-    let provider = Arc::new(ring::default_provider());
+    let provider = provider();
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&tls.protocols)?)
         .map_err(|error| tls_error(PROTOCOLS, format!("It cannot be used: {error}.")))?
@@ -119,8 +127,7 @@ pub(crate) fn client_config(
     if cert.1.is_empty() {
         return Ok(Arc::new(builder.with_no_client_auth()));
     }
-    let built =
-        builder.with_client_auth_cert(certificates(cert.0, cert.1)?, private_key(key.0, key.1)?);
+    let built = builder.with_client_auth_cert(own_chain(tls, cert)?, private_key(key.0, key.1)?);
     Ok(Arc::new(built.map_err(|error| key_pair_error(cert, key, &error))?))
 }
 
@@ -129,13 +136,13 @@ fn server_verifier(
     tls: &TlsSettings,
     enabled_by: &'static str,
 ) -> Result<AnyHostVerifier, TlsError> {
-    let (files, roots, trusted) = roots(tls)?;
+    let (files, roots, trusted) = roots(tls, x509::SERVER_AUTH)?;
     if files.is_empty() {
         let message = "Servers check each other's certificates: set tls-ca-cert-file or \
                         tls-ca-cert-dir as well.";
         return Err(tls_error(enabled_by, message));
     }
-    let provider = Arc::new(ring::default_provider());
+    let provider = provider();
     let inner = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build();
     let inner =
         inner.map_err(|error| tls_error(files[0].0, format!("It cannot be used: {error}.")))?;
@@ -145,9 +152,30 @@ fn server_verifier(
 /// The CA certificates. A peer that presents one of them directly is trusted too: a certificate
 /// from `openssl req -x509` is its own CA, and webpki accepts no CA certificate as a peer's.
 #[derive(Debug)]
-struct TrustedCerts(Vec<CertificateDer<'static>>);
+struct TrustedCerts {
+    allowed: Vec<CertificateDer<'static>>,
+    /// Those whose trust settings exclude this kind of peer.
+    rejected: Vec<CertificateDer<'static>>,
+}
 
 impl TrustedCerts {
+    /// Refuses a peer that presents a rejected certificate, even if a trusted CA has signed that.
+    fn check_rejected(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<(), CertificateError> {
+        // The signed part is compared, because anyone can derive a second valid ECDSA signature.
+        fn signed_part<'a>(der: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
+            CertificateFields::parse(der).map(|fields| fields.signed)
+        }
+        let is_rejected = self.rejected.iter().map(signed_part).any(|rejected| {
+            signed_part(certificate) == rejected
+                || chain.iter().any(|it| signed_part(it) == rejected)
+        });
+        if is_rejected { Err(CertificateError::InvalidPurpose) } else { Ok(()) }
+    }
+
     /// Whether a certificate that was rejected for this reason is trusted anyway.
     fn trusts(&self, certificate: &CertificateDer<'_>, error: &rustls::Error) -> bool {
         // An expired certificate is rejected for that before anything else.
@@ -157,7 +185,7 @@ impl TrustedCerts {
                 CertificateError::UnknownIssuer | CertificateError::Other(_)
             )
         );
-        is_about_its_issuer && self.0.contains(certificate)
+        is_about_its_issuer && self.allowed.contains(certificate)
     }
 }
 
@@ -178,6 +206,7 @@ impl ServerCertVerifier for AnyHostVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        self.trusted.check_rejected(certificate, chain)?;
         // The name is checked last.
         match self.inner.verify_server_cert(certificate, chain, name, ocsp, now) {
             Err(rustls::Error::InvalidCertificate(
@@ -186,7 +215,7 @@ impl ServerCertVerifier for AnyHostVerifier {
             Err(error) if self.trusted.trusts(certificate, &error) => {
                 Ok(ServerCertVerified::assertion())
             }
-            result => result,
+            result => result.map_err(|error| explain(error, certificate)),
         }
     }
 
@@ -196,7 +225,9 @@ impl ServerCertVerifier for AnyHostVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
+        self.inner
+            .verify_tls12_signature(message, certificate, signature)
+            .map_err(|error| explain(error, certificate))
     }
 
     fn verify_tls13_signature(
@@ -205,7 +236,9 @@ impl ServerCertVerifier for AnyHostVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
+        self.inner
+            .verify_tls13_signature(message, certificate, signature)
+            .map_err(|error| explain(error, certificate))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -246,6 +279,11 @@ impl ClientCertVerifier for TrustedClientVerifier {
             let any_name = ServerName::from(IpAddr::from([0; 4]));
             servers.verify_server_cert(certificate, chain, &any_name, &[], now).is_ok()
         };
+        if let Err(error) = self.trusted.check_rejected(certificate, chain)
+            && !self.servers.iter().any(is_server)
+        {
+            return Err(error.into());
+        }
         match self.inner.verify_client_cert(certificate, chain, now) {
             Err(error)
                 if self.trusted.trusts(certificate, &error)
@@ -253,7 +291,7 @@ impl ClientCertVerifier for TrustedClientVerifier {
             {
                 Ok(ClientCertVerified::assertion())
             }
-            result => result,
+            result => result.map_err(|error| explain(error, certificate)),
         }
     }
 
@@ -263,7 +301,9 @@ impl ClientCertVerifier for TrustedClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
+        self.inner
+            .verify_tls12_signature(message, certificate, signature)
+            .map_err(|error| explain(error, certificate))
     }
 
     fn verify_tls13_signature(
@@ -272,7 +312,9 @@ impl ClientCertVerifier for TrustedClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
+        self.inner
+            .verify_tls13_signature(message, certificate, signature)
+            .map_err(|error| explain(error, certificate))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -287,9 +329,8 @@ fn server_config(
 ) -> Result<Arc<ServerConfig>, TlsError> {
     require_certificate(tls, enabled_by)?;
     let (cert_file, key_file) = ((CERT_FILE, &tls.cert_file), (KEY_FILE, &tls.key_file));
-    let (chain, key) =
-        (certificates(cert_file.0, cert_file.1)?, private_key(key_file.0, key_file.1)?);
-    let provider = Arc::new(ring::default_provider());
+    let (chain, key) = (own_chain(tls, cert_file)?, private_key(key_file.0, key_file.1)?);
+    let provider = provider();
     let verifier = verifier(tls, &provider, enabled_by == TLS_CLUSTER_DIRECTIVE)?;
     let builder = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&tls.protocols)?)
@@ -348,10 +389,14 @@ fn key_pair_error(
         error if format!("{error:?}").contains("UnsupportedCertVersion") => tls_error(
             cert_file,
             format!(
-                "The certificate of '{certificate}' is not one of X.509 version 3: make it anew \
-                 with extensions, as `openssl req -x509` does, or `openssl x509 -req` with \
-                 -extfile."
+                "The certificate of '{certificate}' is not one of X.509 version 3: \
+                 {SIGN_AGAIN}."
             ),
+        ),
+        // The provider has not loaded the key.
+        rustls::Error::General(cause) => tls_error(
+            key_file,
+            format!("The key of '{key}' cannot be used ({cause}): {REPLACE_KEY}."),
         ),
         error => tls_error(
             cert_file,
@@ -389,7 +434,7 @@ fn verifier(
         AUTH_CLIENTS_NO => return Ok(None),
         _ => None,
     };
-    let (files, roots, trusted) = roots(tls)?;
+    let (files, roots, trusted) = roots(tls, x509::CLIENT_AUTH)?;
     if files.is_empty() {
         return Err(tls_error(
             "tls-auth-clients",
@@ -425,19 +470,94 @@ pub(super) fn authority_files(tls: &TlsSettings) -> Result<DirectiveFiles, TlsEr
     Ok(files)
 }
 
-/// Loads the CAs. Returns their files, the root store and their certificates.
-fn roots(tls: &TlsSettings) -> Result<(DirectiveFiles, RootCertStore, TrustedCerts), TlsError> {
+/// Loads the CAs for peers with this key usage. Returns their files, store and certificates.
+fn roots(
+    tls: &TlsSettings,
+    usage: &[u8],
+) -> Result<(DirectiveFiles, RootCertStore, TrustedCerts), TlsError> {
     let files = authority_files(tls)?;
-    let (mut roots, mut trusted) = (RootCertStore::empty(), Vec::new());
+    let (mut roots, mut allowed, mut rejected) = (RootCertStore::empty(), Vec::new(), Vec::new());
     for (directive, file) in &files {
         for certificate in certificates(directive, file)? {
-            trusted.push(certificate.clone());
-            roots.add(certificate).map_err(|error| {
+            if !certificate.allows(usage) {
+                rejected.push(certificate.der);
+                continue;
+            }
+            allowed.push(certificate.der.clone());
+            roots.add(certificate.der).map_err(|error| {
                 tls_error(directive, format!("A certificate of '{file}' is no authority: {error}."))
             })?;
         }
     }
-    Ok((files, roots, TrustedCerts(trusted)))
+    Ok((files, roots, TrustedCerts { allowed, rejected }))
+}
+
+/// The certificates in those files of CAs that are usable.
+fn readable_authorities(tls: &TlsSettings) -> Vec<PemCertificate> {
+    let files = authority_files(tls).unwrap_or_default();
+    files.iter().flat_map(|(name, path)| certificates(name, path).unwrap_or_default()).collect()
+}
+
+/// The chain that this node presents. As in OpenSSL, a file with a single certificate is completed
+/// with intermediates from the files of the CAs.
+fn own_chain(
+    tls: &TlsSettings,
+    (directive, path): DirectiveFile<'_>,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let mut chain = Vec::from_iter(certificates(directive, path)?.into_iter().map(|it| it.der));
+    if chain.len() == 1 {
+        let mut unused = readable_authorities(tls);
+        while let Some(at) = chain.last().and_then(|last| find_intermediate(last, &unused)) {
+            chain.push(unused.swap_remove(at).der);
+        }
+    }
+    Ok(chain)
+}
+
+/// The index of a certificate's issuer, unless that is a root. Renewed CAs often share a name.
+fn find_intermediate(certificate: &[u8], authorities: &[PemCertificate]) -> Option<usize> {
+    let own = CertificateFields::parse(certificate).filter(|own| !own.is_self_issued())?;
+    let algorithms = provider().signature_verification_algorithms.all;
+    let (at, issuer) = (authorities.iter().enumerate())
+        .filter_map(|(at, authority)| Some((at, CertificateFields::parse(&authority.der)?)))
+        .filter(|(_, it)| it.subject == own.issuer)
+        .max_by_key(|(_, it)| {
+            (own.is_signed_by(it, algorithms), it.is_self_issued(), it.expiry_s)
+        })?;
+    (!issuer.is_self_issued()).then_some(at)
+}
+
+/// Finds usable files with which handshakes would fail: CAs whose signatures cannot be verified,
+/// and own certificates that a node with the same CAs would refuse. Peers may use other CAs, so
+/// these do not prevent the start.
+pub(crate) fn find_problems(config: &Config) -> Vec<CertificateProblem> {
+    let (tls, provider, mut problems) = (&config.tls, provider(), Vec::new());
+    let has_links = config.replica.uses_tls || config.cluster.uses_tls;
+    if !has_links && tls.auth_clients == AUTH_CLIENTS_NO {
+        return problems;
+    }
+    let algorithms = provider.signature_verification_algorithms.all;
+    for fields in
+        readable_authorities(tls).iter().filter_map(|it| CertificateFields::parse(&it.der))
+    {
+        if !algorithms.iter().any(|it| it.public_key_alg_id().as_ref() == fields.key_algorithm) {
+            let name = x509::display_name(fields.subject);
+            let problem = format!("the CA {name} has an unsupported key type");
+            problems.push(CertificateProblem { problem, remedy: REPLACE_KEY });
+        }
+    }
+    let Ok(Some(verifier)) = verifier(tls, &provider, true) else { return problems };
+    let server = has_links.then_some((CERT_FILE, &tls.cert_file));
+    for file in server.into_iter().chain([(CLIENT_CERT_FILE, &tls.client_cert_file)]) {
+        if let Ok(chain) = own_chain(tls, file)
+            && let Err(error) = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
+            && let Some(found) = rejection::problem_of(&error)
+        {
+            let problem = format!("in '{}', {}", file.1, found.problem);
+            problems.push(CertificateProblem { problem, remedy: found.remedy });
+        }
+    }
+    problems
 }
 
 /// The certificate files in a directory, by their extensions.
@@ -458,13 +578,8 @@ fn certificate_files_in(directory: &str) -> Result<Vec<String>, TlsError> {
     Ok(files)
 }
 
-fn certificates(
-    directive: &'static str,
-    path: &str,
-) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = text(directive, path)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
-    match found {
+fn certificates(directive: &'static str, path: &str) -> Result<Vec<PemCertificate>, TlsError> {
+    match PemCertificate::parse_all(&text(directive, path)?) {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err(tls_error(
             directive,
@@ -497,7 +612,7 @@ fn private_key(directive: &'static str, path: &str) -> Result<PrivateKeyDer<'sta
 }
 
 fn text(directive: &'static str, path: &str) -> Result<Vec<u8>, TlsError> {
-    fs::read(Path::new(path)).map_err(|error| unreadable(directive, path, &error))
+    x509::read_pem(path).map_err(|error| unreadable(directive, path, &error))
 }
 
 fn unreadable(directive: &'static str, path: &str, error: &io::Error) -> TlsError {

@@ -14,7 +14,7 @@ use rustls::{ClientConfig, ServerConfig};
 
 use super::{
     certificates::{self, TLS_CLUSTER_DIRECTIVE, TLS_REPLICATION_DIRECTIVE, TlsError},
-    expiry::earliest_expiry,
+    x509::earliest_expiry,
 };
 use crate::{
     config::{Config, TlsSettings},
@@ -60,6 +60,9 @@ impl LoadedTls {
         let bus = has_bus.then(|| certificates::cluster_configs(tls)).transpose()?;
         // A server that accepts no TLS has no other reason to reload, so its links read the files.
         let outgoing = outgoing.filter(|_| port.is_some() || has_bus);
+        for problem in certificates::find_problems(config) {
+            tracing::warn!("TLS connections may fail: {problem}");
+        }
         let authorities = certificates::authority_files(tls).unwrap_or_default();
         let expiries = [
             earliest_expiry(&tls.cert_file),

@@ -13,8 +13,9 @@
 //! when all of its ciphertext was.
 
 pub(crate) mod certificates;
-mod expiry;
 pub(crate) mod loaded;
+pub(crate) mod rejection;
+mod x509;
 
 use std::io::{self, BufRead, Read, Write};
 

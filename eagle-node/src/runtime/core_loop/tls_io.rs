@@ -10,7 +10,7 @@ use crate::{
     origin::{ConnId, PeerAddr, TurnTime},
     os::{
         poll::has_peer_closed,
-        tls::{TlsSession, loaded},
+        tls::{TlsSession, loaded, rejection},
     },
 };
 
@@ -48,6 +48,7 @@ impl TlsErrorLog {
             0 => String::new(),
             count => format!(", and {count} more since the last such line"),
         };
+        let error = rejection::describe(error);
         tracing::warn!("A new client connection has failed: {error}{address}{suppressed}");
     }
 }

@@ -31,10 +31,13 @@ pub(super) fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     // With persistence, the storage checks have already covered the directory.
     let directory = check_directory(config, entered).filter(|_| config.pool == PoolMode::None);
     let users = (has_directory && !config.aclfile.is_empty()).then(|| users(config));
-    let tls = (has_directory && config.tls.port != 0).then(|| tls(config));
-    [directory, log, users, tls, backup(config)]
+    let uses_tls = config.tls.port != 0 || config.replica.uses_tls;
+    let tls = if has_directory && uses_tls { tls(config) } else { Vec::new() };
+    [directory, log, users]
         .into_iter()
         .flatten()
+        .chain(tls)
+        .chain(backup(config))
         .chain(addresses(config))
         .collect()
 }
@@ -89,11 +92,22 @@ fn backup(config: &Config) -> Option<DoctorFinding> {
     Some(DoctorFinding::advice("backup", config.backup.retention_warning()?, "write 7d for a week"))
 }
 
-fn tls(config: &Config) -> DoctorFinding {
-    match certificates::tls_port_config(config) {
-        Ok(_) => DoctorFinding::good("certificates", "there, and they fit"),
-        Err(error) => DoctorFinding::from_start_error("certificates", &StartError::Tls(error)),
+fn tls(config: &Config) -> Vec<DoctorFinding> {
+    const CHECK: &str = "certificates";
+    // A start also reads the files for links to other servers.
+    let loaded =
+        certificates::tls_port_config(config).and_then(|_| match config.replica.uses_tls {
+            true => certificates::validate_outgoing(config),
+            false => Ok(()),
+        });
+    if let Err(error) = loaded {
+        return vec![DoctorFinding::from_start_error(CHECK, &StartError::Tls(error))];
     }
+    let problems = certificates::find_problems(config);
+    if problems.is_empty() {
+        return vec![DoctorFinding::good(CHECK, "there, and they fit")];
+    }
+    problems.into_iter().map(|it| DoctorFinding::advice(CHECK, it.problem, it.remedy)).collect()
 }
 
 fn addresses(config: &Config) -> Vec<DoctorFinding> {

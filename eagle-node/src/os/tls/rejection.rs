@@ -1,0 +1,64 @@
+//! Explains why a certificate is refused that OpenSSL would accept, and how to replace it.
+
+use std::{io, sync::Arc};
+
+use rustls::{CertificateError, OtherError};
+
+use super::x509::{CertificateFields, display_name};
+
+/// It keeps the certificate's key, subject and other extensions.
+pub(super) const SIGN_AGAIN: &str = "sign it again with `openssl x509 -x509toreq -in old.crt -key \
+    old.key -copy_extensions copy | openssl req -x509 -in /dev/stdin -copy_extensions copy -CA \
+    ca.crt -CAkey ca.key -days 365 -addext basicConstraints=CA:FALSE -out new.crt`";
+/// The remedy for a key of an unsupported type.
+pub(super) const REPLACE_KEY: &str = "replace the unsupported key with one from `openssl genpkey \
+    -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out new.key`, and sign with -sha256";
+
+/// A problem with a certificate, which it names.
+#[derive(Debug, thiserror::Error)]
+#[error("{problem}: {remedy}")]
+pub(crate) struct CertificateProblem {
+    pub(crate) problem: String,
+    pub(crate) remedy: &'static str,
+}
+
+/// Replaces an error about the form of a certificate with one that names it, and a remedy.
+pub(super) fn explain(error: rustls::Error, certificate: &[u8]) -> rustls::Error {
+    let (rustls::Error::InvalidCertificate(cause), Some(fields)) =
+        (&error, CertificateFields::parse(certificate))
+    else {
+        return error;
+    };
+    let (reason, remedy) = match cause {
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. } => {
+            ("or one in its chain has an unsupported signature algorithm", SIGN_AGAIN)
+        }
+        CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            ("or one in its chain has an unsupported key type", REPLACE_KEY)
+        }
+        // rustls has no variants for these errors of webpki.
+        CertificateError::Other(other) => match other.to_string().as_str() {
+            "UnsupportedCertVersion" => ("is not of X.509 version 3", SIGN_AGAIN),
+            "CaUsedAsEndEntity" => ("has CA:TRUE, and is not itself a trusted CA", SIGN_AGAIN),
+            _ => return error,
+        },
+        _ => return error,
+    };
+    let [subject, issuer] = [fields.subject, fields.issuer].map(display_name);
+    let problem = format!("the certificate {subject} of issuer {issuer} {reason}");
+    CertificateError::Other(OtherError(Arc::new(CertificateProblem { problem, remedy }))).into()
+}
+
+/// What [`explain`] has put into an error.
+pub(super) fn problem_of(error: &rustls::Error) -> Option<&CertificateProblem> {
+    match error {
+        rustls::Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
+        _ => None,
+    }
+}
+
+/// The text of a connection's error. rustls would print a [`CertificateProblem`] in debug format.
+pub(crate) fn describe(error: &io::Error) -> String {
+    let problem = error.get_ref().and_then(|inner| problem_of(inner.downcast_ref()?));
+    problem.map_or_else(|| error.to_string(), ToString::to_string)
+}
