@@ -1,7 +1,4 @@
 //! Builds the rustls configurations from the `tls-*` directives. [`super::loaded`] keeps them.
-//!
-//! The crypto provider is ring, which only needs a C compiler. Cipher suites and key exchange are
-//! the rustls defaults.
 
 use std::{fs, io, net::IpAddr, sync::Arc};
 
@@ -22,6 +19,7 @@ use rustls::{
 };
 
 use super::{
+    provider::provider,
     rejection::{self, CertificateProblem, REPLACE_KEY, SIGN_AGAIN, explain},
     x509::{self, CertificateFields, PemCertificate},
 };
@@ -48,10 +46,6 @@ pub struct TlsError {
     pub directive: &'static str,
     /// The problem and its remedy.
     pub message: String,
-}
-
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(ring::default_provider())
 }
 
 /// An error about a directive.

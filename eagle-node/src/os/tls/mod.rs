@@ -14,6 +14,7 @@
 
 pub(crate) mod certificates;
 pub(crate) mod loaded;
+mod provider;
 pub(crate) mod rejection;
 mod x509;
 

@@ -35,9 +35,17 @@ const ACCEPTED: &[&str] = &[
     "root; leaves; trust ca -addtrust clientAuth -addreject emailProtection -setalias name
      trust server -addtrust serverAuth",
     r"root; leaves; sed -i '1s/^/\xef\xbb\xbf/; s/$/\r/' ca.crt server.crt server.key",
+    "curve=P-521; root; leaves",
+    "curve=P-521; root; leaves -sha512; openssl ec -in server.key -out sec1; mv sec1 server.key",
+    // The client's chain has the other pairs of curve and digest that ring lacks.
+    "curve=P-521 root; leaves; curve=P-384 sign upper ca TRUE -sha384; sign lower upper TRUE -sha512
+     sign client lower FALSE -sha512; cat lower.crt upper.crt >>client.crt",
 ];
 
 const REFUSED: &[&str] = &[
+    // Another CA with the same name has signed the client's certificate.
+    "curve=P-521; root; leaves; root; sign server ca FALSE",
+    "root; leaves -sha512; root; sign server ca FALSE",
     "root; leaves; trust ca -addreject clientAuth; new other; cat other.crt >>ca.crt",
     "root; leaves; trust ca -addtrust serverAuth; new other; cat other.crt >>ca.crt",
     "root; leaves; sign lower ca TRUE; sign client lower FALSE; cat lower.crt >>client.crt
