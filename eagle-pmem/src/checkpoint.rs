@@ -174,10 +174,8 @@ pub struct MappedCheckpoint {
 
 #[derive(Debug)]
 enum CheckpointBytes {
-    #[cfg(not(miri))]
     Mapped(memmap2::Mmap),
     /// A mapping whose pages are unmapped soon after they are read.
-    #[cfg(not(miri))]
     Transient(memmap2::Mmap),
     /// A buffer that is aligned like a mapping, and its length in bytes.
     Owned(Vec<AlignedLine>, usize),
@@ -193,7 +191,6 @@ impl MappedCheckpoint {
     ///
     /// # Errors
     /// If the file exists but cannot be opened.
-    #[cfg(not(miri))]
     pub fn open(path: &Path, pool_id: u64) -> Result<Option<Self>, PoolError> {
         let to_error = |source| PoolError::File {
             path: path.to_owned(),
@@ -220,7 +217,6 @@ impl MappedCheckpoint {
     ///
     /// # Errors
     /// If the file cannot be mapped.
-    #[cfg(not(miri))]
     pub fn from_file(file: &File, pool_id: u64, is_transient: bool) -> io::Result<Option<Self>> {
         // SAFETY: no other process can open the file, and its writer has finished.
         let mapped = unsafe { memmap2::Mmap::map(file) }?;
@@ -230,7 +226,6 @@ impl MappedCheckpoint {
 
     /// Unmaps the pages of a transient checkpoint. They stay in the page cache.
     pub fn unmap_pages(&self) {
-        #[cfg(not(miri))]
         if let CheckpointBytes::Transient(mapped) = &*self.bytes {
             // SAFETY: the mapping is read-only, so a later read finds the same bytes.
             let _unadvised = unsafe { mapped.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
@@ -321,7 +316,6 @@ impl MappedCheckpoint {
     /// The bytes of the whole file.
     pub fn bytes(&self) -> &[u8] {
         match &*self.bytes {
-            #[cfg(not(miri))]
             CheckpointBytes::Mapped(mapped) | CheckpointBytes::Transient(mapped) => mapped,
             // SAFETY: `AlignedLine` has no padding, and `lines` holds at least `len` bytes.
             CheckpointBytes::Owned(lines, len) => unsafe {
@@ -375,7 +369,7 @@ pub fn temp_path(path: &Path) -> PathBuf {
     path.with_extension("checkpoint.new")
 }
 
-#[cfg(all(test, not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

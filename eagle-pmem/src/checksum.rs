@@ -96,7 +96,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[cfg_attr(miri, ignore = "arithmetic only, and slow")]
     fn seeds_differ_between_openings_and_offsets() {
         // 10,000 sequences at one offset, and 10,000 offsets with one sequence, all have distinct
         // seeds.

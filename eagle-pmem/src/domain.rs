@@ -192,7 +192,7 @@ fn create_unlinked_file(dir: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-#[cfg(all(test, not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -161,7 +161,7 @@ fn shares_blocks(file: &File) -> io::Result<bool> {
     Ok(is_shared)
 }
 
-#[cfg(all(test, not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -704,13 +704,13 @@ pub fn prefetch_slice<T>(slice: &[T]) {
 #[inline(always)]
 #[allow(clippy::not_unsafe_ptr_arg_deref, reason = "a prefetch does not dereference")]
 pub fn prefetch_line(line: *const u8) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
+    #[cfg(target_arch = "x86_64")]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         // SAFETY: a hint; it reads nothing and faults at no address.
         unsafe { _mm_prefetch(line.cast(), _MM_HINT_T0) };
     }
-    #[cfg(all(target_arch = "aarch64", not(miri)))]
+    #[cfg(target_arch = "aarch64")]
     {
         // SAFETY: a hint; it reads nothing and faults at no address.
         unsafe {
@@ -718,7 +718,7 @@ pub fn prefetch_line(line: *const u8) {
                 options(nostack, preserves_flags, readonly))
         };
     }
-    #[cfg(any(miri, not(any(target_arch = "x86_64", target_arch = "aarch64"))))]
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let _no_hint = line;
 }
 

@@ -92,7 +92,6 @@ impl PoolMapping {
     }
 
     /// Maps the first `bytes` of a file over the start of the range.
-    #[cfg(not(miri))]
     pub(crate) fn map_file(&mut self, file: &std::fs::File, bytes: u64) -> Result<(), PoolError> {
         self.checked_len(&(0..bytes));
         self.memory
@@ -245,7 +244,7 @@ pub fn discard_buffer(mut buffer: Vec<u8>) {
     let start = buffer.as_mut_ptr();
     let bytes = start.addr() as u64..(start.addr() + buffer.capacity()) as u64;
     let pages = releasable_pages(bytes.start, bytes, page_bytes() as u64);
-    if cfg!(not(miri)) && !pages.is_empty() {
+    if !pages.is_empty() {
         let (first, len) = (start.with_addr(pages.start as usize), pages.end - pages.start);
         // SAFETY: the pages are within the buffer, whose contents are not read again.
         unsafe { libc::madvise(first.cast(), len as usize, libc::MADV_DONTNEED) };
@@ -257,7 +256,6 @@ fn releasable_pages(free_start: u64, slice: Range<u64>, page: u64) -> Range<u64>
     (slice.start / page * page).max(free_start.next_multiple_of(page))..slice.end / page * page
 }
 
-#[cfg(not(miri))]
 mod system {
     use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
     use std::fs::File;
@@ -417,82 +415,6 @@ mod system {
     }
 }
 
-#[cfg(miri)]
-mod system {
-    use super::SharedMapMode;
-    use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
-    use std::fs::File;
-    use std::io;
-    use std::ops::Range;
-    use std::sync::Arc;
-
-    /// Heap memory, for Miri, which has no `madvise`.
-    #[derive(Clone)]
-    pub(super) struct Memory(Arc<Allocation>);
-
-    struct Allocation(*mut u8, Layout);
-
-    // SAFETY: the allocation belongs to this value alone.
-    unsafe impl Send for Allocation {}
-    // SAFETY: the value exposes only the allocation's address.
-    unsafe impl Sync for Allocation {}
-
-    impl Memory {
-        pub(super) fn reserve(bytes: usize, _huge_pages: bool) -> io::Result<Self> {
-            let layout = Layout::from_size_align(bytes, 4096).map_err(io::Error::other)?;
-            // SAFETY: the layout's size is not 0.
-            let base = unsafe { alloc_zeroed(layout) };
-            if base.is_null() {
-                handle_alloc_error(layout);
-            }
-            Ok(Self(Arc::new(Allocation(base, layout))))
-        }
-
-        pub(super) fn base(&self) -> *mut u8 {
-            self.0.0
-        }
-
-        pub(super) fn replace(&mut self, _range: Range<usize>, _huge_pages: bool) -> bool {
-            false
-        }
-
-        pub(super) fn include_in_core_dumps(&mut self, _range: Range<usize>) {}
-
-        pub(super) fn map_file(&mut self, _file: &File, _range: Range<usize>) -> io::Result<()> {
-            Err(io::ErrorKind::Unsupported.into())
-        }
-
-        pub(super) fn map_shared(
-            &mut self,
-            file: &File,
-            _range: Range<usize>,
-            _sharing: SharedMapMode,
-        ) -> io::Result<()> {
-            probe_sync(file)
-        }
-
-        pub(super) fn discard_pages(&mut self, range: Range<usize>) {
-            // SAFETY: within the allocation, and no reference into it exists.
-            unsafe { self.base().add(range.start).write_bytes(0, range.len()) };
-        }
-    }
-
-    pub(crate) fn probe_sync(_file: &File) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    pub(crate) fn page_bytes() -> usize {
-        4096
-    }
-
-    impl Drop for Allocation {
-        fn drop(&mut self) {
-            // SAFETY: allocated with this layout.
-            unsafe { dealloc(self.0, self.1) };
-        }
-    }
-}
-
 use system::Memory;
 
 #[cfg(test)]
@@ -527,7 +449,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg(not(miri))]
     fn half_a_tebibyte_is_reserved_and_not_taken() {
         // The largest pool costs address space only, and its last byte can be used.
         let len = crate::layout::POOL_BYTES_MAX as usize;

@@ -419,7 +419,7 @@ pub(crate) fn sync_parent_dir(path: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-#[cfg(all(test, not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::{SuperblockError, superblock::FORMAT_VERSION_BASE};

@@ -115,7 +115,6 @@ pub struct Stage {
 }
 
 enum StageMemory {
-    #[cfg(not(miri))]
     File(memmap2::MmapMut, std::fs::File),
     Plain(Box<[u64]>),
     /// A file that is not mapped, with a copy of its header and a buffer for a commit's entries.
@@ -129,7 +128,6 @@ enum StageMemory {
 impl StageMemory {
     fn bytes(&self) -> &[u8] {
         match self {
-            #[cfg(not(miri))]
             Self::File(map, _) => map,
             // SAFETY: the length is that of the words, and any word may be read as bytes.
             Self::Plain(words) | Self::Unmapped { header: words, .. } => unsafe {
@@ -140,7 +138,6 @@ impl StageMemory {
 
     fn bytes_mut(&mut self) -> &mut [u8] {
         match self {
-            #[cfg(not(miri))]
             Self::File(map, _) => map,
             // SAFETY: as in `bytes`; any bytes are valid words.
             Self::Plain(words) | Self::Unmapped { header: words, .. } => unsafe {
@@ -187,7 +184,6 @@ impl Stage {
     ///
     /// # Errors
     /// On an I/O error, such as lack of space.
-    #[cfg(not(miri))]
     pub fn create(pool: &PoolFile, boot_id: [u8; 16]) -> Result<Self, PoolError> {
         let path = stage_path(pool.path());
         let to_error =
@@ -205,7 +201,6 @@ impl Stage {
     }
 
     /// Creates the stage of a pool in this empty file.
-    #[cfg(not(miri))]
     fn in_file(
         file: std::fs::File,
         is_mapped: bool,
@@ -287,7 +282,6 @@ impl Stage {
     #[must_use]
     pub fn file(&self) -> Option<&std::fs::File> {
         match &self.memory {
-            #[cfg(not(miri))]
             StageMemory::File(_, file) | StageMemory::Unmapped { file, .. } => Some(file),
             StageMemory::Plain(_) => None,
         }
@@ -354,7 +348,6 @@ impl Stage {
 
     /// Unmaps its pages until they are used again. What is staged stays.
     pub fn release_pages(&mut self) {
-        #[cfg(not(miri))]
         if let StageMemory::File(map, _) = &self.memory {
             // SAFETY: the mapping is shared, so its pages keep their contents in the page cache.
             let _unadvised = unsafe { map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
@@ -527,7 +520,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg(not(miri))]
     fn a_reserve_is_allocated_before_a_write_stalls() {
         // It is eight times the usual size, and all that it takes meanwhile is replayed.
         let memory = Stage::simulated(512 << 10, OWNER).memory;
@@ -576,7 +568,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg(not(miri))]
     fn an_unmapped_stage_has_the_same_entries_and_survives_failed_writes() {
         // A read-only descriptor stands for a full disk.
         let dir = tempfile::tempdir().unwrap();

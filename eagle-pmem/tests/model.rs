@@ -387,7 +387,7 @@ fn seed() -> u64 {
 }
 
 const fn steps() -> usize {
-    if cfg!(miri) { 300 } else { 30_000 }
+    30_000
 }
 
 #[test]
@@ -434,7 +434,7 @@ fn committed_ranges_are_enough_to_recover_the_log() {
 fn overwriting_for_ever_stays_within_bounds() {
     // 10,000 keys are overwritten 50 times with values that never fit in place. A log of 1.7 times
     // the live size is enough.
-    let keys: u32 = if cfg!(miri) { 100 } else { 10_000 };
+    let keys: u32 = 10_000;
     let live = u64::from(keys) * 96;
     let capacity_bytes = (live * 17 / 10).max(8 * EXTENT as u64);
     let config = LogConfig { extent_bytes: EXTENT, ..LogConfig::new(POOL_ID, capacity_bytes) };

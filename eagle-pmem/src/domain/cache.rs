@@ -67,13 +67,13 @@ impl WriteBack {
 pub(super) const LINE_BYTES: usize = 64;
 /// Whether [`stream_lines`] bypasses the CPU caches. The non-temporal stores of AArch64 are only a
 /// hint, so they would need a write-back all the same.
-pub(super) const CAN_STREAM: bool = cfg!(all(target_arch = "x86_64", not(miri)));
+pub(super) const CAN_STREAM: bool = cfg!(target_arch = "x86_64");
 
 /// Copies to whole cache lines with non-temporal stores. It ends with a fence, because a release
 /// store does not order them, and another thread may read or commit them.
 pub(super) fn stream_lines(source: &[u8], lines: &mut [u8]) {
     assert!(source.len() == lines.len() && lines.as_ptr().addr().is_multiple_of(LINE_BYTES));
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
+    #[cfg(target_arch = "x86_64")]
     for (from, to) in source.as_chunks::<16>().0.iter().zip(lines.as_chunks_mut::<16>().0) {
         use std::arch::x86_64::{_mm_loadu_si128, _mm_stream_si128};
         // SAFETY: both have 16 bytes, the target is aligned, and every x86-64 CPU has SSE2. The
@@ -86,7 +86,7 @@ pub(super) fn stream_lines(source: &[u8], lines: &mut [u8]) {
     processor::fence();
 }
 
-#[cfg(all(target_arch = "x86_64", not(miri)))]
+#[cfg(target_arch = "x86_64")]
 mod processor {
     use super::WriteBack;
     use std::arch::asm;
@@ -142,7 +142,7 @@ mod processor {
     }
 }
 
-#[cfg(all(target_arch = "aarch64", target_os = "linux", not(miri)))]
+#[cfg(all(target_arch = "aarch64", target_os = "linux"))]
 mod processor {
     use super::WriteBack;
     use std::arch::asm;
@@ -184,10 +184,7 @@ mod processor {
     }
 }
 
-#[cfg(any(
-    miri,
-    not(any(target_arch = "x86_64", all(target_arch = "aarch64", target_os = "linux")))
-))]
+#[cfg(not(any(target_arch = "x86_64", all(target_arch = "aarch64", target_os = "linux"))))]
 mod processor {
     use super::WriteBack;
 
@@ -206,7 +203,7 @@ mod processor {
     }
 }
 
-#[cfg(all(test, not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -108,7 +108,7 @@ fn regions(device: &Path) -> Vec<PathBuf> {
     parts.flat_map(|part| regions(&part.path())).collect()
 }
 
-#[cfg(all(test, not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use std::os::unix::fs::symlink;

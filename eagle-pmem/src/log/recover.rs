@@ -223,7 +223,6 @@ impl Log {
         let addressable = config.addressable_with_backing_store(bytes)?;
         let mut mapping =
             PoolMapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
-        #[cfg(not(miri))]
         if !file.is_new() {
             file.read_headers_ahead();
             mapping.map_file(file.file(), bytes.next_multiple_of(PAGE_BYTES))?;

@@ -68,7 +68,7 @@ fn access_word(page: *const u8, operation: i32) -> bool {
     code >= 0 || io::Error::last_os_error().raw_os_error() != Some(libc::EFAULT)
 }
 
-#[cfg(all(test, not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

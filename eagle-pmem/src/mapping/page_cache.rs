@@ -19,9 +19,7 @@ impl PoolMapping {
     /// Faults in a range that is about to be written. One call costs less than a fault for each
     /// page. Kernels before 5.14 ignore it.
     pub(crate) fn prefault(&self, range: Range<u64>) {
-        if cfg!(not(miri)) {
-            self.advise(self.whole_pages(&range), libc::MADV_POPULATE_WRITE);
-        }
+        self.advise(self.whole_pages(&range), libc::MADV_POPULATE_WRITE);
     }
 
     /// Sets whether a page fault reads only its own page, without the surrounding ones.

@@ -49,7 +49,7 @@ fn written_records_are_read_back() {
     // Random contents round-trip through both parsed and trusted reads, and the predicted size is
     // the stored one.
     let mut rng = rng();
-    let rounds = if cfg!(miri) { 30 } else { 2000 };
+    let rounds = 2000;
     for _ in 0..rounds {
         let key = random_bytes(&mut rng, &[0, 14, 255, 256, 300]);
         let value = random_bytes(&mut rng, &[0, 8, 64, 1000, 65_535, 65_536, 70_000]);
@@ -91,7 +91,7 @@ fn a_small_record_takes_no_more_than_promised() {
 fn a_flipped_bit_never_verifies() {
     // Every bit of short and long records is covered, including the padding.
     let mut rng = rng();
-    let rounds = if cfg!(miri) { 1 } else { 20 };
+    let rounds = 20;
     for round in 0..rounds {
         let key = random_bytes(&mut rng, &[14, 300]);
         let value = random_bytes(&mut rng, &[64]);
@@ -127,7 +127,7 @@ fn a_record_verifies_only_at_its_own_offset() {
 fn garbage_is_an_error_and_never_a_panic() {
     // Covers random bytes, truncated records and records with changed headers.
     let mut rng = rng();
-    let rounds = if cfg!(miri) { 200 } else { 200_000 };
+    let rounds = 200_000;
     let value = [7; 300];
     let whole = encode(&RecordParts::new(RecordKind::Element, b"field", &[&value]), Some(1));
     for cut in 0..whole.len() {

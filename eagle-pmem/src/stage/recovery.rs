@@ -279,7 +279,7 @@ impl<'a> EntryFilter<'a> {
     }
 }
 
-#[cfg(all(test, not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::{Log, LogConfig, RecordKind, RecordParts, Stage, StageOwner};

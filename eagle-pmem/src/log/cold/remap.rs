@@ -109,7 +109,7 @@ impl Log {
     }
 }
 
-#[cfg(all(test, not(miri)))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::{LogConfig, PoolFile, PoolOffset, RecordKind, RecordParts, Superblock};

@@ -282,7 +282,6 @@ mod tests {
     use crate::{LogConfig, PoolFile, PoolOffset, RecordKind, RecordParts, Superblock};
 
     #[test]
-    #[cfg_attr(miri, ignore = "needs files")]
     fn a_replay_reads_an_extent_whole_after_a_few_random_reads() {
         // Each of 40 extents has one record. The last 32 MiB are read without being asked for.
         let dir = tempfile::tempdir().unwrap();
